@@ -1,7 +1,8 @@
-//! `--docs`: measures everything that the documentation shows, and writes its tables.
+//! `--docs`: measures what the documentation shows, and writes its tables.
 //!
-//! The results stand in `docs/PERFORMANCE.md` between two marks, and some of them in README.md. With `--quick` both stay
-//! as they are; the tables are then in the folder of the report alone.
+//! The results stand in `docs/PERFORMANCE.md` between two marks, and some of them in README.md. They have sections with a
+//! title each; `--docs NAME` measures one of them again and leaves the others as they are. With `--quick` both pages stay
+//! unchanged, and the tables are only in the folder of the report.
 
 use std::fmt::Write;
 use std::fs;
@@ -50,6 +51,8 @@ const SETS: &[Set] = &[
         rows: &[
             headline("put-10x20", "writes of 256 B, 10 connections x 20 requests"),
             row("put-100x10", "writes of 256 B, 100 connections x 10 requests"),
+            row("h2load-10x20", "writes of 256 B by `h2load`, 10 x 20"),
+            row("h2load-100x10", "writes of 256 B by `h2load`, 100 x 10"),
             row("put-1x1", "writes of 256 B, one after the other"),
             row("get-10x20", "linearizable reads of 256 B, 10 x 20"),
             headline("kubernetes", "load of Kubernetes API servers, 10 x 20"),
@@ -76,28 +79,111 @@ const SETS: &[Set] = &[
     },
 ];
 
-/// Other measurements: title, command, and what is in the first line of its output that is worth showing.
-const PARTS: &[(&str, &str, &str)] = &[
-    ("The store beside LMDB and redb", "cargo bench --bench store", "medians, "),
-    ("The log, compared with bare disk writes", "cargo bench --bench wal", "| "),
-    ("Disk space and memory", "cargo bench --bench footprint", "space: "),
-    ("Time to start", "cargo bench --bench server -- open-time", "open-time: "),
-    ("An idle server", "cargo bench --bench server -- idle", "idle: "),
-    ("Writes beside compaction and defragmentation", "cargo bench --bench server -- steady", "| "),
-    ("Delay by large requests", "cargo bench --bench server -- stalls", "longest "),
-    (
+/// A section of the results that another command measures.
+struct Part {
+    name: &'static str,
+    title: &'static str,
+    command: &'static str,
+    /// What the first line of the output contains that is worth showing.
+    start: &'static str,
+}
+
+/// The section with the comparison of both servers. It comes first.
+const REQUESTS: (&str, &str) = ("requests", "Requests");
+
+const fn part(
+    name: &'static str,
+    title: &'static str,
+    command: &'static str,
+    start: &'static str,
+) -> Part {
+    Part { name, title, command, start }
+}
+
+const PARTS: &[Part] = &[
+    part(
+        "runtimes",
+        "io_uring beside epoll",
+        "cargo bench --bench compare -- --runtimes --only put-10x20 --only put-100x10 --only h2load-10x20",
+        "### ",
+    ),
+    part("store", "The store beside LMDB and redb", "cargo bench --bench store", "medians, "),
+    part("log", "The log, compared with bare disk writes", "cargo bench --bench wal", "| "),
+    part("space", "Disk space and memory", "cargo bench --bench footprint", "space: "),
+    part("start", "Time to start", "cargo bench --bench server -- open-time", "open-time: "),
+    part("idle", "An idle server", "cargo bench --bench server -- idle", "idle: "),
+    part(
+        "steady",
+        "Writes during compaction and defragmentation",
+        "cargo bench --bench server -- steady",
+        "| ",
+    ),
+    part(
+        "stalls",
+        "Delay by large requests",
+        "cargo bench --bench server -- stalls",
+        "| request |",
+    ),
+    part(
+        "failover",
         "Failures of the leader",
         "RINGD_CLUSTER_KILLS=100 cargo test --release --test crash killing -- --nocapture",
         "leaders killed",
     ),
-    (
+    part(
+        "join",
         "A new member that receives 1 GiB",
         "RINGD_JOIN_MIB=1024 cargo test --release --test crash large_state -- --nocapture",
         "a state of ",
     ),
 ];
 
-pub fn update(options: &Options) -> Result<(), String> {
+/// Names of the sections, for the command line.
+pub fn names() -> impl Iterator<Item = &'static str> {
+    std::iter::once(REQUESTS.0).chain(PARTS.iter().map(|part| part.name))
+}
+
+/// Measures the sections with these names; all of them if none is given.
+pub fn update(options: &Options, wanted: &[String]) -> Result<(), String> {
+    let is_wanted = |name: &str| wanted.is_empty() || wanted.iter().any(|of| of == name);
+    let mut sections = Vec::new();
+    if is_wanted(REQUESTS.0) {
+        let (short, text) = requests(options)?;
+        sections.push((REQUESTS.1, text));
+        write(&options.out.join("short.md"), &short)?;
+        if !options.quick {
+            replace(README, |_| short.clone())?;
+        }
+    }
+    for part in PARTS.iter().filter(|part| is_wanted(part.name) && !options.quick) {
+        sections.push((part.title, measure(part)?));
+    }
+    let file = options.out.join("results.md");
+    write(&file, &merge("", &sections))?;
+    if !options.quick {
+        replace(PAGE, |old| merge(old, &sections))?;
+    }
+    println!("The results are in {}", file.display());
+    Ok(())
+}
+
+/// The results with new sections: each takes the place of the one with the same title, or comes last.
+fn merge(old: &str, new: &[(&str, String)]) -> String {
+    let old = format!("\n{}", old.trim());
+    let mut sections: Vec<(&str, &str)> =
+        old.split("\n### ").skip(1).filter_map(|section| section.split_once('\n')).collect();
+    for (title, text) in new {
+        match sections.iter_mut().find(|(of, _)| of == title) {
+            Some(section) => section.1 = text,
+            None => sections.push((title, text)),
+        }
+    }
+    let sections = sections.iter().map(|(title, text)| format!("### {title}\n\n{}\n", text.trim()));
+    sections.collect::<Vec<_>>().join("\n")
+}
+
+/// Compares both servers. Returns the table of README.md, and the section.
+fn requests(options: &Options) -> Result<(String, String), String> {
     let (mut throughput, mut costs) = (THROUGHPUT_HEAD.to_owned(), COST_HEAD.to_owned());
     let mut short = THROUGHPUT_HEAD.to_owned();
     for set in SETS {
@@ -120,38 +206,29 @@ pub fn update(options: &Options) -> Result<(), String> {
             costs.push_str(&cost_row(row.label, comparison));
         }
     }
-    let mut text = format!("{}\n{throughput}\n{costs}", head(options));
-    for (title, command, start) in PARTS {
-        if !options.quick {
-            let _ = write!(text, "\n{}", part(title, command, start)?);
-        }
-    }
-    let file = options.out.join("results.md");
-    write(&file, &format!("{short}\n{text}"))?;
-    if !options.quick {
-        replace(PAGE, &text)?;
-        replace(README, &short)?;
-    }
-    println!("The results are in {}", file.display());
-    Ok(())
+    let etcd = output(&options.etcd.to_string_lossy(), &["--version"]).unwrap_or_default();
+    let text = format!(
+        "{}. {}. Each value is the median of {} runs;\nboth servers and the load generator share the machine.\n\n\
+         {throughput}\n{costs}",
+        origin("cargo bench --bench compare -- --docs requests"),
+        etcd.lines().next().unwrap_or_default().replace("etcd Version:", "etcd"),
+        if options.quick { 1 } else { options.pairs },
+    );
+    Ok((short, text))
 }
 
-/// Where, when and how it was measured.
-fn head(options: &Options) -> String {
+/// By which command, at which commit and on which machine something was measured.
+fn origin(command: &str) -> String {
     let cpus = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let model = cpus.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let commit = output("git", &["describe", "--always", "--dirty", "--exclude=*"]);
-    let version = output(&options.etcd.to_string_lossy(), &["--version"]);
     format!(
-        "Command: `cargo bench --bench compare -- --docs`. Commit: `{}`. Machine: {} cores of {}, Linux {}. {}. Each value \
-         is the\nmedian of {} runs; both servers and the load generator share the machine.\n",
+        "`{command}`,\ncommit `{}`, {} cores of {}, Linux {}",
         commit.unwrap_or_else(|_| "unknown".to_owned()).trim(),
         std::thread::available_parallelism().map_or(1, usize::from),
         model.map_or("an unknown processor", |(_, model)| model),
         kernel.trim(),
-        version.unwrap_or_default().lines().next().unwrap_or_default(),
-        if options.quick { 1 } else { options.pairs },
     )
 }
 
@@ -185,18 +262,29 @@ fn cost_row(label: &str, comparison: &Comparison<'_>) -> String {
     out
 }
 
-/// Runs a command, and shows it with the end of its output.
-fn part(title: &str, command: &str, start: &str) -> Result<String, String> {
+/// Runs a command, and shows the end of its output.
+fn measure(part: &Part) -> Result<String, String> {
+    let Part { title, command, start, .. } = part;
     eprintln!("{title}: {command}");
     let text = output("sh", &["-c", command])?;
     let lines = text.lines().skip_while(|line| !line.contains(start));
     // A test's name may stand before what it prints, and its result behind that.
     let lines = lines.map(|line| line.split_once(" ... ").map_or(line, |(_, printed)| printed));
-    let lines: Vec<_> = lines.take_while(|line| *line != "ok").collect();
+    let lines = lines.take_while(|line| *line != "ok");
+    // Only the sections themselves have headings.
+    let lines: Vec<_> = lines
+        .map(|line| match line.strip_prefix("### ") {
+            Some(heading) => format!("**{heading}**"),
+            None => line.to_owned(),
+        })
+        .collect();
+    if lines.is_empty() {
+        return Err(format!("{command} prints no line with \"{start}\""));
+    }
     let is_table = lines.iter().any(|line| line.starts_with("|--"));
     let (open, close) = if is_table { ("", "") } else { ("```text\n", "\n```") };
     let text = lines.join("\n");
-    Ok(format!("### {title}\n\n`{command}`:\n\n{open}{}{close}\n", text.trim()))
+    Ok(format!("{}:\n\n{open}{}{close}\n", origin(command), text.trim()))
 }
 
 fn output(program: &str, args: &[&str]) -> Result<String, String> {
@@ -212,14 +300,14 @@ fn output(program: &str, args: &[&str]) -> Result<String, String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Puts the text between the marks of a page.
-fn replace((page, start): (&str, &str), text: &str) -> Result<(), String> {
+/// Changes the text between the marks of a page.
+fn replace((page, start): (&str, &str), new: impl Fn(&str) -> String) -> Result<(), String> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(page);
     let old = fs::read_to_string(&path).map_err(|error| format!("{page}: {error}"))?;
     let marks = || format!("{page} lacks {} or {END}", start.trim());
     let (before, rest) = old.split_once(start).ok_or_else(marks)?;
-    let (_, after) = rest.split_once(END).ok_or_else(marks)?;
-    write(&path, &format!("{before}{start}\n{}\n\n{END}{after}", text.trim()))
+    let (results, after) = rest.split_once(END).ok_or_else(marks)?;
+    write(&path, &format!("{before}{start}\n{}\n\n{END}{after}", new(results).trim()))
 }
 
 fn write(path: &Path, text: &str) -> Result<(), String> {

@@ -5,14 +5,16 @@
 //! `ringd bench`; A B A B, so that what else the machine does meets both. What counts is the median of
 //! the ratios of the pairs. Everything goes to `target/compare/`: `index.md`, plots, and each run's JSON.
 //!
-//! `--members 3` makes each a cluster of three on this machine, with targets of its own.
+//! `--members 3` makes each a cluster of three on this machine, with targets of its own. `--runtimes` compares ringd on
+//! io_uring with ringd on epoll.
 //!
-//! `--docs` measures what the documentation shows, and writes its tables.
+//! `--docs` measures what the documentation shows, and writes its tables; `--docs log start` measures two sections.
 //!
 //! Nothing here fails when a target is not met: it says so.
 
 mod deployment;
 mod docs;
+mod h2load;
 mod options;
 #[allow(dead_code)]
 #[path = "../../tests/wire/ports.rs"]
@@ -32,14 +34,18 @@ fn main() -> ExitCode {
     // Cargo adds its own `--bench`.
     let args = std::env::args_os().filter(|arg| arg != "--bench");
     let options = Options::parse_from(args);
-    if options.docs {
-        return finish(docs::update(&options));
+    if let Some(sections) = &options.docs {
+        return finish(docs::update(&options, sections));
     }
     let all = match options.members {
         1 => shapes::all(options.tls),
         _ => shapes::of_clusters(options.tls),
     };
-    let shapes: Vec<_> = all.into_iter().filter(|shape| options.wants(shape.name)).collect();
+    let mut shapes: Vec<_> = all.into_iter().filter(|shape| options.wants(shape.name)).collect();
+    if options.runtimes {
+        // The targets compare ringd with etcd.
+        shapes.iter_mut().for_each(|shape| shape.targets.clear());
+    }
     if shapes.is_empty() {
         let names: Vec<_> = shapes::all(options.tls).iter().map(|shape| shape.name).collect();
         eprintln!("compare: --only must be one of {}", names.join(", "));

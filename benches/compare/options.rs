@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Parser;
+use clap::builder::PossibleValuesParser;
 
 /// Compares two servers, shape by shape.
 #[derive(Clone, Debug, Parser)]
@@ -27,12 +28,21 @@ pub struct Options {
     /// Only this shape; can be given more than once
     #[arg(long, value_name = "SHAPE")]
     pub only: Vec<String>,
-    /// Measure what the documentation shows, and write its tables
-    #[arg(long, conflicts_with_all = ["only", "members", "tls"])]
-    pub docs: bool,
+    /// Measure what the documentation shows, and write its tables; with names, only these sections
+    #[arg(
+        long,
+        num_args = 0..,
+        value_name = "SECTION",
+        value_parser = PossibleValuesParser::new(crate::docs::names()),
+        conflicts_with_all = ["only", "members", "tls"]
+    )]
+    pub docs: Option<Vec<String>>,
     /// Short runs over few keys: shows that it works, and no figures to be cited
     #[arg(long)]
     pub quick: bool,
+    /// Compare ringd on io_uring with ringd on epoll, instead of ringd with etcd
+    #[arg(long, conflicts_with = "docs")]
+    pub runtimes: bool,
     /// Clients with TLS, and certificates on both sides
     #[arg(long)]
     pub tls: bool,
@@ -50,8 +60,21 @@ impl Options {
         self.only.is_empty() || self.only.iter().any(|only| only == shape)
     }
 
-    /// Of the two servers, name and binary.
-    pub fn subjects(&self) -> [(&'static str, &Path); 2] {
-        [("ringd", &self.ringd), ("etcd", &self.etcd)]
+    pub fn subjects(&self) -> [Subject<'_>; 2] {
+        let subject = |name, binary, args| Subject { name, binary, args };
+        match self.runtimes {
+            false => [subject("ringd", &self.ringd, &[]), subject("etcd", &self.etcd, &[])],
+            true => [
+                subject("io_uring", &self.ringd, &["--ringd-io=uring"]),
+                subject("epoll", &self.ringd, &["--ringd-io=epoll"]),
+            ],
+        }
     }
+}
+
+/// One of the servers that are compared.
+pub struct Subject<'a> {
+    pub name: &'static str,
+    pub binary: &'a Path,
+    pub args: &'static [&'static str],
 }

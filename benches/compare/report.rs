@@ -13,6 +13,7 @@ const GENERATOR_BUSY: f64 = 0.9;
 
 pub struct Comparison<'a> {
     pub shape: &'a Shape,
+    pub names: [&'static str; 2],
     /// Of ringd, and of etcd if it takes part; pair by pair.
     pub runs: Vec<Vec<Measured>>,
 }
@@ -51,7 +52,6 @@ fn median(mut figures: Vec<f64>) -> f64 {
     }
 }
 
-const NAMES: [&str; 2] = ["ringd", "etcd"];
 const COLUMNS: [(Metric, &str); 7] = [
     (Metric::Throughput, "per second"),
     (Metric::P50, "p50"),
@@ -75,7 +75,7 @@ pub fn text(comparison: &Comparison<'_>) -> String {
     }
     out.push_str("\n|---|");
     out.push_str(&"---|".repeat(COLUMNS.len()));
-    for (subject, name) in NAMES.iter().take(comparison.runs.len()).enumerate() {
+    for (subject, name) in comparison.names.iter().take(comparison.runs.len()).enumerate() {
         let _ = write!(out, "\n| {name:8} |");
         for (metric, _) in COLUMNS {
             let figure = show(metric, comparison.median(subject, metric));
@@ -181,7 +181,7 @@ pub fn plot(comparison: &Comparison<'_>) -> Option<String> {
     let throughput = comparison.median(0, Metric::Throughput);
     let by_distance = |run: &&Measured| (run.throughput - throughput).abs().to_bits();
     let mut curves = Vec::new();
-    for (runs, name) in comparison.runs.iter().zip(NAMES) {
+    for (runs, name) in comparison.runs.iter().zip(comparison.names) {
         let run = runs.iter().min_by_key(by_distance)?;
         let counted = comparison.shape.of;
         for operation in &run.operations {
@@ -197,23 +197,24 @@ pub fn plot(comparison: &Comparison<'_>) -> Option<String> {
 pub fn index(options: &Options, pairs: usize, done: &[Comparison<'_>]) -> String {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    let subjects = options.subjects();
+    let [first, second] = [subjects[0].name, subjects[1].name];
     let mut out = format!(
-        "# ringd beside etcd\n\n{} per cluster. {pairs} pairs of runs for each shape, one after the other: ringd, etcd, \
-         ringd, etcd. Each run begins with an empty data directory on the same disk and the default \
+        "# {first} beside {second}\n\n{} per cluster. {pairs} pairs of runs for each shape, in turn. Each run begins with an empty data directory on the same disk and the default \
          flags of the server (durability included), if the shape names no other. The generator is `ringd \
          bench` of the same build for both; it runs on the same machine and takes its share of the \
          same {cores} cores. Nobody is bound to a core, but where a shape says that the server has one \
-         alone. A ratio is ringd's figure by etcd's within a pair; what is shown is the median of \
+         alone. A ratio is the figure of {first} by that of {second} within a pair; what is shown is the median of \
          these. CPU is user and system time of the server's process by all that it was asked (and \
          delivered to watchers). Heap is the highest anonymous resident memory (RssAnon). Disk includes \
-         what the logs have preallocated.\n\nLinux {}, {cores} cores; ringd: `{}`; etcd: `{}`.\n\n",
+         what the logs have preallocated.\n\nLinux {}, {cores} cores; `{}` and `{}`.\n\n",
         match options.members {
             1 => "One member".to_owned(),
             members => format!("{members} members"),
         },
         kernel.trim(),
-        options.ringd.display(),
-        options.etcd.display(),
+        subjects[0].binary.display(),
+        subjects[1].binary.display(),
     );
     if options.tls {
         out.push_str("All connections have TLS, and certificates on both sides.\n\n");

@@ -1,14 +1,14 @@
 //! Runs the pairs and measures.
 
 use std::fs;
-use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use ringd::bench::{Latency, Operation, Report};
 
 use crate::deployment::{Deployment, Plan};
-use crate::options::Options;
+use crate::h2load;
+use crate::options::{Options, Subject};
 use crate::report::{self, Comparison};
 use crate::shapes::{Metric, QUICK, Shape, Subjects};
 use crate::tls;
@@ -49,7 +49,7 @@ impl Measured {
 pub fn compare<'a>(options: &Options, shapes: &'a [Shape]) -> Result<Vec<Comparison<'a>>, String> {
     let out = &options.out;
     fs::create_dir_all(out).map_err(|error| format!("{}: {error}", out.display()))?;
-    for (name, binary) in options.subjects() {
+    for Subject { name, binary, .. } in options.subjects() {
         if !binary.is_file() {
             let hint =
                 if name == "etcd" { " (tests/tools/build makes it, and needs Go)" } else { "" };
@@ -68,8 +68,9 @@ pub fn compare<'a>(options: &Options, shapes: &'a [Shape]) -> Result<Vec<Compari
         };
         let mut runs: Vec<Vec<Measured>> = subjects.iter().map(|_| Vec::new()).collect();
         for pair in 1..=pairs {
-            for (runs, (name, binary)) in runs.iter_mut().zip(subjects) {
-                let measured = measure(options, shape, binary, tls)
+            for (runs, subject) in runs.iter_mut().zip(subjects) {
+                let name = subject.name;
+                let measured = measure(options, shape, subject, tls)
                     .map_err(|error| format!("{} with {name}: {error}", shape.name))?;
                 let path = out.join(format!("{}-{name}-{pair}.json", shape.name));
                 let json = serde_json::to_string_pretty(&measured.report).unwrap_or_default();
@@ -78,7 +79,8 @@ pub fn compare<'a>(options: &Options, shapes: &'a [Shape]) -> Result<Vec<Compari
                 runs.push(measured);
             }
         }
-        let comparison = Comparison { shape, runs };
+        let names = options.subjects().map(|subject| subject.name);
+        let comparison = Comparison { shape, names, runs };
         println!("{}", report::text(&comparison));
         if let Some(svg) = report::plot(&comparison) {
             let path = out.join(format!("{}.svg", shape.name));
@@ -96,12 +98,13 @@ pub fn compare<'a>(options: &Options, shapes: &'a [Shape]) -> Result<Vec<Compari
 fn measure(
     options: &Options,
     shape: &Shape,
-    binary: &Path,
+    subject: &Subject<'_>,
     tls: Option<&tls::Files>,
 ) -> Result<Measured, String> {
+    let args = [shape.server_args, subject.args].concat();
     let plan = Plan {
-        binary,
-        args: shape.server_args,
+        binary: subject.binary,
+        args: &args,
         members: options.members.into(),
         tls,
         cpu: shape.is_pinned.then_some(0),
@@ -148,7 +151,7 @@ fn warmup_seconds(load: &[&str], is_quick: bool) -> f64 {
     }
 }
 
-/// One run of the generator, which is always that of the built ringd.
+/// One run of a generator: the built ringd, or `h2load` where the first word says so.
 fn bench(
     options: &Options,
     shape: &Shape,
@@ -160,8 +163,12 @@ fn bench(
         let other = QUICK.iter().find(|(long, _)| options.quick && long == word);
         other.map_or(*word, |(_, short)| *short).to_owned()
     };
-    let json = options.out.join("run.json");
     let generator = env!("CARGO_BIN_EXE_ringd");
+    if let Some((&"h2load", words)) = words.split_first() {
+        let words: Vec<_> = words.iter().map(quick).collect();
+        return h2load::run(&words, &deployment.endpoints(), &options.out, generator);
+    }
+    let json = options.out.join("run.json");
     let mut command = if shape.is_pinned {
         let mut command = Command::new("taskset");
         command.arg("-c").arg(other_cpus()).arg(generator);

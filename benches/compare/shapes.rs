@@ -1,5 +1,7 @@
 //! What is compared, and what ringd is to reach.
 
+use crate::h2load;
+
 /// A figure of a run. Where it is a ratio, it is ringd's divided by etcd's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Metric {
@@ -50,7 +52,7 @@ pub struct Shape {
     pub is_pinned: bool,
     /// `ringd bench` before anything is measured.
     pub prepare: Vec<&'static str>,
-    /// `ringd bench` that is measured.
+    /// `ringd bench` that is measured. If the first word is `h2load`, that program is used instead.
     pub load: Vec<&'static str>,
     /// The operation whose throughput and latencies count; all requests without one.
     pub of: Option<&'static str>,
@@ -59,7 +61,8 @@ pub struct Shape {
 }
 
 /// What `--quick` puts in the place of these words.
-pub const QUICK: [(&str, &str); 6] = [
+pub const QUICK: [(&str, &str); 7] = [
+    ("-D6", "-D1"),
     ("6s", "500ms"),
     ("4s", "500ms"),
     ("1s", "100ms"),
@@ -207,6 +210,24 @@ pub fn all(tls: bool) -> Vec<Shape> {
             vec![AtLeast(Throughput, 200_000.0)],
         ),
     ];
+    if !tls && h2load::is_there() {
+        shapes.extend([
+            shape(
+                "h2load-10x20",
+                "puts of 256 B by h2load, 10 connections x 20 streams",
+                "put -c 10 -s 20 -d 1s",
+                "h2load -c10 -m20 -D6",
+                vec![AtLeastTimes(Throughput, 8.0)],
+            ),
+            shape(
+                "h2load-100x10",
+                "puts of 256 B by h2load, 100 connections x 10 streams",
+                "put -c 100 -s 10 -d 1s",
+                "h2load -c100 -m10 -D6",
+                vec![AtLeastTimes(Throughput, 10.0)],
+            ),
+        ]);
+    }
     if tls {
         shapes.push(shape(
             "handshakes",

@@ -17,7 +17,7 @@ pub use table::table;
 /// Points of a distribution between two powers of ten of what lies above: enough for a smooth curve.
 const QUANTILES_PER_HALVING: u32 = 4;
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Report {
     pub shape: String,
     pub endpoints: Vec<String>,

@@ -1,0 +1,97 @@
+//! Writes made by `h2load`, the load generator of nghttp2: a second opinion beside `ringd bench`.
+//!
+//! It sends the same encoded `PutRequest` all the time. It does not know gRPC, so the number of versions of the key shows
+//! afterwards whether the server did what was asked.
+
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use hdrhistogram::Histogram;
+use prost::Message;
+use ringd::bench::{Latency, Operation, Report};
+use ringd::proto::etcdserverpb::PutRequest;
+
+const PROGRAM: &str = "h2load";
+const KEY: &str = "bench/h2load";
+const VALUE_BYTES: usize = 256;
+
+pub fn is_there() -> bool {
+    Command::new(PROGRAM).arg("--version").output().is_ok_and(|output| output.status.success())
+}
+
+/// Runs it with these options, with its files in `folder`. `generator` is a ringd that counts the versions.
+pub fn run(
+    words: &[String],
+    endpoint: &str,
+    folder: &Path,
+    generator: &str,
+) -> Result<Report, String> {
+    let failed = |why: String| format!("{PROGRAM} {}: {why}", words.join(" "));
+    let (body, log) = (folder.join("h2load.body"), folder.join("h2load.log"));
+    let put =
+        PutRequest { key: KEY.into(), value: vec![b'v'; VALUE_BYTES].into(), ..Default::default() };
+    let put = put.encode_to_vec();
+    let frame = [&[0][..], &(put.len() as u32).to_be_bytes(), &put].concat();
+    fs::write(&body, frame).map_err(|error| failed(error.to_string()))?;
+    let output = Command::new(PROGRAM)
+        .args(words)
+        .args(["--header=content-type: application/grpc", "--header=te: trailers"])
+        .arg("--data")
+        .arg(&body)
+        .arg("--log-file")
+        .arg(&log)
+        .arg(format!("{endpoint}/etcdserverpb.KV/Put"))
+        .stdin(Stdio::null())
+        .output()
+        .map_err(|error| failed(error.to_string()))?;
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    let throughput = number_before(&text, " req/s").ok_or_else(|| failed(text.clone()))?;
+    let done = number_before(&text, " succeeded").unwrap_or(0.0) as u64;
+    let latency = latency(&log).map_err(failed)?;
+    let _ = (fs::remove_file(&body), fs::remove_file(&log));
+    let versions = versions(generator, endpoint)?;
+    if versions < done {
+        return Err(failed(format!("{done} answers, but {versions} versions of the key")));
+    }
+    let name = "put".to_owned();
+    let operation = Operation { name, count: done, throughput, latency, distribution: Vec::new() };
+    Ok(Report {
+        shape: PROGRAM.to_owned(),
+        endpoints: vec![endpoint.to_owned()],
+        elapsed_seconds: done as f64 / throughput,
+        requests: done,
+        throughput,
+        latency,
+        operations: vec![operation],
+        value_bytes: VALUE_BYTES,
+        ..Report::default()
+    })
+}
+
+/// The last number that stands before `unit`.
+fn number_before(text: &str, unit: &str) -> Option<f64> {
+    text.split_once(unit)?.0.rsplit([' ', ',']).next()?.parse().ok()
+}
+
+/// Each line of the log has a time, a status, and the latency in microseconds.
+fn latency(log: &Path) -> Result<Latency, String> {
+    let text = fs::read_to_string(log).map_err(|error| format!("{}: {error}", log.display()))?;
+    let mut histogram_ns = Histogram::<u64>::new(3).expect("three digits");
+    for line in text.lines() {
+        let us: Option<u64> = line.rsplit('\t').next().and_then(|us| us.parse().ok());
+        let us = us.ok_or_else(|| format!("its log has the line {line:?}"))?;
+        histogram_ns.saturating_record(us * 1_000);
+    }
+    Ok(Latency::of(&histogram_ns))
+}
+
+/// How often the key has been written.
+fn versions(generator: &str, endpoint: &str) -> Result<u64, String> {
+    let args = ["ctl", "--endpoints", endpoint, "get", KEY, "--write-out=json"];
+    let output = Command::new(generator).args(args).output();
+    let output = output.map_err(|error| format!("{generator}: {error}"))?;
+    let answer: serde_json::Value = serde_json::from_slice(&output.stdout)
+        .map_err(|error| format!("{generator} ctl get: {error}"))?;
+    Ok(answer["kvs"][0]["version"].as_u64().unwrap_or(0))
+}
