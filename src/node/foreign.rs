@@ -113,10 +113,10 @@ impl Node {
     }
 
     pub(super) fn handle_is_etcd(&mut self, from: NodeId, release: Release) {
-        let is_known = self.applier.cluster.member(from.0).is_some();
-        // A member that joins does not know the others yet.
-        let may_be = self.applier.applied_index() == 0 && self.etcd_members() < MEMBERS_MAX;
-        if !is_known && !may_be {
+        let cluster = &self.applier.cluster;
+        // A member that joins, or is behind, may not know its leader yet.
+        let may_be = !cluster.is_removed(from.0) && self.etcd_members() < MEMBERS_MAX;
+        if cluster.member(from.0).is_none() && !may_be {
             return;
         }
         if self.foreign.releases.insert(from, release).is_none() {
@@ -155,6 +155,10 @@ impl Node {
     pub(super) fn complete(&mut self, from: NodeId, mut message: Message) -> Option<Message> {
         if !self.is_etcd(from) {
             return Some(message);
+        }
+        if let Body::ReadIndexResponse { incarnation, context, .. } = &mut message.body {
+            *incarnation = self.options.first_id;
+            *context = context.wrapping_sub(*incarnation);
         }
         let last = self.raft.last_index();
         match &message.body {

@@ -75,7 +75,7 @@ fn said() -> Vec<Said> {
         Said::Heartbeat { commit: LogIndex(4), round: 1 << 40 },
         Said::HeartbeatResponse { round: 0x0102_0304_0506_0708 },
         Said::TimeoutNow,
-        Said::ReadIndexResponse { incarnation: 5, context: 6, index: LogIndex(7) },
+        Said::ReadIndexResponse { incarnation: 0, context: 6, index: LogIndex(7) },
     ]
 }
 

@@ -5,9 +5,10 @@
 //! - A proposal and a question for a read index have no term. Here they get term 0, for which the node puts its own.
 //! - A proposal is never refused: it is lost in silence.
 //! - Votes do not tell what is committed.
-//! - The contexts of reads are bytes that come back as they were. ringd's have 16, etcd's 8.
+//! - The context of a read is one word, which leaders up to 3.6 also put into their heartbeats. ringd sends the sum of
+//!   its incarnation and its context; the node subtracts the incarnation from the answer.
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 
 use super::stream::Malformed;
 use crate::etcd::entries;
@@ -18,7 +19,7 @@ use crate::raft::{Body, Entry, LogIndex, LogPosition, Message, NodeId, Term};
 /// Context of a vote that the leader has asked for.
 const TRANSFER: &[u8] = b"CampaignTransfer";
 
-/// What comes from an etcd member that asks for a read index bears this in place of an incarnation.
+/// Takes the place of the incarnation in what etcd members say about reads.
 const OF_ETCD: u64 = 0;
 
 /// Appends what `message` of the member `from` says to `into`. Kinds that ringd does not need are passed over.
@@ -61,21 +62,16 @@ pub fn receive(
         kind::HEARTBEAT => Body::Heartbeat { commit: LogIndex(commit), round: round_of(&context)? },
         kind::HEARTBEAT_RESPONSE => Body::HeartbeatResponse { round: round_of(&context)? },
         kind::TIMEOUT_NOW => Body::TimeoutNow,
+        // A former leader passes questions on. The member that asked will ask again.
+        kind::READ_INDEX if message.from != from.0 => return Ok(()),
         kind::READ_INDEX => {
-            let question = question_of(&message.entries)?;
-            let word = <[u8; 8]>::try_from(&question[..]).map_err(|_| Malformed)?;
-            Body::ReadIndex { incarnation: OF_ETCD, context: u64::from_le_bytes(word) }
+            Body::ReadIndex { incarnation: OF_ETCD, context: question_of(&message.entries)? }
         }
-        kind::READ_INDEX_RESPONSE => {
-            let question = question_of(&message.entries)?;
-            let (incarnation, context) = question.split_first_chunk::<8>().ok_or(Malformed)?;
-            let context = <[u8; 8]>::try_from(context).map_err(|_| Malformed)?;
-            Body::ReadIndexResponse {
-                incarnation: u64::from_le_bytes(*incarnation),
-                context: u64::from_le_bytes(context),
-                index: LogIndex(index),
-            }
-        }
+        kind::READ_INDEX_RESPONSE => Body::ReadIndexResponse {
+            incarnation: OF_ETCD,
+            context: question_of(&message.entries)?,
+            index: LogIndex(index),
+        },
         _ => return Ok(()),
     };
     into.push(PeerMessage::Raft(Message { from, to, term: Term(message.term), body }));
@@ -94,18 +90,14 @@ fn context_of(round: u64) -> Bytes {
     if round == 0 { Bytes::new() } else { Bytes::copy_from_slice(&round.to_le_bytes()) }
 }
 
-fn question_of(entries: &[messages::Entry]) -> Result<Bytes, Malformed> {
+fn question_of(entries: &[messages::Entry]) -> Result<u64, Malformed> {
     let [question] = entries else { return Err(Malformed) };
-    Ok(question.data.clone().unwrap_or_default())
+    round_of(question.data.as_deref().unwrap_or_default())
 }
 
 fn question(incarnation: u64, context: u64) -> Vec<messages::Entry> {
-    let mut data = Vec::with_capacity(16);
-    if incarnation != OF_ETCD {
-        data.put_u64_le(incarnation);
-    }
-    data.put_u64_le(context);
-    vec![messages::Entry { data: Some(data.into()), ..Default::default() }]
+    let data = Some(context_of(incarnation.wrapping_add(context)));
+    vec![messages::Entry { data, ..Default::default() }]
 }
 
 /// The same for etcd. None: etcd has no word for it.
