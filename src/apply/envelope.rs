@@ -50,6 +50,8 @@ pub struct LevelSetRequest {
 }
 
 const HEADER_FIELD: u32 = 100;
+/// ringd's own: the request of etcd's v2 API that an entry was converted from. It has no effect.
+const ORIGINAL_FIELD: u32 = 2001;
 
 /// Whose requests are those of nobody in particular.
 pub const NOBODY: &auth::Identity = &auth::Identity { user: String::new(), revision: 0 };
@@ -118,6 +120,26 @@ pub fn wrap_for(who: &auth::Identity, id: u64, kind: u32, request: &[u8]) -> Vec
     entry
 }
 
+/// Wraps a request of etcd's v2 API, together with the request that has the same effect, if there is one.
+pub fn wrap_converted(id: u64, original: &[u8], converted: Option<(Kind, Vec<u8>)>) -> Vec<u8> {
+    let mut entry = wrap_for(NOBODY, id, ORIGINAL_FIELD, original);
+    if let Some((kind, request)) = converted {
+        prost::encoding::bytes::encode(kind as u32, &request, &mut entry);
+    }
+    entry
+}
+
+/// The request of etcd's v2 API that an entry was converted from.
+pub fn original_of(entry: &[u8]) -> Option<&[u8]> {
+    field_of(entry, ORIGINAL_FIELD)
+}
+
+/// Whether an entry has a request that etcd knows, without decoding it.
+pub fn has_etcd_request(entry: &[u8]) -> bool {
+    fields(entry)
+        .any(|(field, _)| ![HEADER_FIELD, ORIGINAL_FIELD, Kind::Level as u32].contains(&field))
+}
+
 /// Whether an entry is a compaction, without decoding its request.
 pub fn is_compaction(entry: &[u8]) -> bool {
     request_of(entry, Kind::Compaction).is_some()
@@ -144,16 +166,23 @@ fn request_of(entry: &[u8], kind: Kind) -> Option<&[u8]> {
     field_of(entry, kind as u32)
 }
 
-fn field_of(mut entry: &[u8], wanted: u32) -> Option<&[u8]> {
-    while let Ok((field, WireType::LengthDelimited)) = decode_key(&mut entry) {
-        let len = usize::try_from(decode_varint(&mut entry).ok()?).ok()?;
-        let (inner, rest) = entry.split_at_checked(len)?;
-        if field == wanted {
-            return Some(inner);
+fn field_of(entry: &[u8], wanted: u32) -> Option<&[u8]> {
+    fields(entry).find(|(field, _)| *field == wanted).map(|(_, inner)| inner)
+}
+
+/// The messages in an entry, with their field numbers.
+fn fields(mut entry: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
+    std::iter::from_fn(move || {
+        while !entry.is_empty() {
+            let (field, wire_type) = decode_key(&mut entry).ok()?;
+            if wire_type == WireType::LengthDelimited {
+                let len = usize::try_from(decode_varint(&mut entry).ok()?).ok()?;
+                return Some((field, entry.split_off(..len)?));
+            }
+            skip_field(wire_type, field, &mut entry, DecodeContext::default()).ok()?;
         }
-        entry = rest;
-    }
-    None
+        None
+    })
 }
 
 /// Takes an entry apart. Byte strings are slices of `entry`.

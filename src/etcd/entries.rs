@@ -2,6 +2,7 @@
 //!
 //! Requests have the same bytes in both. Membership changes are encoded differently. etcd up to 3.5 announces member
 //! names and the cluster version with requests of the v2 API; they are converted to the v3 requests of later versions.
+//! The original stays in the entry, because the member that has proposed it waits for exactly that request.
 
 use bytes::Bytes;
 use prost::Message;
@@ -11,7 +12,6 @@ use super::messages::{self, OldRequest};
 use crate::apply::envelope::{self, Kind};
 use crate::membership::{Change, Cluster, Member, ProposedChange};
 use crate::node::limited_change_entry;
-use crate::proto::etcdserverpb::InternalRaftRequest;
 use crate::proto::membershippb::{
     Attributes, ClusterMemberAttrSetRequest, ClusterVersionSetRequest,
 };
@@ -24,6 +24,9 @@ const ADD_NODE: i32 = 0;
 const REMOVE_NODE: i32 = 1;
 const UPDATE_NODE: i32 = 2;
 const ADD_LEARNER: i32 = 3;
+
+/// The last release that takes v2 requests. 3.6 needs them to pass them on to members of 3.5.
+const LAST_WITH_V2: (u16, u16) = (3, 6);
 
 /// Methods of v2 requests. One of these in field 2 means that the whole entry is a v2 request.
 const OLD_METHODS: &[&[u8]] = &[b"PUT", b"POST", b"DELETE", b"QGET", b"SYNC", b"GET", b"HEAD"];
@@ -68,11 +71,12 @@ pub fn receive(entry: &messages::Entry) -> Result<Entry, Unreadable> {
 
 /// The id of a proposal that an etcd member has sent, and its entry.
 pub fn proposal(entry: &messages::Entry) -> Result<(u64, Entry), Unreadable> {
+    let received = receive(entry)?;
     let id = match entry.kind {
         CONF_CHANGE => change(entry.data.as_deref().unwrap_or_default())?.proposal,
-        _ => envelope::id_of(entry.data.as_deref().unwrap_or_default()),
+        _ => envelope::id_of(&received.data),
     };
-    Ok((id, receive(entry)?))
+    Ok((id, received))
 }
 
 /// Whether an entry changes the members or the cluster version, which etcd up to 3.5 does not keep in its database.
@@ -133,7 +137,7 @@ fn change(data: &[u8]) -> Result<ProposedChange, Unreadable> {
 
 fn request(data: Bytes) -> Result<Bytes, Unreadable> {
     if let Some(old) = old_request(&data) {
-        return Ok(renew(&old));
+        return Ok(envelope::wrap_converted(old.id, &data, meaning(&old).map(renew)).into());
     }
     match data.is_empty() || envelope::unwrap(data.clone()).is_ok() {
         true => Ok(data),
@@ -174,32 +178,38 @@ fn meaning(request: &OldRequest) -> Option<Told> {
     Some(Told::Attributes(id, Attributes { name, client_urls: client_urls.unwrap_or_default() }))
 }
 
-/// The same as a v3 request, or an empty entry if the request changes nothing.
-fn renew(old: &OldRequest) -> Bytes {
-    let wrapped = match meaning(old) {
-        Some(Told::Attributes(member_id, attributes)) => {
+/// The same as a v3 request.
+fn renew(told: Told) -> (Kind, Vec<u8>) {
+    match told {
+        Told::Attributes(member_id, attributes) => {
             let member_attributes = Some(attributes);
             let request = ClusterMemberAttrSetRequest { member_id, member_attributes };
-            envelope::wrap(old.id, Kind::MemberAttributes, &request.encode_to_vec())
+            (Kind::MemberAttributes, request.encode_to_vec())
         }
-        Some(Told::Version(ver)) => {
-            let request = ClusterVersionSetRequest { ver };
-            envelope::wrap(old.id, Kind::ClusterVersion, &request.encode_to_vec())
+        Told::Version(ver) => {
+            (Kind::ClusterVersion, ClusterVersionSetRequest { ver }.encode_to_vec())
         }
-        None => Vec::new(),
-    };
-    wrapped.into()
+    }
 }
 
-/// Converts an entry of ringd for etcd.
+/// Converts an entry of ringd for an etcd member with this major and minor version.
+pub fn give_back_to(release: (u16, u16), entry: &Entry) -> Result<messages::Entry, Unreadable> {
+    let mut given = give_back(entry)?;
+    if release <= LAST_WITH_V2
+        && entry.kind == EntryKind::Normal
+        && let Some(original) = envelope::original_of(&entry.data)
+    {
+        given.data = Some(entry.data.slice_ref(original));
+    }
+    Ok(given)
+}
+
+/// Converts an entry of ringd for etcd 3.7.
 pub fn give_back(entry: &Entry) -> Result<messages::Entry, Unreadable> {
     let (kind, data) = match entry.kind {
+        // etcd panics when it applies a request that it does not know.
         EntryKind::Normal => {
-            // etcd panics when it applies a request that it does not know.
-            let known = InternalRaftRequest::decode(entry.data.clone()).map_err(|_| Unreadable)?;
-            let says_something =
-                InternalRaftRequest { header: None, ..known } != InternalRaftRequest::default();
-            (NORMAL, says_something.then(|| entry.data.clone()))
+            (NORMAL, envelope::has_etcd_request(&entry.data).then(|| entry.data.clone()))
         }
         EntryKind::ConfChange => {
             let change = ConfChange::decode(&entry.data).map_err(|_| Unreadable)?;

@@ -177,6 +177,8 @@ fn requests_keep_their_bytes_and_those_of_the_old_api_become_new_ones() {
         let entry = normal(data);
         assert!(entries::is_of_members(&entry));
         let taken = entries::take_over(&entry, &mut cluster).expect("readable");
+        let given = |release| entries::give_back_to(release, &taken).expect("readable").data;
+        assert_eq!((given((3, 5)), given((3, 7))), (entry.data.clone(), Some(taken.data.clone())));
         let request = InternalRaftRequest::decode(taken.data).expect("a request of today");
         let set = request.cluster_member_attr_set.expect("attributes");
         assert_eq!(set.member_id, 1);
@@ -188,7 +190,8 @@ fn requests_keep_their_bytes_and_those_of_the_old_api_become_new_ones() {
     let version = normal(old_request(b"PUT", "/0/version", "3.5.0"));
     assert_eq!(entries::apply_to_members(&version, &mut cluster), Ok(Some("3.5.0".to_owned())));
     let sync = entries::take_over(&normal(old_request(b"SYNC", "", "")), &mut cluster);
-    assert!(sync.expect("readable").data.is_empty(), "it changes nothing");
+    let sync = entries::give_back(&sync.expect("readable"));
+    assert_eq!(sync.map(|entry| entry.data), Ok(None), "it changes nothing");
     for data in [&b"\xff\xff"[..], b"\x0a"] {
         assert!(entries::take_over(&normal(data.to_vec()), &mut cluster).is_err());
     }

@@ -29,6 +29,8 @@ pub struct Served {
     /// The sender of the last message.
     pub sender: Option<NodeId>,
     cluster: u64,
+    /// Major and minor version of the other end of a stream.
+    release: (u16, u16),
     /// When the other end of a stream is to hear something at the latest.
     heartbeat_us: u64,
 }
@@ -197,7 +199,7 @@ impl Served {
     /// Appends a message for the other end of a stream. One that etcd has no word for is left out.
     pub fn put(&self, hello: &Hello, message: &PeerMessage, out: &mut Vec<u8>) {
         if let Some(stream) = self.stream()
-            && let Some(message) = translate::send(hello.to, hello.from, message)
+            && let Some(message) = translate::send(hello.to, hello.from, self.release, message)
         {
             stream.put(&message, out);
         }
@@ -248,6 +250,7 @@ impl Served {
                      Connection: close\r\n\r\n"
                 );
                 self.stage = Stage::Stream(stream);
+                self.release = release;
                 into.push(Arrived::Greeting(hello));
                 into.push(Arrived::Message(PeerMessage::IsEtcd { release }));
                 return;

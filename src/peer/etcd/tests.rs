@@ -82,7 +82,10 @@ fn said() -> Vec<Said> {
 fn streamed(stream: Stream, message: &PeerMessage) -> Vec<u8> {
     let mut out = Vec::new();
     stream.put_heartbeat(&mut out);
-    stream.put(&translate::send(FROM, TO, message).expect("etcd has a word for it"), &mut out);
+    stream.put(
+        &translate::send(FROM, TO, (3, 7), message).expect("etcd has a word for it"),
+        &mut out,
+    );
     out
 }
 
@@ -128,11 +131,11 @@ fn proposals_and_questions_for_a_read_index_have_no_term() {
         read(Stream::Message, &streamed(Stream::Message, &asked(3)), 99),
         Ok(vec![asked(0)])
     );
-    assert_eq!(translate::send(FROM, TO, &PeerMessage::Gone), None);
+    assert_eq!(translate::send(FROM, TO, (3, 7), &PeerMessage::Gone), None);
     // etcd gets back the eight bytes that it has sent.
     let body = Said::ReadIndexResponse { incarnation: 0, context: 9, index: LogIndex(7) };
     let answer = PeerMessage::Raft(Message { from: FROM, to: TO, term: Term(3), body });
-    let answer = translate::send(FROM, TO, &answer).expect("etcd has a word for it");
+    let answer = translate::send(FROM, TO, (3, 7), &answer).expect("etcd has a word for it");
     assert_eq!(answer.entries[0].data.as_deref(), Some(&9_u64.to_le_bytes()[..]));
 }
 
@@ -275,7 +278,7 @@ fn posted(message: &RaftMessage, chunked: bool) -> Vec<u8> {
 fn single_messages_are_taken_and_a_connection_goes_on_after_them() {
     let body = Said::AppendAccepted { matched: LogIndex(9) };
     let message = PeerMessage::Raft(Message { from: FROM, to: TO, term: Term(3), body });
-    let sent = translate::send(FROM, TO, &message).unwrap();
+    let sent = translate::send(FROM, TO, (3, 7), &message).unwrap();
     let release = PeerMessage::IsEtcd { release: (3, 7) };
     let both = || [&release, &message].map(|message| Arrived::Message(message.clone()));
     for chunked in [true, false] {
@@ -460,7 +463,7 @@ fn no_bytes_cause_a_panic() {
         .map(|body| PeerMessage::Raft(Message { from: FROM, to: TO, term: Term(3), body }));
     let samples: Vec<Vec<u8>> = messages
         .flat_map(|message| {
-            let raw = translate::send(FROM, TO, &message).unwrap();
+            let raw = translate::send(FROM, TO, (3, 7), &message).unwrap();
             let requests = [posted(&raw, true), posted(&raw, false)];
             let streams =
                 [Stream::Message, Stream::MsgApp].map(|stream| streamed(stream, &message));

@@ -100,15 +100,21 @@ fn question(incarnation: u64, context: u64) -> Vec<messages::Entry> {
     vec![messages::Entry { data, ..Default::default() }]
 }
 
-/// The same for etcd. None: etcd has no word for it.
-pub fn send(from: NodeId, to: NodeId, message: &PeerMessage) -> Option<RaftMessage> {
+/// The same for an etcd member with this major and minor version. None: etcd has no word for it.
+pub fn send(
+    from: NodeId,
+    to: NodeId,
+    release: (u16, u16),
+    message: &PeerMessage,
+) -> Option<RaftMessage> {
+    let give_back = |entry: &Entry| entries::give_back_to(release, entry);
     let empty = RaftMessage { from: from.0, to: to.0, ..RaftMessage::default() };
     let Message { term, body, .. } = match message {
         PeerMessage::Raft(message) => message,
         PeerMessage::Propose { kind, entry, .. } => {
             let (term, index) = (Term(0), LogIndex(0));
             let entry = Entry { term, index, kind: *kind, data: entry.clone() };
-            let entries = vec![entries::give_back(&entry).ok()?];
+            let entries = vec![give_back(&entry).ok()?];
             return Some(RaftMessage { kind: kind::PROPOSE, entries, ..empty });
         }
         _ => return None,
@@ -133,7 +139,7 @@ pub fn send(from: NodeId, to: NodeId, message: &PeerMessage) -> Option<RaftMessa
             RaftMessage { kind: kind::VOTE_RESPONSE, reject: !granted, ..empty }
         }
         Body::Append { prev, commit, entries } => {
-            let given = entries.iter().map(entries::give_back).collect::<Result<Vec<_>, _>>();
+            let given = entries.iter().map(give_back).collect::<Result<Vec<_>, _>>();
             RaftMessage { entries: given.ok()?, commit: commit.0, ..at(kind::APPEND, *prev) }
         }
         Body::AppendAccepted { matched } => {
