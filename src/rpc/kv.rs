@@ -62,6 +62,9 @@ impl Core {
             return error::NO_SPACE.into();
         }
         attempt!(validate::txn(&request, self.options.max_txn_ops));
+        if self.node.etcd_members() > 0 {
+            attempt!(validate::txn_for_etcd(&request, None));
+        }
         if !is_read_only(&request) {
             return self.propose(caller, Kind::Txn, &message, Then::Reply);
         }

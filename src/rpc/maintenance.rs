@@ -207,7 +207,8 @@ impl Core {
 
     pub(super) fn alarm(&mut self, caller: Caller, message: Bytes) -> Answer {
         let request: AlarmRequest = attempt!(decode(message.clone()));
-        if request.action != AlarmAction::Get as i32 {
+        // An unknown action counts as a question. As an entry, it would end etcd members.
+        if request.action() != AlarmAction::Get {
             return self.propose(caller, Kind::Alarm, &message, Then::Reply);
         }
         self.read_later(Read::Alarms(caller, request.alarm))

@@ -65,6 +65,28 @@ pub fn txn(request: &TxnRequest, ops_max: usize) -> Result<(), RpcError> {
     Ok(())
 }
 
+/// Refuses a put behind a deletion without an end that covers its key. etcd accepts such a transaction, and then loses
+/// the key or panics. `deleted`: all keys from this one on may be deleted before; the result is the same afterwards.
+pub fn txn_for_etcd<'r>(
+    request: &'r TxnRequest,
+    deleted: Option<&'r Bytes>,
+) -> Result<Option<&'r Bytes>, RpcError> {
+    let lowest = |a: Option<&'r Bytes>, b: Option<&'r Bytes>| a.into_iter().chain(b).min();
+    let branch = |ops: &'r [RequestOp]| {
+        ops.iter().try_fold(deleted, |deleted, op| match &op.request {
+            Some(Request::RequestDeleteRange(delete)) if delete.range_end == "\0" => {
+                Ok(lowest(deleted, Some(&delete.key)))
+            }
+            Some(Request::RequestPut(put)) if deleted.is_some_and(|from| *from <= put.key) => {
+                Err(error::DUPLICATE_KEY)
+            }
+            Some(Request::RequestTxn(nested)) => txn_for_etcd(nested, deleted),
+            _ => Ok(deleted),
+        })
+    };
+    Ok(lowest(branch(&request.success)?, branch(&request.failure)?))
+}
+
 fn txn_ops(request: &TxnRequest, ops_max: i64) -> Result<(), RpcError> {
     let ops = request.compare.len().max(request.success.len()).max(request.failure.len()) as i64;
     if ops > ops_max {
