@@ -36,7 +36,7 @@ pub use error::AuthError;
 pub use limits::NAME_BYTES_MAX;
 pub use permissions::Right;
 pub use request::{Kind, Request};
-pub use tokens::{TOKEN_TTL_MS, Tokens, applied_at};
+pub use tokens::{TOKEN_TTL_MS, Tokens};
 
 use crate::proto::authpb;
 use permissions::Permissions;

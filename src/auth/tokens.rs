@@ -1,7 +1,7 @@
 //! Simple tokens: sixteen letters, a point, and the index of the entry that made them.
 //!
-//! An etcd member names the index before that one. With etcd members in the cluster, this one does the same, and finds a
-//! token by either index.
+//! An etcd member names the index before that one. With etcd members in the cluster, this one does the same. A token is
+//! always found by either index, so it stays valid when the last etcd member has left.
 //!
 //! Every member learns of a token when it applies its entry, and forgets it when it was not used for its time
 //! to live, by that member's own clock. They are not persisted.
@@ -41,7 +41,7 @@ impl Default for Tokens {
 }
 
 /// The index of the entry that made a token, if it has the form of one.
-pub fn applied_at(token: &str) -> Option<u64> {
+fn applied_at(token: &str) -> Option<u64> {
     let (_, index) = token.split_once('.')?;
     let digits = !index.is_empty() && index.bytes().all(|byte| byte.is_ascii_digit());
     index.parse().ok().filter(|_| digits)
@@ -87,6 +87,12 @@ impl Tokens {
         self.by_text.retain(|_, token| token.user != user);
     }
 
+    /// The index that must be applied before a token can be called unknown.
+    pub fn known_at(&self, token: &str) -> Option<u64> {
+        let may_be_next = self.names_index_before && !self.by_text.contains_key(token);
+        applied_at(token)?.checked_add(may_be_next.into())
+    }
+
     /// Whose token it is. It lives for its full time again.
     pub fn user_of(&mut self, token: &str, now_ms: u64) -> Option<&str> {
         self.sweep(now_ms);
@@ -95,7 +101,7 @@ impl Tokens {
             Some(format!("{letters}.{}", applied_at(token)?.checked_add(1)?))
         };
         let next;
-        let text = if !self.names_index_before || self.by_text.contains_key(token) {
+        let text = if self.by_text.contains_key(token) {
             token
         } else {
             next = of_next(token)?;
@@ -129,8 +135,6 @@ mod tests {
     fn a_token_is_found_by_the_index_that_an_etcd_member_names() {
         let mut tokens = tokens();
         tokens.assign("a", "letters.9201", 0);
-        assert_eq!(tokens.user_of("letters.9200", 1), None);
-        tokens.names_index_before = true;
         for (token, user) in [
             ("letters.9201", Some("a")),
             ("letters.9200", Some("a")),
@@ -142,6 +146,15 @@ mod tests {
         ] {
             assert_eq!(tokens.user_of(token, 1), user, "{token}");
         }
+    }
+
+    #[test]
+    fn among_etcd_members_an_unknown_token_may_come_with_the_next_entry() {
+        let mut tokens = tokens();
+        tokens.assign("a", "known.7", 0);
+        assert_eq!(tokens.known_at("other.7"), Some(7));
+        tokens.names_index_before = true;
+        assert_eq!((tokens.known_at("known.7"), tokens.known_at("other.7")), (Some(7), Some(8)));
     }
 
     #[test]

@@ -194,7 +194,10 @@ impl Server {
         let core = &mut self.core;
         let Some(connection) = self.connections.get(id) else { return false };
         let token = connection.presented.get(&stream).and_then(|shown| shown.token.as_deref());
-        let Some(index) = token.and_then(auth::applied_at) else { return false };
+        let Some(index) = token.and_then(|token| core.node.applier.auth.tokens.known_at(token))
+        else {
+            return false;
+        };
         let is_known = index <= core.node.applier.applied_index();
         if is_known || !matches!(core.options.auth.tokens, TokenKind::Simple) {
             return false;
