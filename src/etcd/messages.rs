@@ -157,17 +157,24 @@ pub struct RaftMessage {
 pub struct LeaseQuestion {
     #[prost(int64, tag = "1")]
     pub id: i64,
+    #[prost(bool, tag = "2")]
+    pub keys: bool,
 }
 
 /// The answer: `LeaseKeepAliveResponse` and `LeaseTimeToLiveResponse`.
-#[derive(Clone, Copy, PartialEq, Message)]
+#[derive(Clone, PartialEq, Message)]
 pub struct LeaseState {
+    /// An etcd member panics if it is missing.
+    #[prost(bytes = "bytes", required, tag = "1")]
+    pub header: Bytes,
     #[prost(int64, tag = "2")]
     pub id: i64,
     #[prost(int64, tag = "3")]
     pub ttl: i64,
     #[prost(int64, tag = "4")]
     pub granted: i64,
+    #[prost(bytes = "vec", repeated, tag = "5")]
+    pub keys: Vec<Vec<u8>>,
 }
 
 /// What questions and answers about the time that a lease has are wrapped in.

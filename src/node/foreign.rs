@@ -112,6 +112,16 @@ impl Node {
         self.foreign.releases.len()
     }
 
+    /// The keys of a lease, which an etcd follower expects from its leader. `None` if the store is damaged.
+    pub fn keys_of_lease(&self, lease: i64) -> Option<Vec<Vec<u8>>> {
+        let mut keys = self.applier.mvcc.reader(self.applier.store.view()).keys_of_lease(lease);
+        let mut all = Vec::new();
+        while let Some(key) = keys.next().ok()? {
+            all.push(key.to_vec());
+        }
+        Some(all)
+    }
+
     pub(super) fn handle_is_etcd(&mut self, from: NodeId, release: Release) {
         let cluster = &self.applier.cluster;
         // A member that joins, or is behind, may not know its leader yet.

@@ -229,9 +229,9 @@ impl Inbound {
     }
 
     /// Answers a question of an etcd member.
-    pub fn hear(&mut self, message: &PeerMessage) {
+    pub fn hear(&mut self, message: &PeerMessage, keys_of: etcd::KeysOf<'_>) {
         if let Some(etcd) = &mut self.etcd {
-            etcd.hear(message, &mut self.output);
+            etcd.hear(message, keys_of, &mut self.output);
         }
     }
 

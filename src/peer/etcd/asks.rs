@@ -114,13 +114,13 @@ impl Asks {
         match message {
             PeerMessage::LeaseRenew { context, lease } => {
                 let (context, lease) = (*context, *lease);
-                let content = LeaseQuestion { id: lease }.encode_to_vec();
+                let content = LeaseQuestion { id: lease, keys: false }.encode_to_vec();
                 let length = content.len() as u64;
                 put(Open::Renewal { context, lease }, "POST", "/leases", &content, length);
             }
             PeerMessage::LeaseTimeToLive { context, lease } => {
                 let (context, lease) = (*context, *lease);
-                let inner = LeaseQuestion { id: lease }.encode_to_vec().into();
+                let inner = LeaseQuestion { id: lease, keys: false }.encode_to_vec().into();
                 let content = LeaseInternal { inner }.encode_to_vec();
                 let length = content.len() as u64;
                 let open = Open::TimeToLive { context, lease };

@@ -33,8 +33,8 @@ pub const ANSWER_MS: u64 = 10 * 60 * 1000;
 /// How often the node is told that an etcd member is still busy with the state that it was sent.
 pub const REPORT_MS: u64 = 1_000;
 
-/// A question about a lease; etcd's own bound.
-pub const LEASE_BYTES_MAX: usize = 64 << 10;
+/// Body of a request that is no message of a member; etcd's own bound for questions about leases.
+pub const QUESTION_BYTES_MAX: usize = 64 << 10;
 
 /// After so long a question is answered with a timeout. etcd asks again for 7 s in all.
 pub const QUESTION_MS: u64 = 3_000;

@@ -35,7 +35,7 @@ mod translate;
 
 pub use dialled::Dialled;
 pub use pages::{MembersQuery, Told};
-pub use questions::{ASKER, connection_of};
+pub use questions::{ASKER, KeysOf, connection_of};
 pub use served::Served;
 
 /// Whether a connection that begins so is made by a client of HTTP/1.1.

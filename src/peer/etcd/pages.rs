@@ -17,8 +17,9 @@ pub struct Told<'a> {
     pub has_leader: bool,
     /// Whether this member leads.
     pub leads: bool,
-    /// The newest revision.
+    /// The newest revision, and the one up to which the history is compacted.
     pub revision: i64,
+    pub compacted: i64,
     /// The number of the connection on which it is told.
     pub connection: u64,
     /// Milliseconds since 1970.

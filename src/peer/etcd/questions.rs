@@ -1,5 +1,6 @@
 //! What an etcd member asks this one and only the node can answer: about leases and for a promotion, if it leads, and for
-//! a hash of its history. The question goes to the node as a message of member 0, under the number of the connection.
+//! a hash of its history. The question goes to the node as a message of member 0. Its context is the number of the
+//! connection, and above that the number of the request on it.
 //!
 //! Statuses decide what etcd does: 404 says for ever that a lease is gone; after anything else it asks again.
 
@@ -8,7 +9,7 @@ use prost::Message as _;
 use serde::Deserialize;
 
 use super::http::Request;
-use super::limits::{LEASE_BYTES_MAX, QUESTION_MS};
+use super::limits::QUESTION_MS;
 use super::pages::{self, Page};
 use crate::etcd::messages::{LeaseInternal, LeaseQuestion, LeaseState};
 use crate::membership::{Change, Cluster, ProposedChange};
@@ -19,10 +20,17 @@ use crate::raft::{EntryKind, NodeId, Term};
 /// In whose name questions are asked.
 pub const ASKER: NodeId = NodeId(0);
 
+/// Bits of a context that name the connection.
+const CONNECTION_BITS: u32 = 40;
+
+/// Finds the keys of a lease. `None` if the store is damaged.
+pub type KeysOf<'a> = &'a dyn Fn(i64) -> Option<Vec<Vec<u8>>>;
+
 /// A question without an answer.
 #[derive(Debug)]
 pub struct Question {
     kind: Kind,
+    context: u64,
     /// As seen by `tick`.
     since_us: Option<u64>,
 }
@@ -30,7 +38,7 @@ pub struct Question {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Renewal,
-    TimeToLive,
+    TimeToLive { keys: bool },
     Hash { revision: i64 },
     Promotion { id: u64 },
 }
@@ -44,27 +52,32 @@ struct HashRequest {
 /// The question in a request, with what the node is to be asked; or the answer, if that is known.
 pub fn read(
     request: &Request,
+    number: u64,
     content: Bytes,
     roster: Roster<'_>,
 ) -> Option<Result<(Question, PeerMessage), Page>> {
     let (told, cluster) = (roster.told, roster.cluster);
-    let context = told.connection;
-    let question = |kind, message| Ok((Question { kind, since_us: None }, message));
+    let context = number << CONNECTION_BITS | told.connection;
+    let question = |kind, message| Ok((Question { kind, context, since_us: None }, message));
     let unreadable = || Err(pages::text(400, "error unmarshalling request"));
     let of_lease = |content: Bytes| match LeaseQuestion::decode(content) {
         _ if !told.leads => Err(pages::text(400, "not a primary lessor")),
-        Ok(asked) => Ok(asked.id),
+        Ok(asked) => Ok(asked),
         Err(_) => Err(pages::text(400, "error unmarshalling request")),
     };
-    let is_long = content.len() > LEASE_BYTES_MAX;
     Some(match (request.method.as_str(), request.path.as_str()) {
-        ("POST", "/leases" | "/leases/internal") if is_long => unreadable(),
-        ("POST", "/leases") => of_lease(content)
-            .and_then(|lease| question(Kind::Renewal, PeerMessage::LeaseRenew { context, lease })),
+        ("POST", "/leases") => of_lease(content).and_then(|LeaseQuestion { id: lease, .. }| {
+            question(Kind::Renewal, PeerMessage::LeaseRenew { context, lease })
+        }),
         ("POST", "/leases/internal") => match LeaseInternal::decode(content) {
-            Ok(internal) => of_lease(internal.inner).and_then(|lease| {
-                question(Kind::TimeToLive, PeerMessage::LeaseTimeToLive { context, lease })
-            }),
+            Ok(internal) => {
+                of_lease(internal.inner).and_then(|LeaseQuestion { id: lease, keys }| {
+                    question(
+                        Kind::TimeToLive { keys },
+                        PeerMessage::LeaseTimeToLive { context, lease },
+                    )
+                })
+            }
             Err(_) => unreadable(),
         },
         ("GET", "/members/hashkv") => {
@@ -72,6 +85,9 @@ pub fn read(
             match (request.fields.id("X-Etcd-Cluster-ID"), asked) {
                 (Some(id), _) if id != cluster.id => Err(pages::text(412, "cluster ID mismatch")),
                 (_, None) => unreadable(),
+                (_, Some(asked)) if (1..told.compacted).contains(&asked.revision) => {
+                    Err(pages::text(400, "mvcc: required revision has been compacted"))
+                }
                 (_, Some(HashRequest { revision })) => {
                     let revision = if revision == 0 { told.revision } else { revision };
                     let kind = Kind::Hash { revision: told.revision };
@@ -104,6 +120,10 @@ fn promotion(id: u64, cluster: &Cluster, context: u64) -> Result<PeerMessage, Pa
 
 /// The connection that a message for [`ASKER`] is for.
 pub fn connection_of(message: &PeerMessage) -> Option<u64> {
+    context_of(message).map(|context| context % (1 << CONNECTION_BITS))
+}
+
+fn context_of(message: &PeerMessage) -> Option<u64> {
     match message {
         PeerMessage::LeaseRenewed { context, .. }
         | PeerMessage::LeaseTimeToLiveIs { context, .. }
@@ -115,24 +135,29 @@ pub fn connection_of(message: &PeerMessage) -> Option<u64> {
 
 impl Question {
     /// The answer, if `message` is one.
-    pub fn answer(&self, message: &PeerMessage) -> Option<Page> {
+    pub fn answer(&self, message: &PeerMessage, keys_of: KeysOf<'_>) -> Option<Page> {
+        if context_of(message) != Some(self.context) {
+            return None;
+        }
         let bytes = |content: Vec<u8>| (200, "application/protobuf", content);
         let no_lease = || pages::text(404, "lease not found");
         match (self.kind, message) {
             (Kind::Renewal, PeerMessage::LeaseRenewed { lease, ttl_s, .. }) => Some(match ttl_s {
                 0 => no_lease(),
                 ttl_s => {
-                    let state = LeaseState { id: *lease, ttl: *ttl_s, granted: 0 };
+                    let state = LeaseState { id: *lease, ttl: *ttl_s, ..LeaseState::default() };
                     bytes(state.encode_to_vec())
                 }
             }),
             (
-                Kind::TimeToLive,
+                Kind::TimeToLive { keys },
                 PeerMessage::LeaseTimeToLiveIs { lease, granted_s, remaining_s, .. },
             ) => Some(match granted_s {
                 -1 => no_lease(),
                 granted => {
-                    let state = LeaseState { id: *lease, ttl: *remaining_s, granted: *granted };
+                    let keys = if keys { keys_of(*lease)? } else { Vec::new() };
+                    let (id, ttl, granted) = (*lease, *remaining_s, *granted);
+                    let state = LeaseState { header: Bytes::new(), id, ttl, granted, keys };
                     let inner = state.encode_to_vec().into();
                     bytes(LeaseInternal { inner }.encode_to_vec())
                 }

@@ -8,9 +8,12 @@ use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 
 use super::http::{Body, Fields, Heads, Malformed, Request};
-use super::limits::{ANSWER_MS, HEARTBEAT_MS, IDLE_MS, MESSAGE_BYTES_MAX, STATE_HEAD_BYTES_MAX};
+use super::limits::{
+    ANSWER_MS, HEARTBEAT_MS, IDLE_MS, MESSAGE_BYTES_MAX, PAGE_BYTES_MAX, QUESTION_BYTES_MAX,
+    STATE_HEAD_BYTES_MAX,
+};
 use super::pages::{self, Page};
-use super::questions::{self, Question};
+use super::questions::{self, KeysOf, Question};
 use super::stream::Stream;
 use super::translate;
 use crate::etcd::members;
@@ -26,6 +29,10 @@ use crate::version::{MIN_CLUSTER_VERSION, VERSION, minor_of};
 pub struct Served {
     heads: Heads,
     stage: Stage,
+    /// Requests that were read to their end.
+    requests: u64,
+    /// The other end wants the connection closed after the present request.
+    is_last: bool,
     /// The sender of the last message.
     pub sender: Option<NodeId>,
     cluster: u64,
@@ -44,6 +51,7 @@ enum Stage {
         request: Request,
         body: Body,
         content: BytesMut,
+        bytes_max: usize,
     },
     Stream(Stream),
     /// The state of the other member arrives. What it stands for comes first.
@@ -73,9 +81,16 @@ impl Served {
         self.cluster = roster.cluster.id;
         loop {
             match &mut self.stage {
+                Stage::Idle if self.is_last => return Ok(()),
                 Stage::Idle => {
                     let request = self.heads.request(&mut input).map_err(malformed)?;
                     let Some(request) = request else { return Ok(()) };
+                    if out.len() > PAGE_BYTES_MAX {
+                        return Err(PeerError::Frame("the answers before it are not read"));
+                    }
+                    let connection = request.fields.get("Connection");
+                    self.is_last =
+                        connection.is_some_and(|word| word.eq_ignore_ascii_case("close"));
                     let stream = [Stream::Message, Stream::MsgApp]
                         .into_iter()
                         .find(|stream| request.path.starts_with(stream.path()));
@@ -91,11 +106,14 @@ impl Served {
                         self.stage = Stage::State { body, head: BytesMut::new(), of: None };
                         continue;
                     }
-                    self.stage = Stage::Body { request, body, content: BytesMut::new() };
+                    let is_message =
+                        request.path == "/raft" && check(&request.fields, roster).is_ok();
+                    let bytes_max = if is_message { MESSAGE_BYTES_MAX } else { QUESTION_BYTES_MAX };
+                    self.stage = Stage::Body { request, body, content: BytesMut::new(), bytes_max };
                 }
-                Stage::Body { body, content, .. } => {
+                Stage::Body { body, content, bytes_max, .. } => {
                     while let Some(piece) = body.next(&mut input).map_err(malformed)? {
-                        if content.len() + piece.len() > MESSAGE_BYTES_MAX {
+                        if content.len() + piece.len() > *bytes_max {
                             return Err(PeerError::Frame("it is too long"));
                         }
                         content.extend_from_slice(&piece);
@@ -106,7 +124,9 @@ impl Served {
                     let stage = std::mem::take(&mut self.stage);
                     if let Stage::Body { request, content, .. } = stage {
                         let content = content.freeze();
-                        match questions::read(&request, content.clone(), roster) {
+                        let number = self.requests;
+                        self.requests += 1;
+                        match questions::read(&request, number, content.clone(), roster) {
                             Some(Ok((question, message))) => {
                                 self.stage = Stage::Asked(question);
                                 into.push(Arrived::Question(message));
@@ -164,7 +184,7 @@ impl Served {
     }
 
     pub fn is_over(&self) -> bool {
-        matches!(self.stage, Stage::Over)
+        matches!(self.stage, Stage::Over) || (self.is_last && matches!(self.stage, Stage::Idle))
     }
 
     /// How long the other end may be silent.
@@ -187,9 +207,9 @@ impl Served {
     }
 
     /// Answers a question, if `message` is what the node says to it.
-    pub fn hear(&mut self, message: &PeerMessage, out: &mut Vec<u8>) {
+    pub fn hear(&mut self, message: &PeerMessage, keys_of: KeysOf<'_>, out: &mut Vec<u8>) {
         if let Stage::Asked(question) = &self.stage
-            && let Some(page) = question.answer(message)
+            && let Some(page) = question.answer(message, keys_of)
         {
             put_page(page, self.cluster, out);
             self.stage = Stage::Idle;
@@ -294,7 +314,8 @@ impl Served {
         let release = check(&request.fields, roster)?;
         let unreadable = || pages::text(400, "error unmarshalling raft message");
         let message = RaftMessage::decode(content).map_err(|_| unreadable())?;
-        let from = NodeId(message.from);
+        // A message that is passed on still names its first sender, which may be a ringd member.
+        let from = NodeId(request.fields.id("X-Server-From").unwrap_or(message.from));
         // Not 403: an etcd member that hears it ends for ever.
         if message.to != roster.own.0 || from == NodeId(0) || from == roster.own {
             return Err(pages::text(412, "to field mismatch"));

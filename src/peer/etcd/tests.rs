@@ -39,6 +39,7 @@ fn roster(cluster: &Cluster) -> Roster<'_> {
         has_leader: true,
         leads: true,
         revision: 12,
+        compacted: 4,
         connection: 5,
         wall_ms: 1_766_300_000_042,
     };
@@ -257,10 +258,12 @@ fn streams_are_opened_to_members_of_this_cluster_and_refused_in_etcds_words() {
 
 fn posted(message: &RaftMessage, chunked: bool) -> Vec<u8> {
     let body = message.encode_to_vec();
-    let mut request = match chunked {
+    let request = match chunked {
         true => head("POST /raft", ("Transfer-Encoding", "chunked")),
         false => head("POST /raft", ("Content-Length", &body.len().to_string())),
     };
+    let from = format!("From: {:x}", message.from);
+    let mut request = String::from_utf8_lossy(&request).replace("From: a1", &from).into_bytes();
     if !chunked {
         request.extend_from_slice(&body);
         return request;
@@ -350,7 +353,7 @@ fn questions_go_to_the_node_and_come_back_with_etcds_statuses() {
             PeerMessage::LeaseRenew { context: 5, lease: 7 },
             renewed(60),
             200,
-            "\x10\x07\x18\x3c",
+            "\x0a\x00\x10\x07\x18\x3c",
         ),
         (
             "POST /leases",
@@ -362,11 +365,11 @@ fn questions_go_to_the_node_and_come_back_with_etcds_statuses() {
         ),
         (
             "POST /leases/internal",
-            "\x0a\x02\x08\x07",
+            "\x0a\x04\x08\x07\x10\x01",
             PeerMessage::LeaseTimeToLive { context: 5, lease: 7 },
             granted(60),
             200,
-            "\x0a\x06\x10\x07\x18\x14\x20\x3c",
+            "\x0a\x0b\x0a\x00\x10\x07\x18\x14\x20\x3c\x2a\x01k",
         ),
         (
             "POST /leases/internal",
@@ -389,14 +392,21 @@ fn questions_go_to_the_node_and_come_back_with_etcds_statuses() {
         request.extend_from_slice(content.as_bytes());
         let cluster = cluster();
         let (mut served, mut out, mut into) = (Served::default(), Vec::new(), Vec::new());
-        served.receive(request.into(), roster(&cluster), &mut out, &mut into).expect("HTTP");
+        served
+            .receive(request.clone().into(), roster(&cluster), &mut out, &mut into)
+            .expect("HTTP");
         assert_eq!((into, out.len()), (vec![Arrived::Question(asked)], 0));
         assert_eq!(super::connection_of(&answer), Some(5));
-        served.hear(&PeerMessage::Gone, &mut out);
+        let keys_of = |_| Some(vec![b"k".to_vec()]);
+        served.hear(&PeerMessage::Gone, &keys_of, &mut out);
         assert!(out.is_empty());
-        served.hear(&answer, &mut out);
+        served.hear(&answer, &keys_of, &mut out);
         assert!(out.starts_with(format!("HTTP/1.1 {status} ").as_bytes()), "{path}");
         assert!(out.ends_with(format!("\r\n\r\n{expected}").as_bytes()), "{path}: {out:?}");
+        out.clear();
+        served.receive(request.into(), roster(&cluster), &mut out, &mut Vec::new()).expect("HTTP");
+        served.hear(&answer, &keys_of, &mut out);
+        assert!(out.is_empty(), "a late answer is not one to the next question");
     }
 }
 
@@ -525,4 +535,23 @@ fn heads_and_lines_are_bounded() {
     served.receive(request.into(), roster(&cluster), &mut out, &mut Vec::new()).unwrap();
     let endless = Bytes::from(vec![b'1'; 8 << 10]);
     assert!(served.receive(endless, roster(&cluster), &mut out, &mut Vec::new()).is_err());
+}
+
+#[test]
+fn strangers_get_little_memory_and_connections_close_on_request() {
+    let cluster = cluster();
+    let serve = |request: Vec<u8>| {
+        let mut served = Served::default();
+        let received =
+            served.receive(request.into(), roster(&cluster), &mut Vec::new(), &mut Vec::new());
+        received.map(|()| served.is_over())
+    };
+    let long = |head: &[u8]| [head, &[0; 100_000]].concat();
+    let length = ("Content-Length", "1000000");
+    assert_eq!(serve(long(&head("POST /raft", length))), Ok(false));
+    assert!(serve(long(&head("POST /leases", length))).is_err());
+    assert!(serve(long(b"POST /raft HTTP/1.1\r\nContent-Length: 1000000\r\n\r\n")).is_err());
+    assert!(serve(b"GET /members HTTP/1.1\r\n\r\n".repeat(10_000)).is_err());
+    assert_eq!(serve(head("GET /version", ("Connection", "keep-alive"))), Ok(false));
+    assert_eq!(serve(head("GET /version", ("Connection", "close"))), Ok(true));
 }

@@ -99,7 +99,7 @@ impl Peers {
         let mut links = self.links.borrow_mut();
         for (to, message) in messages {
             if to == etcd::ASKER {
-                self.answer_question(&message);
+                self.answer_question(core, &message);
                 continue;
             }
             if self.conclude(&message) {
@@ -131,13 +131,14 @@ impl Peers {
     }
 
     /// Gives an etcd member the node's answer, if it still waits for it.
-    fn answer_question(&self, message: &PeerMessage) {
+    fn answer_question(&self, core: &Core, message: &PeerMessage) {
         let number = etcd::connection_of(message);
         let peer = number.and_then(|number| self.accepted.borrow().get(&number).cloned());
         if let Some(peer) = peer
             && let Some(inbound) = peer.inbound()
         {
-            inbound.borrow_mut().hear(message);
+            let keys_of = |lease| core.server().borrow().node().keys_of_lease(lease);
+            inbound.borrow_mut().hear(message, &keys_of);
             self.answer(peer.clone());
         }
     }
@@ -265,6 +266,7 @@ impl Peers {
                         has_leader: server.node().leadership().leader.is_some(),
                         leads: server.node().raft().is_leader(),
                         revision: applier.mvcc.current_revision(),
+                        compacted: applier.mvcc.compact_revision(),
                         connection: *number,
                         wall_ms: unix_ms(),
                     };
