@@ -33,7 +33,7 @@ impl Arriving {
     }
 
     /// Writes what has come. When that is all, gives what the node is to be told.
-    pub async fn write(self, path: &Path) -> (Arriving, Option<(NodeId, PeerMessage)>) {
+    pub async fn write(self, path: &Path) -> io::Result<(Arriving, Option<(NodeId, PeerMessage)>)> {
         let Arriving { pieces, file, end } = self;
         let path = path.to_owned();
         let written = blocking(move || -> io::Result<File> {
@@ -45,20 +45,15 @@ impl Arriving {
                     File::create_new(&path)?
                 }
             };
-            pieces.iter().try_for_each(|piece| file.write_all(piece))?;
-            Ok(file)
+            let written = pieces.iter().try_for_each(|piece| file.write_all(piece));
+            // The log may need the space.
+            written.inspect_err(|_| drop(std::fs::remove_file(&path))).map(|()| file)
         });
-        let (file, error) = match written.await {
-            Ok(file) => (Some(file), None),
-            Err(error) => (None, Some(error)),
-        };
-        if let Some(error) = &error {
-            tracing::error!(%error, "the state of an etcd member cannot be stored");
-        }
+        let file = Some(written.await?);
         let Some((transfer, StateOf { from, meta, cluster })) = end else {
-            return (Arriving { file, ..Arriving::default() }, None);
+            return Ok((Arriving { file, ..Arriving::default() }, None));
         };
         let message = SnapshotMessage::Database { transfer, meta, cluster };
-        (Arriving::default(), Some((from, PeerMessage::Snapshot(message))))
+        Ok((Arriving::default(), Some((from, PeerMessage::Snapshot(message)))))
     }
 }

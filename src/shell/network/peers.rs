@@ -30,7 +30,7 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io;
 use std::net::{IpAddr, Shutdown};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 pub struct Peers {
@@ -42,6 +42,8 @@ pub struct Peers {
     numbers: Cell<u64>,
     /// Accepted connections with something to send.
     answering: RefCell<Vec<Rc<Peer>>>,
+    /// The connection on which the state of an etcd member arrives. There is only one file for it.
+    brings_state: RefCell<Weak<Peer>>,
     /// What one connection sends; one buffer for all.
     output: RefCell<Vec<u8>>,
     /// No line about strangers before.
@@ -85,6 +87,7 @@ impl Peers {
             accepted: RefCell::default(),
             numbers: Cell::new(1),
             answering: RefCell::default(),
+            brings_state: RefCell::default(),
             output: RefCell::default(),
             complain_us: Cell::new(0),
             ended_after: Cell::default(),
@@ -346,9 +349,26 @@ impl Peers {
             return;
         }
         let arriving = peer.arriving.take();
-        let (arriving, arrived) = arriving.write(&core.database_path()).await;
+        let owner = self.brings_state.borrow().upgrade();
+        if core.is_sent_state() || owner.is_some_and(|owner| !Rc::ptr_eq(&owner, peer)) {
+            // The sender tries again.
+            return self.lost(core, peer, "");
+        }
+        self.brings_state.replace(Rc::downgrade(peer));
+        let (arriving, arrived) = match arriving.write(&core.database_path()).await {
+            Ok(written) => written,
+            Err(error) => {
+                self.complain(
+                    core,
+                    None,
+                    &format!("cannot store the state of an etcd member: {error}"),
+                );
+                return self.lost(core, peer, "");
+            }
+        };
         peer.arriving.replace(arriving);
         if let Some((from, message)) = arrived {
+            self.brings_state.take();
             self.take(core, from, message);
             core.wake();
         }
