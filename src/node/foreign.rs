@@ -4,6 +4,7 @@
 //!   ones before them. To reject them would make the leader send everything again.
 //! - An etcd leader goes on slowly with a member until an append is answered, also one that brings no entries.
 //! - Proposals and questions for a read index bear no term; whoever leads takes them, and others pass proposals on.
+//! - An etcd leader appends every change of the members. The proposer has to check it, and to ask for a promotion.
 //! - They end when the cluster's version becomes higher than their own.
 //! - Simple tokens name another index (`src/auth/tokens.rs`).
 //!
@@ -11,10 +12,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::message::PeerMessage;
+use bytes::Bytes;
+
+use super::message::{PeerMessage, Refusal};
 use super::proposals::Forwarded;
 use super::{Node, members};
-use crate::membership::ProposedChange;
+use crate::membership::{Change, ProposedChange};
 use crate::raft::{
     Body, ConfChange, Entry, EntryKind, LogIndex, MEMBERS_MAX, Message, NodeId, Term,
 };
@@ -36,6 +39,8 @@ pub(super) struct Foreign {
     releases: BTreeMap<NodeId, Release>,
     /// Members whose last hash of the history was another one than ours.
     doubted: BTreeSet<NodeId>,
+    /// Promotions that this member proposes, by proposal: the learner, and the token of the client.
+    promotions: BTreeMap<u64, (u64, String)>,
     /// Appends of the leader that came too early, by the index before their first entry.
     early: BTreeMap<LogIndex, Message>,
     early_bytes: usize,
@@ -49,6 +54,7 @@ impl Default for Foreign {
             learners_max: LEARNERS_MAX,
             releases: BTreeMap::new(),
             doubted: BTreeSet::new(),
+            promotions: BTreeMap::new(),
             early: BTreeMap::new(),
             early_bytes: 0,
             early_until_ms: 0,
@@ -217,6 +223,40 @@ impl Node {
                 self.step(message);
             }
         }
+    }
+
+    pub(super) fn note_promotion(&mut self, proposal: u64, member: u64, token: &str) {
+        self.foreign.promotions.retain(|id, _| self.proposals.is_open(*id));
+        self.foreign.promotions.insert(proposal, (member, token.to_owned()));
+    }
+
+    /// The message that proposes a change of the members to an etcd leader, if the cluster can afford the change.
+    pub(super) fn change_for_etcd(
+        &self,
+        id: u64,
+        attempt: u64,
+        entry: Bytes,
+    ) -> Result<PeerMessage, Refusal> {
+        if let Some((member, token)) = self.foreign.promotions.get(&id).cloned() {
+            return Ok(PeerMessage::Promote { id, attempt, member, token });
+        }
+        let change = members::proposed(&entry).ok_or(Refusal::Invalid)?.change;
+        if self.applier.cluster.check(&change).is_ok() {
+            self.check_quorum_after(&change)?;
+        }
+        let (term, kind) = (self.raft.term(), EntryKind::ConfChange);
+        Ok(PeerMessage::Propose { id, attempt, term, kind, entry })
+    }
+
+    /// The proposal that an applied change answers. An etcd leader proposes promotions under numbers of its own.
+    pub(super) fn proposal_behind(&self, applied: &ProposedChange) -> u64 {
+        if self.etcd_members() == 0 || self.proposals.is_open(applied.proposal) {
+            return applied.proposal;
+        }
+        let mut open =
+            self.foreign.promotions.iter().filter(|(id, _)| self.proposals.is_open(**id));
+        let asked = open.find(|(_, (member, _))| applied.change == Change::Promote(*member));
+        asked.map_or(applied.proposal, |(id, _)| *id)
     }
 
     /// A proposal of an etcd member as one of this member's. None: it was passed on, or is lost, as in etcd.

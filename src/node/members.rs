@@ -85,7 +85,7 @@ pub(super) fn is_readable(entry: &Entry) -> bool {
     }
 }
 
-fn proposed(entry: &Bytes) -> Option<ProposedChange> {
+pub(super) fn proposed(entry: &Bytes) -> Option<ProposedChange> {
     ProposedChange::decode(&ConfChange::decode(entry).ok()?.context)
 }
 
@@ -106,8 +106,16 @@ impl Node {
     /// Proposes a change of the members. The outcome carries the id that is returned; a refusal by
     /// the leader comes in `Output::refusals`.
     pub fn propose_change(&mut self, change: Change) -> Result<u64, ProposeError> {
+        self.propose_change_for("", change)
+    }
+
+    /// The same for the client with this token, which an etcd leader asks for.
+    pub fn propose_change_for(&mut self, token: &str, change: Change) -> Result<u64, ProposeError> {
         self.check_room()?;
         let id = self.fresh_id();
+        if let Change::Promote(member) = change {
+            self.note_promotion(id, member, token);
+        }
         let proposed = ProposedChange { proposal: id, change };
         let entry = change_entry(&self.applier.cluster, &proposed);
         self.submit(id, EntryKind::ConfChange, entry)?;
@@ -144,7 +152,7 @@ impl Node {
 
     /// etcd's rules, by default on, which keep an operator from changing a cluster to death. A
     /// member counts as started when its name is known.
-    fn check_quorum_after(&self, change: &Change) -> Result<(), Refusal> {
+    pub(super) fn check_quorum_after(&self, change: &Change) -> Result<(), Refusal> {
         let cluster = &self.applier.cluster;
         let is_learner = |id: u64| cluster.member(id).is_some_and(|member| member.is_learner);
         if let Change::Promote(id) = change {
@@ -175,8 +183,8 @@ impl Node {
                 let named = cluster.member(*id).is_some_and(|member| !member.name.is_empty());
                 enough(voters - 1, started - usize::from(named))?;
                 // A member that is down may always go: it is not part of the majority.
-                let is_heard = self.is_heard(NodeId(*id));
-                if is_heard && self.voters_connected() <= majority(voters - 1) {
+                let is_up = self.is_connected_since(NodeId(*id), self.now_ms);
+                if is_up && self.voters_connected() <= majority(voters - 1) {
                     return Err(Refusal::Unhealthy);
                 }
             }
@@ -198,7 +206,7 @@ impl Node {
         let listens_ms = self.leadership.since_ms + self.options.election_ms;
         let since_ms = self.now_ms.saturating_sub(HEALTH_MS).max(listens_ms).min(self.now_ms);
         let voters = self.applier.cluster.voters();
-        voters.filter(|member| self.is_heard_since(NodeId(member.id), since_ms)).count()
+        voters.filter(|member| self.is_connected_since(NodeId(member.id), since_ms)).count()
     }
 
     /// Whether it is certain that no member can be added: this one has no leader and does not hear enough others to
@@ -260,8 +268,9 @@ impl Node {
             self.last_removal = entry.index;
             self.raft.save_commit();
         }
+        let outcome = self.applier.apply_change(index, term, &proposed, &encoded)?;
         self.forget_strangers();
-        self.applier.apply_change(index, term, &proposed, &encoded)
+        Ok(Outcome { id: self.proposal_behind(&proposed), ..outcome })
     }
 
     /// What etcd members ask when they apply a change. `--max-learners` has to be the same on all members.

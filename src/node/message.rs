@@ -71,6 +71,14 @@ pub enum PeerMessage {
     Supports {
         level: u16,
     },
+    /// Asks an etcd leader to promote a learner, on behalf of the client with `token`. Only the leader knows whether the
+    /// learner is ready, and it does not check proposals. `Refused` may come back, as for `Propose`.
+    Promote {
+        id: u64,
+        attempt: u64,
+        member: u64,
+        token: String,
+    },
     /// The sender is a member of etcd. The transport has found that out; nobody says it.
     IsEtcd {
         /// Major and minor version.
@@ -93,6 +101,9 @@ pub enum Refusal {
     NotEnoughStarted,
     /// The learner to be promoted is too far behind.
     LearnerNotReady,
+    /// From an etcd leader: the member to be promoted does not exist, or is no learner.
+    NoMember,
+    NoLearner,
 }
 
 /// The state of a member on its way to another, in pieces that are acknowledged. `transfer` names
@@ -179,6 +190,7 @@ impl PeerMessage {
             | PeerMessage::Gone
             | PeerMessage::Supports { .. }
             | PeerMessage::IsEtcd { .. }
+            | PeerMessage::Promote { .. }
             | PeerMessage::Snapshot(_) => Class::Urgent,
         }
     }

@@ -213,6 +213,8 @@ pub struct Node {
     heard: Vec<Heard>,
     /// Members that could not be reached and have not been heard from since.
     unreached: Vec<NodeId>,
+    /// Members to which a link is up, and since when.
+    linked: Vec<(NodeId, u64)>,
     foreign: Foreign,
     next_id: u64,
     now_ms: u64,
@@ -361,6 +363,7 @@ impl Node {
             messages: Vec::new(),
             heard: Vec::new(),
             unreached: Vec::new(),
+            linked: Vec::new(),
             foreign: Foreign::default(),
             now_ms,
             leadership: Leadership { since_ms: now_ms, ..Leadership::default() },

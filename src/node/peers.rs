@@ -40,6 +40,8 @@ impl Node {
             PeerMessage::Gone => self.is_gone = true,
             PeerMessage::Supports { level } => self.handle_supports(from, level),
             PeerMessage::IsEtcd { release } => self.handle_is_etcd(from, release),
+            // Only etcd members take it.
+            PeerMessage::Promote { .. } => {}
             PeerMessage::Snapshot(message) => self.handle_snapshot(from, message),
             PeerMessage::LeaseRenew { context, lease } => {
                 self.handle_lease_renew(from, context, lease);
@@ -76,6 +78,20 @@ impl Node {
     pub fn unreachable(&mut self, id: NodeId) {
         self.heard.retain(|heard| heard.id != id);
         self.raft.unreachable(id);
+    }
+
+    /// The link for urgent messages to a member has come up, or has broken.
+    pub fn set_linked(&mut self, id: NodeId, is_linked: bool) {
+        self.linked.retain(|(other, _)| *other != id);
+        self.linked.extend(is_linked.then_some((id, self.now_ms)));
+    }
+
+    /// Whether a member has been connected all the time since. Followers say nothing to each other, so they go by links.
+    pub(super) fn is_connected_since(&self, id: NodeId, since_ms: u64) -> bool {
+        if self.raft.is_leader() || id == self.raft.id() {
+            return self.is_heard_since(id, since_ms);
+        }
+        self.linked.iter().any(|(other, up_ms)| *other == id && *up_ms <= since_ms)
     }
 
     /// A member could not be reached at any of its addresses.
@@ -205,6 +221,7 @@ impl Node {
         let configuration = self.raft.configuration();
         self.heard.retain(|heard| configuration.contains(heard.id));
         self.unreached.retain(|id| configuration.contains(*id));
+        self.linked.retain(|(id, _)| !self.applier.cluster.is_removed(id.0));
         self.taken.forget_strangers(|id| configuration.contains(id));
         self.forget_removed_etcd();
     }

@@ -279,6 +279,12 @@ impl Node {
         let refusal = match self.raft.leader() {
             // A change of the members that is sent to a failed leader would be lost without an answer.
             Some(_) if kind == EntryKind::ConfChange && !self.hears_leader() => Refusal::NotLeader,
+            Some(leader) if kind == EntryKind::ConfChange && self.is_etcd(leader) => {
+                match self.change_for_etcd(id, attempt, entry) {
+                    Ok(message) => return self.messages.push((leader, message)),
+                    Err(refusal) => refusal,
+                }
+            }
             Some(leader) if leader != self.raft.id() => {
                 let term = self.raft.term();
                 let message = PeerMessage::Propose { id, attempt, term, kind, entry };

@@ -133,7 +133,7 @@ pub fn encode(message: &PeerMessage, version: u16, out: &mut Vec<u8>) {
                 Refusal::NotLeader => 0,
                 Refusal::TooManyRequests => 1,
                 Refusal::Later => 2,
-                Refusal::Invalid => 3,
+                Refusal::Invalid | Refusal::NoMember | Refusal::NoLearner => 3,
                 Refusal::Unhealthy => 4,
                 Refusal::NotEnoughStarted => 5,
                 Refusal::LearnerNotReady => 6,
@@ -219,6 +219,7 @@ pub fn encode(message: &PeerMessage, version: u16, out: &mut Vec<u8>) {
         PeerMessage::Gone => put(out, version, GONE, |_| {}),
         // Only said within a process, or to etcd members.
         PeerMessage::IsEtcd { .. }
+        | PeerMessage::Promote { .. }
         | PeerMessage::Snapshot(
             SnapshotMessage::OfferDatabase { .. } | SnapshotMessage::Database { .. },
         ) => {}

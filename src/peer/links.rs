@@ -163,6 +163,7 @@ impl Links {
             PeerMessage::LeaseRenew { .. }
                 | PeerMessage::LeaseTimeToLive { .. }
                 | PeerMessage::HashKv { .. }
+                | PeerMessage::Promote { .. }
                 | PeerMessage::Snapshot(_)
         );
         let Some(link) = self.links.get(&to) else { return message.class() };

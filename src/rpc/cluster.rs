@@ -90,7 +90,8 @@ impl Core {
         ) {
             return error::MEMBER_NOT_FOUND.into();
         }
-        match self.node.propose_change(change) {
+        let token = self.presented.token.as_deref().unwrap_or_default();
+        match self.node.propose_change_for(token, change) {
             Ok(id) => {
                 let since_ms = self.node.now_ms();
                 self.proposals.insert(id, Proposal { caller, then, since_ms });

@@ -220,6 +220,8 @@ impl Core {
             Refusal::Unhealthy => error::UNHEALTHY,
             Refusal::NotEnoughStarted => error::NOT_ENOUGH_STARTED,
             Refusal::LearnerNotReady => error::LEARNER_NOT_READY,
+            Refusal::NoMember => error::MEMBER_NOT_FOUND,
+            Refusal::NoLearner => error::NOT_LEARNER,
         };
         self.reply(connections, caller, Err(error));
     }

@@ -554,6 +554,11 @@ impl Server {
         self.core.node.unreachable(id);
     }
 
+    /// The link for urgent messages to a member has come up, or has broken.
+    pub fn set_linked(&mut self, id: NodeId, is_linked: bool) {
+        self.core.node.set_linked(id, is_linked);
+    }
+
     /// No connection could be made to a member.
     pub fn cannot_reach(&mut self, id: NodeId) {
         self.core.node.cannot_reach(id);

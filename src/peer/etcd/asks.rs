@@ -1,5 +1,5 @@
-//! Requests to an etcd member, one after the other on one connection: the leader is asked about leases, any member for a
-//! hash of its history, and one that is behind is sent the state.
+//! Requests to an etcd member, one after the other on one connection: the leader is asked about leases and promotions,
+//! any member for a hash of its history, and one that is behind is sent the state.
 //!
 //! Messages of the node go in, and messages of the other member come out, as if it had sent them. A question that is
 //! not answered is asked again by the node.
@@ -11,13 +11,13 @@ use prost::Message as _;
 use serde::Deserialize;
 
 use super::http::{Body, Heads, Malformed};
-use super::limits::{ANSWER_MS, PAGE_BYTES_MAX, REPORT_MS};
+use super::limits::{ANSWER_MS, PAGE_BYTES_MAX, REPORT_MS, SHORT_ANSWER_MS};
 use crate::etcd::members;
 use crate::etcd::messages::{
     ConfState, LeaseInternal, LeaseQuestion, LeaseState, RaftMessage, Snapshot, SnapshotMetadata,
     kind,
 };
-use crate::node::{PeerMessage, SnapshotMessage};
+use crate::node::{PeerMessage, Refusal, SnapshotMessage};
 use crate::peer::{Hello, PeerError};
 use crate::version::{MIN_CLUSTER_VERSION, VERSION};
 
@@ -34,6 +34,11 @@ enum Open {
     },
     Hash {
         context: u64,
+        revision: i64,
+    },
+    Promotion {
+        id: u64,
+        attempt: u64,
     },
     /// `sent` of `length` bytes are on their way.
     State {
@@ -65,7 +70,6 @@ pub struct Asks {
 struct HashKv {
     hash: u32,
     compact_revision: i64,
-    hash_revision: i64,
 }
 
 impl Asks {
@@ -105,10 +109,14 @@ impl Asks {
             }
             return;
         }
-        let mut put = |open, method, path, content: &[u8], length| {
+        let mut fields = Vec::new();
+        if let PeerMessage::Promote { token, .. } = message {
+            fields.push(("Authorization", token.as_str()));
+        }
+        let mut put = |open, method, path: &str, content: &[u8], length| {
             self.open = Some(open);
             self.since_us = None;
-            put_request(hello, method, path, length, out);
+            put_request(hello, method, path, &fields, length, out);
             out.extend_from_slice(content);
         };
         match message {
@@ -129,8 +137,12 @@ impl Asks {
             PeerMessage::HashKv { context, revision } => {
                 let content = format!("{{\"revision\":{revision}}}");
                 let length = content.len() as u64;
-                let open = Open::Hash { context: *context };
+                let open = Open::Hash { context: *context, revision: *revision };
                 put(open, "GET", "/members/hashkv", content.as_bytes(), length);
+            }
+            PeerMessage::Promote { id, attempt, member, .. } => {
+                let open = Open::Promotion { id: *id, attempt: *attempt };
+                put(open, "POST", &format!("/members/promote/{member}"), &[], 0);
             }
             PeerMessage::Snapshot(OfferDatabase {
                 transfer,
@@ -217,17 +229,29 @@ impl Asks {
                     PeerMessage::LeaseTimeToLiveIs { context, lease, granted_s, remaining_s }
                 })
             }
-            Open::Hash { context } => {
+            Open::Hash { context, revision } => {
                 let found = serde_json::from_slice::<HashKv>(&content).ok();
                 found.filter(|_| status == 200).map(|found| PeerMessage::HashKvIs {
                     context,
-                    revision: found.hash_revision,
+                    // etcd 3.5 does not repeat it.
+                    revision,
                     compact_revision: found.compact_revision,
                     hash: found.hash,
                     // etcd has no hash of users. No revision is 0, so nothing is compared.
                     auth_revision: 0,
                     users_hash: 0,
                 })
+            }
+            // The node sees a success when it applies the entry.
+            Open::Promotion { .. } if status == 200 => None,
+            Open::Promotion { id, attempt } => {
+                let refusal = match status {
+                    404 => Refusal::NoMember,
+                    412 if content.starts_with(b"membership:") => Refusal::NoLearner,
+                    412 => Refusal::LearnerNotReady,
+                    _ => Refusal::Later,
+                };
+                Some(PeerMessage::Refused { id, attempt, refusal })
             }
             Open::State { transfer, sent, length } => {
                 let is_taken = status == 204 && sent == length;
@@ -254,7 +278,8 @@ impl Asks {
         let Some(open) = self.open else { return Ok(()) };
         let since_us = *self.since_us.get_or_insert(now_us);
         let silent_ms = now_us.saturating_sub(since_us) / 1000;
-        if self.is_spoilt || silent_ms >= ANSWER_MS {
+        let is_long = matches!(open, Open::State { .. } | Open::Hash { .. });
+        if self.is_spoilt || silent_ms >= if is_long { ANSWER_MS } else { SHORT_ANSWER_MS } {
             return Err(PeerError::Silent(silent_ms));
         }
         if let Open::State { transfer, sent, length } = open
@@ -270,7 +295,15 @@ impl Asks {
     }
 }
 
-fn put_request(hello: &Hello, method: &str, path: &str, length: u64, out: &mut Vec<u8>) {
+/// Appends the head of a request. Of the further `fields`, those without a value that HTTP allows are left out.
+pub fn put_request(
+    hello: &Hello,
+    method: &str,
+    path: &str,
+    fields: &[(&str, &str)],
+    length: u64,
+    out: &mut Vec<u8>,
+) {
     let Hello { cluster, from, to, .. } = hello;
     let mut head = String::new();
     let _ = write!(
@@ -278,10 +311,16 @@ fn put_request(hello: &Hello, method: &str, path: &str, length: u64, out: &mut V
         "{method} {path} HTTP/1.1\r\nHost: {to:x}\r\nX-Server-From: {from:x}\r\n\
          X-Server-Version: {VERSION}\r\nX-Min-Cluster-Version: {MIN_CLUSTER_VERSION}\r\n\
          X-Etcd-Cluster-ID: {cluster:x}\r\nX-Raft-To: {to:x}\r\n\
-         Content-Type: application/octet-stream\r\nContent-Length: {length}\r\n\r\n",
+         Content-Type: application/octet-stream\r\nContent-Length: {length}\r\n",
         from = from.0,
         to = to.0,
     );
+    for (name, value) in fields {
+        if !value.is_empty() && !value.contains(char::is_control) {
+            let _ = write!(head, "{name}: {value}\r\n");
+        }
+    }
+    head.push_str("\r\n");
     out.extend_from_slice(head.as_bytes());
 }
 

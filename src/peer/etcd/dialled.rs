@@ -1,17 +1,14 @@
 //! A connection to an etcd member: a stream, on which only the other end speaks, or one for requests.
 
-use std::fmt::Write as _;
-
 use bytes::Bytes;
 
-use super::asks::Asks;
+use super::asks::{Asks, put_request};
 use super::http::{Body, Heads, Malformed};
 use super::served;
 use super::stream::{Reader, Stream};
 use super::translate;
 use crate::node::{Class, PeerMessage};
 use crate::peer::{Hello, PeerError, Refusal};
-use crate::version::{MIN_CLUSTER_VERSION, VERSION};
 
 #[derive(Debug)]
 pub struct Dialled {
@@ -37,18 +34,7 @@ impl Dialled {
     pub fn ask(&mut self, hello: &Hello, out: &mut Vec<u8>) {
         let Some(stream) = self.stream else { return };
         *self = Dialled::new(stream.class());
-        let (path, Hello { cluster, from, to, .. }) = (stream.path(), hello);
-        let mut head = String::new();
-        // A string takes whatever is written.
-        let _ = write!(
-            head,
-            "GET {path}{from:x} HTTP/1.1\r\nHost: {to:x}\r\nX-Server-From: {from:x}\r\n\
-             X-Server-Version: {VERSION}\r\nX-Min-Cluster-Version: {MIN_CLUSTER_VERSION}\r\n\
-             X-Etcd-Cluster-ID: {cluster:x}\r\nX-Raft-To: {to:x}\r\n\r\n",
-            from = from.0,
-            to = to.0,
-        );
-        out.extend_from_slice(head.as_bytes());
+        put_request(hello, "GET", &format!("{}{:x}", stream.path(), hello.from.0), &[], 0, out);
     }
 
     pub fn is_open(&self) -> bool {

@@ -27,8 +27,11 @@ pub const SILENCE_MS: u64 = 5_000;
 /// etcd ends a stream on which it has heard nothing for 5 s, and sends three heartbeats in that time itself.
 pub const HEARTBEAT_MS: u64 = 1_600;
 
-/// For how long an answer is waited for. A state of many gigabytes is synced before it is answered.
+/// The longest wait for the answer to a state, or to a question for a hash: both may concern many gigabytes.
 pub const ANSWER_MS: u64 = 10 * 60 * 1000;
+
+/// The same for other requests, behind which the next ones wait. etcd's own timeout for them.
+pub const SHORT_ANSWER_MS: u64 = 7_000;
 
 /// How often the node is told that an etcd member is still busy with the state that it was sent.
 pub const REPORT_MS: u64 = 1_000;

@@ -560,11 +560,13 @@ impl Peers {
             match event {
                 Event::Active { member, lane: Class::Urgent } => {
                     self.note_connection(core, member);
+                    core.server().borrow_mut().set_linked(member, true);
                     tracing::info!(peer_id = hex(member), "peer became active");
                 }
                 Event::Active { .. } => {}
                 Event::Inactive { member, lane, reason } => {
                     if lane == Class::Urgent {
+                        core.server().borrow_mut().set_linked(member, false);
                         self.note_connection(core, member);
                         tracing::warn!(
                             peer_id = hex(member),
