@@ -1,7 +1,7 @@
 //! One connection from a member: greeting, messages, pongs; or from one who asks for the members.
 //!
 //! It is also the way back to a member that cannot be dialled, or whose address is not known yet. An etcd member is known
-//! by its first bytes; all that is sent to it goes on the streams that it has dialled.
+//! by its first bytes; messages for it go on the streams that it has dialled.
 
 use bytes::Bytes;
 

@@ -8,7 +8,7 @@
 
 use bytes::Bytes;
 
-use super::etcd::{self, Dialled};
+use super::etcd::{self, Dialled, Ends};
 use super::frame::Frames;
 use super::hello::{self, BOTH_WAYS, Hello, VERSION};
 use super::limits::{
@@ -52,6 +52,7 @@ pub struct Lane {
     frames: Frames,
     /// With an etcd member.
     etcd: Option<Dialled>,
+    pub ends: Ends,
     queue: Queue,
     /// Greeting and pings, which come before what is in the queue.
     control: Vec<u8>,
@@ -70,6 +71,7 @@ impl Lane {
             retry_ms: RETRY_MIN_MS,
             frames: Frames::of_dialled(),
             etcd: None,
+            ends: Ends::default(),
             queue: Queue::new(hello.lane),
             control: Vec::new(),
             said: Vec::new(),
@@ -129,6 +131,11 @@ impl Lane {
 
     pub fn is_of_etcd(&self) -> bool {
         self.etcd.is_some()
+    }
+
+    /// Major and minor version of the etcd member that has answered the request for a stream.
+    pub fn etcd_release(&self) -> Option<(u16, u16)> {
+        self.etcd.as_ref()?.release
     }
 
     /// Moves what an etcd member has said to requests to `into`.
@@ -254,7 +261,7 @@ impl Lane {
                 && etcd.asks.takes_more()
                 && let Some(message) = self.queue.pop()
             {
-                etcd.asks.put(&self.hello, &message, out);
+                etcd.asks.put(&self.hello, &self.ends, &message, out);
             }
         } else if matches!(self.state, State::Up { .. }) {
             while out.len() - before < max

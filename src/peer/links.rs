@@ -139,6 +139,13 @@ impl Links {
         }
     }
 
+    /// The addresses of this member. To be told after `set_members`.
+    pub fn set_own_urls(&mut self, urls: &[String]) {
+        for link in self.links.values_mut() {
+            link.lanes[Class::Bulk as usize].0.ends.own_urls = urls.join(",");
+        }
+    }
+
     /// Whether there is no other member.
     pub fn is_empty(&self) -> bool {
         self.links.is_empty()
@@ -171,7 +178,7 @@ impl Links {
         match message {
             _ if is_request && is_etcd(Class::Bulk) => Class::Bulk,
             // etcd keeps the other stream for appends.
-            PeerMessage::Propose { .. } if is_etcd(Class::Urgent) => Class::Urgent,
+            PeerMessage::Propose { .. } if LANES.into_iter().any(is_etcd) => Class::Urgent,
             _ => message.class(),
         }
     }
@@ -193,10 +200,12 @@ impl Links {
         }
     }
 
-    /// Puts a message into its lane. One for a member that is not known is dropped.
+    /// Puts a message into its lane; for an etcd member, that is the one for requests. A message for a member that is not
+    /// known is dropped.
     pub fn send(&mut self, to: NodeId, message: PeerMessage) {
-        let class = self.lane_of(to, &message);
         if let Some(link) = self.links.get_mut(&to) {
+            let is_etcd = link.lanes[Class::Bulk as usize].0.is_of_etcd();
+            let class = if is_etcd { Class::Bulk } else { message.class() };
             link.lanes[class as usize].0.send(message);
         }
     }
@@ -301,9 +310,15 @@ impl Links {
         let received = lane.receive(piece, now_us, into);
         let is_up = matches!(lane.state(), State::Up { .. });
         let is_ringd = is_up && !lane.is_of_etcd();
+        let release = lane.etcd_release();
         if is_ringd && !was_up && id.lane == Class::Urgent {
             lane.send(PeerMessage::Supports { level: SUPPORTED_LEVEL });
             self.forget_etcd(id.member, now_us);
+        }
+        if release.is_some()
+            && let Some(link) = self.links.get_mut(&id.member)
+        {
+            link.lanes[Class::Bulk as usize].0.ends.release = release;
         }
         match &received {
             Ok(_) if is_up && !was_up => {
@@ -331,11 +346,12 @@ impl Links {
         received
     }
 
-    /// Where an etcd member was, there is one of ringd now: lanes that it had no use for are dialled again.
+    /// A ringd member has replaced an etcd member: lanes that still speak etcd's protocol are dialled again.
     fn forget_etcd(&mut self, member: NodeId, now_us: u64) {
         let Some(link) = self.links.get_mut(&member) else { return };
-        for (lane, _) in &mut link.lanes {
-            if lane.is_of_etcd() && matches!(lane.state(), State::Idle { .. }) {
+        for ((lane, attempt), class) in link.lanes.iter_mut().zip(LANES) {
+            if lane.is_of_etcd() {
+                self.closing.push(LaneId { member, lane: class, attempt: *attempt });
                 lane.failed(now_us);
             }
         }

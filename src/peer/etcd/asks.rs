@@ -1,5 +1,6 @@
 //! Requests to an etcd member, one after the other on one connection: the leader is asked about leases and promotions,
 //! any member for a hash of its history, and one that is behind is sent the state.
+//! A member that does not know this one yet asks it for no stream, and gets Raft's messages as requests, too.
 //!
 //! Messages of the node go in, and messages of the other member come out, as if it had sent them. A question that is
 //! not answered is asked again by the node.
@@ -12,6 +13,7 @@ use serde::Deserialize;
 
 use super::http::{Body, Heads, Malformed};
 use super::limits::{ANSWER_MS, PAGE_BYTES_MAX, REPORT_MS, SHORT_ANSWER_MS};
+use super::translate;
 use crate::etcd::members;
 use crate::etcd::messages::{
     ConfState, LeaseInternal, LeaseQuestion, LeaseState, RaftMessage, Snapshot, SnapshotMetadata,
@@ -20,6 +22,9 @@ use crate::etcd::messages::{
 use crate::node::{PeerMessage, Refusal, SnapshotMessage};
 use crate::peer::{Hello, PeerError};
 use crate::version::{MIN_CLUSTER_VERSION, VERSION};
+
+/// A header field that marks our requests. They reach a ringd member that has just replaced an etcd member.
+pub const OF_RINGD: &str = "X-Ringd";
 
 /// What is asked and not answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,6 +45,7 @@ enum Open {
         id: u64,
         attempt: u64,
     },
+    Message,
     /// `sent` of `length` bytes are on their way.
     State {
         transfer: u64,
@@ -62,6 +68,15 @@ pub struct Asks {
     report_us: u64,
     /// The state that is being sent is of no use any more, and the request cannot be ended otherwise.
     is_spoilt: bool,
+}
+
+/// What requests need to know besides their messages.
+#[derive(Clone, Debug, Default)]
+pub struct Ends {
+    /// The peer URLs of this member, with commas. A member that does not know this one sends its answers there.
+    pub own_urls: String,
+    /// Major and minor version of the other member, when it has told them.
+    pub release: Option<(u16, u16)>,
 }
 
 /// A hash of the history, as JSON.
@@ -88,7 +103,7 @@ impl Asks {
     }
 
     /// Appends the request for a message. One that is out of place is left out.
-    pub fn put(&mut self, hello: &Hello, message: &PeerMessage, out: &mut Vec<u8>) {
+    pub fn put(&mut self, hello: &Hello, ends: &Ends, message: &PeerMessage, out: &mut Vec<u8>) {
         use SnapshotMessage::{OfferDatabase, Piece, Received};
         if let Some(Open::State { transfer, sent, .. }) = &mut self.open {
             match message {
@@ -109,7 +124,7 @@ impl Asks {
             }
             return;
         }
-        let mut fields = Vec::new();
+        let mut fields = vec![("X-PeerURLs", ends.own_urls.as_str())];
         if let PeerMessage::Promote { token, .. } = message {
             fields.push(("Authorization", token.as_str()));
         }
@@ -177,7 +192,13 @@ impl Asks {
                 put(open, "POST", "/raft/snapshot", &head, all);
                 self.said.push(PeerMessage::Snapshot(Received { transfer, offset: 0 }));
             }
-            _ => {}
+            _ => {
+                let send = |release| translate::send(hello.from, hello.to, release, message);
+                if let Some(content) = ends.release.and_then(send).map(|sent| sent.encode_to_vec())
+                {
+                    put(Open::Message, "POST", "/raft", &content, content.len() as u64);
+                }
+            }
         }
     }
 
@@ -242,6 +263,7 @@ impl Asks {
                     users_hash: 0,
                 })
             }
+            Open::Message => None,
             // The node sees a success when it applies the entry.
             Open::Promotion { .. } if status == 200 => None,
             Open::Promotion { id, attempt } => {
@@ -311,7 +333,7 @@ pub fn put_request(
         "{method} {path} HTTP/1.1\r\nHost: {to:x}\r\nX-Server-From: {from:x}\r\n\
          X-Server-Version: {VERSION}\r\nX-Min-Cluster-Version: {MIN_CLUSTER_VERSION}\r\n\
          X-Etcd-Cluster-ID: {cluster:x}\r\nX-Raft-To: {to:x}\r\n\
-         Content-Type: application/octet-stream\r\nContent-Length: {length}\r\n",
+         {OF_RINGD}: 1\r\nContent-Type: application/octet-stream\r\nContent-Length: {length}\r\n",
         from = from.0,
         to = to.0,
     );

@@ -15,6 +15,8 @@ pub struct Dialled {
     /// None: it is for requests.
     stream: Option<Stream>,
     pub asks: Asks,
+    /// Major and minor version of the other end. It tells them even when it refuses a stream.
+    pub release: Option<(u16, u16)>,
     heads: Heads,
     /// From when the other end has agreed.
     open: Option<(Body, Reader)>,
@@ -23,7 +25,7 @@ pub struct Dialled {
 impl Dialled {
     pub fn new(lane: Class) -> Dialled {
         let (stream, asks) = (Stream::of(lane), Asks::default());
-        Dialled { stream, asks, heads: Heads::default(), open: None }
+        Dialled { stream, asks, release: None, heads: Heads::default(), open: None }
     }
 
     pub fn is_stream(&self) -> bool {
@@ -54,13 +56,13 @@ impl Dialled {
             let Some(answer) = self.heads.answer(&mut input).map_err(malformed)? else {
                 return Ok(());
             };
+            self.release = served::release(&answer.fields);
             match answer.status {
                 200 => {}
                 410 => return Err(PeerError::Refused(Refusal::Removed)),
                 status => return Err(PeerError::Status(status)),
             }
-            let release = served::release(&answer.fields);
-            into.push(PeerMessage::IsEtcd { release: release.ok_or(malformed(Malformed))? });
+            into.push(PeerMessage::IsEtcd { release: self.release.ok_or(malformed(Malformed))? });
             let body = Body::of(&answer.fields, true).map_err(malformed)?;
             self.open = Some((body, Reader::new(stream)));
         }

@@ -33,6 +33,7 @@ mod stream;
 mod tests;
 mod translate;
 
+pub use asks::Ends;
 pub use dialled::Dialled;
 pub use pages::{MembersQuery, Told};
 pub use questions::{ASKER, KeysOf, connection_of};

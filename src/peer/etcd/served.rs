@@ -7,6 +7,7 @@ use std::fmt::Write as _;
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 
+use super::asks::OF_RINGD;
 use super::http::{Body, Fields, Heads, Malformed, Request};
 use super::limits::{
     ANSWER_MS, HEARTBEAT_MS, IDLE_MS, MESSAGE_BYTES_MAX, PAGE_BYTES_MAX, QUESTION_BYTES_MAX,
@@ -85,6 +86,11 @@ impl Served {
                 Stage::Idle => {
                     let request = self.heads.request(&mut input).map_err(malformed)?;
                     let Some(request) = request else { return Ok(()) };
+                    if request.fields.get(OF_RINGD).is_some() {
+                        // The sender begins again, with our own protocol.
+                        self.stage = Stage::Over;
+                        return Ok(());
+                    }
                     if out.len() > PAGE_BYTES_MAX {
                         return Err(PeerError::Frame("the answers before it are not read"));
                     }

@@ -7,12 +7,14 @@ use prost::Message as _;
 use super::http::{Body, Heads};
 use super::limits::{HEAD_BYTES_MAX, MESSAGE_BYTES_MAX};
 use super::stream::{Malformed, Reader, Stream};
-use super::{Dialled, MembersQuery, Served, Told, translate};
+use super::{Dialled, Ends, MembersQuery, Served, Told, translate};
 use crate::etcd::messages::{self, RaftMessage, kind};
 use crate::membership::{Change, Cluster, Member, ProposedChange};
-use crate::node::{Class, PeerMessage, limited_change_entry};
+use crate::node::{Class, PeerMessage, SnapshotMessage, limited_change_entry};
 use crate::peer::{Arrived, Hello, PeerError, Refusal, Roster, VERSION};
-use crate::raft::{Body as Said, Entry, EntryKind, LogIndex, LogPosition, Message, NodeId, Term};
+use crate::raft::{
+    Body as Said, Entry, EntryKind, LogIndex, LogPosition, Message, NodeId, SnapshotMeta, Term,
+};
 
 const FROM: NodeId = NodeId(0xa1);
 const TO: NodeId = NodeId(0xb2);
@@ -457,6 +459,46 @@ fn an_etcd_member_is_asked_for_a_stream_and_heard_on_it() {
     }
 }
 
+/// One message for each kind of request.
+fn questions() -> Vec<PeerMessage> {
+    let meta = SnapshotMeta { position: at(9, 3), configuration: Default::default() };
+    let (term, cluster, version) = (Term(3), cluster(), "3.7.0".to_owned());
+    vec![
+        PeerMessage::LeaseRenew { context: 1, lease: 7 },
+        PeerMessage::LeaseTimeToLive { context: 1, lease: 7 },
+        PeerMessage::HashKv { context: 1, revision: 9 },
+        PeerMessage::Promote { id: 1, attempt: 1, member: FROM.0, token: "a.1".to_owned() },
+        PeerMessage::Raft(Message { from: FROM, to: TO, term, body: Said::TimeoutNow }),
+        PeerMessage::Snapshot(SnapshotMessage::OfferDatabase {
+            transfer: 1,
+            term,
+            meta,
+            length: 0,
+            cluster,
+            version,
+        }),
+    ]
+}
+
+/// A connection that waits for an answer, and its request as an etcd member would send it.
+fn request_of(message: &PeerMessage) -> (Dialled, Vec<u8>) {
+    let hello = Hello { version: VERSION, cluster: CLUSTER, from: FROM, to: TO, lane: Class::Bulk };
+    let ends = Ends { own_urls: "http://a:1".to_owned(), release: Some((3, 7)) };
+    let (mut dialled, mut request) = (Dialled::new(Class::Bulk), Vec::new());
+    dialled.asks.put(&hello, &ends, message, &mut request);
+    assert_eq!(ask(&request), (String::new(), Vec::new()), "ringd members do not speak so");
+    let mark = request.windows(7).position(|name| name == b"X-Ringd").expect("it is marked");
+    request[mark] = b'Y';
+    (dialled, request)
+}
+
+#[test]
+fn a_question_without_an_answer_does_not_block_the_next_ones_for_long() {
+    let (mut dialled, _) = request_of(&questions()[0]);
+    assert!(dialled.asks.tick(0).is_ok() && !dialled.asks.takes_more());
+    assert!(dialled.asks.tick(10_000_000).is_err());
+}
+
 /// Changed, cut and random bytes. `RINGD_FUZZ_ROUNDS` says how many.
 #[test]
 fn no_bytes_cause_a_panic() {
@@ -480,9 +522,18 @@ fn no_bytes_cause_a_panic() {
             requests.into_iter().chain(streams)
         })
         .chain([head("GET /raft/stream/msgapp/a1", ("a", "b"))])
+        .chain(questions().iter().map(|question| request_of(question).1))
+        .chain([&b"\x0a\x04\x10\x07\x18\x14"[..], br#"{"hash":7}"#, br#"[{"id":1}]"#].map(|body| {
+            let head = format!(
+                "HTTP/1.1 200 OK\r\nX-Etcd-Cluster-ID: 77\r\nContent-Length: {}\r\n\r\n",
+                body.len()
+            );
+            [head.as_bytes(), body].concat()
+        }))
         .collect();
     let cluster = cluster();
     let hello = Hello { version: VERSION, cluster: CLUSTER, from: TO, to: FROM, lane: Class::Data };
+    let questions = questions();
     for _ in 0..rounds {
         let mut bytes = samples[next(samples.len())].clone();
         for _ in 0..next(4) {
@@ -509,6 +560,16 @@ fn no_bytes_cause_a_panic() {
             &mut Vec::new(),
         );
         let mut query = MembersQuery::default();
+        let mut asking = Dialled::new(Class::Bulk);
+        asking.asks.put(
+            &hello,
+            &Ends::default(),
+            &questions[next(questions.len())],
+            &mut Vec::new(),
+        );
+        let _ = bytes
+            .chunks(piece)
+            .try_for_each(|piece| asking.asks.receive(Bytes::copy_from_slice(piece)));
         // After an error a connection is closed.
         let (mut is_served, mut is_heard, mut is_answered) = (true, true, true);
         for piece in bytes.chunks(piece).map(Bytes::copy_from_slice) {

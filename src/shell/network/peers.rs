@@ -187,6 +187,9 @@ impl Peers {
             let server = core.server().borrow();
             server.node().applier.cluster.removed().for_each(|id| self.metrics.is(id, None));
             links.set_members(members.iter().map(|(id, urls)| (*id, &urls[..])), now_us);
+            if let Some(own) = server.node().applier.cluster.member(self.own.0) {
+                links.set_own_urls(&own.peer_urls);
+            }
         }
         let minimum = core.server().borrow().node().minimum_peer_version();
         links.set_minimum(minimum, now_us);
