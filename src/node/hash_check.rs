@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use prost::Message;
 
-use super::limits::{HASH_REQUESTS_MAX, HASH_RETRY_MS, HASH_SLICE};
+use super::limits::{HASH_DOUBT_MS, HASH_REQUESTS_MAX, HASH_RETRY_MS, HASH_SLICE};
 use super::message::PeerMessage;
 use super::{Node, StopReason};
 use crate::apply::UsersValue;
@@ -248,7 +248,9 @@ impl Node {
             && round.own.compact_revision == value.compact_revision
         {
             let differs = value.hash != round.own.hash;
-            if !is_etcd || !self.foreign.is_first_doubt(from, differs) {
+            if is_etcd && self.foreign.is_first_doubt(from, differs) {
+                self.hash_check.next_ms = self.hash_check.next_ms.min(self.now_ms + HASH_DOUBT_MS);
+            } else {
                 round.answers.insert(from.0, value.hash);
             }
         }

@@ -92,6 +92,9 @@ pub const HASH_REQUESTS_MAX: usize = 4;
 /// In the comparison before it serves, a member repeats its question for a hash after so long.
 pub const HASH_RETRY_MS: u64 = 1_000;
 
+/// The comparison is repeated after so long if the hash of an etcd member differs: most compactions are over by then.
+pub const HASH_DOUBT_MS: u64 = 60_000;
+
 /// Proposals of one other member that a leader remembers, to know a doubled one: more than a member
 /// may have open (`Options::pending_max` is 10,000).
 pub const TAKEN_IDS_MAX: usize = 16_384;
