@@ -51,7 +51,7 @@ pub use level::SUPPORTED_LEVEL;
 pub use limits::{FORWARDED_BYTES_MAX, REPLAY_DIRTY_BYTES, SNAPSHOT_DIRTY_BYTES};
 pub use members::{change_entry, limited_change_entry};
 pub use message::{Class, PeerMessage, Refusal, SnapshotMessage};
-pub use peers::Late;
+pub use peers::{AppendCounts, Late};
 pub use proposals::ProposeError;
 pub use read_back::{LogRead, LogReads};
 pub use record::{ENTRY, HARD_STATE, METADATA, Metadata, SNAPSHOT};
@@ -242,6 +242,7 @@ pub struct Node {
     log_retry_ms: Option<u64>,
     /// Leases whose revocation this leader has proposed, for metrics.
     expired_leases: u64,
+    appends: AppendCounts,
 }
 
 struct InLog {
@@ -381,6 +382,7 @@ impl Node {
             publish_retry_ms: 0,
             log_retry_ms: None,
             expired_leases: 0,
+            appends: AppendCounts::default(),
         };
         if forces_new_cluster {
             node.force_new_cluster()
@@ -681,6 +683,8 @@ impl Node {
                 self.note_leadership(state);
             }
             for message in ready.messages {
+                self.appends.rejected +=
+                    u64::from(matches!(message.body, raft::Body::AppendRejected { .. }));
                 match message.body {
                     raft::Body::Snapshot { .. } => self.want_snapshot(message.to),
                     _ => self.messages.push((message.to, PeerMessage::Raft(message))),

@@ -15,6 +15,14 @@ pub(super) struct Heard {
     last_ms: u64,
 }
 
+/// Messages with log entries that leaders have sent to this member, for metrics.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct AppendCounts {
+    pub received: u64,
+    /// Entries before them were missing or different.
+    pub rejected: u64,
+}
+
 /// Why a request may have taken too long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Late {
@@ -108,6 +116,10 @@ impl Node {
         reached <= self.applier.cluster.voters().count() / 2
     }
 
+    pub fn append_counts(&self) -> AppendCounts {
+        self.appends
+    }
+
     fn handle_raft(&mut self, from: NodeId, message: raft::Message) {
         if message.from != from {
             return;
@@ -130,6 +142,7 @@ impl Node {
             // Only `snapshot` hands these to Raft, with the state that they stand for.
             return;
         }
+        self.appends.received += u64::from(matches!(message.body, Body::Append { .. }));
         if let Some(message) = self.complete(from, message) {
             self.step(message);
             self.step_early();

@@ -141,6 +141,12 @@ const VALUES: &[Value] = &[
     (Counter, "ringd_scrub_damaged_pages_total", "Damaged pages that were found.", |core| {
         core.node.scrub_counts().damaged_pages as f64
     }),
+    (Counter, "ringd_appends_received_total", "Messages with log entries from a leader.", |core| {
+        core.node.append_counts().received as f64
+    }),
+    (Counter, "ringd_appends_rejected_total", "Such messages that did not fit the log.", |core| {
+        core.node.append_counts().rejected as f64
+    }),
     (Gauge, "ringd_leases", "Leases.", |core| core.node.applier.lessor.len() as f64),
     (Gauge, "etcd_debugging_auth_revision", "The revision of users and roles.", |core| {
         core.node.applier.auth.revision() as f64
