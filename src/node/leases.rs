@@ -86,6 +86,12 @@ impl LeaseQuestions {
     pub(super) fn new(first_number: u64) -> LeaseQuestions {
         LeaseQuestions { last_number: first_number, ..LeaseQuestions::default() }
     }
+
+    /// There is a new leader: open questions go to it at once.
+    pub(super) fn hasten(&mut self) {
+        self.next_scan_ms = 0;
+        self.asked.values_mut().for_each(|asked| asked.again_ms = 0);
+    }
 }
 
 impl Node {

@@ -534,8 +534,13 @@ impl Node {
         self.retry_proposals();
         self.confirm_lease_questions();
         self.advance_raft();
+        let applied_term = self.applier.applied_term();
         // What is behind a change of the members is handed out when that is applied.
         while self.apply_committed(now_ms, output)? {
+            self.advance_raft();
+        }
+        if self.applier.applied_term() > applied_term {
+            self.retry_proposals();
             self.advance_raft();
         }
         self.receive_snapshot();
@@ -752,6 +757,8 @@ impl Node {
         if state.leader.is_some() {
             self.leadership.elected_ms = now_ms;
             self.leadership.changes += 1;
+            self.proposals.hasten();
+            self.lease_questions.hasten();
         }
     }
 

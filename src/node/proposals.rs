@@ -2,8 +2,10 @@
 //! to the outcome that this member finds when it applies the entry.
 //!
 //! A proposal that nobody can have appended — there is no leader, or the leader said no — is made
-//! again. One that was given to a leader is not: it may be in a log, and would take effect twice.
-//! If no outcome comes, its time ends here, and whoever asked does not know what became of it.
+//! again. One that was sent to a ringd leader can become an entry only in that leader's term. So it is
+//! made again, too, when an entry of a later term is applied before it. That conclusion is impossible
+//! with an etcd leader, and after this member has skipped entries by receiving a whole state. If no
+//! outcome comes, its time ends here, and the client does not know what became of it.
 //!
 //! Invariant: each open proposal is here once, with its bytes as long as it may have to be made
 //! again; their number and their bytes are bounded.
@@ -36,6 +38,8 @@ struct Open {
     is_waiting: bool,
     /// Which one is under way; a refusal of an earlier one says nothing any more.
     attempt: u64,
+    /// The only term in which this attempt can become an entry, if this member would see that entry.
+    term: Option<Term>,
     /// Kept by a member that does not lead.
     entry: Option<(EntryKind, Bytes)>,
 }
@@ -50,6 +54,8 @@ pub(super) struct Proposals {
     waiting: Vec<u64>,
     /// Not before.
     retry_ms: u64,
+    /// Attempts of terms before this one were made again.
+    checked_term: Term,
     pub(super) failed_total: u64,
 }
 
@@ -58,7 +64,15 @@ impl Proposals {
         self.bytes += entry.as_ref().map_or(0, |(_, data)| data.len());
         self.open += 1;
         let (is_closed, is_waiting, attempt) = (false, false, 0);
-        self.queue.push_back(Open { id, since_ms: now_ms, is_closed, is_waiting, attempt, entry });
+        self.queue.push_back(Open {
+            id,
+            since_ms: now_ms,
+            is_closed,
+            is_waiting,
+            attempt,
+            term: None,
+            entry,
+        });
     }
 
     fn find(&mut self, id: u64) -> Option<&mut Open> {
@@ -89,6 +103,30 @@ impl Proposals {
         self.open
     }
 
+    /// There is a new leader: waiting proposals go to it at once.
+    pub(super) fn hasten(&mut self) {
+        self.retry_ms = 0;
+    }
+
+    /// A state of another member may contain the open proposals.
+    pub(super) fn lose_track(&mut self) {
+        self.queue.iter_mut().for_each(|open| open.term = None);
+    }
+
+    /// An entry of `applied` is applied: attempts of earlier terms that are still open will never be committed.
+    fn repeat_lost(&mut self, applied: Term) {
+        if std::mem::replace(&mut self.checked_term, applied) == applied {
+            return;
+        }
+        for open in self.queue.iter_mut().filter(|open| !open.is_closed && !open.is_waiting) {
+            if open.term.is_some_and(|term| term < applied) {
+                open.is_waiting = true;
+                self.waiting.push(open.id);
+                self.retry_ms = 0;
+            }
+        }
+    }
+
     /// Ends what is older than `since_ms`.
     fn expire(&mut self, since_ms: u64) {
         let before = self.open;
@@ -113,8 +151,9 @@ pub(super) struct Forwarded {
 }
 
 /// The proposals that this member saw while it led, in any term, by the member that sent them. The
-/// network may double a message: what was appended is not taken again, and what was refused only
-/// if its sender tries again. Only the latest proposals are remembered: a connection keeps the order, so that doubles
+/// network may double a message: no attempt is taken twice. A sender makes another attempt only when it
+/// knows that the one before has failed.
+/// Only the latest proposals are remembered: a connection keeps the order, so that doubles
 /// come soon. The order of the ids does not matter: a member may begin anew with lower ones.
 #[derive(Default)]
 pub(super) struct Taken {
@@ -132,7 +171,7 @@ struct Seen {
 }
 
 struct Known {
-    /// The attempts that are of no use any more: all, or those up to this one.
+    /// The last attempt that was taken.
     attempt: u64,
     /// Its running number when it was last taken.
     number: u64,
@@ -154,7 +193,7 @@ impl Taken {
         let seen = self.by.entry(from).or_default();
         seen.last_number += 1;
         let number = seen.last_number;
-        seen.by_id.insert(id, Known { attempt: u64::MAX, number });
+        seen.by_id.insert(id, Known { attempt, number });
         seen.order.push_back((id, number));
         while seen.order.len() > TAKEN_IDS_MAX
             && let Some((oldest, number)) = seen.order.pop_front()
@@ -164,13 +203,6 @@ impl Taken {
             }
         }
         true
-    }
-
-    /// This attempt came to nothing; a later one may.
-    fn refuse(&mut self, from: NodeId, id: u64, attempt: u64) {
-        if let Some(known) = self.by.get_mut(&from).and_then(|seen| seen.by_id.get_mut(&id)) {
-            known.attempt = attempt;
-        }
     }
 
     /// Of those who are no members any more only one number stays: what they sent before counts as
@@ -271,7 +303,9 @@ impl Node {
 
     /// Gives an open proposal to the leader, or keeps it until there is one.
     fn pass_on(&mut self, id: u64) {
+        let keeps_term = self.raft.leader().is_some_and(|leader| !self.is_etcd(leader));
         let Some(open) = self.proposals.find(id) else { return };
+        open.term = keeps_term.then_some(self.raft.term());
         open.is_waiting = false;
         open.attempt += 1;
         let attempt = open.attempt;
@@ -339,18 +373,12 @@ impl Node {
             Err(Refusal::NotLeader)
         } else if !self.taken.take(from, id, attempt) {
             return;
+        } else if !is_sound {
+            Err(Refusal::Invalid)
+        } else if self.is_overrun() {
+            Err(Refusal::TooManyRequests)
         } else {
-            let result = if !is_sound {
-                Err(Refusal::Invalid)
-            } else if self.is_overrun() {
-                Err(Refusal::TooManyRequests)
-            } else {
-                self.append(kind, entry)
-            };
-            if result.is_err() {
-                self.taken.refuse(from, id, attempt);
-            }
-            result
+            self.append(kind, entry)
         };
         if let Err(refusal) = result {
             self.messages.push((from, PeerMessage::Refused { id, attempt, refusal }));
@@ -395,6 +423,7 @@ impl Node {
     pub(super) fn retry_proposals(&mut self) {
         self.proposals.expire(self.now_ms.saturating_sub(self.options.patience_ms));
         let proposals = &mut self.proposals;
+        proposals.repeat_lost(Term(self.applier.applied_term()));
         if proposals.waiting.is_empty()
             || self.raft.leader().is_none()
             || self.now_ms < proposals.retry_ms
@@ -439,14 +468,13 @@ mod tests {
         let from = NodeId(1);
         assert!(taken.take(from, 7, 1) && !taken.take(from, 7, 1));
         assert!(taken.take(from, 8, 1));
-        taken.refuse(from, 8, 1);
         assert!(!taken.take(from, 8, 1), "a late double of the refused attempt");
-        assert!(taken.take(from, 8, 2) && !taken.take(from, 8, 3));
+        assert!(taken.take(from, 8, 2) && !taken.take(from, 8, 2) && !taken.take(from, 8, 1));
         assert!(taken.take(NodeId(2), 7, 1), "another member's");
         for id in 100..100 + TAKEN_IDS_MAX as u64 {
             assert!(taken.take(from, id, 1));
         }
-        assert!(taken.take(from, 7, 2), "the member has begun anew, with lower ids");
+        assert!(taken.take(from, 7, 1), "the member has begun anew, with lower ids");
         assert!(taken.take(NodeId(2), 9, 1));
         taken.forget_strangers(|id| id == from);
         assert!(taken.by[&NodeId(2)].by_id.is_empty() && !taken.by[&from].by_id.is_empty());
@@ -459,7 +487,6 @@ mod tests {
         let mut taken = Taken::default();
         let from = NodeId(1);
         assert!(taken.take(from, 7, 1));
-        taken.refuse(from, 7, 1);
         (100..200).for_each(|id| assert!(taken.take(from, id, 1)));
         assert!(taken.take(from, 7, 2));
         // The first time is forgotten, the second is not.

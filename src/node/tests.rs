@@ -8,6 +8,7 @@ mod compaction;
 mod crashes;
 mod disasters;
 mod downgrade;
+mod failover;
 mod ids;
 mod levels;
 mod mutants;

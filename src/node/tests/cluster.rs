@@ -313,8 +313,8 @@ fn a_proposal_that_was_lost_with_its_leader_does_not_stay_for_ever() {
     let leader = net.leader();
     let follower = net.follower();
     net.isolate(leader);
-    net.put(follower, "k", "lost");
-    net.put(leader, "k", "lost as well");
+    net.put(follower, "other", "made again");
+    net.put(leader, "k", "lost");
     assert_eq!(net.node(follower).pending_proposals(), 1);
     net.run(8_000);
     for id in 1..=3 {
