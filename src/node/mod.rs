@@ -17,6 +17,7 @@ mod background;
 mod checkpoint;
 mod compactor;
 mod defrag;
+mod failover;
 mod foreign;
 mod founding;
 mod gather;
@@ -76,6 +77,7 @@ use crate::store::{self, Corruption};
 use crate::version::TooOld;
 use background::Background;
 use compactor::Compactor;
+use failover::Failover;
 use foreign::Foreign;
 use gather::Gather;
 use hash_check::HashCheck;
@@ -220,6 +222,7 @@ pub struct Node {
     now_ms: u64,
     next_tick_ms: u64,
     leadership: Leadership,
+    failover: Option<Failover>,
     /// States on their way to other members, and one on its way here.
     lease_questions: LeaseQuestions,
     hash_check: HashCheck,
@@ -368,6 +371,7 @@ impl Node {
             foreign: Foreign::default(),
             now_ms,
             leadership: Leadership { since_ms: now_ms, ..Leadership::default() },
+            failover: None,
             lease_questions,
             hash_check,
             upkeep: Upkeep::default(),
@@ -516,6 +520,7 @@ impl Node {
     pub fn begin_turn(&mut self, now_ms: u64, messages: &mut Vec<(NodeId, PeerMessage)>) {
         self.now_ms = self.now_ms.max(now_ms);
         self.tick(now_ms);
+        self.continue_failover();
         self.advance_raft();
         messages.append(&mut self.messages);
     }
@@ -568,7 +573,8 @@ impl Node {
         let mut deadline = self.next_tick_ms.min(self.background_deadline(now_ms));
         // Others only watch their leases: they would look for ever at one that has expired.
         let leases = self.applier.lessor.next_deadline().filter(|_| self.may_expire_leases());
-        for other in [self.compactor.next_deadline(), leases, self.log_retry_ms] {
+        let campaign = self.failover.as_ref().map(|failover| failover.campaign_ms);
+        for other in [self.compactor.next_deadline(), leases, self.log_retry_ms, campaign] {
             deadline = deadline.min(other.unwrap_or(u64::MAX));
         }
         deadline

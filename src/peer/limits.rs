@@ -30,8 +30,8 @@ const _: () = assert!(QUEUE_BYTES_MAX > FORWARDED_BYTES_MAX);
 pub const PONGS_BYTES_MAX: usize = 4 << 10;
 
 /// A pause between two attempts to connect: at first, and at most. An attempt costs a SYN; an
-/// election timeout must not pass between two of them.
-pub const RETRY_MIN_MS: u64 = 50;
+/// election timeout must not pass between two of them. The first attempts show whether a leader has ended.
+pub const RETRY_MIN_MS: u64 = 10;
 pub const RETRY_MAX_MS: u64 = 800;
 
 /// How long a connection may take to be made and greeted. A lost SYN is sent again after a second

@@ -59,6 +59,8 @@ struct Link {
     lanes: [(Lane, u64); 3],
     /// Which address each lane tries.
     choices: [u64; 3],
+    /// The URL at which the member has answered last.
+    reached: Option<String>,
     complain_us: u64,
 }
 
@@ -155,7 +157,7 @@ impl Links {
         let Identity { cluster, member: from } = self.own;
         let hello = |lane| Hello { version: VERSION, cluster, from, to, lane };
         let lanes = LANES.map(|lane| (Lane::new(hello(lane), now_us), 0));
-        Link { urls: urls.to_vec(), lanes, choices: [0; 3], complain_us: 0 }
+        Link { urls: urls.to_vec(), lanes, choices: [0; 3], reached: None, complain_us: 0 }
     }
 
     /// Whether messages of `class` for `to` can be sent at once.
@@ -295,6 +297,16 @@ impl Links {
         }
     }
 
+    /// The host of a member has refused a connection. Returns whether that shows the end of its process: this member
+    /// was connected at the same address before, and has no connection there any more.
+    pub fn refused(&mut self, dial: &Dial, now_us: u64) -> bool {
+        self.failed(dial.id, "connection refused", now_us);
+        self.links.get(&dial.id.member).is_some_and(|link| {
+            let is_up = link.lanes.iter().any(|(lane, _)| matches!(lane.state(), State::Up { .. }));
+            !is_up && link.reached.as_ref() == Some(&dial.url)
+        })
+    }
+
     /// Bytes of the other end, whose messages go to `into`. Gives the round trip of a ping, in microseconds. After an
     /// error the connection is to be closed.
     pub fn receive(
@@ -322,6 +334,10 @@ impl Links {
         }
         match &received {
             Ok(_) if is_up && !was_up => {
+                if let Some(link) = self.links.get_mut(&id.member) {
+                    let choice = link.choices[id.lane as usize] as usize;
+                    link.reached = link.urls.get(choice % link.urls.len().max(1)).cloned();
+                }
                 self.events.push(Event::Active { member: id.member, lane: id.lane });
             }
             Ok(_) => {}

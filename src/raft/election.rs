@@ -31,6 +31,35 @@ impl Raft {
         self.campaign_if_wanted();
     }
 
+    /// The leader is known to have ended: this follower helps to elect another one without waiting.
+    pub fn forget_leader(&mut self) {
+        if self.role == Role::Follower {
+            self.leader = None;
+            self.lose_reads();
+        }
+    }
+
+    /// Campaigns to succeed the leader of `ended`, unless that would disturb an election which may still succeed. The
+    /// election timeout keeps running.
+    pub fn campaign_after(&mut self, ended: Term) {
+        let may_succeed = match self.role {
+            Role::Follower => self.term > ended && self.vote.is_some_and(|id| id != self.config.id),
+            Role::PreCandidate => false,
+            Role::Candidate => self.votes.iter().all(|(_, granted)| *granted),
+            Role::Leader => true,
+        };
+        if !may_succeed && self.leader.is_none() && self.is_promotable() {
+            let timer = (self.election_elapsed, self.election_timeout);
+            self.start_campaign();
+            (self.election_elapsed, self.election_timeout) = timer;
+        }
+    }
+
+    /// A number from the sequence that keeps the campaigns of members apart.
+    pub fn random_below(&mut self, bound: u64) -> u64 {
+        self.random.below(bound)
+    }
+
     pub(super) fn campaign_if_wanted(&mut self) {
         if self.is_campaign_wanted && self.role != Role::Leader && self.is_promotable() {
             self.start_campaign();

@@ -424,7 +424,7 @@ impl Core {
             return Err(error::INVALID_CLIENT_API_VERSION);
         }
         let wants_leader = fields.has_leader == Some(&b"true"[..]);
-        if wants_leader && self.node.raft().leader().is_none() {
+        if wants_leader && !self.node.expects_leader() {
             return Err(error::NO_LEADER);
         }
         let wait_ms = match known.kind {

@@ -559,6 +559,11 @@ impl Server {
         self.core.node.set_linked(id, is_linked);
     }
 
+    /// All connections with a member are closed, and its host refuses new ones.
+    pub fn has_ended(&mut self, id: NodeId, now_ms: u64) {
+        self.core.node.has_ended(id, now_ms);
+    }
+
     /// No connection could be made to a member.
     pub fn cannot_reach(&mut self, id: NodeId) {
         self.core.node.cannot_reach(id);

@@ -124,6 +124,13 @@ impl World {
             return false;
         }
         self.stop(id);
+        // Otherwise the whole machine is down, and says nothing.
+        if self.nemesis.one_in(2) {
+            for other in self.member_ids().into_iter().filter(|other| *other != id) {
+                let at_us = self.now_us + self.nemesis.around(30_000);
+                self.plan(at_us, other, Event::Ended(id));
+            }
+        }
         let down_us = self.nemesis.around(self.odds.down_us);
         self.plan(self.now_us + down_us, id, Event::Start);
         true

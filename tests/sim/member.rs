@@ -27,6 +27,8 @@ const CLUSTER: u64 = 0xc1;
 /// What has reached a process and waits for its turn.
 pub enum Input {
     Message(u64, PeerMessage),
+    /// The host of this other member refuses connections.
+    Ended(u64),
     Client(Conn, Ask),
     Arrived(Conn),
     LogDone(wal::OpId),

@@ -37,6 +37,8 @@ pub enum Event {
     SnapshotDone(u64, SnapshotOp),
     /// From whom, and to which start of the receiver's process.
     Deliver(u64, u64, PeerMessage),
+    /// The member notices that the process of this other one has ended. It may run again by then.
+    Ended(u64),
     Ask(Conn, Ask),
     Arrived(Conn),
     Start,
@@ -218,6 +220,7 @@ impl World {
             Event::SnapshotDone(incarnation, op) => self.snapshot_done(whose, incarnation, op),
             Event::Deliver(from, start, message) => self.deliver(whose, from, start, message),
             Event::Ask(conn, ask) => self.be_asked(whose, conn, ask),
+            Event::Ended(other) => self.input(whose, Input::Ended(other)),
             Event::Arrived(conn) => self.input(whose, Input::Arrived(conn)),
             Event::Start => self.start(whose),
             Event::Say(conn, say) => self.hear(whose, conn, say),
@@ -362,6 +365,7 @@ impl World {
                     process.front.hear(&mut process.node, conn, ask);
                     self.client_proposals.extend(process.front.proposed.drain(..));
                 }
+                Input::Ended(other) => process.node.has_ended(NodeId(other), now_ms),
                 Input::Arrived(conn) => process.front.arrived(conn),
                 Input::LogDone(op) => {
                     let log_us = if self.odds.holds_writes { now_us } else { u64::MAX };

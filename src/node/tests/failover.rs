@@ -1,6 +1,7 @@
 //! The leader ends: how soon there is another one, and what becomes of the requests that were on their way to it.
 
 use super::cluster::Net;
+use crate::raft::NodeId;
 
 fn revision(net: &mut Net, id: u64) -> i64 {
     net.node(id).applier.mvcc.current_revision()
@@ -29,7 +30,7 @@ fn a_write_is_not_made_again_if_a_received_state_may_contain_it() {
     net.put(follower, "k", "new");
     net.step();
     net.isolate(follower);
-    net.node(leader).transfer_leadership(crate::raft::NodeId(third)).unwrap();
+    net.node(leader).transfer_leadership(NodeId(third)).unwrap();
     net.until("another leader", |net| net.find_leader() == Some(third));
     (0..20).for_each(|_| {
         (0..50).for_each(|_| _ = net.put(third, "k", "newer"));
@@ -40,4 +41,39 @@ fn a_write_is_not_made_again_if_a_received_state_may_contain_it() {
     assert_eq!(net.node(follower).pending_proposals(), 1);
     net.run(8_000);
     assert_eq!(net.bed(follower).get("k", 0).as_deref(), Some("newer"));
+}
+
+fn report_end(net: &mut Net, to: u64, of: u64) {
+    let now_ms = net.node(to).now_ms();
+    net.node(to).has_ended(NodeId(of), now_ms);
+}
+
+/// Each message and each log write takes 10 ms here, and the election timeout is 1,000 ms.
+#[test]
+fn a_leader_that_has_ended_is_replaced_before_the_election_timeout() {
+    for (count, apart_ms) in [3, 5].into_iter().flat_map(|n| [0, 10, 20, 30].map(|ms| (n, ms))) {
+        let mut net = Net::of(count);
+        let leader = net.leader();
+        net.run(500);
+        net.stop(leader);
+        // In this order their campaigns collide.
+        for id in (1..=count).rev().filter(|id| *id != leader) {
+            report_end(&mut net, id, leader);
+            net.run(apart_ms);
+        }
+        net.run(700);
+        assert!(net.find_leader().is_some(), "{count} members, told {apart_ms} ms apart");
+    }
+}
+
+#[test]
+fn wrong_reports_to_a_minority_cause_no_election() {
+    let (mut net, leader, follower) = Net::with_value("k", "v");
+    let term = net.node(leader).raft().term();
+    for round in 0..100 {
+        report_end(&mut net, follower, leader);
+        net.run(round % 20 * 10);
+    }
+    net.put_now(follower, "k", "new");
+    assert_eq!((net.leader(), net.node(follower).raft().term()), (leader, term));
 }

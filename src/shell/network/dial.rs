@@ -97,39 +97,33 @@ impl Dialler {
         url: &str,
         choice: u64,
         timeout: Duration,
-    ) -> Result<(Socket, Option<Session>), String> {
-        let url = Url::parse(url)?;
+    ) -> io::Result<(Socket, Option<Session>)> {
+        let url = Url::parse(url).map_err(io::Error::other)?;
         let socket = Socket::new(self.connect_plain(&url, choice, timeout).await?);
         let session = match url.is_tls() {
-            true => Some(tls::dial(core, &socket, url.host()).await?),
+            true => Some(tls::dial(core, &socket, url.host()).await.map_err(io::Error::other)?),
             false => None,
         };
         Ok((socket, session))
     }
 
-    async fn connect_plain(
-        &self,
-        url: &Url,
-        choice: u64,
-        timeout: Duration,
-    ) -> Result<Stream, String> {
+    async fn connect_plain(&self, url: &Url, choice: u64, timeout: Duration) -> io::Result<Stream> {
         match &url.address {
             Address::Tcp { host, port } => {
                 let addresses = match host.parse::<IpAddr>() {
                     Ok(ip) => vec![SocketAddr::new(ip, *port)],
-                    Err(_) => self.look_up(host, *port).await?,
+                    Err(_) => self.look_up(host, *port).await.map_err(io::Error::other)?,
                 };
                 let at = choice as usize % addresses.len().max(1);
-                let address = addresses.get(at).ok_or("the name has no address")?;
+                let address =
+                    addresses.get(at).ok_or_else(|| io::Error::other("the name has no address"))?;
                 let stream = connect_from(self.local, *address, timeout).await;
                 if stream.is_err() {
                     self.names.borrow_mut().doubt(host, *port, &addresses);
                 }
-                stream.map_err(|error| error.to_string())
+                stream
             }
-            Address::Unix { path } => {
-                connect_unix(path).and_then(Stream::new).map_err(|error| error.to_string())
-            }
+            Address::Unix { path } => connect_unix(path).and_then(Stream::new),
         }
     }
 

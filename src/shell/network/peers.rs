@@ -170,6 +170,12 @@ impl Peers {
         self.accepted.borrow().values().find(leads_there).cloned()
     }
 
+    fn is_dialled_by(&self, member: NodeId) -> bool {
+        let accepted = self.accepted.borrow();
+        let mut inbound = accepted.values().filter_map(|peer| peer.inbound());
+        inbound.any(|inbound| inbound.borrow().sender() == Some(member))
+    }
+
     /// Has an accepted connection flushed soon.
     fn answer(&self, peer: Rc<Peer>) {
         let mut answering = self.answering.borrow_mut();
@@ -649,8 +655,8 @@ impl Peer {
 async fn connect(core: Rc<Core>, dial: Dial) {
     let timeout = Duration::from_millis(GREETING_TIMEOUT_MS);
     let peers = core.peers();
-    let Dial { id, url, choice } = dial;
-    let made = peers.dialler.connect(&core, &url, choice, timeout).await;
+    let id = dial.id;
+    let made = peers.dialler.connect(&core, &dial.url, dial.choice, timeout).await;
     let now_us = core.clock().now_us();
     match made {
         Ok((socket, session)) => {
@@ -660,7 +666,12 @@ async fn connect(core: Rc<Core>, dial: Dial) {
                 runtime::spawn(read_all(core.clone(), peer)).detach();
             }
         }
-        Err(error) => peers.links.borrow_mut().failed(id, &error, now_us),
+        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
+            if peers.links.borrow_mut().refused(&dial, now_us) && !peers.is_dialled_by(id.member) {
+                core.server().borrow_mut().has_ended(id.member, core.clock().now_ms());
+            }
+        }
+        Err(error) => peers.links.borrow_mut().failed(id, &error.to_string(), now_us),
     }
     core.wake();
 }

@@ -1,0 +1,61 @@
+//! An election without the usual wait, when the transport has seen that the leader's process has ended.
+//!
+//! The member stops following, so it grants votes, and campaigns itself. Campaigns begin with a pre-vote, which members
+//! that still hear the leader ignore: a wrong report to a minority changes nothing. Voters begin in the order of their
+//! IDs, so that they rarely split the vote. They try again after short random pauses, because the others may notice a
+//! little later. After one election timeout only the usual rules apply.
+
+use super::Node;
+use crate::raft::{NodeId, Term};
+
+/// Campaigns of two members are this part of a heartbeat interval apart: 20 ms by default, which is enough for two round
+/// trips and two log writes.
+const STEPS_PER_HEARTBEAT: u64 = 5;
+
+pub(super) struct Failover {
+    /// The term of the leader that has ended.
+    term: Term,
+    pub(super) campaign_ms: u64,
+    until_ms: u64,
+}
+
+impl Node {
+    /// All connections with a member are closed, and its host refuses new ones.
+    pub fn has_ended(&mut self, id: NodeId, now_ms: u64) {
+        let own = self.raft.id();
+        if id == own || self.raft.leader() != Some(id) {
+            return;
+        }
+        tracing::info!(
+            peer_id = format!("{:x}", id.0),
+            "the leader has ended; electing another one"
+        );
+        self.raft.forget_leader();
+        let voters = self.applier.cluster.voters();
+        let rank = voters.filter(|voter| voter.id != id.0 && voter.id < own.0).count() as u64;
+        self.failover = Some(Failover {
+            term: self.raft.term(),
+            campaign_ms: now_ms + rank * self.failover_step_ms(),
+            until_ms: now_ms + self.options.election_ms,
+        });
+    }
+
+    /// Whether there is a leader, or the last one has ended less than an election timeout ago.
+    pub fn expects_leader(&self) -> bool {
+        self.raft.leader().is_some() || self.failover.is_some()
+    }
+
+    pub(super) fn continue_failover(&mut self) {
+        let (now_ms, step_ms) = (self.now_ms, self.failover_step_ms());
+        self.failover
+            .take_if(|failover| self.raft.leader().is_some() || failover.until_ms <= now_ms);
+        if let Some(failover) = self.failover.as_mut().filter(|it| it.campaign_ms <= now_ms) {
+            failover.campaign_ms = now_ms + step_ms + self.raft.random_below(3 * step_ms);
+            self.raft.campaign_after(failover.term);
+        }
+    }
+
+    fn failover_step_ms(&self) -> u64 {
+        self.options.heartbeat_ms.div_ceil(STEPS_PER_HEARTBEAT)
+    }
+}
