@@ -25,6 +25,7 @@ mod hash_check;
 mod leases;
 mod level;
 mod limits;
+mod log;
 mod members;
 mod message;
 mod peers;
@@ -70,8 +71,7 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};
 use crate::raft::{
-    self, Entry, EntryKind, HardState, LogIndex, NodeId, Persist, Raft, Role, SoftState, StepError,
-    Term, Token,
+    self, Entry, EntryKind, LogIndex, NodeId, Raft, Role, SoftState, StepError, Term,
 };
 use crate::store::{self, Corruption};
 use crate::version::TooOld;
@@ -84,8 +84,8 @@ use hash_check::HashCheck;
 use leases::LeaseQuestions;
 use limits::{
     APPLY_BYTES_MAX, APPLY_ENTRIES_MAX, CLEARLY_FASTER, LEASE_REVOKES_PER_TURN, LOG_KEPT_BYTES_MAX,
-    LOG_RETRY_MS,
 };
+use log::InLog;
 use peers::Heard;
 use proposals::{Proposals, Taken};
 use read_back::ReadBack;
@@ -246,13 +246,6 @@ pub struct Node {
     /// Leases whose revocation this leader has proposed, for metrics.
     expired_leases: u64,
     appends: AppendCounts,
-}
-
-struct InLog {
-    batch: wal::BatchSeq,
-    token: Token,
-    /// The commit index that is durable with it.
-    commit: LogIndex,
 }
 
 /// Who led when, for operators and for the errors of requests that took too long.
@@ -707,46 +700,6 @@ impl Node {
         }
     }
 
-    /// Writes into the log what Raft wants persisted, and tells it when that is durable.
-    fn write_persist(&mut self, persist: Persist) {
-        let mut batch = None;
-        if let Some(snapshot) = &persist.snapshot {
-            let bytes = record::encode_snapshot(snapshot.position);
-            batch = Some(self.log.append(SNAPSHOT, 0, &[&bytes]));
-        }
-        // The state goes first: what follows may end up in a later batch, or be torn off by a crash, and an
-        // entry must not be durable without its term.
-        if let Some(state) = &persist.hard_state {
-            batch = Some(self.write_hard_state(state));
-        }
-        for entry in &persist.entries {
-            let head = record::entry_head(entry);
-            batch = Some(self.log.append(ENTRY, entry.index.0, &[&head, &entry.data]));
-        }
-        if let Some(state) = &persist.hard_state_behind {
-            batch = Some(self.write_hard_state(state));
-        }
-        match batch {
-            Some(_) if mutants::is_on(Mutant::DurableBeforeWritten) => {
-                self.raft.persisted(persist.token);
-            }
-            Some(batch) => self.in_log.push_back(InLog {
-                batch,
-                token: persist.token,
-                commit: self.written_commit,
-            }),
-            None => self.raft.persisted(persist.token),
-        }
-    }
-
-    fn write_hard_state(&mut self, state: &HardState) -> wal::BatchSeq {
-        let bytes = record::encode_hard_state(state);
-        let batch = self.log.append(HARD_STATE, 0, &[&bytes]);
-        self.log.set_preamble(HARD_STATE, 0, &bytes);
-        self.written_commit = state.commit;
-        batch
-    }
-
     fn note_leadership(&mut self, state: SoftState) {
         let now_ms = self.now_ms;
         if state.role == Role::Leader && self.leadership.led_term != state.term {
@@ -818,25 +771,6 @@ impl Node {
         self.background.checkpoint.holds_replay(&self.applier.store)
     }
 
-    /// Forgets applied entries that no follower is likely to want. One that does gets a snapshot.
-    fn compact_log(&mut self) {
-        let applied = self.applier.applied_index();
-        let start = self.raft.start_index().0;
-        let catch_up = self.options.catch_up_entries;
-        let until = if self.raft.configuration().is_sole_voter(self.raft.id())
-            && self.applier.cluster.members().len() == 1
-        {
-            applied
-        } else if self.raft.log_bytes() > LOG_KEPT_BYTES_MAX {
-            start + (applied - start).div_ceil(2)
-        } else if applied - start > self.options.snapshot_count + catch_up {
-            applied - catch_up
-        } else {
-            return;
-        };
-        self.raft.compact(LogIndex(until));
-    }
-
     fn serve_reads(&mut self, output: &mut Output) {
         for read in std::mem::take(&mut self.lost_reads) {
             if !self.lease_read_done(read, false) {
@@ -854,52 +788,6 @@ impl Node {
     /// Entries that `turn` will apply.
     pub fn unapplied(&self) -> usize {
         self.committed.len()
-    }
-
-    /// The next operation of the log. None while a write is held back for more to be part of it:
-    /// `answers_sent` says for how long. At `u64::MAX` nothing is held back.
-    pub fn next_log_op(&mut self, now_us: u64) -> Option<(wal::OpId, wal::Op)> {
-        if self.log_write.is_none() && !self.gather.may_begin(self.unanswered(), now_us) {
-            return None;
-        }
-        let (id, op) = self.log.next_op()?;
-        if matches!(op, wal::Op::Write { .. }) {
-            self.log_write = Some((id, now_us));
-        }
-        Some((id, op))
-    }
-
-    /// The proposals that stay open in this turn. In a cluster the answers of a turn are those of an
-    /// earlier write than the one that is just done, so that they do not count.
-    fn unanswered(&self) -> usize {
-        let is_alone = self.raft.configuration().is_sole_voter(self.raft.id());
-        let answered = if is_alone { self.committed.len() } else { 0 };
-        self.proposals.len().saturating_sub(answered)
-    }
-
-    /// What was answered is on its way to who asked. Returns in how many microseconds the next write of
-    /// the log begins at the latest, if it is held back.
-    pub fn answers_sent(&mut self, now_us: u64) -> Option<u64> {
-        self.gather.answered(now_us)
-    }
-
-    pub fn log_op_done(&mut self, op: wal::OpId, now_us: u64) {
-        if let Some((_, began_us)) = self.log_write.take_if(|(id, _)| *id == op) {
-            let took_us = now_us.saturating_sub(began_us);
-            self.gather.written(took_us, self.proposals.len(), now_us);
-        }
-        let Some(durable) = self.log.op_done(op) else { return };
-        while let Some(written) = self.in_log.pop_front_if(|first| first.batch <= durable) {
-            self.durable_commit = written.commit;
-            self.raft.persisted(written.token);
-        }
-    }
-
-    /// The disk has no room for another segment of the log.
-    pub fn log_no_space(&mut self, op: wal::OpId) {
-        self.log.no_space(op);
-        self.log_retry_ms = Some(self.now_ms + LOG_RETRY_MS);
-        self.make_room();
     }
 
     /// The disk is full. Only if nothing can be spared, it is the cluster's business.
