@@ -15,7 +15,7 @@ use crate::node::limited_change_entry;
 use crate::proto::membershippb::{
     Attributes, ClusterMemberAttrSetRequest, ClusterVersionSetRequest,
 };
-use crate::raft::{ConfChange, Entry, EntryKind, LogIndex, Term};
+use crate::raft::{ChangeStep, ConfChange, Entry, EntryKind, LogIndex, Term};
 
 const NORMAL: i32 = 0;
 const CONF_CHANGE: i32 = 1;
@@ -214,13 +214,15 @@ pub fn give_back(entry: &Entry) -> Result<messages::Entry, Unreadable> {
         EntryKind::ConfChange => {
             let change = ConfChange::decode(&entry.data).map_err(|_| Unreadable)?;
             let proposed = ProposedChange::decode(&change.context).ok_or(Unreadable)?;
-            (CONF_CHANGE, Some(change_of(proposed).encode_to_vec().into()))
+            let is_learner = matches!(change.steps[..], [ChangeStep::AddLearner(_)]);
+            (CONF_CHANGE, Some(change_of(proposed, is_learner).encode_to_vec().into()))
         }
     };
     Ok(messages::Entry { kind, term: entry.term.0, index: entry.index.0, data })
 }
 
-fn change_of(proposed: ProposedChange) -> messages::ConfChange {
+/// `is_learner`: what the member is after the change. Without it, an update makes etcd up to 3.6 list a learner as a voter.
+fn change_of(proposed: ProposedChange, is_learner: bool) -> messages::ConfChange {
     let ProposedChange { proposal: id, change } = proposed;
     let (kind, member, is_promote) = match change {
         Change::Add(member) if member.is_learner => (ADD_LEARNER, member, false),
@@ -230,7 +232,7 @@ fn change_of(proposed: ProposedChange) -> messages::ConfChange {
             return messages::ConfChange { id, kind: REMOVE_NODE, node_id, context: None };
         }
         Change::UpdatePeerUrls { id, peer_urls } => {
-            (UPDATE_NODE, Member { id, peer_urls, ..Member::default() }, false)
+            (UPDATE_NODE, Member { id, peer_urls, is_learner, ..Member::default() }, false)
         }
     };
     let node_id = member.id;

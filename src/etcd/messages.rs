@@ -180,7 +180,7 @@ pub struct LeaseState {
 /// What questions and answers about the time that a lease has are wrapped in.
 #[derive(Clone, PartialEq, Message)]
 pub struct LeaseInternal {
-    #[prost(bytes = "bytes", tag = "1")]
+    #[prost(bytes = "bytes", required, tag = "1")]
     pub inner: Bytes,
 }
 

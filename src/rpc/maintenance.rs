@@ -209,6 +209,10 @@ impl Core {
         let request: AlarmRequest = attempt!(decode(message.clone()));
         // An unknown action counts as a question. As an entry, it would end etcd members.
         if request.action() != AlarmAction::Get {
+            if self.node.etcd_members() > 0 && AlarmType::try_from(request.alarm).is_err() {
+                // It would end members of etcd 3.5.
+                return RpcError::new(Code::InvalidArgument, "unknown alarm type").into();
+            }
             return self.propose(caller, Kind::Alarm, &message, Then::Reply);
         }
         self.read_later(Read::Alarms(caller, request.alarm))
