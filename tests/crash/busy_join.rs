@@ -60,13 +60,6 @@ impl Drop for Load {
     }
 }
 
-/// The sum of a counter over its labels.
-fn counted(cluster: &Cluster, at: usize, name: &str) -> f64 {
-    let text = cluster.metrics(at);
-    let values = text.lines().filter(|line| line.starts_with(name));
-    values.filter_map(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok()).sum()
-}
-
 fn get(address: SocketAddr, path: &str) -> Option<String> {
     let mut tcp = TcpStream::connect(address).ok()?;
     tcp.set_read_timeout(Some(PATIENCE)).ok()?;
@@ -149,7 +142,7 @@ fn a_member_joins_a_busy_cluster_with_one_transfer_and_no_write_fails() {
         let report = load.stop();
 
         let transfers: f64 =
-            (0..3).map(|at| counted(&cluster, at, "etcd_network_snapshot_send_success{")).sum();
+            (0..3).map(|at| cluster.counted(at, "etcd_network_snapshot_send_success{")).sum();
         assert_eq!(transfers, 1.0, "one transfer is enough");
         // On a busy machine the load may not send all that it should. That says nothing of the cluster.
         for name in ["failed", "connections_lost"] {

@@ -41,6 +41,8 @@ pub struct Member {
     pub own_data_dir: Option<PathBuf>,
     /// In place of the one under test: an earlier release.
     pub own_binary: Option<PathBuf>,
+    /// In addition to the flags of all members.
+    pub own_args: Vec<String>,
     /// A network namespace that its process runs in.
     namespace: Option<String>,
     starts: usize,
@@ -131,6 +133,7 @@ impl Cluster {
             state: "new",
             own_data_dir: None,
             own_binary: None,
+            own_args: Vec::new(),
             namespace: None,
             starts: 0,
             running: None,
@@ -176,7 +179,8 @@ impl Cluster {
             .arg(format!("--initial-cluster={}", member.initial_cluster))
             .arg(format!("--initial-cluster-token={}", self.token))
             .arg(format!("--initial-cluster-state={}", member.state))
-            .args(&self.args);
+            .args(&self.args)
+            .args(&member.own_args);
         // Members of one cluster differ, and each changes with its starts.
         choose_io(&mut command, at + member.starts);
         command
@@ -294,11 +298,60 @@ impl Cluster {
         let addr = self.members[at].client;
         let mut tcp = std::net::TcpStream::connect(addr).expect("a connection");
         tcp.set_read_timeout(Some(PATIENCE)).expect("a timeout");
-        write!(tcp, "GET /metrics HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n")
+        write!(tcp, "GET /metrics HTTP/1.0\r\nHost: {addr}\r\nConnection: close\r\n\r\n")
             .expect("a request is sent");
         let mut answer = String::new();
         tcp.read_to_string(&mut answer).expect("an answer");
         answer
+    }
+
+    /// The sum of the metrics whose lines begin with `name`.
+    pub fn counted(&self, at: usize, name: &str) -> f64 {
+        let text = self.metrics(at);
+        let values = text.lines().filter(|line| line.starts_with(name));
+        values.filter_map(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok()).sum()
+    }
+
+    /// The places of the members that run.
+    pub fn running(&self) -> Vec<usize> {
+        (0..self.members.len()).filter(|at| self.runs(*at)).collect()
+    }
+
+    /// All running members have the same history up to the leader's revision.
+    pub async fn expect_equal_hashes(&self) {
+        let compared = async {
+            loop {
+                // Hashes with different bounds of compaction say nothing.
+                if let Some(hashes) = self.hashes().await
+                    && hashes.iter().all(|(compacted, _)| *compacted == hashes[0].0)
+                {
+                    return hashes;
+                }
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        let hashes = tokio::time::timeout(PATIENCE, compared).await.expect("all members answer");
+        assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
+    }
+
+    /// The bound of compaction and the hash of each running member, if all of them answer.
+    async fn hashes(&self) -> Option<Vec<(i64, u32)>> {
+        let revision = self.status(self.leader().await).await?.header?.revision;
+        let mut hashes = Vec::new();
+        for at in self.running() {
+            let client = Client::try_connect(self.members[at].client).await.ok()?;
+            let request = pb::HashKvRequest { revision };
+            let reply = loop {
+                let reply = client.call("/etcdserverpb.Maintenance/HashKV", &request).await;
+                if !reply.text().contains("future revision") {
+                    break reply;
+                }
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            };
+            let answer: pb::HashKvResponse = (reply.code() == 0).then(|| reply.message())?;
+            hashes.push((answer.compact_revision, answer.hash));
+        }
+        Some(hashes)
     }
 
     pub async fn id(&self, at: usize) -> u64 {

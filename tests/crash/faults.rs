@@ -9,6 +9,7 @@ use ringd::proto::etcdserverpb as pb;
 
 use crate::client::Client;
 use crate::cluster::Cluster;
+use crate::ports::free_ports;
 use crate::proxy::Condition;
 use crate::rng::Rng;
 use crate::traffic::Traffic;
@@ -20,8 +21,7 @@ const ARGS: &[&str] = &["--heartbeat-interval=100", "--election-timeout=1000"];
 
 /// Until a write is accepted again by one of the members, tried often. The key is none of the traffic's, which alone
 /// makes revisions: so the probe compares with a version that no key has, and writes nothing.
-async fn until_writable(cluster: &Cluster) -> Duration {
-    let started = Instant::now();
+async fn until_writable(cluster: &Cluster) {
     loop {
         for at in (0..cluster.members.len()).filter(|at| cluster.runs(*at)) {
             let probe = async {
@@ -44,7 +44,7 @@ async fn until_writable(cluster: &Cluster) -> Duration {
             };
             let probe = tokio::time::timeout(Duration::from_millis(300), probe).await;
             if matches!(probe, Ok(Some(()))) {
-                return started.elapsed();
+                return;
             }
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -54,19 +54,28 @@ async fn until_writable(cluster: &Cluster) -> Duration {
 #[test]
 fn killing_the_leader_under_load_loses_nothing_that_was_acknowledged() {
     let rounds = rounds("RINGD_CLUSTER_KILLS", 3);
-    let mut cluster = Cluster::start(3, ARGS);
+    // Without proxies, which would accept connections for a member that has ended.
+    let mut cluster = Cluster::stopped_at(&[(); 3].map(|()| free_ports()), ARGS);
+    (0..3).for_each(|at| cluster.launch(at));
+    (0..3).for_each(|at| cluster.wait_ready(at));
     block_on(async {
         let traffic = Traffic::start(cluster.endpoints(), 1);
+        traffic.shared().patience_ms.store(20_000, Ordering::Relaxed);
         let mut pauses_ms = Vec::new();
         for _ in 0..rounds {
             traffic.progress(200).await;
             let leader = cluster.leader().await;
+            let killed = Instant::now();
             cluster.kill(leader);
-            pauses_ms.push(until_writable(&cluster).await.as_millis() as u64);
+            until_writable(&cluster).await;
+            pauses_ms.push(killed.elapsed().as_millis() as u64);
             traffic.progress(100).await;
             cluster.run(leader);
         }
         let shared = traffic.shared();
+        assert_eq!(*shared.errors.lock().expect("no poison"), [""; 0], "errors of live members");
+        let noticed = |at| cluster.log(at).iter().any(|line| line.contains("the leader has ended"));
+        assert!((0..3).any(noticed), "the members have waited for the election timeout");
         let figures = (
             shared.acknowledged.load(Ordering::Relaxed),
             shared.reads.load(Ordering::Relaxed),
@@ -76,7 +85,7 @@ fn killing_the_leader_under_load_loses_nothing_that_was_acknowledged() {
         pauses_ms.sort_unstable();
         let (median, worst) = (pauses_ms[pauses_ms.len() / 2], pauses_ms[pauses_ms.len() - 1]);
         println!(
-            "{rounds} leaders killed: {} writes acknowledged, {} reads, {} calls failed, {} revisions watched; \
+            "{rounds} leaders killed: {} writes acknowledged, {} reads, {} calls to killed members failed, {} revisions watched;\n\
              writable again after {median} ms (median), {worst} ms (worst); election timeout {ELECTION_MS} ms",
             figures.0,
             figures.1,

@@ -114,6 +114,12 @@ impl History {
     /// The watcher checks that revisions have no gap as it takes them; here they are held against
     /// the answers.
     fn watch(&self) -> Option<String> {
+        let mut seen: BTreeMap<u64, i64> = BTreeMap::new();
+        for (revision, (_, value)) in self.watched.iter().filter(|(_, (_, value))| *value != 0) {
+            if let Some(other) = seen.insert(*value, *revision) {
+                return Some(format!("value {value} was applied at {other} and at {revision}"));
+            }
+        }
         let last = self.watched.last_key_value().map_or(0, |(revision, _)| *revision);
         for op in self.ops.iter().filter(|op| op.is_put && op.revision <= last) {
             if self.watched.get(&op.revision) != Some(&(op.key, op.value)) {
@@ -176,5 +182,8 @@ mod planted {
         let mut lost = history(vec![put(0, 10, 1, 2)]);
         lost.watched = [(3, (1, 2))].into();
         assert!(lost.complaint().is_some(), "lost");
+        let mut twice = history(vec![put(0, 10, 1, 2)]);
+        twice.watched = [(2, (1, 1)), (3, (1, 1))].into();
+        assert!(twice.complaint().is_some(), "applied twice");
     }
 }

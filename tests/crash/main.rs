@@ -12,11 +12,22 @@ mod busy_join;
 mod client;
 mod clients;
 mod cluster;
+/// The generator of the differential test.
+#[allow(dead_code)]
+#[path = "../wire/differential"]
+mod differential {
+    mod administration;
+    pub mod generate;
+    mod json;
+    pub mod request;
+    mod ties;
+}
 #[allow(dead_code)]
 #[path = "../wire/disk.rs"]
 mod disk;
 mod faults;
 mod history;
+mod lease;
 mod members;
 mod mixed;
 mod network;

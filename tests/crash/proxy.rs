@@ -14,6 +14,8 @@ use std::time::Duration;
 /// Magic, head of the frame, version, lane and cluster stand before the id of the one who dials.
 const FROM_AT: usize = 8 + 16 + 2 + 1 + 8;
 const GREETING: usize = FROM_AT + 8 + 8;
+/// Stands for both ends of a connection without such a greeting, as in etcd's protocol.
+pub const UNKNOWN: u64 = 0;
 /// How long a pump waits before it looks at the state of its direction again.
 const STEP: Duration = Duration::from_millis(10);
 
@@ -87,8 +89,8 @@ fn forward(net: &Net, mut dialler: TcpStream, target: SocketAddr) {
         }
     }
     let id = |at: usize| u64::from_le_bytes(first[at..at + 8].try_into().expect("eight bytes"));
-    let pair = (got == GREETING).then(|| (id(FROM_AT), id(FROM_AT + 8)));
-    let (from, to) = pair.unwrap_or((0, 0));
+    let pair = (got == GREETING && first[12] == 1).then(|| (id(FROM_AT), id(FROM_AT + 8)));
+    let (from, to) = pair.unwrap_or((UNKNOWN, UNKNOWN));
     wait_while_cut(net, from, to);
     if member.write_all(&first[..got]).is_err() {
         return;

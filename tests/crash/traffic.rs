@@ -18,6 +18,8 @@ use crate::rng::Rng;
 const WRITERS: u64 = 6;
 const READERS: u64 = 4;
 const KEYS: usize = 5;
+/// Others may write keys with this prefix.
+pub const OTHERS: &[u8] = b"other/";
 /// Longer than an election; an answer that comes later is no answer.
 const CALL_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// After a failure, so that a member that is down is not asked a thousand times a second.
@@ -34,9 +36,15 @@ pub struct Shared {
     history: Mutex<History>,
     next_value: AtomicU64,
     stop: AtomicBool,
+    /// Milliseconds that each client waits between two calls.
+    pub rest_ms: AtomicU64,
     pub acknowledged: AtomicU64,
     pub reads: AtomicU64,
     pub failed: AtomicU64,
+    /// Errors that members have answered with, and calls that they left unanswered.
+    pub errors: Mutex<Vec<String>>,
+    /// An answer that comes later is no answer.
+    pub patience_ms: AtomicU64,
 }
 
 impl Shared {
@@ -44,11 +52,24 @@ impl Shared {
         self.started.elapsed().as_micros() as u64
     }
 
-    fn stopped(&self) -> bool {
+    /// The last revision that the watcher has seen.
+    pub fn watched(&self) -> i64 {
+        let history = self.history.lock().expect("no poison");
+        history.watched.last_key_value().map_or(1, |(revision, _)| *revision)
+    }
+
+    async fn rest(&self) {
+        let rest_ms = self.rest_ms.load(Ordering::Relaxed);
+        if rest_ms > 0 {
+            tokio::time::sleep(Duration::from_millis(rest_ms)).await;
+        }
+    }
+
+    pub fn stopped(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
     }
 
-    fn endpoint(&self, rng: &mut Rng) -> SocketAddr {
+    pub fn endpoint(&self, rng: &mut Rng) -> SocketAddr {
         let endpoints = self.endpoints.lock().expect("no poison");
         endpoints[rng.below(endpoints.len())]
     }
@@ -70,7 +91,7 @@ fn value_of(value: &[u8]) -> u64 {
 }
 
 impl Traffic {
-    /// Every write makes a revision, and nobody else may write.
+    /// Every write makes a revision. Nobody else may write, except below [`OTHERS`].
     pub fn start(endpoints: Vec<SocketAddr>, seed: u64) -> Traffic {
         let shared = Arc::new(Shared {
             started: Instant::now(),
@@ -78,9 +99,12 @@ impl Traffic {
             history: Mutex::default(),
             next_value: AtomicU64::new(1),
             stop: AtomicBool::new(false),
+            rest_ms: AtomicU64::new(0),
             acknowledged: AtomicU64::new(0),
             reads: AtomicU64::new(0),
             failed: AtomicU64::new(0),
+            errors: Mutex::default(),
+            patience_ms: AtomicU64::new(CALL_TIMEOUT.as_millis() as u64),
         });
         let of_thread = Arc::clone(&shared);
         let thread = thread::spawn(move || block_on(run(of_thread, seed)));
@@ -91,7 +115,11 @@ impl Traffic {
         self.shared.endpoints.lock().expect("no poison").push(endpoint);
     }
 
-    pub fn shared(&self) -> &Shared {
+    pub fn set_endpoints(&self, endpoints: Vec<SocketAddr>) {
+        *self.shared.endpoints.lock().expect("no poison") = endpoints;
+    }
+
+    pub fn shared(&self) -> &Arc<Shared> {
         &self.shared
     }
 
@@ -147,14 +175,20 @@ impl Caller {
         path: &str,
         request: &impl Message,
     ) -> Option<A> {
+        let note = |error: String| shared.errors.lock().expect("no poison").push(error);
         let answer = async {
             if self.client.is_none() || rng.chance(2) {
                 self.client = Client::try_connect(shared.endpoint(rng)).await.ok();
             }
             let reply = self.client.as_ref()?.call(path, request).await;
+            if reply.code() > 0 {
+                note(reply.text());
+            }
             (reply.code() == 0 && reply.broken.is_none()).then(|| reply.message())
         };
-        let answer = tokio::time::timeout(CALL_TIMEOUT, answer).await.ok().flatten();
+        let patience = Duration::from_millis(shared.patience_ms.load(Ordering::Relaxed));
+        let answer = tokio::time::timeout(patience, answer).await;
+        let answer = answer.inspect_err(|late| note(late.to_string())).ok().flatten();
         if answer.is_none() {
             self.client = None;
             shared.failed.fetch_add(1, Ordering::Relaxed);
@@ -167,6 +201,7 @@ impl Caller {
 async fn write(shared: Arc<Shared>, mut rng: Rng) {
     let mut caller = Caller { client: None };
     while !shared.stopped() {
+        shared.rest().await;
         let value = shared.next_value.fetch_add(1, Ordering::Relaxed);
         let key = rng.below(KEYS) as u32;
         let begun_us = shared.now_us();
@@ -191,6 +226,7 @@ async fn write(shared: Arc<Shared>, mut rng: Rng) {
 async fn read(shared: Arc<Shared>, mut rng: Rng) {
     let mut caller = Caller { client: None };
     while !shared.stopped() {
+        shared.rest().await;
         let key = rng.below(KEYS) as u32;
         let begun_us = shared.now_us();
         let request = pb::RangeRequest { key: key_of(key), ..Default::default() };
@@ -233,8 +269,8 @@ async fn watch(shared: Arc<Shared>, mut rng: Rng) {
             tokio::time::sleep(PAUSE).await;
             continue;
         };
-        let opened = client.open("/etcdserverpb.Watch/Watch");
-        let Ok(mut stream) = tokio::time::timeout(CALL_TIMEOUT, opened).await else { continue };
+        let opened = client.try_open("/etcdserverpb.Watch/Watch", &[]);
+        let Ok(Ok(mut stream)) = tokio::time::timeout(CALL_TIMEOUT, opened).await else { continue };
         let create = pb::WatchCreateRequest {
             key: Bytes::from_static(b"\0"),
             range_end: Bytes::from_static(b"\0"),
@@ -250,11 +286,20 @@ async fn watch(shared: Arc<Shared>, mut rng: Rng) {
                 break;
             }
             let mut history = shared.history.lock().expect("no poison");
-            for event in response.events {
-                let kv = event.kv.expect("a key");
+            let mut changes: Vec<_> =
+                response.events.into_iter().filter_map(|event| event.kv).collect();
+            // Others may change several keys in one revision.
+            changes.dedup_by(|next, kv| {
+                next.key.starts_with(OTHERS) && next.mod_revision == kv.mod_revision
+            });
+            for kv in changes {
                 let last = history.watched.last_key_value().map_or(1, |(revision, _)| *revision);
                 assert_eq!(kv.mod_revision, last + 1, "no gap, no repetition");
-                history.watched.insert(kv.mod_revision, (number_of(&kv.key), value_of(&kv.value)));
+                let change = match kv.key.starts_with(OTHERS) {
+                    true => (u32::MAX, 0),
+                    false => (number_of(&kv.key), value_of(&kv.value)),
+                };
+                history.watched.insert(kv.mod_revision, change);
             }
         }
     }

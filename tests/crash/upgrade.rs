@@ -2,18 +2,15 @@
 //!
 //! `RINGD_UPGRADE_ORDERS` sets how many of the six orders are tried. An order counts members from the leader on.
 
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::JoinHandle;
-use std::time::Duration;
+use std::sync::atomic::Ordering;
 
 use ringd::proto::etcdserverpb as pb;
 
 use crate::client::Client;
 use crate::cluster::Cluster;
-use crate::server::{PATIENCE, skip, tool};
+use crate::lease::Lease;
+use crate::server::{skip, tool};
 use crate::traffic::Traffic;
 use crate::{block_on, rounds};
 
@@ -84,7 +81,7 @@ impl Upgrade {
         self.cluster.members[at].own_binary = by.map(Path::to_owned);
         self.cluster.run(at);
         self.traffic.progress(200).await;
-        same_hashes(&self.cluster).await;
+        self.cluster.expect_equal_hashes().await;
         let what = format!(
             "member {at}{} {how:?} and back as {}",
             if was_leader { ", the leader," } else { "" },
@@ -96,7 +93,7 @@ impl Upgrade {
     /// Checks what clients were told, and says how long writes had to wait at each step.
     async fn finish(self) {
         let Upgrade { cluster, traffic, lease, steps } = self;
-        let renewals = lease.end(cluster.endpoints()).await;
+        let renewals = lease.end().await;
         let alarms = pb::AlarmRequest::default();
         let client = Client::connect(cluster.members[0].client).await;
         let alarms = client.call("/etcdserverpb.Maintenance/Alarm", &alarms).await;
@@ -118,96 +115,6 @@ impl Upgrade {
 enum End {
     Stopped,
     Killed,
-}
-
-/// All members have the same history up to the same revision.
-pub async fn same_hashes(cluster: &Cluster) {
-    let status = cluster.status(0).await.expect("it answers");
-    let revision = status.header.expect("a header").revision;
-    let mut hashes = Vec::new();
-    for member in &cluster.members {
-        let client = Client::connect(member.client).await;
-        let asked = async {
-            loop {
-                let request = pb::HashKvRequest { revision };
-                let reply = client.call("/etcdserverpb.Maintenance/HashKV", &request).await;
-                if reply.code() == 0 {
-                    break reply.message::<pb::HashKvResponse>();
-                }
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        };
-        let answer = tokio::time::timeout(PATIENCE, asked).await.expect("it gets there");
-        hashes.push((answer.hash, answer.compact_revision, answer.hash_revision));
-    }
-    assert!(hashes.iter().all(|hash| *hash == hashes[0]), "at revision {revision}: {hashes:?}");
-}
-
-/// A lease that is renewed all the time, with a key that goes if it expires. The watcher of the traffic would see that.
-struct Lease {
-    stop: Arc<AtomicBool>,
-    thread: JoinHandle<usize>,
-}
-
-impl Lease {
-    const ID: i64 = 77;
-    const TTL_S: i64 = 15;
-    /// Not one of the traffic's keys. It is written once, before the traffic begins.
-    const KEY: &str = "key/1000";
-
-    async fn begin(endpoints: Vec<SocketAddr>) -> Lease {
-        let client = Client::connect(endpoints[0]).await;
-        let grant = pb::LeaseGrantRequest { id: Self::ID, ttl: Self::TTL_S };
-        let granted = client.call("/etcdserverpb.Lease/LeaseGrant", &grant).await;
-        assert_eq!(granted.code(), 0, "{granted:?}");
-        let (key, value) = (Self::KEY.into(), "0".into());
-        let put = pb::PutRequest { key, value, lease: Self::ID, ..Default::default() };
-        let put = client.call("/etcdserverpb.KV/Put", &put).await;
-        assert_eq!(put.code(), 0, "{put:?}");
-        let stop = Arc::new(AtomicBool::new(false));
-        let stopped = Arc::clone(&stop);
-        let thread = std::thread::spawn(move || block_on(renew(&endpoints, &stopped)));
-        Lease { stop, thread }
-    }
-
-    /// Returns how often it was renewed.
-    async fn end(self, endpoints: Vec<SocketAddr>) -> usize {
-        self.stop.store(true, Ordering::Relaxed);
-        let renewals = self.thread.join().expect("the lease lives");
-        assert!(renewals > 0, "the lease was not renewed");
-        for endpoint in endpoints {
-            let client = Client::connect(endpoint).await;
-            let request = pb::LeaseTimeToLiveRequest { id: Self::ID, keys: true };
-            let reply = client.call("/etcdserverpb.Lease/LeaseTimeToLive", &request).await;
-            let lease: pb::LeaseTimeToLiveResponse = reply.message();
-            assert_eq!((lease.granted_ttl, lease.keys), (Self::TTL_S, vec![Self::KEY.into()]));
-        }
-        renewals
-    }
-}
-
-async fn renew(endpoints: &[SocketAddr], stop: &AtomicBool) -> usize {
-    let mut renewals = 0;
-    for endpoint in endpoints.iter().cycle() {
-        if stop.load(Ordering::Relaxed) {
-            break;
-        }
-        let renewed = async {
-            let client = Client::try_connect(*endpoint).await.ok()?;
-            let mut stream = client.open("/etcdserverpb.Lease/LeaseKeepAlive").await;
-            stream.send(&pb::LeaseKeepAliveRequest { id: Lease::ID });
-            let answer =
-                <pb::LeaseKeepAliveResponse as prost::Message>::decode(stream.next().await?);
-            Some(answer.expect("an answer").ttl)
-        };
-        let renewed = tokio::time::timeout(Duration::from_secs(1), renewed).await;
-        if let Ok(Some(ttl)) = renewed {
-            assert_eq!(ttl, Lease::TTL_S, "the lease has expired");
-            renewals += 1;
-        }
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
-    renewals
 }
 
 #[test]

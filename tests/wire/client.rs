@@ -128,11 +128,19 @@ impl Client {
     }
 
     pub async fn open_with(&self, path: &str, metadata: &[(&str, &str)]) -> Stream {
-        let (send, response) =
-            self.open_raw(path, metadata, None).await.expect("a stream can be opened");
+        self.try_open(path, metadata).await.expect("a stream can be opened")
+    }
+
+    /// The same where the server may have ended.
+    pub async fn try_open(
+        &self,
+        path: &str,
+        metadata: &[(&str, &str)],
+    ) -> Result<Stream, h2::Error> {
+        let (send, response) = self.open_raw(path, metadata, None).await?;
         let inbox = Arc::new(Inbox::default());
         tokio::spawn(read(response, Arc::clone(&inbox)));
-        Stream { send, inbox, taken: 0 }
+        Ok(Stream { send, inbox, taken: 0 })
     }
 
     async fn open_raw(

@@ -300,6 +300,7 @@ fn ghsa_3wh4_j44w_pg92_revoked_certificates_are_refused_on_every_listener() {
     }
     get(&bad, peer).unwrap_err();
     wait_for_line(&server, &["rejected connection on peer endpoint", "serial 03 revoked"]);
+    assert!(pki.client(Some(&good)).get(peer, "/version").unwrap().starts_with("HTTP/1.1 200"));
 }
 
 #[test]

@@ -1,182 +1,239 @@
-//! ringd and real etcd members in one cluster: they join, follow and lead each other, and take each other's place.
-//!
-//! `RINGD_MIXED_ROUNDS` says how often a cluster is replaced under load.
+//! ringd and real etcd members in one cluster. This file has what an operator does to such a cluster.
 
-use std::path::PathBuf;
-use std::time::Duration;
+mod entries;
+mod members;
+mod migration;
+mod random;
+mod services;
+mod states;
 
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use prost::Message;
 use ringd::proto::etcdserverpb as pb;
 
-use crate::client::Client;
+use crate::block_on;
+use crate::client::{Client, Reply};
 use crate::cluster::Cluster;
 use crate::members::etcdctl_at;
-use crate::server::{PATIENCE, etcd_or_skip, skip, tool};
-use crate::traffic::Traffic;
-use crate::upgrade::same_hashes;
-use crate::{block_on, rounds};
+use crate::server::{PATIENCE, skip, tool};
 
-/// The real etcd, or none if a test is to be skipped.
-fn etcd(test: &str) -> Option<PathBuf> {
-    if tool("etcdctl").is_none() {
-        skip(test, "no etcdctl (tests/tools/build makes it)");
-        return None;
-    }
-    etcd_or_skip(test)
-}
+/// The programs of etcd 3.7, 3.6 and 3.5.
+const NEWEST: &str = "etcd";
+const V3_6: &str = "etcd-3.6";
+const V3_5: &str = "etcd-3.5";
 
-/// A cluster with one member, which is of etcd.
-fn founded_by(etcd: &std::path::Path, args: &[&str]) -> Cluster {
-    let mut cluster = Cluster::stopped(1, args);
-    cluster.members[0].own_binary = Some(etcd.to_owned());
-    cluster.run(0);
-    cluster
-}
+/// Without this flag, etcd changes its members only when they have been connected for five seconds.
+const NO_WAITING: &str = "--strict-reconfig-check=false";
+/// Stands for ringd where the program of a member is asked for.
+const RINGD: Option<&Path> = None;
 
-fn endpoint(cluster: &Cluster, at: usize) -> String {
-    cluster.members[at].client.to_string()
-}
+/// Makes a test for each release of etcd from a function that takes its program.
+macro_rules! with_each_release {
+    ($test:ident) => {
+        mod $test {
+            use crate::mixed::{NEWEST, V3_5, V3_6, etcd};
 
-fn ctl(cluster: &Cluster, at: usize, args: &[&str]) -> String {
-    let done = etcdctl_at(&endpoint(cluster, at), args);
-    done.unwrap_or_else(|error| panic!("{args:?} at {}: {error}", cluster.members[at].name))
-}
-
-/// Asks again while the cluster says that it is not ready for it.
-fn insist(cluster: &Cluster, at: usize, args: &[&str]) -> String {
-    let mut last = String::new();
-    for _ in 0..PATIENCE.as_millis() / 100 {
-        match etcdctl_at(&endpoint(cluster, at), args) {
-            Ok(done) => return done,
-            Err(error) => last = error,
-        }
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    panic!("{args:?} at {}: {last}", cluster.members[at].name);
-}
-
-/// Adds a member, by way of `through`, as a learner that becomes a voter. Gives its place.
-fn join(cluster: &mut Cluster, through: usize, name: &str, binary: Option<PathBuf>) -> usize {
-    let at = cluster.prepare_joining(name);
-    cluster.members[at].own_binary = binary;
-    let url = format!("--peer-urls={}", cluster.members[at].peer_url());
-    insist(cluster, through, &["member", "add", name, "--learner", &url]);
-    cluster.run(at);
-    let id = id(cluster, at);
-    insist(cluster, through, &["member", "promote", &id]);
-    at
-}
-
-fn id(cluster: &Cluster, at: usize) -> String {
-    format!("{:x}", block_on(cluster.id(at)))
-}
-
-fn move_leader(cluster: &Cluster, to: usize) {
-    let leader = block_on(cluster.leader());
-    if leader != to {
-        ctl(cluster, leader, &["move-leader", &id(cluster, to)]);
-    }
-    assert_eq!(block_on(cluster.leader()), to);
-}
-
-/// More than the log keeps with these flags, so that a member that joins needs the whole state.
-const SHORT_LOG: [&str; 2] = ["--snapshot-count=20", "--snapshot-catchup-entries=5"];
-const PUTS: usize = 200;
-
-fn fill(cluster: &Cluster, at: usize) {
-    block_on(async {
-        let client = Client::connect(cluster.members[at].client).await;
-        for number in 0..PUTS {
-            let (key, value) = (format!("key{number}").into(), vec![b'x'; 400].into());
-            let put = pb::PutRequest { key, value, ..Default::default() };
-            assert_eq!(client.call("/etcdserverpb.KV/Put", &put).await.code(), 0);
-        }
-    });
-}
-
-/// All members have the same history.
-fn expect_equal_hashes(cluster: &Cluster, members: &[usize]) {
-    let revision = block_on(cluster.status(members[0])).expect("it answers").header;
-    let revision = format!("--rev={}", revision.expect("a header").revision);
-    let hashes = members.iter().map(|at| {
-        // A linearizable read first, so that the member has come so far.
-        ctl(cluster, *at, &["get", "a"]);
-        let line = ctl(cluster, *at, &["endpoint", "hashkv", &revision]);
-        line.split(", ").nth(1).map(|hash| hash.trim().to_owned())
-    });
-    let mut hashes: Vec<_> = hashes.collect();
-    hashes.dedup();
-    assert!(hashes.len() == 1 && hashes[0].is_some(), "{hashes:?}");
-}
-
-#[test]
-fn members_of_both_kinds_join_follow_and_lead_each_other() {
-    let Some(etcd) = etcd("members_of_both_kinds_join_follow_and_lead_each_other") else { return };
-    let mut cluster = founded_by(&etcd, &SHORT_LOG);
-    for key in ["a", "b", "c"] {
-        ctl(&cluster, 0, &["put", key, "by etcd"]);
-    }
-    let ringd = join(&mut cluster, 0, "ringd", None);
-    ctl(&cluster, ringd, &["put", "d", "through ringd"]);
-    assert_eq!(ctl(&cluster, 0, &["get", "d", "--print-value-only"]), "through ringd\n");
-    expect_equal_hashes(&cluster, &[0, ringd]);
-
-    move_leader(&cluster, ringd);
-    ctl(&cluster, 0, &["put", "e", "through etcd"]);
-    assert_eq!(ctl(&cluster, ringd, &["get", "e", "--print-value-only"]), "through etcd\n");
-    expect_equal_hashes(&cluster, &[0, ringd]);
-
-    fill(&cluster, 0);
-    // The leader of ringd sends its state.
-    let second = join(&mut cluster, ringd, "second", Some(etcd));
-    ctl(&cluster, second, &["put", "f", "through the second"]);
-    expect_equal_hashes(&cluster, &[0, ringd, second]);
-    move_leader(&cluster, second);
-    ctl(&cluster, ringd, &["put", "g", "once more"]);
-    expect_equal_hashes(&cluster, &[0, ringd, second]);
-}
-
-#[test]
-fn a_member_that_is_far_behind_gets_the_state_of_an_etcd_leader() {
-    let name = "a_member_that_is_far_behind_gets_the_state_of_an_etcd_leader";
-    let Some(etcd) = etcd(name) else { return };
-    let mut cluster = founded_by(&etcd, &SHORT_LOG);
-    fill(&cluster, 0);
-    ctl(&cluster, 0, &["lease", "grant", "600"]);
-    let ringd = join(&mut cluster, 0, "ringd", None);
-    cluster.wait_for_line(ringd, "the state of another member was installed");
-    expect_equal_hashes(&cluster, &[0, ringd]);
-    assert!(ctl(&cluster, ringd, &["lease", "list"]).contains("found 1 leases"));
-}
-
-#[test]
-fn etcd_members_are_replaced_in_place_while_clients_go_on() {
-    let name = "etcd_members_are_replaced_in_place_while_clients_go_on";
-    let Some(etcd) = etcd(name) else { return };
-    for round in 0..rounds("RINGD_MIXED_ROUNDS", 1) {
-        let mut cluster = Cluster::stopped(3, &[]);
-        for at in 0..3 {
-            cluster.members[at].own_binary = Some(etcd.clone());
-            cluster.launch(at);
-        }
-        (0..3).for_each(|at| cluster.wait_ready(at));
-        block_on(async {
-            let traffic = Traffic::start(cluster.endpoints(), round as u64);
-            traffic.progress(100).await;
-            let first = cluster.leader().await;
-            for at in [first + 1, first, first + 2].map(|at| at % 3) {
-                cluster.signal(at, libc::SIGTERM);
-                cluster.wait_end(at);
-                // The same flags, and the one that takes the data over.
-                cluster.members[at].own_binary = None;
-                let mut command = cluster.command(at);
-                command.arg("--ringd-adopt-etcd-data");
-                cluster.launch_as(at, command);
-                cluster.wait_ready(at);
-                traffic.progress(100).await;
-                same_hashes(&cluster).await;
+            #[test]
+            fn etcd_3_7() {
+                etcd(NEWEST).inspect(|etcd| super::$test(etcd));
             }
-            cluster.wait_for_line(first, "the last etcd member has left");
-            traffic.finish();
+
+            #[test]
+            fn etcd_3_6() {
+                etcd(V3_6).inspect(|etcd| super::$test(etcd));
+            }
+
+            #[test]
+            fn etcd_3_5() {
+                etcd(V3_5).inspect(|etcd| super::$test(etcd));
+            }
+        }
+    };
+}
+use with_each_release;
+
+/// A real etcd, or none if the test is to be skipped.
+fn etcd(program: &str) -> Option<PathBuf> {
+    let found = tool("etcdctl").and(tool(program));
+    if found.is_none() {
+        let why = format!("no {program} or no etcdctl (tests/tools/build makes them)");
+        skip(std::thread::current().name().unwrap_or_default(), &why);
+    }
+    found
+}
+
+/// Waits until `found` gives something. Its last error is shown if it never does.
+fn eventually<T>(what: &str, mut found: impl FnMut() -> Result<T, String>) -> T {
+    let begun = Instant::now();
+    loop {
+        match found() {
+            Ok(value) => return value,
+            Err(error) => assert!(begun.elapsed() < PATIENCE, "{what}: {error}"),
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+impl Cluster {
+    /// Starts all members as etcd.
+    fn run_by(mut self, etcd: &Path) -> Cluster {
+        for at in 0..self.members.len() {
+            self.members[at].own_binary = Some(etcd.to_owned());
+            self.launch(at);
+        }
+        (0..self.members.len()).for_each(|at| self.wait_ready(at));
+        self
+    }
+
+    /// An etcd leader at place 0, a ringd member at place 1, and another etcd member.
+    fn mixed(etcd: &Path, args: &[&str]) -> Cluster {
+        let mut cluster = Cluster::stopped(3, args).run_by(etcd);
+        cluster.move_leader(0);
+        cluster.replace(1);
+        cluster
+    }
+
+    /// Stops an etcd member, and starts ringd with its flags and data.
+    fn replace(&mut self, at: usize) {
+        if self.runs(at) {
+            self.signal(at, libc::SIGTERM);
+            self.wait_end(at);
+        }
+        self.members[at].own_binary = None;
+        self.members[at].own_args.push("--ringd-adopt-etcd-data".to_owned());
+        self.run(at);
+    }
+
+    fn try_ctl(&self, at: usize, args: &[&str]) -> Result<String, String> {
+        etcdctl_at(&self.members[at].client.to_string(), args)
+    }
+
+    fn ctl(&self, at: usize, args: &[&str]) -> String {
+        let done = self.try_ctl(at, args);
+        done.unwrap_or_else(|error| panic!("{args:?} at {}: {error}", self.members[at].name))
+    }
+
+    /// One call. The method is named as in `KV/Put`.
+    fn call(&self, at: usize, method: &str, request: &impl Message) -> Reply {
+        block_on(async {
+            let client = Client::connect(self.members[at].client).await;
+            client.call(&format!("/etcdserverpb.{method}"), request).await
+        })
+    }
+
+    /// Repeats a change of the members until it succeeds, or until `done` in the error shows that an earlier attempt did.
+    fn insist(&self, at: usize, method: &str, request: &impl Message, done: &str) {
+        eventually(method, || {
+            let reply = self.call(at, method, request);
+            if reply.code() == 0 || reply.text().contains(done) {
+                Ok(())
+            } else {
+                Err(reply.text())
+            }
+        });
+    }
+
+    /// Adds a learner through the member `through`, and does not start it. Returns its place.
+    fn add_learner(&mut self, through: usize, binary: Option<&Path>) -> usize {
+        let at = self.prepare_joining(&format!("m{}", self.members.len()));
+        self.members[at].own_binary = binary.map(Path::to_owned);
+        let request =
+            pb::MemberAddRequest { peer_urls: vec![self.members[at].peer_url()], is_learner: true };
+        self.insist(through, "Cluster/MemberAdd", &request, "already exist");
+        // At its start, the new member may ask any of them for the members.
+        for other in self.running() {
+            self.listed_id(other, at);
+        }
+        at
+    }
+
+    /// The ID of the member `of`, as soon as the member `at` knows it.
+    fn listed_id(&self, at: usize, of: usize) -> u64 {
+        eventually("the member is listed", || {
+            let list: pb::MemberListResponse =
+                self.call(at, "Cluster/MemberList", &pb::MemberListRequest::default()).message();
+            let found = list.members.iter().find(|m| m.peer_urls == [self.members[of].peer_url()]);
+            found.map(|member| member.id).ok_or_else(|| format!("{list:?}"))
+        })
+    }
+
+    fn promote(&self, through: usize, at: usize) {
+        let request = pb::MemberPromoteRequest { id: self.listed_id(through, at) };
+        eventually("the promotion", || {
+            let reply = self.call(through, "Cluster/MemberPromote", &request);
+            let is_voter = block_on(self.status(at)).is_some_and(|status| !status.is_learner);
+            if is_voter { Ok(()) } else { Err(reply.text()) }
+        });
+    }
+
+    /// Adds a learner, starts it, and makes it a voter. Returns its place.
+    fn join(&mut self, through: usize, binary: Option<&Path>) -> usize {
+        let at = self.add_learner(through, binary);
+        self.run(at);
+        self.promote(through, at);
+        at
+    }
+
+    /// Removes a member, which must end by itself.
+    fn remove(&mut self, through: usize, at: usize) {
+        let request = pb::MemberRemoveRequest { id: self.listed_id(through, at) };
+        self.insist(through, "Cluster/MemberRemove", &request, "member not found");
+        self.wait_end(at);
+    }
+
+    /// Returns when all running members follow `to`.
+    fn move_leader(&self, to: usize) {
+        let request = pb::MoveLeaderRequest { target_id: self.listed_id(to, to) };
+        eventually("the change of the leader", || {
+            let leader = block_on(self.leader());
+            if leader != to {
+                return Err(self.call(leader, "Maintenance/MoveLeader", &request).text());
+            }
+            let follows =
+                |at| block_on(self.status(at)).is_some_and(|s| s.leader == request.target_id);
+            self.running().into_iter().all(follows).then_some(()).ok_or("not all follow".to_owned())
+        });
+    }
+
+    /// Writes through each running member, reads that through all, and compares their hashes.
+    fn expect_service(&self) {
+        for writer in self.running() {
+            let put = pb::PutRequest { key: "probe".into(), ..Default::default() };
+            let put: pb::PutResponse = self.call(writer, "KV/Put", &put).message();
+            for reader in self.running() {
+                let get = pb::RangeRequest { key: "probe".into(), ..Default::default() };
+                let got: pb::RangeResponse = self.call(reader, "KV/Range", &get).message();
+                assert_eq!(got.kvs[0].mod_revision, put.header.expect("a header").revision);
+            }
+        }
+        block_on(self.expect_equal_hashes());
+    }
+
+    fn alarms(&self, at: usize) -> Vec<pb::AlarmMember> {
+        let reply = self.call(at, "Maintenance/Alarm", &pb::AlarmRequest::default());
+        reply.message::<pb::AlarmResponse>().alarms
+    }
+
+    /// Makes `each` puts of so many bytes with each of so many concurrent writers.
+    fn fill(&self, at: usize, writers: usize, each: usize, bytes: usize) {
+        block_on(async {
+            let client = Client::connect(self.members[at].client).await;
+            let mut tasks = tokio::task::JoinSet::new();
+            for writer in 0..writers {
+                let client = client.clone();
+                tasks.spawn(async move {
+                    for number in 0..each {
+                        let (key, value) =
+                            (format!("fill/{writer}/{number}").into(), vec![b'x'; bytes].into());
+                        let put = pb::PutRequest { key, value, ..Default::default() };
+                        let reply = client.call("/etcdserverpb.KV/Put", &put).await;
+                        assert_eq!(reply.code(), 0, "{reply:?}");
+                    }
+                });
+            }
+            tasks.join_all().await;
         });
     }
 }

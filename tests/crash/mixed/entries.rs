@@ -1,0 +1,104 @@
+//! etcd members apply every entry that ringd proposes, with the same result.
+
+use std::path::Path;
+
+use ringd::proto::etcdserverpb as pb;
+use ringd::proto::etcdserverpb::request_op::Request as Op;
+
+use super::random::Requests;
+use super::services::checks;
+use super::{NEWEST, NO_WAITING, RINGD, V3_5, etcd, eventually, with_each_release};
+use crate::client::Client;
+use crate::cluster::Cluster;
+use crate::differential::generate::nowhere;
+use crate::{block_on, rounds};
+
+with_each_release!(random_requests_have_the_same_effect_on_both_kinds);
+/// `RINGD_MIXED_STEPS` sets their number under each leader.
+fn random_requests_have_the_same_effect_on_both_kinds(etcd: &Path) {
+    let cluster = Cluster::mixed(etcd, &[&["--bcrypt-cost=4"], checks(etcd)].concat());
+    let mut requests = Requests::new(rounds("RINGD_MIXED_SEED", 1) as u64);
+    for leader in [0, 1] {
+        cluster.move_leader(leader);
+        block_on(async {
+            let client = Client::connect(cluster.members[1].client).await;
+            for _ in 0..rounds("RINGD_MIXED_STEPS", 1_000) {
+                for request in requests.next() {
+                    let code = requests.send(&client, &request).await;
+                    assert!(
+                        ![-1, 4, 14].contains(&code),
+                        "{code}: {:.2000}",
+                        format!("{request:?}")
+                    );
+                }
+            }
+        });
+        assert_eq!(cluster.alarms(0), [], "the comparison of hashes raises no false alarm");
+        cluster.expect_service();
+        for command in [["user", "list"], ["role", "list"], ["auth", "status"], ["lease", "list"]] {
+            let [of_etcd, of_ringd] = [0, 1].map(|at| {
+                let mut lines: Vec<_> =
+                    cluster.ctl(at, &command).lines().map(str::to_owned).collect();
+                lines.sort();
+                lines
+            });
+            assert_eq!(of_etcd, of_ringd);
+        }
+    }
+}
+
+with_each_release!(etcd_applies_changes_of_members_and_versions_by_ringd);
+fn etcd_applies_changes_of_members_and_versions_by_ringd(etcd: &Path) {
+    let mut cluster = Cluster::mixed(etcd, &[NO_WAITING]);
+    cluster.move_leader(1);
+    let learner = cluster.add_learner(1, RINGD);
+    let id = format!("{:x}", cluster.listed_id(1, learner));
+    let [url, _] = nowhere(1);
+    cluster.ctl(1, &["member", "update", &id, "--peer-urls", &url]);
+    cluster.expect_service();
+    assert!(cluster.ctl(0, &["member", "list"]).contains(&url));
+    assert_eq!(cluster.ctl(0, &["member", "list"]), cluster.ctl(1, &["member", "list"]));
+    cluster.ctl(1, &["member", "remove", &id]);
+    if !etcd.ends_with(V3_5) {
+        let (own, older) = if etcd.ends_with(NEWEST) { ("3.7", "3.6") } else { ("3.6", "3.5") };
+        for (command, version) in
+            [(&["downgrade", "enable", older][..], older), (&["downgrade", "cancel"], own)]
+        {
+            eventually("the command", || cluster.try_ctl(1, command));
+            let metric = format!("etcd_cluster_version{{cluster_version=\"{version}\"}}");
+            eventually("the version", || {
+                (cluster.counted(0, &metric) == 1.0).then_some(()).ok_or(metric.clone())
+            });
+        }
+    }
+    cluster.expect_service();
+}
+
+#[test]
+fn requests_that_would_end_etcd_members_do_not_reach_them() {
+    let Some(etcd) = etcd(NEWEST) else { return };
+    let cluster = Cluster::mixed(&etcd, &[]);
+    let txn = |ops: Vec<Op>| {
+        let success = ops.into_iter().map(|op| pb::RequestOp { request: Some(op) }).collect();
+        pb::TxnRequest { success, ..Default::default() }
+    };
+    let put = |ignore_value| {
+        Op::RequestPut(pb::PutRequest { key: "k".into(), ignore_value, ..Default::default() })
+    };
+    let delete = pb::DeleteRangeRequest { key: "a".into(), range_end: "\0".into(), prev_kv: false };
+    for leader in [0, 1] {
+        cluster.move_leader(leader);
+        // Deeper than protobuf libraries decode by default.
+        let deep =
+            (0..100).fold(txn(vec![put(false)]), |inner, _| txn(vec![Op::RequestTxn(inner)]));
+        assert_eq!(cluster.call(1, "KV/Txn", &deep).text(), "");
+        let overlap = txn(vec![Op::RequestDeleteRange(delete.clone()), put(true)]);
+        assert_eq!(
+            cluster.call(1, "KV/Txn", &overlap).text(),
+            "etcdserver: duplicate key given in txn request"
+        );
+        let unknown = pb::AlarmRequest { action: 7, ..Default::default() };
+        assert_eq!(cluster.call(1, "Maintenance/Alarm", &unknown).code(), 0);
+        cluster.expect_service();
+    }
+}

@@ -1,0 +1,147 @@
+//! Members of both kinds join, follow, lead and leave.
+
+use std::path::Path;
+
+use ringd::proto::etcdserverpb as pb;
+use ringd::tls::authority::Order;
+
+use super::{NEWEST, NO_WAITING, RINGD, etcd, eventually, with_each_release};
+use crate::cluster::Cluster;
+use crate::tls::{HERE, Pki};
+use crate::{block_on, rounds};
+
+fn join_follow_lead_and_leave(mut cluster: Cluster, etcd: &Path) {
+    cluster.expect_service();
+    let ringd = cluster.join(0, RINGD);
+    cluster.expect_service();
+    cluster.move_leader(ringd);
+    cluster.expect_service();
+    let second = cluster.join(ringd, Some(etcd));
+    cluster.expect_service();
+    assert_eq!(cluster.counted(ringd, "ringd_peer_kind{Kind=\"etcd\""), 2.0);
+    for leader in [second, ringd] {
+        cluster.move_leader(leader);
+        cluster.expect_service();
+    }
+    // An etcd member announces itself at each start, here to a ringd leader.
+    cluster.kill(second);
+    cluster.run(second);
+    cluster.expect_service();
+    cluster.remove(0, ringd);
+    cluster.move_leader(second);
+    cluster.expect_service();
+}
+
+with_each_release!(members_of_both_kinds_join_follow_and_lead_each_other);
+fn members_of_both_kinds_join_follow_and_lead_each_other(etcd: &Path) {
+    join_follow_lead_and_leave(Cluster::stopped(1, &[NO_WAITING]).run_by(etcd), etcd);
+}
+
+with_each_release!(members_of_both_kinds_use_tls_with_each_other);
+fn members_of_both_kinds_use_tls_with_each_other(etcd: &Path) {
+    let mut pki = Pki::new();
+    pki.issue("member", &Order::new("member", HERE));
+    let tls = pki.mutual("member");
+    let args: Vec<&str> = tls.iter().map(String::as_str).chain([NO_WAITING]).collect();
+    join_follow_lead_and_leave(Cluster::stopped_secure(1, &args).run_by(etcd), etcd);
+}
+
+#[test]
+fn etcd_members_join_a_cluster_that_ringd_has_founded() {
+    let Some(etcd) = etcd(NEWEST) else { return };
+    let mut cluster = Cluster::stopped_secure(1, &[NO_WAITING, "--peer-auto-tls"]);
+    cluster.run(0);
+    cluster.expect_service();
+    let first = cluster.join(0, Some(&etcd));
+    // The etcd follower asks the ringd leader for these promotions.
+    let second = cluster.join(first, Some(&etcd));
+    cluster.join(first, RINGD);
+    cluster.expect_service();
+    cluster.remove(0, first);
+    cluster.remove(0, second);
+    cluster.wait_for_line(0, "the last etcd member has left");
+    cluster.expect_service();
+}
+
+with_each_release!(no_member_promotes_a_learner_that_is_behind);
+fn no_member_promotes_a_learner_that_is_behind(etcd: &Path) {
+    let mut cluster = Cluster::mixed(etcd, &[NO_WAITING]);
+    let learner = cluster.add_learner(1, RINGD);
+    let request = pb::MemberPromoteRequest { id: cluster.listed_id(0, learner) };
+    for leader in [1, 0] {
+        cluster.move_leader(leader);
+        // Twice: etcd asks again on the same connection.
+        for at in [0, 1, 2, 0, 1, 2] {
+            let reply = cluster.call(at, "Cluster/MemberPromote", &request);
+            assert!(reply.text().contains("in sync with leader"), "{leader} {at}: {reply:?}");
+        }
+    }
+    cluster.run(learner);
+    let answer = eventually("the promotion", || {
+        let reply = cluster.call(1, "Cluster/MemberPromote", &request);
+        if reply.text().contains("in sync with leader") { Err(reply.text()) } else { Ok(reply) }
+    });
+    let members = answer.message::<pb::MemberPromoteResponse>().members;
+    assert!(members.len() == 4 && members.iter().all(|member| !member.is_learner), "{members:?}");
+}
+
+/// An etcd leader appends whatever another member proposes, so that member has to check it.
+#[test]
+fn the_follower_of_an_etcd_leader_protects_the_majority() {
+    let Some(etcd) = etcd(NEWEST) else { return };
+    let mut cluster = Cluster::mixed(&etcd, &[]);
+    let learner = cluster.add_learner(1, RINGD);
+    let remove = |at| pb::MemberRemoveRequest { id: cluster.listed_id(1, at) };
+    let (leader, dead, learner) = (remove(0), remove(2), remove(learner));
+    cluster.kill(2);
+    cluster.wait_for_line(1, "peer became inactive");
+    let refused = cluster.call(1, "Cluster/MemberRemove", &leader);
+    assert_eq!(refused.text(), "etcdserver: unhealthy cluster");
+    for harmless in [learner, dead] {
+        assert_eq!(cluster.call(1, "Cluster/MemberRemove", &harmless).status(), (0, String::new()));
+    }
+    cluster.expect_service();
+}
+
+/// Such a member asks the leader for no stream, so the leader has to send requests.
+#[test]
+fn an_etcd_member_follows_a_leader_that_it_has_never_heard_of() {
+    let Some(etcd) = etcd(NEWEST) else { return };
+    let mut cluster = Cluster::stopped(3, &[NO_WAITING]).run_by(&etcd);
+    cluster.move_leader(0);
+    cluster.kill(2);
+    let ringd = cluster.join(0, RINGD);
+    cluster.move_leader(ringd);
+    cluster.run(2);
+    cluster.expect_service();
+}
+
+/// etcd 3.7 sends each batch of appends in reverse order. `RINGD_MIXED_PUTS` sets the puts of each writer.
+#[test]
+fn a_follower_rejects_few_appends_of_a_busy_etcd_leader() {
+    let Some(etcd) = etcd(NEWEST) else { return };
+    let cluster = Cluster::mixed(&etcd, &[]);
+    let mut lags = Vec::new();
+    std::thread::scope(|scope| {
+        let writers = scope.spawn(|| cluster.fill(0, 200, rounds("RINGD_MIXED_PUTS", 100), 256));
+        // A linearizable read waits until the follower has applied all that was committed before it.
+        while !writers.is_finished() {
+            let (begun, key) = (std::time::Instant::now(), "probe".into());
+            assert_eq!(
+                cluster.call(1, "KV/Range", &pb::RangeRequest { key, ..Default::default() }).code(),
+                0
+            );
+            lags.push(begun.elapsed());
+        }
+    });
+    block_on(cluster.expect_equal_hashes());
+    let appends = cluster.counted(1, "ringd_appends_received_total");
+    let rejected = cluster.counted(1, "ringd_appends_rejected_total");
+    lags.sort_unstable();
+    println!(
+        "{rejected} of {appends} appends were rejected; lag of the follower: {:?} (median), {:?} (worst)",
+        lags[lags.len() / 2],
+        lags[lags.len() - 1]
+    );
+    assert!(appends > 1_000.0 && rejected < appends / 100.0, "{rejected} of {appends}");
+}
