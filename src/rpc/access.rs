@@ -159,7 +159,7 @@ impl Connection {
         }
     }
 
-    fn presented(&self, stream: StreamId) -> Presented {
+    pub(super) fn presented(&self, stream: StreamId) -> Presented {
         let mut presented = self.presented.get(&stream).cloned().unwrap_or_default();
         presented.common_name = self.common_name.clone().filter(|_| !presented.by_gateway);
         presented
@@ -251,32 +251,15 @@ impl Core {
         if self.is_auth_enabled() { self.node.applier.auth.revision() } else { 0 }
     }
 
-    /// From now on, what is asked is asked by this caller.
-    pub(super) fn ask_for(&mut self, connection: &Connection, stream: StreamId) {
-        if self.is_auth_enabled() {
-            self.presented = connection.presented(stream);
-        }
-    }
-
-    pub(super) fn ask_for_caller(&mut self, connections: &mut Connections, caller: Caller) {
-        if self.is_auth_enabled() {
-            let connection = connections.get(caller.connection);
-            self.presented = connection
-                .map(|connection| connection.presented(caller.stream))
-                .unwrap_or_default();
-        }
-    }
-
-    /// What is asked from now on is asked by nobody: a call that is forgotten here has no rights, not those of the
-    /// one before it.
-    pub(super) fn ask_for_nobody(&mut self) {
-        if self.is_auth_enabled() {
-            self.presented = Presented::default();
-        }
+    /// What a caller has presented. Nothing while auth is disabled, or if its call has ended.
+    pub(super) fn presented(&self, connections: &mut Connections, caller: Caller) -> Presented {
+        let connection =
+            self.is_auth_enabled().then(|| connections.get(caller.connection)).flatten();
+        connection.map(|connection| connection.presented(caller.stream)).unwrap_or_default()
     }
 
     /// Who asks; nobody if nothing was presented, or if nobody has to be somebody.
-    pub(super) fn identity(&mut self) -> Result<Option<Identity>, RpcError> {
+    pub(super) fn identity(&mut self, shown: &Presented) -> Result<Option<Identity>, RpcError> {
         let now_ms = self.now_ms;
         let unix_ms = self.unix_ms();
         let auth = &mut self.node.applier.auth;
@@ -284,7 +267,7 @@ impl Core {
             return Ok(None);
         }
         let revision = auth.revision();
-        if let Some(token) = &self.presented.token {
+        if let Some(token) = &shown.token {
             let who = match &self.options.auth.tokens {
                 TokenKind::Simple => {
                     let user = auth.tokens.user_of(token, now_ms);
@@ -296,54 +279,60 @@ impl Core {
             return who.map(Some).ok_or(error::INVALID_AUTH_TOKEN);
         }
         let by_certificate =
-            self.presented.common_name.as_ref().filter(|_| self.options.auth.client_cert_auth);
+            shown.common_name.as_ref().filter(|_| self.options.auth.client_cert_auth);
         Ok(by_certificate.map(|name| Identity { user: name.to_string(), revision }))
     }
 
     /// What can be asked of a call before its request is looked at.
-    pub(super) fn authorize(&mut self, method: Method, message: &Bytes) -> Result<(), RpcError> {
+    pub(super) fn authorize(
+        &mut self,
+        shown: &Presented,
+        method: Method,
+        message: &Bytes,
+    ) -> Result<(), RpcError> {
         if !self.is_auth_enabled() {
             return Ok(());
         }
         match rule(method) {
             Rule::Anybody | Rule::Read | Rule::Entry | Rule::EachMessage => Ok(()),
-            Rule::User | Rule::UserAndEntry => self.require_user(),
+            Rule::User | Rule::UserAndEntry => self.require_user(shown),
             Rule::Admin => {
                 if method == Method::MemberAdd {
                     // The one request whose form etcd looks at first.
                     let request: MemberAddRequest = decode(message.clone())?;
                     cluster::peer_urls(&request.peer_urls)?;
                 }
-                self.require_admin()
+                self.require_admin(shown)
             }
             Rule::Alarm => {
                 let request: AlarmRequest = decode(message.clone())?;
                 match request.action == AlarmAction::Get as i32 {
-                    true => self.require_user(),
-                    false => self.require_admin(),
+                    true => self.require_user(shown),
+                    false => self.require_admin(shown),
                 }
             }
         }
     }
 
-    fn require_user(&mut self) -> Result<(), RpcError> {
-        self.identity()?.map(drop).ok_or(error::USER_EMPTY)
+    fn require_user(&mut self, shown: &Presented) -> Result<(), RpcError> {
+        self.identity(shown)?.map(drop).ok_or(error::USER_EMPTY)
     }
 
-    pub(super) fn require_admin(&mut self) -> Result<(), RpcError> {
-        let who = self.identity()?.unwrap_or_default();
+    pub(super) fn require_admin(&mut self, shown: &Presented) -> Result<(), RpcError> {
+        let who = self.identity(shown)?.unwrap_or_default();
         self.node.applier.auth.require_admin(&who).map_err(error::of_auth)
     }
 
     /// Whether whoever asks may have all that `walk` tells.
     fn permit<'r>(
         &mut self,
+        shown: &Presented,
         walk: impl FnOnce(Visit<'r, '_, ApplyError>) -> Result<(), ApplyError>,
     ) -> Result<(), RpcError> {
         if !self.is_auth_enabled() {
             return Ok(());
         }
-        let who = self.identity()?.unwrap_or_default();
+        let who = self.identity(shown)?.unwrap_or_default();
         self.node.applier.permits(&who, walk).map_err(|error| match error {
             ApplyError::Mvcc(error) => self.read_error(error),
             ApplyError::Auth(error) => error::of_auth(error),
@@ -352,51 +341,80 @@ impl Core {
         })
     }
 
-    pub(super) fn permit_range(&mut self, request: &RangeRequest) -> Result<(), RpcError> {
-        self.permit(|visit| access::range(request, visit))
+    pub(super) fn permit_range(
+        &mut self,
+        shown: &Presented,
+        request: &RangeRequest,
+    ) -> Result<(), RpcError> {
+        self.permit(shown, |visit| access::range(request, visit))
     }
 
-    pub(super) fn permit_txn(&mut self, request: &TxnRequest) -> Result<(), RpcError> {
-        self.permit(|visit| access::txn(request, visit))
+    pub(super) fn permit_txn(
+        &mut self,
+        shown: &Presented,
+        request: &TxnRequest,
+    ) -> Result<(), RpcError> {
+        self.permit(shown, |visit| access::txn(request, visit))
     }
 
     /// A watch reads what it watches.
-    pub(super) fn permit_watch(&mut self, key: &[u8], range_end: &[u8]) -> Result<(), RpcError> {
+    pub(super) fn permit_watch(
+        &mut self,
+        shown: &Presented,
+        key: &[u8],
+        range_end: &[u8],
+    ) -> Result<(), RpcError> {
         let right = auth::Right::Read;
-        self.permit(|visit| visit(Need::Keys { right, key, range_end }))
+        self.permit(shown, |visit| visit(Need::Keys { right, key, range_end }))
     }
 
-    pub(super) fn permit_keep_alive(&mut self, lease: i64) -> Result<(), RpcError> {
+    pub(super) fn permit_keep_alive(
+        &mut self,
+        shown: &Presented,
+        lease: i64,
+    ) -> Result<(), RpcError> {
         if !self.is_auth_enabled() {
             return Ok(());
         }
         // Whoever is nobody takes nothing of what the others have.
-        self.require_user()?;
+        self.require_user(shown)?;
         let before = self.node.applier.lease_keys_checked.get();
-        let permitted = self.permit(|visit| access::lease_keep_alive(lease, visit));
+        let permitted = self.permit(shown, |visit| access::lease_keep_alive(lease, visit));
         self.spend_on_keys(self.node.applier.lease_keys_checked.get() - before);
         permitted
     }
 
-    pub(super) fn permit_lease_keys(&mut self, lease: i64) -> Result<(), RpcError> {
-        self.require_user_if_enabled()?;
-        self.permit(|visit| access::lease_time_to_live(lease, true, visit))
+    pub(super) fn permit_lease_keys(
+        &mut self,
+        shown: &Presented,
+        lease: i64,
+    ) -> Result<(), RpcError> {
+        self.require_user_if_enabled(shown)?;
+        self.permit(shown, |visit| access::lease_time_to_live(lease, true, visit))
     }
 
-    pub(super) fn permit_leases(&mut self, leases: &[i64]) -> Result<(), RpcError> {
-        self.require_user_if_enabled()?;
+    pub(super) fn permit_leases(
+        &mut self,
+        shown: &Presented,
+        leases: &[i64],
+    ) -> Result<(), RpcError> {
+        self.require_user_if_enabled(shown)?;
         let leases = leases.iter().copied();
-        self.permit(|visit| access::lease_leases(leases, visit))
+        self.permit(shown, |visit| access::lease_leases(leases, visit))
     }
 
-    pub(super) fn require_user_if_enabled(&mut self) -> Result<(), RpcError> {
-        if self.is_auth_enabled() { self.require_user() } else { Ok(()) }
+    pub(super) fn require_user_if_enabled(&mut self, shown: &Presented) -> Result<(), RpcError> {
+        if self.is_auth_enabled() { self.require_user(shown) } else { Ok(()) }
     }
 
     /// Whether whoever asks may make a request that goes through the log; asked early where work comes before the
     /// entry.
-    pub(super) fn admit_request(&mut self, request: &Request) -> Result<(), RpcError> {
-        let who = self.identity()?.unwrap_or_default();
+    pub(super) fn admit_request(
+        &mut self,
+        shown: &Presented,
+        request: &Request,
+    ) -> Result<(), RpcError> {
+        let who = self.identity(shown)?.unwrap_or_default();
         self.node.applier.auth.admit(&who, request).map_err(error::of_auth)
     }
 }

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use rustc_hash::FxHashMap;
 
+use super::access::Presented;
 use super::access::TokenKind;
 use super::connection::{Caller, Connections};
 use super::dispatch::{attempt, decode};
@@ -99,7 +100,7 @@ impl Server {
         if !caller.is_clients_deadline {
             caller.deadline_ms = core.now_ms + core.options.request_timeout_ms;
         }
-        core.ask_for_caller(&mut self.connections, caller);
+        let shown = &core.presented(&mut self.connections, caller);
         let answer = match (wanted, done) {
             (Wanted::Login(login), Done::Matches(prefix)) => core.log_in(caller, login, prefix),
             (Wanted::Login(login), _) => {
@@ -108,11 +109,11 @@ impl Server {
             }
             (Wanted::UserAdd(mut request), Done::Hashed(hash)) => {
                 request.hashed_password = encode_hash(&hash);
-                core.propose_auth(caller, Kind::UserAdd, &request.encode_to_vec())
+                core.propose_auth(shown, caller, Kind::UserAdd, &request.encode_to_vec())
             }
             (Wanted::ChangePassword(mut request), Done::Hashed(hash)) => {
                 request.hashed_password = encode_hash(&hash);
-                core.propose_auth(caller, Kind::UserChangePassword, &request.encode_to_vec())
+                core.propose_auth(shown, caller, Kind::UserChangePassword, &request.encode_to_vec())
             }
             (Wanted::Token(revision), Done::Signed(token)) => Answer::Now(match token {
                 Some(token) => {
@@ -126,7 +127,6 @@ impl Server {
                 unreachable!("a hash was asked for")
             }
         };
-        core.ask_for_nobody();
         if let Answer::Now(result) = answer {
             core.reply(&mut self.connections, caller, result);
         }
@@ -135,42 +135,59 @@ impl Server {
 
 impl Core {
     /// A request of the service that is replicated as it is.
-    pub(super) fn auth_request(&mut self, caller: Caller, kind: Kind, message: Bytes) -> Answer {
+    pub(super) fn auth_request(
+        &mut self,
+        shown: &Presented,
+        caller: Caller,
+        kind: Kind,
+        message: Bytes,
+    ) -> Answer {
         if auth::Request::decode(kind as u32, message.clone()).is_err() {
             return error::MALFORMED_MESSAGE.into();
         }
-        self.propose_auth(caller, kind, &message)
+        self.propose_auth(shown, caller, kind, &message)
     }
 
-    fn propose_auth(&mut self, caller: Caller, kind: Kind, message: &[u8]) -> Answer {
-        self.propose_field(caller, kind as u32, message, Then::Reply)
+    fn propose_auth(
+        &mut self,
+        shown: &Presented,
+        caller: Caller,
+        kind: Kind,
+        message: &[u8],
+    ) -> Answer {
+        self.propose_field(shown, caller, kind as u32, message, Then::Reply)
     }
 
-    pub(super) fn user_add(&mut self, caller: Caller, message: Bytes) -> Answer {
+    pub(super) fn user_add(&mut self, shown: &Presented, caller: Caller, message: Bytes) -> Answer {
         let mut request: AuthUserAddRequest = attempt!(decode(message));
         let password = Secret::new(std::mem::take(&mut request.password));
         request.hashed_password.clear();
         if request.options.is_some_and(|options| options.no_password) {
-            return self.propose_auth(caller, Kind::UserAdd, &request.encode_to_vec());
+            return self.propose_auth(shown, caller, Kind::UserAdd, &request.encode_to_vec());
         }
         attempt!(check_len(&password));
         // A hash is dear: nobody gets one for nothing.
         let asked = auth::Request::UserAdd(request);
-        attempt!(self.admit_request(&asked));
+        attempt!(self.admit_request(shown, &asked));
         let auth::Request::UserAdd(request) = asked else { unreachable!("it was one") };
         self.hash_password(caller, password, Wanted::UserAdd(Box::new(request)))
     }
 
-    pub(super) fn user_change_password(&mut self, caller: Caller, message: Bytes) -> Answer {
+    pub(super) fn user_change_password(
+        &mut self,
+        shown: &Presented,
+        caller: Caller,
+        message: Bytes,
+    ) -> Answer {
         let mut request: AuthUserChangePasswordRequest = attempt!(decode(message));
         let password = Secret::new(std::mem::take(&mut request.password));
         if password.is_empty() {
             let request = request.encode_to_vec();
-            return self.propose_auth(caller, Kind::UserChangePassword, &request);
+            return self.propose_auth(shown, caller, Kind::UserChangePassword, &request);
         }
         attempt!(check_len(&password));
         let asked = auth::Request::UserChangePassword(request);
-        attempt!(self.admit_request(&asked));
+        attempt!(self.admit_request(shown, &asked));
         let auth::Request::UserChangePassword(request) = asked else { unreachable!("it was one") };
         self.hash_password(caller, password, Wanted::ChangePassword(Box::new(request)))
     }
@@ -224,9 +241,9 @@ impl Core {
             simple_token,
         };
         // Whoever asks for a token is nobody yet.
-        self.presented = Default::default();
+        let shown = &Presented::default();
         let then = Then::LoggedIn(login);
-        self.propose_field(caller, Kind::Authenticate as u32, &request.encode_to_vec(), then)
+        self.propose_field(shown, caller, Kind::Authenticate as u32, &request.encode_to_vec(), then)
     }
 
     /// The entry of a login was applied. Simple tokens are in the answer; others are made here.

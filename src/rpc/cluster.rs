@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::access::Presented;
 use super::connection::{Caller, Connections};
 use super::dispatch::{attempt, decode};
 use super::encode::Message;
@@ -44,7 +45,12 @@ impl Core {
         members.collect()
     }
 
-    pub(super) fn member_add(&mut self, caller: Caller, message: Bytes) -> Answer {
+    pub(super) fn member_add(
+        &mut self,
+        shown: &Presented,
+        caller: Caller,
+        message: Bytes,
+    ) -> Answer {
         let request: MemberAddRequest = attempt!(decode(message));
         let peer_urls = attempt!(peer_urls(&request.peer_urls));
         let unix_s = self.unix_ms() / 1000;
@@ -62,27 +68,48 @@ impl Core {
         if self.node.is_cut_off() {
             return error::UNHEALTHY.into();
         }
-        self.propose_change(caller, change, Then::MemberAdded(id))
+        self.propose_change(shown, caller, change, Then::MemberAdded(id))
     }
 
-    pub(super) fn member_remove(&mut self, caller: Caller, message: Bytes) -> Answer {
+    pub(super) fn member_remove(
+        &mut self,
+        shown: &Presented,
+        caller: Caller,
+        message: Bytes,
+    ) -> Answer {
         let request: MemberRemoveRequest = attempt!(decode(message));
-        self.propose_change(caller, Change::Remove(request.id), Then::Members)
+        self.propose_change(shown, caller, Change::Remove(request.id), Then::Members)
     }
 
-    pub(super) fn member_update(&mut self, caller: Caller, message: Bytes) -> Answer {
+    pub(super) fn member_update(
+        &mut self,
+        shown: &Presented,
+        caller: Caller,
+        message: Bytes,
+    ) -> Answer {
         let request: MemberUpdateRequest = attempt!(decode(message));
         let peer_urls = attempt!(peer_urls(&request.peer_urls));
         let change = Change::UpdatePeerUrls { id: request.id, peer_urls };
-        self.propose_change(caller, change, Then::Members)
+        self.propose_change(shown, caller, change, Then::Members)
     }
 
-    pub(super) fn member_promote(&mut self, caller: Caller, message: Bytes) -> Answer {
+    pub(super) fn member_promote(
+        &mut self,
+        shown: &Presented,
+        caller: Caller,
+        message: Bytes,
+    ) -> Answer {
         let request: MemberPromoteRequest = attempt!(decode(message));
-        self.propose_change(caller, Change::Promote(request.id), Then::Members)
+        self.propose_change(shown, caller, Change::Promote(request.id), Then::Members)
     }
 
-    fn propose_change(&mut self, caller: Caller, change: Change, then: Then) -> Answer {
+    fn propose_change(
+        &mut self,
+        shown: &Presented,
+        caller: Caller,
+        change: Change,
+        then: Then,
+    ) -> Answer {
         // No member has the id 0, and Raft refuses it in a way that tells clients something else.
         if matches!(
             change,
@@ -90,7 +117,7 @@ impl Core {
         ) {
             return error::MEMBER_NOT_FOUND.into();
         }
-        let token = self.presented.token.as_deref().unwrap_or_default();
+        let token = shown.token.as_deref().unwrap_or_default();
         match self.node.propose_change_for(token, change) {
             Ok(id) => {
                 let since_ms = self.node.now_ms();

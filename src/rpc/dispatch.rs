@@ -246,11 +246,6 @@ impl Server {
 
     /// One whole message of a client.
     fn message(&mut self, id: ConnId, stream: StreamId, message: Bytes) {
-        self.handle(id, stream, message);
-        self.core.ask_for_nobody();
-    }
-
-    fn handle(&mut self, id: ConnId, stream: StreamId, message: Bytes) {
         let Some(connection) = self.connections.get(id) else { return };
         let (method, deadline_ms, is_clients_deadline) = match connection.calls.get(&stream) {
             Some(Call::Open(call)) => (call.method, call.deadline_ms, call.is_clients_deadline),
@@ -262,7 +257,6 @@ impl Server {
         self.core.metrics.received(method);
         let caller =
             Caller { connection: id, stream, method, deadline_ms, is_clients_deadline, since_ms };
-        self.core.ask_for(connection, stream);
         let result = match method {
             Method::Watch => {
                 let began = self.core.metrics.clock();
@@ -453,54 +447,58 @@ impl Core {
         Ok((call, wants_leader))
     }
 
-    pub(super) fn unary(&mut self, caller: Caller, message: Bytes) -> Answer {
+    pub(super) fn unary(&mut self, shown: &Presented, caller: Caller, message: Bytes) -> Answer {
         if self.node.is_learner() && !is_for_learner(caller.method, &message) {
             return error::NOT_FOR_LEARNER.into();
         }
-        attempt!(self.authorize(caller.method, &message));
+        attempt!(self.authorize(shown, caller.method, &message));
         match caller.method {
-            Method::Put => self.put(caller, message),
+            Method::Put => self.put(shown, caller, message),
             Method::Range => self.range(caller, message),
-            Method::Txn => self.txn(caller, message),
-            Method::DeleteRange => self.delete_range(caller, message),
-            Method::Compact => self.compact(caller, message),
-            Method::LeaseGrant => self.lease_grant(caller, message),
-            Method::LeaseRevoke => self.lease_revoke(caller, message),
+            Method::Txn => self.txn(shown, caller, message),
+            Method::DeleteRange => self.delete_range(shown, caller, message),
+            Method::Compact => self.compact(shown, caller, message),
+            Method::LeaseGrant => self.lease_grant(shown, caller, message),
+            Method::LeaseRevoke => self.lease_revoke(shown, caller, message),
             Method::LeaseTimeToLive => self.lease_time_to_live(caller, message),
             Method::LeaseLeases => self.lease_leases(caller, message),
             Method::MemberList => self.member_list(caller, message),
-            Method::MemberAdd => self.member_add(caller, message),
-            Method::MemberRemove => self.member_remove(caller, message),
-            Method::MemberUpdate => self.member_update(caller, message),
-            Method::MemberPromote => self.member_promote(caller, message),
+            Method::MemberAdd => self.member_add(shown, caller, message),
+            Method::MemberRemove => self.member_remove(shown, caller, message),
+            Method::MemberUpdate => self.member_update(shown, caller, message),
+            Method::MemberPromote => self.member_promote(shown, caller, message),
             Method::MoveLeader => self.move_leader(caller, message),
             Method::Status => self.status(message),
-            Method::Alarm => self.alarm(caller, message),
+            Method::Alarm => self.alarm(shown, caller, message),
             Method::Hash => self.hash(caller, message),
             Method::HashKv => self.hash_kv(caller, message),
             Method::Defragment => self.defragment(caller, message),
             Method::HealthCheck => self.health_check(message),
             Method::HealthList => self.health_list(message),
             Method::Authenticate => self.authenticate(caller, message),
-            Method::UserAdd => self.user_add(caller, message),
-            Method::UserChangePassword => self.user_change_password(caller, message),
-            Method::AuthEnable => self.auth_request(caller, AuthKind::Enable, message),
-            Method::AuthDisable => self.auth_request(caller, AuthKind::Disable, message),
-            Method::AuthStatus => self.auth_request(caller, AuthKind::Status, message),
-            Method::UserGet => self.auth_request(caller, AuthKind::UserGet, message),
-            Method::UserList => self.auth_request(caller, AuthKind::UserList, message),
-            Method::UserDelete => self.auth_request(caller, AuthKind::UserDelete, message),
-            Method::UserGrantRole => self.auth_request(caller, AuthKind::UserGrantRole, message),
-            Method::UserRevokeRole => self.auth_request(caller, AuthKind::UserRevokeRole, message),
-            Method::RoleAdd => self.auth_request(caller, AuthKind::RoleAdd, message),
-            Method::RoleGet => self.auth_request(caller, AuthKind::RoleGet, message),
-            Method::RoleList => self.auth_request(caller, AuthKind::RoleList, message),
-            Method::RoleDelete => self.auth_request(caller, AuthKind::RoleDelete, message),
+            Method::UserAdd => self.user_add(shown, caller, message),
+            Method::UserChangePassword => self.user_change_password(shown, caller, message),
+            Method::AuthEnable => self.auth_request(shown, caller, AuthKind::Enable, message),
+            Method::AuthDisable => self.auth_request(shown, caller, AuthKind::Disable, message),
+            Method::AuthStatus => self.auth_request(shown, caller, AuthKind::Status, message),
+            Method::UserGet => self.auth_request(shown, caller, AuthKind::UserGet, message),
+            Method::UserList => self.auth_request(shown, caller, AuthKind::UserList, message),
+            Method::UserDelete => self.auth_request(shown, caller, AuthKind::UserDelete, message),
+            Method::UserGrantRole => {
+                self.auth_request(shown, caller, AuthKind::UserGrantRole, message)
+            }
+            Method::UserRevokeRole => {
+                self.auth_request(shown, caller, AuthKind::UserRevokeRole, message)
+            }
+            Method::RoleAdd => self.auth_request(shown, caller, AuthKind::RoleAdd, message),
+            Method::RoleGet => self.auth_request(shown, caller, AuthKind::RoleGet, message),
+            Method::RoleList => self.auth_request(shown, caller, AuthKind::RoleList, message),
+            Method::RoleDelete => self.auth_request(shown, caller, AuthKind::RoleDelete, message),
             Method::RoleGrantPermission => {
-                self.auth_request(caller, AuthKind::RoleGrantPermission, message)
+                self.auth_request(shown, caller, AuthKind::RoleGrantPermission, message)
             }
             Method::RoleRevokePermission => {
-                self.auth_request(caller, AuthKind::RoleRevokePermission, message)
+                self.auth_request(shown, caller, AuthKind::RoleRevokePermission, message)
             }
             Method::Downgrade => self.downgrade(caller, message),
             Method::Watch

@@ -109,9 +109,8 @@ impl Core {
             };
             let request: LeaseKeepAliveRequest = decode(message)?;
             let lease = LeaseId(request.id);
-            self.ask_for(connection, stream);
-            let permitted = self.permit_keep_alive(request.id);
-            self.ask_for_nobody();
+            let shown = &connection.presented(stream);
+            let permitted = self.permit_keep_alive(shown, request.id);
             permitted?;
             if let Some(Call::KeepAlive(call)) = connection.calls.get_mut(&stream) {
                 let number = self.node.renew_lease(lease);

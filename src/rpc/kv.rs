@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use prost::encoding::{bool, int64};
 
+use super::access::Presented;
 use super::auth::Login;
 use super::connection::{Caller, Connections};
 use super::dispatch::{attempt, decode};
@@ -40,22 +41,27 @@ pub enum Then {
 }
 
 impl Core {
-    pub(super) fn put(&mut self, caller: Caller, message: Bytes) -> Answer {
+    pub(super) fn put(&mut self, shown: &Presented, caller: Caller, message: Bytes) -> Answer {
         let request: PutRequest = attempt!(decode(message.clone()));
         if !self.node.admit(cost::put(&request)) {
             return error::NO_SPACE.into();
         }
         attempt!(validate::put(&request));
-        self.propose(caller, Kind::Put, &message, Then::Reply)
+        self.propose(shown, caller, Kind::Put, &message, Then::Reply)
     }
 
-    pub(super) fn delete_range(&mut self, caller: Caller, message: Bytes) -> Answer {
+    pub(super) fn delete_range(
+        &mut self,
+        shown: &Presented,
+        caller: Caller,
+        message: Bytes,
+    ) -> Answer {
         let request: DeleteRangeRequest = attempt!(decode(message.clone()));
         attempt!(validate::delete_range(&request));
-        self.propose(caller, Kind::DeleteRange, &message, Then::Reply)
+        self.propose(shown, caller, Kind::DeleteRange, &message, Then::Reply)
     }
 
-    pub(super) fn txn(&mut self, caller: Caller, message: Bytes) -> Answer {
+    pub(super) fn txn(&mut self, shown: &Presented, caller: Caller, message: Bytes) -> Answer {
         let request = decode_txn(message.clone()).map_err(|_| error::MALFORMED_MESSAGE);
         let request = attempt!(request);
         if !self.node.admit(cost::txn(&request)) {
@@ -66,7 +72,7 @@ impl Core {
             attempt!(validate::txn_for_etcd(&request, None));
         }
         if !is_read_only(&request) {
-            return self.propose(caller, Kind::Txn, &message, Then::Reply);
+            return self.propose(shown, caller, Kind::Txn, &message, Then::Reply);
         }
         if is_serializable(&request) {
             return Answer::Txn(request);
@@ -74,10 +80,10 @@ impl Core {
         self.read_later(Read::Txn(caller, request))
     }
 
-    pub(super) fn compact(&mut self, caller: Caller, message: Bytes) -> Answer {
+    pub(super) fn compact(&mut self, shown: &Presented, caller: Caller, message: Bytes) -> Answer {
         let request: CompactionRequest = attempt!(decode(message.clone()));
         let then = if request.physical { Then::ReplyWhenCompacted } else { Then::Reply };
-        self.propose(caller, Kind::Compaction, &message, then)
+        self.propose(shown, caller, Kind::Compaction, &message, then)
     }
 
     pub(super) fn range(&mut self, caller: Caller, message: Bytes) -> Answer {
@@ -96,7 +102,8 @@ impl Core {
         caller: Caller,
         request: &RangeRequest,
     ) {
-        if let Err(error) = self.permit_range(request) {
+        let shown = &self.presented(connections, caller);
+        if let Err(error) = self.permit_range(shown, request) {
             return self.reply(connections, caller, Err(error));
         }
         let Some(connection) = connections.get(caller.connection) else { return };
@@ -147,7 +154,8 @@ impl Core {
         caller: Caller,
         request: TxnRequest,
     ) {
-        if let Err(error) = self.permit_txn(&request) {
+        let shown = &self.presented(connections, caller);
+        if let Err(error) = self.permit_txn(shown, &request) {
             return self.reply(connections, caller, Err(error));
         }
         let Some(connection) = connections.get(caller.connection) else { return };
@@ -177,23 +185,25 @@ impl Core {
     /// Proposes a request as its client sent it. The answer comes when it is applied.
     pub(super) fn propose(
         &mut self,
+        shown: &Presented,
         caller: Caller,
         kind: Kind,
         message: &[u8],
         then: Then,
     ) -> Answer {
-        self.propose_field(caller, kind as u32, message, then)
+        self.propose_field(shown, caller, kind as u32, message, then)
     }
 
     /// The same for a request in the field `field` of an entry.
     pub(super) fn propose_field(
         &mut self,
+        shown: &Presented,
         caller: Caller,
         field: u32,
         message: &[u8],
         then: Then,
     ) -> Answer {
-        let who = attempt!(self.identity());
+        let who = attempt!(self.identity(shown,));
         match self.node.propose_for(who.as_ref(), field, message) {
             Ok(id) => {
                 let since_ms = self.node.now_ms();

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use prost::encoding::message;
 
+use super::access::Presented;
 use super::connection::{Caller, Connections};
 use super::dispatch::{attempt, decode};
 use super::encode::Message;
@@ -41,7 +42,12 @@ impl LeaseListTask {
 }
 
 impl Core {
-    pub(super) fn lease_grant(&mut self, caller: Caller, message: Bytes) -> Answer {
+    pub(super) fn lease_grant(
+        &mut self,
+        shown: &Presented,
+        caller: Caller,
+        message: Bytes,
+    ) -> Answer {
         let mut request: LeaseGrantRequest = attempt!(decode(message));
         if !self.node.admit(cost::LEASE) {
             return error::NO_SPACE.into();
@@ -51,12 +57,17 @@ impl Core {
             request.id = (self.node.fresh_id() & i64::MAX as u64) as i64;
         }
         let message = prost::Message::encode_to_vec(&request);
-        self.propose(caller, Kind::LeaseGrant, &message, Then::Reply)
+        self.propose(shown, caller, Kind::LeaseGrant, &message, Then::Reply)
     }
 
-    pub(super) fn lease_revoke(&mut self, caller: Caller, message: Bytes) -> Answer {
+    pub(super) fn lease_revoke(
+        &mut self,
+        shown: &Presented,
+        caller: Caller,
+        message: Bytes,
+    ) -> Answer {
         let _: LeaseRevokeRequest = attempt!(decode(message.clone()));
-        self.propose(caller, Kind::LeaseRevoke, &message, Then::Reply)
+        self.propose(shown, caller, Kind::LeaseRevoke, &message, Then::Reply)
     }
 
     /// Asked of the leader, behind a linearization point here, so that the keys are not older than
@@ -82,10 +93,9 @@ impl Core {
             LeaseAnswer::Renewed { ttl_s } => Ok(ttl_s),
             LeaseAnswer::TimeToLive { granted_s, remaining_s } => {
                 if let Some((caller, request)) = self.lease_queries.remove(&number) {
-                    self.ask_for_caller(connections, caller);
+                    let shown = &self.presented(connections, caller);
                     let times = (granted_s, remaining_s);
-                    self.answer_time_to_live(connections, caller, &request, times);
-                    self.ask_for_nobody();
+                    self.answer_time_to_live(shown, connections, caller, &request, times);
                 }
                 return;
             }
@@ -103,13 +113,14 @@ impl Core {
     /// Answers with the time that a lease has left, and with its keys if they are wanted: in pieces if they are many.
     fn answer_time_to_live(
         &mut self,
+        shown: &Presented,
         connections: &mut Connections,
         caller: Caller,
         request: &LeaseTimeToLiveRequest,
         (granted_s, remaining_s): (i64, i64),
     ) {
         if request.keys
-            && let Err(error) = self.permit_lease_keys(request.id)
+            && let Err(error) = self.permit_lease_keys(shown, request.id)
         {
             return self.reply(connections, caller, Err(error));
         }
@@ -139,7 +150,7 @@ impl Core {
         let _: LeaseLeasesRequest = attempt!(decode(message));
         let mut task = LeaseListTask::new(caller);
         if self.lease_lists.is_empty()
-            && let Some(result) = self.step_lease_list(&mut task).transpose()
+            && let Some(result) = self.step_lease_list(shown, &mut task).transpose()
         {
             return Answer::Now(result);
         }
@@ -157,9 +168,8 @@ impl Core {
         if !is_there {
             return;
         }
-        self.ask_for_caller(connections, caller);
-        let step = self.step_lease_list(&mut task);
-        self.ask_for_nobody();
+        let shown = &self.presented(connections, caller);
+        let step = self.step_lease_list(shown, &mut task);
         match step.transpose() {
             Some(result) => self.reply(connections, caller, result),
             None => self.lease_lists.push_front(task),
@@ -174,11 +184,15 @@ impl Core {
     }
 
     /// The answer, if it takes no further slice.
-    fn step_lease_list(&mut self, task: &mut LeaseListTask) -> Result<Option<Message>, RpcError> {
+    fn step_lease_list(
+        &mut self,
+        shown: &Presented,
+        task: &mut LeaseListTask,
+    ) -> Result<Option<Message>, RpcError> {
         if !task.list.is_complete() {
             let found = task.list.collect(&self.node.applier.lessor, LEASES_PER_SLICE);
             let found: Vec<i64> = found.into_iter().map(|LeaseId(id)| id).collect();
-            self.permit_leases(&found)?;
+            self.permit_leases(shown, &found)?;
         }
         if !task.list.is_complete() {
             return Ok(None);

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::access::Presented;
 use super::connection::{Caller, Connections};
 use super::dispatch::{attempt, decode};
 use super::encode::Message;
@@ -169,7 +170,10 @@ impl Core {
             Downgrade::Cancel => DowngradeInfoSetRequest::default(),
         };
         let set = prost::Message::encode_to_vec(&set);
-        if let Answer::Now(result) = self.propose(caller, Kind::Downgrade, &set, Then::Downgraded) {
+        let shown = &self.presented(connections, caller);
+        if let Answer::Now(result) =
+            self.propose(shown, caller, Kind::Downgrade, &set, Then::Downgraded)
+        {
             self.reply(connections, caller, result);
         }
     }
@@ -205,7 +209,7 @@ impl Core {
         }
     }
 
-    pub(super) fn alarm(&mut self, caller: Caller, message: Bytes) -> Answer {
+    pub(super) fn alarm(&mut self, shown: &Presented, caller: Caller, message: Bytes) -> Answer {
         let request: AlarmRequest = attempt!(decode(message.clone()));
         // An unknown action counts as a question. As an entry, it would end etcd members.
         if request.action() != AlarmAction::Get {
@@ -213,7 +217,7 @@ impl Core {
                 // It would end members of etcd 3.5.
                 return RpcError::new(Code::InvalidArgument, "unknown alarm type").into();
             }
-            return self.propose(caller, Kind::Alarm, &message, Then::Reply);
+            return self.propose(shown, caller, Kind::Alarm, &message, Then::Reply);
         }
         self.read_later(Read::Alarms(caller, request.alarm))
     }

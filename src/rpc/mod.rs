@@ -65,7 +65,7 @@ use crate::node::{Late, Node, Output, PeerMessage, SnapshotOp, StopReason};
 use crate::proto::etcdserverpb::LeaseTimeToLiveRequest;
 use crate::raft::NodeId;
 use crate::store::{self, Corruption, Store};
-use access::{Parked, Presented};
+use access::Parked;
 use auth::Passwords;
 use connection::{Call, Caller, Connections, Protocol, StreamKey};
 use debug::Traces;
@@ -160,8 +160,6 @@ struct Core {
     hashes: VecDeque<HashTask>,
     passwords: Passwords,
     verified: Verified,
-    /// What whoever makes the call that is being handled has presented; looked at while auth is enabled.
-    presented: Presented,
     /// Calls that wait until their tokens are known here.
     parked: BTreeMap<StreamKey, Parked>,
     /// Connections whose calls wait for room.
@@ -228,7 +226,6 @@ impl Server {
                 hashes: VecDeque::new(),
                 passwords: Passwords::default(),
                 verified: Verified::default(),
-                presented: Presented::default(),
                 parked: BTreeMap::new(),
                 full: postponed::Full::default(),
                 stopping: false,
@@ -694,16 +691,8 @@ impl Core {
 
     fn finish_reads(&mut self, connections: &mut Connections, context: u64) {
         for read in self.reads.reached(context) {
-            self.finish_read(connections, read);
+            self.answer_read(connections, read);
         }
-    }
-
-    fn finish_read(&mut self, connections: &mut Connections, read: Read) {
-        if let Some(caller) = read.caller() {
-            self.ask_for_caller(connections, caller);
-        }
-        self.answer_read(connections, read);
-        self.ask_for_nobody();
     }
 
     fn answer_read(&mut self, connections: &mut Connections, read: Read) {

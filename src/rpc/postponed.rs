@@ -125,7 +125,8 @@ impl Core {
     }
 
     fn serve(&mut self, connections: &mut Connections, caller: Caller, message: Bytes) {
-        match self.unary(caller, message) {
+        let shown = &self.presented(connections, caller);
+        match self.unary(shown, caller, message) {
             Answer::Now(result) => self.reply(connections, caller, result),
             Answer::Range(range) => self.answer_range(connections, caller, &range),
             Answer::Txn(txn) => self.answer_txn(connections, caller, txn),
@@ -171,8 +172,6 @@ impl Core {
             // The server's patience with a call begins when it begins with the call.
             caller.deadline_ms = self.now_ms + self.options.request_timeout_ms;
         }
-        self.ask_for_caller(connections, caller);
         self.serve(connections, caller, message);
-        self.ask_for_nobody();
     }
 }

@@ -72,7 +72,8 @@ impl Core {
             return;
         };
         let Some(request) = call.request.take() else { return };
-        if let Err(error) = self.permit_range(&request) {
+        let shown = &self.presented(connections, caller);
+        if let Err(error) = self.permit_range(shown, &request) {
             connection.forget(caller.stream);
             return connections.refuse(caller.connection, caller.stream, error);
         }

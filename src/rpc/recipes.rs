@@ -96,7 +96,7 @@ impl Recipe {
     /// A new value of a key that is still the one that was put.
     fn proclamation(&self, value: Bytes) -> TxnRequest {
         let compare = vec![made_at(&self.key, self.revision)];
-        TxnRequest { compare, success: vec![self.put(value)], failure: vec![] }
+        TxnRequest { compare, success: vec![self.put(shown, value)], failure: vec![] }
     }
 
     /// The key below its name that the call has to know.
@@ -203,8 +203,9 @@ impl Core {
             let id = (self.node.fresh_id() & i64::MAX as u64) as i64;
             let grant = LeaseGrantRequest { id, ttl: SESSION_TTL_S };
             with_recipe(connections, caller, |recipe| recipe.lease = id);
+            let shown = &self.presented(connections, caller);
             let result = match self.node.admit(cost::LEASE) {
-                true => self.require_user_if_enabled(),
+                true => self.require_user_if_enabled(shown),
                 false => Err(error::NO_SPACE),
             };
             self.recipe_proposes(
@@ -283,12 +284,13 @@ impl Core {
         request: &impl prost::Message,
     ) {
         let asking = self.step_of(caller);
-        self.ask_for_caller(connections, caller);
+        let shown = &self.presented(connections, caller);
         let answer = match checked {
-            Ok(()) => self.propose(asking, kind, &request.encode_to_vec(), Then::Recipe(step)),
+            Ok(()) => {
+                self.propose(shown, asking, kind, &request.encode_to_vec(), Then::Recipe(step))
+            }
             Err(error) => error.into(),
         };
-        self.ask_for_nobody();
         if let Answer::Now(result) = answer {
             self.reply(connections, caller, result);
         }
@@ -666,9 +668,8 @@ impl Core {
         key: Bytes,
     ) -> Result<bool, RpcError> {
         let request = RangeRequest { key, count_only: true, ..RangeRequest::default() };
-        self.ask_for_caller(connections, caller);
-        let permitted = self.permit_range(&request);
-        self.ask_for_nobody();
+        let shown = &self.presented(connections, caller);
+        let permitted = self.permit_range(shown, &request);
         permitted?;
         let applier = &self.node.applier;
         let found = applier.mvcc.range(applier.store.view(), &request, &mut Vec::new());

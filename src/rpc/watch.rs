@@ -7,6 +7,7 @@ use bytes::Bytes;
 use prost::encoding::{bool, encoded_len_varint, int64, string};
 use rustc_hash::{FxBuildHasher, FxHashMap};
 
+use super::access::Presented;
 use super::access::watch_reason;
 use super::connection::{Call, Caller, Connections, StreamKey};
 use super::dispatch::decode;
@@ -120,13 +121,16 @@ impl Core {
         caller: Caller,
         message: Bytes,
     ) -> Result<(), RpcError> {
+        let shown = &self.presented(connections, caller);
         let request: WatchRequest = decode(message)?;
         let key = StreamKey::new(caller.connection, caller.stream);
         let header = self.current_header();
         let Some((connection, stream)) = connections.touch_stream(key) else { return Ok(()) };
         let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else { return Ok(()) };
         let answer = match request.request_union {
-            Some(RequestUnion::CreateRequest(create)) => Some(self.create_watch(call, key, create)),
+            Some(RequestUnion::CreateRequest(create)) => {
+                Some(self.create_watch(shown, call, key, create))
+            }
             Some(RequestUnion::CancelRequest(cancel)) => {
                 call.watchers.remove(&cancel.watch_id).map(|watching| {
                     if let Some(slot) = watching.slot {
@@ -159,6 +163,7 @@ impl Core {
 
     fn create_watch(
         &mut self,
+        shown: &Presented,
         call: &mut WatchCall,
         stream: StreamKey,
         create: WatchCreateRequest,
@@ -168,7 +173,7 @@ impl Core {
             return refused(COMPACTED);
         }
         let key = watch_key(create.key);
-        if let Err(denied) = self.permit_watch(&key, &create.range_end) {
+        if let Err(denied) = self.permit_watch(shown, &key, &create.range_end) {
             return refusal(watch_reason(&denied).into());
         }
         if self.hub.len() >= limits::WATCHERS_MAX {

@@ -120,9 +120,8 @@ impl Core {
         let begun =
             with_recipe(connections, caller, |recipe| (recipe.wanted(), recipe.prefix.clone()));
         let Some((wanted, prefix)) = begun else { return };
-        self.ask_for_caller(connections, caller);
-        let permitted = self.permit_range(&below(&prefix));
-        self.ask_for_nobody();
+        let shown = &self.presented(connections, caller);
+        let permitted = self.permit_range(shown, &below(&prefix));
         if let Err(error) = permitted {
             return self.recipe_fails(connections, caller, error);
         }

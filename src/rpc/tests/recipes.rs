@@ -153,24 +153,6 @@ fn who_brings_no_lease_gets_one() {
 }
 
 #[test]
-fn who_asked_last_is_forgotten_when_a_step_is_done() {
-    let mut bed = Bed::ready();
-    let token = bed.secure();
-    let mut peer = bed.connect();
-    for lease in [0, 0] {
-        let stream = peer.open(&mut bed, "/v3lockpb.Lock/Lock", &[(b"token", token.as_bytes())]);
-        peer.message(&mut bed, stream, &LockRequest { name: "l".into(), lease }, true);
-        for _ in 0..8 {
-            bed.turn();
-            assert!(bed.server.core.presented.is_nothing());
-            bed.finish_log_write();
-        }
-    }
-    peer.take(&mut bed);
-    assert_eq!(peer.answer(1).0, Some("0"));
-}
-
-#[test]
 fn a_read_that_is_one_too_many_ends_its_call() {
     let mut clients = Clients::new();
     clients.lock(1);
