@@ -203,25 +203,26 @@ impl Server {
             return false;
         }
         let key = StreamKey::new(id, stream);
-        if core.parked.contains_key(&key) {
+        if core.auth.parked.contains_key(&key) {
             return true;
         }
-        if core.parked.len() >= limits::PENDING_READS_MAX {
+        if core.auth.parked.len() >= limits::PENDING_READS_MAX {
             return false;
         }
         let until_ms = core.now_ms + core.options.request_timeout_ms;
-        core.parked.insert(key, Parked { index, until_ms, has_ended: false });
+        core.auth.parked.insert(key, Parked { index, until_ms, has_ended: false });
         true
     }
 
     /// Goes on with calls whose tokens are known now, or have turned out never to be.
     pub(super) fn resume_parked(&mut self) {
         let core = &mut self.core;
-        if core.parked.is_empty() {
+        if core.auth.parked.is_empty() {
             return;
         }
         let (applied, now_ms) = (core.node.applier.applied_index(), core.now_ms);
         let due = core
+            .auth
             .parked
             .extract_if(.., |_, parked| parked.index <= applied || parked.until_ms <= now_ms);
         for (key, parked) in due.collect::<Vec<_>>() {
@@ -273,7 +274,7 @@ impl Core {
                     let user = auth.tokens.user_of(token, now_ms);
                     user.map(|user| Identity { user: user.to_owned(), revision })
                 }
-                TokenKind::Jwt(jwt) => self.verified.identify(jwt, token, unix_ms),
+                TokenKind::Jwt(jwt) => self.auth.verified.identify(jwt, token, unix_ms),
                 TokenKind::None => None,
             };
             return who.map(Some).ok_or(error::INVALID_AUTH_TOKEN);

@@ -3,21 +3,22 @@
 //! All of it goes through the log, questions too. What has to be computed of passwords is handed out to be done on
 //! another thread, a few at a time; the calls wait for it here.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use prost::Message as _;
 use rustc_hash::FxHashMap;
 
-use super::access::Presented;
 use super::access::TokenKind;
-use super::connection::{Caller, Connections};
+use super::access::{Parked, Presented};
+use super::connection::{Caller, Connections, StreamKey};
 use super::dispatch::{attempt, decode};
 use super::encode::Message;
 use super::error::{self, RpcError};
 use super::kv::Then;
 use super::{Answer, Core, Read, Server, limits};
 use crate::apply::Reply;
+use crate::auth::jwt::Verified;
 use crate::auth::password::{Done, Op, PASSWORD_BYTES_MAX, Secret};
 use crate::auth::{self, Kind, encode_hash};
 use crate::proto::etcdserverpb::{
@@ -78,10 +79,19 @@ impl Passwords {
     }
 }
 
+/// The state of this service.
+#[derive(Default)]
+pub(super) struct Service {
+    pub passwords: Passwords,
+    pub verified: Verified,
+    /// Calls that wait until their tokens are known here.
+    pub parked: BTreeMap<StreamKey, Parked>,
+}
+
 impl Server {
     /// The next thing to be computed of a password. `password_op_done` has to follow.
     pub fn next_password_op(&mut self) -> Option<(u64, Op)> {
-        let passwords = &mut self.core.passwords;
+        let passwords = &mut self.core.auth.passwords;
         while passwords.in_flight < limits::PASSWORDS_IN_FLIGHT_MAX {
             let (number, op) = passwords.queue.pop_front()?;
             if passwords.waiting.contains_key(&number) {
@@ -95,8 +105,10 @@ impl Server {
     /// What an operation has come to.
     pub fn password_op_done(&mut self, number: u64, done: Done) {
         let core = &mut self.core;
-        core.passwords.in_flight -= 1;
-        let Some((mut caller, wanted)) = core.passwords.waiting.remove(&number) else { return };
+        core.auth.passwords.in_flight -= 1;
+        let Some((mut caller, wanted)) = core.auth.passwords.waiting.remove(&number) else {
+            return;
+        };
         if !caller.is_clients_deadline {
             caller.deadline_ms = core.now_ms + core.options.request_timeout_ms;
         }
@@ -194,7 +206,7 @@ impl Core {
 
     fn hash_password(&mut self, caller: Caller, password: Secret, wanted: Wanted) -> Answer {
         let op = Op::Hash { password, cost: self.options.auth.bcrypt_cost };
-        match self.passwords.push(caller, op, wanted) {
+        match self.auth.passwords.push(caller, op, wanted) {
             Ok(()) => Answer::Later,
             Err(error) => error.into(),
         }
@@ -219,7 +231,7 @@ impl Core {
             Ok((hash, revision)) => {
                 login.revision = revision;
                 let op = Op::Compare { password: login.password.clone(), hash };
-                self.passwords.push(caller, op, Wanted::Login(login))
+                self.auth.passwords.push(caller, op, Wanted::Login(login))
             }
             Err(error) => Err(error::of_auth(error)),
         };
@@ -260,7 +272,7 @@ impl Core {
                 let who = auth::Identity { user: login.name, revision };
                 let unix_s = self.unix_ms() / 1000;
                 let op = Op::Sign { jwt: jwt.clone(), who, unix_s };
-                self.passwords.push(caller, op, Wanted::Token(reply.revision)).err().map(Err)
+                self.auth.passwords.push(caller, op, Wanted::Token(reply.revision)).err().map(Err)
             }
             TokenKind::Simple | TokenKind::None => {
                 Some(Ok(Message::new(&self.header(reply.revision), &reply.body)))

@@ -146,13 +146,13 @@ impl Core {
         if self.node.transfer_leadership(to).is_err() {
             return error::BAD_TRANSFEREE.into();
         }
-        self.transfers.push((caller, to));
+        self.maintenance.transfers.push((caller, to));
         Answer::Later
     }
 
     pub(super) fn finish_transfers(&mut self, connections: &mut Connections) {
         let leader = self.node.raft().leader();
-        let done = self.transfers.extract_if(.., |(_, to)| Some(*to) == leader);
+        let done = self.maintenance.transfers.extract_if(.., |(_, to)| Some(*to) == leader);
         for (caller, _) in done.collect::<Vec<_>>() {
             // This answer has no header.
             self.reply(connections, caller, Ok(Message::of(&MoveLeaderResponse::default())));

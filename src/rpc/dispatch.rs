@@ -177,7 +177,7 @@ impl Server {
                         connection.start_stream(stream);
                         let due_ms = now_ms + self.core.options.progress_interval_ms;
                         let key = StreamKey::new(id, stream);
-                        self.core.progress.insert((due_ms, key), ());
+                        self.core.watch.progress.insert((due_ms, key), ());
                         Call::Watch(WatchCall::new(call.decoder, due_ms))
                     }
                     Method::LeaseKeepAlive => {
@@ -285,7 +285,7 @@ impl Server {
 
     /// The client sends no more. What is still open then never got its message.
     pub(super) fn end_of_request(&mut self, id: ConnId, stream: StreamId) {
-        if let Some(parked) = self.core.parked.get_mut(&StreamKey::new(id, stream)) {
+        if let Some(parked) = self.core.auth.parked.get_mut(&StreamKey::new(id, stream)) {
             parked.has_ended = true;
             return;
         }

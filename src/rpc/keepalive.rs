@@ -86,7 +86,7 @@ impl Core {
                 return Ok(());
             };
             let is_full = call.queue.len() >= limits::KEEP_ALIVE_QUEUE_MAX;
-            let turns = &mut self.keep_alive_turns;
+            let turns = &mut self.lease.turns;
             if turns.keys_left == 0 && !is_full && call.place.is_none() {
                 turns.last_place += 1;
                 turns.waiting.insert(turns.last_place, key);
@@ -114,7 +114,7 @@ impl Core {
             permitted?;
             if let Some(Call::KeepAlive(call)) = connection.calls.get_mut(&stream) {
                 let number = self.node.renew_lease(lease);
-                self.keep_alives.insert(number, key);
+                self.lease.keep_alives.insert(number, key);
                 call.queue.push_back(Renewal { number, lease, header, ttl_s: None });
             }
         }
@@ -122,9 +122,9 @@ impl Core {
 
     /// A turn begins. Streams that have waited for it go on, each as far as the turn allows.
     pub(super) fn resume_keep_alives(&mut self, connections: &mut Connections) {
-        self.keep_alive_turns.keys_left = limits::KEEP_ALIVE_KEYS_PER_TURN;
-        while self.keep_alive_turns.keys_left > 0
-            && let Some((_, key)) = self.keep_alive_turns.waiting.pop_first()
+        self.lease.turns.keys_left = limits::KEEP_ALIVE_KEYS_PER_TURN;
+        while self.lease.turns.keys_left > 0
+            && let Some((_, key)) = self.lease.turns.waiting.pop_first()
         {
             let Some((connection, stream)) = connections.stream(key) else { continue };
             let Some(Call::KeepAlive(call)) = connection.calls.get_mut(&stream) else { continue };
@@ -137,13 +137,13 @@ impl Core {
     /// Nobody waits for it any more.
     pub(super) fn abandon_keep_alive(&mut self, call: &KeepAliveCall) {
         if let Some(place) = call.place {
-            self.keep_alive_turns.waiting.remove(&place);
+            self.lease.turns.waiting.remove(&place);
         }
     }
 
     /// A renewal has looked at so many keys.
     pub(super) fn spend_on_keys(&mut self, keys: u64) {
-        let left = &mut self.keep_alive_turns.keys_left;
+        let left = &mut self.lease.turns.keys_left;
         *left = left.saturating_sub(keys + 1);
     }
 
@@ -154,7 +154,7 @@ impl Core {
         number: u64,
         answer: Result<i64, RpcError>,
     ) {
-        let Some(key) = self.keep_alives.remove(&number) else { return };
+        let Some(key) = self.lease.keep_alives.remove(&number) else { return };
         let Some((connection, stream)) = connections.touch_stream(key) else { return };
         let Some(Call::KeepAlive(call)) = connection.calls.get_mut(&stream) else { return };
         // The number of a stream may have gone to another one meanwhile.

@@ -1,11 +1,13 @@
 //! `etcdserverpb.KV`, but for RangeStream.
 
+use std::collections::VecDeque;
+
 use bytes::Bytes;
 use prost::encoding::{bool, int64};
 
 use super::access::Presented;
 use super::auth::Login;
-use super::connection::{Caller, Connections};
+use super::connection::{Caller, Connections, StreamKey};
 use super::dispatch::{attempt, decode};
 use super::encode::Message;
 use super::error::{self, RpcError};
@@ -38,6 +40,19 @@ pub enum Then {
     Downgraded,
     /// A step of a lock or an election.
     Recipe(super::recipes::Step),
+}
+
+/// The state of this service.
+#[derive(Default)]
+pub(super) struct Service {
+    /// Compact calls with `physical`, until the compaction is done.
+    pub physical: Vec<(Caller, i64)>,
+    /// A compaction has been removing since then.
+    pub compacting_since_ms: Option<u64>,
+    /// Large answers that wait for their connection to take more.
+    pub streaming: VecDeque<StreamKey>,
+    /// They have more to send at once.
+    pub is_behind: bool,
 }
 
 impl Core {
@@ -267,7 +282,7 @@ impl Core {
             }
             Ok(reply) => match then {
                 Then::ReplyWhenCompacted => {
-                    return self.physical.push((caller, reply.revision));
+                    return self.kv.physical.push((caller, reply.revision));
                 }
                 Then::Members => self.member_list_now(),
                 Then::MemberAdded(id) => self.member_added(id),

@@ -46,7 +46,7 @@ impl Core {
         caller: Caller,
         begin: impl FnOnce(&Reader<'_>) -> Result<LargeAnswer, MvccError>,
     ) {
-        if self.streaming.len() >= limits::LARGE_RANGES_MAX {
+        if self.kv.streaming.len() >= limits::LARGE_RANGES_MAX {
             return self.reply(connections, caller, Err(error::TOO_MANY_REQUESTS));
         }
         let applier = &self.node.applier;
@@ -99,13 +99,13 @@ impl Core {
             patience: Patience::new(caller, self.now_ms),
         };
         connection.put(caller.stream, Call::LargeRange(Box::new(call)));
-        self.streaming.push_back(StreamKey::new(caller.connection, caller.stream));
-        self.behind_streams = true;
+        self.kv.streaming.push_back(StreamKey::new(caller.connection, caller.stream));
+        self.kv.is_behind = true;
     }
 
     /// The store has been replaced, and with it what was pinned.
     pub(super) fn end_large_ranges(&mut self, connections: &mut Connections) {
-        for key in std::mem::take(&mut self.streaming) {
+        for key in std::mem::take(&mut self.kv.streaming) {
             let Some((connection, stream)) = connections.stream(key) else { continue };
             match connection.calls.get(&stream) {
                 Some(Call::LargeRange(_)) => {
@@ -114,7 +114,7 @@ impl Core {
                 Some(Call::Watch(_)) => {
                     self.break_off_watch(connections, key, error::LEADER_CHANGED.code);
                 }
-                _ => self.streaming.push_back(key),
+                _ => self.kv.streaming.push_back(key),
             }
         }
     }

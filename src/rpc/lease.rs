@@ -1,13 +1,17 @@
 //! `etcdserverpb.Lease`, but for the keep-alive stream.
 
+use std::collections::VecDeque;
+
 use bytes::Bytes;
 use prost::encoding::message;
+use rustc_hash::FxHashMap;
 
 use super::access::Presented;
-use super::connection::{Caller, Connections};
+use super::connection::{Caller, Connections, StreamKey};
 use super::dispatch::{attempt, decode};
 use super::encode::Message;
 use super::error::{self, RpcError};
+use super::keepalive::Turns;
 use super::kv::Then;
 use super::validate::cost;
 use super::{Answer, Core, Read};
@@ -39,6 +43,17 @@ impl LeaseListTask {
     fn new(caller: Caller) -> LeaseListTask {
         LeaseListTask { caller, list: LeaseList::default(), answer: None }
     }
+}
+
+/// The state of this service.
+#[derive(Default)]
+pub(super) struct Service {
+    /// Lists of all leases; the first one is being made.
+    pub lists: VecDeque<LeaseListTask>,
+    /// Renewals and other questions that the leader has not answered, by their numbers.
+    pub keep_alives: FxHashMap<u64, StreamKey>,
+    pub queries: FxHashMap<u64, (Caller, LeaseTimeToLiveRequest)>,
+    pub turns: Turns,
 }
 
 impl Core {
@@ -79,7 +94,7 @@ impl Core {
 
     pub(super) fn ask_time_to_live(&mut self, caller: Caller, request: LeaseTimeToLiveRequest) {
         let number = self.node.lease_time_to_live(LeaseId(request.id));
-        self.lease_queries.insert(number, (caller, request));
+        self.lease.queries.insert(number, (caller, request));
     }
 
     /// The leader's answer to a question about a lease.
@@ -92,7 +107,7 @@ impl Core {
         let result = match answer {
             LeaseAnswer::Renewed { ttl_s } => Ok(ttl_s),
             LeaseAnswer::TimeToLive { granted_s, remaining_s } => {
-                if let Some((caller, request)) = self.lease_queries.remove(&number) {
+                if let Some((caller, request)) = self.lease.queries.remove(&number) {
                     let shown = &self.presented(connections, caller);
                     let times = (granted_s, remaining_s);
                     self.answer_time_to_live(shown, connections, caller, &request, times);
@@ -104,7 +119,7 @@ impl Core {
                 None => error::NO_LEADER,
             }),
         };
-        if let (Err(error), Some((caller, _))) = (&result, self.lease_queries.remove(&number)) {
+        if let (Err(error), Some((caller, _))) = (&result, self.lease.queries.remove(&number)) {
             return self.reply(connections, caller, Err(error.clone()));
         }
         self.finish_renewal(connections, number, result);
@@ -149,18 +164,18 @@ impl Core {
     pub(super) fn lease_leases(&mut self, caller: Caller, message: Bytes) -> Answer {
         let _: LeaseLeasesRequest = attempt!(decode(message));
         let mut task = LeaseListTask::new(caller);
-        if self.lease_lists.is_empty()
+        if self.lease.lists.is_empty()
             && let Some(result) = self.step_lease_list(shown, &mut task).transpose()
         {
             return Answer::Now(result);
         }
-        self.lease_lists.push_back(task);
+        self.lease.lists.push_back(task);
         Answer::Later
     }
 
     /// One slice of the list that waited longest.
     pub(super) fn step_lease_lists(&mut self, connections: &mut Connections) {
-        let Some(mut task) = self.lease_lists.pop_front() else { return };
+        let Some(mut task) = self.lease.lists.pop_front() else { return };
         let caller = task.caller;
         let is_there = connections
             .get(caller.connection)
@@ -172,13 +187,13 @@ impl Core {
         let step = self.step_lease_list(shown, &mut task);
         match step.transpose() {
             Some(result) => self.reply(connections, caller, result),
-            None => self.lease_lists.push_front(task),
+            None => self.lease.lists.push_front(task),
         }
     }
 
     /// The leases are those of another state now.
     pub(super) fn restart_lease_lists(&mut self) {
-        for task in &mut self.lease_lists {
+        for task in &mut self.lease.lists {
             *task = LeaseListTask::new(task.caller);
         }
     }

@@ -169,8 +169,8 @@ impl Core {
         let Some(long) = &mut call.long else { return };
         let applier = &mut self.node.applier;
         long.pinned = Some((applier.store.snapshot(), applier.mvcc.revisions()));
-        self.streaming.push_back(key);
-        self.behind_streams = true;
+        self.kv.streaming.push_back(key);
+        self.kv.is_behind = true;
     }
 
     /// One slice of a response. `budget` is what all answers that are made in pieces may do in a turn.
@@ -232,9 +232,9 @@ impl Core {
         for message in long.held {
             connection.send_message(stream, message);
         }
-        self.heard_again.push(key);
+        self.watch.heard_again.push(key);
         // Its watchers may have more to send.
-        self.behind_watchers = true;
+        self.watch.is_behind = true;
         Fed::IsOver
     }
 
@@ -256,7 +256,7 @@ impl Core {
 impl Server {
     /// Takes up the requests that came on watch streams during long responses.
     pub(super) fn hear_watches_again(&mut self) {
-        for key in std::mem::take(&mut self.core.heard_again) {
+        for key in std::mem::take(&mut self.core.watch.heard_again) {
             let Some((connection, stream)) = self.connections.stream(key) else { continue };
             let id: ConnId = connection.id;
             connection.release(stream);

@@ -1,9 +1,11 @@
 //! `etcdserverpb.Maintenance`: status, alarms, hashes, defragmentation.
 
+use std::collections::VecDeque;
+
 use bytes::Bytes;
 
 use super::access::Presented;
-use super::connection::{Caller, Connections};
+use super::connection::{Caller, Connections, StreamKey};
 use super::dispatch::{attempt, decode};
 use super::encode::Message;
 use super::error::{self, RpcError};
@@ -21,6 +23,7 @@ use crate::proto::etcdserverpb::{
     StatusRequest, StatusResponse,
 };
 use crate::proto::membershippb::DowngradeInfoSetRequest;
+use crate::raft::NodeId;
 use crate::version;
 
 /// Changes that one slice of a hash takes in, so that a slice stays far under a millisecond.
@@ -80,6 +83,18 @@ fn alarm_text(raised: &AlarmMember) -> String {
         Err(_) => Some(format!("alarm:{}", raised.alarm)),
     };
     [member, alarm].into_iter().flatten().collect::<Vec<_>>().join(" ")
+}
+
+/// The state of this service.
+#[derive(Default)]
+pub(super) struct Service {
+    pub defragments: Vec<(Caller, u64)>,
+    /// Calls that wait for another leader.
+    pub transfers: Vec<(Caller, NodeId)>,
+    pub hashes: VecDeque<HashTask>,
+    pub snapshots: VecDeque<StreamKey>,
+    /// Snapshots have more to send at once.
+    pub is_behind: bool,
 }
 
 impl Core {
@@ -242,11 +257,11 @@ impl Core {
     }
 
     fn start_hash(&mut self, caller: Caller, work: Work) -> Answer {
-        if self.hashes.len() >= HASHES_MAX {
+        if self.maintenance.hashes.len() >= HASHES_MAX {
             return super::error::TOO_MANY_REQUESTS.into();
         }
         let revision = self.node.applier.mvcc.current_revision();
-        self.hashes.push_back(HashTask { caller, revision, work });
+        self.maintenance.hashes.push_back(HashTask { caller, revision, work });
         Answer::Later
     }
 
@@ -256,7 +271,7 @@ impl Core {
 
     /// One slice of the hash that waited longest.
     pub(super) fn step_hashes(&mut self, connections: &mut Connections) {
-        let Some(mut task) = self.hashes.pop_front() else { return };
+        let Some(mut task) = self.maintenance.hashes.pop_front() else { return };
         let applier = &self.node.applier;
         let reader = applier.mvcc.reader(applier.store.view());
         let step = match &mut task.work {
@@ -278,7 +293,7 @@ impl Core {
         };
         let result = match step {
             Ok(None) => {
-                return self.hashes.push_back(task);
+                return self.maintenance.hashes.push_back(task);
             }
             Ok(Some(body)) => {
                 let timing = match task.work {
@@ -298,13 +313,14 @@ impl Core {
         let _: DefragmentRequest = attempt!(decode(message));
         tracing::info!("starting defragment");
         let ticket = self.node.start_defragment();
-        self.defragments.push((caller, ticket));
+        self.maintenance.defragments.push((caller, ticket));
         Answer::Later
     }
 
     pub(super) fn finish_defragments(&mut self, connections: &mut Connections) {
         let node = &self.node;
-        let done = self.defragments.extract_if(.., |(_, ticket)| node.defragmented(*ticket));
+        let done =
+            self.maintenance.defragments.extract_if(.., |(_, ticket)| node.defragmented(*ticket));
         for (caller, _) in done.collect::<Vec<_>>() {
             tracing::info!("finished defragment");
             self.metrics.observe(Timing::Defrag, self.seconds_since(&caller));

@@ -45,7 +45,6 @@ mod watch;
 mod websocket;
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
@@ -57,22 +56,16 @@ pub use limits::{PASSWORDS_IN_FLIGHT_MAX, PENDING_PROPOSALS_MAX};
 pub use metrics::{Metrics, Timing};
 
 use crate::apply::{FOUNDING_INDEX, Notice};
-use crate::auth::jwt::Verified;
 use crate::grpc::Code;
 use crate::h2::{self, ErrorCode, Sink};
-use crate::mvcc::watch::WatchHub;
 use crate::node::{Late, Node, Output, PeerMessage, SnapshotOp, StopReason};
-use crate::proto::etcdserverpb::LeaseTimeToLiveRequest;
 use crate::raft::NodeId;
 use crate::store::{self, Corruption, Store};
-use access::Parked;
-use auth::Passwords;
 use connection::{Call, Caller, Connections, Protocol, StreamKey};
 use debug::Traces;
 use encode::{Header, Message};
 use error::RpcError;
 use gateway::GatewayAnswers;
-use maintenance::HashTask;
 use method::Method;
 use metrics::Count;
 use reads::{Read, Reads};
@@ -144,55 +137,31 @@ pub struct Server {
     connections: Connections,
 }
 
-/// Everything but the connections.
+/// Everything but the connections. Each service keeps what only it needs in its own `Service`.
 struct Core {
     node: Node,
-    hub: WatchHub<StreamKey>,
     options: Options,
     metrics: Metrics,
     traces: Traces,
     proposals: FxHashMap<u64, Proposal>,
     reads: Reads,
-    /// Compact calls with `physical`, until the compaction is done.
-    physical: Vec<(Caller, i64)>,
-    defragments: Vec<(Caller, u64)>,
-    transfers: Vec<(Caller, NodeId)>,
-    hashes: VecDeque<HashTask>,
-    passwords: Passwords,
-    verified: Verified,
-    /// Calls that wait until their tokens are known here.
-    parked: BTreeMap<StreamKey, Parked>,
+    kv: kv::Service,
+    watch: watch::Service,
+    lease: lease::Service,
+    auth: auth::Service,
+    maintenance: maintenance::Service,
+    recipes: recipes::Service,
     /// Connections whose calls wait for room.
     full: postponed::Full,
     stopping: bool,
     /// Clients were let in before this member can serve them.
     is_early: bool,
-    /// RangeStream calls that wait for their connection to take more.
-    streaming: VecDeque<StreamKey>,
-    /// Watch streams whose long responses have ended.
-    heard_again: Vec<StreamKey>,
-    /// Snapshot calls.
-    snapshots: VecDeque<StreamKey>,
-    /// Lists of all leases; the first one is being made.
-    lease_lists: VecDeque<lease::LeaseListTask>,
-    /// Questions about leases that the leader has not answered, by their numbers.
-    keep_alives: FxHashMap<u64, StreamKey>,
-    keep_alive_turns: keepalive::Turns,
-    lease_queries: FxHashMap<u64, (Caller, LeaseTimeToLiveRequest)>,
-    /// Locks and elections under way.
-    recipes: usize,
-    /// Those of them that look for a key.
-    searches: recipes::Searches,
     gateway_answers: GatewayAnswers,
-    /// When watch streams look at the progress of their watchers.
-    progress: BTreeMap<(u64, StreamKey), ()>,
     output: Output,
     /// For other members, until the shell takes them.
     messages: Vec<(NodeId, PeerMessage)>,
     /// The shell has not been told yet who the other members are.
     peers_changed: bool,
-    /// A compaction has been removing since then.
-    compacting_since_ms: Option<u64>,
     /// A page that a read has met and refused since the last turn.
     damage: Cell<Option<Corruption>>,
     next_scan_ms: u64,
@@ -202,10 +171,6 @@ struct Core {
     unix_ms_at_zero: u64,
     /// A connection has taken output that something waited for.
     drained: bool,
-    /// Watchers, or range streams, have more to send at once.
-    behind_watchers: bool,
-    behind_streams: bool,
-    behind_snapshots: bool,
 }
 
 impl Server {
@@ -214,45 +179,29 @@ impl Server {
         Server {
             core: Core {
                 node,
-                hub: WatchHub::new(revision),
                 options,
                 metrics,
                 traces: Traces::default(),
                 proposals: FxHashMap::default(),
                 reads: Reads::default(),
-                physical: Vec::new(),
-                defragments: Vec::new(),
-                transfers: Vec::new(),
-                hashes: VecDeque::new(),
-                passwords: Passwords::default(),
-                verified: Verified::default(),
-                parked: BTreeMap::new(),
+                kv: kv::Service::default(),
+                watch: watch::Service::new(revision),
+                lease: lease::Service::default(),
+                auth: auth::Service::default(),
+                maintenance: maintenance::Service::default(),
+                recipes: recipes::Service::default(),
                 full: postponed::Full::default(),
                 stopping: false,
                 is_early: false,
-                streaming: VecDeque::new(),
-                heard_again: Vec::new(),
-                lease_lists: VecDeque::new(),
-                snapshots: VecDeque::new(),
-                keep_alives: FxHashMap::default(),
-                keep_alive_turns: keepalive::Turns::default(),
-                lease_queries: FxHashMap::default(),
-                recipes: 0,
-                searches: recipes::Searches::default(),
                 gateway_answers: GatewayAnswers::default(),
-                progress: BTreeMap::new(),
                 output: Output::default(),
                 messages: Vec::new(),
                 peers_changed: true,
-                compacting_since_ms: None,
                 damage: Cell::new(None),
                 next_scan_ms: now_ms,
                 now_ms,
                 unix_ms_at_zero: 0,
                 drained: false,
-                behind_watchers: false,
-                behind_streams: false,
-                behind_snapshots: false,
             },
             connections: Connections::default(),
         }
@@ -327,10 +276,10 @@ impl Server {
         self.connections.take_output(id, max, out);
         self.core.metrics.count(Count::SentBytes, (out.len() - before) as u64);
         let core = &self.core;
-        let waiting = !core.streaming.is_empty()
-            || !core.snapshots.is_empty()
+        let waiting = !core.kv.streaming.is_empty()
+            || !core.maintenance.snapshots.is_empty()
             || !core.full.is_empty()
-            || core.hub.unsynced() > 0;
+            || core.watch.hub.unsynced() > 0;
         self.core.drained |= waiting && !out.is_empty();
         if let Some(connection) = self.connections.get(id)
             && let Protocol::Http1(http1) = &connection.protocol
@@ -494,7 +443,7 @@ impl Server {
         let core = &self.core;
         core.proposals.is_empty()
             && core.reads.is_empty()
-            && core.passwords.is_empty()
+            && core.auth.passwords.is_empty()
             && core.node.raft().transfer_target().is_none()
     }
 
@@ -506,23 +455,27 @@ impl Server {
     /// When `turn` has to be called at the latest.
     pub fn next_deadline(&self, now_ms: u64) -> u64 {
         let core = &self.core;
-        let behind = core.behind_watchers || core.behind_streams || core.behind_snapshots;
+        let behind = core.watch.is_behind || core.kv.is_behind || core.maintenance.is_behind;
         let waits_for_turn =
-            core.keep_alive_turns.is_awaited() || core.searches.is_busy() || core.full.is_behind;
+            core.lease.turns.is_awaited() || core.recipes.searches.is_busy() || core.full.is_behind;
         let busy = core.drained || behind || waits_for_turn;
-        if busy || core.reads.has_new() || !core.hashes.is_empty() || !core.lease_lists.is_empty() {
+        if busy
+            || core.reads.has_new()
+            || !core.maintenance.hashes.is_empty()
+            || !core.lease.lists.is_empty()
+        {
             return now_ms;
         }
         let mut deadline = core.node.next_deadline(now_ms).min(self.connections.next_timeout());
         let waits = !core.proposals.is_empty()
-            || !core.transfers.is_empty()
-            || !core.passwords.is_empty()
-            || !core.parked.is_empty()
+            || !core.maintenance.transfers.is_empty()
+            || !core.auth.passwords.is_empty()
+            || !core.auth.parked.is_empty()
             || !core.full.is_empty();
         if waits || !core.reads.waits_for_nothing() {
             deadline = deadline.min(core.next_scan_ms);
         }
-        if let Some(((due, _), ())) = core.progress.first_key_value() {
+        if let Some(((due, _), ())) = core.watch.progress.first_key_value() {
             deadline = deadline.min(*due);
         }
         deadline
@@ -763,7 +716,7 @@ impl Core {
             Notice::MembersChanged => self.peers_changed = true,
             Notice::ClusterVersionChanged { from } => self.cluster_version_changed(from),
             Notice::StateReplaced => {
-                self.hub.replaced(self.node.applier.mvcc.current_revision());
+                self.watch.hub.replaced(self.node.applier.mvcc.current_revision());
                 self.end_snapshots(connections);
                 self.end_large_ranges(connections);
                 self.restart_lease_lists();
@@ -775,16 +728,16 @@ impl Core {
     /// Calls that wait for work in the background to be done.
     fn finish_waiting(&mut self, connections: &mut Connections) {
         let is_compacting = self.node.applier.mvcc.compaction_pending();
-        match self.compacting_since_ms {
-            None if is_compacting => self.compacting_since_ms = Some(self.now_ms),
+        match self.kv.compacting_since_ms {
+            None if is_compacting => self.kv.compacting_since_ms = Some(self.now_ms),
             Some(since_ms) if !is_compacting => {
                 self.metrics.compacted(self.now_ms - since_ms, self.unix_ms());
-                self.compacting_since_ms = None;
+                self.kv.compacting_since_ms = None;
             }
             _ => {}
         }
-        if !self.physical.is_empty() && !self.node.applier.mvcc.compaction_pending() {
-            for (caller, revision) in std::mem::take(&mut self.physical) {
+        if !self.kv.physical.is_empty() && !self.node.applier.mvcc.compaction_pending() {
+            for (caller, revision) in std::mem::take(&mut self.kv.physical) {
                 let message = Message::new(&self.header(revision), b"");
                 self.reply(connections, caller, Ok(message));
             }
@@ -815,16 +768,16 @@ impl Core {
             }
             !over
         });
-        self.transfers.retain(|(caller, _)| {
+        self.maintenance.transfers.retain(|(caller, _)| {
             let over = caller.deadline_ms <= now_ms;
             if over {
                 late.push((*caller, error::TRANSFER_TIMEOUT));
             }
             !over
         });
-        let given_up = self.passwords.give_up(now_ms);
+        let given_up = self.auth.passwords.give_up(now_ms);
         late.extend(given_up.into_iter().map(|caller| (caller, error::TIMEOUT)));
-        let searching = self.searches.give_up(now_ms);
+        let searching = self.recipes.searches.give_up(now_ms);
         late.extend(searching.into_iter().map(|caller| (caller, error::TIMEOUT)));
         for read in self.reads.give_up(connections, now_ms) {
             self.metrics.count(Count::ReadIndexFailed, 1);
@@ -860,15 +813,15 @@ impl Core {
 
     /// A stream has gone away.
     fn abandon(&mut self, key: StreamKey, call: Call) {
-        if !self.parked.is_empty() {
-            self.parked.remove(&key);
+        if !self.auth.parked.is_empty() {
+            self.auth.parked.remove(&key);
         }
         match call {
             Call::Watch(call) => self.end_watches(key, call),
             Call::Recipe(recipe) => self.abandon_recipe(*recipe),
             Call::KeepAlive(call) => self.abandon_keep_alive(&call),
             // They are few, and those that are counted here keep others out.
-            Call::Snapshot(_) => self.snapshots.retain(|other| *other != key),
+            Call::Snapshot(_) => self.maintenance.snapshots.retain(|other| *other != key),
             Call::Open(_)
             | Call::Waiting
             | Call::RangeStream(_)

@@ -79,7 +79,7 @@ impl Core {
         }
         call.auth_revision = self.auth_revision();
         call.stream = Some(RangeStream::new(request, self.options.max_request_bytes));
-        self.streaming.push_back(StreamKey::new(caller.connection, caller.stream));
+        self.kv.streaming.push_back(StreamKey::new(caller.connection, caller.stream));
     }
 
     /// Answers that are made in pieces get one after the other, in turns, until all have done what a turn
@@ -88,8 +88,8 @@ impl Core {
         let mut budget = limits::PIECES_PER_TURN_BYTES;
         // How many in a row have nothing to do at the moment.
         let mut waiting = 0;
-        while budget > 0 && waiting < self.streaming.len() {
-            let Some(key) = self.streaming.pop_front() else { break };
+        while budget > 0 && waiting < self.kv.streaming.len() {
+            let Some(key) = self.kv.streaming.pop_front() else { break };
             let Some((connection, stream)) = connections.stream(key) else { continue };
             let fed = match connection.calls.get(&stream) {
                 Some(Call::LargeRange(_)) => self.feed_large_range(connections, key, &mut budget),
@@ -98,10 +98,10 @@ impl Core {
             };
             waiting = if fed == Fed::Waits { waiting + 1 } else { 0 };
             if fed != Fed::IsOver {
-                self.streaming.push_back(key);
+                self.kv.streaming.push_back(key);
             }
         }
-        self.behind_streams = waiting < self.streaming.len();
+        self.kv.is_behind = waiting < self.kv.streaming.len();
     }
 
     fn feed_stream(

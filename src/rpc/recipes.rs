@@ -124,6 +124,15 @@ impl Method {
     }
 }
 
+/// The state of this service.
+#[derive(Default)]
+pub(super) struct Service {
+    /// Locks and elections under way.
+    pub count: usize,
+    /// Those of them that look for a key.
+    pub searches: Searches,
+}
+
 impl Core {
     /// The one message of such a call.
     pub(super) fn recipe(
@@ -187,11 +196,11 @@ impl Core {
                 recipe(goal, below(&request.name), -1, Bytes::new())
             }
         };
-        if self.recipes >= limits::RECIPES_MAX {
+        if self.recipes.count >= limits::RECIPES_MAX {
             return Err(error::TOO_MANY_REQUESTS);
         }
         let Some(connection) = connections.touch(caller.connection) else { return Ok(()) };
-        self.recipes += 1;
+        self.recipes.count += 1;
         let (is_stream, lease) = (begin.is_stream(), begin.lease);
         connection.put(caller.stream, Call::Recipe(Box::new(begin)));
         if is_stream {
@@ -435,13 +444,13 @@ impl Core {
         caller: Caller,
         watcher: NewWatcher<StreamKey>,
     ) {
-        let slot = self.hub.create(watcher, self.node.applier.mvcc.current_revision());
-        self.behind_watchers |= self.hub.unsynced() > 0;
+        let slot = self.watch.hub.create(watcher, self.node.applier.mvcc.current_revision());
+        self.watch.is_behind |= self.watch.hub.unsynced() > 0;
         let before = with_recipe(connections, caller, |recipe| recipe.watcher.replace(slot));
         match before {
-            Some(Some(before)) => self.hub.cancel(before),
+            Some(Some(before)) => self.watch.hub.cancel(before),
             Some(None) => {}
-            None => self.hub.cancel(slot),
+            None => self.watch.hub.cancel(slot),
         }
     }
 
@@ -548,7 +557,7 @@ impl Core {
     fn observe_anew(&mut self, connections: &mut Connections, caller: Caller) {
         let watcher = with_recipe(connections, caller, |recipe| recipe.watcher.take());
         if let Some(slot) = watcher.flatten() {
-            self.hub.cancel(slot);
+            self.watch.hub.cancel(slot);
             if mutants::is_on(Mutant::CancelTakesSuccessor) {
                 with_recipe(connections, caller, |recipe| recipe.watcher = Some(slot));
             }
@@ -585,7 +594,7 @@ impl Core {
             let caller = recipe.caller;
             let Goal::Observe { announced } = &recipe.goal else {
                 if let Some(slot) = recipe.watcher.take() {
-                    self.hub.cancel(slot);
+                    self.watch.hub.cancel(slot);
                 }
                 self.recipe_searches(connections, caller);
                 continue;
@@ -642,9 +651,9 @@ impl Core {
 
     /// Nobody waits any more: what was put on the way to the goal is taken away.
     pub(super) fn abandon_recipe(&mut self, recipe: Recipe) {
-        self.recipes -= 1;
+        self.recipes.count -= 1;
         if let Some(slot) = recipe.watcher {
-            self.hub.cancel(slot);
+            self.watch.hub.cancel(slot);
         }
         if recipe.revision == 0 {
             return;

@@ -59,7 +59,7 @@ impl Core {
         self.authorize(shown, caller.method, &message)?;
         let _: SnapshotRequest = decode(message)?;
         let Some(connection) = connections.get(caller.connection) else { return Ok(()) };
-        if self.snapshots.len() >= limits::SNAPSHOTS_MAX {
+        if self.maintenance.snapshots.len() >= limits::SNAPSHOTS_MAX {
             return Err(error::TOO_MANY_REQUESTS);
         }
         let versions = Versions {
@@ -79,24 +79,24 @@ impl Core {
         };
         tracing::info!("sending database snapshot to client");
         connection.put(caller.stream, Call::Snapshot(Box::new(call)));
-        self.snapshots.push_back(StreamKey::new(caller.connection, caller.stream));
+        self.maintenance.snapshots.push_back(StreamKey::new(caller.connection, caller.stream));
         Ok(())
     }
 
     /// Makes a slice of some of the snapshots whose clients take more.
     pub(super) fn feed_snapshots(&mut self, connections: &mut Connections) {
-        self.behind_snapshots = false;
+        self.maintenance.is_behind = false;
         let mut slices = 0;
-        for _ in 0..self.snapshots.len() {
-            let Some(key) = self.snapshots.pop_front() else { break };
+        for _ in 0..self.maintenance.snapshots.len() {
+            let Some(key) = self.maintenance.snapshots.pop_front() else { break };
             let fed = self.feed_snapshot(connections, key);
             if fed != Fed::IsOver {
-                self.snapshots.push_back(key);
+                self.maintenance.snapshots.push_back(key);
             }
-            self.behind_snapshots |= fed == Fed::More;
+            self.maintenance.is_behind |= fed == Fed::More;
             slices += usize::from(fed != Fed::Waits);
             if slices == limits::SNAPSHOT_SLICES_PER_TURN {
-                self.behind_snapshots = !self.snapshots.is_empty();
+                self.maintenance.is_behind = !self.maintenance.snapshots.is_empty();
                 break;
             }
         }
@@ -104,7 +104,7 @@ impl Core {
 
     /// The state that these calls have pinned is no more: another member's has taken its place.
     pub(super) fn end_snapshots(&mut self, connections: &mut Connections) {
-        for key in std::mem::take(&mut self.snapshots) {
+        for key in std::mem::take(&mut self.maintenance.snapshots) {
             let Some((connection, stream)) = connections.touch_stream(key) else { continue };
             let Some(Call::Snapshot(call)) = connection.forget(stream) else { continue };
             if matches!(call.stage, Stage::Planning(_)) {

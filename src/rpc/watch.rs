@@ -1,5 +1,7 @@
 //! `etcdserverpb.Watch`: the stream between a client and the watch hub.
 
+use std::collections::BTreeMap;
+
 use std::borrow::Cow;
 use std::hash::BuildHasher;
 
@@ -21,7 +23,7 @@ use super::{Core, limits};
 use crate::grpc;
 use crate::mvcc::MvccError;
 use crate::mvcc::watch::{
-    KeyRange, LongEvents, NewWatcher, Recipient, Sink, WatcherSlot, watch_key,
+    KeyRange, LongEvents, NewWatcher, Recipient, Sink, WatchHub, WatcherSlot, watch_key,
 };
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
@@ -114,6 +116,28 @@ fn refusal(cancel_reason: Cow<'static, str>) -> Control {
     }
 }
 
+/// The state of this service.
+pub(super) struct Service {
+    pub hub: WatchHub<StreamKey>,
+    /// Streams whose long responses have ended.
+    pub heard_again: Vec<StreamKey>,
+    /// When streams look at the progress of their watchers.
+    pub progress: BTreeMap<(u64, StreamKey), ()>,
+    /// Watchers have more to send at once.
+    pub is_behind: bool,
+}
+
+impl Service {
+    pub fn new(revision: i64) -> Service {
+        Service {
+            hub: WatchHub::new(revision),
+            heard_again: Vec::new(),
+            progress: BTreeMap::new(),
+            is_behind: false,
+        }
+    }
+}
+
 impl Core {
     pub(super) fn watch_request(
         &mut self,
@@ -134,7 +158,7 @@ impl Core {
             Some(RequestUnion::CancelRequest(cancel)) => {
                 call.watchers.remove(&cancel.watch_id).map(|watching| {
                     if let Some(slot) = watching.slot {
-                        self.hub.cancel(slot);
+                        self.watch.hub.cancel(slot);
                     }
                     Control { watch_id: cancel.watch_id, canceled: true, ..Control::default() }
                 })
@@ -143,8 +167,8 @@ impl Core {
                 let slots = call.watchers.values().map(|watching| watching.slot);
                 let synced = !call.watchers.is_empty()
                     && slots.clone().all(|slot| slot.is_some())
-                    && self.hub.all_synced(slots.flatten());
-                let revision = self.hub.notified();
+                    && self.watch.hub.all_synced(slots.flatten());
+                let revision = self.watch.hub.notified();
                 if synced {
                     let control = Control { watch_id: NO_WATCHER, ..Control::default() };
                     let message = control.message(&Header { revision, ..header });
@@ -176,7 +200,7 @@ impl Core {
         if let Err(denied) = self.permit_watch(shown, &key, &create.range_end) {
             return refusal(watch_reason(&denied).into());
         }
-        if self.hub.len() >= limits::WATCHERS_MAX {
+        if self.watch.hub.len() >= limits::WATCHERS_MAX {
             return refused(TOO_MANY);
         }
         let range = KeyRange::new(key, create.range_end);
@@ -187,7 +211,7 @@ impl Core {
             Ok(id) => id,
             Err(reason) => return refused(reason),
         };
-        let slot = self.hub.create(
+        let slot = self.watch.hub.create(
             NewWatcher {
                 stream,
                 id,
@@ -202,7 +226,7 @@ impl Core {
         );
         let watching = Watching { slot: Some(slot), progress_notify: create.progress_notify };
         call.watchers.insert(id, watching);
-        self.behind_watchers |= self.hub.unsynced() > 0;
+        self.watch.is_behind |= self.watch.hub.unsynced() > 0;
         Control { watch_id: id, created: true, ..Control::default() }
     }
 
@@ -211,7 +235,7 @@ impl Core {
         &mut self,
         connections: &mut Connections,
     ) -> Result<(), Corruption> {
-        let (began, events_before) = (self.metrics.clock(), self.hub.events_total);
+        let (began, events_before) = (self.metrics.clock(), self.watch.hub.events_total);
         let mut sink = StreamSink {
             connections,
             header: self.current_header(),
@@ -223,20 +247,20 @@ impl Core {
         };
         let applier = &self.node.applier;
         let reader = applier.mvcc.reader(applier.store.view());
-        self.hub.notify(reader, &mut sink).map_err(MvccError::into_corruption)?;
+        self.watch.hub.notify(reader, &mut sink).map_err(MvccError::into_corruption)?;
         // Watchers that catch up are told this revision. Progress that is reported later must not be behind it.
-        sink.header.revision = self.hub.notified();
-        self.behind_watchers =
-            self.hub.catch_up(reader, &mut sink).map_err(MvccError::into_corruption)?;
+        sink.header.revision = self.watch.hub.notified();
+        self.watch.is_behind =
+            self.watch.hub.catch_up(reader, &mut sink).map_err(MvccError::into_corruption)?;
         let StreamSink { woken, sent, long, .. } = sink;
         // A compaction may remove what everybody has been offered.
-        self.node.applier.mvcc.offered = self.hub.notified();
+        self.node.applier.mvcc.offered = self.watch.hub.notified();
         for key in long {
             self.start_long_response(connections, key);
         }
         self.metrics.sent(Method::Watch, sent);
         self.wake_recipes(connections, woken);
-        let events = self.hub.events_total - events_before;
+        let events = self.watch.hub.events_total - events_before;
         if events > 0 {
             let took_s = self.metrics.clock() - began;
             self.metrics.observe(Timing::WatchEvents, took_s);
@@ -247,12 +271,12 @@ impl Core {
 
     /// Tells quiet watchers how far the history is, where they asked for it.
     pub(super) fn notify_progress(&mut self, connections: &mut Connections, now_ms: u64) {
-        if self.progress.first_key_value().is_none_or(|((due_ms, _), ())| *due_ms > now_ms) {
+        if self.watch.progress.first_key_value().is_none_or(|((due_ms, _), ())| *due_ms > now_ms) {
             return;
         }
         let began = self.metrics.clock();
-        let header = self.header(self.hub.notified());
-        while let Some(entry) = self.progress.first_entry()
+        let header = self.header(self.watch.hub.notified());
+        while let Some(entry) = self.watch.progress.first_entry()
             && entry.key().0 <= now_ms
         {
             let (due_ms, key) = *entry.key();
@@ -266,7 +290,7 @@ impl Core {
             // Streams that began together do not stay together.
             let spread = FxBuildHasher.hash_one(key) % (interval / 10).max(1);
             call.due_ms = now_ms + interval + spread;
-            self.progress.insert((call.due_ms, key), ());
+            self.watch.progress.insert((call.due_ms, key), ());
             if call.long.is_some() {
                 continue;
             }
@@ -275,7 +299,7 @@ impl Core {
                 let Some(slot) = watching.slot.filter(|_| watching.progress_notify) else {
                     continue;
                 };
-                if self.hub.was_quiet(slot) && self.hub.all_synced([slot]) {
+                if self.watch.hub.was_quiet(slot) && self.watch.hub.all_synced([slot]) {
                     quiet.push(*id);
                 }
             }
@@ -290,9 +314,9 @@ impl Core {
     /// A watch stream is over: so are its watchers.
     pub(super) fn end_watches(&mut self, key: StreamKey, call: WatchCall) {
         for slot in call.watchers.into_values().filter_map(|watching| watching.slot) {
-            self.hub.cancel(slot);
+            self.watch.hub.cancel(slot);
         }
-        self.progress.remove(&(call.due_ms, key));
+        self.watch.progress.remove(&(call.due_ms, key));
     }
 }
 

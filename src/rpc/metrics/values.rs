@@ -65,15 +65,15 @@ const VALUES: &[Value] = &[
     (Gauge, "etcd_debugging_mvcc_keys_total", "Keys at the current revision.", |core| {
         core.node.applier.key_count().unwrap_or(0) as f64
     }),
-    (Gauge, "etcd_debugging_mvcc_watcher_total", "Watchers.", |core| core.hub.len() as f64),
+    (Gauge, "etcd_debugging_mvcc_watcher_total", "Watchers.", |core| core.watch.hub.len() as f64),
     (Gauge, "etcd_debugging_mvcc_watch_stream_total", "Watch streams.", |core| {
-        core.progress.len() as f64
+        core.watch.progress.len() as f64
     }),
     (Gauge, "etcd_debugging_mvcc_slow_watcher_total", "Watchers that catch up.", |core| {
-        core.hub.unsynced() as f64
+        core.watch.hub.unsynced() as f64
     }),
     (Counter, "etcd_debugging_mvcc_events_total", "Events sent to watchers.", |core| {
-        core.hub.events_total as f64
+        core.watch.hub.events_total as f64
     }),
     (
         Gauge,
@@ -193,7 +193,7 @@ const VALUES: &[Value] = &[
         |core| core.node.applier.store.reader_count() as f64,
     ),
     (Gauge, "etcd_disk_defrag_inflight", "Whether a client waits for a defragmentation.", |core| {
-        f64::from(!core.defragments.is_empty())
+        f64::from(!core.maintenance.defragments.is_empty())
     }),
     (
         Gauge,

@@ -126,13 +126,13 @@ impl Core {
             return self.recipe_fails(connections, caller, error);
         }
         let mut search = self.search(wanted, &prefix);
-        let before = self.searches.keys_left.min(AT_ONCE_KEYS);
+        let before = self.recipes.searches.keys_left.min(AT_ONCE_KEYS);
         let mut budget = before;
         let done = search.steps(self, &mut budget);
-        self.searches.keys_left -= before - budget;
+        self.recipes.searches.keys_left -= before - budget;
         match done {
             Ok(true) => self.recipe_found(connections, caller, search),
-            Ok(false) => self.searches.waiting.push_back(self.step_of(caller)),
+            Ok(false) => self.recipes.searches.waiting.push_back(self.step_of(caller)),
             Err(error) => {
                 let error = self.read_error(error);
                 self.recipe_fails(connections, caller, error);
@@ -154,15 +154,15 @@ impl Core {
 
     /// Renews the budget of searches that begin. To be called at the start of each turn.
     pub(in crate::rpc) fn allow_searches(&mut self) {
-        self.searches.keys_left = TURN_KEYS;
+        self.recipes.searches.keys_left = TURN_KEYS;
     }
 
     /// Goes on with the searches in the queue.
     pub(in crate::rpc) fn feed_searches(&mut self, connections: &mut Connections) {
         let mut budget = TURN_KEYS;
         while budget > 0 {
-            let current = self.searches.current.take().or_else(|| {
-                let caller = self.searches.waiting.pop_front()?;
+            let current = self.recipes.searches.current.take().or_else(|| {
+                let caller = self.recipes.searches.waiting.pop_front()?;
                 let begin = |recipe: &mut super::Recipe| (recipe.wanted(), recipe.prefix.clone());
                 let begun = with_recipe(connections, caller, begin);
                 // Whoever has gone away costs a little, too.
@@ -170,7 +170,7 @@ impl Core {
                 begun.map(|(wanted, prefix)| (caller, self.search(wanted, &prefix)))
             });
             let Some((caller, mut search)) = current else {
-                if self.searches.waiting.is_empty() {
+                if self.recipes.searches.waiting.is_empty() {
                     return;
                 }
                 continue;
@@ -180,7 +180,7 @@ impl Core {
             }
             match search.steps(self, &mut budget) {
                 Ok(true) => self.recipe_found(connections, caller, search),
-                Ok(false) => self.searches.current = Some((caller, search)),
+                Ok(false) => self.recipes.searches.current = Some((caller, search)),
                 Err(error) => {
                     let error = self.read_error(error);
                     self.recipe_fails(connections, caller, error);
@@ -191,8 +191,8 @@ impl Core {
 
     /// The store has been replaced, and with it what was pinned: that search begins anew.
     pub(in crate::rpc) fn restart_search(&mut self) {
-        if let Some((caller, _)) = self.searches.current.take() {
-            self.searches.waiting.push_front(caller);
+        if let Some((caller, _)) = self.recipes.searches.current.take() {
+            self.recipes.searches.waiting.push_front(caller);
         }
     }
 

@@ -213,7 +213,7 @@ fn reads_beyond_the_bound_are_refused() {
     for stream in others {
         assert_eq!(late.answer(stream), TOO_MANY, "{stream}");
     }
-    assert_eq!(bed.server.core.recipes, 0);
+    assert_eq!(bed.server.core.recipes.count, 0);
     let mut serializable = all();
     serializable.serializable = true;
     let stream = late.call(&mut bed, RANGE, &serializable);
@@ -352,10 +352,10 @@ fn a_call_that_goes_away_does_not_wait_for_its_token() {
     let reset = parked(&mut bed, &mut peer);
     parked(&mut bed, &mut gone);
     parked(&mut bed, &mut peer);
-    assert_eq!(bed.server.core.parked.len(), 3);
+    assert_eq!(bed.server.core.auth.parked.len(), 3);
     peer.send(&mut bed, &frame(3, 0, reset, &8u32.to_be_bytes()));
     bed.server.disconnect(gone.id);
-    assert_eq!(bed.server.core.parked.len(), 1);
+    assert_eq!(bed.server.core.auth.parked.len(), 1);
 }
 
 #[test]

@@ -64,11 +64,11 @@ fn a_watch_is_a_stream_both_ways_and_ends_with_its_client() {
     assert!(lines[1].contains(r#""events":[{"kv":{"key":"YQ==""#), "{}", lines[1]);
     assert!(lines[2].contains(r#""watch_id":"-1""#), "{}", lines[2]);
     assert!(lines[3].contains(r#""version":"2""#), "{}", lines[3]);
-    assert_eq!(bed.server.core.hub.len(), 1);
+    assert_eq!(bed.server.core.watch.hub.len(), 1);
     // RST_STREAM: nothing of it is left.
     peer.send(&mut bed, &frame(3, 0, 1, &8_u32.to_be_bytes()));
     bed.settle();
-    assert_eq!(bed.server.core.hub.len(), 0);
+    assert_eq!(bed.server.core.watch.hub.len(), 0);
 }
 
 #[test]
@@ -138,9 +138,9 @@ fn a_connection_that_goes_away_leaves_no_watcher() {
         answer.contains("Transfer-Encoding: chunked") && answer.contains("created"),
         "{answer}"
     );
-    assert_eq!(bed.server.core.hub.len(), 1);
+    assert_eq!(bed.server.core.watch.hub.len(), 1);
     bed.server.disconnect(id);
-    assert_eq!(bed.server.core.hub.len(), 0);
+    assert_eq!(bed.server.core.watch.hub.len(), 0);
 }
 
 #[test]

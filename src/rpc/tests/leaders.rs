@@ -380,7 +380,7 @@ fn what_asks_while_the_majority_is_lost_is_answered_when_its_time_is_over() {
     assert_eq!(status, 503);
     assert!(report.contains(&format!("[-]linearizable_read failed: {late}\n")), "{report}");
     assert!(bed.server.core.reads.is_empty());
-    assert_eq!(bed.server.core.recipes, 0);
+    assert_eq!(bed.server.core.recipes.count, 0);
 }
 
 #[test]

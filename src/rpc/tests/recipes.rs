@@ -174,7 +174,7 @@ fn a_read_that_is_one_too_many_ends_its_call() {
         let told = clients.peer.answer(stream);
         assert_eq!(told, (Some("2"), "etcdserver: too many requests"));
     }
-    assert_eq!(clients.bed.server.core.recipes, 0);
+    assert_eq!(clients.bed.server.core.recipes.count, 0);
     clients.bed.server.core.reads.reached(u64::MAX);
     assert!(clients.keys().is_empty(), "who does not wait any more leaves no key");
 }
@@ -187,12 +187,12 @@ fn a_call_that_is_given_up_while_it_reads_is_over() {
     let stream = peer.open(&mut bed, path, &[(b"grpc-timeout", b"500m")]);
     peer.message(&mut bed, stream, &LeaderRequest { name: "e".into() }, true);
     bed.turn();
-    assert_eq!(bed.server.core.recipes, 1);
+    assert_eq!(bed.server.core.recipes.count, 1);
     bed.now_ms += 600;
     bed.turn();
     peer.take(&mut bed);
     assert_eq!(peer.answers[&stream].reset, Some(ErrorCode::CANCEL.0));
-    assert_eq!(bed.server.core.recipes, 0);
+    assert_eq!(bed.server.core.recipes.count, 0);
 }
 
 #[test]
@@ -264,7 +264,7 @@ fn an_observer_whose_past_was_compacted_ends_nobody_elses_watch() {
     let stream = clients.call("/etcdserverpb.KV/Compact", &compact);
     assert_eq!(clients.status(stream), Some("0"));
     // It reads on: its next events are compacted, which ends its watcher.
-    let (bed, hub) = (&mut clients.bed, |bed: &Bed| bed.server.core.hub.len());
+    let (bed, hub) = (&mut clients.bed, |bed: &Bed| bed.server.core.watch.hub.len());
     assert_eq!(hub(bed), 1);
     observer.grant(bed, observe, 64 << 20);
     for _ in 0..1_000 {
@@ -358,7 +358,7 @@ fn a_name_may_have_any_number_of_keys() {
     assert_eq!(clients.status(campaign), Some("0"));
     let last = leaders(&clients.peer, observe).pop().and_then(|last| last.kv);
     assert_eq!(last.map(|kv| kv.value).as_deref(), Some(&b"new"[..]));
-    assert_eq!(clients.bed.server.core.hub.len(), 1, "the observer's");
+    assert_eq!(clients.bed.server.core.watch.hub.len(), 1, "the observer's");
 }
 
 #[test]
