@@ -461,7 +461,7 @@ impl Core {
             Method::LeaseGrant => self.lease_grant(shown, caller, message),
             Method::LeaseRevoke => self.lease_revoke(shown, caller, message),
             Method::LeaseTimeToLive => self.lease_time_to_live(caller, message),
-            Method::LeaseLeases => self.lease_leases(caller, message),
+            Method::LeaseLeases => self.lease_leases(shown, caller, message),
             Method::MemberList => self.member_list(caller, message),
             Method::MemberAdd => self.member_add(shown, caller, message),
             Method::MemberRemove => self.member_remove(shown, caller, message),

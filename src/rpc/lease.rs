@@ -161,7 +161,12 @@ impl Core {
         self.reply(connections, caller, result);
     }
 
-    pub(super) fn lease_leases(&mut self, caller: Caller, message: Bytes) -> Answer {
+    pub(super) fn lease_leases(
+        &mut self,
+        shown: &Presented,
+        caller: Caller,
+        message: Bytes,
+    ) -> Answer {
         let _: LeaseLeasesRequest = attempt!(decode(message));
         let mut task = LeaseListTask::new(caller);
         if self.lease.lists.is_empty()

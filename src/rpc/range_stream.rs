@@ -67,12 +67,12 @@ impl Core {
 
     /// The linearization point was reached, or none is asked for.
     pub(super) fn start_range_stream(&mut self, connections: &mut Connections, caller: Caller) {
+        let shown = &self.presented(connections, caller);
         let Some(connection) = connections.get(caller.connection) else { return };
         let Some(Call::RangeStream(call)) = connection.calls.get_mut(&caller.stream) else {
             return;
         };
         let Some(request) = call.request.take() else { return };
-        let shown = &self.presented(connections, caller);
         if let Err(error) = self.permit_range(shown, &request) {
             connection.forget(caller.stream);
             return connections.refuse(caller.connection, caller.stream, error);

@@ -96,7 +96,7 @@ impl Recipe {
     /// A new value of a key that is still the one that was put.
     fn proclamation(&self, value: Bytes) -> TxnRequest {
         let compare = vec![made_at(&self.key, self.revision)];
-        TxnRequest { compare, success: vec![self.put(shown, value)], failure: vec![] }
+        TxnRequest { compare, success: vec![self.put(value)], failure: vec![] }
     }
 
     /// The key below its name that the call has to know.
