@@ -40,7 +40,7 @@ const FORMAT_FILES: &[&str] = &[
 ];
 
 /// Where constants are looked up that are named by other constants.
-const LIMITS_FILES: &[&str] = &["wal/src/limits.rs", "src/store/limits.rs"];
+const LIMITS_FILES: &[&str] = &["wal/src/limits.rs", "src/store/limits.rs", "src/store/page.rs"];
 
 /// Pages for reading have at most so many bytes.
 const PAGE_BYTES_MAX: usize = 20_000;

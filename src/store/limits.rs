@@ -25,10 +25,6 @@ pub const RELABEL_REACH: usize = 128;
 /// half of a page's payload, less the fixed parts of the larger kind of entry (an inner one: 24 bytes).
 pub const KEY_STORED_MAX: usize = KEY_INLINE_MAX + 8 * LABEL_WORDS_MAX;
 
-/// Longest value inside a leaf, a quarter of a page. Longer ones go to runs of their own, so that a
-/// leaf holds enough keys to be worth its place in the tree.
-pub const VALUE_INLINE_MAX: usize = PAGE_SIZE / 4;
-
 /// Longest value at all: a run is written from one heap buffer. etcd's default bound of a request
 /// is 1.5 MiB; this leaves room for any sane setting of it.
 pub const VALUE_BYTES_MAX: usize = 1 << 30;

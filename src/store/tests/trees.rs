@@ -111,9 +111,23 @@ fn appended_entries_fill_their_pages() {
 }
 
 #[test]
+fn values_of_up_to_half_a_page_share_their_pages() {
+    for (length, per_page) in [(2_100, 3), (3_000, 2), (4_000, 2)] {
+        let (_, mut store) = new_store();
+        for key in 0..600_u64 {
+            store.put(Tree(0), &key.to_be_bytes(), &vec![7; length], false).unwrap();
+        }
+        store.commit(1);
+        store.check().unwrap();
+        let pages = store.extent_bytes() / PAGE_SIZE as u64;
+        assert!(pages < 600 / per_page + 10, "{pages} pages for values of {length} bytes");
+    }
+}
+
+#[test]
 fn a_key_is_replaced_by_shorter_and_longer_values() {
     let (_, mut store) = new_store();
-    for length in [0, 10, 5, 2000, 30, 2048, 2049, 100_000, 1, 8160, 8161, 0] {
+    for length in [0, 10, 5, 2000, 30, 4051, 4052, 100_000, 1, 8160, 8161, 0] {
         store.put(Tree(3), b"key", &vec![length as u8; length], true).unwrap();
         store.commit(length as u64);
         assert_eq!(store.view().get(Tree(3), b"key").unwrap().unwrap().len(), length);

@@ -3,7 +3,7 @@
 use super::super::Store;
 use super::super::edit::{Fit, NewEntry, NewKind, fit};
 use super::super::frames::FrameId;
-use super::super::limits::{KEY_BYTES_MAX, KEY_STORED_MAX, VALUE_BYTES_MAX, VALUE_INLINE_MAX};
+use super::super::limits::{KEY_BYTES_MAX, KEY_STORED_MAX, VALUE_BYTES_MAX};
 use super::super::long::is_long;
 use super::super::node::{
     ENTRY_BYTES_MAX, FLAG_RUN, FLAG_WEIGHT, LEAF_HEAD, RUN_REF_BYTES, SLOT_BYTES,
@@ -240,12 +240,9 @@ pub(super) struct Spot<'p> {
     pub weight_gone: i64,
 }
 
-/// Whether a value lies in the leaf: a quarter of a page at most, and not more than half of one
-/// with its key, all of which is there.
+/// Whether a value lies in the leaf: if it takes at most half a page with its whole key. A run takes at least a whole page.
 pub(super) fn is_inline(key: &[u8], value_len: usize) -> bool {
-    !is_long(key)
-        && value_len <= VALUE_INLINE_MAX
-        && SLOT_BYTES + LEAF_HEAD + key.len() + value_len <= ENTRY_BYTES_MAX
+    !is_long(key) && SLOT_BYTES + LEAF_HEAD + key.len() + value_len <= ENTRY_BYTES_MAX
 }
 
 const _: () = assert!(SLOT_BYTES + LEAF_HEAD + KEY_STORED_MAX + RUN_REF_BYTES <= ENTRY_BYTES_MAX);
