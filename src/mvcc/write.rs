@@ -46,8 +46,6 @@ struct Deletions {
     /// For each deletion: the former version, its lease, and the end of the user key in `keys`.
     changes: Vec<(Revision, i64, usize)>,
     keys: Vec<u8>,
-    /// The escaped key of the last one.
-    last_prefix: Vec<u8>,
 }
 
 impl Deletions {
@@ -59,8 +57,6 @@ impl Deletions {
     fn add(&mut self, prefix: &[u8], former: Revision, lease: i64) {
         unescape(prefix, |piece| self.keys.extend_from_slice(piece));
         self.changes.push((former, lease, self.keys.len()));
-        self.last_prefix.clear();
-        self.last_prefix.extend_from_slice(prefix);
     }
 
     fn get(&self, at: usize) -> (&[u8], Revision, i64) {
@@ -71,10 +67,6 @@ impl Deletions {
 
     fn last(&self) -> Option<&[u8]> {
         Some(self.get(self.changes.len().checked_sub(1)?).0)
-    }
-
-    fn last_prefix(&self) -> Option<&[u8]> {
-        (!self.last_prefix.is_empty()).then_some(&self.last_prefix[..])
     }
 }
 
@@ -240,8 +232,8 @@ impl<'m> WriteTxn<'m> {
                     deleted += self.delete_one_by_one(one)?;
                 }
             }
-            if let Some(last) = deletions.last_prefix() {
-                from.set_prefix(last);
+            if let Some(last) = deletions.last() {
+                from = KeyBuf::of(last);
             }
         }
     }

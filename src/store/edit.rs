@@ -138,16 +138,19 @@ impl NodeMut<'_> {
         assert!(index <= count && node.gap() >= bytes + SLOT_BYTES, "no room for an entry");
         let at = heap - bytes;
         let slots = node.slots_at();
-        self.0.0.copy_within(
-            slots + index * SLOT_BYTES..slots + count * SLOT_BYTES,
-            slots + (index + 1) * SLOT_BYTES,
-        );
+        if index < count {
+            self.0.0.copy_within(
+                slots + index * SLOT_BYTES..slots + count * SLOT_BYTES,
+                slots + (index + 1) * SLOT_BYTES,
+            );
+        }
         self.set(AT_COUNT, count + 1);
         self.set(AT_HEAP, at);
         at
     }
 
     /// Inserts an entry that [`fit`] found to fit in place; where its payload is to be written.
+    #[inline]
     pub fn insert(&mut self, index: usize, entry: &NewEntry<'_>) -> Range<usize> {
         let prefix = self.node().prefix_len();
         let keyless = index < self.node().keyed_from();
@@ -177,6 +180,9 @@ impl NodeMut<'_> {
     pub fn append(&mut self, from: Node<'_>, index: usize, key: Parts<'_>, keyless: bool) {
         let slot = from.slot(index);
         let prefix = self.node().prefix_len();
+        if from.is_leaf() && prefix >= from.prefix_len() {
+            return self.append_cell(from, slot, prefix - from.prefix_len());
+        }
         let suffix = if keyless { Parts(&[], &[]) } else { key.skip(prefix) };
         let len = suffix.len();
         let (head, tail): (usize, &[u8]) =
@@ -190,6 +196,18 @@ impl NodeMut<'_> {
         self.0.0[payload..payload + tail.len()].copy_from_slice(tail);
         let first = head_of(&self.0.0[at + head..payload]);
         self.set_slot(count, Slot::new(first, at, len, slot.flags()));
+    }
+
+    /// Appends an entry of a leaf whose prefix is `shorter` than this one's. Key and value are copied in one piece.
+    #[inline]
+    fn append_cell(&mut self, from: Node<'_>, slot: Slot, shorter: usize) {
+        let (suffix_len, payload_len) = (slot.suffix_len() - shorter, from.payload(slot).len());
+        let cell = &from.0.0[slot.offset() + LEAF_HEAD + shorter..][..suffix_len + payload_len];
+        let count = self.node().count();
+        let at = self.open(count, LEAF_HEAD + cell.len());
+        write_u16(&mut self.0.0, at, payload_len as u16);
+        self.0.0[at + LEAF_HEAD..][..cell.len()].copy_from_slice(cell);
+        self.set_slot(count, Slot::new(head_of(&cell[..suffix_len]), at, suffix_len, slot.flags()));
     }
 
     /// Replaces all by the entries `range` of `from`, with a prefix of `prefix_len`. For an inner

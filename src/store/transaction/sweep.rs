@@ -6,7 +6,7 @@ use super::super::edit::{NewEntry, NewKind};
 use super::super::frames::FrameId;
 use super::super::limits::KEY_INLINE_MAX;
 use super::super::long::is_long;
-use super::super::node::{FLAG_RUN, FLAG_WEIGHT, Node, PAYLOAD, Parts, common_prefix};
+use super::super::node::{FLAG_RUN, FLAG_WEIGHT, Node, PAYLOAD, Parts};
 use super::super::page::{Corruption, Tree};
 use super::Path;
 use super::split::Key;
@@ -28,7 +28,6 @@ pub enum Swept {
 }
 
 /// New entries of a leaf, each directly before an existing one.
-#[derive(Default)]
 struct NewEntries {
     /// Index of the existing entry, and place of the new key in `keys`.
     places: Vec<(usize, Range<usize>)>,
@@ -84,18 +83,19 @@ impl Store {
             self.pages.give_buffer(copy);
             return Ok(Swept::Long);
         }
-        let mut new = NewEntries::default();
-        let mut key: Key = node.prefix().into();
-        for index in node.search(&first).0..node.count() {
+        let mut new = NewEntries {
+            places: Vec::with_capacity(node.count()),
+            keys: Vec::with_capacity(PAYLOAD),
+        };
+        let mut key = node.prefix().to_vec();
+        let end = until.map_or(node.count(), |until| node.search(until).0);
+        for index in node.search(&first).0..end {
             let slot = node.slot(index);
             if !slot.has_weight() {
                 continue;
             }
             key.truncate(node.prefix_len());
             key.extend_from_slice(node.leaf_suffix(slot));
-            if until.is_some_and(|until| &key[..] >= until) {
-                break;
-            }
             let start = new.keys.len();
             if name(&key, node.payload(slot), &mut new.keys) {
                 new.places.push((index, start..new.keys.len()));
@@ -251,8 +251,8 @@ impl Store {
         {
             let entry = NewEntry { key, kind: NewKind::Leaf { payload_len: value_len }, flags: 0 };
             let node = self.dirty(leaf);
-            let fits = common_prefix(node.prefix(), key) == node.prefix_len()
-                && entry.bytes(node.prefix_len()) <= node.gap();
+            let fits =
+                key.starts_with(node.prefix()) && entry.bytes(node.prefix_len()) <= node.gap();
             if fits {
                 let count = node.count();
                 let place = self.dirty_mut(leaf).insert(count, &entry);
