@@ -194,7 +194,7 @@ impl Node {
         background.pace.is_far_behind() || background.checkpoint.is_choked(&self.applier.store)
     }
 
-    /// Whether it is so far behind that what other members forward is refused, too.
+    /// Whether it is so far behind that what other members forward has to wait, too.
     pub(super) fn is_overrun(&self) -> bool {
         self.background.checkpoint.is_overrun(&self.applier.store)
     }

@@ -376,7 +376,8 @@ impl Node {
         } else if !is_sound {
             Err(Refusal::Invalid)
         } else if self.is_overrun() {
-            Err(Refusal::TooManyRequests)
+            // The sender's clients wait for the disk, like this member's own.
+            Err(Refusal::Later)
         } else {
             self.append(kind, entry)
         };
@@ -393,8 +394,11 @@ impl Node {
         }
         if matches!(refusal, Refusal::NotLeader | Refusal::Later) {
             if !std::mem::replace(&mut open.is_waiting, true) {
+                // Later refusals must not postpone the first one for ever.
+                if self.proposals.waiting.is_empty() {
+                    self.proposals.retry_ms = self.now_ms + self.options.heartbeat_ms;
+                }
                 self.proposals.waiting.push(id);
-                self.proposals.retry_ms = self.now_ms + self.options.heartbeat_ms;
             }
             return;
         }

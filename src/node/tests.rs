@@ -117,7 +117,7 @@ impl Bed {
         let options = store::Options { store_id: id };
         Bed {
             log: LogDisk::default(),
-            store: MemoryDisk::new(64 << 20, &options),
+            store: MemoryDisk::new(256 << 20, &options),
             incoming: None,
             node: None,
             output: Output::default(),

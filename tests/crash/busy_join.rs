@@ -94,10 +94,11 @@ fn a_member_joins_a_busy_cluster_with_one_transfer_and_no_write_fails() {
     if is_small {
         args.extend(["--snapshot-count=100", "--snapshot-catchup-entries=100"]);
     }
-    let mut cluster = Cluster::start(3, &args);
+    // Proxies would need as much of the processor as a member.
+    let mut cluster =
+        if is_small { Cluster::start(3, &args) } else { Cluster::start_direct(3, &args) };
     block_on(async {
         let old = cluster.endpoints();
-        // The leader makes clients wait for its disk. What comes through others is refused when that is too slow.
         let leader = cluster.leader().await;
         let prefill_arg = format!("--prefill={keys}");
         let fill = [&*prefill_arg, "--total=1", "--connections=2", "--streams=4"];

@@ -57,15 +57,21 @@ struct Running {
 impl Cluster {
     /// Starts `count` members at once and waits until all of them serve.
     pub fn start(count: usize, args: &[&str]) -> Cluster {
-        let mut cluster = Cluster::stopped(count, args);
-        for at in 0..count {
-            cluster.launch(at);
-        }
-        (0..count).for_each(|at| cluster.wait_ready(at));
-        cluster
+        Cluster::stopped(count, args).started()
     }
 
-    /// The same, with nothing started yet.
+    /// The same without proxies between the members.
+    pub fn start_direct(count: usize, args: &[&str]) -> Cluster {
+        Cluster::stopped_at(&(0..count).map(|_| free_ports()).collect::<Vec<_>>(), args).started()
+    }
+
+    fn started(mut self) -> Cluster {
+        (0..self.members.len()).for_each(|at| self.launch(at));
+        (0..self.members.len()).for_each(|at| self.wait_ready(at));
+        self
+    }
+
+    /// Members behind proxies, not started yet.
     pub fn stopped(count: usize, args: &[&str]) -> Cluster {
         Cluster::stopped_as("http", count, args)
     }
@@ -122,12 +128,13 @@ impl Cluster {
 
     fn prepare(&mut self, name: &str) {
         let [client, listen] = free_ports();
-        let is_plain = self.peer_scheme == "http";
+        let is_direct = self.members.first().is_some_and(|first| first.advertised == first.listen);
+        let has_proxy = self.peer_scheme == "http" && !is_direct;
         self.members.push(Member {
             name: name.to_owned(),
             client,
             listen,
-            advertised: if is_plain { proxy::start(&self.net, listen) } else { listen },
+            advertised: if has_proxy { proxy::start(&self.net, listen) } else { listen },
             peer_scheme: self.peer_scheme,
             initial_cluster: String::new(),
             state: "new",

@@ -9,7 +9,6 @@ use ringd::proto::etcdserverpb as pb;
 
 use crate::client::Client;
 use crate::cluster::Cluster;
-use crate::ports::free_ports;
 use crate::proxy::Condition;
 use crate::rng::Rng;
 use crate::traffic::Traffic;
@@ -55,9 +54,7 @@ async fn until_writable(cluster: &Cluster) {
 fn killing_the_leader_under_load_loses_nothing_that_was_acknowledged() {
     let rounds = rounds("RINGD_CLUSTER_KILLS", 3);
     // Without proxies, which would accept connections for a member that has ended.
-    let mut cluster = Cluster::stopped_at(&[(); 3].map(|()| free_ports()), ARGS);
-    (0..3).for_each(|at| cluster.launch(at));
-    (0..3).for_each(|at| cluster.wait_ready(at));
+    let mut cluster = Cluster::start_direct(3, ARGS);
     block_on(async {
         let traffic = Traffic::start(cluster.endpoints(), 1);
         traffic.shared().patience_ms.store(20_000, Ordering::Relaxed);

@@ -981,3 +981,19 @@ fn whatever_happens_to_members_and_messages_what_was_acknowledged_stays() {
     }
     assert!(done > 1000 && leaders > 20, "{done} puts, {leaders} leaders, {snapshots} snapshots");
 }
+
+/// The stores write 6 MB per second here.
+#[test]
+fn writes_through_a_follower_wait_for_the_store_of_the_leader_and_do_not_fail() {
+    let (mut net, leader, follower) = Net::with_value("k", "v");
+    let (value, mut ids, mut late) = ("v".repeat(500_000), Vec::new(), 0);
+    while late < 5 {
+        ids.push(net.put(follower, "k", &value));
+        net.step();
+        late += usize::from(net.node(leader).is_overrun());
+        assert!(ids.len() < 400, "the store keeps up");
+    }
+    for id in ids {
+        net.until("the outcome", |net| net.outcome(follower, id).is_some_and(|it| it.is_ok()));
+    }
+}
