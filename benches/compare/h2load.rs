@@ -81,7 +81,7 @@ fn latency(log: &Path) -> Result<Latency, String> {
     for line in text.lines() {
         let us: Option<u64> = line.rsplit('\t').next().and_then(|us| us.parse().ok());
         let us = us.ok_or_else(|| format!("its log has the line {line:?}"))?;
-        histogram_ns.saturating_record(us * 1_000);
+        histogram_ns.record(us * 1_000).map_err(|error| error.to_string())?;
     }
     Ok(Latency::of(&histogram_ns))
 }
