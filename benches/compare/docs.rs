@@ -125,6 +125,12 @@ const PARTS: &[Part] = &[
         "| request |",
     ),
     part(
+        "cold",
+        "Data larger than memory",
+        "cargo bench --bench server -- cold",
+        "values of 3 KiB",
+    ),
+    part(
         "failover",
         "Failures of the leader",
         "RINGD_CLUSTER_KILLS=100 cargo test --release --test crash killing -- --nocapture",

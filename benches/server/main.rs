@@ -1,5 +1,5 @@
 //! Figures of a whole server, for the documents: `cargo bench --bench server -- open-time`, `-- idle`, `-- steady`,
-//! `-- stalls`.
+//! `-- stalls`, `-- cold`.
 //!
 //! They depend on the machine, so nothing here is asserted. `RINGD_BIN` names another binary to measure, a real etcd
 //! for example.
@@ -16,6 +16,7 @@ mod proc;
 #[path = "../../tests/wire/server.rs"]
 mod server;
 
+mod cold;
 mod heap;
 mod idle;
 mod noise;
@@ -25,11 +26,12 @@ mod steady;
 
 use ringd::proto::etcdserverpb as pb;
 
-const MEASUREMENTS: [(&str, fn()); 4] = [
+const MEASUREMENTS: [(&str, fn()); 5] = [
     ("open-time", open_time::measure),
     ("idle", idle::measure),
     ("steady", steady::measure),
     ("stalls", stalls::measure),
+    ("cold", cold::measure),
 ];
 
 fn main() {

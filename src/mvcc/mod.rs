@@ -41,6 +41,7 @@ mod record;
 mod revision;
 mod rows;
 mod stream;
+mod trial;
 mod txn;
 pub mod watch;
 mod wire;
@@ -62,6 +63,7 @@ pub use reader::{LeaseKeys, Reader, Revisions};
 pub use record::key_of as key_in_message;
 pub use revision::Revision;
 pub use stream::{Chunk, RangeStream};
+pub use trial::Trial;
 pub use txn::{is_read_only, is_serializable};
 pub use write::Reply;
 

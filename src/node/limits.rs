@@ -102,3 +102,14 @@ pub const TAKEN_IDS_MAX: usize = 16_384;
 /// After so long a full disk is asked again for a segment of the log: somebody may have made room,
 /// and without the log nothing else would come to ask.
 pub const LOG_RETRY_MS: u64 = 1_000;
+
+/// While no page is missing, one request in so many milliseconds is tried: far less than a hundredth of the time.
+pub const COLD_SAMPLE_MS: u64 = 2;
+/// After a missing page, all requests are tried for so long.
+pub const COLD_MS: u64 = 1_000;
+/// A request waits for no further load after so long: its pages may leave the memory as fast as they come.
+pub const COLD_PATIENCE_MS: u64 = 1_000;
+/// Loads at a time: the disk works on one while the requests of the other are served.
+pub const COLD_LOADS_MAX: usize = 2;
+/// Parts of the file in one load, which an SSD reads in 50 ms. This also limits the requests that wait.
+pub const COLD_PARTS_MAX: usize = 4_096;

@@ -27,6 +27,7 @@ impl Node {
         if let Some(state) = &persist.hard_state {
             batch = Some(self.write_hard_state(state));
         }
+        self.load_for_entries(&persist.entries);
         for entry in &persist.entries {
             let head = record::entry_head(entry);
             batch = Some(self.log.append(ENTRY, entry.index.0, &[&head, &entry.data]));

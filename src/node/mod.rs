@@ -15,6 +15,7 @@
 
 mod background;
 mod checkpoint;
+mod cold;
 mod compactor;
 mod defrag;
 mod failover;
@@ -45,12 +46,13 @@ use std::ops::Range;
 
 use prost::Message;
 
+pub use cold::PageLoad;
 pub use compactor::Retention;
 pub use defrag::DefragCounts;
 pub use founding::FoundedLog;
 pub use leases::LeaseAnswer;
 pub use level::SUPPORTED_LEVEL;
-pub use limits::{FORWARDED_BYTES_MAX, REPLAY_DIRTY_BYTES, SNAPSHOT_DIRTY_BYTES};
+pub use limits::{COLD_LOADS_MAX, FORWARDED_BYTES_MAX, REPLAY_DIRTY_BYTES, SNAPSHOT_DIRTY_BYTES};
 pub use members::{change_entry, limited_change_entry};
 pub use message::{Class, PeerMessage, Refusal, SnapshotMessage};
 pub use peers::{AppendCounts, Late};
@@ -76,6 +78,7 @@ use crate::raft::{
 use crate::store::{self, Corruption};
 use crate::version::TooOld;
 use background::Background;
+use cold::Cold;
 use compactor::Compactor;
 use failover::Failover;
 use foreign::Foreign;
@@ -231,6 +234,7 @@ pub struct Node {
     incoming: Option<Incoming>,
     transferred: Vec<Transferred>,
     read_back: ReadBack,
+    cold: Cold,
     /// Operations of the store that are not done.
     store_ops_out: usize,
     /// Another member said that this one was removed.
@@ -372,6 +376,7 @@ impl Node {
             incoming: None,
             transferred: Vec::new(),
             read_back: ReadBack::default(),
+            cold: Cold::default(),
             store_ops_out: 0,
             is_gone: false,
             stop_reason: None,
@@ -559,8 +564,7 @@ impl Node {
 
     /// When `turn` has to be called at the latest.
     pub fn next_deadline(&self, now_ms: u64) -> u64 {
-        let applies = !self.committed.is_empty() && !self.holds_replay();
-        if applies || self.hash_check.is_busy() || self.is_sending() || self.has_read() {
+        if self.can_apply() || self.hash_check.is_busy() || self.is_sending() || self.has_read() {
             return now_ms;
         }
         let mut deadline = self.next_tick_ms.min(self.background_deadline(now_ms));
@@ -727,7 +731,7 @@ impl Node {
         let (mut applied, mut bytes) = (0, 0);
         let mut is_changed = false;
         while !is_changed
-            && !self.holds_replay()
+            && self.can_apply()
             && let Some(entry) = self.committed.pop_front()
         {
             // Watchers are offered what came before a compaction before it is applied.
@@ -764,6 +768,12 @@ impl Node {
             }
         }
         Ok(is_changed)
+    }
+
+    /// Whether there is a committed entry that does not wait for the disk.
+    fn can_apply(&self) -> bool {
+        self.committed.front().is_some_and(|entry| !self.cold.holds(entry.index))
+            && !self.holds_replay()
     }
 
     /// Whether what the log held at the start makes pages dirty faster than the disk takes them.

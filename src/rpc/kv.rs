@@ -1,6 +1,6 @@
 //! `etcdserverpb.KV`, but for RangeStream.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use prost::encoding::{bool, int64};
@@ -49,6 +49,8 @@ pub(super) struct Service {
     pub physical: Vec<(Caller, i64)>,
     /// A compaction has been removing since then.
     pub compacting_since_ms: Option<u64>,
+    /// Reads that wait for pages, by the number of the load.
+    pub cold: BTreeMap<u64, Vec<Read>>,
     /// Large answers that wait for their connection to take more.
     pub streaming: VecDeque<StreamKey>,
     /// They have more to send at once.
@@ -122,6 +124,14 @@ impl Core {
             return self.reply(connections, caller, Err(error));
         }
         let Some(connection) = connections.get(caller.connection) else { return };
+        if let Some(load) = self.node.load_for(caller.since_ms, |trial| trial.range(request)) {
+            return self
+                .kv
+                .cold
+                .entry(load)
+                .or_default()
+                .push(Read::Range(caller, request.clone()));
+        }
         let began = self.metrics.clock();
         // Without room for it now, the answer is made in pieces, as the connection takes them.
         let result = match connection.at_once() {
@@ -174,6 +184,9 @@ impl Core {
             return self.reply(connections, caller, Err(error));
         }
         let Some(connection) = connections.get(caller.connection) else { return };
+        if let Some(load) = self.node.load_for(caller.since_ms, |trial| trial.txn(&request)) {
+            return self.kv.cold.entry(load).or_default().push(Read::Txn(caller, request));
+        }
         let bytes_max = connection.at_once().unwrap_or(0);
         let applier = &self.node.applier;
         let reader = applier.mvcc.reader(applier.store.view());

@@ -58,7 +58,7 @@ pub use metrics::{Metrics, Timing};
 use crate::apply::{FOUNDING_INDEX, Notice};
 use crate::grpc::Code;
 use crate::h2::{self, ErrorCode, Sink};
-use crate::node::{Late, Node, Output, PeerMessage, SnapshotOp, StopReason};
+use crate::node::{Late, Node, Output, PageLoad, PeerMessage, SnapshotOp, StopReason};
 use crate::raft::NodeId;
 use crate::store::{self, Corruption, Store};
 use connection::{Call, Caller, Connections, Protocol, StreamKey};
@@ -443,6 +443,7 @@ impl Server {
         let core = &self.core;
         core.proposals.is_empty()
             && core.reads.is_empty()
+            && core.kv.cold.is_empty()
             && core.auth.passwords.is_empty()
             && core.node.raft().transfer_target().is_none()
     }
@@ -547,6 +548,20 @@ impl Server {
 
     pub fn store_op_done(&mut self, op: store::OpId, now_ms: u64) {
         self.core.node.store_op_done(op, now_ms);
+    }
+
+    /// Pages that requests wait for, to be read into memory on another thread.
+    pub fn next_page_load(&mut self) -> Option<PageLoad> {
+        self.core.node.next_page_load()
+    }
+
+    pub fn pages_loaded(&mut self, number: u64) {
+        self.core.node.pages_loaded(number);
+        for read in self.core.kv.cold.remove(&number).unwrap_or_default() {
+            if read.is_awaited(&mut self.connections) {
+                self.core.answer_read(&mut self.connections, read);
+            }
+        }
     }
 
     /// Bytes of the store's file to be read on another thread before `scrub` is called.

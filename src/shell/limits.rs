@@ -118,8 +118,9 @@ pub const ZERO_PAUSE_MAX: Duration = Duration::from_millis(4);
 
 /// Threads for calls that block: one may be busy with a segment while another writes pages, and a third reads the log
 /// for a member that is behind.
-/// Beside them are those that compute hashes of passwords, which takes long.
-pub const BLOCKING_THREADS: usize = 3 + crate::rpc::PASSWORDS_IN_FLIGHT_MAX;
+/// Beside them are those that compute hashes of passwords, which takes long, and those that load pages.
+pub const BLOCKING_THREADS: usize =
+    3 + crate::node::COLD_LOADS_MAX + crate::rpc::PASSWORDS_IN_FLIGHT_MAX;
 
 /// The share of the free memory that the store's file is read into at start.
 pub const WARM_SHARE: u64 = 2;

@@ -16,7 +16,7 @@
 //! is called exactly once for every `connect`. Nothing here decides anything about the bytes.
 
 use crate::h2::{Gathered, Sink};
-use crate::node::{LogRead, SnapshotOp, StopReason};
+use crate::node::{LogRead, PageLoad, SnapshotOp, StopReason};
 use crate::rpc::{ConnId, ListenerKind, Server, Timing};
 use crate::shell::disk::log_disk::LogDisk;
 use crate::shell::disk::segments::Created;
@@ -232,6 +232,7 @@ impl Core {
         }
         writes_log |= self.start_log_operations();
         self.start_log_read();
+        self.start_page_load();
         self.peers.turn(self);
         self.start_store_operations();
         self.prepare_store_memory();
@@ -388,6 +389,19 @@ impl Core {
             core.wake.notify();
         };
         runtime::spawn(read).detach();
+    }
+
+    fn start_page_load(self: &Rc<Self>) {
+        let next = self.server.borrow_mut().next_page_load();
+        let Some(PageLoad { number, parts }) = next else { return };
+        let (core, map) = (self.clone(), self.server.borrow().node().applier.store.warmer());
+        let load = async move {
+            // A page that cannot be loaded is read when it is needed, and its error is handled then.
+            let _ = blocking(move || Ok(map.warm_all(&parts))).await;
+            core.server.borrow_mut().pages_loaded(number);
+            core.wake.notify();
+        };
+        runtime::spawn(load).detach();
     }
 
     fn log_op_done(&self, id: wal::OpId) {

@@ -14,6 +14,8 @@
 use super::limits::PAGE_SIZE;
 use super::page::Page;
 use memmap2::{Advice, MmapOptions, MmapRaw};
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
@@ -28,7 +30,7 @@ pub struct Map {
 
 enum Owner {
     File { map: MmapRaw },
-    Memory { _memory: Rc<Memory> },
+    Memory { memory: Rc<Memory> },
 }
 
 impl Map {
@@ -55,7 +57,7 @@ impl Map {
         Map {
             base: memory.map.as_ptr(),
             reserved_bytes: memory.map.len(),
-            owner: Owner::Memory { _memory: memory.clone() },
+            owner: Owner::Memory { memory: memory.clone() },
         }
     }
 
@@ -74,7 +76,9 @@ impl Map {
     /// Whether pages that lie and are used together are in memory. The last one stands for all: the kernel takes back
     /// first what was not used for longest. Asking costs a fraction of a microsecond.
     pub fn is_in_memory(&self, pages: Range<u32>) -> bool {
-        let Owner::File { .. } = &self.owner else { return true };
+        if let Owner::Memory { memory } = &self.owner {
+            return memory.evicted.borrow().range(pages).next().is_none();
+        }
         let last = self.pages(pages.end.saturating_sub(1), 1);
         let mut found = 0;
         // SAFETY: the call reads nothing at the address, which lies in the map, and writes one byte for one page.
@@ -125,6 +129,22 @@ impl Warmer {
     /// Reads these bytes of the file and maps them, and returns when that is done. False if it cannot
     /// be done: the kernel has no such call, or they lie beyond the end of the file.
     pub fn warm(&self, range: Range<u64>) -> bool {
+        self.warm_all(&[range])
+    }
+
+    /// The same for several parts, which the disk reads at the same time.
+    pub fn warm_all(&self, ranges: &[Range<u64>]) -> bool {
+        // The first advice starts the reads, the second one waits for each page.
+        ranges.iter().for_each(|range| _ = self.advise(range, libc::MADV_WILLNEED));
+        ranges.iter().filter(|range| !self.populate(range)).count() == 0
+    }
+
+    /// Maps bytes of the file that are in memory, or on their way there.
+    pub fn populate(&self, range: &Range<u64>) -> bool {
+        self.advise(range, libc::MADV_POPULATE_READ)
+    }
+
+    fn advise(&self, range: &Range<u64>, advice: libc::c_int) -> bool {
         let start = range.start / PAGE_SIZE as u64 * PAGE_SIZE as u64;
         let (Ok(start), Ok(end)) = (usize::try_from(start), usize::try_from(range.end)) else {
             return false;
@@ -133,26 +153,24 @@ impl Warmer {
             return false;
         }
         let at = (self.base + start) as *mut libc::c_void;
-        // The first call has the file read in large pieces, the second one waits for each page.
-        // SAFETY: the calls change no memory, whatever is mapped at the addresses; they only make the
+        // SAFETY: both kinds of advice change no memory, whatever is mapped at the addresses; they only make the
         // kernel read what is.
-        unsafe {
-            libc::madvise(at, end - start, libc::MADV_WILLNEED);
-            libc::madvise(at, end - start, libc::MADV_POPULATE_READ) == 0
-        }
+        unsafe { libc::madvise(at, end - start, advice) == 0 }
     }
 }
 
 /// Memory that stands in for a file.
 pub struct Memory {
     map: MmapRaw,
+    /// Pages that count as not being in memory.
+    evicted: RefCell<BTreeSet<u32>>,
 }
 
 impl Memory {
     fn new(bytes: usize) -> Memory {
         let length = bytes.next_multiple_of(PAGE_SIZE).max(PAGE_SIZE);
         let map = MmapOptions::new().len(length).map_anon().expect("memory for a simulated disk");
-        Memory { map: map.into() }
+        Memory { map: map.into(), evicted: RefCell::default() }
     }
 
     /// Writes as a write to the file would show in its map.
@@ -167,6 +185,18 @@ impl Memory {
         // are none by the reuse rule (module head).
         unsafe {
             std::ptr::copy_nonoverlapping(data.as_ptr(), self.map.as_mut_ptr().add(at), data.len());
+        }
+    }
+
+    /// Lets these bytes of the file count as being in memory, or as not being there. They can be read all the same.
+    pub fn set_cached(&self, bytes: Range<u64>, is_cached: bool) {
+        let mut evicted = self.evicted.borrow_mut();
+        for page in bytes.step_by(PAGE_SIZE).map(|at| (at / PAGE_SIZE as u64) as u32) {
+            if is_cached {
+                evicted.remove(&page)
+            } else {
+                evicted.insert(page)
+            };
         }
     }
 

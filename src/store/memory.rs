@@ -42,6 +42,11 @@ impl MemoryDisk {
         Store::open(map, self.len.get(), Options::default())
     }
 
+    /// See [`Memory::set_cached`].
+    pub fn set_cached(&self, bytes: std::ops::Range<u64>, is_cached: bool) {
+        self.memory.borrow().set_cached(bytes, is_cached);
+    }
+
     /// The content of the disk.
     pub fn image(&self) -> Vec<u8> {
         self.memory.borrow().read(self.len.get())

@@ -128,6 +128,12 @@ impl Store {
         View { pages: &self.pages, roots: &self.roots }
     }
 
+    /// Tries reads without waiting for the disk: those that need a page which is not in memory fail. Returns the bytes
+    /// of the file that they lack. When these are loaded, the same reads may find more pages below them.
+    pub fn missing(&self, read: impl FnOnce(View<'_>)) -> Vec<std::ops::Range<u64>> {
+        self.pages.trial(|| read(self.view()))
+    }
+
     /// Pins the last commit.
     ///
     /// # Panics

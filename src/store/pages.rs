@@ -15,7 +15,7 @@ use super::page::{
     is_sealed,
 };
 use super::run::{self, RunRef};
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::ops::Range;
 
 const UNSEEN: u32 = 0;
@@ -66,6 +66,9 @@ pub struct Pages {
     dirty_first: PageSet,
     /// Buffers for copies.
     spare: Vec<Box<Page>>,
+    /// During a trial, pages that are not in memory are not read, but noted in `missing`.
+    is_trial: Cell<bool>,
+    missing: RefCell<Vec<Range<u64>>>,
     /// Pages that were looked up: what a test holds a cost against.
     #[cfg(test)]
     pub lookups: Cell<u64>,
@@ -89,6 +92,8 @@ impl Pages {
             kept_pages: 0,
             dirty_first: PageSet::default(),
             spare: Vec::new(),
+            is_trial: Cell::new(false),
+            missing: RefCell::default(),
             #[cfg(test)]
             lookups: Cell::new(0),
             #[cfg(test)]
@@ -176,9 +181,41 @@ impl Pages {
         }
     }
 
+    /// See [`super::Store::missing`].
+    pub fn trial(&self, read: impl FnOnce()) -> Vec<Range<u64>> {
+        self.is_trial.set(true);
+        read();
+        self.is_trial.set(false);
+        self.missing.take()
+    }
+
+    #[cold]
+    fn expect_in_memory(&self, first: PageId, count: u32) -> Result<(), Corruption> {
+        let end = first.0.saturating_add(count);
+        if end > self.file_pages
+            || self.frame_of(first).is_some()
+            || self.map.is_in_memory(first.0..end)
+        {
+            return Ok(());
+        }
+        let (bytes, mut missing) =
+            (first.offset()..PageId(end).offset(), self.missing.borrow_mut());
+        match missing.last_mut() {
+            Some(last) if (last.start..=last.end).contains(&bytes.start) => {
+                last.end = last.end.max(bytes.end)
+            }
+            _ => missing.push(bytes),
+        }
+        Err(Corruption::new(first, "a page is not in memory"))
+    }
+
     /// The node a reference points to.
     #[inline]
     pub fn node(&self, page: PageId, stamp: u32, level: u8) -> Result<Node<'_>, Corruption> {
+        // Nodes far above the leaves are used too often to leave the memory.
+        if self.is_trial.get() && (level < 2 || self.is_unseen(page)) {
+            self.expect_in_memory(page, 1)?;
+        }
         let found = Node(self.read(page)?);
         if found.stamp() != stamp {
             return Err(Corruption::new(page, "a page is not of the transaction its parent names"));
@@ -194,6 +231,9 @@ impl Pages {
 
     /// All pages of a run, of which the caller wants the value.
     pub fn run(&self, reference: RunRef) -> Result<&[Page], Corruption> {
+        if self.is_trial.get() {
+            self.expect_in_memory(reference.page, run::pages_for(reference.value_len as usize, 0))?;
+        }
         let first = self.read(reference.page)?;
         if first.txn() != reference.txn
             || first.kind() != KIND_RUN
@@ -254,7 +294,7 @@ impl Pages {
 
     #[cold]
     fn first_look(&self, id: PageId) -> Result<&Page, Corruption> {
-        if id.0 < self.file_pages {
+        if id.0 < self.file_pages && !self.is_trial.get() {
             // The kernel's pages are smaller: it reads all of this one at once.
             self.map.read_ahead(id.0..id.0 + 1);
         }

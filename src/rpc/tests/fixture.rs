@@ -43,7 +43,7 @@ impl SegmentSource for LogDisk {
 pub struct Bed {
     pub server: Server,
     pub id: u64,
-    disk: MemoryDisk,
+    pub disk: MemoryDisk,
     /// The store that arrives from another member.
     incoming: Option<MemoryDisk>,
     /// The members that a new store begins with.

@@ -3,6 +3,7 @@
 
 mod bounds;
 mod clients;
+mod cold;
 mod connections;
 mod downgrade;
 mod early;

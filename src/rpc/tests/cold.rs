@@ -1,0 +1,103 @@
+//! Requests whose pages are not in memory wait for them, and others are served meanwhile.
+
+use super::fixture::{Bed, Peer};
+use crate::proto::etcdserverpb::{
+    PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest,
+    request_op::Request,
+};
+
+const PUT: &str = "/etcdserverpb.KV/Put";
+const RANGE: &str = "/etcdserverpb.KV/Range";
+const KEYS: u8 = 100;
+
+fn get(key: u8) -> RangeRequest {
+    RangeRequest { key: vec![b'k', key].into(), ..Default::default() }
+}
+
+fn put(key: u8) -> PutRequest {
+    PutRequest {
+        key: get(key).key,
+        value: vec![key; 3_000].into(),
+        prev_kv: true,
+        ..Default::default()
+    }
+}
+
+/// A server whose keys are all in its file, of which no page is in memory.
+fn cold() -> (Bed, Peer) {
+    let mut bed = Bed::ready();
+    let mut peer = bed.connect();
+    for key in 0..KEYS {
+        peer.call(&mut bed, PUT, &put(key));
+        bed.settle();
+        peer.take(&mut bed);
+    }
+    for _ in 0..200 {
+        bed.now_ms += 100;
+        bed.settle();
+    }
+    assert!(bed.server.next_page_load().is_none());
+    bed.disk.set_cached(0..bed.disk.image().len() as u64, false);
+    (bed, peer)
+}
+
+fn is_answered(bed: &mut Bed, peer: &mut Peer, stream: u32) -> bool {
+    bed.settle();
+    peer.take(bed);
+    peer.answer(stream).0.is_some()
+}
+
+/// Loads what the server asks for until the call is answered. Returns the number of loads.
+fn load_for(bed: &mut Bed, peer: &mut Peer, stream: u32) -> usize {
+    let mut loads = 0;
+    while !is_answered(bed, peer, stream) {
+        let load = bed.server.next_page_load().expect("the call waits for a load");
+        load.parts.into_iter().for_each(|part| bed.disk.set_cached(part, true));
+        bed.server.pages_loaded(load.number);
+        loads += 1;
+    }
+    loads
+}
+
+#[test]
+fn a_read_that_waits_for_the_disk_delays_no_other_read() {
+    let (mut bed, mut peer) = cold();
+    let first = peer.call(&mut bed, RANGE, &get(1));
+    assert!(load_for(&mut bed, &mut peer, first) > 1, "one load for each level of the trees");
+
+    let waiting = peer.call(&mut bed, RANGE, &get(50));
+    let read = RequestOp { request: Some(Request::RequestRange(get(70))) };
+    let txn = TxnRequest { success: vec![read], ..Default::default() };
+    let waiting_txn = peer.call(&mut bed, "/etcdserverpb.KV/Txn", &txn);
+    let again = peer.call(&mut bed, RANGE, &get(1));
+    assert!(is_answered(&mut bed, &mut peer, again));
+    assert!(!is_answered(&mut bed, &mut peer, waiting_txn));
+    assert_eq!(load_for(&mut bed, &mut peer, waiting), 1);
+    assert_eq!(peer.answers[&waiting].message::<RangeResponse>().kvs[0].value, put(50).value);
+    assert_eq!(peer.answer(waiting_txn).0, Some("0"), "both were part of one load");
+}
+
+#[test]
+fn writes_wait_for_their_pages_and_keep_their_order() {
+    let (mut bed, mut peer) = cold();
+    let streams = [10, 200, 90].map(|key| peer.call(&mut bed, PUT, &put(key)));
+    assert!(load_for(&mut bed, &mut peer, streams[2]) > 1);
+    let answers = streams.map(|stream| peer.answers[&stream].message::<PutResponse>());
+    assert_eq!(answers[0].prev_kv.as_ref().unwrap().value, put(10).value);
+    assert_eq!(answers.map(|answer| answer.header.unwrap().revision - i64::from(KEYS)), [2, 3, 4]);
+}
+
+#[test]
+fn calls_end_although_their_pages_never_stay_in_memory() {
+    let (mut bed, mut peer) = cold();
+    let streams = [peer.call(&mut bed, RANGE, &get(1)), peer.call(&mut bed, PUT, &put(2))];
+    assert!(!is_answered(&mut bed, &mut peer, streams[1]));
+    for _ in 0..200 {
+        if let Some(load) = bed.server.next_page_load() {
+            bed.server.pages_loaded(load.number);
+        }
+        bed.settle();
+    }
+    peer.take(&mut bed);
+    assert_eq!(streams.map(|stream| peer.answer(stream).0), [Some("0"); 2]);
+}
