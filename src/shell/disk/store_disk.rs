@@ -47,7 +47,7 @@ pub struct StoreDisk {
     warmer: Cell<Option<Warmer>>,
     no_fsync: bool,
     /// What was written last, and may be on its way to the disk.
-    written_last: RefCell<Vec<Range<u64>>>,
+    written_last: Cell<Option<Range<u64>>>,
     in_flight: Cell<usize>,
     /// The disk was full when the file had to grow, and the log tells of it.
     full: Cell<bool>,
@@ -66,7 +66,7 @@ impl StoreDisk {
             shared,
             warmer: Cell::new(None),
             no_fsync,
-            written_last: RefCell::default(),
+            written_last: Cell::new(None),
             in_flight: Cell::new(0),
             full: Cell::new(false),
             waits: Cell::new(false),
@@ -158,7 +158,9 @@ impl StoreDisk {
         let first = pieces.first().map(|(offset, _)| *offset);
         let range = |(offset, data): &(u64, Vec<u8>)| *offset..*offset + data.len() as u64;
         let ranges: Vec<Range<u64>> = pieces.iter().map(range).collect();
-        let before = self.written_last.replace(ranges.clone());
+        // One write-back for all pieces hands them to the disk together. The pages between them are clean.
+        let span = ranges.iter().cloned().reduce(|a, b| a.start.min(b.start)..a.end.max(b.end));
+        let before = self.written_last.replace(span.clone());
         let (file, warmer, no_fsync) = (self.shared.clone(), self.warmer.get(), self.no_fsync);
         let pieces = pieces.clone();
         let written = blocking(move || {
@@ -168,17 +170,16 @@ impl StoreDisk {
                     other => other?,
                 }
             }
-            for range in ranges {
-                // While they are being written back, an access that is the first one could wait.
-                if let Some(map) = warmer {
-                    map.warm(range.clone());
-                }
-                if !no_fsync {
-                    write_back(&file, &range, libc::SYNC_FILE_RANGE_WRITE)?;
-                }
+            // While they are being written back, an access that is the first one could wait.
+            if let Some(map) = warmer {
+                ranges.iter().for_each(|range| _ = map.populate(range));
             }
-            for range in before.iter().filter(|_| !no_fsync) {
-                write_back(&file, range, libc::SYNC_FILE_RANGE_WAIT_BEFORE)?;
+            for (range, flags) in
+                [(span, libc::SYNC_FILE_RANGE_WRITE), (before, libc::SYNC_FILE_RANGE_WAIT_BEFORE)]
+            {
+                if let Some(range) = range.filter(|_| !no_fsync) {
+                    write_back(&file, &range, flags)?;
+                }
             }
             Ok(Grown::Done)
         })
