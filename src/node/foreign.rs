@@ -118,6 +118,11 @@ impl Node {
         self.foreign.releases.len()
     }
 
+    /// Whether a member is etcd 3.6 or older.
+    pub fn has_older_etcd(&self) -> bool {
+        self.foreign.releases.values().any(|release| *release < (3, 7))
+    }
+
     /// The keys of a lease, which an etcd follower expects from its leader. `None` if the store is damaged.
     pub fn keys_of_lease(&self, lease: i64) -> Option<Vec<Vec<u8>>> {
         let mut keys = self.applier.mvcc.reader(self.applier.store.view()).keys_of_lease(lease);

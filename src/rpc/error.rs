@@ -47,6 +47,8 @@ errors! {
     LEASE_PROVIDED, InvalidArgument, "etcdserver: lease is provided";
     TOO_MANY_OPS, InvalidArgument, "etcdserver: too many operations in txn request";
     DUPLICATE_KEY, InvalidArgument, "etcdserver: duplicate key given in txn request";
+    REVISION_IN_TXN, FailedPrecondition,
+        "ringd: with members of etcd 3.6 or older, a txn that writes can read at a revision only in a nested txn";
     INVALID_CLIENT_API_VERSION, InvalidArgument, "etcdserver: invalid client api version";
     INVALID_SORT_OPTION, InvalidArgument, "etcdserver: invalid sort option";
     REQUEST_TOO_LARGE, InvalidArgument, "etcdserver: request is too large";

@@ -89,6 +89,12 @@ impl Core {
             attempt!(validate::txn_for_etcd(&request, None));
         }
         if !is_read_only(&request) {
+            // These members skip the reads of a transaction that they have not proposed themselves. If a read made it
+            // fail here, they would apply its writes all the same.
+            if self.node.has_older_etcd() {
+                attempt!(validate::txn_reads_newest(&request));
+                attempt!(self.permit_txn(shown, &request));
+            }
             return self.propose(shown, caller, Kind::Txn, &message, Then::Reply);
         }
         if is_serializable(&request) {

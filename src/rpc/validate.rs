@@ -87,6 +87,16 @@ pub fn txn_for_etcd<'r>(
     Ok(lowest(branch(&request.success)?, branch(&request.failure)?))
 }
 
+/// Refuses reads at a given revision, which may be compacted or not reached when the transaction is applied. Nested
+/// transactions may have them.
+pub fn txn_reads_newest(request: &TxnRequest) -> Result<(), RpcError> {
+    let names_revision = |op: &RequestOp| matches!(&op.request, Some(Request::RequestRange(range)) if range.revision != 0);
+    if request.success.iter().chain(&request.failure).any(names_revision) {
+        return Err(error::REVISION_IN_TXN);
+    }
+    Ok(())
+}
+
 fn txn_ops(request: &TxnRequest, ops_max: i64) -> Result<(), RpcError> {
     let ops = request.compare.len().max(request.success.len()).max(request.failure.len()) as i64;
     if ops > ops_max {

@@ -22,12 +22,20 @@ fn random_requests_have_the_same_effect_on_both_kinds(etcd: &Path) {
         cluster.move_leader(leader);
         block_on(async {
             let client = Client::connect(cluster.members[1].client).await;
+            let other = Client::connect(cluster.members[0].client).await;
             for _ in 0..rounds("RINGD_MIXED_STEPS", 1_000) {
                 for request in requests.next() {
                     let code = requests.send(&client, &request).await;
                     assert!(
                         ![-1, 4, 14].contains(&code),
                         "{code}: {:.2000}",
+                        format!("{request:?}")
+                    );
+                    let (own, other) = (state(&client).await, state(&other).await);
+                    assert_eq!(
+                        own,
+                        other,
+                        "after code {code} for {:.3000}",
                         format!("{request:?}")
                     );
                 }
@@ -45,6 +53,18 @@ fn random_requests_have_the_same_effect_on_both_kinds(etcd: &Path) {
             assert_eq!(of_etcd, of_ringd);
         }
     }
+}
+
+/// The revision and the number of keys.
+async fn state(client: &Client) -> (i64, i64) {
+    let all = pb::RangeRequest {
+        key: "\0".into(),
+        range_end: "\0".into(),
+        count_only: true,
+        ..Default::default()
+    };
+    let found: pb::RangeResponse = client.call("/etcdserverpb.KV/Range", &all).await.message();
+    (found.header.expect("a header").revision, found.count)
 }
 
 with_each_release!(etcd_applies_changes_of_members_and_versions_by_ringd);

@@ -75,6 +75,32 @@ fn call_as(
     })
 }
 
+with_each_release!(a_transaction_with_a_forbidden_read_writes_on_no_member);
+fn a_transaction_with_a_forbidden_read_writes_on_no_member(etcd: &Path) {
+    use pb::request_op::Request as Op;
+    let cluster = Cluster::mixed(etcd, &["--bcrypt-cost=4"]);
+    for command in [
+        "user add u:p",
+        "role add r",
+        "role grant-permission r readwrite own",
+        "user grant-role u r",
+    ] {
+        cluster.ctl(1, &command.split(' ').collect::<Vec<_>>());
+    }
+    enable_auth(&cluster);
+    let login = pb::AuthenticateRequest { name: "u".to_owned(), password: "p".to_owned() };
+    let login: pb::AuthenticateResponse = cluster.call(1, "Auth/Authenticate", &login).message();
+    let put = Op::RequestPut(pb::PutRequest { key: "own".into(), ..Default::default() });
+    let get = Op::RequestRange(pb::RangeRequest { key: "other".into(), ..Default::default() });
+    let success = [put, get].map(|op| pb::RequestOp { request: Some(op) }).into();
+    let txn = pb::TxnRequest { success, ..Default::default() };
+    assert_eq!(
+        call_as(&cluster, 1, &login.token, "KV/Txn", &txn).text(),
+        "etcdserver: permission denied"
+    );
+    assert_eq!(cluster.ctl(0, &["--user=u:p", "get", "own"]), "");
+}
+
 with_each_release!(one_token_works_through_every_member);
 fn one_token_works_through_every_member(etcd: &Path) {
     let mut cluster = Cluster::mixed(etcd, &[NO_WAITING, "--bcrypt-cost=4"]);
