@@ -496,6 +496,13 @@ impl Peers {
         }
         self.accepted.borrow_mut().remove(number);
         peer.open.set(false);
+        if let Some(session) = &peer.session {
+            // Without the closing message of TLS, the answer looks cut off.
+            let (mut session, mut last) = (session.borrow_mut(), Vec::new());
+            session.close();
+            session.take_output(&mut last);
+            let _ = peer.socket.send(&last);
+        }
         peer.socket.shutdown(Shutdown::Write);
         let peer = Rc::downgrade(peer);
         runtime::spawn(async move {
