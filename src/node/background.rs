@@ -14,7 +14,7 @@ use std::ops::Range;
 use prost::Message;
 
 use super::Node;
-use super::checkpoint::{self, CheckpointPolicy};
+use super::checkpoint::CheckpointPolicy;
 use super::defrag::{Defrag, DefragCounts};
 use super::limits::COMPACTION_SLICE;
 use super::scrub::{Scrub, ScrubCounts};
@@ -124,7 +124,7 @@ impl Node {
         if (idle || now_ms > background.last_slice_ms) && !background.is_damaged() {
             background.last_slice_ms = now_ms;
             if self.applier.mvcc.compaction_pending() {
-                if checkpoint::has_room_for_background(&self.applier.store) {
+                if background.checkpoint.has_room_for_background(&self.applier.store) {
                     self.applier.compact_step(COMPACTION_SLICE)?;
                     self.applier.commit()?;
                 }
@@ -175,7 +175,7 @@ impl Node {
         }
         if !background.is_damaged() {
             let works = compacts || background.defrag.is_moving();
-            if works && checkpoint::has_room_for_background(store) {
+            if works && self.background.checkpoint.has_room_for_background(store) {
                 let idle = self.proposals.len() == 0 && background.is_idle(now_ms);
                 let slice_ms = if idle { now_ms } else { background.last_slice_ms + 1 };
                 deadline = deadline.min(slice_ms);
@@ -185,6 +185,11 @@ impl Node {
             deadline = deadline.min(background.propose_alarm_ms);
         }
         deadline
+    }
+
+    /// The process may use so many bytes of memory.
+    pub fn set_memory(&mut self, bytes: u64) {
+        self.background.checkpoint.set_memory(bytes);
     }
 
     /// Whether pages get dirty faster than the disk takes them, or changes are written faster than a compaction can

@@ -22,6 +22,10 @@ use crate::store::Store;
 const REWRITTEN_SHARE: u64 = 16;
 const NEW: Bounds = Bounds { begin: 40 << 20, at_once: 32 << 20, total: 72 << 20 };
 const CHANGED: Bounds = Bounds { begin: 104 << 20, at_once: 40 << 20, total: 144 << 20 };
+/// Writes all over a large tree change a whole page each, unless so many pages may be dirty that writes share them. So
+/// the bounds rise by a quarter of what the store has beyond `LARGE_BYTES`, up to `EXTRA_BYTES_MAX`.
+const LARGE_BYTES: u64 = 1 << 30;
+const EXTRA_BYTES_MAX: u64 = 768 << 20;
 /// What has been read and not proposed yet, and what other members forward, comes on top.
 const OVERRUN_BYTES: u64 = 24 << 20;
 /// Time after which a changed store is checkpointed in any case.
@@ -69,6 +73,11 @@ pub struct CheckpointPolicy {
     of_new: bool,
     /// Dirty pages that start a checkpoint in any case, as long as the log is replayed.
     replay_bytes: Option<u64>,
+    /// How far the bounds may rise, and how far they had risen when the last checkpoint began.
+    extra_max: u64,
+    extra_at_begin: u64,
+    /// [`LARGE_BYTES`], but in tests.
+    large_bytes: u64,
 }
 
 impl CheckpointPolicy {
@@ -85,7 +94,33 @@ impl CheckpointPolicy {
             hurry: false,
             of_new: true,
             replay_bytes: None,
+            extra_max: 0,
+            extra_at_begin: 0,
+            large_bytes: LARGE_BYTES,
         }
+    }
+
+    /// The process may use so much memory. A large store gets up to an eighth of it for more dirty pages.
+    pub fn set_memory(&mut self, bytes: u64) {
+        self.extra_max = (bytes / 8).min(EXTRA_BYTES_MAX);
+    }
+
+    /// How far the bounds have risen. New pages gain nothing from that, so it follows the pages that are written again.
+    fn extra(&self, store: &Store) -> u64 {
+        let by_size = store.extent_bytes().saturating_sub(self.large_bytes) / 4;
+        let now = by_size.min(self.extra_max).min(4 * store.rewritten_bytes());
+        if store.checkpoint_running() { now.max(self.extra_at_begin) } else { now }
+    }
+
+    /// Whether work in the background may make more pages dirty.
+    pub fn has_room_for_background(&self, store: &Store) -> bool {
+        let cramped =
+            store.is_short_of_space() && store.extent_bytes() + PAGES_LEFT > store.file_len();
+        if cramped && store.checkpoint_running() {
+            return false;
+        }
+        let bound = if store.checkpoint_running() { BACKGROUND_DIRTY_BYTES } else { CHANGED.begin };
+        new_dirty_bytes(store) < bound + self.extra(store) / 2
     }
 
     /// The log is replayed until `replayed`: a checkpoint begins at so many dirty pages.
@@ -118,13 +153,16 @@ impl CheckpointPolicy {
 
     fn is_beyond(&self, store: &Store, more: u64) -> bool {
         let dirty = store.dirty_bytes();
-        dirty > self.total(store) + more || dirty + store.kept_bytes() > HEAP_BYTES_MAX + more
+        dirty > self.total(store) + more
+            || dirty + store.kept_bytes() > HEAP_BYTES_MAX + self.extra(store) + more
     }
 
     /// Bytes of dirty pages beyond which writers wait for the disk.
     fn total(&self, store: &Store) -> u64 {
         // A checkpoint that is not running begins at once, or there is no room on the disk.
-        let Some(progress) = store.checkpoint_progress() else { return HEAP_BYTES_MAX };
+        let Some(progress) = store.checkpoint_progress() else {
+            return HEAP_BYTES_MAX + self.extra(store);
+        };
         let total = self.bounds(store).total;
         // A single entry can go far beyond the bound. Then the bound is raised by the part of the excess that is not
         // written yet, so that other writers do not wait for all of it.
@@ -140,7 +178,15 @@ impl CheckpointPolicy {
     /// While a checkpoint is running, what it writes counts as well.
     fn bounds(&self, store: &Store) -> Bounds {
         let of_changed = store.checkpoint_running() && !self.of_new;
-        if !of_changed && is_mostly_new(store) { NEW } else { CHANGED }
+        if !of_changed && is_mostly_new(store) {
+            return NEW;
+        }
+        let extra = self.extra(store);
+        Bounds {
+            begin: CHANGED.begin + extra / 2,
+            at_once: CHANGED.at_once + extra / 2,
+            total: CHANGED.total + extra,
+        }
     }
 
     /// Asks for a checkpoint that begins from now on; the ticket is for `is_past`.
@@ -181,6 +227,7 @@ impl CheckpointPolicy {
         self.allowed_bytes = 0;
         self.begun = self.wanted;
         self.of_new = is_mostly_new(store);
+        self.extra_at_begin = self.extra(store);
         if store.begin_checkpoint() {
             self.pace(store, now_ms, idle);
         } else {
@@ -271,16 +318,6 @@ fn new_dirty_bytes(store: &Store) -> u64 {
 /// Whether few of the dirty pages are pages that a checkpoint has written before.
 fn is_mostly_new(store: &Store) -> bool {
     store.rewritten_bytes() <= new_dirty_bytes(store) / REWRITTEN_SHARE
-}
-
-/// Whether work in the background may make more pages dirty.
-pub fn has_room_for_background(store: &Store) -> bool {
-    let cramped = store.is_short_of_space() && store.extent_bytes() + PAGES_LEFT > store.file_len();
-    if cramped && store.checkpoint_running() {
-        return false;
-    }
-    let bound = if store.checkpoint_running() { BACKGROUND_DIRTY_BYTES } else { CHANGED.begin };
-    new_dirty_bytes(store) < bound
 }
 
 /// Bytes that one slice of the work in the background may need on top.
@@ -473,13 +510,16 @@ mod tests {
             bed.store.put(Tree(1), b"in the background", &value, false).unwrap();
             bed.store.commit(bed.mark);
             assert_eq!(bed.store.committed_mark(), bed.store.durable_mark());
-            assert_eq!(has_room_for_background(&bed.store), mib == 1);
+            assert_eq!(bed.policy.has_room_for_background(&bed.store), mib == 1);
             bed.now_ms += after_ms;
             assert!(bed.policy.next_deadline(&bed.store, bed.now_ms) < u64::MAX);
             bed.run(true);
             bed.now_ms += SPREAD_MS;
             bed.run(true);
-            assert!(bed.store.is_durable() && has_room_for_background(&bed.store), "{mib} MiB");
+            assert!(
+                bed.store.is_durable() && bed.policy.has_room_for_background(&bed.store),
+                "{mib} MiB"
+            );
         }
     }
 
@@ -568,6 +608,20 @@ mod tests {
     }
 
     #[test]
+    fn a_large_store_has_more_dirty_pages_if_they_change_again_and_there_is_memory() {
+        let mut bed = Bed::new();
+        bed.policy.large_bytes = 0;
+        bed.policy.set_memory(8 * (50 << 20));
+        let most = most_dirty(&mut bed, |puts| puts);
+        assert!(most < 76, "{most} MiB of new pages");
+        bed.policy.demand();
+        bed.now_ms += SPREAD_MS;
+        bed.run(true);
+        let most = most_dirty(&mut bed, |puts| puts * 7 % 400);
+        assert!((186..198).contains(&most), "{most} MiB of pages that were written before");
+    }
+
+    #[test]
     fn what_is_read_already_is_taken_until_far_more_is_dirty() {
         let mut bed = Bed::new();
         let is_overrun = |bed: &Bed| bed.policy.is_overrun(&bed.store);
@@ -592,9 +646,9 @@ mod tests {
         bed.policy.demand();
         bed.policy.run(&mut bed.store, 0, false);
         bed.write(62);
-        assert!(has_room_for_background(&bed.store));
+        assert!(bed.policy.has_room_for_background(&bed.store));
         bed.write(3);
-        assert!(!has_room_for_background(&bed.store));
+        assert!(!bed.policy.has_room_for_background(&bed.store));
     }
 
     #[test]

@@ -9,7 +9,7 @@
 use crate::apply::Applier;
 use crate::store::{Corruption, DefragState, PackPosition, Store};
 
-use super::checkpoint::{CheckpointPolicy, has_room_for_background};
+use super::checkpoint::CheckpointPolicy;
 
 /// Leaves that a slice looks at or fills, and pages that it moves: about 200 microseconds.
 const LEAVES_PER_SLICE: u32 = 24;
@@ -156,7 +156,7 @@ impl Defrag {
                     self.settle(&applier.store, done, now_ms);
                 }
             }
-            _ if !has_room_for_background(&applier.store) => {}
+            _ if !checkpoints.has_room_for_background(&applier.store) => {}
             Stage::Packing(at) => {
                 let progress = applier.store.pack_step(at, LEAVES_PER_SLICE)?;
                 self.counts.packed_pages += u64::from(progress.saved_pages);

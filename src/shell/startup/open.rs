@@ -15,7 +15,7 @@ use crate::rpc::{self, AuthOptions, Metrics, Server, TokenKind};
 use crate::shell::disk::data_dir::DataDir;
 use crate::shell::disk::segments::Segments;
 use crate::shell::disk::snapshot_disk::SnapshotDisk;
-use crate::shell::disk::{files, sigbus, warm};
+use crate::shell::disk::{files, memory, sigbus, warm};
 use crate::shell::limits::{MAP_RESERVE_BYTES, MAP_RESERVE_BYTES_MIN};
 use crate::shell::network::local_address;
 use crate::shell::network::peer_metrics::PeerMetrics;
@@ -116,6 +116,7 @@ pub fn server(
     let mut node =
         Node::new(applier, log, recovered, options, now_ms).map_err(|error| in_log(&error))?;
     node.limit_learners(config.max_learners);
+    node.set_memory(memory::free_bytes());
     if config.gates.lease_checkpoint {
         node.checkpoint_leases();
     }
