@@ -104,7 +104,7 @@ const PARTS: &[Part] = &[
     part(
         "runtimes",
         "io_uring beside epoll",
-        "cargo bench --bench compare -- --runtimes --only put-10x20 --only put-100x10 --only h2load-10x20",
+        "cargo bench --bench compare -- --runtimes --pairs 3 --only put-10x20 --only put-100x10 --only h2load-10x20",
         "### ",
     ),
     part("store", "The store beside LMDB and redb", "cargo bench --bench store", "medians, "),
@@ -164,6 +164,7 @@ pub fn update(options: &Options, wanted: &[String]) -> Result<(), String> {
     for part in PARTS.iter().filter(|part| is_wanted(part.name) && !options.quick) {
         sections.push((part.title, measure(part)?));
     }
+    fs::create_dir_all(&options.out).map_err(|error| error.to_string())?;
     let file = options.out.join("results.md");
     write(&file, &merge("", &sections))?;
     if !options.quick {
@@ -216,7 +217,10 @@ fn requests(options: &Options) -> Result<(String, String), String> {
     let text = format!(
         "{}. {}. Each value is the median of {} runs;\nboth servers and the load generator share the machine.\n\n\
          {throughput}\n{costs}",
-        origin("cargo bench --bench compare -- --docs requests"),
+        origin(&format!(
+            "cargo bench --bench compare -- --pairs {} --docs requests",
+            options.pairs
+        )),
         etcd.lines().next().unwrap_or_default().replace("etcd Version:", "etcd"),
         if options.quick { 1 } else { options.pairs },
     );
@@ -228,10 +232,13 @@ fn origin(command: &str) -> String {
     let cpus = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let model = cpus.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    let commit = output("git", &["describe", "--always", "--dirty", "--exclude=*"]);
+    let commit = output("git", &["describe", "--always", "--exclude=*"]);
+    // The pages with the results change from section to section.
+    let changed = output("git", &["status", "--porcelain", "--", ":!*.md"]).unwrap_or_default();
     format!(
-        "`{command}`,\ncommit `{}`, {} cores of {}, Linux {}",
+        "`{command}`,\ncommit `{}`{}, {} cores of {}, Linux {}",
         commit.unwrap_or_else(|_| "unknown".to_owned()).trim(),
+        if changed.is_empty() { "" } else { " with changes" },
         std::thread::available_parallelism().map_or(1, usize::from),
         model.map_or("an unknown processor", |(_, model)| model),
         kernel.trim(),
