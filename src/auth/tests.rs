@@ -292,11 +292,11 @@ fn role_root_has_everything_even_where_it_was_never_made() {
 fn tokens_are_made_of_their_entry_and_go_with_the_password() {
     let mut bed = Bed::enabled();
     let log_in = |bed: &mut Bed, name: &str| {
-        let body = bed.apply(authenticate(name, "prefix")).unwrap();
+        let body = bed.apply(authenticate(name, name)).unwrap();
         pb::AuthenticateResponse::decode(body.as_slice()).unwrap().token
     };
     let token = log_in(&mut bed, "alice");
-    assert_eq!(token, format!("prefix.{}", bed.index));
+    assert_eq!(token, format!("alice.{}", bed.index));
     assert_eq!(bed.auth.tokens.user_of(&token, 1), Some("alice"));
     // Changes of roles leave tokens alone, as in etcd.
     bed.do_all([revoke_role("alice", "r")]);

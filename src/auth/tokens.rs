@@ -173,17 +173,17 @@ mod tests {
     #[test]
     fn tokens_go_with_their_user_and_all_of_them_when_disabled() {
         let mut tokens = tokens();
-        for (user, token) in [("a", "t.1"), ("b", "t.2"), ("a", "t.3")] {
+        for (user, token) in [("a", "t.1"), ("b", "u.2"), ("a", "t.3")] {
             tokens.assign(user, token, 0);
         }
         tokens.drop_user("a");
         assert_eq!(tokens.user_of("t.1", 1), None);
         assert_eq!(tokens.user_of("t.3", 1), None);
-        assert_eq!(tokens.user_of("t.2", 1), Some("b"));
+        assert_eq!(tokens.user_of("u.2", 1), Some("b"));
         tokens.set_enabled(false);
         tokens.assign("b", "t.4", 1);
         tokens.set_enabled(true);
-        assert_eq!(tokens.user_of("t.2", 1), None);
+        assert_eq!(tokens.user_of("u.2", 1), None);
         assert_eq!(tokens.user_of("t.4", 1), None);
     }
 

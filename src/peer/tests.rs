@@ -592,7 +592,7 @@ fn a_lane_that_cannot_be_made_is_tried_again_ever_more_slowly_at_the_next_addres
         pauses.push((links.next_deadline_us() - now) / MS);
         now = links.next_deadline_us();
     }
-    assert_eq!(pauses, [50, 100, 200, 400, 800, 800, 800, 800]);
+    assert_eq!(pauses, [10, 20, 40, 80, 160, 320, 640, 800]);
     assert_eq!(tried.len(), 2);
     let complaints = links.drain_events().count();
     assert_eq!(complaints, 1, "in {now} us");

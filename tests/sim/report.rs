@@ -14,12 +14,13 @@ const OUT_OF_REACH: [Mark; 2] = [Mark::JointLeft, Mark::SnapshotWithoutUs];
 
 /// Too rare for few seeds: a state that arrives while there is no leader, on a disk that stalls; a new voter whose
 /// vote is needed before it knows that it is one; and transfers that fail or come too late, since most members that are
-/// behind need none. Raft's own simulator takes the last two in each run.
-const RARE: [Mark; 4] = [
+/// behind need none. Raft's own tests take the last three in each run.
+const RARE: [Mark; 5] = [
     Mark::CampaignWithUnappliedChange,
     Mark::LearnerVoted,
     Mark::SnapshotFailed,
     Mark::SnapshotOutdated,
+    Mark::SnapshotOvertaken,
 ];
 
 #[derive(Default)]

@@ -429,7 +429,7 @@ fn replay_leaves_no_more_pages_unwritten_than_it_may() {
         let mut bed = Bed::new();
         bed.settle();
         for key in 0..500 {
-            bed.put(&format!("key-{key}"), &"x".repeat(key * 7 % 3000));
+            bed.put(&format!("key-{key}"), &"x".repeat(key * 13 % 6000));
             bed.turn();
             bed.start_log_ops();
             bed.finish_log_write();
@@ -453,7 +453,7 @@ fn replay_leaves_no_more_pages_unwritten_than_it_may() {
             bed.end_ops(|_| true);
         }
         let last = bed.get("key-499", 0).map(|value| value.len());
-        assert_eq!(last, Some(499 * 7 % 3000));
+        assert_eq!(last, Some(499 * 13 % 6000));
         (most, checkpoints.len(), waited)
     };
     let (most, checkpoints, waited) = replay(BOUND);
