@@ -11,7 +11,7 @@ use crate::client::Client;
 use crate::cluster::Cluster;
 use crate::lease::Lease;
 use crate::server::{skip, tool};
-use crate::traffic::Traffic;
+use crate::traffic::{OTHERS, Traffic};
 use crate::{block_on, rounds};
 
 const RELEASE: &str = "0a01d17";
@@ -149,6 +149,15 @@ fn an_upgrade_is_taken_back_before_it_is_complete() {
         let second = (first + 1) % MEMBERS;
         upgrade.replace(first, None, End::Stopped).await;
         upgrade.replace(second, None, End::Killed).await;
+        // Only the new release keeps such values in its leaves.
+        let endpoint = upgrade.cluster.members[second].client;
+        let client = Client::connect(endpoint).await;
+        for length in (2_100..4_100).step_by(100) {
+            let key = [OTHERS, length.to_string().as_bytes()].concat().into();
+            let put = pb::PutRequest { key, value: vec![7; length].into(), ..Default::default() };
+            assert_eq!(client.call("/etcdserverpb.KV/Put", &put).await.code(), 0);
+        }
+        drop(client);
         upgrade.replace(first, Some(&release), End::Killed).await;
         upgrade.replace(second, Some(&release), End::Stopped).await;
         upgrade.finish().await;

@@ -83,7 +83,7 @@ fn pages() -> String {
     };
     put(0, b"small", b"value", true);
     put(0, b"small too", b"", false);
-    put(0, b"beyond a leaf", &[0xcd; 2_049], true);
+    put(0, b"beyond a leaf", &[0xcd; 4_097], true);
     for last in [b"a", b"b"] {
         put(1, &[&[b'l'; 3_488][..], last].concat(), b"of a long key", true);
     }
