@@ -842,11 +842,13 @@ impl Generator {
 /// refused for as long as the test runs.
 pub fn nowhere(number: usize) -> [String; 2] {
     static CLOSED: LazyLock<[u16; 2]> = LazyLock::new(|| {
-        free_ports().map(|address| {
+        // Ended connections of an earlier test may still block a port.
+        let mut ports = std::iter::repeat_with(free_ports).flatten().filter_map(|address| {
             let everywhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, address.port()));
-            std::mem::forget(closed(everywhere).expect("a port that was free"));
-            address.port()
-        })
+            std::mem::forget(closed(everywhere).ok()?);
+            Some(address.port())
+        });
+        [(); 2].map(|()| ports.next().expect("a port"))
     });
     CLOSED.map(|port| format!("http://127.1.{}.{}:{port}", number / 256, number % 256))
 }
