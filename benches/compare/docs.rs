@@ -84,7 +84,7 @@ struct Part {
     name: &'static str,
     title: &'static str,
     command: &'static str,
-    /// What the first line of the output contains that is worth showing.
+    /// The output is shown from the first line with this text on.
     start: &'static str,
 }
 

@@ -252,7 +252,7 @@ impl Core {
         if self.is_auth_enabled() { self.node.applier.auth.revision() } else { 0 }
     }
 
-    /// What a caller has presented. Nothing while auth is disabled, or if its call has ended.
+    /// The credentials of a caller. Empty while auth is disabled, or if its call has ended.
     pub(super) fn presented(&self, connections: &mut Connections, caller: Caller) -> Presented {
         let connection =
             self.is_auth_enabled().then(|| connections.get(caller.connection)).flatten();

@@ -47,7 +47,7 @@ pub enum Then {
 pub(super) struct Service {
     /// Compact calls with `physical`, until the compaction is done.
     pub physical: Vec<(Caller, i64)>,
-    /// A compaction has been removing since then.
+    /// The start of the running compaction.
     pub compacting_since_ms: Option<u64>,
     /// Reads that wait for pages, by the number of the load.
     pub cold: BTreeMap<u64, Vec<Read>>,
