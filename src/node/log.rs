@@ -96,7 +96,7 @@ impl Node {
         self.proposals.len().saturating_sub(answered)
     }
 
-    /// What was answered is on its way to who asked. Returns in how many microseconds the next write of
+    /// The answers have been sent. Returns in how many microseconds the next write of
     /// the log begins at the latest, if it is held back.
     pub fn answers_sent(&mut self, now_us: u64) -> Option<u64> {
         self.gather.answered(now_us)

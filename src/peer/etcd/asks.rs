@@ -70,7 +70,7 @@ pub struct Asks {
     is_spoilt: bool,
 }
 
-/// What requests need to know besides their messages.
+/// The context of a request, besides its message.
 #[derive(Clone, Debug, Default)]
 pub struct Ends {
     /// The peer URLs of this member, with commas. A member that does not know this one sends its answers there.

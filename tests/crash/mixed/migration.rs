@@ -28,7 +28,7 @@ struct Migration {
     rng: Rng,
     /// A random member is killed before the step with this number.
     kill_at: Option<usize>,
-    /// What was done, and when it began and ended, in the time of the traffic.
+    /// The name, start and end of each step, by the clock of the traffic.
     steps: Vec<(&'static str, u64, u64)>,
 }
 
