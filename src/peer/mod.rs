@@ -18,6 +18,7 @@
 //! lane.rs    one connection to a member: back-off, greeting, pings
 //! inbound.rs one connection from a member
 //! links.rs   all lanes to all members
+//! transport.rs the lanes and the accepted connections together
 //! etcd/      the protocol of etcd members, which is spoken with those who do not know this one
 //! golden/    the bytes of each version of the protocol, held by tests
 //! ```
@@ -42,6 +43,7 @@ mod links;
 mod queue;
 #[cfg(test)]
 mod tests;
+mod transport;
 #[cfg(test)]
 mod versions;
 
@@ -49,6 +51,7 @@ pub use hello::{Hello, Identity, Listing, Query, Refusal, Roster, VERSION};
 pub use inbound::{Arrived, Inbound, StateOf};
 pub use lane::{Counters, Lane, State};
 pub use links::{Dial, Event, LaneId, Links};
+pub use transport::{Effect, End, Measure, Transport};
 
 /// What makes a connection useless. One line each, to be logged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -232,6 +232,11 @@ impl Server {
         &self.core.node
     }
 
+    /// For the transport between members, which tells the node about its connections.
+    pub fn node_mut(&mut self) -> &mut Node {
+        &mut self.core.node
+    }
+
     pub fn metrics(&mut self) -> &mut Metrics {
         &mut self.core.metrics
     }
@@ -492,32 +497,9 @@ impl Server {
         std::mem::take(&mut self.core.messages)
     }
 
-    /// The other members and the URLs where they listen to members, when this has changed since it
-    /// was last asked.
-    pub fn take_peers(&mut self) -> Option<Vec<(NodeId, Vec<String>)>> {
-        let changed = std::mem::take(&mut self.core.peers_changed);
-        let peers = || self.core.node.peers().map(|(id, urls)| (id, urls.to_vec())).collect();
-        changed.then(peers)
-    }
-
-    /// The link to a member has broken: what was sent there may be lost.
-    pub fn unreachable(&mut self, id: NodeId) {
-        self.core.node.unreachable(id);
-    }
-
-    /// The link for urgent messages to a member has come up, or has broken.
-    pub fn set_linked(&mut self, id: NodeId, is_linked: bool) {
-        self.core.node.set_linked(id, is_linked);
-    }
-
-    /// All connections with a member are closed, and its host refuses new ones.
-    pub fn has_ended(&mut self, id: NodeId, now_ms: u64) {
-        self.core.node.has_ended(id, now_ms);
-    }
-
-    /// No connection could be made to a member.
-    pub fn cannot_reach(&mut self, id: NodeId) {
-        self.core.node.cannot_reach(id);
+    /// Whether the other members or their addresses have changed since the last call.
+    pub fn take_peers_changed(&mut self) -> bool {
+        std::mem::take(&mut self.core.peers_changed)
     }
 
     /// Why this member has to end, if it has. To be asked after each turn.

@@ -114,9 +114,9 @@ fn a_member_that_can_reach_no_majority_does_not_wait_for_a_leader() {
     let server = &mut net.machines[follower].bed.server;
     let mut others =
         (0..3).filter(|index| *index != follower).map(|index| NodeId(index as u64 + 1));
-    server.cannot_reach(others.next().unwrap());
+    server.node_mut().cannot_reach(others.next().unwrap());
     assert!(!server.is_ready(), "two of three can still have a leader");
-    server.cannot_reach(others.next().unwrap());
+    server.node_mut().cannot_reach(others.next().unwrap());
     assert!(server.is_ready());
 }
 

@@ -1,0 +1,470 @@
+//! All connections of a member with others, dialled and accepted: which one carries a message, which ones end, and what
+//! the node learns about them. The shell and the simulator add only sockets.
+//!
+//! After each call, the caller carries out the [`Effect`]s.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+
+use super::etcd::{self, Told};
+use super::limits::{COMPLAINT_INTERVAL_MS, INBOUND_MAX};
+use super::{Arrived, Dial, Event, Hello, Identity, Inbound, LaneId, Links};
+use super::{PeerError, Refusal, Roster, StateOf};
+use crate::node::{Class, Node, PeerMessage, SnapshotMessage};
+use crate::raft::{LogIndex, NodeId};
+
+/// Names this member's end of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum End {
+    Dialled(LaneId),
+    Accepted(u64),
+}
+
+pub enum Effect {
+    /// The result goes to `connected`, `refused` or `lost`.
+    Dial(Dial),
+    /// Close the socket at once.
+    Close(End),
+    /// Close the socket when the other side has read everything.
+    Finish(End),
+    /// Give this message to the node.
+    Message(NodeId, PeerMessage),
+    /// A part of an etcd member's state has arrived on an accepted connection.
+    Piece(u64, Bytes),
+    /// That state is complete.
+    State(u64, StateOf),
+    Measured(NodeId, Measure),
+}
+
+/// A fact about another member, for the metrics.
+pub enum Measure {
+    ReceivedBytes(usize),
+    SentBytes(usize),
+    RoundTripUs(u64),
+    ReceiveFailed,
+    DroppedTotal(u64),
+    Connected(bool),
+    /// `None` for a removed member.
+    IsEtcd(Option<bool>),
+}
+
+pub struct Transport {
+    own: NodeId,
+    links: Links,
+    accepted: BTreeMap<u64, Inbound>,
+    last_number: u64,
+    effects: VecDeque<Effect>,
+    /// No line about strangers is logged before this time.
+    complain_us: u64,
+    /// The last removal after which the connections of removed members were closed.
+    ended_after: LogIndex,
+    /// The oldest version of the protocol that will do.
+    minimum: u16,
+}
+
+impl Transport {
+    pub fn new(own: Identity) -> Transport {
+        Transport {
+            own: own.member,
+            links: Links::new(own),
+            accepted: BTreeMap::new(),
+            last_number: 0,
+            effects: VecDeque::new(),
+            complain_us: 0,
+            ended_after: LogIndex::default(),
+            minimum: 0,
+        }
+    }
+
+    pub fn next_effect(&mut self) -> Option<Effect> {
+        self.effects.pop_front()
+    }
+
+    /// When `tick` has to be called at the latest.
+    pub fn next_deadline_ms(&self) -> u64 {
+        let deadline_us = self.links.next_deadline_us();
+        if deadline_us == u64::MAX { u64::MAX } else { deadline_us.div_ceil(1000) }
+    }
+
+    /// The members or their addresses have changed.
+    pub fn set_members(&mut self, node: &Node, now_us: u64) {
+        let cluster = &node.applier.cluster;
+        cluster.removed().for_each(|id| self.measure(NodeId(id), Measure::IsEtcd(None)));
+        self.links.set_members(node.peers(), now_us);
+        if let Some(own) = cluster.member(self.own.0) {
+            self.links.set_own_urls(&own.peer_urls);
+        }
+    }
+
+    /// Dials, pings, and closes connections that are silent or no longer allowed. Returns whether the node has learnt
+    /// something, and so needs another turn.
+    pub fn tick(&mut self, node: &mut Node, now_us: u64) -> bool {
+        let minimum = node.minimum_peer_version();
+        self.links.set_minimum(minimum, now_us);
+        let mut dials = Vec::new();
+        self.links.tick(now_us, &mut dials);
+        self.effects.extend(dials.into_iter().map(Effect::Dial));
+        self.effects.extend(self.links.drain_closing().map(|id| Effect::Close(End::Dialled(id))));
+        let accepted = self.accepted.len();
+        for inbound in self.accepted.values_mut() {
+            inbound.tick_etcd(now_us, &node.applier.cluster);
+        }
+        self.close_where(node, |_, _, inbound| inbound.tick(now_us).is_err());
+        // Such members dial again, and are told the reason then.
+        if std::mem::replace(&mut self.minimum, minimum) != minimum {
+            self.close_greeted(node, |_, _, greeting| greeting.version < minimum);
+        }
+        if let Some(index) = node.settled_removal().filter(|index| *index != self.ended_after) {
+            self.ended_after = index;
+            self.close_greeted(node, |node, _, it| node.applier.cluster.is_removed(it.from.0));
+        }
+        self.report(node) || self.accepted.len() != accepted
+    }
+
+    /// Passes on the answers of etcd members, and the failures of requests to them. To be called after sending.
+    pub fn collect_answers(&mut self, node: &Node) {
+        for (from, message) in self.links.take_said() {
+            self.take(node, from, message);
+        }
+    }
+
+    // Sending.
+
+    /// Queues a message. If no connection from here to the member is up, it goes on one that the member has dialled.
+    pub fn send(&mut self, node: &Node, to: NodeId, message: PeerMessage) {
+        if to == etcd::ASKER {
+            let number = etcd::connection_of(&message);
+            if let Some(inbound) = number.and_then(|number| self.accepted.get_mut(&number)) {
+                inbound.hear(&message, &|lease| node.keys_of_lease(lease));
+            }
+            return;
+        }
+        if self.conclude(&message) {
+            return;
+        }
+        let class = self.links.lane_of(to, &message);
+        if !self.links.is_up(to, class)
+            && let Some(back) = self.accepted.values_mut().find(|it| it.leads_to(to, class))
+        {
+            return self.links.dropped(to, class, back.send(message));
+        }
+        self.links.send(to, message);
+    }
+
+    /// Answers the connection on which an etcd member has sent its state, if the message is for one.
+    fn conclude(&mut self, message: &PeerMessage) -> bool {
+        let (transfer, is_taken) = match message {
+            PeerMessage::Snapshot(SnapshotMessage::Complete { transfer }) => (transfer, true),
+            PeerMessage::Snapshot(SnapshotMessage::Over { transfer }) => (transfer, false),
+            _ => return false,
+        };
+        self.accepted.get_mut(transfer).is_some_and(|inbound| inbound.conclude(is_taken))
+    }
+
+    /// The connections for which `take_output` has something to do, the urgent ones first.
+    pub fn with_output(&self) -> Vec<End> {
+        let mut lanes = Vec::new();
+        self.links.with_output(&mut lanes);
+        let accepted = self.accepted.iter().filter(|(_, it)| it.has_output() || it.is_over());
+        let accepted = accepted.map(|(number, _)| End::Accepted(*number));
+        lanes.into_iter().map(End::Dialled).chain(accepted).collect()
+    }
+
+    /// Fills the empty `out` with about `max` bytes. To be called until it stays empty.
+    pub fn take_output(&mut self, end: End, max: usize, out: &mut Vec<u8>) {
+        let to = match end {
+            End::Dialled(id) => {
+                self.links.take_output(id, max, out);
+                Some(id.member)
+            }
+            End::Accepted(number) => {
+                let Some(inbound) = self.accepted.get_mut(&number) else { return };
+                inbound.take_output(max, out);
+                if out.is_empty() && inbound.is_over() {
+                    self.accepted.remove(&number);
+                    return self.effects.push_back(Effect::Finish(end));
+                }
+                inbound.greeting().map(|greeting| greeting.from)
+            }
+        };
+        if let Some(to) = to.filter(|_| !out.is_empty()) {
+            self.measure(to, Measure::SentBytes(out.len()));
+        }
+    }
+
+    /// The socket has taken a part of what had to wait for it.
+    pub fn progressed(&mut self, end: End, now_us: u64) {
+        if let End::Dialled(id) = end {
+            self.links.progressed(id, now_us);
+        }
+    }
+
+    // Connections that begin and end.
+
+    /// Somebody has dialled. `None` if there are too many connections.
+    pub fn accept(&mut self, now_us: u64) -> Option<End> {
+        (self.accepted.len() < INBOUND_MAX).then(|| {
+            self.last_number += 1;
+            self.accepted.insert(self.last_number, Inbound::new(now_us));
+            End::Accepted(self.last_number)
+        })
+    }
+
+    /// The other side has accepted. False: the connection is no longer wanted.
+    pub fn connected(&mut self, id: LaneId, now_us: u64) -> bool {
+        self.links.connected(id, now_us)
+    }
+
+    /// The host of a member has refused a connection.
+    pub fn refused(&mut self, node: &mut Node, dial: &Dial, now_us: u64) {
+        let member = dial.id.member;
+        let has_dialled = self.accepted.values().any(|it| it.sender() == Some(member));
+        if self.links.refused(dial, now_us) && !has_dialled {
+            node.has_ended(member, now_us / 1000);
+        }
+    }
+
+    /// A connection has failed, or could not be made.
+    pub fn lost(&mut self, node: &mut Node, end: End, reason: &str, now_us: u64) {
+        match end {
+            End::Dialled(id) => {
+                self.effects.push_back(Effect::Close(end));
+                self.links.failed(id, reason, now_us);
+            }
+            End::Accepted(number) => self.close(node, number),
+        }
+    }
+
+    fn close(&mut self, node: &mut Node, number: u64) {
+        let Some(inbound) = self.accepted.remove(&number) else { return };
+        self.effects.push_back(Effect::Close(End::Accepted(number)));
+        if let Some(greeting) = inbound.greeting() {
+            self.note_connection(node, greeting.from);
+            if inbound.has_sent() {
+                node.unreachable(greeting.from);
+            }
+        }
+    }
+
+    fn close_where(&mut self, node: &mut Node, is_over: impl Fn(&Node, u64, &Inbound) -> bool) {
+        let over = self.accepted.iter().filter(|(number, it)| is_over(node, **number, it));
+        for number in over.map(|(number, _)| *number).collect::<Vec<u64>>() {
+            self.close(node, number);
+        }
+    }
+
+    fn close_greeted(&mut self, node: &mut Node, is_over: impl Fn(&Node, u64, Hello) -> bool) {
+        self.close_where(node, |node, number, inbound| {
+            inbound.greeting().is_some_and(|greeting| is_over(node, number, greeting))
+        });
+    }
+
+    // Receiving.
+
+    /// Bytes have arrived. `hint` explains the error if they turn out to be a stranger's. `wall_ms` is the time since 1970.
+    pub fn receive(
+        &mut self,
+        node: &mut Node,
+        end: End,
+        data: Bytes,
+        hint: Option<&str>,
+        now_us: u64,
+        wall_ms: u64,
+    ) {
+        let received = match end {
+            End::Dialled(id) => self.receive_dialled(node, id, data, now_us),
+            End::Accepted(number) => self.receive_accepted(node, number, data, now_us, wall_ms),
+        };
+        let Err(error) = received else { return };
+        if let End::Accepted(number) = end {
+            let from = self.accepted.get(&number).and_then(Inbound::sender);
+            let error = error.to_string();
+            self.complain(node, from, hint.filter(|_| from.is_none()).unwrap_or(&error), now_us);
+        }
+        self.lost(node, end, "refused", now_us);
+    }
+
+    fn receive_dialled(
+        &mut self,
+        node: &Node,
+        id: LaneId,
+        data: Bytes,
+        now_us: u64,
+    ) -> Result<(), PeerError> {
+        self.measure(id.member, Measure::ReceivedBytes(data.len()));
+        let mut messages = Vec::new();
+        let received = self.links.receive(id, data, now_us, &mut messages);
+        for message in messages {
+            self.take(node, id.member, message);
+        }
+        if let Some(round_trip_us) = received?.filter(|_| id.lane == Class::Urgent) {
+            self.measure(id.member, Measure::RoundTripUs(round_trip_us));
+        }
+        Ok(())
+    }
+
+    fn receive_accepted(
+        &mut self,
+        node: &mut Node,
+        number: u64,
+        data: Bytes,
+        now_us: u64,
+        wall_ms: u64,
+    ) -> Result<(), PeerError> {
+        let Some(inbound) = self.accepted.get_mut(&number) else { return Ok(()) };
+        let (length, mut arrived) = (data.len(), Vec::new());
+        let received = inbound.receive(data, roster(node, number, wall_ms), now_us, &mut arrived);
+        let from = inbound.sender();
+        if let Some(from) = from {
+            self.measure(from, Measure::ReceivedBytes(length));
+        }
+        for arrived in arrived {
+            match arrived {
+                Arrived::Message(message) => {
+                    if let Some(from) = from {
+                        self.take(node, from, message);
+                    }
+                }
+                Arrived::Question(message) => self.take(node, etcd::ASKER, message),
+                Arrived::Piece(piece) => self.effects.push_back(Effect::Piece(number, piece)),
+                Arrived::State(state) => self.effects.push_back(Effect::State(number, state)),
+                Arrived::Greeting(new) => {
+                    // The member's earlier connection is over, even if its end was not noticed.
+                    self.close_greeted(node, |_, other, older| {
+                        other != number && (older.from, older.lane) == (new.from, new.lane)
+                    });
+                    self.note_connection(node, new.from);
+                }
+                Arrived::Refused(greeting, refusal) => {
+                    let reason = match refusal {
+                        Refusal::Version(_) => format!(
+                            "refused: its release is too old for the cluster (peer protocol version {}); upgrade it",
+                            greeting.version
+                        ),
+                        other => format!("refused: {other}"),
+                    };
+                    self.complain(node, Some(greeting.from), &reason, now_us);
+                }
+            }
+        }
+        received
+    }
+
+    fn take(&mut self, node: &Node, from: NodeId, message: PeerMessage) {
+        let is_etcd = match message {
+            PeerMessage::IsEtcd { .. } => Some(true),
+            PeerMessage::Supports { .. } => Some(false),
+            _ => None,
+        };
+        if is_etcd.is_some() && knows(node, from) {
+            self.measure(from, Measure::IsEtcd(is_etcd));
+        }
+        self.effects.push_back(Effect::Message(from, message));
+    }
+
+    // Reporting.
+
+    fn measure(&mut self, member: NodeId, measure: Measure) {
+        self.effects.push_back(Effect::Measured(member, measure));
+    }
+
+    /// A member counts as connected while urgent messages can be sent to it, on whichever connection.
+    fn note_connection(&mut self, node: &Node, member: NodeId) {
+        let is_connected = self.links.is_up(member, Class::Urgent)
+            || self.accepted.values().any(|it| it.leads_to(member, Class::Urgent));
+        if !is_connected || knows(node, member) {
+            self.measure(member, Measure::Connected(is_connected));
+        }
+    }
+
+    /// Logs why a connection was closed, but not too often.
+    pub fn complain(&mut self, node: &Node, from: Option<NodeId>, error: &str, now_us: u64) {
+        if let Some(from) = from.filter(|from| knows(node, *from)) {
+            self.measure(from, Measure::ReceiveFailed);
+        }
+        if self.complain_us <= now_us {
+            self.complain_us = now_us + COMPLAINT_INTERVAL_MS * 1000;
+            tracing::warn!(
+                local_member_id = hex(self.own),
+                remote_peer_id = from.map_or_else(String::new, hex),
+                error,
+                "closed a connection from a peer"
+            );
+        }
+    }
+
+    /// Tells the log and the node what became of the links. Returns whether there was anything to tell.
+    fn report(&mut self, node: &mut Node) -> bool {
+        let events: Vec<Event> = self.links.drain_events().collect();
+        if events.is_empty() {
+            return false;
+        }
+        for event in events {
+            match event {
+                Event::Active { member, lane: Class::Urgent } => {
+                    self.note_connection(node, member);
+                    node.set_linked(member, true);
+                    tracing::info!(peer_id = hex(member), "peer became active");
+                }
+                Event::Active { .. } => {}
+                Event::Inactive { member, lane, reason } => {
+                    if lane == Class::Urgent {
+                        node.set_linked(member, false);
+                        self.note_connection(node, member);
+                        tracing::warn!(
+                            peer_id = hex(member),
+                            error = reason,
+                            "peer became inactive (message send to peer failed)"
+                        );
+                    }
+                    node.unreachable(member);
+                }
+                Event::Unreachable { member, url, reason } => {
+                    tracing::warn!(
+                        remote_peer_id = hex(member),
+                        remote_peer_urls = url,
+                        error = reason,
+                        "cannot reach a peer; trying again"
+                    );
+                    node.cannot_reach(member);
+                }
+                Event::Removed { by } => self.take(node, by, PeerMessage::Gone),
+            }
+        }
+        for (member, _, counters) in self.links.members() {
+            self.effects
+                .push_back(Effect::Measured(member, Measure::DroppedTotal(counters.dropped)));
+        }
+        true
+    }
+}
+
+fn roster(node: &Node, connection: u64, wall_ms: u64) -> Roster<'_> {
+    let applier = &node.applier;
+    Roster {
+        own: node.raft().id(),
+        cluster: &applier.cluster,
+        is_removal_settled: node.settled_removal().is_some(),
+        minimum: node.minimum_peer_version(),
+        told: Told {
+            cluster_version: &applier.cluster_version,
+            is_downgrading: applier.downgrade.is_some(),
+            has_leader: node.leadership().leader.is_some(),
+            leads: node.raft().is_leader(),
+            revision: applier.mvcc.current_revision(),
+            compacted: applier.mvcc.compact_revision(),
+            connection,
+            wall_ms,
+        },
+    }
+}
+
+/// Whether it is a member. Strangers can name any ID, and each ID would get its own metrics.
+fn knows(node: &Node, id: NodeId) -> bool {
+    node.applier.cluster.member(id.0).is_some()
+}
+
+fn hex(id: NodeId) -> String {
+    format!("{:x}", id.0)
+}
