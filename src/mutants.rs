@@ -47,6 +47,12 @@ pub enum Mutant {
     /// An observer of an election keeps the slot of a watcher that has gone, and whoever ends such a watcher ends the
     /// one that has got its place.
     CancelTakesSuccessor,
+    /// A read whose question to the leader was lost is forgotten.
+    ReadNeverEnds,
+    /// An answer goes to the oldest waiting call of its connection.
+    AnswerOnWrongStream,
+    /// A keep-alive is dropped if an earlier one of its stream still waits.
+    KeepAliveLost,
 }
 
 impl Mutant {
@@ -68,6 +74,9 @@ impl Mutant {
         Mutant::ProgressBeforeEvents,
         Mutant::FutureWatchGetsAll,
         Mutant::CancelTakesSuccessor,
+        Mutant::ReadNeverEnds,
+        Mutant::AnswerOnWrongStream,
+        Mutant::KeepAliveLost,
     ];
 }
 

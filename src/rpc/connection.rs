@@ -29,6 +29,7 @@ use super::snapshot::SnapshotCall;
 use super::watch::WatchCall;
 use crate::grpc;
 use crate::h2::{self, ErrorCode, RequestHead, Sink, StreamId};
+use crate::mutants::{self, Mutant};
 
 /// Names a connection for as long as it lives; never given to another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -662,10 +663,15 @@ impl Connections {
     /// Answers a unary call, unless its caller has gone away.
     pub fn reply(&mut self, caller: Caller, result: Result<Message, RpcError>) -> bool {
         let Some(connection) = self.touch(caller.connection) else { return false };
-        if connection.forget(caller.stream).is_none() {
+        let mut stream = caller.stream;
+        if mutants::is_on(Mutant::AnswerOnWrongStream) {
+            let waiting = connection.calls.iter().filter(|(_, call)| matches!(call, Call::Waiting));
+            stream = waiting.map(|(stream, _)| *stream).min().unwrap_or(stream);
+        }
+        if connection.forget(stream).is_none() {
             return false;
         }
-        connection.finish_unary(caller.stream, result);
+        connection.finish_unary(stream, result);
         true
     }
 }

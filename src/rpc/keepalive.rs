@@ -19,6 +19,7 @@ use super::metrics::Count;
 use super::{Core, limits};
 use crate::grpc::{self, Code};
 use crate::lease::LeaseId;
+use crate::mutants::{self, Mutant};
 use crate::proto::etcdserverpb::LeaseKeepAliveRequest;
 
 pub struct KeepAliveCall {
@@ -113,6 +114,9 @@ impl Core {
             let permitted = self.permit_keep_alive(shown, request.id);
             permitted?;
             if let Some(Call::KeepAlive(call)) = connection.calls.get_mut(&stream) {
+                if mutants::is_on(Mutant::KeepAliveLost) && !call.queue.is_empty() {
+                    continue;
+                }
                 let number = self.node.renew_lease(lease);
                 self.lease.keep_alives.insert(number, key);
                 call.queue.push_back(Renewal { number, lease, header, ttl_s: None });

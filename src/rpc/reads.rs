@@ -8,6 +8,7 @@ use super::error::{self, RpcError};
 use super::maintenance::Downgrade;
 use super::{http, limits};
 use crate::h2::StreamId;
+use crate::mutants::{self, Mutant};
 use crate::proto::etcdserverpb::{LeaseTimeToLiveRequest, RangeRequest, TxnRequest};
 
 /// A read that waits for its linearization point.
@@ -110,7 +111,9 @@ impl Reads {
     /// The question was lost: it is asked again with the next turn's.
     pub fn ask_again(&mut self, context: u64) {
         let reads = self.reached(context);
-        self.lost.extend(reads);
+        if !mutants::is_on(Mutant::ReadNeverEnds) {
+            self.lost.extend(reads);
+        }
     }
 
     /// The reads whose point has been reached.

@@ -12,7 +12,7 @@ impl World {
     pub fn read_log(&mut self, id: u64) {
         let Some(member) = self.members.get(&id) else { return };
         let Some(process) = member.process.as_ref() else { return };
-        let reads = process.node.log_reads();
+        let reads = process.server.node().log_reads();
         if let Some(read) = reads.next() {
             reads.done(member.log_disk.read_part(read));
             self.count("reads of the log for members that are behind");
@@ -58,7 +58,7 @@ impl World {
         let Some(member) = self.members.get_mut(&id) else { return };
         let now_ms = member.clock.ms(now_us);
         let Some(process) = member.process.as_mut() else { return };
-        let node = &mut process.node;
+        let node = process.server.node_mut();
         let is_install = op == SnapshotOp::Install;
         match op {
             SnapshotOp::Create if full => node.snapshot_no_space(None),
@@ -74,6 +74,7 @@ impl World {
             SnapshotOp::Import(_) => node.snapshot_unusable(),
         }
         if is_install {
+            process.is_state_replaced = true;
             self.count("snapshots installed");
         }
     }

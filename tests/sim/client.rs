@@ -1,34 +1,41 @@
-//! A client: one request at a time, and watches beside it. Requests are made from what the
+//! A client: mostly one request at a time, and watches beside it. Requests are made from what the
 //! protocol allows, not from what the server is known to do.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use prost::Message;
-use ringd::apply::envelope::Kind;
+use ringd::client::Method;
 use ringd::proto::etcdserverpb::alarm_request::AlarmAction;
 use ringd::proto::etcdserverpb::compare::TargetUnion;
 use ringd::proto::etcdserverpb::request_op::Request;
+use ringd::proto::etcdserverpb::watch_create_request::FilterType;
+use ringd::proto::etcdserverpb::watch_request::RequestUnion;
 use ringd::proto::etcdserverpb::{
     AlarmRequest, CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest,
-    LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCancelRequest,
+    WatchCreateRequest, WatchProgressRequest, WatchResponse,
 };
 
-use crate::front::{Ask, Conn};
+use crate::calls::Conn;
 use crate::history::{OpId, Read};
+use crate::model::Model;
 use crate::odds::Odds;
 use crate::random::Random;
-use crate::truth::Truth;
+use crate::session::Ask;
+use crate::truth::{Check, Truth};
 use crate::watching::{Wanted, Watch};
 
 /// A request without an answer.
+#[derive(Debug)]
 pub struct InFlight {
     pub op: OpId,
     pub sent_us: u64,
     /// The lease that is granted or renewed: id, and seconds if granted.
     pub grants: Option<(i64, i64)>,
     pub renews: Option<i64>,
-    pub revokes: Option<i64>,
+    /// The ID that the server gave to a write.
+    pub proposal: Option<u64>,
 }
 
 /// A watch on the present connection.
@@ -41,17 +48,44 @@ pub struct Watching {
     pub is_wanted: bool,
 }
 
+impl Watching {
+    fn request(&self) -> Ask {
+        let Wanted { key, range_end, no_put, no_delete, prev_kv } = self.watch.wanted.clone();
+        let filters =
+            [no_put.then_some(FilterType::Noput), no_delete.then_some(FilterType::Nodelete)];
+        Ask::Watch(RequestUnion::CreateRequest(WatchCreateRequest {
+            key,
+            range_end,
+            start_revision: self.start,
+            progress_notify: self.id % 2 == 0,
+            filters: filters.into_iter().flatten().map(|filter| filter as i32).collect(),
+            prev_kv,
+            watch_id: self.id,
+            fragment: false,
+        }))
+    }
+
+    fn progress(&mut self, revision: i64, model: &Model) -> Check {
+        if self.start > revision {
+            return Err(format!("progress up to {revision} of a watch from {} on", self.start));
+        }
+        self.watch.progress(revision, model)
+    }
+}
+
 pub struct Client {
     pub number: u64,
     pub random: Random,
-    /// Connection, and the member at its other end.
-    pub conn: Option<(Conn, u64)>,
+    pub conn: Option<Conn>,
+    /// The request that `next` has just made.
     pub in_flight: Option<InFlight>,
+    pub awaited: Option<OpId>,
+    pub wakes_us: u64,
     pub watches: Vec<Watching>,
     next_watch: i64,
     leases: Vec<i64>,
     ops: u64,
-    is_slow: bool,
+    pub is_slow: bool,
     /// It only wants to know whether the cluster takes writes, and soon.
     is_probe: bool,
     pub think_us: u64,
@@ -72,6 +106,8 @@ impl Client {
             random,
             conn: None,
             in_flight: None,
+            awaited: None,
+            wakes_us: 0,
             watches: Vec::new(),
             next_watch: 1,
             leases: Vec::new(),
@@ -89,15 +125,16 @@ impl Client {
     pub fn probe(number: u64, random: Random, odds: &Odds) -> Client {
         Client {
             is_probe: true,
+            is_slow: false,
             think_us: PROBE_THINK_US,
             patience_us: PROBE_PATIENCE_US,
             ..Client::new(number, random, odds)
         }
     }
 
-    /// How long events take to this client beyond the network.
+    /// How long this client waits before it reads.
     pub fn reading_us(&mut self) -> u64 {
-        if self.is_slow { self.random.around(300_000) } else { 0 }
+        if self.is_slow && !self.watches.is_empty() { self.random.around(300_000) } else { 0 }
     }
 
     /// A new connection: the watches go on where they were.
@@ -109,14 +146,38 @@ impl Client {
             watching.start = watching.watch.next;
             watching.is_created = false;
             self.next_watch += 1;
-            let wanted = watching.watch.wanted.clone();
-            asks.push(Ask::Watch { id: watching.id, wanted, start: watching.start });
+            asks.push(watching.request());
         }
         asks
     }
 
-    pub fn watching(&mut self, id: i64) -> Option<&mut Watching> {
-        self.watches.iter_mut().find(|watching| watching.id == id)
+    /// Checks a response on the stream of watches.
+    pub fn watched(&mut self, response: &WatchResponse, model: &Model) -> Check {
+        let revision = response.header.as_ref().map_or(0, |header| header.revision);
+        if response.watch_id == -1 && !response.created {
+            let mut created = self.watches.iter_mut().filter(|watching| watching.is_created);
+            return created.try_for_each(|watching| watching.progress(revision, model));
+        }
+        let at = self.watches.iter().position(|watching| watching.id == response.watch_id);
+        let at = at.ok_or_else(|| format!("a response for no watch: {response:?}"))?;
+        let watching = &mut self.watches[at];
+        if response.created {
+            watching.is_created = true;
+            watching.watch.created(revision);
+        } else if response.compact_revision != 0 {
+            watching.watch.compacted(response.compact_revision, model)?;
+        } else if response.canceled && !watching.is_wanted {
+            self.watches.remove(at);
+        } else if let Some(kv) = response.events.last().and_then(|event| event.kv.as_ref()) {
+            // As in etcd, the header is ahead of the events while a watcher catches up.
+            if !(kv.mod_revision..=model.current).contains(&revision) {
+                return Err(format!("a wrong revision in the header: {response:?}"));
+            }
+            watching.watch.events(&response.events, kv.mod_revision, model)?;
+        } else {
+            watching.progress(revision, model)?;
+        }
+        Ok(())
     }
 
     /// The next thing to ask for.
@@ -130,13 +191,15 @@ impl Client {
                 let (key, value) = (client.key(odds), client.value(odds));
                 PutRequest { key, value, ..PutRequest::default() }.encode_to_vec()
             };
-            return self.propose(Kind::Put, put, now_us);
+            return self.propose(Method::Put, put, now_us);
         }
         match self.random.weighted(&odds.requests) {
-            0 => self.propose(Kind::Put, |client| client.put(odds, truth).encode_to_vec(), now_us),
+            0 => {
+                self.propose(Method::Put, |client| client.put(odds, truth).encode_to_vec(), now_us)
+            }
             1 => {
                 let delete = |client: &mut Client| client.delete(odds).encode_to_vec();
-                self.propose(Kind::DeleteRange, delete, now_us)
+                self.propose(Method::DeleteRange, delete, now_us)
             }
             2 => self.transact(odds, truth, now_us),
             3 => self.range(odds, truth, now_us),
@@ -149,32 +212,32 @@ impl Client {
                     };
                     CompactionRequest { revision, physical: false }.encode_to_vec()
                 };
-                self.propose(Kind::Compaction, compact, now_us)
+                self.propose(Method::Compact, compact, now_us)
             }
             5 => self.grant(truth, now_us),
             6 => self.revoke(now_us),
             7 => self.renew(now_us),
             8 => self.watch(odds, truth),
-            _ => Ask::Progress,
+            _ => Ask::Watch(RequestUnion::ProgressRequest(WatchProgressRequest {})),
         }
     }
 
     fn op(&mut self, now_us: u64) -> OpId {
         self.ops += 1;
         let op = OpId(self.number << 32 | self.ops);
-        let (grants, renews, revokes) = (None, None, None);
-        self.in_flight = Some(InFlight { op, sent_us: now_us, grants, renews, revokes });
+        let (grants, renews, proposal) = (None, None, None);
+        self.in_flight = Some(InFlight { op, sent_us: now_us, grants, renews, proposal });
         op
     }
 
     fn propose(
         &mut self,
-        kind: Kind,
+        method: Method,
         request: impl FnOnce(&mut Client) -> Vec<u8>,
         now_us: u64,
     ) -> Ask {
         let op = self.op(now_us);
-        Ask::Propose(op, kind, request(self))
+        Ask::Write(op, method, request(self))
     }
 
     fn key(&mut self, odds: &Odds) -> Bytes {
@@ -303,7 +366,7 @@ impl Client {
             let serializable = ringd::mvcc::is_serializable(&request);
             return Ask::Read(self.op(now_us), Read::Txn(request), serializable);
         }
-        self.propose(Kind::Txn, |_| request.encode_to_vec(), now_us)
+        self.propose(Method::Txn, |_| request.encode_to_vec(), now_us)
     }
 
     fn txn(
@@ -352,7 +415,7 @@ impl Client {
         let taken = truth.model.leases.keys().next().copied();
         let id = taken.filter(|_| self.random.one_in(10)).unwrap_or(fresh);
         let ask = self.propose(
-            Kind::LeaseGrant,
+            Method::LeaseGrant,
             |_| LeaseGrantRequest { id, ttl }.encode_to_vec(),
             now_us,
         );
@@ -369,11 +432,7 @@ impl Client {
     fn revoke(&mut self, now_us: u64) -> Ask {
         let id = self.leases.pop().unwrap_or(0x7777);
         let request = LeaseRevokeRequest { id }.encode_to_vec();
-        let ask = self.propose(Kind::LeaseRevoke, |_| request, now_us);
-        if let Some(in_flight) = &mut self.in_flight {
-            in_flight.revokes = Some(id);
-        }
-        ask
+        self.propose(Method::LeaseRevoke, |_| request, now_us)
     }
 
     fn renew(&mut self, now_us: u64) -> Ask {
@@ -392,7 +451,7 @@ impl Client {
         let (member_id, alarm) = *truth.model.alarms.first().expect("an alarm");
         let action = AlarmAction::Deactivate as i32;
         let request = AlarmRequest { action, member_id, alarm };
-        self.propose(Kind::Alarm, |_| request.encode_to_vec(), now_us)
+        self.propose(Method::Alarm, |_| request.encode_to_vec(), now_us)
     }
 
     fn watch(&mut self, odds: &Odds, truth: &Truth) -> Ask {
@@ -400,7 +459,9 @@ impl Client {
             let at = self.random.index(self.watches.len());
             let watching = &mut self.watches[at];
             watching.is_wanted = false;
-            return Ask::Unwatch { id: watching.id };
+            return Ask::Watch(RequestUnion::CancelRequest(WatchCancelRequest {
+                watch_id: watching.id,
+            }));
         }
         let (key, range_end) = match self.random.below(3) {
             0 => (self.key(odds), Bytes::new()),
@@ -423,8 +484,8 @@ impl Client {
         };
         let id = self.next_watch;
         self.next_watch += 1;
-        let watch = Watch::new(wanted.clone(), start);
+        let watch = Watch::new(wanted, start);
         self.watches.push(Watching { id, watch, start, is_created: false, is_wanted: true });
-        Ask::Watch { id, wanted, start }
+        self.watches[self.watches.len() - 1].request()
     }
 }

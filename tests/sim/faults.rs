@@ -64,6 +64,16 @@ impl World {
                 };
                 self.cut_where(is_it)
             }
+            Fault::Reset | Fault::Wall => {
+                let other = self.any_member();
+                if fault == Fault::Wall {
+                    let links = vec![(id, other), (other, id)];
+                    self.net.walled.extend(&links);
+                    let until_us = self.now_us + self.nemesis.around(self.odds.cut_us);
+                    self.plan(until_us, 0, Event::Heal(links));
+                }
+                self.reset(id, other)
+            }
             Fault::Outsider if !alone => {
                 // When it no longer holds to its leader.
                 self.plan(self.now_us + OUTSIDER_US, id, Event::Outsider);
@@ -96,7 +106,7 @@ impl World {
             Fault::Defragment => {
                 let Some(member) = self.members.get_mut(&id) else { return };
                 member.process.as_mut().is_some_and(|process| {
-                    process.node.start_defragment();
+                    process.server.node_mut().start_defragment();
                     true
                 })
             }
@@ -123,14 +133,11 @@ impl World {
         if self.members.get(&id).is_none_or(|member| member.process.is_none()) {
             return false;
         }
-        self.stop(id);
-        // Otherwise the whole machine is down, and says nothing.
+        // Sometimes the whole machine is down.
         if self.nemesis.one_in(2) {
-            for other in self.member_ids().into_iter().filter(|other| *other != id) {
-                let at_us = self.now_us + self.nemesis.around(30_000);
-                self.plan(at_us, other, Event::Ended(id));
-            }
+            self.net.silent.insert(id);
         }
+        self.stop(id);
         let down_us = self.nemesis.around(self.odds.down_us);
         self.plan(self.now_us + down_us, id, Event::Start);
         true
@@ -156,7 +163,7 @@ impl World {
                 links.push((*from, *to));
             }
         }
-        self.cut.extend(links.iter().copied());
+        self.net.cut.extend(links.iter().copied());
         let done = !links.is_empty();
         let until_us = self.now_us + self.nemesis.around(self.odds.cut_us);
         self.plan(until_us, 0, Event::Heal(links));
@@ -171,21 +178,21 @@ impl World {
         let message = Message {
             from: OUTSIDER,
             to: NodeId(id),
-            term: Term(process.node.raft().term().0 + 2),
+            term: Term(process.server.node().raft().term().0 + 2),
             body: Body::VoteRequest { last, committed, transfer: false },
         };
-        self.input(id, Input::Message(OUTSIDER.0, PeerMessage::Raft(message)));
+        self.input(id, Input::Message(OUTSIDER, PeerMessage::Raft(message)));
     }
 
     fn transfer(&mut self) -> bool {
         let to = NodeId(self.any_member());
         let leads = |member: &&mut Member| {
-            member.process.as_ref().is_some_and(|process| process.node.raft().is_leader())
+            member.process.as_ref().is_some_and(|process| process.server.node().raft().is_leader())
         };
         let Some(leader) = self.members.values_mut().find(leads) else { return false };
         let id = leader.id;
         let process = leader.process.as_mut().expect("it runs");
-        let done = process.node.transfer_leadership(to).is_ok();
+        let done = process.server.node_mut().transfer_leadership(to).is_ok();
         self.wake_member(id);
         done
     }
@@ -196,7 +203,7 @@ impl World {
         let Some(process) = self.members.get_mut(&at).and_then(|m| m.process.as_mut()) else {
             return false;
         };
-        let done = process.node.propose_change(change).is_ok();
+        let done = process.server.node_mut().propose_change(change).is_ok();
         self.wake_member(at);
         done
     }
@@ -236,7 +243,7 @@ impl World {
             for other in self.member_ids().into_iter().filter(|other| *other != id) {
                 links.extend([(id, other), (other, id)]);
             }
-            self.cut.extend(links.iter().copied());
+            self.net.cut.extend(links.iter().copied());
             let at_us = self.now_us + self.nemesis.around(2 * STRIKE_US);
             self.plan(at_us, 0, Event::Strike);
             self.plan(at_us + 1, 0, Event::Heal(links));

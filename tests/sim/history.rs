@@ -1,7 +1,6 @@
-//! Linearizability of what clients saw. Every answer names the state that it speaks of, by the
-//! index up to which the answering member had applied the log; the model says what the answer has
-//! to be there, and real time says between which indexes it has to lie: not before any state that
-//! somebody had seen when the request was sent, and not after what is committed by now. Requests
+//! Linearizability of what clients saw. Every answer belongs to an index of the log: a write to its entry, and a read to
+//! the first state in which the model gives the same answer. Real time says where that index has to lie: not before any
+//! state that somebody had seen when the request was sent, and not after what is committed by now. Requests
 //! without an answer may have been carried out, once, or not.
 //!
 //! That is all of it, transactions over many keys included: the indexes are one order of all
@@ -15,8 +14,8 @@ use ringd::proto::etcdserverpb::{
     TxnResponse,
 };
 
-use crate::model::Refused;
-use crate::truth::{Answer, Check, Truth};
+use crate::model::{At, Refused};
+use crate::truth::{Answer, Check, FOUNDING, Truth};
 
 /// Names a request of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -31,10 +30,10 @@ pub enum Read {
 /// What a client is told of a request.
 #[derive(Clone, Debug)]
 pub enum Told {
-    /// The outcome of proposal `id`, from a member that had applied the log up to `index`.
-    Applied { id: u64, index: u64, result: Result<(i64, Vec<u8>), Refused> },
+    /// The outcome of proposal `id`.
+    Applied { id: u64, result: Result<(i64, Vec<u8>), Refused> },
     /// What a member read, with the message it answers with.
-    Read { index: u64, result: Result<(i64, Vec<u8>), Refused> },
+    Read(Result<(i64, Vec<u8>), Refused>),
 }
 
 struct Pending {
@@ -76,15 +75,10 @@ impl History {
     pub fn told(&mut self, op: OpId, told: &Told, truth: &Truth) -> Check {
         let Some(Pending { floor, read }) = self.pending.remove(&op) else { return Ok(()) };
         match (told, read) {
-            (Told::Applied { id, index, result }, None) => {
+            (Told::Applied { id, result }, None) => {
                 let applied = truth.index_of(*id).ok_or_else(|| {
                     format!("proposal {id:x} was answered, and is not committed: {result:?}")
                 })?;
-                if applied > *index {
-                    return Err(format!(
-                        "proposal {id:x} was answered before {applied} was applied"
-                    ));
-                }
                 if applied <= floor {
                     return Err(format!(
                         "not linearizable: proposal {id:x} has index {applied}, but {floor} had been seen when \
@@ -96,22 +90,14 @@ impl History {
                 self.floor = self.floor.max(applied);
                 answers_alike(applied, result, truth)
             }
-            (Told::Read { index, result }, Some((read, serializable))) => {
-                if *index < floor && !serializable {
-                    return Err(format!(
-                        "not linearizable: a read of the state at {index}, but {floor} had been seen when it was \
-                         sent: {read:?} gave {result:?}"
-                    ));
-                }
-                if *index > truth.committed() {
-                    return Err(format!("a read of the state at {index}, which is not committed"));
-                }
+            (Told::Read(result), Some((read, serializable))) => {
+                let index = place_read(if serializable { 0 } else { floor }, &read, result, truth)?;
                 self.reads += 1;
                 self.refused += u64::from(result.is_err());
                 if !serializable {
-                    self.floor = self.floor.max(*index);
+                    self.floor = self.floor.max(index);
                 }
-                reads_alike(*index, &read, result, truth)
+                Ok(())
             }
             (told, read) => Err(format!("{told:?} is no answer to {read:?}")),
         }
@@ -169,53 +155,50 @@ fn show(got: &Result<(i64, Vec<u8>), Refused>, wanted: &Result<Answer, Refused>)
     }
 }
 
-fn reads_alike(
-    index: u64,
+/// The first index from `floor` on at which the model gives this answer to a read.
+fn place_read(
+    floor: u64,
     read: &Read,
     got: &Result<(i64, Vec<u8>), Refused>,
     truth: &Truth,
-) -> Check {
-    let at = truth.summary(index).expect("it is committed").at;
-    let (wanted, same) = match read {
-        Read::Range(request) => {
-            let wanted = truth.model.range(request, at);
-            let same = match (got, &wanted) {
-                (Ok((revision, body)), Ok(wanted)) => {
-                    let got = RangeResponse::decode(&body[..]);
-                    let wanted = RangeResponse { header: None, ..wanted.clone() };
-                    *revision == at.current && got.is_ok_and(|got| got == wanted)
-                }
-                (Err(got), Err(wanted)) => got == wanted,
-                _ => false,
-            };
-            (format!("{wanted:?}"), same)
+) -> Result<u64, String> {
+    let revision = got.as_ref().ok().map(|(revision, _)| *revision);
+    let body = got.as_ref().map(|(_, body)| &body[..]).map_err(Refused::clone);
+    let first = floor.max(revision.map_or(FOUNDING, |revision| truth.first_with(revision)));
+    let mut states: Vec<(u64, At)> = (first..=truth.committed())
+        .map(|index| (index, truth.at(index)))
+        .take_while(|(_, at)| revision.is_none_or(|revision| at.current == revision))
+        .collect();
+    match got {
+        // Only a compaction can bring this error about, unless the comparisons of a transaction do.
+        Err(Refused::Compacted) if matches!(read, Read::Range(_)) => {
+            states.dedup_by_key(|(_, at)| at.compact)
         }
-        Read::Txn(request) => {
-            let wanted = truth.model.read_txn(request, at);
-            let same = match (got, &wanted) {
-                (Ok((revision, body)), Ok(wanted)) => {
-                    let got = TxnResponse::decode(&body[..]);
-                    *revision == at.current && got.is_ok_and(|got| got == *wanted)
-                }
-                (Err(got), Err(wanted)) => got == wanted,
-                _ => false,
-            };
-            (format!("{wanted:?}"), same)
-        }
-    };
-    if same {
-        return Ok(());
+        _ => states.dedup_by_key(|(_, at)| *at),
     }
-    let got = match got {
-        Ok((revision, body)) => match read {
-            Read::Range(_) => {
-                format!("{:?} at revision {revision}", RangeResponse::decode(&body[..]))
-            }
-            Read::Txn(_) => format!("{:?} at revision {revision}", TxnResponse::decode(&body[..])),
-        },
-        Err(refused) => format!("{refused:?}"),
+    let placed = match read {
+        Read::Range(request) => first_alike(&states, body, |at| {
+            truth.model.range(request, at).map(|it| RangeResponse { header: None, ..it })
+        }),
+        Read::Txn(request) => first_alike(&states, body, |at| truth.model.read_txn(request, at)),
     };
-    Err(format!("{read:?} as of index {index} ({at:?}) gave {got}, which should be {wanted}"))
+    placed.map_err(|why| {
+        format!(
+            "not linearizable: {read:?}, sent after index {floor}, at revision {revision:?}: {why}"
+        )
+    })
+}
+
+fn first_alike<M: Message + Default + PartialEq + std::fmt::Debug>(
+    states: &[(u64, At)],
+    body: Result<&[u8], Refused>,
+    model: impl Fn(At) -> Result<M, Refused>,
+) -> Result<u64, String> {
+    let got = body.map(M::decode);
+    let found = states.iter().find(|(_, at)| model(*at).map(Ok) == got);
+    found
+        .map(|(index, _)| *index)
+        .ok_or_else(|| format!("{got:?} should be {:?}", states.first().map(|(_, at)| model(*at))))
 }
 
 #[cfg(test)]
@@ -250,12 +233,12 @@ mod tests {
         Read::Range(RangeRequest { key: "k".into(), revision, ..Default::default() })
     }
 
-    fn applied(id: u64, index: u64, revision: i64) -> Told {
-        Told::Applied { id, index, result: Ok((revision, Vec::new())) }
+    fn applied(id: u64, revision: i64) -> Told {
+        Told::Applied { id, result: Ok((revision, Vec::new())) }
     }
 
-    fn read(index: u64, revision: i64, body: Vec<u8>) -> Told {
-        Told::Read { index, result: Ok((revision, body)) }
+    fn read(revision: i64, body: Vec<u8>) -> Told {
+        Told::Read(Ok((revision, body)))
     }
 
     #[test]
@@ -263,14 +246,14 @@ mod tests {
         let (truth, mut history) = (truth(), History::default());
         history.wrote(OpId(1));
         history.wrote(OpId(2));
-        history.told(OpId(2), &applied(2, 3, 3), &truth).unwrap();
-        history.told(OpId(1), &applied(1, 3, 2), &truth).unwrap();
+        history.told(OpId(2), &applied(2, 3), &truth).unwrap();
+        history.told(OpId(1), &applied(1, 2), &truth).unwrap();
         history.asked(OpId(3), ask(0), false);
-        history.told(OpId(3), &read(3, 3, get("b", 3)), &truth).unwrap();
+        history.told(OpId(3), &read(3, get("b", 3)), &truth).unwrap();
         history.asked(OpId(4), ask(2), false);
-        history.told(OpId(4), &read(3, 3, get("a", 2)), &truth).unwrap();
+        history.told(OpId(4), &read(3, get("a", 2)), &truth).unwrap();
         history.asked(OpId(5), ask(0), true);
-        history.told(OpId(5), &read(2, 2, get("a", 2)), &truth).unwrap();
+        history.told(OpId(5), &read(2, get("a", 2)), &truth).unwrap();
         assert_eq!((history.writes, history.reads), (2, 3));
     }
 
@@ -278,9 +261,9 @@ mod tests {
     fn a_read_of_what_was_true_before_it_was_sent_is_found() {
         let (truth, mut history) = (truth(), History::default());
         history.wrote(OpId(1));
-        history.told(OpId(1), &applied(2, 3, 3), &truth).unwrap();
+        history.told(OpId(1), &applied(2, 3), &truth).unwrap();
         history.asked(OpId(2), ask(0), false);
-        let stale = history.told(OpId(2), &read(2, 2, get("a", 2)), &truth);
+        let stale = history.told(OpId(2), &read(2, get("a", 2)), &truth);
         assert!(stale.unwrap_err().contains("not linearizable"));
     }
 
@@ -290,18 +273,18 @@ mod tests {
         history.asked(OpId(2), ask(0), false);
         history.asked(OpId(3), ask(0), false);
         history.wrote(OpId(1));
-        history.told(OpId(1), &applied(2, 3, 3), &truth).unwrap();
-        history.told(OpId(2), &read(2, 2, get("a", 2)), &truth).unwrap();
-        history.told(OpId(3), &read(3, 3, get("b", 3)), &truth).unwrap();
+        history.told(OpId(1), &applied(2, 3), &truth).unwrap();
+        history.told(OpId(2), &read(2, get("a", 2)), &truth).unwrap();
+        history.told(OpId(3), &read(3, get("b", 3)), &truth).unwrap();
     }
 
     #[test]
     fn two_reads_that_go_back_in_time_are_found() {
         let (truth, mut history) = (truth(), History::default());
         history.asked(OpId(1), ask(0), false);
-        history.told(OpId(1), &read(3, 3, get("b", 3)), &truth).unwrap();
+        history.told(OpId(1), &read(3, get("b", 3)), &truth).unwrap();
         history.asked(OpId(2), ask(0), false);
-        let back = history.told(OpId(2), &read(2, 2, get("a", 2)), &truth);
+        let back = history.told(OpId(2), &read(2, get("a", 2)), &truth);
         assert!(back.unwrap_err().contains("not linearizable"));
     }
 
@@ -309,11 +292,11 @@ mod tests {
     fn wrong_content_at_the_right_place_is_found() {
         let (truth, mut history) = (truth(), History::default());
         for (told, what) in [
-            (read(3, 3, get("a", 2)), "an old value"),
-            (read(3, 2, get("b", 3)), "a wrong revision"),
-            (read(3, 3, Vec::new()), "nothing"),
-            (read(4, 4, get("b", 3)), "a state that is not committed"),
-            (Told::Read { index: 3, result: Err(Refused::Compacted) }, "an error"),
+            (read(3, get("a", 2)), "an old value"),
+            (read(2, get("b", 3)), "a wrong revision"),
+            (read(3, Vec::new()), "nothing"),
+            (read(4, get("b", 3)), "a state that is not committed"),
+            (Told::Read(Err(Refused::Compacted)), "an error"),
         ] {
             history.asked(OpId(1), ask(0), false);
             assert!(history.told(OpId(1), &told, &truth).is_err(), "{what}");
@@ -324,7 +307,7 @@ mod tests {
     fn an_answer_to_what_is_not_committed_is_found() {
         let (truth, mut history) = (truth(), History::default());
         history.wrote(OpId(1));
-        let lost = history.told(OpId(1), &applied(7, 3, 3), &truth);
+        let lost = history.told(OpId(1), &applied(7, 3), &truth);
         assert!(lost.unwrap_err().contains("not committed"));
     }
 
@@ -332,9 +315,9 @@ mod tests {
     fn a_write_that_was_overtaken_by_an_earlier_answer_is_found() {
         let (truth, mut history) = (truth(), History::default());
         history.wrote(OpId(1));
-        history.told(OpId(1), &applied(2, 3, 3), &truth).unwrap();
+        history.told(OpId(1), &applied(2, 3), &truth).unwrap();
         history.wrote(OpId(2));
-        let early = history.told(OpId(2), &applied(1, 3, 2), &truth);
+        let early = history.told(OpId(2), &applied(1, 2), &truth);
         assert!(early.unwrap_err().contains("not linearizable"));
     }
 
@@ -346,7 +329,7 @@ mod tests {
             [Ok((2, Vec::new())), Ok((3, with_prev.encode_to_vec())), Err(Refused::LeaseNotFound)]
         {
             history.wrote(OpId(1));
-            let told = Told::Applied { id: 2, index: 3, result };
+            let told = Told::Applied { id: 2, result };
             assert!(history.told(OpId(1), &told, &truth).is_err(), "{told:?}");
             history = History::default();
         }

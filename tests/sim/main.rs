@@ -1,15 +1,16 @@
-//! Whole clusters of the node that runs in production, in one thread, in virtual time, at the
-//! mercy of a seed.
+//! Whole clusters of the server and the transport that run in production, in one thread and in virtual time. A seed
+//! decides everything. Clients and members exchange bytes.
 //!
 //! `cargo test --test sim` runs some seeds; `SIM_SEED=17 cargo test --release --test sim one_seed
 //! -- --nocapture` replays one; `SIM_MINUTES=600 cargo test --release --test sim for_hours --
 //! --nocapture` goes on for so long with seeds that nobody has tried.
 
 mod behind;
+mod calls;
 mod client;
 mod disk;
 mod faults;
-mod front;
+mod flapping;
 mod history;
 mod laws;
 mod leases;
@@ -17,10 +18,12 @@ mod member;
 mod model;
 #[cfg(feature = "mutants")]
 mod mutants;
+mod net;
 mod odds;
 mod random;
 mod report;
 mod runs;
+mod session;
 mod settle;
 mod shadow;
 mod trace;

@@ -1,18 +1,22 @@
-//! One member: disks that outlive it, a clock, and, while it runs, the node of production.
+//! One member: disks that outlive it, a clock, and, while it runs, the server and the transport of production.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use ringd::apply::{self, Applier};
 use ringd::membership::{self, Cluster};
 use ringd::mvcc::Revision;
-use ringd::node::{self, Metadata, Node, Output, PeerMessage, Recovered, Retention, SnapshotOp};
+use ringd::node::{self, Metadata, Node, PeerMessage, Recovered, Retention, SnapshotOp};
+use ringd::peer::{End, Identity, Transport};
 use ringd::proto::etcdserverpb::RangeRequest;
+use ringd::raft::NodeId;
+use ringd::rpc::{self, Metrics, Server};
 use ringd::store::{self, Store};
 use ringd::version;
 
+use crate::calls::{Conn, Sent, Served};
 use crate::disk::{LogDisk, StoreDisk};
-use crate::front::{Ask, Conn, Front};
 use crate::model::{At, Summary, digest_change};
+use crate::net::{Packet, SocketId};
 use crate::odds::Odds;
 use crate::random::{Concern, Digest, Random};
 use crate::shadow::{Record, Shadow};
@@ -21,16 +25,16 @@ use crate::truth::{Check, Truth};
 pub const HEARTBEAT_MS: u64 = 100;
 pub const ELECTION_MS: u64 = 1_000;
 /// etcd's for these times.
+pub const REQUEST_TIMEOUT_MS: u64 = 7_000;
 pub const LEASE_TTL_MIN_S: i64 = 2;
 const CLUSTER: u64 = 0xc1;
 
 /// What has reached a process and waits for its turn.
 pub enum Input {
-    Message(u64, PeerMessage),
-    /// The host of this other member refuses connections.
-    Ended(u64),
-    Client(Conn, Ask),
-    Arrived(Conn),
+    /// From a stranger.
+    Message(NodeId, PeerMessage),
+    Peer(SocketId, Packet),
+    Client(Conn, Sent),
     LogDone(wal::OpId),
     LogFull(wal::OpId),
     StoreDone(store::OpId),
@@ -40,9 +44,14 @@ pub enum Input {
 }
 
 pub struct Process {
-    pub node: Node,
-    pub front: Front,
-    pub output: Output,
+    pub server: Server,
+    pub transport: Transport,
+    pub sockets: BTreeMap<End, SocketId>,
+    pub served: BTreeMap<Conn, Served>,
+    /// The server was ready once. Before that no client can connect.
+    pub is_open: bool,
+    /// The state has just come from another member.
+    pub is_state_replaced: bool,
     pub inbox: VecDeque<Input>,
     /// The turn that is planned.
     pub turn_at_us: Option<u64>,
@@ -162,7 +171,7 @@ impl Member {
             client_urls: vec![format!("http://m{}", self.id)],
             heartbeat_ms: HEARTBEAT_MS,
             election_ms: ELECTION_MS,
-            patience_ms: 7_000,
+            patience_ms: REQUEST_TIMEOUT_MS,
             quota_bytes: None,
             request_bytes_max: 1 << 20,
             pending_max: 1_000,
@@ -200,9 +209,12 @@ impl Member {
         }
         let revision = node.applier.mvcc.current_revision();
         let mut process = Process {
-            front: Front::new(&node),
-            node,
-            output: Output::default(),
+            server: serve(node, now_ms),
+            transport: Transport::new(Identity { cluster: CLUSTER, member: NodeId(self.id) }),
+            sockets: BTreeMap::new(),
+            served: BTreeMap::new(),
+            is_open: false,
+            is_state_replaced: false,
             inbox: VecDeque::new(),
             turn_at_us: None,
             paused_until_us: 0,
@@ -213,11 +225,6 @@ impl Member {
         let whole = process.compare_all(truth);
         self.process = Some(process);
         whole.map_err(|error| format!("member {}, after its start: {error}", self.id))
-    }
-
-    /// Whether the peer protocol of its release has this message.
-    pub fn understands(&self, message: &PeerMessage) -> bool {
-        self.level_max > 1 || !matches!(message, PeerMessage::Supports { .. })
     }
 
     fn wal(&self) -> wal::Options {
@@ -244,17 +251,35 @@ impl Member {
     }
 }
 
-impl Process {
-    pub fn take_messages(&mut self) -> Vec<(u64, PeerMessage)> {
-        self.output.messages.drain(..).map(|(to, message)| (to.0, message)).collect()
-    }
+fn serve(node: Node, now_ms: u64) -> Server {
+    let options = rpc::Options {
+        max_txn_ops: 128,
+        max_request_bytes: 1 << 20,
+        request_timeout_ms: REQUEST_TIMEOUT_MS,
+        progress_interval_ms: 12_000,
+        max_learners: 1,
+        auth: rpc::AuthOptions::default(),
+        gateway: false,
+        warning_request_ms: u64::MAX,
+        warning_apply_ms: u64::MAX,
+        access: rpc::Access::default(),
+        pprof: false,
+        traces: false,
+        command_line: Vec::new(),
+        fds_max: 0,
+        h2: ringd::h2::Limits::default(),
+    };
+    let metrics = Metrics::new(node.raft().id().0, Box::new(String::new), Box::new(|| 0.0));
+    Server::new(node, options, metrics, now_ms)
+}
 
+impl Process {
     /// Compares what changed since the last time with the model.
     pub fn compare(&mut self, truth: &Truth) -> Check {
-        let index = self.node.applier.applied_index();
-        if std::mem::take(&mut self.front.is_state_replaced) {
+        let index = self.server.node().applier.applied_index();
+        if std::mem::take(&mut self.is_state_replaced) {
             self.compare_all(truth)?;
-            self.revision = self.node.applier.mvcc.current_revision();
+            self.revision = self.server.node().applier.mvcc.current_revision();
             self.digest = truth.model.digest_at(self.revision);
             self.checked = index;
         }
@@ -269,7 +294,7 @@ impl Process {
         if found != wanted {
             return Err(format!("after entry {index} the state is {found:?}, not {wanted:?}"));
         }
-        let applier = &self.node.applier;
+        let applier = &self.server.node().applier;
         let reader = applier.mvcc.reader(applier.store.view());
         let mut changes = reader.changes(Revision::new(self.revision + 1, 0));
         let mut digest = self.digest;
@@ -290,7 +315,7 @@ impl Process {
     }
 
     fn summary(&self) -> Summary {
-        let applier = &self.node.applier;
+        let applier = &self.server.node().applier;
         let at = At {
             current: applier.mvcc.current_revision(),
             compact: applier.mvcc.compact_revision(),
@@ -304,7 +329,7 @@ impl Process {
 
     /// Compares every key at the newest and at the oldest revision that can be read.
     pub fn compare_all(&mut self, truth: &Truth) -> Check {
-        let index = self.node.applier.applied_index();
+        let index = self.server.node().applier.applied_index();
         if index == 0 {
             // It joins, and has nothing yet.
             return Ok(());
@@ -316,7 +341,7 @@ impl Process {
         if found != wanted {
             return Err(format!("at index {index} the state is {found:?}, not {wanted:?}"));
         }
-        let applier = &self.node.applier;
+        let applier = &self.server.node().applier;
         for revision in [0, wanted.at.compact.max(0)] {
             let request = RangeRequest {
                 key: "\0".into(),

@@ -34,7 +34,8 @@ fn hunt(mutant: Mutant) -> (u64, Duration, Option<String>) {
 fn mutants_are_found() {
     std::panic::set_hook(Box::new(|_| {}));
     let mut missed = Vec::new();
-    for &mutant in Mutant::ALL {
+    // These clients hold no elections. `rpc::tests::services` finds that bug.
+    for &mutant in Mutant::ALL.iter().filter(|it| **it != Mutant::CancelTakesSuccessor) {
         let (seeds, took, found) = hunt(mutant);
         let what = found.as_ref().map_or("NOT FOUND", |text| text.lines().next().unwrap_or(""));
         let what: String = what.chars().take(160).collect();

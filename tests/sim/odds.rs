@@ -18,6 +18,10 @@ pub enum Fault {
     OneWay,
     /// One link.
     Link,
+    /// The connections between two members break.
+    Reset,
+    /// The same, and a firewall refuses new ones for a while.
+    Wall,
     /// One member from all others.
     Isolate,
     /// A disk does nothing for a while.
@@ -44,6 +48,8 @@ impl Fault {
         Fault::Split,
         Fault::OneWay,
         Fault::Link,
+        Fault::Reset,
+        Fault::Wall,
         Fault::Isolate,
         Fault::DiskStall,
         Fault::DiskError,
@@ -66,9 +72,11 @@ pub struct Odds {
     // The network, in thousandths and microseconds.
     pub loss: u64,
     pub repeat: u64,
-    pub keeps_order: bool,
+    pub splits: u64,
     pub delay_us: (u64, u64),
     pub late: u64,
+    /// Members can tell a refused connection from other failures, which the first release cannot.
+    pub detects_ends: bool,
 
     // Disks.
     pub log_write_us: (u64, u64),
@@ -103,6 +111,8 @@ pub struct Odds {
     /// Weights of kinds of requests, in the order of `client::Kind`.
     pub requests: [u64; 10],
     pub slow_watchers: u64,
+    /// Of a thousand requests, so many are not waited for.
+    pub overlaps: u64,
 
     /// Dirty pages that replay of the log leaves unwritten. Not so few that a slow disk has a member replay for longer
     /// than it may be without a write after healing.
@@ -154,12 +164,13 @@ impl Odds {
             faulty_us,
             loss: maybe(random, 150),
             repeat: maybe(random, 150),
-            keeps_order: random.one_in(2),
+            splits: maybe(random, 300),
             delay_us: match slow_network {
                 true => (fast, fast + random.below(100_000)),
                 false => (fast, fast + random.below(5_000)),
             },
             late: maybe(random, 20),
+            detects_ends: true,
             log_write_us: (sync / 2, sync * random.between(1, 4)),
             store_op_us: (sync / 4, sync * random.between(1, 8)),
             segment_bytes: random.pick(&[8 << 10, 32 << 10, 128 << 10]),
@@ -183,6 +194,7 @@ impl Odds {
             long_values: maybe(random, 100),
             requests,
             slow_watchers: maybe(random, 500),
+            overlaps: maybe(random, 400),
             replay_dirty_bytes: random.pick(&[256 << 10, 1 << 20, REPLAY_DIRTY_BYTES]),
             holds_writes: random.one_in(2),
             snapshot_dirty_bytes: random.pick(&[256 << 10, 1 << 20, SNAPSHOT_DIRTY_BYTES]),
@@ -210,7 +222,7 @@ impl Fault {
             Fault::CrashAll => 2,
             Fault::Pause => 8,
             Fault::Split | Fault::Isolate => 8,
-            Fault::OneWay | Fault::Link => 6,
+            Fault::OneWay | Fault::Link | Fault::Reset | Fault::Wall => 6,
             Fault::DiskStall => 4,
             Fault::DiskError => 4,
             Fault::DiskFull => 2,

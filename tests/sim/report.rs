@@ -12,10 +12,12 @@ use crate::world::World;
 /// that it sends along. Raft's own simulator and its texts take them.
 const OUT_OF_REACH: [Mark; 2] = [Mark::JointLeft, Mark::SnapshotWithoutUs];
 
-/// Too rare for few seeds: a state that arrives while there is no leader, on a disk that stalls; a new voter whose
+/// Too rare for few seeds: a vote that is out of date before it is durable;
+/// a state that arrives while there is no leader, on a disk that stalls; a new voter whose
 /// vote is needed before it knows that it is one; and transfers that fail or come too late, since most members that are
 /// behind need none. Raft's own tests take the last three in each run.
-const RARE: [Mark; 5] = [
+const RARE: [Mark; 6] = [
+    Mark::HeldMessageDropped,
     Mark::CampaignWithUnappliedChange,
     Mark::LearnerVoted,
     Mark::SnapshotFailed,
@@ -69,6 +71,7 @@ impl Report {
         for what in [
             "answers that are errors",
             "connections broken",
+            "ends of leaders detected",
             "failed operations of a disk",
             "leases expired",
             "leases renewed",
@@ -78,6 +81,7 @@ impl Report {
             "operations without room on the disk",
             "outcomes unknown",
             "progress told",
+            "requests timed out",
             "upgrades",
             "watches compacted",
             "watches resumed",

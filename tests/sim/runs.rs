@@ -100,7 +100,7 @@ fn no_seed_breaks_a_promise() {
 
 /// A quiet cluster of three, whose clients ask for something every few seconds: the log that stays
 /// in memory is looked at after each step.
-fn quiet(snapshot_count: u64) -> World {
+pub fn quiet(seed: u64, snapshot_count: u64) -> World {
     let odds = Odds {
         members: 3,
         loss: 0,
@@ -118,20 +118,20 @@ fn quiet(snapshot_count: u64) -> World {
         patience_us: 7_000_000,
         ..Odds::of(1, 0)
     };
-    World::new(1, odds)
+    World::new(seed, odds)
 }
 
 #[test]
 fn a_member_that_was_cut_off_for_an_hour_comes_back_unnoticed() {
     // With the log that it missed, and with the state in its place.
     for snapshot_count in [100_000, 30] {
-        let mut world = quiet(snapshot_count);
+        let mut world = quiet(1, snapshot_count);
         world.run_until(5_000_000);
         let (term, leader) = world.laws.last_leader().expect("a leader");
         let lost = world.member_ids().into_iter().find(|id| *id != leader).expect("three members");
         world.shunned = Some(lost);
         for number in 1..=3 {
-            world.disconnect(number);
+            world.move_on(number);
         }
         world.run_until(world.now_us + 20_000_000);
         let failures = |world: &World| {
@@ -141,17 +141,17 @@ fn a_member_that_was_cut_off_for_an_hour_comes_back_unnoticed() {
         let before = (failures(&world), world.history.unknown);
         let writes = world.history.writes;
         for other in world.member_ids().into_iter().filter(|id| *id != lost) {
-            world.cut.extend([(lost, other), (other, lost)]);
+            world.net.cut.extend([(lost, other), (other, lost)]);
         }
         world.run_until(world.now_us + 3_600_000_000);
-        world.cut.clear();
+        world.net.cut.clear();
         world.run_until(world.now_us + 30_000_000);
         assert!(world.history.writes > writes + 60, "{} writes", world.history.writes);
         assert_eq!((failures(&world), world.history.unknown), before, "clients notice");
         assert_eq!(world.laws.last_leader(), Some((term, leader)));
         let committed = world.truth.committed();
         for member in world.members.values() {
-            let node = &member.process.as_ref().expect("nobody ends").node;
+            let node = member.process.as_ref().expect("nobody ends").server.node();
             assert_eq!(node.raft().term().0, term, "member {}", member.id);
             assert!(node.applier.applied_index() + 10 > committed, "member {} lags", member.id);
         }
@@ -181,6 +181,9 @@ fn for_hours() {
     while started.elapsed() < Duration::from_secs(60 * minutes) {
         report.add(&run(seed));
         seed += 1;
+        if report.seeds.is_multiple_of(500) {
+            println!("before seed {seed}: {} simulated hours", report.simulated_us / 3_600_000_000);
+        }
     }
     report.print(started.elapsed());
     if report.seeds >= SEEDS_FOR_LONG {

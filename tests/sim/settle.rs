@@ -30,8 +30,7 @@ impl World {
         self.expect_progress("after healing");
         // Longer than any client waits, so that what was begun before ends.
         self.run_until(self.now_us + 2_000_000);
-        // A learner that has not heard of its removal is told so when it dials, and nobody dials here. Who is no member
-        // yet may become one, as long as anything is on its way.
+        // A removed member may know nobody who could tell it so. One that is not a member yet may still become one.
         for id in self.member_ids() {
             if self.truth.model.removed.contains(&id) {
                 self.retire(id);
@@ -54,7 +53,8 @@ impl World {
 
     fn heal(&mut self) {
         self.is_healed = true;
-        self.cut.clear();
+        self.net.cut.clear();
+        self.net.walled.clear();
         for id in self.member_ids() {
             let now_us = self.now_us;
             let member = self.members.get_mut(&id).expect("a member");
@@ -63,17 +63,13 @@ impl World {
             member.stalled_until_us = 0;
             member.fails_next = false;
             if let Some(process) = &mut member.process {
-                process.paused_until_us = 0;
+                process.paused_until_us = process.paused_until_us.min(now_us);
                 process.turn_at_us = None;
                 self.wake_member(id);
             }
             self.plan(now_us, id, Event::Start);
         }
-        // A disk at rest is an ordinary one, and so is a network: it is TCP, which keeps the order. Out of order a
-        // large state gets on by a few pieces per resend, which is progress and not rest.
-        self.odds.keeps_order = true;
-        // No connection lasts through what was: what is late on one of them holds back nothing that is sent from now on.
-        self.reconnect_members();
+        // Disks and network become ordinary ones.
         self.odds.log_write_us.1 = self.odds.log_write_us.1.min(20_000);
         self.odds.log_write_us.0 = self.odds.log_write_us.0.min(self.odds.log_write_us.1);
         self.odds.delay_us = (self.odds.delay_us.0, self.odds.delay_us.1.min(20_000));
@@ -83,7 +79,7 @@ impl World {
         self.wrote_since_us = Some(self.now_us);
         self.new_writes = 0;
         for number in 1..=self.clients.len() as u64 {
-            self.plan(self.now_us, number, Event::Wake);
+            self.think(number, 1);
         }
         let deadline_us = self.now_us + SOON_US;
         while self.new_writes == 0 && self.now_us < deadline_us {
@@ -109,10 +105,12 @@ impl World {
 
     /// Who reads slowly may still be reading. As long as it gets on, that is no fault of a member.
     fn wait_for_readers(&mut self) {
-        let watched = |world: &World| world.counts.get("events watched").copied();
-        let mut before = None;
-        while self.find_waiting_watcher().is_err() && watched(self) != before {
-            before = watched(self);
+        let mut before = 0;
+        // A few bytes are only reports of progress.
+        while self.find_waiting_watcher().and(self.find_open_call(true)).is_err()
+            && self.heard_bytes > before
+        {
+            before = self.heard_bytes + 4_096;
             self.run_until(self.now_us + READS_US);
         }
     }
@@ -139,16 +137,19 @@ impl World {
         let committed = self.truth.committed();
         for (id, member) in &mut self.members {
             let process = member.process.as_mut().expect("everybody runs");
-            let applied = process.node.applier.applied_index();
+            let applied = process.server.node().applier.applied_index();
             let whole = process.compare_all(&self.truth);
-            let sound = process.node.applier.store.check().map(drop);
+            let sound = process.server.node().applier.store.check().map(drop);
             let seed = self.seed;
             assert_eq!(applied, committed, "seed {seed}: member {id} stays behind");
             whole.unwrap_or_else(|error| panic!("seed {seed}: member {id}: {error}"));
             sound.unwrap_or_else(|error| panic!("seed {seed}: member {id}: {error}"));
         }
         let digest = |member: &crate::member::Member| {
-            member.process.as_ref().map(|process| process.node.applier.digest().expect("sound"))
+            member
+                .process
+                .as_ref()
+                .map(|process| process.server.node().applier.digest().expect("sound"))
         };
         let digests: Vec<_> = self.members.values().map(digest).collect();
         let are_equal = digests.windows(2).all(|pair| pair[0] == pair[1]);
@@ -159,6 +160,7 @@ impl World {
         let leases = &self.truth.model.leases;
         assert!(leases.is_empty(), "seed {}: leases that never expire: {leases:?}", self.seed);
         self.demand(self.find_waiting_watcher());
+        self.demand(self.find_open_call(true));
     }
 
     fn crash_everybody(&mut self) {
@@ -172,7 +174,7 @@ impl World {
 
     pub fn describe(&self) -> String {
         let members = self.members.values().map(|member| match &member.process {
-            Some(process) => format!("\n{:?}", process.node.raft().status()),
+            Some(process) => format!("\n{:?}", process.server.node().raft().status()),
             None => format!("\nmember {} is down", member.id),
         });
         members.collect()

@@ -15,7 +15,7 @@ use ringd::proto::etcdserverpb::{
 };
 use ringd::raft::ConfChange;
 
-use crate::model::{MemberChange, Model, Refused, Summary};
+use crate::model::{At, MemberChange, Model, Refused, Summary};
 use crate::random::Digest;
 
 /// A complaint of a check.
@@ -113,6 +113,17 @@ impl Truth {
             FOUNDING => Some(self.founded.clone()),
             index => self.applied(index).map(|applied| applied.summary.clone()),
         }
+    }
+
+    /// The revisions after a committed index.
+    pub fn at(&self, index: u64) -> At {
+        self.applied(index).map_or(self.founded.at, |applied| applied.summary.at)
+    }
+
+    /// The first index after which the revision is at least `revision`.
+    pub fn first_with(&self, revision: i64) -> u64 {
+        let before = self.applied.partition_point(|it| it.summary.at.current < revision);
+        FOUNDING + u64::from(self.founded.at.current < revision) + before as u64
     }
 
     /// Whether a lease that was revoked has been granted again.

@@ -1,0 +1,380 @@
+//! The calls of clients: their bytes travel to a member's server and back, and each answer is checked.
+//!
+//! Every call must end. A client that loses its patience goes on with other requests, or to another member, but often
+//! leaves the connection open to see that.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use ringd::proto::etcdserverpb::{LeaseKeepAliveResponse, WatchResponse};
+use ringd::rpc::{ConnId, ListenerKind};
+
+use crate::client::{Client, InFlight};
+use crate::history::{OpId, Told};
+use crate::member::{Input, LEASE_TTL_MIN_S, REQUEST_TIMEOUT_MS};
+use crate::model::Refused;
+use crate::session::{Ask, Say, Session};
+use crate::trace::What;
+use crate::truth::Check;
+use crate::world::{Event, World};
+
+/// A call has ended after this time, unless its member stood still or its client reads slowly.
+pub const ANSWER_US: u64 = REQUEST_TIMEOUT_MS * 1_000 + 2_000_000;
+/// A socket takes so many writes of so many bytes before its client has read one.
+const UNREAD_MAX: usize = 2;
+const WRITE_BYTES: usize = 256 << 10;
+
+/// Names a connection of a client to a member.
+pub type Conn = u64;
+
+/// Something on its way from a client to a server.
+pub enum Sent {
+    Connect,
+    /// With the write that they may complete.
+    Bytes(Bytes, Option<OpId>),
+    /// The client has read a piece.
+    Read,
+    Close,
+}
+
+pub struct Line {
+    client: u64,
+    member: u64,
+    session: Session,
+    open: BTreeMap<OpId, InFlight>,
+    /// When the last bytes arrive at the server, and at the client.
+    arrival_us: [u64; 2],
+}
+
+/// A server's end of a connection.
+pub struct Served {
+    id: ConnId,
+    unread: usize,
+    /// The socket was full, and the server may have more to send.
+    is_stalled: bool,
+}
+
+impl World {
+    fn client(&mut self, number: u64) -> &mut Client {
+        &mut self.clients[number as usize - 1]
+    }
+
+    fn link_us(&mut self) -> u64 {
+        let (least, most) = self.odds.delay_us;
+        self.network.between(least / 2, most / 2 + 1)
+    }
+
+    // The server's side.
+
+    pub fn reach_member(&mut self, id: u64, conn: Conn, sent: Sent) {
+        match self.members.get(&id).and_then(|member| member.process.as_ref()) {
+            Some(process) if process.is_open => self.input(id, Input::Client(conn, sent)),
+            _ => self.say(conn, None),
+        }
+    }
+
+    pub fn serve(&mut self, id: u64, conn: Conn, sent: Sent) {
+        let now_ms = self.own_ms(id);
+        let process = self.process(id);
+        let server = &mut process.server;
+        match (sent, process.served.get_mut(&conn)) {
+            (Sent::Connect, _) => {
+                let id = server.connect(ListenerKind::Client, now_ms).expect("few connections");
+                process.served.insert(conn, Served { id, unread: 0, is_stalled: false });
+            }
+            (_, None) => self.say(conn, None),
+            (Sent::Read, Some(served)) => served.unread -= 1,
+            (Sent::Close, Some(served)) => {
+                server.disconnect(served.id);
+                process.served.remove(&conn);
+            }
+            (Sent::Bytes(bytes, write), Some(served)) => {
+                // Clients never see the ID of a proposal. The checks need it to find the entry.
+                let proposal = server.node_mut().fresh_id() + 1;
+                server.receive(served.id, bytes, now_ms);
+                if server.node_mut().fresh_id() > proposal {
+                    self.client_proposals.insert(proposal);
+                    let line = self.lines.get_mut(&conn);
+                    if let Some(call) = line.and_then(|line| line.open.get_mut(&write?)) {
+                        assert_eq!(
+                            call.proposal.replace(proposal),
+                            None,
+                            "a call is proposed twice"
+                        );
+                    }
+                }
+            }
+        }
+    }
+
+    /// Sends the output of the connections that the server names, and of those whose sockets were full.
+    pub fn speak(&mut self, id: u64) {
+        let process = self.process(id);
+        let (mut dirty, mut outputs) = (Vec::new(), Vec::new());
+        process.server.drain_dirty(&mut dirty);
+        for (conn, served) in &mut process.served {
+            served.is_stalled |= dirty.contains(&served.id);
+            while served.is_stalled && served.unread < UNREAD_MAX {
+                let mut output = Vec::new();
+                process.server.take_output(served.id, WRITE_BYTES, &mut output);
+                served.is_stalled = !output.is_empty();
+                if served.is_stalled {
+                    served.unread += 1;
+                    outputs.push((*conn, Some(output)));
+                } else if process.server.should_close(served.id) {
+                    outputs.push((*conn, None));
+                }
+            }
+        }
+        outputs.into_iter().for_each(|(conn, output)| self.say(conn, output));
+    }
+
+    /// `None` closes the connection.
+    fn say(&mut self, conn: Conn, bytes: Option<Vec<u8>>) {
+        let link_us = self.link_us();
+        let Some(line) = self.lines.get_mut(&conn) else { return };
+        let reading_us = self.clients[line.client as usize - 1].reading_us();
+        let at_us = line.arrival_us[1].max(self.now_us + link_us + reading_us);
+        line.arrival_us[1] = at_us;
+        self.plan(at_us, 0, Event::Said(conn, bytes));
+    }
+
+    pub fn break_lines(&mut self, member: u64) {
+        let broken = self.lines.iter().filter(|(_, line)| line.member == member);
+        for conn in broken.map(|(conn, _)| *conn).collect::<Vec<Conn>>() {
+            self.say(conn, None);
+        }
+    }
+
+    // The client's side.
+
+    fn send_to_member(&mut self, conn: Conn, sent: Sent) {
+        let link_us = self.link_us();
+        let Some(line) = self.lines.get_mut(&conn) else { return };
+        let (at_us, member) = (line.arrival_us[0].max(self.now_us + link_us), line.member);
+        line.arrival_us[0] = at_us;
+        self.plan(at_us, member, Event::Sent(conn, sent));
+    }
+
+    fn flush(&mut self, conn: Conn) {
+        while let Some(line) = self.lines.get_mut(&conn)
+            && let Some(output) = line.session.next_output()
+        {
+            let write = line.session.writing;
+            for piece in self.pieces(output) {
+                self.send_to_member(conn, Sent::Bytes(piece, write));
+            }
+        }
+    }
+
+    fn connect(&mut self, number: u64) -> Conn {
+        let mut ids = self.member_ids();
+        ids.retain(|id| Some(*id) != self.shunned);
+        self.last_conn += 1;
+        let conn = self.last_conn;
+        let client = self.client(number);
+        client.conn = Some(conn);
+        let member = ids[client.random.index(ids.len())];
+        let mut session = Session::new();
+        for ask in client.resume() {
+            self.count("watches resumed");
+            session.ask(ask);
+        }
+        let line =
+            Line { client: number, member, session, open: BTreeMap::new(), arrival_us: [0; 2] };
+        self.lines.insert(conn, line);
+        self.send_to_member(conn, Sent::Connect);
+        self.flush(conn);
+        conn
+    }
+
+    fn hang_up(&mut self, conn: Conn) {
+        self.send_to_member(conn, Sent::Close);
+        if let Some(line) = self.lines.remove(&conn) {
+            line.open.into_keys().for_each(|op| self.history.gave_up(op));
+        }
+    }
+
+    /// The client will use another connection. Mostly it lets the calls of this one end.
+    pub fn move_on(&mut self, number: u64) {
+        let client = self.client(number);
+        let cancels = client.random.one_in(4);
+        client.awaited = None;
+        if let Some(conn) = client.conn.take()
+            && (cancels || self.lines[&conn].open.is_empty())
+        {
+            self.hang_up(conn);
+        }
+        self.think(number, 20_000);
+    }
+
+    /// Plans the client's next request, instead of one that was planned before.
+    pub fn think(&mut self, number: u64, least_us: u64) {
+        let now_us = self.now_us;
+        let client = self.client(number);
+        let at_us = now_us + client.random.around(client.think_us).max(least_us);
+        client.wakes_us = at_us;
+        self.plan(at_us, number, Event::Wake);
+    }
+
+    pub fn wake(&mut self, number: u64) {
+        let Client { awaited, wakes_us, conn, .. } = *self.client(number);
+        if awaited.is_some() || wakes_us != self.now_us {
+            return;
+        }
+        let conn = conn.unwrap_or_else(|| self.connect(number));
+        if self.clients_stop {
+            return;
+        }
+        let client = &mut self.clients[number as usize - 1];
+        let line = self.lines.get_mut(&conn).expect("it is connected");
+        let ask = client.next(&self.odds, &self.truth, self.now_us);
+        match &ask {
+            Ask::Write(op, ..) => self.history.wrote(*op),
+            Ask::Read(op, read, serializable) => {
+                self.history.asked(*op, read.clone(), *serializable)
+            }
+            Ask::Renew(..) | Ask::Watch(_) => {}
+        }
+        line.session.ask(ask);
+        let patience_us = client.patience_us;
+        if let Some(call) = client.in_flight.take() {
+            client.awaited = (!client.random.permille(self.odds.overlaps)).then_some(call.op);
+            self.trace.note(
+                self.now_us,
+                line.member,
+                What::Asked { client: number, op: call.op.0 },
+            );
+            line.open.insert(call.op, call);
+        }
+        match client.awaited {
+            Some(op) => self.plan(self.now_us + patience_us, number, Event::Patience(op)),
+            None => self.think(number, 1),
+        }
+        self.flush(conn);
+    }
+
+    pub fn lose_patience(&mut self, number: u64, op: OpId) {
+        if self.client(number).awaited == Some(op) {
+            self.count("requests given up");
+            self.move_on(number);
+        }
+    }
+
+    /// Finds a call that is open for too long. With `is_at_rest`, every open call is.
+    pub fn find_open_call(&self, is_at_rest: bool) -> Check {
+        for line in self.lines.values() {
+            let Some(call) = line.open.values().next() else { continue };
+            let process = self.members.get(&line.member).and_then(|it| it.process.as_ref());
+            let since_us = process.map_or(self.now_us, |it| it.paused_until_us.max(call.sent_us));
+            let is_slow = self.clients[line.client as usize - 1].is_slow;
+            if is_at_rest || (since_us + ANSWER_US < self.now_us && !is_slow) {
+                return Err(format!("member {} never answers {call:?}", line.member));
+            }
+        }
+        Ok(())
+    }
+
+    /// Bytes reach a client. `None`: the connection is gone.
+    pub fn hear(&mut self, conn: Conn, bytes: Option<Vec<u8>>) {
+        let Some(line) = self.lines.get_mut(&conn) else { return };
+        let (number, member) = (line.client, line.member);
+        let Some(bytes) = bytes else {
+            if self.client(number).conn == Some(conn) {
+                self.count("connections broken");
+                self.move_on(number);
+            }
+            return self.hang_up(conn);
+        };
+        let said = line.session.receive(&bytes);
+        self.trace.note(self.now_us, member, What::Said { client: number, bytes: bytes.len() });
+        self.heard_bytes += bytes.len();
+        let process = self.members.get_mut(&member).and_then(|it| it.process.as_mut());
+        match process.and_then(|it| it.served.get_mut(&conn)) {
+            // The server notices nothing of a socket that is not full.
+            Some(served) if !served.is_stalled => served.unread -= 1,
+            _ => self.send_to_member(conn, Sent::Read),
+        }
+        said.into_iter().for_each(|say| self.understand(number, conn, say));
+        self.flush(conn);
+        let is_idle = self.lines.get(&conn).is_some_and(|line| line.open.is_empty());
+        if is_idle && self.client(number).conn != Some(conn) {
+            self.hang_up(conn);
+        }
+    }
+
+    fn understand(&mut self, number: u64, conn: Conn, say: Say) {
+        let is_current = self.client(number).conn == Some(conn);
+        let op = match say {
+            Say::Watched(response) if is_current => return self.watched(number, &response),
+            Say::WatchesEnded if is_current => return self.move_on(number),
+            Say::Watched(_) | Say::WatchesEnded => return,
+            Say::Told(op, _) | Say::Refused(op) | Say::Unknown(op) | Say::Renewed(op, _) => op,
+        };
+        let Some(line) = self.lines.get_mut(&conn) else { return };
+        let call = line.open.remove(&op).expect("a call ends once");
+        if self.client(number).awaited.take_if(|awaited| *awaited == op).is_some() {
+            self.think(number, 1);
+        }
+        match say {
+            Say::Told(_, result) => return self.told(&call, result),
+            Say::Renewed(_, response) => return self.renewed(&call, &response),
+            Say::Refused(_) => {
+                self.history.refused(op);
+                self.refused_proposals.extend(call.proposal);
+                self.count("requests refused");
+            }
+            _ => {
+                self.history.gave_up(op);
+                self.count("requests timed out");
+            }
+        }
+        if is_current {
+            self.move_on(number);
+        }
+    }
+
+    fn told(&mut self, call: &InFlight, result: Result<(i64, Vec<u8>), Refused>) {
+        let is_written = result.is_ok() && call.proposal.is_some();
+        let told = match call.proposal {
+            Some(id) => Told::Applied { id, result },
+            None => Told::Read(result),
+        };
+        let check = self.history.told(call.op, &told, &self.truth);
+        self.demand(check);
+        if !is_written {
+            return;
+        }
+        if self.wrote_since_us.is_some_and(|since_us| call.sent_us >= since_us) {
+            self.new_writes += 1;
+        }
+        if let Some((lease, ttl_s)) = call.grants {
+            let check =
+                self.leases.granted(lease, ttl_s.max(LEASE_TTL_MIN_S), call.sent_us, self.now_us);
+            self.demand(check);
+        }
+    }
+
+    fn renewed(&mut self, call: &InFlight, response: &LeaseKeepAliveResponse) {
+        if call.renews != Some(response.id) {
+            self.demand(Err(format!("{call:?} is answered with {response:?}")));
+        }
+        // Nobody can tell which of two leases with the same ID was renewed.
+        if response.ttl > 0 && !self.truth.is_granted_again(response.id) {
+            let check = self.leases.renewed(response.id, response.ttl, call.sent_us);
+            self.demand(check);
+        }
+    }
+
+    fn watched(&mut self, number: u64, response: &WatchResponse) {
+        let check = self.clients[number as usize - 1].watched(response, &self.truth.model);
+        self.demand(check.map_err(|error| format!("client {number}: {error}")));
+        *self.counts.entry("events watched").or_default() += response.events.len() as u64;
+        if response.compact_revision != 0 {
+            self.count("watches compacted");
+            self.move_on(number);
+        } else if response.events.is_empty() && !response.created && !response.canceled {
+            self.count("progress told");
+        }
+    }
+}

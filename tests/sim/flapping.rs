@@ -1,0 +1,43 @@
+//! Members that detect the end of a leader must not elect more often on unstable links than members that only wait.
+
+use crate::random::{Concern, Random};
+use crate::runs::quiet;
+
+/// The elections in an hour. Every few seconds the connections of one member break, and `has_walls` decides what follows:
+/// a firewall refuses it at one other member, or its packets are lost.
+fn elections(detects_ends: bool, has_walls: bool) -> u64 {
+    let mut world = quiet(2, 1_000);
+    world.odds.detects_ends = detects_ends;
+    let mut random = Random::of(2, Concern::Faults, 1);
+    world.run_until(5_000_000);
+    let before = world.laws.elections;
+    while world.now_us < 3_605_000_000 {
+        let one = random.between(1, 3);
+        let others = [one % 3 + 1, (one + 1) % 3 + 1];
+        for other in &others[..if has_walls { 1 } else { 1 + random.index(2) }] {
+            if has_walls || random.one_in(2) {
+                world.reset(one, *other);
+                world.run_until(world.now_us + 3_000);
+            }
+            let links = if has_walls { &mut world.net.walled } else { &mut world.net.cut };
+            links.extend([(one, *other), (*other, one)]);
+        }
+        world.run_until(world.now_us + random.below(2_500_000));
+        world.net.cut.clear();
+        world.net.walled.clear();
+        world.run_until(world.now_us + random.between(1_000_000, 3_000_000));
+    }
+    let detected = world.counts.get("ends of leaders detected").copied().unwrap_or(0);
+    assert_eq!(detected > 0, detects_ends && has_walls, "{detected} ends were detected");
+    world.laws.elections - before
+}
+
+#[test]
+fn an_hour_of_flapping_links_causes_no_more_elections_than_without_detection() {
+    for has_walls in [false, true] {
+        let [with, without] = [true, false].map(|detects| elections(detects, has_walls));
+        println!("firewalls: {has_walls}; {with} elections with detection, {without} without");
+        assert!(with <= without);
+        assert!(has_walls || without > 0, "the links are too good");
+    }
+}

@@ -1,0 +1,291 @@
+//! TCP between members, and the sockets of their transports.
+//!
+//! A connection delivers its bytes in order, in pieces of any size, late or not at all. A cut link loses packets, and the
+//! sender repeats them after growing pauses. A host without a process refuses connections, unless it is silent.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use ringd::node::PeerMessage;
+use ringd::peer::{Dial, Effect, End};
+use ringd::raft::NodeId;
+
+use crate::member::Input;
+use crate::odds::Odds;
+use crate::trace::{self, What};
+use crate::world::{Event, World};
+
+/// The shortest and the longest pause before a packet is sent again.
+const RESEND_US: (u64, u64) = (200_000, 3_200_000);
+/// Bytes that a member sends at once.
+const SEND_BYTES: usize = 64 << 10;
+
+/// One end of a connection. The numbers of both ends differ in the lowest bit.
+pub type SocketId = u64;
+
+pub enum Packet {
+    Connect,
+    Accepted,
+    Refused,
+    Bytes(Bytes),
+    Closed,
+}
+
+struct Socket {
+    host: u64,
+    remote: u64,
+    is_open: bool,
+    /// The transport's name for it, once that knows it.
+    end: Option<End>,
+    /// Until the other side has answered.
+    dial: Option<Dial>,
+    /// One of the two processes is of the first release.
+    is_older: bool,
+    /// Packets on their way here, with their arrival times. An event is planned for the first one.
+    coming: VecDeque<(u64, Packet)>,
+    resend_us: u64,
+}
+
+#[derive(Default)]
+pub struct Net {
+    sockets: BTreeMap<SocketId, Socket>,
+    next: SocketId,
+    /// Directions that lose all packets.
+    pub cut: BTreeSet<(u64, u64)>,
+    /// Directions in which a firewall refuses new connections.
+    pub walled: BTreeSet<(u64, u64)>,
+    /// Hosts that are down.
+    pub silent: BTreeSet<u64>,
+    /// Time and delay of the last packet in each direction. Packets of one moment travel together.
+    delays: BTreeMap<(u64, u64), (u64, u64)>,
+}
+
+impl World {
+    // The network.
+
+    fn dial(&mut self, from: u64, dial: Dial) {
+        let (id, end, to) = (self.net.next, End::Dialled(dial.id), dial.id.member.0);
+        self.net.next += 2;
+        let is_older = self.members[&from].level_max == 1;
+        let socket = |host, remote| Socket {
+            host,
+            remote,
+            is_open: false,
+            end: None,
+            dial: None,
+            is_older,
+            coming: VecDeque::new(),
+            resend_us: RESEND_US.0,
+        };
+        let own = Socket { is_open: true, end: Some(end), dial: Some(dial), ..socket(from, to) };
+        self.net.sockets.extend([(id, own), (id + 1, socket(to, from))]);
+        self.process(from).sockets.insert(end, id);
+        self.transmit(id, Packet::Connect);
+    }
+
+    fn transmit(&mut self, from: SocketId, packet: Packet) {
+        let Some(socket) = self.net.sockets.get_mut(&(from ^ 1)) else { return };
+        let Odds { delay_us: (least, most), late, .. } = self.odds;
+        let delay = self.net.delays.entry((socket.remote, socket.host)).or_default();
+        if delay.0 != self.now_us {
+            *delay = (self.now_us, self.network.between(least, most));
+        }
+        let mut at_us = self.now_us + delay.1;
+        if !self.is_healed && self.network.permille(late) {
+            *self.counts.entry("packets late").or_default() += 1;
+            at_us += self.network.around(2_000_000);
+        }
+        socket.coming.push_back((at_us, packet));
+        if socket.coming.len() == 1 {
+            self.plan(at_us, 0, Event::Arrive(from ^ 1));
+        }
+    }
+
+    pub fn arrive(&mut self, id: SocketId) {
+        while let Some(socket) = self.net.sockets.get_mut(&id)
+            && let Some(&(at_us, _)) = socket.coming.front()
+        {
+            let (from, to) = (socket.remote, socket.host);
+            if at_us > self.now_us {
+                return self.plan(at_us, 0, Event::Arrive(id));
+            }
+            if self.net.cut.contains(&(from, to)) || self.net.silent.contains(&to) {
+                let at_us = self.now_us + socket.resend_us;
+                socket.resend_us = (2 * socket.resend_us).min(RESEND_US.1);
+                return self.plan(at_us, 0, Event::Arrive(id));
+            }
+            socket.resend_us = RESEND_US.0;
+            match socket.coming.pop_front().expect("it was looked at").1 {
+                Packet::Connect => self.accept(id, from, to),
+                packet if socket.is_open => self.input(to, Input::Peer(id, packet)),
+                _ => self.transmit(id, Packet::Closed),
+            }
+        }
+    }
+
+    fn accept(&mut self, id: SocketId, from: u64, to: u64) {
+        let member = self.members.get(&to).filter(|member| member.process.is_some());
+        let Some(member) = member.filter(|_| !self.net.walled.contains(&(from, to))) else {
+            return self.transmit(id, Packet::Refused);
+        };
+        for (at, socket) in self.net.sockets.range_mut(id - 1..=id) {
+            socket.is_open |= *at == id;
+            socket.is_older |= member.level_max == 1;
+        }
+        self.transmit(id, Packet::Accepted);
+        self.input(to, Input::Peer(id, Packet::Connect));
+    }
+
+    fn close(&mut self, id: SocketId) {
+        let Some(socket) = self.net.sockets.get_mut(&id) else { return };
+        socket.is_open = false;
+        let is_silent = self.net.silent.contains(&socket.host);
+        if !self.net.sockets[&(id ^ 1)].is_open {
+            self.net.sockets.remove(&id);
+            self.net.sockets.remove(&(id ^ 1));
+        } else if !is_silent {
+            self.transmit(id, Packet::Closed);
+        }
+    }
+
+    fn sockets_where(&self, is_wanted: impl Fn(&Socket) -> bool) -> Vec<SocketId> {
+        let open = self.net.sockets.iter().filter(|(_, it)| it.is_open && is_wanted(it));
+        open.map(|(id, _)| *id).collect()
+    }
+
+    /// The process of a member has ended.
+    pub fn close_sockets(&mut self, host: u64) {
+        self.sockets_where(|socket| socket.host == host).into_iter().for_each(|id| self.close(id));
+    }
+
+    /// All connections between two members break, and what is on its way is lost. Returns whether there was one.
+    pub fn reset(&mut self, one: u64, other: u64) -> bool {
+        let ids =
+            self.sockets_where(|it| [(one, other), (other, one)].contains(&(it.host, it.remote)));
+        for id in &ids {
+            self.net.sockets.get_mut(id).expect("it was listed").coming.clear();
+            self.transmit(id ^ 1, Packet::Closed);
+        }
+        !ids.is_empty()
+    }
+
+    // The part that the shell plays in production.
+
+    pub fn receive_packet(&mut self, id: u64, socket_id: SocketId, packet: Packet) {
+        let Some(socket) = self.net.sockets.get_mut(&socket_id).filter(|it| it.is_open) else {
+            return;
+        };
+        let member = self.members.get_mut(&id).expect("it has a turn");
+        let now_us = member.clock.ms(self.now_us) * 1_000;
+        let process = member.process.as_mut().expect("it has a turn");
+        let (transport, node) = (&mut process.transport, process.server.node_mut());
+        let Some(end) = socket.end else {
+            let end = transport.accept(now_us).expect("few connections");
+            socket.end = Some(end);
+            process.sockets.insert(end, socket_id);
+            return;
+        };
+        match (packet, socket.dial.take()) {
+            (Packet::Bytes(data), None) => transport.receive(node, end, data, None, now_us, 0),
+            (Packet::Accepted, Some(dial)) if transport.connected(dial.id, now_us) => {}
+            (Packet::Refused, Some(dial)) if self.odds.detects_ends => {
+                let leader = node.raft().leader();
+                transport.refused(node, &dial, now_us);
+                if node.raft().leader() != leader {
+                    *self.counts.entry("ends of leaders detected").or_default() += 1;
+                }
+                process.sockets.remove(&end);
+                return self.close(socket_id);
+            }
+            _ => transport.lost(node, end, "closed", now_us),
+        }
+        let is_older = socket.is_older;
+        self.carry_out_effects(id, is_older);
+    }
+
+    /// `is_older`: the messages have come by the protocol of the first release.
+    fn carry_out_effects(&mut self, id: u64, is_older: bool) {
+        while let Some(effect) = self.process(id).transport.next_effect() {
+            match effect {
+                Effect::Dial(dial) => self.dial(id, dial),
+                Effect::Close(end) | Effect::Finish(end) => {
+                    if let Some(socket) = self.process(id).sockets.remove(&end) {
+                        self.close(socket);
+                    }
+                }
+                Effect::Message(_, PeerMessage::Supports { .. }) if is_older => {}
+                Effect::Message(from, message) => self.deliver(id, from, message),
+                Effect::Piece(..) | Effect::State(..) => panic!("there are no etcd members"),
+                Effect::Measured(..) => {}
+            }
+        }
+    }
+
+    pub fn deliver(&mut self, id: u64, from: NodeId, message: PeerMessage) {
+        let term = match &message {
+            PeerMessage::Raft(message) => message.term.0,
+            _ => 0,
+        };
+        let kind = trace::kind(&message);
+        self.trace.note(self.now_us, id, What::Deliver { from: from.0, kind, term });
+        let now_ms = self.own_ms(id);
+        self.process(id).server.receive_peer(from, message, now_ms);
+        self.check_laws(id);
+    }
+
+    pub fn tick_transport(&mut self, id: u64) {
+        let now_us = self.own_ms(id) * 1_000;
+        let process = self.process(id);
+        if process.server.take_peers_changed() {
+            process.transport.set_members(process.server.node(), now_us);
+        }
+        if process.transport.tick(process.server.node_mut(), now_us) {
+            self.wake_member(id);
+        }
+        self.carry_out_effects(id, false);
+    }
+
+    /// Messages are lost here as in a full queue. Some are doubled, which nodes promise to bear.
+    pub fn send_messages(&mut self, id: u64) {
+        let (loss, repeat) =
+            if self.is_healed { (0, 0) } else { (self.odds.loss, self.odds.repeat) };
+        for (to, message) in self.process(id).server.take_messages() {
+            let member = self.members.get_mut(&id).expect("it has a turn");
+            let process = member.process.as_mut().expect("it has a turn");
+            let node = process.server.node();
+            let check = self.laws.sent(&message, &member.shadow, node.raft());
+            if self.network.permille(repeat) {
+                process.transport.send(node, to, message.clone());
+            }
+            if self.network.permille(loss) {
+                let kind = trace::kind(&message);
+                self.trace.note(self.now_us, to.0, What::Lost { from: id, kind });
+            } else {
+                process.transport.send(node, to, message);
+            }
+            self.demand(check);
+        }
+        for end in self.process(id).transport.with_output() {
+            let Some(&socket) = self.process(id).sockets.get(&end) else { continue };
+            loop {
+                let mut output = Vec::new();
+                self.process(id).transport.take_output(end, SEND_BYTES, &mut output);
+                if output.is_empty() {
+                    break;
+                }
+                for piece in self.pieces(output) {
+                    self.transmit(socket, Packet::Bytes(piece));
+                }
+            }
+        }
+        self.carry_out_effects(id, false);
+    }
+
+    /// Some writes arrive in two reads.
+    pub fn pieces(&mut self, bytes: Vec<u8>) -> impl Iterator<Item = Bytes> + use<> {
+        let mut first = Bytes::from(bytes);
+        let is_split = first.len() > 1 && self.network.permille(self.odds.splits);
+        let second = is_split.then(|| first.split_off(1 + self.network.index(first.len() - 1)));
+        std::iter::once(first).chain(second)
+    }
+}
