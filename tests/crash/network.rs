@@ -5,20 +5,21 @@
 //! it is left, however it ends, and no packet leaves the machine.
 
 use std::net::IpAddr;
+use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::cluster::Cluster;
 use crate::rng::Rng;
 use crate::server::{PATIENCE, forbidden};
 use crate::traffic::Traffic;
+use crate::upgrade::release_or_skip;
 use crate::{block_on, rounds};
 
 const MEMBERS: usize = 3;
 /// Set in the process that runs in the namespaces.
 const INSIDE: &str = "RINGD_TEST_INSIDE_NAMESPACES";
-const TEST: &str = "network::interfaces_go_down_and_no_history_is_wrong";
 
 fn succeeds(program: &str, line: &str) -> bool {
     let output = Command::new(program).args(line.split_whitespace()).output();
@@ -35,12 +36,12 @@ fn link(at: usize) -> String {
 }
 
 /// A namespace for each member, connected with this one, which passes on what they say to each other.
-fn connect() -> Vec<(String, IpAddr)> {
+fn connect(count: usize) -> Vec<(String, IpAddr)> {
     assert!(succeeds("mount", "-t tmpfs tmpfs /run"), "a place for the names of namespaces");
     ip("link set lo up");
     std::fs::write("/proc/sys/net/ipv4/ip_forward", "1").expect("packets are passed on");
     let mut members = Vec::new();
-    for at in 0..MEMBERS {
+    for at in 0..count {
         let (name, link) = (format!("m{at}"), link(at));
         ip(&format!("netns add {name}"));
         ip(&format!("link add {link} type veth peer name eth0 netns {name}"));
@@ -55,8 +56,7 @@ fn connect() -> Vec<(String, IpAddr)> {
     members
 }
 
-#[test]
-fn interfaces_go_down_and_no_history_is_wrong() {
+fn in_namespaces(test: &str, inside: impl FnOnce()) {
     if std::env::var_os(INSIDE).is_some() {
         return inside();
     }
@@ -67,11 +67,11 @@ fn interfaces_go_down_and_no_history_is_wrong() {
     let may = Command::new("unshare").args(words).output();
     if !may.is_ok_and(|output| output.status.success()) {
         let programs = ["unshare", "mount", "ip"];
-        return forbidden(TEST, &programs, "this user may not make network namespaces");
+        return forbidden(test, &programs, "this user may not make network namespaces");
     }
     let this = std::env::current_exe().expect("this program");
     let mut again = Command::new("unshare");
-    again.args(["--net", "--mount"]).arg(this).args(["--exact", TEST, "--nocapture"]);
+    again.args(["--net", "--mount"]).arg(this).args(["--exact", test, "--nocapture"]);
     let output = again.env(INSIDE, "1").output().expect("unshare runs");
     let said = String::from_utf8_lossy(&output.stdout);
     let complained = String::from_utf8_lossy(&output.stderr);
@@ -80,10 +80,15 @@ fn interfaces_go_down_and_no_history_is_wrong() {
     print!("{said}");
 }
 
-fn inside() {
+#[test]
+fn interfaces_go_down_and_no_history_is_wrong() {
+    in_namespaces("network::interfaces_go_down_and_no_history_is_wrong", go_down);
+}
+
+fn go_down() {
     let rounds = rounds("RINGD_CLUSTER_FAULTS", 4);
     let args = ["--heartbeat-interval=100", "--election-timeout=1000"];
-    let mut cluster = Cluster::stopped_in(&connect(), &args);
+    let mut cluster = Cluster::stopped_in(&connect(MEMBERS), &args);
     (0..MEMBERS).for_each(|at| cluster.launch(at));
     (0..MEMBERS).for_each(|at| cluster.wait_ready(at));
     block_on(async {
@@ -114,4 +119,52 @@ fn inside() {
             history.watched.len()
         );
     });
+}
+
+#[test]
+fn flapping_links_are_not_taken_for_the_end_of_a_leader() {
+    let test = "network::flapping_links_are_not_taken_for_the_end_of_a_leader";
+    let Some(release) = release_or_skip(test) else { return };
+    in_namespaces(test, || flap(&release));
+}
+
+/// A cluster of the first release suffers the same outages beside today's. Elections depend on random timeouts, so their
+/// numbers are only printed.
+fn flap(release: &Path) {
+    let duration = Duration::from_secs(rounds("RINGD_FLAP_SECONDS", 5) as u64);
+    let namespaces = connect(2 * MEMBERS);
+    let mut clusters =
+        [0, MEMBERS].map(|at| Cluster::stopped_in(&namespaces[at..at + MEMBERS], &[]));
+    for at in 0..MEMBERS {
+        clusters[1].members[at].own_binary = Some(release.to_owned());
+        clusters.iter_mut().for_each(|cluster| cluster.launch(at));
+    }
+    block_on(async {
+        let leaders = async || [clusters[0].leader().await, clusters[1].leader().await];
+        let (mut before, started, mut rng) = (leaders().await, Instant::now(), Rng::new(8));
+        let (mut outages, mut elections) = (0, [0, 0]);
+        while started.elapsed() < duration {
+            // Half of the outages hit the leader, and a third are longer than any election timeout.
+            let victims =
+                [0, 1].map(|of| link(of * MEMBERS + (before[of] + outages % 2) % MEMBERS));
+            let length_ms = if outages % 3 == 0 { 3_500 } else { 20 } + rng.below(400) as u64;
+            for (state, ms) in [("down", length_ms), ("up", 2_500)] {
+                victims.iter().for_each(|link| ip(&format!("link set {link} {state}")));
+                tokio::time::sleep(Duration::from_millis(ms)).await;
+            }
+            let after = leaders().await;
+            (0..2).for_each(|of| elections[of] += usize::from(before[of] != after[of]));
+            (before, outages) = (after, outages + 1);
+        }
+        for (of, name) in ["today", "the first release"].into_iter().enumerate() {
+            let term = clusters[of].status(before[of]).await.expect("it runs").raft_term;
+            println!(
+                "{name}: {} new leaders and term {term} after {outages} outages",
+                elections[of]
+            );
+        }
+    });
+    let log: Vec<String> = (0..MEMBERS).flat_map(|at| clusters[0].log(at)).collect();
+    assert!(log.iter().any(|line| line.contains("peer became inactive")), "no link has broken");
+    assert!(!log.iter().any(|line| line.contains("the leader has ended")), "{log:#?}");
 }

@@ -30,7 +30,7 @@ const ORDERS: [[usize; MEMBERS]; 6] =
 /// Set by `.ci/run` where the history is missing: these tests are skipped then, and do not fail.
 const WITHOUT_HISTORY: &str = "RINGD_TESTS_WITHOUT_HISTORY";
 
-fn release_or_skip(test: &str) -> Option<PathBuf> {
+pub fn release_or_skip(test: &str) -> Option<PathBuf> {
     let found = tool(&format!("ringd-{RELEASE}"));
     match std::env::var_os(WITHOUT_HISTORY) {
         _ if found.is_some() => {}
