@@ -110,6 +110,7 @@ const PARTS: &[Part] = &[
     part("store", "The store beside LMDB and redb", "cargo bench --bench store", "medians, "),
     part("log", "The log, compared with bare disk writes", "cargo bench --bench wal", "| "),
     part("space", "Disk space and memory", "cargo bench --bench footprint", "space: "),
+    part("sizes", "Disk space by the size of values", "cargo bench --bench server -- sizes", "| "),
     part("start", "Time to start", "cargo bench --bench server -- open-time", "open-time: "),
     part("idle", "An idle server", "cargo bench --bench server -- idle", "idle: "),
     part(
@@ -241,7 +242,7 @@ fn origin(command: &str) -> String {
         if changed.is_empty() { "" } else { " with changes" },
         std::thread::available_parallelism().map_or(1, usize::from),
         model.map_or("an unknown processor", |(_, model)| model),
-        kernel.trim(),
+        kernel.trim().split('.').take(2).collect::<Vec<&str>>().join("."),
     )
 }
 
@@ -265,11 +266,13 @@ fn throughput_row(label: &str, comparison: &Comparison<'_>) -> String {
 
 fn cost_row(label: &str, comparison: &Comparison<'_>) -> String {
     let mut out = format!("| {label} |");
-    for (metric, unit) in
-        [(Metric::P50, ""), (Metric::P99, ""), (Metric::Cpu, " us"), (Metric::Heap, " MiB")]
-    {
-        let of = |subject| show(metric, comparison.median(subject, metric));
-        let _ = write!(out, " {}{unit} / {}{unit} |", of(0), of(1));
+    for metric in [Metric::P50, Metric::P99, Metric::Cpu, Metric::Heap] {
+        let of = |subject| match (metric, comparison.median(subject, metric)) {
+            (Metric::Heap, bytes) => format!("{} MiB", show(metric, bytes)),
+            (_, us) if us < 1_000.0 => format!("{} us", digits(us)),
+            (_, us) => format!("{} ms", digits(us / 1e3)),
+        };
+        let _ = write!(out, " {} / {} |", of(0), of(1));
     }
     out.push('\n');
     out
@@ -283,7 +286,7 @@ fn measure(part: &Part) -> Result<String, String> {
     let lines = text.lines().skip_while(|line| !line.contains(start));
     // A test's name may stand before what it prints, and its result behind that.
     let lines = lines.map(|line| line.split_once(" ... ").map_or(line, |(_, printed)| printed));
-    let lines = lines.take_while(|line| *line != "ok");
+    let lines = lines.take_while(|line| *line != "ok" && !line.starts_with("The report is "));
     // Only the sections themselves have headings.
     let lines: Vec<_> = lines
         .map(|line| match line.strip_prefix("### ") {
@@ -302,7 +305,15 @@ fn measure(part: &Part) -> Result<String, String> {
 
 fn output(program: &str, args: &[&str]) -> Result<String, String> {
     let failed = |why: String| format!("{program} {}: {why}", args.join(" "));
-    let output = Command::new(program)
+    let mut command = Command::new(program);
+    // Cargo has set these for this program. Build scripts depend on them, so another cargo would build everything again.
+    for (name, _) in std::env::vars_os() {
+        let is_ours = |start: &&str| name.to_string_lossy().starts_with(start);
+        if ["CARGO_PKG_", "CARGO_MANIFEST_", "OUT_DIR"].iter().any(is_ours) {
+            command.env_remove(name);
+        }
+    }
+    let output = command
         .args(args)
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .output()
