@@ -27,6 +27,9 @@ pub const LEVEL: u16 = LEVELS[LEVELS.len() - 1].0;
 /// The level from which on checkpoints of leases have an effect.
 pub const LEASE_CHECKPOINTS: u16 = 2;
 
+/// From this level on no member can return to the first release, so values may be stored in pieces.
+pub const PIECES: u16 = 2;
+
 /// Major and minor number of an etcd version.
 pub fn minor_of(version: &str) -> Option<(u16, u16)> {
     let mut numbers = version.split('.');

@@ -2,14 +2,15 @@
 //! Needs root. `RINGD_COLD_KEYS` and `RINGD_COLD_MEMORY_MIB` change the sizes.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Read};
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use ringd::bench::Report;
 
+use crate::drain;
 use crate::server::{Kind, Server};
 
 const KEYS: u64 = 1_650_000;
@@ -49,6 +50,8 @@ pub fn measure() {
     let endpoint = server.endpoint();
     bench(&endpoint, &format!("put --prefill={keys} --total=1"));
     server.stop();
+    let store = server.data_dir().join("member/ringd/store");
+    let disk_mb_s = read_rate(&store).expect("a readable store");
     let bytes = evict(&server.data_dir()).expect("readable files");
     let begun = Instant::now();
     let join =
@@ -74,7 +77,39 @@ pub fn measure() {
             "range --keys=100 -c 1 --rate=1000 -w 5s -d 9s",
         );
     });
+    let backup_mb_s = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            row(
+                "reads of 100 keys in memory, during a backup",
+                "range --keys=100 -c 1 --rate=1000 -d 10s",
+            )
+        });
+        backup_rate(&server)
+    });
     row("random writes, 10 x 20", &format!("put --keys={keys} --seed=3 -d 10s"));
+    println!(
+        "\nA backup arrives at {backup_mb_s:.0} MB/s. The disk reads the same file at {disk_mb_s:.0} MB/s."
+    );
+}
+
+/// In MB/s, from the request to the last byte. The client stores nothing, so that it does not use the disk itself.
+fn backup_rate(server: &Server) -> f64 {
+    let begun = Instant::now();
+    let bytes = drain(server.client, "/etcdserverpb.Maintenance/Snapshot", &[]);
+    bytes as f64 / 1e6 / begun.elapsed().as_secs_f64()
+}
+
+/// How fast the disk reads a file in order, in MB/s.
+fn read_rate(path: &Path) -> io::Result<f64> {
+    evict(path)?;
+    let (mut file, mut buffer, mut bytes) = (File::open(path)?, vec![0; 1 << 20], 0);
+    let begun = Instant::now();
+    while begun.elapsed() < Duration::from_secs(5)
+        && let len @ 1.. = file.read(&mut buffer)?
+    {
+        bytes += len;
+    }
+    Ok(bytes as f64 / 1e6 / begun.elapsed().as_secs_f64())
 }
 
 fn bench(endpoint: &str, words: &str) -> Report {

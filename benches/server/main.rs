@@ -1,5 +1,5 @@
 //! Figures of a whole server, for the documents: `cargo bench --bench server -- open-time`, `-- idle`, `-- steady`,
-//! `-- stalls`, `-- cold`.
+//! `-- sizes`, `-- stalls`, `-- cold`.
 //!
 //! They depend on the machine, so nothing here is asserted. `RINGD_BIN` names another binary to measure, a real etcd
 //! for example.
@@ -21,15 +21,17 @@ mod heap;
 mod idle;
 mod noise;
 mod open_time;
+mod sizes;
 mod stalls;
 mod steady;
 
 use ringd::proto::etcdserverpb as pb;
 
-const MEASUREMENTS: [(&str, fn()); 5] = [
+const MEASUREMENTS: [(&str, fn()); 6] = [
     ("open-time", open_time::measure),
     ("idle", idle::measure),
     ("steady", steady::measure),
+    ("sizes", sizes::measure),
     ("stalls", stalls::measure),
     ("cold", cold::measure),
 ];
@@ -74,4 +76,31 @@ async fn put_all(client: &client::Client, puts: impl Iterator<Item = pb::PutRequ
     while let Some(txn) = running.join_next().await {
         txn.expect("a transaction");
     }
+}
+
+/// Makes a call and throws its answer away, so that the client needs little memory and time. Returns the bytes received.
+fn drain(address: std::net::SocketAddr, path: &str, message: &[u8]) -> u64 {
+    use ringd::client::{Connection, Event, Method, Outcome, Want};
+    use std::io::{Read, Write};
+
+    let mut method = Method::ALL.iter().find(|method| method.path() == path);
+    let mut socket = std::net::TcpStream::connect(address).expect("the server listens");
+    socket.set_nodelay(true).expect("a TCP socket");
+    let (mut h2, mut buffer, mut end) = (Connection::new("bench"), vec![0; 256 << 10], None);
+    while end.is_none() {
+        if let Some(method) = method.take_if(|_| h2.is_ready()) {
+            h2.open(*method, message, Want::Nothing, 0);
+        }
+        socket.write_all(h2.output()).expect("the server reads");
+        h2.sent(h2.output().len());
+        let len = socket.read(&mut buffer).ok().filter(|len| *len > 0).expect("the server answers");
+        let received = h2.receive(&buffer[..len], &mut |event| {
+            if let Event::End { outcome, .. } = event {
+                end = Some(outcome);
+            }
+        });
+        received.expect("the server speaks HTTP/2");
+    }
+    assert_eq!(end, Some(Outcome::Ok), "{path}");
+    h2.bytes_received()
 }

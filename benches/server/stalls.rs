@@ -13,7 +13,7 @@ use ringd::proto::etcdserverpb as pb;
 
 use crate::client::Client;
 use crate::server::{Kind, Server};
-use crate::{block_on, put_all};
+use crate::{block_on, drain, put_all};
 
 const KEYS: u64 = 1_000_000;
 const RUNS: u64 = 3;
@@ -114,11 +114,7 @@ fn beside(server: &Server, path: &str, message: Vec<u8>) -> (Duration, Duration)
     });
     std::thread::sleep(MARGIN);
     let begun = Instant::now();
-    block_on(async {
-        let frame = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
-        let reply = Client::connect(server.client).await.call_raw(path, frame.into()).await;
-        assert_eq!(reply.code(), 0, "{}", reply.text());
-    });
+    drain(server.client, path, &message);
     let took = begun.elapsed();
     std::thread::sleep(MARGIN);
     is_over.store(true, Ordering::Relaxed);

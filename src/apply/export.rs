@@ -2,13 +2,13 @@
 //! 3.7.1), for a snapshot that etcd's tools read.
 //!
 //! The state is pinned: the member goes on meanwhile. It is walked in slices, and as often as the
-//! caller likes; each walk gives the same.
+//! caller likes; each walk gives the same entries. The first one is for their layout: it may show zeros instead of values.
 
 use super::state::{LEASE, META};
 use super::{Applier, state};
 use crate::auth;
 use crate::membership::Member;
-use crate::mvcc::{MvccError, Revision, Revisions, export};
+use crate::mvcc::{MvccError, Reader, Revision, Revisions, Trial, export};
 use crate::proto::etcdserverpb::AlarmMember;
 use crate::store::{Snapshot, Store, View};
 use prost::Message;
@@ -47,6 +47,7 @@ pub struct Export {
     applied: (u64, u64),
     versions: Versions,
     at: Place,
+    is_first_walk: bool,
 }
 
 /// What the backend says of versions.
@@ -73,6 +74,7 @@ impl Export {
             applied: (applier.applied_index, applier.applied_term),
             versions,
             at: Place::Before(0),
+            is_first_walk: true,
         }
     }
 
@@ -88,6 +90,15 @@ impl Export {
     /// The next walk begins at the start.
     pub fn rewind(&mut self) {
         self.at = Place::Before(0);
+        self.is_first_walk = false;
+    }
+
+    /// Tries what the next step will read.
+    pub fn try_step(&self, store: &Store, budget: usize) {
+        if let Place::Changes(_, from) = self.at {
+            let reader = Reader::new(store.view_at(&self.pinned), self.revisions);
+            Trial::of_slice(reader, u64::MAX, budget).history(from, !self.is_first_walk);
+        }
     }
 
     /// Goes on for about `budget` bytes. False at the end.
@@ -120,10 +131,12 @@ impl Export {
                     }
                 }
             }
-            Place::Changes(index, from) => match export::walk(view, *from, budget, &mut entry)? {
-                Some(next) => Place::Changes(*index, next),
-                None => Place::Before(index + 1),
-            },
+            Place::Changes(index, from) => {
+                match export::walk(view, *from, budget, self.is_first_walk, &mut entry)? {
+                    Some(next) => Place::Changes(*index, next),
+                    None => Place::Before(index + 1),
+                }
+            }
             Place::Leases(index, from) => {
                 let mut cursor = view.cursor(LEASE);
                 let mut more = cursor.seek(from)?;

@@ -165,7 +165,7 @@ impl Applier {
         options: Options,
         now_ms: u64,
     ) -> Result<Applier, MvccError> {
-        let mvcc = Mvcc::open(&store)?;
+        let mut mvcc = Mvcc::open(&store)?;
         let mut lessor = Lessor::new(now_ms);
         state::leases(&store, &mut |lease| {
             lessor.grant(LeaseId(lease.id), lease.ttl, now_ms);
@@ -193,6 +193,7 @@ impl Applier {
             store.commit(index);
         }
         let (level, release) = state::level(&store)?;
+        mvcc.may_cut = level >= version::PIECES;
         let proposals = state::proposals(&store)?;
         let (applied_index, applied_term) = state::applied(&store)?;
         Ok(Applier {
@@ -429,6 +430,7 @@ impl Applier {
             }
             state::set_level(&mut self.store, level, &request.release).map_err(MvccError::from)?;
             self.level = level;
+            self.mvcc.may_cut = level >= version::PIECES;
             self.release.clone_from(&request.release);
         }
         Ok(self.reply(Vec::new()))

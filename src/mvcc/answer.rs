@@ -15,9 +15,10 @@ use super::error::MvccError;
 use super::keys::Interval;
 use super::large::{LargeRange, Measured};
 use super::leased::LeasedKeys;
+use super::pieces::Stored;
 use super::range::{Bounds, COUNT, KEYS_AT_ONCE_MAX, MORE, UNBOUNDED};
 use super::reader::{Moment, Reader};
-use super::record::put_stored;
+use super::trial::Trial;
 use super::wire::{end_delimited, put_int, put_varint, tag_bytes, varint_len};
 use crate::proto::etcdserverpb::{RangeRequest, TxnRequest};
 
@@ -147,13 +148,13 @@ impl Answer {
         moment: Moment,
         field: u8,
         key: &Bytes,
-        stored: &[u8],
+        stored: Stored<'_>,
     ) -> Result<(), MvccError> {
-        if stored.len() > self.room.bytes {
+        if stored.encoded_len() > self.room.bytes {
             return self.keys(reader, Some(moment), field, (key, &Bytes::new()));
         }
         let before = self.bytes.len();
-        put_stored(&mut self.bytes, field, stored);
+        stored.put(&mut self.bytes, field)?;
         self.spend(before, 1);
         Ok(())
     }
@@ -232,6 +233,15 @@ impl LargeAnswer {
         match self.gaps.get(self.gap).map(|gap| &gap.what) {
             Some(Missing::Keys(keys)) => keys.range.sorts_by_value(),
             _ => self.undecided.is_some(),
+        }
+    }
+
+    /// Tries what the next slice will read, if it has so many keys or bytes.
+    pub fn try_slice(&self, reader: &Reader<'_>, keys_max: u64, bytes_max: usize) {
+        let mut gaps = self.gaps.iter().skip(self.gap).map(|gap| &gap.what);
+        if let Some(Missing::Keys(keys)) = gaps.find(|what| !matches!(what, Missing::Length { .. }))
+        {
+            keys.range.try_slice(&mut Trial::of_slice(keys.reader(reader), keys_max, bytes_max));
         }
     }
 

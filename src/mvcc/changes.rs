@@ -2,11 +2,12 @@
 
 use super::error::MvccError;
 use super::keys::REV;
+use super::pieces::Stored;
 use super::reader::Reader;
-use super::record::{Record, deleted_len, put_deleted, put_stored};
+use super::record::{Record, deleted_len, put_deleted};
 use super::revision::Revision;
 use super::wire::{put_delimited, put_int, varint_len};
-use crate::store::Cursor;
+use crate::store::{Cursor, View};
 
 /// Field numbers of `mvccpb.Event`, and its type of a deletion.
 const EVENT_TYPE: u8 = 1;
@@ -15,7 +16,7 @@ const EVENT_PREV_KV: u8 = 3;
 const EVENT_DELETE: i64 = 1;
 
 /// One change of the history, as the store has it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 pub struct Change<'a> {
     pub revision: Revision,
     pub delete: bool,
@@ -23,42 +24,50 @@ pub struct Change<'a> {
     pub create: bool,
     pub key: &'a [u8],
     /// The encoded `mvccpb.KeyValue`; of a deletion, only the key is in it.
-    pub kv: &'a [u8],
+    pub kv: Stored<'a>,
     /// The key's change before, be it a deletion. It may be compacted.
     pub prev: Option<Revision>,
 }
 
 impl<'a> Change<'a> {
-    pub(super) fn of(revision: Revision, record: Record<'a>) -> Result<Change<'a>, MvccError> {
+    pub(super) fn of(
+        view: View<'a>,
+        revision: Revision,
+        record: Record<'a>,
+    ) -> Result<Change<'a>, MvccError> {
         let key = record.key().ok_or_else(malformed)?;
-        let Record { tombstone: delete, create, prev, kv } = record;
+        let Record { tombstone: delete, create, prev, .. } = record;
+        let kv = Stored::new(view, revision, &record).in_order();
         Ok(Change { revision, delete, create, key, kv, prev })
     }
 
     /// Length of what [`Change::put_event`] appends.
-    pub fn event_len(&self, prev_kv: Option<&[u8]>) -> usize {
+    pub fn event_len(&self, prev_kv: Option<Stored<'_>>) -> usize {
         let field = |len: usize| 1 + varint_len(len as u64) + len;
         let (kind, kv) = match self.delete {
-            true => (2, deleted_len(self.kv, self.revision.main)),
-            false => (0, self.kv.len()),
+            true => (2, deleted_len(self.kv.head, self.revision.main)),
+            false => (0, self.kv.encoded_len()),
         };
-        field(kind + field(kv) + prev_kv.map_or(0, |kv| field(kv.len())))
+        field(kind + field(kv) + prev_kv.map_or(0, |kv| field(kv.encoded_len())))
     }
 
     /// Appends the `mvccpb.Event` of this change, as message field `field`. `prev_kv` is an
     /// encoded `mvccpb.KeyValue`.
-    pub fn put_event(&self, out: &mut Vec<u8>, field: u8, prev_kv: Option<&[u8]>) {
+    pub fn put_event(
+        &self,
+        out: &mut Vec<u8>,
+        field: u8,
+        prev_kv: Option<Stored<'_>>,
+    ) -> Result<(), MvccError> {
         put_delimited(out, field, |out| {
             put_int(out, EVENT_TYPE, if self.delete { EVENT_DELETE } else { 0 });
             if self.delete {
-                put_deleted(out, EVENT_KV, self.kv, self.revision.main);
+                put_deleted(out, EVENT_KV, self.kv.head, self.revision.main);
             } else {
-                put_stored(out, EVENT_KV, self.kv);
+                self.kv.put(out, EVENT_KV)?;
             }
-            if let Some(prev_kv) = prev_kv {
-                put_stored(out, EVENT_PREV_KV, prev_kv);
-            }
-        });
+            prev_kv.map_or(Ok(()), |prev_kv| prev_kv.put(out, EVENT_PREV_KV))
+        })
     }
 }
 
@@ -66,18 +75,14 @@ impl<'a> Reader<'a> {
     /// The changes from `from` on, up to the newest there is. Below the bound of compaction only
     /// what is left is given.
     pub fn changes(&self, from: Revision) -> Changes<'a> {
-        Changes { cursor: self.view.cursor(REV), from: Some(from) }
-    }
-
-    /// The encoded `mvccpb.KeyValue` that the change `revision` put; `None` if it was a deletion,
-    /// or is not there any more.
-    pub fn kv_at(&self, revision: Revision) -> Result<Option<&'a [u8]>, MvccError> {
-        Ok(self.record(revision)?.filter(|record| !record.tombstone).map(|record| record.kv))
+        let mut cursor = self.view.cursor(REV);
+        cursor.read_ahead();
+        Changes { view: self.view, cursor, from: Some(from) }
     }
 
     /// What an event of `change` shows as the key's value before: that of the revision before, if
     /// the key existed then and the revision can be read. A creation shows nothing.
-    pub fn prev_kv(&self, change: &Change<'_>) -> Result<Option<&'a [u8]>, MvccError> {
+    pub fn prev_kv(&self, change: &Change<'_>) -> Result<Option<Stored<'a>>, MvccError> {
         if change.create || change.revision.main - 1 < self.revisions.compact {
             return Ok(None);
         }
@@ -85,7 +90,7 @@ impl<'a> Reader<'a> {
         while let Some(revision) = prev {
             let Some(record) = self.record(revision)? else { return Ok(None) };
             if revision.main < change.revision.main {
-                return Ok((!record.tombstone).then_some(record.kv));
+                return Ok((!record.tombstone).then(|| Stored::new(self.view, revision, &record)));
             }
             // Another change of the key in the same transaction.
             prev = record.prev;
@@ -96,6 +101,7 @@ impl<'a> Reader<'a> {
 
 /// A walk over the changes. It can be resumed at the revision behind the last one.
 pub struct Changes<'a> {
+    view: View<'a>,
     cursor: Cursor<'a>,
     /// Where to begin, before the first step.
     from: Option<Revision>,
@@ -113,7 +119,7 @@ impl<'a> Changes<'a> {
         }
         let revision = Revision::from_bytes(self.cursor.key()).ok_or_else(malformed)?;
         let record = Record::decode(self.cursor.value()?).ok_or_else(malformed)?;
-        Change::of(revision, record).map(Some)
+        Change::of(self.view, revision, record).map(Some)
     }
 }
 

@@ -25,7 +25,7 @@ use super::error::MvccError;
 use super::keys::{KEY, KeyBuf, META, REV, meta};
 use super::record::Record;
 use super::revision::Revision;
-use super::{Mvcc, Revisions};
+use super::{Mvcc, Revisions, Trial, pieces};
 use crate::mutants::{self, Mutant};
 use crate::store::Store;
 
@@ -57,6 +57,11 @@ impl Mvcc {
         store.put(META, meta::COMPACT_SCHEDULED, &revision.to_be_bytes(), false)?;
         store.put(META, meta::COMPACT_CURSOR, &self.compact_cursor.to_bytes(), false)?;
         Ok(())
+    }
+
+    /// Tries what `compact_step` will read.
+    pub fn try_compaction(&self, store: &Store, budget: usize) {
+        Trial::new(self.reader(store.view())).compaction(self.compact_cursor, budget as u64);
     }
 
     /// Removes what the bound has made superfluous, looking at up to `budget` changes.
@@ -146,7 +151,7 @@ impl Garbage {
                 key = KeyBuf::of(&self.keys[start..end]);
                 (start, last_end) = (end, end);
             }
-            if store.delete(REV, &revision.to_bytes())? {
+            if pieces::remove(store, revision)? {
                 store.delete(KEY, key.version(revision))?;
             }
         }

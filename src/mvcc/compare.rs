@@ -13,7 +13,7 @@ use super::error::MvccError;
 use super::keys::{End, Interval, KeyBuf};
 use super::large::key_behind;
 use super::reader::{Entry, Reader};
-use super::record::{KeyMeta, value_of};
+use super::record::KeyMeta;
 use super::revision::Revision;
 use crate::proto::etcdserverpb::Compare;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -99,9 +99,7 @@ impl Reader<'_> {
                 Some(TargetUnion::Value(value)) => value,
                 _ => b"",
             };
-            value_of(self.stored(entry.revision)?)
-                .ok_or_else(|| MvccError::damaged("a stored message is malformed"))?
-                .cmp(wanted)
+            self.stored(entry.revision)?.value()?.as_ref().cmp(wanted)
         } else {
             integer_ordering(compare, entry.revision, &entry.meta)
         };

@@ -2,16 +2,20 @@
 
 use super::error::MvccError;
 use super::keys::REV;
+use super::pieces::{CUT_BYTES_MAX, Stored};
 use super::record::Record;
 use super::revision::Revision;
 use crate::store::View;
 
+static ZEROS: [u8; CUT_BYTES_MAX] = [0; CUT_BYTES_MAX];
+
 /// Hands the changes of `view` from `from` on to `visit`, as the key and the value of etcd's bucket,
-/// until `budget` bytes were seen. Gives where to go on; none at the end.
+/// until `budget` bytes were seen. Gives where to go on; none at the end. With `lengths_only`, values may be zeros.
 pub fn walk(
     view: View<'_>,
     from: Revision,
     budget: usize,
+    lengths_only: bool,
     visit: &mut dyn FnMut(&[u8], &[u8]),
 ) -> Result<Option<Revision>, MvccError> {
     let malformed = || MvccError::damaged("a record of a change is malformed");
@@ -27,8 +31,14 @@ pub fn walk(
         let record = Record::decode(cursor.value()?).ok_or_else(malformed)?;
         let mut buffer = [0; 18];
         let key = revision.write_bucket_key(record.tombstone, &mut buffer);
-        visit(key, record.kv);
-        seen += key.len() + record.kv.len();
+        let stored = Stored::new(view, revision, &record).in_order();
+        if lengths_only && let Some(zeros) = ZEROS.get(..stored.encoded_len()) {
+            visit(key, zeros);
+            seen += key.len() + record.head.len();
+        } else {
+            visit(key, &stored.whole()?);
+            seen += key.len() + stored.encoded_len();
+        }
         found = cursor.next()?;
     }
     Ok(None)

@@ -15,6 +15,7 @@
 
 use super::error::MvccError;
 use super::keys::{Interval, KeyBuf, REV};
+use super::pieces::Stored;
 use super::reader::Reader;
 use super::record::Record;
 use super::revision::Revision;
@@ -57,6 +58,11 @@ impl HashKv {
         })
     }
 
+    /// The change that the next step begins with.
+    pub fn position(&self) -> Revision {
+        self.next
+    }
+
     /// Takes in up to `budget` changes. Gives the value when it is done.
     ///
     /// The state may have moved on since the last step. If it was compacted meanwhile, the work
@@ -84,7 +90,7 @@ impl HashKv {
             }
             let record = Record::decode(cursor.value()?).ok_or_else(malformed)?;
             if self.takes(reader, revision, &record)? {
-                add_change(&mut self.crc, revision, &record);
+                add_change(&mut self.crc, reader, revision, &record)?;
             }
             self.next = revision.next();
             found = cursor.next()?;
@@ -132,6 +138,11 @@ impl HashBucket {
         HashBucket { crc: crc32c::crc32c_append(crc, BUCKET), next: Revision::default() }
     }
 
+    /// The change that the next step begins with.
+    pub fn position(&self) -> Revision {
+        self.next
+    }
+
     /// Takes in up to `budget` changes. Gives the CRC when it is done.
     pub fn step(&mut self, reader: &Reader<'_>, budget: usize) -> Result<Option<u32>, MvccError> {
         let mut cursor = reader.view.cursor(REV);
@@ -144,7 +155,7 @@ impl HashBucket {
             let malformed = || MvccError::damaged("a record of a change is malformed");
             let revision = Revision::from_bytes(cursor.key()).ok_or_else(malformed)?;
             let record = Record::decode(cursor.value()?).ok_or_else(malformed)?;
-            add_change(&mut self.crc, revision, &record);
+            add_change(&mut self.crc, reader, revision, &record)?;
             self.next = revision.next();
             found = cursor.next()?;
         }
@@ -152,8 +163,15 @@ impl HashBucket {
     }
 }
 
-fn add_change(crc: &mut u32, revision: Revision, record: &Record<'_>) {
+fn add_change(
+    crc: &mut u32,
+    reader: &Reader<'_>,
+    revision: Revision,
+    record: &Record<'_>,
+) -> Result<(), MvccError> {
     let mut buffer = [0; 18];
     let key = revision.write_bucket_key(record.tombstone, &mut buffer);
-    *crc = crc32c::crc32c_append(crc32c::crc32c_append(*crc, key), record.kv);
+    let mut add = |bytes: &[u8]| *crc = crc32c::crc32c_append(*crc, bytes);
+    add(key);
+    Stored::new(reader.view, revision, record).in_order().visit(add)
 }

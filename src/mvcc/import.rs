@@ -4,7 +4,8 @@
 //! as they would be here; so the predecessor of a change is the newest change of its key that is still there.
 
 use super::error::MvccError;
-use super::keys::{KEY, KeyBuf, LEASE_KEYS, META, REV, lease_key, meta};
+use super::keys::{KEY, KeyBuf, LEASE_KEYS, META, lease_key, meta};
+use super::pieces;
 use super::reader::{Reader, Revisions, Version};
 use super::record::{KeyMeta, KeyValue, NewRecord};
 use super::revision::Revision;
@@ -108,8 +109,7 @@ fn write(store: &mut Store, revision: Revision, kv: KeyValue<'_>) -> Result<(), 
         }
     }
     let record = NewRecord { prev: newest.map(|version| version.revision), kv };
-    let bytes = record.encoded_len();
-    store.put_with(REV, &revision.to_bytes(), bytes, false, |place| record.encode(place))?;
+    pieces::write(store, revision, record, true)?;
     let old_lease = live.map_or(0, |live| live.meta.lease);
     if old_lease != meta.lease {
         if old_lease != 0 {

@@ -5,6 +5,7 @@
 //! REV    main (8), sub (4)                                    -> the change
 //! META   a name                                               -> see there
 //! LEASE_KEYS  lease id (8), user key                          -> empty
+//! PIECES main (8), sub (4), number (1)                        -> a piece of a change; the first one has weight
 //! ```
 //!
 //! Integers are big-endian. In an escaped user key a zero byte is followed by `0xff`, and the
@@ -23,6 +24,7 @@ pub const KEY: Tree = Tree(0);
 pub const REV: Tree = Tree(1);
 pub const META: Tree = Tree(2);
 pub const LEASE_KEYS: Tree = Tree(4);
+pub const PIECES: Tree = Tree(5);
 
 /// Names in META that belong to this layer; all begin with `mvcc/`. Values are big-endian.
 pub mod meta {

@@ -17,9 +17,10 @@ use super::error::MvccError;
 use super::keys::{End, Interval, KeyBuf, unescape};
 use super::range::{Filter, KEYS_AT_ONCE_MAX, KVS, Query, RangeOutcome, Sort, Values};
 use super::reader::{Entry, Messages, Reader};
-use super::record::{KeyMeta, put_key_only, put_stored};
+use super::record::{KeyMeta, put_key_only};
 use super::revision::Revision;
 use super::rows::Rows;
+use super::trial::Trial;
 use crate::proto::etcdserverpb::RangeRequest;
 
 /// A range between two slices of its work.
@@ -118,6 +119,23 @@ impl LargeRange {
     /// Whether it looks at values before it writes them, which takes several times as long.
     pub(super) fn sorts_by_value(&self) -> bool {
         Sort::of(&self.request).is_some_and(Sort::by_value) && !self.request.count_only
+    }
+
+    /// Tries what the next slice will read.
+    pub(super) fn try_slice(&self, trial: &mut Trial<'_>) {
+        let values = match (self.stage, &self.rows) {
+            (Stage::Sorting, Some(rows)) if self.sorts_by_value() => {
+                return trial.versions(rows.upcoming());
+            }
+            (Stage::Sorting, _) => return,
+            (Stage::Writing, Some(rows)) => {
+                return trial.versions((self.written as usize..).map_while(|at| rows.get(at)));
+            }
+            (Stage::Writing, None) => !self.request.keys_only,
+            (Stage::Measuring, _) => self.sorts_by_value(),
+            (Stage::Counting, _) => false,
+        };
+        let _ = trial.read(rest_of(&self.request, &self.next), self.revision, 0, values);
     }
 
     /// One slice of the first walk, which looks at about `keys_max` keys; the result once it is at its end.
@@ -290,7 +308,7 @@ impl LargeRange {
             self.written += 1;
             let before = out.len();
             match values {
-                Values::Whole => put_stored(out, self.field, messages.stored(row.revision())?),
+                Values::Whole => messages.stored(row.revision())?.put(out, self.field)?,
                 Values::None { leases } => {
                     write_key_only(reader, &messages, row.revision(), self.field, leases, out)?;
                 }
@@ -314,9 +332,7 @@ fn write_key_only(
     leases: bool,
     out: &mut Vec<u8>,
 ) -> Result<(), MvccError> {
-    let key = super::record::key_of(messages.stored(revision)?)
-        .ok_or_else(|| MvccError::damaged("a stored message has no key"))?;
-    let mut key = KeyBuf::of(key);
+    let mut key = KeyBuf::of(messages.stored(revision)?.key()?);
     let meta: KeyMeta = match reader.visible(&mut key, revision.main)? {
         Some(version) if version.revision == revision => version.meta,
         _ => return Err(MvccError::damaged("a record has no entry of its key")),

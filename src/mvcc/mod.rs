@@ -35,6 +35,7 @@ mod keys;
 mod large;
 mod leased;
 mod pages;
+pub mod pieces;
 mod range;
 mod reader;
 mod record;
@@ -83,6 +84,8 @@ pub struct Mvcc {
     pub offered: i64,
     pages: pages::PageCounts,
     pub counts: Counts,
+    /// Whether new records may be cut into pieces, which the first release cannot read.
+    pub may_cut: bool,
     /// Bytes of a write's answer that are made when the write is applied. The rest is made later.
     at_once_bytes: usize,
 }
@@ -119,6 +122,7 @@ impl Mvcc {
             offered: i64::MAX,
             pages: pages::PageCounts::default(),
             counts: Counts::default(),
+            may_cut: true,
             at_once_bytes: answer::BYTES_AT_ONCE_MAX,
         })
     }

@@ -12,12 +12,14 @@
 //! Keys that compare equal keep the order of keys. etcd's sort leaves their order open, and agrees
 //! up to twelve of them.
 
+use std::borrow::Cow;
 use std::cmp::Reverse;
 
 use super::error::MvccError;
 use super::keys::{End, Interval, KeyBuf};
+use super::pieces::Stored;
 use super::reader::{Entry, Messages, Reader};
-use super::record::{KeyValue, field_len, key_of, put_key_only, put_message, put_stored, value_of};
+use super::record::{KeyValue, field_len, key_of, put_key_only, put_message};
 use super::wire::take_bytes;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -190,7 +192,7 @@ impl<'a> Reader<'a> {
         let mut looked_at = 0;
         while scan.next()? {
             looked_at += 1;
-            put_stored(out, field, messages.stored(scan.entry()?.revision)?);
+            messages.stored(scan.entry()?.revision)?.put(out, field)?;
             if looked_at > bounds.keys || out.len() - start > bounds.bytes {
                 out.truncate(start);
                 return Ok(false);
@@ -261,7 +263,7 @@ impl<'a> Reader<'a> {
             fetched += 1;
             let entry = scan.entry()?;
             if query.filter.admits(&entry) {
-                rows.push(Row::new(&messages, &entry)?);
+                rows.push(Row::new(&messages, &entry, sort)?);
                 compared_bytes += if sort.by_value() { entry.meta.value_len } else { 0 };
             }
             if fetched > query.bounds.keys || compared_bytes > query.bounds.compared_bytes() {
@@ -279,7 +281,7 @@ impl<'a> Reader<'a> {
         let (start, mut last) = (out.len(), out.len());
         for row in &rows {
             last = out.len();
-            row.write(query.values, out);
+            row.write(query.values, out)?;
             if out.len() - start > query.bounds.bytes {
                 return Ok(Found::cut());
             }
@@ -355,7 +357,7 @@ impl<'r> Query<'r> {
         out: &mut Vec<u8>,
     ) -> Result<(), MvccError> {
         match self.values {
-            Values::Whole => put_stored(out, self.field, messages.stored(entry.revision)?),
+            Values::Whole => messages.stored(entry.revision)?.put(out, self.field)?,
             Values::None { leases } => {
                 let lease = if leases { entry.meta.lease } else { 0 };
                 put_key_only(
@@ -474,40 +476,44 @@ impl Sort {
             (SortTarget::Create, true) => rows.sort_by_key(|row| Reverse(row.message.create)),
             (SortTarget::Mod, false) => rows.sort_by_key(|row| row.message.modified),
             (SortTarget::Mod, true) => rows.sort_by_key(|row| Reverse(row.message.modified)),
-            (SortTarget::Value, false) => rows.sort_by_key(|row| row.message.value),
-            (SortTarget::Value, true) => rows.sort_by_key(|row| Reverse(row.message.value)),
+            (SortTarget::Value, false) => rows.sort_by(|a, b| a.value.cmp(&b.value)),
+            (SortTarget::Value, true) => rows.sort_by(|a, b| b.value.cmp(&a.value)),
         }
     }
 }
 
 /// A key that waits to be sorted.
 struct Row<'a> {
+    /// Without the value.
     message: KeyValue<'a>,
-    stored: &'a [u8],
+    /// Empty unless the sort is by value.
+    value: Cow<'a, [u8]>,
+    stored: Stored<'a>,
 }
 
 impl<'a> Row<'a> {
-    fn new(messages: &Messages<'a>, entry: &Entry<'_>) -> Result<Row<'a>, MvccError> {
-        let kv = messages.stored(entry.revision)?;
-        let malformed = || MvccError::damaged("a stored message is malformed");
+    fn new(messages: &Messages<'a>, entry: &Entry<'_>, sort: Sort) -> Result<Row<'a>, MvccError> {
+        let stored = messages.stored(entry.revision)?;
         let message = KeyValue {
-            key: key_of(kv).ok_or_else(malformed)?,
+            key: stored.key()?,
             create: entry.meta.create,
             modified: entry.revision.main,
             version: entry.meta.version,
-            value: value_of(kv).ok_or_else(malformed)?,
+            value: b"",
             lease: entry.meta.lease,
         };
-        Ok(Row { message, stored: kv })
+        let value = if sort.by_value() { stored.value()? } else { Cow::default() };
+        Ok(Row { message, value, stored })
     }
 
-    fn write(&self, values: Values, out: &mut Vec<u8>) {
+    fn write(&self, values: Values, out: &mut Vec<u8>) -> Result<(), MvccError> {
         match values {
-            Values::Whole => put_stored(out, KVS, self.stored),
+            Values::Whole => self.stored.put(out, KVS)?,
             Values::None { leases } => {
                 let lease = if leases { self.message.lease } else { 0 };
-                put_message(out, KVS, &KeyValue { value: b"", lease, ..self.message });
+                put_message(out, KVS, &KeyValue { lease, ..self.message });
             }
         }
+        Ok(())
     }
 }

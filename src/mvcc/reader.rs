@@ -10,6 +10,7 @@ use super::keys::{
     Interval, KEY, KeyBuf, LEASE_KEYS, LeaseKey, REV, key_of_lease, lease_key, split,
 };
 use super::pages::PageCounts;
+use super::pieces::Stored;
 use super::record::{KeyMeta, Record};
 use super::revision::Revision;
 use crate::store::{Cursor, Lookup, Opening, View};
@@ -96,7 +97,7 @@ impl<'a> Reader<'a> {
     }
 
     /// The stored message of a version that the KEY tree names.
-    pub(super) fn stored(&self, revision: Revision) -> Result<&'a [u8], MvccError> {
+    pub(super) fn stored(&self, revision: Revision) -> Result<Stored<'a>, MvccError> {
         self.messages().stored(revision)
     }
 
@@ -158,9 +159,9 @@ pub(super) struct Messages<'a>(Lookup<'a>);
 
 impl<'a> Messages<'a> {
     /// The stored message of a version that the KEY tree names.
-    pub fn stored(&self, revision: Revision) -> Result<&'a [u8], MvccError> {
+    pub fn stored(&self, revision: Revision) -> Result<Stored<'a>, MvccError> {
         match self.0.get(&revision.to_bytes())? {
-            Some(bytes) => Ok(decode_record(bytes)?.kv),
+            Some(bytes) => Ok(Stored::new(self.0.view(), revision, &decode_record(bytes)?)),
             None => Err(MvccError::damaged("a version of a key has no record of its change")),
         }
     }
@@ -168,7 +169,7 @@ impl<'a> Messages<'a> {
     /// A change, if it is still there.
     pub fn change(&self, revision: Revision) -> Result<Option<Change<'a>>, MvccError> {
         let Some(bytes) = self.0.get(&revision.to_bytes())? else { return Ok(None) };
-        Change::of(revision, decode_record(bytes)?).map(Some)
+        Change::of(self.0.view(), revision, decode_record(bytes)?).map(Some)
     }
 }
 

@@ -4,9 +4,10 @@
 //! KEY value   flags (1)                                  a deletion ends here
 //!             create main, version, lease, value length  varints
 //! REV value   flags (1)
+//!             with flag 4: bytes in PIECES (2, LE), number of pieces (1)
 //!             main and sub of the key's change before    varints, both 0 if there is none
-//!             mvccpb.KeyValue                            the rest
-//! flags       1 deletion; 2 the put begins a life of the key
+//!             mvccpb.KeyValue                            the rest; with flag 4 only its first field
+//! flags       1 deletion; 2 the put begins a life of the key; 4 the message continues in PIECES
 //! ```
 //!
 //! The message has etcd's bytes exactly: fields in ascending order, zeros left out, and of a
@@ -16,11 +17,12 @@
 
 use super::revision::Revision;
 use super::wire::{
-    SliceWriter, put_bytes, put_varint, tag_bytes, tag_varint, take_bytes, take_varint, varint_len,
+    SliceWriter, put_varint, tag_bytes, tag_varint, take_bytes, take_varint, varint_len,
 };
 
 const TOMBSTONE: u8 = 1;
 const CREATE: u8 = 2;
+const CUT: u8 = 4;
 
 /// Field numbers of `mvccpb.KeyValue`.
 const KEY: u8 = 1;
@@ -89,23 +91,55 @@ pub struct Record<'a> {
     pub create: bool,
     /// The key's change before this one.
     pub prev: Option<Revision>,
-    /// The encoded `mvccpb.KeyValue`.
-    pub kv: &'a [u8],
+    /// The encoded `mvccpb.KeyValue`, or its key if there is a `rest`.
+    pub head: &'a [u8],
+    pub rest: Option<Rest>,
+}
+
+/// The part of a record that is in PIECES.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rest {
+    pub len: u16,
+    pub pieces: u8,
+}
+
+pub const REST_BYTES: usize = 3;
+
+impl Rest {
+    /// Writes the record that consists of the beginning of a whole one and this.
+    pub fn encode(self, beginning: &[u8], place: &mut [u8]) {
+        let [low, high] = self.len.to_le_bytes();
+        place[..=REST_BYTES].copy_from_slice(&[beginning[0] | CUT, low, high, self.pieces]);
+        place[1 + REST_BYTES..].copy_from_slice(&beginning[1..]);
+    }
+
+    /// The opposite of `encode`.
+    pub fn strip(self, record: &[u8]) -> Vec<u8> {
+        let mut beginning = Vec::with_capacity(record.len() + usize::from(self.len));
+        beginning.push(record[0] & !CUT);
+        beginning.extend_from_slice(&record[1 + REST_BYTES..]);
+        beginning
+    }
 }
 
 impl<'a> Record<'a> {
     pub fn decode(bytes: &'a [u8]) -> Option<Record<'a>> {
         let (&flags, mut rest) = bytes.split_first()?;
+        let mut cut = None;
+        if flags & CUT != 0 {
+            let (&[low, high, pieces], behind) = rest.split_first_chunk()?;
+            (cut, rest) = (Some(Rest { len: u16::from_le_bytes([low, high]), pieces }), behind);
+        }
         let main = i64::try_from(take_varint(&mut rest)?).ok()?;
         let sub = u32::try_from(take_varint(&mut rest)?).ok()?;
         let prev = (main != 0).then_some(Revision { main, sub });
         let (tombstone, create) = (flags & TOMBSTONE != 0, flags & CREATE != 0);
-        Some(Record { tombstone, create, prev, kv: rest })
+        Some(Record { tombstone, create, prev, head: rest, rest: cut })
     }
 
     /// The user key: the first field of the message.
     pub fn key(&self) -> Option<&'a [u8]> {
-        key_of(self.kv)
+        key_of(self.head)
     }
 }
 
@@ -306,11 +340,6 @@ pub fn put_message(out: &mut Vec<u8>, field: u8, kv: &KeyValue<'_>) {
     writer.finish();
 }
 
-/// Appends a stored `mvccpb.KeyValue` as message field `field`.
-pub fn put_stored(out: &mut Vec<u8>, field: u8, kv: &[u8]) {
-    put_bytes(out, field, kv);
-}
-
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
@@ -318,6 +347,7 @@ mod tests {
 
     use super::*;
     use crate::mvcc::keys::KeyBuf;
+    use crate::mvcc::wire::put_bytes;
     use crate::proto::mvccpb;
 
     fn kv<'a>(key: &'a [u8], value: &'a [u8], ints: [i64; 4]) -> KeyValue<'a> {
@@ -357,10 +387,10 @@ mod tests {
                 assert_eq!(read.prev, prev);
                 assert_eq!(read.tombstone, kv.version == 0);
                 assert_eq!(read.create, kv.version == 1);
-                assert_eq!(read.kv, message(&kv).encode_to_vec());
+                assert_eq!(read.head, message(&kv).encode_to_vec());
                 assert_eq!(read.key(), Some(key));
-                assert_eq!(value_of(read.kv), Some(value));
-                assert_eq!(KeyValue::decode(read.kv), Some(kv));
+                assert_eq!(value_of(read.head), Some(value));
+                assert_eq!(KeyValue::decode(read.head), Some(kv));
             }
         }
     }
@@ -430,7 +460,7 @@ mod tests {
             KeyValue::decode(&bytes);
             if let Some(record) = Record::decode(&bytes) {
                 record.key();
-                value_of(record.kv);
+                value_of(record.head);
             }
         }
     }

@@ -6,12 +6,12 @@
 //!
 //! Keys that compare equal stay in key order.
 
+use std::borrow::Cow;
 use std::cmp::Ordering;
 
 use super::error::MvccError;
 use super::range::{COMPARED_AT_ONCE_MAX_BYTES, Sort};
 use super::reader::{Entry, Messages, Reader};
-use super::record::value_of;
 use super::revision::Revision;
 use crate::proto::etcdserverpb::range_request::SortTarget;
 
@@ -63,7 +63,7 @@ struct Run {
 }
 
 /// A row with its value, which is empty unless the sort is by value.
-type Keyed<'a> = (Row, &'a [u8]);
+type Keyed<'a> = (Row, Cow<'a, [u8]>);
 
 impl Rows {
     pub fn new(sort: Sort, wanted: u64) -> Rows {
@@ -199,6 +199,14 @@ impl Rows {
         }
     }
 
+    /// The rows that are probably merged next: the first ones of all runs.
+    pub fn upcoming(&self) -> impl Iterator<Item = &Row> {
+        let depths = 0..=RUN_ROWS / self.runs.len().max(1);
+        depths.flat_map(|depth| {
+            self.runs.iter().filter_map(move |run| run.rows.get(run.next + depth))
+        })
+    }
+
     /// Number of rows that are merged so far.
     pub fn len(&self) -> usize {
         self.merged.len()
@@ -211,12 +219,11 @@ impl Rows {
     }
 }
 
-fn value<'a>(sort: Sort, messages: &Messages<'a>, row: &Row) -> Result<&'a [u8], MvccError> {
+fn value<'a>(sort: Sort, messages: &Messages<'a>, row: &Row) -> Result<Cow<'a, [u8]>, MvccError> {
     if !sort.by_value() {
-        return Ok(&[]);
+        return Ok(Cow::default());
     }
-    value_of(messages.stored(row.revision())?)
-        .ok_or_else(|| MvccError::damaged("a stored message is malformed"))
+    messages.stored(row.revision())?.value()
 }
 
 fn compare(sort: Sort, (a, a_value): &Keyed<'_>, (b, b_value): &Keyed<'_>) -> Ordering {

@@ -13,6 +13,7 @@ use super::large::LargeRange;
 use super::range::{Counting, KEYS_AT_ONCE_MAX, RangeOutcome};
 use super::reader::Reader;
 use super::record::key_of;
+use super::trial::Trial;
 use super::wire::{take_bytes, varint_len};
 use crate::proto::etcdserverpb::RangeRequest;
 
@@ -54,6 +55,15 @@ impl RangeStream {
         let header_revision = None;
         let counting = None;
         RangeStream { request, limit, written: 0, chunk_size_bytes, header_revision, counting }
+    }
+
+    /// Tries what the next message will read.
+    pub fn try_chunk(&self, reader: Reader<'_>) {
+        let mut trial = Trial::of_slice(reader, KEYS_AT_ONCE_MAX, self.chunk_size_bytes);
+        match &self.counting {
+            Some(counting) => counting.try_slice(&mut trial),
+            None => trial.range(&self.request),
+        }
     }
 
     /// Appends the next message's keys to `out`, as the `kvs` of a `RangeResponse`. The store may

@@ -3,7 +3,9 @@
 
 use super::error::MvccError;
 use super::keys::{End, Interval, KeyBuf};
-use super::reader::Reader;
+use super::reader::{Messages, Reader};
+use super::revision::{REVISION_LEN, Revision};
+use super::rows::Row;
 use crate::proto::etcdserverpb::compare::CompareTarget;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
@@ -11,16 +13,70 @@ use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, T
 /// One trial looks at so many keys and bytes of values at most: a page of a Kubernetes list, in about a millisecond.
 const KEYS_MAX: u64 = 1_000;
 const BYTES_MAX: u64 = 4 << 20;
+/// Values that are loaded together for a long walk. Other requests wait behind them for a few milliseconds.
+const AHEAD_BYTES: u64 = 512 << 10;
 
 pub struct Trial<'a> {
     reader: Reader<'a>,
     keys: u64,
     bytes: u64,
+    keys_max: u64,
+    bytes_max: u64,
 }
 
 impl<'a> Trial<'a> {
     pub fn new(reader: Reader<'a>) -> Trial<'a> {
-        Trial { reader, keys: 0, bytes: 0 }
+        Trial::of_slice(reader, KEYS_MAX, BYTES_MAX as usize)
+    }
+
+    /// For one slice of a long walk. If that lacks values, the trial looks further, so that one load serves many slices.
+    pub fn of_slice(reader: Reader<'a>, keys_max: u64, bytes_max: usize) -> Trial<'a> {
+        Trial { reader, keys: 0, bytes: 0, keys_max, bytes_max: bytes_max as u64 }
+    }
+
+    /// The changes from `from` on.
+    pub fn history(&mut self, from: Revision, with_values: bool) {
+        let mut changes = self.reader.changes(from);
+        while self.has_budget()
+            && let Ok(Some(change)) = changes.next()
+        {
+            let len = if with_values { change.kv.encoded_len() } else { change.kv.head.len() };
+            self.keys += 1;
+            self.bytes += (REVISION_LEN + len) as u64;
+            if with_values {
+                // The store reads ahead by itself.
+                let _ = change.kv.visit(|_| {});
+            }
+        }
+    }
+
+    /// The changes from `from` on, and the versions that they have replaced.
+    pub(super) fn compaction(&mut self, from: Revision, count: u64) {
+        let (mut changes, messages) = (self.reader.changes(from), self.reader.messages());
+        for _ in 0..count {
+            let Ok(Some(change)) = changes.next() else { return };
+            if let Some(prev) = change.prev {
+                self.value(&messages, prev, 0);
+                let _ = self.reader.visible(&mut KeyBuf::of(change.key), prev.main);
+            }
+        }
+    }
+
+    pub(super) fn versions<'r>(&mut self, mut rows: impl Iterator<Item = &'r Row>) {
+        let messages = self.reader.messages();
+        while self.has_budget()
+            && let Some(row) = rows.next()
+        {
+            self.keys += 1;
+            self.value(&messages, row.revision(), row.len.into());
+        }
+    }
+
+    fn value(&mut self, messages: &Messages<'_>, revision: Revision, len: u64) {
+        self.bytes += len;
+        if messages.stored(revision).and_then(|stored| stored.visit(|_| {})).is_err() {
+            self.bytes_max = self.bytes_max.max(AHEAD_BYTES);
+        }
     }
 
     pub fn range(&mut self, request: &RangeRequest) {
@@ -66,10 +122,10 @@ impl<'a> Trial<'a> {
     }
 
     fn has_budget(&self) -> bool {
-        self.keys < KEYS_MAX && self.bytes < BYTES_MAX
+        self.keys <= self.keys_max && self.bytes < self.bytes_max
     }
 
-    fn read(
+    pub(super) fn read(
         &mut self,
         interval: Interval<'_>,
         revision: i64,
@@ -84,8 +140,7 @@ impl<'a> Trial<'a> {
         if interval.end == End::Single {
             let found = self.reader.visible(&mut KeyBuf::of(interval.start), revision)?;
             if let Some(version) = found.filter(|_| values) {
-                self.bytes += version.meta.value_len;
-                messages.stored(version.revision)?;
+                self.value(&messages, version.revision, version.meta.value_len);
             }
             return Ok(());
         }
@@ -96,9 +151,7 @@ impl<'a> Trial<'a> {
             left -= 1;
             self.keys += 1;
             if values {
-                self.bytes += entry.meta.value_len;
-                // The next values may be missing, too.
-                let _ = messages.stored(entry.revision);
+                self.value(&messages, entry.revision, entry.meta.value_len);
             }
         }
         Ok(())

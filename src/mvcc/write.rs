@@ -14,8 +14,9 @@ use super::error::MvccError;
 use super::keys::{
     End, Interval, KEY, KeyBuf, LEASE_KEYS, REV, key_of_lease, lease_key, split, unescape,
 };
+use super::pieces;
 use super::reader::{Moment, Reader, Version, entry, version_behind};
-use super::record::{KeyMeta, KeyValue, NewRecord, value_of};
+use super::record::{KeyMeta, KeyValue, NewRecord};
 use super::revision::Revision;
 use super::wire::put_int;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
@@ -408,9 +409,7 @@ impl<'m> WriteTxn<'m> {
         kv: KeyValue<'_>,
     ) -> Result<(), MvccError> {
         let record = NewRecord { prev: former.map(|version| version.revision), kv };
-        let len = record.encoded_len();
-        self.store.put_with(REV, &revision.to_bytes(), len, false, |slice| record.encode(slice))?;
-        Ok(())
+        pieces::write(self.store, revision, record, self.mvcc.may_cut)
     }
 
     fn detach(&mut self, lease: i64, user_key: &[u8]) -> Result<(), MvccError> {
@@ -441,8 +440,7 @@ fn former_value(
     if !request.ignore_value {
         return Ok(Vec::new());
     }
-    let value = value_of(stored).ok_or_else(|| MvccError::damaged("a stored message is malformed"));
-    value.map(<[u8]>::to_vec)
+    Ok(stored.value()?.into_owned())
 }
 
 impl Mvcc {

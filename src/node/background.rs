@@ -15,6 +15,7 @@ use prost::Message;
 
 use super::Node;
 use super::checkpoint::CheckpointPolicy;
+use super::cold::PageWait;
 use super::defrag::{Defrag, DefragCounts};
 use super::limits::COMPACTION_SLICE;
 use super::scrub::{Scrub, ScrubCounts};
@@ -44,6 +45,7 @@ pub(super) struct Background {
     last_slice_ms: u64,
     last_load_ms: u64,
     pace: Pace,
+    compaction_pages: PageWait,
     /// Damage that was found, while the alarm for it is not raised.
     damage: Option<Corruption>,
     /// Pages that were found damaged, in the order in which they were.
@@ -82,6 +84,7 @@ impl Background {
             last_slice_ms: now_ms,
             last_load_ms: now_ms,
             pace: Pace::default(),
+            compaction_pages: PageWait::default(),
             damage: None,
             damaged_pages: Vec::new(),
             propose_alarm_ms: now_ms,
@@ -125,8 +128,7 @@ impl Node {
             background.last_slice_ms = now_ms;
             if self.applier.mvcc.compaction_pending() {
                 if background.checkpoint.has_room_for_background(&self.applier.store) {
-                    self.applier.compact_step(COMPACTION_SLICE)?;
-                    self.applier.commit()?;
+                    self.compact(COMPACTION_SLICE)?;
                 }
             } else {
                 let Background { defrag, checkpoint, .. } = background;
@@ -153,12 +155,23 @@ impl Node {
         let must_wait = self.applier.store.is_short_of_space();
         if !mvcc.compaction_pending() || must_wait || is_damaged {
             pace.behind = 0;
-        } else if changes > 0 {
-            pace.behind -= changes;
-            self.applier.compact_step(changes as usize)?;
-            self.applier.commit()?;
+        } else if changes > 0 && self.compact(changes as usize)? {
+            self.background.pace.behind -= changes;
         }
         Ok(())
+    }
+
+    /// False if it has to wait for pages.
+    fn compact(&mut self, changes: usize) -> Result<bool, Corruption> {
+        let mut wait = self.background.compaction_pages;
+        let waits =
+            self.waits_for_pages(&mut wait, |it| it.mvcc.try_compaction(&it.store, changes));
+        self.background.compaction_pages = wait;
+        if !waits {
+            self.applier.compact_step(changes)?;
+            self.applier.commit()?;
+        }
+        Ok(!waits)
     }
 
     pub(super) fn background_deadline(&self, now_ms: u64) -> u64 {
@@ -170,10 +183,11 @@ impl Node {
         if store.is_letting_go() {
             return now_ms;
         }
-        if background.pace.behind > 0 {
+        let is_loading = self.is_loading(background.compaction_pages);
+        if background.pace.behind > 0 && !is_loading {
             return now_ms;
         }
-        if !background.is_damaged() {
+        if !background.is_damaged() && !is_loading {
             let works = compacts || background.defrag.is_moving();
             if works && self.background.checkpoint.has_room_for_background(store) {
                 let idle = self.proposals.len() == 0 && background.is_idle(now_ms);

@@ -13,7 +13,10 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::Node;
-use super::limits::{COLD_LOADS_MAX, COLD_MS, COLD_PARTS_MAX, COLD_PATIENCE_MS, COLD_SAMPLE_MS};
+use super::limits::{
+    COLD_FOUND_MS, COLD_LOADS_MAX, COLD_MS, COLD_PARTS_MAX, COLD_PATIENCE_MS, COLD_SAMPLE_MS,
+};
+use crate::apply::Applier;
 use crate::apply::envelope::{self, Request};
 use crate::mvcc::Trial;
 use crate::raft::{Entry, EntryKind, LogIndex};
@@ -30,10 +33,13 @@ pub(super) struct Cold {
     /// Until then all requests are tried.
     until_ms: u64,
     sample_ms: u64,
+    forget_ms: u64,
     /// The parts of the next load, and its number.
     wanted: Vec<Range<u64>>,
     next: u64,
-    in_flight: usize,
+    in_flight: Vec<u64>,
+    /// Somebody asks for loads. Commands that do not serve never do.
+    has_loader: bool,
     /// Entries that are not applied before their pages are loaded.
     entries: BTreeMap<LogIndex, Waiting>,
 }
@@ -44,6 +50,10 @@ struct Waiting {
     since_ms: u64,
 }
 
+/// The load that a long piece of work waits for, and since when it has waited.
+#[derive(Clone, Copy, Default)]
+pub struct PageWait(Option<(u64, u64)>);
+
 impl Cold {
     pub(super) fn holds(&self, index: LogIndex) -> bool {
         self.entries.contains_key(&index)
@@ -53,6 +63,26 @@ impl Cold {
 impl Node {
     /// The number of the load that a request should wait for, if it lacks pages. It has waited since `since_ms`.
     pub fn load_for(&mut self, since_ms: u64, request: impl FnOnce(&mut Trial<'_>)) -> Option<u64> {
+        self.load_missing(since_ms, |applier| {
+            request(&mut Trial::new(applier.mvcc.reader(applier.store.view())))
+        })
+    }
+
+    /// Whether the next slice of some long work has to wait for pages. `slice` tries it. A turn follows each load.
+    pub fn waits_for_pages(&mut self, wait: &mut PageWait, slice: impl FnOnce(&Applier)) -> bool {
+        if self.cold.has_loader && !self.is_loading(*wait) {
+            let since_ms = wait.0.map_or(self.now_ms, |(_, since_ms)| since_ms);
+            wait.0 = self.load_missing(since_ms, slice).map(|load| (load, since_ms));
+        }
+        wait.0.is_some()
+    }
+
+    pub fn is_loading(&self, wait: PageWait) -> bool {
+        wait.0
+            .is_some_and(|(load, _)| load == self.cold.next || self.cold.in_flight.contains(&load))
+    }
+
+    fn load_missing(&mut self, since_ms: u64, read: impl FnOnce(&Applier)) -> Option<u64> {
         let (now_ms, cold) = (self.now_ms, &mut self.cold);
         let is_tried = now_ms < cold.until_ms || now_ms >= cold.sample_ms;
         if !is_tried || since_ms + COLD_PATIENCE_MS < now_ms || cold.wanted.len() >= COLD_PARTS_MAX
@@ -60,9 +90,11 @@ impl Node {
             return None;
         }
         cold.sample_ms = now_ms + COLD_SAMPLE_MS;
-        let mvcc = &self.applier.mvcc;
-        let missing =
-            self.applier.store.missing(|view| request(&mut Trial::new(mvcc.reader(view))));
+        if now_ms >= cold.forget_ms {
+            cold.forget_ms = now_ms + COLD_FOUND_MS;
+            self.applier.store.forget_found();
+        }
+        let missing = self.applier.store.missing(|_| read(&self.applier));
         if missing.is_empty() {
             return None;
         }
@@ -73,16 +105,17 @@ impl Node {
 
     pub fn next_page_load(&mut self) -> Option<PageLoad> {
         let cold = &mut self.cold;
-        if cold.wanted.is_empty() || cold.in_flight == COLD_LOADS_MAX {
+        cold.has_loader = true;
+        if cold.wanted.is_empty() || cold.in_flight.len() == COLD_LOADS_MAX {
             return None;
         }
-        cold.in_flight += 1;
+        cold.in_flight.push(cold.next);
         cold.next += 1;
         Some(PageLoad { number: cold.next - 1, parts: std::mem::take(&mut cold.wanted) })
     }
 
     pub fn pages_loaded(&mut self, number: u64) {
-        self.cold.in_flight -= 1;
+        self.cold.in_flight.retain(|load| *load != number);
         let loaded: Vec<_> =
             self.cold.entries.extract_if(.., |_, entry| entry.load == number).collect();
         for (index, entry) in loaded {
@@ -94,6 +127,15 @@ impl Node {
     pub(super) fn load_for_entries(&mut self, entries: &[Entry]) {
         for entry in entries.iter().filter(|entry| entry.kind == EntryKind::Normal) {
             self.try_entry(entry.index, &entry.data, self.now_ms);
+        }
+    }
+
+    /// These entries are committed. Those that the log held at the start have not been tried yet.
+    pub(super) fn load_for_replay(&mut self, entries: &[Entry]) {
+        if let Some(last) = self.replays_to.filter(|_| self.cold.has_loader) {
+            self.load_for_entries(
+                &entries[..entries.partition_point(|entry| entry.index.0 <= last)],
+            );
         }
     }
 

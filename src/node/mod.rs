@@ -46,7 +46,7 @@ use std::ops::Range;
 
 use prost::Message;
 
-pub use cold::PageLoad;
+pub use cold::{PageLoad, PageWait};
 pub use compactor::Retention;
 pub use defrag::DefragCounts;
 pub use founding::FoundedLog;
@@ -698,6 +698,7 @@ impl Node {
                     _ => self.messages.push((message.to, PeerMessage::Raft(message))),
                 }
             }
+            self.load_for_replay(&ready.committed);
             self.committed.extend(ready.committed);
             self.lost_reads.extend(ready.lost_reads);
             self.reads.extend(ready.read_states.iter().map(|read| (read.ctx, read.index)));

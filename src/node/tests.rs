@@ -352,7 +352,7 @@ impl Bed {
             applier.mvcc.reader(applier.store.view()).changes(crate::mvcc::Revision::new(0, 0));
         let mut values = Vec::new();
         while let Some(change) = changes.next().unwrap() {
-            let kv = crate::proto::mvccpb::KeyValue::decode(change.kv).unwrap();
+            let kv = crate::proto::mvccpb::KeyValue::decode(&*change.kv.whole().unwrap()).unwrap();
             values.push(String::from_utf8(kv.value.to_vec()).unwrap());
         }
         values

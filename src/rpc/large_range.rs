@@ -17,6 +17,7 @@ use super::{Core, limits};
 use crate::grpc::{self, Code};
 use crate::h2::ErrorCode;
 use crate::mvcc::{LargeAnswer, MvccError, Reader, Reply, Revisions};
+use crate::node::PageWait;
 use crate::store::Snapshot;
 
 pub struct LargeRangeCall {
@@ -28,6 +29,7 @@ pub struct LargeRangeCall {
     /// The length of the answer is known, and its message has begun.
     is_measured: bool,
     patience: Patience,
+    pages: PageWait,
 }
 
 /// What a slice of work has come to.
@@ -96,6 +98,7 @@ impl Core {
             header,
             caller,
             is_measured: false,
+            pages: PageWait::default(),
             patience: Patience::new(caller, self.now_ms),
         };
         connection.put(caller.stream, Call::LargeRange(Box::new(call)));
@@ -146,6 +149,18 @@ impl Core {
             return Fed::IsOver;
         }
         if call.is_measured && room == 0 {
+            return Fed::Waits;
+        }
+        let lacks_pages = self.node.waits_for_pages(&mut call.pages, |applier| {
+            let reader = Reader::new(applier.store.view_at(&call.snapshot), call.revisions);
+            let bytes = if call.is_measured {
+                limits::WRITTEN_SLICE_BYTES
+            } else {
+                2 * limits::PIECES_PER_TURN_BYTES
+            };
+            call.answer.try_slice(&reader, limits::MEASURED_SLICE_KEYS, bytes);
+        });
+        if lacks_pages {
             return Fed::Waits;
         }
         let caller = call.caller;

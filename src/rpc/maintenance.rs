@@ -14,7 +14,8 @@ use super::metrics::Timing;
 use super::{Answer, Core, Read};
 use crate::apply::envelope::Kind;
 use crate::grpc::Code;
-use crate::mvcc::{HashBucket, HashKv};
+use crate::mvcc::{HashBucket, HashKv, Trial};
+use crate::node::PageWait;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::downgrade_request::DowngradeAction;
 use crate::proto::etcdserverpb::{
@@ -92,6 +93,7 @@ pub(super) struct Service {
     /// Calls that wait for another leader.
     pub transfers: Vec<(Caller, NodeId)>,
     pub hashes: VecDeque<HashTask>,
+    pub hash_pages: PageWait,
     pub snapshots: VecDeque<StreamKey>,
     /// Snapshots have more to send at once.
     pub is_behind: bool,
@@ -272,6 +274,17 @@ impl Core {
     /// One slice of the hash that waited longest.
     pub(super) fn step_hashes(&mut self, connections: &mut Connections) {
         let Some(mut task) = self.maintenance.hashes.pop_front() else { return };
+        let from = match &task.work {
+            Work::Kv(hash) => hash.position(),
+            Work::Bucket(hash) => hash.position(),
+        };
+        let lacks_pages = self.node.waits_for_pages(&mut self.maintenance.hash_pages, |it| {
+            Trial::of_slice(it.mvcc.reader(it.store.view()), HASH_SLICE as u64, usize::MAX)
+                .history(from, true);
+        });
+        if lacks_pages {
+            return self.maintenance.hashes.push_front(task);
+        }
         let applier = &self.node.applier;
         let reader = applier.mvcc.reader(applier.store.view());
         let step = match &mut task.work {

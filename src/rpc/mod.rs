@@ -467,7 +467,8 @@ impl Server {
         let busy = core.drained || behind || waits_for_turn;
         if busy
             || core.reads.has_new()
-            || !core.maintenance.hashes.is_empty()
+            || !(core.maintenance.hashes.is_empty()
+                || core.node.is_loading(core.maintenance.hash_pages))
             || !core.lease.lists.is_empty()
         {
             return now_ms;

@@ -11,6 +11,7 @@ use super::method::Method;
 use super::{Core, Read, limits, validate};
 use crate::grpc::Code;
 use crate::mvcc::{Chunk, MvccError, RangeStream};
+use crate::node::PageWait;
 use crate::proto::etcdserverpb::RangeRequest;
 
 /// Chunks that one stream makes before the others have their turn.
@@ -25,6 +26,7 @@ pub struct RangeStreamCall {
     /// None until the linearization point was reached.
     stream: Option<RangeStream>,
     started: bool,
+    pages: PageWait,
     /// As of which revision the range was permitted; 0 while nothing has to be.
     auth_revision: u64,
 }
@@ -34,7 +36,7 @@ pub struct RangeStreamCall {
 pub(super) enum Fed {
     /// There is more to make, and the connection takes it.
     More,
-    /// The connection takes no more at the moment.
+    /// The connection takes no more at the moment, or pages are being loaded.
     Waits,
     IsOver,
 }
@@ -54,6 +56,7 @@ impl Core {
             request: Some(request),
             stream: None,
             started: false,
+            pages: PageWait::default(),
             auth_revision: 0,
         };
         connection.put(caller.stream, Call::RangeStream(Box::new(call)));
@@ -122,6 +125,11 @@ impl Core {
                 return Fed::IsOver;
             };
             let Some(range) = &mut call.stream else { return Fed::IsOver };
+            if self.node.waits_for_pages(&mut call.pages, |it| {
+                range.try_chunk(it.mvcc.reader(it.store.view()))
+            }) {
+                return Fed::Waits;
+            }
             let started = std::mem::replace(&mut call.started, true);
             let permitted_at = call.auth_revision;
             let made = self.chunk(range);

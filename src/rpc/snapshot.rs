@@ -18,10 +18,12 @@ use super::method::Method;
 use super::metrics::Timing;
 use super::patience::Patience;
 use super::range_stream::Fed;
+use crate::apply::Applier;
 use crate::apply::export::{Export, Item, Versions};
 use crate::bbolt::{Leaves, Plan, Planner};
 use crate::grpc::Code;
 use crate::mvcc::MvccError;
+use crate::node::PageWait;
 use crate::proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 
 /// etcd's `snapshotSendBufferSize`.
@@ -31,6 +33,7 @@ pub struct SnapshotCall {
     export: Export,
     stage: Stage,
     patience: Patience,
+    pages: PageWait,
     hash: Sha256,
     since_ms: u64,
     /// Of the storage, which each message tells.
@@ -70,6 +73,7 @@ impl Core {
             export: Export::begin(&mut self.node.applier, versions),
             stage: Stage::Planning(Box::default()),
             patience: Patience::new(caller, self.now_ms),
+            pages: PageWait::default(),
             hash: Sha256::new(),
             since_ms: caller.since_ms,
             version: self.cluster_version().to_owned(),
@@ -130,7 +134,8 @@ impl Core {
             }
             return Fed::IsOver;
         }
-        if room == 0 {
+        let slice = |it: &Applier| call.export.try_step(&it.store, limits::SNAPSHOT_SLICE_BYTES);
+        if room == 0 || self.node.waits_for_pages(&mut call.pages, slice) {
             return Fed::Waits;
         }
         let Some((connection, stream)) = connections.touch_stream(key) else { return Fed::IsOver };

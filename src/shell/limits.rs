@@ -124,8 +124,10 @@ pub const BLOCKING_THREADS: usize =
 
 /// The share of the free memory that the store's file is read into at start.
 pub const WARM_SHARE: u64 = 2;
-/// It is read in pieces of this size.
-pub const WARM_PIECE_BYTES: u64 = 4 << 20;
+/// It is read in pieces of this size. A request waits behind one at most.
+pub const WARM_PIECE_BYTES: u64 = 512 << 10;
+/// While requests need the disk, the pause after a piece is so many times what the piece took.
+pub const WARM_PAUSES: u32 = 9;
 
 /// Alignment of memory, offsets and lengths for O_DIRECT: the largest logical block size in use.
 pub const DIRECT_ALIGN: usize = 4096;

@@ -188,6 +188,8 @@ impl Core {
     /// every deadline; between them the thread sleeps.
     pub async fn run(self: &Rc<Self>, mut ended: impl FnMut(&Rc<Self>) -> Ended) {
         let mut alarm = Alarm::default();
+        // The node learns from this that it may ask for pages, before it replays its log.
+        self.start_page_load();
         loop {
             self.turn().await;
             let at = match ended(self) {
@@ -397,7 +399,7 @@ impl Core {
         let (core, map) = (self.clone(), self.server.borrow().node().applier.store.warmer());
         let load = async move {
             // A page that cannot be loaded is read when it is needed, and its error is handled then.
-            let _ = blocking(move || Ok(map.warm_all(&parts))).await;
+            let _ = blocking(move || Ok(warm::for_requests(map, &parts))).await;
             core.server.borrow_mut().pages_loaded(number);
             core.wake.notify();
         };

@@ -43,6 +43,7 @@ impl Store {
                 break DefragState::Waiting { readers: self.space.reader_count() };
             }
             if tried_pages >= budget_pages {
+                self.pages.read_before(below);
                 break DefragState::More;
             }
             below = last;

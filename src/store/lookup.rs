@@ -41,6 +41,10 @@ impl<'a> Lookup<'a> {
         self
     }
 
+    pub fn view(&self) -> View<'a> {
+        self.view
+    }
+
     /// The value of a key.
     pub fn get(&self, key: &[u8]) -> Result<Option<&'a [u8]>, Corruption> {
         if is_long(key) {

@@ -63,7 +63,7 @@ pub use page::{Corruption, PageId, Tree, TxnId};
 pub use scrub::ScrubProgress;
 pub use snapshot::Snapshot;
 pub use transaction::{Edge, Opening, PackPosition, PackProgress, Swept};
-pub use view::View;
+pub use view::{View, space_for};
 
 use checkpoint::Checkpoints;
 use free::Space;
@@ -132,6 +132,11 @@ impl Store {
     /// of the file that they lack. When these are loaded, the same reads may find more pages below them.
     pub fn missing(&self, read: impl FnOnce(View<'_>)) -> Vec<std::ops::Range<u64>> {
         self.pages.trial(|| read(self.view()))
+    }
+
+    /// Until this is called, `missing` assumes that pages which it has found in memory stay there.
+    pub fn forget_found(&self) {
+        self.pages.forget_found();
     }
 
     /// Pins the last commit.

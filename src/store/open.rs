@@ -25,7 +25,9 @@ pub enum OpenError {
     Length(u64),
     #[error("store: neither meta page can be used: at offset 0 {0}; at offset {PAGE_SIZE} {1}")]
     NoMeta(&'static str, &'static str),
-    #[error("store: format version {version} at offset {offset}: this program reads version 1")]
+    #[error(
+        "store: format version {version} at offset {offset}: this program reads versions 1 and 2"
+    )]
     Version { offset: u64, version: u32 },
     #[error("store: page size {page_size} at offset {offset}: this program uses {PAGE_SIZE}")]
     PageSize { offset: u64, page_size: u32 },

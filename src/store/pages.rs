@@ -69,6 +69,8 @@ pub struct Pages {
     /// During a trial, pages that are not in memory are not read, but noted in `missing`.
     is_trial: Cell<bool>,
     missing: RefCell<Vec<Range<u64>>>,
+    /// Pages that trials have lately found in memory. Asking the kernel each time would be most of a trial's cost.
+    found: RefCell<PageSet>,
     /// Pages that were looked up: what a test holds a cost against.
     #[cfg(test)]
     pub lookups: Cell<u64>,
@@ -94,6 +96,7 @@ impl Pages {
             spare: Vec::new(),
             is_trial: Cell::new(false),
             missing: RefCell::default(),
+            found: RefCell::default(),
             #[cfg(test)]
             lookups: Cell::new(0),
             #[cfg(test)]
@@ -189,13 +192,21 @@ impl Pages {
         self.missing.take()
     }
 
+    pub fn forget_found(&self) {
+        self.found.take();
+    }
+
     #[cold]
     fn expect_in_memory(&self, first: PageId, count: u32) -> Result<(), Corruption> {
         let end = first.0.saturating_add(count);
         if end > self.file_pages
             || self.frame_of(first).is_some()
-            || self.map.is_in_memory(first.0..end)
+            || self.found.borrow().contains(first.0)
         {
+            return Ok(());
+        }
+        if self.map.is_in_memory(first.0..end) {
+            self.found.borrow_mut().insert(first.0);
             return Ok(());
         }
         let (bytes, mut missing) =
@@ -267,6 +278,12 @@ impl Pages {
         #[cfg(test)]
         self.asked_ahead.set(self.asked_ahead.get() + pages.len() as u64);
         self.map.read_ahead(pages);
+    }
+
+    /// Reads ahead for work that goes backwards through the file and has reached `page`.
+    pub fn read_before(&self, page: PageId) {
+        let end = page.0.min(self.file_pages);
+        self.read_ahead(end.saturating_sub(2 * LEAVES_AHEAD as u32)..end);
     }
 
     /// Reads ahead for a walk that has reached child `index` of a node above leaves. The leaves before `until` have

@@ -1,10 +1,11 @@
 //! Reading one state of the store: the live one, or that of a snapshot.
 
 use super::cursor::Cursor;
+use super::limits::{LEAVES_AHEAD, PAGE_SIZE};
 use super::long::search_key;
 use super::lookup::Lookup;
 use super::meta::{Root, Roots};
-use super::node::{FLAG_RUN, Node, Slot};
+use super::node::{ENTRY_BYTES_MAX, FLAG_RUN, LEAF_HEAD, Node, PAYLOAD, SLOT_BYTES, Slot};
 use super::page::{Corruption, Tree};
 use super::pages::Pages;
 use super::run::{self, RunRef};
@@ -31,6 +32,29 @@ impl<'a> View<'a> {
         }
     }
 
+    /// The same for one of many short keys that are asked for in their order: the next leaves are read ahead.
+    pub fn get_in_order(self, tree: Tree, key: &[u8]) -> Result<Option<&'a [u8]>, Corruption> {
+        let mut above = None;
+        let Some(leaf) = self.descend(tree, key, &mut above)? else { return Ok(None) };
+        let (index, true) = leaf.search(key) else { return Ok(None) };
+        if let Some((node, child)) =
+            above.filter(|(_, child)| index == 0 && child % LEAVES_AHEAD == 0)
+        {
+            self.pages.read_leaves_ahead(node, child, 0);
+        }
+        value_of(self.pages, leaf, leaf.slot(index)).map(Some)
+    }
+
+    /// The longest value that a new last key can have in the last leaf. If that is less than `least`: in a new leaf.
+    pub fn room_at_end(self, tree: Tree, key: &[u8], least: usize) -> Result<usize, Corruption> {
+        // The leaf's common prefix may become shorter, and places are rounded up.
+        let reserve = |leaf: Node<'_>| leaf.count() + SLOT_BYTES;
+        let free =
+            self.leaf_of(tree, key)?.map_or(0, |leaf| leaf.gap().saturating_sub(reserve(leaf)));
+        let fixed = SLOT_BYTES + LEAF_HEAD + key.len();
+        Ok(if free < fixed + least { ENTRY_BYTES_MAX } else { free.min(ENTRY_BYTES_MAX) } - fixed)
+    }
+
     /// Whether the key is there.
     pub fn contains(self, tree: Tree, key: &[u8]) -> Result<bool, Corruption> {
         let (key, can_be) = search_key(self.pages, self.root(tree), key)?;
@@ -39,13 +63,24 @@ impl<'a> View<'a> {
 
     /// The leaf that covers a key; none for an empty tree.
     fn leaf_of(self, tree: Tree, key: &[u8]) -> Result<Option<Node<'a>>, Corruption> {
+        self.descend(tree, key, &mut None)
+    }
+
+    /// `above` gets the leaf's parent, and the leaf's place in it.
+    #[inline]
+    fn descend(
+        self,
+        tree: Tree,
+        key: &[u8],
+        above: &mut Option<(Node<'a>, usize)>,
+    ) -> Result<Option<Node<'a>>, Corruption> {
         let root = self.root(tree);
         if root.is_empty() {
             return Ok(None);
         }
         let mut node = self.pages.node(root.page, root.stamp, root.level)?;
         for level in (0..root.level).rev() {
-            let child = node.child(node.child_index(key));
+            let child = node.child(above.insert((node, node.child_index(key))).1);
             node = self.pages.node(child.page, child.stamp, level)?;
         }
         Ok(Some(node))
@@ -107,4 +142,12 @@ pub(super) fn value_of<'a>(
         return Ok(payload);
     }
     Ok(run::value(pages.run(RunRef::read(payload))?))
+}
+
+/// The bytes of the file that each of many entries of this size takes.
+pub fn space_for(key_len: usize, value_len: usize) -> usize {
+    match SLOT_BYTES + LEAF_HEAD + key_len + value_len {
+        bytes @ ..=ENTRY_BYTES_MAX => PAGE_SIZE / (PAYLOAD / bytes),
+        _ => run::pages_for(value_len, key_len) as usize * PAGE_SIZE,
+    }
 }

@@ -163,3 +163,33 @@ fn an_upgrade_is_taken_back_before_it_is_complete() {
         upgrade.finish().await;
     });
 }
+
+#[test]
+fn the_first_release_refuses_a_store_with_pieces() {
+    let Some(release) = release_or_skip("the_first_release_refuses_a_store_with_pieces") else {
+        return;
+    };
+    let mut cluster = Cluster::start(1, &[]);
+    let endpoint = cluster.members[0].client;
+    let put = pb::PutRequest {
+        key: "k".into(),
+        value: vec![7; 5_000].into(),
+        prev_kv: true,
+        ..Default::default()
+    };
+    let swap = || -> pb::PutResponse {
+        block_on(async {
+            Client::connect(endpoint).await.call("/etcdserverpb.KV/Put", &put).await.message()
+        })
+    };
+    swap();
+    cluster.signal(0, libc::SIGTERM);
+    assert!(cluster.wait_end(0).success());
+    cluster.members[0].own_binary = Some(release);
+    cluster.launch(0);
+    cluster.wait_for_line(0, "format version 2");
+    assert!(!cluster.wait_end(0).success());
+    cluster.members[0].own_binary = None;
+    cluster.run(0);
+    assert_eq!(swap().prev_kv.expect("the key is there").value, put.value);
+}

@@ -2,7 +2,7 @@
 //!
 //! `format-N.txt` has what the code wrote when format N was released. What it writes now has all of these lines: else
 //! directories of the same number would differ. Lines may be added with `UPDATE=1`, for a new kind of record that
-//! earlier releases skip. A changed line needs a new number (`FORMAT` in `src/shell/disk/data_dir.rs`), for which `UPDATE=1`
+//! earlier releases skip or refuse. A changed line needs a new number (`FORMAT` in `src/shell/disk/data_dir.rs`), for which `UPDATE=1`
 //! begins a new file.
 
 use std::collections::BTreeSet;
@@ -17,7 +17,7 @@ use ringd::proto::authpb;
 use ringd::proto::etcdserverpb as pb;
 use ringd::proto::membershippb;
 use ringd::raft::{ChangeStep, ConfChange, Configuration, NodeId};
-use ringd::store::{MemoryDisk, Options, PAGE_SIZE, Tree};
+use ringd::store::{MemoryDisk, Options, PAGE_SIZE, Store, TREES, Tree};
 
 const STORE: Options = Options { store_id: 0x0123_4567_89ab_cdef };
 const RESERVE_BYTES: u64 = 64 << 20;
@@ -34,7 +34,7 @@ fn number() -> u32 {
 fn what_is_written_changes_only_with_the_number_of_the_format() {
     let file = format!("tests/releases/format-{}.txt", number());
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(&file);
-    let written = [log(), pages(), records()].concat();
+    let written = [log(), pages(), records(), pieces()].concat();
     let released = std::fs::read_to_string(&path).unwrap_or_default();
     let lines: BTreeSet<&str> = written.lines().collect();
     let changed: Vec<_> = released.lines().filter(|line| !lines.contains(line)).take(9).collect();
@@ -153,8 +153,32 @@ fn records() -> String {
     // The compaction stops half way, so that the store has a record of how far it got.
     applier.compact_step(1).expect("a sound store");
 
-    for tree in 0..5 {
-        let mut cursor = applier.store.view().cursor(Tree(tree));
+    out + &entries(&applier.store)
+}
+
+/// Records that are cut, and the version by which the first release refuses them.
+fn pieces() -> String {
+    let disk = MemoryDisk::new(RESERVE_BYTES, &STORE);
+    let mut store = disk.open().expect("a new store");
+    let mut mvcc = ringd::mvcc::Mvcc::open(&store).expect("a sound store");
+    for value in [[b'a'; 5_000], [b'b'; 5_000]] {
+        let put = pb::PutRequest {
+            key: "cut".into(),
+            value: value.to_vec().into(),
+            ..Default::default()
+        };
+        mvcc.put(&mut store, &put).expect("a sound store");
+    }
+    store.commit(1);
+    disk.checkpoint(&mut store);
+    let image = disk.image();
+    format!("versions of the metas {} {}\n{}", image[40], image[PAGE_SIZE + 40], entries(&store))
+}
+
+fn entries(store: &Store) -> String {
+    let mut out = String::new();
+    for tree in 0..TREES as u8 {
+        let mut cursor = store.view().cursor(Tree(tree));
         let mut is_there = cursor.first().expect("a sound store");
         while is_there {
             let [key, value] = [cursor.key(), cursor.value().expect("a sound store")].map(shown);

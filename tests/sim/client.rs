@@ -273,7 +273,7 @@ impl Client {
         self.ops += 1;
         let mut value = format!("{}-{}", self.number, self.ops).into_bytes();
         if self.random.permille(odds.long_values) {
-            let long = self.random.pick(&[100, 2_500, 9_000, 40_000]);
+            let long = self.random.pick(&[100, 2_500, 2_900, 9_000, 40_000]);
             value.resize(long, b'.');
         }
         value.into()

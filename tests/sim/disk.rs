@@ -172,6 +172,10 @@ impl StoreDisk {
         (map, self.len)
     }
 
+    pub fn set_cached(&self, bytes: std::ops::Range<u64>, is_cached: bool) {
+        self.memory.set_cached(bytes.start..bytes.end.min(self.len), is_cached);
+    }
+
     /// Begins an operation. A write may show in the map from here on, in parts.
     pub fn start(&mut self, id: store::OpId, op: store::Op, random: &mut Random) {
         match &op {

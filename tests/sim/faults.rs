@@ -99,6 +99,11 @@ impl World {
                 self.plan(until_us, id, Event::DiskHasRoom);
                 true
             }
+            Fault::Evict => {
+                let Some(member) = self.members.get(&id) else { return };
+                member.store_disk.set_cached(0..u64::MAX, false);
+                member.process.is_some()
+            }
             Fault::Transfer => self.transfer(),
             Fault::Add => self.add(),
             Fault::Promote => self.promote(),

@@ -35,6 +35,7 @@ pub enum Input {
     Message(NodeId, PeerMessage),
     Peer(SocketId, Packet),
     Client(Conn, Sent),
+    Loaded(u64),
     LogDone(wal::OpId),
     LogFull(wal::OpId),
     StoreDone(store::OpId),
@@ -277,7 +278,9 @@ impl Process {
     /// Compares what changed since the last time with the model.
     pub fn compare(&mut self, truth: &Truth) -> Check {
         let index = self.server.node().applier.applied_index();
-        if std::mem::take(&mut self.is_state_replaced) {
+        // A compaction may have removed changes in the turn that made them.
+        let is_compacted = self.server.node().applier.mvcc.compact_revision() > self.revision;
+        if std::mem::take(&mut self.is_state_replaced) || is_compacted {
             self.compare_all(truth)?;
             self.revision = self.server.node().applier.mvcc.current_revision();
             self.digest = truth.model.digest_at(self.revision);
@@ -300,7 +303,8 @@ impl Process {
         let mut digest = self.digest;
         while let Some(change) = changes.next().map_err(|error| error.to_string())? {
             let Revision { main, sub } = change.revision;
-            let kv = if change.delete { change.key } else { change.kv };
+            let whole = change.kv.whole().map_err(|error| error.to_string())?;
+            let kv = if change.delete { change.key } else { &whole };
             digest = digest_change(digest, main, sub, change.delete, kv);
         }
         self.revision = found.at.current;

@@ -29,6 +29,8 @@ pub enum Fault {
     /// The next operation of a disk fails, and the process ends.
     DiskError,
     DiskFull,
+    /// The kernel takes all pages of the store out of memory.
+    Evict,
     Transfer,
     /// A new member, as a learner or as a voter.
     Add,
@@ -54,6 +56,7 @@ impl Fault {
         Fault::DiskStall,
         Fault::DiskError,
         Fault::DiskFull,
+        Fault::Evict,
         Fault::Transfer,
         Fault::Add,
         Fault::Promote,
@@ -137,7 +140,7 @@ fn maybe(random: &mut Random, most: u64) -> u64 {
     if random.one_in(3) { 0 } else { random.below(most + 1) }
 }
 
-/// The longest run with many clients.
+/// The longest run with many clients, or with busy ones.
 const MANY_CLIENTS_US: u64 = 15_000_000;
 
 impl Odds {
@@ -208,6 +211,10 @@ impl Odds {
         if odds.batch_bytes > 1 && faulty_us <= MANY_CLIENTS_US && random.one_in(4) {
             odds.clients = 12;
         }
+        // Busy clients cost most of the time, which other seeds can spend on more faults.
+        if odds.think_us < 50_000 {
+            odds.faulty_us = faulty_us.min(MANY_CLIENTS_US);
+        }
         odds
     }
 }
@@ -223,7 +230,7 @@ impl Fault {
             Fault::Pause => 8,
             Fault::Split | Fault::Isolate => 8,
             Fault::OneWay | Fault::Link | Fault::Reset | Fault::Wall => 6,
-            Fault::DiskStall => 4,
+            Fault::DiskStall | Fault::Evict => 4,
             Fault::DiskError => 4,
             Fault::DiskFull => 2,
             Fault::Transfer => 6,

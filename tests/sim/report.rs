@@ -76,6 +76,7 @@ impl Report {
             "leases expired",
             "leases renewed",
             "levels raised",
+            "loads of pages",
             "members that ended as they were removed",
             "snapshots installed",
             "operations without room on the disk",

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashSet};
 
 use ringd::mutants::{self, Mutant};
-use ringd::node::{SnapshotOp, StopReason};
+use ringd::node::{PageLoad, SnapshotOp, StopReason};
 use ringd::store;
 
 use crate::calls::{Conn, Line, Sent};
@@ -33,6 +33,7 @@ pub enum Event {
     LogDone(u64, wal::OpId),
     StoreDone(u64, store::OpId),
     SnapshotDone(u64, SnapshotOp),
+    Loaded(u64, PageLoad),
     Arrive(SocketId),
     Sent(Conn, Sent),
     Said(Conn, Option<Vec<u8>>),
@@ -223,6 +224,7 @@ impl World {
                 self.disk_done(whose, incarnation, DiskOp::Store(op));
             }
             Event::SnapshotDone(incarnation, op) => self.snapshot_done(whose, incarnation, op),
+            Event::Loaded(incarnation, load) => self.pages_loaded(whose, incarnation, load),
             Event::Arrive(socket) => self.arrive(socket),
             Event::Sent(conn, sent) => self.reach_member(whose, conn, sent),
             Event::Said(conn, bytes) => self.hear(conn, bytes),
@@ -360,6 +362,7 @@ impl World {
                     server.log_op_done(op, log_us);
                     self.check_laws(id);
                 }
+                Input::Loaded(number) => server.pages_loaded(number),
                 Input::LogFull(op) => server.log_no_space(op),
                 Input::StoreDone(op) => server.store_op_done(op, now_ms),
                 Input::StoreFull(op) => server.store_no_space(op, now_ms),
@@ -519,6 +522,10 @@ impl World {
             let took_us = member.random.between(least, most);
             events.push((now_us + took_us, Event::SnapshotDone(member.incarnation, op)));
         }
+        if let Some(load) = process.server.next_page_load() {
+            let took_us = member.random.between(self.odds.store_op_us.0, self.odds.store_op_us.1);
+            events.push((now_us + took_us, Event::Loaded(member.incarnation, load)));
+        }
         for (at_us, event) in events {
             self.plan(at_us, id, event);
         }
@@ -532,6 +539,14 @@ impl World {
             self.demand(check);
         }
         self.check_revoked();
+    }
+
+    fn pages_loaded(&mut self, id: u64, incarnation: u64, load: PageLoad) {
+        if let Some(member) = self.members.get(&id).filter(|it| it.incarnation == incarnation) {
+            load.parts.into_iter().for_each(|part| member.store_disk.set_cached(part, true));
+            self.count("loads of pages");
+            self.input(id, Input::Loaded(load.number));
+        }
     }
 
     fn disk_done(&mut self, id: u64, incarnation: u64, op: DiskOp) {

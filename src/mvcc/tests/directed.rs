@@ -765,7 +765,9 @@ fn an_event_shows_the_value_before_only_if_that_revision_can_be_read() {
         let mut values = Vec::new();
         while let Some(change) = changes.next().unwrap() {
             let prev = reader.prev_kv(&change).unwrap();
-            values.push(prev.map(|kv| crate::proto::mvccpb::KeyValue::decode(kv).unwrap().value));
+            values.push(prev.map(|kv| {
+                crate::proto::mvccpb::KeyValue::decode(&*kv.whole().unwrap()).unwrap().value
+            }));
         }
         values
     };

@@ -105,7 +105,7 @@ impl Bed {
         let mut changes = self.reader().changes(Revision::default());
         let mut history = Vec::new();
         while let Some(change) = changes.next().unwrap() {
-            let kv = mvccpb::KeyValue::decode(change.kv).unwrap();
+            let kv = mvccpb::KeyValue::decode(&*change.kv.whole().unwrap()).unwrap();
             assert_eq!(kv.key, change.key);
             history.push((change.revision, change.delete, kv));
         }

@@ -5,4 +5,5 @@ mod cost;
 mod directed;
 pub mod fixture;
 mod model;
+mod pieces;
 mod random;

@@ -299,7 +299,7 @@ impl Trial {
         let mut moved = Bed::new();
         let mut import = Import::default();
         let view = self.following.store.view();
-        let end = export::walk(view, Revision::default(), usize::MAX, &mut |key, change| {
+        let end = export::walk(view, Revision::default(), usize::MAX, false, &mut |key, change| {
             import.change(&mut moved.store, key, change).unwrap();
         });
         assert_eq!(end.unwrap(), None);
@@ -335,13 +335,14 @@ impl Trial {
             let mut changes = reader.changes(Revision::default());
             let mut seen = Vec::new();
             while let Some(change) = changes.next().unwrap() {
-                let kv = mvccpb::KeyValue::decode(change.kv).unwrap();
+                let kv = mvccpb::KeyValue::decode(&*change.kv.whole().unwrap()).unwrap();
                 let simple = Change { revision: change.revision, delete: change.delete, kv };
                 if change.revision.main >= self.model.compact {
                     let prev_kv = reader.prev_kv(&change).unwrap();
-                    let decoded = prev_kv.map(|kv| mvccpb::KeyValue::decode(kv).unwrap());
+                    let decoded =
+                        prev_kv.map(|kv| mvccpb::KeyValue::decode(&*kv.whole().unwrap()).unwrap());
                     assert_eq!(decoded, self.model.prev_kv(&simple), "{simple:?}");
-                    change.put_event(&mut events, 11, prev_kv);
+                    change.put_event(&mut events, 11, prev_kv).unwrap();
                 }
                 seen.push(simple);
             }

@@ -10,6 +10,7 @@ use smallvec::SmallVec;
 
 use crate::mvcc::changes::Change;
 use crate::mvcc::error::MvccError;
+use crate::mvcc::pieces::Stored;
 use crate::mvcc::reader::Reader;
 use crate::mvcc::revision::Revision;
 
@@ -82,7 +83,7 @@ impl Events {
         let index = match self.current {
             Some(index) => index,
             None => {
-                let plain = self.encode(change, None);
+                let plain = self.encode(change, None)?;
                 let revision = change.revision;
                 self.events.push(Encoded { revision, plain, with_prev: WithPrev::Unwanted });
                 *self.current.insert(self.events.len() as u32 - 1)
@@ -95,7 +96,7 @@ impl Events {
                 WithPrev::Later
             } else {
                 match reader.prev_kv(change)? {
-                    Some(kv) => WithPrev::There(self.encode(change, Some(kv))),
+                    Some(kv) => WithPrev::There(self.encode(change, Some(kv))?),
                     None => WithPrev::Same,
                 }
             };
@@ -104,10 +105,14 @@ impl Events {
         Ok(index)
     }
 
-    fn encode(&mut self, change: &Change<'_>, prev_kv: Option<&[u8]>) -> Range<usize> {
+    fn encode(
+        &mut self,
+        change: &Change<'_>,
+        prev_kv: Option<Stored<'_>>,
+    ) -> Result<Range<usize>, MvccError> {
         let start = self.bytes.len();
-        change.put_event(&mut self.bytes, EVENTS_FIELD, prev_kv);
-        start..self.bytes.len()
+        change.put_event(&mut self.bytes, EVENTS_FIELD, prev_kv)?;
+        Ok(start..self.bytes.len())
     }
 
     pub fn revision(&self, event: u32) -> i64 {
@@ -158,7 +163,7 @@ impl Events {
                             return Ok(None);
                         }
                         let start = late.bytes.len();
-                        change.put_event(&mut late.bytes, EVENTS_FIELD, prev_kv);
+                        change.put_event(&mut late.bytes, EVENTS_FIELD, prev_kv)?;
                         Some(start..late.bytes.len())
                     }
                     None => None,

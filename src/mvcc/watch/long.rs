@@ -4,6 +4,7 @@
 use super::events::EVENTS_FIELD;
 use crate::mvcc::changes::Change;
 use crate::mvcc::error::MvccError;
+use crate::mvcc::pieces::Stored;
 use crate::mvcc::reader::Reader;
 use crate::mvcc::revision::Revision;
 
@@ -30,7 +31,7 @@ impl LongEvents {
         let mut len = 0;
         let is_over = self.walk(reader, events_max, |change, prev_kv| {
             len += change.event_len(prev_kv) as u64;
-            true
+            Ok(true)
         })?;
         self.len += len;
         if is_over {
@@ -53,9 +54,9 @@ impl LongEvents {
             let written = out.len() - start;
             let fits = written == 0 || written + change.event_len(prev_kv) <= bytes_max;
             if fits {
-                change.put_event(out, EVENTS_FIELD, prev_kv);
+                change.put_event(out, EVENTS_FIELD, prev_kv)?;
             }
-            fits
+            Ok(fits)
         })
     }
 
@@ -64,7 +65,7 @@ impl LongEvents {
         &mut self,
         reader: &Reader<'_>,
         events_max: usize,
-        mut take: impl FnMut(&Change<'_>, Option<&[u8]>) -> bool,
+        mut take: impl FnMut(&Change<'_>, Option<Stored<'_>>) -> Result<bool, MvccError>,
     ) -> Result<bool, MvccError> {
         let changes = reader.messages_ahead();
         for revision in self.changes.iter().skip(self.next).take(events_max) {
@@ -72,7 +73,7 @@ impl LongEvents {
                 return Err(MvccError::damaged("a change of a pinned state has vanished"));
             };
             let prev_kv = if self.prev_kv { reader.prev_kv(&change)? } else { None };
-            if !take(&change, prev_kv) {
+            if !take(&change, prev_kv)? {
                 break;
             }
             self.next += 1;

@@ -6,10 +6,12 @@
 //! ```
 //!
 //! Entries stand in the order of the trees' numbers, and in a tree in the order of the keys. So the
-//! length is known before: it is that of all keys and values, and a fixed part for each entry.
+//! length is known before: it is that of all keys and values, and a fixed part for each entry. Records that the
+//! sender keeps in pieces travel whole.
 
 use bytes::{Buf, BytesMut};
 
+use crate::mvcc::{MvccError, pieces};
 use crate::store::{Corruption, Snapshot, Store, TREES, Tree, View};
 
 pub const ENTRY_HEAD_BYTES: usize = 10;
@@ -20,8 +22,8 @@ const FIELD_BYTES_MAX: usize = crate::store::VALUE_BYTES_MAX;
 /// Length of what `Reader` gives.
 pub fn length(view: View<'_>) -> u64 {
     let of_tree = |tree: u8| {
-        let tree = Tree(tree);
-        view.bytes(tree) + view.entries(tree) * ENTRY_HEAD_BYTES as u64
+        let (entries, bytes) = pieces::uncut_size(view, Tree(tree));
+        bytes + entries * ENTRY_HEAD_BYTES as u64
     };
     (0..TREES as u8).map(of_tree).sum::<u64>() + END_BYTES as u64
 }
@@ -74,21 +76,24 @@ impl Reader {
         end: usize,
         out: &mut BytesMut,
     ) -> Result<(), Corruption> {
-        let mut cursor = view.cursor(Tree(self.tree));
+        let tree = Tree(self.tree);
+        let mut cursor = view.cursor(tree);
         cursor.read_ahead();
         let mut found = match &self.key {
-            None => cursor.first()?,
+            None => pieces::uncut_size(view, tree).0 > 0 && cursor.first()?,
             Some(last) => {
                 cursor.seek(last)? && (cursor.key() != last.as_slice() || cursor.next()?)
             }
         };
         while found && out.len() < end {
             let (key, value) = (cursor.key(), cursor.value()?);
+            let value =
+                pieces::uncut(view, tree, key, value).map_err(MvccError::into_corruption)?;
             out.extend_from_slice(&[self.tree, cursor.weight().into()]);
             out.extend_from_slice(&(key.len() as u32).to_le_bytes());
             out.extend_from_slice(&(value.len() as u32).to_le_bytes());
             out.extend_from_slice(key);
-            out.extend_from_slice(value);
+            out.extend_from_slice(&value);
             if out.len() >= end {
                 self.key = Some(key.to_vec());
                 return Ok(());
@@ -112,6 +117,7 @@ pub struct Writer {
     /// The length of all, and of what came.
     length: u64,
     taken: u64,
+    may_cut: bool,
 }
 
 /// Bytes that no `Reader` gives.
@@ -119,8 +125,8 @@ pub struct Writer {
 pub struct Malformed;
 
 impl Writer {
-    pub fn new(length: u64) -> Writer {
-        Writer { length, ..Writer::default() }
+    pub fn new(length: u64, may_cut: bool) -> Writer {
+        Writer { length, may_cut, ..Writer::default() }
     }
 
     pub fn length(&self) -> u64 {
@@ -175,7 +181,11 @@ impl Writer {
         }
         let (key_bytes, rest) = head.split_at(key);
         let value_bytes = &rest[..value];
-        store.put(Tree(tree), key_bytes, value_bytes, weight == 1).map_err(|_| Malformed)?;
+        let is_cut = self.may_cut
+            && pieces::put_cut(store, Tree(tree), key_bytes, value_bytes).map_err(|_| Malformed)?;
+        if !is_cut {
+            store.put(Tree(tree), key_bytes, value_bytes, weight == 1).map_err(|_| Malformed)?;
+        }
         self.rest.advance(ENTRY_HEAD_BYTES + key + value);
         Ok(true)
     }
@@ -231,7 +241,7 @@ mod tests {
             assert_eq!(bytes.len() as u64, total);
             let disk = MemoryDisk::new(64 << 20, &Options { store_id: 2 });
             let mut copy = disk.open().unwrap();
-            let mut writer = Writer::new(total);
+            let mut writer = Writer::new(total, true);
             for piece in bytes.chunks(piece_bytes) {
                 assert!(!writer.is_complete());
                 writer.take(&mut copy, piece).unwrap();
@@ -254,7 +264,7 @@ mod tests {
             damaged[bit / 8] ^= 1 << (bit % 8);
             let disk = MemoryDisk::new(64 << 20, &Options { store_id: 2 });
             let mut copy = disk.open().unwrap();
-            let mut writer = Writer::new(damaged.len() as u64);
+            let mut writer = Writer::new(damaged.len() as u64, true);
             assert_eq!(writer.take(&mut copy, &damaged), Err(Malformed), "bit {bit}");
         }
     }

@@ -131,7 +131,11 @@ impl Node {
             from,
             number,
             meta,
-            writer: Writer::new(length),
+            // A new member has no earlier release to return to.
+            writer: Writer::new(
+                length,
+                self.applier.mvcc.may_cut || self.applier.applied_index() == 0,
+            ),
             becoming: None,
             acknowledged: 0,
             store: None,

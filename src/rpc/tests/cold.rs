@@ -2,8 +2,8 @@
 
 use super::fixture::{Bed, Peer};
 use crate::proto::etcdserverpb::{
-    PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest,
-    request_op::Request,
+    CompactionRequest, HashKvRequest, PutRequest, PutResponse, RangeRequest, RangeResponse,
+    RequestOp, SnapshotRequest, TxnRequest, request_op::Request,
 };
 
 const PUT: &str = "/etcdserverpb.KV/Put";
@@ -100,4 +100,46 @@ fn calls_end_although_their_pages_never_stay_in_memory() {
     }
     peer.take(&mut bed);
     assert_eq!(streams.map(|stream| peer.answer(stream).0), [Some("0"); 2]);
+}
+
+/// Long work must have asked for nearly all values before it ends.
+fn expect_loads(
+    path: &str,
+    request: &impl prost::Message,
+    prepare: impl FnOnce(&mut Bed, &mut Peer),
+) {
+    let (mut bed, mut peer) = cold();
+    prepare(&mut bed, &mut peer);
+    let stream = peer.call(&mut bed, path, request);
+    [0, stream].into_iter().for_each(|stream| peer.grant(&mut bed, stream, 1 << 20));
+    let mut loaded = 0;
+    for _ in 0..2_000 {
+        if is_answered(&mut bed, &mut peer, stream) {
+            break;
+        }
+        let Some(load) = bed.server.next_page_load() else { continue };
+        assert!(!is_answered(&mut bed, &mut peer, stream), "{path} does not wait");
+        assert!(bed.server.next_page_load().is_none(), "{path} asks twice");
+        for part in load.parts {
+            loaded += part.end - part.start;
+            bed.disk.set_cached(part, true);
+        }
+        bed.server.pages_loaded(load.number);
+    }
+    assert_eq!(peer.answer(stream).0, Some("0"), "{path}");
+    assert!(loaded > u64::from(KEYS) * 2_500, "{path} has loaded {loaded} bytes");
+}
+
+#[test]
+fn streams_backups_hashes_and_compactions_wait_for_their_pages() {
+    let all = RangeRequest { range_end: "l".into(), ..get(0) };
+    expect_loads("/etcdserverpb.KV/RangeStream", &all, |_, _| {});
+    expect_loads("/etcdserverpb.Maintenance/Snapshot", &SnapshotRequest {}, |_, _| {});
+    expect_loads("/etcdserverpb.Maintenance/HashKV", &HashKvRequest::default(), |_, _| {});
+    let compaction = CompactionRequest { revision: i64::from(KEYS) + 2, physical: true };
+    expect_loads("/etcdserverpb.KV/Compact", &compaction, |bed, peer| {
+        // A deletion has the same first fields as a range.
+        let stream = peer.call(bed, "/etcdserverpb.KV/DeleteRange", &all);
+        load_for(bed, peer, stream);
+    });
 }

@@ -82,6 +82,9 @@ impl Store {
             node = self.pages.node(child.page, child.stamp, level)?;
         }
         let index = node.child_index(&at.key);
+        if progress.visited_pages == 1 || index == 0 {
+            self.pages.read_leaves_ahead(node, index, 0);
+        }
         let leaves = (node.count() - index).min(WINDOW);
         if self.leaves_needed(node, index, leaves)? < leaves {
             progress.visited_pages += leaves as u32;

@@ -31,7 +31,7 @@ impl History {
         let reader = applier.mvcc.reader(applier.store.view());
         let mut changes = reader.changes(Revision::new(self.revision + 1, 0));
         while let Some(change) = changes.next().unwrap() {
-            let mut kv: KeyValue = prost::Message::decode(change.kv).unwrap();
+            let mut kv: KeyValue = prost::Message::decode(&*change.kv.whole().unwrap()).unwrap();
             kv.mod_revision = change.revision.main;
             let kind = if change.delete { EventType::Delete } else { EventType::Put };
             self.changes.push(Event { r#type: kind as i32, kv: Some(kv), prev_kv: None });

@@ -1,0 +1,210 @@
+//! Records that would waste much of their pages are cut into pieces, which fill the leaves of PIECES completely.
+//!
+//! REV keeps such a record up to the end of its key, so a walk that needs no values reads no pieces. Where the cuts are
+//! is a local matter: hashes, backups and other members see whole records.
+
+use std::borrow::Cow;
+
+use super::error::MvccError;
+use super::keys::{PIECES, REV};
+use super::record::{NewRecord, REST_BYTES, Record, Rest, key_of, value_of};
+use super::revision::{REVISION_LEN, Revision};
+use super::wire::{put_varint, tag_bytes, take_bytes};
+use crate::store::{self, Store, Tree, View};
+
+/// The lengths of records that may be cut. Shorter ones gain too little, and longer ones waste little.
+const CUT_BYTES_MIN: usize = 1_600;
+pub(super) const CUT_BYTES_MAX: usize = u16::MAX as usize;
+/// A record is cut if it would waste more than this part of its length.
+const WASTE_SHARE: usize = 7;
+/// A leaf with less room counts as full.
+const PIECE_BYTES_MIN: usize = 64;
+const PIECE_KEY_LEN: usize = REVISION_LEN + 1;
+
+fn piece_key(revision: Revision, number: u8) -> [u8; PIECE_KEY_LEN] {
+    let mut key = [number; PIECE_KEY_LEN];
+    key[..REVISION_LEN].copy_from_slice(&revision.to_bytes());
+    key
+}
+
+fn is_wasteful(len: usize) -> bool {
+    (CUT_BYTES_MIN..=CUT_BYTES_MAX).contains(&len)
+        && store::space_for(REVISION_LEN, len) > len + len / WASTE_SHARE
+}
+
+/// Writes the record of the newest change.
+pub(super) fn write(
+    store: &mut Store,
+    revision: Revision,
+    record: NewRecord<'_>,
+    may_cut: bool,
+) -> Result<(), MvccError> {
+    let len = record.encoded_len();
+    if may_cut && is_wasteful(len) {
+        let mut whole = vec![0; len];
+        record.encode(&mut whole);
+        return write_cut(store, revision, &whole);
+    }
+    Ok(store.put_with(REV, &revision.to_bytes(), len, false, |place| record.encode(place))?)
+}
+
+fn write_cut(store: &mut Store, revision: Revision, whole: &[u8]) -> Result<(), MvccError> {
+    let behind_key = Record::decode(whole).filter(|it| it.rest.is_none()).and_then(|record| {
+        let mut rest = record.head.get(1..)?;
+        take_bytes(&mut rest).map(|_| rest)
+    });
+    // Cutting does not help if the key is what makes the record long.
+    let Some(mut bytes) = behind_key.filter(|rest| rest.len() > whole.len() / 2) else {
+        return Ok(store.put(REV, &revision.to_bytes(), whole, false)?);
+    };
+    let mut rest = Rest { len: bytes.len() as u16, pieces: 0 };
+    while !bytes.is_empty() {
+        let key = piece_key(revision, rest.pieces);
+        // Only the first piece may be short: that limits their number, wherever in the tree they go.
+        let least = if rest.pieces == 0 { PIECE_BYTES_MIN } else { CUT_BYTES_MAX / 128 };
+        let room = store.view().room_at_end(PIECES, &key, least)?;
+        let (piece, behind) = bytes.split_at(room.min(bytes.len()));
+        store.put(PIECES, &key, piece, rest.pieces == 0)?;
+        (bytes, rest.pieces) = (behind, rest.pieces + 1);
+    }
+    let head = &whole[..whole.len() - usize::from(rest.len)];
+    let len = head.len() + REST_BYTES;
+    Ok(store.put_with(REV, &revision.to_bytes(), len, false, |place| rest.encode(head, place))?)
+}
+
+/// Removes a record. False if it was not there.
+pub(super) fn remove(store: &mut Store, revision: Revision) -> Result<bool, MvccError> {
+    if store.view().entries(PIECES) > 0 {
+        let record = store.view().get(REV, &revision.to_bytes())?.and_then(Record::decode);
+        for number in 0..record.and_then(|record| record.rest).map_or(0, |rest| rest.pieces) {
+            store.delete(PIECES, &piece_key(revision, number))?;
+        }
+    }
+    Ok(store.delete(REV, &revision.to_bytes())?)
+}
+
+/// The encoded `mvccpb.KeyValue` of a change. Its pieces are read only when they are needed.
+#[derive(Clone, Copy)]
+pub struct Stored<'a> {
+    /// All of it, or the key if it is cut.
+    pub(super) head: &'a [u8],
+    rest: Option<Rest>,
+    view: View<'a>,
+    revision: Revision,
+    reads_ahead: bool,
+}
+
+impl<'a> Stored<'a> {
+    pub(super) fn new(view: View<'a>, revision: Revision, record: &Record<'a>) -> Stored<'a> {
+        Stored { head: record.head, rest: record.rest, view, revision, reads_ahead: false }
+    }
+
+    /// Announces that the following changes will be read, too.
+    pub(super) fn in_order(self) -> Stored<'a> {
+        Stored { reads_ahead: true, ..self }
+    }
+
+    pub fn encoded_len(&self) -> usize {
+        self.head.len() + self.rest.map_or(0, |rest| usize::from(rest.len))
+    }
+
+    pub(super) fn key(&self) -> Result<&'a [u8], MvccError> {
+        key_of(self.head).ok_or_else(malformed)
+    }
+
+    /// Shows all its bytes, in one or more slices.
+    #[inline]
+    pub(super) fn visit(&self, mut visit: impl FnMut(&[u8])) -> Result<(), MvccError> {
+        visit(self.head);
+        self.rest.map_or(Ok(()), |rest| self.visit_pieces(rest, &mut visit))
+    }
+
+    fn visit_pieces(&self, rest: Rest, visit: &mut dyn FnMut(&[u8])) -> Result<(), MvccError> {
+        let (mut len, mut result) = (0, Ok(()));
+        for key in (0..rest.pieces).map(|number| piece_key(self.revision, number)) {
+            let piece = match self.reads_ahead {
+                true => self.view.get_in_order(PIECES, &key),
+                false => self.view.get(PIECES, &key),
+            };
+            // It goes on after an error, so that a trial finds all missing pages at once.
+            result = result.and(piece.map(Option::unwrap_or_default).map(|piece| {
+                len += piece.len();
+                visit(piece);
+            }));
+        }
+        result?;
+        if len == usize::from(rest.len) {
+            Ok(())
+        } else {
+            Err(MvccError::damaged("a piece of a value is missing"))
+        }
+    }
+
+    /// Appends it as message field `field`.
+    #[inline]
+    pub(super) fn put(&self, out: &mut Vec<u8>, field: u8) -> Result<(), MvccError> {
+        out.push(tag_bytes(field));
+        put_varint(out, self.encoded_len() as u64);
+        out.reserve(self.encoded_len());
+        self.visit(|bytes| out.extend_from_slice(bytes))
+    }
+
+    pub fn whole(&self) -> Result<Cow<'a, [u8]>, MvccError> {
+        if self.rest.is_none() {
+            return Ok(self.head.into());
+        }
+        let mut whole = Vec::with_capacity(self.encoded_len());
+        self.visit(|bytes| whole.extend_from_slice(bytes))?;
+        Ok(whole.into())
+    }
+
+    pub(super) fn value(&self) -> Result<Cow<'a, [u8]>, MvccError> {
+        let value = match self.whole()? {
+            Cow::Borrowed(whole) => value_of(whole).map(Cow::Borrowed),
+            Cow::Owned(whole) => value_of(&whole).map(|value| value.to_vec().into()),
+        };
+        value.ok_or_else(malformed)
+    }
+}
+
+fn malformed() -> MvccError {
+    MvccError::damaged("a stored message is malformed")
+}
+
+/// The number and the bytes of a tree's entries, as they would be if no record were cut.
+pub fn uncut_size(view: View<'_>, tree: Tree) -> (u64, u64) {
+    let bookkeeping =
+        view.entries(PIECES) * PIECE_KEY_LEN as u64 + view.weight(PIECES) * REST_BYTES as u64;
+    match tree {
+        PIECES => (0, 0),
+        REV => {
+            (view.entries(REV), (view.bytes(REV) + view.bytes(PIECES)).saturating_sub(bookkeeping))
+        }
+        _ => (view.entries(tree), view.bytes(tree)),
+    }
+}
+
+/// The value of an entry of any tree, as it would be if no record were cut.
+pub fn uncut<'a>(
+    view: View<'a>,
+    tree: Tree,
+    key: &[u8],
+    value: &'a [u8],
+) -> Result<Cow<'a, [u8]>, MvccError> {
+    if tree == REV
+        && let Some(revision) = Revision::from_bytes(key)
+        && let Some(record @ Record { rest: Some(rest), .. }) = Record::decode(value)
+    {
+        let mut whole = rest.strip(value);
+        let stored = Stored::new(view, revision, &record).in_order();
+        stored.visit_pieces(rest, &mut |piece| whole.extend_from_slice(piece))?;
+        return Ok(whole.into());
+    }
+    Ok(value.into())
+}
+
+/// Puts an entry that [`uncut`] gave, if it is a record that should be cut. False: the caller has to put it.
+pub fn put_cut(store: &mut Store, tree: Tree, key: &[u8], value: &[u8]) -> Result<bool, MvccError> {
+    let revision = Revision::from_bytes(key).filter(|_| tree == REV && is_wasteful(value.len()));
+    revision.map_or(Ok(false), |revision| write_cut(store, revision, value).map(|()| true))
+}

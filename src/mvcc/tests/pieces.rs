@@ -1,0 +1,65 @@
+//! Values that are stored in pieces. The random tests have such values, too.
+
+use super::fixture::Bed;
+use crate::mvcc::keys::{PIECES, REV};
+use crate::mvcc::{Progress, Revision, pieces};
+
+fn value(len: usize, seed: usize) -> String {
+    (0..len).map(|at| char::from(b'!' + ((at + seed) % 89) as u8)).collect()
+}
+
+fn filled(len: usize, count: usize, may_cut: bool) -> Bed {
+    let mut bed = Bed::new();
+    bed.mvcc.may_cut = may_cut;
+    for number in 0..count {
+        bed.put(&format!("key/{number:012}"), &value(len, number));
+    }
+    bed
+}
+
+#[test]
+fn no_value_above_a_kibibyte_and_a_half_takes_a_quarter_more_than_its_size() {
+    for len in (1_600..9_000).step_by(230).chain((9_000..70_000).step_by(3_700)) {
+        let count = (1 << 20) / len;
+        let each = filled(len, count, true).store.in_use_bytes() as usize / count;
+        assert!(each <= (len + 16) * 5 / 4, "{each} bytes for a value of {len}");
+    }
+}
+
+#[test]
+fn other_members_see_the_same_records_whether_they_are_cut_or_not() {
+    for len in [1_700, 2_900, 4_100, 8_200, 20_000, 49_200] {
+        let (mut cut, whole, mut copy) =
+            (filled(len, 20, true), filled(len, 20, false), Bed::new());
+        cut.reopen();
+        let (cut, whole) = (cut.store.view(), whole.store.view());
+        assert_eq!((cut.weight(PIECES), whole.entries(PIECES)), (20, 0), "{len}");
+        assert_eq!(pieces::uncut_size(cut, REV), (whole.entries(REV), whole.bytes(REV)));
+        for key in (2..22).map(|main| Revision::new(main, 0).to_bytes()) {
+            let record = whole.get(REV, &key).unwrap().unwrap();
+            assert!(pieces::put_cut(&mut copy.store, REV, &key, record).unwrap());
+            for view in [cut, copy.store.view()] {
+                let stored = view.get(REV, &key).unwrap().unwrap();
+                assert_eq!(pieces::uncut(view, REV, &key, stored).unwrap(), record);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_compaction_removes_the_pieces() {
+    let mut bed = filled(5_000, 50, true);
+    let revision = bed.delete("key/000000000001", "key0");
+    bed.compact(revision).unwrap();
+    while bed.mvcc.compact_step(&mut bed.store, 7).unwrap() == Progress::More {}
+    assert_eq!((bed.store.view().weight(PIECES), bed.store.view().entries(PIECES)), (1, 2));
+}
+
+#[test]
+fn a_missing_piece_is_damage() {
+    let mut bed = filled(5_000, 1, true);
+    let revision = Revision::new(2, 0);
+    assert_eq!(bed.reader().stored(revision).unwrap().value().unwrap(), value(5_000, 0).as_bytes());
+    assert!(bed.store.delete(PIECES, &[&revision.to_bytes()[..], &[1]].concat()).unwrap());
+    assert!(bed.reader().stored(revision).unwrap().whole().is_err());
+}
