@@ -29,6 +29,7 @@ mod compare;
 mod count;
 mod error;
 pub mod export;
+mod gather;
 mod hash;
 mod import;
 mod keys;

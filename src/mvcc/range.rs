@@ -15,7 +15,9 @@
 use std::borrow::Cow;
 use std::cmp::Reverse;
 
+use super::answer::BYTES_AT_ONCE_MAX;
 use super::error::MvccError;
+use super::gather::Gather;
 use super::keys::{End, Interval, KeyBuf};
 use super::pieces::Stored;
 use super::reader::{Entry, Messages, Reader};
@@ -221,9 +223,9 @@ impl<'a> Reader<'a> {
 
     fn in_key_order(&self, query: &Query<'_>, out: &mut Vec<u8>) -> Result<Found, MvccError> {
         let mut scan = self.scan(query.interval, query.revision);
-        let messages = self.messages();
+        let mut gather = Gather::new(self.messages(), out);
         let start = out.len();
-        let (mut seen, mut written, mut last) = (0, 0, out.len());
+        let (mut seen, mut written, mut more) = (0, 0, false);
         while scan.next()? {
             seen += 1;
             let entry = scan.entry()?;
@@ -234,17 +236,26 @@ impl<'a> Reader<'a> {
                 continue;
             }
             if written == query.limit {
-                let seen = Seen::AtLeast(seen);
-                return Ok(Found { seen, more: true, written, last, cut: false });
+                more = true;
+                break;
             }
-            last = out.len();
-            query.write(&messages, &entry, out)?;
+            gather.add(query, &entry, out)?;
+            if written == PAGE_SAMPLE_KEYS && query.limit <= KEYS_AT_ONCE_MAX {
+                // A page of a list is mostly full. A growing buffer would be copied several times.
+                let expected = query.written_len(&entry).saturating_mul(query.limit as usize);
+                out.reserve(expected.min(BYTES_AT_ONCE_MAX));
+            }
             written += 1;
             if out.len() - start > query.bounds.bytes || seen > query.bounds.keys {
                 return Ok(Found::cut());
             }
         }
-        Ok(Found { seen: Seen::All(seen), more: false, written, last, cut: false })
+        let last = gather.flush(query, out)?;
+        if out.len() - start > query.bounds.bytes {
+            return Ok(Found::cut());
+        }
+        let seen = if more { Seen::AtLeast(seen) } else { Seen::All(seen) };
+        Ok(Found { seen, more, written, last, cut: false })
     }
 
     fn sorted(&self, query: &Query<'_>, sort: Sort, out: &mut Vec<u8>) -> Result<Found, MvccError> {
@@ -328,6 +339,8 @@ impl Bounds {
 
 /// Keys that one call looks at, where it can be asked for the rest later: some milliseconds.
 pub(super) const KEYS_AT_ONCE_MAX: u64 = 10_000;
+/// After so many keys, the size of a page is estimated.
+const PAGE_SAMPLE_KEYS: u64 = 32;
 /// Bytes of values that one call compares with each other.
 pub(super) const COMPARED_AT_ONCE_MAX_BYTES: u64 = 4 << 20;
 

@@ -16,8 +16,8 @@ use super::revision::Revision;
 use crate::store::{Cursor, Lookup, Opening, View};
 
 /// How many versions of a key a walk steps over one by one before it searches for the end of
-/// them: a step is far cheaper than a search, and most keys have few versions.
-const STEPS_MAX: u32 = 6;
+/// them: a step is cheaper than a search, and most keys have few versions.
+const STEPS_MAX: u32 = 2;
 
 /// The bounds of the history at some state of the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -160,7 +160,27 @@ pub(super) struct Messages<'a>(Lookup<'a>);
 impl<'a> Messages<'a> {
     /// The stored message of a version that the KEY tree names.
     pub fn stored(&self, revision: Revision) -> Result<Stored<'a>, MvccError> {
-        match self.0.get(&revision.to_bytes())? {
+        self.decode(revision, self.0.get(&revision.to_bytes())?)
+    }
+
+    /// The same for versions that lie far apart, each given with the length that is expected.
+    pub fn together(
+        &self,
+        versions: &[(Revision, usize)],
+        mut take: impl FnMut(Stored<'a>) -> Result<(), MvccError>,
+    ) -> Result<(), MvccError> {
+        let keys = versions.iter().map(|(revision, len)| (revision.to_bytes(), *len));
+        let mut records = self.0.view().get_together(REV, keys)?.into_iter().zip(versions);
+        records.try_for_each(|(record, (revision, _))| take(self.decode(*revision, record)?))
+    }
+
+    #[inline]
+    fn decode(
+        &self,
+        revision: Revision,
+        record: Option<&'a [u8]>,
+    ) -> Result<Stored<'a>, MvccError> {
+        match record {
             Some(bytes) => Ok(Stored::new(self.0.view(), revision, &decode_record(bytes)?)),
             None => Err(MvccError::damaged("a version of a key has no record of its change")),
         }
@@ -291,7 +311,7 @@ impl<'a> Scan<'a> {
                 } else {
                     newer = 0;
                     self.group.set_prefix(prefix);
-                    self.cursor.seek(self.group.version(at))?
+                    self.cursor.seek_forward(self.group.version(at))?
                 };
             } else if self.entry()?.meta.tombstone {
                 newer = 0;
@@ -315,7 +335,7 @@ impl<'a> Scan<'a> {
                 return Ok(true);
             }
         }
-        Ok(self.cursor.seek(self.group.after())?)
+        Ok(self.cursor.seek_forward(self.group.after())?)
     }
 }
 

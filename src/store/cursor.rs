@@ -84,6 +84,19 @@ impl<'a> Cursor<'a> {
         self.seek_stored(&stored)
     }
 
+    /// The same for a key above the current one. It is quicker if the entry is in the current leaf.
+    pub fn seek_forward(&mut self, key: &[u8]) -> Result<bool, Corruption> {
+        if let Place::On { leaf, .. } = self.place
+            && !is_long(key)
+        {
+            let (index, _) = leaf.search(key);
+            if index < leaf.count() {
+                return self.stay(leaf, index).map(|()| true);
+            }
+        }
+        self.seek(key)
+    }
+
     /// Goes to the last entry `< key`; false (and before the first) if there is none.
     pub fn seek_before(&mut self, key: &[u8]) -> Result<bool, Corruption> {
         let (stored, _) = search_key(self.pages, self.root, key)?;

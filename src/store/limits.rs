@@ -64,6 +64,9 @@ pub const GROW_BYTES_MAX: u64 = 64 << 20;
 /// millisecond or two, which is what a slice of such a walk takes.
 pub const LEAVES_AHEAD: usize = 16;
 
+/// Keys that are looked up together. Chosen: about as many accesses to memory as a processor has under way.
+pub const LOOKUPS_TOGETHER: usize = 16;
+
 /// A run of at least this many pages is read from the disk as a whole, not page by page.
 pub const RUN_AHEAD_PAGES: u32 = 4;
 

@@ -294,7 +294,11 @@ impl<'a> Node<'a> {
             let middle = (low + high) / 2;
             let slot = Slot(read_u64(slots, middle * SLOT_BYTES));
             let order =
-                slot.head().cmp(&wanted).then_with(|| self.suffix_at(slot, head).cmp(suffix));
+                slot.head().cmp(&wanted).then_with(|| match slot.suffix_len().min(suffix.len()) {
+                    // One of them ends within the head, so the entry itself need not be read.
+                    ..=4 => slot.suffix_len().cmp(&suffix.len()),
+                    _ => self.suffix_at(slot, head).cmp(suffix),
+                });
             match order {
                 Ordering::Less => low = middle + 1,
                 Ordering::Equal => return (middle, true),
@@ -310,6 +314,19 @@ impl<'a> Node<'a> {
     fn prefetch_slots(self, count: usize) {
         let from = self.slots_at();
         prefetch_bytes(self.0, from..from + count * SLOT_BYTES);
+    }
+
+    /// Asks for the cache lines of a leaf's entry, without reading any entry.
+    #[inline]
+    pub fn prefetch_entry(self, key: &[u8], bytes: usize) {
+        let head = head_of(key.get(self.prefix_len()..).unwrap_or_default());
+        let slots = self.0.0[self.slots_at()..][..self.count() * SLOT_BYTES].as_chunks().0;
+        if let Ok(index) =
+            slots.binary_search_by_key(&head, |slot| Slot(u64::from_le_bytes(*slot)).head())
+        {
+            let at = self.slot(index).offset();
+            prefetch_bytes(self.0, at..PAGE_SIZE.min(at + bytes));
+        }
     }
 
     /// In a leaf: index of the first entry `>= key`, and whether it is the key itself.

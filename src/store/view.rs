@@ -1,14 +1,17 @@
 //! Reading one state of the store: the live one, or that of a snapshot.
 
 use super::cursor::Cursor;
-use super::limits::{LEAVES_AHEAD, PAGE_SIZE};
+use super::limits::{LEAVES_AHEAD, LOOKUPS_TOGETHER, PAGE_SIZE};
 use super::long::search_key;
 use super::lookup::Lookup;
 use super::meta::{Root, Roots};
-use super::node::{ENTRY_BYTES_MAX, FLAG_RUN, LEAF_HEAD, Node, PAYLOAD, SLOT_BYTES, Slot};
-use super::page::{Corruption, Tree};
+use super::node::{
+    ENTRY_BYTES_MAX, FLAG_RUN, LEAF_HEAD, Node, PAYLOAD, SLOT_BYTES, Slot, prefetch_bytes,
+};
+use super::page::{Corruption, PageId, Tree};
 use super::pages::Pages;
 use super::run::{self, RunRef};
+use smallvec::SmallVec;
 
 /// One state of the store, as long as the store is borrowed. Cheap to copy.
 #[derive(Clone, Copy)]
@@ -43,6 +46,41 @@ impl<'a> View<'a> {
             self.pages.read_leaves_ahead(node, child, 0);
         }
         value_of(self.pages, leaf, leaf.slot(index)).map(Some)
+    }
+
+    /// The values of some short keys, each given with the length that is expected. Each step is taken for all keys, so
+    /// that their waits for memory overlap.
+    pub fn get_together<const N: usize>(
+        self,
+        tree: Tree,
+        keys: impl Iterator<Item = ([u8; N], usize)> + Clone,
+    ) -> Result<SmallVec<[Option<&'a [u8]>; LOOKUPS_TOGETHER]>, Corruption> {
+        let root = self.root(tree);
+        if root.is_empty() {
+            return Ok(keys.map(|_| None).collect());
+        }
+        let mut places: SmallVec<[(PageId, u32); LOOKUPS_TOGETHER]> =
+            keys.clone().map(|_| (root.page, root.stamp)).collect();
+        for level in (0..=root.level).rev() {
+            for (place, (key, bytes)) in places.iter_mut().zip(keys.clone()) {
+                let node = self.pages.node(place.0, place.1, level)?;
+                if level == 0 {
+                    node.prefetch_entry(&key, bytes);
+                    continue;
+                }
+                let child = node.child(node.child_index(&key));
+                *place = (child.page, child.stamp);
+                if let Some(page) = self.pages.peek(child.page) {
+                    prefetch_bytes(page, 0..192);
+                }
+            }
+        }
+        let values = places.into_iter().zip(keys).map(|((page, stamp), (key, _))| {
+            let leaf = self.pages.node(page, stamp, 0)?;
+            let (index, found) = leaf.search(&key);
+            found.then(|| value_of(self.pages, leaf, leaf.slot(index))).transpose()
+        });
+        values.collect()
     }
 
     /// The longest value that a new last key can have in the last leaf. If that is less than `least`: in a new leaf.
