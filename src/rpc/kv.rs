@@ -14,7 +14,7 @@ use super::error::{self, RpcError};
 use super::method::Method;
 use super::metrics::Count;
 use super::validate::{self, cost};
-use super::{Answer, Core, Proposal, Read};
+use super::{Answer, Core, Proposal, Read, limits};
 use crate::apply::envelope::Kind;
 use crate::apply::{ApplyError, Outcome, Reply};
 use crate::membership::ChangeError;
@@ -51,6 +51,8 @@ pub(super) struct Service {
     pub compacting_since_ms: Option<u64>,
     /// Reads that wait for pages, by the number of the load.
     pub cold: BTreeMap<u64, Vec<Read>>,
+    /// Reads whose pages have arrived.
+    pub loaded: VecDeque<Read>,
     /// Large answers that wait for their connection to take more.
     pub streaming: VecDeque<StreamKey>,
     /// They have more to send at once.
@@ -151,6 +153,17 @@ impl Core {
                 LargeAnswer::of_range(request, reader)
             }),
             Err(error) => self.reply(connections, caller, Err(error)),
+        }
+    }
+
+    /// Answers some of the reads whose pages have arrived. Requests for data in memory come in between.
+    pub(super) fn answer_loaded(&mut self, connections: &mut Connections) {
+        // A share of them, so that the queue cannot grow without a limit.
+        for _ in 0..limits::LOADED_READS_PER_TURN.max(self.kv.loaded.len() / 16) {
+            let Some(read) = self.kv.loaded.pop_front() else { return };
+            if read.is_awaited(connections) {
+                self.answer_read(connections, read);
+            }
         }
     }
 

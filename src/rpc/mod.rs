@@ -379,6 +379,7 @@ impl Server {
         result?;
         self.resume_parked();
         let core = &mut self.core;
+        core.answer_loaded(&mut self.connections);
         core.resume_postponed(&mut self.connections);
         core.feed_watchers(&mut self.connections)?;
         core.feed_searches(&mut self.connections);
@@ -449,6 +450,7 @@ impl Server {
         core.proposals.is_empty()
             && core.reads.is_empty()
             && core.kv.cold.is_empty()
+            && core.kv.loaded.is_empty()
             && core.auth.passwords.is_empty()
             && core.node.raft().transfer_target().is_none()
     }
@@ -467,6 +469,7 @@ impl Server {
         let busy = core.drained || behind || waits_for_turn;
         if busy
             || core.reads.has_new()
+            || !core.kv.loaded.is_empty()
             || !(core.maintenance.hashes.is_empty()
                 || core.node.is_loading(core.maintenance.hash_pages))
             || !core.lease.lists.is_empty()
@@ -540,11 +543,8 @@ impl Server {
 
     pub fn pages_loaded(&mut self, number: u64) {
         self.core.node.pages_loaded(number);
-        for read in self.core.kv.cold.remove(&number).unwrap_or_default() {
-            if read.is_awaited(&mut self.connections) {
-                self.core.answer_read(&mut self.connections, read);
-            }
-        }
+        let kv = &mut self.core.kv;
+        kv.loaded.extend(kv.cold.remove(&number).unwrap_or_default());
     }
 
     /// Bytes of the store's file to be read on another thread before `scrub` is called.
