@@ -193,6 +193,8 @@ pub struct LargeAnswer {
     /// Progress of the current walk: the gaps and the bytes that it has passed.
     gap: usize,
     position: usize,
+    /// See `take_steps`.
+    steps: u64,
 }
 
 impl LargeAnswer {
@@ -335,7 +337,9 @@ impl LargeAnswer {
                 }
                 Missing::Keys(keys) => {
                     let room = end.saturating_sub(out.len());
-                    if !keys.write(reader, keys_max, room, out)? {
+                    let is_over = keys.write(reader, keys_max, room, out)?;
+                    self.steps += std::mem::take(&mut keys.range.steps);
+                    if !is_over {
                         return Ok(false);
                     }
                     keys.range.forget_order();
@@ -350,6 +354,11 @@ impl LargeAnswer {
             self.gap += 1;
         }
         Ok(self.gap == self.gaps.len() && self.position == self.bytes.len())
+    }
+
+    /// The work of `write` since the last call, in steps of about 100 ns. With small values the bytes say little about it.
+    pub fn take_steps(&mut self) -> u64 {
+        std::mem::take(&mut self.steps)
     }
 
     /// The whole answer in one piece. Only for answers that are known to be small.
@@ -391,6 +400,7 @@ impl Keys {
         if !self.range.is_measured() {
             // Its order was dropped to save memory while the other ranges were measured.
             self.range.measure(&reader, keys_max)?;
+            self.range.steps += KEYS_AT_ONCE_MAX;
             return Ok(false);
         }
         let is_over = self.range.write(&reader, bytes_max, out)?;

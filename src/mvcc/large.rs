@@ -23,6 +23,9 @@ use super::rows::Rows;
 use super::trial::Trial;
 use crate::proto::etcdserverpb::RangeRequest;
 
+/// A value that does not lie behind the one before costs so many steps: the processor waits for memory.
+const STEPS_OF_LOOKUP: u64 = 8;
+
 /// A range between two slices of its work.
 #[derive(Clone, Debug)]
 pub struct LargeRange {
@@ -44,6 +47,8 @@ pub struct LargeRange {
     rows: Option<Rows>,
     /// Keys written by the second walk.
     written: u64,
+    /// The work of the second walk, until the caller resets it: a step for each key, and more for one that lies apart.
+    pub(super) steps: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,6 +104,7 @@ impl LargeRange {
             behind: Bytes::new(),
             rows: sort.map(|sort| Rows::new(sort, limit)),
             written: 0,
+            steps: 0,
             request,
         }
     }
@@ -270,14 +276,18 @@ impl LargeRange {
         let query = Query { field: self.field, ..Query::of(&self.request, self.revision) };
         let mut scan = reader.scan_ahead(rest_of(&self.request, &self.next), self.revision);
         let messages = reader.messages_ahead();
-        let mut looked_at = 0;
+        let (mut looked_at, mut previous) = (0, 0);
         while self.written < self.chosen {
             if !scan.next()? {
                 return Err(MvccError::damaged("a pinned range has become shorter"));
             }
             let entry = scan.entry()?;
             looked_at += 1;
+            self.steps += 1;
             if query.filter.admits(&entry) {
+                let main = entry.revision.main;
+                self.steps += STEPS_OF_LOOKUP
+                    * u64::from(main.abs_diff(std::mem::replace(&mut previous, main)) > 1);
                 let before = out.len();
                 query.write(&messages, &entry, out)?;
                 if out.len() - before != query.written_len(&entry) {
@@ -305,6 +315,7 @@ impl LargeRange {
         let mut looked_at = 0;
         while let Some(row) = rows.get(self.written as usize) {
             looked_at += 1;
+            self.steps += STEPS_OF_LOOKUP;
             self.written += 1;
             let before = out.len();
             match values {

@@ -222,7 +222,8 @@ impl Core {
         let view = applier.store.view_at(&call.snapshot);
         let reader = applier.mvcc.reader_at(view, call.revisions);
         let failed = |error: MvccError| self.read_error(error);
-        let slice_keys = limits::MEASURED_SLICE_KEYS;
+        let slice_keys =
+            limits::MEASURED_SLICE_KEYS / if call.answer.is_laborious() { 2 } else { 1 };
         if !call.is_measured {
             let cost = match call.answer.is_laborious() {
                 true => limits::SORTED_SLICE_COST_BYTES,
@@ -238,7 +239,8 @@ impl Core {
         // The last key goes beyond it, mostly by less than this.
         out.reserve_exact(bytes_max + limits::WRITTEN_SLICE_BYTES / 16);
         let done = call.answer.write(&reader, slice_keys, bytes_max, out).map_err(failed)?;
-        *budget = budget.saturating_sub(out.len().max(limits::WRITTEN_SLICE_BYTES / 8));
+        let cost = out.len().max(call.answer.take_steps() as usize * limits::STEP_COST_BYTES);
+        *budget = budget.saturating_sub(cost.max(limits::WRITTEN_SLICE_BYTES / 8));
         if done {
             return Ok(Step::Done);
         }

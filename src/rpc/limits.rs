@@ -67,6 +67,8 @@ pub const PIECES_PER_TURN_BYTES: usize = 2 << 20;
 /// A slice of adding up lengths, and what it counts for: 100 ns a key.
 pub const MEASURED_SLICE_KEYS: u64 = 2_048;
 pub const MEASURED_SLICE_COST_BYTES: usize = 256 << 10;
+/// One key of such a slice.
+pub const STEP_COST_BYTES: usize = MEASURED_SLICE_COST_BYTES / MEASURED_SLICE_KEYS as usize;
 /// What a slice counts for that compares values, which takes a microsecond or two a key.
 pub const SORTED_SLICE_COST_BYTES: usize = PIECES_PER_TURN_BYTES;
 

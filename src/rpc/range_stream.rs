@@ -114,6 +114,9 @@ impl Core {
         budget: &mut usize,
     ) -> Fed {
         for _ in 0..CHUNKS_PER_TURN {
+            if *budget == 0 {
+                break;
+            }
             let Some((connection, stream)) = connections.stream(key) else { return Fed::IsOver };
             if connection.room(stream) == 0 {
                 return Fed::Waits;

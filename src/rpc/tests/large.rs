@@ -145,7 +145,7 @@ fn what_a_deletion_shows_of_the_keys_before_is_sent_in_slices() {
     assert!(answer.prev_kvs.windows(2).all(|pair| pair[0].key < pair[1].key));
 }
 
-/// There is one slice in a turn, and it reads about two thousand keys.
+/// There is one slice in a turn, and it reads two thousand keys at most.
 #[test]
 fn a_list_sorted_by_values_is_sorted_in_slices() {
     const KEYS: usize = 30_000;
@@ -170,8 +170,9 @@ fn a_list_sorted_by_values_is_sorted_in_slices() {
             ..all()
         };
         let stream = peer.call(&mut bed, RANGE, &request);
-        let (turns, _) = turns(&mut bed, &mut peer, stream);
+        let (turns, most) = turns(&mut bed, &mut peer, stream);
         assert!(turns > KEYS / 2_048, "{turns} turns");
+        assert!(most < 150_000, "{most} bytes in a turn, and each key has to be looked up");
         let answer: RangeResponse = peer.answers[&stream].message();
         let expected = (0..KEYS).take(if limit == 0 { KEYS } else { limit as usize });
         let expected = expected.map(|n| if order == 1 { n } else { KEYS - 1 - n });
