@@ -62,7 +62,7 @@ pub const GROW_BYTES_MAX: u64 = 64 << 20;
 
 /// A long walk has at least this many leaves read ahead, and at most twice as many. Chosen: what a disk reads in a
 /// millisecond or two, which is what a slice of such a walk takes.
-pub const LEAVES_AHEAD: usize = 16;
+pub const LEAVES_AHEAD: usize = 32;
 
 /// Keys that are looked up together. Chosen: about as many accesses to memory as a processor has under way.
 pub const LOOKUPS_TOGETHER: usize = 16;

@@ -71,6 +71,8 @@ pub struct Pages {
     missing: RefCell<Vec<Range<u64>>>,
     /// Pages that trials have lately found in memory. Asking the kernel each time would be most of a trial's cost.
     found: RefCell<PageSet>,
+    /// The last leaves that were read ahead, each at the place that its number gives.
+    asked: Box<[Cell<PageId>; 8 * LEAVES_AHEAD]>,
     /// Pages that were looked up: what a test holds a cost against.
     #[cfg(test)]
     pub lookups: Cell<u64>,
@@ -97,6 +99,7 @@ impl Pages {
             is_trial: Cell::new(false),
             missing: RefCell::default(),
             found: RefCell::default(),
+            asked: Box::new([const { Cell::new(PageId::NONE) }; _]),
             #[cfg(test)]
             lookups: Cell::new(0),
             #[cfg(test)]
@@ -297,6 +300,10 @@ impl Pages {
         for index in until.max(index + 1)..end {
             let page = node.child(index).page;
             if page.0 >= self.file_pages || self.frame_of(page).is_some() {
+                continue;
+            }
+            // Each slice of a walk begins anew, and would ask for the same leaves again.
+            if self.asked[page.0 as usize % self.asked.len()].replace(page) == page {
                 continue;
             }
             if page.0 != pages.end {

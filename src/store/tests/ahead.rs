@@ -73,3 +73,17 @@ fn who_wants_a_single_entry_reads_nothing_ahead() {
     });
     assert_eq!(asked, 0);
 }
+
+#[test]
+fn the_slices_of_a_walk_ask_for_each_leaf_once() {
+    let (_disk, store) = started();
+    let asked = asked_by(&store, |view| {
+        for number in (0..KEYS).step_by(20) {
+            let mut cursor = view.cursor(Tree(0));
+            cursor.read_ahead();
+            assert!(cursor.seek(&number.to_be_bytes()).unwrap());
+        }
+    });
+    let leaves = store.in_use_bytes() / PAGE_SIZE as u64;
+    assert!((leaves * 9 / 10..=leaves).contains(&asked), "{asked} of {leaves}");
+}
