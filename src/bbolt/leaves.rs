@@ -1,10 +1,11 @@
-//! The second pass: the leaves, from the entries that were planned.
+//! The second pass: the leaves and their branches, from the entries that were planned.
 
+use super::branches::Branches;
 use super::{Entry, FLAG_LEAF, Kind, PAGE_SIZE, Plan, Size, put_node};
 
 /// Makes the leaves. It is given what the planner was told, in the same order.
 pub struct Leaves {
-    next_page: u64,
+    branches: Branches,
     end_page: u64,
     size: Size,
     is_open: bool,
@@ -16,7 +17,7 @@ pub struct Leaves {
 impl Leaves {
     pub fn new(plan: &Plan) -> Leaves {
         Leaves {
-            next_page: plan.first_leaf_page,
+            branches: Branches::new(plan.first_leaf_page),
             end_page: plan.bytes / PAGE_SIZE as u64,
             size: Size::EMPTY,
             is_open: false,
@@ -28,6 +29,7 @@ impl Leaves {
     /// Begins the next bucket.
     pub fn bucket(&mut self, out: &mut Vec<u8>) {
         self.end_leaf(out);
+        self.branches.finish(Some(out));
         self.is_open = true;
     }
 
@@ -48,7 +50,11 @@ impl Leaves {
     /// If it has become another one than was planned.
     pub fn finish(&mut self, out: &mut Vec<u8>) {
         self.end_leaf(out);
-        assert_eq!(self.next_page, self.end_page, "the entries are not those that were planned");
+        self.branches.finish(Some(out));
+        assert_eq!(
+            self.branches.next_page, self.end_page,
+            "the entries are not those that were planned"
+        );
     }
 
     fn end_leaf(&mut self, out: &mut Vec<u8>) {
@@ -70,8 +76,9 @@ impl Leaves {
                 kind: Kind::Leaf { is_bucket: false },
             })
             .collect();
-        put_node(out, self.next_page, FLAG_LEAF, entries.iter().copied());
-        self.next_page += self.size.pages();
+        put_node(out, self.branches.next_page, FLAG_LEAF, entries.iter().copied());
+        let first = entries.first().map_or_else(Vec::new, |entry| entry.key.to_vec());
+        self.branches.leaf(first, self.size, Some(out));
         self.size = Size::EMPTY;
         self.is_open = false;
         self.content.clear();

@@ -2,14 +2,13 @@
 //!
 //! The bytes of a file depend on how much is in it, so it is made in two passes over the same
 //! entries. A [`Planner`] is told their sizes and lays out the pages; its [`Plan`] has everything
-//! that comes first: metas, the root bucket, the branches. Then [`Leaves`] is given the entries and
-//! makes the rest. What is kept between is one key for every 32 KiB of content.
+//! that comes first: metas and the root bucket. Then [`Leaves`] is given the entries and
+//! makes the rest. Neither needs more memory for a larger file.
 //!
 //! ```text
 //! pages 0, 1   metas, with the same root            one page each
 //! ...          leaf of the root bucket: names
-//! ...          branches, from the top down, bucket by bucket
-//! ...          leaves, bucket by bucket, in the order of their keys
+//! ...          leaves, bucket by bucket, in the order of their keys; each branch behind its children
 //! ```
 //!
 //! Facts of the format are those of bbolt's `internal/common` (version 2). A node larger than a page
@@ -18,6 +17,7 @@
 //!
 //! Knows nothing of what the entries mean.
 
+mod branches;
 mod leaves;
 mod plan;
 pub mod read;

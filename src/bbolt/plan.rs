@@ -1,8 +1,9 @@
-//! The first pass: which pages there will be, and the bytes of all that are not leaves.
+//! The first pass: how many pages there will be, and where the roots of the buckets are.
 
+use super::branches::Branches;
 use super::{
-    ELEMENT, Entry, FLAG_BRANCH, FLAG_LEAF, FLAG_META, Kind, MAGIC, PAGE_HEADER, PAGE_SIZE, Size,
-    VERSION, fnv_1a, put_node,
+    ELEMENT, Entry, FLAG_LEAF, FLAG_META, Kind, MAGIC, PAGE_HEADER, PAGE_SIZE, Size, VERSION,
+    fnv_1a, put_node,
 };
 
 /// In the place of a page number: there is no stored free list.
@@ -12,25 +13,15 @@ const METAS: u64 = 2;
 /// Of the newer meta. It is even, since bbolt writes the meta of transaction n to page n % 2.
 const TRANSACTION: u64 = 2;
 
-/// One node, as its parent sees it.
-struct Node {
-    /// Its first key, in `Planner::keys`.
-    key: std::ops::Range<usize>,
-    pages: u64,
-}
-
-struct Bucket {
-    name: &'static str,
-    leaves: Vec<Node>,
-}
-
 /// Is told the sizes of all entries, bucket by bucket and in the order of their keys.
 #[derive(Default)]
 pub struct Planner {
-    buckets: Vec<Bucket>,
-    /// The first keys of all leaves.
-    keys: Vec<u8>,
-    open: Option<(Size, std::ops::Range<usize>)>,
+    names: Vec<&'static str>,
+    /// Counted from the first leaf.
+    roots: Vec<u64>,
+    branches: Branches,
+    /// The leaf that is being filled, with its first key.
+    open: Option<(Size, Vec<u8>)>,
 }
 
 /// What a file begins with, and how long it is.
@@ -44,134 +35,57 @@ pub struct Plan {
 impl Planner {
     /// Begins the bucket `name`, which must be greater than the one before.
     pub fn bucket(&mut self, name: &'static str) {
-        self.end_leaf();
-        assert!(self.buckets.last().is_none_or(|last| last.name < name), "buckets have an order");
-        self.buckets.push(Bucket { name, leaves: Vec::new() });
-        self.open = Some((Size::EMPTY, self.keys.len()..self.keys.len()));
+        self.end_bucket();
+        assert!(self.names.last().is_none_or(|last| *last < name), "buckets have an order");
+        self.names.push(name);
+        self.open = Some((Size::EMPTY, Vec::new()));
     }
 
     pub fn entry(&mut self, key: &[u8], value_len: usize) {
         let content = key.len() + value_len;
-        if self.open.as_ref().is_some_and(|(size, _)| !size.takes(content)) {
-            self.end_leaf();
-            self.open = Some((Size::EMPTY, 0..0));
-        }
         let (size, first) = self.open.as_mut().expect("an entry belongs to a bucket");
+        if !size.takes(content) {
+            self.branches.leaf(std::mem::take(first), std::mem::replace(size, Size::EMPTY), None);
+        }
         if size.count == 0 {
-            let start = self.keys.len();
-            self.keys.extend_from_slice(key);
-            *first = start..self.keys.len();
+            first.extend_from_slice(key);
         }
         size.add(content);
     }
 
     /// An empty bucket has one empty leaf.
-    fn end_leaf(&mut self) {
-        if let Some((size, key)) = self.open.take() {
-            let bucket = self.buckets.last_mut().expect("a leaf belongs to a bucket");
-            bucket.leaves.push(Node { key, pages: size.pages() });
+    fn end_bucket(&mut self) {
+        if let Some((size, first)) = self.open.take() {
+            self.branches.leaf(first, size, None);
+            self.roots.extend(self.branches.finish(None));
         }
     }
 
     pub fn finish(mut self) -> Plan {
-        self.end_leaf();
-        let levels: Vec<Vec<Vec<Branch>>> =
-            self.buckets.iter().map(|bucket| branches(&bucket.leaves)).collect();
+        self.end_bucket();
         let mut root_size = Size::EMPTY;
-        self.buckets.iter().for_each(|bucket| root_size.add(bucket.name.len() + 16));
-        let branch_pages: u64 = levels.iter().flatten().flatten().map(|b| b.node.pages).sum();
-        let first_leaf_page = METAS + root_size.pages() + branch_pages;
-
-        // Numbers are given from the start of the file on; a bucket's branches lie top down.
-        let mut next_branch = METAS + root_size.pages();
-        let mut next_leaf = first_leaf_page;
-        let mut roots: Vec<[u8; 16]> = Vec::new();
-        let mut body = Vec::new();
-        for (bucket, levels) in self.buckets.iter().zip(&levels) {
-            let mut below = numbered(&mut next_leaf, &bucket.leaves);
-            let mut numbers: Vec<Vec<u64>> = Vec::new();
-            for level in levels.iter().rev() {
-                numbers.push(numbered(&mut next_branch, level.iter().map(|b| &b.node)));
-            }
-            // `levels` runs from the leaves up, the numbers from the top down.
-            let mut nodes: Vec<(u64, Vec<u8>)> = Vec::new();
-            let mut children: Vec<&Node> = bucket.leaves.iter().collect();
-            for (level, numbers) in levels.iter().zip(numbers.iter().rev()) {
-                for (branch, &page) in level.iter().zip(numbers) {
-                    let entries = branch.children.clone().map(|child| Entry {
-                        key: &self.keys[children[child].key.clone()],
-                        value: &[],
-                        kind: Kind::Branch { child: below[child] },
-                    });
-                    let mut bytes = Vec::new();
-                    put_node(&mut bytes, page, FLAG_BRANCH, entries);
-                    nodes.push((page, bytes));
-                }
-                children = level.iter().map(|branch| &branch.node).collect();
-                below.clone_from(numbers);
-            }
-            nodes.sort_unstable_by_key(|(page, _)| *page);
-            nodes.into_iter().for_each(|(_, bytes)| body.extend_from_slice(&bytes));
-            assert_eq!(below.len(), 1, "a tree has one root");
-            let mut root = [0; 16];
-            root[..8].copy_from_slice(&below[0].to_le_bytes());
-            roots.push(root);
-        }
-
+        self.names.iter().for_each(|name| root_size.add(name.len() + 16));
+        let first_leaf_page = METAS + root_size.pages();
+        let end = first_leaf_page + self.branches.next_page;
         let mut head = Vec::new();
         for (page, transaction) in [(0, TRANSACTION), (1, TRANSACTION - 1)] {
-            put_meta(&mut head, page, transaction, next_leaf);
+            put_meta(&mut head, page, transaction, end);
         }
-        let names = self.buckets.iter().zip(&roots).map(|(bucket, root)| Entry {
-            key: bucket.name.as_bytes(),
+        // A bucket is the page of its root, and a sequence number of 0.
+        let roots: Vec<[u8; 16]> = self
+            .roots
+            .iter()
+            .map(|root| u128::from(first_leaf_page + root).to_le_bytes())
+            .collect();
+        let names = self.names.iter().zip(&roots).map(|(name, root)| Entry {
+            key: name.as_bytes(),
             value: root,
             kind: Kind::Leaf { is_bucket: true },
         });
         put_node(&mut head, METAS, FLAG_LEAF, names);
-        head.extend_from_slice(&body);
         assert_eq!(head.len() as u64, first_leaf_page * PAGE_SIZE as u64);
-        Plan { head, first_leaf_page, bytes: next_leaf * PAGE_SIZE as u64 }
+        Plan { head, first_leaf_page, bytes: end * PAGE_SIZE as u64 }
     }
-}
-
-fn numbered<'a>(next: &mut u64, nodes: impl IntoIterator<Item = &'a Node>) -> Vec<u64> {
-    let number = |node: &Node| {
-        *next += node.pages;
-        *next - node.pages
-    };
-    nodes.into_iter().map(number).collect()
-}
-
-struct Branch {
-    node: Node,
-    /// In the level below.
-    children: std::ops::Range<usize>,
-}
-
-/// The levels above the leaves, from below; the last has one node. None above a single leaf.
-fn branches(leaves: &[Node]) -> Vec<Vec<Branch>> {
-    let mut levels: Vec<Vec<Branch>> = Vec::new();
-    let mut keys: Vec<std::ops::Range<usize>> =
-        leaves.iter().map(|leaf| leaf.key.clone()).collect();
-    while keys.len() > 1 {
-        let mut level: Vec<Branch> = Vec::new();
-        let mut size = Size::EMPTY;
-        for (child, key) in keys.iter().enumerate() {
-            // Two children at least, or large keys would make a tower.
-            if level.is_empty() || (size.count > 1 && !size.takes(key.len())) {
-                size = Size::EMPTY;
-                let node = Node { key: key.clone(), pages: 0 };
-                level.push(Branch { node, children: child..child });
-            }
-            size.add(key.len());
-            let branch = level.last_mut().expect("there is one");
-            branch.children.end = child + 1;
-            branch.node.pages = size.pages();
-        }
-        keys = level.iter().map(|branch| branch.node.key.clone()).collect();
-        levels.push(level);
-    }
-    levels
 }
 
 /// The root bucket's leaf is the page behind the metas.

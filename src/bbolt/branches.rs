@@ -1,0 +1,68 @@
+//! Numbers the pages of a bucket, and makes the nodes above its leaves. Each of these follows its children in the file, so
+//! only one per level is in memory. Both passes use this; the first one has no output.
+
+use super::{Entry, FLAG_BRANCH, Kind, Size, put_node};
+
+/// A branch that takes more children: their first keys and their pages.
+struct Open {
+    size: Size,
+    children: Vec<(Vec<u8>, u64)>,
+}
+
+const EMPTY: Open = Open { size: Size::EMPTY, children: Vec::new() };
+
+#[derive(Default)]
+pub(super) struct Branches {
+    pub next_page: u64,
+    /// From the leaves up.
+    levels: Vec<Open>,
+}
+
+impl Branches {
+    pub fn new(next_page: u64) -> Branches {
+        Branches { next_page, levels: Vec::new() }
+    }
+
+    /// The next pages hold a leaf that begins with `key`.
+    pub fn leaf(&mut self, key: Vec<u8>, size: Size, out: Option<&mut Vec<u8>>) {
+        self.add(0, key, size, out);
+    }
+
+    fn add(&mut self, level: usize, key: Vec<u8>, size: Size, out: Option<&mut Vec<u8>>) {
+        let page = self.next_page;
+        self.next_page += size.pages();
+        match self.levels.get(level) {
+            None => self.levels.push(EMPTY),
+            // Two children at least, or large keys would make a tower.
+            Some(open) if open.size.count > 1 && !open.size.takes(key.len()) => {
+                self.close(level, out)
+            }
+            Some(_) => {}
+        }
+        self.levels[level].size.add(key.len());
+        self.levels[level].children.push((key, page));
+    }
+
+    fn close(&mut self, level: usize, mut out: Option<&mut Vec<u8>>) {
+        let Open { size, mut children } = std::mem::replace(&mut self.levels[level], EMPTY);
+        if let Some(out) = &mut out {
+            let entries = children.iter().map(|(key, child)| Entry {
+                key,
+                value: &[],
+                kind: Kind::Branch { child: *child },
+            });
+            put_node(out, self.next_page, FLAG_BRANCH, entries);
+        }
+        self.add(level + 1, children.swap_remove(0).0, size, out);
+    }
+
+    /// Ends a bucket, and returns the page of its root. `None` if there was no leaf.
+    pub fn finish(&mut self, mut out: Option<&mut Vec<u8>>) -> Option<u64> {
+        let mut level = 0;
+        while level + 1 < self.levels.len() || self.levels.get(level)?.children.len() > 1 {
+            self.close(level, out.as_deref_mut());
+            level += 1;
+        }
+        Some(std::mem::take(&mut self.levels)[level].children[0].1)
+    }
+}
