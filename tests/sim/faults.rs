@@ -186,7 +186,7 @@ impl World {
             term: Term(process.server.node().raft().term().0 + 2),
             body: Body::VoteRequest { last, committed, transfer: false },
         };
-        self.input(id, Input::Message(OUTSIDER, PeerMessage::Raft(message)));
+        self.input(id, Input::Message(OUTSIDER, Box::new(PeerMessage::Raft(message))));
     }
 
     fn transfer(&mut self) -> bool {

@@ -32,7 +32,7 @@ const CLUSTER: u64 = 0xc1;
 /// What has reached a process and waits for its turn.
 pub enum Input {
     /// From a stranger.
-    Message(NodeId, PeerMessage),
+    Message(NodeId, Box<PeerMessage>),
     Peer(SocketId, Packet),
     Client(Conn, Sent),
     Loaded(u64),

@@ -355,7 +355,7 @@ impl World {
         while let Some(input) = self.process(id).inbox.pop_front() {
             let server = &mut self.process(id).server;
             match input {
-                Input::Message(from, message) => self.deliver(id, from, message),
+                Input::Message(from, message) => self.deliver(id, from, *message),
                 Input::Peer(socket, packet) => self.receive_packet(id, socket, packet),
                 Input::Client(conn, sent) => self.serve(id, conn, sent),
                 Input::LogDone(op) => {

@@ -80,7 +80,7 @@ impl Peers {
         let next = || self.transport.borrow_mut().next_effect();
         while let Some(effect) = next() {
             match effect {
-                Effect::Dial(dial) => _ = runtime::spawn(connect(core.clone(), dial)).detach(),
+                Effect::Dial(dial) => runtime::spawn(connect(core.clone(), dial)).detach(),
                 Effect::Close(end) => self.remove(end).iter().for_each(|peer| peer.abort()),
                 Effect::Finish(end) => self.remove(end).iter().for_each(Peer::finish),
                 Effect::Message(from, message) => {
