@@ -4,7 +4,7 @@
 //!   0  header of all pages: kind 1, page = slot, txn that of the checkpoint; checksum not seeded
 //!  20  zeros
 //!  32  magic          "RINGDSTO"
-//!  40  version        u32  1; 2 if one of the trees 5 to 7 has entries
+//!  40  version        u32  1; 2 if tree 5 has entries
 //!  44  page_size      u32
 //!  48  store_id       u64  seeds the checksums of all other pages
 //!  56  checkpoint_no  u64
@@ -59,8 +59,8 @@ pub struct Meta {
 
 const MAGIC: [u8; 8] = *b"RINGDSTO";
 const VERSION: u32 = 2;
-/// The first release would ignore the trees from this one on, so a store that uses them has a version that it refuses.
-const TREES_OF_VERSION_1: usize = 5;
+/// The first release would ignore this tree, so a store that uses it has a version that it refuses.
+const TREE_OF_VERSION_2: usize = 5;
 
 const AT_MAGIC: usize = HEADER_BYTES;
 const AT_VERSION: usize = AT_MAGIC + 8;
@@ -116,8 +116,8 @@ impl Meta {
         });
         let bytes = &mut page.0;
         bytes[AT_MAGIC..AT_VERSION].copy_from_slice(&MAGIC);
-        let uses_more = self.roots[TREES_OF_VERSION_1..].iter().any(|root| !root.is_empty());
-        write_u32(bytes, AT_VERSION, if uses_more { VERSION } else { 1 });
+        let version = if self.roots[TREE_OF_VERSION_2].is_empty() { 1 } else { VERSION };
+        write_u32(bytes, AT_VERSION, version);
         write_u32(bytes, AT_PAGE_SIZE, PAGE_SIZE as u32);
         write_u64(bytes, AT_STORE_ID, self.store_id);
         write_u64(bytes, AT_CHECKPOINT_NO, self.checkpoint_no);

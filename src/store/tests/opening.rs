@@ -41,8 +41,8 @@ fn what_is_not_a_store_is_refused_with_the_place_and_the_reason() {
              8192 there is no magic number",
         ),
         (
-            with_meta(|meta| write_u32(meta, 40, 2)),
-            "store: format version 2 at offset 0: this program reads version 1",
+            with_meta(|meta| write_u32(meta, 40, 3)),
+            "store: format version 3 at offset 0: this program reads versions 1 and 2",
         ),
         (
             with_meta(|meta| write_u32(meta, 44, 4096)),
