@@ -49,6 +49,7 @@ impl World {
                 crashed.contains(&true)
             }
             Fault::Pause => self.pause(id),
+            Fault::Freeze => self.freeze(id),
             Fault::Split if !alone => {
                 let half: Vec<u64> =
                     ids.iter().copied().filter(|_| self.nemesis.one_in(2)).collect();
@@ -154,6 +155,23 @@ impl World {
         let Some(process) = process else { return false };
         process.paused_until_us = process.paused_until_us.max(until_us);
         true
+    }
+
+    fn freeze(&mut self, id: u64) -> bool {
+        let mut ids = self.member_ids();
+        ids.sort_by_key(|other| *other != id);
+        let (minority, others) = ids.split_at(ids.len().saturating_sub(1) / 2);
+        let until_us = self.now_us + self.nemesis.between(2, 5) * ELECTION_MS * 1_000;
+        let mut links = Vec::new();
+        for id in minority {
+            if let Some(process) = self.members.get_mut(id).and_then(|it| it.process.as_mut()) {
+                process.paused_until_us = process.paused_until_us.max(until_us);
+            }
+            links.extend(others.iter().flat_map(|other| [(*id, *other), (*other, *id)]));
+        }
+        self.net.cut.extend(&links);
+        self.plan(until_us + ELECTION_MS * 1_000, 0, Event::Heal(links));
+        !minority.is_empty()
     }
 
     fn cut_off(&mut self, id: u64) -> bool {

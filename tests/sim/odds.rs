@@ -12,6 +12,8 @@ pub enum Fault {
     CrashAll,
     /// The process stands still and time goes on.
     Pause,
+    /// A minority stands still and is cut off. When it goes on, it still believes in its leader.
+    Freeze,
     /// The members fall into two halves.
     Split,
     /// One direction of one link.
@@ -47,6 +49,7 @@ impl Fault {
         Fault::Crash,
         Fault::CrashAll,
         Fault::Pause,
+        Fault::Freeze,
         Fault::Split,
         Fault::OneWay,
         Fault::Link,
@@ -227,7 +230,7 @@ impl Fault {
         match self {
             Fault::Crash => 12,
             Fault::CrashAll => 2,
-            Fault::Pause => 8,
+            Fault::Pause | Fault::Freeze => 8,
             Fault::Split | Fault::Isolate => 8,
             Fault::OneWay | Fault::Link | Fault::Reset | Fault::Wall => 6,
             Fault::DiskStall | Fault::Evict => 4,
