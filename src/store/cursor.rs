@@ -5,7 +5,7 @@
 
 use super::long::{is_long, search_key};
 use super::meta::Root;
-use super::node::{Node, Parts, Slot};
+use super::node::{FLAG_RUN, Node, Parts, Slot};
 use super::page::Corruption;
 use super::page::Tree;
 use super::pages::Pages;
@@ -60,7 +60,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Announces a long walk forwards, so that the next leaves are read from the disk in advance. For leaves that
+    /// Announces a long walk forwards, so that the next leaves and runs are read in advance. For leaves that
     /// nobody has looked at since the start, every walk does this.
     pub fn read_ahead(&mut self) {
         self.reads_ahead = true;
@@ -226,7 +226,12 @@ impl<'a> Cursor<'a> {
     #[inline]
     pub fn value(&self) -> Result<&'a [u8], Corruption> {
         match self.place {
-            Place::On { leaf, slot, .. } => value_of(self.pages, leaf, slot),
+            Place::On { leaf, index, slot } => {
+                if self.reads_ahead && slot.flags() & FLAG_RUN != 0 {
+                    self.pages.read_runs_ahead(leaf, index);
+                }
+                value_of(self.pages, leaf, slot)
+            }
             Place::BeforeFirst | Place::BehindLast => Ok(&[]),
         }
     }

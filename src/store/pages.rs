@@ -283,6 +283,22 @@ impl Pages {
         self.map.read_ahead(pages);
     }
 
+    /// If the run of a leaf's entry is not in memory, reads it ahead together with those of the next entries.
+    pub fn read_runs_ahead(&self, leaf: Node<'_>, index: usize) {
+        let slots = (index..leaf.count()).map(|index| leaf.slot(index));
+        let mut asked = 0;
+        for slot in slots.filter(|slot| slot.flags() & node::FLAG_RUN != 0) {
+            let RunRef { page, value_len, .. } = RunRef::read(leaf.payload(slot));
+            let pages = page.0..page.0.saturating_add(run::pages_for(value_len as usize, 0));
+            let is_in_file = pages.end <= self.file_pages && self.frame_of(page).is_none();
+            if !is_in_file || asked >= 2 * LEAVES_AHEAD || self.map.is_in_memory(pages.clone()) {
+                return;
+            }
+            asked += pages.len();
+            self.read_ahead(pages);
+        }
+    }
+
     /// Reads ahead for work that goes backwards through the file and has reached `page`.
     pub fn read_before(&self, page: PageId) {
         let end = page.0.min(self.file_pages);

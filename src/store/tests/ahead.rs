@@ -87,3 +87,19 @@ fn the_slices_of_a_walk_ask_for_each_leaf_once() {
     let leaves = store.in_use_bytes() / PAGE_SIZE as u64;
     assert!((leaves * 9 / 10..=leaves).contains(&asked), "{asked} of {leaves}");
 }
+
+#[test]
+fn a_walk_that_lacks_a_long_value_asks_for_the_next_ones_too() {
+    let (disk, mut store) = started();
+    (0..20u8).for_each(|key| store.put(Tree(1), &[key], &[key; 8_000], false).unwrap());
+    store.commit(2);
+    disk.checkpoint(&mut store);
+    let first_value = |view: View<'_>| {
+        let mut cursor = view.cursor(Tree(1));
+        cursor.read_ahead();
+        assert!(cursor.first().unwrap() && cursor.value().is_ok());
+    };
+    assert_eq!(asked_by(&store, first_value), 0);
+    disk.set_cached(0..store.file_len(), false);
+    assert_eq!(asked_by(&store, first_value), 20);
+}
