@@ -117,7 +117,7 @@ const PARTS: &[Part] = &[
         "steady",
         "Writes during compaction and defragmentation",
         "cargo bench --bench server -- steady",
-        "| ",
+        "steady: ",
     ),
     part(
         "stalls",
@@ -299,8 +299,26 @@ fn measure(part: &Part) -> Result<String, String> {
     }
     let is_table = lines.iter().any(|line| line.starts_with("|--"));
     let (open, close) = if is_table { ("", "") } else { ("```text\n", "\n```") };
-    let text = lines.join("\n");
+    let text = if is_table { with_whole_tables(lines) } else { lines }.join("\n");
     Ok(format!("{}:\n\n{open}{}{close}\n", origin(command), text.trim()))
+}
+
+/// Moves remarks that stand between the rows of a table to a list at the end. Markdown would take them for rows.
+fn with_whole_tables(lines: Vec<String>) -> Vec<String> {
+    let (mut kept, mut remarks) = (Vec::<String>::new(), vec![String::new()]);
+    for line in lines {
+        let is_in_table = kept.last().is_some_and(|last| last.starts_with('|'));
+        if is_in_table && !line.is_empty() && !line.starts_with('|') {
+            remarks.push(format!("- {line}"));
+            continue;
+        }
+        if !is_in_table && line.starts_with('|') && kept.last().is_some_and(|last| !last.is_empty())
+        {
+            kept.push(String::new());
+        }
+        kept.push(line);
+    }
+    [kept, remarks].concat()
 }
 
 fn output(program: &str, args: &[&str]) -> Result<String, String> {
