@@ -80,10 +80,13 @@ impl Map {
             return memory.evicted.borrow().range(pages).next().is_none();
         }
         let last = self.pages(pages.end.saturating_sub(1), 1);
-        let mut found = 0;
-        // SAFETY: the call reads nothing at the address, which lies in the map, and writes one byte for one page.
-        let result = unsafe { libc::mincore(last.as_ptr().cast_mut().cast(), 1, &raw mut found) };
-        result == 0 && found & 1 == 1
+        // The kernel's pages are smaller, and it takes them back one by one. Larger ones leave a part of this untouched.
+        let mut found = [1; PAGE_SIZE / 4096];
+        // SAFETY: the call reads nothing at the address, which lies in the map, and writes at most one byte per 4096.
+        let result = unsafe {
+            libc::mincore(last.as_ptr().cast_mut().cast(), PAGE_SIZE, found.as_mut_ptr())
+        };
+        result == 0 && found.iter().all(|part| part & 1 == 1)
     }
 
     /// What another thread needs to bring parts of the file into memory.
@@ -252,5 +255,7 @@ mod tests {
         assert!(!map.is_in_memory(0..8));
         assert!(map.pages(0, 8).iter().all(|page| page.0.iter().all(|byte| *byte == 0)));
         assert!(map.is_in_memory(0..8) && !map.is_in_memory(0..64));
+        assert_eq!(map.pages(100, 1)[0].0[0], 0);
+        assert!(!map.is_in_memory(100..101), "only its first half was read");
     }
 }
