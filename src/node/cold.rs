@@ -20,6 +20,7 @@ use crate::apply::Applier;
 use crate::apply::envelope::{self, Request};
 use crate::mvcc::Trial;
 use crate::raft::{Entry, EntryKind, LogIndex};
+use crate::store::Missing;
 
 /// Parts of the store's file that are to be read into memory. `Node::pages_loaded` gets the number afterwards.
 #[derive(Debug)]
@@ -94,13 +95,14 @@ impl Node {
             cold.forget_ms = now_ms + COLD_FOUND_MS;
             self.applier.store.forget_found();
         }
-        let missing = self.applier.store.missing(|_| read(&self.applier));
-        if missing.is_empty() {
+        let Missing { needed, ahead } = self.applier.store.missing(|_| read(&self.applier));
+        if needed.is_empty() && ahead.is_empty() {
             return None;
         }
         cold.until_ms = now_ms + COLD_MS;
-        cold.wanted.extend(missing);
-        Some(cold.next)
+        let load = (!needed.is_empty()).then_some(cold.next);
+        cold.wanted.extend(needed.into_iter().chain(ahead));
+        load
     }
 
     pub fn next_page_load(&mut self) -> Option<PageLoad> {

@@ -60,6 +60,7 @@ pub use map::{Map, Memory, Warmer};
 pub use memory::MemoryDisk;
 pub use open::{MetaSlot, OpenError, Options, initial_image};
 pub use page::{Corruption, PageId, Tree, TxnId};
+pub use pages::Missing;
 pub use scrub::ScrubProgress;
 pub use snapshot::Snapshot;
 pub use transaction::{Edge, Opening, PackPosition, PackProgress, Swept};
@@ -130,7 +131,7 @@ impl Store {
 
     /// Tries reads without waiting for the disk: those that need a page which is not in memory fail. Returns the bytes
     /// of the file that they lack. When these are loaded, the same reads may find more pages below them.
-    pub fn missing(&self, read: impl FnOnce(View<'_>)) -> Vec<std::ops::Range<u64>> {
+    pub fn missing(&self, read: impl FnOnce(View<'_>)) -> Missing {
         self.pages.trial(|| read(self.view()))
     }
 

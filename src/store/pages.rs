@@ -53,6 +53,14 @@ impl Table {
     }
 }
 
+/// Bytes of the file that a trial did not find in memory.
+#[derive(Default)]
+pub struct Missing {
+    pub needed: Vec<Range<u64>>,
+    /// A walk will need these soon.
+    pub ahead: Vec<Range<u64>>,
+}
+
 pub struct Pages {
     map: Map,
     /// Pages of the file that exist: what may be read through the map.
@@ -68,7 +76,7 @@ pub struct Pages {
     spare: Vec<Box<Page>>,
     /// During a trial, pages that are not in memory are not read, but noted in `missing`.
     is_trial: Cell<bool>,
-    missing: RefCell<Vec<Range<u64>>>,
+    missing: RefCell<Missing>,
     /// Pages that trials have lately found in memory. Asking the kernel each time would be most of a trial's cost.
     found: RefCell<PageSet>,
     /// The last leaves that were read ahead, each at the place that its number gives.
@@ -188,7 +196,7 @@ impl Pages {
     }
 
     /// See [`super::Store::missing`].
-    pub fn trial(&self, read: impl FnOnce()) -> Vec<Range<u64>> {
+    pub fn trial(&self, read: impl FnOnce()) -> Missing {
         self.is_trial.set(true);
         read();
         self.is_trial.set(false);
@@ -214,11 +222,11 @@ impl Pages {
         }
         let (bytes, mut missing) =
             (first.offset()..PageId(end).offset(), self.missing.borrow_mut());
-        match missing.last_mut() {
+        match missing.needed.last_mut() {
             Some(last) if (last.start..=last.end).contains(&bytes.start) => {
                 last.end = last.end.max(bytes.end)
             }
-            _ => missing.push(bytes),
+            _ => missing.needed.push(bytes),
         }
         Err(Corruption::new(first, "a page is not in memory"))
     }
@@ -280,7 +288,14 @@ impl Pages {
         }
         #[cfg(test)]
         self.asked_ahead.set(self.asked_ahead.get() + pages.len() as u64);
-        self.map.read_ahead(pages);
+        if !self.is_trial.get() {
+            self.map.read_ahead(pages);
+        } else if !self.map.is_in_memory(pages.clone()) {
+            self.missing
+                .borrow_mut()
+                .ahead
+                .push(PageId(pages.start).offset()..PageId(pages.end).offset());
+        }
     }
 
     /// If the run of a leaf's entry is not in memory, reads it ahead together with those of the next entries.
