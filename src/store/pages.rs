@@ -328,15 +328,16 @@ impl Pages {
         }
         let end = (index + 2 * LEAVES_AHEAD).min(node.count());
         let mut pages = 0..0;
-        for index in until.max(index + 1)..end {
+        // Each slice of a walk begins anew, and would ask for the same leaves again.
+        let asked = |page: PageId| &self.asked[page.0 as usize % self.asked.len()];
+        let is_asked = |at: &usize| asked(node.child(*at).page).get() == node.child(*at).page;
+        let start = until.max(index + 1);
+        for index in (start..end).rfind(is_asked).map_or(start, |at| at + 1)..end {
             let page = node.child(index).page;
             if page.0 >= self.file_pages || self.frame_of(page).is_some() {
                 continue;
             }
-            // Each slice of a walk begins anew, and would ask for the same leaves again.
-            if self.asked[page.0 as usize % self.asked.len()].replace(page) == page {
-                continue;
-            }
+            asked(page).set(page);
             if page.0 != pages.end {
                 self.read_ahead(pages);
                 pages = page.0..page.0;
