@@ -109,8 +109,8 @@ pub const COLD_SAMPLE_MS: u64 = 2;
 pub const COLD_MS: u64 = 1_000;
 /// A request waits for no further load after so long: its pages may leave the memory as fast as they come.
 pub const COLD_PATIENCE_MS: u64 = 1_000;
-/// A page that was in memory, and was used, is assumed to stay there for so long.
-pub const COLD_FOUND_MS: u64 = 500;
+/// A page that was in memory is assumed to stay there for so long. Linux also evicts pages that are in use.
+pub const COLD_FOUND_MS: u64 = 100;
 /// Loads at a time: the disk works on one while the requests of the other are served.
 pub const COLD_LOADS_MAX: usize = 2;
 /// Parts of the file in one load, which an SSD reads in 50 ms. This also limits the requests that wait.
