@@ -179,7 +179,12 @@ fn http_and_grpc_may_have_places_of_their_own() {
         let mut answer = Vec::new();
         let _ = tcp.read_to_end(&mut answer);
         assert!(!answer.starts_with(b"HTTP/1.1 200"), "{kind}: {answer:?}");
-        assert!(server.log().iter().any(|line| line.contains("\"traffic\":\"grpc\"")), "{kind}");
+        // The line may reach this test after the server has begun to answer.
+        let started = std::time::Instant::now();
+        while !server.log().iter().any(|line| line.contains("\"traffic\":\"grpc\"")) {
+            assert!(started.elapsed() < PATIENCE, "{kind} does not log its gRPC address");
+            std::thread::sleep(std::time::Duration::from_millis(10));
+        }
     }
 }
 
