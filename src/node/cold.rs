@@ -95,7 +95,7 @@ impl Node {
             cold.forget_ms = now_ms + COLD_FOUND_MS;
             self.applier.store.forget_found();
         }
-        let Missing { needed, ahead } = self.applier.store.missing(|_| read(&self.applier));
+        let Missing { needed, ahead } = self.applier.store.missing(|| read(&self.applier));
         if needed.is_empty() && ahead.is_empty() {
             return None;
         }

@@ -131,8 +131,8 @@ impl Store {
 
     /// Tries reads without waiting for the disk: those that need a page which is not in memory fail. Returns the bytes
     /// of the file that they lack. When these are loaded, the same reads may find more pages below them.
-    pub fn missing(&self, read: impl FnOnce(View<'_>)) -> Missing {
-        self.pages.trial(|| read(self.view()))
+    pub fn missing(&self, read: impl FnOnce()) -> Missing {
+        self.pages.trial(read)
     }
 
     /// Until this is called, `missing` assumes that pages which it has found in memory stay there.
