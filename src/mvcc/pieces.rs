@@ -60,7 +60,7 @@ fn write_cut(store: &mut Store, revision: Revision, whole: &[u8]) -> Result<(), 
     let mut rest = Rest { len: bytes.len() as u16, pieces: 0 };
     while !bytes.is_empty() {
         let key = piece_key(revision, rest.pieces);
-        // Only the first piece may be short: that limits their number, wherever in the tree they go.
+        // Only the first and the last piece may be short: that limits their number, wherever in the tree they go.
         let least = if rest.pieces == 0 { PIECE_BYTES_MIN } else { CUT_BYTES_MAX / 128 };
         let room = store.view().room_at_end(PIECES, &key, least)?;
         let (piece, behind) = bytes.split_at(room.min(bytes.len()));
