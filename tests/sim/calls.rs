@@ -170,6 +170,10 @@ impl World {
     fn connect(&mut self, number: u64) -> Conn {
         let mut ids = self.member_ids();
         ids.retain(|id| Some(*id) != self.shunned);
+        if self.clients_stop {
+            // The watches must be completed now, and a learner serves none.
+            ids.retain(|id| self.truth.model.members.get(id) != Some(&true));
+        }
         self.last_conn += 1;
         let conn = self.last_conn;
         let client = self.client(number);
