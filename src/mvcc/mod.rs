@@ -61,7 +61,7 @@ pub use import::{Import, ImportError};
 pub use keys::{End, Interval};
 pub use large::{LargeRange, Measured};
 pub use range::{RangeOutcome, has_revision_filters, is_default_order};
-pub use reader::{LeaseKeys, Reader, Revisions};
+pub use reader::{LeaseKeys, Lent, Reader, Revisions};
 pub use record::key_of as key_in_message;
 pub use revision::Revision;
 pub use stream::{Chunk, RangeStream};
@@ -70,7 +70,7 @@ pub use txn::{is_read_only, is_serializable};
 pub use write::Reply;
 
 use crate::proto::etcdserverpb::RangeRequest;
-use crate::store::{Store, View};
+use crate::store::{Loan, Store, View};
 
 /// The bounds of the history. Everything else is in the store, which the caller owns: it opens,
 /// commits and pins, and hands the store or a view of it to each call.
@@ -155,6 +155,11 @@ impl Mvcc {
     /// Reads a pinned state, with the [`Revisions`] that it had.
     pub fn reader_at<'a>(&'a self, view: View<'a>, revisions: Revisions) -> Reader<'a> {
         Reader { pages: Some(&self.pages), ..Reader::new(view, revisions) }
+    }
+
+    /// The same for another thread.
+    pub fn lend(&self, loan: Loan, revisions: Revisions) -> Lent {
+        Lent { loan, revisions, pages: self.pages.clone() }
     }
 
     /// Answers a range from `view`; see [`Reader::range`].

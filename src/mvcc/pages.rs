@@ -8,8 +8,9 @@
 //!
 //! Invariant: what is kept is exact for as long as its revision can be read, which whoever asks has checked.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::keys::{End, Interval};
 
@@ -18,8 +19,9 @@ const REMEMBERED_MAX: usize = 512;
 /// Intervals with longer bounds are not kept: all together take a megabyte.
 const BOUNDS_BYTES_MAX: usize = 2_048;
 
-#[derive(Debug, Default)]
-pub struct PageCounts(RefCell<VecDeque<Rest>>);
+/// Clones share the counts: the pages of one list may be made on different threads.
+#[derive(Clone, Debug, Default)]
+pub struct PageCounts(Arc<Mutex<VecDeque<Rest>>>);
 
 /// What is left behind a page.
 #[derive(Debug)]
@@ -45,9 +47,13 @@ impl Rest {
 }
 
 impl PageCounts {
+    fn kept(&self) -> MutexGuard<'_, VecDeque<Rest>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// The number of keys in `interval` at `revision`, if a page has ended before it.
     pub(super) fn find(&self, interval: Interval<'_>, revision: i64) -> Option<u64> {
-        let kept = self.0.borrow();
+        let kept = self.kept();
         let rest = kept.iter().find(|rest| rest.is(interval, revision))?;
         rest.lists.set(rest.lists.get().saturating_sub(1));
         Some(rest.keys)
@@ -61,7 +67,7 @@ impl PageCounts {
             return;
         }
         let end = if let End::Before(end) = end { Some(end.into()) } else { None };
-        let mut kept = self.0.borrow_mut();
+        let mut kept = self.kept();
         if let Some(known) = kept.iter().find(|rest| rest.is(interval, revision)) {
             known.lists.set(known.lists.get() + 1);
             return;
@@ -101,7 +107,7 @@ mod tests {
                 counts.note(behind(&page.to_be_bytes()), list, page);
             }
         }
-        assert_eq!(counts.0.borrow().len(), REMEMBERED_MAX);
+        assert_eq!(counts.kept().len(), REMEMBERED_MAX);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use super::pages::PageCounts;
 use super::pieces::Stored;
 use super::record::{KeyMeta, Record};
 use super::revision::Revision;
-use crate::store::{Cursor, Lookup, Opening, View};
+use crate::store::{Cursor, Loan, Lookup, Opening, View};
 
 /// How many versions of a key a walk steps over one by one before it searches for the end of
 /// them: a step is cheaper than a search, and most keys have few versions.
@@ -39,6 +39,19 @@ pub struct Reader<'a> {
     pub(super) pages: Option<&'a PageCounts>,
     /// The newest change that the reader sees. `None` for the newest one of the view.
     pub(super) until: Option<Revision>,
+}
+
+/// A state that another thread can read.
+pub struct Lent {
+    pub loan: Loan,
+    pub(super) revisions: Revisions,
+    pub(super) pages: PageCounts,
+}
+
+impl Lent {
+    pub fn reader(&self) -> Reader<'_> {
+        Reader { pages: Some(&self.pages), ..Reader::new(self.loan.view(), self.revisions) }
+    }
 }
 
 /// A point in the history between two changes, which may belong to the same transaction.
@@ -73,6 +86,10 @@ impl<'a> Reader<'a> {
             return Some(Revision::new(revision, u32::MAX));
         }
         self.until
+    }
+
+    pub fn view(&self) -> View<'a> {
+        self.view
     }
 
     pub fn revisions(&self) -> Revisions {

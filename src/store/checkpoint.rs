@@ -40,7 +40,7 @@ use super::snapshot::Committed;
 use crate::mutants::{self, Mutant};
 use smallvec::SmallVec;
 use std::ops::Range;
-use std::rc::Rc;
+use std::sync::Arc;
 
 /// Names an operation handed out.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -87,7 +87,7 @@ struct Running {
     total_bytes: u64,
     handed_out_bytes: u64,
     /// The states pinned by readers, if this checkpoint writes their pages as well.
-    readers: Vec<Rc<Committed>>,
+    readers: Vec<Arc<Committed>>,
 }
 
 /// How far a checkpoint has come.

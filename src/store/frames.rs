@@ -10,7 +10,8 @@
 use super::bits::PageSet;
 use super::limits::{FRAME_MEMORY_FROM, FRAME_MEMORY_READY_MAX, PAGE_SIZE, SPARE_FRAMES_MIN};
 use super::page::{Page, PageId, TxnId};
-use memmap2::{Advice, MmapMut};
+use memmap2::{Advice, MmapMut, MmapRaw};
+use std::ptr::NonNull;
 
 /// Number of a frame: a place in the chunks, or [`RUN`] and the number of a run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -44,14 +45,14 @@ impl Frame {
 
 struct Run {
     frame: Frame,
-    pages: Box<[Page]>,
+    pages: Vec<Page>,
 }
 
 /// Pages of a chunk: 2 MiB.
 const CHUNK_PAGES: usize = 256;
 
 struct Chunk {
-    memory: MmapMut,
+    memory: MmapRaw,
     in_use: usize,
 }
 
@@ -75,27 +76,33 @@ impl Chunk {
             Some(FrameMemory(memory)) => memory,
             None => MmapMut::map_anon(CHUNK_PAGES * PAGE_SIZE).expect("memory for dirty pages"),
         };
-        Chunk { memory, in_use: 0 }
+        Chunk { memory: memory.into(), in_use: 0 }
     }
+}
 
-    #[inline]
-    fn page(&self, index: usize) -> &Page {
-        let bytes = &self.memory[index * PAGE_SIZE..][..PAGE_SIZE];
-        // SAFETY: `bytes` has the size of a page and begins at a multiple of it from the start of a
-        // mapping, which is aligned more strictly than a `Page`; every content is a valid `Page`.
-        unsafe { &*bytes.as_ptr().cast::<Page>() }
-    }
+/// The addresses of chunks and runs: all that a reader needs. Borrowers have a copy.
+#[derive(Clone, Default)]
+struct Places {
+    chunks: Vec<*mut Page>,
+    runs: Vec<Option<NonNull<[Page]>>>,
+}
 
+// SAFETY: the memory belongs to no thread. Other threads read only pinned pages, which are not written to, and whose
+// frames stay as long as the loan (`loan.rs`).
+unsafe impl Send for Places {}
+// SAFETY: as above; a shared reference only reads.
+unsafe impl Sync for Places {}
+
+impl Places {
     #[inline]
-    fn page_mut(&mut self, index: usize) -> &mut Page {
-        let bytes = &mut self.memory[index * PAGE_SIZE..][..PAGE_SIZE];
-        // SAFETY: as in `page`; the borrow is exclusive.
-        unsafe { &mut *bytes.as_mut_ptr().cast::<Page>() }
+    fn single(&self, id: FrameId) -> *mut Page {
+        self.chunks[id.0 as usize / CHUNK_PAGES].wrapping_add(id.0 as usize % CHUNK_PAGES)
     }
 }
 
 #[derive(Default)]
 pub struct Frames {
+    places: Places,
     chunks: Vec<Chunk>,
     /// So many vacant frames are not given back.
     spare: usize,
@@ -110,6 +117,11 @@ pub struct Frames {
 }
 
 impl Frames {
+    /// For a loan: it can read the frames that exist now, and nothing else.
+    pub fn lend(&self) -> Frames {
+        Frames { places: self.places.clone(), ..Frames::default() }
+    }
+
     /// Pages in all frames.
     pub fn pages(&self) -> usize {
         self.pages
@@ -141,22 +153,27 @@ impl Frames {
     /// The first page of a frame.
     #[inline]
     pub fn page(&self, id: FrameId) -> &Page {
-        if id.0 & RUN == 0 {
-            self.chunks[id.0 as usize / CHUNK_PAGES].page(id.0 as usize % CHUNK_PAGES)
-        } else {
-            &self.run(id).pages[0]
-        }
+        &self.all_pages(id)[0]
     }
 
     #[inline]
     pub fn page_mut(&mut self, id: FrameId) -> &mut Page {
         assert!(id.0 & RUN == 0, "a run is never changed");
-        self.chunks[id.0 as usize / CHUNK_PAGES].page_mut(id.0 as usize % CHUNK_PAGES)
+        // SAFETY: as in `all_pages`. The borrow is exclusive, and pages that borrowers reach are not changed.
+        unsafe { &mut *self.places.single(id) }
     }
 
     /// All pages of a frame.
+    #[inline]
     pub fn all_pages(&self, id: FrameId) -> &[Page] {
-        if id.0 & RUN == 0 { std::slice::from_ref(self.page(id)) } else { &self.run(id).pages }
+        if id.0 & RUN == 0 {
+            // SAFETY: the address is a multiple of a page's size into a chunk, which is aligned more strictly than a
+            // `Page` and stays while one of its frames is in use; every content is a valid `Page`.
+            return std::slice::from_ref(unsafe { &*self.places.single(id) });
+        }
+        let run = self.places.runs[(id.0 & !RUN) as usize].expect("a frame that has been dropped");
+        // SAFETY: the pages of a run neither change nor move until its frame is removed.
+        unsafe { run.as_ref() }
     }
 
     #[inline]
@@ -179,7 +196,9 @@ impl Frames {
             Some(place) => place,
             None => {
                 let place = (self.chunks.len() * CHUNK_PAGES) as u32;
-                self.chunks.push(Chunk::new(self.ready.pop()));
+                let chunk = Chunk::new(self.ready.pop());
+                self.places.chunks.push(chunk.memory.as_mut_ptr().cast());
+                self.chunks.push(chunk);
                 for vacant in place..place + CHUNK_PAGES as u32 {
                     self.vacant.insert(vacant);
                     self.singles.push(Frame::new(PageId::NONE, 1, TxnId(0)));
@@ -196,6 +215,8 @@ impl Frames {
 
     pub fn add_run(&mut self, first: PageId, allocated: TxnId, pages: Box<[Page]>) -> FrameId {
         self.pages += pages.len();
+        let pages = pages.into_vec();
+        let place = NonNull::from(&pages[..]);
         let run = Some(Run { frame: Frame::new(first, pages.len() as u32, allocated), pages });
         let number = match self.vacant_runs.pop() {
             Some(number) => {
@@ -207,6 +228,8 @@ impl Frames {
                 self.runs.len() as u32 - 1
             }
         };
+        self.places.runs.resize(self.runs.len(), None);
+        self.places.runs[number as usize] = Some(place);
         FrameId(RUN | number)
     }
 
@@ -214,6 +237,7 @@ impl Frames {
         if id.0 & RUN != 0 {
             let number = id.0 & !RUN;
             let run = self.runs[number as usize].take().expect("a frame is dropped twice");
+            self.places.runs[number as usize] = None;
             self.vacant_runs.push(number);
             self.pages -= run.pages.len();
             return run.frame;
@@ -233,6 +257,7 @@ impl Frames {
             && self.vacant.len() >= self.spare.max(SPARE_FRAMES_MIN) + CHUNK_PAGES
         {
             self.chunks.pop();
+            self.places.chunks.pop();
             self.ready.clear();
             let end = self.chunks.len() * CHUNK_PAGES;
             self.singles.truncate(end);

@@ -37,7 +37,7 @@ use super::page::{
 use super::pages::Pages;
 use super::snapshot::Committed;
 use crate::mutants::{self, Mutant};
-use std::rc::Rc;
+use std::sync::Arc;
 
 /// A page, or a run of pages, that has been freed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -62,7 +62,7 @@ struct Pin {
 }
 
 struct Reader {
-    root: Rc<Committed>,
+    root: Arc<Committed>,
     blocked: Vec<Freed>,
 }
 
@@ -329,21 +329,22 @@ impl Space {
     }
 
     /// Pins the last commit for a reader.
-    pub fn pin_reader(&mut self, root: &Rc<Committed>) {
+    pub fn pin_reader(&mut self, root: &Arc<Committed>) {
         assert!(root.txn == self.last_commit, "only the last commit can be pinned");
         self.readers.push(Reader { root: root.clone(), blocked: Vec::new() });
     }
 
     /// The pin of the last commit, if some reader holds it already.
-    pub fn newest_reader(&self) -> Option<&Rc<Committed>> {
+    pub fn newest_reader(&self) -> Option<&Arc<Committed>> {
         self.readers.last().map(|reader| &reader.root).filter(|root| root.txn == self.last_commit)
     }
 
     /// Lets go what nobody holds any more, a slice of it at a time.
     pub fn drop_readers(&mut self, pages: &mut Pages) {
         let mut index = 0;
-        while let Some(reader) = self.readers.get(index) {
-            if Rc::strong_count(&reader.root) > 1 {
+        while let Some(reader) = self.readers.get_mut(index) {
+            // Unlike the count, `get_mut` orders the reads of other threads before what follows.
+            if Arc::strong_count(&reader.root) > 1 || Arc::get_mut(&mut reader.root).is_none() {
                 index += 1;
                 continue;
             }
@@ -371,7 +372,7 @@ impl Space {
     }
 
     /// The states that readers pin. They stay pinned as long as the result is held.
-    pub fn reader_roots(&self) -> Vec<Rc<Committed>> {
+    pub fn reader_roots(&self) -> Vec<Arc<Committed>> {
         self.readers.iter().map(|reader| reader.root.clone()).collect()
     }
 

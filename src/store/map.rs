@@ -14,13 +14,13 @@
 use super::limits::PAGE_SIZE;
 use super::page::Page;
 use memmap2::{Advice, MmapOptions, MmapRaw};
-use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::rc::Rc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+#[derive(Clone)]
 pub struct Map {
     base: *const u8,
     reserved_bytes: usize,
@@ -28,9 +28,13 @@ pub struct Map {
     owner: Owner,
 }
 
+// SAFETY: `base` points into the mapping that `owner` keeps, which belongs to no thread and is only read.
+unsafe impl Send for Map {}
+
+#[derive(Clone)]
 enum Owner {
-    File { map: MmapRaw },
-    Memory { memory: Rc<Memory> },
+    File { map: Arc<MmapRaw> },
+    Memory { memory: Arc<Memory> },
 }
 
 impl Map {
@@ -42,18 +46,22 @@ impl Map {
         let map = MmapOptions::new().len(length).map_raw_read_only(file)?;
         // Where the kernel does not take the advice, reads are only slower.
         let _ = map.advise(Advice::Random);
-        Ok(Map { base: map.as_ptr(), reserved_bytes: length, owner: Owner::File { map } })
+        Ok(Map {
+            base: map.as_ptr(),
+            reserved_bytes: length,
+            owner: Owner::File { map: map.into() },
+        })
     }
 
     /// A map of plain memory, for tests and simulated disks, which write to it through the
     /// [`Memory`].
-    pub fn memory(reserve_bytes: u64) -> (Map, Rc<Memory>) {
-        let memory = Rc::new(Memory::new(reserve_bytes as usize));
+    pub fn memory(reserve_bytes: u64) -> (Map, Arc<Memory>) {
+        let memory = Arc::new(Memory::new(reserve_bytes as usize));
         (Map::of_memory(&memory), memory)
     }
 
     /// Another map of a memory.
-    pub fn of_memory(memory: &Rc<Memory>) -> Map {
+    pub fn of_memory(memory: &Arc<Memory>) -> Map {
         Map {
             base: memory.map.as_ptr(),
             reserved_bytes: memory.map.len(),
@@ -77,7 +85,7 @@ impl Map {
     /// first what was not used for longest. Asking costs a fraction of a microsecond.
     pub fn is_in_memory(&self, pages: Range<u32>) -> bool {
         if let Owner::Memory { memory } = &self.owner {
-            return memory.evicted.borrow().range(pages).next().is_none();
+            return memory.evicted().range(pages).next().is_none();
         }
         let last = self.pages(pages.end.saturating_sub(1), 1);
         // The kernel's pages are smaller, and it takes them back one by one. Larger ones leave a part of this untouched.
@@ -166,14 +174,18 @@ impl Warmer {
 pub struct Memory {
     map: MmapRaw,
     /// Pages that count as not being in memory.
-    evicted: RefCell<BTreeSet<u32>>,
+    evicted: Mutex<BTreeSet<u32>>,
 }
 
 impl Memory {
     fn new(bytes: usize) -> Memory {
         let length = bytes.next_multiple_of(PAGE_SIZE).max(PAGE_SIZE);
         let map = MmapOptions::new().len(length).map_anon().expect("memory for a simulated disk");
-        Memory { map: map.into(), evicted: RefCell::default() }
+        Memory { map: map.into(), evicted: Mutex::default() }
+    }
+
+    fn evicted(&self) -> MutexGuard<'_, BTreeSet<u32>> {
+        self.evicted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Writes as a write to the file would show in its map.
@@ -193,7 +205,7 @@ impl Memory {
 
     /// Lets these bytes of the file count as being in memory, or as not being there. They can be read all the same.
     pub fn set_cached(&self, bytes: Range<u64>, is_cached: bool) {
-        let mut evicted = self.evicted.borrow_mut();
+        let mut evicted = self.evicted();
         for page in bytes.step_by(PAGE_SIZE).map(|at| (at / PAGE_SIZE as u64) as u32) {
             if is_cached {
                 evicted.remove(&page)
@@ -208,7 +220,7 @@ impl Memory {
         let length = usize::try_from(bytes).expect("a length in memory");
         assert!(length <= self.map.len(), "a read beyond the reservation");
         // SAFETY: inside the mapping; the slice lives for this copy only, and nothing writes
-        // meanwhile: `Memory` is used behind an `Rc`, on one thread.
+        // meanwhile: only the thread that plays the disk calls this and `write`.
         unsafe { std::slice::from_raw_parts(self.map.as_ptr(), length) }.to_vec()
     }
 }

@@ -5,12 +5,12 @@ use super::map::{Map, Memory};
 use super::open::{OpenError, Options, initial_image};
 use super::{PAGE_SIZE, Store};
 use std::cell::{Cell, RefCell};
-use std::rc::Rc;
+use std::sync::Arc;
 
 /// A file in memory. Nothing is lost that has been written.
 pub struct MemoryDisk {
     reserve_bytes: u64,
-    memory: RefCell<Rc<Memory>>,
+    memory: RefCell<Arc<Memory>>,
     len: Cell<u64>,
 }
 

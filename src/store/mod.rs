@@ -13,7 +13,7 @@
 //! the last log entry in it) says from where to replay.
 //!
 //! A [`Snapshot`] pins a committed state. It costs nothing to take and never holds up the writer,
-//! which copies the pages it changes.
+//! which copies the pages it changes. As a [`Loan`] it can be read on another thread.
 //!
 //! # Invariants
 //!
@@ -31,6 +31,7 @@ mod edit;
 mod frames;
 mod free;
 pub mod limits;
+mod loan;
 mod long;
 mod lookup;
 mod map;
@@ -55,6 +56,7 @@ pub use cursor::Cursor;
 pub use defrag::{DefragProgress, DefragState};
 pub use frames::FrameMemory;
 pub use limits::{KEY_BYTES_MAX, PAGE_SIZE, TREES, VALUE_BYTES_MAX};
+pub use loan::Loan;
 pub use lookup::Lookup;
 pub use map::{Map, Memory, Warmer};
 pub use memory::MemoryDisk;
@@ -71,7 +73,7 @@ use free::Space;
 use meta::Roots;
 use pages::Pages;
 use snapshot::Committed;
-use std::rc::Rc;
+use std::sync::Arc;
 
 pub struct Store {
     pages: Pages,
@@ -90,7 +92,7 @@ pub struct Store {
     #[cfg(test)]
     relabelled: u64,
     /// What the snapshots of this store carry.
-    identity: Rc<()>,
+    identity: Arc<()>,
 }
 
 impl Store {
@@ -151,7 +153,7 @@ impl Store {
         let root = match self.space.newest_reader() {
             Some(root) => root.clone(),
             None => {
-                let root = Rc::new(self.committed.clone());
+                let root = Arc::new(self.committed.clone());
                 self.space.pin_reader(&root);
                 root
             }
@@ -164,7 +166,7 @@ impl Store {
     /// # Panics
     /// If the snapshot is of another store.
     pub fn view_at<'a>(&'a self, snapshot: &'a Snapshot) -> View<'a> {
-        assert!(Rc::ptr_eq(&snapshot.store, &self.identity), "a snapshot of another store");
+        assert!(Arc::ptr_eq(&snapshot.store, &self.identity), "a snapshot of another store");
         View { pages: &self.pages, roots: &snapshot.root.roots }
     }
 
@@ -226,6 +228,7 @@ impl Store {
 
     /// Lets go a slice of the pages whose last reader has gone.
     pub fn let_go(&mut self) {
+        self.pages.reclaim();
         self.space.drop_readers(&mut self.pages);
     }
 

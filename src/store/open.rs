@@ -9,7 +9,7 @@ use super::page::{Corruption, PageId, TxnId};
 use super::pages::Pages;
 use super::snapshot::Committed;
 use super::{Store, page::Page};
-use std::rc::Rc;
+use std::sync::Arc;
 
 #[derive(Clone, Debug, Default)]
 pub struct Options {
@@ -88,7 +88,7 @@ impl Store {
             store_id: meta.store_id,
             #[cfg(test)]
             relabelled: 0,
-            identity: Rc::new(()),
+            identity: Arc::new(()),
         })
     }
 }

@@ -8,6 +8,7 @@
 use super::bits::PageSet;
 use super::frames::{Frame, FrameId, FrameMemory, Frames};
 use super::limits::{LEAVES_AHEAD, PAGE_SIZE, RUN_AHEAD_PAGES, SPARE_BUFFERS_MAX};
+use super::loan::{Lender, Period};
 use super::map::{Map, Warmer};
 use super::node::{self, Node};
 use super::page::{
@@ -17,15 +18,18 @@ use super::page::{
 use super::run::{self, RunRef};
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
 const UNSEEN: u32 = 0;
 const SEEN: u32 = 1;
 const FRAMES: u32 = 2;
 
-/// Chunked, so that growing copies nothing.
-#[derive(Default)]
+/// Chunked, so that growing copies nothing. Loans share the chunks.
+#[derive(Clone, Default)]
 struct Table {
-    chunks: Vec<Box<[Cell<u32>]>>,
+    chunks: Vec<Arc<[AtomicU32]>>,
 }
 
 const CHUNK: usize = 1 << 14;
@@ -34,22 +38,22 @@ impl Table {
     #[inline]
     fn get(&self, page: PageId) -> u32 {
         match self.cell(page) {
-            Some(cell) => cell.get(),
+            Some(cell) => cell.load(Acquire),
             None => UNSEEN,
         }
     }
 
     #[inline]
-    fn cell(&self, page: PageId) -> Option<&Cell<u32>> {
+    fn cell(&self, page: PageId) -> Option<&AtomicU32> {
         self.chunks.get(page.0 as usize / CHUNK)?.get(page.0 as usize % CHUNK)
     }
 
     fn set(&mut self, page: PageId, value: u32) {
         let chunk = page.0 as usize / CHUNK;
         while self.chunks.len() <= chunk {
-            self.chunks.push(vec![Cell::new(UNSEEN); CHUNK].into_boxed_slice());
+            self.chunks.push((0..CHUNK).map(|_| AtomicU32::new(UNSEEN)).collect());
         }
-        self.chunks[chunk][page.0 as usize % CHUNK].set(value);
+        self.chunks[chunk][page.0 as usize % CHUNK].store(value, Release);
     }
 }
 
@@ -68,6 +72,7 @@ pub struct Pages {
     seed: u32,
     table: Table,
     frames: Frames,
+    lender: Lender,
     /// Pages in frames that are kept for readers.
     kept_pages: usize,
     /// First pages of all frames.
@@ -80,7 +85,7 @@ pub struct Pages {
     /// Pages that trials have lately found in memory. Asking the kernel each time would be most of a trial's cost.
     found: RefCell<PageSet>,
     /// The last leaves that were read ahead, each at the place that its number gives.
-    asked: Box<[Cell<PageId>; 8 * LEAVES_AHEAD]>,
+    asked: Arc<[AtomicU32; 8 * LEAVES_AHEAD]>,
     /// Pages that were looked up: what a test holds a cost against.
     #[cfg(test)]
     pub lookups: Cell<u64>,
@@ -101,17 +106,33 @@ impl Pages {
             seed,
             table,
             frames: Frames::default(),
+            lender: Lender::default(),
             kept_pages: 0,
             dirty_first: PageSet::default(),
             spare: Vec::new(),
             is_trial: Cell::new(false),
             missing: RefCell::default(),
             found: RefCell::default(),
-            asked: Box::new([const { Cell::new(PageId::NONE) }; _]),
+            asked: Arc::new([const { AtomicU32::new(PageId::NONE.0) }; _]),
             #[cfg(test)]
             lookups: Cell::new(0),
             #[cfg(test)]
             asked_ahead: Cell::new(0),
+        }
+    }
+
+    /// For another thread, which must hold the period, and may read only states that are pinned now.
+    pub fn lend(&self) -> (Pages, Arc<Period>) {
+        let mut lent = Pages::new(self.map.clone(), 0, self.seed);
+        (lent.file_pages, lent.table) = (self.file_pages, self.table.clone());
+        (lent.frames, lent.asked) = (self.frames.lend(), self.asked.clone());
+        (lent, self.lender.period())
+    }
+
+    /// Frees the frames that were kept for loans that have ended.
+    pub fn reclaim(&mut self) {
+        while let Some(frames) = self.lender.reclaim() {
+            frames.into_iter().for_each(|id| self.remove_frame(id));
         }
     }
 
@@ -201,6 +222,14 @@ impl Pages {
         read();
         self.is_trial.set(false);
         self.missing.take()
+    }
+
+    pub fn read_missing_ahead(&self, read: impl FnOnce()) {
+        let Missing { needed, ahead } = self.trial(read);
+        let page = |offset: u64| (offset / PAGE_SIZE as u64) as u32;
+        for bytes in needed.iter().chain(&ahead) {
+            self.read_ahead(page(bytes.start)..page(bytes.end));
+        }
     }
 
     pub fn forget_found(&self) {
@@ -330,14 +359,15 @@ impl Pages {
         let mut pages = 0..0;
         // Each slice of a walk begins anew, and would ask for the same leaves again.
         let asked = |page: PageId| &self.asked[page.0 as usize % self.asked.len()];
-        let is_asked = |at: &usize| asked(node.child(*at).page).get() == node.child(*at).page;
+        let is_asked =
+            |at: &usize| asked(node.child(*at).page).load(Relaxed) == node.child(*at).page.0;
         let start = until.max(index + 1);
         for index in (start..end).rfind(is_asked).map_or(start, |at| at + 1)..end {
             let page = node.child(index).page;
             if page.0 >= self.file_pages || self.frame_of(page).is_some() {
                 continue;
             }
-            asked(page).set(page);
+            asked(page).store(page.0, Relaxed);
             if page.0 != pages.end {
                 self.read_ahead(pages);
                 pages = page.0..page.0;
@@ -356,7 +386,8 @@ impl Pages {
         }
         self.verify_in_map(id)?;
         if let Some(cell) = self.table.cell(id) {
-            cell.set(SEEN);
+            // Another thread may have been faster.
+            let _ = cell.compare_exchange(UNSEEN, SEEN, Release, Relaxed);
         }
         Ok(&self.map.pages(id.0, 1)[0])
     }
@@ -485,13 +516,22 @@ impl Pages {
     /// Drops a page from the heap. `written`: its bytes are in the file now, as they are here; else
     /// the page is one that nobody can reach any more.
     pub fn drop_frame(&mut self, id: FrameId, written: bool) {
-        let frame = self.frames.remove(id);
+        let frame = *self.frames.get(id);
         assert!(frame.in_flight == 0, "a page is dropped while it is being written");
-        if frame.kept {
-            self.kept_pages -= frame.pages as usize;
+        if written && self.lender.retires(id) {
+            self.keep(frame.first);
+        } else {
+            self.remove_frame(id);
         }
         self.table.set(frame.first, if written { SEEN } else { UNSEEN });
         self.dirty_first.remove(frame.first.0);
+    }
+
+    fn remove_frame(&mut self, id: FrameId) {
+        let frame = self.frames.remove(id);
+        if frame.kept {
+            self.kept_pages -= frame.pages as usize;
+        }
     }
 
     /// Gives a single dirty page another number.
@@ -518,6 +558,12 @@ impl Pages {
     /// The first dirty page `>= from`.
     pub fn next_dirty(&self, from: u32) -> Option<PageId> {
         self.dirty_first.next(from).map(PageId)
+    }
+}
+
+impl Drop for Pages {
+    fn drop(&mut self) {
+        self.lender.bequeath(std::mem::take(&mut self.frames));
     }
 }
 

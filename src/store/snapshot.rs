@@ -2,7 +2,7 @@
 
 use super::meta::Roots;
 use super::page::TxnId;
-use std::rc::Rc;
+use std::sync::Arc;
 
 /// What a transaction left behind.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -16,9 +16,9 @@ pub struct Committed {
 /// Reading goes through [`Store::view_at`](super::Store::view_at).
 #[derive(Clone)]
 pub struct Snapshot {
-    pub(super) root: Rc<Committed>,
+    pub(super) root: Arc<Committed>,
     /// The store it is of.
-    pub(super) store: Rc<()>,
+    pub(super) store: Arc<()>,
 }
 
 impl Snapshot {

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::rc::Rc;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use ringd::node::LogRead;
@@ -135,7 +135,7 @@ const RESERVE_BYTES: u64 = 256 << 20;
 const SCRIBBLED_BYTES: u64 = 64 << 10;
 
 pub struct StoreDisk {
-    memory: Rc<Memory>,
+    memory: Arc<Memory>,
     /// Length as the running process sees it.
     len: u64,
     /// What a crash certainly leaves.

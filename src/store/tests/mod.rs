@@ -4,6 +4,7 @@ mod ahead;
 mod crash;
 mod defrag;
 mod disk;
+mod loans;
 mod mutants;
 mod opening;
 mod rot;

@@ -7,7 +7,7 @@ use crate::store::run;
 
 /// A small store with all kinds of pages, as two checkpoints left it.
 struct Sample {
-    memory: Rc<Memory>,
+    memory: std::sync::Arc<Memory>,
     image: Vec<u8>,
     /// What is in it, and what was at the checkpoint before.
     states: [Model; 2],
