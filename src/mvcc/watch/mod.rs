@@ -16,6 +16,7 @@
 //!
 //! Knows nothing of gRPC: a `Sink` takes events and tells which streams take more.
 
+mod backlog;
 mod events;
 mod front;
 mod groups;
@@ -35,6 +36,7 @@ use front::Front;
 use groups::{GroupId, Groups};
 use walk::Walks;
 
+pub use backlog::Backlog;
 pub use groups::KeyRange;
 pub use long::LongEvents;
 
@@ -62,6 +64,8 @@ struct Limits {
     /// most watchers on one walk.
     walks: usize,
     members: usize,
+    /// From this distance on, it is worth asking another thread to read for a watcher.
+    far_revisions: i64,
 }
 
 const LIMITS: Limits = Limits {
@@ -75,6 +79,7 @@ const LIMITS: Limits = Limits {
     revisions: 1_000,
     walks: 4,
     members: 1 << 16,
+    far_revisions: 32,
 };
 
 const RESPONSE_COST_BYTES: usize = 1_000;
@@ -120,6 +125,11 @@ pub trait Sink<S> {
     }
     /// The same for events that are too many for one piece. Until they have been sent, the stream takes no others.
     fn long_events(&mut self, to: Recipient<S>, revision: i64, is_late: bool, events: LongEvents);
+    /// Whether another thread reads the events of a watcher of this stream. If so, the sink calls `order`, and returns
+    /// the result with [`WatchHub::take_back`].
+    fn read_elsewhere(&mut self, _stream: S, _order: &dyn Fn() -> Backlog) -> bool {
+        false
+    }
     /// The watcher wanted what is compacted; it is gone.
     fn compacted(&mut self, to: Recipient<S>, compact_revision: i64);
 }
@@ -150,6 +160,8 @@ struct Watcher<S> {
     fragment: bool,
     /// Something was sent since the last look at its progress.
     active: bool,
+    /// Its next events are not to be read by another thread.
+    needs_walk: bool,
     generation: Generation,
 }
 
@@ -229,6 +241,7 @@ impl<S: Copy> WatchHub<S> {
             prev_kv: new.prev_kv,
             fragment: new.fragment,
             active: false,
+            needs_walk: false,
             generation,
         });
         let slot = WatcherSlot { index, generation };

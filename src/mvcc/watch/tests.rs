@@ -27,6 +27,9 @@ struct Recorder {
     /// Streams with a long response, and all that was sent to them since.
     held: BTreeMap<u64, Vec<(i64, i64, Held)>>,
     long_total: usize,
+    /// Orders for another thread, if there is one, and their results.
+    ordered: Option<Vec<Backlog>>,
+    read: Vec<Backlog>,
     /// By stream and id.
     sent: BTreeMap<(u64, i64), Sent>,
     compacted: BTreeMap<(u64, i64), i64>,
@@ -54,6 +57,10 @@ impl Sink<u64> for Recorder {
         assert!(self.ready(stream), "a stream that takes nothing was sent much");
         self.long_total += 1;
         self.held.insert(stream, vec![(id, revision, Held::Long(events))]);
+    }
+
+    fn read_elsewhere(&mut self, _: u64, order: &dyn Fn() -> Backlog) -> bool {
+        self.ordered.as_mut().map(|ordered| ordered.push(order())).is_some()
     }
 
     fn compacted(&mut self, to: Recipient<u64>, compact_revision: i64) {
@@ -115,6 +122,7 @@ impl Limits {
             revisions: up_to(5) as u32,
             walks: up_to(3),
             members: up_to(4),
+            far_revisions: up_to(4) as i64,
         }
     }
 }
@@ -214,7 +222,14 @@ impl Bench {
     fn feed(&mut self) {
         let reader = self.bed.mvcc.reader(self.bed.store.view());
         self.hub.notify(reader, &mut self.sink).unwrap();
+        for backlog in std::mem::take(&mut self.sink.read) {
+            self.hub.take_back(backlog, &mut self.sink);
+        }
         self.hub.catch_up(reader, &mut self.sink).unwrap();
+        for mut backlog in self.sink.ordered.iter_mut().flat_map(std::mem::take) {
+            backlog.read(reader).unwrap();
+            self.sink.read.push(backlog);
+        }
         self.bed.mvcc.offered = self.hub.notified();
         self.end_long_responses();
         let gone = std::mem::take(&mut self.sink.compacted);
@@ -281,9 +296,10 @@ impl Bench {
 
 #[test]
 fn each_watcher_gets_each_event_once_and_in_order_whatever_its_stream_takes() {
-    let (mut parts, mut long) = (0, 0);
-    for seed in 0..100 {
+    let (mut parts, mut long, mut backlogs) = (0, 0, 0);
+    for seed in 0..200 {
         let mut bench = Bench::new(seed);
+        bench.sink.ordered = (seed >= 100).then(Vec::new);
         if seed % 3 > 0 {
             bench.hub.limits = Limits::tiny(&mut bench.random);
         }
@@ -321,6 +337,7 @@ fn each_watcher_gets_each_event_once_and_in_order_whatever_its_stream_takes() {
                 4 | 5 => {
                     bench.feed();
                     bench.check_sent(false);
+                    backlogs += bench.sink.read.len();
                     parts += u32::from(bench.hub.front.part_of().is_some());
                 }
                 6 => bench.delete_some(),
@@ -333,6 +350,7 @@ fn each_watcher_gets_each_event_once_and_in_order_whatever_its_stream_takes() {
         long += bench.sink.long_total;
     }
     assert!(parts > 100, "revisions that were offered in several calls: {parts}");
+    assert!(backlogs > 100, "responses that another thread has read: {backlogs}");
     assert!(long > 100, "responses that were too large for one piece: {long}");
 }
 

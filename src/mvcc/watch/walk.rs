@@ -160,7 +160,11 @@ impl<S: Copy> WatchHub<S> {
             } else if next < compact {
                 self.cancel(slot);
                 sink.compacted(to, compact);
-            } else if !self.walks.join(slot, group, next, self.limits) {
+            } else if self.hand_out(slot, sink) {
+                continue;
+            } else if self.walks.join(slot, group, next, self.limits) {
+                self.watchers[slot.index as usize].needs_walk = false;
+            } else {
                 self.walks.wait(slot);
             }
         }

@@ -1,0 +1,102 @@
+//! A watcher that is far behind can have its events read and encoded on another thread, one response at a time.
+//!
+//! The watcher stays in the hub meanwhile, on no walk, and the hub sends the result. So nothing is sent to a watcher
+//! that has ended. A walk covers the last stretch to the present, and revisions that are too large for one response.
+
+use super::events::EVENTS_FIELD;
+use super::{KeyRange, Limits, Sink, WatchHub, WatcherSlot};
+use crate::mvcc::{MvccError, Reader, Revision};
+
+/// The order for one response, and its result.
+pub struct Backlog {
+    slot: WatcherSlot,
+    range: KeyRange,
+    no_put: bool,
+    no_delete: bool,
+    prev_kv: bool,
+    limits: Limits,
+    /// The first revision that is not read yet, and the last one that may be read.
+    next: i64,
+    until: i64,
+    /// Encoded events, and where each one ends.
+    bytes: Vec<u8>,
+    ends: Vec<usize>,
+}
+
+impl Backlog {
+    /// Reads whole revisions. `reader` must show the state in which the hub gave out the order.
+    pub fn read(&mut self, reader: Reader<'_>) -> Result<(), MvccError> {
+        let limits = self.limits;
+        let mut changes = reader.changes(Revision::new(self.next, 0));
+        // Changes that were looked at, revisions with events, and the events of revisions below `next`.
+        let (mut seen, mut revisions, mut whole) = (0, 0, 0);
+        while let Some(change) = changes.next()?.filter(|it| it.revision.main <= self.until) {
+            if change.revision.main > self.next {
+                revisions += u32::from(self.ends.len() > whole);
+                (self.next, whole) = (change.revision.main, self.ends.len());
+                if revisions == limits.revisions || self.bytes.len() >= limits.read_bytes {
+                    return Ok(());
+                }
+            }
+            seen += 1;
+            let is_filtered = if change.delete { self.no_delete } else { self.no_put };
+            if !is_filtered && self.range.contains(change.key) {
+                let prev_kv = if self.prev_kv { reader.prev_kv(&change)? } else { None };
+                change.put_event(&mut self.bytes, EVENTS_FIELD, prev_kv)?;
+                self.ends.push(self.bytes.len());
+            }
+            if seen > limits.work || self.bytes.len() > limits.response_bytes {
+                self.ends.truncate(whole);
+                return Ok(());
+            }
+        }
+        self.next = self.until + 1;
+        Ok(())
+    }
+}
+
+impl<S: Copy> WatchHub<S> {
+    /// Gives the sink the order for the next response of a waiting watcher. False if the watcher needs a walk.
+    pub(super) fn hand_out(&mut self, slot: WatcherSlot, sink: &mut dyn Sink<S>) -> bool {
+        let watcher = &self.watchers[slot.index as usize];
+        let is_far = self.notified - watcher.next >= self.limits.far_revisions;
+        if !is_far || watcher.needs_walk {
+            return false;
+        }
+        sink.read_elsewhere(watcher.stream, &|| Backlog {
+            slot,
+            range: self.groups.get(watcher.group).range.clone(),
+            no_put: watcher.no_put,
+            no_delete: watcher.no_delete,
+            prev_kv: watcher.prev_kv,
+            limits: self.limits,
+            next: watcher.next,
+            until: self.notified,
+            bytes: Vec::new(),
+            ends: Vec::new(),
+        })
+    }
+
+    /// Sends what another thread has read, if the watcher is still there and its stream takes it.
+    pub fn take_back(&mut self, backlog: Backlog, sink: &mut dyn Sink<S>) {
+        let Backlog { slot, next, until, bytes, ends, .. } = backlog;
+        let Some(to) = self.get(slot).map(|watcher| watcher.recipient(slot)) else { return };
+        self.walks.wait(slot);
+        let watcher = &mut self.watchers[slot.index as usize];
+        let is_ready = sink.ready(to.stream);
+        // If other watchers keep the stream full, each result would be lost like this one.
+        watcher.needs_walk = !is_ready || next == watcher.next || next > until;
+        if !is_ready {
+            return;
+        }
+        watcher.next = next;
+        if !ends.is_empty() {
+            watcher.active = true;
+            self.events_total += ends.len() as u64;
+            let starts = std::iter::once(&0).chain(&ends);
+            let events: Vec<&[u8]> =
+                starts.zip(&ends).map(|(start, end)| &bytes[*start..*end]).collect();
+            sink.late_events(to, next - 1, &events);
+        }
+    }
+}
