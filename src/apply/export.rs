@@ -8,7 +8,7 @@ use super::state::{LEASE, META};
 use super::{Applier, state};
 use crate::auth;
 use crate::membership::Member;
-use crate::mvcc::{MvccError, Reader, Revision, Revisions, Trial, export};
+use crate::mvcc::{MvccError, Revision, Revisions, export};
 use crate::proto::etcdserverpb::AlarmMember;
 use crate::store::{Snapshot, Store, View};
 use prost::Message;
@@ -93,14 +93,6 @@ impl Export {
         self.is_first_walk = false;
     }
 
-    /// Tries what the next step will read.
-    pub fn try_step(&self, store: &Store, budget: usize) {
-        if let Place::Changes(_, from) = self.at {
-            let reader = Reader::new(store.view_at(&self.pinned), self.revisions);
-            Trial::of_slice(reader, u64::MAX, budget).history(from, !self.is_first_walk);
-        }
-    }
-
     /// Goes on for about `budget` bytes. False at the end.
     pub fn step(
         &mut self,
@@ -108,7 +100,20 @@ impl Export {
         budget: usize,
         visit: &mut dyn FnMut(Item<'_>),
     ) -> Result<bool, MvccError> {
-        let view = store.view_at(&self.pinned);
+        self.step_in(store.view_at(&self.pinned.clone()), budget, visit)
+    }
+
+    pub fn pinned(&self) -> (Snapshot, Revisions) {
+        (self.pinned.clone(), self.revisions)
+    }
+
+    /// The same as `step`, with a view of the state that `pinned` returns.
+    pub fn step_in(
+        &mut self,
+        view: View<'_>,
+        budget: usize,
+        visit: &mut dyn FnMut(Item<'_>),
+    ) -> Result<bool, MvccError> {
         let mut left = budget;
         let mut entry = |key: &[u8], value: &[u8]| {
             left = left.saturating_sub(key.len() + value.len());

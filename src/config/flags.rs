@@ -660,6 +660,13 @@ pub const FLAGS: &[Flag] = {
             Other,
             "How sockets and files are accessed. auto is io_uring if the system allows it, and epoll if not.",
         ),
+        obeyed(
+            "ringd-threads",
+            Uint,
+            "1",
+            Other,
+            "Threads that serve requests, 1 to 64. One owns the data; any others take over the client connections and large reads.",
+        ),
         obeyed("version", Bool, "false", Other, "Print the version and exit."),
         obeyed("enable-grpc-gateway", Bool, "true", Other, "Serve the JSON interface below /v3/."),
         obeyed(

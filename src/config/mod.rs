@@ -59,6 +59,8 @@ const REQUEST_RECOMMENDED_BYTES: u64 = 10 * 1024 * 1024;
 
 /// Ours: a file that is idle to nine tenths is the most that anybody can want.
 const DEFRAG_THRESHOLD_MAX_PERCENT: u64 = 90;
+/// Far more than the thread that owns the state can keep busy.
+const THREADS_MAX: u64 = 64;
 /// etcd's.
 const JWT_TTL_DEFAULT: &str = "5m";
 /// What bcrypt can take, and etcd's default.
@@ -169,6 +171,8 @@ pub struct Config {
 
     pub log: Log,
     pub io: Io,
+    /// At least 1.
+    pub threads: usize,
     pub unsafe_no_fsync: bool,
 
     /// What was given and has no effect, one line each, to be logged.
@@ -387,6 +391,10 @@ impl Config {
             ));
         }
 
+        let threads = s.uint("ringd-threads");
+        if !(1..=THREADS_MAX).contains(&threads) {
+            return Err(s.invalid("ringd-threads", &format!("must be between 1 and {THREADS_MAX}")));
+        }
         let defrag_threshold = s.uint("ringd-defrag-threshold-percent");
         if defrag_threshold > DEFRAG_THRESHOLD_MAX_PERCENT {
             return Err(s.invalid(
@@ -474,6 +482,7 @@ impl Config {
                 "epoll" => Io::Epoll,
                 _ => Io::Auto,
             },
+            threads: threads as usize,
             unsafe_no_fsync: s.bool("unsafe-no-fsync"),
             name,
             warnings,

@@ -76,6 +76,15 @@ fn io_is_chosen_by_flag_variable_and_file() {
 }
 
 #[test]
+fn there_is_one_thread_unless_more_are_wanted() {
+    assert_eq!((config(&[]).threads, config(&["--ringd-threads=3"]).threads), (1, 3));
+    assert_eq!(from_file("ringd-threads: 2").unwrap().threads, 2);
+    for flag in ["--ringd-threads=0", "--ringd-threads=65"] {
+        assert!(complaint(&[flag]).contains("must be between 1 and 64"));
+    }
+}
+
+#[test]
 fn a_flag_may_be_spelled_in_four_ways() {
     for args in [
         &["--name", "m1"][..],

@@ -24,6 +24,12 @@ pub fn encode_prefix(message_len: usize) -> [u8; PREFIX_LEN] {
     [0, a, b, c, d]
 }
 
+/// Whether the data is exactly one uncompressed message with its prefix.
+pub fn is_one_message(data: &[u8]) -> bool {
+    data.split_first_chunk()
+        .is_some_and(|(prefix, message)| *prefix == encode_prefix(message.len()))
+}
+
 /// Cuts the data of a stream into messages.
 ///
 /// A message that lies in one piece of data is a slice of it. One that does not is gathered in a

@@ -1,7 +1,7 @@
 //! A connection as the layers above see it.
 
 use std::collections::VecDeque;
-use std::rc::Rc;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -25,7 +25,7 @@ use super::streams::Streams;
 #[derive(Debug)]
 pub enum Event {
     /// A request. `end_stream`: it has no data.
-    Headers { stream: StreamId, head: Rc<RequestHead>, end_stream: bool },
+    Headers { stream: StreamId, head: Arc<RequestHead>, end_stream: bool },
     /// A part of the data of a request, wherever possible a slice of the input. Whoever keeps it
     /// keeps all of that input.
     Data { stream: StreamId, data: Bytes, end_stream: bool },
@@ -211,6 +211,11 @@ impl Connection {
     pub fn wants_input(&self) -> bool {
         self.output.control_bytes() <= self.limits.control_queue_bytes_pause
             && self.output.len() <= self.limits.output_bytes_pause
+    }
+
+    /// Replaces the application's note on a stream, and returns the one before. A note ends with its stream.
+    pub fn swap_memo(&mut self, stream: StreamId, memo: Option<u8>) -> Option<u8> {
+        std::mem::replace(&mut self.streams.get_mut(stream)?.memo, memo)
     }
 
     /// Streams that are not closed.

@@ -1,8 +1,8 @@
 //! The head of a request, made from the fields of one block (RFC 9113, 8.3).
 
-use std::cell::Cell;
 use std::ops::Deref;
-use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::OnceLock;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -15,7 +15,7 @@ use super::field::{Class, Field};
 /// fields that differ from one to the next are beside it.
 #[derive(Debug)]
 pub struct RequestHead {
-    common: Rc<CommonHead>,
+    common: Arc<CommonHead>,
     own: OwnFields,
 }
 
@@ -32,17 +32,17 @@ pub struct CommonHead {
     pub authority: Bytes,
     pub content_length: Option<u64>,
     /// For the layer above: what it found out about method and path, to find it again with the
-    /// next request that has them from here. Not about other fields, which may differ. 0 at first.
-    pub memo: Cell<u64>,
+    /// next request that has them from here. Not about other fields, which may differ.
+    pub memo: OnceLock<usize>,
     fields: Vec<(Bytes, Bytes)>,
 }
 
 impl RequestHead {
-    pub(super) fn new(common: Rc<CommonHead>, own: OwnFields) -> RequestHead {
+    pub(super) fn new(common: Arc<CommonHead>, own: OwnFields) -> RequestHead {
         RequestHead { common, own }
     }
 
-    pub(super) fn common(&self) -> &Rc<CommonHead> {
+    pub(super) fn common(&self) -> &Arc<CommonHead> {
         &self.common
     }
 
@@ -149,10 +149,10 @@ impl HeadBuilder {
             scheme,
             authority: self.authority.or(self.host).unwrap_or_default(),
             content_length: self.content_length,
-            memo: Cell::new(0),
+            memo: OnceLock::new(),
             fields: self.fields,
         };
-        Ok(RequestHead { common: Rc::new(common), own: self.own })
+        Ok(RequestHead { common: Arc::new(common), own: self.own })
     }
 
     /// Trailers must be well formed; nothing in them is used.

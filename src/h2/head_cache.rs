@@ -12,7 +12,7 @@
 
 use std::collections::VecDeque;
 use std::hash::{BuildHasher, Hash};
-use std::rc::Rc;
+use std::sync::Arc;
 
 use rustc_hash::FxBuildHasher;
 use smallvec::SmallVec;
@@ -37,7 +37,7 @@ pub(super) struct HeadCache {
 struct CachedBlock {
     generation: u64,
     block: Box<[u8]>,
-    head: Rc<RequestHead>,
+    head: Arc<RequestHead>,
 }
 
 /// A field of a block by its identity; none for a literal.
@@ -47,26 +47,26 @@ type Place = (Option<FieldId>, Field);
 struct Pattern {
     /// What is in a gap is from the block the pattern was made of, and means nothing.
     places: Box<[Place]>,
-    common: Rc<CommonHead>,
+    common: Arc<CommonHead>,
 }
 
 impl HeadCache {
     /// The head of this block, if it is known and the table is as it was then.
     #[inline]
-    pub fn find(&self, generation: u64, block: &[u8]) -> Option<Rc<RequestHead>> {
+    pub fn find(&self, generation: u64, block: &[u8]) -> Option<Arc<RequestHead>> {
         self.blocks
             .iter()
             .find(|cached| cached.generation == generation && *cached.block == *block)
-            .map(|cached| Rc::clone(&cached.head))
+            .map(|cached| Arc::clone(&cached.head))
     }
 
     /// Offers a head whose block has been decoded without change of the table.
-    pub fn offer(&mut self, generation: u64, block: &[u8], head: &Rc<RequestHead>) {
+    pub fn offer(&mut self, generation: u64, block: &[u8], head: &Arc<RequestHead>) {
         if block.len() > HEAD_BLOCK_BYTES_CACHED_MAX || !self.met_once.has_met((generation, block))
         {
             return;
         }
-        let cached = CachedBlock { generation, block: block.into(), head: Rc::clone(head) };
+        let cached = CachedBlock { generation, block: block.into(), head: Arc::clone(head) };
         match self.blocks.iter_mut().find(|old| old.generation != generation) {
             Some(stale) => *stale = cached,
             None => keep(&mut self.blocks, &mut self.next_block, HEADS_CACHED, cached),
@@ -158,7 +158,7 @@ impl BlockFields<'_> {
                 cache.patterns.get(cache.find_pattern(pattern, len, <[Place]>::is_empty)?)
             });
             if let Some(pattern) = found {
-                return Ok(RequestHead::new(Rc::clone(&pattern.common), self.own));
+                return Ok(RequestHead::new(Arc::clone(&pattern.common), self.own));
             }
             self.leave_pattern();
         }
@@ -177,7 +177,7 @@ impl BlockFields<'_> {
         }
         let head = builder.into_request()?;
         if let Some(places) = kept {
-            let pattern = Pattern { places, common: Rc::clone(head.common()) };
+            let pattern = Pattern { places, common: Arc::clone(head.common()) };
             let HeadCache { patterns, next_pattern, .. } = self.cache;
             keep(patterns, next_pattern, HEAD_PATTERNS_CACHED, pattern);
         }

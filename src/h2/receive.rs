@@ -4,7 +4,7 @@
 //! once.
 
 use std::ops::Range;
-use std::rc::Rc;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -378,7 +378,7 @@ impl Connection {
         &mut self,
         id: StreamId,
         block: &[u8],
-    ) -> Result<Result<Rc<RequestHead>, Violation>, Violation> {
+    ) -> Result<Result<Arc<RequestHead>, Violation>, Violation> {
         let generation = self.decoder.generation();
         if let Some(head) = self.heads.find(generation, block) {
             return Ok(Ok(head));
@@ -392,7 +392,7 @@ impl Connection {
         let Ok(head) = fields.into_request() else {
             return Ok(Err(Violation::Stream(id, ErrorCode::PROTOCOL_ERROR)));
         };
-        let head = Rc::new(head);
+        let head = Arc::new(head);
         if generation == self.decoder.generation() {
             self.heads.offer(generation, block, &head);
         }

@@ -4,6 +4,7 @@
 //! waits in the queue of its stream, uncopied, and is cut into frames when output is taken, where it stays
 //! uncopied if whoever sends can gather; streams take turns, one frame each.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
 
 use bytes::{Buf, Bytes};
@@ -54,6 +55,16 @@ impl Payload for &[u8] {
 
     fn into_bytes(self) -> Bytes {
         Bytes::copy_from_slice(self)
+    }
+}
+
+impl Payload for Cow<'_, [u8]> {
+    fn as_slice(&self) -> &[u8] {
+        self
+    }
+
+    fn into_bytes(self) -> Bytes {
+        self.into_owned().into_bytes()
     }
 }
 

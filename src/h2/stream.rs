@@ -121,6 +121,8 @@ pub(super) struct Stream {
     pub has_replied: bool,
     /// The application does not want more at the moment.
     pub is_held: bool,
+    /// A note of the application.
+    pub memo: Option<u8>,
     pub ending: Ending,
     /// What content-length still promises.
     pub content_left: Option<u64>,
@@ -148,6 +150,7 @@ impl Stream {
             state,
             has_replied: false,
             is_held: false,
+            memo: None,
             ending: Ending::Open,
             content_left: None,
             send_window: SendWindow::new(send_window),

@@ -35,18 +35,15 @@ impl<'a> Trial<'a> {
     }
 
     /// The changes from `from` on.
-    pub fn history(&mut self, from: Revision, with_values: bool) {
+    pub fn history(&mut self, from: Revision) {
         let mut changes = self.reader.changes(from);
         while self.has_budget()
             && let Ok(Some(change)) = changes.next()
         {
-            let len = if with_values { change.kv.encoded_len() } else { change.kv.head.len() };
             self.keys += 1;
-            self.bytes += (REVISION_LEN + len) as u64;
-            if with_values {
-                // The store reads ahead by itself.
-                let _ = change.kv.visit(|_| {});
-            }
+            self.bytes += (REVISION_LEN + change.kv.encoded_len()) as u64;
+            // The store reads ahead by itself.
+            let _ = change.kv.visit(|_| {});
         }
     }
 

@@ -78,6 +78,11 @@ impl Node {
         wait.0.is_some()
     }
 
+    /// Whether pages were missing lately.
+    pub fn is_cold(&self) -> bool {
+        self.now_ms < self.cold.until_ms
+    }
+
     pub fn is_loading(&self, wait: PageWait) -> bool {
         wait.0
             .is_some_and(|(load, _)| load == self.cold.next || self.cold.in_flight.contains(&load))

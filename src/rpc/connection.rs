@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use rustc_hash::FxHashMap;
@@ -26,9 +27,10 @@ use super::range_stream::RangeStreamCall;
 use super::recipes::Recipe;
 use super::reflection::ReflectionCall;
 use super::snapshot::SnapshotCall;
+use super::threads::{Http2, Remote};
 use super::watch::WatchCall;
 use crate::grpc;
-use crate::h2::{self, ErrorCode, RequestHead, Sink, StreamId};
+use crate::h2::{self, ErrorCode, PREFACE, RequestHead, Sink, StreamId};
 use crate::mutants::{self, Mutant};
 
 /// Names a connection for as long as it lives; never given to another one.
@@ -36,6 +38,13 @@ use crate::mutants::{self, Mutant};
 pub struct ConnId {
     index: u32,
     generation: u32,
+}
+
+impl ConnId {
+    /// For a front, which simply counts its connections.
+    pub(super) fn numbered(number: u64) -> ConnId {
+        ConnId { index: number as u32, generation: (number >> 32) as u32 }
+    }
 }
 
 /// Who waits for an answer.
@@ -89,7 +98,7 @@ pub enum Call {
 #[derive(Clone)]
 pub enum Plain {
     Http1(Box<Request>),
-    Http2(Rc<RequestHead>),
+    Http2(Arc<RequestHead>),
     /// Answered with a redirect to the path in the request.
     Moved(Box<Request>),
 }
@@ -170,12 +179,25 @@ pub enum Protocol {
     /// Too few bytes so far to tell.
     Unknown(BytesMut),
     Http2(Box<h2::Connection>),
+    /// A front speaks it.
+    RemoteHttp2,
     Http1(Box<http1::Connection>),
+}
+
+/// What answers are given to.
+pub enum Sender<'c> {
+    None,
+    Http2(Http2<'c>),
+    Http1(&'c mut http1::Connection),
 }
 
 pub struct Connection {
     pub id: ConnId,
     pub protocol: Protocol,
+    /// If a front has its socket.
+    pub remote: Option<Remote>,
+    /// Each errand that makes output for it holds this.
+    pub reservations: Rc<()>,
     pub calls: FxHashMap<StreamId, Call>,
     /// Streams that are to end without a leader (`hasleader`).
     pub needs_leader: BTreeSet<StreamId>,
@@ -202,7 +224,20 @@ pub struct Connection {
     opened_ms: u64,
 }
 
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+/// Whether a connection with these first bytes speaks HTTP/2. `None` if they are too few to tell.
+pub fn begins_http2(seen: &[u8], kind: ListenerKind, is_secure: bool) -> Option<bool> {
+    let compared = seen.len().min(PREFACE.len());
+    // With TLS, every listener offers HTTP/2.
+    let is_offered = is_secure || matches!(kind, ListenerKind::Client | ListenerKind::Grpc);
+    let is_http2 = is_offered && seen[..compared] == PREFACE[..compared];
+    (!is_http2 || compared == PREFACE.len()).then_some(is_http2)
+}
+
+pub fn open_http2(limits: &h2::Limits, is_secure: bool) -> Box<h2::Connection> {
+    // Go's HTTP server, which serves etcd's TLS ports, does not limit pings.
+    let ping_min_interval_ms = if is_secure { 0 } else { limits.ping_min_interval_ms };
+    Box::new(h2::Connection::new(h2::Limits { ping_min_interval_ms, ..*limits }))
+}
 
 /// Whether these may be the first bytes of an HTTP/1.1 request.
 fn begins_a_request(bytes: &[u8]) -> bool {
@@ -224,7 +259,28 @@ fn begins_a_request(bytes: &[u8]) -> bool {
 }
 
 impl Connection {
-    pub fn h2(&mut self) -> Option<&mut h2::Connection> {
+    pub fn front(&self) -> Option<usize> {
+        self.remote.as_ref().map(|remote| remote.front)
+    }
+
+    pub fn sender(&mut self) -> Sender<'_> {
+        match (&mut self.protocol, &mut self.remote) {
+            (Protocol::Http2(h2), _) => Sender::Http2(Http2::Here(h2)),
+            (Protocol::RemoteHttp2, Some(remote)) => Sender::Http2(Http2::There(remote)),
+            (Protocol::Http1(http1), _) => Sender::Http1(http1),
+            _ => Sender::None,
+        }
+    }
+
+    pub fn h2(&mut self) -> Option<Http2<'_>> {
+        match self.sender() {
+            Sender::Http2(h2) => Some(h2),
+            _ => None,
+        }
+    }
+
+    /// If this thread speaks HTTP/2 on it.
+    pub fn own_h2(&mut self) -> Option<&mut h2::Connection> {
         match &mut self.protocol {
             Protocol::Http2(connection) => Some(connection),
             _ => None,
@@ -235,14 +291,7 @@ impl Connection {
     pub fn sniff(&mut self, input: Bytes, limits: &h2::Limits) -> Option<Bytes> {
         let Protocol::Unknown(seen) = &mut self.protocol else { return Some(input) };
         seen.extend_from_slice(&input);
-        let compared = seen.len().min(PREFACE.len());
-        // With TLS, every listener offers HTTP/2.
-        let takes_http2 =
-            self.is_secure || matches!(self.kind, ListenerKind::Client | ListenerKind::Grpc);
-        let is_http2 = seen[..compared] == PREFACE[..compared] && takes_http2;
-        if is_http2 && compared < PREFACE.len() {
-            return None;
-        }
+        let is_http2 = begins_http2(seen, self.kind, self.is_secure)?;
         let is_request = match self.kind {
             ListenerKind::Client => begins_a_request(seen),
             ListenerKind::Grpc => false,
@@ -256,11 +305,7 @@ impl Connection {
         }
         let seen = std::mem::take(seen).freeze();
         self.protocol = if is_http2 {
-            // Go's HTTP server, which serves etcd's TLS ports, does not limit pings.
-            let asked_ms = limits.ping_min_interval_ms;
-            let ping_min_interval_ms = if self.is_secure { 0 } else { asked_ms };
-            let limits = h2::Limits { ping_min_interval_ms, ..*limits };
-            Protocol::Http2(Box::new(h2::Connection::new(limits)))
+            Protocol::Http2(open_http2(limits, self.is_secure))
         } else {
             Protocol::Http1(Box::default())
         };
@@ -269,7 +314,7 @@ impl Connection {
 
     pub fn wants_read(&self) -> bool {
         let takes_more = match &self.protocol {
-            Protocol::Unknown(_) => true,
+            Protocol::Unknown(_) | Protocol::RemoteHttp2 => true,
             Protocol::Http2(h2) => h2.wants_input(),
             Protocol::Http1(http1) => http1.wants_input(),
         };
@@ -324,10 +369,10 @@ impl Connection {
     /// Takes no more of a stream, so that its client has to stop, and keeps what has come. False when the connection
     /// keeps too much.
     pub fn hold(&mut self, stream: StreamId) -> bool {
-        match &mut self.protocol {
-            Protocol::Http2(h2) => h2.hold(stream),
-            Protocol::Http1(http1) => http1.hold(),
-            Protocol::Unknown(_) => {}
+        match self.sender() {
+            Sender::Http2(mut h2) => h2.hold(stream),
+            Sender::Http1(http1) => http1.hold(),
+            Sender::None => {}
         }
         if let Some(decoder) = self.calls.get_mut(&stream).and_then(Call::decoder) {
             decoder.set_aside();
@@ -338,10 +383,10 @@ impl Connection {
     }
 
     pub fn release(&mut self, stream: StreamId) {
-        match &mut self.protocol {
-            Protocol::Http2(h2) => h2.release(stream),
-            Protocol::Http1(http1) => http1.release(),
-            Protocol::Unknown(_) => {}
+        match self.sender() {
+            Sender::Http2(mut h2) => h2.release(stream),
+            Sender::Http1(http1) => http1.release(),
+            Sender::None => {}
         }
     }
 
@@ -389,13 +434,13 @@ impl Connection {
     }
 
     /// Sends the one message of a unary call and ends it.
-    fn finish_unary(&mut self, stream: StreamId, result: Result<Message, RpcError>) {
+    pub fn finish_unary(&mut self, stream: StreamId, result: Result<Message, RpcError>) {
         if self.is_gateway(stream) {
             return self.gateway_finish_unary(stream, result);
         }
-        let Some(h2) = self.h2() else { return };
+        let Some(mut h2) = self.h2() else { return };
         match result.and_then(Message::finish) {
-            Ok(message) => h2.respond(stream, &encode::HEADERS, message, &encode::TRAILERS_OK),
+            Ok(message) => h2.respond(stream, message),
             Err(error) => h2.send_headers(stream, &encode::trailers_only(&error), true),
         }
     }
@@ -403,7 +448,7 @@ impl Connection {
     /// Begins the answer of a streaming call.
     pub fn start_stream(&mut self, stream: StreamId) {
         if !self.is_gateway(stream)
-            && let Some(h2) = self.h2()
+            && let Some(mut h2) = self.h2()
         {
             h2.send_headers(stream, &encode::HEADERS, false);
         }
@@ -413,7 +458,7 @@ impl Connection {
         if self.is_gateway(stream) {
             return self.gateway_message(stream, &message);
         }
-        let Some(h2) = self.h2() else { return };
+        let Some(mut h2) = self.h2() else { return };
         match message.finish() {
             Ok(message) => h2.send_data(stream, message, false),
             Err(error) => h2.send_headers(stream, &encode::trailers(&error), true),
@@ -425,7 +470,7 @@ impl Connection {
         if self.is_gateway(stream) {
             return self.gateway_part(stream, &bytes);
         }
-        if let Some(h2) = self.h2() {
+        if let Some(mut h2) = self.h2() {
             h2.send_data(stream, bytes, false);
         }
         Ok(())
@@ -436,7 +481,7 @@ impl Connection {
         if self.is_gateway(stream) {
             return self.gateway_finish_stream(stream, result);
         }
-        let Some(h2) = self.h2() else { return };
+        let Some(mut h2) = self.h2() else { return };
         match result {
             Ok(()) => h2.send_headers(stream, &encode::TRAILERS_OK, true),
             Err(error) => h2.send_headers(stream, &encode::trailers(&error), true),
@@ -445,25 +490,26 @@ impl Connection {
 
     /// Bytes of one stream that were not sent yet.
     pub fn queued(&mut self, stream: StreamId) -> usize {
-        match &mut self.protocol {
-            Protocol::Http2(h2) => h2.queued(stream),
-            Protocol::Http1(http1) => http1.output_len(),
-            Protocol::Unknown(_) => 0,
+        match self.sender() {
+            Sender::Http2(h2) => h2.queued(stream),
+            Sender::Http1(http1) => http1.output_len(),
+            Sender::None => 0,
         }
     }
 
     /// Bytes of all streams that were not sent yet.
     pub fn queued_total(&mut self) -> usize {
-        match &mut self.protocol {
-            Protocol::Http2(h2) => h2.queued_total(),
-            Protocol::Http1(http1) => http1.output_len(),
-            Protocol::Unknown(_) => 0,
+        match self.sender() {
+            Sender::Http2(h2) => h2.queued_total(),
+            Sender::Http1(http1) => http1.output_len(),
+            Sender::None => 0,
         }
     }
 
     /// How much more may be queued for one stream.
     pub fn room(&mut self, stream: StreamId) -> usize {
-        let waiting = self.queued_total();
+        let reserved = (Rc::strong_count(&self.reservations) - 1) * limits::STREAM_OUTPUT_MAX_BYTES;
+        let waiting = self.queued_total() + reserved;
         let max = if waiting < limits::CONNECTION_OUTPUT_SOFT_BYTES {
             limits::STREAM_OUTPUT_MAX_BYTES
         } else if waiting < limits::CONNECTION_OUTPUT_MAX_BYTES {
@@ -512,6 +558,8 @@ impl Connections {
         entry.insert(Connection {
             id,
             protocol: Protocol::Unknown(BytesMut::new()),
+            remote: None,
+            reservations: Rc::default(),
             calls: FxHashMap::default(),
             kind,
             spoke_tls: false,
@@ -561,8 +609,8 @@ impl Connections {
                 connection.close_after_flush();
             }
             let due = |h2: &mut h2::Connection| h2.next_timeout().is_some_and(|at| at <= now_ms);
-            if self.get(id).and_then(Connection::h2).is_some_and(due)
-                && let Some(h2) = self.touch(id).and_then(Connection::h2)
+            if self.get(id).and_then(Connection::own_h2).is_some_and(due)
+                && let Some(h2) = self.touch(id).and_then(Connection::own_h2)
             {
                 h2.timeout(now_ms);
             }
@@ -636,7 +684,7 @@ impl Connections {
     pub fn take_output(&mut self, id: ConnId, max: usize, out: &mut impl Sink) {
         let Some(connection) = self.get(id) else { return };
         match &mut connection.protocol {
-            Protocol::Unknown(_) => {}
+            Protocol::Unknown(_) | Protocol::RemoteHttp2 => {}
             Protocol::Http2(h2) => h2.take_output(max, out),
             Protocol::Http1(http1) => http1.take_output(max, out.buffer()),
         }
@@ -645,7 +693,7 @@ impl Connections {
     pub fn should_close(&mut self, id: ConnId) -> bool {
         let Some(connection) = self.get(id) else { return true };
         match &connection.protocol {
-            Protocol::Unknown(_) => connection.closing,
+            Protocol::Unknown(_) | Protocol::RemoteHttp2 => connection.closing,
             Protocol::Http2(h2) => h2.is_closed() || (connection.closing && !h2.wants_output()),
             Protocol::Http1(http1) => {
                 (http1.is_closed() || connection.closing) && http1.output_len() == 0

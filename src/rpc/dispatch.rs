@@ -1,10 +1,11 @@
 //! From the events of a connection to calls: which method, whole messages, and what to do with them.
 
-use std::rc::Rc;
+use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 
 use super::access::Presented;
+use super::checked::Checked;
 use super::connection::{Call, Caller, ConnId, Connection, OpenCall, Plain, Protocol, StreamKey};
 use super::error::{self, RpcError};
 use super::http::{Door, Fields, Request, Response};
@@ -27,37 +28,62 @@ const NEVER_MS: u64 = u64::MAX / 2;
 impl Server {
     pub(super) fn drain_events(&mut self, id: ConnId, now_ms: u64) {
         while let Some(connection) = self.connections.get(id)
-            && let Some(event) = connection.h2().and_then(|h2| h2.poll_event())
+            && let Some(event) = connection.own_h2().and_then(|h2| h2.poll_event())
         {
-            match event {
-                Event::Headers { stream, head, end_stream } => {
-                    self.open(id, stream, head, now_ms);
-                    if end_stream {
-                        self.end_of_stream(id, stream, now_ms);
-                    }
+            self.event(id, event, now_ms);
+        }
+    }
+
+    pub(super) fn event(&mut self, id: ConnId, event: Event, now_ms: u64) {
+        let Some(connection) = self.connections.get(id) else { return };
+        match event {
+            Event::Headers { stream, head, end_stream } => {
+                self.open(id, stream, head, now_ms);
+                if end_stream {
+                    self.end_of_stream(id, stream, now_ms);
                 }
-                Event::Data { stream, data, end_stream } => {
-                    if connection.is_gateway(stream) {
-                        self.gateway_data(id, stream, &data, now_ms);
-                    } else {
-                        self.data(id, stream, data);
-                    }
-                    if end_stream {
-                        self.end_of_stream(id, stream, now_ms);
-                    }
+            }
+            Event::Data { stream, data, end_stream } => {
+                if connection.is_gateway(stream) {
+                    self.gateway_data(id, stream, &data, now_ms);
+                } else {
+                    self.data(id, stream, data);
                 }
-                Event::Trailers { stream } => self.end_of_stream(id, stream, now_ms),
-                Event::Reset { stream, .. } => {
-                    connection.forget_gateway(stream);
-                    if let Some(call) = connection.forget(stream) {
-                        if let Some(method) = call.method() {
-                            self.core.metrics.handled(method, Code::Canceled);
-                        }
-                        self.core.abandon(StreamKey::new(id, stream), call);
+                if end_stream {
+                    self.end_of_stream(id, stream, now_ms);
+                }
+            }
+            Event::Trailers { stream } => self.end_of_stream(id, stream, now_ms),
+            Event::Reset { stream, .. } => {
+                connection.forget_gateway(stream);
+                if let Some(call) = connection.forget(stream) {
+                    if let Some(method) = call.method() {
+                        self.core.metrics.handled(method, Code::Canceled);
                     }
+                    self.core.abandon(StreamKey::new(id, stream), call);
                 }
             }
         }
+    }
+
+    /// The first data of a stream, in which a front has found a whole request.
+    pub(super) fn checked_request(
+        &mut self,
+        id: ConnId,
+        stream: StreamId,
+        mut data: Bytes,
+        checked: Checked,
+        end_stream: bool,
+    ) {
+        let Some(connection) = self.connections.get(id) else { return };
+        let is_open = matches!(connection.calls.get(&stream), Some(Call::Open(_)))
+            && !connection.is_gateway(stream);
+        if !is_open || (self.core.is_auth_enabled() && self.waits_for_token(id, stream)) {
+            return self.event(id, Event::Data { stream, data, end_stream }, self.core.now_ms);
+        }
+        // A frame is far shorter than the lowest limit for messages.
+        data.advance(grpc::PREFIX_LEN);
+        self.message(id, stream, data, Some(checked));
     }
 
     /// What has arrived on an HTTP/1.1 connection, until a request is to be answered first.
@@ -98,7 +124,7 @@ impl Server {
     }
 
     /// The head of a request begins a call, or ends at once.
-    fn open(&mut self, id: ConnId, stream: StreamId, head: Rc<RequestHead>, now_ms: u64) {
+    fn open(&mut self, id: ConnId, stream: StreamId, head: Arc<RequestHead>, now_ms: u64) {
         let Some(connection) = self.connections.get(id) else { return };
         let fields = CallFields::of(&head);
         let is_http = matches!(connection.kind, ListenerKind::Http | ListenerKind::Metrics);
@@ -116,7 +142,7 @@ impl Server {
     }
 
     /// Handles the head of a request that is not a gRPC call.
-    fn open_plain(&mut self, id: ConnId, stream: StreamId, head: Rc<RequestHead>, now_ms: u64) {
+    fn open_plain(&mut self, id: ConnId, stream: StreamId, head: Arc<RequestHead>, now_ms: u64) {
         let mut request = Request::of_http2(&head);
         let Some(path) = mux::unescaped(&request.path) else {
             if let Some(connection) = self.connections.touch(id) {
@@ -152,8 +178,8 @@ impl Server {
     /// like this. First it hears that this connection is of no use, or it might choose the same one.
     fn send_elsewhere(&mut self, id: ConnId, stream: StreamId) {
         let Some(connection) = self.connections.touch(id) else { return };
-        if let Some(h2) = connection.h2() {
-            h2.go_away(ErrorCode::NO_ERROR, b"this member is not ready");
+        if let Some(mut h2) = connection.h2() {
+            h2.go_away(b"this member is not ready");
         }
         connection.reset(stream, ErrorCode::REFUSED_STREAM);
     }
@@ -237,7 +263,7 @@ impl Server {
     pub(super) fn messages(&mut self, id: ConnId, stream: StreamId) {
         while let Some(connection) = self.connections.get(id) {
             match connection.next_message(stream) {
-                Ok(Some(message)) => self.message(id, stream, message),
+                Ok(Some(message)) => self.message(id, stream, message, None),
                 Ok(None) => return,
                 Err(status) => return self.fail(id, stream, status.into()),
             }
@@ -245,7 +271,7 @@ impl Server {
     }
 
     /// One whole message of a client.
-    fn message(&mut self, id: ConnId, stream: StreamId, message: Bytes) {
+    fn message(&mut self, id: ConnId, stream: StreamId, message: Bytes, checked: Option<Checked>) {
         let Some(connection) = self.connections.get(id) else { return };
         let (method, deadline_ms, is_clients_deadline) = match connection.calls.get(&stream) {
             Some(Call::Open(call)) => (call.method, call.deadline_ms, call.is_clients_deadline),
@@ -275,7 +301,7 @@ impl Server {
             }
             _ => {
                 connection.wait(stream);
-                return self.core.call(&mut self.connections, caller, message);
+                return self.core.call(&mut self.connections, caller, message, checked);
             }
         };
         if let Err(error) = result {
@@ -347,7 +373,7 @@ impl Server {
             let mut request = Request::of_http2(&head);
             request.path = mux::unescaped(&request.path).unwrap_or_default();
             self.core.serve_http(&mut self.connections, id, stream, request);
-        } else if let Some(h2) = connection.h2() {
+        } else if let Some(mut h2) = connection.h2() {
             h2.send_headers(stream, &not_a_call(&head, fields.is_grpc()), true);
         }
     }
@@ -447,16 +473,24 @@ impl Core {
         Ok((call, wants_leader))
     }
 
-    pub(super) fn unary(&mut self, shown: &Presented, caller: Caller, message: Bytes) -> Answer {
+    pub(super) fn unary(
+        &mut self,
+        shown: &Presented,
+        caller: Caller,
+        message: Bytes,
+        checked: Option<Checked>,
+    ) -> Answer {
         if self.node.is_learner() && !is_for_learner(caller.method, &message) {
             return error::NOT_FOR_LEARNER.into();
         }
         attempt!(self.authorize(shown, caller.method, &message));
         match caller.method {
-            Method::Put => self.put(shown, caller, message),
-            Method::Range => self.range(caller, message),
-            Method::Txn => self.txn(shown, caller, message),
-            Method::DeleteRange => self.delete_range(shown, caller, message),
+            Method::Put | Method::Range | Method::Txn | Method::DeleteRange => {
+                let check =
+                    || Checked::of(caller.method, message.clone(), self.options.max_txn_ops);
+                let checked = checked.unwrap_or_else(check);
+                self.keys(shown, caller, &message, checked)
+            }
             Method::Compact => self.compact(shown, caller, message),
             Method::LeaseGrant => self.lease_grant(shown, caller, message),
             Method::LeaseRevoke => self.lease_revoke(shown, caller, message),
@@ -593,13 +627,13 @@ impl<'h> CallFields<'h> {
     }
 }
 
-/// The method of a path. The part of the head that many requests share remembers it: its number and one.
-fn known_method(head: &RequestHead) -> Option<&'static Description> {
-    if let Some(place) = head.memo.get().checked_sub(1) {
-        return method::METHODS.get(place as usize);
+/// The method of a path. The part of the head that many requests share remembers it.
+pub(super) fn known_method(head: &RequestHead) -> Option<&'static Description> {
+    if let Some(place) = head.memo.get() {
+        return method::METHODS.get(*place);
     }
     let known = Method::from_path(&head.path)?;
-    head.memo.set(known.method as u64 + 1);
+    head.memo.get_or_init(|| known.method as usize);
     Some(known)
 }
 

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 
 use super::Server;
-use super::connection::{ConnId, Connection, Protocol};
+use super::connection::{ConnId, Connection, Protocol, Sender};
 use super::encode::Message;
 use super::error::{self, RpcError};
 use super::http::{Fields, Request, Response, header_block};
@@ -464,9 +464,9 @@ impl Connection {
     // Answers of plain HTTP, by either version.
 
     pub fn answer(&mut self, stream: StreamId, response: Response) {
-        match &mut self.protocol {
-            Protocol::Http1(http1) => http1.answer(&response),
-            Protocol::Http2(h2) => {
+        match self.sender() {
+            Sender::Http1(http1) => http1.answer(&response),
+            Sender::Http2(mut h2) => {
                 let told_len = response.told_len();
                 let Response { status, fields, body, is_head } = response;
                 let block = header_block(status, &fields, told_len);
@@ -476,43 +476,43 @@ impl Connection {
                     h2.send_data(stream, body, true);
                 }
             }
-            Protocol::Unknown(_) => {}
+            Sender::None => {}
         }
     }
 
     fn begin_answer(&mut self, stream: StreamId, status: u16, fields: &Fields) {
-        match &mut self.protocol {
-            Protocol::Http1(http1) => http1.begin(status, fields),
-            Protocol::Http2(h2) => {
+        match self.sender() {
+            Sender::Http1(http1) => http1.begin(status, fields),
+            Sender::Http2(mut h2) => {
                 h2.send_headers(stream, &header_block(status, fields, None), false);
             }
-            Protocol::Unknown(_) => {}
+            Sender::None => {}
         }
     }
 
     fn answer_piece(&mut self, stream: StreamId, bytes: Vec<u8>) {
-        match &mut self.protocol {
-            Protocol::Http1(http1) => http1.piece(&bytes),
-            Protocol::Http2(h2) => h2.send_data(stream, bytes, false),
-            Protocol::Unknown(_) => {}
+        match self.sender() {
+            Sender::Http1(http1) => http1.piece(&bytes),
+            Sender::Http2(mut h2) => h2.send_data(stream, bytes, false),
+            Sender::None => {}
         }
     }
 
     fn end_answer(&mut self, stream: StreamId) {
-        match &mut self.protocol {
-            Protocol::Http1(http1) => http1.end(),
-            Protocol::Http2(h2) => h2.send_data(stream, Vec::new(), true),
-            Protocol::Unknown(_) => {}
+        match self.sender() {
+            Sender::Http1(http1) => http1.end(),
+            Sender::Http2(mut h2) => h2.send_data(stream, Vec::new(), true),
+            Sender::None => {}
         }
     }
 
     /// Breaks off an answer.
     pub fn reset(&mut self, stream: StreamId, code: ErrorCode) {
         self.forget_gateway(stream);
-        match &mut self.protocol {
-            Protocol::Http1(http1) => http1.abort(),
-            Protocol::Http2(h2) => h2.reset(stream, code),
-            Protocol::Unknown(_) => {}
+        match self.sender() {
+            Sender::Http1(http1) => http1.abort(),
+            Sender::Http2(mut h2) => h2.reset(stream, code),
+            Sender::None => {}
         }
     }
 }

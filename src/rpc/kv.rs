@@ -7,23 +7,21 @@ use prost::encoding::{bool, int64};
 
 use super::access::Presented;
 use super::auth::Login;
+use super::checked::{Checked, Valid, txn_of};
 use super::connection::{Caller, Connections, StreamKey};
 use super::dispatch::{attempt, decode};
 use super::encode::Message;
 use super::error::{self, RpcError};
 use super::method::Method;
 use super::metrics::Count;
-use super::validate::{self, cost};
+use super::validate;
 use super::{Answer, Core, Proposal, Read, limits};
 use crate::apply::envelope::Kind;
 use crate::apply::{ApplyError, Outcome, Reply};
 use crate::membership::ChangeError;
-use crate::mvcc::{LargeAnswer, MvccError, is_read_only, is_serializable};
+use crate::mvcc::{LargeAnswer, MvccError, is_serializable};
 use crate::node::{ProposeError, Refusal};
-use crate::proto::decode_txn;
-use crate::proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest,
-};
+use crate::proto::etcdserverpb::{CompactionRequest, RangeRequest, TxnRequest};
 
 /// What follows when a proposal was applied.
 pub enum Then {
@@ -60,64 +58,48 @@ pub(super) struct Service {
 }
 
 impl Core {
-    pub(super) fn put(&mut self, shown: &Presented, caller: Caller, message: Bytes) -> Answer {
-        let request: PutRequest = attempt!(decode(message.clone()));
-        if !self.node.admit(cost::put(&request)) {
-            return error::NO_SPACE.into();
-        }
-        attempt!(validate::put(&request));
-        self.propose(shown, caller, Kind::Put, &message, Then::Reply)
-    }
-
-    pub(super) fn delete_range(
+    /// A put, a deletion, a range or a transaction.
+    pub(super) fn keys(
         &mut self,
         shown: &Presented,
         caller: Caller,
-        message: Bytes,
+        message: &Bytes,
+        checked: Checked,
     ) -> Answer {
-        let request: DeleteRangeRequest = attempt!(decode(message.clone()));
-        attempt!(validate::delete_range(&request));
-        self.propose(shown, caller, Kind::DeleteRange, &message, Then::Reply)
-    }
-
-    pub(super) fn txn(&mut self, shown: &Presented, caller: Caller, message: Bytes) -> Answer {
-        let request = decode_txn(message.clone()).map_err(|_| error::MALFORMED_MESSAGE);
-        let request = attempt!(request);
-        if !self.node.admit(cost::txn(&request)) {
+        if !self.node.admit(checked.cost) {
             return error::NO_SPACE.into();
         }
-        attempt!(validate::txn(&request, self.options.max_txn_ops));
-        if self.node.etcd_members() > 0 {
-            attempt!(validate::txn_for_etcd(&request, None));
-        }
-        if !is_read_only(&request) {
-            // These members skip the reads of a transaction that they have not proposed themselves. If a read made it
-            // fail here, they would apply its writes all the same.
-            if self.node.has_older_etcd() {
-                attempt!(validate::txn_reads_newest(&request));
-                attempt!(self.permit_txn(shown, &request));
+        match attempt!(checked.request) {
+            Valid::Write(kind) => {
+                if kind == Kind::Txn && self.node.etcd_members() > 0 {
+                    attempt!(self.check_for_etcd(shown, message));
+                }
+                self.propose(shown, caller, kind, message, Then::Reply)
             }
-            return self.propose(shown, caller, Kind::Txn, &message, Then::Reply);
+            Valid::Range(request) if request.serializable => Answer::Range(request),
+            Valid::Range(request) => self.read_later(Read::Range(caller, request)),
+            Valid::ReadOnly(request) if is_serializable(&request) => Answer::Txn(request),
+            Valid::ReadOnly(request) => self.read_later(Read::Txn(caller, request)),
         }
-        if is_serializable(&request) {
-            return Answer::Txn(request);
+    }
+
+    /// Refuses a writing transaction that members of etcd would apply differently.
+    fn check_for_etcd(&mut self, shown: &Presented, message: &Bytes) -> Result<(), RpcError> {
+        let request = txn_of(message.clone())?;
+        validate::txn_for_etcd(&request, None)?;
+        // These members skip the reads of a transaction that they have not proposed themselves. If a read made it
+        // fail here, they would apply its writes all the same.
+        if self.node.has_older_etcd() {
+            validate::txn_reads_newest(&request)?;
+            self.permit_txn(shown, &request)?;
         }
-        self.read_later(Read::Txn(caller, request))
+        Ok(())
     }
 
     pub(super) fn compact(&mut self, shown: &Presented, caller: Caller, message: Bytes) -> Answer {
         let request: CompactionRequest = attempt!(decode(message.clone()));
         let then = if request.physical { Then::ReplyWhenCompacted } else { Then::Reply };
         self.propose(shown, caller, Kind::Compaction, &message, then)
-    }
-
-    pub(super) fn range(&mut self, caller: Caller, message: Bytes) -> Answer {
-        let request: RangeRequest = attempt!(decode(message));
-        attempt!(validate::range(&request));
-        if request.serializable {
-            return Answer::Range(request);
-        }
-        self.read_later(Read::Range(caller, request))
     }
 
     /// Answers a range from the applied state: at once if it is not large.

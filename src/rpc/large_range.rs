@@ -10,34 +10,26 @@
 use super::connection::{Call, Caller, Connections, StreamKey};
 use super::encode::{Header, Message};
 use super::error::{self, RpcError};
+use super::making::{Failure, Made, Making, Work};
 use super::method::Method;
 use super::patience::Patience;
 use super::range_stream::Fed;
 use super::{Core, limits};
 use crate::grpc::{self, Code};
 use crate::h2::ErrorCode;
-use crate::mvcc::{LargeAnswer, MvccError, Reader, Reply, Revisions};
-use crate::node::PageWait;
-use crate::store::Snapshot;
+use crate::mvcc::{LargeAnswer, MvccError, Reader, Reply};
 
 pub struct LargeRangeCall {
-    answer: LargeAnswer,
-    snapshot: Snapshot,
-    revisions: Revisions,
-    header: Header,
+    making: Making,
     caller: Caller,
-    /// The length of the answer is known, and its message has begun.
-    is_measured: bool,
     patience: Patience,
-    pages: PageWait,
 }
 
-/// What a slice of work has come to.
-enum Step {
-    /// The connection takes no more at the moment.
-    Waits,
-    More,
-    Done,
+struct Answering {
+    answer: LargeAnswer,
+    header: Header,
+    /// The length of the answer is known, and its message has begun.
+    is_measured: bool,
 }
 
 impl Core {
@@ -90,17 +82,9 @@ impl Core {
         if connection.forget(caller.stream).is_none() {
             return;
         }
-        let applier = &mut self.node.applier;
-        let call = LargeRangeCall {
-            answer,
-            snapshot: applier.store.snapshot(),
-            revisions: applier.mvcc.revisions(),
-            header,
-            caller,
-            is_measured: false,
-            pages: PageWait::default(),
-            patience: Patience::new(caller, self.now_ms),
-        };
+        let making =
+            Making::new(Answering { answer, header, is_measured: false }, Some(self.pin()));
+        let call = LargeRangeCall { making, caller, patience: Patience::new(caller, self.now_ms) };
         connection.put(caller.stream, Call::LargeRange(Box::new(call)));
         self.kv.streaming.push_back(StreamKey::new(caller.connection, caller.stream));
         self.kv.is_behind = true;
@@ -130,7 +114,7 @@ impl Core {
         budget: &mut usize,
     ) -> Fed {
         let Some((connection, stream)) = connections.stream(key) else { return Fed::IsOver };
-        let room = connection.room(stream);
+        let outlet = connection.outlet(stream);
         let queued = connection.queued(stream);
         let Some(Call::LargeRange(call)) = connection.calls.get_mut(&stream) else {
             return Fed::IsOver;
@@ -148,57 +132,26 @@ impl Core {
             self.metrics.handled(caller.method, code);
             return Fed::IsOver;
         }
-        if call.is_measured && room == 0 {
+        let Some((made, end)) = self.make(&mut call.making, outlet, budget) else {
             return Fed::Waits;
+        };
+        let method = call.caller.method;
+        // What is damaged is not served, however much of the answer has gone out already.
+        if let Some(Err(error)) = end {
+            self.metrics.handled(method, error.code);
+            self.end_large_range(connections, key, error);
+            return Fed::IsOver;
         }
-        let lacks_pages = self.node.waits_for_pages(&mut call.pages, |applier| {
-            let reader = Reader::new(applier.store.view_at(&call.snapshot), call.revisions);
-            let bytes = if call.is_measured {
-                limits::WRITTEN_SLICE_BYTES
-            } else {
-                2 * limits::PIECES_PER_TURN_BYTES
-            };
-            call.answer.try_slice(&reader, limits::MEASURED_SLICE_KEYS, bytes);
-        });
-        if lacks_pages {
-            return Fed::Waits;
+        let starts = call.patience.made(made.bytes);
+        let Some((connection, stream)) = connections.touch_stream(key) else { return Fed::IsOver };
+        if starts {
+            connection.start_stream(stream);
         }
-        let caller = call.caller;
-        let mut out = Vec::new();
-        match self.step_large_range(call, room, &mut out, budget) {
-            Ok(step) => {
-                let starts = !call.patience.has_made_some() && !out.is_empty();
-                call.patience.made(out.len());
-                let Some((connection, stream)) = connections.touch_stream(key) else {
-                    return Fed::IsOver;
-                };
-                if starts {
-                    connection.start_stream(stream);
-                }
-                if let Err(error) = connection.send_bytes(stream, out) {
-                    connection.forget(stream);
-                    self.metrics.handled(caller.method, error.code);
-                    connection.finish_stream(stream, Err(error));
-                    return Fed::IsOver;
-                }
-                match step {
-                    Step::Waits => Fed::Waits,
-                    Step::More => Fed::More,
-                    Step::Done => {
-                        connection.forget(stream);
-                        connection.finish_stream(stream, Ok(()));
-                        self.metrics.handled(caller.method, Code::Ok);
-                        Fed::IsOver
-                    }
-                }
-            }
-            // What is damaged is not served, however much of the answer has gone out already.
-            Err(error) => {
-                self.metrics.handled(caller.method, error.code);
-                self.end_large_range(connections, key, error);
-                Fed::IsOver
-            }
+        let result = connection.send_made(stream, made);
+        if result.is_ok() && end.is_none() {
+            return Fed::More;
         }
+        self.end_answer(connections, key, true, result)
     }
 
     fn end_large_range(&self, connections: &mut Connections, key: StreamKey, error: RpcError) {
@@ -210,59 +163,65 @@ impl Core {
             connection.reset(stream, ErrorCode::INTERNAL_ERROR);
         }
     }
-
-    fn step_large_range(
-        &self,
-        call: &mut LargeRangeCall,
-        room: usize,
-        out: &mut Vec<u8>,
-        budget: &mut usize,
-    ) -> Result<Step, RpcError> {
-        let applier = &self.node.applier;
-        let view = applier.store.view_at(&call.snapshot);
-        let reader = applier.mvcc.reader_at(view, call.revisions);
-        let failed = |error: MvccError| self.read_error(error);
-        let slice_keys =
-            limits::MEASURED_SLICE_KEYS / if call.answer.is_laborious() { 2 } else { 1 };
-        if !call.is_measured {
-            let cost = match call.answer.is_laborious() {
-                true => limits::SORTED_SLICE_COST_BYTES,
-                false => limits::MEASURED_SLICE_COST_BYTES,
-            };
-            *budget = budget.saturating_sub(cost);
-            if let Some(len) = call.answer.measure(&reader, slice_keys).map_err(failed)? {
-                call.begin(len, self.now_ms, out)?;
-            }
-            return Ok(Step::More);
-        }
-        let bytes_max = room.min(*budget).min(limits::WRITTEN_SLICE_BYTES);
-        // The last key goes beyond it, mostly by less than this.
-        out.reserve_exact(bytes_max + limits::WRITTEN_SLICE_BYTES / 16);
-        let done = call.answer.write(&reader, slice_keys, bytes_max, out).map_err(failed)?;
-        let cost = out.len().max(call.answer.take_steps() as usize * limits::STEP_COST_BYTES);
-        *budget = budget.saturating_sub(cost.max(limits::WRITTEN_SLICE_BYTES / 8));
-        if done {
-            return Ok(Step::Done);
-        }
-        Ok(if out.len() < room { Step::More } else { Step::Waits })
-    }
 }
 
 impl LargeRangeCall {
     pub fn method(&self) -> Method {
         self.caller.method
     }
+}
 
-    /// The length of the answer is known: the message begins.
-    fn begin(&mut self, len: u64, now_ms: u64, out: &mut Vec<u8>) -> Result<(), RpcError> {
+impl Work for Answering {
+    fn slice(
+        &mut self,
+        reader: &Reader<'_>,
+        room: usize,
+        made: &mut Made,
+    ) -> Result<bool, Failure> {
+        let (slice_keys, measuring_cost) = match self.answer.is_laborious() {
+            true => (limits::MEASURED_SLICE_KEYS / 2, limits::SORTED_SLICE_COST_BYTES),
+            false => (limits::MEASURED_SLICE_KEYS, limits::MEASURED_SLICE_COST_BYTES),
+        };
+        if !self.is_measured {
+            made.cost += measuring_cost;
+            if let Some(len) = self.answer.measure(reader, slice_keys)? {
+                made.part(self.begin(len).map_err(Failure::Rpc)?);
+            }
+            return Ok(false);
+        }
+        let bytes_max = room.min(limits::WRITTEN_SLICE_BYTES);
+        // The last key goes beyond it, mostly by less than this.
+        let mut out = Vec::with_capacity(bytes_max + limits::WRITTEN_SLICE_BYTES / 16);
+        let is_done = self.answer.write(reader, slice_keys, bytes_max, &mut out)?;
+        let cost = out.len().max(self.answer.take_steps() as usize * limits::STEP_COST_BYTES);
+        made.cost += cost.max(limits::WRITTEN_SLICE_BYTES / 8);
+        made.part(out);
+        Ok(is_done)
+    }
+
+    fn try_slice(&self, reader: &Reader<'_>) {
+        let bytes = match self.is_measured {
+            true => limits::WRITTEN_SLICE_BYTES,
+            false => 2 * limits::PIECES_PER_TURN_BYTES,
+        };
+        self.answer.try_slice(reader, limits::MEASURED_SLICE_KEYS, bytes);
+    }
+
+    fn needs_room(&self) -> bool {
+        self.is_measured
+    }
+}
+
+impl Answering {
+    /// The length of the answer is known. Returns the beginning of its message.
+    fn begin(&mut self, len: u64) -> Result<Vec<u8>, RpcError> {
         self.is_measured = true;
         let len = self.header.field_len() as u64 + len;
         if u32::try_from(len).is_err() {
             return Err(error::message_too_large(len));
         }
-        self.patience.begin(now_ms);
-        out.extend_from_slice(&grpc::encode_prefix(len as usize));
-        self.header.encode(out);
-        Ok(())
+        let mut out = grpc::encode_prefix(len as usize).to_vec();
+        self.header.encode(&mut out);
+        Ok(out)
     }
 }

@@ -64,6 +64,28 @@ pub const LARGE_RANGES_MAX: usize = 4_096;
 /// What all answers that are made in pieces may do in one turn, in bytes: about two milliseconds.
 pub const PIECES_PER_TURN_BYTES: usize = 2 << 20;
 
+/// What one errand does, in the same unit, and what it costs a turn to pass on its result.
+pub const ERRAND_COST_BYTES: usize = 1 << 20;
+pub const ERRAND_RESULT_COST_BYTES: usize = 64 << 10;
+
+/// With so many errands a front is busy: it can begin the next one when it has finished one.
+pub const FRONT_BUSY_ERRANDS: usize = 2;
+
+/// Watchers whose events are read by other threads at the same time. Each reads the history for itself; for a crowd, a
+/// shared walk is less work.
+pub const BACKLOGS_MAX: usize = 16;
+
+/// Input of clients in one batch of a front. With more, it stops reading. Chosen: some milliseconds of small requests.
+pub const REPORTED_BYTES_MAX: usize = 256 << 10;
+
+/// Output that a connection of a front may have sent without telling the server: in all, and in streaming answers.
+/// Chosen: well below the smallest limits that could make the server wait for this news.
+pub const UNREPORTED_BYTES_MAX: usize = STREAM_OUTPUT_MAX_BYTES / 4;
+pub const UNREPORTED_STREAM_BYTES_MAX: usize = STREAM_OUTPUT_MIN_BYTES / 2;
+
+/// Output up to this size is copied into a batch for a front: it costs more to free memory on another thread.
+pub const ORDER_COPY_BYTES_MAX: usize = 4 << 10;
+
 /// A slice of adding up lengths, and what it counts for: 100 ns a key.
 pub const MEASURED_SLICE_KEYS: u64 = 2_048;
 pub const MEASURED_SLICE_COST_BYTES: usize = 256 << 10;
@@ -146,10 +168,6 @@ pub const RECIPES_MAX: usize = 1_000_000;
 /// Snapshots that are sent at once. Chosen: each pins a state, whose pages the file keeps meanwhile, and has up to
 /// `STREAM_OUTPUT_MAX_BYTES` waiting.
 pub const SNAPSHOTS_MAX: usize = 64;
-
-/// Slices of snapshots that are made in one turn, one for each snapshot. The other snapshots come first in the next
-/// turn.
-pub const SNAPSHOT_SLICES_PER_TURN: usize = 4;
 
 /// Content that one slice of a snapshot looks at, so that a slice takes a fraction of a
 /// millisecond; a multiple of a message.

@@ -10,31 +10,31 @@ use prost::encoding::{bool, int64};
 
 use super::connection::{Call, ConnId, Connection, Connections, StreamKey};
 use super::encode::{Header, Message};
-use super::error::{self, RpcError};
+use super::error;
+use super::making::{Failure, Made, Making, Work};
 use super::method::Method;
 use super::patience::Patience;
 use super::range_stream::Fed;
 use super::{Core, Server, limits};
 use crate::grpc::{self, Code};
 use crate::h2::{ErrorCode, StreamId};
+use crate::mvcc::Reader;
 use crate::mvcc::watch::{LongEvents, Recipient};
-use crate::mvcc::{MvccError, Reader, Revisions};
-use crate::store::Snapshot;
 
 pub struct LongResponse {
+    /// Its state is pinned when the hub has done its turn.
     making: Making,
-    /// `None` until the hub has done its turn.
-    pinned: Option<(Snapshot, Revisions)>,
     /// Messages that wait until the response has ended.
     held: Vec<Message>,
     patience: Patience,
 }
 
-struct Making {
+struct Responding {
     events: LongEvents,
     id: i64,
     header: Header,
     form: Form,
+    fragment_bytes: usize,
 }
 
 enum Form {
@@ -47,19 +47,13 @@ enum Form {
     Gathered(Message),
 }
 
-/// What a slice of work has made.
-enum Made {
-    Nothing,
-    Piece(Vec<u8>),
-    Message(Message),
-}
-
 impl LongResponse {
     pub fn new(
         to: Recipient<StreamKey>,
         header: Header,
         events: LongEvents,
         is_gateway: bool,
+        fragment_bytes: usize,
         now_ms: u64,
     ) -> LongResponse {
         let form = match (is_gateway, to.fragment) {
@@ -67,9 +61,10 @@ impl LongResponse {
             (false, true) => Form::Fragments,
             (false, false) => Form::Measuring,
         };
-        let making = Making { events, id: to.id, header, form };
+        let making =
+            Making::new(Responding { events, id: to.id, header, form, fragment_bytes }, None);
         let patience = Patience::endless(now_ms);
-        LongResponse { making, pinned: None, held: Vec::new(), patience }
+        LongResponse { making, held: Vec::new(), patience }
     }
 
     /// Sends a message when the response has ended.
@@ -78,66 +73,58 @@ impl LongResponse {
     }
 }
 
-impl Making {
-    /// One slice of work. True after the last one. `fragment_bytes` bounds a fragment.
-    fn step(
+impl Work for Responding {
+    fn slice(
         &mut self,
         reader: &Reader<'_>,
         room: usize,
-        fragment_bytes: usize,
-    ) -> Result<(Made, bool), StepError> {
+        made: &mut Made,
+    ) -> Result<bool, Failure> {
+        made.cost += limits::MEASURED_SLICE_COST_BYTES;
         let events_max = limits::WATCH_SLICE_EVENTS;
         let bytes_max = room.min(limits::WRITTEN_SLICE_BYTES);
         match &mut self.form {
             Form::Measuring => {
                 let Some(events_len) = self.events.measure(reader, events_max)? else {
-                    return Ok((Made::Nothing, false));
+                    return Ok(false);
                 };
                 let head = begin_message(&self.header, self.id);
                 let len = head.body_len() as u64 + events_len;
                 if u32::try_from(len).is_err() {
-                    return Err(StepError::Rpc(error::message_too_large(len)));
+                    return Err(Failure::Rpc(error::message_too_large(len)));
                 }
                 self.form = Form::Pieces;
                 let piece = [&grpc::encode_prefix(len as usize)[..], head.body()].concat();
-                Ok((Made::Piece(piece), false))
+                made.part(piece);
+                Ok(false)
             }
             Form::Pieces => {
                 let mut piece = Vec::with_capacity(bytes_max);
                 let is_over = self.events.write(reader, events_max, bytes_max, &mut piece)?;
-                Ok((Made::Piece(piece), is_over))
+                made.part(piece);
+                Ok(is_over)
             }
             Form::Fragments => {
                 let mut message = begin_message(&self.header, self.id);
                 // The flag behind the events takes two bytes.
-                let bytes_max = fragment_bytes.saturating_sub(message.body_len() + 3);
+                let bytes_max = self.fragment_bytes.saturating_sub(message.body_len() + 3);
                 let is_over = self.events.write(reader, events_max, bytes_max, message.out())?;
                 if !is_over {
                     bool::encode(7, &true, message.out());
                 }
-                Ok((Made::Message(message), is_over))
+                made.cost += message.body_len();
+                made.message(message);
+                Ok(is_over)
             }
             Form::Gathered(message) => {
                 let bytes_max = limits::WRITTEN_SLICE_BYTES;
                 let is_over = self.events.write(reader, events_max, bytes_max, message.out())?;
-                let made = match is_over {
-                    true => Made::Message(std::mem::replace(message, Message::with_capacity(0))),
-                    false => Made::Nothing,
-                };
-                Ok((made, is_over))
+                if is_over {
+                    made.message(std::mem::replace(message, Message::with_capacity(0)));
+                }
+                Ok(is_over)
             }
         }
-    }
-}
-
-enum StepError {
-    Mvcc(MvccError),
-    Rpc(RpcError),
-}
-
-impl From<MvccError> for StepError {
-    fn from(error: MvccError) -> StepError {
-        StepError::Mvcc(error)
     }
 }
 
@@ -167,8 +154,7 @@ impl Core {
         let Some((connection, stream)) = connections.stream(key) else { return };
         let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else { return };
         let Some(long) = &mut call.long else { return };
-        let applier = &mut self.node.applier;
-        long.pinned = Some((applier.store.snapshot(), applier.mvcc.revisions()));
+        long.making.pinned = Some(self.pin());
         self.kv.streaming.push_back(key);
         self.kv.is_behind = true;
     }
@@ -180,9 +166,8 @@ impl Core {
         key: StreamKey,
         budget: &mut usize,
     ) -> Fed {
-        let fragment_bytes = self.message_bytes_max();
         let Some((connection, stream)) = connections.stream(key) else { return Fed::IsOver };
-        let (room, queued) = (connection.room(stream), connection.queued(stream));
+        let (outlet, queued) = (connection.outlet(stream), connection.queued(stream));
         let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else {
             return Fed::IsOver;
         };
@@ -191,42 +176,20 @@ impl Core {
             self.break_off_watch(connections, key, Code::ResourceExhausted);
             return Fed::IsOver;
         }
-        if room == 0 {
+        let Some((made, end)) = self.make(&mut long.making, outlet, budget) else {
             return Fed::Waits;
+        };
+        if let Some(Err(error)) = end {
+            self.break_off_watch(connections, key, error.code);
+            return Fed::IsOver;
         }
-        let Some((snapshot, revisions)) = &long.pinned else { return Fed::IsOver };
-        let applier = &self.node.applier;
-        let reader = applier.mvcc.reader_at(applier.store.view_at(snapshot), *revisions);
-        let (made, is_over) = match long.making.step(&reader, room.min(*budget), fragment_bytes) {
-            Ok(step) => step,
-            Err(error) => {
-                let error = match error {
-                    StepError::Mvcc(error) => self.read_error(error),
-                    StepError::Rpc(error) => error,
-                };
-                self.break_off_watch(connections, key, error.code);
-                return Fed::IsOver;
-            }
-        };
-        let len = match &made {
-            Made::Nothing => 0,
-            Made::Piece(bytes) => bytes.len(),
-            Made::Message(message) => message.body_len(),
-        };
-        long.patience.made(len);
-        let held = if is_over { call.long.take() } else { None };
-        *budget = budget.saturating_sub(len.max(limits::MEASURED_SLICE_COST_BYTES));
+        long.patience.made(made.bytes);
+        let held = end.and_then(|_| call.long.take());
         let Some((connection, stream)) = connections.touch_stream(key) else {
             return Fed::IsOver;
         };
-        match made {
-            Made::Nothing => {}
-            Made::Piece(bytes) => {
-                // Only the gateway has bounds for pieces, and gets none.
-                let _ = connection.send_bytes(stream, bytes);
-            }
-            Made::Message(message) => connection.send_message(stream, message),
-        }
+        // Only the gateway has bounds for parts of messages, and gets none.
+        let _ = connection.send_made(stream, made);
         let Some(long) = held else { return Fed::More };
         self.metrics.sent(Method::Watch, 1);
         for message in long.held {

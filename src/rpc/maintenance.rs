@@ -95,8 +95,6 @@ pub(super) struct Service {
     pub hashes: VecDeque<HashTask>,
     pub hash_pages: PageWait,
     pub snapshots: VecDeque<StreamKey>,
-    /// Snapshots have more to send at once.
-    pub is_behind: bool,
 }
 
 impl Core {
@@ -280,7 +278,7 @@ impl Core {
         };
         let lacks_pages = self.node.waits_for_pages(&mut self.maintenance.hash_pages, |it| {
             Trial::of_slice(it.mvcc.reader(it.store.view()), HASH_SLICE as u64, usize::MAX)
-                .history(from, true);
+                .history(from);
         });
         if lacks_pages {
             return self.maintenance.hashes.push_front(task);

@@ -12,11 +12,14 @@
 
 mod access;
 mod auth;
+mod checked;
 mod cluster;
 mod connection;
 mod debug;
 mod dispatch;
 mod encode;
+mod endpoint;
+mod errand;
 mod error;
 mod gateway;
 mod health;
@@ -29,6 +32,7 @@ mod lease;
 mod limits;
 mod long_watch;
 mod maintenance;
+mod making;
 mod method;
 mod metrics;
 mod patience;
@@ -40,6 +44,7 @@ mod reflection;
 mod snapshot;
 #[cfg(test)]
 mod tests;
+mod threads;
 mod validate;
 mod watch;
 mod websocket;
@@ -51,13 +56,16 @@ use rustc_hash::FxHashMap;
 
 pub use access::{Options as AuthOptions, TokenKind};
 pub use connection::ConnId;
+pub use endpoint::Endpoint;
+pub use errand::Errand;
 pub use http::Access;
 pub use limits::{PASSWORDS_IN_FLIGHT_MAX, PENDING_PROPOSALS_MAX};
 pub use metrics::{Metrics, Timing};
+pub use threads::{Front, Orders, Reports};
 
 use crate::apply::{FOUNDING_INDEX, Notice};
 use crate::grpc::Code;
-use crate::h2::{self, ErrorCode, Sink};
+use crate::h2::{self, Sink};
 use crate::node::{Late, Node, Output, PageLoad, PeerMessage, SnapshotOp, StopReason};
 use crate::raft::NodeId;
 use crate::store::{self, Corruption, Store};
@@ -153,6 +161,8 @@ struct Core {
     recipes: recipes::Service,
     /// Connections whose calls wait for room.
     full: postponed::Full,
+    fronts: Vec<threads::Relay>,
+    errands: errand::Errands,
     stopping: bool,
     /// Clients were let in before this member can serve them.
     is_early: bool,
@@ -191,6 +201,8 @@ impl Server {
                 maintenance: maintenance::Service::default(),
                 recipes: recipes::Service::default(),
                 full: postponed::Full::default(),
+                fronts: Vec::new(),
+                errands: errand::Errands::new(),
                 stopping: false,
                 is_early: false,
                 gateway_answers: GatewayAnswers::default(),
@@ -256,11 +268,6 @@ impl Server {
         self.core.unix_ms_at_zero = unix_ms.saturating_sub(now_ms);
     }
 
-    /// Whether a connection is to be closed because its client spoke TLS where none is spoken.
-    pub fn spoke_tls(&mut self, id: ConnId) -> bool {
-        self.connections.get(id).is_some_and(|connection| connection.spoke_tls)
-    }
-
     /// The peer has closed, or the connection broke.
     pub fn disconnect(&mut self, id: ConnId) {
         let Some(mut connection) = self.connections.remove(id) else { return };
@@ -272,8 +279,12 @@ impl Server {
         }
     }
 
+    /// Appends the connections of this thread that may have output. For those of fronts there are orders.
     pub fn drain_dirty(&mut self, into: &mut Vec<ConnId>) {
         self.connections.drain_dirty(into);
+        if !self.core.fronts.is_empty() {
+            into.retain(|id| self.relay(*id).is_none());
+        }
     }
 
     pub fn take_output(&mut self, id: ConnId, max: usize, out: &mut impl Sink) {
@@ -312,7 +323,7 @@ impl Server {
         let Some(connection) = self.connections.touch(id) else { return };
         let Some(input) = connection.sniff(input, &self.core.options.h2) else { return };
         match &mut connection.protocol {
-            Protocol::Unknown(_) => {}
+            Protocol::Unknown(_) | Protocol::RemoteHttp2 => {}
             Protocol::Http2(h2) => {
                 let fatal = h2.receive(input, now_ms).is_err();
                 self.drain_events(id, now_ms);
@@ -438,7 +449,7 @@ impl Server {
             }
             let Some(connection) = self.connections.touch(id) else { continue };
             match connection.h2() {
-                Some(h2) => h2.go_away(ErrorCode::NO_ERROR, b""),
+                Some(mut h2) => h2.go_away(b""),
                 None => connection.close_after_flush(),
             }
         }
@@ -452,6 +463,7 @@ impl Server {
             && core.kv.cold.is_empty()
             && core.kv.loaded.is_empty()
             && core.auth.passwords.is_empty()
+            && core.fronts.iter().all(threads::Relay::is_flushed)
             && core.node.raft().transfer_target().is_none()
     }
 
@@ -463,7 +475,7 @@ impl Server {
     /// When `turn` has to be called at the latest.
     pub fn next_deadline(&self, now_ms: u64) -> u64 {
         let core = &self.core;
-        let behind = core.watch.is_behind || core.kv.is_behind || core.maintenance.is_behind;
+        let behind = core.watch.is_behind || core.kv.is_behind;
         let waits_for_turn =
             core.lease.turns.is_awaited() || core.recipes.searches.is_busy() || core.full.is_behind;
         let busy = core.drained || behind || waits_for_turn;

@@ -30,14 +30,10 @@ impl Patience {
         Patience { made: 0, taken: 0, taken_ms: now_ms, deadline_ms: u64::MAX }
     }
 
-    /// The answer begins.
-    pub fn begin(&mut self, now_ms: u64) {
-        self.taken_ms = now_ms;
-    }
-
-    /// So many more bytes were given to the connection.
-    pub fn made(&mut self, bytes: usize) {
+    /// So many more bytes were given to the connection. True if they are the first.
+    pub fn made(&mut self, bytes: usize) -> bool {
         self.made += bytes as u64;
+        bytes > 0 && self.made == bytes as u64
     }
 
     pub fn has_made_some(&self) -> bool {

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
+use super::checked::Checked;
 use super::connection::{Caller, ConnId, Connections};
 use super::method::Method;
 use super::{Answer, Core, error, limits};
@@ -110,10 +111,16 @@ fn room_for(method: Method) -> usize {
 
 impl Core {
     /// Serves a unary call whose message is complete, or postpones it.
-    pub(super) fn call(&mut self, connections: &mut Connections, caller: Caller, message: Bytes) {
+    pub(super) fn call(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+        message: Bytes,
+        checked: Option<Checked>,
+    ) {
         let Some(connection) = connections.get(caller.connection) else { return };
         if connection.queued_total() < room_for(caller.method) {
-            return self.serve(connections, caller, message);
+            return self.serve(connections, caller, message, checked);
         }
         let until_ms = self.now_ms + limits::PINNED_STALL_MS;
         if !connection.postponed.push(caller, &message, until_ms) {
@@ -124,9 +131,15 @@ impl Core {
         }
     }
 
-    fn serve(&mut self, connections: &mut Connections, caller: Caller, message: Bytes) {
+    fn serve(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+        message: Bytes,
+        checked: Option<Checked>,
+    ) {
         let shown = &self.presented(connections, caller);
-        match self.unary(shown, caller, message) {
+        match self.unary(shown, caller, message, checked) {
             Answer::Now(result) => self.reply(connections, caller, result),
             Answer::Range(range) => self.answer_range(connections, caller, &range),
             Answer::Txn(txn) => self.answer_txn(connections, caller, txn),
@@ -172,6 +185,6 @@ impl Core {
             // The server's patience with a call begins when it begins with the call.
             caller.deadline_ms = self.now_ms + self.options.request_timeout_ms;
         }
-        self.serve(connections, caller, message);
+        self.serve(connections, caller, message, None);
     }
 }

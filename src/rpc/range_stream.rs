@@ -5,17 +5,14 @@ use prost::encoding::{WireType, bool, encode_key, encode_varint, int64};
 
 use super::connection::{Call, Caller, Connections, StreamKey};
 use super::dispatch::decode;
-use super::encode::Message;
+use super::encode::{Header, Message};
 use super::error::{self, RpcError};
+use super::making::{Failure, Made, Making, Work};
 use super::method::Method;
 use super::{Core, Read, limits, validate};
 use crate::grpc::Code;
-use crate::mvcc::{Chunk, MvccError, RangeStream};
-use crate::node::PageWait;
+use crate::mvcc::{Chunk, RangeStream, Reader};
 use crate::proto::etcdserverpb::RangeRequest;
-
-/// Chunks that one stream makes before the others have their turn.
-const CHUNKS_PER_TURN: usize = 4;
 
 /// What the smallest chunk counts for.
 const CHUNK_COST_BYTES_MIN: usize = 4 << 10;
@@ -24,9 +21,8 @@ pub struct RangeStreamCall {
     /// None once it has begun.
     request: Option<RangeRequest>,
     /// None until the linearization point was reached.
-    stream: Option<RangeStream>,
+    making: Option<Making>,
     started: bool,
-    pages: PageWait,
     /// As of which revision the range was permitted; 0 while nothing has to be.
     auth_revision: u64,
 }
@@ -34,9 +30,9 @@ pub struct RangeStreamCall {
 /// What a turn of an answer that is made in pieces has come to.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fed {
-    /// There is more to make, and the connection takes it.
+    /// There is more to make.
     More,
-    /// The connection takes no more at the moment, or pages are being loaded.
+    /// The connection takes no more at the moment, pages are being loaded, or another thread is at work.
     Waits,
     IsOver,
 }
@@ -54,9 +50,8 @@ impl Core {
         let serializable = request.serializable;
         let call = RangeStreamCall {
             request: Some(request),
-            stream: None,
+            making: None,
             started: false,
-            pages: PageWait::default(),
             auth_revision: 0,
         };
         connection.put(caller.stream, Call::RangeStream(Box::new(call)));
@@ -81,7 +76,8 @@ impl Core {
             return connections.refuse(caller.connection, caller.stream, error);
         }
         call.auth_revision = self.auth_revision();
-        call.stream = Some(RangeStream::new(request, self.options.max_request_bytes));
+        let range = RangeStream::new(request, self.options.max_request_bytes);
+        call.making = Some(Making::new(Chunks { range, header: self.current_header() }, None));
         self.kv.streaming.push_back(StreamKey::new(caller.connection, caller.stream));
     }
 
@@ -113,85 +109,72 @@ impl Core {
         key: StreamKey,
         budget: &mut usize,
     ) -> Fed {
-        for _ in 0..CHUNKS_PER_TURN {
-            if *budget == 0 {
-                break;
-            }
-            let Some((connection, stream)) = connections.stream(key) else { return Fed::IsOver };
-            if connection.room(stream) == 0 {
-                return Fed::Waits;
-            }
-            let Some((connection, stream)) = connections.touch_stream(key) else {
-                return Fed::IsOver;
-            };
-            let Some(Call::RangeStream(call)) = connection.calls.get_mut(&stream) else {
-                return Fed::IsOver;
-            };
-            let Some(range) = &mut call.stream else { return Fed::IsOver };
-            if self.node.waits_for_pages(&mut call.pages, |it| {
-                range.try_chunk(it.mvcc.reader(it.store.view()))
-            }) {
-                return Fed::Waits;
-            }
-            let started = std::mem::replace(&mut call.started, true);
-            let permitted_at = call.auth_revision;
-            let made = self.chunk(range);
-            match made {
-                Ok(None) => {
-                    *budget = budget.saturating_sub(limits::SORTED_SLICE_COST_BYTES);
-                    if !started {
-                        connection.start_stream(stream);
-                    }
-                    return Fed::More;
-                }
-                Ok(Some((message, done))) => {
-                    *budget = budget.saturating_sub(message.body_len().max(CHUNK_COST_BYTES_MIN));
-                    if !started {
-                        connection.start_stream(stream);
-                    }
-                    connection.send_message(stream, message);
-                    self.metrics.sent(Method::RangeStream, 1);
-                    if done {
-                        // As in etcd: what was sent cannot be taken back, but it may have been too much.
-                        let permitted = [0, self.auth_revision()].contains(&permitted_at);
-                        let result = if permitted { Ok(()) } else { Err(error::AUTH_OLD_REVISION) };
-                        connection.forget(stream);
-                        let code = result.as_ref().err().map_or(Code::Ok, |error| error.code);
-                        self.metrics.handled(Method::RangeStream, code);
-                        connection.finish_stream(stream, result);
-                        return Fed::IsOver;
-                    }
-                }
-                Err(error) => {
-                    let error = self.read_error(error);
-                    self.metrics.handled(Method::RangeStream, error.code);
-                    connection.forget(stream);
-                    if started {
-                        connection.finish_stream(stream, Err(error));
-                    } else {
-                        let id = connection.id;
-                        connections.refuse(id, stream, error);
-                    }
-                    return Fed::IsOver;
-                }
-            }
+        let Some((connection, stream)) = connections.stream(key) else { return Fed::IsOver };
+        let outlet = connection.outlet(stream);
+        let Some(Call::RangeStream(call)) = connection.calls.get_mut(&stream) else {
+            return Fed::IsOver;
+        };
+        let Some(making) = &mut call.making else { return Fed::IsOver };
+        let Some((made, end)) = self.make(making, outlet, budget) else { return Fed::Waits };
+        let starts = !call.started && made.messages > 0;
+        call.started |= starts;
+        let (started, permitted_at) = (call.started, call.auth_revision);
+        let Some((connection, stream)) = connections.touch_stream(key) else { return Fed::IsOver };
+        if starts {
+            connection.start_stream(stream);
         }
-        Fed::More
+        self.metrics.sent(Method::RangeStream, made.messages);
+        let sent = connection.send_made(stream, made);
+        let Some(end) = end else { return Fed::More };
+        // As in etcd: what was sent cannot be taken back, but it may have been too much.
+        let is_permitted = [0, self.auth_revision()].contains(&permitted_at);
+        let permitted = if is_permitted { Ok(()) } else { Err(error::AUTH_OLD_REVISION) };
+        self.end_answer(connections, key, started, end.and(sent).and(permitted))
     }
 
-    /// The next message of a stream, and whether it is the last. `None` if that takes another slice.
-    fn chunk(&self, range: &mut RangeStream) -> Result<Option<(Message, bool)>, MvccError> {
-        let applier = &self.node.applier;
-        let reader = applier.mvcc.reader(applier.store.view());
+    /// Ends a call whose answer was made in slices. `has_started`: its headers were sent.
+    pub(super) fn end_answer(
+        &mut self,
+        connections: &mut Connections,
+        key: StreamKey,
+        has_started: bool,
+        result: Result<(), RpcError>,
+    ) -> Fed {
+        let Some((connection, stream)) = connections.touch_stream(key) else { return Fed::IsOver };
+        if let Some(method) = connection.forget(stream).and_then(|call| call.method()) {
+            self.metrics
+                .handled(method, result.as_ref().err().map_or(Code::Ok, |error| error.code));
+        }
+        match result {
+            Err(error) if !has_started => connection.finish_unary(stream, Err(error)),
+            result => connection.finish_stream(stream, result),
+        }
+        Fed::IsOver
+    }
+}
+
+/// Makes one message in each slice.
+struct Chunks {
+    range: RangeStream,
+    header: Header,
+}
+
+impl Work for Chunks {
+    fn try_slice(&self, reader: &Reader<'_>) {
+        self.range.try_chunk(*reader);
+    }
+
+    fn slice(&mut self, reader: &Reader<'_>, _: usize, made: &mut Made) -> Result<bool, Failure> {
         let mut kvs = Vec::new();
-        let chunk = range.next_chunk(&reader, &mut kvs)?;
+        let chunk = self.range.next_chunk(reader, &mut kvs)?;
         if chunk == Chunk::Counting {
-            return Ok(None);
+            made.cost += limits::SORTED_SLICE_COST_BYTES;
+            return Ok(false);
         }
         let mut head = Vec::new();
         let mut tail = Vec::new();
         if let Chunk::Last { revision, more, count } = chunk {
-            self.header(revision).encode(&mut head);
+            Header { revision, ..self.header }.encode(&mut head);
             if more {
                 bool::encode(3, &true, &mut tail);
             }
@@ -206,6 +189,8 @@ impl Core {
         for part in [head, kvs, tail] {
             message.out().extend_from_slice(&part);
         }
-        Ok(Some((message, matches!(chunk, Chunk::Last { .. }))))
+        made.cost += len.max(CHUNK_COST_BYTES_MIN);
+        made.message(message);
+        Ok(matches!(chunk, Chunk::Last { .. }))
     }
 }

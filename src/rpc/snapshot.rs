@@ -1,11 +1,12 @@
 //! `Maintenance/Snapshot`: the state of one moment as a bbolt file, which etcd's tools take.
 //!
-//! The state is pinned and walked twice, in slices: once to lay out the file, once to send it. The
+//! The state is pinned and walked twice, on another thread: once to lay out the file, once to send it. The
 //! file never exists as a whole; what waits for the client is bounded like any stream. Messages
 //! have etcd's sizes, and the last one is the SHA-256 of all bytes before. A client that does not take
 //! them in time is given up: see [`Patience`].
 
 use bytes::Bytes;
+use prost::encoding::{WireType, encode_key, encode_varint, string, uint64};
 use sha2::{Digest, Sha256};
 
 use super::Core;
@@ -14,28 +15,29 @@ use super::dispatch::decode;
 use super::encode::Message;
 use super::error::{self, RpcError};
 use super::limits;
+use super::making::{Failure, Made, Making, Work};
 use super::method::Method;
 use super::metrics::Timing;
 use super::patience::Patience;
 use super::range_stream::Fed;
-use crate::apply::Applier;
 use crate::apply::export::{Export, Item, Versions};
 use crate::bbolt::{Leaves, Plan, Planner};
-use crate::grpc::Code;
-use crate::mvcc::MvccError;
-use crate::node::PageWait;
-use crate::proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
+use crate::mvcc::Reader;
+use crate::proto::etcdserverpb::SnapshotRequest;
 
 /// etcd's `snapshotSendBufferSize`.
 const BLOB_BYTES: usize = 32 << 10;
 
 pub struct SnapshotCall {
+    making: Making,
+    patience: Patience,
+    since_ms: u64,
+}
+
+struct Backup {
     export: Export,
     stage: Stage,
-    patience: Patience,
-    pages: PageWait,
     hash: Sha256,
-    since_ms: u64,
     /// Of the storage, which each message tells.
     version: String,
     /// Bytes of the file that were not sent yet, and how many will still be made.
@@ -48,7 +50,6 @@ pub struct SnapshotCall {
 enum Stage {
     Planning(Box<Planner>),
     Sending(Leaves),
-    Sent,
 }
 
 impl Core {
@@ -69,17 +70,20 @@ impl Core {
             cluster: self.cluster_version().to_owned(),
             downgrade: self.node.applier.downgrade.clone(),
         };
-        let call = SnapshotCall {
+        let backup = Backup {
             export: Export::begin(&mut self.node.applier, versions),
             stage: Stage::Planning(Box::default()),
-            patience: Patience::new(caller, self.now_ms),
-            pages: PageWait::default(),
             hash: Sha256::new(),
-            since_ms: caller.since_ms,
             version: self.cluster_version().to_owned(),
             ready: Vec::new(),
             remaining: 0,
             is_made: false,
+        };
+        let pinned = backup.export.pinned();
+        let call = SnapshotCall {
+            making: Making::new(backup, Some(pinned)).blocking(),
+            patience: Patience::new(caller, self.now_ms),
+            since_ms: caller.since_ms,
         };
         tracing::info!("sending database snapshot to client");
         connection.put(caller.stream, Call::Snapshot(Box::new(call)));
@@ -87,21 +91,12 @@ impl Core {
         Ok(())
     }
 
-    /// Makes a slice of some of the snapshots whose clients take more.
+    /// Sends what has been made of each snapshot, and orders more where the client takes it.
     pub(super) fn feed_snapshots(&mut self, connections: &mut Connections) {
-        self.maintenance.is_behind = false;
-        let mut slices = 0;
         for _ in 0..self.maintenance.snapshots.len() {
             let Some(key) = self.maintenance.snapshots.pop_front() else { break };
-            let fed = self.feed_snapshot(connections, key);
-            if fed != Fed::IsOver {
+            if self.feed_snapshot(connections, key) != Fed::IsOver {
                 self.maintenance.snapshots.push_back(key);
-            }
-            self.maintenance.is_behind |= fed == Fed::More;
-            slices += usize::from(fed != Fed::Waits);
-            if slices == limits::SNAPSHOT_SLICES_PER_TURN {
-                self.maintenance.is_behind = !self.maintenance.snapshots.is_empty();
-                break;
             }
         }
     }
@@ -110,19 +105,15 @@ impl Core {
     pub(super) fn end_snapshots(&mut self, connections: &mut Connections) {
         for key in std::mem::take(&mut self.maintenance.snapshots) {
             let Some((connection, stream)) = connections.touch_stream(key) else { continue };
-            let Some(Call::Snapshot(call)) = connection.forget(stream) else { continue };
-            if matches!(call.stage, Stage::Planning(_)) {
-                let id = connection.id;
-                connections.refuse(id, stream, error::LEADER_CHANGED);
-            } else {
-                connection.finish_stream(stream, Err(error::LEADER_CHANGED));
-            }
+            let Some(Call::Snapshot(call)) = connection.calls.get(&stream) else { continue };
+            let has_started = call.patience.has_made_some();
+            self.end_answer(connections, key, has_started, Err(error::LEADER_CHANGED));
         }
     }
 
     fn feed_snapshot(&mut self, connections: &mut Connections, key: StreamKey) -> Fed {
         let Some((connection, stream)) = connections.stream(key) else { return Fed::IsOver };
-        let (room, queued) = (connection.room(stream), connection.queued(stream));
+        let (outlet, queued) = (connection.outlet(stream), connection.queued(stream));
         let Some(Call::Snapshot(call)) = connection.calls.get_mut(&stream) else {
             return Fed::IsOver;
         };
@@ -134,105 +125,67 @@ impl Core {
             }
             return Fed::IsOver;
         }
-        let slice = |it: &Applier| call.export.try_step(&it.store, limits::SNAPSHOT_SLICE_BYTES);
-        if room == 0 || self.node.waits_for_pages(&mut call.pages, slice) {
+        let Some((made, end)) = self.make(&mut call.making, outlet, &mut 0) else {
             return Fed::Waits;
-        }
-        let Some((connection, stream)) = connections.touch_stream(key) else { return Fed::IsOver };
-        let Some(Call::Snapshot(call)) = connection.calls.get_mut(&stream) else {
-            return Fed::IsOver;
         };
-        let was_planning = matches!(call.stage, Stage::Planning(_));
-        match call.step(&self.node.applier.store, self.now_ms) {
-            Ok(messages) => {
-                let done = matches!(call.stage, Stage::Sent);
-                let since_ms = call.since_ms;
-                self.metrics.sent(Method::Snapshot, messages.len() as u64);
-                if was_planning && !matches!(call.stage, Stage::Planning(_)) {
-                    connection.start_stream(stream);
-                }
-                for message in messages {
-                    connection.send_message(stream, message);
-                }
-                if done {
-                    tracing::info!("successfully sent database snapshot to client");
-                    connection.forget(stream);
-                    connection.finish_stream(stream, Ok(()));
-                    self.metrics.handled(Method::Snapshot, Code::Ok);
-                    let took_ms = self.now_ms.saturating_sub(since_ms);
-                    self.metrics.observe(Timing::Snapshot, took_ms as f64 / 1e3);
-                    return Fed::IsOver;
-                }
-                Fed::More
-            }
-            Err(error) => {
-                let error = self.read_error(error);
-                self.metrics.handled(Method::Snapshot, error.code);
-                connection.forget(stream);
-                if was_planning {
-                    let id = connection.id;
-                    connections.refuse(id, stream, error);
-                } else {
-                    connection.finish_stream(stream, Err(error));
-                }
-                Fed::IsOver
-            }
+        let starts = call.patience.made(made.bytes);
+        let (has_started, since_ms) = (call.patience.has_made_some(), call.since_ms);
+        let Some((connection, stream)) = connections.touch_stream(key) else { return Fed::IsOver };
+        if starts {
+            connection.start_stream(stream);
         }
+        self.metrics.sent(Method::Snapshot, made.messages);
+        let sent = connection.send_made(stream, made);
+        let Some(end) = end else { return Fed::More };
+        if end.is_ok() {
+            tracing::info!("successfully sent database snapshot to client");
+            let took_ms = self.now_ms.saturating_sub(since_ms);
+            self.metrics.observe(Timing::Snapshot, took_ms as f64 / 1e3);
+        }
+        self.end_answer(connections, key, has_started, end.and(sent))
     }
 }
 
-impl SnapshotCall {
-    /// Goes on for one slice; gives the messages that have become ready.
-    fn step(
-        &mut self,
-        store: &crate::store::Store,
-        now_ms: u64,
-    ) -> Result<Vec<Message>, MvccError> {
-        match &mut self.stage {
+impl Work for Backup {
+    fn slice(&mut self, reader: &Reader<'_>, _: usize, made: &mut Made) -> Result<bool, Failure> {
+        let (view, bytes) = (reader.view(), limits::SNAPSHOT_SLICE_BYTES);
+        made.cost += bytes;
+        let leaves = match &mut self.stage {
+            Stage::Sending(leaves) => leaves,
             Stage::Planning(planner) => {
-                let more =
-                    self.export.step(
-                        store,
-                        limits::SNAPSHOT_SLICE_BYTES,
-                        &mut |item| match item {
-                            Item::Bucket(name) => planner.bucket(name),
-                            Item::Entry(key, value) => planner.entry(key, value.len()),
-                        },
-                    )?;
+                let more = self.export.step_in(view, bytes, &mut |item| match item {
+                    Item::Bucket(name) => planner.bucket(name),
+                    Item::Entry(key, value) => planner.entry(key, value.len()),
+                })?;
                 if !more {
                     let plan = std::mem::take(planner).finish();
-                    self.begin_sending(plan, now_ms);
+                    self.begin_sending(plan);
                 }
-                Ok(Vec::new())
+                return Ok(false);
             }
-            Stage::Sending(leaves) => {
-                if !self.is_made && self.ready.len() < BLOB_BYTES {
-                    let ready = &mut self.ready;
-                    self.is_made =
-                        !self.export.step(store, limits::SNAPSHOT_SLICE_BYTES, &mut |item| {
-                            match item {
-                                Item::Bucket(_) => leaves.bucket(ready),
-                                Item::Entry(key, value) => leaves.entry(key, value, ready),
-                            }
-                        })?;
-                    if self.is_made {
-                        leaves.finish(ready);
-                    }
-                }
-                let mut messages = self.blobs();
-                if self.is_made && self.ready.is_empty() {
-                    let hash = std::mem::take(&mut self.hash).finalize();
-                    messages.push(self.message(Bytes::copy_from_slice(&hash)));
-                    self.stage = Stage::Sent;
-                }
-                Ok(messages)
+        };
+        if !self.is_made && self.ready.len() < BLOB_BYTES {
+            let ready = &mut self.ready;
+            self.is_made = !self.export.step_in(view, bytes, &mut |item| match item {
+                Item::Bucket(_) => leaves.bucket(ready),
+                Item::Entry(key, value) => leaves.entry(key, value, ready),
+            })?;
+            if self.is_made {
+                leaves.finish(ready);
             }
-            Stage::Sent => Ok(Vec::new()),
         }
+        self.blobs(made);
+        let is_done = self.is_made && self.ready.is_empty();
+        if is_done {
+            let hash = std::mem::take(&mut self.hash).finalize();
+            made.message(self.message(&hash));
+        }
+        Ok(is_done)
     }
+}
 
-    fn begin_sending(&mut self, plan: Plan, now_ms: u64) {
-        self.patience.begin(now_ms);
+impl Backup {
+    fn begin_sending(&mut self, plan: Plan) {
         self.export.rewind();
         self.remaining = plan.bytes;
         self.stage = Stage::Sending(Leaves::new(&plan));
@@ -240,31 +193,30 @@ impl SnapshotCall {
     }
 
     /// What is ready, in messages of one size; at the end also the last, smaller one.
-    fn blobs(&mut self) -> Vec<Message> {
-        let mut len = self.ready.len().min(limits::SNAPSHOT_SLICE_BYTES);
+    fn blobs(&mut self, made: &mut Made) {
+        let mut len = self.ready.len().min(2 * limits::SNAPSHOT_SLICE_BYTES);
         if !self.is_made || len < self.ready.len() {
             len -= len % BLOB_BYTES;
         }
-        let ready: Vec<u8> = self.ready.drain(..len).collect();
-        self.hash.update(&ready);
-        let ready = Bytes::from(ready);
-        let mut messages = Vec::with_capacity(len.div_ceil(BLOB_BYTES));
-        for start in (0..len).step_by(BLOB_BYTES) {
-            let blob = ready.slice(start..len.min(start + BLOB_BYTES));
+        for blob in self.ready[..len].chunks(BLOB_BYTES) {
+            self.hash.update(blob);
             self.remaining -= blob.len() as u64;
-            messages.push(self.message(blob));
+            made.message(self.message(blob));
         }
-        messages
+        self.ready.drain(..len);
     }
 
-    fn message(&mut self, blob: Bytes) -> Message {
-        let message = Message::of(&SnapshotResponse {
-            header: None,
-            remaining_bytes: self.remaining,
-            blob,
-            version: self.version.clone(),
-        });
-        self.patience.made(message.body_len());
+    /// A `SnapshotResponse`. It has no header.
+    fn message(&self, blob: &[u8]) -> Message {
+        let mut message = Message::with_capacity(blob.len() + self.version.len() + 20);
+        let out = message.out();
+        if self.remaining != 0 {
+            uint64::encode(2, &self.remaining, out);
+        }
+        encode_key(3, WireType::LengthDelimited, out);
+        encode_varint(blob.len() as u64, out);
+        out.extend_from_slice(blob);
+        string::encode(4, &self.version, out);
         message
     }
 }

@@ -14,6 +14,7 @@ use super::access::watch_reason;
 use super::connection::{Call, Caller, Connections, StreamKey};
 use super::dispatch::decode;
 use super::encode::{Header, Message};
+use super::errand::{Receipt, Runner};
 use super::error::RpcError;
 use super::long_watch::LongResponse;
 use super::method::Method;
@@ -23,7 +24,7 @@ use super::{Core, limits};
 use crate::grpc;
 use crate::mvcc::MvccError;
 use crate::mvcc::watch::{
-    KeyRange, LongEvents, NewWatcher, Recipient, Sink, WatchHub, WatcherSlot, watch_key,
+    Backlog, KeyRange, LongEvents, NewWatcher, Recipient, Sink, WatchHub, WatcherSlot, watch_key,
 };
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
@@ -116,6 +117,8 @@ fn refusal(cancel_reason: Cow<'static, str>) -> Control {
     }
 }
 
+type Backlogs = BTreeMap<StreamKey, Receipt<Result<Backlog, MvccError>>>;
+
 /// The state of this service.
 pub(super) struct Service {
     pub hub: WatchHub<StreamKey>,
@@ -125,6 +128,8 @@ pub(super) struct Service {
     pub progress: BTreeMap<(u64, StreamKey), ()>,
     /// Watchers have more to send at once.
     pub is_behind: bool,
+    /// Streams with a watcher whose events another thread is reading.
+    backlogs: Backlogs,
 }
 
 impl Service {
@@ -134,6 +139,7 @@ impl Service {
             heard_again: Vec::new(),
             progress: BTreeMap::new(),
             is_behind: false,
+            backlogs: Backlogs::new(),
         }
     }
 }
@@ -236,6 +242,11 @@ impl Core {
         connections: &mut Connections,
     ) -> Result<(), Corruption> {
         let (began, events_before) = (self.metrics.clock(), self.watch.hub.events_total);
+        // One result per turn: each may have megabytes.
+        let read =
+            self.watch.backlogs.iter().find_map(|(key, receipt)| Some((*key, receipt.take()?)));
+        let has_read =
+            read.as_ref().is_some_and(|(key, _)| self.watch.backlogs.remove(key).is_some());
         let mut sink = StreamSink {
             connections,
             header: self.current_header(),
@@ -243,6 +254,8 @@ impl Core {
             sent: 0,
             fragment_bytes: self.message_bytes_max(),
             long: Vec::new(),
+            backlogs: &self.watch.backlogs,
+            ordered: BTreeMap::new(),
             now_ms: self.now_ms,
         };
         let applier = &self.node.applier;
@@ -250,9 +263,20 @@ impl Core {
         self.watch.hub.notify(reader, &mut sink).map_err(MvccError::into_corruption)?;
         // Watchers that catch up are told this revision. Progress that is reported later must not be behind it.
         sink.header.revision = self.watch.hub.notified();
+        if let Some((_, backlog)) = read {
+            self.watch.hub.take_back(backlog.map_err(MvccError::into_corruption)?, &mut sink);
+        }
         self.watch.is_behind =
             self.watch.hub.catch_up(reader, &mut sink).map_err(MvccError::into_corruption)?;
-        let StreamSink { woken, sent, long, .. } = sink;
+        self.watch.is_behind |= has_read;
+        let StreamSink { woken, sent, long, ordered, .. } = sink;
+        for (key, (front, mut backlog)) in ordered {
+            let runner = if self.node.is_cold() { Runner::Blocking } else { Runner::Front(front) };
+            let pinned = self.pin();
+            let receipt = self
+                .send_errand(runner, pinned, |lent| backlog.read(lent.reader()).map(|()| backlog));
+            self.watch.backlogs.insert(key, receipt);
+        }
         // A compaction may remove what everybody has been offered.
         self.node.applier.mvcc.offered = self.watch.hub.notified();
         for key in long {
@@ -331,6 +355,9 @@ struct StreamSink<'a> {
     fragment_bytes: usize,
     /// Streams on which a long response begins.
     long: Vec<StreamKey>,
+    backlogs: &'a Backlogs,
+    /// New ones, each with the front that serves its stream.
+    ordered: BTreeMap<StreamKey, (usize, Backlog)>,
     now_ms: u64,
 }
 
@@ -412,10 +439,24 @@ impl Sink<StreamKey> for StreamSink<'_> {
         let Some((connection, stream)) = self.connections.stream(to.stream) else { return };
         let is_gateway = connection.is_gateway(stream);
         if let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) {
-            let long = LongResponse::new(to, header, events, is_gateway, self.now_ms);
+            let long =
+                LongResponse::new(to, header, events, is_gateway, self.fragment_bytes, self.now_ms);
             call.long = Some(Box::new(long));
             self.long.push(to.stream);
         }
+    }
+
+    /// For one watcher of a stream at a time: the first response would leave no room for a second one.
+    fn read_elsewhere(&mut self, key: StreamKey, order: &dyn Fn() -> Backlog) -> bool {
+        let Some((connection, _)) = self.connections.stream(key) else { return false };
+        let Some(front) = connection.front() else { return false };
+        let is_taken = self.backlogs.len() + self.ordered.len() < limits::BACKLOGS_MAX
+            && !self.backlogs.contains_key(&key)
+            && !self.ordered.contains_key(&key);
+        if is_taken {
+            self.ordered.insert(key, (front, order()));
+        }
+        is_taken
     }
 
     fn compacted(&mut self, to: Recipient<StreamKey>, compact_revision: i64) {

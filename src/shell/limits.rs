@@ -35,6 +35,15 @@ pub const CONNECTIONS_MAX: usize = 30_000;
 /// File descriptors kept for files, rings and listeners. etcd reserves the same number.
 pub const FDS_RESERVED: u64 = 150;
 
+/// File descriptors of the event loop of each additional thread.
+pub const FRONT_FDS: u64 = 4;
+
+/// Batches that wait for a thread. Chosen: a thread that is woken often can send some while the other has one turn.
+pub const MAILBOX_BATCHES_MAX: usize = 8;
+
+/// Errands on the threads for calls that block. Chosen: one backup does not hold up all cold lists.
+pub const ERRANDS_IN_FLIGHT_MAX: usize = 2;
+
 /// Backlog of a listening socket; the kernel cuts it to net.core.somaxconn.
 pub const LISTEN_BACKLOG: i32 = 4096;
 
@@ -118,9 +127,9 @@ pub const ZERO_PAUSE_MAX: Duration = Duration::from_millis(4);
 
 /// Threads for calls that block: one may be busy with a segment while another writes pages, and a third reads the log
 /// for a member that is behind.
-/// Beside them are those that compute hashes of passwords, which takes long, and those that load pages.
+/// Beside them are those that compute hashes of passwords, which takes long, that load pages, and that run errands.
 pub const BLOCKING_THREADS: usize =
-    3 + crate::node::COLD_LOADS_MAX + crate::rpc::PASSWORDS_IN_FLIGHT_MAX;
+    3 + ERRANDS_IN_FLIGHT_MAX + crate::node::COLD_LOADS_MAX + crate::rpc::PASSWORDS_IN_FLIGHT_MAX;
 
 /// The share of the free memory that the store's file is read into at start.
 pub const WARM_SHARE: u64 = 2;

@@ -1,7 +1,7 @@
 //! The shell: the only part that names sockets, files and clocks.
 //!
 //! It carries out what the state machine below decides and tells it what happened. One thread does
-//! all of it; beside it there are a few threads for work that blocks, and the kernel's own workers.
+//! all of it; beside it there are a few threads for work that blocks, and optional ones for connections.
 //!
 //! ```text
 //! reactor.rs    the turn
@@ -111,7 +111,9 @@ fn serve(config: &Config) -> Result<(), String> {
             .await
             .map_err(|error| format!("cannot open {}: {error}", store_path.display()))?;
         let snapshot_disk = SnapshotDisk::new(&store_path, config.unsafe_no_fsync);
-        let core = Core::new(server, clock, log_disk, store_disk, snapshot_disk, peers, tls);
+        let disks = (log_disk, store_disk, snapshot_disk);
+        let core = Core::new(server, config.threads, clock, disks, peers, tls)
+            .map_err(|error| format!("cannot start {} threads: {error}", config.threads))?;
         run_until_stopped(&core, bound).await
     });
     ended?;

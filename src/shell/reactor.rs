@@ -12,12 +12,11 @@
 //! the turn begins is part of it, and while a log write is in flight, what arrives becomes the next
 //! one. When the log is idle the write of a lone request starts in the same turn.
 //!
-//! Invariants: `server` is borrowed for one call at a time and never across an await. `disconnect`
-//! is called exactly once for every `connect`. Nothing here decides anything about the bytes.
+//! Invariants: `server` is borrowed for one call at a time and never across an await.
+//! Nothing here decides anything about the bytes.
 
-use crate::h2::{Gathered, Sink};
 use crate::node::{LogRead, PageLoad, SnapshotOp, StopReason};
-use crate::rpc::{ConnId, ListenerKind, Server, Timing};
+use crate::rpc::{ListenerKind, Server, Timing};
 use crate::shell::disk::log_disk::LogDisk;
 use crate::shell::disk::segments::Created;
 use crate::shell::disk::snapshot_disk::{Done, SnapshotDisk};
@@ -25,49 +24,39 @@ use crate::shell::disk::store_disk::{Grown, StoreDisk};
 use crate::shell::disk::{files, sigbus, warm};
 use crate::shell::fatal;
 use crate::shell::limits::{
-    CONNECTIONS_MAX, FDS_RESERVED, FENCE_CONNECTIONS_MIN, FENCE_ENTRIES_MIN, FLUSH_BYTES_MAX,
-    FLUSH_ROUNDS_MAX, STORE_OPS_IN_FLIGHT_MAX,
+    CONNECTIONS_MAX, ERRANDS_IN_FLIGHT_MAX, FDS_RESERVED, FENCE_CONNECTIONS_MIN, FENCE_ENTRIES_MIN,
+    FRONT_FDS, STORE_OPS_IN_FLIGHT_MAX,
 };
-use crate::shell::network::connection::{self, Connection};
+use crate::shell::network::clients::{Clients, Door};
+use crate::shell::network::fronts::Fronts;
 use crate::shell::network::peers::Peers;
-use crate::shell::network::socket::{Input, Sent, Socket};
+use crate::shell::network::socket::{Counted, Socket};
 use crate::shell::network::tls::Tls;
+use crate::shell::runtime::alarm::Alarm;
 use crate::shell::runtime::clock::{Clock, unix_ms};
+use crate::shell::runtime::mailbox::Bell;
 use crate::shell::runtime::net::Stream;
-use crate::shell::runtime::notify::Notify;
 use crate::shell::runtime::{self, Timer, blocking, uring};
 use crate::store::{self, FrameMemory};
-use crate::tls::Session;
-use bytes::Bytes;
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
-use std::future::{Future, poll_fn};
 use std::path::{Path, PathBuf};
-use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 /// Everything the tasks of the core thread share.
 pub struct Core {
-    server: RefCell<Server>,
+    server: Rc<RefCell<Server>>,
     clock: Clock,
     log_disk: LogDisk,
     store_disk: RefCell<Rc<StoreDisk>>,
     snapshot_disk: SnapshotDisk,
     peers: Peers,
-    tls: Tls,
-    wake: Notify,
-    connections: RefCell<HashMap<ConnId, Rc<Connection>>>,
+    pub clients: Rc<Clients>,
+    fronts: Fronts,
+    /// Other threads ask for a turn with it.
+    bell: Bell,
     connections_max: usize,
-    pub input: RefCell<Input>,
-    /// Connections with output, gathered for the flush of this turn.
-    dirty: RefCell<Vec<ConnId>>,
-    /// What one connection sends; one buffer for all, since a flush is one connection at a time.
-    output: RefCell<Gathered>,
-    paused: RefCell<Vec<Rc<Connection>>>,
-    /// Peers that have said their last word and may still wait for ours.
-    half_closed: RefCell<Vec<Rc<Connection>>>,
+    errands: Cell<usize>,
     stopping: Cell<bool>,
     /// A thread makes memory ready for the store.
     preparing: Cell<bool>,
@@ -75,35 +64,34 @@ pub struct Core {
 
 impl Core {
     pub fn new(
-        server: Server,
+        mut server: Server,
+        threads: usize,
         clock: Clock,
-        log_disk: LogDisk,
-        store_disk: StoreDisk,
-        snapshot_disk: SnapshotDisk,
+        (log_disk, store_disk, snapshot_disk): (LogDisk, StoreDisk, SnapshotDisk),
         peers: Peers,
         tls: Tls,
-    ) -> Rc<Core> {
-        let fds = uring::soft_limit(libc::RLIMIT_NOFILE).saturating_sub(FDS_RESERVED);
+    ) -> std::io::Result<Rc<Core>> {
+        let fds = uring::soft_limit(libc::RLIMIT_NOFILE)
+            .saturating_sub(FDS_RESERVED + (threads as u64 - 1) * FRONT_FDS);
         store_disk.read_through(server.node().applier.store.warmer());
-        Rc::new(Core {
-            server: RefCell::new(server),
+        let bell = Bell::default();
+        let fronts = Fronts::start(threads - 1, &mut server, &tls, clock, &bell)?;
+        let server = Rc::new(RefCell::new(server));
+        Ok(Rc::new(Core {
+            clients: Clients::new(server.clone(), tls, clock),
+            server,
             clock,
             log_disk,
             store_disk: RefCell::new(Rc::new(store_disk)),
             snapshot_disk,
             peers,
-            tls,
-            wake: Notify::default(),
-            connections: RefCell::default(),
+            fronts,
+            bell,
             connections_max: usize::try_from(fds).unwrap_or(usize::MAX).clamp(1, CONNECTIONS_MAX),
-            input: RefCell::default(),
-            dirty: RefCell::default(),
-            output: RefCell::default(),
-            paused: RefCell::default(),
-            half_closed: RefCell::default(),
+            errands: Cell::new(0),
             stopping: Cell::new(false),
             preparing: Cell::new(false),
-        })
+        }))
     }
 
     pub fn clock(&self) -> Clock {
@@ -124,12 +112,12 @@ impl Core {
     }
 
     pub fn tls(&self) -> &Tls {
-        &self.tls
+        &self.clients.tls
     }
 
     /// Asks for another turn.
     pub fn wake(&self) {
-        self.wake.notify();
+        self.clients.wake.notify();
     }
 
     pub fn connections_max(&self) -> usize {
@@ -172,7 +160,7 @@ impl Core {
     pub fn stop(&self) {
         if !self.stopping.replace(true) {
             self.server.borrow_mut().stop(self.clock.now_ms());
-            self.wake.notify();
+            self.wake();
         }
     }
 
@@ -181,7 +169,7 @@ impl Core {
         self.server.borrow().is_drained()
             && self.server.borrow().is_stopped()
             && !self.log_disk.write_in_flight()
-            && !self.connections.borrow().values().any(|connection| connection.is_stalled())
+            && self.clients.is_flushed()
     }
 
     /// Runs turns until `ended` says so, which is asked after each. A turn comes after every wake and
@@ -200,16 +188,9 @@ impl Core {
             let deadline = self.server.borrow().next_deadline(self.clock.now_ms());
             let deadline = deadline.min(self.peers.next_deadline_ms());
             let deadline = at.map_or(deadline, |at_ms| at_ms.min(deadline));
-            if deadline <= self.clock.now_ms() {
-                // More work at once: sockets and disks get their turn by a pass through the kernel.
-                self.log_disk.pass().await;
-                continue;
-            }
-            poll_fn(|context| match self.wake.poll(context.waker()) {
-                Poll::Ready(()) => Poll::Ready(()),
-                Poll::Pending => alarm.poll(context, &self.clock, deadline),
-            })
-            .await;
+            alarm
+                .wait(&self.clock, deadline, &self.clients.wake, &self.bell, &self.log_disk.fence)
+                .await;
         }
     }
 
@@ -217,6 +198,7 @@ impl Core {
         let started = Instant::now();
         let now_ms = self.clock.now_ms();
         self.server.borrow_mut().set_wall_clock(unix_ms(), now_ms);
+        self.fronts.receive(&mut self.server.borrow_mut(), now_ms);
         let committed = self.server.borrow_mut().begin_turn(now_ms);
         let mut writes_log = false;
         if committed > 0 {
@@ -240,94 +222,30 @@ impl Core {
         self.prepare_store_memory();
         self.start_snapshot_operations();
         self.start_password_operations();
-        let mut dirty = self.dirty.take();
-        self.server.borrow_mut().drain_dirty(&mut dirty);
+        self.start_errands();
+        let dirty = self.clients.collect_dirty();
+        self.fronts.send(&mut self.server.borrow_mut());
         let mut busy = started.elapsed();
-        if writes_log && dirty.len() >= FENCE_CONNECTIONS_MIN {
+        if writes_log && dirty >= FENCE_CONNECTIONS_MIN {
             self.log_disk.fence().await;
         }
         let started = Instant::now();
-        self.flush_all(dirty);
-        self.resume_paused();
-        self.end_half_closed();
+        self.clients.flush_all();
+        self.clients.resume_paused();
         self.answers_sent();
         busy += started.elapsed();
         self.server.borrow_mut().metrics().turned(busy.as_secs_f64());
     }
 
-    // What the tasks report.
-
-    /// Takes an accepted socket in and starts to read it.
-    pub fn connected(self: &Rc<Self>, stream: Stream, kind: ListenerKind) {
-        let connected = self.server.borrow_mut().connect(kind, self.clock.now_ms());
-        // Without a number the socket is closed by being dropped.
-        let Some(id) = connected else { return };
-        let connection = Rc::new(Connection::new(id, Socket::new(stream), None));
-        self.connections.borrow_mut().insert(id, connection.clone());
-        self.wake.notify();
-        runtime::spawn(connection::read_all(self.clone(), connection)).detach();
-    }
-
-    /// Takes a socket in with which there is a TLS session. `common_name`: of the client's certificate, where it
-    /// stands for a user.
-    pub fn secured(
-        self: &Rc<Self>,
-        socket: Socket,
-        session: Session,
-        kind: ListenerKind,
-        common_name: Option<String>,
-    ) {
-        let now_ms = self.clock.now_ms();
-        let connected = self.server.borrow_mut().connect(kind, now_ms);
-        let Some(id) = connected else { return };
-        self.server.borrow_mut().secured(id, common_name.as_deref());
-        let connection = Rc::new(Connection::new(id, socket, Some(session)));
-        self.connections.borrow_mut().insert(id, connection.clone());
-        self.wake.notify();
-        runtime::spawn(connection::read_sealed(self.clone(), connection)).detach();
-    }
-
-    pub fn wants_read(&self, connection: &Connection) -> bool {
-        self.server.borrow_mut().wants_read(connection.id())
-    }
-
-    pub fn received(&self, connection: &Connection, data: Bytes) {
-        self.server.borrow_mut().receive(connection.id(), data, self.clock.now_ms());
-        self.wake.notify();
-    }
-
-    pub fn pause(&self, connection: &Rc<Connection>) {
-        self.paused.borrow_mut().push(connection.clone());
-    }
-
-    /// The peer has closed its side. What is ready for it is still sent, in the next turn.
-    pub fn half_closed(&self, connection: &Rc<Connection>) {
-        if connection.is_open() {
-            self.half_closed.borrow_mut().push(connection.clone());
-            self.wake.notify();
+    /// Gives an accepted socket to the thread that is to serve it.
+    pub fn accept(&self, stream: Stream, door: Door) -> std::io::Result<()> {
+        // Probes and metrics must not wait behind the work of a front.
+        if self.fronts.is_empty() || door.kind == ListenerKind::Metrics {
+            self.clients.accept(stream, door, Counted::new());
+        } else {
+            self.fronts.accept(stream.into_fd()?, door);
         }
-    }
-
-    /// The socket has failed, or was aborted.
-    pub fn lost(&self, connection: &Connection) {
-        if connection.is_open() {
-            self.forget(connection);
-            connection.abort();
-            self.wake.notify();
-        }
-    }
-
-    /// The socket has taken what it did not take at first.
-    pub fn written(&self, connection: &Connection) {
-        if connection.is_open() {
-            self.dirty.borrow_mut().push(connection.id());
-            self.wake.notify();
-        }
-    }
-
-    fn forget(&self, connection: &Connection) {
-        self.connections.borrow_mut().remove(&connection.id());
-        self.server.borrow_mut().disconnect(connection.id());
+        Ok(())
     }
 
     // Disks.
@@ -371,7 +289,7 @@ impl Core {
                 self.log_op_done(id);
             }
         }
-        self.wake.notify();
+        self.wake();
     }
 
     /// Entries that another member needs and this one has no longer in memory.
@@ -388,7 +306,7 @@ impl Core {
                 tracing::warn!(%segment, offset, %error, "cannot read the log back");
             }
             core.server.borrow().node().log_reads().done(data.ok());
-            core.wake.notify();
+            core.wake();
         };
         runtime::spawn(read).detach();
     }
@@ -401,9 +319,27 @@ impl Core {
             // A page that cannot be loaded is read when it is needed, and its error is handled then.
             let _ = blocking(move || Ok(warm::for_requests(map, &parts))).await;
             core.server.borrow_mut().pages_loaded(number);
-            core.wake.notify();
+            core.wake();
         };
         runtime::spawn(load).detach();
+    }
+
+    fn start_errands(self: &Rc<Self>) {
+        while self.errands.get() < ERRANDS_IN_FLIGHT_MAX {
+            let Some(errand) = self.server.borrow_mut().next_errand() else { return };
+            self.errands.update(|count| count + 1);
+            let core = self.clone();
+            let run = async move {
+                let ran = blocking(|| {
+                    errand.run();
+                    Ok(())
+                });
+                ran.await.expect("an errand does not panic");
+                core.errands.update(|count| count - 1);
+                core.wake();
+            };
+            runtime::spawn(run).detach();
+        }
     }
 
     fn log_op_done(&self, id: wal::OpId) {
@@ -415,12 +351,12 @@ impl Core {
         let wait_us = self.server.borrow_mut().answers_sent(self.clock.now_us());
         let Some(wait_us) = wait_us else { return };
         if wait_us == 0 {
-            return self.wake.notify();
+            return self.wake();
         }
         let core = self.clone();
         let wait = async move {
             Timer::new(Duration::from_micros(wait_us)).await;
-            core.wake.notify();
+            core.wake();
         };
         runtime::spawn(wait).detach();
     }
@@ -450,7 +386,7 @@ impl Core {
                 let disk = core.store_disk.borrow().clone();
                 disk.read_ahead(range).await;
                 core.server.borrow_mut().scrub(core.clock.now_ms());
-                core.wake.notify();
+                core.wake();
             };
             runtime::spawn(look).detach();
         }
@@ -486,7 +422,7 @@ impl Core {
             disk.finished();
             self.server.borrow_mut().store_op_done(id, now_ms);
         }
-        self.wake.notify();
+        self.wake();
     }
 
     async fn store_operation(&self, id: store::OpId, op: store::Op) {
@@ -504,7 +440,7 @@ impl Core {
             Grown::Done => self.server.borrow_mut().store_op_done(id, now_ms),
             Grown::NoSpace => self.server.borrow_mut().store_no_space(id, now_ms),
         }
-        self.wake.notify();
+        self.wake();
     }
 
     /// One after the other: nobody waits for an arriving state, and members may share their machine.
@@ -544,7 +480,7 @@ impl Core {
             Done::Unusable => server.snapshot_unusable(),
             Done::NoSpace(id) => server.snapshot_no_space(id),
         }
-        self.wake.notify();
+        self.wake();
     }
 
     // Passwords.
@@ -562,77 +498,9 @@ impl Core {
                         fatal::disk("read random bytes", Path::new("/dev/urandom"), None, &error)
                     }
                 }
-                core.wake.notify();
+                core.wake();
             };
             runtime::spawn(compute).detach();
-        }
-    }
-
-    // Sockets.
-
-    fn flush_all(self: &Rc<Self>, mut dirty: Vec<ConnId>) {
-        for id in dirty.drain(..) {
-            let connection = self.connections.borrow().get(&id).cloned();
-            if let Some(connection) = connection {
-                self.flush(&connection);
-            }
-        }
-        // What was found too much for this turn has been put into `self.dirty` meanwhile; its
-        // memory and this vector's are both kept.
-        let mut later = self.dirty.borrow_mut();
-        dirty.append(&mut later);
-        *later = dirty;
-    }
-
-    fn flush(self: &Rc<Self>, connection: &Rc<Connection>) {
-        if connection.is_stalled() {
-            return;
-        }
-        let id = connection.id();
-        let mut output = self.output.borrow_mut();
-        for _ in 0..FLUSH_ROUNDS_MAX {
-            output.clear();
-            self.server.borrow_mut().take_output(id, FLUSH_BYTES_MAX, &mut *output);
-            if output.is_empty() {
-                if self.server.borrow_mut().should_close(id) {
-                    if self.server.borrow_mut().spoke_tls(id) {
-                        self.tls.reject_plain(self, connection.socket());
-                    }
-                    self.forget(connection);
-                    connection.finish();
-                }
-                return;
-            }
-            match connection.send(&mut output) {
-                Sent::All => {}
-                Sent::Part(len) => {
-                    return connection.stall(self, output.rest(len));
-                }
-                Sent::Failed => return self.lost(connection),
-            }
-        }
-        self.written(connection);
-    }
-
-    fn resume_paused(&self) {
-        let mut server = self.server.borrow_mut();
-        self.paused.borrow_mut().retain(|connection| {
-            let stays = connection.is_open() && !server.wants_read(connection.id());
-            if !stays {
-                connection.resume();
-            }
-            stays
-        });
-    }
-
-    fn end_half_closed(&self) {
-        let waiting = self.half_closed.take();
-        for connection in waiting {
-            if connection.is_open() && connection.is_stalled() {
-                self.half_closed.borrow_mut().push(connection);
-            } else {
-                self.lost(&connection);
-            }
         }
     }
 }
@@ -643,27 +511,4 @@ pub enum Ended {
     /// Not yet, and it may become so at this time without anything else happening.
     AskAgainAt(u64),
     Yes,
-}
-
-/// One timer for the nearest deadline. It is armed anew only when a deadline comes nearer; one that
-/// moved away is noticed when the timer fires, which costs an idle turn and not a timer per turn.
-#[derive(Default)]
-struct Alarm {
-    armed: Option<(u64, Timer)>,
-}
-
-impl Alarm {
-    fn poll(&mut self, context: &mut Context<'_>, clock: &Clock, deadline: u64) -> Poll<()> {
-        if self.armed.as_ref().is_none_or(|(at_ms, _)| deadline < *at_ms) {
-            self.armed = Some((deadline, Timer::new(clock.until(deadline))));
-        } else if self.armed.as_ref().is_some_and(|(at_ms, _)| clock.now_ms() < *at_ms) {
-            return Poll::Pending;
-        }
-        let Some((_, timer)) = &mut self.armed else { return Poll::Pending };
-        if Pin::new(timer).poll(context).is_ready() {
-            self.armed = None;
-            return Poll::Ready(());
-        }
-        Poll::Pending
-    }
 }

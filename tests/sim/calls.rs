@@ -6,8 +6,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use ringd::h2::{Gathered, Sink};
 use ringd::proto::etcdserverpb::{LeaseKeepAliveResponse, WatchResponse};
-use ringd::rpc::{ConnId, ListenerKind};
+use ringd::rpc::{ConnId, ListenerKind, Server};
 
 use crate::client::{Client, InFlight};
 use crate::history::{OpId, Told};
@@ -76,56 +77,80 @@ impl World {
     pub fn serve(&mut self, id: u64, conn: Conn, sent: Sent) {
         let now_ms = self.own_ms(id);
         let process = self.process(id);
-        let server = &mut process.server;
+        let thread = process.thread_of(conn);
         match (sent, process.served.get_mut(&conn)) {
             (Sent::Connect, _) => {
-                let id = server.connect(ListenerKind::Client, now_ms).expect("few connections");
+                let id = process
+                    .endpoint(thread)
+                    .connect(ListenerKind::Client, now_ms)
+                    .expect("few connections");
                 process.served.insert(conn, Served { id, unread: 0, is_stalled: false });
             }
             (_, None) => self.say(conn, None),
             (Sent::Read, Some(served)) => served.unread -= 1,
-            (Sent::Close, Some(served)) => {
-                server.disconnect(served.id);
+            (Sent::Close, Some(&mut Served { id, .. })) => {
+                process.endpoint(thread).disconnect(id);
                 process.served.remove(&conn);
             }
-            (Sent::Bytes(bytes, write), Some(served)) => {
-                // Clients never see the ID of a proposal. The checks need it to find the entry.
-                let proposal = server.node_mut().fresh_id() + 1;
-                server.receive(served.id, bytes, now_ms);
-                if server.node_mut().fresh_id() > proposal {
-                    self.client_proposals.insert(proposal);
-                    let line = self.lines.get_mut(&conn);
-                    if let Some(call) = line.and_then(|line| line.open.get_mut(&write?)) {
-                        assert_eq!(
-                            call.proposal.replace(proposal),
-                            None,
-                            "a call is proposed twice"
-                        );
-                    }
-                }
+            (Sent::Bytes(bytes, write), Some(&mut Served { id: served, .. })) => {
+                let write = write.map(|write| (conn, write));
+                let Some(number) = thread else {
+                    return self
+                        .note_proposal(id, write, |server| server.receive(served, bytes, now_ms));
+                };
+                process.endpoint(thread).receive(served, bytes, now_ms);
+                self.report(id, number, write);
             }
         }
     }
 
-    /// Sends the output of the connections that the server names, and of those whose sockets were full.
+    /// Gives the server input with one write at most. Clients never see the ID of its proposal, but the checks need it
+    /// to find the entry.
+    pub fn note_proposal(
+        &mut self,
+        id: u64,
+        write: Option<(Conn, OpId)>,
+        input: impl FnOnce(&mut Server),
+    ) {
+        let server = &mut self.process(id).server;
+        let proposal = server.node_mut().fresh_id() + 1;
+        input(server);
+        if server.node_mut().fresh_id() > proposal {
+            self.client_proposals.insert(proposal);
+            if let Some(call) =
+                write.and_then(|(conn, op)| self.lines.get_mut(&conn)?.open.get_mut(&op))
+            {
+                assert_eq!(call.proposal.replace(proposal), None, "a call is proposed twice");
+            }
+        }
+    }
+
+    /// Sends the output of the connections that are named as dirty, and of those whose sockets were full.
     pub fn speak(&mut self, id: u64) {
         let process = self.process(id);
         let (mut dirty, mut outputs) = (Vec::new(), Vec::new());
-        process.server.drain_dirty(&mut dirty);
-        for (conn, served) in &mut process.served {
-            served.is_stalled |= dirty.contains(&served.id);
+        for thread in (0..process.threads.len()).map(Some).chain([None]) {
+            let mut ids = Vec::new();
+            process.endpoint(thread).drain_dirty(&mut ids);
+            dirty.extend(ids.into_iter().map(|id| (thread, id)));
+        }
+        let mut all = std::mem::take(&mut process.served);
+        for (conn, served) in &mut all {
+            let thread = process.thread_of(*conn);
+            served.is_stalled |= dirty.contains(&(thread, served.id));
             while served.is_stalled && served.unread < UNREAD_MAX {
-                let mut output = Vec::new();
-                process.server.take_output(served.id, WRITE_BYTES, &mut output);
+                let mut output = Gathered::default();
+                process.endpoint(thread).take_output(served.id, WRITE_BYTES, &mut output);
                 served.is_stalled = !output.is_empty();
                 if served.is_stalled {
                     served.unread += 1;
-                    outputs.push((*conn, Some(output)));
-                } else if process.server.should_close(served.id) {
+                    outputs.push((*conn, Some(std::mem::take(output.flatten()))));
+                } else if process.endpoint(thread).should_close(served.id) {
                     outputs.push((*conn, None));
                 }
             }
         }
+        process.served = all;
         outputs.into_iter().for_each(|(conn, output)| self.say(conn, output));
     }
 

@@ -26,6 +26,7 @@ mod runs;
 mod session;
 mod settle;
 mod shadow;
+mod threads;
 mod trace;
 mod truth;
 mod watching;

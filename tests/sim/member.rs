@@ -20,6 +20,7 @@ use crate::net::{Packet, SocketId};
 use crate::odds::Odds;
 use crate::random::{Concern, Digest, Random};
 use crate::shadow::{Record, Shadow};
+use crate::threads::{Mail, Thread};
 use crate::truth::{Check, Truth};
 
 pub const HEARTBEAT_MS: u64 = 100;
@@ -35,6 +36,7 @@ pub enum Input {
     Message(NodeId, Box<PeerMessage>),
     Peer(SocketId, Packet),
     Client(Conn, Sent),
+    Mail(Mail),
     Loaded(u64),
     LogDone(wal::OpId),
     LogFull(wal::OpId),
@@ -46,6 +48,7 @@ pub enum Input {
 
 pub struct Process {
     pub server: Server,
+    pub threads: Vec<Thread>,
     pub transport: Transport,
     pub sockets: BTreeMap<End, SocketId>,
     pub served: BTreeMap<Conn, Served>,
@@ -209,8 +212,10 @@ impl Member {
             node.checkpoint_leases_every(interval_ms);
         }
         let revision = node.applier.mvcc.current_revision();
+        let mut server = serve(node, now_ms);
         let mut process = Process {
-            server: serve(node, now_ms),
+            threads: (1..self.odds.threads).map(|_| Thread::new(&mut server)).collect(),
+            server,
             transport: Transport::new(Identity { cluster: CLUSTER, member: NodeId(self.id) }),
             sockets: BTreeMap::new(),
             served: BTreeMap::new(),

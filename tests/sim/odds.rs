@@ -99,6 +99,9 @@ pub struct Odds {
 
     // Processes.
     pub turn_us: u64,
+    /// `--ringd-threads`, and the longest way of a batch from one thread to another.
+    pub threads: usize,
+    pub mail_us: u64,
     pub skew_ppm: u64,
 
     // Faults: mean time between two, and the weight of each kind.
@@ -207,6 +210,8 @@ impl Odds {
             older: releases.pick(&[0, 0, 300, 1_000]),
             lease_checkpoint_ms: releases.pick(&[None, Some(500), Some(2_000)]),
             clocks_jump: releases.one_in(2),
+            threads: if seed % 8 < 4 { 1 } else { 3 },
+            mail_us: releases.pick(&[20, 500, 20_000]),
             reads_log: !seed.is_multiple_of(4),
         };
         // A disk that writes one record at a time has no time for so many; and in a long run they make a state that is

@@ -70,7 +70,9 @@ impl Report {
         }
         for what in [
             "answers that are errors",
+            "batches from other threads",
             "connections broken",
+            "errands of other threads",
             "ends of leaders detected",
             "failed operations of a disk",
             "leases expired",

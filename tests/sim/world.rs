@@ -22,6 +22,7 @@ use crate::net::{Net, SocketId};
 use crate::odds::{Fault, Odds};
 use crate::random::{Concern, Random};
 use crate::shadow::Record;
+use crate::threads::Mail;
 use crate::trace::{Trace, What};
 use crate::truth::{Check, Truth};
 
@@ -34,6 +35,7 @@ pub enum Event {
     StoreDone(u64, store::OpId),
     SnapshotDone(u64, SnapshotOp),
     Loaded(u64, PageLoad),
+    Mail(u64, Mail),
     Arrive(SocketId),
     Sent(Conn, Sent),
     Said(Conn, Option<Vec<u8>>),
@@ -110,7 +112,7 @@ pub struct World {
     pub network: Random,
     pub nemesis: Random,
     pub crashes: Random,
-    turns: Random,
+    pub turns: Random,
     revoked_seen: usize,
     /// Faults have ended.
     pub is_healed: bool,
@@ -225,6 +227,7 @@ impl World {
             }
             Event::SnapshotDone(incarnation, op) => self.snapshot_done(whose, incarnation, op),
             Event::Loaded(incarnation, load) => self.pages_loaded(whose, incarnation, load),
+            Event::Mail(incarnation, mail) => self.mail_arrives(whose, incarnation, mail),
             Event::Arrive(socket) => self.arrive(socket),
             Event::Sent(conn, sent) => self.reach_member(whose, conn, sent),
             Event::Said(conn, bytes) => self.hear(conn, bytes),
@@ -358,6 +361,7 @@ impl World {
                 Input::Message(from, message) => self.deliver(id, from, *message),
                 Input::Peer(socket, packet) => self.receive_packet(id, socket, packet),
                 Input::Client(conn, sent) => self.serve(id, conn, sent),
+                Input::Mail(mail) => self.open_mail(id, mail),
                 Input::LogDone(op) => {
                     server.log_op_done(op, log_us);
                     self.check_laws(id);
@@ -398,6 +402,7 @@ impl World {
         self.start_disk_ops(id);
         self.check_state(id);
         self.speak(id);
+        self.turn_threads(id);
         self.hold_write(id);
         self.plan_next_turn(id);
         self.end_if_asked(id);
@@ -455,6 +460,8 @@ impl World {
         let Some(process) = member.process.as_ref() else { return };
         let deadline_ms =
             process.server.next_deadline(now_ms).min(process.transport.next_deadline_ms());
+        let of_threads = process.threads.iter().map(|thread| thread.front.next_deadline(now_ms));
+        let deadline_ms = of_threads.fold(deadline_ms, u64::min);
         let at_us = member.clock.when(deadline_ms).max(now_us + 50);
         self.plan_turn(id, at_us);
     }

@@ -24,6 +24,7 @@ pub const PATIENCE: Duration = Duration::from_secs(60);
 pub const CLIENT: &str = "{client}";
 /// Says what a ringd serves sockets and files with.
 pub const IO: &str = "ETCD_RINGD_IO";
+pub const THREADS: &str = "ETCD_RINGD_THREADS";
 const READY: &str = "ready to serve client requests";
 /// Something that is no test may take a port between its choice and its use.
 const STARTS_MAX: usize = 5;
@@ -106,15 +107,19 @@ enum Home {
     Given(PathBuf),
 }
 
-/// Has a ringd use io_uring or epoll, by the name of the test and a number of its own. So each run of all tests has
-/// both, and each test has the same again. If the variable is set for the tests, all servers obey it.
+/// Has a ringd use io_uring or epoll, and one thread or three, by the name of the test and a number of its own. So each
+/// run of all tests has all four kinds, and each test has the same again. If a variable is set for the tests, all
+/// servers obey it. Benchmarks, which run on the main thread, get the default number of threads.
 pub fn choose_io(command: &mut Command, number: usize) {
-    if std::env::var_os(IO).is_some() {
-        return;
-    }
     let thread = std::thread::current();
-    let name: usize = thread.name().unwrap_or_default().bytes().map(usize::from).sum();
-    command.env(IO, if (name + number).is_multiple_of(2) { "auto" } else { "epoll" });
+    let name = thread.name().unwrap_or_default();
+    let choice = name.bytes().map(usize::from).sum::<usize>() + number;
+    if std::env::var_os(IO).is_none() {
+        command.env(IO, ["auto", "epoll"][choice % 2]);
+    }
+    if std::env::var_os(THREADS).is_none() && name != "main" {
+        command.env(THREADS, ["1", "3"][choice / 2 % 2]);
+    }
 }
 
 /// What else is to be done to the command of a server before it is run.

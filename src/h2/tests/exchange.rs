@@ -1,6 +1,6 @@
 //! Whole exchanges: however the input is cut, the same comes of it; what is sent arrives.
 
-use std::rc::Rc;
+use std::sync::Arc;
 
 use super::*;
 
@@ -88,7 +88,7 @@ fn data_that_is_whole_in_the_input_is_not_copied() {
     assert_eq!(data.as_ptr(), input[data_at..].as_ptr());
 }
 
-fn head_of(connection: &mut Connection, stream: u32, block: &[u8]) -> Rc<RequestHead> {
+fn head_of(connection: &mut Connection, stream: u32, block: &[u8]) -> Arc<RequestHead> {
     let headers = frame(Kind::Headers, EH | ES, stream, block);
     connection.receive(Bytes::from(headers), 0).unwrap();
     match events(connection).pop() {
@@ -113,9 +113,9 @@ fn heads_whose_blocks_repeat_are_shared() {
         assert_eq!((head.get(b"a").unwrap(), head.get(b"c").unwrap()), (&"b".into(), &"d".into()));
         assert_eq!((&head.path[..], head.fields().count()), (&b"/"[..], 2));
     }
-    assert!(Rc::ptr_eq(&heads[2], &heads[3]));
-    heads[2].memo.set(42);
-    assert_eq!(head_of(&mut connection, 9, &repeated).memo.get(), 42);
+    assert!(Arc::ptr_eq(&heads[2], &heads[3]));
+    heads[2].memo.set(42).unwrap();
+    assert_eq!(head_of(&mut connection, 9, &repeated).memo.get(), Some(&42));
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn heads_that_differ_in_a_deadline_share_the_rest() {
         connection.reset(StreamId(2 * round + 1), ErrorCode::CANCEL);
         output(&mut connection);
     }
-    let is_shared = |pair: &[Rc<RequestHead>]| std::ptr::eq::<CommonHead>(&**pair[0], &**pair[1]);
+    let is_shared = |pair: &[Arc<RequestHead>]| std::ptr::eq::<CommonHead>(&**pair[0], &**pair[1]);
     let shared = heads.windows(2).filter(|pair| is_shared(pair)).count();
     // Only where entries have been driven out and come anew is there something new.
     assert!(shared > 450, "{shared} of 500 shared");

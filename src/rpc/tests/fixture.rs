@@ -9,7 +9,7 @@ use prost::Message;
 use crate::apply::Applier;
 use crate::grpc;
 use crate::h2::hpack::Decoder;
-use crate::h2::{self, PREFACE, encode_block};
+use crate::h2::{self, Gathered, PREFACE, encode_block};
 use crate::membership::{Cluster, Member};
 use crate::node::{self, Metadata, Node, PeerMessage, Recovered, Retention, SnapshotOp};
 use crate::proto::authpb::{Permission, permission::Type};
@@ -18,7 +18,9 @@ use crate::proto::etcdserverpb::{
     AuthUserGrantRoleRequest, AuthenticateRequest, AuthenticateResponse, LeaseGrantRequest,
 };
 use crate::raft::NodeId;
-use crate::rpc::{Access, ConnId, ListenerKind, Metrics, Options, PENDING_PROPOSALS_MAX, Server};
+use crate::rpc::{
+    Access, ConnId, Endpoint, Front, ListenerKind, Metrics, Options, PENDING_PROPOSALS_MAX, Server,
+};
 use crate::store::{self, MemoryDisk};
 use wal::{SegmentId, SegmentSource};
 
@@ -42,6 +44,8 @@ impl SegmentSource for LogDisk {
 
 pub struct Bed {
     pub server: Server,
+    /// If there is one, it serves all peers. Batches pass in each turn.
+    pub front: Option<Front>,
     pub id: u64,
     pub disk: MemoryDisk,
     /// The store that arrives from another member.
@@ -80,6 +84,7 @@ impl Bed {
         let server = Bed::serve(id, &disk, &founding, log.as_mut(), 1, 0);
         Bed {
             server,
+            front: None,
             id,
             disk,
             incoming: None,
@@ -210,7 +215,17 @@ impl Bed {
     /// One turn; what it writes to the log is not durable yet.
     pub fn turn(&mut self) {
         self.now_ms += 1;
+        if let Some(reports) = self.front.as_mut().and_then(Front::take_reports) {
+            self.server.receive_reports(0, reports, self.now_ms);
+        }
         self.server.turn(self.now_ms).unwrap();
+        if let Some(front) = &mut self.front {
+            self.server.drain_dirty(&mut Vec::new());
+            self.server.take_orders(0).into_iter().for_each(|orders| front.receive_orders(orders));
+        }
+        while let Some(errand) = self.server.next_errand() {
+            errand.run();
+        }
         while let Some((id, op)) = self.server.next_log_op(u64::MAX) {
             match op {
                 wal::Op::Write { segment, offset, data } => {
@@ -337,8 +352,16 @@ impl Bed {
         self.connect().auth(self, "Authenticate", &AuthenticateRequest { name, password })
     }
 
+    pub fn endpoint(&mut self) -> &mut dyn Endpoint {
+        match &mut self.front {
+            Some(front) => front,
+            None => &mut self.server,
+        }
+    }
+
     pub fn connect(&mut self) -> Peer {
-        let id = self.server.connect(ListenerKind::Client, self.now_ms).unwrap();
+        let now_ms = self.now_ms;
+        let id = self.endpoint().connect(ListenerKind::Client, now_ms).unwrap();
         let mut peer = Peer {
             id,
             next_stream: 1,
@@ -402,7 +425,8 @@ pub struct Peer {
 
 impl Peer {
     pub fn send(&mut self, bed: &mut Bed, bytes: &[u8]) {
-        bed.server.receive(self.id, Bytes::copy_from_slice(bytes), bed.now_ms);
+        let now_ms = bed.now_ms;
+        bed.endpoint().receive(self.id, Bytes::copy_from_slice(bytes), now_ms);
     }
 
     /// Opens a stream; the request's messages are still to come.
@@ -450,11 +474,12 @@ impl Peer {
     /// Takes all that the server has for this client; the windows stay as they are.
     pub fn take(&mut self, bed: &mut Bed) {
         loop {
-            let before = self.input.len();
-            bed.server.take_output(self.id, 1 << 20, &mut self.input);
-            if self.input.len() == before {
+            let mut output = Gathered::default();
+            bed.endpoint().take_output(self.id, 1 << 20, &mut output);
+            if output.flatten().is_empty() {
                 break;
             }
+            self.input.append(output.flatten());
         }
         let input = std::mem::take(&mut self.input);
         let mut rest = &input[..];

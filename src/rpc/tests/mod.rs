@@ -18,3 +18,4 @@ mod recipes;
 mod reconfigure;
 mod reflection;
 mod services;
+mod threads;

@@ -115,7 +115,7 @@ pub struct LogDisk {
     write_in_flight: Cell<bool>,
     /// A full disk has been met and told of.
     full: Cell<bool>,
-    fence: Fence,
+    pub fence: Fence,
 }
 
 impl LogDisk {
@@ -134,11 +134,6 @@ impl LogDisk {
     /// Returns when everything that was started before has been handed to the kernel.
     pub async fn fence(&self) {
         self.fence.submitted().await;
-    }
-
-    /// Lets sockets and disks have their turn.
-    pub async fn pass(&self) {
-        self.fence.pass().await;
     }
 
     pub fn write_in_flight(&self) -> bool {

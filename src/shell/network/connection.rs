@@ -3,7 +3,7 @@
 //! Reading: one `recv` into a chunk that all connections share, handed on as a slice of it. While the
 //! server does not want to read a connection, nobody reads it, and TCP pushes back on the peer.
 //!
-//! Writing: the core sends what a turn produced with one system call, without a task of the
+//! Writing: the thread sends what a turn produced with one system call, without a task of the
 //! connection being involved. Only what the socket does not take at once is left to a task of its
 //! own (`write_rest`), and until that is through the server is not asked for more.
 //!
@@ -15,9 +15,9 @@
 use crate::h2::Gathered;
 use crate::rpc::ConnId;
 use crate::shell::limits::{LINGER, READ_WINDOW_MIN_BYTES};
+use crate::shell::network::clients::Clients;
 use crate::shell::network::socket::{Sent, Socket};
 use crate::shell::network::tls::{self, Arrival};
-use crate::shell::reactor::Core;
 use crate::shell::runtime::{self, notify::Notify};
 use crate::tls::Session;
 use std::cell::{Cell, RefCell};
@@ -87,10 +87,10 @@ impl Connection {
         }
     }
 
-    /// Leaves `rest` to a task; the core is told when it is written.
-    pub fn stall(self: &Rc<Self>, core: &Rc<Core>, rest: Vec<u8>) {
+    /// Leaves `rest` to a task; it reports when it is written.
+    pub fn stall(self: &Rc<Self>, clients: &Rc<Clients>, rest: Vec<u8>) {
         self.stalled.set(true);
-        runtime::spawn(write_rest(core.clone(), self.clone(), rest)).detach();
+        runtime::spawn(write_rest(clients.clone(), self.clone(), rest)).detach();
     }
 
     /// The server has given this connection up, and all its bytes are sent.
@@ -124,62 +124,65 @@ impl Connection {
 }
 
 /// Reads until the peer or the server ends the connection.
-pub async fn read_all(core: Rc<Core>, connection: Rc<Connection>) {
+pub async fn read_all(clients: Rc<Clients>, connection: Rc<Connection>) {
     loop {
-        if connection.is_open() && !core.wants_read(&connection) {
-            core.pause(&connection);
+        if connection.is_open() && !clients.wants_read(&connection) {
+            clients.pause(&connection);
             connection.resumed.wait().await;
             continue;
         }
         let read = poll_fn(|context| {
-            core.input.borrow_mut().poll_fill(|window| connection.socket.poll_read(context, window))
+            clients
+                .input
+                .borrow_mut()
+                .poll_fill(|window| connection.socket.poll_read(context, window))
         });
         match read.await {
-            Ok(data) if data.is_empty() => return core.half_closed(&connection),
+            Ok(data) if data.is_empty() => return clients.half_closed(&connection),
             Ok(data) => {
                 let filled = data.len() >= READ_WINDOW_MIN_BYTES;
                 if connection.is_open() {
-                    core.received(&connection, data);
+                    clients.received(&connection, data);
                 }
                 if filled {
-                    // There may be more at once. The others, and the core, come first.
+                    // There may be more at once. The others, and the turn, come first.
                     futures_lite::future::yield_now().await;
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(_) => return core.lost(&connection),
+            Err(_) => return clients.lost(&connection),
         }
     }
 }
 
 /// The same with TLS.
-pub async fn read_sealed(core: Rc<Core>, connection: Rc<Connection>) {
+pub async fn read_sealed(clients: Rc<Clients>, connection: Rc<Connection>) {
     let Some(session) = &connection.session else { return };
     loop {
-        if connection.is_open() && !core.wants_read(&connection) {
-            core.pause(&connection);
+        if connection.is_open() && !clients.wants_read(&connection) {
+            clients.pause(&connection);
             connection.resumed.wait().await;
             continue;
         }
         let take = |data| {
             if connection.is_open() {
-                core.received(&connection, data);
+                clients.received(&connection, data);
             }
         };
-        let sealed = &core.tls().sealed;
-        match tls::read(&connection.socket, session, sealed, &core.input, take).await {
+        let sealed = &clients.tls.sealed;
+        match tls::read(&connection.socket, session, sealed, &clients.input, take).await {
             Arrival::Some { filled: true } => futures_lite::future::yield_now().await,
             Arrival::Some { filled: false } => {}
-            Arrival::End => return core.half_closed(&connection),
+            Arrival::End => return clients.half_closed(&connection),
             Arrival::Failed(error) => {
                 tracing::debug!(error, "a client connection failed");
-                return core.lost(&connection);
+                return clients.lost(&connection);
             }
         }
     }
 }
 
-async fn write_rest(core: Rc<Core>, connection: Rc<Connection>, rest: Vec<u8>) {
+async fn write_rest(clients: Rc<Clients>, connection: Rc<Connection>, rest: Vec<u8>) {
     let mut done = 0;
     while let Some(data) = rest.get(done..).filter(|data| !data.is_empty()) {
         match poll_fn(|context| connection.socket.poll_write(context, data)).await {
@@ -190,8 +193,8 @@ async fn write_rest(core: Rc<Core>, connection: Rc<Connection>, rest: Vec<u8>) {
     }
     connection.stalled.set(false);
     if done < rest.len() {
-        core.lost(&connection);
+        clients.lost(&connection);
     } else {
-        core.written(&connection);
+        clients.written(&connection);
     }
 }

@@ -8,10 +8,11 @@ use crate::config::{Address, Config, Url};
 use crate::rpc::ListenerKind;
 use crate::shell::fatal;
 use crate::shell::limits::{
-    ACCEPT_RETRY, BIND_PATIENCE, BIND_RETRY, EARLY_ACCEPT_PAUSE, FIRST_BYTE_TIMEOUT,
-    LISTEN_BACKLOG, TCP_KEEPALIVE_SECONDS,
+    ACCEPT_RETRY, BIND_PATIENCE, BIND_RETRY, EARLY_ACCEPT_PAUSE, LISTEN_BACKLOG,
+    TCP_KEEPALIVE_SECONDS,
 };
-use crate::shell::network::socket::{Counted, Socket as Accepted};
+use crate::shell::network::clients::Door;
+use crate::shell::network::socket::Socket as Accepted;
 use crate::shell::network::tls;
 use crate::shell::reactor::Core;
 use crate::shell::runtime::{self, net};
@@ -259,18 +260,17 @@ impl Bound {
                 }
                 runtime::sleep(ACCEPT_RETRY).await;
             }
-            match listener.accept().await {
-                Ok(stream) => {
+            let accepted = listener.accept().await.and_then(|stream| {
+                match serves {
+                    Serves::Rpc(kind) => core.accept(stream, Door { kind, is_tls, is_plain })?,
+                    Serves::Peers if is_tls => tls::accept_peer(&core, stream),
+                    Serves::Peers => core.peers().accept(&core, Accepted::new(stream), None),
+                }
+                Ok(())
+            });
+            match accepted {
+                Ok(()) => {
                     complained = false;
-                    match serves {
-                        Serves::Rpc(kind) if is_tls && is_plain => {
-                            accept_either(&core, stream, kind)
-                        }
-                        Serves::Rpc(kind) if is_tls => tls::accept_client(&core, stream, kind),
-                        Serves::Rpc(kind) => core.connected(stream, kind),
-                        Serves::Peers if is_tls => tls::accept_peer(&core, stream),
-                        Serves::Peers => core.peers().accept(&core, Accepted::new(stream), None),
-                    }
                     // A long backlog must not keep the connections that are there waiting.
                     futures_lite::future::yield_now().await;
                     if serves != Serves::Peers && core.is_early() {
@@ -289,32 +289,6 @@ impl Bound {
         }
     }
 }
-
-/// Accepts a client on an address that serves both with and without TLS.
-fn accept_either(core: &Rc<Core>, stream: net::Stream, kind: ListenerKind) {
-    let core = core.clone();
-    let tell = async move {
-        let counted = Counted::new();
-        let mut first = [0];
-        let peek = async { stream.peek(&mut first).await.is_ok_and(|len| len > 0) };
-        let give_up = async {
-            runtime::sleep(FIRST_BYTE_TIMEOUT).await;
-            false
-        };
-        if !futures_lite::future::or(peek, give_up).await {
-            return;
-        }
-        drop(counted);
-        match first {
-            [TLS_HANDSHAKE] => tls::accept_client(&core, stream, kind),
-            _ => core.connected(stream, kind),
-        }
-    };
-    runtime::spawn(tell).detach();
-}
-
-/// First byte of a TLS connection: a handshake record. No HTTP request begins with it.
-const TLS_HANDSHAKE: u8 = 0x16;
 
 #[cfg(test)]
 mod tests {

@@ -1,9 +1,11 @@
-//! Sockets: of clients (`listener`, `socket`, `connection`), between members (`peers`, `dial`), and TLS for both.
+//! Sockets: of clients (`listener`, `clients`, `connection`, `fronts`), between members (`peers`, `dial`), and TLS for both.
 
 pub mod arriving;
+pub mod clients;
 pub mod connection;
 pub mod default_host;
 pub mod dial;
+pub mod fronts;
 pub mod listener;
 pub mod local_address;
 pub mod peer_metrics;

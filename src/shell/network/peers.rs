@@ -265,7 +265,7 @@ impl Peer {
 
     /// Where it reads to.
     fn input<'a>(&'a self, core: &'a Core) -> &'a RefCell<Input> {
-        if self.brings_messages.get() { &self.input } else { &core.input }
+        if self.brings_messages.get() { &self.input } else { &core.clients.input }
     }
 
     /// Sends what the socket takes now. With TLS, `data` is what goes over the wire afterwards.

@@ -1,4 +1,4 @@
-//! A socket of the core thread: sends that do not wait, polls for what does, and the chunk that
+//! A socket of an event loop: sends that do not wait, polls for what does, and the chunk that
 //! sockets read into.
 
 use crate::h2::Gathered;
@@ -7,10 +7,12 @@ use crate::shell::runtime::net::Stream;
 use bytes::{Bytes, BytesMut};
 use smallvec::SmallVec;
 use socket2::SockRef;
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::io::{self, IoSlice};
 use std::net::{Shutdown, SocketAddr};
 use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 
 /// Pieces in one system call: what a round of a flush has of full frames and their headers. The kernel takes
@@ -26,12 +28,13 @@ pub struct Socket {
 
 /// Counts a socket for as long as it lives.
 #[derive(Debug)]
-pub struct Counted(());
-
-thread_local! {
-    /// Sockets that there are, those included whose connection is over and that only linger.
-    static OPEN: Cell<usize> = const { Cell::new(0) };
+pub struct Counted {
+    /// Counts it for its thread, too.
+    _load: Option<Arc<()>>,
 }
+
+/// Sockets that there are, those included whose connection is over and that only linger.
+static OPEN: AtomicUsize = AtomicUsize::new(0);
 
 /// What a socket made of a send.
 pub enum Sent {
@@ -43,26 +46,34 @@ pub enum Sent {
 
 impl Counted {
     pub fn new() -> Counted {
-        OPEN.set(OPEN.get() + 1);
-        Counted(())
+        Counted::with(None)
+    }
+
+    pub fn with(load: impl Into<Option<Arc<()>>>) -> Counted {
+        OPEN.fetch_add(1, Ordering::Relaxed);
+        Counted { _load: load.into() }
     }
 }
 
 impl Drop for Counted {
     fn drop(&mut self) {
-        OPEN.set(OPEN.get() - 1);
+        OPEN.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 impl Socket {
     pub fn new(stream: Stream) -> Socket {
-        let fd = stream.as_raw_fd();
-        Socket { fd, stream: RefCell::new(stream), _counted: Counted::new() }
+        Socket::counted(stream, Counted::new())
     }
 
-    /// How many there are of this thread: each has a descriptor.
+    pub fn counted(stream: Stream, counted: Counted) -> Socket {
+        let fd = stream.as_raw_fd();
+        Socket { fd, stream: RefCell::new(stream), _counted: counted }
+    }
+
+    /// How many the process has: each has a descriptor.
     pub fn open() -> usize {
-        OPEN.get()
+        OPEN.load(Ordering::Relaxed)
     }
 
     /// The address of the other end; none on a Unix socket. An IPv4 address is given as such, even if the listener is

@@ -1,6 +1,6 @@
 //! Which kind of loop there is to be: io_uring where it may be used, and epoll elsewhere.
 
-use super::{Loop, epoll, uring};
+use super::{Fence, Loop, epoll, uring};
 use crate::config::Io;
 use crate::shell::limits::{BLOCKING_THREADS, IO_MEMORY_BYTES, PREEMPT_TIMER, RING_DEPTH};
 use glommio::{LocalExecutorBuilder, Placement, PoolPlacement};
@@ -18,9 +18,14 @@ impl Loop {
                 made => return made,
             }
         }
-        epoll::Loop::make()
+        epoll::Loop::make(BLOCKING_THREADS)
             .map(Loop::Epoll)
             .map_err(|error| format!("cannot start the event loop: {error}"))
+    }
+
+    /// A loop for a thread that has only sockets. It cannot run work that blocks.
+    pub fn for_sockets() -> std::io::Result<(Loop, Fence)> {
+        epoll::Loop::make(0).map(|made| (Loop::Epoll(made), Fence::Epoll(made)))
     }
 }
 

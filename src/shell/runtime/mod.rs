@@ -7,16 +7,18 @@
 //! file.rs       files that are written while the loop goes on
 //! uring.rs      whether io_uring may be used
 //! epoll/        the second kind
-//! clock.rs, notify.rs, signals.rs
+//! alarm.rs, clock.rs, mailbox.rs, notify.rs, signals.rs
 //! ```
 //!
 //! Invariants: only this folder names glommio (`tests/tidy.rs`), and nothing outside it depends on the kind of the loop.
 //! Whatever a loop has made belongs to its thread.
 
+pub mod alarm;
 mod choice;
 pub mod clock;
 mod epoll;
 pub mod file;
+pub mod mailbox;
 pub mod net;
 pub mod notify;
 pub mod signals;

@@ -9,7 +9,7 @@ use glommio::net::{TcpListener, TcpStream};
 use socket2::{SockAddr, Socket};
 use std::future::poll_fn;
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd, RawFd};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -49,6 +49,12 @@ impl Stream {
         };
         future::or(connected, give_up).await?;
         Ok(stream)
+    }
+
+    /// Takes the socket from this loop, for another one.
+    pub fn into_fd(self) -> io::Result<OwnedFd> {
+        // SAFETY: `self` keeps the descriptor open until the copy is made.
+        unsafe { BorrowedFd::borrow_raw(self.as_raw_fd()) }.try_clone_to_owned()
     }
 
     pub fn poll_read(

@@ -21,7 +21,9 @@ pub struct Handshakes {
     next: Cell<u64>,
     /// Held for a step of a handshake, and until the loop has gone round after it.
     step: Semaphore,
-    timeout: Duration,
+    pub timeout: Duration,
+    /// This thread's share of [`HANDSHAKES_MAX`].
+    open_max: usize,
 }
 
 /// Why there is no session.
@@ -43,12 +45,13 @@ impl From<String> for Failed {
 }
 
 impl Handshakes {
-    pub fn new(timeout: Duration) -> Handshakes {
+    pub fn new(timeout: Duration, open_max: usize) -> Handshakes {
         Handshakes {
             open: RefCell::default(),
             next: Cell::new(0),
             step: Semaphore::new(1),
             timeout,
+            open_max,
         }
     }
 
@@ -64,7 +67,7 @@ impl Handshakes {
         let crowded_out = {
             let mut open = self.open.borrow_mut();
             open.insert(number, given_up.clone());
-            if open.len() > HANDSHAKES_MAX { open.pop_first() } else { None }
+            if open.len() > self.open_max { open.pop_first() } else { None }
         };
         if let Some((_, oldest)) = crowded_out {
             oldest.notify();

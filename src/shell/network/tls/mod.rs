@@ -16,10 +16,11 @@ mod resolver;
 mod stream;
 
 use crate::config::Config;
-use crate::rpc::ListenerKind;
-use crate::shell::limits::{REJECTIONS_LOGGED_BURST, REJECTIONS_LOGGED_PER_SECOND};
+use crate::shell::limits::{HANDSHAKES_MAX, REJECTIONS_LOGGED_BURST, REJECTIONS_LOGGED_PER_SECOND};
 use crate::shell::network::socket::Socket;
 use crate::shell::reactor::Core;
+use crate::shell::runtime::clock::Clock;
+use crate::shell::runtime::mailbox::lock;
 use crate::shell::runtime::{self, net::Stream};
 use crate::tls::{Certificate, Session, describe};
 use files::{Kind, Transport};
@@ -28,7 +29,7 @@ pub use resolver::off_the_loop;
 use std::cell::{Cell, RefCell};
 use std::path::Path;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 pub use stream::{Arrival, read};
 
@@ -39,7 +40,7 @@ pub struct Tls {
     handshakes: Handshakes,
     /// What a socket with a session has read, before it is opened; one buffer for all.
     pub sealed: RefCell<Vec<u8>>,
-    rejections: Rejections,
+    rejections: Arc<Mutex<Rejections>>,
 }
 
 impl Tls {
@@ -49,9 +50,12 @@ impl Tls {
         Ok(Tls {
             clients: Arc::new(Transport::open(Kind::Client, config)?),
             peers: Arc::new(Transport::open(Kind::Peer, config)?),
-            handshakes: Handshakes::new(Duration::from_millis(config.tls_handshake_timeout_ms)),
+            handshakes: Handshakes::new(
+                Duration::from_millis(config.tls_handshake_timeout_ms),
+                HANDSHAKES_MAX,
+            ),
             sealed: RefCell::default(),
-            rejections: Rejections::default(),
+            rejections: Arc::default(),
         })
     }
 
@@ -73,6 +77,17 @@ impl Tls {
         Ok(())
     }
 
+    /// Makes the same for one of `threads` other threads. They share the files and the limits.
+    pub fn for_one_of(&self, threads: usize) -> impl FnOnce() -> Tls + Send + use<> {
+        let (clients, peers, rejections) =
+            (self.clients.clone(), self.peers.clone(), self.rejections.clone());
+        let timeout = self.handshakes.timeout;
+        move || {
+            let handshakes = Handshakes::new(timeout, HANDSHAKES_MAX / threads);
+            Tls { clients, peers, handshakes, sealed: RefCell::default(), rejections }
+        }
+    }
+
     /// What gives the lines of metrics.
     pub fn metrics(&self) -> impl Fn() -> String + use<> {
         let (clients, peers) = (self.clients.clone(), self.peers.clone());
@@ -84,8 +99,22 @@ impl Tls {
         self.peers.current().client.clone()
     }
 
+    /// The session with a client, and the common name of its certificate if that stands for a user.
+    pub async fn greet_client(
+        &self,
+        clock: Clock,
+        socket: &Socket,
+    ) -> Option<(Session, Option<String>)> {
+        let session = self.greet(clock, socket, Kind::Client).await?;
+        let common_name = match self.clients.names_users() {
+            true => session.certificate().map(|certificate| certificate.common_name),
+            false => None,
+        };
+        Some((session, common_name.filter(|name| !name.is_empty())))
+    }
+
     /// Greets whoever has dialled; None if there is no session with it, and the log says why.
-    async fn greet(&self, core: &Core, socket: &Socket, kind: Kind) -> Option<Session> {
+    async fn greet(&self, clock: Clock, socket: &Socket, kind: Kind) -> Option<Session> {
         let transport = match kind {
             Kind::Client => &self.clients,
             Kind::Peer => &self.peers,
@@ -107,14 +136,14 @@ impl Tls {
                 None
             }
             Err(failed) => {
-                self.reject(core, socket, kind, &failed);
+                self.reject(clock, socket, kind, &failed);
                 None
             }
         }
     }
 
-    fn reject(&self, core: &Core, socket: &Socket, kind: Kind, failed: &handshake::Failed) {
-        let Some(unlogged) = self.rejections.admit(core.clock().now_ms()) else { return };
+    fn reject(&self, clock: Clock, socket: &Socket, kind: Kind, failed: &handshake::Failed) {
+        let Some(unlogged) = lock(&self.rejections).admit(clock.now_ms()) else { return };
         let remote = socket.remote().map_or_else(String::new, |address| address.to_string());
         let (ips, names) = failed.certificate.as_ref().map(shown_names).unwrap_or_default();
         tracing::warn!(
@@ -130,8 +159,8 @@ impl Tls {
     }
 
     /// Somebody has spoken TLS where plaintext is spoken.
-    pub fn reject_plain(&self, core: &Core, socket: &Socket) {
-        let Some(unlogged) = self.rejections.admit(core.clock().now_ms()) else { return };
+    pub fn reject_plain(&self, clock: Clock, socket: &Socket) {
+        let Some(unlogged) = lock(&self.rejections).admit(clock.now_ms()) else { return };
         let remote = socket.remote().map_or_else(String::new, |address| address.to_string());
         tracing::warn!(
             "remote-addr" = remote,
@@ -156,28 +185,12 @@ fn shown_names(certificate: &Certificate) -> (String, String) {
     (ips.join(","), certificate.dns_names.join(","))
 }
 
-/// A client has dialled a URL with TLS.
-pub fn accept_client(core: &Rc<Core>, stream: Stream, kind: ListenerKind) {
-    let core = core.clone();
-    let greet = async move {
-        let socket = Socket::new(stream);
-        let tls = core.tls();
-        let Some(session) = tls.greet(&core, &socket, Kind::Client).await else { return };
-        let common_name = match tls.clients.names_users() {
-            true => session.certificate().map(|certificate| certificate.common_name),
-            false => None,
-        };
-        core.secured(socket, session, kind, common_name.filter(|name| !name.is_empty()));
-    };
-    runtime::spawn(greet).detach();
-}
-
 /// A member, or one who says so, has dialled a URL with TLS.
 pub fn accept_peer(core: &Rc<Core>, stream: Stream) {
     let core = core.clone();
     let greet = async move {
         let socket = Socket::new(stream);
-        if let Some(session) = core.tls().greet(&core, &socket, Kind::Peer).await {
+        if let Some(session) = core.tls().greet(core.clock(), &socket, Kind::Peer).await {
             core.peers().accept(&core, socket, Some(session));
         }
     };

@@ -20,7 +20,7 @@ pub mod socket;
 mod threads;
 pub mod timer;
 
-use crate::shell::limits::{BLOCKING_THREADS, PREEMPT_TIMER};
+use crate::shell::limits::PREEMPT_TIMER;
 use async_task::{Runnable, Task};
 use poller::Poller;
 use std::cell::{Cell, RefCell};
@@ -60,7 +60,7 @@ pub struct Loop {
 }
 
 impl Loop {
-    pub fn make() -> io::Result<&'static Loop> {
+    pub fn make(blocking_threads: usize) -> io::Result<&'static Loop> {
         let poller = Poller::new()?;
         let remote = Box::leak(Box::new(Remote::new(poller.waker()?)));
         Ok(Box::leak(Box::new(Loop {
@@ -68,8 +68,8 @@ impl Loop {
             ready: RefCell::default(),
             after_poll: RefCell::default(),
             remote,
-            log_thread: Threads::start("ringd-log", 1)?,
-            threads: Threads::start("ringd-files", BLOCKING_THREADS)?,
+            log_thread: Threads::start("ringd-log", blocking_threads.min(1))?,
+            threads: Threads::start("ringd-files", blocking_threads)?,
         })))
     }
 

@@ -1,10 +1,11 @@
 //! Threads for work that blocks, and the way back from other threads to the loop.
 
 use super::Ready;
+use crate::shell::runtime::mailbox::lock;
 use async_task::{Runnable, Task};
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 /// A few threads that take their work from one queue. The queue is as long as its callers let it become: the log has one
 /// write at a time, and the store's and passwords' work is bounded where it begins.
@@ -100,9 +101,4 @@ impl Remote {
         state.asleep = false;
         ready.extend(state.ready.drain(..));
     }
-}
-
-/// Nothing panics while it holds one of these locks.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

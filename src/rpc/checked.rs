@@ -1,0 +1,55 @@
+//! A request for keys after everything that needs no state: it is decoded and validated. Any thread can do this.
+
+use bytes::Bytes;
+
+use super::dispatch::decode;
+use super::error::{self, RpcError};
+use super::method::Method;
+use super::validate::{self, cost};
+use crate::apply::envelope::Kind;
+use crate::mvcc::is_read_only;
+use crate::proto::decode_txn;
+use crate::proto::etcdserverpb::{RangeRequest, TxnRequest};
+
+pub struct Checked {
+    /// What it counts against the quota. etcd refuses a request for that before it validates it.
+    pub cost: u64,
+    pub request: Result<Valid, RpcError>,
+}
+
+pub enum Valid {
+    /// It is proposed in the client's own bytes.
+    Write(Kind),
+    Range(RangeRequest),
+    ReadOnly(TxnRequest),
+}
+
+impl Checked {
+    pub const METHODS: [Method; 4] = [Method::Put, Method::DeleteRange, Method::Range, Method::Txn];
+
+    /// `method` is one of [`Checked::METHODS`].
+    pub fn of(method: Method, message: Bytes, txn_ops_max: usize) -> Checked {
+        let mut cost = 0;
+        let request = match method {
+            Method::Put => decode(message).and_then(|put| {
+                cost = cost::put(&put);
+                validate::put(&put).map(|()| Valid::Write(Kind::Put))
+            }),
+            Method::DeleteRange => decode(message).and_then(|delete| {
+                validate::delete_range(&delete).map(|()| Valid::Write(Kind::DeleteRange))
+            }),
+            Method::Range => decode(message)
+                .and_then(|range| validate::range(&range).map(|()| Valid::Range(range))),
+            _ => txn_of(message).and_then(|txn| {
+                cost = cost::txn(&txn);
+                validate::txn(&txn, txn_ops_max)?;
+                Ok(if is_read_only(&txn) { Valid::ReadOnly(txn) } else { Valid::Write(Kind::Txn) })
+            }),
+        };
+        Checked { cost, request }
+    }
+}
+
+pub fn txn_of(message: Bytes) -> Result<TxnRequest, RpcError> {
+    decode_txn(message).map_err(|_| error::MALFORMED_MESSAGE)
+}

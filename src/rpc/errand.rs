@@ -1,0 +1,76 @@
+//! Errands: reads of a pinned state that another thread carries out.
+//!
+//! An errand changes nothing, and takes about a millisecond. Its result waits in a [`Receipt`] until a turn looks there.
+//! A call has one errand at most, so the limits of the calls also limit the queues.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use super::{Core, Server};
+use crate::mvcc::{Lent, Revisions};
+use crate::store::Snapshot;
+
+/// Work for any thread. The server needs a turn after it has run.
+pub struct Errand(Box<dyn FnOnce() + Send>);
+
+impl Errand {
+    pub fn run(self) {
+        self.0();
+    }
+}
+
+/// Where the result of an errand arrives. If it is dropped first, the errand does nothing.
+pub struct Receipt<T>(Arc<Mutex<Option<T>>>);
+
+impl<T> Receipt<T> {
+    pub fn take(&self) -> Option<T> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+}
+
+/// The thread that runs an errand.
+#[derive(Clone, Copy)]
+pub enum Runner {
+    Front(usize),
+    /// One that serves no connections, and so may wait for the disk.
+    Blocking,
+}
+
+/// Errands for [`Runner::Blocking`].
+pub type Errands = VecDeque<Errand>;
+
+impl Core {
+    pub(super) fn pin(&mut self) -> (Snapshot, Revisions) {
+        (self.node.applier.store.snapshot(), self.node.applier.mvcc.revisions())
+    }
+
+    pub(super) fn send_errand<T: Send + 'static>(
+        &mut self,
+        runner: Runner,
+        (snapshot, revisions): (Snapshot, Revisions),
+        read: impl FnOnce(&Lent) -> T + Send + 'static,
+    ) -> Receipt<T> {
+        let applier = &self.node.applier;
+        let lent = applier.mvcc.lend(applier.store.lend(snapshot), revisions);
+        let receipt = Receipt(Arc::default());
+        let place = Arc::downgrade(&receipt.0);
+        let errand = Errand(Box::new(move || {
+            let Some(place) = place.upgrade() else { return };
+            let result = read(&lent);
+            drop(lent);
+            *place.lock().unwrap_or_else(PoisonError::into_inner) = Some(result);
+        }));
+        match runner {
+            Runner::Front(front) => self.fronts[front].send(errand),
+            Runner::Blocking => self.errands.push_back(errand),
+        }
+        receipt
+    }
+}
+
+impl Server {
+    /// The next errand for a thread that may wait for the disk.
+    pub fn next_errand(&mut self) -> Option<Errand> {
+        self.core.errands.pop_front()
+    }
+}

@@ -1,0 +1,187 @@
+//! A server with a front: who does which work, and that nothing grows without a limit between the two.
+
+use bytes::Bytes;
+
+use super::fixture::{Bed, Peer, frame};
+use crate::h2::Gathered;
+use crate::proto::etcdserverpb::watch_request::RequestUnion;
+use crate::proto::etcdserverpb::{
+    PutRequest, PutResponse, RangeRequest, RangeResponse, WatchCancelRequest, WatchCreateRequest,
+    WatchRequest, WatchResponse,
+};
+use crate::rpc::{Front, ListenerKind, limits};
+
+const PUT: &str = "/etcdserverpb.KV/Put";
+const RANGE: &str = "/etcdserverpb.KV/Range";
+const KEYS: usize = 400;
+
+fn put(number: usize, byte: u8) -> PutRequest {
+    PutRequest {
+        key: format!("k{number:04}").into(),
+        value: vec![byte; 10_000].into(),
+        ..Default::default()
+    }
+}
+
+fn all() -> RangeRequest {
+    RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() }
+}
+
+fn fill(bed: &mut Bed, byte: u8) {
+    let mut writer = bed.connect();
+    for number in 0..KEYS {
+        writer.call(bed, PUT, &put(number, byte));
+        bed.settle();
+    }
+}
+
+fn filled() -> (Bed, Peer) {
+    let mut bed = Bed::ready();
+    bed.front = Some(bed.server.add_front()());
+    fill(&mut bed, 1);
+    let peer = bed.connect();
+    (bed, peer)
+}
+
+fn front(bed: &mut Bed) -> &mut Front {
+    bed.front.as_mut().unwrap()
+}
+
+/// Lets both threads work until all is done. Returns the number of errands.
+fn work(bed: &mut Bed, peer: &mut Peer) -> usize {
+    let mut errands = 0;
+    for _ in 0..100 {
+        bed.turn();
+        bed.finish_log_write();
+        while front(bed).run_errand() {
+            errands += 1;
+        }
+        peer.take(bed);
+    }
+    errands
+}
+
+/// The output that the server counts as waiting, over all connections.
+fn queued(bed: &mut Bed) -> usize {
+    let connections = &mut bed.server.connections;
+    connections.ids().into_iter().map(|id| connections.get(id).unwrap().queued_total()).sum()
+}
+
+#[test]
+fn a_front_makes_a_large_list_from_the_state_in_which_it_began() {
+    let (mut bed, mut peer) = filled();
+    let stream = peer.call(&mut bed, RANGE, &all());
+    peer.grant(&mut bed, stream, 1 << 30);
+    bed.settle();
+    fill(&mut bed, 2);
+    peer.take(&mut bed);
+    assert!(!peer.answers.contains_key(&stream), "the server itself makes none of it");
+    assert!(work(&mut bed, &mut peer) >= 4);
+    let kvs = peer.answers[&stream].message::<RangeResponse>().kvs;
+    assert!(kvs.len() == KEYS && kvs.iter().all(|kv| kv.value == put(0, 1).value));
+    assert_eq!(bed.server.node().applier.store.reader_count(), 0);
+}
+
+#[test]
+fn lists_that_nobody_reads_are_bounded_and_leave_nothing_behind() {
+    let (mut bed, mut peer) = filled();
+    let streams: Vec<u32> = (0..600).map(|_| peer.call(&mut bed, RANGE, &all())).collect();
+    // A write that waits keeps the server from helping.
+    peer.call(&mut bed, PUT, &put(0, 2));
+    (0..8).for_each(|_| bed.turn());
+    work(&mut bed, &mut peer);
+    let waiting = queued(&mut bed);
+    assert!(
+        (limits::CONNECTION_OUTPUT_SOFT_BYTES..limits::CONNECTION_OUTPUT_MAX_BYTES)
+            .contains(&waiting),
+        "{waiting}"
+    );
+    for stream in streams {
+        peer.send(&mut bed, &frame(3, 0, stream, &8_u32.to_be_bytes()));
+    }
+    work(&mut bed, &mut peer);
+    assert!(queued(&mut bed) < 2 * limits::UNREPORTED_BYTES_MAX);
+    assert_eq!(bed.server.node().applier.store.reader_count(), 0);
+}
+
+#[test]
+fn a_front_reads_the_history_for_a_watcher_and_nothing_follows_its_cancellation() {
+    for cancels in [false, true] {
+        let (mut bed, mut peer) = filled();
+        let stream = peer.open(&mut bed, "/etcdserverpb.Watch/Watch", &[]);
+        peer.grant(&mut bed, stream, 1 << 30);
+        let create = WatchCreateRequest {
+            key: "k".into(),
+            range_end: "l".into(),
+            start_revision: 1,
+            ..Default::default()
+        };
+        let cancel =
+            cancels.then_some(RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 0 }));
+        for request_union in [Some(RequestUnion::CreateRequest(create)), cancel] {
+            peer.message(&mut bed, stream, &WatchRequest { request_union }, false);
+            bed.settle();
+        }
+        peer.call(&mut bed, PUT, &put(0, 2));
+        assert!(work(&mut bed, &mut peer) > 0);
+        let events = peer.answers[&stream]
+            .messages::<WatchResponse>()
+            .into_iter()
+            .flat_map(|response| response.events);
+        let last = if cancels { 1 } else { KEYS as i64 + 2 };
+        assert!(events.map(|event| event.kv.unwrap().mod_revision).eq(2..=last));
+        assert_eq!(bed.server.core.watch.hub.unsynced(), 0);
+    }
+}
+
+#[test]
+fn a_front_stops_reading_when_the_server_takes_nothing_or_has_too_many_calls() {
+    let (mut bed, mut peer) = filled();
+    for _ in 0..=limits::REPORTED_BYTES_MAX / 10_000 {
+        peer.call(&mut bed, PUT, &put(0, 2));
+    }
+    assert!(!bed.endpoint().wants_read(peer.id));
+    bed.turn();
+    assert!(bed.endpoint().wants_read(peer.id));
+    for _ in 0..limits::CONNECTION_CALLS_MAX {
+        peer.call(&mut bed, PUT, &PutRequest { key: "k".into(), ..Default::default() });
+    }
+    bed.turn();
+    assert!(!bed.endpoint().wants_read(peer.id));
+    work(&mut bed, &mut peer);
+    assert!(bed.endpoint().wants_read(peer.id));
+}
+
+#[test]
+fn a_server_stops_only_when_its_fronts_have_sent_the_last_answers() {
+    let (mut bed, mut peer) = filled();
+    let stream = peer.call(&mut bed, PUT, &put(0, 2));
+    bed.turn();
+    bed.server.stop(bed.now_ms);
+    bed.turn();
+    front(&mut bed).flushed();
+    bed.settle();
+    assert!(!bed.server.is_drained() && front(&mut bed).awaits_flush());
+    peer.take(&mut bed);
+    assert!(peer.answers[&stream].message::<PutResponse>().header.is_some());
+    front(&mut bed).flushed();
+    bed.turn();
+    assert!(bed.server.is_drained());
+}
+
+#[test]
+fn a_client_of_http1_that_closes_its_side_at_once_is_answered() {
+    let (mut bed, _) = filled();
+    bed.turn();
+    let before = bed.server.connections.len();
+    let id = bed.endpoint().connect(ListenerKind::Client, 0).unwrap();
+    bed.endpoint().receive(id, Bytes::from("GET /version HTTP/1.1\r\nHost: a\r\n\r\n"), 0);
+    bed.endpoint().end_input(id);
+    assert!(!bed.endpoint().should_close(id));
+    bed.turn();
+    let mut output = Gathered::default();
+    bed.endpoint().take_output(id, 1 << 20, &mut output);
+    assert!(output.flatten().starts_with(b"HTTP/1.1 200 OK"));
+    assert!(bed.endpoint().should_close(id));
+    assert_eq!(bed.server.connections.len(), before);
+}

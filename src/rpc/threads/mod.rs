@@ -1,0 +1,102 @@
+//! Connections on other threads (`--ringd-threads`), and the batches that pass between the threads.
+//!
+//! ```text
+//!            front.rs                           relay.rs, proxy.rs
+//! sockets -- HTTP/2, validation, errands  -- Reports -->  calls, permissions, state
+//!                                        <-- Orders  --
+//! ```
+//!
+//! A [`Front`] knows streams, but no calls: the server decides everything about a call, with the same code as for its
+//! own connections. Connections without HTTP/2 pass through as bytes.
+//!
+//! Both sides are state machines. Batches must arrive in their order, but may take any time. Their sizes are limited: a
+//! front stops reading when its batch is full, and the server counts output as waiting until the front reports it gone.
+
+mod front;
+mod proxy;
+mod relay;
+
+use bytes::Bytes;
+
+pub use front::Front;
+pub(super) use proxy::{Http2, Remote};
+pub(super) use relay::Relay;
+
+use super::checked::Checked;
+use super::errand::Errand;
+use super::{ConnId, ListenerKind};
+use crate::h2::{ErrorCode, Event, StreamId};
+
+/// A batch from a front to the server. Connections have the front's IDs, in both directions.
+#[derive(Default)]
+pub struct Reports {
+    list: Vec<(ConnId, Report)>,
+    /// Of connections with HTTP/2; the server sees the bytes of the others itself.
+    received_bytes: usize,
+    sent_bytes: usize,
+    errands_done: usize,
+    /// All output up to the orders with this number has been sent.
+    flushed: u64,
+}
+
+enum Report {
+    Connected(ListenerKind),
+    Secured(Option<String>),
+    /// Input that is not HTTP/2. The connection is not read again before [`Order::Read`].
+    Bytes(Bytes),
+    Http2,
+    Event(Event),
+    /// The first data of a stream, if it is exactly one request for keys.
+    Request {
+        stream: StreamId,
+        data: Bytes,
+        checked: Checked,
+        end_stream: bool,
+    },
+    /// So many bytes of output wait no longer: of the connection, and of one stream.
+    Gone(usize),
+    StreamGone(StreamId, usize),
+    InputEnded,
+    Closed,
+}
+
+/// A batch from the server to a front.
+#[derive(Default)]
+pub struct Orders {
+    list: Vec<(ConnId, Order)>,
+    /// The content of all [`Output::Copied`].
+    copied: Vec<u8>,
+    errands: Vec<Errand>,
+    number: u64,
+    condition: Condition,
+}
+
+/// What a front has to know about the server as a whole.
+#[derive(Clone, Copy, Default, PartialEq)]
+struct Condition {
+    is_choked: bool,
+    is_stopping: bool,
+}
+
+/// The flags of `Headers` and `Data` end the stream.
+enum Order {
+    /// The message of a unary call that has succeeded.
+    Respond(StreamId, Output),
+    Headers(StreamId, Output, bool),
+    Data(StreamId, Output, bool),
+    Reset(StreamId, ErrorCode),
+    Hold(StreamId),
+    Release(StreamId),
+    GoAway(&'static [u8]),
+    /// Output that is not HTTP/2.
+    Bytes(Vec<u8>),
+    Read(bool),
+    Close {
+        spoke_tls: bool,
+    },
+}
+
+enum Output {
+    Copied(std::ops::Range<usize>),
+    Moved(Vec<u8>),
+}

@@ -1,0 +1,145 @@
+//! The server's end of a connection that a front serves: what is done to it becomes orders.
+
+use std::borrow::Cow;
+use std::cell::RefCell;
+use std::collections::hash_map::Entry;
+use std::rc::Rc;
+
+use rustc_hash::FxHashMap;
+
+use super::{Order, Orders, Output};
+use crate::h2::{self, ErrorCode, StreamId};
+use crate::rpc::{ConnId, encode, limits};
+
+pub struct Remote {
+    pub front: usize,
+    /// The front's ID of the connection.
+    pub(super) id: ConnId,
+    orders: Rc<RefCell<Orders>>,
+    /// Output that the front has not reported as gone: all of it, and that of streaming answers.
+    pub(super) queued_total: usize,
+    queued: FxHashMap<StreamId, usize>,
+    /// The front does not read the connection.
+    pub(super) is_paused: bool,
+}
+
+impl Remote {
+    pub(super) fn new(front: usize, id: ConnId, orders: Rc<RefCell<Orders>>) -> Remote {
+        Remote {
+            front,
+            id,
+            orders,
+            queued_total: 0,
+            queued: FxHashMap::default(),
+            is_paused: false,
+        }
+    }
+
+    pub(super) fn order(&self, order: Order) {
+        self.orders.borrow_mut().list.push((self.id, order));
+    }
+
+    fn send(&mut self, bytes: Cow<'_, [u8]>, order: impl FnOnce(Output) -> Order) {
+        self.queued_total += bytes.len();
+        let output = if bytes.len() > limits::ORDER_COPY_BYTES_MAX {
+            // Spare capacity would wait with it, and no limit would count that.
+            let mut bytes = bytes.into_owned();
+            bytes.shrink_to_fit();
+            Output::Moved(bytes)
+        } else {
+            let copied = &mut self.orders.borrow_mut().copied;
+            copied.extend_from_slice(&bytes);
+            Output::Copied(copied.len() - bytes.len()..copied.len())
+        };
+        self.order(order(output));
+    }
+
+    pub(super) fn stream_gone(&mut self, stream: StreamId, bytes: usize) {
+        if let Entry::Occupied(mut queued) = self.queued.entry(stream) {
+            *queued.get_mut() -= bytes;
+            if *queued.get() == 0 {
+                queued.remove();
+            }
+        }
+    }
+}
+
+/// The sending side of HTTP/2, on this thread or on a front. The methods are those of [`h2::Connection`].
+pub enum Http2<'c> {
+    Here(&'c mut h2::Connection),
+    There(&'c mut Remote),
+}
+
+impl Http2<'_> {
+    /// Answers a unary call that has succeeded.
+    pub fn respond(&mut self, stream: StreamId, message: Vec<u8>) {
+        match self {
+            Http2::Here(h2) => h2.respond(stream, &encode::HEADERS, message, &encode::TRAILERS_OK),
+            Http2::There(remote) => remote.send(message.into(), |it| Order::Respond(stream, it)),
+        }
+    }
+
+    pub fn send_headers(&mut self, stream: StreamId, block: &[u8], end_stream: bool) {
+        match self {
+            Http2::Here(h2) => h2.send_headers(stream, block, end_stream),
+            Http2::There(remote) => {
+                remote.send(block.into(), |it| Order::Headers(stream, it, end_stream))
+            }
+        }
+    }
+
+    pub fn send_data(&mut self, stream: StreamId, data: Vec<u8>, end_stream: bool) {
+        match self {
+            Http2::Here(h2) => h2.send_data(stream, data, end_stream),
+            Http2::There(remote) => {
+                if !data.is_empty() {
+                    *remote.queued.entry(stream).or_default() += data.len();
+                }
+                remote.send(data.into(), |it| Order::Data(stream, it, end_stream));
+            }
+        }
+    }
+
+    pub fn reset(&mut self, stream: StreamId, code: ErrorCode) {
+        match self {
+            Http2::Here(h2) => h2.reset(stream, code),
+            Http2::There(remote) => remote.order(Order::Reset(stream, code)),
+        }
+    }
+
+    pub fn hold(&mut self, stream: StreamId) {
+        match self {
+            Http2::Here(h2) => h2.hold(stream),
+            Http2::There(remote) => remote.order(Order::Hold(stream)),
+        }
+    }
+
+    pub fn release(&mut self, stream: StreamId) {
+        match self {
+            Http2::Here(h2) => h2.release(stream),
+            Http2::There(remote) => remote.order(Order::Release(stream)),
+        }
+    }
+
+    /// Open streams are finished, and no new ones are served.
+    pub fn go_away(&mut self, debug: &'static [u8]) {
+        match self {
+            Http2::Here(h2) => h2.go_away(ErrorCode::NO_ERROR, debug),
+            Http2::There(remote) => remote.order(Order::GoAway(debug)),
+        }
+    }
+
+    pub fn queued(&self, stream: StreamId) -> usize {
+        match self {
+            Http2::Here(h2) => h2.queued(stream),
+            Http2::There(remote) => remote.queued.get(&stream).copied().unwrap_or(0),
+        }
+    }
+
+    pub fn queued_total(&self) -> usize {
+        match self {
+            Http2::Here(h2) => h2.queued_total(),
+            Http2::There(remote) => remote.queued_total,
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! The client sockets of one thread: it takes them in, reads them, and sends what each turn has made.
+//!
+//! Invariants: the endpoint is borrowed for one call at a time, and `disconnect` is called exactly once for every
+//! `connect`.
+
+use crate::h2::{Gathered, Sink};
+use crate::rpc::{ConnId, Endpoint, ListenerKind};
+use crate::shell::limits::{FIRST_BYTE_TIMEOUT, FLUSH_BYTES_MAX, FLUSH_ROUNDS_MAX};
+use crate::shell::network::connection::{self, Connection};
+use crate::shell::network::socket::{Counted, Input, Sent, Socket};
+use crate::shell::network::tls::Tls;
+use crate::shell::runtime::clock::Clock;
+use crate::shell::runtime::notify::Notify;
+use crate::shell::runtime::{self, net::Stream};
+use crate::tls::Session;
+use bytes::Bytes;
+use rustc_hash::FxHashMap;
+use std::cell::RefCell;
+use std::rc::Rc;
+
+/// First byte of a TLS connection: a handshake record. No HTTP request begins with it.
+const TLS_HANDSHAKE: u8 = 0x16;
+
+/// What the listener of a socket serves. If it serves both TLS and plain text, the first byte decides.
+#[derive(Clone, Copy)]
+pub struct Door {
+    pub kind: ListenerKind,
+    pub is_tls: bool,
+    pub is_plain: bool,
+}
+
+pub struct Clients {
+    endpoint: Rc<RefCell<dyn Endpoint>>,
+    clock: Clock,
+    pub tls: Tls,
+    /// Asks the thread for a turn.
+    pub wake: Notify,
+    connections: RefCell<FxHashMap<ConnId, Rc<Connection>>>,
+    pub input: RefCell<Input>,
+    /// Connections with output, gathered for the next flush.
+    dirty: RefCell<Vec<ConnId>>,
+    /// What one connection sends; one buffer for all, since a flush is one connection at a time.
+    output: RefCell<Gathered>,
+    paused: RefCell<Vec<Rc<Connection>>>,
+}
+
+impl Clients {
+    pub fn new(endpoint: Rc<RefCell<dyn Endpoint>>, tls: Tls, clock: Clock) -> Rc<Clients> {
+        Rc::new(Clients {
+            endpoint,
+            clock,
+            tls,
+            wake: Notify::default(),
+            connections: RefCell::default(),
+            input: RefCell::default(),
+            dirty: RefCell::default(),
+            output: RefCell::default(),
+            paused: RefCell::default(),
+        })
+    }
+
+    /// Takes an accepted socket in.
+    pub fn accept(self: &Rc<Self>, stream: Stream, door: Door, counted: Counted) {
+        let clients = self.clone();
+        let greet = async move {
+            let is_tls = match door.is_tls && door.is_plain {
+                true => first_byte(&stream).await.map(|byte| byte == TLS_HANDSHAKE),
+                false => Some(door.is_tls),
+            };
+            let socket = Socket::counted(stream, counted);
+            if is_tls == Some(false) {
+                clients.connect(socket, door.kind, None);
+            } else if is_tls == Some(true)
+                && let Some(greeted) = clients.tls.greet_client(clients.clock, &socket).await
+            {
+                clients.connect(socket, door.kind, Some(greeted));
+            }
+        };
+        runtime::spawn(greet).detach();
+    }
+
+    /// Starts to read a socket. `tls`: its session, and the common name of the client if that stands for a user.
+    fn connect(
+        self: Rc<Self>,
+        socket: Socket,
+        kind: ListenerKind,
+        tls: Option<(Session, Option<String>)>,
+    ) {
+        // Without a number the socket is closed by being dropped.
+        let Some(id) = self.endpoint.borrow_mut().connect(kind, self.clock.now_ms()) else {
+            return;
+        };
+        let (session, common_name) = tls.unzip();
+        let connection = Rc::new(Connection::new(id, socket, session));
+        self.connections.borrow_mut().insert(id, connection.clone());
+        self.wake.notify();
+        if let Some(common_name) = common_name {
+            self.endpoint.borrow_mut().secured(id, common_name.as_deref());
+            runtime::spawn(connection::read_sealed(self, connection)).detach();
+        } else {
+            runtime::spawn(connection::read_all(self, connection)).detach();
+        }
+    }
+
+    // What the tasks of connections report.
+
+    pub fn wants_read(&self, connection: &Connection) -> bool {
+        self.endpoint.borrow_mut().wants_read(connection.id())
+    }
+
+    pub fn received(&self, connection: &Connection, data: Bytes) {
+        self.endpoint.borrow_mut().receive(connection.id(), data, self.clock.now_ms());
+        self.wake.notify();
+    }
+
+    pub fn pause(&self, connection: &Rc<Connection>) {
+        self.paused.borrow_mut().push(connection.clone());
+    }
+
+    /// The peer has closed its side. What is ready for it is still sent, in the next turn.
+    pub fn half_closed(&self, connection: &Rc<Connection>) {
+        if connection.is_open() {
+            self.endpoint.borrow_mut().end_input(connection.id());
+            self.wake.notify();
+        }
+    }
+
+    /// The socket has failed, or was aborted.
+    pub fn lost(&self, connection: &Connection) {
+        if connection.is_open() {
+            self.forget(connection);
+            connection.abort();
+        }
+    }
+
+    /// The socket has taken what it did not take at first.
+    pub fn written(&self, connection: &Connection) {
+        if connection.is_open() {
+            self.dirty.borrow_mut().push(connection.id());
+            self.wake.notify();
+        }
+    }
+
+    fn forget(&self, connection: &Connection) {
+        self.connections.borrow_mut().remove(&connection.id());
+        self.endpoint.borrow_mut().disconnect(connection.id());
+        self.wake.notify();
+    }
+
+    // The end of a turn.
+
+    /// Asks the endpoint which connections have output.
+    pub fn collect_dirty(&self) -> usize {
+        self.endpoint.borrow_mut().drain_dirty(&mut self.dirty.borrow_mut());
+        self.dirty.borrow().len()
+    }
+
+    /// Whether the sockets have taken all output.
+    pub fn is_flushed(&self) -> bool {
+        self.dirty.borrow().is_empty()
+            && !self.connections.borrow().values().any(|connection| connection.is_stalled())
+    }
+
+    pub fn flush_all(self: &Rc<Self>) {
+        let mut dirty = self.dirty.take();
+        for id in dirty.drain(..) {
+            let connection = self.connections.borrow().get(&id).cloned();
+            if let Some(connection) = connection {
+                self.flush(&connection);
+            }
+        }
+        // What was found too much for this turn has been put into `self.dirty` meanwhile; its
+        // memory and this vector's are both kept.
+        let mut later = self.dirty.borrow_mut();
+        dirty.append(&mut later);
+        *later = dirty;
+    }
+
+    fn flush(self: &Rc<Self>, connection: &Rc<Connection>) {
+        if connection.is_stalled() {
+            return;
+        }
+        let id = connection.id();
+        let mut output = self.output.borrow_mut();
+        for _ in 0..FLUSH_ROUNDS_MAX {
+            output.clear();
+            self.endpoint.borrow_mut().take_output(id, FLUSH_BYTES_MAX, &mut output);
+            if output.is_empty() {
+                if self.endpoint.borrow_mut().should_close(id) {
+                    if self.endpoint.borrow_mut().spoke_tls(id) {
+                        self.tls.reject_plain(self.clock, connection.socket());
+                    }
+                    self.forget(connection);
+                    connection.finish();
+                }
+                return;
+            }
+            match connection.send(&mut output) {
+                Sent::All => {}
+                Sent::Part(len) => {
+                    return connection.stall(self, output.rest(len));
+                }
+                Sent::Failed => return self.lost(connection),
+            }
+        }
+        self.written(connection);
+    }
+
+    pub fn resume_paused(&self) {
+        let mut endpoint = self.endpoint.borrow_mut();
+        self.paused.borrow_mut().retain(|connection| {
+            let stays = connection.is_open() && !endpoint.wants_read(connection.id());
+            if !stays {
+                connection.resume();
+            }
+            stays
+        });
+    }
+}
+
+/// Leaves the byte in the socket. `None` if the client sends nothing in time.
+async fn first_byte(stream: &Stream) -> Option<u8> {
+    let peek = async {
+        let mut first = [0];
+        stream.peek(&mut first).await.is_ok_and(|len| len > 0).then_some(first[0])
+    };
+    let give_up = async {
+        runtime::sleep(FIRST_BYTE_TIMEOUT).await;
+        None
+    };
+    futures_lite::future::or(peek, give_up).await
+}

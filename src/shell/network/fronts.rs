@@ -1,0 +1,127 @@
+//! The additional threads of `--ringd-threads`. Each runs one [`Front`] with its sockets and TLS sessions.
+//!
+//! The core's thread accepts all connections, and gives each to the thread that has the fewest. These threads use
+//! epoll: they touch no files, and so need none of io_uring's locked memory. They end with the process.
+
+use crate::rpc::{Front, Orders, Reports, Server};
+use crate::shell::limits::{CONNECTIONS_MAX, MAILBOX_BATCHES_MAX};
+use crate::shell::network::clients::{Clients, Door};
+use crate::shell::network::socket::Counted;
+use crate::shell::network::tls::Tls;
+use crate::shell::runtime::alarm::Alarm;
+use crate::shell::runtime::clock::Clock;
+use crate::shell::runtime::mailbox::{Bell, Mailbox};
+use crate::shell::runtime::net::Stream;
+use crate::shell::runtime::{Fence, Loop};
+use std::cell::RefCell;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::rc::Rc;
+use std::sync::{Arc, mpsc};
+
+/// What one thread shares with the core's.
+struct Post {
+    bell: Bell,
+    sockets: Mailbox<(OwnedFd, Door, Counted)>,
+    orders: Mailbox<Orders>,
+    reports: Mailbox<Reports>,
+    /// Each of its sockets holds this.
+    load: Arc<()>,
+}
+
+pub struct Fronts(Vec<Arc<Post>>);
+
+impl Fronts {
+    /// Returns when all threads run. `core` wakes the core's thread.
+    pub fn start(
+        count: usize,
+        server: &mut Server,
+        tls: &Tls,
+        clock: Clock,
+        core: &Bell,
+    ) -> io::Result<Fronts> {
+        let start = |number: usize| {
+            let bell = Bell::default();
+            let post = Arc::new(Post {
+                sockets: Mailbox::new(CONNECTIONS_MAX, core, &bell),
+                orders: Mailbox::new(MAILBOX_BATCHES_MAX, core, &bell),
+                reports: Mailbox::new(MAILBOX_BATCHES_MAX, &bell, core),
+                load: Arc::default(),
+                bell,
+            });
+            let (front, tls, theirs) = (server.add_front(), tls.for_one_of(count), post.clone());
+            let (started, has_started) = mpsc::sync_channel(1);
+            let run = move || match Loop::for_sockets() {
+                Err(error) => drop(started.send(Err(error))),
+                Ok((event_loop, fence)) => {
+                    drop(started.send(Ok(())));
+                    let serving = || event_loop.run(serve(front(), tls(), clock, &theirs, fence));
+                    // Only a panic ends it. Its clients would wait for ever.
+                    drop(catch_unwind(AssertUnwindSafe(serving)));
+                    std::process::abort();
+                }
+            };
+            std::thread::Builder::new().name(format!("ringd-front-{number}")).spawn(run)?;
+            has_started.recv().map_err(io::Error::other)?.map(|()| post)
+        };
+        (0..count).map(start).collect::<io::Result<_>>().map(Fronts)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn accept(&self, socket: OwnedFd, door: Door) {
+        if let Some(post) = self.0.iter().min_by_key(|post| Arc::strong_count(&post.load)) {
+            post.sockets.send_with(|| Some((socket, door, Counted::with(post.load.clone()))));
+        }
+    }
+
+    pub fn receive(&self, server: &mut Server, now_ms: u64) {
+        for (number, post) in self.0.iter().enumerate() {
+            for reports in post.reports.take_all() {
+                server.receive_reports(number, reports, now_ms);
+            }
+        }
+    }
+
+    pub fn send(&self, server: &mut Server) {
+        for (number, post) in self.0.iter().enumerate() {
+            post.orders.send_with(|| server.take_orders(number));
+        }
+    }
+}
+
+/// The turns of one thread.
+async fn serve(front: Front, tls: Tls, clock: Clock, post: &Post, fence: Fence) {
+    let front = Rc::new(RefCell::new(front));
+    let clients = Clients::new(front.clone(), tls, clock);
+    let report = || post.reports.send_with(|| front.borrow_mut().take_reports());
+    let mut alarm = Alarm::default();
+    loop {
+        // The server can work on new requests while this thread sends.
+        report();
+        for (socket, door, counted) in post.sockets.take_all() {
+            match Stream::new(socket) {
+                Ok(stream) => clients.accept(stream, door, counted),
+                Err(error) => tracing::warn!(%error, "failed to accept"),
+            }
+        }
+        for orders in post.orders.take_all() {
+            front.borrow_mut().receive_orders(orders);
+        }
+        clients.collect_dirty();
+        clients.flush_all();
+        if front.borrow().awaits_flush() && clients.is_flushed() {
+            front.borrow_mut().flushed();
+        }
+        report();
+        front.borrow_mut().run_errand();
+        front.borrow_mut().timeout(clock.now_ms());
+        report();
+        clients.resume_paused();
+        let deadline_ms = front.borrow().next_deadline(clock.now_ms());
+        alarm.wait(&clock, deadline_ms, &clients.wake, &post.bell, &fence).await;
+    }
+}

@@ -1,0 +1,58 @@
+//! The pause between two turns of a thread.
+
+use super::clock::Clock;
+use super::mailbox::Bell;
+use super::notify::Notify;
+use super::{Fence, Timer};
+use std::future::{Future, poll_fn};
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+/// One timer for the nearest deadline. It is armed anew only when a deadline comes nearer; one that
+/// moved away is noticed when the timer fires, which costs an idle turn and not a timer per turn.
+#[derive(Default)]
+pub struct Alarm {
+    armed: Option<(u64, Timer)>,
+}
+
+impl Alarm {
+    /// Waits for the deadline, for a task of this thread (`wake`), or for another thread (`bell`). Sockets and disks
+    /// are always looked at first, so that a busy thread cannot starve them.
+    pub async fn wait(
+        &mut self,
+        clock: &Clock,
+        deadline_ms: u64,
+        wake: &Notify,
+        bell: &Bell,
+        fence: &Fence,
+    ) {
+        let is_woken = |context: &mut Context<'_>| {
+            wake.poll(context.waker()).is_ready() | bell.poll(context.waker()).is_ready()
+        };
+        let take_wakes = || poll_fn(|context| Poll::Ready(is_woken(context)));
+        if deadline_ms <= clock.now_ms() || take_wakes().await {
+            fence.pass().await;
+            take_wakes().await;
+            return;
+        }
+        poll_fn(|context| match is_woken(context) {
+            true => Poll::Ready(()),
+            false => self.poll(context, clock, deadline_ms),
+        })
+        .await;
+    }
+
+    fn poll(&mut self, context: &mut Context<'_>, clock: &Clock, deadline: u64) -> Poll<()> {
+        if self.armed.as_ref().is_none_or(|(at_ms, _)| deadline < *at_ms) {
+            self.armed = Some((deadline, Timer::new(clock.until(deadline))));
+        } else if self.armed.as_ref().is_some_and(|(at_ms, _)| clock.now_ms() < *at_ms) {
+            return Poll::Pending;
+        }
+        let Some((_, timer)) = &mut self.armed else { return Poll::Pending };
+        if Pin::new(timer).poll(context).is_ready() {
+            self.armed = None;
+            return Poll::Ready(());
+        }
+        Poll::Pending
+    }
+}

@@ -1,0 +1,102 @@
+//! The other threads of a member. Their batches keep their order, and each is on its way for a random time.
+
+use ringd::rpc::{Endpoint, Errand, Front, Orders, Reports, Server};
+
+use crate::calls::Conn;
+use crate::history::OpId;
+use crate::member::{Input, Process};
+use crate::world::{Event, World};
+
+pub struct Thread {
+    pub front: Front,
+    /// When the last batch arrives at the server, and at the front.
+    arrival_us: [u64; 2],
+}
+
+impl Thread {
+    pub fn new(server: &mut Server) -> Thread {
+        Thread { front: server.add_front()(), arrival_us: [0; 2] }
+    }
+}
+
+pub enum Mail {
+    /// With the write that they may complete.
+    Reports(usize, Reports, Option<(Conn, OpId)>),
+    Orders(usize, Orders),
+    Errand(Errand),
+}
+
+impl Process {
+    /// The front that serves a connection, if there are any.
+    pub fn thread_of(&self, conn: Conn) -> Option<usize> {
+        (conn as usize).checked_rem(self.threads.len())
+    }
+
+    pub fn endpoint(&mut self, thread: Option<usize>) -> &mut dyn Endpoint {
+        match thread {
+            Some(thread) => &mut self.threads[thread].front,
+            None => &mut self.server,
+        }
+    }
+}
+
+impl World {
+    fn post(&mut self, id: u64, mail: Mail) {
+        let mut at_us = self.now_us + self.turns.below(self.odds.mail_us);
+        let threads = &mut self.process(id).threads;
+        let last_us = match mail {
+            Mail::Reports(thread, ..) => &mut threads[thread].arrival_us[0],
+            Mail::Orders(thread, _) => &mut threads[thread].arrival_us[1],
+            Mail::Errand(_) => &mut 0,
+        };
+        at_us = at_us.max(*last_us);
+        *last_us = at_us;
+        self.plan(at_us, id, Event::Mail(self.members[&id].incarnation, mail));
+    }
+
+    pub fn mail_arrives(&mut self, id: u64, incarnation: u64, mail: Mail) {
+        if self.members.get(&id).is_some_and(|member| member.incarnation == incarnation) {
+            self.input(id, Input::Mail(mail));
+        }
+    }
+
+    pub fn open_mail(&mut self, id: u64, mail: Mail) {
+        let now_ms = self.own_ms(id);
+        match mail {
+            Mail::Reports(thread, reports, write) => {
+                self.count("batches from other threads");
+                self.note_proposal(id, write, |server| {
+                    server.receive_reports(thread, reports, now_ms)
+                });
+            }
+            Mail::Orders(thread, orders) => {
+                self.process(id).threads[thread].front.receive_orders(orders)
+            }
+            Mail::Errand(errand) => errand.run(),
+        }
+    }
+
+    pub fn report(&mut self, id: u64, thread: usize, write: Option<(Conn, OpId)>) {
+        if let Some(reports) = self.process(id).threads[thread].front.take_reports() {
+            self.post(id, Mail::Reports(thread, reports, write));
+        }
+    }
+
+    /// To be called when the sockets have taken their output.
+    pub fn turn_threads(&mut self, id: u64) {
+        let now_ms = self.own_ms(id);
+        for thread in 0..self.process(id).threads.len() {
+            if let Some(orders) = self.process(id).server.take_orders(thread) {
+                self.post(id, Mail::Orders(thread, orders));
+            }
+            if self.process(id).threads[thread].front.run_errand() {
+                self.count("errands of other threads");
+            }
+            self.process(id).threads[thread].front.timeout(now_ms);
+            self.report(id, thread, None);
+        }
+        while let Some(errand) = self.process(id).server.next_errand() {
+            self.post(id, Mail::Errand(errand));
+        }
+    }
+}
