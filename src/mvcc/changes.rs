@@ -6,7 +6,7 @@ use super::pieces::Stored;
 use super::reader::Reader;
 use super::record::{Record, deleted_len, put_deleted};
 use super::revision::Revision;
-use super::wire::{put_delimited, put_int, varint_len};
+use super::wire::{put_int, put_varint, tag_bytes, varint_len};
 use crate::store::{Cursor, View};
 
 /// Field numbers of `mvccpb.Event`, and its type of a deletion.
@@ -43,12 +43,15 @@ impl<'a> Change<'a> {
 
     /// Length of what [`Change::put_event`] appends.
     pub fn event_len(&self, prev_kv: Option<Stored<'_>>) -> usize {
-        let field = |len: usize| 1 + varint_len(len as u64) + len;
+        delimited_len(self.content_len(prev_kv))
+    }
+
+    fn content_len(&self, prev_kv: Option<Stored<'_>>) -> usize {
         let (kind, kv) = match self.delete {
             true => (2, deleted_len(self.kv.head, self.revision.main)),
             false => (0, self.kv.encoded_len()),
         };
-        field(kind + field(kv) + prev_kv.map_or(0, |kv| field(kv.encoded_len())))
+        kind + delimited_len(kv) + prev_kv.map_or(0, |kv| delimited_len(kv.encoded_len()))
     }
 
     /// Appends the `mvccpb.Event` of this change, as message field `field`. `prev_kv` is an
@@ -59,15 +62,15 @@ impl<'a> Change<'a> {
         field: u8,
         prev_kv: Option<Stored<'_>>,
     ) -> Result<(), MvccError> {
-        put_delimited(out, field, |out| {
-            put_int(out, EVENT_TYPE, if self.delete { EVENT_DELETE } else { 0 });
-            if self.delete {
-                put_deleted(out, EVENT_KV, self.kv.head, self.revision.main);
-            } else {
-                self.kv.put(out, EVENT_KV)?;
-            }
-            prev_kv.map_or(Ok(()), |prev_kv| prev_kv.put(out, EVENT_PREV_KV))
-        })
+        out.push(tag_bytes(field));
+        put_varint(out, self.content_len(prev_kv) as u64);
+        put_int(out, EVENT_TYPE, if self.delete { EVENT_DELETE } else { 0 });
+        if self.delete {
+            put_deleted(out, EVENT_KV, self.kv.head, self.revision.main);
+        } else {
+            self.kv.put(out, EVENT_KV)?;
+        }
+        prev_kv.map_or(Ok(()), |prev_kv| prev_kv.put(out, EVENT_PREV_KV))
     }
 }
 
@@ -121,6 +124,11 @@ impl<'a> Changes<'a> {
         let record = Record::decode(self.cursor.value()?).ok_or_else(malformed)?;
         Change::of(self.view, revision, record).map(Some)
     }
+}
+
+/// The length of a field with its tag and its own length.
+fn delimited_len(len: usize) -> usize {
+    1 + varint_len(len as u64) + len
 }
 
 fn malformed() -> MvccError {

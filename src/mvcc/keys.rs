@@ -124,7 +124,18 @@ pub fn split(key: &[u8]) -> Option<(&[u8], Revision)> {
 /// The length of the user key in an escaped and terminated one.
 pub fn unescaped_len(prefix: &[u8]) -> usize {
     let body = prefix.len().saturating_sub(TERMINATOR.len());
-    body - prefix[..body].iter().filter(|&&byte| byte == 0).count()
+    // Few keys have a zero, and this test takes eight bytes at a time.
+    let has_zero = |word: &[u8; 8]| {
+        let word = u64::from_ne_bytes(*word);
+        word.wrapping_sub(0x0101_0101_0101_0101) & !word & 0x8080_8080_8080_8080 != 0
+    };
+    let escaped = &prefix[..body];
+    if escaped.last_chunk().is_some_and(|last| !has_zero(last))
+        && !escaped.as_chunks().0.iter().any(has_zero)
+    {
+        return body;
+    }
+    body - escaped.iter().filter(|&&byte| byte == 0).count()
 }
 
 /// Hands the user key in an escaped and terminated one to `write`, piece by piece.
@@ -216,6 +227,15 @@ mod tests {
         }
         keys.sort();
         keys
+    }
+
+    #[test]
+    fn the_length_of_a_key_is_found_wherever_it_has_a_zero() {
+        for (len, zero) in (0..40).flat_map(|len| (0..=len).map(move |zero| (len, zero))) {
+            let key: Vec<u8> =
+                (0..len).map(|at| if at == zero { 0 } else { [1, 0x80, 0xff][at % 3] }).collect();
+            assert_eq!(unescaped_len(KeyBuf::of(&key).prefix()), len, "{key:?}");
+        }
     }
 
     #[test]

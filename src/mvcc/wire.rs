@@ -12,8 +12,11 @@ pub const fn tag_bytes(field: u8) -> u8 {
 }
 
 pub const fn varint_len(value: u64) -> usize {
-    let bits = 64 - (value | 1).leading_zeros() as usize;
-    bits.div_ceil(7)
+    match value {
+        // Most lengths and versions: counting bits is slow on some processors.
+        0..0x4000 => 1 + (value >= 0x80) as usize,
+        _ => (value.ilog2() / 7 + 1) as usize,
+    }
 }
 
 pub fn put_varint(out: &mut Vec<u8>, mut value: u64) {
@@ -89,15 +92,11 @@ impl<'a> SliceWriter<'a> {
     }
 
     pub fn varint(&mut self, mut value: u64) {
-        let mut buffer = [0; 10];
-        let mut len = 0;
         while value >= 0x80 {
-            buffer[len] = value as u8 | 0x80;
+            self.byte(value as u8 | 0x80);
             value >>= 7;
-            len += 1;
         }
-        buffer[len] = value as u8;
-        self.slice(&buffer[..len + 1]);
+        self.byte(value as u8);
     }
 
     pub fn finish(self) {

@@ -118,6 +118,23 @@ pub fn head_of(suffix: &[u8]) -> u32 {
     }
 }
 
+/// The same as `a.cmp(b)`. Parts of keys are short or differ early: calling `memcmp` costs more than comparing them.
+#[inline]
+pub fn compare(a: &[u8], b: &[u8]) -> Ordering {
+    let len = a.len().min(b.len());
+    let (Some(last_a), Some(last_b)) = (a[..len].last_chunk::<4>(), b[..len].last_chunk::<4>())
+    else {
+        return a.iter().cmp(b);
+    };
+    if len > 32 {
+        return a.cmp(b);
+    }
+    let mut words = a.as_chunks::<4>().0.iter().zip(b.as_chunks::<4>().0);
+    // The last word may overlap the others, which are equal then.
+    let (of_a, of_b) = words.find(|(a, b)| a != b).unwrap_or((last_a, last_b));
+    (u32::from_be_bytes(*of_a), a.len()).cmp(&(u32::from_be_bytes(*of_b), b.len()))
+}
+
 /// Asks for the cache lines of a part of a page.
 #[inline]
 pub fn prefetch_bytes(page: &Page, bytes: Range<usize>) {
@@ -153,12 +170,12 @@ impl<'a> Parts<'a> {
     #[inline]
     pub fn cmp(self, key: &[u8]) -> Ordering {
         let (first, second) = key.split_at(self.0.len().min(key.len()));
-        self.0.cmp(first).then_with(|| self.1.cmp(second))
+        compare(self.0, first).then_with(|| compare(self.1, second))
     }
 
     /// Whether it is this key.
     pub fn is(self, key: &[u8]) -> bool {
-        key.len() == self.len() && key.starts_with(self.0) && key.ends_with(self.1)
+        key.len() == self.len() && self.cmp(key).is_eq()
     }
 
     pub fn bytes(self) -> impl Iterator<Item = u8> + 'a {
@@ -276,11 +293,12 @@ impl<'a> Node<'a> {
         let count = self.count();
         let prefix = self.prefix();
         self.prefetch_slots(count);
-        let suffix = match key.strip_prefix(prefix) {
-            Some(suffix) => suffix,
-            None if key < prefix => return (from, false),
-            None => return (count, false),
-        };
+        let (start, suffix) = key.split_at(prefix.len().min(key.len()));
+        match compare(start, prefix) {
+            Ordering::Equal => {}
+            Ordering::Less => return (from, false),
+            Ordering::Greater => return (count, false),
+        }
         let wanted = head_of(suffix);
         let slots = &self.0.0[self.slots_at()..self.slots_at() + count * SLOT_BYTES];
         let (mut low, mut high) = (from, count);
@@ -297,7 +315,7 @@ impl<'a> Node<'a> {
                 slot.head().cmp(&wanted).then_with(|| match slot.suffix_len().min(suffix.len()) {
                     // One of them ends within the head, so the entry itself need not be read.
                     ..=4 => slot.suffix_len().cmp(&suffix.len()),
-                    _ => self.suffix_at(slot, head).cmp(suffix),
+                    _ => compare(self.suffix_at(slot, head), suffix),
                 });
             match order {
                 Ordering::Less => low = middle + 1,

@@ -443,3 +443,16 @@ fn a_reader_holds_what_defragmentation_waits_for() {
     assert_eq!(store.reader_count(), 0);
     store.check().unwrap();
 }
+
+#[test]
+fn parts_of_keys_compare_like_slices() {
+    let mut random = Random::new(1);
+    for _ in 0..100_000 {
+        let [a, b] = [(); 2].map(|()| -> Vec<u8> {
+            (0..random.below(40))
+                .map(|_| if random.one_in(20) { random.next() as u8 } else { 0 })
+                .collect()
+        });
+        assert_eq!(node::compare(&a, &b), a.cmp(&b), "{a:?} {b:?}");
+    }
+}
