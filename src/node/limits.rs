@@ -7,7 +7,10 @@ pub const LEASE_REVOKES_PER_TURN: usize = 500;
 /// millisecond.
 pub const COMPACTION_SLICE: usize = 32;
 
-/// Entries that are applied before the loop may do something else.
+/// Entries that are applied before the loop may do something else: a share of all open ones, within two bounds.
+/// Chosen: clients, disk and loop can each have a third. Smaller batches cost more than they gain.
+pub const APPLY_SHARE: usize = 3;
+pub const APPLY_ENTRIES_MIN: usize = 128;
 pub const APPLY_ENTRIES_MAX: usize = 4_096;
 /// And their bytes, which is where the time goes when transactions are large: some milliseconds.
 pub const APPLY_BYTES_MAX: usize = 256 << 10;

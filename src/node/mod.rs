@@ -86,7 +86,8 @@ use gather::Gather;
 use hash_check::HashCheck;
 use leases::LeaseQuestions;
 use limits::{
-    APPLY_BYTES_MAX, APPLY_ENTRIES_MAX, CLEARLY_FASTER, LEASE_REVOKES_PER_TURN, LOG_KEPT_BYTES_MAX,
+    APPLY_BYTES_MAX, APPLY_ENTRIES_MAX, APPLY_ENTRIES_MIN, APPLY_SHARE, CLEARLY_FASTER,
+    LEASE_REVOKES_PER_TURN, LOG_KEPT_BYTES_MAX,
 };
 use log::InLog;
 use peers::Heard;
@@ -730,13 +731,16 @@ impl Node {
     /// once.
     fn apply_committed(&mut self, now_ms: u64, output: &mut Output) -> Result<bool, Corruption> {
         let (mut applied, mut bytes) = (0, 0);
+        // In a large batch, the first clients get their answers and ask again while the rest is applied.
+        let open = self.proposals.len().max(self.committed.len());
+        let most = (open / APPLY_SHARE).clamp(APPLY_ENTRIES_MIN, APPLY_ENTRIES_MAX);
         let mut is_changed = false;
         while !is_changed
             && self.can_apply()
             && let Some(entry) = self.committed.pop_front()
         {
             // Watchers are offered what came before a compaction before it is applied.
-            let is_enough = applied == APPLY_ENTRIES_MAX || bytes >= APPLY_BYTES_MAX;
+            let is_enough = applied == most || bytes >= APPLY_BYTES_MAX;
             if is_enough || (applied > 0 && envelope::is_compaction(&entry.data)) {
                 self.committed.push_front(entry);
                 break;

@@ -430,6 +430,8 @@ fn where_nobody_is_waited_for_the_next_write_begins_before_the_former_one_is_app
     let (mut bed, mut now_us) = between_two_writes(80);
     // Nobody comes back in so little time: a wait that is lost.
     bed.turn();
+    assert_eq!(bed.node().unapplied(), 72, "a large batch takes more than one turn");
+    bed.turn();
     let wait_us = bed.node().answers_sent(now_us).expect("a write that is held back");
     now_us += wait_us;
     assert!(bed.begin_log_write(now_us), "the wait is over");
