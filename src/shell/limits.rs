@@ -41,6 +41,9 @@ pub const FRONT_FDS: u64 = 4;
 /// Batches that wait for a thread. Chosen: a thread that is woken often can send some while the other has one turn.
 pub const MAILBOX_BATCHES_MAX: usize = 8;
 
+/// Free memory that the heap of each thread may keep if there are fronts: the output of some turns.
+pub const HEAP_KEPT_BYTES: i32 = 8 << 20;
+
 /// Errands on the threads for calls that block. Chosen: one backup does not hold up all cold lists.
 pub const ERRANDS_IN_FLIGHT_MAX: usize = 2;
 

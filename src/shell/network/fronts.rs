@@ -4,7 +4,7 @@
 //! epoll: they touch no files, and so need none of io_uring's locked memory. They end with the process.
 
 use crate::rpc::{Front, Orders, Reports, Server};
-use crate::shell::limits::{CONNECTIONS_MAX, MAILBOX_BATCHES_MAX};
+use crate::shell::limits::{CONNECTIONS_MAX, HEAP_KEPT_BYTES, MAILBOX_BATCHES_MAX};
 use crate::shell::network::clients::{Clients, Door};
 use crate::shell::network::socket::Counted;
 use crate::shell::network::tls::Tls;
@@ -41,6 +41,9 @@ impl Fronts {
         clock: Clock,
         core: &Bell,
     ) -> io::Result<Fronts> {
+        if count > 0 {
+            keep_freed_memory();
+        }
         let start = |number: usize| {
             let bell = Bell::default();
             let post = Arc::new(Post {
@@ -90,6 +93,16 @@ impl Fronts {
         for (number, post) in self.0.iter().enumerate() {
             post.orders.send_with(|| server.take_orders(number));
         }
+    }
+}
+
+/// Batches and large answers are freed in bursts. By default glibc returns that memory to the kernel each time, and the
+/// next batch pays page faults for it.
+fn keep_freed_memory() {
+    // SAFETY: the calls set two numbers of the allocator.
+    unsafe {
+        libc::mallopt(libc::M_TRIM_THRESHOLD, HEAP_KEPT_BYTES);
+        libc::mallopt(libc::M_MMAP_THRESHOLD, HEAP_KEPT_BYTES / 2);
     }
 }
 
