@@ -88,6 +88,12 @@ impl Node {
         Some((id, op))
     }
 
+    /// The write that is to follow the one in flight without a turn between them. Later entries cannot join it, so it
+    /// is worth asking for only before a long turn.
+    pub fn next_log_write_ahead(&mut self) -> Option<(wal::OpId, wal::Op)> {
+        self.log.next_write_ahead().inspect(|(id, _)| self.log_write_ahead = Some(*id))
+    }
+
     /// The proposals that stay open in this turn. In a cluster the answers of a turn are those of an
     /// earlier write than the one that is just done, so that they do not count.
     fn unanswered(&self) -> usize {
@@ -105,7 +111,10 @@ impl Node {
     pub fn log_op_done(&mut self, op: wal::OpId, now_us: u64) {
         if let Some((_, began_us)) = self.log_write.take_if(|(id, _)| *id == op) {
             let took_us = now_us.saturating_sub(began_us);
-            self.gather.written(took_us, self.proposals.len(), now_us);
+            self.log_write = self.log_write_ahead.take().map(|id| (id, now_us));
+            // A write that has begun cannot be held back for anybody.
+            let open = if self.log_write.is_some() { 0 } else { self.proposals.len() };
+            self.gather.written(took_us, open, now_us);
         }
         let Some(durable) = self.log.op_done(op) else { return };
         while let Some(written) = self.in_log.pop_front_if(|first| first.batch <= durable) {

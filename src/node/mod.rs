@@ -189,6 +189,8 @@ pub struct Node {
     /// When the log's next write begins, and since when the one in flight is.
     gather: Gather,
     log_write: Option<(wal::OpId, u64)>,
+    /// The write that waits behind it.
+    log_write_ahead: Option<wal::OpId>,
     /// Batches of the log that Raft waits for, oldest first.
     in_log: VecDeque<InLog>,
     /// The commit index that was written into the log last, and the one that is durable.
@@ -347,6 +349,7 @@ impl Node {
             options,
             gather: Gather::default(),
             log_write: None,
+            log_write_ahead: None,
             in_log: VecDeque::new(),
             written_commit: hard_state.commit,
             durable_commit: hard_state.commit,

@@ -68,8 +68,8 @@ pub const PIECES_PER_TURN_BYTES: usize = 2 << 20;
 pub const ERRAND_COST_BYTES: usize = 1 << 20;
 pub const ERRAND_RESULT_COST_BYTES: usize = 64 << 10;
 
-/// With so many errands a front is busy: it can begin the next one when it has finished one.
-pub const FRONT_BUSY_ERRANDS: usize = 2;
+/// With so many errands a front is busy: it has work for as long as a turn of the server can take.
+pub const FRONT_BUSY_ERRANDS: usize = 3;
 
 /// Watchers whose events are read by other threads at the same time. Each reads the history for itself; for a crowd, a
 /// shared walk is less work.
@@ -117,6 +117,9 @@ pub const LOADED_READS_PER_TURN: usize = 24;
 /// applied entries is 5,000 (`maxGapBetweenApplyAndCommitIndex`), beyond which it answers
 /// `too many requests`.
 pub const PENDING_PROPOSALS_MAX: usize = 5_000 * 2;
+
+/// A turn that applies so many entries is long. Chosen: they take as long as a synced write on a fast SSD.
+pub const LONG_TURN_ENTRIES: usize = 64;
 
 /// Overhead that etcd allows a gRPC message beyond `--max-request-bytes` (`grpcOverheadBytes`).
 pub const GRPC_OVERHEAD_BYTES: usize = 512 << 10;

@@ -527,6 +527,19 @@ impl Server {
         self.core.node.next_log_op(now_us)
     }
 
+    /// Whether the next turn takes about as long as a write of the log, or longer.
+    pub fn has_long_work(&self) -> bool {
+        let core = &self.core;
+        core.node.unapplied() >= limits::LONG_TURN_ENTRIES
+            || core.kv.is_behind
+            || core.watch.is_behind
+    }
+
+    /// See [`Node::next_log_write_ahead`].
+    pub fn next_log_write_ahead(&mut self) -> Option<(wal::OpId, wal::Op)> {
+        self.core.node.next_log_write_ahead()
+    }
+
     pub fn log_op_done(&mut self, op: wal::OpId, now_us: u64) {
         self.core.node.log_op_done(op, now_us);
     }

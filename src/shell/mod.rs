@@ -105,7 +105,7 @@ fn serve(config: &Config) -> Result<(), String> {
     let ended = event_loop.run(async {
         let log_disk = LogDisk::open(data_dir.wal_path(), durability)
             .await
-            .map_err(|error| format!("cannot open /dev/null: {error}"))?;
+            .map_err(|error| format!("cannot prepare the writing of the log: {error}"))?;
         let store_path = data_dir.store_path();
         let store_disk = StoreDisk::open(&store_path, config.unsafe_no_fsync)
             .await

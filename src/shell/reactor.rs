@@ -18,6 +18,7 @@
 use crate::node::{LogRead, PageLoad, SnapshotOp, StopReason};
 use crate::rpc::{ListenerKind, Server, Timing};
 use crate::shell::disk::log_disk::LogDisk;
+use crate::shell::disk::log_thread::News;
 use crate::shell::disk::segments::Created;
 use crate::shell::disk::snapshot_disk::{Done, SnapshotDisk};
 use crate::shell::disk::store_disk::{Grown, StoreDisk};
@@ -74,7 +75,7 @@ impl Core {
         let fds = uring::soft_limit(libc::RLIMIT_NOFILE)
             .saturating_sub(FDS_RESERVED + (threads as u64 - 1) * FRONT_FDS);
         store_disk.read_through(server.node().applier.store.warmer());
-        let bell = Bell::default();
+        let bell = log_disk.bell.clone();
         let fronts = Fronts::start(threads - 1, &mut server, &tls, clock, &bell)?;
         let server = Rc::new(RefCell::new(server));
         Ok(Rc::new(Core {
@@ -198,10 +199,11 @@ impl Core {
         let started = Instant::now();
         let now_ms = self.clock.now_ms();
         self.server.borrow_mut().set_wall_clock(unix_ms(), now_ms);
+        self.hear_log_thread();
         self.fronts.receive(&mut self.server.borrow_mut(), now_ms);
         let committed = self.server.borrow_mut().begin_turn(now_ms);
         let mut writes_log = false;
-        if committed > 0 {
+        if committed > 0 || self.server.borrow().has_long_work() {
             // The disk and other members work while this one applies.
             writes_log = self.start_log_operations();
             self.peers.send(self);
@@ -250,12 +252,17 @@ impl Core {
 
     // Disks.
 
-    /// Whether a write of the log was among them.
+    /// Returns whether the loop itself has begun a write.
     fn start_log_operations(self: &Rc<Self>) -> bool {
+        let is_busy = self.server.borrow().has_long_work();
         let mut writes = false;
         loop {
-            let next = self.server.borrow_mut().next_log_op(self.clock.now_us());
+            let mut next = self.server.borrow_mut().next_log_op(self.clock.now_us());
+            if next.is_none() && is_busy && self.log_disk.is_thread_writing() {
+                next = self.server.borrow_mut().next_log_write_ahead();
+            }
             let Some((id, op)) = next else { return writes };
+            let Some(op) = self.log_disk.offer(id, op, is_busy) else { continue };
             writes |= matches!(op, wal::Op::Write { .. });
             let core = self.clone();
             runtime::spawn(async move { core.log_operation(id, op).await }).detach();
@@ -272,17 +279,10 @@ impl Core {
             wal::Op::Write { segment, offset, data } => {
                 let started = Instant::now();
                 disk.write(segment, offset, &data).await;
-                let took = started.elapsed();
-                {
-                    let mut server = self.server.borrow_mut();
-                    let metrics = server.metrics();
-                    metrics.observe(Timing::WalFsync, took.as_secs_f64());
-                    metrics.observe(Timing::WalWrite, took.as_secs_f64());
-                    metrics.wal_written(data.len());
-                }
+                let bytes = data.len();
                 // The log uses the buffer again if nobody else holds it by then.
                 drop(data);
-                self.log_op_done(id);
+                self.log_written(id, bytes, started.elapsed());
             }
             wal::Op::Remove { segment } => {
                 disk.remove(segment).await;
@@ -290,6 +290,27 @@ impl Core {
             }
         }
         self.wake();
+    }
+
+    fn hear_log_thread(self: &Rc<Self>) {
+        while let Some(news) = self.log_disk.news() {
+            match news {
+                News::Durable { id, bytes, took } => self.log_written(id, bytes, took),
+                News::NoSpace => {
+                    let core = self.clone();
+                    runtime::spawn(async move { _ = core.log_disk.drop_spares(0).await }).detach();
+                }
+            }
+        }
+    }
+
+    fn log_written(&self, id: wal::OpId, bytes: usize, took: Duration) {
+        self.log_op_done(id);
+        let mut server = self.server.borrow_mut();
+        let metrics = server.metrics();
+        metrics.observe(Timing::WalFsync, took.as_secs_f64());
+        metrics.observe(Timing::WalWrite, took.as_secs_f64());
+        metrics.wal_written(bytes);
     }
 
     /// Entries that another member needs and this one has no longer in memory.

@@ -37,11 +37,15 @@ pub struct LogDisk {
 }
 
 impl LogDisk {
+    pub fn is_writing(&self) -> bool {
+        self.in_flight.iter().any(|(_, op)| matches!(op, wal::Op::Write { .. }))
+    }
+
     pub fn start(&mut self, id: wal::OpId, op: wal::Op) {
-        if matches!(op, wal::Op::Write { .. }) {
-            let is_write = |(_, op): &(wal::OpId, wal::Op)| matches!(op, wal::Op::Write { .. });
-            assert!(!self.in_flight.iter().any(is_write), "two writes of the log at once");
-        }
+        assert!(
+            !(matches!(op, wal::Op::Write { .. }) && self.is_writing()),
+            "two writes of the log at once"
+        );
         self.in_flight.push((id, op));
     }
 

@@ -57,6 +57,8 @@ pub struct Process {
     /// The state has just come from another member.
     pub is_state_replaced: bool,
     pub inbox: VecDeque<Input>,
+    /// The write of the log that waits for the one in flight.
+    pub write_ahead: Option<(wal::OpId, wal::Op)>,
     /// The turn that is planned.
     pub turn_at_us: Option<u64>,
     pub paused_until_us: u64,
@@ -222,6 +224,7 @@ impl Member {
             is_open: false,
             is_state_replaced: false,
             inbox: VecDeque::new(),
+            write_ahead: None,
             turn_at_us: None,
             paused_until_us: 0,
             checked: 0,

@@ -131,6 +131,8 @@ pub struct Odds {
     pub snapshot_dirty_bytes: u64,
     /// Writes of the log are held back for those who were just answered, as by a real clock.
     pub holds_writes: bool,
+    /// Writes of the log are handed out ahead, as for the log's thread.
+    pub writes_ahead: bool,
 
     /// How many of a thousand founding members begin with the first release. Each restart may upgrade them.
     pub older: u64,
@@ -212,6 +214,7 @@ impl Odds {
             clocks_jump: releases.one_in(2),
             threads: if seed % 8 < 4 { 1 } else { 3 },
             mail_us: releases.pick(&[20, 500, 20_000]),
+            writes_ahead: releases.one_in(2),
             reads_log: !seed.is_multiple_of(4),
         };
         // A disk that writes one record at a time has no time for so many; and in a long run they make a state that is

@@ -73,6 +73,7 @@ impl Report {
             "batches from other threads",
             "connections broken",
             "errands of other threads",
+            "writes of the log that were handed out ahead",
             "ends of leaders detected",
             "failed operations of a disk",
             "leases expired",

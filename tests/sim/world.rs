@@ -221,7 +221,10 @@ impl World {
     fn happen(&mut self, whose: u64, event: Event) {
         match event {
             Event::Turn => self.turn_if_due(whose),
-            Event::LogDone(incarnation, op) => self.disk_done(whose, incarnation, DiskOp::Log(op)),
+            Event::LogDone(incarnation, op) => {
+                self.disk_done(whose, incarnation, DiskOp::Log(op));
+                self.write_on(whose);
+            }
             Event::StoreDone(incarnation, op) => {
                 self.disk_done(whose, incarnation, DiskOp::Store(op));
             }
@@ -505,10 +508,18 @@ impl World {
         let Some(process) = member.process.as_mut() else { return };
         let mut logged = Vec::new();
         let log_us = if self.odds.holds_writes { now_us } else { u64::MAX };
-        while let Some((op_id, op)) = process.server.next_log_op(log_us) {
+        let next = |server: &mut ringd::rpc::Server| match server.next_log_op(log_us) {
+            None if self.odds.writes_ahead => server.next_log_write_ahead().map(|op| (op, true)),
+            op => op.map(|op| (op, false)),
+        };
+        while let Some(((op_id, op), is_ahead)) = next(&mut process.server) {
             if let wal::Op::Write { segment, offset, data } = &op {
                 let records = Record::of_write(*segment, *offset, data);
                 logged.extend(member.shadow.write(op_id, records));
+            }
+            if is_ahead {
+                process.write_ahead = Some((op_id, op));
+                continue;
             }
             member.log_disk.start(op_id, op);
             let (least, most) = self.odds.log_write_us;
@@ -546,6 +557,21 @@ impl World {
             self.demand(check);
         }
         self.check_revoked();
+    }
+
+    /// The write that was handed out ahead begins without a turn of its member.
+    fn write_on(&mut self, id: u64) {
+        let Some(member) = self.members.get_mut(&id).filter(|it| !it.log_disk.is_writing()) else {
+            return;
+        };
+        let Some((op_id, op)) = member.process.as_mut().and_then(|it| it.write_ahead.take()) else {
+            return;
+        };
+        member.log_disk.start(op_id, op);
+        let took_us = member.random.between(self.odds.log_write_us.0, self.odds.log_write_us.1);
+        let done = Event::LogDone(member.incarnation, op_id);
+        self.plan(self.now_us + took_us, id, done);
+        self.count("writes of the log that were handed out ahead");
     }
 
     fn pages_loaded(&mut self, id: u64, incarnation: u64, load: PageLoad) {

@@ -24,7 +24,7 @@ pub const PREAMBLE_BYTES_MAX: usize = 64 << 10;
 /// Kinds of records in a preamble.
 pub const PREAMBLES_MAX: usize = 16;
 
-/// Buffers kept for later batches: one is being written, one collects, one is spare.
+/// Buffers kept for later batches: one is being written, one waits for that, one collects.
 pub(crate) const POOLED_BUFFERS_MAX: usize = 3;
 
 /// Zeros written at once over what a torn batch left.

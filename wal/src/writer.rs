@@ -1,7 +1,8 @@
 //! Group commit as a state machine: records in, operations out.
 //!
 //! Records collect in a batch. When no write is in flight, [`Writer::next_op`] hands out the oldest batch
-//! as one write; what arrives meanwhile becomes the next batch. The order that makes it safe:
+//! as one write; what arrives meanwhile becomes the next batch. [`Writer::next_write_ahead`] hands that out
+//! early, so that it can begin the moment the first is done. The order that makes it safe:
 //!
 //! 1. What a torn batch left is zeroed.       Skipped: its sectors would mix with those of a later batch,
 //!    and that batch, torn, would look rotten.
@@ -54,7 +55,7 @@ pub struct Writer {
     preambles: Preambles,
     /// Of the newest batch there is.
     newest: BatchSeq,
-    /// `durable <= handed_out <= newest`, and `handed_out <= durable + 1`.
+    /// `durable <= handed_out <= newest`, and `handed_out <= durable + 2`.
     handed_out: BatchSeq,
     durable: BatchSeq,
     /// Of the newest batch handed out.
@@ -74,6 +75,8 @@ pub struct Writer {
 
     last_op: OpId,
     write: Option<(OpId, InFlight)>,
+    /// The write that waits behind it.
+    ahead: Option<(OpId, InFlight)>,
     create: Option<(OpId, SegmentId, u64)>,
     remove: Option<(OpId, SegmentId)>,
     /// The last creation met a full disk.
@@ -116,6 +119,7 @@ impl Writer {
             released: 0,
             last_op: OpId(0),
             write: None,
+            ahead: None,
             create: None,
             remove: None,
             short_of_space: false,
@@ -175,9 +179,20 @@ impl Writer {
         self.next_write().or_else(|| self.next_remove()).or_else(|| self.next_create())
     }
 
+    /// The write that follows the one in flight, if it goes to the same segment. The caller must not begin it before
+    /// that one is durable, and reports both in their order.
+    pub fn next_write_ahead(&mut self) -> Option<(OpId, Op)> {
+        let follows = matches!((&self.write, &self.ahead), (Some((_, InFlight::Batch(_))), None));
+        if !follows || !matches!(self.place_of_front()?, Place::Tail) {
+            return None;
+        }
+        self.next_batch()
+    }
+
     /// An operation is done, and durable. After the write of a batch: the newest durable batch.
     pub fn op_done(&mut self, op: OpId) -> Option<BatchSeq> {
         if let Some((_, write)) = self.write.take_if(|(id, _)| *id == op) {
+            self.write = self.ahead.take();
             return self.write_done(write);
         }
         if let Some((_, segment, bytes)) = self.create.take_if(|(id, ..)| *id == op) {
@@ -220,11 +235,11 @@ impl Writer {
     /// Bytes of records that are not durable yet.
     pub fn pending_bytes(&self) -> usize {
         let queued: usize = self.queue.iter().map(Collecting::body_bytes).sum();
-        let written = match &self.write {
-            Some((_, InFlight::Batch(data))) => data.len(),
-            _ => 0,
-        };
-        queued + written
+        let written = self.write.iter().chain(&self.ahead).map(|(_, write)| match write {
+            InFlight::Batch(data) => data.len(),
+            InFlight::Wipe(_) => 0,
+        });
+        queued + written.sum::<usize>()
     }
 
     /// The newest durable batch.
@@ -248,6 +263,10 @@ impl Writer {
             self.write = Some((id, InFlight::Wipe(bytes)));
             return Some((id, Op::Write { segment: torn.segment, offset: torn.offset, data }));
         }
+        self.next_batch()
+    }
+
+    fn next_batch(&mut self) -> Option<(OpId, Op)> {
         // It is the next to be handed out, so what it sets holds from now on.
         self.preambles.absorb(&mut self.queue.front_mut()?.preambles);
         let place = self.place_of_front()?;
@@ -266,14 +285,15 @@ impl Writer {
             batch = whole;
         }
         let sequence = batch.sequence;
-        assert!(self.handed_out == self.durable && sequence == self.durable.next());
+        assert!(sequence == self.handed_out.next());
         let last = self.segments.back_mut()?;
         last.index_max = last.index_max.max(batch.index_max);
         let segment_blocks = last.bytes / BLOCK_BYTES as u64;
         let (data, link) = batch.seal(Seal {
             segment: last.segment,
             segment_blocks: u32::try_from(segment_blocks).expect("a segment is below 16 TiB"),
-            durable: self.durable,
+            // By the time this write begins.
+            durable: self.handed_out,
             link: self.link,
         });
         let (segment, offset) = (last.segment, self.tail);
@@ -282,7 +302,8 @@ impl Writer {
         self.link = link;
         self.handed_out = sequence;
         let id = self.new_op();
-        self.write = Some((id, InFlight::Batch(data.clone())));
+        let place = if self.write.is_none() { &mut self.write } else { &mut self.ahead };
+        *place = Some((id, InFlight::Batch(data.clone())));
         Some((id, Op::Write { segment, offset, data }))
     }
 
@@ -296,7 +317,7 @@ impl Writer {
                 None
             }
             InFlight::Batch(data) => {
-                self.durable = self.handed_out;
+                self.durable = self.durable.next();
                 self.tail_is_durable = true;
                 if let Some(blocks) = data.reclaim() {
                     self.give_back(blocks);

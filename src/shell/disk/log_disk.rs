@@ -1,16 +1,21 @@
 //! Carries out the operations of the log: creates, writes and removes segments.
 //!
-//! Invariants: at most one write is in flight, which the log promises and this file asserts. A
+//! A write is made by the log's thread (`log_thread.rs`), or by the event loop itself. io_uring can do that at less cost,
+//! but notices its end only between two turns.
+//!
+//! Invariants: at most one write is in flight, which this file asserts; a second one waits on the thread. A
 //! write is reported done only when it is durable: one `O_DIRECT | O_DSYNC` write, or a buffered
 //! write and an fdatasync where the file system refuses O_DIRECT. A file becomes another segment only
 //! when its removal as the former one is durable. What fails ends the process, except a full disk at
 //! creation.
 
 use crate::shell::disk::files;
+use crate::shell::disk::log_thread::{LogThread, News, Target, Write, expect_no_space};
 use crate::shell::disk::segments::{self, Created, Spare};
 use crate::shell::fatal;
 use crate::shell::limits::{DIRECT_ALIGN, FULL_DISK_RETRY, LOG_SPARES_MAX};
 use crate::shell::runtime::file::{Access, File};
+use crate::shell::runtime::mailbox::Bell;
 use crate::shell::runtime::{Fence, Loop, Timer, blocking};
 use bytes::Bytes;
 use std::cell::{Cell, RefCell};
@@ -18,6 +23,7 @@ use std::collections::HashMap;
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use wal::{SEGMENT_BYTES_DEFAULT, SegmentId};
 
 /// How writes into the log become durable.
@@ -109,10 +115,15 @@ fn usable_spares(dir: &Path) -> io::Result<Vec<Spare>> {
 pub struct LogDisk {
     dir: PathBuf,
     durability: Durability,
-    open: RefCell<HashMap<SegmentId, File>>,
+    open: RefCell<HashMap<SegmentId, (File, Arc<Target>)>>,
     /// Files of segments that have gone, durably, for those to come.
     spares: RefCell<Vec<Spare>>,
     write_in_flight: Cell<bool>,
+    thread: LogThread,
+    /// Writes that it has not reported yet.
+    on_thread: Cell<usize>,
+    /// Rings when the thread has news.
+    pub bell: Bell,
     /// A full disk has been met and told of.
     full: Cell<bool>,
     pub fence: Fence,
@@ -120,7 +131,11 @@ pub struct LogDisk {
 
 impl LogDisk {
     pub async fn open(dir: &Path, durability: Durability) -> io::Result<LogDisk> {
+        let bell = Bell::default();
         Ok(LogDisk {
+            thread: LogThread::start(bell.clone())?,
+            on_thread: Cell::new(0),
+            bell,
             dir: dir.to_owned(),
             durability,
             open: RefCell::default(),
@@ -137,7 +152,35 @@ impl LogDisk {
     }
 
     pub fn write_in_flight(&self) -> bool {
-        self.write_in_flight.get()
+        self.write_in_flight.get() || self.is_thread_writing()
+    }
+
+    pub fn is_thread_writing(&self) -> bool {
+        self.on_thread.get() > 0
+    }
+
+    /// Gives a write to the thread. Returns the operation if it is for the event loop: it is no write, its segment is
+    /// not open yet, or the loop has time for it.
+    pub fn offer(&self, id: wal::OpId, op: wal::Op, is_loop_busy: bool) -> Option<wal::Op> {
+        let open = self.open.borrow();
+        match op {
+            wal::Op::Write { segment, offset, data }
+                if let Some((file, target)) = open.get(&segment)
+                    && (is_loop_busy || file.needs_thread()) =>
+            {
+                assert!(!self.write_in_flight.get(), "two log writes at once");
+                self.on_thread.update(|count| count + 1);
+                self.thread.send(Write { id, target: target.clone(), offset, data });
+                None
+            }
+            op => Some(op),
+        }
+    }
+
+    pub fn news(&self) -> Option<News> {
+        let news = self.thread.news()?;
+        self.on_thread.update(|count| count - usize::from(matches!(news, News::Durable { .. })));
+        Some(news)
     }
 
     /// Creates a segment on the blocking thread, out of a spare if there is one of this length, and opens
@@ -178,7 +221,7 @@ impl LogDisk {
     async fn close_full(&self, newest: SegmentId) {
         let full = |segment: &SegmentId| segment.next() < newest;
         let full: Vec<_> = self.open.borrow_mut().extract_if(|segment, _| full(segment)).collect();
-        for (_, file) in full {
+        for (_, (file, _)) in full {
             file.close().await;
         }
     }
@@ -189,28 +232,18 @@ impl LogDisk {
     /// copy, or if the file system writes nothing in place. On a full disk the spare segments are then removed, and
     /// after that the write waits for room. It can be repeated, as it was refused and nothing of it is in a cache.
     pub async fn write(&self, segment: SegmentId, offset: u64, data: &[u8]) {
-        assert!(!self.write_in_flight.replace(true), "two log writes at once");
+        assert!(!self.write_in_flight(), "two log writes at once");
+        self.write_in_flight.set(true);
         let opened = self.open.borrow().get(&segment).cloned();
         let file = match opened {
-            Some(file) => file,
+            Some((file, _)) => file,
             None => self.segment(segment).await,
         };
         let mut is_told = false;
-        loop {
-            match file.write(offset, data).await {
-                Ok(()) => break,
-                Err(error) if files::is_no_space(&error) => {
-                    if !std::mem::replace(&mut is_told, true) {
-                        tracing::warn!(
-                            path = %self.path(segment).display(),
-                            "no space to overwrite a part of the log: the file shares its blocks with a copy, or the file system never overwrites in place; writing continues when there is space"
-                        );
-                    }
-                    if !self.drop_spares(0).await {
-                        Timer::new(FULL_DISK_RETRY).await;
-                    }
-                }
-                Err(error) => fatal::disk("write log", &self.path(segment), Some(offset), &error),
+        while let Err(error) = file.write(offset, data).await {
+            expect_no_space(&error, &self.path(segment), offset, &mut is_told);
+            if !self.drop_spares(0).await {
+                Timer::new(FULL_DISK_RETRY).await;
             }
         }
         if self.durability == Durability::Synced {
@@ -231,7 +264,7 @@ impl LogDisk {
     /// Removes a segment that nothing needs any more.
     pub async fn remove(&self, segment: SegmentId) {
         let opened = self.open.borrow_mut().remove(&segment);
-        if let Some(file) = opened {
+        if let Some((file, _)) = opened {
             file.close().await;
         }
         let dir = self.dir.clone();
@@ -286,9 +319,13 @@ impl LogDisk {
             Durability::Synced | Durability::None => Access::Write,
         };
         let opened = File::open(&path, access).await;
-        match opened.and_then(|file| files::hold(&file).map(|()| file)) {
-            Ok(file) => {
-                self.open.borrow_mut().insert(segment, file.clone());
+        match opened
+            .and_then(|file| files::hold(&file).and_then(|()| Ok((file.duplicate()?, file))))
+        {
+            Ok((copy, file)) => {
+                let target =
+                    Target { file: copy, path, needs_sync: self.durability == Durability::Synced };
+                self.open.borrow_mut().insert(segment, (file.clone(), Arc::new(target)));
                 file
             }
             Err(error) => fatal::disk("open log segment", &path, None, &error),

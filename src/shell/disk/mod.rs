@@ -3,6 +3,7 @@
 pub mod data_dir;
 pub mod files;
 pub mod log_disk;
+pub mod log_thread;
 pub mod memory;
 pub mod segments;
 pub mod sigbus;

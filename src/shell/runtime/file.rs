@@ -11,7 +11,7 @@ use crate::shell::limits::DIRECT_ALIGN;
 use glommio::GlommioError;
 use glommio::io::{BufferedFile, DmaFile, OpenOptions};
 use std::io;
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
@@ -51,6 +51,17 @@ impl File {
             }
         };
         opened.map_err(plain)
+    }
+
+    /// Whether the loop can write it only by way of another thread.
+    pub fn needs_thread(&self) -> bool {
+        matches!(self, File::Epoll(_))
+    }
+
+    /// The same open file, with its flags and locks, for another thread.
+    pub fn duplicate(&self) -> io::Result<std::fs::File> {
+        // SAFETY: `self` keeps the descriptor open until the copy is made.
+        unsafe { BorrowedFd::borrow_raw(self.as_raw_fd()) }.try_clone_to_owned().map(Into::into)
     }
 
     /// Writes all of `data`. After a short write the rest is written, so that a full disk shows as an error.

@@ -36,7 +36,11 @@ pub fn step(driver: &mut Driver, rng: &mut Rng) {
                 .max();
             driver.release((newest.unwrap_or(0) + 1).saturating_sub(rng.below(6)));
         }
-        9..13 => driver.start_ops(),
+        9..11 => driver.start_ops(),
+        11..13 => {
+            driver.start_ops();
+            driver.write_ahead();
+        }
         _ => {
             driver.start_ops();
             if !driver.disk.in_flight().is_empty() {

@@ -1,6 +1,6 @@
 //! A log, its disk, and a plain list of what was appended to it.
 
-use wal::{BatchSeq, Options, RecoverError, Recovered, Writer, recover};
+use wal::{BatchSeq, Op, OpId, Options, RecoverError, Recovered, Writer, recover};
 
 use crate::disk::{Disk, Loss, Outcome, Rng};
 
@@ -44,6 +44,8 @@ pub struct Driver {
     pub ops: u64,
     /// An operation has failed: the process has ended.
     pub failed: bool,
+    /// The write that begins when the one in flight is done.
+    pub ahead: Option<(OpId, Op)>,
 }
 
 impl Driver {
@@ -59,6 +61,7 @@ impl Driver {
             serial: 0,
             ops: 0,
             failed: false,
+            ahead: None,
         }
     }
 
@@ -116,6 +119,13 @@ impl Driver {
         }
     }
 
+    pub fn write_ahead(&mut self) {
+        if let Some(write) = self.writer.next_write_ahead() {
+            self.ops += 1;
+            assert!(self.disk.is_writing() && self.ahead.replace(write).is_none());
+        }
+    }
+
     pub fn complete(&mut self, nth: usize) {
         let (id, outcome) = self.disk.complete(nth);
         match outcome {
@@ -123,6 +133,9 @@ impl Driver {
                 if let Some(durable) = self.writer.op_done(id) {
                     assert!(durable > self.acknowledged);
                     self.acknowledged = durable;
+                    if let Some((id, write)) = self.ahead.take() {
+                        self.disk.start(id, write);
+                    }
                 }
             }
             Outcome::NoSpace => self.writer.no_space(id),
@@ -157,6 +170,7 @@ impl Driver {
 
     pub fn reopen(&mut self) {
         self.failed = false;
+        self.ahead = None;
         let (recovered, records) =
             read(&mut self.disk).unwrap_or_else(|error| panic!("must open after a crash: {error}"));
         assert!(recovered.last >= self.acknowledged, "{:?} was acknowledged", self.acknowledged);

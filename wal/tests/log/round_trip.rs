@@ -5,7 +5,7 @@ use wal::{BatchSeq, Op, Options, Position, SegmentSource, Step, Writer, read_bat
 
 use crate::{
     disk::Disk,
-    driver::{Record, read},
+    driver::{Driver, Record, read},
 };
 
 fn settle(writer: &mut Writer, disk: &mut Disk) {
@@ -96,4 +96,32 @@ fn a_write_is_the_bytes_that_recovery_reads() {
     let record = batch.records().next().expect("a record");
     assert_eq!((record.kind, record.index, record.data), (1, 1, &b"hello"[..]));
     assert_eq!((record.batch, record.at), (batch.sequence(), Position { segment, offset: 64 }));
+}
+
+/// So recovery, and its tests of damage, need not know how a batch was handed out.
+#[test]
+fn a_batch_that_is_handed_out_ahead_has_the_same_bytes_and_is_durable_only_after_its_own_write() {
+    let [plain, early] = [false, true].map(|is_early| {
+        let mut driver = Driver::new(crate::crash::OPTIONS);
+        let mut aheads = 0;
+        for round in 0..40 {
+            driver.settle();
+            let first = driver.append(round * 130);
+            driver.start_ops();
+            driver.append_state();
+            if is_early {
+                driver.write_ahead();
+                aheads += usize::from(driver.ahead.is_some());
+            }
+            while driver.acknowledged < first {
+                driver.complete(0);
+                driver.start_ops();
+            }
+            assert_eq!(driver.acknowledged, first);
+        }
+        assert_eq!(aheads > 20, is_early);
+        driver.settle();
+        driver.disk
+    });
+    assert!(plain.segments() == early.segments());
 }

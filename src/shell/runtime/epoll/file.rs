@@ -34,11 +34,7 @@ impl File {
             options.open(path)
         };
         let file = Arc::new(of.threads().run(open).await?);
-        let threads = match access {
-            Access::Direct | Access::Write => of.log_thread(),
-            Access::ReadWrite => of.threads(),
-        };
-        Ok(File { file, threads, buffer: Cell::default() })
+        Ok(File { file, threads: of.threads(), buffer: Cell::default() })
     }
 
     /// Writes what the kernel takes at once.

@@ -54,8 +54,6 @@ pub struct Loop {
     /// They wait until the kernel has been asked again.
     after_poll: RefCell<Vec<Waker>>,
     remote: &'static Remote,
-    /// For the writes of the log alone, which must not wait for anything else.
-    log_thread: Threads,
     threads: Threads,
 }
 
@@ -68,7 +66,6 @@ impl Loop {
             ready: RefCell::default(),
             after_poll: RefCell::default(),
             remote,
-            log_thread: Threads::start("ringd-log", blocking_threads.min(1))?,
             threads: Threads::start("ringd-files", blocking_threads)?,
         })))
     }
@@ -144,12 +141,7 @@ impl Loop {
         &self.poller
     }
 
-    /// The thread for writes of the log.
-    pub fn log_thread(&self) -> &Threads {
-        &self.log_thread
-    }
-
-    /// The threads for everything else that blocks.
+    /// The threads for everything that blocks.
     pub fn threads(&self) -> &Threads {
         &self.threads
     }
