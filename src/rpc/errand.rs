@@ -4,18 +4,25 @@
 //! A call has one errand at most, so the limits of the calls also limit the queues.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use super::{Core, Server};
 use crate::mvcc::{Lent, Revisions};
 use crate::store::Snapshot;
 
 /// Work for any thread. The server needs a turn after it has run.
-pub struct Errand(Box<dyn FnOnce() + Send>);
+pub struct Errand {
+    work: Box<dyn FnOnce() + Send>,
+    receipt: Weak<dyn Send + Sync>,
+}
 
 impl Errand {
     pub fn run(self) {
-        self.0();
+        (self.work)();
+    }
+
+    fn is_wanted(&self) -> bool {
+        self.receipt.strong_count() > 0
     }
 }
 
@@ -36,8 +43,27 @@ pub enum Runner {
     Blocking,
 }
 
-/// Errands for [`Runner::Blocking`].
-pub type Errands = VecDeque<Errand>;
+/// Errands that wait for their thread. Those of calls that have ended do not pile up.
+#[derive(Default)]
+pub struct Errands(VecDeque<Errand>);
+
+impl Errands {
+    pub fn push(&mut self, errand: Errand) {
+        if self.0.len() == self.0.capacity() {
+            self.0.retain(Errand::is_wanted);
+            self.0.reserve(self.0.len());
+        }
+        self.0.push_back(errand);
+    }
+
+    pub fn pop(&mut self) -> Option<Errand> {
+        self.0.pop_front()
+    }
+
+    pub fn len(&self) -> usize {
+        self.0.len()
+    }
+}
 
 impl Core {
     pub(super) fn pin(&mut self) -> (Snapshot, Revisions) {
@@ -54,15 +80,16 @@ impl Core {
         let lent = applier.mvcc.lend(applier.store.lend(snapshot), revisions);
         let receipt = Receipt(Arc::default());
         let place = Arc::downgrade(&receipt.0);
-        let errand = Errand(Box::new(move || {
+        let work = Box::new(move || {
             let Some(place) = place.upgrade() else { return };
             let result = read(&lent);
             drop(lent);
             *place.lock().unwrap_or_else(PoisonError::into_inner) = Some(result);
-        }));
+        });
+        let errand = Errand { work, receipt: Arc::downgrade(&receipt.0) as Weak<_> };
         match runner {
             Runner::Front(front) => self.fronts[front].send(errand),
-            Runner::Blocking => self.errands.push_back(errand),
+            Runner::Blocking => self.errands.push(errand),
         }
         receipt
     }
@@ -71,6 +98,6 @@ impl Core {
 impl Server {
     /// The next errand for a thread that may wait for the disk.
     pub fn next_errand(&mut self) -> Option<Errand> {
-        self.core.errands.pop_front()
+        self.core.errands.pop()
     }
 }

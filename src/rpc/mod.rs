@@ -202,7 +202,7 @@ impl Server {
                 recipes: recipes::Service::default(),
                 full: postponed::Full::default(),
                 fronts: Vec::new(),
-                errands: errand::Errands::new(),
+                errands: errand::Errands::default(),
                 stopping: false,
                 is_early: false,
                 gateway_answers: GatewayAnswers::default(),

@@ -3,7 +3,7 @@
 use super::fixture::{Bed, Peer};
 use crate::proto::etcdserverpb::{
     CompactionRequest, HashKvRequest, PutRequest, PutResponse, RangeRequest, RangeResponse,
-    RequestOp, SnapshotRequest, TxnRequest, request_op::Request,
+    RequestOp, TxnRequest, request_op::Request,
 };
 
 const PUT: &str = "/etcdserverpb.KV/Put";
@@ -131,10 +131,9 @@ fn expect_loads(
 }
 
 #[test]
-fn streams_backups_hashes_and_compactions_wait_for_their_pages() {
+fn streams_hashes_and_compactions_wait_for_their_pages() {
     let all = RangeRequest { range_end: "l".into(), ..get(0) };
     expect_loads("/etcdserverpb.KV/RangeStream", &all, |_, _| {});
-    expect_loads("/etcdserverpb.Maintenance/Snapshot", &SnapshotRequest {}, |_, _| {});
     expect_loads("/etcdserverpb.Maintenance/HashKV", &HashKvRequest::default(), |_, _| {});
     let compaction = CompactionRequest { revision: i64::from(KEYS) + 2, physical: true };
     expect_loads("/etcdserverpb.KV/Compact", &compaction, |bed, peer| {

@@ -6,8 +6,8 @@ use super::fixture::{Bed, Peer, frame};
 use crate::h2::Gathered;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{
-    PutRequest, PutResponse, RangeRequest, RangeResponse, WatchCancelRequest, WatchCreateRequest,
-    WatchRequest, WatchResponse,
+    PutRequest, PutResponse, RangeRequest, RangeResponse, SnapshotRequest, WatchCancelRequest,
+    WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use crate::rpc::{Front, ListenerKind, limits};
 
@@ -184,4 +184,18 @@ fn a_client_of_http1_that_closes_its_side_at_once_is_answered() {
     assert!(output.flatten().starts_with(b"HTTP/1.1 200 OK"));
     assert!(bed.endpoint().should_close(id));
     assert_eq!(bed.server.connections.len(), before);
+}
+
+#[test]
+fn backups_wait_for_another_thread_and_cancelled_ones_do_not_pile_up() {
+    let mut bed = Bed::ready();
+    let mut peer = bed.connect();
+    for _ in 0..500 {
+        let stream = peer.call(&mut bed, "/etcdserverpb.Maintenance/Snapshot", &SnapshotRequest {});
+        (0..30).for_each(|_| bed.server.turn(bed.now_ms).unwrap());
+        peer.take(&mut bed);
+        assert!(!peer.answers.contains_key(&stream));
+        peer.send(&mut bed, &frame(3, 0, stream, &8_u32.to_be_bytes()));
+        assert!((1..10).contains(&bed.server.core.errands.len()));
+    }
 }

@@ -12,7 +12,7 @@ use crate::h2::{self, ErrorCode, Event, Gathered, Sink, StreamId};
 use crate::rpc::checked::Checked;
 use crate::rpc::connection::{begins_http2, open_http2};
 use crate::rpc::dispatch::known_method;
-use crate::rpc::errand::Errand;
+use crate::rpc::errand::Errands;
 use crate::rpc::{ConnId, Endpoint, ListenerKind, encode, limits};
 
 pub struct Front {
@@ -22,7 +22,7 @@ pub struct Front {
     last_id: u64,
     dirty: Vec<ConnId>,
     outbox: Outbox,
-    errands: VecDeque<Errand>,
+    errands: Errands,
     /// Of the last orders.
     number: u64,
     condition: Condition,
@@ -77,7 +77,7 @@ impl Front {
             last_id: 0,
             dirty: Vec::new(),
             outbox: Outbox::default(),
-            errands: VecDeque::new(),
+            errands: Errands::default(),
             number: 0,
             condition: Condition::default(),
             flushed: 0,
@@ -87,7 +87,9 @@ impl Front {
 
     pub fn receive_orders(&mut self, orders: Orders) {
         (self.number, self.condition) = (orders.number, orders.condition);
-        self.errands.extend(orders.errands);
+        let all = self.errands.len() + orders.errands.len();
+        orders.errands.into_iter().for_each(|errand| self.errands.push(errand));
+        self.outbox.reports.errands_done += all - self.errands.len();
         for (id, order) in orders.list {
             if let Some(line) = self.lines.get_mut(&id) {
                 line.touch(id, &mut self.dirty);
@@ -112,7 +114,7 @@ impl Front {
 
     /// Runs the next errand. False if there is none.
     pub fn run_errand(&mut self) -> bool {
-        let Some(errand) = self.errands.pop_front() else { return false };
+        let Some(errand) = self.errands.pop() else { return false };
         errand.run();
         self.outbox.reports.errands_done += 1;
         self.outbox.is_urgent = true;
@@ -140,7 +142,7 @@ impl Front {
 
     /// When the thread needs its next turn at the latest.
     pub fn next_deadline(&self, now_ms: u64) -> u64 {
-        if self.errands.is_empty() && self.dirty.is_empty() { self.next_scan_ms } else { now_ms }
+        if self.errands.len() == 0 && self.dirty.is_empty() { self.next_scan_ms } else { now_ms }
     }
 
     /// Whether a stopping server waits to hear that the sockets have taken all output.
