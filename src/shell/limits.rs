@@ -107,6 +107,9 @@ pub const EARLY_ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// A stop that takes longer ends anyway: whoever stops us is promised an end within 1.5 s.
 pub const STOP_GRACE_MS: u64 = 1_000;
 
+/// The longest wait for other threads to send their last answers when a member was removed.
+pub const LAST_FLUSH: Duration = Duration::from_millis(300);
+
 /// Store operations handed to the kernel at one time. The store has a bound of its own below this;
 /// this one keeps the ring's queue (`RING_DEPTH`) from being filled by any change of that.
 pub const STORE_OPS_IN_FLIGHT_MAX: usize = 32;

@@ -182,6 +182,9 @@ impl Core {
         loop {
             self.turn().await;
             let at = match ended(self) {
+                Ended::Yes if !self.is_stopping() => {
+                    return self.fronts.finish(&mut self.server.borrow_mut());
+                }
                 Ended::Yes => return,
                 Ended::AskAgainAt(at_ms) => Some(at_ms),
                 Ended::No => None,

@@ -4,7 +4,7 @@
 //! epoll: they touch no files, and so need none of io_uring's locked memory. They end with the process.
 
 use crate::rpc::{Front, Orders, Reports, Server};
-use crate::shell::limits::{CONNECTIONS_MAX, HEAP_KEPT_BYTES, MAILBOX_BATCHES_MAX};
+use crate::shell::limits::{CONNECTIONS_MAX, HEAP_KEPT_BYTES, LAST_FLUSH, MAILBOX_BATCHES_MAX};
 use crate::shell::network::clients::{Clients, Door};
 use crate::shell::network::socket::Counted;
 use crate::shell::network::tls::Tls;
@@ -18,7 +18,9 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
 
 /// What one thread shares with the core's.
 struct Post {
@@ -28,6 +30,8 @@ struct Post {
     reports: Mailbox<Reports>,
     /// Each of its sockets holds this.
     load: Arc<()>,
+    /// Counts the turns in which it has sent its output.
+    flushes: AtomicU64,
 }
 
 pub struct Fronts(Vec<Arc<Post>>);
@@ -51,6 +55,7 @@ impl Fronts {
                 orders: Mailbox::new(MAILBOX_BATCHES_MAX, core, &bell),
                 reports: Mailbox::new(MAILBOX_BATCHES_MAX, &bell, core),
                 load: Arc::default(),
+                flushes: AtomicU64::new(0),
                 bell,
             });
             let (front, tls, theirs) = (server.add_front(), tls.for_one_of(count), post.clone());
@@ -85,6 +90,22 @@ impl Fronts {
         for (number, post) in self.0.iter().enumerate() {
             for reports in post.reports.take_all() {
                 server.receive_reports(number, reports, now_ms);
+            }
+        }
+    }
+
+    /// Blocks until the last answers were offered to their sockets. For a member that ends without an orderly stop.
+    pub fn finish(&self, server: &mut Server) {
+        let deadline = Instant::now() + LAST_FLUSH;
+        for post in &self.0 {
+            // One turn may be running, and the next one may only make room for the last orders.
+            for _ in 0..4 {
+                let before = post.flushes.load(Ordering::SeqCst);
+                self.send(server);
+                post.bell.ring();
+                while post.flushes.load(Ordering::SeqCst) == before && Instant::now() < deadline {
+                    std::thread::sleep(Duration::from_micros(100));
+                }
             }
         }
     }
@@ -126,6 +147,7 @@ async fn serve(front: Front, tls: Tls, clock: Clock, post: &Post, fence: Fence) 
         }
         clients.collect_dirty();
         clients.flush_all();
+        post.flushes.fetch_add(1, Ordering::SeqCst);
         if front.borrow().awaits_flush() && clients.is_flushed() {
             front.borrow_mut().flushed();
         }
