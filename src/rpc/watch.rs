@@ -21,11 +21,13 @@ use super::method::Method;
 use super::metrics::Timing;
 use super::recipes::{self, Woken};
 use super::{Core, limits};
+use crate::apply::Applier;
 use crate::grpc;
 use crate::mvcc::MvccError;
 use crate::mvcc::watch::{
     Backlog, KeyRange, LongEvents, NewWatcher, Recipient, Sink, WatchHub, WatcherSlot, watch_key,
 };
+use crate::node::PageWait;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
@@ -256,6 +258,7 @@ impl Core {
             long: Vec::new(),
             backlogs: &self.watch.backlogs,
             ordered: BTreeMap::new(),
+            is_cold: self.node.is_cold(),
             now_ms: self.now_ms,
         };
         let applier = &self.node.applier;
@@ -271,7 +274,10 @@ impl Core {
         self.watch.is_behind |= has_read;
         let StreamSink { woken, sent, long, ordered, .. } = sink;
         for (key, (front, mut backlog)) in ordered {
-            let runner = if self.node.is_cold() { Runner::Blocking } else { Runner::Front(front) };
+            let trial = |it: &Applier| backlog.try_read(it.mvcc.reader(it.store.view()));
+            let is_cold =
+                self.node.waits_for_pages(&mut PageWait::default(), trial) || self.node.is_cold();
+            let runner = front.filter(|_| !is_cold).map_or(Runner::Blocking, Runner::Front);
             let pinned = self.pin();
             let receipt = self
                 .send_errand(runner, pinned, |lent| backlog.read(lent.reader()).map(|()| backlog));
@@ -357,7 +363,9 @@ struct StreamSink<'a> {
     long: Vec<StreamKey>,
     backlogs: &'a Backlogs,
     /// New ones, each with the front that serves its stream.
-    ordered: BTreeMap<StreamKey, (usize, Backlog)>,
+    ordered: BTreeMap<StreamKey, (Option<usize>, Backlog)>,
+    /// Pages were missing lately: then another thread reads even without fronts.
+    is_cold: bool,
     now_ms: u64,
 }
 
@@ -449,8 +457,9 @@ impl Sink<StreamKey> for StreamSink<'_> {
     /// For one watcher of a stream at a time: the first response would leave no room for a second one.
     fn read_elsewhere(&mut self, key: StreamKey, order: &dyn Fn() -> Backlog) -> bool {
         let Some((connection, _)) = self.connections.stream(key) else { return false };
-        let Some(front) = connection.front() else { return false };
-        let is_taken = self.backlogs.len() + self.ordered.len() < limits::BACKLOGS_MAX
+        let front = connection.front();
+        let is_taken = (front.is_some() || self.is_cold)
+            && self.backlogs.len() + self.ordered.len() < limits::BACKLOGS_MAX
             && !self.backlogs.contains_key(&key)
             && !self.ordered.contains_key(&key);
         if is_taken {

@@ -5,7 +5,7 @@
 
 use super::events::EVENTS_FIELD;
 use super::{KeyRange, Limits, Sink, WatchHub, WatcherSlot};
-use crate::mvcc::{MvccError, Reader, Revision};
+use crate::mvcc::{MvccError, Reader, Revision, Trial};
 
 /// The order for one response, and its result.
 pub struct Backlog {
@@ -24,6 +24,11 @@ pub struct Backlog {
 }
 
 impl Backlog {
+    /// Tries the first of its reads.
+    pub fn try_read(&self, reader: Reader<'_>) {
+        Trial::of_slice(reader, 64, 64 << 10).history(Revision::new(self.next, 0));
+    }
+
     /// Reads whole revisions. `reader` must show the state in which the hub gave out the order.
     pub fn read(&mut self, reader: Reader<'_>) -> Result<(), MvccError> {
         let limits = self.limits;

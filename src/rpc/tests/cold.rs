@@ -3,7 +3,8 @@
 use super::fixture::{Bed, Peer};
 use crate::proto::etcdserverpb::{
     CompactionRequest, HashKvRequest, PutRequest, PutResponse, RangeRequest, RangeResponse,
-    RequestOp, TxnRequest, request_op::Request,
+    RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse, request_op::Request,
+    watch_request::RequestUnion,
 };
 
 const PUT: &str = "/etcdserverpb.KV/Put";
@@ -141,4 +142,27 @@ fn streams_hashes_and_compactions_wait_for_their_pages() {
         let stream = peer.call(bed, "/etcdserverpb.KV/DeleteRange", &all);
         load_for(bed, peer, stream);
     });
+}
+
+#[test]
+fn another_thread_reads_for_a_watcher_while_pages_are_missing() {
+    let (mut bed, mut peer) = cold();
+    let read = peer.call(&mut bed, RANGE, &get(1));
+    load_for(&mut bed, &mut peer, read);
+    let stream = peer.open(&mut bed, "/etcdserverpb.Watch/Watch", &[]);
+    let create = WatchCreateRequest { key: get(70).key, start_revision: 1, ..Default::default() };
+    let request_union = Some(RequestUnion::CreateRequest(create));
+    peer.message(&mut bed, stream, &WatchRequest { request_union }, false);
+    let mut events = |bed: &mut Bed| {
+        (0..8).for_each(|_| bed.server.turn(bed.now_ms).unwrap());
+        peer.take(bed);
+        peer.answers[&stream]
+            .messages::<WatchResponse>()
+            .iter()
+            .map(|it| it.events.len())
+            .sum::<usize>()
+    };
+    assert_eq!(events(&mut bed), 0);
+    bed.server.next_errand().unwrap().run();
+    assert_eq!(events(&mut bed), 1);
 }
