@@ -38,7 +38,7 @@ pub(super) struct Cold {
     /// The parts of the next load, and its number.
     wanted: Vec<Range<u64>>,
     next: u64,
-    in_flight: Vec<u64>,
+    in_flight: BTreeMap<u64, Vec<Range<u64>>>,
     /// Somebody asks for loads. Commands that do not serve never do.
     has_loader: bool,
     /// Entries that are not applied before their pages are loaded.
@@ -84,8 +84,9 @@ impl Node {
     }
 
     pub fn is_loading(&self, wait: PageWait) -> bool {
-        wait.0
-            .is_some_and(|(load, _)| load == self.cold.next || self.cold.in_flight.contains(&load))
+        wait.0.is_some_and(|(load, _)| {
+            load == self.cold.next || self.cold.in_flight.contains_key(&load)
+        })
     }
 
     fn load_missing(&mut self, since_ms: u64, read: impl FnOnce(&Applier)) -> Option<u64> {
@@ -116,13 +117,15 @@ impl Node {
         if cold.wanted.is_empty() || cold.in_flight.len() == COLD_LOADS_MAX {
             return None;
         }
-        cold.in_flight.push(cold.next);
+        cold.in_flight.insert(cold.next, cold.wanted.clone());
         cold.next += 1;
         Some(PageLoad { number: cold.next - 1, parts: std::mem::take(&mut cold.wanted) })
     }
 
     pub fn pages_loaded(&mut self, number: u64) {
-        self.cold.in_flight.retain(|load| *load != number);
+        for part in self.cold.in_flight.remove(&number).unwrap_or_default() {
+            self.applier.store.note_found(part);
+        }
         let loaded: Vec<_> =
             self.cold.entries.extract_if(.., |_, entry| entry.load == number).collect();
         for (index, entry) in loaded {

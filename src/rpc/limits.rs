@@ -111,7 +111,7 @@ pub const PINNED_STALL_MS: u64 = 120_000;
 pub const PENDING_READS_MAX: usize = 100_000;
 
 /// Reads that are answered in one turn after their pages were loaded. Chosen: half a millisecond.
-pub const LOADED_READS_PER_TURN: usize = 24;
+pub const LOADED_READS_PER_TURN: usize = 16;
 
 /// Proposals that wait for their commit in the whole server; etcd's gap between committed and
 /// applied entries is 5,000 (`maxGapBetweenApplyAndCommitIndex`), beyond which it answers

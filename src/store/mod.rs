@@ -137,6 +137,11 @@ impl Store {
         self.pages.trial(read)
     }
 
+    /// These bytes were just loaded, so `missing` need not ask the kernel about them.
+    pub fn note_found(&self, bytes: std::ops::Range<u64>) {
+        self.pages.note_found(bytes);
+    }
+
     /// Until this is called, `missing` assumes that pages which it has found in memory stay there.
     pub fn forget_found(&self) {
         self.pages.forget_found();

@@ -232,6 +232,11 @@ impl Pages {
         }
     }
 
+    pub fn note_found(&self, bytes: Range<u64>) {
+        let mut found = self.found.borrow_mut();
+        bytes.step_by(PAGE_SIZE).for_each(|at| _ = found.insert((at / PAGE_SIZE as u64) as u32));
+    }
+
     pub fn forget_found(&self) {
         self.found.take();
     }
