@@ -202,14 +202,14 @@ fn shown_files(document: &str) -> Vec<(String, String)> {
 
 #[test]
 fn the_readme_has_some_of_the_results_of_the_performance_page() {
-    let (readme, page) = (read("README.md"), read("docs/PERFORMANCE.md"));
+    let (readme, page) = (read("README.md"), read("docs/BENCHMARKS.md"));
     let (_, rest) =
         readme.split_once("<!-- results in short -->").expect("the start of the results");
     let (results, _) = rest.split_once("<!-- end of results -->").expect("their end");
     let rows: Vec<_> = results.lines().filter(|line| line.starts_with("| ")).skip(1).collect();
     assert!(rows.len() > 2, "README.md has only {} results", rows.len());
     for row in rows {
-        assert!(page.contains(row), "docs/PERFORMANCE.md lacks {row}");
+        assert!(page.contains(row), "docs/BENCHMARKS.md lacks {row}");
     }
 }
 

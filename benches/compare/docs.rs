@@ -1,6 +1,6 @@
 //! `--docs`: measures what the documentation shows, and writes its tables.
 //!
-//! The results stand in `docs/PERFORMANCE.md` between two marks, and some of them in README.md. They have sections with a
+//! The results stand in `docs/BENCHMARKS.md` between two marks, and some of them in README.md. They have sections with a
 //! title each; `--docs NAME` measures one of them again and leaves the others as they are. With `--quick` both pages stay
 //! unchanged, and the tables are only in the folder of the report.
 
@@ -14,13 +14,9 @@ use crate::report::{Comparison, digits, show};
 use crate::run;
 use crate::shapes::{self, Metric};
 
-const PAGE: (&str, &str) = ("docs/PERFORMANCE.md", "<!-- results -->\n");
+const PAGE: (&str, &str) = ("docs/BENCHMARKS.md", "<!-- results -->\n");
 const README: (&str, &str) = ("README.md", "<!-- results in short -->\n");
 const END: &str = "<!-- end of results -->";
-
-const THROUGHPUT_HEAD: &str =
-    "| requests per second | ringd | etcd | factor (lowest to highest) |\n|---|---|---|---|\n";
-const COST_HEAD: &str = "| ringd / etcd | median latency | 99th percentile | CPU per request | peak memory |\n|---|---|---|---|---|\n";
 
 struct Row {
     shape: &'static str,
@@ -79,6 +75,43 @@ const SETS: &[Set] = &[
     },
 ];
 
+const RUNTIMES: &[Set] = &[Set {
+    members: 1,
+    tls: false,
+    rows: &[
+        row("put-10x20", "writes, 10 x 20"),
+        row("put-100x10", "writes, 100 x 10"),
+        row("h2load-10x20", "writes by `h2load`, 10 x 20"),
+    ],
+}];
+
+const THREADS: &[Set] = &[
+    Set {
+        members: 1,
+        tls: true,
+        rows: &[
+            row("put-10x20", "writes over TLS, 10 x 20"),
+            row("put-100x10", "writes over TLS, 100 x 10"),
+        ],
+    },
+    Set {
+        members: 1,
+        tls: false,
+        rows: &[
+            row("put-1x1", "writes, one after the other"),
+            row("kubernetes", "load of Kubernetes"),
+            row("list-100k-x4", "four lists of 100,000 keys"),
+        ],
+    },
+];
+
+/// The sections that this program measures itself, with their names and titles.
+const COMPARED: [(&str, &str, &[Set]); 3] = [
+    ("requests", "Requests", SETS),
+    ("runtimes", "io_uring beside epoll", RUNTIMES),
+    ("threads", "Two threads beside one", THREADS),
+];
+
 /// A section of the results that another command measures.
 struct Part {
     name: &'static str,
@@ -87,9 +120,6 @@ struct Part {
     /// The output is shown from the first line with this text on.
     start: &'static str,
 }
-
-/// The section with the comparison of both servers. It comes first.
-const REQUESTS: (&str, &str) = ("requests", "Requests");
 
 const fn part(
     name: &'static str,
@@ -101,12 +131,6 @@ const fn part(
 }
 
 const PARTS: &[Part] = &[
-    part(
-        "runtimes",
-        "io_uring beside epoll",
-        "cargo bench --bench compare -- --runtimes --pairs 3 --only put-10x20 --only put-100x10 --only h2load-10x20",
-        "### ",
-    ),
     part("store", "The store beside LMDB and redb", "cargo bench --bench store", "medians, "),
     part("log", "The log, compared with bare disk writes", "cargo bench --bench wal", "| "),
     part("space", "Disk space and memory", "cargo bench --bench footprint", "space: "),
@@ -132,6 +156,12 @@ const PARTS: &[Part] = &[
         "values of 3 KiB",
     ),
     part(
+        "large",
+        "A cold start with 14 GB",
+        "RINGD_COLD_KEYS=4300000 RINGD_COLD_MEMORY_MIB=20480 cargo bench --bench server -- cold",
+        "values of 3 KiB",
+    ),
+    part(
         "failover",
         "Failures of the leader",
         "RINGD_CLUSTER_KILLS=100 cargo test --release --test crash killing -- --nocapture",
@@ -147,16 +177,21 @@ const PARTS: &[Part] = &[
 
 /// Names of the sections, for the command line.
 pub fn names() -> impl Iterator<Item = &'static str> {
-    std::iter::once(REQUESTS.0).chain(PARTS.iter().map(|part| part.name))
+    COMPARED.iter().map(|(name, ..)| *name).chain(PARTS.iter().map(|part| part.name))
 }
 
 /// Measures the sections with these names; all of them if none is given.
 pub fn update(options: &Options, wanted: &[String]) -> Result<(), String> {
     let is_wanted = |name: &str| wanted.is_empty() || wanted.iter().any(|of| of == name);
     let mut sections = Vec::new();
-    if is_wanted(REQUESTS.0) {
-        let (short, text) = requests(options)?;
-        sections.push((REQUESTS.1, text));
+    for (name, title, sets) in COMPARED.into_iter().filter(|(name, ..)| is_wanted(name)) {
+        let options =
+            Options { runtimes: name == "runtimes", threads: name == "threads", ..options.clone() };
+        let (short, text) = compare(&options, name, sets)?;
+        sections.push((title, text));
+        if name != "requests" {
+            continue;
+        }
         write(&options.out.join("short.md"), &short)?;
         if !options.quick {
             replace(README, |_| short.clone())?;
@@ -191,11 +226,17 @@ fn merge(old: &str, new: &[(&str, String)]) -> String {
 }
 
 /// Compares both servers. Returns the table of README.md, and the section.
-fn requests(options: &Options) -> Result<(String, String), String> {
-    let (mut throughput, mut costs) = (THROUGHPUT_HEAD.to_owned(), COST_HEAD.to_owned());
-    let mut short = THROUGHPUT_HEAD.to_owned();
-    for set in SETS {
-        let folder = format!("{}{}", set.members, if set.tls { "-tls" } else { "" });
+fn compare(options: &Options, name: &str, sets: &[Set]) -> Result<(String, String), String> {
+    let [first, second] = options.subjects().map(|subject| subject.name.replace('-', " "));
+    let mut throughput = format!(
+        "| requests per second | {first} | {second} | factor (lowest to highest) |\n|---|---|---|---|\n"
+    );
+    let mut costs = format!(
+        "| {first} / {second} | median latency | 99th percentile | CPU per request | peak memory |\n|---|---|---|---|---|\n"
+    );
+    let mut short = throughput.clone();
+    for set in sets {
+        let folder = format!("{name}-{}{}", set.members, if set.tls { "-tls" } else { "" });
         let out = options.out.join(folder);
         let options = Options { members: set.members, tls: set.tls, out, ..options.clone() };
         let wanted = |name: &str| set.rows.iter().any(|row| row.shape == name);
@@ -216,13 +257,14 @@ fn requests(options: &Options) -> Result<(String, String), String> {
     }
     let etcd = output(&options.etcd.to_string_lossy(), &["--version"]).unwrap_or_default();
     let text = format!(
-        "{}. {}. Each value is the median of {} runs;\nboth servers and the load generator share the machine.\n\n\
+        "{}{}. Each value is the median of {} runs;\nboth servers and the load generator share the machine.\n\n\
          {throughput}\n{costs}",
-        origin(&format!(
-            "cargo bench --bench compare -- --pairs {} --docs requests",
-            options.pairs
-        )),
-        etcd.lines().next().unwrap_or_default().replace("etcd Version:", "etcd"),
+        origin(&format!("cargo bench --bench compare -- --pairs {} --docs {name}", options.pairs)),
+        etcd.lines()
+            .next()
+            .filter(|_| second == "etcd")
+            .unwrap_or_default()
+            .replace("etcd Version:", ". etcd"),
         if options.quick { 1 } else { options.pairs },
     );
     Ok((short, text))

@@ -6,7 +6,7 @@
 //! the ratios of the pairs. Everything goes to `target/compare/`: `index.md`, plots, and each run's JSON.
 //!
 //! `--members 3` makes each a cluster of three on this machine, with targets of its own. `--runtimes` compares ringd on
-//! io_uring with ringd on epoll.
+//! io_uring with ringd on epoll, and `--threads` two threads with one.
 //!
 //! `--docs` measures what the documentation shows, and writes its tables; `--docs log start` measures two sections.
 //!
@@ -42,7 +42,7 @@ fn main() -> ExitCode {
         _ => shapes::of_clusters(options.tls),
     };
     let mut shapes: Vec<_> = all.into_iter().filter(|shape| options.wants(shape.name)).collect();
-    if options.runtimes {
+    if options.runtimes || options.threads {
         // The targets compare ringd with etcd.
         shapes.iter_mut().for_each(|shape| shape.targets.clear());
     }

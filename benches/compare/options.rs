@@ -43,6 +43,9 @@ pub struct Options {
     /// Compare ringd on io_uring with ringd on epoll, instead of ringd with etcd
     #[arg(long, conflicts_with = "docs")]
     pub runtimes: bool,
+    /// Compare ringd with two threads and with one, instead of ringd with etcd
+    #[arg(long, conflicts_with_all = ["docs", "runtimes"])]
+    pub threads: bool,
     /// Clients with TLS, and certificates on both sides
     #[arg(long)]
     pub tls: bool,
@@ -63,6 +66,10 @@ impl Options {
     pub fn subjects(&self) -> [Subject<'_>; 2] {
         let subject = |name, binary, args| Subject { name, binary, args };
         match self.runtimes {
+            _ if self.threads => [
+                subject("2-threads", &self.ringd, &["--ringd-threads=2"]),
+                subject("1-thread", &self.ringd, &["--ringd-threads=1"]),
+            ],
             false => [subject("ringd", &self.ringd, &[]), subject("etcd", &self.etcd, &[])],
             true => [
                 subject("io_uring", &self.ringd, &["--ringd-io=uring"]),

@@ -185,6 +185,13 @@ pub fn all(tls: bool) -> Vec<Shape> {
             "range --keys 100000 --limit 0 -c 1 -s 1 -d 6s",
             vec![AtLeastTimes(Throughput, 3.0)],
         ),
+        shape(
+            "list-100k-x4",
+            "lists of 100,000 keys of 1 KiB, four at a time",
+            "put --prefill 100000 --value-size 1024 -n 1",
+            "range --keys 100000 --limit 0 -c 4 -s 1 -d 6s",
+            vec![],
+        ),
         one_core(
             "core-put-durable",
             "puts of 256 B with one core for the server, 10 x 100, durable",
