@@ -119,7 +119,8 @@ fn refusal(cancel_reason: Cow<'static, str>) -> Control {
     }
 }
 
-type Backlogs = BTreeMap<StreamKey, Receipt<Result<Backlog, MvccError>>>;
+/// The oldest is first, so that streams take turns.
+type Backlogs = Vec<(StreamKey, Receipt<Result<Backlog, MvccError>>)>;
 
 /// The state of this service.
 pub(super) struct Service {
@@ -247,8 +248,8 @@ impl Core {
         // One result per turn: each may have megabytes.
         let read =
             self.watch.backlogs.iter().find_map(|(key, receipt)| Some((*key, receipt.take()?)));
-        let has_read =
-            read.as_ref().is_some_and(|(key, _)| self.watch.backlogs.remove(key).is_some());
+        self.watch.backlogs.retain(|(key, _)| read.as_ref().is_none_or(|(done, _)| done != key));
+        let has_read = read.is_some();
         let mut sink = StreamSink {
             connections,
             header: self.current_header(),
@@ -281,7 +282,7 @@ impl Core {
             let pinned = self.pin();
             let receipt = self
                 .send_errand(runner, pinned, |lent| backlog.read(lent.reader()).map(|()| backlog));
-            self.watch.backlogs.insert(key, receipt);
+            self.watch.backlogs.push((key, receipt));
         }
         // A compaction may remove what everybody has been offered.
         self.node.applier.mvcc.offered = self.watch.hub.notified();
@@ -460,7 +461,7 @@ impl Sink<StreamKey> for StreamSink<'_> {
         let front = connection.front();
         let is_taken = (front.is_some() || self.is_cold)
             && self.backlogs.len() + self.ordered.len() < limits::BACKLOGS_MAX
-            && !self.backlogs.contains_key(&key)
+            && self.backlogs.iter().all(|(other, _)| *other != key)
             && !self.ordered.contains_key(&key);
         if is_taken {
             self.ordered.insert(key, (front, order()));

@@ -135,6 +135,30 @@ fn a_front_reads_the_history_for_a_watcher_and_nothing_follows_its_cancellation(
 }
 
 #[test]
+fn watchers_that_catch_up_on_a_front_take_turns() {
+    let (mut bed, mut peer) = filled();
+    (2..5).for_each(|byte| fill(&mut bed, byte));
+    let RangeRequest { key, range_end, .. } = all();
+    let create = WatchCreateRequest { key, range_end, start_revision: 1, ..Default::default() };
+    let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let streams = [(); 6].map(|()| {
+        let stream = peer.open(&mut bed, "/etcdserverpb.Watch/Watch", &[]);
+        peer.grant(&mut bed, stream, 64 << 20);
+        peer.message(&mut bed, stream, &request, false);
+        stream
+    });
+    bed.settle();
+    // A turn sends one response.
+    for _ in streams {
+        while front(&mut bed).run_errand() {}
+        bed.turn();
+        peer.take(&mut bed);
+    }
+    let responses = streams.map(|stream| peer.answers[&stream].messages::<WatchResponse>().len());
+    assert_eq!(responses, [2; 6], "the creation, and one response with events");
+}
+
+#[test]
 fn a_front_stops_reading_when_the_server_takes_nothing_or_has_too_many_calls() {
     let (mut bed, mut peer) = filled();
     for _ in 0..=limits::REPORTED_BYTES_MAX / 10_000 {
