@@ -285,14 +285,15 @@ impl Writer {
             batch = whole;
         }
         let sequence = batch.sequence;
-        assert!(sequence == self.handed_out.next());
+        let previous = if self.write.is_some() { self.durable.next() } else { self.durable };
+        assert!(self.ahead.is_none() && self.handed_out == previous && sequence == previous.next());
         let last = self.segments.back_mut()?;
         last.index_max = last.index_max.max(batch.index_max);
         let segment_blocks = last.bytes / BLOCK_BYTES as u64;
         let (data, link) = batch.seal(Seal {
             segment: last.segment,
             segment_blocks: u32::try_from(segment_blocks).expect("a segment is below 16 TiB"),
-            // By the time this write begins.
+            // The previous batch is durable before this write begins.
             durable: self.handed_out,
             link: self.link,
         });

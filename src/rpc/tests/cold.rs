@@ -96,6 +96,8 @@ fn calls_end_although_their_pages_never_stay_in_memory() {
     for _ in 0..200 {
         if let Some(load) = bed.server.next_page_load() {
             bed.server.pages_loaded(load.number);
+            // The server trusts loaded pages for a while. Here it must notice that they are gone.
+            bed.server.node().applier.store.forget_found();
         }
         bed.settle();
     }
