@@ -329,13 +329,7 @@ fn measure(part: &Part) -> Result<String, String> {
     // A test's name may stand before what it prints, and its result behind that.
     let lines = lines.map(|line| line.split_once(" ... ").map_or(line, |(_, printed)| printed));
     let lines = lines.take_while(|line| *line != "ok" && !line.starts_with("The report is "));
-    // Only the sections themselves have headings.
-    let lines: Vec<_> = lines
-        .map(|line| match line.strip_prefix("### ") {
-            Some(heading) => format!("**{heading}**"),
-            None => line.to_owned(),
-        })
-        .collect();
+    let lines: Vec<_> = lines.map(str::to_owned).collect();
     if lines.is_empty() {
         return Err(format!("{command} prints no line with \"{start}\""));
     }

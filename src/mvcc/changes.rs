@@ -6,7 +6,7 @@ use super::pieces::Stored;
 use super::reader::Reader;
 use super::record::{Record, deleted_len, put_deleted};
 use super::revision::Revision;
-use super::wire::{put_int, put_varint, tag_bytes, varint_len};
+use super::wire::{delimited_len, put_int, put_varint, tag_bytes};
 use crate::store::{Cursor, View};
 
 /// Field numbers of `mvccpb.Event`, and its type of a deletion.
@@ -124,11 +124,6 @@ impl<'a> Changes<'a> {
         let record = Record::decode(self.cursor.value()?).ok_or_else(malformed)?;
         Change::of(self.view, revision, record).map(Some)
     }
-}
-
-/// The length of a field with its tag and its own length.
-fn delimited_len(len: usize) -> usize {
-    1 + varint_len(len as u64) + len
 }
 
 fn malformed() -> MvccError {

@@ -124,18 +124,7 @@ pub fn split(key: &[u8]) -> Option<(&[u8], Revision)> {
 /// The length of the user key in an escaped and terminated one.
 pub fn unescaped_len(prefix: &[u8]) -> usize {
     let body = prefix.len().saturating_sub(TERMINATOR.len());
-    // Few keys have a zero, and this test takes eight bytes at a time.
-    let has_zero = |word: &[u8; 8]| {
-        let word = u64::from_ne_bytes(*word);
-        word.wrapping_sub(0x0101_0101_0101_0101) & !word & 0x8080_8080_8080_8080 != 0
-    };
-    let escaped = &prefix[..body];
-    if escaped.last_chunk().is_some_and(|last| !has_zero(last))
-        && !escaped.as_chunks().0.iter().any(has_zero)
-    {
-        return body;
-    }
-    body - escaped.iter().filter(|&&byte| byte == 0).count()
+    body - memchr::memchr_iter(0, &prefix[..body]).count()
 }
 
 /// Hands the user key in an escaped and terminated one to `write`, piece by piece.

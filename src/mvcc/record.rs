@@ -17,7 +17,8 @@
 
 use super::revision::Revision;
 use super::wire::{
-    SliceWriter, put_varint, tag_bytes, tag_varint, take_bytes, take_varint, varint_len,
+    SliceWriter, delimited_len, put_varint, tag_bytes, tag_varint, take_bytes, take_varint,
+    varint_len,
 };
 
 const TOMBSTONE: u8 = 1;
@@ -238,7 +239,7 @@ impl KeyValue<'_> {
     pub fn encoded_len(&self) -> usize {
         let bytes = |bytes: &[u8]| match bytes.len() {
             0 => 0,
-            len => 1 + varint_len(len as u64) + len,
+            len => delimited_len(len),
         };
         bytes(self.key)
             + self.ints().into_iter().map(|(_, value)| int_len(value)).sum::<usize>()
@@ -280,11 +281,10 @@ pub fn field_len(
     value_len: u64,
     lease: i64,
 ) -> usize {
-    let bytes_len = |len: usize| 1 + varint_len(len as u64) + len;
     let ints = [meta.create, modified, meta.version, lease];
-    let value_len = if value_len == 0 { 0 } else { bytes_len(value_len as usize) };
-    let key_len = bytes_len(super::keys::unescaped_len(prefix));
-    bytes_len(key_len + value_len + ints.into_iter().map(int_len).sum::<usize>())
+    let value_len = if value_len == 0 { 0 } else { delimited_len(value_len as usize) };
+    let key_len = delimited_len(super::keys::unescaped_len(prefix));
+    delimited_len(key_len + value_len + ints.into_iter().map(int_len).sum::<usize>())
 }
 
 /// Appends the `mvccpb.KeyValue` of a key without its value, as message field `field`.
@@ -304,7 +304,7 @@ pub fn put_key_only(
         (VERSION, meta.version),
         (LEASE, lease),
     ];
-    let key_field_len = 1 + varint_len(key_len as u64) + key_len;
+    let key_field_len = delimited_len(key_len);
     let len = key_field_len + ints.into_iter().map(|(_, value)| int_len(value)).sum::<usize>();
     out.push(tag_bytes(field));
     put_varint(out, len as u64);

@@ -19,6 +19,11 @@ pub const fn varint_len(value: u64) -> usize {
     }
 }
 
+/// The encoded size of a field of `len` bytes, with its tag and length prefix.
+pub const fn delimited_len(len: usize) -> usize {
+    1 + varint_len(len as u64) + len
+}
+
 pub fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     while value >= 0x80 {
         out.push(value as u8 | 0x80);

@@ -144,10 +144,7 @@ impl Core {
         }
         let starts = call.patience.made(made.bytes);
         let Some((connection, stream)) = connections.touch_stream(key) else { return Fed::IsOver };
-        if starts {
-            connection.start_stream(stream);
-        }
-        let result = connection.send_made(stream, made);
+        let result = connection.send_made(stream, made, starts);
         if result.is_ok() && end.is_none() {
             return Fed::More;
         }

@@ -189,7 +189,7 @@ impl Core {
             return Fed::IsOver;
         };
         // Only the gateway has bounds for parts of messages, and gets none.
-        let _ = connection.send_made(stream, made);
+        let _ = connection.send_made(stream, made, false);
         let Some(long) = held else { return Fed::More };
         self.metrics.sent(Method::Watch, 1);
         for message in long.held {

@@ -122,8 +122,16 @@ impl Connection {
         }
     }
 
-    /// An error ends the call: there is no room for its answer.
-    pub fn send_made(&mut self, stream: StreamId, made: Made) -> Result<(), RpcError> {
+    /// Sends the output, after the response headers if it `starts` the answer. Fails if the connection has no room.
+    pub fn send_made(
+        &mut self,
+        stream: StreamId,
+        made: Made,
+        starts: bool,
+    ) -> Result<(), RpcError> {
+        if starts {
+            self.start_stream(stream);
+        }
         for piece in made.pieces {
             match piece {
                 Piece::Part(bytes) => self.send_bytes(stream, bytes)?,

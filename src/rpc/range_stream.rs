@@ -120,11 +120,8 @@ impl Core {
         call.started |= starts;
         let (started, permitted_at) = (call.started, call.auth_revision);
         let Some((connection, stream)) = connections.touch_stream(key) else { return Fed::IsOver };
-        if starts {
-            connection.start_stream(stream);
-        }
         self.metrics.sent(Method::RangeStream, made.messages);
-        let sent = connection.send_made(stream, made);
+        let sent = connection.send_made(stream, made, starts);
         let Some(end) = end else { return Fed::More };
         // As in etcd: what was sent cannot be taken back, but it may have been too much.
         let is_permitted = [0, self.auth_revision()].contains(&permitted_at);

@@ -131,11 +131,8 @@ impl Core {
         let starts = call.patience.made(made.bytes);
         let (has_started, since_ms) = (call.patience.has_made_some(), call.since_ms);
         let Some((connection, stream)) = connections.touch_stream(key) else { return Fed::IsOver };
-        if starts {
-            connection.start_stream(stream);
-        }
         self.metrics.sent(Method::Snapshot, made.messages);
-        let sent = connection.send_made(stream, made);
+        let sent = connection.send_made(stream, made, starts);
         let Some(end) = end else { return Fed::More };
         if end.is_ok() {
             tracing::info!("successfully sent database snapshot to client");

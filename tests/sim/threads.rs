@@ -15,7 +15,7 @@ pub struct Thread {
 
 impl Thread {
     pub fn new(server: &mut Server) -> Thread {
-        Thread { front: server.add_front()(), arrival_us: [0; 2] }
+        Thread { front: server.add_front(), arrival_us: [0; 2] }
     }
 }
 

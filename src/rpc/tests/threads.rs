@@ -37,7 +37,7 @@ fn fill(bed: &mut Bed, byte: u8) {
 
 fn filled() -> (Bed, Peer) {
     let mut bed = Bed::ready();
-    bed.front = Some(bed.server.add_front()());
+    bed.front = Some(bed.server.add_front());
     fill(&mut bed, 1);
     let peer = bed.connect();
     (bed, peer)

@@ -45,12 +45,11 @@ impl Relay {
 }
 
 impl Server {
-    /// Adds a front. They are numbered from 0. The result makes it, on the thread that is to run it.
-    pub fn add_front(&mut self) -> impl FnOnce() -> Front + Send + use<> {
+    /// Adds a front. Fronts are numbered from 0.
+    pub fn add_front(&mut self) -> Front {
         self.core.fronts.push(Relay::default());
         let options = &self.core.options;
-        let (h2, txn_ops_max) = (options.h2, options.max_txn_ops);
-        move || Front::new(h2, txn_ops_max)
+        Front::new(options.h2, options.max_txn_ops)
     }
 
     pub fn receive_reports(&mut self, front: usize, reports: Reports, now_ms: u64) {

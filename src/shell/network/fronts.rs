@@ -64,7 +64,7 @@ impl Fronts {
                 Err(error) => drop(started.send(Err(error))),
                 Ok((event_loop, fence)) => {
                     drop(started.send(Ok(())));
-                    let serving = || event_loop.run(serve(front(), tls(), clock, &theirs, fence));
+                    let serving = || event_loop.run(serve(front, tls(), clock, &theirs, fence));
                     // Only a panic ends it. Its clients would wait for ever.
                     drop(catch_unwind(AssertUnwindSafe(serving)));
                     std::process::abort();
