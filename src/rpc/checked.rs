@@ -1,4 +1,4 @@
-//! A request for keys after everything that needs no state: it is decoded and validated. Any thread can do this.
+//! Decodes and validates KV requests. This needs no server state, so any thread can do it.
 
 use bytes::Bytes;
 
@@ -12,13 +12,13 @@ use crate::proto::decode_txn;
 use crate::proto::etcdserverpb::{RangeRequest, TxnRequest};
 
 pub struct Checked {
-    /// What it counts against the quota. etcd refuses a request for that before it validates it.
+    /// The request's quota cost in bytes. etcd checks the quota before it validates a request.
     pub cost: u64,
     pub request: Result<Valid, RpcError>,
 }
 
 pub enum Valid {
-    /// It is proposed in the client's own bytes.
+    /// The server proposes the request's bytes without encoding them again.
     Write(Kind),
     Range(RangeRequest),
     ReadOnly(TxnRequest),

@@ -41,7 +41,7 @@ pub struct ConnId {
 }
 
 impl ConnId {
-    /// For a front, which simply counts its connections.
+    /// Creates an ID from a front's connection counter.
     pub(super) fn numbered(number: u64) -> ConnId {
         ConnId { index: number as u32, generation: (number >> 32) as u32 }
     }
@@ -179,12 +179,12 @@ pub enum Protocol {
     /// Too few bytes so far to tell.
     Unknown(BytesMut),
     Http2(Box<h2::Connection>),
-    /// A front speaks it.
+    /// A front handles HTTP/2 for this connection.
     RemoteHttp2,
     Http1(Box<http1::Connection>),
 }
 
-/// What answers are given to.
+/// Sends responses on an HTTP/2 connection, directly or through a front.
 pub enum Sender<'c> {
     None,
     Http2(Http2<'c>),
@@ -194,7 +194,7 @@ pub enum Sender<'c> {
 pub struct Connection {
     pub id: ConnId,
     pub protocol: Protocol,
-    /// If a front has its socket.
+    /// The link to the front that owns the socket, if any.
     pub remote: Option<Remote>,
     /// Each errand that makes output for it holds this.
     pub reservations: Rc<()>,
@@ -279,7 +279,7 @@ impl Connection {
         }
     }
 
-    /// If this thread speaks HTTP/2 on it.
+    /// The HTTP/2 state, if this thread owns it.
     pub fn own_h2(&mut self) -> Option<&mut h2::Connection> {
         match &mut self.protocol {
             Protocol::Http2(connection) => Some(connection),

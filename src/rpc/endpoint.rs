@@ -1,4 +1,4 @@
-//! What the sockets of clients are connected to: the server itself, or a front of it on another thread.
+//! An endpoint handles the input and output of client sockets. It is the server, or a front on another thread.
 
 use bytes::Bytes;
 
@@ -17,9 +17,9 @@ pub trait Endpoint {
     /// Appends the connections that may have output, or may have to be closed.
     fn drain_dirty(&mut self, into: &mut Vec<ConnId>);
     fn take_output(&mut self, id: ConnId, max: usize, out: &mut Gathered);
-    /// To be asked when there is no output.
+    /// Whether to close the connection. Call this only when no output is queued.
     fn should_close(&mut self, id: ConnId) -> bool;
-    /// Whether it is closed because its client spoke TLS where none is spoken.
+    /// Whether the connection is closed because the client used TLS on a plain-text listener.
     fn spoke_tls(&mut self, id: ConnId) -> bool;
     fn disconnect(&mut self, id: ConnId);
 }

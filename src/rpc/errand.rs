@@ -26,7 +26,7 @@ impl Errand {
     }
 }
 
-/// Where the result of an errand arrives. If it is dropped first, the errand does nothing.
+/// Receives the result of an errand. Dropping it cancels an errand that has not started.
 pub struct Receipt<T>(Arc<Mutex<Option<T>>>);
 
 impl<T> Receipt<T> {

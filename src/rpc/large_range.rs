@@ -136,7 +136,7 @@ impl Core {
             return Fed::Waits;
         };
         let method = call.caller.method;
-        // What is damaged is not served, however much of the answer has gone out already.
+        // A read error fails the call, even if part of the response was already sent.
         if let Some(Err(error)) = end {
             self.metrics.handled(method, error.code);
             self.end_large_range(connections, key, error);

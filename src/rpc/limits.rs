@@ -64,11 +64,12 @@ pub const LARGE_RANGES_MAX: usize = 4_096;
 /// What all answers that are made in pieces may do in one turn, in bytes: about two milliseconds.
 pub const PIECES_PER_TURN_BYTES: usize = 2 << 20;
 
-/// What one errand does, in the same unit, and what it costs a turn to pass on its result.
+/// The work budget of one errand, in the unit of [`PIECES_PER_TURN_BYTES`].
 pub const ERRAND_COST_BYTES: usize = 1 << 20;
+/// Forwarding an errand's result takes this much of a turn's budget.
 pub const ERRAND_RESULT_COST_BYTES: usize = 64 << 10;
 
-/// With so many errands a front is busy: it has work for as long as a turn of the server can take.
+/// A front counts as busy with this many errands. They take about as long as a long turn of the server.
 pub const FRONT_BUSY_ERRANDS: usize = 3;
 
 /// Watchers whose events are read by other threads at the same time. Each reads the history for itself; for a crowd, a

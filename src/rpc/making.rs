@@ -71,7 +71,7 @@ impl Made {
     }
 }
 
-/// Output, and how the answer ends behind it, if it does.
+/// The new output, and the call's final status if the response has ended.
 pub type Slices = (Made, Option<Result<(), RpcError>>);
 
 /// Work after some slices, their output, and the result of the last one.
@@ -81,7 +81,7 @@ pub struct Making {
     /// `None` while it is on an errand.
     work: Option<Box<dyn Work>>,
     errand: Option<(Receipt<Progress>, Outlet)>,
-    /// Without it, each slice reads the newest state.
+    /// The snapshot to read. With `None`, each slice reads the newest state.
     pub pinned: Option<(Snapshot, Revisions)>,
     pages: PageWait,
     /// The work is done by a thread that may wait for the disk.
@@ -99,13 +99,13 @@ impl Making {
         }
     }
 
-    /// For work that is too heavy for a thread with connections.
+    /// Runs the work on a blocking thread, so that it delays no connection.
     pub fn blocking(self) -> Making {
         Making { is_blocking: true, ..self }
     }
 }
 
-/// Where output goes.
+/// A stream's free output capacity, and the front that serves it.
 pub struct Outlet {
     room: usize,
     front: Option<usize>,

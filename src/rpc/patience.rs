@@ -30,7 +30,7 @@ impl Patience {
         Patience { made: 0, taken: 0, taken_ms: now_ms, deadline_ms: u64::MAX }
     }
 
-    /// So many more bytes were given to the connection. True if they are the first.
+    /// Counts bytes that were queued on the connection. Returns true if they are the first.
     pub fn made(&mut self, bytes: usize) -> bool {
         self.made += bytes as u64;
         bytes > 0 && self.made == bytes as u64

@@ -363,7 +363,7 @@ struct StreamSink<'a> {
     /// Streams on which a long response begins.
     long: Vec<StreamKey>,
     backlogs: &'a Backlogs,
-    /// New ones, each with the front that serves its stream.
+    /// The backlogs ordered in this turn, each with the front that serves its stream.
     ordered: BTreeMap<StreamKey, (Option<usize>, Backlog)>,
     /// Pages were missing lately: then another thread reads even without fronts.
     is_cold: bool,
@@ -455,7 +455,7 @@ impl Sink<StreamKey> for StreamSink<'_> {
         }
     }
 
-    /// For one watcher of a stream at a time: the first response would leave no room for a second one.
+    /// A stream has one such read at a time: the first response would leave no room for a second one.
     fn read_elsewhere(&mut self, key: StreamKey, order: &dyn Fn() -> Backlog) -> bool {
         let Some((connection, _)) = self.connections.stream(key) else { return false };
         let front = connection.front();

@@ -117,7 +117,7 @@ pub struct Frames {
 }
 
 impl Frames {
-    /// For a loan: it can read the frames that exist now, and nothing else.
+    /// Returns a handle for a loan. It can read only the frames that exist now.
     pub fn lend(&self) -> Frames {
         Frames { places: self.places.clone(), ..Frames::default() }
     }

@@ -121,7 +121,7 @@ impl Pages {
         }
     }
 
-    /// For another thread, which must hold the period, and may read only states that are pinned now.
+    /// Lends the pages to another thread. That thread must hold the period, and may read only states that are pinned now.
     pub fn lend(&self) -> (Pages, Arc<Period>) {
         let mut lent = Pages::new(self.map.clone(), 0, self.seed);
         (lent.file_pages, lent.table) = (self.file_pages, self.table.clone());

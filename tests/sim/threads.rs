@@ -20,7 +20,7 @@ impl Thread {
 }
 
 pub enum Mail {
-    /// With the write that they may complete.
+    /// A front's reports, and the write that they may complete.
     Reports(usize, Reports, Option<(Conn, OpId)>),
     Orders(usize, Orders),
     Errand(Errand),
@@ -82,7 +82,7 @@ impl World {
         }
     }
 
-    /// To be called when the sockets have taken their output.
+    /// Call this when the sockets have taken their output.
     pub fn turn_threads(&mut self, id: u64) {
         let now_ms = self.own_ms(id);
         for thread in 0..self.process(id).threads.len() {

@@ -44,7 +44,7 @@ impl SegmentSource for LogDisk {
 
 pub struct Bed {
     pub server: Server,
-    /// If there is one, it serves all peers. Batches pass in each turn.
+    /// An optional front that serves all peers. It exchanges batches with the server in each turn.
     pub front: Option<Front>,
     pub id: u64,
     pub disk: MemoryDisk,

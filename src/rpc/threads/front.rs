@@ -23,7 +23,7 @@ pub struct Front {
     dirty: Vec<ConnId>,
     outbox: Outbox,
     errands: Errands,
-    /// Of the last orders.
+    /// The sequence number of the last batch of orders.
     number: u64,
     condition: Condition,
     flushed: u64,
@@ -64,7 +64,7 @@ enum Speech {
     /// The first bytes, which are too few to tell.
     Unknown(Vec<u8>),
     Http2(Box<h2::Connection>),
-    /// The server parses it. With the output that waits.
+    /// The server parses this protocol. The queue holds unsent output.
     Other(VecDeque<Bytes>),
 }
 

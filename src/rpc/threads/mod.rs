@@ -31,7 +31,7 @@ use crate::h2::{ErrorCode, Event, StreamId};
 #[derive(Default)]
 pub struct Reports {
     list: Vec<(ConnId, Report)>,
-    /// Of connections with HTTP/2; the server sees the bytes of the others itself.
+    /// The traffic of HTTP/2 connections. The server counts other traffic itself.
     received_bytes: usize,
     sent_bytes: usize,
     errands_done: usize,
@@ -53,8 +53,9 @@ enum Report {
         checked: Checked,
         end_stream: bool,
     },
-    /// So many bytes of output wait no longer: of the connection, and of one stream.
+    /// This many bytes have left the connection's output queue.
     Gone(usize),
+    /// This many bytes have left one stream's output queue.
     StreamGone(StreamId, usize),
     InputEnded,
     Closed,
@@ -71,7 +72,7 @@ pub struct Orders {
     condition: Condition,
 }
 
-/// What a front has to know about the server as a whole.
+/// The server-wide state that each front needs.
 #[derive(Clone, Copy, Default, PartialEq)]
 struct Condition {
     is_choked: bool,

@@ -1,4 +1,4 @@
-//! The server's end of a connection that a front serves: what is done to it becomes orders.
+//! The server's proxy for a connection on a front. Each operation on it becomes an order to that front.
 
 use std::borrow::Cow;
 use std::cell::RefCell;

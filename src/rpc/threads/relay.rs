@@ -11,7 +11,7 @@ use crate::rpc::errand::Errand;
 use crate::rpc::metrics::Count;
 use crate::rpc::{ConnId, Endpoint, ListenerKind, Server, limits};
 
-/// What the server keeps for one front.
+/// The server's state for one front.
 #[derive(Default)]
 pub struct Relay {
     /// The next batch. Each connection of the front adds to it.
@@ -20,7 +20,7 @@ pub struct Relay {
     ids: FxHashMap<ConnId, ConnId>,
     paused: Vec<ConnId>,
     errands: usize,
-    /// Of the last batch.
+    /// The sequence number of the last batch of orders.
     number: u64,
     condition: Condition,
     flushed: u64,
@@ -112,7 +112,7 @@ impl Server {
         self.connections.get(id)?.remote.as_mut()
     }
 
-    /// Does for a changed connection of a front what the shell does for the others. `None` if it is one of those.
+    /// Forwards a connection's output and state changes to its front. Returns `None` if it has no front.
     pub(in crate::rpc) fn relay(&mut self, id: ConnId) -> Option<()> {
         while self.remote(id)?.queued_total < limits::STREAM_OUTPUT_MAX_BYTES {
             let mut output = Vec::new();

@@ -21,7 +21,7 @@ use std::rc::Rc;
 /// First byte of a TLS connection: a handshake record. No HTTP request begins with it.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// What the listener of a socket serves. If it serves both TLS and plain text, the first byte decides.
+/// The protocols of a socket's listener. If it serves both TLS and plain text, the first byte decides.
 #[derive(Clone, Copy)]
 pub struct Door {
     pub kind: ListenerKind,
@@ -39,7 +39,7 @@ pub struct Clients {
     pub input: RefCell<Input>,
     /// Connections with output, gathered for the next flush.
     dirty: RefCell<Vec<ConnId>>,
-    /// What one connection sends; one buffer for all, since a flush is one connection at a time.
+    /// The send buffer. All connections share it, because they are flushed one at a time.
     output: RefCell<Gathered>,
     paused: RefCell<Vec<Rc<Connection>>>,
 }
@@ -102,7 +102,7 @@ impl Clients {
         }
     }
 
-    // What the tasks of connections report.
+    // Connection tasks call the following methods.
 
     pub fn wants_read(&self, connection: &Connection) -> bool {
         self.endpoint.borrow_mut().wants_read(connection.id())
@@ -169,8 +169,7 @@ impl Clients {
                 self.flush(&connection);
             }
         }
-        // What was found too much for this turn has been put into `self.dirty` meanwhile; its
-        // memory and this vector's are both kept.
+        // `self.dirty` now holds the connections deferred to the next turn. Both vectors keep their capacity.
         let mut later = self.dirty.borrow_mut();
         dirty.append(&mut later);
         *later = dirty;

@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-/// What one thread shares with the core's.
+/// The state shared by a front's thread and the main thread.
 struct Post {
     bell: Bell,
     sockets: Mailbox<(OwnedFd, Door, Counted)>,

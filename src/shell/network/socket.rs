@@ -71,7 +71,7 @@ impl Socket {
         Socket { fd, stream: RefCell::new(stream), _counted: counted }
     }
 
-    /// How many the process has: each has a descriptor.
+    /// The number of open sockets in the process. Each uses a file descriptor.
     pub fn open() -> usize {
         OPEN.load(Ordering::Relaxed)
     }

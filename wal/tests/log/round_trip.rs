@@ -98,7 +98,7 @@ fn a_write_is_the_bytes_that_recovery_reads() {
     assert_eq!((record.batch, record.at), (batch.sequence(), Position { segment, offset: 64 }));
 }
 
-/// So recovery, and its tests of damage, need not know how a batch was handed out.
+/// The bytes are the same, so the tests of recovery also cover batches that were handed out early.
 #[test]
 fn a_batch_that_is_handed_out_ahead_has_the_same_bytes_and_is_durable_only_after_its_own_write() {
     let [plain, early] = [false, true].map(|is_early| {
