@@ -164,13 +164,13 @@ const PARTS: &[Part] = &[
     part(
         "failover",
         "Failures of the leader",
-        "RINGD_CLUSTER_KILLS=100 cargo test --release --test crash killing -- --nocapture",
+        "ETCD_RINGD_THREADS=1 RINGD_CLUSTER_KILLS=100 cargo test --release --test crash killing -- --nocapture",
         "leaders killed",
     ),
     part(
         "join",
         "A new member that receives 1 GiB",
-        "RINGD_JOIN_MIB=1024 cargo test --release --test crash large_state -- --nocapture",
+        "ETCD_RINGD_THREADS=1 RINGD_JOIN_MIB=1024 cargo test --release --test crash large_state -- --nocapture",
         "a state of ",
     ),
 ];
