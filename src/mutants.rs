@@ -53,6 +53,8 @@ pub enum Mutant {
     AnswerOnWrongStream,
     /// A keep-alive is dropped if an earlier one of its stream still waits.
     KeepAliveLost,
+    /// A lost proposal is sent again after its call was cancelled or has timed out.
+    AbandonedWriteRepeated,
 }
 
 impl Mutant {
@@ -77,6 +79,7 @@ impl Mutant {
         Mutant::ReadNeverEnds,
         Mutant::AnswerOnWrongStream,
         Mutant::KeepAliveLost,
+        Mutant::AbandonedWriteRepeated,
     ];
 }
 

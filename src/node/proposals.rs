@@ -7,6 +7,9 @@
 //! with an etcd leader, and after this member has skipped entries by receiving a whole state. If no
 //! outcome comes, its time ends here, and the client does not know what became of it.
 //!
+//! A proposal is never sent again once its caller has gone or its deadline has passed: the client may have made a newer
+//! write at another member since. An attempt that is already on its way can still be committed, as in etcd.
+//!
 //! Invariant: each open proposal is here once, with its bytes as long as it may have to be made
 //! again; their number and their bytes are bounded.
 
@@ -20,6 +23,7 @@ use super::{Node, Output, members};
 use crate::apply::Outcome;
 use crate::apply::envelope::{self, Kind, Request, Unwrapped};
 use crate::auth::Identity;
+use crate::mutants::{self, Mutant};
 use crate::raft::{self, EntryKind, NodeId, Term};
 
 /// Why a request did not become an entry.
@@ -40,8 +44,10 @@ struct Open {
     attempt: u64,
     /// The only term in which this attempt can become an entry, if this member would see that entry.
     term: Option<Term>,
-    /// Kept by a member that does not lead.
+    /// The entry, as long as it may be sent again.
     entry: Option<(EntryKind, Bytes)>,
+    /// The entry is not sent again from this time on.
+    deadline_ms: u64,
 }
 
 #[derive(Default)]
@@ -72,12 +78,14 @@ impl Proposals {
             attempt,
             term: None,
             entry,
+            deadline_ms: u64::MAX,
         });
     }
 
     fn find(&mut self, id: u64) -> Option<&mut Open> {
         let place = match self.queue.front() {
             Some(first) if first.id == id => 0,
+            _ if self.queue.back()?.id == id => self.queue.len() - 1,
             _ => self.queue.binary_search_by_key(&id, |open| open.id).ok()?,
         };
         self.queue.get_mut(place).filter(|open| !open.is_closed)
@@ -97,6 +105,12 @@ impl Proposals {
         self.open -= 1;
         while self.queue.pop_front_if(|open| open.is_closed).is_some() {}
         true
+    }
+
+    /// Drops the entry of a proposal, so that it cannot be sent again. Its outcome is still reported.
+    fn abandon(&mut self, id: u64) {
+        let entry = self.find(id).and_then(|open| open.entry.take());
+        self.bytes -= entry.map_or(0, |(_, data)| data.len());
     }
 
     pub(super) fn len(&self) -> usize {
@@ -273,6 +287,29 @@ impl Node {
         Ok(id)
     }
 
+    /// Prevents further attempts of a proposal from `deadline_ms` on.
+    pub(crate) fn set_proposal_deadline(&mut self, id: u64, deadline_ms: u64) {
+        if let Some(open) = self.proposals.find(id)
+            && !mutants::is_on(Mutant::AbandonedWriteRepeated)
+        {
+            open.deadline_ms = deadline_ms;
+        }
+    }
+
+    /// Prevents further attempts of proposals whose callers have gone, and takes back those that have not left yet.
+    pub(crate) fn abandon_proposals(&mut self, ids: impl Iterator<Item = u64>) {
+        if mutants::is_on(Mutant::AbandonedWriteRepeated) {
+            return;
+        }
+        ids.for_each(|id| self.proposals.abandon(id));
+        self.messages.retain(|(_, message)| match message {
+            PeerMessage::Propose { id, .. } | PeerMessage::Promote { id, .. } => {
+                self.proposals.find(*id).is_some_and(|open| open.entry.is_some())
+            }
+            _ => true,
+        });
+    }
+
     pub(super) fn check_room(&self) -> Result<(), ProposeError> {
         if self.proposals.len() >= self.options.pending_max {
             return Err(ProposeError::TooManyRequests);
@@ -305,6 +342,9 @@ impl Node {
     fn pass_on(&mut self, id: u64) {
         let keeps_term = self.raft.leader().is_some_and(|leader| !self.is_etcd(leader));
         let Some(open) = self.proposals.find(id) else { return };
+        if open.deadline_ms <= self.now_ms {
+            return self.proposals.abandon(id);
+        }
         open.term = keeps_term.then_some(self.raft.term());
         open.is_waiting = false;
         open.attempt += 1;

@@ -21,6 +21,7 @@ use crate::apply::Reply;
 use crate::auth::jwt::Verified;
 use crate::auth::password::{Done, Op, PASSWORD_BYTES_MAX, Secret};
 use crate::auth::{self, Kind, encode_hash};
+use crate::grpc::Code;
 use crate::proto::etcdserverpb::{
     AuthUserAddRequest, AuthUserChangePasswordRequest, AuthenticateRequest, AuthenticateResponse,
     InternalAuthenticateRequest,
@@ -109,6 +110,10 @@ impl Server {
         let Some((mut caller, wanted)) = core.auth.passwords.waiting.remove(&number) else {
             return;
         };
+        if !caller.waits(&mut self.connections) {
+            // A password that is set now could replace a newer one.
+            return core.metrics.handled(caller.method, Code::Canceled);
+        }
         if !caller.is_clients_deadline {
             caller.deadline_ms = core.now_ms + core.options.request_timeout_ms;
         }

@@ -8,9 +8,8 @@ use super::dispatch::{attempt, decode};
 use super::encode::Message;
 use super::error::{self, RpcError};
 use super::kv::Then;
-use super::{Answer, Core, Proposal, Read};
+use super::{Answer, Core, Read};
 use crate::membership::{self, Change};
-use crate::node::ProposeError;
 use crate::proto::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
     MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest,
@@ -118,15 +117,8 @@ impl Core {
             return error::MEMBER_NOT_FOUND.into();
         }
         let token = shown.token.as_deref().unwrap_or_default();
-        match self.node.propose_change_for(token, change) {
-            Ok(id) => {
-                let since_ms = self.node.now_ms();
-                self.proposals.insert(id, Proposal { caller, then, since_ms });
-                Answer::Later
-            }
-            Err(ProposeError::TooManyRequests) => error::TOO_MANY_REQUESTS.into(),
-            Err(ProposeError::TooLarge) => error::REQUEST_TOO_LARGE.into(),
-        }
+        let proposed = self.node.propose_change_for(token, change);
+        self.await_outcome(proposed, caller, then)
     }
 
     pub(super) fn member_added(&mut self, id: u64) -> Result<Message, RpcError> {

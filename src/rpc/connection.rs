@@ -60,6 +60,13 @@ pub struct Caller {
     pub since_ms: u64,
 }
 
+impl Caller {
+    /// Whether the call is still open: it was not answered or cancelled, and its connection exists.
+    pub fn waits(&self, connections: &mut Connections) -> bool {
+        connections.get(self.connection).is_some_and(|it| it.calls.contains_key(&self.stream))
+    }
+}
+
 /// Names a stream of all connections, and never one of a connection that has taken the place of another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct StreamKey {

@@ -233,14 +233,34 @@ impl Core {
         then: Then,
     ) -> Answer {
         let who = attempt!(self.identity(shown,));
-        match self.node.propose_for(who.as_ref(), field, message) {
+        let proposed = self.node.propose_for(who.as_ref(), field, message);
+        self.await_outcome(proposed, caller, then)
+    }
+
+    /// Makes a call wait for the outcome of its proposal.
+    pub(super) fn await_outcome(
+        &mut self,
+        proposed: Result<u64, ProposeError>,
+        caller: Caller,
+        then: Then,
+    ) -> Answer {
+        match proposed {
             Ok(id) => {
+                self.node.set_proposal_deadline(id, caller.deadline_ms);
                 let since_ms = self.node.now_ms();
                 self.proposals.insert(id, Proposal { caller, then, since_ms });
                 Answer::Later
             }
             Err(ProposeError::TooManyRequests) => error::TOO_MANY_REQUESTS.into(),
             Err(ProposeError::TooLarge) => error::REQUEST_TOO_LARGE.into(),
+        }
+    }
+
+    /// Tells the node which proposals have lost their callers. Must run before the node sends anything.
+    pub(super) fn abandon_proposals(&mut self, connections: &mut Connections) {
+        if std::mem::take(&mut self.has_lost_callers) {
+            let gone = self.proposals.iter().filter(|(_, it)| !it.caller.waits(connections));
+            self.node.abandon_proposals(gone.map(|(id, _)| *id));
         }
     }
 

@@ -152,6 +152,8 @@ struct Core {
     metrics: Metrics,
     traces: Traces,
     proposals: FxHashMap<u64, Proposal>,
+    /// A call that may own one of these proposals has ended without its outcome.
+    has_lost_callers: bool,
     reads: Reads,
     kv: kv::Service,
     watch: watch::Service,
@@ -193,6 +195,7 @@ impl Server {
                 metrics,
                 traces: Traces::default(),
                 proposals: FxHashMap::default(),
+                has_lost_callers: false,
                 reads: Reads::default(),
                 kv: kv::Service::default(),
                 watch: watch::Service::new(revision),
@@ -343,6 +346,7 @@ impl Server {
     pub fn begin_turn(&mut self, now_ms: u64) -> usize {
         let core = &mut self.core;
         core.now_ms = now_ms;
+        core.abandon_proposals(&mut self.connections);
         core.ask_reads();
         core.node.begin_turn(now_ms, &mut core.messages);
         core.node.unapplied()
@@ -355,6 +359,7 @@ impl Server {
         core.drained = false;
         core.allow_searches();
         core.resume_keep_alives(&mut self.connections);
+        core.abandon_proposals(&mut self.connections);
         core.ask_reads();
         let mut output = std::mem::take(&mut core.output);
         let began = core.metrics.clock();
@@ -839,6 +844,7 @@ impl Core {
         if !self.auth.parked.is_empty() {
             self.auth.parked.remove(&key);
         }
+        self.has_lost_callers |= matches!(call, Call::Waiting | Call::Recipe(_));
         match call {
             Call::Watch(call) => self.end_watches(key, call),
             Call::Recipe(recipe) => self.abandon_recipe(*recipe),

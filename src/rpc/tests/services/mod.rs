@@ -10,6 +10,7 @@
 //!
 //! `RINGD_SERVICES_SEEDS=1000 cargo test --release --lib rpc::tests::services` tries more.
 
+mod abandoned;
 mod client;
 mod contender;
 mod ears;
