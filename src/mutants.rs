@@ -55,6 +55,8 @@ pub enum Mutant {
     KeepAliveLost,
     /// A lost proposal is sent again after its call was cancelled or has timed out.
     AbandonedWriteRepeated,
+    /// The cleanup after a cancelled Lock or Campaign deletes the key although a later call has taken it over.
+    CleanupUndoesAcquisition,
 }
 
 impl Mutant {
@@ -80,6 +82,7 @@ impl Mutant {
         Mutant::AnswerOnWrongStream,
         Mutant::KeepAliveLost,
         Mutant::AbandonedWriteRepeated,
+        Mutant::CleanupUndoesAcquisition,
     ];
 }
 

@@ -265,7 +265,7 @@ impl Node {
     }
 
     /// Proposes an encoded message of `kind`, at whichever member leads. The outcome carries the id
-    /// that is returned; without one in `Options::patience_ms` nothing is known of it any more.
+    /// that is returned; without one in `Options::patience_ms` it counts as failed, but may still come.
     pub fn propose(&mut self, kind: Kind, request: &[u8]) -> Result<u64, ProposeError> {
         self.propose_for(None, kind as u32, request)
     }
@@ -479,9 +479,10 @@ impl Node {
         }
     }
 
-    /// An entry was applied: tells the outcome if it is one of ours.
+    /// An entry was applied: tells the outcome if it is one of ours, even if its time is over.
     pub(super) fn conclude(&mut self, outcome: Outcome, output: &mut Output) {
-        if self.is_own(outcome.id) && self.proposals.close(outcome.id) {
+        if self.is_own(outcome.id) {
+            self.proposals.close(outcome.id);
             output.outcomes.push(outcome);
         }
     }

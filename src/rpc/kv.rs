@@ -307,6 +307,9 @@ impl Core {
 
     pub(super) fn finish_proposal(&mut self, connections: &mut Connections, outcome: Outcome) {
         let Some(Proposal { caller, then, .. }) = self.proposals.remove(&outcome.id) else {
+            if let Ok(reply) = outcome.result {
+                self.applied_late(outcome.id, reply);
+            }
             return;
         };
         let result = match outcome.result {
@@ -338,7 +341,7 @@ impl Core {
     }
 
     /// Completes a reply whose entry has left parts of the body for later. Only for replies that are known to be small.
-    fn in_one_piece(&self, mut reply: Reply) -> Result<Reply, ApplyError> {
+    pub(super) fn in_one_piece(&self, mut reply: Reply) -> Result<Reply, ApplyError> {
         if let Some(large) = reply.large.take() {
             let applier = &self.node.applier;
             reply.body = large.whole(&applier.mvcc.reader(applier.store.view()))?;

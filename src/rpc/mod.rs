@@ -782,7 +782,7 @@ impl Core {
         self.next_scan_ms = now_ms + limits::DEADLINE_SCAN_MS;
         let mut late: Vec<(Caller, RpcError)> = Vec::new();
         let node = &self.node;
-        self.proposals.retain(|_, proposal| {
+        self.proposals.retain(|id, proposal| {
             let over = proposal.caller.deadline_ms <= now_ms;
             if over {
                 let error = match node.why_late(proposal.since_ms) {
@@ -793,6 +793,9 @@ impl Core {
                     Late::NoLeader => error::DEADLINE_EXCEEDED,
                 };
                 late.push((proposal.caller, error));
+                if matches!(proposal.then, kv::Then::Recipe(recipes::Step::Acquired)) {
+                    self.recipes.timed_out.insert(*id);
+                }
             }
             !over
         });

@@ -4,9 +4,11 @@
 //! Who wants a lock puts a key `name/LEASE` and has it when no key below `name/` is older. A call is a small state
 //! machine over the operations that everybody has: proposals, reads, and watchers of one key. While it waits it costs
 //! a watcher of the key before its own, so a release wakes one waiter. That key is found by a [`search`].
+//! [`ownership`] has the rules for calls that share a key.
 //!
 //! The errors are those of etcd's client, which etcd's server uses for this: their code is Unknown.
 
+mod ownership;
 mod search;
 
 use bytes::Bytes;
@@ -36,6 +38,7 @@ use crate::proto::v3electionpb::{
     ResignRequest,
 };
 use crate::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
+use ownership::{Latest, OwnWrite};
 pub use search::Searches;
 use search::{Search, Wanted};
 
@@ -66,6 +69,7 @@ enum Goal {
 pub enum Step {
     Granted,
     Acquired,
+    Rewritten,
     Proclaimed,
     Left,
 }
@@ -79,6 +83,7 @@ pub struct Recipe {
     /// The caller's own key, and the revision at which it was made; 0 before.
     key: Bytes,
     revision: i64,
+    write: OwnWrite,
     /// Of the answer.
     header: Header,
     watcher: Option<WatcherSlot>,
@@ -131,6 +136,10 @@ pub(super) struct Service {
     pub count: usize,
     /// Those of them that look for a key.
     pub searches: Searches,
+    /// Mod revisions that successful calls have written.
+    kept: Latest,
+    /// Proposals to create a key whose calls have timed out. They may still be applied.
+    pub timed_out: Latest,
 }
 
 impl Core {
@@ -151,6 +160,7 @@ impl Core {
             lease,
             key,
             revision: 0,
+            write: OwnWrite::default(),
             header: Header::default(),
             watcher: None,
             has_waited: false,
@@ -251,11 +261,13 @@ impl Core {
                 Goal::Unlock | Goal::Leader | Goal::Observe { .. } => return None,
             };
             recipe.key = Bytes::from([&recipe.prefix, hex(recipe.lease).as_bytes()].concat());
-            let get = range(RangeRequest { key: recipe.key.clone(), ..RangeRequest::default() });
+            let get = RangeRequest { key: recipe.key.clone(), ..RangeRequest::default() };
+            // The response names the key, for the case that the call has ended by then.
+            let named = range(RangeRequest { keys_only: true, ..get.clone() });
             let txn = TxnRequest {
                 compare: vec![made_at(&recipe.key, 0)],
-                success: [recipe.put(value)].into_iter().chain(owner.clone()).collect(),
-                failure: [get].into_iter().chain(owner).collect(),
+                success: [recipe.put(value), named].into_iter().chain(owner.clone()).collect(),
+                failure: [range(get)].into_iter().chain(owner).collect(),
             };
             Some((Step::Acquired, txn))
         });
@@ -322,49 +334,16 @@ impl Core {
         match step {
             Step::Granted => self.recipe_acts(connections, caller),
             Step::Left => self.reply(connections, caller, Ok(Message::new(&header, b""))),
-            Step::Proclaimed => {
-                let is_campaign = with_recipe(connections, caller, |recipe| {
-                    matches!(recipe.goal, Goal::Campaign { .. })
-                });
-                if !txn().succeeded {
-                    self.reply(connections, caller, Err(NOT_ELECTION_LEADER));
-                } else if is_campaign == Some(true) {
-                    self.recipe_searches(connections, caller);
-                } else {
-                    self.reply(connections, caller, Ok(Message::new(&header, b"")));
-                }
+            Step::Proclaimed if txn().succeeded => {
+                self.keep(reply.revision);
+                self.reply(connections, caller, Ok(Message::new(&header, b"")));
             }
-            Step::Acquired => self.recipe_acquired(connections, caller, header, &txn()),
-        }
-    }
-
-    /// The call's own key is there, since now or since earlier.
-    fn recipe_acquired(
-        &mut self,
-        connections: &mut Connections,
-        caller: Caller,
-        header: Header,
-        txn: &TxnResponse,
-    ) {
-        let own = first_kv(txn, 0).filter(|_| !txn.succeeded);
-        let proclaims = with_recipe(connections, caller, |recipe| {
-            recipe.header = header;
-            recipe.revision = own.map_or(header.revision, |own| own.create_revision);
-            match &recipe.goal {
-                Goal::Campaign { value, .. } => {
-                    own.filter(|own| own.value != value).map(|_| recipe.proclamation(value.clone()))
-                }
-                _ => None,
+            Step::Proclaimed => self.reply(connections, caller, Err(NOT_ELECTION_LEADER)),
+            Step::Acquired => self.recipe_acquired(connections, caller, reply.revision, &txn()),
+            Step::Rewritten => {
+                let written = txn().succeeded.then_some(reply.revision);
+                self.recipe_rewritten(connections, caller, written);
             }
-        });
-        match proclaims {
-            Some(Some(txn)) => {
-                let checked = self.check_recipe_txn(&txn);
-                let step = Step::Proclaimed;
-                self.recipe_proposes(connections, caller, checked, step, Kind::Txn, &txn);
-            }
-            Some(None) => self.recipe_searches(connections, caller),
-            None => {}
         }
     }
 
@@ -385,13 +364,16 @@ impl Core {
             });
             return match is_checked {
                 Some(true) => self.recipe_asks(connections, caller),
-                _ => self.recipe_done(connections, caller),
+                _ => self.recipe_is_first(connections, caller),
             };
         };
         let range = KeyRange::new(key, Bytes::new());
         let watcher = self.recipe_watcher(caller, range, revision + 1);
         self.recipe_watches(connections, caller, NewWatcher { no_put: true, ..watcher });
-        with_recipe(connections, caller, |recipe| recipe.has_waited = true);
+        with_recipe(connections, caller, |recipe| {
+            recipe.has_waited = true;
+            recipe.write.needs_cleanup = true;
+        });
     }
 
     /// The call goes on when a linearization point is reached.
@@ -473,8 +455,6 @@ impl Core {
                     key: recipe.key.clone(),
                 }),
             };
-            // What it has it keeps.
-            recipe.revision = 0;
             Message::new(&recipe.header, &body)
         });
         if let Some(message) = message {
@@ -489,15 +469,13 @@ impl Core {
         if caller.method != Method::Lock {
             return self.recipe_searches(connections, caller);
         }
-        match self.is_there(connections, caller, key) {
-            Ok(true) => {
-                let header = self.current_header();
-                with_recipe(connections, caller, |recipe| recipe.header = header);
-                self.recipe_done(connections, caller);
-            }
-            Ok(false) => self.reply(connections, caller, Err(SESSION_EXPIRED)),
-            Err(error) => self.reply(connections, caller, Err(error)),
+        let shown = &self.presented(connections, caller);
+        if let Err(error) = self.permit_range(shown, &RangeRequest { key, ..Default::default() }) {
+            return self.reply(connections, caller, Err(error));
         }
+        let header = self.current_header();
+        with_recipe(connections, caller, |recipe| recipe.header = header);
+        self.recipe_is_first(connections, caller);
     }
 
     /// The search of a call is over; it may have found no key.
@@ -655,34 +633,7 @@ impl Core {
         if let Some(slot) = recipe.watcher {
             self.watch.hub.cancel(slot);
         }
-        if recipe.revision == 0 {
-            return;
-        }
-        if !matches!(recipe.goal, Goal::Lock | Goal::Campaign { .. }) {
-            return;
-        }
-        // It was this server that put the key, whoever may do what now. An error means that the lease will
-        // have to do it.
-        let root = self.node.applier.auth.root();
-        let txn = resignation(&recipe.key, recipe.revision);
-        let txn = prost::Message::encode_to_vec(&txn);
-        let _ = self.node.propose_for(root.as_ref(), Kind::Txn as u32, &txn);
-    }
-
-    /// Whether a key exists in the applied state.
-    fn is_there(
-        &mut self,
-        connections: &mut Connections,
-        caller: Caller,
-        key: Bytes,
-    ) -> Result<bool, RpcError> {
-        let request = RangeRequest { key, count_only: true, ..RangeRequest::default() };
-        let shown = &self.presented(connections, caller);
-        let permitted = self.permit_range(shown, &request);
-        permitted?;
-        let applier = &self.node.applier;
-        let found = applier.mvcc.range(applier.store.view(), &request, &mut Vec::new());
-        Ok(found.map_err(|error| self.read_error(error))?.count > 0)
+        self.clean_up(&recipe);
     }
 }
 

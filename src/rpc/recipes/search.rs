@@ -209,7 +209,7 @@ impl Core {
     }
 }
 
-fn decode(kvs: Vec<u8>) -> Result<RangeResponse, MvccError> {
+pub(super) fn decode(kvs: Vec<u8>) -> Result<RangeResponse, MvccError> {
     let malformed = |_| MvccError::damaged("a stored message is malformed");
     prost::Message::decode(Bytes::from(kvs)).map_err(malformed)
 }

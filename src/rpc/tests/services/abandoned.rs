@@ -2,10 +2,18 @@
 
 use super::net::Net;
 use super::run;
-use crate::proto::etcdserverpb::{AuthUserAddRequest, PutRequest, RangeRequest, RangeResponse};
+use crate::mutants::{Mutant, set};
+use crate::proto::etcdserverpb::{
+    AuthUserAddRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
+    RangeResponse,
+};
+use crate::proto::v3electionpb::CampaignRequest;
+use crate::proto::v3lockpb::{LockRequest, UnlockRequest};
+use crate::raft::NodeId;
 use crate::rpc::tests::fixture::{Bed, Peer, frame};
 
 const PUT: &str = "/etcdserverpb.KV/Put";
+const LOCK: &str = "/v3lockpb.Lock/Lock";
 
 /// The ways in which a client leaves a call.
 #[derive(Clone, Copy, Debug)]
@@ -34,6 +42,15 @@ impl Client {
 
     fn call(&mut self, net: &mut Net, path: &str, request: &impl prost::Message) -> u32 {
         self.peer.call(self.bed(net), path, request)
+    }
+
+    /// Asks for the lock `l`, or campaigns in the election `l`.
+    fn acquire(&mut self, net: &mut Net, is_election: bool, lease: i64) -> u32 {
+        if is_election {
+            let request = CampaignRequest { name: "l".into(), lease, value: "".into() };
+            return self.call(net, "/v3electionpb.Election/Campaign", &request);
+        }
+        self.call(net, LOCK, &LockRequest { name: "l".into(), lease })
     }
 
     fn status(&mut self, net: &mut Net, stream: u32) -> Option<&str> {
@@ -67,6 +84,18 @@ fn cluster() -> (Net, usize, [usize; 2]) {
     assert!(net.is_settled());
     let leader = net.leader().expect("they are settled");
     (net, leader, [(leader + 1) % 3, (leader + 2) % 3])
+}
+
+/// A cluster of three with the leases 1 to 3.
+fn cluster_with_leases() -> (Net, usize, [usize; 2]) {
+    let (mut net, leader, followers) = cluster();
+    let mut client = Client::new(&mut net, leader);
+    for id in 1..=3 {
+        let grant = LeaseGrantRequest { id, ttl: 1_000 };
+        client.call(&mut net, "/etcdserverpb.Lease/LeaseGrant", &grant);
+    }
+    run(&mut net, 200);
+    (net, leader, followers)
 }
 
 /// All keys with their values, as `key=value`.
@@ -125,4 +154,153 @@ fn an_abandoned_user_is_not_added_when_its_password_is_hashed() {
     bed.settle();
     bed.server.password_op_done(number, op.run(&[0; 80]));
     assert_eq!(bed.server.node().pending_proposals(), 0);
+}
+
+#[test]
+fn a_late_cleanup_does_not_release_a_lock_that_was_acquired_again() {
+    for (is_election, first) in [(false, 0), (false, 1), (true, 0), (true, 1)] {
+        let (mut net, leader, followers) = cluster_with_leases();
+        let mut x = Client::new(&mut net, followers[first]);
+        let mut y = Client::new(&mut net, followers[1 - first]);
+        y.acquire(&mut net, is_election, 1);
+        run(&mut net, 200);
+        let waiting = x.acquire(&mut net, is_election, 2);
+        run(&mut net, 200);
+        net.pause(leader, 60_000);
+        x.cancel(&mut net, waiting);
+        y.call(&mut net, "/v3lockpb.Lock/Unlock", &UnlockRequest { key: "l/1".into() });
+        let again = y.acquire(&mut net, is_election, 2);
+        run(&mut net, 5_000);
+        assert_eq!(y.status(&mut net, again), Some("0"));
+        let third = y.acquire(&mut net, is_election, 3);
+        run(&mut net, 500);
+        assert_eq!(y.status(&mut net, third), None, "two clients hold the lock");
+        assert_eq!(contents(&mut net, y.at), ["l/2=", "l/3="]);
+    }
+}
+
+#[test]
+fn a_cleanup_that_arrives_after_the_next_acquisition_has_no_effect() {
+    let (mut net, leader, [x, y]) = cluster_with_leases();
+    let (mut x, mut y) = (Client::new(&mut net, x), Client::new(&mut net, y));
+    y.acquire(&mut net, false, 1);
+    run(&mut net, 200);
+    let waiting = x.acquire(&mut net, false, 2);
+    run(&mut net, 200);
+    net.cut(x.at, 800);
+    x.cancel(&mut net, waiting);
+    y.call(&mut net, "/v3lockpb.Lock/Unlock", &UnlockRequest { key: "l/1".into() });
+    let again = y.acquire(&mut net, false, 2);
+    run(&mut net, 500);
+    assert_eq!(y.status(&mut net, again), Some("0"));
+    // In a new term the lost cleanup is sent again.
+    let successor = NodeId(y.bed(&mut net).id);
+    net.machines[leader].bed.server.node_mut().transfer_leadership(successor).unwrap();
+    run(&mut net, 2_000);
+    assert_eq!(x.bed(&mut net).server.node().pending_proposals(), 0);
+    assert_eq!(contents(&mut net, y.at), ["l/2="]);
+}
+
+#[test]
+fn a_cancelled_call_does_not_release_a_lock_that_its_lease_holds() {
+    for steps in 0..12 {
+        let (mut net, _, followers) = cluster_with_leases();
+        let mut holder = Client::new(&mut net, followers[0]);
+        let held = holder.acquire(&mut net, false, 1);
+        run(&mut net, 200);
+        assert_eq!(holder.status(&mut net, held), Some("0"));
+        let mut other = Client::new(&mut net, followers[1]);
+        let again = other.acquire(&mut net, false, 1);
+        (0..steps).for_each(|_| net.step());
+        other.cancel(&mut net, again);
+        run(&mut net, 500);
+        assert_eq!(contents(&mut net, other.at), ["l/1="], "cancelled after {steps} steps");
+    }
+}
+
+#[test]
+fn a_waiter_that_has_found_its_key_deletes_it_when_it_is_cancelled() {
+    let (mut net, leader, followers) = cluster_with_leases();
+    let mut client = Client::new(&mut net, leader);
+    client.acquire(&mut net, false, 1);
+    Client::new(&mut net, followers[0]).acquire(&mut net, false, 2);
+    run(&mut net, 200);
+    net.stop(followers[0], 60_000);
+    let again = client.acquire(&mut net, false, 2);
+    run(&mut net, 200);
+    client.cancel(&mut net, again);
+    run(&mut net, 200);
+    assert_eq!(contents(&mut net, leader), ["l/1="]);
+}
+
+#[test]
+fn two_waiters_with_one_lease_both_get_the_lock() {
+    let (mut net, leader, followers) = cluster_with_leases();
+    let mut holder = Client::new(&mut net, leader);
+    holder.acquire(&mut net, false, 1);
+    let mut waiters = followers.map(|at| Client::new(&mut net, at));
+    let streams = waiters.each_mut().map(|waiter| waiter.acquire(&mut net, false, 2));
+    run(&mut net, 300);
+    holder.call(&mut net, "/v3lockpb.Lock/Unlock", &UnlockRequest { key: "l/1".into() });
+    run(&mut net, 500);
+    for (waiter, stream) in waiters.iter_mut().zip(streams) {
+        assert_eq!(waiter.status(&mut net, stream), Some("0"));
+    }
+}
+
+#[test]
+fn a_candidate_whose_lease_has_ended_is_not_elected() {
+    let (mut net, leader, _) = cluster_with_leases();
+    let mut client = Client::new(&mut net, leader);
+    let [_, second] = [1, 2].map(|lease| client.acquire(&mut net, true, lease));
+    for id in [2, 1] {
+        run(&mut net, 200);
+        client.call(&mut net, "/etcdserverpb.Lease/LeaseRevoke", &LeaseRevokeRequest { id });
+    }
+    run(&mut net, 200);
+    client.status(&mut net, second);
+    assert_eq!(client.peer.answer(second), (Some("2"), "election: not leader"));
+}
+
+#[test]
+fn an_abandoned_lock_that_is_committed_later_is_released() {
+    // The second pause is longer than the request timeout.
+    for (how, pause_ms) in ALL_WAYS.into_iter().flat_map(|how| [(how, 500), (how, 9_000)]) {
+        let (mut net, leader, [stopped, paused]) = cluster_with_leases();
+        // The leader keeps its entry: it alone can win the next election.
+        net.stop(stopped, 60_000);
+        net.pause(paused, pause_ms);
+        let request = LockRequest { name: "l".into(), lease: 1 };
+        Client::new(&mut net, leader).abandon(&mut net, how, LOCK, &request);
+        run(&mut net, pause_ms + 5_000);
+        let revision = net.machines[leader].bed.server.node().applier.mvcc.current_revision();
+        assert!(revision > 1, "{how:?} after {pause_ms} ms: the key was never created");
+        assert_eq!(contents(&mut net, leader), [""; 0], "{how:?} after {pause_ms} ms");
+    }
+}
+
+/// `cargo test --lib mutants`
+#[test]
+fn mutants_of_abandoned_calls_are_found() {
+    let tests: [(Mutant, fn()); 4] = [
+        (
+            Mutant::CleanupUndoesAcquisition,
+            a_cleanup_that_arrives_after_the_next_acquisition_has_no_effect,
+        ),
+        (Mutant::AbandonedWriteRepeated, an_abandoned_write_does_not_replace_a_newer_one),
+        (
+            Mutant::AbandonedWriteRepeated,
+            an_abandoned_write_is_not_sent_to_the_first_leader_that_appears,
+        ),
+        (
+            Mutant::CleanupUndoesAcquisition,
+            a_late_cleanup_does_not_release_a_lock_that_was_acquired_again,
+        ),
+    ];
+    for (mutant, test) in tests {
+        set(Some(mutant));
+        let result = std::panic::catch_unwind(test);
+        set(None);
+        assert!(result.is_err(), "{mutant:?} is not found");
+    }
 }
