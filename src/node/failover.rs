@@ -20,7 +20,7 @@ pub(super) struct Failover {
 }
 
 impl Node {
-    /// All connections with a member are closed, and its host refuses new ones.
+    /// All connections with a member are closed, and its host refuses new ones, while a majority can be reached.
     pub fn has_ended(&mut self, id: NodeId, now_ms: u64) {
         let own = self.raft.id();
         if id == own || self.raft.leader() != Some(id) {

@@ -111,6 +111,11 @@ impl Lane {
         self.control.clear();
     }
 
+    /// Gives up a working connection for a new one. Queued messages stay.
+    pub(super) fn dial_again(&mut self, now_us: u64) {
+        self.greet_again(self.hello.version, now_us);
+    }
+
     /// The other end is an etcd member. The next greeting is etcd's; after that it may be another one again.
     pub fn greet_as_etcd(&mut self, now_us: u64) {
         self.etcd = Some(Dialled::new(self.hello.lane));

@@ -61,6 +61,8 @@ struct Link {
     choices: [u64; 3],
     /// The URL at which the member has answered last.
     reached: Option<String>,
+    /// When the connection for urgent messages last broke.
+    lost_us: u64,
     complain_us: u64,
 }
 
@@ -157,12 +159,35 @@ impl Links {
         let Identity { cluster, member: from } = self.own;
         let hello = |lane| Hello { version: VERSION, cluster, from, to, lane };
         let lanes = LANES.map(|lane| (Lane::new(hello(lane), now_us), 0));
-        Link { urls: urls.to_vec(), lanes, choices: [0; 3], reached: None, complain_us: 0 }
+        let urls = urls.to_vec();
+        Link { urls, lanes, choices: [0; 3], reached: None, lost_us: 0, complain_us: 0 }
     }
 
     /// Whether messages of `class` for `to` can be sent at once.
     pub fn is_up(&self, to: NodeId, class: Class) -> bool {
         self.links.get(&to).is_some_and(|link| link.lanes[class as usize].0.takes_messages())
+    }
+
+    pub(super) fn state(&self, to: NodeId, class: Class) -> Option<State> {
+        Some(self.links.get(&to)?.lanes[class as usize].0.state())
+    }
+
+    /// See [`Lane::greets_again`].
+    pub(super) fn greets_again(&self, to: NodeId, class: Class) -> bool {
+        self.links.get(&to).is_some_and(|link| link.lanes[class as usize].0.greets_again())
+    }
+
+    /// When the connection for urgent messages to a member last broke.
+    pub(super) fn lost_us(&self, to: NodeId) -> u64 {
+        self.links.get(&to).map_or(0, |link| link.lost_us)
+    }
+
+    /// Replaces a working connection with a new one.
+    pub(super) fn dial_again(&mut self, member: NodeId, class: Class, now_us: u64) {
+        let Some(link) = self.links.get_mut(&member) else { return };
+        let (lane, attempt) = &mut link.lanes[class as usize];
+        self.closing.push(LaneId { member, lane: class, attempt: std::mem::take(attempt) });
+        lane.dial_again(now_us);
     }
 
     /// On which lane a message for a member goes. An etcd member has one for requests.
@@ -287,6 +312,9 @@ impl Links {
         let LaneId { member, lane, .. } = id;
         let reason = reason.to_owned();
         if matches!(was, State::Up { .. }) {
+            if let Some(link) = self.links.get_mut(&member).filter(|_| lane == Class::Urgent) {
+                link.lost_us = now_us;
+            }
             self.events.push(Event::Inactive { member, lane, reason });
         } else if let Some(link) = self.links.get_mut(&member)
             && link.complain_us <= now_us
@@ -297,7 +325,7 @@ impl Links {
         }
     }
 
-    /// The host of a member has refused a connection. Returns whether that shows the end of its process: this member
+    /// The host of a member has refused a connection. Returns whether that may be the end of its process: this member
     /// was connected at the same address before, and has no connection there any more.
     pub fn refused(&mut self, dial: &Dial, now_us: u64) -> bool {
         self.failed(dial.id, "connection refused", now_us);

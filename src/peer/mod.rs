@@ -18,6 +18,7 @@
 //! lane.rs    one connection to a member: back-off, greeting, pings
 //! inbound.rs one connection from a member
 //! links.rs   all lanes to all members
+//! probe.rs   whether a leader that refuses connections has ended
 //! transport.rs the lanes and the accepted connections together
 //! etcd/      the protocol of etcd members, which is spoken with those who do not know this one
 //! golden/    the bytes of each version of the protocol, held by tests
@@ -40,6 +41,7 @@ mod inbound;
 mod lane;
 pub mod limits;
 mod links;
+mod probe;
 mod queue;
 #[cfg(test)]
 mod tests;

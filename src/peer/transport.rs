@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use super::etcd::{self, Told};
 use super::limits::{COMPLAINT_INTERVAL_MS, INBOUND_MAX};
+use super::probe::{Probe, Verdict};
 use super::{Arrived, Dial, Event, Hello, Identity, Inbound, LaneId, Links};
 use super::{PeerError, Refusal, Roster, StateOf};
 use crate::node::{Class, Node, PeerMessage, SnapshotMessage};
@@ -61,6 +62,8 @@ pub struct Transport {
     ended_after: LogIndex,
     /// The oldest version of the protocol that will do.
     minimum: u16,
+    /// Under way while it is open whether the leader has ended.
+    probe: Option<Probe>,
 }
 
 impl Transport {
@@ -74,6 +77,7 @@ impl Transport {
             complain_us: 0,
             ended_after: LogIndex::default(),
             minimum: 0,
+            probe: None,
         }
     }
 
@@ -119,7 +123,27 @@ impl Transport {
             self.ended_after = index;
             self.close_greeted(node, |node, _, it| node.applier.cluster.is_removed(it.from.0));
         }
-        self.report(node) || self.accepted.len() != accepted
+        let has_ended = self.judge_probe(node, now_us);
+        self.report(node) || has_ended || self.accepted.len() != accepted
+    }
+
+    /// Returns whether the leader was found to have ended.
+    fn judge_probe(&mut self, node: &mut Node, now_us: u64) -> bool {
+        let Some(probe) = &mut self.probe else { return false };
+        let (leader, verdict) = (probe.leader, probe.judge(&self.links, node));
+        if verdict == Verdict::Pending {
+            return false;
+        }
+        self.probe = None;
+        let has_ended = verdict == Verdict::Ended && !self.has_dialled(leader);
+        if has_ended {
+            node.has_ended(leader, now_us / 1000);
+        }
+        has_ended
+    }
+
+    fn has_dialled(&self, member: NodeId) -> bool {
+        self.accepted.values().any(|it| it.sender() == Some(member))
     }
 
     /// Passes on the answers of etcd members, and the failures of requests to them. To be called after sending.
@@ -219,9 +243,9 @@ impl Transport {
     /// The host of a member has refused a connection.
     pub fn refused(&mut self, node: &mut Node, dial: &Dial, now_us: u64) {
         let member = dial.id.member;
-        let has_dialled = self.accepted.values().any(|it| it.sender() == Some(member));
-        if self.links.refused(dial, now_us) && !has_dialled {
-            node.has_ended(member, now_us / 1000);
+        let may_have_ended = self.links.refused(dial, now_us) && !self.has_dialled(member);
+        if may_have_ended && node.raft().leader() == Some(member) && self.probe.is_none() {
+            self.probe = Probe::begin(&mut self.links, node, member, now_us);
         }
     }
 

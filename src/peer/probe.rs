@@ -1,0 +1,67 @@
+//! Tells a leader whose process has ended from a path that is interrupted.
+//!
+//! Both close the leader's connections and refuse new ones. A proxy that restarts, or a firewall that reloads, also
+//! affects the paths to the other voters. So the leader counts as ended only if a majority of the voters is unaffected:
+//! this member has stayed connected to them since before it lost the leader, and they accept a new connection now. The
+//! probe uses the connection for snapshots, which is idle between followers.
+
+use super::Links;
+use super::lane::State;
+use crate::node::{Class, Node};
+use crate::raft::NodeId;
+
+pub(super) struct Probe {
+    pub leader: NodeId,
+    /// The voters that were dialled again, and when.
+    witnesses: Vec<NodeId>,
+    since_us: u64,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Pending,
+    Ended,
+    Unproven,
+}
+
+impl Probe {
+    /// Begins after the host of `leader` has refused a connection.
+    pub fn begin(links: &mut Links, node: &Node, leader: NodeId, now_us: u64) -> Option<Probe> {
+        let lost_us = links.lost_us(leader);
+        let is_unaffected = |id: &NodeId| {
+            let has_stayed = matches!(links.state(*id, Class::Urgent), Some(State::Up { since_us }) if since_us <= lost_us);
+            has_stayed && links.is_up(*id, Class::Bulk)
+        };
+        let voters = node.applier.cluster.voters().map(|voter| NodeId(voter.id));
+        let witnesses: Vec<NodeId> = voters.filter(is_unaffected).collect();
+        if !is_majority(node, witnesses.len()) {
+            return None;
+        }
+        for id in &witnesses {
+            links.dial_again(*id, Class::Bulk, now_us);
+        }
+        Some(Probe { leader, witnesses, since_us: now_us })
+    }
+
+    pub fn judge(&mut self, links: &Links, node: &Node) -> Verdict {
+        self.witnesses.retain(|id| {
+            let has_failed = matches!(links.state(*id, Class::Bulk), Some(State::Idle { retry_us }) if retry_us > self.since_us);
+            (!has_failed || links.greets_again(*id, Class::Bulk)) && links.is_up(*id, Class::Urgent)
+        });
+        let is_back =
+            [Class::Urgent, Class::Data, Class::Bulk].map(|it| links.is_up(self.leader, it));
+        let accepted = self.witnesses.iter().filter(|id| links.is_up(**id, Class::Bulk)).count();
+        if is_back.contains(&true) || !is_majority(node, self.witnesses.len()) {
+            Verdict::Unproven
+        } else if is_majority(node, accepted) {
+            Verdict::Ended
+        } else {
+            Verdict::Pending
+        }
+    }
+}
+
+/// Whether this member and `others` more voters are a majority.
+fn is_majority(node: &Node, others: usize) -> bool {
+    others + usize::from(!node.is_learner()) > node.applier.cluster.voters().count() / 2
+}
