@@ -40,9 +40,12 @@ impl Node {
         });
     }
 
-    /// Whether there is a leader, or the last one has ended less than an election timeout ago.
+    /// Whether there is a leader, or less than an election timeout ago the last one has ended or was deposed here.
     pub fn expects_leader(&self) -> bool {
-        self.raft.leader().is_some() || self.failover.is_some()
+        // A message of a later term is noted only in the next turn.
+        let is_deposed =
+            self.leadership.leader == Some(self.raft.id()) || self.now_ms < self.deposed_until_ms;
+        self.raft.leader().is_some() || self.failover.is_some() || is_deposed
     }
 
     pub(super) fn continue_failover(&mut self) {

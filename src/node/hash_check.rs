@@ -296,7 +296,7 @@ impl Node {
             let (action, alarm) = (AlarmAction::Activate as i32, AlarmType::Corrupt as i32);
             let request = AlarmRequest { action, member_id, alarm };
             // If it is refused, the next round finds it again.
-            let _ = self.propose(Kind::Alarm, &request.encode_to_vec());
+            self.propose_as_leader(None, Kind::Alarm, &request.encode_to_vec());
         }
     }
 }

@@ -137,7 +137,7 @@ impl Node {
         if !checkpoints.is_empty() {
             // If it is refused, the next round makes another.
             let request = LeaseCheckpointRequest { checkpoints };
-            let _ = self.propose(Kind::LeaseCheckpoint, &request.encode_to_vec());
+            self.propose_as_leader(None, Kind::LeaseCheckpoint, &request.encode_to_vec());
         }
     }
 
@@ -280,7 +280,8 @@ impl Node {
             let checkpoints = vec![LeaseCheckpoint { id: lease.0, remaining_ttl: 0 }];
             let request = LeaseCheckpointRequest { checkpoints }.encode_to_vec();
             // Otherwise it is asked again.
-            let Ok(proposal) = self.propose(Kind::LeaseCheckpoint, &request) else { return };
+            let proposal = self.propose_as_leader(None, Kind::LeaseCheckpoint, &request);
+            let Some(proposal) = proposal else { return };
             self.lease_questions.renewing.insert(lease, (proposal, Vec::new()));
         }
         let Some((_, waiting)) = self.lease_questions.renewing.get_mut(&lease) else { return };

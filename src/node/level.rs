@@ -91,7 +91,7 @@ impl Node {
         tracing::info!(level, release, "all members support a higher cluster level; raising it");
         let request = LevelSetRequest { level: level.into(), release: release.to_owned() };
         // If it is refused, the next look finds it again.
-        let _ = self.propose(Kind::Level, &request.encode_to_vec());
+        self.propose_as_leader(None, Kind::Level, &request.encode_to_vec());
     }
 
     /// The highest level that a member supports. 0 if it has not said so, or was silent for a while since: it may

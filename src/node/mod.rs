@@ -229,6 +229,8 @@ pub struct Node {
     next_tick_ms: u64,
     leadership: Leadership,
     failover: Option<Failover>,
+    /// Until when this member expects the successor that has deposed it.
+    deposed_until_ms: u64,
     /// States on their way to other members, and one on its way here.
     lease_questions: LeaseQuestions,
     hash_check: HashCheck,
@@ -373,6 +375,7 @@ impl Node {
             now_ms,
             leadership: Leadership { since_ms: now_ms, ..Leadership::default() },
             failover: None,
+            deposed_until_ms: 0,
             lease_questions,
             hash_check,
             upkeep: Upkeep::default(),
@@ -651,7 +654,7 @@ impl Node {
             let request = LeaseRevokeRequest { id }.encode_to_vec();
             let root = self.applier.auth.root();
             // A refused proposal is made again: the lessor hands the lease out once more.
-            let _ = self.propose_for(root.as_ref(), Kind::LeaseRevoke as u32, &request);
+            self.propose_as_leader(root.as_ref(), Kind::LeaseRevoke, &request);
         }
     }
 
@@ -719,6 +722,9 @@ impl Node {
         }
         if state.leader == self.leadership.leader {
             return;
+        }
+        if self.leadership.leader == Some(self.raft.id()) && state.term > self.leadership.led_term {
+            self.deposed_until_ms = now_ms + self.options.election_ms;
         }
         self.leadership.leader = state.leader;
         self.leadership.since_ms = now_ms;

@@ -66,11 +66,11 @@ pub(super) struct Proposals {
 }
 
 impl Proposals {
-    fn insert(&mut self, id: u64, now_ms: u64, entry: Option<(EntryKind, Bytes)>) {
+    fn insert(&mut self, id: u64, now_ms: u64, entry: Option<(EntryKind, Bytes)>) -> &mut Open {
         self.bytes += entry.as_ref().map_or(0, |(_, data)| data.len());
         self.open += 1;
         let (is_closed, is_waiting, attempt) = (false, false, 0);
-        self.queue.push_back(Open {
+        self.queue.push_back_mut(Open {
             id,
             since_ms: now_ms,
             is_closed,
@@ -79,7 +79,7 @@ impl Proposals {
             term: None,
             entry,
             deadline_ms: u64::MAX,
-        });
+        })
     }
 
     fn find(&mut self, id: u64) -> Option<&mut Open> {
@@ -287,6 +287,21 @@ impl Node {
         Ok(id)
     }
 
+    /// Proposes what this member has decided as the leader. No other leader gets it: by then the decision may be wrong.
+    pub(super) fn propose_as_leader(
+        &mut self,
+        who: Option<&Identity>,
+        kind: Kind,
+        request: &[u8],
+    ) -> Option<u64> {
+        if !self.raft.is_accepting() {
+            return None;
+        }
+        let id = self.propose_for(who, kind as u32, request).ok()?;
+        self.proposals.abandon(id);
+        Some(id)
+    }
+
     /// Prevents further attempts of a proposal from `deadline_ms` on.
     pub(crate) fn set_proposal_deadline(&mut self, id: u64, deadline_ms: u64) {
         if let Some(open) = self.proposals.find(id)
@@ -324,10 +339,12 @@ impl Node {
         entry: Bytes,
     ) -> Result<(), ProposeError> {
         if kind == EntryKind::Normal && self.raft.is_accepting() {
-            if self.is_log_behind() || self.raft.propose(entry).is_err() {
+            if self.is_log_behind() || self.raft.propose(entry.clone()).is_err() {
                 return Err(ProposeError::TooManyRequests);
             }
-            self.proposals.insert(id, self.now_ms, None);
+            // If this leader is deposed before the entry is committed, the next one gets it.
+            self.proposals.insert(id, self.now_ms, Some((kind, entry))).term =
+                Some(self.raft.term());
             return Ok(());
         }
         if self.proposals.bytes + entry.len() > FORWARDED_BYTES_MAX {

@@ -49,6 +49,6 @@ impl Node {
             "updating cluster version using v3 API"
         );
         // If it is refused, the next look finds it again.
-        let _ = self.propose(Kind::ClusterVersion, &request.encode_to_vec());
+        self.propose_as_leader(None, Kind::ClusterVersion, &request.encode_to_vec());
     }
 }

@@ -1,6 +1,11 @@
 //! The leader ends: how soon there is another one, and what becomes of the requests that were on their way to it.
 
+use prost::Message;
+
 use super::cluster::Net;
+use crate::apply::envelope::Kind;
+use crate::lease::LeaseId;
+use crate::proto::etcdserverpb::LeaseGrantRequest;
 use crate::raft::NodeId;
 
 fn revision(net: &mut Net, id: u64) -> i64 {
@@ -76,4 +81,42 @@ fn wrong_reports_to_a_minority_cause_no_election() {
     }
     net.put_now(follower, "k", "new");
     assert_eq!((net.leader(), net.node(follower).raft().term()), (leader, term));
+}
+
+/// Cuts the leader off, and has the others elect a successor at once.
+fn depose(net: &mut Net, leader: u64) {
+    net.isolate(leader);
+    (1..=3).filter(|id| *id != leader).for_each(|id| report_end(net, id, leader));
+    net.until("another leader", |net| net.find_leader().is_some_and(|found| found != leader));
+    net.heal();
+}
+
+#[test]
+fn a_write_at_a_deposed_leader_takes_effect_once() {
+    for steps in 0..4 {
+        let (mut net, leader, _) = Net::with_value("k", "old");
+        let before = revision(&mut net, leader);
+        let id = net.put(leader, "k", "new");
+        (0..steps).for_each(|_| net.step());
+        depose(&mut net, leader);
+        net.until("the outcome", |net| {
+            assert!(net.node(leader).expects_leader());
+            net.outcome(leader, id).is_some_and(|result| result.is_ok())
+        });
+        net.run(8_000);
+        assert_eq!(revision(&mut net, leader), before + 1, "after {steps} steps");
+    }
+}
+
+#[test]
+fn a_deposed_leader_does_not_pass_on_the_expiry_of_a_lease() {
+    let (mut net, leader, _) = Net::with_value("k", "v");
+    let grant = LeaseGrantRequest { id: 1, ttl: 2 };
+    net.node(leader).propose(Kind::LeaseGrant, &grant.encode_to_vec()).unwrap();
+    net.run(1_900);
+    net.isolate(leader);
+    net.until("the expiry", |net| net.node(leader).expired_leases() == 1);
+    depose(&mut net, leader);
+    net.run(1_000);
+    assert!(net.node(leader).applier.lessor.contains(LeaseId(1)), "the successor has extended it");
 }
