@@ -48,6 +48,10 @@ struct Open {
     entry: Option<(EntryKind, Bytes)>,
     /// The entry is not sent again from this time on.
     deadline_ms: u64,
+    /// `Proposals::attempts_sent` when this attempt was sent to a ringd leader; 0 if it was not.
+    sent_as: u64,
+    /// This attempt was sent twice. A member that does not lead may then refuse it although it is in a log.
+    is_doubled: bool,
 }
 
 #[derive(Default)]
@@ -62,6 +66,8 @@ pub(super) struct Proposals {
     retry_ms: u64,
     /// Attempts of terms before this one were made again.
     checked_term: Term,
+    /// Counts the attempts that were sent to leaders.
+    attempts_sent: u64,
     pub(super) failed_total: u64,
 }
 
@@ -79,6 +85,8 @@ impl Proposals {
             term: None,
             entry,
             deadline_ms: u64::MAX,
+            sent_as: 0,
+            is_doubled: false,
         })
     }
 
@@ -365,6 +373,7 @@ impl Node {
         open.term = keeps_term.then_some(self.raft.term());
         open.is_waiting = false;
         open.attempt += 1;
+        (open.sent_as, open.is_doubled) = (0, false);
         let attempt = open.attempt;
         let Some((kind, entry)) = open.entry.clone() else { return };
         let refusal = match self.raft.leader() {
@@ -380,6 +389,11 @@ impl Node {
                 let term = self.raft.term();
                 let message = PeerMessage::Propose { id, attempt, term, kind, entry };
                 self.messages.push((leader, message));
+                self.proposals.attempts_sent += 1;
+                let number = self.proposals.attempts_sent;
+                if let Some(open) = self.proposals.find(id).filter(|_| keeps_term) {
+                    open.sent_as = number;
+                }
                 return;
             }
             Some(_) => match self.append(kind, entry) {
@@ -389,6 +403,27 @@ impl Node {
             None => Refusal::NotLeader,
         };
         self.refused(id, attempt, refusal);
+    }
+
+    /// A new connection for proposals to `to` is up. If that is the leader, it gets the open attempts again: they may
+    /// have been lost with the former connection. It ignores those that it has seen, as long as it remembers them.
+    pub(crate) fn resend_proposals(&mut self, to: NodeId) {
+        if self.raft.leader() != Some(to) || self.is_etcd(to) {
+            return;
+        }
+        let term = self.raft.term();
+        let forgotten = self.proposals.attempts_sent.saturating_sub(TAKEN_IDS_MAX as u64 / 2);
+        for open in &mut self.proposals.queue {
+            let is_sent = !open.is_waiting && open.term == Some(term) && open.sent_as > forgotten;
+            if is_sent
+                && self.now_ms < open.deadline_ms
+                && let Some((kind, entry)) = open.entry.clone()
+            {
+                open.is_doubled = true;
+                let (id, attempt) = (open.id, open.attempt);
+                self.messages.push((to, PeerMessage::Propose { id, attempt, term, kind, entry }));
+            }
+        }
     }
 
     /// Appends a proposal of any member to the log, if this one leads.
@@ -447,6 +482,10 @@ impl Node {
     pub(super) fn refused(&mut self, id: u64, attempt: u64, refusal: Refusal) {
         let Some(open) = self.proposals.find(id) else { return };
         if open.entry.is_none() || open.attempt != attempt {
+            return;
+        }
+        if open.is_doubled && refusal == Refusal::NotLeader {
+            // It may have taken the first copy before a restart. The first entry of a later term decides.
             return;
         }
         if matches!(refusal, Refusal::NotLeader | Refusal::Later) {

@@ -359,6 +359,9 @@ impl Transport {
                         other != number && (older.from, older.lane) == (new.from, new.lane)
                     });
                     self.note_connection(node, new.from);
+                    if new.lane == Class::Data && !self.links.is_up(new.from, Class::Data) {
+                        node.resend_proposals(new.from);
+                    }
                 }
                 Arrived::Refused(greeting, refusal) => {
                     let reason = match refusal {
@@ -431,6 +434,7 @@ impl Transport {
                     node.set_linked(member, true);
                     tracing::info!(peer_id = hex(member), "peer became active");
                 }
+                Event::Active { member, lane: Class::Data } => node.resend_proposals(member),
                 Event::Active { .. } => {}
                 Event::Inactive { member, lane, reason } => {
                     if lane == Class::Urgent {

@@ -120,3 +120,24 @@ fn a_deposed_leader_does_not_pass_on_the_expiry_of_a_lease() {
     net.run(1_000);
     assert!(net.node(leader).applier.lessor.contains(LeaseId(1)), "the successor has extended it");
 }
+
+#[test]
+fn a_write_that_is_sent_again_after_a_reconnect_takes_effect_once() {
+    for (steps, restarts) in (0..4).flat_map(|steps| [(steps, false), (steps, true)]) {
+        let (mut net, leader, follower) = Net::with_value("k", "old");
+        let before = revision(&mut net, follower);
+        let id = net.put(follower, "k", "new");
+        (0..steps).for_each(|_| net.step());
+        net.isolate(follower);
+        net.run(150);
+        if restarts {
+            net.stop(leader);
+            net.start(leader);
+        }
+        net.heal();
+        net.node(follower).resend_proposals(NodeId(leader));
+        net.until("the outcome", |net| net.outcome(follower, id).is_some_and(|r| r.is_ok()));
+        net.run(8_000);
+        assert_eq!(revision(&mut net, follower), before + 1, "after {steps} steps, {restarts}");
+    }
+}
