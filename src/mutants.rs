@@ -57,6 +57,8 @@ pub enum Mutant {
     AbandonedWriteRepeated,
     /// The cleanup after a cancelled Lock or Campaign deletes the key although a later call has taken it over.
     CleanupUndoesAcquisition,
+    /// Members of different histories accept each other's messages.
+    HistoriesMix,
 }
 
 impl Mutant {
@@ -83,6 +85,7 @@ impl Mutant {
         Mutant::KeepAliveLost,
         Mutant::AbandonedWriteRepeated,
         Mutant::CleanupUndoesAcquisition,
+        Mutant::HistoriesMix,
     ];
 }
 

@@ -52,6 +52,8 @@ pub struct LevelSetRequest {
 const HEADER_FIELD: u32 = 100;
 /// ringd's own: the request of etcd's v2 API that an entry was converted from. It has no effect.
 const ORIGINAL_FIELD: u32 = 2001;
+/// ringd's own: the mark of a history, beside a request without effect.
+pub(super) const HISTORY_FIELD: u32 = 2002;
 
 /// Whose requests are those of nobody in particular.
 pub const NOBODY: &auth::Identity = &auth::Identity { user: String::new(), revision: 0 };
@@ -166,7 +168,7 @@ fn request_of(entry: &[u8], kind: Kind) -> Option<&[u8]> {
     field_of(entry, kind as u32)
 }
 
-fn field_of(entry: &[u8], wanted: u32) -> Option<&[u8]> {
+pub(super) fn field_of(entry: &[u8], wanted: u32) -> Option<&[u8]> {
     fields(entry).find(|(field, _)| *field == wanted).map(|(_, inner)| inner)
 }
 

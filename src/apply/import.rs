@@ -7,8 +7,8 @@
 use prost::Message;
 
 use super::alarm::Alarms;
-use super::auth;
 use super::state::{self, AUTH, META};
+use super::{auth, history};
 use crate::auth as users;
 use crate::membership::{Cluster, Member};
 use crate::mvcc::{self, MvccError, Revision};
@@ -41,6 +41,8 @@ pub struct Import {
     /// Revisions of the last scheduled and of the last finished compaction; -1 if there was none.
     scheduled: i64,
     finished: i64,
+    /// Checksum of the keys, leases, users and roles so far.
+    content: u32,
 }
 
 /// The member that a backend belonged to, as the backend describes it.
@@ -90,6 +92,7 @@ impl Default for Import {
             history: mvcc::Import::default(),
             scheduled: -1,
             finished: -1,
+            content: 0,
         }
     }
 }
@@ -103,6 +106,9 @@ impl Import {
         key: &[u8],
         value: &[u8],
     ) -> Result<(), ImportError> {
+        if matches!(bucket, b"key" | b"lease" | b"auth" | b"authUsers" | b"authRoles") {
+            self.content = crc32c::crc32c_append(crc32c::crc32c_append(self.content, key), value);
+        }
         match bucket {
             b"key" => self.history.change(store, key, value)?,
             b"meta" => match key {
@@ -143,6 +149,15 @@ impl Import {
     /// again.
     pub fn give_up_before(&mut self, revision: i64) {
         self.scheduled = revision;
+    }
+
+    /// Records the content as the origin of a new cluster. Members that restore the same content with the same revision
+    /// get the same origin, even from different files.
+    pub(crate) fn found_cluster(&self, store: &mut Store) -> Result<(), Corruption> {
+        let revisions = [self.revision(), self.scheduled].map(i64::to_be_bytes);
+        let digest =
+            u64::from(self.content) << 32 | u64::from(crc32c::crc32c(revisions.as_flattened()));
+        history::set_origin(store, digest.max(history::EMPTY_ORIGIN + 1)).map(drop)
     }
 
     /// Completes the import after the last entry.

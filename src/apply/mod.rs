@@ -13,6 +13,7 @@ mod alarm;
 mod auth;
 pub mod envelope;
 pub mod export;
+pub(crate) mod history;
 pub mod import;
 mod members;
 mod state;
@@ -140,6 +141,7 @@ pub struct Applier {
     pub level: u16,
     /// The first release that supports this level.
     release: String,
+    history: Option<history::Record>,
     member_id: u64,
     /// The last proposal id that this member has used.
     pub last_proposal: u64,
@@ -182,6 +184,9 @@ impl Applier {
             let (index, term) =
                 if options.joins { (0, 0) } else { (FOUNDING_INDEX, FOUNDING_TERM) };
             state::set_applied(&mut store, index, term)?;
+            if !options.joins {
+                history::set_origin(&mut store, history::EMPTY_ORIGIN)?;
+            }
             if !options.joins
                 && cluster.members().len() == 1
                 && let Some(release) = version::release_of(options.level_max)
@@ -194,6 +199,7 @@ impl Applier {
         }
         let (level, release) = state::level(&store)?;
         mvcc.may_cut = level >= version::PIECES;
+        let history = history::Record::load(&store)?;
         let proposals = state::proposals(&store)?;
         let (applied_index, applied_term) = state::applied(&store)?;
         Ok(Applier {
@@ -207,6 +213,7 @@ impl Applier {
             cluster_version,
             level,
             release,
+            history,
             member_id,
             last_proposal: proposals,
             proposals,
@@ -267,11 +274,17 @@ impl Applier {
         self.advance(index, term);
         if data.is_empty() {
             // The entry by which a new leader learns what is committed.
+            self.apply_empty()?;
             return Ok(Outcome { id: 0, result: Ok(self.reply(Vec::new())) });
         }
         // A request that does not decode never becomes an entry, and the log's checksums hold.
         let Unwrapped { id, who, request } =
             envelope::unwrap(data.clone()).expect("an entry was decoded before it was proposed");
+        if matches!(request, Request::Alarm(_))
+            && let Some(mark) = history::Mark::of(data)
+        {
+            self.apply_mark(mark)?;
+        }
         match self.dispatch(&who, &request, now_ms) {
             Err(ApplyError::Mvcc(MvccError::Corruption(corruption))) => Err(corruption),
             result => Ok(Outcome { id, result }),

@@ -13,6 +13,8 @@
 //!             "level"                  the level of the cluster (src/version.rs), u16 BE; not there: 1
 //!             "release"                the first release of ringd that supports this level
 //!             "proposals"              upper bound of the proposal ids that this member has used, u64 BE
+//!             "history"                origin ++ history id ++ index of its mark, u64 BE each. With id 0:
+//!                                      the index up to which only empty entries were applied
 //!             "alarm/" ++ member BE ++ alarm BE    empty
 //!             "auth/enabled"           1 or 0, one byte; not there before auth was first enabled
 //!             "auth/revision"          u64 BE; not there before the first change: then 1

@@ -85,6 +85,7 @@ pub struct Mvcc {
     pub offered: i64,
     pages: pages::PageCounts,
     pub counts: Counts,
+    put_sum: u64,
     /// Whether new records may be cut into pieces, which the first release cannot read.
     pub may_cut: bool,
     /// Bytes of a write's answer that are made when the write is applied. The rest is made later.
@@ -123,9 +124,15 @@ impl Mvcc {
             offered: i64::MAX,
             pages: pages::PageCounts::default(),
             counts: Counts::default(),
+            put_sum: 0,
             may_cut: true,
             at_once_bytes: answer::BYTES_AT_ONCE_MAX,
         })
+    }
+
+    /// The sum of a hash of each put since the start: its key, its metadata and the length of its value.
+    pub(crate) fn put_sum(&self) -> u64 {
+        self.put_sum
     }
 
     /// The newest revision; 1 in an empty store.

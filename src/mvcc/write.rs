@@ -175,6 +175,9 @@ impl<'m> WriteTxn<'m> {
             }
             None => self.write_version(&mut key, live, revision, meta)?,
         }
+        let words = [create, version, lease, value.len() as i64].map(i64::to_le_bytes);
+        let hash = crc32c::crc32c_append(crc32c::crc32c(&request.key), words.as_flattened());
+        self.mvcc.put_sum = self.mvcc.put_sum.wrapping_add(hash.into());
         let modified = revision.main;
         let kv = KeyValue { key: &request.key, create, modified, version, value, lease };
         self.write_record(newest, revision, kv)?;

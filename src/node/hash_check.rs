@@ -14,7 +14,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use prost::Message;
 
-use super::limits::{HASH_DOUBT_MS, HASH_REQUESTS_MAX, HASH_RETRY_MS, HASH_SLICE};
+use super::limits::{
+    HASH_DOUBT_MS, HASH_NEWCOMER_MS, HASH_REQUESTS_MAX, HASH_RETRY_MS, HASH_SLICE,
+};
 use super::message::PeerMessage;
 use super::{Node, StopReason};
 use crate::apply::UsersValue;
@@ -50,6 +52,9 @@ struct Round {
 pub(super) struct HashCheck {
     interval_ms: Option<u64>,
     next_ms: u64,
+    /// When a comparison is wanted for a member that has connected, and the earliest time for the next such one.
+    early_ms: Option<u64>,
+    next_early_ms: u64,
     last_context: u64,
     work: VecDeque<Work>,
     round: Option<Round>,
@@ -63,11 +68,18 @@ impl HashCheck {
         HashCheck {
             interval_ms,
             next_ms: now_ms.saturating_add(interval_ms.unwrap_or(u64::MAX)),
+            early_ms: None,
+            next_early_ms: 0,
             last_context: first_id,
             work: VecDeque::new(),
             round: None,
             initial: None,
         }
+    }
+
+    /// Asks for a comparison soon. It is made as soon as this member leads.
+    pub(super) fn hasten(&mut self, now_ms: u64) {
+        self.early_ms.get_or_insert(self.next_early_ms.max(now_ms + HASH_NEWCOMER_MS));
     }
 
     pub(super) fn is_busy(&self) -> bool {
@@ -98,6 +110,13 @@ impl Node {
             let context = self.hash_check.last_context;
             self.hash_check.initial = Some(Some(context));
             self.take_hash_request(self.raft.id(), context, self.applier.mvcc.current_revision());
+        }
+        let check = &mut self.hash_check;
+        if self.raft.is_leader()
+            && check.early_ms.take_if(|at_ms| *at_ms <= now_ms).is_some()
+            && !self.older.is_empty()
+        {
+            (check.next_ms, check.next_early_ms) = (now_ms, now_ms + HASH_DOUBT_MS);
         }
         if let Some(interval_ms) = self.hash_check.interval_ms
             && now_ms >= self.hash_check.next_ms

@@ -98,6 +98,26 @@ pub const HASH_RETRY_MS: u64 = 1_000;
 /// The comparison is repeated after so long if the hash of an etcd member differs: most compactions are over by then.
 pub const HASH_DOUBT_MS: u64 = 60_000;
 
+/// The data of a member of an earlier release is compared this long after it has connected, when it has caught up; but
+/// at most once in `HASH_DOUBT_MS`.
+pub const HASH_NEWCOMER_MS: u64 = 3_000;
+
+/// The leader compares checksums with its followers at this interval.
+pub const CHECKSUM_INTERVAL_MS: u64 = 500;
+
+/// After a difference, the leader waits this long for a majority that shows which side is wrong. With two intervals
+/// before and after, the alarm is proposed within 2.5 s.
+pub const CHECKSUM_VERDICT_MS: u64 = 1_500;
+
+/// Entries whose checksums a member keeps, with 8 bytes each: two intervals at 250,000 writes per second.
+pub const CHECKSUM_ENTRIES_MAX: usize = 1 << 18;
+
+/// Members of other histories that are remembered; far above the size of a cluster.
+pub const CONFLICTS_MAX: usize = 64;
+
+/// Interval of the log line about each of them.
+pub const CONFLICT_LOG_MS: u64 = 10_000;
+
 /// Proposals of one other member that a leader remembers, to know a doubled one: more than a member
 /// may have open (`Options::pending_max` is 10,000).
 pub const TAKEN_IDS_MAX: usize = 16_384;

@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 
+use super::{Checksum, Claim, History};
 use crate::membership::Cluster;
 use crate::raft::{self, EntryKind, SnapshotMeta};
 
@@ -83,6 +84,18 @@ pub enum PeerMessage {
     IsEtcd {
         /// Major and minor version.
         release: (u16, u16),
+    },
+    /// Applies to all later messages on the connection. The transport sends it and keeps it.
+    History(Claim),
+    /// Asks for the checksum of the entries behind index `from` up to `to`.
+    Checksum {
+        from: u64,
+        to: u64,
+    },
+    /// Covers as much of that range as the sender has.
+    ChecksumIs {
+        checksum: Checksum,
+        history: History,
     },
 }
 
@@ -187,6 +200,9 @@ impl PeerMessage {
             | PeerMessage::LeaseTimeToLiveIs { .. }
             | PeerMessage::HashKv { .. }
             | PeerMessage::HashKvIs { .. }
+            | PeerMessage::History(_)
+            | PeerMessage::Checksum { .. }
+            | PeerMessage::ChecksumIs { .. }
             | PeerMessage::Gone
             | PeerMessage::Supports { .. }
             | PeerMessage::IsEtcd { .. }

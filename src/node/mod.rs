@@ -15,6 +15,7 @@
 
 mod background;
 mod checkpoint;
+mod checksum;
 mod cold;
 mod compactor;
 mod defrag;
@@ -23,6 +24,7 @@ mod foreign;
 mod founding;
 mod gather;
 mod hash_check;
+mod history;
 mod leases;
 mod level;
 mod limits;
@@ -46,10 +48,12 @@ use std::ops::Range;
 
 use prost::Message;
 
+pub use checksum::Checksum;
 pub use cold::{PageLoad, PageWait};
 pub use compactor::Retention;
 pub use defrag::DefragCounts;
 pub use founding::FoundedLog;
+pub use history::{Claim, Conflict, History};
 pub use leases::LeaseAnswer;
 pub use level::SUPPORTED_LEVEL;
 pub use limits::{COLD_LOADS_MAX, FORWARDED_BYTES_MAX, REPLAY_DIRTY_BYTES, SNAPSHOT_DIRTY_BYTES};
@@ -78,12 +82,14 @@ use crate::raft::{
 use crate::store::{self, Corruption};
 use crate::version::TooOld;
 use background::Background;
+use checksum::{Checksums, Effects};
 use cold::Cold;
 use compactor::Compactor;
 use failover::Failover;
 use foreign::Foreign;
 use gather::Gather;
 use hash_check::HashCheck;
+use history::Histories;
 use leases::LeaseQuestions;
 use limits::{
     APPLY_BYTES_MAX, APPLY_ENTRIES_MAX, APPLY_ENTRIES_MIN, APPLY_SHARE, CLEARLY_FASTER,
@@ -221,6 +227,8 @@ pub struct Node {
     heard: Vec<Heard>,
     /// Members that could not be reached and have not been heard from since.
     unreached: Vec<NodeId>,
+    /// Members of a release before 0.3.0.
+    older: BTreeSet<NodeId>,
     /// Members to which a link is up, and since when.
     linked: Vec<(NodeId, u64)>,
     foreign: Foreign,
@@ -234,6 +242,8 @@ pub struct Node {
     /// States on their way to other members, and one on its way here.
     lease_questions: LeaseQuestions,
     hash_check: HashCheck,
+    histories: Histories,
+    checksums: Checksums,
     upkeep: Upkeep,
     outgoing: Outgoing,
     incoming: Option<Incoming>,
@@ -343,6 +353,8 @@ impl Node {
         let mut node = Node {
             compactor: Compactor::new(options.retention, now_ms),
             background,
+            histories: Histories::new(forces_new_cluster),
+            checksums: Checksums::new(&applier),
             next_id: options.first_id,
             next_tick_ms: now_ms + options.heartbeat_ms,
             applier,
@@ -370,6 +382,7 @@ impl Node {
             messages: Vec::new(),
             heard: Vec::new(),
             unreached: Vec::new(),
+            older: BTreeSet::new(),
             linked: Vec::new(),
             foreign: Foreign::default(),
             now_ms,
@@ -660,7 +673,8 @@ impl Node {
 
     /// Tells the cluster this member's name and addresses, if it knows others.
     fn publish(&mut self) {
-        if self.now_ms < self.publish_retry_ms || !self.is_caught_up() || self.is_published() {
+        let is_due = self.publish_retry_ms <= self.now_ms && self.is_caught_up();
+        if !is_due || self.is_published() || !self.has_durable_history() {
             return;
         }
         let Options { metadata, name, client_urls, .. } = &self.options;
@@ -685,6 +699,7 @@ impl Node {
     }
 
     fn advance_raft(&mut self) {
+        self.mark_new_history();
         while let Some(ready) = self.raft.ready() {
             if let Some(persist) = ready.persist {
                 match &mut self.incoming {
@@ -760,6 +775,7 @@ impl Node {
             }
             applied += 1;
             bytes += entry.data.len();
+            let before = Effects::of(&self.applier);
             let outcome = match entry.kind {
                 EntryKind::Normal => {
                     self.applier.apply(entry.index.0, entry.term.0, &entry.data, now_ms)?
@@ -769,6 +785,7 @@ impl Node {
                     self.apply_change(&entry)?
                 }
             };
+            self.checksums.add(before, outcome.id, &self.applier);
             self.conclude(outcome, output);
         }
         if applied > 0 {

@@ -50,6 +50,12 @@ impl Node {
             PeerMessage::IsEtcd { release } => self.handle_is_etcd(from, release),
             // Only etcd members take it.
             PeerMessage::Promote { .. } => {}
+            // The transport keeps it.
+            PeerMessage::History(_) => {}
+            PeerMessage::Checksum { from: after, to } => self.send_checksum(from, after, to),
+            PeerMessage::ChecksumIs { checksum, history } => {
+                self.handle_checksum(from, checksum, history);
+            }
             PeerMessage::Snapshot(message) => self.handle_snapshot(from, message),
             PeerMessage::LeaseRenew { context, lease } => {
                 self.handle_lease_renew(from, context, lease);
@@ -92,6 +98,21 @@ impl Node {
     pub fn set_linked(&mut self, id: NodeId, is_linked: bool) {
         self.linked.retain(|(other, _)| *other != id);
         self.linked.extend(is_linked.then_some((id, self.now_ms)));
+    }
+
+    /// A ringd member has connected. `is_older`: its release knows neither histories nor checksums.
+    pub(crate) fn note_release(&mut self, id: NodeId, is_older: bool) {
+        if is_older && self.applier.cluster.member(id.0).is_some() {
+            self.older.insert(id);
+            self.hash_check.hasten(self.now_ms);
+        } else {
+            self.older.remove(&id);
+        }
+    }
+
+    /// Whether a member is of etcd, or of a release before 0.3.0.
+    pub(crate) fn has_older_members(&self) -> bool {
+        !self.older.is_empty() || self.etcd_members() > 0
     }
 
     /// Whether a member has been connected all the time since. Followers say nothing to each other, so they go by links.
@@ -234,6 +255,7 @@ impl Node {
         let configuration = self.raft.configuration();
         self.heard.retain(|heard| configuration.contains(heard.id));
         self.unreached.retain(|id| configuration.contains(*id));
+        self.older.retain(|id| configuration.contains(*id));
         self.linked.retain(|(id, _)| !self.applier.cluster.is_removed(id.0));
         self.taken.forget_strangers(|id| configuration.contains(id));
         self.forget_removed_etcd();

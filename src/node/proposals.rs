@@ -346,6 +346,7 @@ impl Node {
         kind: EntryKind,
         entry: Bytes,
     ) -> Result<(), ProposeError> {
+        self.mark_new_history();
         if kind == EntryKind::Normal && self.raft.is_accepting() {
             if self.is_log_behind() || self.raft.propose(entry.clone()).is_err() {
                 return Err(ProposeError::TooManyRequests);
@@ -428,6 +429,7 @@ impl Node {
 
     /// Appends a proposal of any member to the log, if this one leads.
     fn append(&mut self, kind: EntryKind, entry: Bytes) -> Result<(), Refusal> {
+        self.mark_new_history();
         match kind {
             EntryKind::Normal if self.is_log_behind() => Err(Refusal::TooManyRequests),
             EntryKind::Normal => self.raft.propose(entry).map(drop).map_err(refusal_of),

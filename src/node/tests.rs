@@ -3,12 +3,14 @@
 
 mod bed;
 mod behind;
+mod checksums;
 mod cluster;
 mod compaction;
 mod crashes;
 mod disasters;
 mod downgrade;
 mod failover;
+mod histories;
 mod ids;
 mod levels;
 mod mutants;

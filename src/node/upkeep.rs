@@ -1,4 +1,4 @@
-//! Regular checks of a member, once in each turn: versions and level of the cluster, the quota of its own store,
+//! Regular checks of a member, once in each turn: versions and level of the cluster, checksums, the quota of its own store,
 //! additions of members that are impossible, and lease checkpoints.
 
 use super::Node;
@@ -20,6 +20,7 @@ impl Node {
         self.applier.last_proposal = self.next_id;
         self.check_versions();
         self.check_level();
+        self.compare_checksums();
         self.check_quota();
         self.check_additions();
         self.see_to_lease_checkpoints();

@@ -36,7 +36,11 @@
 //!   30  Gone
 //!   31  Supports      level u16                  from version 2 on
 //!   32  Window        transfer u64 | bytes u64   from version 2 on
+//!   33  History       history | knows the receiver u8 | has lost its data u8              from version 3 on
+//!   34  Checksum      behind index u64 | up to index u64                                  from version 3 on
+//!   35  ChecksumIs    behind index u64 | up to index u64 | sum u32 | revision u32 | history   from version 3 on
 //!
+//! history       form u8: 0 unknown, 1 founding, 2 bound | origin u64 | candidate or id u64
 //! position      index u64 | term u64
 //! snapshot      position | configuration: the rest, as in an entry (src/raft/codec.rs)
 //! kind u8       of an entry: 0 Normal, 1 ConfChange
@@ -53,7 +57,7 @@ use bytes::{Buf, BufMut, Bytes};
 use super::PeerError;
 use super::frame::{self, Frame};
 use super::limits::ENTRIES_MAX;
-use crate::node::{PeerMessage, Refusal, SnapshotMessage};
+use crate::node::{Checksum, Claim, History, PeerMessage, Refusal, SnapshotMessage};
 use crate::raft::{
     Body, Configuration, Entry, EntryKind, LogIndex, LogPosition, Message, NodeId, SnapshotMeta,
     Term,
@@ -76,12 +80,16 @@ const HASH_KV_IS: u8 = 29;
 const GONE: u8 = 30;
 const SUPPORTS: u8 = 31;
 const WINDOW: u8 = 32;
+const HISTORY: u8 = 33;
+const CHECKSUM: u8 = 34;
+const CHECKSUM_IS: u8 = 35;
 
 /// From which version on a kind exists.
 fn since(kind: u8) -> Option<u16> {
     match kind {
         RAFT..=GONE => Some(1),
         SUPPORTS | WINDOW => Some(2),
+        HISTORY..=CHECKSUM_IS => Some(3),
         _ => None,
     }
 }
@@ -226,6 +234,42 @@ pub fn encode(message: &PeerMessage, version: u16, out: &mut Vec<u8>) {
         PeerMessage::Supports { level } => {
             put(out, version, SUPPORTS, |out| out.put_u16_le(*level));
         }
+        PeerMessage::History(claim) => put(out, version, HISTORY, |out| {
+            put_history(claim.history, out);
+            out.put_u8(claim.knows_receiver.into());
+            out.put_u8(claim.has_lost_data.into());
+        }),
+        PeerMessage::Checksum { from, to } => put(out, version, CHECKSUM, |out| {
+            out.put_u64_le(*from);
+            out.put_u64_le(*to);
+        }),
+        PeerMessage::ChecksumIs { checksum, history } => put(out, version, CHECKSUM_IS, |out| {
+            out.put_u64_le(checksum.from);
+            out.put_u64_le(checksum.to);
+            out.put_u32_le(checksum.sum);
+            out.put_u32_le(checksum.revision);
+            put_history(*history, out);
+        }),
+    }
+}
+
+fn put_history(history: History, out: &mut Vec<u8>) {
+    let (form, origin, id) = match history {
+        History::Unknown => (0, 0, 0),
+        History::Founding { origin, candidate } => (1, origin, candidate),
+        History::Bound { origin, id } => (2, origin, id),
+    };
+    out.put_u8(form);
+    out.put_u64_le(origin);
+    out.put_u64_le(id);
+}
+
+fn history(body: &mut Bytes) -> Option<History> {
+    match (body.try_get_u8().ok()?, u64_of(body)?, u64_of(body)?) {
+        (0, 0, 0) => Some(History::Unknown),
+        (1, origin, candidate) => Some(History::Founding { origin, candidate }),
+        (2, origin, id @ 1..) => Some(History::Bound { origin, id }),
+        _ => None,
     }
 }
 
@@ -417,6 +461,21 @@ fn decode_body(from: NodeId, to: NodeId, frame: Frame) -> Option<PeerMessage> {
             hash: body.try_get_u32_le().ok()?,
             auth_revision: u64_of(&mut body)?,
             users_hash: body.try_get_u32_le().ok()?,
+        },
+        HISTORY => PeerMessage::History(Claim {
+            history: history(&mut body)?,
+            knows_receiver: bool_of(&mut body)?,
+            has_lost_data: bool_of(&mut body)?,
+        }),
+        CHECKSUM => PeerMessage::Checksum { from: u64_of(&mut body)?, to: u64_of(&mut body)? },
+        CHECKSUM_IS => PeerMessage::ChecksumIs {
+            checksum: Checksum {
+                from: u64_of(&mut body)?,
+                to: u64_of(&mut body)?,
+                sum: body.try_get_u32_le().ok()?,
+                revision: body.try_get_u32_le().ok()?,
+            },
+            history: history(&mut body)?,
         },
         GONE => PeerMessage::Gone,
         SUPPORTS => PeerMessage::Supports { level: body.try_get_u16_le().ok()? },

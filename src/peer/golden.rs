@@ -7,7 +7,9 @@ use super::frame::Frames;
 use super::hello::{self, Hello, Query, Refusal, Roster, VERSION, VERSION_MIN};
 use super::{PeerError, codec};
 use crate::membership::{Cluster, Member};
-use crate::node::{Class, PeerMessage, Refusal as Refused, SnapshotMessage};
+use crate::node::{
+    Checksum, Claim, Class, History, PeerMessage, Refusal as Refused, SnapshotMessage,
+};
 use crate::raft::{
     Body, Configuration, Entry, EntryKind, LogIndex, LogPosition, Message, NodeId, SnapshotMeta,
     Term,
@@ -78,6 +80,11 @@ pub fn messages() -> Vec<(&'static str, PeerMessage)> {
         ("snapshot-over", SnapshotMessage::Over { transfer }),
         ("snapshot-window", SnapshotMessage::Window { transfer, bytes: 0x8a }),
     ];
+    let claim = |history, knows_receiver, has_lost_data| {
+        PeerMessage::History(Claim { history, knows_receiver, has_lost_data })
+    };
+    let bound = History::Bound { origin: 0x8b, id: 0x8c };
+    let checksum = Checksum { from: 0x8d, to: 0x8e, sum: 0x8f90, revision: 0x9192 };
     let others = [
         (
             "propose",
@@ -117,6 +124,11 @@ pub fn messages() -> Vec<(&'static str, PeerMessage)> {
         ),
         ("gone", PeerMessage::Gone),
         ("supports", PeerMessage::Supports { level: 0x8889 }),
+        ("history-unknown", claim(History::Unknown, false, false)),
+        ("history-founding", claim(History::Founding { origin: 0x8b, candidate: 0 }, false, true)),
+        ("history-bound", claim(bound, true, false)),
+        ("checksum", PeerMessage::Checksum { from: 0x8d, to: 0x8e }),
+        ("checksum-is", PeerMessage::ChecksumIs { checksum, history: bound }),
     ];
     let snapshots = snapshots.map(|(name, message)| (name, PeerMessage::Snapshot(message)));
     raft.chain(others).chain(snapshots).collect()

@@ -36,13 +36,16 @@ use crate::node::Class;
 use crate::raft::NodeId;
 
 /// Newest version of the peer protocol that is spoken here.
-pub const VERSION: u16 = 2;
+pub const VERSION: u16 = 3;
 
 /// Oldest version that is spoken here: that of the first release.
 pub const VERSION_MIN: u16 = 1;
 
 /// From this version on the one who was dialled says messages on the connection, too.
 pub const BOTH_WAYS: u16 = 2;
+
+/// From this version on members tell their histories and compare checksums.
+pub const HISTORIES: u16 = 3;
 
 pub const HELLO: u8 = 1;
 pub const WELCOME: u8 = 2;

@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 
+use super::claims::Claims;
 use super::etcd::{self, Served};
 use super::frame::{Frame, Frames};
 use super::hello::{self, BOTH_WAYS, Hello, Listing, Refusal, Roster};
@@ -25,6 +26,7 @@ pub struct Inbound {
     output: Vec<u8>,
     /// Messages for the one who dialled.
     queue: Queue,
+    pub(super) claims: Claims,
     has_sent: bool,
     heard_us: u64,
 }
@@ -70,6 +72,7 @@ impl Inbound {
             stage: Stage::Silent,
             output: Vec::new(),
             queue: Queue::new(Class::Urgent),
+            claims: Claims::default(),
             has_sent: false,
             heard_us: now_us,
         }
@@ -183,6 +186,11 @@ impl Inbound {
         self.stage = Stage::Over;
     }
 
+    /// The greeting of a ringd member.
+    pub(super) fn ringd_greeting(&self) -> Option<Hello> {
+        self.greeting().filter(|_| self.etcd.is_none())
+    }
+
     /// Whether messages of `class` for `to` may go back on this connection.
     pub fn leads_to(&self, to: NodeId, class: Class) -> bool {
         self.greeting().is_some_and(|greeting| {
@@ -206,6 +214,7 @@ impl Inbound {
         let before = out.len();
         out.append(&mut self.output);
         let Stage::Greeted(greeting) = self.stage else { return };
+        self.claims.take_output(greeting.version, out);
         while out.len() - before < max
             && let Some(message) = self.queue.pop()
         {
@@ -218,7 +227,7 @@ impl Inbound {
 
     /// Whether there is something to send.
     pub fn has_output(&self) -> bool {
-        !self.output.is_empty() || !self.queue.is_empty()
+        !self.output.is_empty() || !self.queue.is_empty() || self.claims.has_output()
     }
 
     /// What an etcd member is told without a message from there or for it.

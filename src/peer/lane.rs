@@ -8,6 +8,7 @@
 
 use bytes::Bytes;
 
+use super::claims::Claims;
 use super::etcd::{self, Dialled, Ends};
 use super::frame::Frames;
 use super::hello::{self, BOTH_WAYS, Hello, VERSION};
@@ -54,6 +55,7 @@ pub struct Lane {
     etcd: Option<Dialled>,
     pub ends: Ends,
     queue: Queue,
+    pub(super) claims: Claims,
     /// Greeting and pings, which come before what is in the queue.
     control: Vec<u8>,
     /// What an etcd member says to requests.
@@ -73,6 +75,7 @@ impl Lane {
             etcd: None,
             ends: Ends::default(),
             queue: Queue::new(hello.lane),
+            claims: Claims::default(),
             control: Vec::new(),
             said: Vec::new(),
             heard_us: now_us,
@@ -159,6 +162,7 @@ impl Lane {
     pub fn connected(&mut self, now_us: u64) {
         self.state = State::Greeting { since_us: now_us };
         self.frames = Frames::of_dialled();
+        self.claims.reset();
         self.control.clear();
         match &mut self.etcd {
             Some(etcd) if etcd.is_stream() => etcd.ask(&self.hello, &mut self.control),
@@ -253,7 +257,9 @@ impl Lane {
     pub fn has_output(&self) -> bool {
         let is_up = matches!(self.state, State::Up { .. });
         let takes_more = self.etcd.as_ref().is_none_or(|etcd| etcd.asks.takes_more());
-        !self.control.is_empty() || (is_up && takes_more && !self.queue.is_empty())
+        !self.control.is_empty()
+            || (is_up && takes_more && !self.queue.is_empty())
+            || (self.takes_messages() && self.claims.has_output())
     }
 
     /// Appends frames, until they are more than `max` bytes. A frame is never cut.
@@ -269,6 +275,7 @@ impl Lane {
                 etcd.asks.put(&self.hello, &self.ends, &message, out);
             }
         } else if matches!(self.state, State::Up { .. }) {
+            self.claims.take_output(self.hello.version, out);
             while out.len() - before < max
                 && let Some(message) = self.queue.pop()
             {

@@ -8,7 +8,7 @@ use super::PeerError;
 use super::hello::{Hello, Identity, Refusal, VERSION, VERSION_MIN};
 use super::lane::{Counters, Lane, State};
 use super::limits::COMPLAINT_INTERVAL_MS;
-use crate::node::{Class, PeerMessage, SUPPORTED_LEVEL};
+use crate::node::{Claim, Class, PeerMessage, SUPPORTED_LEVEL};
 use crate::raft::NodeId;
 
 const LANES: [Class; 3] = [Class::Urgent, Class::Data, Class::Bulk];
@@ -190,6 +190,19 @@ impl Links {
         lane.dial_again(now_us);
     }
 
+    pub(super) fn set_claims(&mut self, claim_for: impl Fn(NodeId) -> Claim) {
+        for (member, link) in &mut self.links {
+            let claim = claim_for(*member);
+            link.lanes.iter_mut().for_each(|(lane, _)| lane.claims.set_own(claim));
+        }
+    }
+
+    /// The version of the protocol that is spoken with a member, if it is connected and not of etcd.
+    pub(super) fn version(&self, to: NodeId) -> Option<u16> {
+        let (lane, _) = &self.links.get(&to)?.lanes[Class::Urgent as usize];
+        lane.takes_messages().then(|| lane.version())
+    }
+
     /// On which lane a message for a member goes. An etcd member has one for requests.
     pub fn lane_of(&self, to: NodeId, message: &PeerMessage) -> Class {
         let is_request = matches!(
@@ -274,7 +287,7 @@ impl Links {
         lanes.map(|(lane, _)| lane.next_deadline_us()).min().unwrap_or(u64::MAX)
     }
 
-    fn lane(&mut self, id: LaneId) -> Option<&mut Lane> {
+    pub(super) fn lane(&mut self, id: LaneId) -> Option<&mut Lane> {
         let (lane, attempt) = &mut self.links.get_mut(&id.member)?.lanes[id.lane as usize];
         (*attempt == id.attempt).then_some(lane)
     }

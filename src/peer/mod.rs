@@ -14,6 +14,7 @@
 //! frame.rs   frames: head, checksums, and finding them again in what arrives
 //! codec.rs   what members say, in bytes
 //! hello.rs   who is there: greeting, its answers, the list of members
+//! claims.rs  to which history each end of a connection belongs
 //! queue.rs   what waits to be sent
 //! lane.rs    one connection to a member: back-off, greeting, pings
 //! inbound.rs one connection from a member
@@ -31,6 +32,7 @@
 //!
 //! Knows no sockets, names or clocks: what is to be dialled is handed out, the time is an argument.
 
+mod claims;
 mod codec;
 pub mod etcd;
 mod frame;

@@ -10,7 +10,10 @@ use super::lane::State;
 use super::limits::*;
 use super::*;
 use crate::membership::{Cluster, Member};
-use crate::node::{Class, PeerMessage, Refusal as Refused, SUPPORTED_LEVEL, SnapshotMessage};
+use crate::node::{
+    Checksum, Claim, Class, History, PeerMessage, Refusal as Refused, SUPPORTED_LEVEL,
+    SnapshotMessage,
+};
 use crate::raft::{
     Body, Configuration, Entry, EntryKind, LogIndex, LogPosition, Message, NodeId, SnapshotMeta,
     Term,
@@ -157,6 +160,25 @@ fn message() -> impl Strategy<Value = PeerMessage> {
         ),
         1 => Just(PeerMessage::Gone),
         1 => any::<u16>().prop_map(|level| PeerMessage::Supports { level }),
+        1 => (history(), any::<bool>(), any::<bool>()).prop_map(
+            |(history, knows_receiver, has_lost_data)| {
+                PeerMessage::History(Claim { history, knows_receiver, has_lost_data })
+            }
+        ),
+        1 => (word(), word()).prop_map(|(from, to)| PeerMessage::Checksum { from, to }),
+        1 => (word(), word(), any::<u32>(), any::<u32>(), history()).prop_map(
+            |(from, to, sum, revision, history)| {
+                PeerMessage::ChecksumIs { checksum: Checksum { from, to, sum, revision }, history }
+            }
+        ),
+    ]
+}
+
+fn history() -> impl Strategy<Value = History> {
+    prop_oneof![
+        Just(History::Unknown),
+        any::<(u64, u64)>().prop_map(|(origin, candidate)| History::Founding { origin, candidate }),
+        (any::<u64>(), 1..u64::MAX).prop_map(|(origin, id)| History::Bound { origin, id }),
     ]
 }
 
@@ -226,7 +248,7 @@ fn one_of_each() -> Vec<PeerMessage> {
         let form = if bytes[4] == 16 { bytes[frame::HEAD_BYTES + 8] } else { 0 };
         kinds.insert((bytes[4], form), message);
     }
-    assert_eq!(kinds.len(), 13 + 16, "{:?}", kinds.keys());
+    assert_eq!(kinds.len(), 13 + 19, "{:?}", kinds.keys());
     kinds.into_values().collect()
 }
 
@@ -268,7 +290,7 @@ fn every_flipped_bit_of_a_stream_is_found() {
         let received = receive_all(&damaged, stream.len());
         assert!(received.is_err(), "bit {bit} of byte {place}: {received:?}");
     }
-    assert_eq!(before.len(), 30);
+    assert_eq!(before.len(), 33);
 }
 
 /// What a checksum lets through: bytes that somebody made on purpose.

@@ -8,11 +8,12 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 
 use super::etcd::{self, Told};
+use super::hello::HISTORIES;
 use super::limits::{COMPLAINT_INTERVAL_MS, INBOUND_MAX};
 use super::probe::{Probe, Verdict};
 use super::{Arrived, Dial, Event, Hello, Identity, Inbound, LaneId, Links};
 use super::{PeerError, Refusal, Roster, StateOf};
-use crate::node::{Class, Node, PeerMessage, SnapshotMessage};
+use crate::node::{Claim, Class, History, Node, PeerMessage, SnapshotMessage};
 use crate::raft::{LogIndex, NodeId};
 
 /// Names this member's end of a connection.
@@ -64,6 +65,8 @@ pub struct Transport {
     minimum: u16,
     /// Under way while it is open whether the leader has ended.
     probe: Option<Probe>,
+    /// The history in the claims that the connections have.
+    claimed: History,
 }
 
 impl Transport {
@@ -78,6 +81,7 @@ impl Transport {
             ended_after: LogIndex::default(),
             minimum: 0,
             probe: None,
+            claimed: History::Unknown,
         }
     }
 
@@ -104,6 +108,7 @@ impl Transport {
     /// Dials, pings, and closes connections that are silent or no longer allowed. Returns whether the node has learnt
     /// something, and so needs another turn.
     pub fn tick(&mut self, node: &mut Node, now_us: u64) -> bool {
+        self.renew_claims(node);
         let minimum = node.minimum_peer_version();
         self.links.set_minimum(minimum, now_us);
         let mut dials = Vec::new();
@@ -125,6 +130,16 @@ impl Transport {
         }
         let has_ended = self.judge_probe(node, now_us);
         self.report(node) || has_ended || self.accepted.len() != accepted
+    }
+
+    fn renew_claims(&mut self, node: &Node) {
+        self.claimed = node.history();
+        self.links.set_claims(|to| node.claim_for(to));
+        for inbound in self.accepted.values_mut() {
+            if let Some(greeting) = inbound.ringd_greeting() {
+                inbound.claims.set_own(node.claim_for(greeting.from));
+            }
+        }
     }
 
     /// Returns whether the leader was found to have ended.
@@ -166,6 +181,10 @@ impl Transport {
         }
         if self.conclude(&message) {
             return;
+        }
+        // No message may leave under a claim that is older than the message.
+        if self.claimed != node.history() {
+            self.renew_claims(node);
         }
         let class = self.links.lane_of(to, &message);
         if !self.links.is_up(to, class)
@@ -311,7 +330,7 @@ impl Transport {
 
     fn receive_dialled(
         &mut self,
-        node: &Node,
+        node: &mut Node,
         id: LaneId,
         data: Bytes,
         now_us: u64,
@@ -319,8 +338,12 @@ impl Transport {
         self.measure(id.member, Measure::ReceivedBytes(data.len()));
         let mut messages = Vec::new();
         let received = self.links.receive(id, data, now_us, &mut messages);
+        let mut claim = self.links.lane(id).map(|lane| lane.claims.theirs).unwrap_or_default();
         for message in messages {
-            self.take(node, id.member, message);
+            self.take_admitted(node, id.member, &mut claim, message);
+        }
+        if let Some(lane) = self.links.lane(id) {
+            lane.claims.theirs = claim;
         }
         if let Some(round_trip_us) = received?.filter(|_| id.lane == Class::Urgent) {
             self.measure(id.member, Measure::RoundTripUs(round_trip_us));
@@ -339,7 +362,8 @@ impl Transport {
         let Some(inbound) = self.accepted.get_mut(&number) else { return Ok(()) };
         let (length, mut arrived) = (data.len(), Vec::new());
         let received = inbound.receive(data, roster(node, number, wall_ms), now_us, &mut arrived);
-        let from = inbound.sender();
+        let (from, mut claim) = (inbound.sender(), inbound.claims.theirs);
+        let ringd = inbound.ringd_greeting();
         if let Some(from) = from {
             self.measure(from, Measure::ReceivedBytes(length));
         }
@@ -347,7 +371,7 @@ impl Transport {
             match arrived {
                 Arrived::Message(message) => {
                     if let Some(from) = from {
-                        self.take(node, from, message);
+                        self.take_admitted(node, from, &mut claim, message);
                     }
                 }
                 Arrived::Question(message) => self.take(node, etcd::ASKER, message),
@@ -359,6 +383,10 @@ impl Transport {
                         other != number && (older.from, older.lane) == (new.from, new.lane)
                     });
                     self.note_connection(node, new.from);
+                    if let Some(greeting) = ringd {
+                        node.note_release(greeting.from, greeting.version < HISTORIES);
+                        self.renew_claims(node);
+                    }
                     if new.lane == Class::Data && !self.links.is_up(new.from, Class::Data) {
                         node.resend_proposals(new.from);
                     }
@@ -375,7 +403,26 @@ impl Transport {
                 }
             }
         }
+        if let Some(inbound) = self.accepted.get_mut(&number) {
+            inbound.claims.theirs = claim;
+        }
         received
+    }
+
+    /// Passes a message on unless it comes from another history. `claim` is the last one on its connection.
+    fn take_admitted(
+        &mut self,
+        node: &mut Node,
+        from: NodeId,
+        claim: &mut Claim,
+        message: PeerMessage,
+    ) {
+        if let PeerMessage::History(new) = message {
+            *claim = new;
+        }
+        if node.admits(from, *claim, &message) && !matches!(message, PeerMessage::History(_)) {
+            self.take(node, from, message);
+        }
     }
 
     fn take(&mut self, node: &Node, from: NodeId, message: PeerMessage) {
@@ -432,6 +479,9 @@ impl Transport {
                 Event::Active { member, lane: Class::Urgent } => {
                     self.note_connection(node, member);
                     node.set_linked(member, true);
+                    if let Some(version) = self.links.version(member) {
+                        node.note_release(member, version < HISTORIES);
+                    }
                     tracing::info!(peer_id = hex(member), "peer became active");
                 }
                 Event::Active { member, lane: Class::Data } => node.resend_proposals(member),

@@ -367,6 +367,11 @@ impl Core {
         let reason = match alarm {
             Some(alarm) => alarm.to_owned(),
             None if let Some(how_far) = self.how_far() => how_far,
+            None if agreed.is_err()
+                && let Some(refusal) = self.other_histories().next() =>
+            {
+                refusal
+            }
             None => match agreed.and_then(|()| self.probe()) {
                 Ok(()) => String::new(),
                 Err(error) if error == error::NO_LEADER => "RAFT NO LEADER".to_owned(),

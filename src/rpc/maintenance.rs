@@ -107,6 +107,7 @@ impl Core {
             errors.push("etcdserver: no leader".to_owned());
         }
         errors.extend(self.how_far().map(|how_far| format!("etcdserver: {how_far}")));
+        errors.extend(self.other_histories().map(|refusal| format!("etcdserver: {refusal}")));
         errors.extend(applier.alarms.all().iter().map(alarm_text));
         let response = StatusResponse {
             header: None,
@@ -130,11 +131,17 @@ impl Core {
         Answer::Now(Ok(Message::new(&self.current_header(), &body)))
     }
 
+    /// One line for each member that is refused because of its history.
+    pub(super) fn other_histories(&self) -> impl Iterator<Item = String> + '_ {
+        let refused = self.node.other_histories();
+        refused.map(|(id, cause)| format!("member {:x} belongs to another history: {cause}", id.0))
+    }
+
     /// How far this member is on its way to the state of the others, if it is sent one or has just got its first.
     pub(super) fn how_far(&self) -> Option<String> {
         match self.node.arriving() {
             Some(arriving) => Some(arriving.to_string()),
-            None if self.is_early => {
+            None if self.is_early && self.other_histories().next().is_none() => {
                 let applied = self.node.applier.applied_index();
                 Some(format!("catching up with the other members: entry {applied} is applied"))
             }

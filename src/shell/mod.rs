@@ -189,8 +189,8 @@ async fn run_until_stopped(core: &Rc<Core>, bound: Vec<Bound>) -> Result<(), Str
             tracing::info!("ready to serve client requests");
             systemd::ready();
         }
-        // A joining member can be asked for its status.
-        let is_early = !is_ready && core.is_sent_state();
+        // A member that joins, or that others refuse, can be asked for its status.
+        let is_early = !is_ready && (core.is_sent_state() || core.has_met_other_history());
         if !clients.is_empty() && (is_ready || is_early) {
             core.serve_early(is_early);
             for bound in clients.drain(..) {

@@ -139,6 +139,11 @@ impl Core {
         self.server.borrow().node().arriving().is_some()
     }
 
+    /// Whether this member refuses another one because of its history.
+    pub(crate) fn has_met_other_history(&self) -> bool {
+        self.server.borrow().node().other_histories().next().is_some()
+    }
+
     /// Lets clients in before this member can serve them, or ends that.
     pub fn serve_early(&self, is_early: bool) {
         self.server.borrow_mut().serve_early(is_early);

@@ -26,6 +26,7 @@ mod differential {
 #[path = "../wire/disk.rs"]
 mod disk;
 mod faults;
+mod histories;
 mod history;
 mod lease;
 mod members;

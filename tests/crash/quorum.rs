@@ -16,7 +16,7 @@ async fn put(cluster: &Cluster, at: usize) -> Reply {
 }
 
 /// Tried until it succeeds: whoever led may be among those that are away.
-async fn put_until_accepted(cluster: &Cluster, at: usize) {
+pub async fn put_until_accepted(cluster: &Cluster, at: usize) {
     let trying = async {
         while put(cluster, at).await.code() != 0 {
             tokio::time::sleep(Duration::from_millis(20)).await;

@@ -121,6 +121,9 @@ pub fn kind(message: &PeerMessage) -> &'static str {
         PeerMessage::HashKv { .. } => "HashKv",
         PeerMessage::HashKvIs { .. } => "HashKvIs",
         PeerMessage::Gone => "Gone",
+        PeerMessage::History(_) => "History",
+        PeerMessage::Checksum { .. } => "Checksum",
+        PeerMessage::ChecksumIs { .. } => "ChecksumIs",
         PeerMessage::Snapshot(message) => match message {
             SnapshotMessage::Offer { .. } => "Offer",
             SnapshotMessage::Piece { .. } => "Piece",

@@ -419,6 +419,7 @@ impl Node {
         self.applier.notices.extend([Notice::StateReplaced, Notice::MembersChanged]);
         self.background.store_replaced(now_ms);
         self.proposals.lose_track();
+        self.checksums = super::super::Checksums::new(&self.applier);
         self.count_snapshot(from).received += 1;
         let took_ms = now_ms.saturating_sub(begun_ms);
         self.transferred.push(Transferred { other: from, is_sent: false, took_ms });

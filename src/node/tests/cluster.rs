@@ -312,6 +312,7 @@ fn a_proposal_that_was_lost_with_its_leader_does_not_stay_for_ever() {
     let mut net = Net::of(3);
     let leader = net.leader();
     let follower = net.follower();
+    net.until("it has published its name", |net| net.node(follower).is_ready());
     net.isolate(leader);
     net.put(follower, "other", "made again");
     net.put(leader, "k", "lost");
@@ -581,6 +582,7 @@ fn after_each_change_of_the_members_a_restart_finds_the_same() {
         if matches!(change, Change::Add(_)) {
             let id = if net.members.len() == 3 { 5 } else { 4 };
             net.join(id);
+            net.until("it has published its name", |net| net.node(id).is_ready());
         }
         net.settle();
         let running: Vec<u64> = net.members.iter().map(|bed| bed.id).collect();
@@ -815,11 +817,9 @@ fn a_member_that_differs_is_found_and_raises_an_alarm() {
     let (mut net, leader, follower) = Net::with_value("k", "right");
     net.run(61_000);
     assert!(!net.node(leader).applier.alarms.active(AlarmType::Corrupt), "all are equal");
-    let wrong = PutRequest { key: "k".into(), value: "wrong".into(), ..Default::default() };
-    let Node { applier, .. } = net.node(follower);
-    applier.mvcc.put(&mut applier.store, &wrong).unwrap();
-    applier.commit().unwrap();
-    net.put_now(leader, "k", "more");
+    // No entry touches the key, so only the hashes can show it.
+    super::checksums::plant(&mut net, follower, ("k", "right"), ("k", "wrong"));
+    net.put_now(leader, "other", "more");
     net.run(61_000);
     assert!(net.node(leader).applier.alarms.raised_by(follower, AlarmType::Corrupt));
     assert!(!net.node(leader).applier.alarms.raised_by(leader, AlarmType::Corrupt));

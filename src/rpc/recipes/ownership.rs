@@ -202,7 +202,13 @@ impl Core {
         // The caller may have lost its permissions since.
         let root = self.node.applier.auth.root();
         let txn = prost::Message::encode_to_vec(&txn);
-        let _ = self.node.propose_for(root.as_ref(), Kind::Txn as u32, &txn);
+        let proposed = self.node.propose_for(root.as_ref(), Kind::Txn as u32, &txn);
+        if let Ok(id) = proposed
+            && self.node.has_older_members()
+        {
+            // A call at such a member does not write the key again, so only one attempt is made, as in etcd.
+            self.node.set_proposal_deadline(id, self.now_ms);
+        }
     }
 }
 

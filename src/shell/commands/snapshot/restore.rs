@@ -89,6 +89,7 @@ fn fill(
             let revision = revision.filter(|revision| *revision <= Revision::IMPORTED_MAX);
             import.give_up_before(revision.ok_or("--bump-revision is too large")?);
         }
+        import.found_cluster(store).map_err(|error| error.to_string())?;
         let versions = Versions::default();
         let becomes =
             Becomes { cluster, member_id, position: POSITION, configuration: None, versions };

@@ -1,0 +1,107 @@
+//! The identity of the history that a state belongs to, and the log entry that sets it. `node::history` uses both.
+
+use prost::Message;
+
+use super::envelope::{self, Kind};
+use super::state::META;
+use super::{Applier, FOUNDING_INDEX};
+use crate::mvcc::MvccError;
+use crate::store::{Corruption, Store};
+
+const RECORD: &[u8] = b"history";
+
+/// The origin of a cluster that was founded without data.
+pub(crate) const EMPTY_ORIGIN: u64 = 0;
+
+/// The content of the entry that gives a history its ID.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub(crate) struct Mark {
+    /// Random, and never 0.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    #[prost(fixed64, tag = "2")]
+    pub origin: u64,
+    /// The ID of the history that `--force-new-cluster` has left; otherwise 0.
+    #[prost(fixed64, tag = "3")]
+    pub replaces: u64,
+}
+
+impl Mark {
+    /// The entry is a request to list the alarms, with the mark in a field of its own. etcd and earlier releases skip
+    /// that field, so the entry needs no cluster level.
+    pub fn entry(&self) -> Vec<u8> {
+        let mut entry = envelope::wrap(0, Kind::Alarm, &[]);
+        prost::encoding::message::encode(envelope::HISTORY_FIELD, self, &mut entry);
+        entry
+    }
+
+    pub fn of(entry: &[u8]) -> Option<Mark> {
+        let mark = Mark::decode(envelope::field_of(entry, envelope::HISTORY_FIELD)?).ok()?;
+        (mark.id != 0).then_some(mark)
+    }
+}
+
+/// What the store holds. Stores of earlier releases and of etcd have no such record until they apply a mark.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Record {
+    /// What the cluster was founded from: [`EMPTY_ORIGIN`], or the digest of a backup.
+    pub origin: u64,
+    /// 0 until a mark is applied.
+    pub id: u64,
+    /// The index of the mark. Before that, the index up to which only empty entries were applied.
+    pub index: u64,
+}
+
+impl Record {
+    pub(super) fn load(store: &Store) -> Result<Option<Record>, MvccError> {
+        let Some(record) = store.view().get(META, RECORD)? else { return Ok(None) };
+        let (&[origin, id, index], []) = record.as_chunks::<8>() else {
+            return Err(MvccError::damaged("the history's identity"));
+        };
+        let [origin, id, index] = [origin, id, index].map(u64::from_be_bytes);
+        Ok(Some(Record { origin, id, index }))
+    }
+
+    fn save(self, store: &mut Store) -> Result<Record, Corruption> {
+        let words = [self.origin, self.id, self.index].map(u64::to_be_bytes);
+        store.put(META, RECORD, words.as_flattened(), false).map(|()| self)
+    }
+}
+
+/// Records what a new cluster is founded from.
+pub(crate) fn set_origin(store: &mut Store, origin: u64) -> Result<Record, Corruption> {
+    Record { origin, id: 0, index: FOUNDING_INDEX }.save(store)
+}
+
+impl Applier {
+    /// Records the digest of the backup that this state was restored from. No entry may have been applied since.
+    pub fn set_origin(&mut self, digest: u64) -> Result<(), Corruption> {
+        assert_eq!(self.applied_index, FOUNDING_INDEX, "only a new cluster gets an origin");
+        self.history = Some(set_origin(&mut self.store, digest)?);
+        self.commit()
+    }
+
+    pub(crate) fn history(&self) -> Option<Record> {
+        self.history
+    }
+
+    /// An empty entry is being applied. It keeps a new cluster new.
+    pub(super) fn apply_empty(&mut self) -> Result<(), Corruption> {
+        let index = self.applied_index;
+        if let Some(record) = self.history.filter(|it| it.id == 0 && it.index + 1 == index) {
+            self.history = Some(Record { index, ..record }.save(&mut self.store)?);
+        }
+        Ok(())
+    }
+
+    pub(super) fn apply_mark(&mut self, mark: Mark) -> Result<(), Corruption> {
+        let is_free =
+            self.history.is_none_or(|record| record.id == 0 || record.id == mark.replaces);
+        // A member that replays the log from before it was added must not take an ID that was replaced since.
+        if is_free && self.cluster.member(self.member_id).is_some() {
+            let record = Record { origin: mark.origin, id: mark.id, index: self.applied_index };
+            self.history = Some(record.save(&mut self.store)?);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,225 @@
+//! Finds entries that have different effects on two members, within seconds and at any size of the store.
+//!
+//! Each member keeps a running checksum of the effects of its latest entries, and its revision after each of them. The
+//! leader regularly asks each follower for the checksum of the entries since their last comparison, and raises CORRUPT for
+//! members that differ from the majority. Nothing is stored: after a start or a snapshot, the checksum begins anew.
+//! `hash_check` finds what this cannot: differences in data that no entry touches.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use prost::Message;
+
+use super::history::History;
+use super::limits::{CHECKSUM_ENTRIES_MAX, CHECKSUM_INTERVAL_MS, CHECKSUM_VERDICT_MS};
+use super::{Node, PeerMessage};
+use crate::apply::Applier;
+use crate::apply::envelope::Kind;
+use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
+use crate::raft::{NodeId, Term};
+
+/// The checksum of the entries behind `from` up to `to`, and the low half of the revision after them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Checksum {
+    pub from: u64,
+    pub to: u64,
+    pub sum: u32,
+    pub revision: u32,
+}
+
+/// Counters that entries advance alike on all members. Only their changes are compared: data of etcd may begin with
+/// different auth revisions.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Effects([u64; 6]);
+
+impl Effects {
+    pub fn of(applier: &Applier) -> Effects {
+        Effects([
+            applier.mvcc.current_revision() as u64,
+            applier.mvcc.counts.changes,
+            applier.mvcc.put_sum(),
+            applier.counts.leases_granted,
+            applier.counts.leases_revoked,
+            applier.auth.revision(),
+        ])
+    }
+}
+
+/// The running sum and the revision after each of the latest entries.
+struct Window {
+    last_index: u64,
+    after: VecDeque<(u32, u32)>,
+}
+
+impl Window {
+    fn first_index(&self) -> u64 {
+        self.last_index + 1 - self.after.len() as u64
+    }
+
+    /// The checksum of the part of this range that the window has.
+    fn checksum(&self, from: u64, to: u64) -> Option<Checksum> {
+        let (first, to) = (self.first_index(), to.min(self.last_index));
+        let (end, revision) = *self.after.get(to.checked_sub(first)? as usize)?;
+        let from = from.clamp(first, to);
+        let (start, _) = self.after[(from - first) as usize];
+        Some(Checksum { from, to, sum: end.wrapping_sub(start), revision })
+    }
+}
+
+/// What the leader knows about a follower.
+#[derive(Default)]
+struct Compared {
+    /// Both are equal up to this index.
+    equal_to: u64,
+    history: History,
+    /// The index by which they differ, and when that was found.
+    differs: Option<(u64, u64)>,
+    /// CORRUPT was raised for that difference.
+    is_raised: bool,
+}
+
+pub(super) struct Checksums {
+    window: Window,
+    /// The term that `compared` and `marked_to` belong to.
+    term: Term,
+    compared: BTreeMap<NodeId, Compared>,
+    /// No history mark is in the log behind this index.
+    marked_to: u64,
+    next_ms: u64,
+}
+
+impl Checksums {
+    pub fn new(applier: &Applier) -> Checksums {
+        let after = VecDeque::from([(0, applier.mvcc.current_revision() as u32)]);
+        let window = Window { last_index: applier.applied_index(), after };
+        Checksums { window, term: Term(0), compared: BTreeMap::new(), marked_to: 0, next_ms: 0 }
+    }
+
+    /// Adds the entry that was just applied. `id` names its proposal, and so stands for its content.
+    pub fn add(&mut self, before: Effects, id: u64, applier: &Applier) {
+        let now = Effects::of(applier);
+        let changes = now.0.iter().zip(before.0).map(|(now, before)| now.wrapping_sub(before));
+        let index = applier.applied_index();
+        // Entries without an effect may differ: etcd members get some of them as empty ones.
+        let effect = if now == before { 0 } else { changes.fold(mix(index, id), mix) as u32 };
+        let Window { last_index, after } = &mut self.window;
+        let sum = after.back().map_or(0, |(sum, _)| sum.wrapping_add(effect));
+        if after.len() >= CHECKSUM_ENTRIES_MAX || applier.cluster.members().len() == 1 {
+            after.pop_front();
+        }
+        after.push_back((sum, applier.mvcc.current_revision() as u32));
+        *last_index = index;
+    }
+}
+
+/// One step of a fast hash that is the same on all machines.
+pub(super) fn mix(hash: u64, word: u64) -> u64 {
+    let product = u128::from(hash ^ word ^ 0x2545_f491_4f6c_dd1d) * 0x9e37_79b9_7f4a_7c15;
+    product as u64 ^ (product >> 64) as u64
+}
+
+impl Node {
+    /// At the leader: judges the last responses, and asks again.
+    pub(super) fn compare_checksums(&mut self) {
+        if self.now_ms < self.checksums.next_ms || !self.raft.is_accepting() {
+            return;
+        }
+        let checksums = &mut self.checksums;
+        checksums.next_ms = self.now_ms + CHECKSUM_INTERVAL_MS;
+        if std::mem::replace(&mut checksums.term, self.raft.term()) != self.raft.term() {
+            checksums.compared.clear();
+            checksums.marked_to = self.raft.last_index().0;
+        }
+        checksums.compared.retain(|id, _| self.applier.cluster.member(id.0).is_some());
+        if !self.applier.alarms.active(AlarmType::Corrupt) {
+            // After the alarm is disarmed, only a difference that persists raises it again.
+            for compared in checksums.compared.values_mut().filter(|it| it.is_raised) {
+                let equal_to = compared.differs.map_or(0, |(index, _)| index);
+                *compared = Compared { equal_to, ..Compared::default() };
+            }
+        }
+        self.judge_checksums();
+        self.share_history_id();
+        let peers = self.peers().map(|(id, _)| id);
+        let asked: Vec<NodeId> =
+            peers.filter(|id| self.is_heard(*id) && !self.is_etcd(*id)).collect();
+        let Checksums { window, compared, .. } = &mut self.checksums;
+        for id in asked {
+            let from = compared.entry(id).or_default().equal_to.max(window.first_index());
+            self.messages.push((id, PeerMessage::Checksum { from, to: window.last_index }));
+        }
+    }
+
+    pub(super) fn send_checksum(&mut self, leader: NodeId, from: u64, to: u64) {
+        // A member that joins has no state yet.
+        if let Some(checksum) = self.checksums.window.checksum(from, to).filter(|it| it.to > 0) {
+            let history = self.history();
+            self.messages.push((leader, PeerMessage::ChecksumIs { checksum, history }));
+        }
+    }
+
+    pub(super) fn handle_checksum(&mut self, member: NodeId, theirs: Checksum, history: History) {
+        let Checksums { window, compared, .. } = &mut self.checksums;
+        let Some(compared) = compared.get_mut(&member).filter(|it| it.differs.is_none()) else {
+            return;
+        };
+        let own = window.checksum(theirs.from, theirs.to).filter(|own| own.to == theirs.to);
+        let Some(own) = own else { return };
+        // The window may have moved on since the request. Then only the revisions can be compared.
+        if own.revision == theirs.revision && (own.from != theirs.from || own.sum == theirs.sum) {
+            (compared.equal_to, compared.history) = (theirs.to, history);
+            return;
+        }
+        compared.differs = Some((theirs.to, self.now_ms));
+        if !self.applier.alarms.active(AlarmType::Corrupt) {
+            tracing::error!(
+                remote_peer_id = %format_args!("{:x}", member.0),
+                after_index = theirs.from,
+                index = theirs.to,
+                "log entries have had different effects on two members"
+            );
+        }
+    }
+
+    /// Raises CORRUPT for the leader if a majority differs from it, and otherwise for the followers that differ.
+    fn judge_checksums(&mut self) {
+        let (cluster, compared) = (&self.applier.cluster, &self.checksums.compared);
+        let half = cluster.members().len() / 2;
+        let differing = compared.iter().filter_map(|(id, it)| Some((*id, it.differs?)));
+        let is_outvoted = differing.clone().count() > half;
+        let is_decided = |(index, found_ms): (u64, u64)| {
+            let equal = compared.values().filter(|it| it.differs.is_none() && it.equal_to >= index);
+            is_outvoted || equal.count() >= half || found_ms + CHECKSUM_VERDICT_MS <= self.now_ms
+        };
+        let decided = differing.filter(|(_, it)| is_decided(*it));
+        let decided: Vec<NodeId> = decided.map(|(id, _)| id).collect();
+        let mut blamed = Vec::new();
+        for follower in decided {
+            let member_id = if is_outvoted { self.raft.id().0 } else { follower.0 };
+            if self.applier.alarms.raised_by(member_id, AlarmType::Corrupt) {
+                self.checksums.compared.entry(follower).or_default().is_raised = true;
+            } else if !blamed.contains(&member_id) {
+                blamed.push(member_id);
+            }
+        }
+        for member_id in blamed {
+            let (action, alarm) = (AlarmAction::Activate as i32, AlarmType::Corrupt as i32);
+            let request = AlarmRequest { action, member_id, alarm };
+            self.propose_as_leader(None, Kind::Alarm, &request.encode_to_vec());
+        }
+    }
+
+    fn share_history_id(&mut self) {
+        let marked_to = self.checksums.marked_to;
+        if self.applier.applied_index() < marked_to
+            || self.applier.alarms.active(AlarmType::Corrupt)
+        {
+            return;
+        }
+        let compared = self.checksums.compared.values();
+        let equal = compared.filter(|it| it.differs.is_none() && it.equal_to >= marked_to);
+        let histories: Vec<History> = equal.map(|it| it.history).collect();
+        if self.mark_old_history(&histories) {
+            self.checksums.marked_to = self.raft.last_index().0;
+        }
+    }
+}

@@ -1,0 +1,316 @@
+//! Keeps members of different histories apart.
+//!
+//! Raft assumes that two entries with the same index and term are equal. That is true only within one history. Cluster and
+//! member IDs come from flags, so a cluster that is founded again, after lost disks or a restore, has the IDs of the old
+//! one. Two facts tell the histories apart:
+//!
+//! - The *origin* is what the cluster was founded from: nothing, or a backup.
+//! - The *history ID* is random. The first leader appends it before any other request, in an entry called the *mark*. It
+//!   is a *candidate* until that entry is committed.
+//!
+//! Each connection carries the sender's [`Claim`] ahead of its messages, and the receiver judges every message by it.
+//!
+//! Data of earlier releases and of etcd has neither fact, and such a member accepts all others. The leader gives it an ID
+//! after `checksum` has compared it with the others.
+
+use std::collections::BTreeMap;
+
+use super::limits::{CONFLICT_LOG_MS, CONFLICTS_MAX};
+use super::{Node, PeerMessage, SnapshotMessage};
+use crate::apply::history::Mark;
+use crate::mutants::{self, Mutant};
+use crate::raft::{Body, Entry, LogIndex, NodeId};
+
+/// The history that a member belongs to.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum History {
+    /// The member joins, or has data of an earlier release or of etcd.
+    #[default]
+    Unknown,
+    /// No request is committed yet. `candidate` is the ID in the member's log, or 0.
+    Founding {
+        origin: u64,
+        candidate: u64,
+    },
+    Bound {
+        origin: u64,
+        id: u64,
+    },
+}
+
+impl History {
+    fn origin(self) -> Option<u64> {
+        match self {
+            History::Unknown => None,
+            History::Founding { origin, .. } | History::Bound { origin, .. } => Some(origin),
+        }
+    }
+}
+
+/// What a member tells another one about its history.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Claim {
+    pub history: History,
+    /// The receiver has served clients in this history, so its disk has held the mark.
+    pub knows_receiver: bool,
+    /// The sender has learned from the receiver's claim that it has lost its data.
+    pub has_lost_data: bool,
+}
+
+/// Why two members refuse each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Conflict {
+    #[error(
+        "the two were founded from different data; one was restored from a backup, or both from different backups"
+    )]
+    Origin,
+    #[error(
+        "the cluster was founded twice with the same flags, after lost disks, a restore or --force-new-cluster"
+    )]
+    Id,
+    #[error("this member has served in that history, and was emptied or restored since")]
+    OwnDataLost,
+    #[error("that member has served in this history, and was emptied or restored since")]
+    PeerDataLost,
+}
+
+/// Uses only facts of `theirs` that cannot change: the claim may be seconds old.
+fn conflict(own: History, theirs: Claim) -> Option<Conflict> {
+    match (own, theirs.history) {
+        (History::Unknown, _) | (_, History::Unknown) => None,
+        _ if own.origin() != theirs.history.origin() => Some(Conflict::Origin),
+        (History::Bound { id, .. }, History::Bound { id: other, .. }) => {
+            (id != other).then_some(Conflict::Id)
+        }
+        (History::Founding { candidate, .. }, History::Bound { id, .. }) => {
+            (theirs.knows_receiver && candidate != id).then_some(Conflict::OwnDataLost)
+        }
+        _ => theirs.has_lost_data.then_some(Conflict::PeerDataLost),
+    }
+}
+
+pub(super) struct Histories {
+    /// The members that are refused, and when that is logged again.
+    refused: BTreeMap<NodeId, (Conflict, u64)>,
+    /// A mark is to be appended as soon as this member leads. False from the first look that finds no need.
+    may_need_mark: bool,
+    /// `--force-new-cluster` has begun a new history.
+    is_forced: bool,
+}
+
+impl Histories {
+    pub fn new(is_forced: bool) -> Histories {
+        Histories { refused: BTreeMap::new(), may_need_mark: true, is_forced }
+    }
+}
+
+impl Node {
+    pub fn history(&self) -> History {
+        let Some(record) = self.applier.history() else { return History::Unknown };
+        let origin = record.origin;
+        if record.id != 0 {
+            return History::Bound { origin, id: record.id };
+        }
+        if record.index != self.applier.applied_index() {
+            return History::Unknown;
+        }
+        let Some(entry) = self.first_request() else {
+            return History::Founding { origin, candidate: 0 };
+        };
+        match Mark::of(&entry.data) {
+            Some(Mark { id, origin, .. }) if entry.index <= self.raft.commit_index() => {
+                History::Bound { origin, id }
+            }
+            Some(mark) => History::Founding { origin, candidate: mark.id },
+            // The first leader was of an earlier release.
+            None => History::Unknown,
+        }
+    }
+
+    /// The first entry that is neither applied nor empty.
+    fn first_request(&self) -> Option<&Entry> {
+        self.raft.unapplied().find(|entry| !entry.data.is_empty())
+    }
+
+    /// The members that this one refuses because they belong to another history.
+    pub fn other_histories(&self) -> impl Iterator<Item = (NodeId, Conflict)> + '_ {
+        let refused = self.histories.refused.iter().map(|(id, (conflict, _))| (*id, *conflict));
+        refused.filter(|(id, _)| !self.applier.cluster.is_removed(id.0))
+    }
+
+    pub(crate) fn claim_for(&self, to: NodeId) -> Claim {
+        let member = self.applier.cluster.member(to.0);
+        Claim {
+            history: self.history(),
+            knows_receiver: member.is_some_and(|member| !member.client_urls.is_empty()),
+            has_lost_data: matches!(
+                self.histories.refused.get(&to),
+                Some((Conflict::OwnDataLost, _))
+            ),
+        }
+    }
+
+    /// Whether a message may be given to [`Node::receive`]. `claim` is the last one on its connection.
+    pub(crate) fn admits(&mut self, from: NodeId, claim: Claim, message: &PeerMessage) -> bool {
+        if mutants::is_on(Mutant::HistoriesMix) {
+            return true;
+        }
+        let own = self.history();
+        if let Some(conflict) = conflict(own, claim) {
+            self.refuse(from, conflict);
+            return false;
+        }
+        self.histories.refused.remove(&from);
+        match (own, claim.history) {
+            // In this history the sender lacks a committed entry, so it can neither lead nor be elected.
+            (History::Bound { id, .. }, History::Founding { candidate, .. }) if candidate != id => {
+                !claims_leadership(message)
+            }
+            (
+                History::Founding { candidate, .. },
+                History::Founding { candidate: id, .. } | History::Bound { id, .. },
+            ) if candidate != id => !self.confirms_candidate(message),
+            _ => true,
+        }
+    }
+
+    /// Whether an append has an index and term in common with this log, at the own candidate or behind it. Within one
+    /// history, the sender would then have the same candidate.
+    fn confirms_candidate(&self, message: &PeerMessage) -> bool {
+        let (PeerMessage::Raft(message), Some(mark)) = (message, self.first_request()) else {
+            return false;
+        };
+        let Body::Append { prev, entries, .. } = &message.body else { return false };
+        let mut positions = entries.iter().map(Entry::position).chain([*prev]);
+        positions.any(|at| at.index >= mark.index && self.raft.term_at(at.index) == Some(at.term))
+    }
+
+    fn refuse(&mut self, id: NodeId, conflict: Conflict) {
+        let refused = &mut self.histories.refused;
+        if refused.len() >= CONFLICTS_MAX && !refused.contains_key(&id) {
+            return;
+        }
+        let (known, log_ms) = refused.entry(id).or_insert((conflict, 0));
+        *known = conflict;
+        if *log_ms <= self.now_ms {
+            *log_ms = self.now_ms + CONFLICT_LOG_MS;
+            tracing::error!(
+                remote_peer_id = %format_args!("{:x}", id.0),
+                cause = %conflict,
+                revision = self.applier.mvcc.current_revision(),
+                remedy = "both keep their data; decide which data is right, stop the other members, and \
+                          replace them, or restore all members from one backup with a new --initial-cluster-token",
+                "refusing a member that belongs to another history of this cluster"
+            );
+        }
+    }
+
+    /// Appends the mark of a new history. Must run before this leader appends any request.
+    pub(super) fn mark_new_history(&mut self) {
+        if !self.histories.may_need_mark || !self.raft.is_accepting() {
+            return;
+        }
+        let id = self.random_history_id();
+        match self.history() {
+            History::Bound { id: replaces, .. } if self.histories.is_forced => {
+                self.histories.is_forced = !self.append_mark(Mark { id, origin: id, replaces });
+            }
+            History::Founding { origin, candidate: 0 } => {
+                self.append_mark(Mark { id, origin, replaces: 0 });
+            }
+            // Another leader may replace the candidate, and be deposed before its own mark arrives.
+            History::Founding { .. } => {}
+            History::Bound { .. } | History::Unknown => self.histories.may_need_mark = false,
+        }
+    }
+
+    /// Gives an ID to members without one. `others`: the histories of the members whose data equals the leader's, each
+    /// reported after the member had applied every mark in the log. Returns whether a mark was appended.
+    pub(super) fn mark_old_history(&mut self, others: &[History]) -> bool {
+        let own = self.history();
+        let mut all = others.iter().chain([&own]);
+        if !all.clone().any(|history| *history == History::Unknown) {
+            return false;
+        }
+        let known = all.rfind(|history| **history != History::Unknown);
+        let mark = match known {
+            Some(&History::Bound { origin, id }) => Mark { id, origin, replaces: 0 },
+            // A member that has not reported may have an ID already.
+            None if others.len() == self.peers().count() => {
+                // The origin is not known. No new member may claim it.
+                let id = self.random_history_id();
+                Mark { id, origin: id, replaces: 0 }
+            }
+            _ => return false,
+        };
+        self.append_mark(mark)
+    }
+
+    fn append_mark(&mut self, mark: Mark) -> bool {
+        self.raft.propose(mark.entry().into()).is_ok()
+    }
+
+    /// Differs between members, starts and terms.
+    fn random_history_id(&self) -> u64 {
+        let parts = [self.options.first_id, self.raft.id().0, self.raft.term().0];
+        parts.into_iter().fold(self.options.seed, super::checksum::mix).max(1)
+    }
+
+    /// Whether this member cannot be taken for a new one after a crash. Only then may it publish its client URLs: the
+    /// others conclude from them that it has held the mark.
+    pub(super) fn has_durable_history(&self) -> bool {
+        self.applier.history().is_none_or(|record| {
+            let first_request = record.index + u64::from(record.id == 0);
+            self.applier.applied_index() >= first_request
+                && self.raft.persisted_index() >= LogIndex(first_request)
+        })
+    }
+}
+
+fn claims_leadership(message: &PeerMessage) -> bool {
+    match message {
+        PeerMessage::Raft(message) => matches!(
+            message.body,
+            Body::PreVoteRequest { .. }
+                | Body::VoteRequest { .. }
+                | Body::Append { .. }
+                | Body::Heartbeat { .. }
+                | Body::TimeoutNow
+        ),
+        PeerMessage::Snapshot(message) => matches!(message, SnapshotMessage::Offer { .. }),
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn conflicts_follow_from_origins_ids_and_lost_data() {
+        let founding = |origin, candidate| History::Founding { origin, candidate };
+        let bound = |origin, id| History::Bound { origin, id };
+        let cases = [
+            (History::Unknown, bound(0, 1), true, None),
+            (bound(0, 1), History::Unknown, true, None),
+            (bound(0, 1), bound(0, 1), true, None),
+            (bound(0, 1), bound(0, 2), false, Some(Conflict::Id)),
+            (founding(0, 0), founding(7, 0), false, Some(Conflict::Origin)),
+            (bound(0, 1), founding(7, 0), false, Some(Conflict::Origin)),
+            // A founding member that starts late, or whose candidate has lost.
+            (founding(0, 0), bound(0, 1), false, None),
+            (founding(0, 2), bound(0, 1), false, None),
+            (founding(0, 1), founding(0, 2), false, None),
+            // It has crashed before it knew that the mark is committed.
+            (founding(0, 1), bound(0, 1), true, None),
+            (founding(0, 0), bound(0, 1), true, Some(Conflict::OwnDataLost)),
+            (founding(0, 2), bound(0, 1), true, Some(Conflict::OwnDataLost)),
+        ];
+        for (own, history, knows_receiver, expected) in cases {
+            let theirs = Claim { history, knows_receiver, has_lost_data: false };
+            assert_eq!(conflict(own, theirs), expected, "{own:?} and {theirs:?}");
+        }
+        let emptied = Claim { history: founding(0, 0), knows_receiver: false, has_lost_data: true };
+        assert_eq!(conflict(bound(0, 1), emptied), Some(Conflict::PeerDataLost));
+    }
+}

@@ -1,0 +1,108 @@
+//! Entries that have different effects on two members.
+
+use super::cluster::Net;
+use super::*;
+use crate::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use crate::proto::etcdserverpb::{Compare, DeleteRangeRequest, RequestOp, TxnRequest, request_op};
+
+/// Changes the data of all members behind the log, to the same revision: `odd` gets `wrong`, and the others `right`.
+pub(super) fn plant(net: &mut Net, odd: u64, right: (&str, &str), wrong: (&str, &str)) {
+    for bed in &mut net.members {
+        let (key, value) = if bed.id == odd { wrong } else { right };
+        let (key, value) = (key.to_owned().into(), value.to_owned().into());
+        let applier = &mut bed.node().applier;
+        applier
+            .mvcc
+            .put(&mut applier.store, &PutRequest { key, value, ..Default::default() })
+            .unwrap();
+        applier.commit().unwrap();
+    }
+}
+
+fn corrupt_members(net: &mut Net, at: u64) -> Vec<u64> {
+    let alarms = net.node(at).applier.alarms.get(AlarmType::Corrupt as i32).alarms;
+    alarms.iter().map(|alarm| alarm.member_id).collect()
+}
+
+/// Puts `a` if `k` is `right`, and otherwise `b`.
+fn branching() -> TxnRequest {
+    let put = |key: &'static str| {
+        let put = PutRequest { key: key.into(), ..Default::default() };
+        vec![RequestOp { request: Some(request_op::Request::RequestPut(put)) }]
+    };
+    let compare = Compare {
+        target: CompareTarget::Value as i32,
+        key: "k".into(),
+        target_union: Some(TargetUnion::Value("right".into())),
+        ..Default::default()
+    };
+    TxnRequest { compare: vec![compare], success: put("a"), failure: put("b") }
+}
+
+#[test]
+fn an_entry_with_different_effects_raises_corrupt_within_five_seconds() {
+    let delete = DeleteRangeRequest { key: "k".into(), ..Default::default() };
+    let put = PutRequest { key: "k".into(), ..Default::default() };
+    let cases = [
+        (("k", "wrong"), Kind::Txn, branching().encode_to_vec()),
+        (("other", "right"), Kind::DeleteRange, delete.encode_to_vec()),
+        (("other", "right"), Kind::Put, put.encode_to_vec()),
+    ];
+    for ((wrong, kind, request), leads) in cases.iter().flat_map(|it| [(it, false), (it, true)]) {
+        let (mut net, leader, follower) = Net::with_value("before", "v");
+        let odd = if leads { leader } else { follower };
+        plant(&mut net, odd, ("k", "right"), *wrong);
+        net.run(2_000);
+        assert_eq!(corrupt_members(&mut net, leader), [0_u64; 0], "no entry has touched it");
+        net.node(follower).propose(*kind, request).unwrap();
+        net.run(5_000);
+        assert_eq!(corrupt_members(&mut net, leader), [odd], "{kind:?}");
+    }
+}
+
+#[test]
+fn a_difference_raises_corrupt_while_the_third_member_is_down() {
+    let (mut net, leader, follower) = Net::with_value("before", "v");
+    plant(&mut net, follower, ("k", "right"), ("k", "wrong"));
+    net.stop(6 - leader - follower);
+    net.node(leader).propose(Kind::Txn, &branching().encode_to_vec()).unwrap();
+    net.run(5_000);
+    assert_eq!(corrupt_members(&mut net, leader), [follower]);
+}
+
+#[test]
+fn a_member_that_starts_with_another_revision_raises_corrupt() {
+    let (mut net, leader, follower) = Net::with_value("before", "v");
+    let applier = &mut net.node(follower).applier;
+    applier
+        .mvcc
+        .put(&mut applier.store, &PutRequest { key: "k".into(), ..Default::default() })
+        .unwrap();
+    applier.commit().unwrap();
+    net.isolate(follower);
+    net.node(follower).start_defragment();
+    net.run(500);
+    net.stop(follower);
+    net.start(follower);
+    net.heal();
+    net.run(5_000);
+    assert_eq!(corrupt_members(&mut net, leader), [follower]);
+}
+
+#[test]
+fn restarts_snapshots_and_new_leaders_raise_no_alarm() {
+    let (mut net, ..) = Net::with_value("before", "v");
+    for round in 0..6 {
+        let away = round % 3 + 1;
+        net.stop(away);
+        let leader = net.leader();
+        // Every second time the member misses more than the log keeps.
+        for n in 0..20 + round % 2 * 300 {
+            net.put(leader, &format!("k{}", n % 7), "v");
+            net.step();
+        }
+        net.start(away);
+        net.run(3_000);
+        assert_eq!(corrupt_members(&mut net, away), [0_u64; 0]);
+    }
+}

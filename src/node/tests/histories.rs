@@ -1,0 +1,124 @@
+//! How a history gets its ID. `tests/sim/` and `tests/crash/histories.rs` show members that refuse each other.
+
+use super::cluster::Net;
+use super::disasters::checkpoint;
+use super::*;
+use crate::raft::{Body, LogPosition, Message as RaftMessage};
+
+/// The history of the members 1 to 3, which must be the same and bound.
+fn common_history(net: &mut Net) -> History {
+    let histories = [1, 2, 3].map(|id| net.node(id).history());
+    assert!(matches!(histories[0], History::Bound { .. }), "{histories:?}");
+    assert_eq!(histories, [histories[0]; 3]);
+    histories[0]
+}
+
+/// Gives a member the store of an earlier release.
+fn forget_history(net: &mut Net, id: u64) {
+    let applier = &mut net.node(id).applier;
+    applier.store.delete(store::Tree(2), b"history").unwrap();
+    applier.commit().unwrap();
+    net.put_now(id, "k", "v");
+    checkpoint(net, id);
+    net.stop(id);
+    net.start(id);
+    assert_eq!(net.node(id).history(), History::Unknown);
+}
+
+#[test]
+fn the_first_request_of_a_new_cluster_is_its_mark() {
+    let mut net = Net::of(3);
+    net.stop(3);
+    assert_eq!(net.node(1).history(), History::Founding { origin: 0, candidate: 0 });
+    let puts = [1, 2].map(|id| net.put(id, "k", "v"));
+    net.until("a write", |net| {
+        assert!([1, 2].iter().all(|id| net.node(*id).history() != History::Unknown));
+        net.outcome(1, puts[0]).is_some()
+    });
+    net.start(3);
+    net.run(1_000);
+    common_history(&mut net);
+}
+
+#[test]
+fn an_old_cluster_gets_an_id_when_all_members_are_there() {
+    let (mut net, ..) = Net::with_value("k", "v");
+    let before = common_history(&mut net);
+    // Nobody can pass on the old ID.
+    for id in 1..=3 {
+        let applier = &mut net.node(id).applier;
+        applier.store.delete(store::Tree(2), b"history").unwrap();
+    }
+    net.put_now(1, "k", "w");
+    net.settle();
+    (1..=3).for_each(|id| checkpoint(&mut net, id));
+    (1..=3).for_each(|id| net.stop(id));
+    (1..=2).for_each(|id| net.start(id));
+    net.run(10_000);
+    assert_eq!(net.node(1).history(), History::Unknown, "the third member may have an ID");
+    net.start(3);
+    net.run(3_000);
+    assert_ne!(common_history(&mut net), before);
+}
+
+#[test]
+fn a_member_that_has_missed_the_mark_gets_the_same_id() {
+    for leads in [false, true] {
+        let (mut net, leader, follower) = Net::with_value("k", "v");
+        let before = common_history(&mut net);
+        forget_history(&mut net, follower);
+        if leads {
+            net.until("it follows", |net| net.node(follower).raft().leader().is_some());
+            net.node(leader).transfer_leadership(NodeId(follower)).unwrap();
+            net.until("it leads", |net| net.find_leader() == Some(follower));
+            assert_eq!(net.node(follower).history(), History::Unknown);
+        }
+        net.run(3_000);
+        assert_eq!(common_history(&mut net), before);
+    }
+}
+
+#[test]
+fn force_new_cluster_begins_a_new_history() {
+    let (mut net, _, follower) = Net::with_value("k", "v");
+    let before = common_history(&mut net);
+    net.run(500);
+    (1..=3).for_each(|id| net.stop(id));
+    net.bed(follower).forces_new_cluster = true;
+    net.start(follower);
+    net.run(1_000);
+    let after = net.node(follower).history();
+    assert!(matches!(after, History::Bound { .. }) && after != before, "{after:?}");
+}
+
+fn append_from(from: u64, to: u64, prev: LogPosition) -> PeerMessage {
+    let body = Body::Append { prev, commit: LogIndex(0), entries: Vec::new() };
+    PeerMessage::Raft(RaftMessage { from: NodeId(from), to: NodeId(to), term: Term(9), body })
+}
+
+#[test]
+fn a_member_with_an_id_follows_no_leader_that_lacks_it() {
+    let (mut net, leader, follower) = Net::with_value("k", "v");
+    let History::Bound { origin, id } = common_history(&mut net) else { unreachable!() };
+    let append = append_from(leader, follower, LogPosition::default());
+    for (candidate, is_admitted) in [(0, false), (id + 1, false), (id, true)] {
+        let claim = Claim { history: History::Founding { origin, candidate }, ..Claim::default() };
+        assert_eq!(net.node(follower).admits(NodeId(leader), claim, &append), is_admitted);
+    }
+}
+
+#[test]
+fn a_candidate_is_replaced_but_never_confirmed_by_another_history() {
+    let mut net = Net::of(3);
+    let has_candidate = |net: &mut Net, id| {
+        matches!(net.node(id).history(), History::Founding { candidate: 1.., .. })
+    };
+    net.until("a candidate", |net| (1..=3).any(|id| has_candidate(net, id)));
+    let id = (1..=3).find(|id| has_candidate(&mut net, *id)).unwrap();
+    let node = net.node(id);
+    let last = LogPosition { index: node.raft().last_index(), term: node.raft().term() };
+    let claim = Claim { history: History::Bound { origin: 0, id: 1 }, ..Claim::default() };
+    let start = LogPosition { index: LogIndex(1), term: Term(1) };
+    assert!(node.admits(NodeId(9), claim, &append_from(9, id, start)));
+    assert!(!node.admits(NodeId(9), claim, &append_from(9, id, last)));
+}

@@ -1,0 +1,139 @@
+//! Members with the same IDs but different pasts: after lost disks, and after restores that went wrong.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use ringd::proto::etcdserverpb as pb;
+use tempfile::TempDir;
+
+use crate::block_on;
+use crate::client::Client;
+use crate::cluster::Cluster;
+use crate::quorum::put_until_accepted;
+use crate::server::Kind;
+
+const FAST: &[&str] = &["--heartbeat-interval=50", "--election-timeout=500"];
+const REFUSAL: &str = "refusing a member that belongs to another history";
+
+fn ringd(args: &[&str]) {
+    let binary = Kind::Ringd.binary().expect("the binary is there");
+    let output = Command::new(binary).args(args).output().expect("a process");
+    assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
+}
+
+/// A running cluster with revision 6, and a backup of it at revision 3.
+fn cluster_with_backup(dir: &TempDir) -> (Cluster, PathBuf) {
+    let cluster = Cluster::start_direct(3, FAST);
+    let backup = dir.path().join("backup.db");
+    write(&cluster, 2, 2);
+    let endpoints = format!("--endpoints={}", cluster.members[2].client);
+    ringd(&["ctl", &endpoints, "snapshot", "save", &backup.to_string_lossy()]);
+    write(&cluster, 2, 3);
+    (cluster, backup)
+}
+
+fn write(cluster: &Cluster, at: usize, count: usize) {
+    (0..count).for_each(|_| block_on(put_until_accepted(cluster, at)));
+}
+
+fn revision(cluster: &Cluster, at: usize) -> i64 {
+    block_on(cluster.status(at)).expect("it answers").header.expect("a header").revision
+}
+
+fn empty(cluster: &mut Cluster, at: usize) {
+    cluster.kill(at);
+    std::fs::remove_dir_all(cluster.data_dir(at)).expect("a data directory");
+}
+
+/// Restores a stopped member with the flags of its first start, and starts it.
+fn restore(cluster: &mut Cluster, at: usize, backup: &Path) {
+    let command = cluster.command(at);
+    let flags: Vec<&str> = command.get_args().filter_map(|arg| arg.to_str()).collect();
+    let is_wanted = |flag: &&str| flag.starts_with("--initial-") && !flag.contains("-state=");
+    let backup = backup.to_string_lossy();
+    // The first four are the name and the data directory.
+    let mut args = [&["snapshot", "restore", &backup], &flags[..4]].concat();
+    args.extend(flags.iter().copied().filter(is_wanted));
+    ringd(&args);
+    cluster.launch(at);
+}
+
+/// Both sides report the refusal, and `odd` serves nothing that needs the others.
+fn expect_apart(cluster: &Cluster, odd: usize, cause: &str) {
+    for at in cluster.running() {
+        cluster.wait_for_line(at, REFUSAL);
+    }
+    cluster.wait_for_line(odd, cause);
+    // A member that has data lets clients in after three election timeouts.
+    cluster.wait_for_line(odd, "serving client traffic");
+    block_on(async {
+        let status = cluster.status(odd).await.expect("it answers");
+        assert!(status.errors.iter().any(|it| it.contains("another history")), "{status:?}");
+        let client = Client::connect(cluster.members[odd].client).await;
+        let request = pb::RangeRequest { key: "key".into(), ..Default::default() };
+        let body = crate::client::frame(&prost::Message::encode_to_vec(&request));
+        let range = client.call_with("/etcdserverpb.KV/Range", &[("grpc-timeout", "1S")], body);
+        assert_ne!(range.await.code(), 0, "a linearizable read");
+    });
+}
+
+#[test]
+fn two_emptied_members_do_not_replace_the_data_of_the_third() {
+    let mut cluster = Cluster::start_direct(3, FAST);
+    write(&cluster, 2, 5);
+    let before = revision(&cluster, 2);
+    // After SIGTERM its store has all that it has applied.
+    cluster.signal(2, libc::SIGTERM);
+    cluster.wait_end(2);
+    (0..2).for_each(|at| empty(&mut cluster, at));
+    (0..2).for_each(|at| cluster.launch(at));
+    (0..2).for_each(|at| cluster.wait_ready(at));
+    write(&cluster, 0, 20);
+    cluster.launch(2);
+    expect_apart(&cluster, 2, "founded twice");
+    write(&cluster, 1, 1);
+    assert_eq!(revision(&cluster, 2), before);
+}
+
+#[test]
+fn a_restored_member_does_not_join_empty_ones() {
+    let dir = TempDir::new().expect("a temporary directory");
+    let (mut cluster, backup) = cluster_with_backup(&dir);
+    (0..3).for_each(|at| empty(&mut cluster, at));
+    restore(&mut cluster, 0, &backup);
+    (1..3).for_each(|at| cluster.launch(at));
+    cluster.wait_ready(1);
+    write(&cluster, 1, 10);
+    expect_apart(&cluster, 0, "restored from a backup");
+    assert_eq!(revision(&cluster, 0), 3);
+}
+
+#[test]
+fn members_that_are_restored_in_turn_form_a_cluster_of_their_own() {
+    let dir = TempDir::new().expect("a temporary directory");
+    let (mut cluster, backup) = cluster_with_backup(&dir);
+    // The second time the old members have the same backup as their origin.
+    for cause in ["restored from a backup", "emptied or restored"] {
+        empty(&mut cluster, 0);
+        restore(&mut cluster, 0, &backup);
+        write(&cluster, 2, 3);
+        expect_apart(&cluster, 0, cause);
+        assert_eq!(revision(&cluster, 0), 3);
+
+        let before = revision(&cluster, 2);
+        empty(&mut cluster, 1);
+        restore(&mut cluster, 1, &backup);
+        (0..2).for_each(|at| cluster.wait_ready(at));
+        write(&cluster, 0, 10);
+        assert_eq!(revision(&cluster, 2), before);
+
+        empty(&mut cluster, 2);
+        restore(&mut cluster, 2, &backup);
+        cluster.wait_ready(2);
+        write(&cluster, 2, 1);
+        block_on(cluster.expect_equal_hashes());
+        for at in 0..3 {
+            assert_eq!(block_on(cluster.status(at)).expect("it answers").errors, [""; 0]);
+        }
+    }
+}
