@@ -50,6 +50,8 @@ pub struct Lane {
     state: State,
     /// Pause before the next attempt.
     retry_ms: u64,
+    /// The last connection was given up on purpose.
+    is_redialled: bool,
     frames: Frames,
     /// With an etcd member.
     etcd: Option<Dialled>,
@@ -71,6 +73,7 @@ impl Lane {
             hello,
             state: State::Idle { retry_us: now_us },
             retry_ms: RETRY_MIN_MS,
+            is_redialled: false,
             frames: Frames::of_dialled(),
             etcd: None,
             ends: Ends::default(),
@@ -114,9 +117,10 @@ impl Lane {
         self.control.clear();
     }
 
-    /// Gives up a working connection for a new one. Queued messages stay.
+    /// Gives up a working connection for a new one to the same address. Queued messages stay.
     pub(super) fn dial_again(&mut self, now_us: u64) {
         self.greet_again(self.hello.version, now_us);
+        self.is_redialled = true;
     }
 
     /// The other end is an etcd member. The next greeting is etcd's; after that it may be another one again.
@@ -183,6 +187,7 @@ impl Lane {
         self.counters.dropped += self.queue.clear();
         self.control.clear();
         self.hello.version = VERSION;
+        self.is_redialled = false;
         if let Some(mut etcd) = self.etcd.take() {
             etcd.asks.fail();
             etcd.asks.drain_to(&mut self.said);
@@ -241,7 +246,7 @@ impl Lane {
 
     /// Whether it is to be dialled only to greet again.
     pub fn greets_again(&self) -> bool {
-        let is_other = self.hello.version != VERSION || self.etcd.is_some();
+        let is_other = self.hello.version != VERSION || self.etcd.is_some() || self.is_redialled;
         matches!(self.state, State::Idle { .. }) && is_other
     }
 

@@ -12,9 +12,8 @@ use crate::raft::NodeId;
 
 pub(super) struct Probe {
     pub leader: NodeId,
-    /// The voters that were dialled again, and when.
+    /// The voters that were dialled again.
     witnesses: Vec<NodeId>,
-    since_us: u64,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -29,8 +28,10 @@ impl Probe {
     pub fn begin(links: &mut Links, node: &Node, leader: NodeId, now_us: u64) -> Option<Probe> {
         let lost_us = links.lost_us(leader);
         let is_unaffected = |id: &NodeId| {
-            let has_stayed = matches!(links.state(*id, Class::Urgent), Some(State::Up { since_us }) if since_us <= lost_us);
-            has_stayed && links.is_up(*id, Class::Bulk)
+            let Some(State::Up { since_us }) = links.state(*id, Class::Urgent) else {
+                return false;
+            };
+            since_us <= lost_us && links.is_up(*id, Class::Bulk)
         };
         let voters = node.applier.cluster.voters().map(|voter| NodeId(voter.id));
         let witnesses: Vec<NodeId> = voters.filter(is_unaffected).collect();
@@ -40,13 +41,14 @@ impl Probe {
         for id in &witnesses {
             links.dial_again(*id, Class::Bulk, now_us);
         }
-        Some(Probe { leader, witnesses, since_us: now_us })
+        Some(Probe { leader, witnesses })
     }
 
     pub fn judge(&mut self, links: &Links, node: &Node) -> Verdict {
         self.witnesses.retain(|id| {
-            let has_failed = matches!(links.state(*id, Class::Bulk), Some(State::Idle { retry_us }) if retry_us > self.since_us);
-            (!has_failed || links.greets_again(*id, Class::Bulk)) && links.is_up(*id, Class::Urgent)
+            let is_idle = matches!(links.state(*id, Class::Bulk), Some(State::Idle { .. }));
+            let has_failed = is_idle && !links.greets_again(*id, Class::Bulk);
+            !has_failed && links.is_up(*id, Class::Urgent)
         });
         let is_back =
             [Class::Urgent, Class::Data, Class::Bulk].map(|it| links.is_up(self.leader, it));
