@@ -111,7 +111,9 @@ impl Node {
         if record.id != 0 {
             return History::Bound { origin, id: record.id };
         }
-        if record.index != self.applier.applied_index() {
+        // A snapshot that is being installed has replaced the log with the candidate.
+        let applied = self.applier.applied_index();
+        if record.index != applied || applied < self.raft.start_index().0 {
             return History::Unknown;
         }
         let Some(entry) = self.first_request() else {

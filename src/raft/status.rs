@@ -59,7 +59,8 @@ impl Raft {
 
     /// The entries behind the applied index, committed or not.
     pub fn unapplied(&self) -> impl Iterator<Item = &super::Entry> {
-        self.log.range(self.log.applied().next(), self.log.last().index)
+        // While a snapshot is installed, the log begins behind the applied index.
+        self.log.range(self.log.applied().max(self.start_index()).next(), self.log.last().index)
     }
 
     /// At a leader: how far the log of another member is known to equal its own.
