@@ -52,6 +52,8 @@ struct Open {
     sent_as: u64,
     /// This attempt was sent twice. A member that does not lead may then refuse it although it is in a log.
     is_doubled: bool,
+    /// Only a refused attempt is followed by another one.
+    is_once: bool,
 }
 
 #[derive(Default)]
@@ -87,6 +89,7 @@ impl Proposals {
             deadline_ms: u64::MAX,
             sent_as: 0,
             is_doubled: false,
+            is_once: false,
         })
     }
 
@@ -319,6 +322,13 @@ impl Node {
         }
     }
 
+    /// A proposal waits for a leader as usual, but is not sent again if it is lost.
+    pub(crate) fn propose_only_once(&mut self, id: u64) {
+        if let Some(open) = self.proposals.find(id) {
+            (open.is_once, open.term) = (true, None);
+        }
+    }
+
     /// Prevents further attempts of proposals whose callers have gone, and takes back those that have not left yet.
     pub(crate) fn abandon_proposals(&mut self, ids: impl Iterator<Item = u64>) {
         if mutants::is_on(Mutant::AbandonedWriteRepeated) {
@@ -371,7 +381,7 @@ impl Node {
         if open.deadline_ms <= self.now_ms {
             return self.proposals.abandon(id);
         }
-        open.term = keeps_term.then_some(self.raft.term());
+        open.term = (keeps_term && !open.is_once).then_some(self.raft.term());
         open.is_waiting = false;
         open.attempt += 1;
         (open.sent_as, open.is_doubled) = (0, false);

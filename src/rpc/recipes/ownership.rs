@@ -207,7 +207,7 @@ impl Core {
             && self.node.has_older_members()
         {
             // A call at such a member does not write the key again, so only one attempt is made, as in etcd.
-            self.node.set_proposal_deadline(id, self.now_ms);
+            self.node.propose_only_once(id);
         }
     }
 }

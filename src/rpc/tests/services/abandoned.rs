@@ -202,6 +202,26 @@ fn a_cleanup_that_arrives_after_the_next_acquisition_has_no_effect() {
 }
 
 #[test]
+fn with_an_older_member_a_cleanup_waits_for_a_leader_but_is_not_repeated() {
+    for (waits_ms, expected) in [(0, &["l/1=", "l/2="][..]), (2_500, &["l/1="])] {
+        let (mut net, leader, [x, y]) = cluster_with_leases();
+        Client::new(&mut net, y).acquire(&mut net, false, 1);
+        let mut client = Client::new(&mut net, x);
+        run(&mut net, 200);
+        let waiting = client.acquire(&mut net, false, 2);
+        run(&mut net, 200);
+        let older = NodeId(net.machines[y].bed.id);
+        client.bed(&mut net).server.node_mut().note_release(older, true);
+        net.pause(leader, 60_000);
+        net.cut(x, waits_ms + 100);
+        run(&mut net, waits_ms);
+        client.cancel(&mut net, waiting);
+        run(&mut net, 5_000);
+        assert_eq!(contents(&mut net, x), expected, "cancelled after {waits_ms} ms");
+    }
+}
+
+#[test]
 fn a_cancelled_call_does_not_release_a_lock_that_its_lease_holds() {
     for steps in 0..12 {
         let (mut net, _, followers) = cluster_with_leases();
