@@ -77,6 +77,7 @@ use gateway::GatewayAnswers;
 use method::Method;
 use metrics::Count;
 use reads::{Read, Reads};
+use recipes::Step;
 
 /// What a listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -793,7 +794,7 @@ impl Core {
                     Late::NoLeader => error::DEADLINE_EXCEEDED,
                 };
                 late.push((proposal.caller, error));
-                if matches!(proposal.then, kv::Then::Recipe(recipes::Step::Acquired)) {
+                if matches!(proposal.then, kv::Then::Recipe(Step::Acquired | Step::Rewritten)) {
                     self.recipes.timed_out.insert(*id);
                 }
             }

@@ -138,7 +138,7 @@ pub(super) struct Service {
     pub searches: Searches,
     /// Mod revisions that successful calls have written.
     kept: Latest,
-    /// Proposals to create a key whose calls have timed out. They may still be applied.
+    /// Proposals to write a key whose calls have timed out. They may still be applied.
     pub timed_out: Latest,
 }
 
@@ -340,10 +340,7 @@ impl Core {
             }
             Step::Proclaimed => self.reply(connections, caller, Err(NOT_ELECTION_LEADER)),
             Step::Acquired => self.recipe_acquired(connections, caller, reply.revision, &txn()),
-            Step::Rewritten => {
-                let written = txn().succeeded.then_some(reply.revision);
-                self.recipe_rewritten(connections, caller, written);
-            }
+            Step::Rewritten => self.recipe_rewritten(connections, caller, reply.revision, &txn()),
         }
     }
 
@@ -367,6 +364,9 @@ impl Core {
                 _ => self.recipe_is_first(connections, caller),
             };
         };
+        if with_recipe(connections, caller, |recipe| recipe.write.is_made()) == Some(false) {
+            return self.recipe_rewrites(connections, caller, Some(key));
+        }
         let range = KeyRange::new(key, Bytes::new());
         let watcher = self.recipe_watcher(caller, range, revision + 1);
         self.recipe_watches(connections, caller, NewWatcher { no_put: true, ..watcher });

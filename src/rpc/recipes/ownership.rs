@@ -5,17 +5,21 @@
 //!
 //! 1. A cleanup deletes the key only if its mod revision is that of the ended call's own write.
 //! 2. A call that finds the key already there writes it again. That disables all earlier cleanups.
-//! 3. Such a call cleans up only if it has had to wait since that write. Otherwise another call may hold the lock.
-//! 4. A call succeeds only if no cleanup can exist for the key's mod revision: the write is its own, or this member knows
-//!    that it was a successful call's. So a holder that asks the same member again causes no write, as in etcd.
+//! 3. Such a call cleans up only if an older key has existed at or after that write. Otherwise another call may hold the
+//!    lock.
+//! 4. A call succeeds only if no cleanup can delete the key. That is so if the key's last write is its own; or if it has
+//!    written the key after all older keys were gone; or if this member knows the last write as that of a successful call.
+//!    So a holder that asks the same member again causes no write, as in etcd.
+//!
+//! The last call to write a key is responsible for it. If its member fails, the key stays until its lease ends.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
 use super::{
-    Goal, NOT_ELECTION_LEADER, Recipe, SESSION_EXPIRED, Step, first_kv, made_at, resignation,
-    with_recipe,
+    Goal, NOT_ELECTION_LEADER, Recipe, SESSION_EXPIRED, Step, first_kv, made_at, range,
+    resignation, with_recipe,
 };
 use crate::apply::Reply;
 use crate::apply::envelope::Kind;
@@ -57,19 +61,38 @@ pub struct OwnWrite {
     revision: i64,
     /// The key is deleted if the call ends without success.
     pub needs_cleanup: bool,
+    /// The write was proposed when no older key was left.
+    is_final: bool,
+    /// The key was found with another value than the campaign's.
+    has_old_value: bool,
+}
+
+impl OwnWrite {
+    pub fn is_made(&self) -> bool {
+        self.revision != 0
+    }
 }
 
 impl Recipe {
-    /// Writes the key again if it is still the one that the call has found.
-    fn rewrite(&self) -> TxnRequest {
-        if let Goal::Campaign { value, .. } = &self.goal {
-            return self.proclamation(value.clone());
-        }
+    /// Writes the key again if it is still the one that the call has found. The response shows the key, and `older` if
+    /// that still exists.
+    fn rewrite(&self, older: Option<Bytes>) -> TxnRequest {
         let key = self.key.clone();
-        let put = PutRequest { key, ignore_value: true, ignore_lease: true, ..Default::default() };
-        let put = RequestOp { request: Some(request_op::Request::RequestPut(put)) };
-        let compare = vec![made_at(&self.key, self.revision)];
-        TxnRequest { compare, success: vec![put], failure: vec![] }
+        let put = match &self.goal {
+            Goal::Campaign { value, .. } => self.put(value.clone()),
+            _ => {
+                let put = PutRequest {
+                    key,
+                    ignore_value: true,
+                    ignore_lease: true,
+                    ..Default::default()
+                };
+                RequestOp { request: Some(request_op::Request::RequestPut(put)) }
+            }
+        };
+        let get = |key| range(RangeRequest { key, keys_only: true, ..RangeRequest::default() });
+        let success = [put, get(self.key.clone())].into_iter().chain(older.map(get)).collect();
+        TxnRequest { compare: vec![made_at(&self.key, self.revision)], success, failure: vec![] }
     }
 }
 
@@ -83,47 +106,59 @@ impl Core {
         txn: &TxnResponse,
     ) {
         let header = self.header(revision);
-        let Some(own) = own_key(txn) else { return };
-        let is_kept = self.is_kept(own);
-        let needs_rewrite = with_recipe(connections, caller, |recipe| {
+        let Some(own) = first_kv(txn, usize::from(txn.succeeded)) else { return };
+        let is_open = with_recipe(connections, caller, |recipe| {
             recipe.header = header;
             recipe.revision = own.create_revision;
-            if txn.succeeded {
-                recipe.write = OwnWrite { revision, needs_cleanup: true };
-                return false;
-            }
-            !is_kept || matches!(&recipe.goal, Goal::Campaign { value, .. } if *value != own.value)
+            let has_old_value =
+                matches!(&recipe.goal, Goal::Campaign { value, .. } if *value != own.value);
+            recipe.write = match txn.succeeded {
+                true => OwnWrite { revision, needs_cleanup: true, ..OwnWrite::default() },
+                false => OwnWrite { has_old_value, ..OwnWrite::default() },
+            };
         });
-        match needs_rewrite {
-            Some(true) => self.recipe_rewrites(connections, caller),
-            Some(false) => self.recipe_searches(connections, caller),
-            None => self.undo_acquisition(txn),
+        match is_open {
+            Some(()) => self.recipe_searches(connections, caller),
+            None => self.undo_write(txn),
         }
     }
 
-    fn recipe_rewrites(&mut self, connections: &mut Connections, caller: Caller) {
-        let Some(txn) = with_recipe(connections, caller, |recipe| recipe.rewrite()) else { return };
+    /// `older`: the key that the call would have to wait for.
+    pub(super) fn recipe_rewrites(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+        older: Option<Bytes>,
+    ) {
+        let txn = with_recipe(connections, caller, |recipe| {
+            recipe.write.is_final = older.is_none();
+            recipe.rewrite(older)
+        });
+        let Some(txn) = txn else { return };
         let checked = self.check_recipe_txn(&txn);
         self.recipe_proposes(connections, caller, checked, Step::Rewritten, Kind::Txn, &txn);
     }
 
-    /// The call has written its key again at `revision`. `None`: the key was deleted before.
+    /// The call has written its key again at `revision`, unless the key was deleted before.
     pub(super) fn recipe_rewritten(
         &mut self,
         connections: &mut Connections,
         caller: Caller,
-        revision: Option<i64>,
+        revision: i64,
+        txn: &TxnResponse,
     ) {
-        let has_waited = with_recipe(connections, caller, |recipe| {
-            recipe.write = OwnWrite { revision: revision.unwrap_or(0), needs_cleanup: false };
-            recipe.has_waited
+        let state = with_recipe(connections, caller, |recipe| {
+            let needs_cleanup = key_to_clean_up(txn).is_some();
+            recipe.write = OwnWrite { revision, needs_cleanup, ..recipe.write };
+            (recipe.has_waited, recipe.write.is_final)
         });
-        match (has_waited, revision) {
-            (None, _) => {}
-            (Some(_), Some(_)) => self.recipe_searches(connections, caller),
-            (Some(true), None) => self.reply(connections, caller, Err(key_lost(caller))),
+        match (state, txn.succeeded) {
+            (None, _) => self.undo_write(txn),
+            (Some((_, true)), true) => self.recipe_is_first(connections, caller),
+            (Some((_, false)), true) => self.recipe_searches(connections, caller),
+            (Some((true, _)), false) => self.reply(connections, caller, Err(key_lost(caller))),
             // The cleanup of an earlier call came first.
-            (Some(false), None) => self.recipe_acts(connections, caller),
+            (Some((false, _)), false) => self.recipe_acts(connections, caller),
         }
     }
 
@@ -133,13 +168,18 @@ impl Core {
         let Some((key, created, write)) = with_recipe(connections, caller, known) else { return };
         match self.applied_key(key) {
             Ok(Some(own)) if own.create_revision == created => {
-                if own.mod_revision != write.revision && !self.is_kept(&own) {
-                    return self.recipe_rewrites(connections, caller);
+                let is_safe = write.is_final
+                    || own.mod_revision == write.revision
+                    || (self.is_kept(&own) && !write.has_old_value);
+                if !is_safe {
+                    return self.recipe_rewrites(connections, caller, None);
                 }
                 self.keep(own.mod_revision);
                 with_recipe(connections, caller, |recipe| recipe.write.needs_cleanup = false);
                 self.recipe_done(connections, caller);
             }
+            // The cleanup of an earlier call came first.
+            Ok(_) if !write.is_made() => self.recipe_acts(connections, caller),
             Ok(_) => self.reply(connections, caller, Err(key_lost(caller))),
             Err(error) => self.reply(connections, caller, Err(error)),
         }
@@ -171,13 +211,13 @@ impl Core {
             && let Ok(reply) = self.in_one_piece(reply)
             && let Ok(txn) = prost::Message::decode(&reply.body[..])
         {
-            self.undo_acquisition(&txn);
+            self.undo_write(&txn);
         }
     }
 
-    /// Deletes the key that the transaction of an ended call has created.
-    fn undo_acquisition(&mut self, txn: &TxnResponse) {
-        if let Some(own) = own_key(txn).filter(|_| txn.succeeded) {
+    /// Cleans up after a transaction that was applied when its call had ended.
+    fn undo_write(&mut self, txn: &TxnResponse) {
+        if let Some(own) = key_to_clean_up(txn) {
             self.propose_cleanup(&own.key, own.create_revision, own.mod_revision);
         }
     }
@@ -212,9 +252,11 @@ impl Core {
     }
 }
 
-/// The call's key in the response to its acquisition.
-fn own_key(txn: &TxnResponse) -> Option<&KeyValue> {
-    first_kv(txn, usize::from(txn.succeeded))
+/// The key that a transaction has written, if it has created it or has seen an older one.
+fn key_to_clean_up(txn: &TxnResponse) -> Option<&KeyValue> {
+    let own = first_kv(txn, 1).filter(|_| txn.succeeded)?;
+    let waits = first_kv(txn, 2).is_some_and(|older| older.create_revision < own.create_revision);
+    (own.version == 1 || waits).then_some(own)
 }
 
 fn key_lost(caller: Caller) -> RpcError {

@@ -254,18 +254,38 @@ fn a_waiter_that_has_found_its_key_deletes_it_when_it_is_cancelled() {
 }
 
 #[test]
-fn two_waiters_with_one_lease_both_get_the_lock() {
-    let (mut net, leader, followers) = cluster_with_leases();
+fn no_key_stays_when_two_waiters_with_one_lease_are_cancelled() {
+    for steps in 0..20 {
+        let (mut net, leader, followers) = cluster_with_leases();
+        Client::new(&mut net, leader).acquire(&mut net, false, 1);
+        let [mut first, mut second] = followers.map(|at| Client::new(&mut net, at));
+        let waiting = first.acquire(&mut net, false, 2);
+        run(&mut net, 200);
+        let again = second.acquire(&mut net, false, 2);
+        (0..steps).for_each(|_| net.step());
+        second.cancel(&mut net, again);
+        run(&mut net, 200);
+        first.cancel(&mut net, waiting);
+        run(&mut net, 200);
+        assert_eq!(contents(&mut net, leader), ["l/1="], "cancelled after {steps} steps");
+    }
+}
+
+#[test]
+fn all_waiters_with_one_lease_get_the_lock_with_two_writes_each() {
+    let (mut net, leader, _) = cluster_with_leases();
     let mut holder = Client::new(&mut net, leader);
     holder.acquire(&mut net, false, 1);
-    let mut waiters = followers.map(|at| Client::new(&mut net, at));
-    let streams = waiters.each_mut().map(|waiter| waiter.acquire(&mut net, false, 2));
+    let mut waiters: Vec<Client> = (0..30).map(|n| Client::new(&mut net, n % 3)).collect();
+    let streams: Vec<u32> = waiters.iter_mut().map(|it| it.acquire(&mut net, false, 2)).collect();
     run(&mut net, 300);
     holder.call(&mut net, "/v3lockpb.Lock/Unlock", &UnlockRequest { key: "l/1".into() });
     run(&mut net, 500);
     for (waiter, stream) in waiters.iter_mut().zip(streams) {
         assert_eq!(waiter.status(&mut net, stream), Some("0"));
     }
+    let revision = holder.bed(&mut net).server.node().applier.mvcc.current_revision();
+    assert!(revision <= 3 + 2 * 30, "revision {revision}");
 }
 
 #[test]
