@@ -11,6 +11,7 @@
 
 mod alarm;
 mod auth;
+pub(crate) mod checksum;
 pub mod envelope;
 pub mod export;
 pub(crate) mod history;
@@ -142,6 +143,7 @@ pub struct Applier {
     /// The first release that supports this level.
     release: String,
     history: Option<history::Record>,
+    checksum: checksum::Running,
     member_id: u64,
     /// The last proposal id that this member has used.
     pub last_proposal: u64,
@@ -202,6 +204,7 @@ impl Applier {
         let history = history::Record::load(&store)?;
         let proposals = state::proposals(&store)?;
         let (applied_index, applied_term) = state::applied(&store)?;
+        let checksum = checksum::Running::load(&store, applied_index)?;
         Ok(Applier {
             store,
             mvcc,
@@ -214,6 +217,7 @@ impl Applier {
             level,
             release,
             history,
+            checksum,
             member_id,
             last_proposal: proposals,
             proposals,
@@ -284,8 +288,12 @@ impl Applier {
             && let Some(mark) = history::Mark::of(data)
         {
             self.apply_mark(mark)?;
+            self.checksum = checksum::Running { base: index, sum: 0 };
         }
-        match self.dispatch(&who, &request, now_ms) {
+        let before = self.counters();
+        let result = self.dispatch(&who, &request, now_ms);
+        self.add_effect(before, id);
+        match result {
             Err(ApplyError::Mvcc(MvccError::Corruption(corruption))) => Err(corruption),
             result => Ok(Outcome { id, result }),
         }
@@ -302,6 +310,7 @@ impl Applier {
         if !mutants::is_on(Mutant::IndexInItsOwnCommit) || self.applied_index.is_multiple_of(2) {
             state::set_applied(&mut self.store, self.applied_index, self.applied_term)?;
         }
+        self.checksum.save(&mut self.store, self.applied_index)?;
         self.save_proposals()?;
         self.store.commit(self.applied_index);
         Ok(())

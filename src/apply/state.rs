@@ -15,6 +15,7 @@
 //!             "proposals"              upper bound of the proposal ids that this member has used, u64 BE
 //!             "history"                origin ++ history id ++ index of its mark, u64 BE each. With id 0:
 //!                                      the index up to which only empty entries were applied
+//!             "checksum"               index behind which it begins ++ applied index ++ sum, u64 BE each
 //!             "alarm/" ++ member BE ++ alarm BE    empty
 //!             "auth/enabled"           1 or 0, one byte; not there before auth was first enabled
 //!             "auth/revision"          u64 BE; not there before the first change: then 1
@@ -121,9 +122,11 @@ pub fn adopt(
 }
 
 /// Whether a record is the same on all members at the same applied index. All are, except the member's own id, the
-/// bound of its proposal ids, and its progress in removing compacted history.
+/// bound of its proposal ids, the start of its checksum, and its progress in removing compacted history.
 pub fn is_replicated(tree: Tree, key: &[u8]) -> bool {
-    tree != META || (key != CLUSTER && key != PROPOSALS && !key.starts_with(b"mvcc/"))
+    tree != META
+        || (![CLUSTER, PROPOSALS, super::checksum::RECORD].contains(&key)
+            && !key.starts_with(b"mvcc/"))
 }
 
 /// The level of the cluster, and the first release that supports it.

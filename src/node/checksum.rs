@@ -1,9 +1,9 @@
 //! Finds entries that have different effects on two members, within seconds and at any size of the store.
 //!
-//! Each member keeps a running checksum of the effects of its latest entries, and its revision after each of them. The
-//! leader regularly asks each follower for the checksum of the entries since their last comparison, and raises CORRUPT for
-//! members that differ from the majority. Nothing is stored: after a start or a snapshot, the checksum begins anew.
-//! `hash_check` finds what this cannot: differences in data that no entry touches.
+//! Each member keeps a running checksum of the effects of its entries (`apply::checksum`), and remembers it and the revision
+//! for each of the latest ones. The leader regularly compares them with each follower at one index, and raises CORRUPT for
+//! members that differ from the majority. If two checksums begin at different indexes, only the entries since the last
+//! comparison are compared. `hash_check` finds what this cannot: differences in data that no entry touches.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,40 +13,39 @@ use super::history::History;
 use super::limits::{CHECKSUM_ENTRIES_MAX, CHECKSUM_INTERVAL_MS, CHECKSUM_VERDICT_MS};
 use super::{Node, PeerMessage};
 use crate::apply::Applier;
+use crate::apply::checksum::Running;
 use crate::apply::envelope::Kind;
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
 use crate::raft::{NodeId, Term};
 
-/// The checksum of the entries behind `from` up to `to`, and the low half of the revision after them.
+/// What a member has applied up to the index `to`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Checksum {
     pub from: u64,
     pub to: u64,
+    /// Of the entries behind `from`.
     pub sum: u32,
+    /// The low half of the revision.
     pub revision: u32,
+    pub base: u64,
+    /// Of the entries behind `base`. It has no meaning if `base` is beyond `to`.
+    pub total: u32,
 }
 
-/// Counters that entries advance alike on all members. Only their changes are compared: data of etcd may begin with
-/// different auth revisions.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) struct Effects([u64; 6]);
-
-impl Effects {
-    pub fn of(applier: &Applier) -> Effects {
-        Effects([
-            applier.mvcc.current_revision() as u64,
-            applier.mvcc.counts.changes,
-            applier.mvcc.put_sum(),
-            applier.counts.leases_granted,
-            applier.counts.leases_revoked,
-            applier.auth.revision(),
-        ])
+impl Checksum {
+    /// Compares what both cover. They must end at the same index.
+    fn agrees_with(&self, other: &Checksum) -> bool {
+        self.revision == other.revision
+            && (self.from != other.from || self.sum == other.sum)
+            && (self.base != other.base || self.base > self.to || self.total == other.total)
     }
 }
 
-/// The running sum and the revision after each of the latest entries.
+/// A sum that no mark resets, and the revision, after each of the latest entries.
 struct Window {
     last_index: u64,
+    /// The applier's checksum at that index.
+    running: Running,
     after: VecDeque<(u32, u32)>,
 }
 
@@ -61,7 +60,9 @@ impl Window {
         let (end, revision) = *self.after.get(to.checked_sub(first)? as usize)?;
         let from = from.clamp(first, to);
         let (start, _) = self.after[(from - first) as usize];
-        Some(Checksum { from, to, sum: end.wrapping_sub(start), revision })
+        let later = self.after.back()?.0.wrapping_sub(end);
+        let (base, total) = (self.running.base, self.running.sum.wrapping_sub(later));
+        Some(Checksum { from, to, sum: end.wrapping_sub(start), revision, base, total })
     }
 }
 
@@ -71,6 +72,8 @@ struct Compared {
     /// Both are equal up to this index.
     equal_to: u64,
     history: History,
+    /// Where its checksum begins.
+    base: u64,
     /// The index by which they differ, and when that was found.
     differs: Option<(u64, u64)>,
     /// CORRUPT was raised for that difference.
@@ -90,31 +93,29 @@ pub(super) struct Checksums {
 impl Checksums {
     pub fn new(applier: &Applier) -> Checksums {
         let after = VecDeque::from([(0, applier.mvcc.current_revision() as u32)]);
-        let window = Window { last_index: applier.applied_index(), after };
+        let window =
+            Window { last_index: applier.applied_index(), running: applier.checksum(), after };
         Checksums { window, term: Term(0), compared: BTreeMap::new(), marked_to: 0, next_ms: 0 }
     }
 
-    /// Adds the entry that was just applied. `id` names its proposal, and so stands for its content.
-    pub fn add(&mut self, before: Effects, id: u64, applier: &Applier) {
-        let now = Effects::of(applier);
-        let changes = now.0.iter().zip(before.0).map(|(now, before)| now.wrapping_sub(before));
-        let index = applier.applied_index();
-        // Entries without an effect may differ: etcd members get some of them as empty ones.
-        let effect = if now == before { 0 } else { changes.fold(mix(index, id), mix) as u32 };
-        let Window { last_index, after } = &mut self.window;
+    #[cfg(test)]
+    pub fn pause(&mut self) {
+        self.next_ms = u64::MAX;
+    }
+
+    /// Adds the entry that was just applied.
+    pub fn add(&mut self, applier: &Applier) {
+        let Window { last_index, running, after } = &mut self.window;
+        let before = std::mem::replace(running, applier.checksum());
+        let effect =
+            if before.base == running.base { running.sum.wrapping_sub(before.sum) } else { 0 };
         let sum = after.back().map_or(0, |(sum, _)| sum.wrapping_add(effect));
         if after.len() >= CHECKSUM_ENTRIES_MAX || applier.cluster.members().len() == 1 {
             after.pop_front();
         }
         after.push_back((sum, applier.mvcc.current_revision() as u32));
-        *last_index = index;
+        *last_index = applier.applied_index();
     }
-}
-
-/// One step of a fast hash that is the same on all machines.
-pub(super) fn mix(hash: u64, word: u64) -> u64 {
-    let product = u128::from(hash ^ word ^ 0x2545_f491_4f6c_dd1d) * 0x9e37_79b9_7f4a_7c15;
-    product as u64 ^ (product >> 64) as u64
 }
 
 impl Node {
@@ -164,9 +165,9 @@ impl Node {
         };
         let own = window.checksum(theirs.from, theirs.to).filter(|own| own.to == theirs.to);
         let Some(own) = own else { return };
-        // The window may have moved on since the request. Then only the revisions can be compared.
-        if own.revision == theirs.revision && (own.from != theirs.from || own.sum == theirs.sum) {
-            (compared.equal_to, compared.history) = (theirs.to, history);
+        if own.agrees_with(&theirs) {
+            (compared.equal_to, compared.history, compared.base) =
+                (theirs.to, history, theirs.base);
             return;
         }
         compared.differs = Some((theirs.to, self.now_ms));
@@ -217,8 +218,9 @@ impl Node {
         }
         let compared = self.checksums.compared.values();
         let equal = compared.filter(|it| it.differs.is_none() && it.equal_to >= marked_to);
+        let is_unaligned = equal.clone().any(|it| it.base != self.applier.checksum().base);
         let histories: Vec<History> = equal.map(|it| it.history).collect();
-        if self.mark_old_history(&histories) {
+        if self.mark_old_history(&histories, is_unaligned) {
             self.checksums.marked_to = self.raft.last_index().0;
         }
     }

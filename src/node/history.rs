@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 
 use super::limits::{CONFLICT_LOG_MS, CONFLICTS_MAX};
 use super::{Node, PeerMessage, SnapshotMessage};
+use crate::apply::checksum;
 use crate::apply::history::Mark;
 use crate::mutants::{self, Mutant};
 use crate::raft::{Body, Entry, LogIndex, NodeId};
@@ -227,11 +228,12 @@ impl Node {
     }
 
     /// Gives an ID to members without one. `others`: the histories of the members whose data equals the leader's, each
-    /// reported after the member had applied every mark in the log. Returns whether a mark was appended.
-    pub(super) fn mark_old_history(&mut self, others: &[History]) -> bool {
+    /// reported after the member had applied every mark in the log. `is_wanted`: a mark is needed to align the
+    /// checksums. Returns whether a mark was appended.
+    pub(super) fn mark_old_history(&mut self, others: &[History], is_wanted: bool) -> bool {
         let own = self.history();
         let mut all = others.iter().chain([&own]);
-        if !all.clone().any(|history| *history == History::Unknown) {
+        if !is_wanted && !all.clone().any(|history| *history == History::Unknown) {
             return false;
         }
         let known = all.rfind(|history| **history != History::Unknown);
@@ -255,7 +257,7 @@ impl Node {
     /// Differs between members, starts and terms.
     fn random_history_id(&self) -> u64 {
         let parts = [self.options.first_id, self.raft.id().0, self.raft.term().0];
-        parts.into_iter().fold(self.options.seed, super::checksum::mix).max(1)
+        parts.into_iter().fold(self.options.seed, checksum::mix).max(1)
     }
 
     /// Whether this member cannot be taken for a new one after a crash. Only then may it publish its client URLs: the

@@ -82,7 +82,7 @@ use crate::raft::{
 use crate::store::{self, Corruption};
 use crate::version::TooOld;
 use background::Background;
-use checksum::{Checksums, Effects};
+use checksum::Checksums;
 use cold::Cold;
 use compactor::Compactor;
 use failover::Failover;
@@ -775,7 +775,6 @@ impl Node {
             }
             applied += 1;
             bytes += entry.data.len();
-            let before = Effects::of(&self.applier);
             let outcome = match entry.kind {
                 EntryKind::Normal => {
                     self.applier.apply(entry.index.0, entry.term.0, &entry.data, now_ms)?
@@ -785,7 +784,7 @@ impl Node {
                     self.apply_change(&entry)?
                 }
             };
-            self.checksums.add(before, outcome.id, &self.applier);
+            self.checksums.add(&self.applier);
             self.conclude(outcome, output);
         }
         if applied > 0 {

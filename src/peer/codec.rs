@@ -38,7 +38,8 @@
 //!   32  Window        transfer u64 | bytes u64   from version 2 on
 //!   33  History       history | knows the receiver u8 | has lost its data u8              from version 3 on
 //!   34  Checksum      behind index u64 | up to index u64                                  from version 3 on
-//!   35  ChecksumIs    behind index u64 | up to index u64 | sum u32 | revision u32 | history   from version 3 on
+//!   35  ChecksumIs    behind index u64 | up to index u64 | sum u32 | revision u32 |
+//!                     base index u64 | sum behind the base u32 | history                  from version 3 on
 //!
 //! history       form u8: 0 unknown, 1 founding, 2 bound | origin u64 | candidate or id u64
 //! position      index u64 | term u64
@@ -248,6 +249,8 @@ pub fn encode(message: &PeerMessage, version: u16, out: &mut Vec<u8>) {
             out.put_u64_le(checksum.to);
             out.put_u32_le(checksum.sum);
             out.put_u32_le(checksum.revision);
+            out.put_u64_le(checksum.base);
+            out.put_u32_le(checksum.total);
             put_history(*history, out);
         }),
     }
@@ -474,6 +477,8 @@ fn decode_body(from: NodeId, to: NodeId, frame: Frame) -> Option<PeerMessage> {
                 to: u64_of(&mut body)?,
                 sum: body.try_get_u32_le().ok()?,
                 revision: body.try_get_u32_le().ok()?,
+                base: u64_of(&mut body)?,
+                total: body.try_get_u32_le().ok()?,
             },
             history: history(&mut body)?,
         },

@@ -84,7 +84,8 @@ pub fn messages() -> Vec<(&'static str, PeerMessage)> {
         PeerMessage::History(Claim { history, knows_receiver, has_lost_data })
     };
     let bound = History::Bound { origin: 0x8b, id: 0x8c };
-    let checksum = Checksum { from: 0x8d, to: 0x8e, sum: 0x8f90, revision: 0x9192 };
+    let checksum =
+        Checksum { from: 0x8d, to: 0x8e, sum: 0x8f90, revision: 0x9192, base: 0x93, total: 0x9495 };
     let others = [
         (
             "propose",

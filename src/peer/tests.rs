@@ -166,9 +166,10 @@ fn message() -> impl Strategy<Value = PeerMessage> {
             }
         ),
         1 => (word(), word()).prop_map(|(from, to)| PeerMessage::Checksum { from, to }),
-        1 => (word(), word(), any::<u32>(), any::<u32>(), history()).prop_map(
-            |(from, to, sum, revision, history)| {
-                PeerMessage::ChecksumIs { checksum: Checksum { from, to, sum, revision }, history }
+        1 => (word(), word(), word(), any::<[u32; 3]>(), history()).prop_map(
+            |(from, to, base, [sum, revision, total], history)| {
+                let checksum = Checksum { from, to, sum, revision, base, total };
+                PeerMessage::ChecksumIs { checksum, history }
             }
         ),
     ]

@@ -90,6 +90,22 @@ fn a_member_that_starts_with_another_revision_raises_corrupt() {
 }
 
 #[test]
+fn a_difference_from_before_a_restart_raises_corrupt() {
+    let (mut net, leader, follower) = Net::with_value("before", "v");
+    plant(&mut net, follower, ("k", "right"), ("k", "wrong"));
+    // The leader asks for no checksum meanwhile.
+    net.node(leader).checksums.pause();
+    net.node(leader).propose(Kind::Txn, &branching().encode_to_vec()).unwrap();
+    net.run(200);
+    (1..=3).for_each(|id| super::disasters::checkpoint(&mut net, id));
+    (1..=3).for_each(|id| net.stop(id));
+    (1..=3).for_each(|id| net.start(id));
+    net.leader();
+    net.run(5_000);
+    assert_eq!(corrupt_members(&mut net, leader), [follower]);
+}
+
+#[test]
 fn restarts_snapshots_and_new_leaders_raise_no_alarm() {
     let (mut net, ..) = Net::with_value("before", "v");
     for round in 0..6 {
