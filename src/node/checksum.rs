@@ -222,6 +222,8 @@ impl Node {
         let histories: Vec<History> = equal.map(|it| it.history).collect();
         if self.mark_old_history(&histories, is_unaligned) {
             self.checksums.marked_to = self.raft.last_index().0;
+            // No checksum has covered the data that these members began with.
+            self.hash_check.hasten(self.now_ms);
         }
     }
 }

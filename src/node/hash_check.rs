@@ -52,9 +52,11 @@ struct Round {
 pub(super) struct HashCheck {
     interval_ms: Option<u64>,
     next_ms: u64,
-    /// When a comparison is wanted for a member that has connected, and the earliest time for the next such one.
+    /// When a comparison is wanted for data of an earlier release or of etcd, and the earliest time for the next such one.
     early_ms: Option<u64>,
     next_early_ms: u64,
+    /// The number of that comparison. It leaves out users: members of etcd 3.4 have hashed their passwords differently.
+    early_context: u64,
     last_context: u64,
     work: VecDeque<Work>,
     round: Option<Round>,
@@ -70,6 +72,7 @@ impl HashCheck {
             next_ms: now_ms.saturating_add(interval_ms.unwrap_or(u64::MAX)),
             early_ms: None,
             next_early_ms: 0,
+            early_context: 0,
             last_context: first_id,
             work: VecDeque::new(),
             round: None,
@@ -114,9 +117,12 @@ impl Node {
         let check = &mut self.hash_check;
         if self.raft.is_leader()
             && check.early_ms.take_if(|at_ms| *at_ms <= now_ms).is_some()
-            && !self.older.is_empty()
+            && self.applier.cluster.members().len() > 1
         {
-            (check.next_ms, check.next_early_ms) = (now_ms, now_ms + HASH_DOUBT_MS);
+            check.last_context += 1;
+            let context = check.last_context;
+            (check.early_context, check.next_early_ms) = (context, now_ms + HASH_DOUBT_MS);
+            self.take_hash_request(self.raft.id(), context, self.applier.mvcc.current_revision());
         }
         if let Some(interval_ms) = self.hash_check.interval_ms
             && now_ms >= self.hash_check.next_ms
@@ -293,10 +299,9 @@ impl Node {
 
     /// Who is not with the majority; if there is none, who is not with the leader.
     fn judge_hashes(&mut self, round: &Round) {
-        for (own, answers) in
-            [(round.own.hash, &round.answers), (round.own_users.hash, &round.users)]
-        {
-            self.judge(own, answers);
+        self.judge(round.own.hash, &round.answers);
+        if round.context != self.hash_check.early_context {
+            self.judge(round.own_users.hash, &round.users);
         }
     }
 

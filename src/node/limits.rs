@@ -98,8 +98,8 @@ pub const HASH_RETRY_MS: u64 = 1_000;
 /// The comparison is repeated after so long if the hash of an etcd member differs: most compactions are over by then.
 pub const HASH_DOUBT_MS: u64 = 60_000;
 
-/// The data of a member of an earlier release is compared this long after it has connected, when it has caught up; but
-/// at most once in `HASH_DOUBT_MS`.
+/// Data of an earlier release or of etcd is compared this long after its member has connected or has got a history ID;
+/// but at most once in `HASH_DOUBT_MS`.
 pub const HASH_NEWCOMER_MS: u64 = 3_000;
 
 /// The leader compares checksums with its followers at this interval.

@@ -79,6 +79,15 @@ fn a_member_that_has_missed_the_mark_gets_the_same_id() {
 }
 
 #[test]
+fn old_data_is_compared_when_it_gets_an_id() {
+    let (mut net, leader, follower) = Net::with_value("k", "v");
+    super::checksums::plant(&mut net, follower, ("old", "right"), ("old", "wrong"));
+    forget_history(&mut net, follower);
+    net.run(6_000);
+    assert!(net.node(leader).applier.alarms.raised_by(follower, AlarmType::Corrupt));
+}
+
+#[test]
 fn force_new_cluster_begins_a_new_history() {
     let (mut net, _, follower) = Net::with_value("k", "v");
     let before = common_history(&mut net);
