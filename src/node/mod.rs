@@ -558,9 +558,14 @@ impl Node {
         self.confirm_lease_questions();
         self.advance_raft();
         let applied_term = self.applier.applied_term();
+        let history = self.applier.history();
         // What is behind a change of the members is handed out when that is applied.
         while self.apply_committed(now_ms, output)? {
             self.advance_raft();
+        }
+        if history.is_some_and(|before| before.id != 0) && self.applier.history() != history {
+            // An earlier release would replay the log without this mark, and keep the ID that it replaces.
+            self.background.checkpoint.demand();
         }
         if self.applier.applied_term() > applied_term {
             self.retry_proposals();

@@ -98,6 +98,11 @@ fn force_new_cluster_begins_a_new_history() {
     net.run(1_000);
     let after = net.node(follower).history();
     assert!(matches!(after, History::Bound { .. }) && after != before, "{after:?}");
+    let applier = &net.node(follower).applier;
+    assert!(
+        applier.store.durable_mark() >= applier.history().unwrap().index,
+        "a checkpoint has it"
+    );
 }
 
 fn append_from(from: u64, to: u64, prev: LogPosition) -> PeerMessage {
