@@ -202,7 +202,7 @@ impl Node {
                 cause = %conflict,
                 revision = self.applier.mvcc.current_revision(),
                 remedy = "both keep their data; decide which data is right, stop the other members, and \
-                          replace them, or restore all members from one backup with a new --initial-cluster-token",
+                          replace them, or use --force-new-cluster if no majority has the right data",
                 "refusing a member that belongs to another history of this cluster"
             );
         }
