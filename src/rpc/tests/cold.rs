@@ -88,21 +88,31 @@ fn writes_wait_for_their_pages_and_keep_their_order() {
     assert_eq!(answers.map(|answer| answer.header.unwrap().revision - i64::from(KEYS)), [2, 3, 4]);
 }
 
+/// Each call gets its own server, so that the loads of one cannot help another.
 #[test]
 fn calls_end_although_their_pages_never_stay_in_memory() {
-    let (mut bed, mut peer) = cold();
-    let streams = [peer.call(&mut bed, RANGE, &get(1)), peer.call(&mut bed, PUT, &put(2))];
-    assert!(!is_answered(&mut bed, &mut peer, streams[1]));
-    for _ in 0..200 {
-        if let Some(load) = bed.server.next_page_load() {
+    let calls: [fn(&mut Bed, &mut Peer) -> u32; 3] = [
+        |bed, peer| peer.call(bed, RANGE, &get(1)),
+        |bed, peer| peer.call(bed, PUT, &put(2)),
+        |bed, peer| peer.call(bed, "/etcdserverpb.Maintenance/HashKV", &HashKvRequest::default()),
+    ];
+    let outcomes = calls.map(|call| {
+        let (mut bed, mut peer) = cold();
+        assert!(bed.server.next_page_load().is_none());
+        let stream = call(&mut bed, &mut peer);
+        let mut loads = 0;
+        while loads < 200 && !is_answered(&mut bed, &mut peer, stream) {
+            let load = bed.server.next_page_load().expect("the call waits for a load");
             bed.server.pages_loaded(load.number);
             // The server trusts loaded pages for a while. Here it must notice that they are gone.
             bed.server.node().applier.store.forget_found();
+            loads += 1;
         }
-        bed.settle();
-    }
-    peer.take(&mut bed);
-    assert_eq!(streams.map(|stream| peer.answer(stream).0), [Some("0"); 2]);
+        // A few loads would be enough if the pages counted as present.
+        assert!(loads > 100, "the call has ended after {loads} loads");
+        peer.answer(stream).0 == Some("0")
+    });
+    assert_eq!(outcomes, [true; 3]);
 }
 
 /// Long work must have asked for nearly all values before it ends.
