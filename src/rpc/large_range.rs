@@ -23,6 +23,8 @@ pub struct LargeRangeCall {
     making: Making,
     caller: Caller,
     patience: Patience,
+    /// The call has changed nothing, so its client may repeat it.
+    is_read: bool,
 }
 
 struct Answering {
@@ -47,7 +49,7 @@ impl Core {
         match begin(&applier.mvcc.reader(applier.store.view())) {
             Ok(answer) => {
                 let header = self.current_header();
-                self.start_large_answer(connections, caller, header, answer);
+                self.start_large_answer(connections, caller, header, answer, true);
             }
             Err(error) => {
                 let error = self.read_error(error);
@@ -65,7 +67,7 @@ impl Core {
     ) {
         let header = self.header(reply.revision);
         match reply.large {
-            Some(large) => self.start_large_answer(connections, caller, header, *large),
+            Some(large) => self.start_large_answer(connections, caller, header, *large, false),
             None => self.reply(connections, caller, Ok(Message::new(&header, &reply.body))),
         }
     }
@@ -77,6 +79,7 @@ impl Core {
         caller: Caller,
         header: Header,
         answer: LargeAnswer,
+        is_read: bool,
     ) {
         let Some(connection) = connections.get(caller.connection) else { return };
         if connection.forget(caller.stream).is_none() {
@@ -84,7 +87,8 @@ impl Core {
         }
         let making =
             Making::new(Answering { answer, header, is_measured: false }, Some(self.pin()));
-        let call = LargeRangeCall { making, caller, patience: Patience::new(caller, self.now_ms) };
+        let patience = Patience::new(caller, self.now_ms);
+        let call = LargeRangeCall { making, caller, patience, is_read };
         connection.put(caller.stream, Call::LargeRange(Box::new(call)));
         self.kv.streaming.push_back(StreamKey::new(caller.connection, caller.stream));
         self.kv.is_behind = true;
@@ -154,12 +158,21 @@ impl Core {
     fn end_large_range(&self, connections: &mut Connections, key: StreamKey, error: RpcError) {
         let Some((connection, stream)) = connections.touch_stream(key) else { return };
         let Some(Call::LargeRange(call)) = connection.forget(stream) else { return };
-        if !call.patience.has_made_some() {
+        // The gateway sends nothing before its response is complete.
+        if !call.patience.has_made_some() || connection.is_gateway(stream) {
             connections.refuse(call.caller.connection, stream, error);
+        } else if call.is_read {
+            connection.reset(stream, reset_of_read(error.code));
         } else {
             connection.reset(stream, ErrorCode::INTERNAL_ERROR);
         }
     }
+}
+
+/// The reset that ends a read within a message, where grpc-go would take any trailers for `Internal`. Clients turn
+/// REFUSED_STREAM into `Unavailable`. They may also repeat the call without asking, so a write must never get it.
+pub(super) fn reset_of_read(code: Code) -> ErrorCode {
+    if code == Code::Unavailable { ErrorCode::REFUSED_STREAM } else { ErrorCode::INTERNAL_ERROR }
 }
 
 impl LargeRangeCall {

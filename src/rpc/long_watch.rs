@@ -17,7 +17,7 @@ use super::patience::Patience;
 use super::range_stream::Fed;
 use super::{Core, Server, limits};
 use crate::grpc::{self, Code};
-use crate::h2::{ErrorCode, StreamId};
+use crate::h2::StreamId;
 use crate::mvcc::Reader;
 use crate::mvcc::watch::{LongEvents, Recipient};
 
@@ -210,7 +210,7 @@ impl Core {
     ) {
         let Some((connection, stream)) = connections.touch_stream(key) else { return };
         let Some(call) = connection.forget(stream) else { return };
-        connection.reset(stream, ErrorCode::INTERNAL_ERROR);
+        connection.reset(stream, super::large_range::reset_of_read(code));
         self.metrics.handled(Method::Watch, code);
         self.abandon(key, call);
     }

@@ -1,14 +1,17 @@
 //! Large answers are made in slices, whichever method they belong to.
 
 use super::fixture::{Bed, Peer, frame};
+use crate::apply::Notice;
+use crate::h2::ErrorCode;
 use crate::lease::LeaseId;
 use crate::proto::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, LeaseLeasesRequest,
     LeaseLeasesResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, PutRequest, RangeRequest,
-    RangeResponse, RequestOp, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest,
-    WatchResponse, range_request, request_op::Request, response_op::Response,
+    RangeResponse, RequestOp, SnapshotRequest, TxnRequest, TxnResponse, WatchCreateRequest,
+    WatchRequest, WatchResponse, range_request, request_op::Request, response_op::Response,
     watch_request::RequestUnion,
 };
+use crate::rpc::ListenerKind;
 use bytes::Bytes;
 
 const TXN: &str = "/etcdserverpb.KV/Txn";
@@ -298,4 +301,47 @@ fn a_watch_response_that_is_too_large_for_one_piece_is_sent_in_slices() {
         assert!(!prev_kv || most < 3 << 20, "{most} bytes at once");
         assert_eq!(bed.server.core.kv.streaming.len(), 0);
     }
+}
+
+/// Clients turn REFUSED_STREAM into `Unavailable`, and may repeat the call without asking. That must not happen to a write.
+#[test]
+fn responses_that_a_snapshot_interrupts_can_be_retried_unless_they_wrote() {
+    let (mut bed, _) = filled(1_500, |_| vec![b'v'; 4_000]);
+    // This client opens no window, so each response stops within a message.
+    let mut peer = bed.connect();
+    let (key, range_end) = (all().key, all().range_end);
+    let create = WatchCreateRequest { key, range_end, prev_kv: true, ..Default::default() };
+    let request_union = Some(RequestUnion::CreateRequest(create));
+    let watch = peer.open(&mut bed, WATCH, &[]);
+    peer.message(&mut bed, watch, &WatchRequest { request_union }, false);
+    let list = peer.call(&mut bed, RANGE, &all());
+    let reads =
+        TxnRequest { success: vec![op(Request::RequestRange(all()))], ..Default::default() };
+    let txn = peer.call(&mut bed, TXN, &reads);
+    let mut saver = bed.connect();
+    let backup = saver.call(&mut bed, "/etcdserverpb.Maintenance/Snapshot", &SnapshotRequest {});
+    (0..4).for_each(|_| bed.settle());
+    let json = bed.server.connect(ListenerKind::Client, bed.now_ms).unwrap();
+    let body = r#"{"key":"AA==","range_end":"AA=="}"#;
+    let head = format!("POST /v3/kv/range HTTP/1.1\r\nHost: x\r\nContent-Length: {}", body.len());
+    bed.server.receive(json, format!("{head}\r\n\r\n{body}").into(), bed.now_ms);
+    let delete = DeleteRangeRequest { key: all().key, range_end: all().range_end, prev_kv: true };
+    let deletion = peer.call(&mut bed, DELETE, &delete);
+    for _ in 0..3 {
+        bed.turn();
+        bed.finish_log_write();
+    }
+
+    bed.server.core.notice(&mut bed.server.connections, &Notice::StateReplaced);
+    peer.take(&mut bed);
+    let (refused, internal) =
+        (Some(ErrorCode::REFUSED_STREAM.0), Some(ErrorCode::INTERNAL_ERROR.0));
+    let resets = [list, txn, watch, deletion].map(|stream| peer.answers[&stream].reset);
+    assert_eq!(resets, [refused, refused, refused, internal]);
+    saver.grant(&mut bed, backup, 1 << 30);
+    saver.take(&mut bed);
+    assert_eq!(saver.answer(backup), (Some("14"), "etcdserver: leader changed"));
+    let mut response = Vec::new();
+    bed.server.take_output(json, usize::MAX, &mut response);
+    assert!(response.starts_with(b"HTTP/1.1 503 "), "{}", String::from_utf8_lossy(&response));
 }
