@@ -142,6 +142,11 @@ impl Decoder {
         self.message.is_some()
     }
 
+    /// The length of the message that is being gathered, once its prefix has come.
+    pub(crate) fn announced_bytes(&self) -> Option<usize> {
+        self.message.map(|message| message.len)
+    }
+
     /// No part of a message is left.
     pub fn is_between_messages(&self) -> bool {
         self.message.is_none() && self.gathered.is_empty() && self.rest.is_empty()

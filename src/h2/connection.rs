@@ -51,6 +51,8 @@ pub(super) enum Phase {
 #[derive(Debug)]
 pub struct Connection {
     pub(super) limits: Limits,
+    /// Streams begin with a small window: see `pacing`.
+    pub(super) is_paced: bool,
     pub(super) phase: Phase,
     pub(super) now_ms: u64,
     /// When the connection first heard of the time.
@@ -90,6 +92,7 @@ impl Connection {
         output.control(|out| settings::write_preface(&limits, out));
         Connection {
             limits,
+            is_paced: false,
             phase: Phase::Preface(0),
             now_ms: 0,
             started_ms: None,

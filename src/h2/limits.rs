@@ -6,7 +6,8 @@ pub struct Limits {
     /// SETTINGS_MAX_CONCURRENT_STREAMS. etcd has 2^32 - 1; no client depends on the figure, and a
     /// finite one bounds memory.
     pub concurrent_streams_max: u32,
-    /// SETTINGS_INITIAL_WINDOW_SIZE: what a client may send on a stream ahead of its consumption.
+    /// SETTINGS_INITIAL_WINDOW_SIZE: what a client may send on a stream ahead of its consumption. The server's
+    /// connections announce less, and give a stream this window when there is room for its request.
     pub stream_window_bytes: u32,
     /// The same for the connection as a whole.
     pub connection_window_bytes: u32,
@@ -97,9 +98,15 @@ impl Default for Limits {
 
 /// SETTINGS_MAX_FRAME_SIZE of both directions: the RFC's minimum and default. Larger frames would
 /// only let one stream hold up the others for longer.
-pub(super) const FRAME_BYTES_MAX: usize = 16_384;
+pub(crate) const FRAME_BYTES_MAX: usize = 16_384;
 /// The window of the RFC before any SETTINGS or WINDOW_UPDATE.
 pub(super) const WINDOW_BYTES_DEFAULT: u32 = 65_535;
+/// The initial window of the streams of a paced connection: the RFC's default, with which grpc-go's server begins, too.
+pub(super) const PACED_WINDOW_BYTES: u32 = WINDOW_BYTES_DEFAULT;
+/// The same while many requests wait. Chosen: ten thousand waiting requests take 40 MiB.
+pub(crate) const PACED_WINDOW_NARROW_BYTES: u32 = 4 << 10;
+/// A connection is paced only if the full window of a stream is so many times its initial one.
+pub(super) const PACED_WINDOW_SHARE_MIN: u32 = 4;
 /// The largest window (RFC 9113, 6.9.1).
 pub(super) const WINDOW_BYTES_MAX: u32 = (1 << 31) - 1;
 /// DATA up to this size is copied into the output at once; larger is kept and waits.

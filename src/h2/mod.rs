@@ -23,6 +23,7 @@ mod head;
 mod head_cache;
 mod keepalive;
 mod limits;
+mod pacing;
 mod receive;
 mod send;
 mod settings;
@@ -39,6 +40,7 @@ pub use frame::PREFACE;
 pub use gathered::{Gathered, Sink};
 pub use head::{CommonHead, RequestHead};
 pub use hpack::{encode_block, encode_field};
+pub(crate) use limits::{FRAME_BYTES_MAX, PACED_WINDOW_NARROW_BYTES};
 pub use limits::{Limits, Rate};
 pub use send::Payload;
 

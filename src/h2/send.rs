@@ -94,6 +94,11 @@ impl Output {
         *self = Output::default();
     }
 
+    /// The buffer for frames that this end sends by its own decision.
+    pub fn buffer(&mut self) -> &mut Vec<u8> {
+        &mut self.buffer
+    }
+
     /// Appends a frame the peer provoked, which counts against the limit for those.
     pub fn control(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         let before = self.buffer.len();

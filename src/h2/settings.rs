@@ -98,6 +98,14 @@ pub(super) fn write_preface(limits: &Limits, out: &mut Vec<u8>) {
     }
 }
 
+/// Changes SETTINGS_INITIAL_WINDOW_SIZE.
+pub(super) fn write_initial_window(bytes: u32, out: &mut Vec<u8>) {
+    FrameHeader { length: ENTRY_LEN, kind: Kind::Settings, flags: 0, stream: StreamId(0) }
+        .write(out);
+    out.extend_from_slice(&INITIAL_WINDOW_SIZE.to_be_bytes());
+    out.extend_from_slice(&bytes.to_be_bytes());
+}
+
 pub(super) fn write_ack(out: &mut Vec<u8>) {
     FrameHeader { length: 0, kind: Kind::Settings, flags: flags::ACK, stream: StreamId(0) }
         .write(out);

@@ -121,6 +121,8 @@ pub(super) struct Stream {
     pub has_replied: bool,
     /// The application does not want more at the moment.
     pub is_held: bool,
+    /// On a paced connection: the application has opened the window.
+    pub has_full_window: bool,
     /// A note of the application.
     pub memo: Option<u8>,
     pub ending: Ending,
@@ -150,6 +152,7 @@ impl Stream {
             state,
             has_replied: false,
             is_held: false,
+            has_full_window: false,
             memo: None,
             ending: Ending::Open,
             content_left: None,

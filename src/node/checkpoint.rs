@@ -151,6 +151,11 @@ impl CheckpointPolicy {
         self.is_beyond(store, OVERRUN_BYTES)
     }
 
+    /// Bytes of pages that may get dirty before writers have to wait.
+    pub fn room_bytes(&self, store: &Store) -> u64 {
+        self.total(store).saturating_sub(store.dirty_bytes())
+    }
+
     fn is_beyond(&self, store: &Store, more: u64) -> bool {
         let dirty = store.dirty_bytes();
         dirty > self.total(store) + more

@@ -24,6 +24,31 @@ pub const REPLAY_DIRTY_BYTES: u64 = 40 << 20;
 /// much as a leader takes that is not committed (`raft::limits::UNCOMMITTED_BYTES_MAX`).
 pub const FORWARDED_BYTES_MAX: usize = 64 << 20;
 
+/// A request above this size is large: it waits for room. Chosen: as many small ones as a member may have open stay
+/// below [`FORWARDED_BYTES_MAX`], together with the large ones.
+pub const LARGE_REQUEST_BYTES: usize = 4_000;
+
+/// Bytes of a member's large proposals without an outcome: Raft's window to one follower. The limit falls to the
+/// second value when checkpoints are behind.
+pub const LARGE_OPEN_BYTES_MAX: usize = 16 << 20;
+pub const LARGE_OPEN_BYTES_MIN: usize = 1 << 20;
+
+/// Large proposals wait while so many bytes of entries are uncommitted or unwritten. The limit for forwarded ones falls
+/// to the second value when checkpoints are behind. Chosen: the large proposals of two members, and half as much again.
+pub const BACKLOG_BYTES_MAX: usize = 40 << 20;
+pub const BACKLOG_BYTES_MIN: usize = 8 << 20;
+
+/// A forwarded proposal that was refused so often has a higher limit, so that newer ones cannot starve it. Chosen:
+/// half a second with the default heartbeat interval; and small writes keep a quarter of what may be uncommitted.
+pub const FORWARDED_ATTEMPTS_YIELDING: u64 = 5;
+pub const BACKLOG_RETRIED_BYTES_MAX: usize = 48 << 20;
+
+/// Dirty pages that large proposals leave to small ones. Chosen: some hundred puts.
+pub const DIRTY_RESERVE_BYTES: usize = 4 << 20;
+
+/// A membership change. It has a few URLs, and its JSON can take many times its size in memory.
+pub const CHANGE_BYTES_MAX: usize = 2 << 20;
+
 /// Bytes of entries that wait for the disk of a leader while others commit them: what may be
 /// uncommitted (`raft::limits::UNCOMMITTED_BYTES_MAX`), and as much again.
 pub const LOG_PENDING_BYTES_MAX: usize = 128 << 20;

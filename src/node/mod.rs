@@ -36,6 +36,7 @@ mod proposals;
 mod read_back;
 mod record;
 mod recovery;
+mod room;
 mod scrub;
 mod snapshot;
 #[cfg(test)]
@@ -56,6 +57,7 @@ pub use founding::FoundedLog;
 pub use history::{Claim, Conflict, History};
 pub use leases::LeaseAnswer;
 pub use level::SUPPORTED_LEVEL;
+pub(crate) use limits::LARGE_REQUEST_BYTES;
 pub use limits::{COLD_LOADS_MAX, FORWARDED_BYTES_MAX, REPLAY_DIRTY_BYTES, SNAPSHOT_DIRTY_BYTES};
 pub use members::{change_entry, limited_change_entry};
 pub use message::{Class, PeerMessage, Refusal, SnapshotMessage};

@@ -17,8 +17,11 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use super::limits::{FORWARDED_BYTES_MAX, LOG_PENDING_BYTES_MAX, TAKEN_IDS_MAX};
+use super::limits::{
+    FORWARDED_BYTES_MAX, LARGE_REQUEST_BYTES, LOG_PENDING_BYTES_MAX, TAKEN_IDS_MAX,
+};
 use super::message::{PeerMessage, Refusal};
+use super::room::LargeProposals;
 use super::{Node, Output, members};
 use crate::apply::Outcome;
 use crate::apply::envelope::{self, Kind, Request, Unwrapped};
@@ -70,6 +73,7 @@ pub(super) struct Proposals {
     checked_term: Term,
     /// Counts the attempts that were sent to leaders.
     attempts_sent: u64,
+    pub(super) large: LargeProposals,
     pub(super) failed_total: u64,
 }
 
@@ -114,6 +118,7 @@ impl Proposals {
         let entry = open.entry.take();
         self.bytes -= entry.map_or(0, |(_, data)| data.len());
         self.open -= 1;
+        self.large.remove(id);
         while self.queue.pop_front_if(|open| open.is_closed).is_some() {}
         true
     }
@@ -295,6 +300,9 @@ impl Node {
             return Err(ProposeError::TooLarge);
         }
         self.submit(id, EntryKind::Normal, entry.into())?;
+        if request.len() > LARGE_REQUEST_BYTES && self.proposals.is_open(id) {
+            self.proposals.large.insert(id, request.len());
+        }
         Ok(id)
     }
 
@@ -441,7 +449,7 @@ impl Node {
     fn append(&mut self, kind: EntryKind, entry: Bytes) -> Result<(), Refusal> {
         self.mark_new_history();
         match kind {
-            EntryKind::Normal if self.is_log_behind() => Err(Refusal::TooManyRequests),
+            EntryKind::Normal if self.is_log_behind() => Err(Refusal::Later),
             EntryKind::Normal => self.raft.propose(entry).map(drop).map_err(refusal_of),
             EntryKind::ConfChange => self.append_change(&entry),
         }
@@ -479,7 +487,7 @@ impl Node {
             return;
         } else if !is_sound {
             Err(Refusal::Invalid)
-        } else if self.is_overrun() {
+        } else if self.is_overrun() || !self.has_room_for_forwarded(from, entry.len(), attempt) {
             // The sender's clients wait for the disk, like this member's own.
             Err(Refusal::Later)
         } else {
@@ -567,7 +575,7 @@ pub(super) fn refusal_of(error: raft::ProposeError) -> Refusal {
         raft::ProposeError::Transferring { .. } | raft::ProposeError::SteppingDown => {
             Refusal::Later
         }
-        raft::ProposeError::TooManyUncommitted { .. } => Refusal::TooManyRequests,
+        raft::ProposeError::TooManyUncommitted { .. } => Refusal::Later,
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use super::codec;
 use super::limits::{QUEUE_BYTES_MAX, QUEUE_MESSAGES_MAX};
-use crate::node::{Class, PeerMessage};
+use crate::node::{Class, FORWARDED_BYTES_MAX, PeerMessage};
 
 #[derive(Debug)]
 pub struct Queue {
@@ -22,7 +22,11 @@ impl Queue {
     /// oldest, which are the least worth; of others the new one, since what stands before it makes
     /// sense without it, and not the other way round.
     pub fn push(&mut self, message: PeerMessage) -> u64 {
-        let size = codec::size_bytes(&message);
+        let mut size = codec::size_bytes(&message);
+        // With a high `--max-request-bytes`, one entry can fill the queue. One such message does not count.
+        if size > QUEUE_BYTES_MAX - FORWARDED_BYTES_MAX && self.messages.iter().all(|it| it.1 > 0) {
+            size = 0;
+        }
         let mut dropped = 0;
         while !self.has_room(size) {
             dropped += 1;

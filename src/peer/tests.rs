@@ -591,6 +591,11 @@ fn a_full_queue_keeps_the_newest_urgent_and_the_oldest_of_the_rest_and_counts() 
     let mut out = Vec::new();
     links.take_output(ids[1], 1, &mut out);
     assert_eq!(frames(out).len(), 1);
+    // It displaces no other message.
+    for (id, bytes) in [(1, 10), (2, QUEUE_BYTES_MAX + 1), (3, 10)] {
+        links.send(TO, proposal(id, bytes));
+    }
+    assert_eq!(links.members().next().unwrap().2.dropped, 10 + 20);
 }
 
 #[test]

@@ -57,6 +57,11 @@ impl Raft {
         self.role == Role::Leader && self.transfer.is_none() && self.steps_down_after.is_none()
     }
 
+    /// At a leader: the bytes of its entries that are not committed.
+    pub(crate) fn uncommitted_bytes(&self) -> usize {
+        if self.is_leader() { self.uncommitted_bytes } else { 0 }
+    }
+
     /// The entries behind the applied index, committed or not.
     pub fn unapplied(&self) -> impl Iterator<Item = &super::Entry> {
         // While a snapshot is installed, the log begins behind the applied index.

@@ -20,6 +20,7 @@ use super::http::Request;
 use super::http1;
 use super::keepalive::KeepAliveCall;
 use super::large_range::LargeRangeCall;
+use super::large_requests::LargeRequests;
 use super::limits;
 use super::method::Method;
 use super::postponed::Postponed;
@@ -180,6 +181,8 @@ pub struct OpenCall {
     pub decoder: grpc::Decoder,
     pub deadline_ms: u64,
     pub is_clients_deadline: bool,
+    /// The client's deadline, even if the request timeout comes first.
+    pub client_deadline_ms: u64,
 }
 
 pub enum Protocol {
@@ -222,6 +225,8 @@ pub struct Connection {
     pub spoke_tls: bool,
     /// Calls that wait until the connection has room for their answers. `waiting` counts them, too.
     pub postponed: Postponed,
+    /// Large requests that are not served yet. `waiting` counts the complete ones, too.
+    pub(super) large: LargeRequests,
     waiting: usize,
     /// Octets that the decoders of all calls, and the gateway for them, keep of messages that are not complete, or that
     /// wait; and those that are kept of the heads of their requests.
@@ -243,7 +248,7 @@ pub fn begins_http2(seen: &[u8], kind: ListenerKind, is_secure: bool) -> Option<
 pub fn open_http2(limits: &h2::Limits, is_secure: bool) -> Box<h2::Connection> {
     // Go's HTTP server, which serves etcd's TLS ports, does not limit pings.
     let ping_min_interval_ms = if is_secure { 0 } else { limits.ping_min_interval_ms };
-    Box::new(h2::Connection::new(h2::Limits { ping_min_interval_ms, ..*limits }))
+    Box::new(h2::Connection::paced(h2::Limits { ping_min_interval_ms, ..*limits }))
 }
 
 /// Whether these may be the first bytes of an HTTP/1.1 request.
@@ -325,8 +330,9 @@ impl Connection {
             Protocol::Http2(h2) => h2.wants_input(),
             Protocol::Http1(http1) => http1.wants_input(),
         };
-        // Postponed calls do not count: the window updates that make room for them have to be read.
-        let waiting = self.waiting - self.postponed.len();
+        // Postponed calls do not count: the window updates that make room for them have to be read. Neither
+        // do large requests, whose cancellation has to be seen.
+        let waiting = self.waiting - self.postponed.len() - self.large.complete();
         takes_more && !self.closing && waiting < limits::CONNECTION_CALLS_MAX
     }
 
@@ -341,7 +347,10 @@ impl Connection {
 
     /// Whether the connection keeps no more of its client's input than allowed.
     pub fn is_within_budget(&self) -> bool {
-        self.gathered <= limits::CONNECTION_GATHERED_MAX_BYTES
+        // With a high `--max-request-bytes`, one request can be larger than the whole limit.
+        let oversize =
+            self.large.reserved_bytes().saturating_sub(limits::CONNECTION_INTAKE_BYTES_MAX);
+        self.gathered <= limits::CONNECTION_GATHERED_MAX_BYTES + oversize
     }
 
     /// Gives the decoder of a stream more data. False when the connection has sent too much that is not
@@ -370,6 +379,7 @@ impl Connection {
     pub fn forget_gateway(&mut self, stream: StreamId) -> Option<Box<GatewayCall>> {
         let call = self.gateway.remove(&stream)?;
         self.gathered -= call.counted();
+        self.large.remove(stream);
         Some(call)
     }
 
@@ -422,6 +432,7 @@ impl Connection {
         let mut call = self.calls.remove(&stream)?;
         self.needs_leader.remove(&stream);
         self.deadlines.remove(&stream);
+        self.large.remove(stream);
         if !self.postponed.is_empty() {
             self.postponed.remove(stream);
         }
@@ -539,6 +550,10 @@ impl Connection {
         }
     }
 
+    pub(super) fn is_closing(&self) -> bool {
+        self.closing
+    }
+
     /// The connection ends once what is queued was sent.
     pub fn close_after_flush(&mut self) {
         self.closing = true;
@@ -571,6 +586,7 @@ impl Connections {
             kind,
             spoke_tls: false,
             postponed: Postponed::default(),
+            large: LargeRequests::default(),
             waiting: 0,
             needs_leader: BTreeSet::new(),
             deadlines: BTreeMap::new(),

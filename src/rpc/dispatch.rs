@@ -20,6 +20,7 @@ use crate::auth::Kind as AuthKind;
 use crate::gateway::mux;
 use crate::grpc::{self, Code};
 use crate::h2::{ErrorCode, Event, RequestHead, StreamId, encode_block};
+use crate::node::LARGE_REQUEST_BYTES;
 use crate::proto::etcdserverpb::RangeRequest;
 
 /// Longer than any process runs.
@@ -218,6 +219,9 @@ impl Server {
                 };
                 connection.put(stream, call);
                 connection.present(stream, fields.presented());
+                if known.kind == Kind::BidiStream {
+                    connection.open_window(stream);
+                }
                 if needs_leader && known.kind != Kind::Unary {
                     connection.needs_leader.insert(stream);
                 }
@@ -239,6 +243,7 @@ impl Server {
 
     pub(super) fn data(&mut self, id: ConnId, stream: StreamId, data: Bytes) {
         let Some(connection) = self.connections.get(id) else { return };
+        let bytes = data.len();
         if !connection.gather(stream, data) {
             return self.fail(id, stream, error::TOO_MANY_REQUESTS);
         }
@@ -256,33 +261,47 @@ impl Server {
             }
             return;
         }
-        self.messages(id, stream);
+        if !self.messages(id, stream) {
+            self.await_message(id, stream, bytes);
+        }
     }
 
-    /// Handles the whole messages that have come on a stream.
-    pub(super) fn messages(&mut self, id: ConnId, stream: StreamId) {
+    /// Handles the whole messages that have come on a stream. False if there is none.
+    pub(super) fn messages(&mut self, id: ConnId, stream: StreamId) -> bool {
+        let mut has_some = false;
         while let Some(connection) = self.connections.get(id) {
             match connection.next_message(stream) {
                 Ok(Some(message)) => self.message(id, stream, message, None),
-                Ok(None) => return,
-                Err(status) => return self.fail(id, stream, status.into()),
+                Ok(None) => break,
+                Err(status) => self.fail(id, stream, status.into()),
             }
+            has_some = true;
         }
+        has_some
     }
 
     /// One whole message of a client.
     fn message(&mut self, id: ConnId, stream: StreamId, message: Bytes, checked: Option<Checked>) {
         let Some(connection) = self.connections.get(id) else { return };
+        let mut client_deadline_ms = NEVER_MS;
         let (method, deadline_ms, is_clients_deadline) = match connection.calls.get(&stream) {
-            Some(Call::Open(call)) => (call.method, call.deadline_ms, call.is_clients_deadline),
+            Some(Call::Open(call)) => {
+                client_deadline_ms = call.client_deadline_ms;
+                (call.method, call.deadline_ms, call.is_clients_deadline)
+            }
             Some(Call::Watch(_)) => (Method::Watch, NEVER_MS, false),
             Some(Call::Reflection(call)) => (call.method, NEVER_MS, false),
             _ => return,
         };
         let since_ms = self.core.now_ms;
         self.core.metrics.received(method);
-        let caller =
+        let mut caller =
             Caller { connection: id, stream, method, deadline_ms, is_clients_deadline, since_ms };
+        let arrived = connection.large.remove(stream);
+        if let Some(arrived) = &arrived {
+            client_deadline_ms = client_deadline_ms.min(arrived.client_deadline_ms);
+            caller = self.core.after_waiting(caller, client_deadline_ms);
+        }
         let result = match method {
             Method::Watch => {
                 let began = self.core.metrics.clock();
@@ -298,6 +317,18 @@ impl Server {
             }
             method if method.is_recipe() => {
                 self.core.recipe(&mut self.connections, caller, message)
+            }
+            _ if arrived.is_some() || message.len() > LARGE_REQUEST_BYTES => {
+                connection.wait(stream);
+                let (core, connections) = (&mut self.core, &mut self.connections);
+                return core.call_large(
+                    connections,
+                    caller,
+                    client_deadline_ms,
+                    message,
+                    checked,
+                    arrived,
+                );
             }
             _ => {
                 connection.wait(stream);
@@ -469,7 +500,14 @@ impl Core {
         };
         let deadline_ms = now_ms + wait_ms.min(asked_ms);
         let is_clients_deadline = asked_ms < wait_ms;
-        let call = OpenCall { method: known.method, decoder, deadline_ms, is_clients_deadline };
+        let client_deadline_ms = now_ms.saturating_add(asked_ms);
+        let call = OpenCall {
+            method: known.method,
+            decoder,
+            deadline_ms,
+            is_clients_deadline,
+            client_deadline_ms,
+        };
         Ok((call, wants_leader))
     }
 

@@ -41,6 +41,9 @@ pub struct GatewayCall {
     parts: Parts,
     /// Bytes that are kept of the request's head.
     head_bytes: usize,
+    /// The `Content-Length` of the request, and the end of its `grpc-timeout`.
+    body_bytes: Option<usize>,
+    deadline_ms: u64,
     /// What `count_kept` found last.
     counted: usize,
 }
@@ -139,6 +142,12 @@ impl Server {
             request.fields.push(("authorization".to_owned(), token.into()));
         }
         let head_bytes = request.head_bytes();
+        let length = request.field("content-length");
+        let body_bytes =
+            length.and_then(|length| std::str::from_utf8(length).ok()?.trim().parse().ok());
+        let timeout = request.field("grpc-timeout").and_then(|it| grpc::parse_timeout(it).ok());
+        let timeout_ms =
+            timeout.and_then(|it| u64::try_from(it.as_nanos().div_ceil(1_000_000)).ok());
         let call = GatewayCall {
             method,
             requests: Requests::new(method),
@@ -151,6 +160,8 @@ impl Server {
             started: false,
             parts: Parts { bytes: Vec::new(), all: self.core.gateway_answers.clone() },
             head_bytes,
+            body_bytes,
+            deadline_ms: now_ms.saturating_add(timeout_ms.unwrap_or(u64::MAX)),
             counted: 0,
         };
         connection.gateway.insert(stream, Box::new(call));
@@ -186,6 +197,23 @@ impl Server {
 
     /// A part of a body.
     pub(super) fn gateway_data(&mut self, id: ConnId, stream: StreamId, data: &[u8], now_ms: u64) {
+        self.read_body(id, stream, data, now_ms);
+        let bytes_max = self.core.message_bytes_max() * limits::JSON_BYTES_PER_BYTE;
+        let Some(connection) = self.connections.get(id) else { return };
+        let Some(call) = connection.gateway.get(&stream) else { return };
+        if call.refused.is_some() {
+            // The rest of the body is dropped as it comes.
+            connection.large.remove(stream);
+            connection.invite(stream);
+        } else if call.message.is_some() {
+            connection.open_window(stream);
+        } else if !call.method.client_streams && !call.is_websocket {
+            let (bytes, deadline_ms) = (call.body_bytes.unwrap_or(bytes_max), call.deadline_ms);
+            self.await_request(id, stream, data.len(), bytes.min(bytes_max), deadline_ms);
+        }
+    }
+
+    fn read_body(&mut self, id: ConnId, stream: StreamId, data: &[u8], now_ms: u64) {
         let bytes_max = self.core.message_bytes_max() * limits::JSON_BYTES_PER_BYTE;
         let Some(connection) = self.connections.touch(id) else { return };
         let Some(call) = connection.gateway.get_mut(&stream) else { return };

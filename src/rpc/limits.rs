@@ -39,9 +39,32 @@ pub const POSTPONED_READ_COST_BYTES: usize = 256 << 10;
 pub const POSTPONED_COST_BYTES: usize = 16 << 10;
 
 /// Parts of messages that one connection has sent and not completed, in protobuf or in JSON, what waits for its
-/// turn or for its token, and what is kept of heads of requests. A call that goes beyond is refused. Chosen: 40
-/// requests of the largest size that etcd takes.
+/// turn or for its token, and what is kept of heads of requests. A call that goes beyond is refused; flow control
+/// keeps large requests below it. Chosen: 40 requests of the largest size that etcd takes.
 pub const CONNECTION_GATHERED_MAX_BYTES: usize = 64 << 20;
+
+/// Large requests of the whole server that arrive, wait for the node, or are proposed. Further ones get no window.
+/// Chosen: as much arrives and as much waits as may be proposed.
+pub const INTAKE_BYTES_MAX: usize = 48 << 20;
+
+/// One connection's share of it. Chosen: 1 Gbit/s for a round trip of 60 ms.
+pub const CONNECTION_INTAKE_BYTES_MAX: usize = 8 << 20;
+
+/// With so many large requests in the server, a connection whose requests wait gets narrow windows. Chosen: their usual
+/// initial windows are 8 MiB together.
+pub const INTAKE_REQUESTS_WIDE_MAX: usize = 128;
+
+/// While others wait, a request loses its reservation if its connection sends less than so many bytes of large
+/// requests in so much time. Chosen: one frame; and less than half of the request timeout.
+pub const INTAKE_PROGRESS_BYTES: usize = 16 << 10;
+pub const INTAKE_STALL_MS: u64 = 3_000;
+
+/// The longest wait of a large request, even if other writes are applied meanwhile. Chosen: as [`PINNED_STALL_MS`].
+pub const INTAKE_WAIT_MS: u64 = 120_000;
+
+/// A cancellation may wait in a socket that was not read. So large requests are served only after it has been read
+/// again for so long. Chosen: some turns, also of a front.
+pub const INTAKE_CATCH_UP_MS: u64 = 20;
 
 /// Tokens up to this length do not count towards [`CONNECTION_GATHERED_MAX_BYTES`]: the call itself takes as much.
 pub const TOKEN_BYTES_FREE: usize = 512;

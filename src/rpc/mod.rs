@@ -25,9 +25,11 @@ mod gateway;
 mod health;
 mod http;
 mod http1;
+mod intake;
 mod keepalive;
 mod kv;
 mod large_range;
+mod large_requests;
 mod lease;
 mod limits;
 mod long_watch;
@@ -164,6 +166,7 @@ struct Core {
     recipes: recipes::Service,
     /// Connections whose calls wait for room.
     full: postponed::Full,
+    intake: intake::Intake,
     fronts: Vec<threads::Relay>,
     errands: errand::Errands,
     stopping: bool,
@@ -205,6 +208,7 @@ impl Server {
                 maintenance: maintenance::Service::default(),
                 recipes: recipes::Service::default(),
                 full: postponed::Full::default(),
+                intake: intake::Intake::default(),
                 fronts: Vec::new(),
                 errands: errand::Errands::default(),
                 stopping: false,
@@ -395,6 +399,7 @@ impl Server {
         core.output = output;
         result?;
         self.resume_parked();
+        self.resume_large_requests();
         let core = &mut self.core;
         core.answer_loaded(&mut self.connections);
         core.resume_postponed(&mut self.connections);
@@ -466,6 +471,7 @@ impl Server {
         let core = &self.core;
         core.proposals.is_empty()
             && core.reads.is_empty()
+            && !core.intake.has_complete()
             && core.kv.cold.is_empty()
             && core.kv.loaded.is_empty()
             && core.auth.passwords.is_empty()
@@ -495,6 +501,7 @@ impl Server {
             return now_ms;
         }
         let mut deadline = core.node.next_deadline(now_ms).min(self.connections.next_timeout());
+        deadline = deadline.min(core.intake.next_deadline_ms().max(now_ms));
         let waits = !core.proposals.is_empty()
             || !core.maintenance.transfers.is_empty()
             || !core.auth.passwords.is_empty()

@@ -4,6 +4,7 @@
 //! makes them from Go sources, `tests/tools/install-debian` gets the old etcdctl) say so in one line.
 
 mod backup;
+mod bursts;
 mod check;
 mod client;
 mod ctl;
@@ -26,6 +27,7 @@ mod large;
 mod library;
 mod metrics;
 mod moving;
+mod peer_floods;
 mod ports;
 mod proc;
 mod process;

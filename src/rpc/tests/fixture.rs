@@ -394,6 +394,8 @@ pub struct Answer {
     pub reset: Option<u32>,
     /// What WINDOW_UPDATE frames have given this client so far.
     pub given: u64,
+    /// Of stream 0: the last SETTINGS_INITIAL_WINDOW_SIZE of the server.
+    pub initial_window: Option<u32>,
 }
 
 impl Answer {
@@ -505,6 +507,11 @@ impl Peer {
                         .unwrap();
                 }
                 3 => answer.reset = Some(u32::from_be_bytes(payload.try_into().unwrap())),
+                4 => {
+                    for entry in payload.chunks(6).filter(|entry| entry[..2] == [0, 4]) {
+                        answer.initial_window = entry[2..].try_into().ok().map(u32::from_be_bytes);
+                    }
+                }
                 8 => answer.given += u64::from(u32::from_be_bytes(payload.try_into().unwrap())),
                 _ => {}
             }

@@ -2,6 +2,7 @@
 //! durable when a test says so.
 
 mod bounds;
+mod bursts;
 mod clients;
 mod cold;
 mod connections;

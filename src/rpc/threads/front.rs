@@ -187,6 +187,8 @@ impl Line {
             (Order::Reset(stream, code), Speech::Http2(h2)) => h2.reset(stream, code),
             (Order::Hold(stream), Speech::Http2(h2)) => h2.hold(stream),
             (Order::Release(stream), Speech::Http2(h2)) => h2.release(stream),
+            (Order::OpenWindow(stream), Speech::Http2(h2)) => h2.open_window(stream),
+            (Order::NarrowWindows(is_narrow), Speech::Http2(h2)) => h2.narrow_windows(is_narrow),
             (Order::GoAway(debug), Speech::Http2(h2)) => h2.go_away(ErrorCode::NO_ERROR, debug),
             (Order::Bytes(bytes), Speech::Other(output)) => {
                 self.counted_total += bytes.len();

@@ -88,6 +88,8 @@ enum Order {
     Reset(StreamId, ErrorCode),
     Hold(StreamId),
     Release(StreamId),
+    OpenWindow(StreamId),
+    NarrowWindows(bool),
     GoAway(&'static [u8]),
     /// Output that is not HTTP/2.
     Bytes(Vec<u8>),

@@ -121,6 +121,20 @@ impl Http2<'_> {
         }
     }
 
+    pub fn open_window(&mut self, stream: StreamId) {
+        match self {
+            Http2::Here(h2) => h2.open_window(stream),
+            Http2::There(remote) => remote.order(Order::OpenWindow(stream)),
+        }
+    }
+
+    pub fn narrow_windows(&mut self, is_narrow: bool) {
+        match self {
+            Http2::Here(h2) => h2.narrow_windows(is_narrow),
+            Http2::There(remote) => remote.order(Order::NarrowWindows(is_narrow)),
+        }
+    }
+
     /// Open streams are finished, and no new ones are served.
     pub fn go_away(&mut self, debug: &'static [u8]) {
         match self {

@@ -8,7 +8,7 @@ mod offline;
 mod older;
 mod restore;
 mod seen;
-mod trio;
+pub mod trio;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};

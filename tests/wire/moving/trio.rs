@@ -36,6 +36,10 @@ impl Trio {
         self.ports.map(|[client, _]| client)
     }
 
+    pub fn pids(&self) -> Vec<u32> {
+        self.running.iter().map(Child::id).collect()
+    }
+
     /// The flags that a first start and a restore have in common.
     pub fn flags(&self, index: usize) -> Vec<String> {
         let peer = |index: usize| format!("http://{}", self.ports[index][1]);

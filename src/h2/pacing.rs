@@ -1,0 +1,46 @@
+//! Lets the application decide when a client may send a large request.
+//!
+//! A paced connection announces a small initial window. A stream gets its full window only from
+//! [`Connection::open_window`]. The window of the connection is always given back, so a waiting stream blocks no other
+//! stream, and resets and pings are always read.
+//!
+//! Only the full window is enforced: data that was sent before the client saw a smaller one is no error.
+
+use super::connection::{Connection, Phase};
+use super::limits::{
+    Limits, PACED_WINDOW_BYTES, PACED_WINDOW_NARROW_BYTES, PACED_WINDOW_SHARE_MIN,
+};
+use super::stream::State;
+use super::{StreamId, frame, settings};
+
+impl Connection {
+    /// Creates a paced connection. Limits whose stream window is small anyway give an ordinary one.
+    pub(crate) fn paced(limits: Limits) -> Connection {
+        // A window is given back when half of it is used. The small one must not reach that point.
+        if limits.stream_window_bytes < PACED_WINDOW_SHARE_MIN * PACED_WINDOW_BYTES {
+            return Connection::new(limits);
+        }
+        let mut connection =
+            Connection::new(Limits { stream_window_bytes: PACED_WINDOW_BYTES, ..limits });
+        (connection.limits, connection.is_paced) = (limits, true);
+        connection
+    }
+
+    /// Gives a stream its full window. Later calls do nothing.
+    pub(crate) fn open_window(&mut self, id: StreamId) {
+        let Some(stream) = self.streams.get_mut(id).filter(|_| self.is_paced) else { return };
+        let may_send_more = matches!(stream.state, State::Open | State::HalfClosedLocal);
+        if may_send_more && !std::mem::replace(&mut stream.has_full_window, true) {
+            let increment = self.limits.stream_window_bytes - PACED_WINDOW_BYTES;
+            frame::write_window_update(id, increment, self.output.buffer());
+        }
+    }
+
+    /// Makes the initial window of all streams even smaller, or restores it (RFC 9113, 6.9.2).
+    pub(crate) fn narrow_windows(&mut self, is_narrow: bool) {
+        if self.is_paced && !matches!(self.phase, Phase::Dead(_)) {
+            let bytes = if is_narrow { PACED_WINDOW_NARROW_BYTES } else { PACED_WINDOW_BYTES };
+            settings::write_initial_window(bytes, self.output.buffer());
+        }
+    }
+}

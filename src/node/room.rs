@@ -1,0 +1,82 @@
+//! Decides when there is room for a large proposal.
+//!
+//! Large proposals stop well before the limits that would refuse a write or stop reading from clients. The rest of
+//! each limit is left to small ones.
+
+use std::collections::BTreeMap;
+
+use super::Node;
+use super::limits::{
+    BACKLOG_BYTES_MAX, BACKLOG_BYTES_MIN, BACKLOG_RETRIED_BYTES_MAX, DIRTY_RESERVE_BYTES,
+    FORWARDED_ATTEMPTS_YIELDING, LARGE_OPEN_BYTES_MAX, LARGE_OPEN_BYTES_MIN, LARGE_REQUEST_BYTES,
+};
+use crate::raft::NodeId;
+
+/// The sizes of this member's large proposals that have no outcome yet.
+#[derive(Default)]
+pub(super) struct LargeProposals {
+    sizes: BTreeMap<u64, usize>,
+    bytes: usize,
+}
+
+impl LargeProposals {
+    pub(super) fn insert(&mut self, id: u64, bytes: usize) {
+        self.sizes.insert(id, bytes);
+        self.bytes += bytes;
+    }
+
+    pub(super) fn remove(&mut self, id: u64) {
+        self.bytes -= self.sizes.remove(&id).unwrap_or(0);
+    }
+}
+
+/// Whether `more` bytes fit beside `used` ones. A single proposal always fits, however large it is.
+fn fits(used: usize, more: usize, max: usize) -> bool {
+    used == 0 || used + more <= max
+}
+
+impl Node {
+    /// `--max-request-bytes`.
+    pub(crate) fn request_bytes_max(&self) -> usize {
+        self.options.request_bytes_max
+    }
+
+    pub(crate) fn large_proposal_bytes(&self) -> usize {
+        self.proposals.large.bytes
+    }
+
+    /// Whether a large request of this member's clients may be proposed now.
+    pub(crate) fn has_room_for(&self, bytes: usize) -> bool {
+        let open_max = self.dirty_room_bytes().clamp(LARGE_OPEN_BYTES_MIN, LARGE_OPEN_BYTES_MAX);
+        !self.is_choked()
+            && fits(self.large_proposal_bytes(), bytes, open_max)
+            && self.backlog_allows(bytes, BACKLOG_BYTES_MAX)
+    }
+
+    /// Whether this leader takes a proposal of another member now. Otherwise that member sends it again.
+    pub(super) fn has_room_for_forwarded(&self, from: NodeId, bytes: usize, attempt: u64) -> bool {
+        // An etcd member hears of no refusal, and would not send it again.
+        if bytes <= LARGE_REQUEST_BYTES || self.is_etcd(from) {
+            return true;
+        }
+        if attempt > FORWARDED_ATTEMPTS_YIELDING {
+            return self.backlog_allows(bytes, BACKLOG_RETRIED_BYTES_MAX);
+        }
+        let max = self.dirty_room_bytes().clamp(BACKLOG_BYTES_MIN, BACKLOG_BYTES_MAX);
+        !self.background.checkpoint.is_choked(&self.applier.store)
+            && self.backlog_allows(bytes, max)
+    }
+
+    /// Whether the entries that wait for their commit or for this member's disk leave room for `bytes`.
+    fn backlog_allows(&self, bytes: usize, max: usize) -> bool {
+        let backlog = self.raft.uncommitted_bytes().max(self.log.pending_bytes());
+        // Small writes may keep the backlog above zero for ever.
+        backlog < BACKLOG_BYTES_MIN || backlog + bytes <= max
+    }
+
+    /// Bytes of pages that large proposals may still make dirty.
+    fn dirty_room_bytes(&self) -> usize {
+        let room = self.background.checkpoint.room_bytes(&self.applier.store);
+        usize::try_from(room).unwrap_or(usize::MAX).saturating_sub(DIRTY_RESERVE_BYTES)
+    }
+}

@@ -1,0 +1,300 @@
+//! Bursts of large writes wait through flow control, while other clients are served.
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::fixture::{Bed, MEMBER, Peer, REQUEST_TIMEOUT_MS, frame};
+use crate::apply::envelope::{self, Kind};
+use crate::grpc;
+use crate::h2::ErrorCode;
+use crate::membership::Member;
+use crate::node::{PeerMessage, Refusal};
+use crate::proto::etcdserverpb::{
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest, RangeRequest,
+    RangeResponse,
+};
+use crate::raft::{EntryKind, NodeId};
+use crate::rpc::{ConnId, Endpoint, ListenerKind};
+
+const PUT: &str = "/etcdserverpb.KV/Put";
+const OK: (Option<&str>, &str) = (Some("0"), "");
+const TIMED_OUT: (Option<&str>, &str) = (Some("14"), "etcdserver: request timed out");
+const FRAME_BYTES: usize = 16_384;
+/// What a server may take of a burst while its disk completes no write.
+const TAKEN_BYTES_MAX: usize = 64 << 20;
+
+fn put(key: &str, value_bytes: usize) -> PutRequest {
+    let value = vec![b'v'; value_bytes].into();
+    PutRequest { key: key.to_owned().into(), value, ..Default::default() }
+}
+
+/// A client that obeys flow control. Like grpc-go, it sends one frame of each stream in turn.
+struct Writer {
+    peer: Peer,
+    /// Each stream with its message, and how much of that was sent.
+    uploads: Vec<(u32, Bytes, usize)>,
+    sent_bytes: usize,
+}
+
+impl Writer {
+    fn new(bed: &mut Bed, count: usize, request: &PutRequest) -> Writer {
+        let mut peer = bed.connect();
+        peer.send(bed, &frame(8, 0, 0, &(1u32 << 30).to_be_bytes()));
+        let message = request.encode_to_vec();
+        let data = Bytes::from([&grpc::encode_prefix(message.len())[..], &message].concat());
+        let uploads = (0..count).map(|_| (peer.open(bed, PUT, &[]), data.clone(), 0)).collect();
+        Writer { peer, uploads, sent_bytes: 0 }
+    }
+
+    /// Sends up to 2 MiB, as far as the windows allow.
+    fn send(&mut self, bed: &mut Bed) {
+        self.peer.take(bed);
+        let Writer { peer, uploads, sent_bytes } = self;
+        let given = |peer: &Peer, stream| peer.answers.get(&stream).map_or(0, |it| it.given);
+        let initial = peer.answers[&0].initial_window.unwrap() as usize;
+        let end = (65_535 + given(peer, 0) as usize).min(*sent_bytes + (2 << 20));
+        let mut blocked = 0;
+        while blocked < uploads.len() && *sent_bytes < end && bed.endpoint().wants_read(peer.id) {
+            let (stream, data, sent) = &mut uploads[0];
+            let window = (initial + given(peer, *stream) as usize).saturating_sub(*sent);
+            let len = (data.len() - *sent).min(window).min(FRAME_BYTES).min(end - *sent_bytes);
+            blocked = if len == 0 { blocked + 1 } else { 0 };
+            if len > 0 {
+                let is_last = *sent + len == data.len();
+                peer.send(bed, &frame(0, u8::from(is_last), *stream, &data[*sent..][..len]));
+                *sent += len;
+                *sent_bytes += len;
+            }
+            uploads.rotate_left(1);
+        }
+    }
+
+    fn answers(&self) -> impl Iterator<Item = (Option<&str>, &str)> {
+        self.uploads.iter().map(|(stream, ..)| self.peer.answer(*stream))
+    }
+}
+
+/// Runs turns in which no write of the log completes.
+fn send_to_blocked_disk(bed: &mut Bed, writers: &mut [Writer]) {
+    for _ in 0..100 {
+        writers.iter_mut().for_each(|writer| writer.send(bed));
+        bed.turn();
+    }
+}
+
+/// Runs turns until all calls have succeeded.
+fn complete(bed: &mut Bed, writers: &mut [Writer]) {
+    for _ in 0..20_000 {
+        writers.iter_mut().for_each(|writer| writer.send(bed));
+        bed.turn();
+        bed.finish_log_write();
+        if writers.iter().flat_map(Writer::answers).all(|answer| answer.0.is_some()) {
+            break;
+        }
+    }
+    writers.iter().flat_map(Writer::answers).for_each(|answer| assert_eq!(answer, OK));
+}
+
+fn has_key(bed: &mut Bed, key: &'static str) -> bool {
+    let mut peer = bed.connect();
+    let range = RangeRequest { key: key.into(), count_only: true, ..Default::default() };
+    let stream = peer.call(bed, "/etcdserverpb.KV/Range", &range);
+    bed.settle();
+    peer.take(bed);
+    peer.answers[&stream].message::<RangeResponse>().count > 0
+}
+
+#[test]
+fn a_burst_of_large_writes_waits_while_other_clients_are_served() {
+    for has_front in [false, true] {
+        let mut bed = Bed::ready();
+        bed.front = has_front.then(|| bed.server.add_front());
+        let mut other = bed.connect();
+        let grant = LeaseGrantRequest { id: 7, ttl: 100 };
+        other.call(&mut bed, "/etcdserverpb.Lease/LeaseGrant", &grant);
+        bed.settle();
+        let request = put("large", 1_000_000);
+        let mut writers = [(); 8].map(|()| Writer::new(&mut bed, 12, &request));
+        send_to_blocked_disk(&mut bed, &mut writers);
+        let taken: usize = writers.iter().map(|writer| writer.sent_bytes).sum();
+        assert!(taken < TAKEN_BYTES_MAX, "{taken} bytes were taken");
+
+        assert!(bed.endpoint().wants_read(other.id));
+        let proposals = bed.server.node().pending_proposals();
+        let small = other.call(&mut bed, PUT, &put("small", 1_000));
+        let health = other.call(&mut bed, "/grpc.health.v1.Health/Check", &());
+        let renewal = other.open(&mut bed, "/etcdserverpb.Lease/LeaseKeepAlive", &[]);
+        other.message(&mut bed, renewal, &LeaseKeepAliveRequest { id: 7 }, false);
+        (0..4).for_each(|_| bed.turn());
+        other.take(&mut bed);
+        assert_eq!(bed.server.node().pending_proposals(), proposals + 1);
+        assert_eq!(other.answer(health), OK);
+        assert_eq!(other.answers[&renewal].messages::<LeaseKeepAliveResponse>()[0].ttl, 100);
+
+        complete(&mut bed, &mut writers);
+        other.take(&mut bed);
+        assert_eq!(other.answer(small), OK);
+    }
+}
+
+/// Each request fits the usual window of its stream.
+#[test]
+fn thousands_of_medium_writes_on_one_connection_wait() {
+    let mut bed = Bed::ready();
+    let mut writers = [Writer::new(&mut bed, 2_000, &put("medium", 40_000))];
+    let initial_window = |writer: &Writer| writer.peer.answers[&0].initial_window;
+    writers[0].peer.take(&mut bed);
+    let usual = initial_window(&writers[0]);
+    send_to_blocked_disk(&mut bed, &mut writers);
+    assert!(writers[0].sent_bytes < TAKEN_BYTES_MAX, "{} bytes were taken", writers[0].sent_bytes);
+    complete(&mut bed, &mut writers);
+    bed.now_ms += 1_000;
+    bed.turn();
+    writers[0].peer.take(&mut bed);
+    assert_eq!(initial_window(&writers[0]), usual);
+}
+
+/// Begins ten large writes, and sends only the start of each.
+fn stall(bed: &mut Bed) -> Peer {
+    let mut peer = bed.connect();
+    for _ in 0..10 {
+        let stream = peer.open(bed, PUT, &[]);
+        peer.send(bed, &frame(0, 0, stream, &grpc::encode_prefix(1_000_000)));
+    }
+    peer
+}
+
+#[test]
+fn clients_that_stall_within_a_message_do_not_starve_others() {
+    let mut bed = Bed::ready();
+    let mut first = stall(&mut bed);
+    let mut writers = [Writer::new(&mut bed, 5, &put("large", 1_000_000))];
+    complete(&mut bed, &mut writers);
+    first.take(&mut bed);
+    assert_eq!(first.answer(1), (None, ""), "one connection cannot take the whole budget");
+
+    let mut stalled: Vec<Peer> = (0..10).map(|_| stall(&mut bed)).collect();
+    let mut writers = [Writer::new(&mut bed, 5, &put("large", 1_000_000))];
+    complete(&mut bed, &mut writers);
+    stalled[0].take(&mut bed);
+    assert_eq!(stalled[0].answer(1), TIMED_OUT);
+}
+
+#[test]
+fn a_waiting_write_is_never_proposed_after_its_caller_has_gone() {
+    let mut bed = Bed::ready();
+    let mut writers = [Writer::new(&mut bed, 30, &put("large", 1_000_000))];
+    send_to_blocked_disk(&mut bed, &mut writers);
+    let (mut peer, mut gone) = (bed.connect(), bed.connect());
+    let cancelled = peer.call(&mut bed, PUT, &put("cancelled", 10_000));
+    let late = peer.open(&mut bed, PUT, &[(b"grpc-timeout", b"500m")]);
+    peer.message(&mut bed, late, &put("late", 10_000), true);
+    let patient = peer.call(&mut bed, PUT, &put("patient", 10_000));
+    gone.call(&mut bed, PUT, &put("gone", 10_000));
+    // The whole request is in the socket, and the end of the connection follows it.
+    let mut closed = Post::new(&mut bed, "Y2xvc2Vk", 10_000);
+    closed.send(&mut bed);
+    bed.turn();
+    peer.send(&mut bed, &frame(3, 0, cancelled, &8u32.to_be_bytes()));
+    bed.server.disconnect(gone.id);
+    bed.server.end_input(closed.id);
+    bed.now_ms += 500;
+    complete(&mut bed, &mut writers);
+    bed.settle();
+    peer.take(&mut bed);
+    assert_eq!(peer.answers[&late].reset, Some(ErrorCode::CANCEL.0));
+    assert_eq!(peer.answer(patient), OK);
+    let keys = ["cancelled", "late", "gone", "closed", "patient"];
+    assert_eq!(keys.map(|key| has_key(&mut bed, key)), [false, false, false, false, true]);
+}
+
+#[test]
+fn waiting_writes_time_out_without_a_leader() {
+    let members = [MEMBER, 8, 9].map(|id| Member { id, ..Default::default() });
+    let mut bed = Bed::of(members);
+    let mut writers = [Writer::new(&mut bed, 80, &put("large", 1_000_000))];
+    send_to_blocked_disk(&mut bed, &mut writers);
+    assert!(writers[0].answers().all(|answer| answer.0.is_none()));
+    for _ in 0..2 {
+        bed.now_ms += REQUEST_TIMEOUT_MS + 100;
+        bed.settle();
+    }
+    writers[0].peer.take(&mut bed);
+    for answer in writers[0].answers() {
+        assert!(answer == TIMED_OUT || answer == (Some("4"), "context deadline exceeded"));
+    }
+}
+
+/// A put through the JSON gateway, on its own HTTP/1.1 connection.
+struct Post {
+    id: ConnId,
+    unsent: Bytes,
+    response: Vec<u8>,
+}
+
+impl Post {
+    fn new(bed: &mut Bed, key_base64: &str, value_base64_bytes: usize) -> Post {
+        let value = "A".repeat(value_base64_bytes);
+        let body = format!(r#"{{"key":"{key_base64}","value":"{value}"}}"#);
+        let head = format!("POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nContent-Length: {}", body.len());
+        let id = bed.server.connect(ListenerKind::Client, bed.now_ms).unwrap();
+        Post { id, unsent: format!("{head}\r\n\r\n{body}").into(), response: Vec::new() }
+    }
+
+    fn send(&mut self, bed: &mut Bed) {
+        bed.server.take_output(self.id, usize::MAX, &mut self.response);
+        if !self.unsent.is_empty() && bed.server.wants_read(self.id) {
+            let chunk = self.unsent.split_to(self.unsent.len().min(64 << 10));
+            bed.server.receive(self.id, chunk, bed.now_ms);
+        }
+    }
+}
+
+#[test]
+fn a_burst_of_large_json_writes_waits() {
+    let mut bed = Bed::ready();
+    let mut posts: Vec<Post> = (0..80).map(|_| Post::new(&mut bed, "YQ==", 1_300_000)).collect();
+    for _ in 0..100 {
+        posts.iter_mut().for_each(|post| post.send(&mut bed));
+        bed.turn();
+    }
+    let unread = posts.iter().filter(|post| post.unsent.len() > 1_000_000).count();
+    // Each has a value of nearly 1 MB.
+    assert!(
+        (posts.len() - unread) * 1_000_000 < TAKEN_BYTES_MAX,
+        "only {unread} requests wait in their sockets"
+    );
+    for _ in 0..2_000 {
+        posts.iter_mut().for_each(|post| post.send(&mut bed));
+        bed.turn();
+        bed.finish_log_write();
+    }
+    for post in posts {
+        let response = String::from_utf8_lossy(&post.response);
+        assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
+    }
+}
+
+/// Five followers forward 16 MB each, and the leader's disk completes no write.
+#[test]
+fn a_full_leader_tells_followers_to_retry_and_keeps_room_for_small_writes() {
+    let mut bed = Bed::ready();
+    let term = bed.server.node().raft().term();
+    let mut forward = |id: u64, attempt, value_bytes| {
+        let request = put("forwarded", value_bytes).encode_to_vec();
+        let entry = envelope::wrap_for(envelope::NOBODY, id, Kind::Put as u32, &request).into();
+        let kind = EntryKind::Normal;
+        bed.hear(10 + id % 5, PeerMessage::Propose { id, attempt, term, kind, entry });
+        bed.turn();
+        bed.server.take_messages().into_iter().find_map(|(to, message)| match message {
+            PeerMessage::Refused { refusal, .. } if to == NodeId(10 + id % 5) => Some(refusal),
+            _ => None,
+        })
+    };
+    let refusals: Vec<_> = (1..=80).filter_map(|id| forward(id, 1, 1_000_000)).collect();
+    assert!(refusals.len() > 20 && refusals.iter().all(|it| *it == Refusal::Later), "{refusals:?}");
+    assert_eq!(forward(80, 10, 1_000_000), None, "a write that has waited long goes first");
+    assert!((100..1_100).all(|id| forward(id, 1, 3_000).is_none()));
+    let refusal = (1_100..20_000).find_map(|id| forward(id, 1, 3_900));
+    assert_eq!(refusal, Some(Refusal::Later));
+}
