@@ -124,6 +124,9 @@ impl Node {
 
     /// Appends a change if this member leads, and the cluster can afford it.
     pub(super) fn append_change(&mut self, entry: &Bytes) -> Result<(), Refusal> {
+        if entry.len() > super::limits::CHANGE_BYTES_MAX {
+            return Err(Refusal::Invalid);
+        }
         let mut change = ConfChange::decode(entry).map_err(|_| Refusal::Invalid)?;
         let proposed = ProposedChange::decode(&change.context).ok_or(Refusal::Invalid)?;
         if self.etcd_members() > 0 {

@@ -101,6 +101,11 @@ impl Frames {
         self.length_max = FRAME_BYTES_MAX;
     }
 
+    /// The memory that the incomplete frame takes.
+    pub fn receiving_bytes(&self) -> usize {
+        self.gathered.len()
+    }
+
     /// Hands in what has arrived. To be followed by `next` until it gives none.
     pub fn feed(&mut self, piece: Bytes) {
         assert!(self.input.is_empty(), "the last piece was not read to its end");
@@ -146,7 +151,8 @@ impl Frames {
             return Some(self.input.split_to(count));
         }
         self.gather(count);
-        (self.gathered.len() == count).then(|| self.gathered.split().freeze())
+        // The buffer goes with the frame. Spare capacity that stayed here would keep all of it alive.
+        (self.gathered.len() == count).then(|| std::mem::take(&mut self.gathered).freeze())
     }
 
     /// Moves bytes of the piece to those that are gathered, until they are `count`.

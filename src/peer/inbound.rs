@@ -92,6 +92,14 @@ impl Inbound {
         self.greeting().map(|greeting| greeting.from).or(of_etcd)
     }
 
+    /// The bytes of the incomplete message, who says to send it, and whether it is a request in etcd's protocol.
+    pub(super) fn receiving(&self) -> (usize, Option<NodeId>, bool) {
+        match self.etcd.as_ref().map(|etcd| etcd.receiving()) {
+            Some((bytes, from)) => (bytes, from, true),
+            None => (self.frames.receiving_bytes(), self.sender(), false),
+        }
+    }
+
     /// Takes bytes and appends what came of them to `into`. An error ends the connection.
     pub fn receive(
         &mut self,

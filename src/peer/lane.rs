@@ -87,6 +87,11 @@ impl Lane {
         }
     }
 
+    /// The bytes of the incomplete message.
+    pub(super) fn receiving_bytes(&self) -> usize {
+        self.etcd.as_ref().map_or(self.frames.receiving_bytes(), Dialled::receiving_bytes)
+    }
+
     pub fn state(&self) -> State {
         self.state
     }

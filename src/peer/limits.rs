@@ -14,8 +14,18 @@ pub const GREETING_BYTES_MAX: usize = 256 << 10;
 /// Members in an answer to a query; far above what a cluster can be.
 pub const LISTED_MEMBERS_MAX: usize = 64;
 
-/// Entries in one message: `raft` cuts by bytes, and an empty entry counts for 56 of them.
-pub const ENTRIES_MAX: usize = 1 << 20;
+/// Entries in one message. Both ringd and etcd cut appends at 1 MiB, and an empty entry counts for at least 6 bytes.
+pub const ENTRIES_MAX: usize = 1 << 18;
+
+/// Incomplete messages on all connections together, apart from the usual traffic of members. Chosen: etcd's limit for
+/// the message before a snapshot.
+pub(super) const RECEIVING_BYTES_MAX: usize = 64 << 20;
+
+/// An incomplete message up to this size does not count towards that limit. Chosen: one read from a socket.
+pub(super) const RECEIVING_BYTES_FREE: usize = 64 << 10;
+
+/// A usual message is at most so much larger than `--max-request-bytes`: an append of 1 MiB, and its framing.
+pub(super) const MESSAGE_OVERHEAD_BYTES: usize = 2 << 20;
 
 /// Messages that wait in one lane. All proposals that a member may have open fit, for those that are dropped are
 /// not made again: 10,000 of clients, and some of its own.

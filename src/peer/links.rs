@@ -287,6 +287,17 @@ impl Links {
         lanes.map(|(lane, _)| lane.next_deadline_us()).min().unwrap_or(u64::MAX)
     }
 
+    /// The lanes that are up.
+    pub(super) fn lanes_up(&self) -> impl Iterator<Item = (LaneId, &Lane)> {
+        let all = self.links.iter().flat_map(|(member, link)| {
+            LANES.into_iter().map(move |class| {
+                let (lane, attempt) = &link.lanes[class as usize];
+                (LaneId { member: *member, lane: class, attempt: *attempt }, lane)
+            })
+        });
+        all.filter(|(_, lane)| matches!(lane.state(), State::Up { .. }))
+    }
+
     pub(super) fn lane(&mut self, id: LaneId) -> Option<&mut Lane> {
         let (lane, attempt) = &mut self.links.get_mut(&id.member)?.lanes[id.lane as usize];
         (*attempt == id.attempt).then_some(lane)

@@ -11,6 +11,7 @@
 //!
 //! ```text
 //! limits.rs  every bound
+//! budget.rs  the memory of incomplete messages on all connections
 //! frame.rs   frames: head, checksums, and finding them again in what arrives
 //! codec.rs   what members say, in bytes
 //! hello.rs   who is there: greeting, its answers, the list of members
@@ -32,6 +33,7 @@
 //!
 //! Knows no sockets, names or clocks: what is to be dialled is handed out, the time is an argument.
 
+mod budget;
 mod claims;
 mod codec;
 pub mod etcd;

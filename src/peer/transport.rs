@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
+use super::budget::{self, Budget};
 use super::etcd::{self, Told};
 use super::hello::HISTORIES;
 use super::limits::{COMPLAINT_INTERVAL_MS, INBOUND_MAX};
@@ -55,6 +56,7 @@ pub struct Transport {
     own: NodeId,
     links: Links,
     accepted: BTreeMap<u64, Inbound>,
+    budget: Budget,
     last_number: u64,
     effects: VecDeque<Effect>,
     /// No line about strangers is logged before this time.
@@ -75,6 +77,7 @@ impl Transport {
             own: own.member,
             links: Links::new(own),
             accepted: BTreeMap::new(),
+            budget: Budget::default(),
             last_number: 0,
             effects: VecDeque::new(),
             complain_us: 0,
@@ -319,13 +322,23 @@ impl Transport {
             End::Dialled(id) => self.receive_dialled(node, id, data, now_us),
             End::Accepted(number) => self.receive_accepted(node, number, data, now_us, wall_ms),
         };
-        let Err(error) = received else { return };
+        let Err(error) = received else { return self.keep_budget(node, now_us) };
         if let End::Accepted(number) = end {
             let from = self.accepted.get(&number).and_then(Inbound::sender);
             let error = error.to_string();
             self.complain(node, from, hint.filter(|_| from.is_none()).unwrap_or(&error), now_us);
         }
         self.lost(node, end, "refused", now_us);
+    }
+
+    /// Closes connections whose incomplete messages take too much memory.
+    fn keep_budget(&mut self, node: &mut Node, now_us: u64) {
+        let all = budget::receiving(node, &self.links, &self.accepted);
+        for end in self.budget.check(all, node.request_bytes_max()) {
+            let reason = "its incomplete message takes too much memory";
+            self.complain(node, None, reason, now_us);
+            self.lost(node, end, reason, now_us);
+        }
     }
 
     fn receive_dialled(

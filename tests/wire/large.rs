@@ -55,7 +55,7 @@ fn filled() -> Server {
 }
 
 /// The most that the heap of a process had while `work` ran, above what it had before.
-fn growth(pid: u32, work: impl FnOnce()) -> u64 {
+pub fn growth(pid: u32, work: impl FnOnce()) -> u64 {
     let before = anonymous_bytes(pid);
     let most = AtomicU64::new(before);
     let done = AtomicBool::new(false);

@@ -128,7 +128,7 @@ pub type Prepare = Arc<dyn Fn(&mut Command) + Send + Sync>;
 pub struct Server {
     pub kind: Kind,
     pub client: SocketAddr,
-    peer: SocketAddr,
+    pub peer: SocketAddr,
     home: Home,
     args: Vec<String>,
     scheme: &'static str,

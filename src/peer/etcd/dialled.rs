@@ -43,6 +43,11 @@ impl Dialled {
         self.open.is_some()
     }
 
+    /// The memory that the incomplete message takes.
+    pub(crate) fn receiving_bytes(&self) -> usize {
+        self.open.as_ref().map_or(0, |(_, reader)| reader.receiving_bytes())
+    }
+
     /// Takes bytes of the other end and appends what they say to `into`. An error ends the connection.
     pub fn receive(
         &mut self,

@@ -14,6 +14,9 @@ pub const STATE_HEAD_BYTES_MAX: usize = 64 << 20;
 /// Entries of one append, as in ringd's own protocol. etcd cuts appends at 1 MiB.
 pub const ENTRIES_MAX: usize = crate::peer::limits::ENTRIES_MAX;
 
+/// The metadata of a snapshot: a position and the IDs of the members. Chosen: thousands of them.
+pub const SNAPSHOT_METADATA_BYTES_MAX: usize = 64 << 10;
+
 /// A line of a body in chunks: the length of a chunk, or a trailer.
 pub const CHUNK_LINE_BYTES_MAX: usize = 4 << 10;
 

@@ -21,6 +21,7 @@
 //! rules: the node is told what a member is, and takes care of what etcd does differently (`src/node/foreign.rs`).
 
 mod asks;
+mod decode;
 mod dialled;
 mod http;
 pub mod limits;

@@ -25,7 +25,12 @@ impl Pieces {
         }
         let missing = count.saturating_sub(self.gathered.len()).min(self.input.len());
         self.gathered.extend_from_slice(&self.input.split_to(missing));
-        (self.gathered.len() == count).then(|| self.gathered.split().freeze())
+        // The buffer goes with the field. Spare capacity that stayed here would keep all of it alive.
+        (self.gathered.len() == count).then(|| std::mem::take(&mut self.gathered).freeze())
+    }
+
+    pub fn gathered_bytes(&self) -> usize {
+        self.gathered.len()
     }
 
     /// An integer as etcd sends it.

@@ -5,9 +5,9 @@
 use std::fmt::Write as _;
 
 use bytes::{Bytes, BytesMut};
-use prost::Message as _;
 
 use super::asks::OF_RINGD;
+use super::decode;
 use super::http::{Body, Fields, Heads, Malformed, Request};
 use super::limits::{
     ANSWER_MS, HEARTBEAT_MS, IDLE_MS, MESSAGE_BYTES_MAX, PAGE_BYTES_MAX, QUESTION_BYTES_MAX,
@@ -18,7 +18,7 @@ use super::questions::{self, KeysOf, Question};
 use super::stream::Stream;
 use super::translate;
 use crate::etcd::members;
-use crate::etcd::messages::{RaftMessage, kind};
+use crate::etcd::messages::kind;
 use crate::membership::Cluster;
 use crate::node::PeerMessage;
 use crate::peer::hello::VERSION as PROTOCOL;
@@ -36,6 +36,8 @@ pub struct Served {
     is_last: bool,
     /// The sender of the last message.
     pub sender: Option<NodeId>,
+    /// The sender that the present request names.
+    requester: Option<NodeId>,
     cluster: u64,
     /// Major and minor version of the other end of a stream.
     release: (u16, u16),
@@ -94,6 +96,7 @@ impl Served {
                     if out.len() > PAGE_BYTES_MAX {
                         return Err(PeerError::Frame("the answers before it are not read"));
                     }
+                    self.requester = request.fields.id("X-Server-From").map(NodeId);
                     let connection = request.fields.get("Connection");
                     self.is_last =
                         connection.is_some_and(|word| word.eq_ignore_ascii_case("close"));
@@ -172,6 +175,15 @@ impl Served {
                 // The other end has nothing to say there.
                 Stage::Stream(_) | Stage::Judged | Stage::Asked(_) | Stage::Over => return Ok(()),
             }
+        }
+    }
+
+    /// The memory that the incomplete request takes, and the sender that it names.
+    pub(crate) fn receiving(&self) -> (usize, Option<NodeId>) {
+        match &self.stage {
+            Stage::Body { content, .. } => (content.len(), self.requester),
+            Stage::State { head, .. } => (head.len(), self.requester),
+            _ => (0, None),
         }
     }
 
@@ -319,7 +331,7 @@ impl Served {
     ) -> Result<(), Page> {
         let release = check(&request.fields, roster)?;
         let unreadable = || pages::text(400, "error unmarshalling raft message");
-        let message = RaftMessage::decode(content).map_err(|_| unreadable())?;
+        let message = decode::raft_message(content).map_err(|_| unreadable())?;
         // A message that is passed on still names its first sender, which may be a ringd member.
         let from = NodeId(request.fields.id("X-Server-From").unwrap_or(message.from));
         // Not 403: an etcd member that hears it ends for ever.
@@ -354,7 +366,8 @@ fn state_of(head: &mut BytesMut, piece: &mut Bytes, own: NodeId) -> Result<Optio
     if !gather(8 + length, head) {
         return Ok(None);
     }
-    let message = RaftMessage::decode(&head[8..]).map_err(|_| unreadable())?;
+    let message = std::mem::take(head).freeze().slice(8..);
+    let message = decode::raft_message(message).map_err(|_| unreadable())?;
     let snapshot = message.snapshot.filter(|_| message.kind == kind::SNAPSHOT);
     let snapshot = snapshot.ok_or_else(|| pages::text(400, "wrong raft message type"))?;
     let (metadata, from) = (snapshot.metadata, NodeId(message.from));

@@ -14,6 +14,7 @@
 use bytes::Bytes;
 use prost::Message as _;
 
+use super::decode;
 use super::limits::{ENTRIES_MAX, MESSAGE_BYTES_MAX};
 use super::pieces::Pieces;
 use crate::etcd::messages::{Entry, RaftMessage, kind};
@@ -124,6 +125,11 @@ impl Reader {
         }
     }
 
+    /// The memory that the incomplete message takes.
+    pub fn receiving_bytes(&self) -> usize {
+        self.pieces.gathered_bytes() + self.entry_bytes + self.entries.len() * size_of::<Entry>()
+    }
+
     /// Hands in what has arrived. To be followed by `next` until it gives none.
     pub fn feed(&mut self, piece: Bytes) {
         self.pieces.feed(piece);
@@ -157,7 +163,7 @@ impl Reader {
             }
             Next::Message(length) => {
                 let Some(bytes) = self.pieces.take(length) else { return Ok(None) };
-                let message = RaftMessage::decode(bytes).map_err(|_| Malformed)?;
+                let message = decode::raft_message(bytes)?;
                 self.next = Reader::first(self.stream);
                 let is_of_link = message.kind == kind::HEARTBEAT && message.from == 0;
                 if is_of_link {
@@ -169,7 +175,6 @@ impl Reader {
             }
             Next::Count => {
                 let Some(count) = self.pieces.take_u64() else { return Ok(None) };
-                (self.entries, self.entry_bytes) = (Vec::new(), 0);
                 match bounded(count, ENTRIES_MAX)? {
                     0 => Next::Commit,
                     left => Next::EntryLength { left },
@@ -190,6 +195,7 @@ impl Reader {
                 let Some(commit) = self.pieces.take_u64() else { return Ok(None) };
                 self.next = Reader::first(self.stream);
                 let entries = std::mem::take(&mut self.entries);
+                self.entry_bytes = 0;
                 let (term, index) = (self.term, self.index);
                 self.index = index.checked_add(entries.len() as u64).ok_or(Malformed)?;
                 let message = RaftMessage {

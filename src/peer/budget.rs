@@ -1,0 +1,133 @@
+//! Limits the memory that incomplete messages take on all peer connections together.
+//!
+//! Connections are closed instead of paused: paused ones could wait for each other, and a heartbeat must never wait.
+//! The connections on which a cluster depends are never closed for the budget.
+
+use std::collections::BTreeMap;
+
+use super::limits::{MESSAGE_OVERHEAD_BYTES, RECEIVING_BYTES_FREE, RECEIVING_BYTES_MAX};
+use super::{End, Inbound, Links};
+use crate::node::Node;
+use crate::raft::NodeId;
+
+/// Who sends on a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Sender {
+    /// The leader. Its log can have entries above this member's `--max-request-bytes`.
+    Leader,
+    /// Another member of the cluster, on one of its lanes.
+    Member,
+    Unknown,
+}
+
+/// The incomplete message of one connection.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Receiving {
+    pub end: End,
+    pub bytes: usize,
+    pub sender: Sender,
+    /// Many connections can have this sender: it is named in a request, not in a handshake.
+    pub is_request: bool,
+    pub is_etcd: bool,
+}
+
+/// The connections whose incomplete messages count towards the budget.
+pub(super) fn receiving(
+    node: &Node,
+    links: &Links,
+    accepted: &BTreeMap<u64, Inbound>,
+) -> Vec<Receiving> {
+    let dialled = links.lanes_up().map(|(id, lane)| {
+        (End::Dialled(id), (lane.receiving_bytes(), Some(id.member), lane.is_of_etcd()))
+    });
+    let accepted = accepted.iter().map(|(number, it)| (End::Accepted(*number), it.receiving()));
+    let sender = |from: Option<NodeId>| match from {
+        Some(_) if from == node.raft().leader() => Sender::Leader,
+        Some(from) if node.applier.cluster.member(from.0).is_some() => Sender::Member,
+        _ => Sender::Unknown,
+    };
+    let counted = dialled.chain(accepted).filter(|(_, (bytes, ..))| *bytes > RECEIVING_BYTES_FREE);
+    let describe = |(end, (bytes, from, is_etcd))| {
+        let is_request = is_etcd && matches!(end, End::Accepted(_));
+        Receiving { end, bytes, sender: sender(from), is_request, is_etcd }
+    };
+    counted.map(describe).collect()
+}
+
+#[derive(Default)]
+pub(super) struct Budget {
+    /// For each connection: the bytes that were last seen, and the number of the check that first saw its message.
+    seen: BTreeMap<End, (usize, u64)>,
+    checks: u64,
+}
+
+impl Budget {
+    /// Returns the connections that have to be closed. Those with the oldest message go first.
+    pub fn check(&mut self, mut all: Vec<Receiving>, request_bytes_max: usize) -> Vec<End> {
+        self.checks += 1;
+        let since = |it: &Receiving| match self.seen.get(&it.end) {
+            Some((bytes, since)) if *bytes <= it.bytes => *since,
+            _ => self.checks,
+        };
+        all.sort_by_key(since);
+        self.seen = all.iter().map(|it| (it.end, (it.bytes, since(it)))).collect();
+
+        let usual_max = request_bytes_max + MESSAGE_OVERHEAD_BYTES;
+        // Entries in etcd's protocol are decoded on arrival, which can take many times their size.
+        let is_refused =
+            |it: &Receiving| it.is_etcd && it.sender != Sender::Leader && it.bytes > usual_max;
+        let mut closed: Vec<End> =
+            all.extract_if(.., |it| is_refused(it)).map(|it| it.end).collect();
+        all.retain(|it| match it.sender {
+            _ if it.is_request => true,
+            Sender::Leader => false,
+            Sender::Member => it.bytes > usual_max,
+            Sender::Unknown => true,
+        });
+        let mut total: usize = all.iter().map(|it| it.bytes).sum();
+        for it in all {
+            if total <= RECEIVING_BYTES_MAX + usual_max {
+                break;
+            }
+            total -= it.bytes;
+            closed.push(it.end);
+        }
+        closed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const REQUEST_BYTES_MAX: usize = 3 << 19;
+
+    fn receiving(number: u64, sender: Sender, mib: usize) -> Receiving {
+        let end = End::Accepted(number);
+        Receiving { end, bytes: mib << 20, sender, is_request: false, is_etcd: false }
+    }
+
+    #[test]
+    fn the_oldest_messages_are_dropped_but_never_those_of_the_cluster() {
+        let mut budget = Budget::default();
+        let mut all = vec![receiving(1, Sender::Leader, 500), receiving(9, Sender::Unknown, 30)];
+        all.extend((100..200).map(|number| receiving(number, Sender::Member, 2)));
+        assert_eq!(budget.check(all.clone(), REQUEST_BYTES_MAX), []);
+        all.insert(0, receiving(3, Sender::Member, 30));
+        assert_eq!(budget.check(all.clone(), REQUEST_BYTES_MAX), []);
+        all.insert(0, receiving(2, Sender::Unknown, 30));
+        assert_eq!(budget.check(all, REQUEST_BYTES_MAX), [End::Accepted(9)]);
+    }
+
+    #[test]
+    fn only_the_leader_may_send_large_messages_in_etcds_protocol() {
+        let of_etcd =
+            |number, sender, mib| Receiving { is_etcd: true, ..receiving(number, sender, mib) };
+        let all = vec![
+            of_etcd(1, Sender::Leader, 100),
+            of_etcd(2, Sender::Member, 3),
+            of_etcd(3, Sender::Member, 4),
+        ];
+        assert_eq!(Budget::default().check(all, REQUEST_BYTES_MAX), [End::Accepted(3)]);
+    }
+}
