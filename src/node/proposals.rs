@@ -317,6 +317,11 @@ impl Node {
             return None;
         }
         let id = self.propose_for(who, kind as u32, request).ok()?;
+        if self.proposals.find(id)?.is_waiting {
+            // The log has no room for it.
+            self.proposals.close(id);
+            return None;
+        }
         self.proposals.abandon(id);
         Some(id)
     }
@@ -345,7 +350,11 @@ impl Node {
         ids.for_each(|id| self.proposals.abandon(id));
         self.messages.retain(|(_, message)| match message {
             PeerMessage::Propose { id, .. } | PeerMessage::Promote { id, .. } => {
-                self.proposals.find(*id).is_some_and(|open| open.entry.is_some())
+                let stays = self.proposals.find(*id).is_some_and(|open| open.entry.is_some());
+                if !stays {
+                    self.proposals.large.remove(*id);
+                }
+                stays
             }
             _ => true,
         });
@@ -365,16 +374,16 @@ impl Node {
         entry: Bytes,
     ) -> Result<(), ProposeError> {
         self.mark_new_history();
-        if kind == EntryKind::Normal && self.raft.is_accepting() {
-            if self.is_log_behind() || self.raft.propose(entry.clone()).is_err() {
-                return Err(ProposeError::TooManyRequests);
-            }
+        let is_taken =
+            kind == EntryKind::Normal && self.raft.is_accepting() && !self.is_log_behind();
+        if is_taken && self.raft.propose(entry.clone()).is_ok() {
             // If this leader is deposed before the entry is committed, the next one gets it.
             self.proposals.insert(id, self.now_ms, Some((kind, entry))).term =
                 Some(self.raft.term());
             return Ok(());
         }
-        if self.proposals.bytes + entry.len() > FORWARDED_BYTES_MAX {
+        // One request may be larger than the whole limit.
+        if self.proposals.bytes + entry.len() > FORWARDED_BYTES_MAX + self.request_bytes_max() {
             return Err(ProposeError::TooManyRequests);
         }
         self.proposals.insert(id, self.now_ms, Some((kind, entry)));
@@ -386,7 +395,8 @@ impl Node {
     fn pass_on(&mut self, id: u64) {
         let keeps_term = self.raft.leader().is_some_and(|leader| !self.is_etcd(leader));
         let Some(open) = self.proposals.find(id) else { return };
-        if open.deadline_ms <= self.now_ms {
+        if open.deadline_ms <= self.now_ms || open.entry.is_none() {
+            self.proposals.large.remove(id);
             return self.proposals.abandon(id);
         }
         open.term = (keeps_term && !open.is_once).then_some(self.raft.term());
@@ -501,8 +511,11 @@ impl Node {
     /// A proposal was not appended by one of the attempts.
     pub(super) fn refused(&mut self, id: u64, attempt: u64, refusal: Refusal) {
         let Some(open) = self.proposals.find(id) else { return };
-        if open.entry.is_none() || open.attempt != attempt {
+        if open.attempt != attempt {
             return;
+        }
+        if open.entry.is_none() {
+            return self.proposals.large.remove(id);
         }
         if open.is_doubled && refusal == Refusal::NotLeader {
             // It may have taken the first copy before a restart. The first entry of a later term decides.

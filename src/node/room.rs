@@ -12,7 +12,7 @@ use super::limits::{
 };
 use crate::raft::NodeId;
 
-/// The sizes of this member's large proposals that have no outcome yet.
+/// The sizes of this member's large proposals that may still become entries, or are not applied yet.
 #[derive(Default)]
 pub(super) struct LargeProposals {
     sizes: BTreeMap<u64, usize>,
