@@ -79,6 +79,8 @@ struct Core {
     phase: Phase,
     slots: Vec<Option<InFlight>>,
     in_flight: usize,
+    /// When a request ended during the drain, until the next turn.
+    drained_ns: Option<u64>,
     free: VecDeque<usize>,
     long: Vec<LongStreamState>,
     /// Messages for long streams.
@@ -116,6 +118,7 @@ impl Engine {
             phase: Phase::Connect,
             slots: vec![None; options.slots()],
             in_flight: 0,
+            drained_ns: None,
             free: VecDeque::with_capacity(options.slots()),
             long: vec![LongStreamState::Closed; work.streams().len()],
             outbox: Vec::new(),
@@ -361,6 +364,10 @@ impl Engine {
                 }
             }
             Phase::Drain => {
+                // Flow control can spread the last requests over a long time.
+                if let Some(at_ns) = core.drained_ns.take() {
+                    self.drain_until_ns = at_ns + DRAIN_PATIENCE_NS;
+                }
                 let is_drained = core.in_flight == 0 && core.work.missing() == 0;
                 if is_drained || now_ns >= self.drain_until_ns {
                     core.give_up(now_ns);
@@ -520,6 +527,9 @@ impl Core {
         let InFlight { start_ns, request, is_measured, .. } = in_flight;
         let is_ok = outcome == Outcome::Ok;
         self.in_flight -= 1;
+        if self.phase == Phase::Drain {
+            self.drained_ns = Some(now_ns);
+        }
         self.free.push_back(slot);
         self.work.finished(slot, request.tag, is_ok);
         if is_measured && is_ok {

@@ -235,6 +235,19 @@ fn what_is_never_answered_is_an_error_when_patience_ends() {
 }
 
 #[test]
+fn the_drain_goes_on_while_responses_arrive() {
+    let mut world = World::new("put -n 3 -c 3 -s 1");
+    world.run(2, false);
+    for link in 0..3 {
+        world.now_ns += DRAIN_PATIENCE_NS * 3 / 4;
+        world.peers[link].as_mut().unwrap().answer(b"0");
+        world.turn();
+    }
+    let report = world.report();
+    assert_eq!((report.requests, report.failed), (3, 0));
+}
+
+#[test]
 fn an_open_loop_that_cannot_keep_up_says_how_much_it_did_not_send() {
     let mut world = World::new("put --rate 1000 -d 100ms -c 1 -s 2");
     world.run(150, false);
