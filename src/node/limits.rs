@@ -29,9 +29,11 @@ pub const FORWARDED_BYTES_MAX: usize = 64 << 20;
 pub const LARGE_REQUEST_BYTES: usize = 4_000;
 
 /// Bytes of a member's large proposals without an outcome: Raft's window to one follower. The limit falls to the
-/// second value when checkpoints are behind.
+/// second value when checkpoints are behind, or while a proposal takes longer than the third value. Chosen: far below
+/// the request timeout.
 pub const LARGE_OPEN_BYTES_MAX: usize = 16 << 20;
 pub const LARGE_OPEN_BYTES_MIN: usize = 1 << 20;
+pub const LARGE_OPEN_SLOW_MS: u64 = 1_000;
 
 /// Large proposals wait while so many bytes of entries are uncommitted or unwritten. The limit for forwarded ones falls
 /// to the second value when checkpoints are behind. Chosen: the large proposals of two members, and half as much again.
@@ -39,8 +41,8 @@ pub const BACKLOG_BYTES_MAX: usize = 40 << 20;
 pub const BACKLOG_BYTES_MIN: usize = 8 << 20;
 
 /// A forwarded proposal that was refused so often has a higher limit, so that newer ones cannot starve it. Chosen:
-/// half a second with the default heartbeat interval; and small writes keep a quarter of what may be uncommitted.
-pub const FORWARDED_ATTEMPTS_YIELDING: u64 = 5;
+/// few attempts, since each sends the whole entry; and small writes keep a quarter of what may be uncommitted.
+pub const FORWARDED_ATTEMPTS_YIELDING: u64 = 2;
 pub const BACKLOG_RETRIED_BYTES_MAX: usize = 48 << 20;
 
 /// Dirty pages that large proposals leave to small ones. Chosen: some hundred puts.

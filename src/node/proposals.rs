@@ -301,7 +301,7 @@ impl Node {
         }
         self.submit(id, EntryKind::Normal, entry.into())?;
         if request.len() > LARGE_REQUEST_BYTES && self.proposals.is_open(id) {
-            self.proposals.large.insert(id, request.len());
+            self.proposals.large.insert(id, request.len(), self.now_ms);
         }
         Ok(id)
     }

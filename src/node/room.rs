@@ -8,25 +8,32 @@ use std::collections::BTreeMap;
 use super::Node;
 use super::limits::{
     BACKLOG_BYTES_MAX, BACKLOG_BYTES_MIN, BACKLOG_RETRIED_BYTES_MAX, DIRTY_RESERVE_BYTES,
-    FORWARDED_ATTEMPTS_YIELDING, LARGE_OPEN_BYTES_MAX, LARGE_OPEN_BYTES_MIN, LARGE_REQUEST_BYTES,
+    FORWARDED_ATTEMPTS_YIELDING, LARGE_OPEN_BYTES_MAX, LARGE_OPEN_BYTES_MIN, LARGE_OPEN_SLOW_MS,
+    LARGE_REQUEST_BYTES,
 };
 use crate::raft::NodeId;
 
-/// The sizes of this member's large proposals that may still become entries, or are not applied yet.
+/// The sizes and times of this member's large proposals that may still become entries, or are not applied yet.
 #[derive(Default)]
 pub(super) struct LargeProposals {
-    sizes: BTreeMap<u64, usize>,
+    open: BTreeMap<u64, (usize, u64)>,
     bytes: usize,
 }
 
 impl LargeProposals {
-    pub(super) fn insert(&mut self, id: u64, bytes: usize) {
-        self.sizes.insert(id, bytes);
+    pub(super) fn insert(&mut self, id: u64, bytes: usize, now_ms: u64) {
+        self.open.insert(id, (bytes, now_ms));
         self.bytes += bytes;
     }
 
     pub(super) fn remove(&mut self, id: u64) {
-        self.bytes -= self.sizes.remove(&id).unwrap_or(0);
+        self.bytes -= self.open.remove(&id).map_or(0, |(bytes, _)| bytes);
+    }
+
+    /// Whether the oldest one takes so long that further ones might time out behind it.
+    fn is_slow(&self, now_ms: u64) -> bool {
+        let oldest = self.open.first_key_value();
+        oldest.is_some_and(|(_, (_, since_ms))| since_ms + LARGE_OPEN_SLOW_MS <= now_ms)
     }
 }
 
@@ -47,7 +54,9 @@ impl Node {
 
     /// Whether a large request of this member's clients may be proposed now.
     pub(crate) fn has_room_for(&self, bytes: usize) -> bool {
-        let open_max = self.dirty_room_bytes().clamp(LARGE_OPEN_BYTES_MIN, LARGE_OPEN_BYTES_MAX);
+        let room =
+            if self.proposals.large.is_slow(self.now_ms) { 0 } else { self.dirty_room_bytes() };
+        let open_max = room.clamp(LARGE_OPEN_BYTES_MIN, LARGE_OPEN_BYTES_MAX);
         !self.is_choked()
             && fits(self.large_proposal_bytes(), bytes, open_max)
             && self.backlog_allows(bytes, BACKLOG_BYTES_MAX)

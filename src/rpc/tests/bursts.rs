@@ -154,6 +154,21 @@ fn thousands_of_medium_writes_on_one_connection_wait() {
     assert_eq!(initial_window(&writers[0]), usual);
 }
 
+/// The request timeout runs from the proposal on, so a slow cluster must not get long queues of them.
+#[test]
+fn large_writes_are_held_back_while_a_proposal_is_slow() {
+    let mut bed = Bed::ready();
+    let mut peer = bed.connect();
+    peer.call(&mut bed, PUT, &put("slow", 1_000_000));
+    bed.turn();
+    bed.now_ms += 2_000;
+    bed.turn();
+    let mut writers = [Writer::new(&mut bed, 4, &put("large", 1_000_000))];
+    send_to_blocked_disk(&mut bed, &mut writers);
+    assert_eq!(bed.server.node().pending_proposals(), 1);
+    complete(&mut bed, &mut writers);
+}
+
 /// Begins ten large writes, and sends only the start of each.
 fn stall(bed: &mut Bed) -> Peer {
     let mut peer = bed.connect();
