@@ -10,7 +10,7 @@
 //! All integers are little-endian. The head has a checksum of its own, so that a damaged length is
 //! never waited for.
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
 use super::PeerError;
 use super::limits::{FRAME_BYTES_MAX, GREETING_BYTES_MAX};
@@ -78,7 +78,7 @@ pub struct Frames {
     /// The piece that is being read.
     input: Bytes,
     /// The beginning of a frame, or of the magic, that went on beyond the last piece.
-    gathered: BytesMut,
+    gathered: Vec<u8>,
 }
 
 impl Frames {
@@ -88,7 +88,7 @@ impl Frames {
             magic_due: true,
             length_max: GREETING_BYTES_MAX,
             input: Bytes::new(),
-            gathered: BytesMut::new(),
+            gathered: Vec::new(),
         }
     }
 
@@ -152,12 +152,16 @@ impl Frames {
         }
         self.gather(count);
         // The buffer goes with the frame. Spare capacity that stayed here would keep all of it alive.
-        (self.gathered.len() == count).then(|| std::mem::take(&mut self.gathered).freeze())
+        (self.gathered.len() == count).then(|| std::mem::take(&mut self.gathered).into())
     }
 
     /// Moves bytes of the piece to those that are gathered, until they are `count`.
     fn gather(&mut self, count: usize) {
         let missing = count.saturating_sub(self.gathered.len()).min(self.input.len());
+        // Entries keep their buffer for long, so it gets its exact size once half has come.
+        if missing > 0 && count > HEAD_BYTES && (self.gathered.len() + missing) * 2 >= count {
+            self.gathered.reserve_exact(count - self.gathered.len());
+        }
         self.gathered.extend_from_slice(&self.input.split_to(missing));
     }
 }
