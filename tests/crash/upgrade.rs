@@ -2,6 +2,7 @@
 //!
 //! `RINGD_UPGRADE_ORDERS` sets how many of the six orders are tried. An order counts members from the leader on.
 
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
@@ -14,7 +15,8 @@ use crate::server::{skip, tool};
 use crate::traffic::{OTHERS, Traffic};
 use crate::{block_on, rounds};
 
-const RELEASE: &str = "0a01d17";
+/// The commits of 0.1.0 and 0.2.0. `tests/tools/build-release` has the same list.
+const RELEASES: [&str; 2] = ["0a01d17", "822dbac"];
 const MEMBERS: usize = 3;
 /// Members keep a short log, so that one that is away for a while gets the state, from either release.
 const ARGS: &[&str] = &[
@@ -30,14 +32,24 @@ const ORDERS: [[usize; MEMBERS]; 6] =
 /// Set by `.ci/run` where the history is missing: these tests are skipped then, and do not fail.
 const WITHOUT_HISTORY: &str = "RINGD_TESTS_WITHOUT_HISTORY";
 
+/// The binary of the first release.
 pub fn release_or_skip(test: &str) -> Option<PathBuf> {
-    let found = tool(&format!("ringd-{RELEASE}"));
+    binary_or_skip(test, RELEASES[0])
+}
+
+/// The binaries of all releases, oldest first.
+fn releases_or_skip(test: &str) -> Option<Vec<PathBuf>> {
+    RELEASES.iter().map(|commit| binary_or_skip(test, commit)).collect()
+}
+
+fn binary_or_skip(test: &str, commit: &str) -> Option<PathBuf> {
+    let found = tool(&format!("ringd-{commit}"));
     match std::env::var_os(WITHOUT_HISTORY) {
         _ if found.is_some() => {}
         Some(_) => {
-            eprintln!("skipped {test}: this checkout has no history to build {RELEASE} from")
+            eprintln!("skipped {test}: this checkout has no history to build {commit} from")
         }
-        None => skip(test, &format!("no ringd of {RELEASE} (tests/tools/build-release makes it)")),
+        None => skip(test, &format!("no ringd of {commit} (tests/tools/build-release makes it)")),
     }
     found
 }
@@ -85,7 +97,7 @@ impl Upgrade {
         let what = format!(
             "member {at}{} {how:?} and back as {}",
             if was_leader { ", the leader," } else { "" },
-            if by.is_some() { RELEASE } else { "today's" }
+            by.and_then(Path::file_name).map_or("today's".into(), OsStr::to_string_lossy)
         );
         self.steps.push((what, began, self.traffic.shared().now_us()));
     }
@@ -120,48 +132,60 @@ enum End {
 #[test]
 fn a_cluster_is_upgraded_member_by_member_and_loses_nothing() {
     let test = "a_cluster_is_upgraded_member_by_member_and_loses_nothing";
-    let Some(release) = release_or_skip(test) else { return };
+    let Some(releases) = releases_or_skip(test) else { return };
     for (number, order) in ORDERS.iter().take(rounds("RINGD_UPGRADE_ORDERS", 1)).enumerate() {
-        block_on(async {
-            let mut upgrade = Upgrade::start(&release, 10 + number as u64).await;
-            let first = upgrade.cluster.leader().await;
-            // For comparison: what a restart of the leader costs without an upgrade.
-            upgrade.replace(first, Some(&release), End::Stopped).await;
-            let first = upgrade.cluster.leader().await;
-            for (step, place) in order.iter().enumerate() {
-                let how = if step == number % MEMBERS { End::Killed } else { End::Stopped };
-                upgrade.replace((first + place) % MEMBERS, None, how).await;
-            }
-            println!("order {order:?} from the leader on:");
-            upgrade.finish().await;
-        });
+        releases.iter().for_each(|release| block_on(upgrade_in_order(release, number, order)));
     }
+}
+
+async fn upgrade_in_order(release: &Path, number: usize, order: &[usize]) {
+    let mut upgrade = Upgrade::start(release, 10 + number as u64).await;
+    let first = upgrade.cluster.leader().await;
+    // For comparison: what a restart of the leader costs without an upgrade.
+    upgrade.replace(first, Some(release), End::Stopped).await;
+    let first = upgrade.cluster.leader().await;
+    for (step, place) in order.iter().enumerate() {
+        let how = if step == number % MEMBERS { End::Killed } else { End::Stopped };
+        upgrade.replace((first + place) % MEMBERS, None, how).await;
+    }
+    println!("order {order:?} from the leader on:");
+    upgrade.finish().await;
 }
 
 #[test]
 fn an_upgrade_is_taken_back_before_it_is_complete() {
-    let Some(release) = release_or_skip("an_upgrade_is_taken_back_before_it_is_complete") else {
-        return;
-    };
-    block_on(async {
-        let mut upgrade = Upgrade::start(&release, 20).await;
-        let first = upgrade.cluster.leader().await;
-        let second = (first + 1) % MEMBERS;
-        upgrade.replace(first, None, End::Stopped).await;
-        upgrade.replace(second, None, End::Killed).await;
-        // Only the new release keeps such values in its leaves.
-        let endpoint = upgrade.cluster.members[second].client;
-        let client = Client::connect(endpoint).await;
-        for length in (2_100..4_100).step_by(100) {
-            let key = [OTHERS, length.to_string().as_bytes()].concat().into();
-            let put = pb::PutRequest { key, value: vec![7; length].into(), ..Default::default() };
-            assert_eq!(client.call("/etcdserverpb.KV/Put", &put).await.code(), 0);
-        }
-        drop(client);
-        upgrade.replace(first, Some(&release), End::Killed).await;
-        upgrade.replace(second, Some(&release), End::Stopped).await;
-        upgrade.finish().await;
-    });
+    let test = "an_upgrade_is_taken_back_before_it_is_complete";
+    let Some(releases) = releases_or_skip(test) else { return };
+    releases.iter().for_each(|release| block_on(upgrade_and_go_back(release, MEMBERS - 1)));
+}
+
+#[test]
+fn a_complete_upgrade_is_taken_back_to_the_second_release() {
+    let test = "a_complete_upgrade_is_taken_back_to_the_second_release";
+    let Some(release) = binary_or_skip(test, RELEASES[1]) else { return };
+    block_on(upgrade_and_go_back(&release, MEMBERS));
+}
+
+/// Upgrades `count` members, from the leader on, and returns them to `release`.
+async fn upgrade_and_go_back(release: &Path, count: usize) {
+    let mut upgrade = Upgrade::start(release, 20).await;
+    let first = upgrade.cluster.leader().await;
+    let members: Vec<usize> = (first..first + count).map(|at| at % MEMBERS).collect();
+    for (at, how) in members.iter().zip([End::Stopped, End::Killed, End::Stopped]) {
+        upgrade.replace(*at, None, how).await;
+    }
+    // The first release does not keep such values in its leaves.
+    let client = Client::connect(upgrade.cluster.members[members[1]].client).await;
+    for length in (2_100..4_100).step_by(100) {
+        let key = [OTHERS, length.to_string().as_bytes()].concat().into();
+        let put = pb::PutRequest { key, value: vec![7; length].into(), ..Default::default() };
+        assert_eq!(client.call("/etcdserverpb.KV/Put", &put).await.code(), 0);
+    }
+    drop(client);
+    for (at, how) in members.iter().zip([End::Killed, End::Stopped, End::Stopped]) {
+        upgrade.replace(*at, Some(release), how).await;
+    }
+    upgrade.finish().await;
 }
 
 #[test]

@@ -3,4 +3,4 @@
 spec:
   containers:
     - name: etcd
-      image: ringd:0.2.0
+      image: ringd:0.3.0
