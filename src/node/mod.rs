@@ -25,6 +25,7 @@ mod founding;
 mod gather;
 mod hash_check;
 mod history;
+mod ids;
 mod leases;
 mod level;
 mod limits;

@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::record::{self, ENTRY, HARD_STATE, METADATA, Metadata, SNAPSHOT};
-use super::{members, proposals};
+use super::{ids, members};
 use crate::apply::{Applier, FOUNDING_INDEX, envelope};
 use crate::mvcc::MvccError;
 use crate::raft::{Entry, HardState, LogIndex, LogPosition, RestoreError, Term};
@@ -96,7 +96,7 @@ impl Recovered {
     /// start.
     pub fn first_id(&self, applier: &Applier, random: u64) -> u64 {
         let in_log = self.entries.iter().map(members::proposal_of);
-        proposals::first_id(applier.member_id(), in_log.chain([applier.proposals()]), random)
+        ids::first_id(applier.member_id(), in_log.chain([applier.proposals()]), random)
     }
 
     /// Index of the first entry that the store has not got, if there is one.
