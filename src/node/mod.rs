@@ -56,6 +56,7 @@ pub use compactor::Retention;
 pub use defrag::DefragCounts;
 pub use founding::FoundedLog;
 pub use history::{Claim, Conflict, History};
+pub use ids::ClockId;
 pub use leases::LeaseAnswer;
 pub use level::SUPPORTED_LEVEL;
 pub(crate) use limits::LARGE_REQUEST_BYTES;

@@ -95,8 +95,18 @@ impl Recovered {
     /// The first proposal id of this start, for `Options::first_id`. `random` has to differ from that of any other
     /// start.
     pub fn first_id(&self, applier: &Applier, random: u64) -> u64 {
-        let in_log = self.entries.iter().map(members::proposal_of);
-        ids::first_id(applier.member_id(), in_log.chain([applier.proposals()]), random)
+        ids::first_id(applier.member_id(), self.known_ids(applier), random)
+    }
+
+    /// A first proposal id that lets the member go back to 0.1.0. If there is one, it is to be used in place of
+    /// [`Recovered::first_id`].
+    pub fn first_id_by_clock(&self, applier: &Applier, unix_ms: u64) -> Option<ids::ClockId> {
+        ids::needs_clock(applier.member_id(), &applier.cluster, applier.level)
+            .then(|| ids::by_clock(applier.member_id(), self.known_ids(applier), unix_ms))?
+    }
+
+    fn known_ids(&self, applier: &Applier) -> impl Iterator<Item = u64> {
+        self.entries.iter().map(members::proposal_of).chain([applier.proposals()])
     }
 
     /// Index of the first entry that the store has not got, if there is one.

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
 use ringd::proto::etcdserverpb as pb;
+use tokio::task::JoinSet;
 
 use crate::client::Client;
 use crate::cluster::Cluster;
@@ -25,9 +26,16 @@ const ARGS: &[&str] = &[
     "--snapshot-count=100",
     "--snapshot-catchup-entries=100",
 ];
+/// For many writes at once. With a short log they make a follower get the state, and it then misses their outcomes.
+const LONG_LOG: &[&str] =
+    &["--heartbeat-interval=100", "--election-timeout=1000", "--snapshot-count=100000"];
 /// The first one begins with the leader, and the second one ends with it.
 const ORDERS: [[usize; MEMBERS]; 6] =
     [[0, 1, 2], [1, 2, 0], [2, 0, 1], [0, 2, 1], [1, 0, 2], [2, 1, 0]];
+
+/// More proposals than a leader remembers of one member (`TAKEN_IDS_MAX`, 16,384 in all releases).
+const MANY_WRITES: usize = 17_000;
+const WRITERS: usize = 100;
 
 /// Set by `.ci/run` where the history is missing: these tests are skipped then, and do not fail.
 const WITHOUT_HISTORY: &str = "RINGD_TESTS_WITHOUT_HISTORY";
@@ -64,8 +72,8 @@ struct Upgrade {
 }
 
 impl Upgrade {
-    async fn start(release: &Path, seed: u64) -> Upgrade {
-        let mut cluster = Cluster::stopped(MEMBERS, ARGS);
+    async fn start(release: &Path, args: &[&str], seed: u64) -> Upgrade {
+        let mut cluster = Cluster::stopped(MEMBERS, args);
         for member in &mut cluster.members {
             member.own_binary = Some(release.to_owned());
         }
@@ -78,9 +86,7 @@ impl Upgrade {
     }
 
     /// Ends a member and starts it again, as an earlier release or as today's.
-    async fn replace(&mut self, at: usize, by: Option<&Path>, how: End) {
-        let began = self.traffic.shared().now_us();
-        let was_leader = self.cluster.leader().await == at;
+    async fn restart(&mut self, at: usize, by: Option<&Path>, how: End) {
         if how == End::Killed {
             self.cluster.kill(at);
         } else {
@@ -92,14 +98,43 @@ impl Upgrade {
         }
         self.cluster.members[at].own_binary = by.map(Path::to_owned);
         self.cluster.run(at);
+    }
+
+    /// Restarts a member, and checks that it works.
+    async fn replace(&mut self, at: usize, by: Option<&Path>, how: End) {
+        let began = self.traffic.shared().now_us();
+        let was_leader = self.cluster.leader().await == at;
+        self.restart(at, by, how).await;
         self.traffic.progress(200).await;
         self.cluster.expect_equal_hashes().await;
+        // Traffic makes progress through the other members, too.
+        self.write_through(at, 1).await;
         let what = format!(
             "member {at}{} {how:?} and back as {}",
             if was_leader { ", the leader," } else { "" },
             by.and_then(Path::file_name).map_or("today's".into(), OsStr::to_string_lossy)
         );
         self.steps.push((what, began, self.traffic.shared().now_us()));
+    }
+
+    /// Sends so many writes through one member. A write may be lost when the leader changes, but not twice in a row.
+    async fn write_through(&self, at: usize, count: usize) {
+        let endpoint = self.cluster.members[at].client;
+        let mut writers = JoinSet::new();
+        for writer in 0..WRITERS.min(count) {
+            let key = [OTHERS, b"writer/", writer.to_string().as_bytes()].concat().into();
+            let put = pb::PutRequest { key, ..Default::default() };
+            writers.spawn(async move {
+                let client = Client::connect(endpoint).await;
+                for _ in 0..count.div_ceil(WRITERS) {
+                    if client.call("/etcdserverpb.KV/Put", &put).await.code() != 0 {
+                        let again = client.call("/etcdserverpb.KV/Put", &put).await;
+                        assert_eq!(again.code(), 0, "through member {at}: {}", again.text());
+                    }
+                }
+            });
+        }
+        writers.join_all().await;
     }
 
     /// Checks what clients were told, and says how long writes had to wait at each step.
@@ -139,7 +174,7 @@ fn a_cluster_is_upgraded_member_by_member_and_loses_nothing() {
 }
 
 async fn upgrade_in_order(release: &Path, number: usize, order: &[usize]) {
-    let mut upgrade = Upgrade::start(release, 10 + number as u64).await;
+    let mut upgrade = Upgrade::start(release, ARGS, 10 + number as u64).await;
     let first = upgrade.cluster.leader().await;
     // For comparison: what a restart of the leader costs without an upgrade.
     upgrade.replace(first, Some(release), End::Stopped).await;
@@ -168,7 +203,7 @@ fn a_complete_upgrade_is_taken_back_to_the_second_release() {
 
 /// Upgrades `count` members, from the leader on, and returns them to `release`.
 async fn upgrade_and_go_back(release: &Path, count: usize) {
-    let mut upgrade = Upgrade::start(release, 20).await;
+    let mut upgrade = Upgrade::start(release, ARGS, 20).await;
     let first = upgrade.cluster.leader().await;
     let members: Vec<usize> = (first..first + count).map(|at| at % MEMBERS).collect();
     for (at, how) in members.iter().zip([End::Stopped, End::Killed, End::Stopped]) {
@@ -186,6 +221,48 @@ async fn upgrade_and_go_back(release: &Path, count: usize) {
         upgrade.replace(*at, Some(release), how).await;
     }
     upgrade.finish().await;
+}
+
+/// A leader of 0.1.0 drops proposals whose ids are lower than those that it remembers of the same member.
+#[test]
+fn writes_through_a_member_work_after_it_goes_back() {
+    let test = "writes_through_a_member_work_after_it_goes_back";
+    let Some(releases) = releases_or_skip(test) else { return };
+    for release in &releases {
+        block_on(async {
+            let mut upgrade = Upgrade::start(release, LONG_LOG, 30).await;
+            let follower = (upgrade.cluster.leader().await + 1) % MEMBERS;
+            upgrade.replace(follower, None, End::Stopped).await;
+            upgrade.write_through(follower, MANY_WRITES).await;
+            upgrade.replace(follower, Some(release), End::Stopped).await;
+            // A second attempt.
+            upgrade.replace(follower, None, End::Killed).await;
+            upgrade.replace(follower, Some(release), End::Killed).await;
+            upgrade.finish().await;
+        });
+    }
+}
+
+/// The ids of 0.2.0 are far ahead of the clock. Today's must not be lower, and those of 0.1.0 are.
+#[test]
+fn a_member_that_ran_the_second_release_goes_back_when_the_others_are_restarted() {
+    let test = "a_member_that_ran_the_second_release_goes_back_when_the_others_are_restarted";
+    let Some(releases) = releases_or_skip(test) else { return };
+    let (first, second) = (Some(&*releases[0]), Some(&*releases[1]));
+    block_on(async {
+        let mut upgrade = Upgrade::start(&releases[0], LONG_LOG, 40).await;
+        let leader = upgrade.cluster.leader().await;
+        let [follower, other] = [1, 2].map(|step| (leader + step) % MEMBERS);
+        upgrade.replace(follower, second, End::Stopped).await;
+        upgrade.write_through(follower, MANY_WRITES).await;
+        upgrade.replace(follower, None, End::Stopped).await;
+        // The remedy of docs/UPGRADES.md.
+        upgrade.restart(follower, first, End::Stopped).await;
+        upgrade.restart(leader, first, End::Stopped).await;
+        upgrade.replace(other, first, End::Stopped).await;
+        upgrade.write_through(follower, 1).await;
+        upgrade.finish().await;
+    });
 }
 
 #[test]

@@ -111,7 +111,13 @@ pub fn server(
         took_ms = clock.now_ms() - now_ms,
         "recovered from the data directory"
     );
-    options.first_id = recovered.first_id(&applier, seed);
+    options.first_id = match recovered.first_id_by_clock(&applier, unix_ms()) {
+        Some(node::ClockId { id, wait_ms }) => {
+            std::thread::sleep(std::time::Duration::from_millis(wait_ms));
+            id
+        }
+        None => recovered.first_id(&applier, seed),
+    };
     let log = wal::Writer::new(wal::Options::default(), log);
     let mut node =
         Node::new(applier, log, recovered, options, now_ms).map_err(|error| in_log(&error))?;
