@@ -27,6 +27,7 @@ pub mod log;
 mod network;
 mod process_metrics;
 mod reactor;
+mod refusals;
 mod runtime;
 mod startup;
 

@@ -1,7 +1,7 @@
 //! The `process_*` metrics every Prometheus client library exposes, read from /proc when asked.
 
-use crate::shell::log;
 use crate::shell::runtime::uring::soft_limit;
+use crate::shell::{log, refusals};
 use std::fmt::Write;
 use std::fs;
 
@@ -55,6 +55,9 @@ fn major_faults() -> Option<u64> {
         let mut usage: libc::rusage = std::mem::zeroed();
         (libc::getrusage(libc::RUSAGE_THREAD, &mut usage) == 0).then_some(usage)
     };
+    if usage.is_none() {
+        refusals::GETRUSAGE.failed(&std::io::Error::last_os_error());
+    }
     u64::try_from(usage?.ru_majflt).ok()
 }
 

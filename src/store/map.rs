@@ -83,18 +83,15 @@ impl Map {
 
     /// Whether pages that lie and are used together are in memory. The last one stands for all: the kernel takes back
     /// first what was not used for longest. Asking costs a fraction of a microsecond.
+    ///
+    /// If the kernel does not answer, they count as being in memory: loading them for each read would cost far more than
+    /// an occasional page fault.
     pub fn is_in_memory(&self, pages: Range<u32>) -> bool {
         if let Owner::Memory { memory } = &self.owner {
             return memory.evicted().range(pages).next().is_none();
         }
         let last = self.pages(pages.end.saturating_sub(1), 1);
-        // The kernel's pages are smaller, and it takes them back one by one. Larger ones leave a part of this untouched.
-        let mut found = [1; PAGE_SIZE / 4096];
-        // SAFETY: the call reads nothing at the address, which lies in the map, and writes at most one byte per 4096.
-        let result = unsafe {
-            libc::mincore(last.as_ptr().cast_mut().cast(), PAGE_SIZE, found.as_mut_ptr())
-        };
-        result == 0 && found.iter().all(|part| part & 1 == 1)
+        is_resident(last.as_ptr() as usize).unwrap_or(true)
     }
 
     /// What another thread needs to bring parts of the file into memory.
@@ -123,6 +120,17 @@ impl Map {
     }
 }
 
+/// Asks the kernel whether the page at this address is in memory.
+fn is_resident(address: usize) -> io::Result<bool> {
+    // The kernel's pages are smaller, and it takes them back one by one. Larger ones leave a part of this untouched.
+    let mut found = [1; PAGE_SIZE / 4096];
+    // SAFETY: the call reads nothing at the address, and writes at most one byte per 4096.
+    match unsafe { libc::mincore(address as *mut libc::c_void, PAGE_SIZE, found.as_mut_ptr()) } {
+        0 => Ok(found.iter().all(|part| part & 1 == 1)),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
 /// Brings parts of the map into memory, from any thread, so that the thread that reads them does not
 /// wait for the disk. It is advice: it may be given for addresses that are not mapped any more.
 #[derive(Clone, Copy, Debug)]
@@ -135,6 +143,16 @@ impl Warmer {
     /// First address and length of the map.
     pub fn addresses(&self) -> (usize, usize) {
         (self.base, self.reserved_bytes)
+    }
+
+    /// Tries the call behind [`Map::is_in_memory`].
+    pub(crate) fn try_mincore(&self) -> io::Result<()> {
+        is_resident(self.base).map(drop)
+    }
+
+    /// Tries the call behind [`Warmer::populate`], on the first page of the file.
+    pub(crate) fn try_madvise(&self) -> io::Result<()> {
+        if self.populate(&(0..PAGE_SIZE as u64)) { Ok(()) } else { Err(io::Error::last_os_error()) }
     }
 
     /// Reads these bytes of the file and maps them, and returns when that is done. False if it cannot

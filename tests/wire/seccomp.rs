@@ -1,26 +1,32 @@
-//! docs/deploy/seccomp.json is enough: a member lives under it, whatever it does, and a call that is not in it would
-//! have ended it.
+//! docs/deploy/seccomp.json and the filter of docs/deploy/ringd.service allow all system calls that ringd makes, and
+//! ringd continues without those that are optional.
 //!
 //! A runtime answers calls that the profile does not name with EPERM. Here they end the process with SIGSYS, so that none
 //! goes unnoticed.
 
+use std::collections::BTreeSet;
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use prost::Message;
 use ringd::proto::etcdserverpb as pb;
+use ringd::store::Map;
 use ringd::tls::authority::Order;
 use syscalls::Sysno;
 
 use crate::block_on;
 use crate::client::Client;
+use crate::http;
 use crate::ports::free_ports;
-use crate::server::{IO, Prepare, Server};
+use crate::server::{IO, Kind, PATIENCE, Prepare, Server, skip};
 use crate::systemd::Member;
 use crate::tls::Pki;
 
 const PROFILE: &str = include_str!("../../docs/deploy/seccomp.json");
+const UNIT: &str = include_str!("../../docs/deploy/ringd.service");
 /// What the profile allows and the default profiles of container runtimes do not.
 const IO_URING: [&str; 3] = ["io_uring_setup", "io_uring_enter", "io_uring_register"];
 /// In the kernel's `linux/audit.h`: x86-64, little-endian, 64 bits.
@@ -59,6 +65,34 @@ fn answers(refused: &[&str]) -> Vec<(u32, u32)> {
     answers
 }
 
+/// What a program prints. `None`, with a line that says so, if it is not installed.
+fn output_or_skip(test: &str, command: &mut Command) -> Option<String> {
+    let Ok(output) = command.output() else {
+        skip(test, &format!("no {} in PATH", command.get_program().display()));
+        return None;
+    };
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    Some(String::from_utf8(output.stdout).unwrap())
+}
+
+/// The calls that the unit allows, with the groups as the installed systemd defines them.
+fn unit_answers(test: &str) -> Option<Vec<(u32, u32)>> {
+    let lines = UNIT.lines().filter_map(|line| line.strip_prefix("SystemCallFilter="));
+    let mut names: Vec<String> = lines.flat_map(str::split_whitespace).map(str::to_owned).collect();
+    let (mut groups, mut answers) = (BTreeSet::new(), Vec::new());
+    while let Some(name) = names.pop() {
+        assert!(!name.starts_with('~'), "only lists of allowed calls are understood");
+        if let Ok(call) = name.parse::<Sysno>() {
+            answers.push((call.id() as u32, libc::SECCOMP_RET_ALLOW));
+        } else if name.starts_with('@') && groups.insert(name.clone()) {
+            let mut analyze = Command::new("systemd-analyze");
+            let group = output_or_skip(test, analyze.args(["syscall-filter", &name]))?;
+            names.extend(group.lines().map(|line| line.trim().to_owned()));
+        }
+    }
+    Some(answers)
+}
+
 fn filter(answers: &[(u32, u32)]) -> Vec<libc::sock_filter> {
     let op = |code: u32, k: u32, jt, jf| libc::sock_filter { code: code as u16, jt, jf, k };
     let load = |at| op(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, at, 0, 0);
@@ -76,7 +110,11 @@ fn filter(answers: &[(u32, u32)]) -> Vec<libc::sock_filter> {
 
 /// Puts the process that a command starts under the profile, without the calls of `refused`.
 fn confined(refused: &[&str]) -> Prepare {
-    let filter = Arc::new(filter(&answers(refused)));
+    filtered(&answers(refused))
+}
+
+fn filtered(answers: &[(u32, u32)]) -> Prepare {
+    let filter = Arc::new(filter(answers));
     Arc::new(move |command: &mut Command| {
         let filter = Arc::clone(&filter);
         // SAFETY: between fork and exec only system calls are made, and nothing is allocated.
@@ -208,4 +246,91 @@ fn the_profile_adds_io_uring_to_the_default_of_a_runtime() {
     let (last, rest) = profile["syscalls"].as_array().unwrap().split_last().unwrap();
     assert_eq!(last["names"], serde_json::json!(IO_URING));
     assert!(rest.iter().all(|rule| !rule.to_string().contains("io_uring")));
+}
+
+#[test]
+fn a_member_lives_under_the_filter_of_the_unit() {
+    let Some(answers) = unit_answers("a_member_lives_under_the_filter_of_the_unit") else { return };
+    lives(filtered(&answers));
+}
+
+/// The calls that the sources below `folder` make by number.
+fn numbered_calls(folder: &Path, calls: &mut BTreeSet<Sysno>) {
+    for path in std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
+        if path.is_dir() {
+            numbered_calls(&path, calls);
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            for rest in std::fs::read_to_string(&path).unwrap().split("libc::SYS_").skip(1) {
+                let name = rest.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap();
+                calls.insert(name.parse().expect(name));
+            }
+        }
+    }
+}
+
+/// This also covers calls that no test reaches, and those of libraries: most functions of libc are named like their call.
+#[test]
+fn the_unit_and_the_profile_allow_all_calls_of_the_binary() {
+    let test = "the_unit_and_the_profile_allow_all_calls_of_the_binary";
+    let Some(unit) = unit_answers(test) else { return };
+    let mut nm = Command::new("nm");
+    nm.args(["--dynamic", "--undefined-only"]).arg(Kind::Ringd.binary().unwrap());
+    let Some(imports) = output_or_skip(test, &mut nm) else { return };
+    let call_of = |line: &str| {
+        let name = line.rsplit(' ').next()?.split('@').next()?.trim_start_matches("posix_");
+        let names = [name, name.trim_end_matches("64"), &format!("{name}64")];
+        names.iter().find_map(|name| name.parse::<Sysno>().ok())
+    };
+    let mut calls: BTreeSet<Sysno> = imports.lines().filter_map(call_of).collect();
+    // `std::process::Command` imports it, for an option that ringd does not use.
+    calls.remove(&Sysno::chroot);
+    numbered_calls(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut calls);
+    let known = [Sysno::mincore, Sysno::fadvise64, Sysno::mmap, Sysno::renameat2];
+    assert!(known.iter().all(|call| calls.contains(call)), "{calls:?}");
+    for (name, answers) in [("the unit", unit), ("the profile", answers(&[]))] {
+        let is_allowed =
+            |call: &Sysno| answers.contains(&(call.id() as u32, libc::SECCOMP_RET_ALLOW));
+        let refused: Vec<_> = calls.iter().filter(|call| !is_allowed(call)).collect();
+        assert!(refused.is_empty(), "{name} refuses {refused:?}");
+    }
+}
+
+/// Waits for the log line about a refused call, and checks that there is only one.
+fn expect_one_line(server: &Server, call: &str) {
+    let field = format!(r#""call":"{call}""#);
+    let lines = || server.log().iter().filter(|line| line.contains(&field)).count();
+    let started = Instant::now();
+    while lines() == 0 && started.elapsed() < PATIENCE {
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    assert_eq!(lines(), 1, "lines about {call}");
+}
+
+#[test]
+fn a_member_works_without_optional_calls_and_logs_each_once() {
+    let calls = ["mincore", "madvise", "fallocate", "sync_file_range", "ioctl", "getrusage"];
+    let after_crash = "fadvise64";
+    let prepare = confined(&[&calls[..], &[after_crash]].concat());
+    let mut server = Server::start_prepared("http", &["--bcrypt-cost=4"], prepare);
+    block_on(work(&server));
+    (0..2).for_each(|_| assert_eq!(http::get(server.client, "/metrics").status, 200));
+    calls.iter().for_each(|call| expect_one_line(&server, call));
+    server.kill();
+    server.run().expect("it starts again");
+    assert_eq!(block_on(count(&server)), 200);
+    expect_one_line(&server, after_crash);
+}
+
+#[test]
+fn pages_count_as_in_memory_if_mincore_is_refused() {
+    let file = tempfile::tempfile().unwrap();
+    file.set_len(1 << 20).unwrap();
+    let map = Map::open(&file, 1 << 20).unwrap();
+    assert!(!map.is_in_memory(0..1));
+    // A filter applies to the thread that installs it.
+    let confined = std::thread::spawn(move || {
+        install(&filter(&answers(&["mincore"]))).unwrap();
+        map.is_in_memory(0..1)
+    });
+    assert!(confined.join().unwrap());
 }

@@ -9,6 +9,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use crate::shell::limits::ZERO_PIECE_BYTES;
+use crate::shell::refusals::{self, is_refusal};
 
 #[cfg(test)]
 pub mod journal;
@@ -105,16 +106,23 @@ pub fn settle(file: &File, unclean: bool) -> io::Result<()> {
     match file.lock() {
         Ok(()) => file.unlock()?,
         // No locks here, as on some network file systems; then there is no way to know.
-        Err(error) if no_locks(&error) => {}
+        Err(error) if no_locks(&error) => refusals::FLOCK.failed(&error),
         Err(error) => return Err(error),
     }
     file.sync_all()?;
     if unclean {
-        // SAFETY: only the descriptor is handed over, and it is open. The answer is not needed:
-        // it is advice.
-        unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
+        forget_cached(file);
     }
     Ok(())
+}
+
+/// Has the kernel drop what it holds of a file, if nothing is to be written back.
+fn forget_cached(file: &File) {
+    // SAFETY: only the descriptor is handed over, and it is open.
+    let errno = unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
+    if errno != 0 {
+        refusals::FADVISE.failed(&io::Error::from_raw_os_error(errno));
+    }
 }
 
 /// Marks an open file as one that writes are made through, for as long as it or a write is there.
@@ -161,11 +169,12 @@ pub fn extend(file: &File, len: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Reserves space for a part of a file, which grows to its end. `Ok(false)` where the file system has no such call.
+/// Reserves space for a part of a file, which grows to its end. `Ok(false)` if the call is missing or refused.
 pub fn reserve(file: &File, part: Range<u64>) -> io::Result<bool> {
     match fallocate(file, 0, part) {
         Ok(()) => Ok(true),
-        Err(error) if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENOSYS)) => {
+        Err(error) if is_refusal(&error) || error.raw_os_error() == Some(libc::EOPNOTSUPP) => {
+            refusals::FALLOCATE.failed(&error);
             Ok(false)
         }
         Err(error) => Err(error),
@@ -208,11 +217,15 @@ fn write_in_place(file: &File) {
     const NO_COPY_ON_WRITE: libc::c_long = 0x0080_0000;
     let mut flags: libc::c_long = 0;
     // SAFETY: the file is open, and the number outlives both calls. Whatever they answer, the file can be used.
-    unsafe {
-        if libc::ioctl(file.as_raw_fd(), libc::FS_IOC_GETFLAGS, &raw mut flags) == 0 {
+    let is_set = unsafe {
+        libc::ioctl(file.as_raw_fd(), libc::FS_IOC_GETFLAGS, &raw mut flags) == 0 && {
             flags |= NO_COPY_ON_WRITE;
-            libc::ioctl(file.as_raw_fd(), libc::FS_IOC_SETFLAGS, &raw const flags);
+            libc::ioctl(file.as_raw_fd(), libc::FS_IOC_SETFLAGS, &raw const flags) == 0
         }
+    };
+    let error = io::Error::last_os_error();
+    if !is_set && is_refusal(&error) {
+        refusals::IOCTL.failed(&error);
     }
 }
 

@@ -14,6 +14,7 @@ use crate::shell::disk::files;
 use crate::shell::disk::log_disk::LogDisk;
 use crate::shell::fatal;
 use crate::shell::limits::{FULL_DISK_RETRY, ZERO_PIECE_BYTES};
+use crate::shell::refusals;
 use crate::shell::runtime::file::{self, Access};
 use crate::shell::runtime::{Timer, blocking};
 use crate::store::{self, Warmer};
@@ -251,8 +252,12 @@ fn write_back(file: &File, range: &Range<u64>, flags: libc::c_uint) -> io::Resul
         return Ok(());
     }
     let error = io::Error::last_os_error();
+    if !lacks_call(&error) {
+        return Err(error);
+    }
     // Without the call the sync does it all.
-    if lacks_call(&error) { Ok(()) } else { Err(error) }
+    refusals::SYNC_FILE_RANGE.failed(&error);
+    Ok(())
 }
 
 /// Whether `sync_file_range` is not there, or forbidden, or not for this kind of file. All else is what became of

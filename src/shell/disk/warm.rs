@@ -4,6 +4,7 @@
 
 use crate::shell::disk::memory;
 use crate::shell::limits::{WARM_PAUSES, WARM_PIECE_BYTES, WARM_SHARE};
+use crate::shell::refusals;
 use crate::store::Warmer;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,6 +21,7 @@ pub fn for_requests(warmer: Warmer, parts: &[Range<u64>]) -> bool {
 
 /// Begins to read `file_len` bytes. The thread ends by itself, at the latest with the process.
 pub fn begin(warmer: Warmer, file_len: u64) {
+    log_refusals(warmer);
     let end = file_len.min(memory::free_bytes() / WARM_SHARE);
     let work = move || {
         let mut start = 0;
@@ -37,4 +39,14 @@ pub fn begin(warmer: Warmer, file_len: u64) {
     };
     // Without the thread it is only slower.
     let _ = std::thread::Builder::new().name("ringd-warm".to_owned()).spawn(work);
+}
+
+/// The store continues silently without these calls, so they are tried here.
+fn log_refusals(warmer: Warmer) {
+    if let Err(error) = warmer.try_mincore() {
+        refusals::MINCORE.failed(&error);
+    }
+    if let Err(error) = warmer.try_madvise() {
+        refusals::MADVISE.failed(&error);
+    }
 }
