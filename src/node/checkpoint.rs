@@ -69,6 +69,10 @@ pub struct CheckpointPolicy {
     /// Bytes of the running checkpoint that may have been handed out by now.
     allowed_bytes: u64,
     hurry: bool,
+    /// Checkpoints begin at once and are not spread until this mark is durable.
+    hurry_mark: u64,
+    /// The mark of the running checkpoint, or of the last one.
+    begun_mark: u64,
     /// The pages of the running checkpoint are mostly new.
     of_new: bool,
     /// Dirty pages that start a checkpoint in any case, as long as the log is replayed.
@@ -92,6 +96,8 @@ impl CheckpointPolicy {
             started_ms: now_ms,
             allowed_bytes: 0,
             hurry: false,
+            hurry_mark: 0,
+            begun_mark: 0,
             of_new: true,
             replay_bytes: None,
             extra_max: 0,
@@ -207,6 +213,20 @@ impl CheckpointPolicy {
         self.demand();
     }
 
+    /// Has a mark that is committed made durable as fast as the disk can.
+    pub fn hurry_to(&mut self, mark: u64) {
+        self.hurry_mark = self.hurry_mark.max(mark);
+    }
+
+    fn is_urgent(&self, store: &Store) -> bool {
+        store.durable_mark() < self.hurry_mark
+    }
+
+    /// Whether the running checkpoint will make this mark durable.
+    pub fn is_running_to(&self, store: &Store, mark: u64) -> bool {
+        store.checkpoint_running() && self.begun_mark >= mark
+    }
+
     /// Whether a checkpoint that was asked for is durable.
     pub fn is_past(&self, ticket: u64) -> bool {
         self.ended >= ticket
@@ -231,6 +251,7 @@ impl CheckpointPolicy {
         self.started_ms = now_ms;
         self.allowed_bytes = 0;
         self.begun = self.wanted;
+        self.begun_mark = store.committed_mark();
         self.of_new = is_mostly_new(store);
         self.extra_at_begin = self.extra(store);
         if store.begin_checkpoint() {
@@ -248,13 +269,14 @@ impl CheckpointPolicy {
         let dirty = store.dirty_bytes();
         let begin = self.bounds(store).begin;
         let many = dirty >= self.replay_bytes.map_or(begin, |bytes| bytes.min(begin));
-        self.demanded || (changed && (many || cramped || now_ms >= self.due_ms))
+        self.demanded
+            || (changed && (many || cramped || self.is_urgent(store) || now_ms >= self.due_ms))
     }
 
     fn pace(&mut self, store: &Store, now_ms: u64, idle: bool) {
         let Some(progress) = store.checkpoint_progress() else { return };
         let hurry = self.hurry || self.replay_bytes.is_some() || store.is_short_of_space();
-        if hurry || progress.total_bytes <= SMALL_BYTES {
+        if hurry || self.is_urgent(store) || progress.total_bytes <= SMALL_BYTES {
             self.allowed_bytes = u64::MAX;
             return;
         }
@@ -297,7 +319,7 @@ impl CheckpointPolicy {
             return if self.permits(store) { u64::MAX } else { now_ms + PACE_MS };
         }
         let changed = !store.is_durable();
-        let due = if self.demanded {
+        let due = if self.demanded || (changed && self.is_urgent(store)) {
             0
         } else if changed {
             self.due_ms

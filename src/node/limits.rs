@@ -153,6 +153,13 @@ pub const TAKEN_IDS_MAX: usize = 16_384;
 /// and without the log nothing else would come to ask.
 pub const LOG_RETRY_MS: u64 = 1_000;
 
+/// NOSPACE is put off so long for a checkpoint that frees a segment of the log: less than a client waits for a write.
+pub const LOG_CHECKPOINT_WAIT_MS: u64 = 5_000;
+
+/// One in this many bytes of a segment is kept for NOSPACE and for deletions. The next segment is asked for when half
+/// is left.
+pub const LOG_ROOM_SHARE: u64 = 4;
+
 /// While no page is missing, one request in so many milliseconds is tried: far less than a hundredth of the time.
 pub const COLD_SAMPLE_MS: u64 = 2;
 /// After a missing page, all requests are tried for so long.

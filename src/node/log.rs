@@ -1,7 +1,7 @@
 //! The node's use of the write-ahead log: what goes into it, when a write begins, and what Raft is told when it is durable.
 
 use super::Node;
-use super::limits::{LOG_KEPT_BYTES_MAX, LOG_RETRY_MS};
+use super::limits::LOG_KEPT_BYTES_MAX;
 use super::record::{self, ENTRY, HARD_STATE, SNAPSHOT};
 use crate::mutants::{self, Mutant};
 use crate::raft::{HardState, LogIndex, Persist, Token};
@@ -82,8 +82,10 @@ impl Node {
             return None;
         }
         let (id, op) = self.log.next_op()?;
-        if matches!(op, wal::Op::Write { .. }) {
-            self.log_write = Some((id, now_us));
+        match op {
+            wal::Op::Write { .. } => self.log_write = Some((id, now_us)),
+            wal::Op::Remove { .. } => self.log_space.has_removed = true,
+            wal::Op::Create { .. } => {}
         }
         Some((id, op))
     }
@@ -121,12 +123,5 @@ impl Node {
             self.durable_commit = written.commit;
             self.raft.persisted(written.token);
         }
-    }
-
-    /// The disk has no room for another segment of the log.
-    pub fn log_no_space(&mut self, op: wal::OpId) {
-        self.log.no_space(op);
-        self.log_retry_ms = Some(self.now_ms + LOG_RETRY_MS);
-        self.make_room();
     }
 }

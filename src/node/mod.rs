@@ -30,6 +30,7 @@ mod leases;
 mod level;
 mod limits;
 mod log;
+mod log_space;
 mod members;
 mod message;
 mod peers;
@@ -100,6 +101,7 @@ use limits::{
     LEASE_REVOKES_PER_TURN, LOG_KEPT_BYTES_MAX,
 };
 use log::InLog;
+use log_space::LogSpace;
 use peers::Heard;
 use proposals::{Proposals, Taken};
 use read_back::ReadBack;
@@ -264,8 +266,7 @@ pub struct Node {
     /// Not to be proposed again before.
     nospace_retry_ms: u64,
     publish_retry_ms: u64,
-    /// When to try again to make a segment, after the disk had no room for one.
-    log_retry_ms: Option<u64>,
+    log_space: LogSpace,
     /// Leases whose revocation this leader has proposed, for metrics.
     expired_leases: u64,
     appends: AppendCounts,
@@ -406,7 +407,7 @@ impl Node {
             stop_reason: None,
             nospace_retry_ms: 0,
             publish_retry_ms: 0,
-            log_retry_ms: None,
+            log_space: LogSpace::default(),
             expired_leases: 0,
             appends: AppendCounts::default(),
         };
@@ -550,9 +551,7 @@ impl Node {
     /// Moves everything forward as far as it goes without the disk.
     pub fn turn(&mut self, now_ms: u64, output: &mut Output) -> Result<(), Corruption> {
         self.begin_turn(now_ms, &mut output.messages);
-        if self.log_retry_ms.take_if(|at_ms| *at_ms <= now_ms).is_some() {
-            self.log.retry_space();
-        }
+        self.check_log_space();
         self.leave_a_slow_disk();
         self.publish();
         self.see_to_cluster();
@@ -600,7 +599,7 @@ impl Node {
         // Others only watch their leases: they would look for ever at one that has expired.
         let leases = self.applier.lessor.next_deadline().filter(|_| self.may_expire_leases());
         let campaign = self.failover.as_ref().map(|failover| failover.campaign_ms);
-        for other in [self.compactor.next_deadline(), leases, self.log_retry_ms, campaign] {
+        for other in [self.compactor.next_deadline(), leases, self.log_space.retry_ms, campaign] {
             deadline = deadline.min(other.unwrap_or(u64::MAX));
         }
         deadline

@@ -13,6 +13,7 @@ mod failover;
 mod histories;
 mod ids;
 mod levels;
+mod log_space;
 mod mutants;
 mod quorum;
 mod slow_disks;

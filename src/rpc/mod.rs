@@ -566,6 +566,10 @@ impl Server {
         self.core.node.log_no_space(op);
     }
 
+    pub(crate) fn log_write_no_space(&mut self) {
+        self.core.node.log_write_no_space();
+    }
+
     pub fn next_store_op(&mut self) -> Option<(store::OpId, store::Op)> {
         self.core.node.next_store_op()
     }

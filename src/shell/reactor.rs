@@ -305,6 +305,7 @@ impl Core {
             match news {
                 News::Durable { id, bytes, took } => self.log_written(id, bytes, took),
                 News::NoSpace => {
+                    self.server.borrow_mut().log_write_no_space();
                     let core = self.clone();
                     runtime::spawn(async move { _ = core.log_disk.drop_spares(0).await }).detach();
                 }

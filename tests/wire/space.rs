@@ -227,3 +227,59 @@ fn on_a_full_disk_deletions_and_compactions_make_room_for_writes() {
     });
     drop(server);
 }
+
+/// Writes so many MiB into the log, and nothing into the store.
+async fn fill_log(client: &Client, mib: usize) {
+    let range_end = vec![b'z'; LARGE_VALUE_BYTES].into();
+    let delete = pb::DeleteRangeRequest { key: "z".into(), range_end, prev_kv: false };
+    for _ in 0..mib {
+        let reply = client.call("/etcdserverpb.KV/DeleteRange", &delete).await;
+        assert_eq!(reply.code(), 0, "{reply:?}");
+    }
+}
+
+/// A member whose store has its reserve, and whose log has two segments.
+fn with_two_segments(disk: &Disk) -> Server {
+    let server = Server::start_at(Kind::Ringd, &[], &disk.data_dir());
+    block_on(async {
+        let client = Client::connect(server.client).await;
+        let path = "/etcdserverpb.Maintenance/Defragment";
+        assert_eq!(client.call(path, &pb::DefragmentRequest {}).await.code(), 0);
+        fill_log(&client, 70).await;
+    });
+    server
+}
+
+#[test]
+fn on_a_full_disk_the_log_reuses_its_segments_without_an_alarm() {
+    let Some(disk) = Disk::mount() else {
+        let why = "this user may not mount a small file system";
+        return forbidden("a full disk", &["mount"], why);
+    };
+    let server = with_two_segments(&disk);
+    drop(disk.fill_up());
+    block_on(async {
+        let client = Client::connect(server.client).await;
+        fill_log(&client, 140).await;
+        assert_eq!(alarms(&client, 0).await, []);
+        assert_eq!(put(&client, "k".to_owned(), 10).await.code(), 0);
+    });
+    drop(server);
+}
+
+/// A write into blocks that are shared with a copy needs free space. Only the older segment can provide it.
+#[test]
+fn a_log_write_into_shared_blocks_gets_the_space_of_an_old_segment() {
+    let Some(disk) = Disk::make("xfs", 512) else {
+        return forbidden("XFS", &["mkfs.xfs", "mount"], "this user may not mount it");
+    };
+    let server = with_two_segments(&disk);
+    let newest =
+        disk.data_dir().join("member/ringd/wal").join(wal::SegmentId::FIRST.next().file_name());
+    let mut copy = std::process::Command::new("cp");
+    copy.arg("--reflink=always").arg(newest).arg(disk.path().join("copy"));
+    assert!(copy.status().expect("cp runs").success());
+    drop(disk.fill_up());
+    block_on(async { fill_log(&Client::connect(server.client).await, 5).await });
+    drop(server);
+}

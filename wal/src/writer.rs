@@ -352,6 +352,10 @@ impl Writer {
         if self.create.is_some() || self.creation_rests || !self.blank.is_empty() {
             return None;
         }
+        if self.short_of_space && self.remove.is_some() {
+            // It needs the space that this removal frees.
+            return None;
+        }
         let waiting_bytes = match self.place_of_front() {
             Some(Place::Wait(bytes)) => bytes,
             _ => 0,

@@ -119,6 +119,8 @@ pub struct LogDisk {
     /// Files of segments that have gone, durably, for those to come.
     spares: RefCell<Vec<Spare>>,
     write_in_flight: Cell<bool>,
+    /// A write of the event loop has found the disk full, and `news` has not told of it yet.
+    is_write_refused: Cell<bool>,
     thread: LogThread,
     /// Writes that it has not reported yet.
     on_thread: Cell<usize>,
@@ -141,6 +143,7 @@ impl LogDisk {
             open: RefCell::default(),
             spares: RefCell::new(usable_spares(dir)?),
             write_in_flight: Cell::new(false),
+            is_write_refused: Cell::new(false),
             full: Cell::new(false),
             fence: Fence::open().await?,
         })
@@ -178,6 +181,9 @@ impl LogDisk {
     }
 
     pub fn news(&self) -> Option<News> {
+        if self.is_write_refused.take() {
+            return Some(News::NoSpace);
+        }
         let news = self.thread.news()?;
         self.on_thread.update(|count| count - usize::from(matches!(news, News::Durable { .. })));
         Some(news)
@@ -209,7 +215,7 @@ impl LogDisk {
             Created::NoSpace if !self.full.replace(true) => tracing::warn!(
                 path = %self.dir.display(),
                 bytes = len,
-                "no space for another segment of the log; writes are refused when this one is full"
+                "no space for another segment of the log; writes are refused unless a checkpoint frees one"
             ),
             Created::NoSpace => {}
         }
@@ -230,7 +236,8 @@ impl LogDisk {
     ///
     /// The blocks of all segments are reserved. A write still needs free space if a segment shares its blocks with a
     /// copy, or if the file system writes nothing in place. On a full disk the spare segments are then removed, and
-    /// after that the write waits for room. It can be repeated, as it was refused and nothing of it is in a cache.
+    /// after that the write waits for room, which the node is asked to make. It can be repeated, as it was refused and
+    /// nothing of it is in a cache.
     pub async fn write(&self, segment: SegmentId, offset: u64, data: &[u8]) {
         assert!(!self.write_in_flight(), "two log writes at once");
         self.write_in_flight.set(true);
@@ -243,6 +250,8 @@ impl LogDisk {
         while let Err(error) = file.write(offset, data).await {
             expect_no_space(&error, &self.path(segment), offset, &mut is_told);
             if !self.drop_spares(0).await {
+                self.is_write_refused.set(true);
+                self.bell.ring();
                 Timer::new(FULL_DISK_RETRY).await;
             }
         }
