@@ -10,6 +10,7 @@
 use super::bits::PageSet;
 use super::limits::{FRAME_MEMORY_FROM, FRAME_MEMORY_READY_MAX, PAGE_SIZE, SPARE_FRAMES_MIN};
 use super::page::{Page, PageId, TxnId};
+use super::poison;
 use memmap2::{Advice, MmapMut, MmapRaw};
 use std::ptr::NonNull;
 
@@ -76,7 +77,15 @@ impl Chunk {
             Some(FrameMemory(memory)) => memory,
             None => MmapMut::map_anon(CHUNK_PAGES * PAGE_SIZE).expect("memory for dirty pages"),
         };
+        poison::set(memory.as_ptr().cast(), CHUNK_PAGES, true);
         Chunk { memory: memory.into(), in_use: 0 }
+    }
+}
+
+impl Drop for Chunk {
+    fn drop(&mut self) {
+        // Another mapping may get these addresses.
+        poison::set(self.memory.as_ptr().cast(), CHUNK_PAGES, false);
     }
 }
 
@@ -207,6 +216,7 @@ impl Frames {
             }
         };
         self.vacant.remove(place);
+        poison::set(self.places.single(FrameId(place)), 1, false);
         self.chunks[place as usize / CHUNK_PAGES].in_use += 1;
         self.singles[place as usize] = Frame::new(first, 1, allocated);
         self.pages += 1;
@@ -243,6 +253,7 @@ impl Frames {
             return run.frame;
         }
         assert!(self.vacant.insert(id.0), "a frame is dropped twice");
+        poison::set(self.places.single(id), 1, true);
         let frame = self.singles[id.0 as usize];
         self.chunks[id.0 as usize / CHUNK_PAGES].in_use -= 1;
         self.pages -= 1;

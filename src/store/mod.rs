@@ -41,6 +41,7 @@ mod node;
 mod open;
 mod page;
 mod pages;
+mod poison;
 mod run;
 mod scrub;
 mod snapshot;

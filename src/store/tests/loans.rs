@@ -1,6 +1,8 @@
 //! Pinned states that other threads read while the store changes.
 
 use super::*;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::sync_channel;
 
 const TREE: Tree = Tree(0);
@@ -87,4 +89,39 @@ fn another_thread_reads_its_state_while_the_store_goes_on() {
     drop(loans);
     assert!(borrower.join().unwrap());
     store.check().unwrap();
+}
+
+/// The borrower holds its values while their frames are retired and the store ends, and is the one to free them.
+#[test]
+fn another_thread_keeps_its_values_while_the_store_ends() {
+    let disk = MemoryDisk::new(64 << 20, &Options::default());
+    let mut store = disk.open().unwrap();
+    write(&mut store, 1);
+    let loan = lend(&mut store);
+    // Relaxed: a sanitizer must find the order of all accesses in the store itself.
+    let (has_read, has_ended) = (AtomicBool::new(false), AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        let borrower = scope.spawn(|| {
+            let values = read(&loan);
+            has_read.store(true, Relaxed);
+            while !has_ended.load(Relaxed) {
+                assert!(are_of(&values, 1));
+            }
+            assert!(are_of(&values, 1) && are_of(&read(&loan), 1));
+            drop(loan);
+        });
+        while !has_read.load(Relaxed) && !borrower.is_finished() {
+            std::thread::yield_now();
+        }
+        let writer = scope.spawn(move || {
+            for round in 2..6 {
+                disk.checkpoint(&mut store);
+                store.let_go();
+                write(&mut store, round);
+            }
+        });
+        let written = writer.join();
+        has_ended.store(true, Relaxed);
+        written.unwrap();
+    });
 }
