@@ -189,11 +189,7 @@ impl World {
             (Packet::Bytes(data), None) => transport.receive(node, end, data, None, now_us, 0),
             (Packet::Accepted, Some(dial)) if transport.connected(dial.id, now_us) => {}
             (Packet::Refused, Some(dial)) if self.odds.detects_ends => {
-                let leader = node.raft().leader();
                 transport.refused(node, &dial, now_us);
-                if node.raft().leader() != leader {
-                    *self.counts.entry("ends of leaders detected").or_default() += 1;
-                }
                 process.sockets.remove(&end);
                 return self.close(socket_id);
             }
@@ -239,7 +235,11 @@ impl World {
         if process.server.take_peers_changed() {
             process.transport.set_members(process.server.node(), now_us);
         }
+        let leader = process.server.node().raft().leader();
         if process.transport.tick(process.server.node_mut(), now_us) {
+            if process.server.node().raft().leader() != leader {
+                self.count("ends of leaders detected");
+            }
             self.wake_member(id);
         }
         self.carry_out_effects(id, false);
