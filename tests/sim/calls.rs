@@ -377,9 +377,9 @@ impl World {
         if self.wrote_since_us.is_some_and(|since_us| call.sent_us >= since_us) {
             self.new_writes += 1;
         }
-        if let Some((lease, ttl_s)) = call.grants {
+        if let Some(((lease, ttl_s), proposal)) = call.grants.zip(call.proposal) {
             let check =
-                self.leases.granted(lease, ttl_s.max(LEASE_TTL_MIN_S), call.sent_us, self.now_us);
+                self.leases.granted(lease, proposal, ttl_s.max(LEASE_TTL_MIN_S), call.sent_us);
             self.demand(check);
         }
     }
@@ -388,8 +388,7 @@ impl World {
         if call.renews != Some(response.id) {
             self.demand(Err(format!("{call:?} is answered with {response:?}")));
         }
-        // Nobody can tell which of two leases with the same ID was renewed.
-        if response.ttl > 0 && !self.truth.is_granted_again(response.id) {
+        if response.ttl > 0 {
             let check = self.leases.renewed(response.id, response.ttl, call.sent_us);
             self.demand(check);
         }

@@ -413,7 +413,13 @@ impl Client {
         let ttl = self.random.between(1, 6) as i64;
         let fresh = (self.number << 20 | self.ops) as i64;
         let taken = truth.model.leases.keys().next().copied();
-        let id = taken.filter(|_| self.random.one_in(10)).unwrap_or(fresh);
+        let id = match self.random.below(10) {
+            0 => taken,
+            // This lease may have ended, or be about to.
+            1 | 2 => self.leases.first().copied(),
+            _ => None,
+        };
+        let id = id.unwrap_or(fresh);
         let ask = self.propose(
             Method::LeaseGrant,
             |_| LeaseGrantRequest { id, ttl }.encode_to_vec(),

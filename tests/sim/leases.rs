@@ -1,36 +1,63 @@
-//! Leases: never revoked by the cluster before their time is over, and at last revoked.
+//! The cluster never revokes a lease before its time is over.
 //!
-//! "Before their time" is judged as a client must judge it: from the moment at which it sent the
-//! last renewal that was granted, on a clock that runs as fast as any member's may.
+//! The time is judged as a client must judge it: from the moment at which it sent the grant or the last successful
+//! renewal, on a clock that runs as fast as any member's may. An ID can be granted again after its lease has ended, so
+//! each committed grant counts as a lease of its own.
 
 use std::collections::HashMap;
 
-use crate::truth::Check;
+use crate::truth::{Check, LeaseChange};
 
 /// Members' clocks show whole milliseconds.
 const CLOCK_STEP_US: u64 = 1_100;
 
 struct Lease {
+    /// The proposal that granted it.
+    proposal: u64,
     ttl_s: i64,
-    /// When its client heard that it was granted. An id may be granted again after its lease has
-    /// ended: what was asked before this may be about the former one.
-    granted_us: u64,
-    /// Until then, at least, it has to be there.
+    /// It must not expire before this time.
     alive_until_us: u64,
-    revoked_us: Option<u64>,
+    end: Option<End>,
+}
+
+/// A committed revocation.
+#[derive(Clone, Copy)]
+struct End {
+    at_us: u64,
+    by_client: bool,
+}
+
+impl Lease {
+    /// Whether it has expired before `until_us`.
+    fn expired_before(&self, until_us: u64) -> bool {
+        self.end.is_some_and(|end| !end.by_client && end.at_us < until_us)
+    }
+
+    fn check(&self, id: i64) -> Check {
+        match self.end {
+            Some(End { at_us, .. }) if self.expired_before(self.alive_until_us) => Err(format!(
+                "lease {id:x} of {} s expired at {at_us} us, {} us too early",
+                self.ttl_s,
+                self.alive_until_us - at_us
+            )),
+            _ => Ok(()),
+        }
+    }
 }
 
 pub struct Leases {
-    leases: HashMap<i64, Lease>,
+    /// The leases that each ID has named, oldest first.
+    leases: HashMap<i64, Vec<Lease>>,
     /// By how many millionths a member's clock may run fast.
     skew_ppm: u64,
     pub expired: u64,
     pub renewed: u64,
+    pub granted_again: u64,
 }
 
 impl Leases {
     pub fn new(skew_ppm: u64) -> Leases {
-        Leases { leases: HashMap::new(), skew_ppm, expired: 0, renewed: 0 }
+        Leases { leases: HashMap::new(), skew_ppm, expired: 0, renewed: 0, granted_again: 0 }
     }
 
     /// The shortest that a member's clock may take for so many seconds.
@@ -39,59 +66,47 @@ impl Leases {
         least_us - CLOCK_STEP_US
     }
 
-    /// A client asked at `sent_us`, and hears now that `ttl_s` seconds were granted.
-    pub fn granted(&mut self, id: i64, ttl_s: i64, sent_us: u64, now_us: u64) -> Check {
-        let alive_until_us = sent_us + self.least_us(ttl_s);
-        let is_there = |lease: &Lease| lease.revoked_us.is_none();
-        // The answer of a former life, if it comes that late.
-        if !self.leases.get(&id).is_some_and(is_there) {
-            let lease = Lease { ttl_s, granted_us: now_us, alive_until_us, revoked_us: None };
-            self.leases.insert(id, lease);
-        }
-        Ok(())
-    }
-
-    /// A client asked at `sent_us`, and was told that the lease has `ttl_s` seconds again.
-    pub fn renewed(&mut self, id: i64, ttl_s: i64, sent_us: u64) -> Check {
-        let alive_until_us = sent_us + self.least_us(ttl_s);
-        // Granted by a request that was given up.
-        let Some(lease) = self.leases.get_mut(&id) else { return Ok(()) };
-        if sent_us < lease.granted_us {
+    /// A grant or a revocation is committed at `now_us`.
+    pub fn committed(&mut self, change: LeaseChange, by_client: bool, now_us: u64) -> Check {
+        let LeaseChange { id, proposal, granted_s } = change;
+        let leases = self.leases.entry(id).or_default();
+        if let Some(ttl_s) = granted_s {
+            self.granted_again += u64::from(!leases.is_empty());
+            leases.push(Lease { proposal, ttl_s, alive_until_us: 0, end: None });
             return Ok(());
         }
-        if ttl_s != lease.ttl_s {
-            return Err(format!("lease {id:x} of {} s was renewed for {ttl_s} s", lease.ttl_s));
-        }
+        self.expired += u64::from(!by_client);
+        let lease = leases.last_mut().expect("the model revokes only what it has granted");
+        lease.end = Some(End { at_us: now_us, by_client });
+        lease.check(id)
+    }
+
+    /// A client asked at `sent_us`, and hears that its proposal was granted.
+    pub fn granted(&mut self, id: i64, proposal: u64, ttl_s: i64, sent_us: u64) -> Check {
+        let alive_until_us = sent_us + self.least_us(ttl_s);
+        let mut leases = self.leases.get_mut(&id).into_iter().flatten();
+        let lease = leases.find(|lease| lease.proposal == proposal);
+        let lease = lease.ok_or_else(|| format!("the grant of lease {id:x} is not committed"))?;
+        lease.alive_until_us = lease.alive_until_us.max(alive_until_us);
+        lease.check(id)
+    }
+
+    /// A client asked at `sent_us`, and hears that the lease has `ttl_s` seconds again.
+    ///
+    /// The answer may refer to any lease with this ID and time to live that existed during the call. One of them must
+    /// last for that long, unless a client revokes it.
+    pub fn renewed(&mut self, id: i64, ttl_s: i64, sent_us: u64) -> Check {
+        let alive_until_us = sent_us + self.least_us(ttl_s);
         self.renewed += 1;
-        if let Some(revoked_us) = lease.revoked_us
-            && revoked_us < alive_until_us
-        {
-            return Err(format!(
-                "lease {id:x} of {ttl_s} s was renewed at {sent_us} us or later, and expired at {revoked_us} us"
-            ));
-        }
+        let lease = self.leases.get_mut(&id).into_iter().flatten().find(|lease| {
+            let existed = lease.end.is_none_or(|end| sent_us <= end.at_us);
+            existed && lease.ttl_s == ttl_s && !lease.expired_before(alive_until_us)
+        });
+        let lease = lease.ok_or_else(|| {
+            format!("lease {id:x} was renewed for {ttl_s} s at {sent_us} us or later, but no such lease has lasted")
+        })?;
         lease.alive_until_us = lease.alive_until_us.max(alive_until_us);
         Ok(())
-    }
-
-    /// The cluster itself has revoked a lease: that is committed at `now_us`.
-    pub fn expired(&mut self, id: i64, now_us: u64) -> Check {
-        let Some(lease) = self.leases.get_mut(&id) else { return Ok(()) };
-        self.expired += 1;
-        lease.revoked_us.get_or_insert(now_us);
-        if now_us < lease.alive_until_us {
-            return Err(format!(
-                "lease {id:x} of {} s expired at {now_us} us, {} us too early",
-                lease.ttl_s,
-                lease.alive_until_us - now_us
-            ));
-        }
-        Ok(())
-    }
-
-    /// A client has revoked it.
-    pub fn revoked(&mut self, id: i64) {
-        self.leases.remove(&id);
     }
 }
 
@@ -101,52 +116,82 @@ mod tests {
 
     const S: u64 = 1_000_000;
 
+    /// Grants lease 1. The time of the request also serves as the ID of the proposal.
+    fn grant(leases: &mut Leases, ttl_s: i64, sent_us: u64) {
+        let change = LeaseChange { id: 1, proposal: sent_us, granted_s: Some(ttl_s) };
+        leases.committed(change, true, sent_us).unwrap();
+        leases.granted(1, sent_us, ttl_s, sent_us).unwrap();
+    }
+
+    fn end(leases: &mut Leases, by_client: bool, now_us: u64) -> Check {
+        leases.committed(LeaseChange { id: 1, proposal: 0, granted_s: None }, by_client, now_us)
+    }
+
     #[test]
     fn an_expiry_in_time_passes_and_an_early_one_is_found() {
         let mut leases = Leases::new(0);
-        leases.granted(1, 5, 10 * S, 10 * S).unwrap();
-        let early = leases.expired(1, 15 * S - CLOCK_STEP_US - 1);
+        grant(&mut leases, 5, 10 * S);
+        let early = end(&mut leases, false, 15 * S - CLOCK_STEP_US - 1);
         assert!(early.unwrap_err().contains("1 us too early"));
-        leases.expired(1, 15 * S).unwrap();
-        leases.granted(2, 5, 10 * S, 10 * S).unwrap();
-        leases.renewed(2, 5, 14 * S).unwrap();
-        assert!(leases.expired(2, 15 * S).is_err());
-        leases.expired(2, 19 * S).unwrap();
+        end(&mut leases, false, 15 * S).unwrap();
+        grant(&mut leases, 5, 20 * S);
+        leases.renewed(1, 5, 24 * S).unwrap();
+        assert!(end(&mut leases, false, 25 * S).is_err());
+        end(&mut leases, false, 29 * S).unwrap();
     }
 
     #[test]
     fn a_renewal_that_was_answered_although_the_lease_is_gone_is_found() {
         let mut leases = Leases::new(0);
-        leases.granted(1, 5, 0, 0).unwrap();
-        leases.expired(1, 6 * S).unwrap();
+        grant(&mut leases, 5, 0);
+        end(&mut leases, false, 6 * S).unwrap();
         assert!(leases.renewed(1, 5, 4 * S).is_err());
         leases.renewed(1, 5, S).unwrap();
     }
 
     #[test]
+    fn a_client_may_revoke_a_lease_at_any_time() {
+        let mut leases = Leases::new(0);
+        grant(&mut leases, 5, 0);
+        end(&mut leases, true, 2 * S).unwrap();
+        leases.renewed(1, 5, S).unwrap();
+        assert!(leases.renewed(1, 5, 3 * S).is_err());
+    }
+
+    #[test]
     fn a_clock_that_runs_fast_may_take_less() {
         let mut leases = Leases::new(100_000);
-        leases.granted(1, 11, 0, 0).unwrap();
-        assert!(leases.expired(1, 10 * S - CLOCK_STEP_US - 1).is_err());
-        leases.expired(1, 10 * S).unwrap();
+        grant(&mut leases, 11, 0);
+        assert!(end(&mut leases, false, 10 * S - CLOCK_STEP_US - 1).is_err());
+        end(&mut leases, false, 10 * S).unwrap();
     }
 
     #[test]
     fn a_renewal_for_another_time_is_found() {
         let mut leases = Leases::new(0);
-        leases.granted(1, 5, 0, 0).unwrap();
+        grant(&mut leases, 5, 0);
         assert!(leases.renewed(1, 4, 0).is_err());
     }
 
     #[test]
     fn an_id_that_is_granted_again_is_another_lease() {
         let mut leases = Leases::new(0);
-        leases.granted(1, 5, 0, S).unwrap();
-        leases.expired(1, 6 * S).unwrap();
-        leases.granted(1, 2, 7 * S, 8 * S).unwrap();
-        leases.renewed(1, 5, 3 * S).unwrap();
+        grant(&mut leases, 5, 0);
+        end(&mut leases, false, 6 * S).unwrap();
+        grant(&mut leases, 2, 7 * S);
+        leases.renewed(1, 5, S).unwrap();
         leases.renewed(1, 2, 8 * S).unwrap();
         assert!(leases.renewed(1, 5, 8 * S).is_err());
-        assert!(leases.expired(1, 9 * S).is_err());
+        assert!(end(&mut leases, false, 9 * S).is_err());
+    }
+
+    #[test]
+    fn a_late_answer_to_a_grant_refers_to_its_own_lease() {
+        let mut leases = Leases::new(0);
+        let first = LeaseChange { id: 1, proposal: 7, granted_s: Some(5) };
+        leases.committed(first, true, S).unwrap();
+        end(&mut leases, false, 2 * S).unwrap();
+        grant(&mut leases, 5, 3 * S);
+        assert!(leases.granted(1, 7, 5, 0).unwrap_err().contains("too early"));
     }
 }

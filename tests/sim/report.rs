@@ -57,6 +57,7 @@ impl Report {
             ("outcomes unknown", world.history.unknown),
             ("leases renewed", world.leases.renewed),
             ("leases expired", world.leases.expired),
+            ("lease IDs granted again", world.leases.granted_again),
         ] {
             *self.counts.entry(what).or_default() += count;
         }
@@ -76,6 +77,7 @@ impl Report {
             "writes of the log that were handed out ahead",
             "ends of leaders detected",
             "failed operations of a disk",
+            "lease IDs granted again",
             "leases expired",
             "leases renewed",
             "levels raised",

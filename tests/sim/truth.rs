@@ -4,7 +4,7 @@
 //! Entries are learned from what members write into their logs, commits from Raft's commit index.
 //! So nothing has to be told by the code under test but what it tells everybody.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use bytes::Bytes;
 use ringd::apply::envelope::{self, Request};
@@ -58,6 +58,15 @@ pub struct Applied {
     pub result: Result<Answer, Refused>,
 }
 
+/// A committed grant or revocation.
+#[derive(Clone, Copy)]
+pub struct LeaseChange {
+    pub id: i64,
+    pub proposal: u64,
+    /// The time to live. `None` for a revocation.
+    pub granted_s: Option<i64>,
+}
+
 pub struct Truth {
     pub model: Model,
     founded: Summary,
@@ -67,10 +76,8 @@ pub struct Truth {
     by_id: HashMap<u64, u64>,
     /// Committed, but nobody was seen to write it yet.
     waiting: BTreeMap<u64, u64>,
-    /// Leases that were revoked, in their order: lease and proposal.
-    pub revoked: Vec<(i64, u64)>,
-    /// How often each id was granted.
-    grants: HashMap<i64, u64>,
+    /// Grants and revocations that the check of leases has yet to see, oldest first.
+    pub lease_changes: VecDeque<LeaseChange>,
 }
 
 /// The index of the entry that no log holds.
@@ -86,8 +93,7 @@ impl Truth {
             applied: Vec::new(),
             by_id: HashMap::new(),
             waiting: BTreeMap::new(),
-            revoked: Vec::new(),
-            grants: HashMap::new(),
+            lease_changes: VecDeque::new(),
         }
     }
 
@@ -124,11 +130,6 @@ impl Truth {
     pub fn first_with(&self, revision: i64) -> u64 {
         let before = self.applied.partition_point(|it| it.summary.at.current < revision);
         FOUNDING + u64::from(self.founded.at.current < revision) + before as u64
-    }
-
-    /// Whether a lease that was revoked has been granted again.
-    pub fn is_granted_again(&self, lease: i64) -> bool {
-        self.grants.get(&lease).is_some_and(|grants| *grants > 1)
     }
 
     pub fn index_of(&self, id: u64) -> Option<u64> {
@@ -249,12 +250,14 @@ impl Truth {
             }
             Request::LeaseGrant(request) => {
                 let ttl = model.lease_grant(request.id, request.ttl)?;
-                *self.grants.entry(request.id).or_default() += 1;
+                let change = LeaseChange { id: request.id, proposal: id, granted_s: Some(ttl) };
+                self.lease_changes.push_back(change);
                 Ok(Answer::LeaseGrant { id: request.id, ttl })
             }
             Request::LeaseRevoke(request) => {
                 model.lease_revoke(request.id)?;
-                self.revoked.push((request.id, id));
+                let change = LeaseChange { id: request.id, proposal: id, granted_s: None };
+                self.lease_changes.push_back(change);
                 Ok(Answer::Nothing)
             }
             Request::Alarm(request) => {

@@ -113,7 +113,6 @@ pub struct World {
     pub nemesis: Random,
     pub crashes: Random,
     pub turns: Random,
-    revoked_seen: usize,
     /// Faults have ended.
     pub is_healed: bool,
     pub clients_stop: bool,
@@ -156,7 +155,6 @@ impl World {
             nemesis: Random::of(seed, Concern::Faults, 0),
             crashes: Random::of(seed, Concern::Crashes, 0),
             turns: Random::of(seed, Concern::Turns, 0),
-            revoked_seen: 0,
             is_healed: false,
             clients_stop: false,
             wrote_since_us: None,
@@ -475,20 +473,15 @@ impl World {
         let Some(process) = member.process.as_ref() else { return };
         let check = laws.after_step(id, process.server.node().raft(), truth);
         self.demand(check);
-        self.check_revoked();
+        self.check_leases();
     }
 
-    /// Leases that the cluster has ended since the last look.
-    fn check_revoked(&mut self) {
-        while let Some(&(lease, proposal)) = self.truth.revoked.get(self.revoked_seen) {
-            self.revoked_seen += 1;
-            // Late answers cannot be assigned to one of two leases with the same ID.
-            if self.client_proposals.contains(&proposal) || self.truth.is_granted_again(lease) {
-                self.leases.revoked(lease);
-            } else {
-                let check = self.leases.expired(lease, self.now_us);
-                self.demand(check);
-            }
+    /// Checks the grants and revocations that were committed since the last call.
+    fn check_leases(&mut self) {
+        while let Some(change) = self.truth.lease_changes.pop_front() {
+            let by_client = self.client_proposals.contains(&change.proposal);
+            let check = self.leases.committed(change, by_client, self.now_us);
+            self.demand(check);
         }
     }
 
@@ -556,7 +549,7 @@ impl World {
             let check = self.truth.logged(index, term, entry);
             self.demand(check);
         }
-        self.check_revoked();
+        self.check_leases();
     }
 
     /// The write that was handed out ahead begins without a turn of its member.
