@@ -168,12 +168,8 @@ impl Client {
             watching.watch.compacted(response.compact_revision, model)?;
         } else if response.canceled && !watching.is_wanted {
             self.watches.remove(at);
-        } else if let Some(kv) = response.events.last().and_then(|event| event.kv.as_ref()) {
-            // As in etcd, the header is ahead of the events while a watcher catches up.
-            if !(kv.mod_revision..=model.current).contains(&revision) {
-                return Err(format!("a wrong revision in the header: {response:?}"));
-            }
-            watching.watch.events(&response.events, kv.mod_revision, model)?;
+        } else if !response.events.is_empty() {
+            watching.watch.events(&response.events, revision, model)?;
         } else {
             watching.progress(revision, model)?;
         }

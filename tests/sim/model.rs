@@ -96,6 +96,8 @@ pub struct Model {
     pub level: u16,
     /// Over all changes up to each revision, beginning with revision 1.
     digests: Vec<Digest>,
+    /// Number and bytes of all changes up to each revision.
+    sizes: Vec<(usize, usize)>,
 }
 
 pub fn header(revision: i64) -> Option<ResponseHeader> {
@@ -131,6 +133,7 @@ impl Model {
             // A member that founds a cluster alone has nobody to ask which level it supports.
             level: if voters == 1 { version::LEVEL } else { 1 },
             digests: vec![Digest::EMPTY; 2],
+            sizes: vec![(0, 0); 2],
         }
     }
 
@@ -140,6 +143,10 @@ impl Model {
 
     pub fn digest_at(&self, revision: i64) -> Digest {
         self.digests[revision as usize]
+    }
+
+    pub fn size_at(&self, revision: i64) -> (usize, usize) {
+        self.sizes[revision as usize]
     }
 
     /// All changes from revision `from` on, in their order.
@@ -443,14 +450,17 @@ impl<'m> Txn<'m> {
         let revision = self.revision();
         if self.changes > 0 {
             let mut digest = self.model.digest_at(revision - 1);
+            let (_, mut bytes) = self.model.size_at(revision - 1);
             for change in self.model.changes_from(revision) {
                 let &Change { main, sub, delete, ref kv } = change;
+                bytes += kv.encoded_len();
                 digest = match delete {
                     true => digest_change(digest, main, sub, true, &kv.key),
                     false => digest_change(digest, main, sub, false, &kv.encode_to_vec()),
                 };
             }
             self.model.digests.push(digest);
+            self.model.sizes.push((self.model.changes.len(), bytes));
         }
         self.model.current = revision;
         revision

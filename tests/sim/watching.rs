@@ -2,7 +2,8 @@
 //!
 //! - *Ordered, Unique, Reliable*: the events are exactly the next changes of the watched keys.
 //! - *Atomic*: a response ends between revisions.
-//! - *Bookmarkable*: no revision that is told is ahead of an event that was not.
+//! - *Bookmarkable*: no revision that is told is ahead of an event that was not. This includes the header of a
+//!   response with events, unless the watcher may be catching up over several responses.
 //! - *Resumable*: a watch from any revision that is not compacted sees all from there on.
 //! - Filters leave out what they name and nothing else; `prev_kv` is the value one revision
 //!   earlier; an event says rightly whether it creates its key.
@@ -12,6 +13,13 @@ use ringd::proto::mvccpb::{Event, KeyValue, event::EventType};
 
 use crate::model::{Change, Model, in_interval};
 use crate::truth::Check;
+
+/// From this distance on, another thread reads for a watcher, while new revisions are added.
+const FAR_REVISIONS: i64 = 32;
+/// One step of a catch-up scan covers a history that is shorter than this. Its 2 MiB hold each value up to three times:
+/// in events with and without `prev_kv`, and as the `prev_kv` of the next change.
+const SCAN_CHANGES: usize = 1_000;
+const SCAN_BYTES: usize = 512 << 10;
 
 /// What a client asks for.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -51,7 +59,7 @@ impl Watch {
         }
     }
 
-    /// Events arrive, and with them `told`, up to which they are all.
+    /// Events arrive, with the revision `told` in their header.
     pub fn events(&mut self, events: &[Event], told: i64, model: &Model) -> Check {
         let mut expected =
             model.changes_from(self.next).iter().filter(|change| self.wanted.wants(change));
@@ -68,9 +76,23 @@ impl Watch {
         if let Some(change) = expected.next().filter(|change| change.main == last) {
             return Err(format!("not Atomic: {change:?} is left out at the end of its revision"));
         }
+        if !(last..=model.current).contains(&told) {
+            return Err(format!("events up to revision {last} have {told} in their header"));
+        }
+        let may_be_partial = self.may_get_partial_response(told, model);
         self.events += events.len() as u64;
         self.next = last + 1;
-        self.progress(told, model)
+        match self.progress(told, model) {
+            Err(_) if may_be_partial => Ok(()),
+            progress => progress,
+        }
+    }
+
+    /// Whether the server may need several responses to reach `told`. As in etcd, each of them has that revision in its
+    /// header. The limit of a response can also be used up by other watchers that catch up in the same scan.
+    fn may_get_partial_response(&self, told: i64, model: &Model) -> bool {
+        let (changes, bytes) = model.size_at(told);
+        told - self.next >= FAR_REVISIONS || changes >= SCAN_CHANGES || bytes >= SCAN_BYTES
     }
 
     fn is_event_of(&self, event: &Event, change: &Change, model: &Model) -> Check {
@@ -234,6 +256,16 @@ mod tests {
         let mut watch = Watch::new(all(false), 5);
         watch.progress(4, &model).unwrap();
         assert!(watch.progress(6, &model).unwrap_err().contains("not committed"));
+    }
+
+    #[test]
+    fn a_header_may_be_ahead_for_a_watcher_that_is_far_behind() {
+        let mut model = model();
+        (0..FAR_REVISIONS).for_each(|_| _ = model.put(&put_op("c", "2")));
+        let mut watch = Watch::new(all(false), 2);
+        watch.events(&events(&model, &[0]), model.current, &model).unwrap();
+        assert_eq!(watch.next, 3);
+        assert!(watch.events(&events(&model, &[1, 2]), 2, &model).unwrap_err().contains("header"));
     }
 
     #[test]
