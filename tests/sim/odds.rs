@@ -148,7 +148,7 @@ fn maybe(random: &mut Random, most: u64) -> u64 {
     if random.one_in(3) { 0 } else { random.below(most + 1) }
 }
 
-/// The longest run with many clients, or with busy ones.
+/// The longest run with many clients.
 const MANY_CLIENTS_US: u64 = 15_000_000;
 
 impl Odds {
@@ -221,10 +221,6 @@ impl Odds {
         // longer on its way than the cluster has to come to rest.
         if odds.batch_bytes > 1 && faulty_us <= MANY_CLIENTS_US && random.one_in(4) {
             odds.clients = 12;
-        }
-        // Busy clients cost most of the time, which other seeds can spend on more faults.
-        if odds.think_us < 50_000 {
-            odds.faulty_us = faulty_us.min(MANY_CLIENTS_US);
         }
         odds
     }
