@@ -5,7 +5,8 @@
 //! one frame is handed on as a slice of what was read.
 //!
 //! Invariants:
-//! - Each stream that was opened ends with exactly one [`Event::End`], unless the connection is dropped.
+//! - Each stream that was opened ends with exactly one [`Event::End`], unless it is cancelled or the connection is
+//!   dropped.
 //! - Never more DATA is in the output than the windows of stream and connection allow.
 //! - No bytes of a server panic or grow memory beyond the limits: it gets an error, and the
 //!   connection is to be closed.
@@ -267,6 +268,18 @@ impl Connection {
     /// From now on requests are refused by a member that knows no leader.
     pub fn require_leader(&mut self) {
         self.request_heads.require_leader();
+    }
+
+    /// From now on requests tell the server to give up after this time.
+    pub fn set_timeout_ms(&mut self, timeout_ms: Option<u32>) {
+        self.request_heads.set_timeout_ms(timeout_ms);
+    }
+
+    /// Cancels an open call. Its stream ends without an event.
+    pub fn cancel(&mut self, key: usize) {
+        let Some(id) = self.streams.get(key).map(|stream| stream.id) else { return };
+        frame::write_rst_stream(StreamId(id), ErrorCode::CANCEL, &mut self.output);
+        self.end(id, Outcome::Reset(ErrorCode::CANCEL), &mut |_| {});
     }
 
     /// The longest message that is taken.

@@ -32,6 +32,7 @@ pub struct RequestHeads {
     /// Of a user who has authenticated.
     token: Option<String>,
     requires_leader: bool,
+    timeout_ms: Option<u32>,
     /// Entries so far; the common ones are 0 to 3.
     entries: usize,
     /// Which entry the path of a method is.
@@ -50,6 +51,7 @@ impl RequestHeads {
             authority: authority.to_owned(),
             token: None,
             requires_leader: false,
+            timeout_ms: None,
             entries: 0,
             paths: [None; METHODS],
             indexes: size + common <= CAPACITY_MAX,
@@ -74,8 +76,16 @@ impl RequestHeads {
         self.requires_leader = true;
     }
 
+    pub fn set_timeout_ms(&mut self, timeout_ms: Option<u32>) {
+        // gRPC allows eight digits.
+        self.timeout_ms = timeout_ms.map(|ms| ms.min(99_999_999));
+    }
+
     pub fn write(&mut self, method: Method, block: &mut Vec<u8>) {
         self.write_common(method, block);
+        if let Some(timeout_ms) = self.timeout_ms {
+            hpack::encode_field(b"grpc-timeout", format!("{timeout_ms}m").as_bytes(), block);
+        }
         if self.requires_leader {
             hpack::encode_field(b"hasleader", b"true", block);
         }
