@@ -1,19 +1,20 @@
 //! The calls of clients: their bytes travel to a member's server and back, and each answer is checked.
 //!
-//! Every call must end. A client that loses its patience goes on with other requests, or to another member, but often
-//! leaves the connection open to see that.
+//! Every call must end. A client that loses its patience cancels the call, disconnects, or leaves the call open to see
+//! its end. Then it goes to another member, and often tries the same write again.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use ringd::h2::{Gathered, Sink};
 use ringd::proto::etcdserverpb::{LeaseKeepAliveResponse, WatchResponse};
-use ringd::rpc::{ConnId, ListenerKind, Server};
+use ringd::rpc::{ConnId, Endpoint, ListenerKind};
 
 use crate::client::{Client, InFlight};
 use crate::history::{OpId, Told};
 use crate::member::{Input, LEASE_TTL_MIN_S, REQUEST_TIMEOUT_MS};
 use crate::model::Refused;
+use crate::proposals::Signal;
 use crate::session::{Ask, Say, Session};
 use crate::trace::What;
 use crate::truth::Check;
@@ -31,8 +32,7 @@ pub type Conn = u64;
 /// Something on its way from a client to a server.
 pub enum Sent {
     Connect,
-    /// With the write that they may complete.
-    Bytes(Bytes, Option<OpId>),
+    Bytes(Bytes, Option<Signal>),
     /// The client has read a piece.
     Read,
     Close,
@@ -88,40 +88,36 @@ impl World {
             }
             (_, None) => self.say(conn, None),
             (Sent::Read, Some(served)) => served.unread -= 1,
-            (Sent::Close, Some(&mut Served { id, .. })) => {
-                process.endpoint(thread).disconnect(id);
+            (Sent::Close, Some(&mut Served { id: served, .. })) => {
                 process.served.remove(&conn);
+                let signal = Some((conn, Signal::Close));
+                self.feed_endpoint(id, thread, signal, |endpoint| endpoint.disconnect(served));
             }
-            (Sent::Bytes(bytes, write), Some(&mut Served { id: served, .. })) => {
-                let write = write.map(|write| (conn, write));
-                let Some(number) = thread else {
-                    return self
-                        .note_proposal(id, write, |server| server.receive(served, bytes, now_ms));
-                };
-                process.endpoint(thread).receive(served, bytes, now_ms);
-                self.report(id, number, write);
+            (Sent::Bytes(bytes, signal), Some(&mut Served { id: served, .. })) => {
+                let signal = signal.map(|signal| (conn, signal));
+                self.feed_endpoint(id, thread, signal, |it| it.receive(served, bytes, now_ms));
             }
         }
     }
 
-    /// Gives the server input with one write at most. Clients never see the ID of its proposal, but the checks need it
-    /// to find the entry.
-    pub fn note_proposal(
+    /// Gives input to the server, or to a front, whose report then carries the signal.
+    fn feed_endpoint(
         &mut self,
         id: u64,
-        write: Option<(Conn, OpId)>,
-        input: impl FnOnce(&mut Server),
+        thread: Option<usize>,
+        signal: Option<(Conn, Signal)>,
+        input: impl FnOnce(&mut dyn Endpoint),
     ) {
-        let server = &mut self.process(id).server;
-        let proposal = server.node_mut().fresh_id() + 1;
-        input(server);
-        if server.node_mut().fresh_id() > proposal {
-            self.client_proposals.insert(proposal);
-            if let Some(call) =
-                write.and_then(|(conn, op)| self.lines.get_mut(&conn)?.open.get_mut(&op))
-            {
-                assert_eq!(call.proposal.replace(proposal), None, "a call is proposed twice");
-            }
+        let Some(number) = thread else {
+            return self.feed_server(id, signal, |server| input(server));
+        };
+        input(self.process(id).endpoint(thread));
+        self.report(id, number, signal);
+    }
+
+    pub fn note_proposal(&mut self, conn: Conn, op: OpId, proposal: u64) {
+        if let Some(call) = self.lines.get_mut(&conn).and_then(|line| line.open.get_mut(&op)) {
+            call.proposal = Some(proposal);
         }
     }
 
@@ -161,7 +157,7 @@ impl World {
         let reading_us = self.clients[line.client as usize - 1].reading_us();
         let at_us = line.arrival_us[1].max(self.now_us + link_us + reading_us);
         line.arrival_us[1] = at_us;
-        self.plan(at_us, 0, Event::Said(conn, bytes));
+        self.plan(at_us, 0, Event::Said(conn, bytes, self.now_us));
     }
 
     pub fn break_lines(&mut self, member: u64) {
@@ -183,11 +179,12 @@ impl World {
 
     fn flush(&mut self, conn: Conn) {
         while let Some(line) = self.lines.get_mut(&conn)
-            && let Some(output) = line.session.next_output()
+            && let Some((output, signal)) = line.session.next_output()
         {
-            let write = line.session.writing;
-            for piece in self.pieces(output) {
-                self.send_to_member(conn, Sent::Bytes(piece, write));
+            let mut pieces = self.pieces(output).peekable();
+            while let Some(piece) = pieces.next() {
+                let signal = signal.filter(|_| pieces.peek().is_none());
+                self.send_to_member(conn, Sent::Bytes(piece, signal));
             }
         }
     }
@@ -203,11 +200,14 @@ impl World {
         let conn = self.last_conn;
         let client = self.client(number);
         client.conn = Some(conn);
+        if let Some(failed) = client.failed_at.take().filter(|_| ids.len() > 1) {
+            ids.retain(|id| *id != failed);
+        }
         let member = ids[client.random.index(ids.len())];
         let mut session = Session::new();
         for ask in client.resume() {
             self.count("watches resumed");
-            session.ask(ask);
+            session.ask(ask, None);
         }
         let line =
             Line { client: number, member, session, open: BTreeMap::new(), arrival_us: [0; 2] };
@@ -229,10 +229,12 @@ impl World {
         let client = self.client(number);
         let cancels = client.random.one_in(4);
         client.awaited = None;
-        if let Some(conn) = client.conn.take()
-            && (cancels || self.lines[&conn].open.is_empty())
-        {
-            self.hang_up(conn);
+        if let Some(conn) = client.conn.take() {
+            let Line { member, open, .. } = &self.lines[&conn];
+            self.clients[number as usize - 1].failed_at = Some(*member);
+            if cancels || open.is_empty() {
+                self.hang_up(conn);
+            }
         }
         self.think(number, 20_000);
     }
@@ -265,10 +267,13 @@ impl World {
             }
             Ask::Renew(..) | Ask::Watch(_) => {}
         }
-        line.session.ask(ask);
-        let patience_us = client.patience_us;
+        let (patience_us, timeout_ms) = client.limits(&self.odds, self.is_healed);
+        line.session.ask(ask, timeout_ms);
         if let Some(call) = client.in_flight.take() {
             client.awaited = (!client.random.permille(self.odds.overlaps)).then_some(call.op);
+            if client.awaited.is_none() {
+                client.do_not_retry(call.op);
+            }
             self.trace.note(
                 self.now_us,
                 line.member,
@@ -284,10 +289,25 @@ impl World {
     }
 
     pub fn lose_patience(&mut self, number: u64, op: OpId) {
-        if self.client(number).awaited == Some(op) {
-            self.count("requests given up");
-            self.move_on(number);
+        let client = self.client(number);
+        if client.awaited != Some(op) {
+            return;
         }
+        let conn = client.conn.expect("it waits for an answer");
+        let (resets, stays) = (client.random.one_in(2), client.random.one_in(4));
+        self.count("requests given up");
+        let line = self.lines.get_mut(&conn).expect("it is connected");
+        if resets && line.session.cancel(op) {
+            line.open.remove(&op);
+            self.history.gave_up(op);
+            self.count("requests cancelled");
+            self.flush(conn);
+            if stays {
+                self.client(number).awaited = None;
+                return self.think(number, 1);
+            }
+        }
+        self.move_on(number);
     }
 
     /// Finds a call that is open for too long. With `is_at_rest`, every open call is.
@@ -304,8 +324,8 @@ impl World {
         Ok(())
     }
 
-    /// Bytes reach a client. `None`: the connection is gone.
-    pub fn hear(&mut self, conn: Conn, bytes: Option<Vec<u8>>) {
+    /// Bytes that were sent at `sent_us` reach a client. `None`: the connection is gone.
+    pub fn hear(&mut self, conn: Conn, bytes: Option<Vec<u8>>, sent_us: u64) {
         let Some(line) = self.lines.get_mut(&conn) else { return };
         let (number, member) = (line.client, line.member);
         let Some(bytes) = bytes else {
@@ -324,7 +344,7 @@ impl World {
             Some(served) if !served.is_stalled => served.unread -= 1,
             _ => self.send_to_member(conn, Sent::Read),
         }
-        said.into_iter().for_each(|say| self.understand(number, conn, say));
+        said.into_iter().for_each(|say| self.understand(number, conn, say, sent_us));
         self.flush(conn);
         let is_idle = self.lines.get(&conn).is_some_and(|line| line.open.is_empty());
         if is_idle && self.client(number).conn != Some(conn) {
@@ -332,7 +352,7 @@ impl World {
         }
     }
 
-    fn understand(&mut self, number: u64, conn: Conn, say: Say) {
+    fn understand(&mut self, number: u64, conn: Conn, say: Say, sent_us: u64) {
         let is_current = self.client(number).conn == Some(conn);
         let op = match say {
             Say::Watched(response) if is_current => return self.watched(number, &response),
@@ -342,6 +362,11 @@ impl World {
         };
         let Some(line) = self.lines.get_mut(&conn) else { return };
         let call = line.open.remove(&op).expect("a call ends once");
+        let check = self.proposals.ended(conn, op, sent_us);
+        self.demand(check);
+        if !matches!(say, Say::Refused(_) | Say::Unknown(_)) {
+            self.client(number).do_not_retry(op);
+        }
         if self.client(number).awaited.take_if(|awaited| *awaited == op).is_some() {
             self.think(number, 1);
         }

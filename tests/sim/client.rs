@@ -81,6 +81,10 @@ pub struct Client {
     pub in_flight: Option<InFlight>,
     pub awaited: Option<OpId>,
     pub wakes_us: u64,
+    /// The member that the next connection avoids.
+    pub failed_at: Option<u64>,
+    /// The last write, if the client has waited for its answer in vain so far.
+    unanswered: Option<(OpId, Method, Vec<u8>)>,
     pub watches: Vec<Watching>,
     next_watch: i64,
     leases: Vec<i64>,
@@ -108,6 +112,8 @@ impl Client {
             in_flight: None,
             awaited: None,
             wakes_us: 0,
+            failed_at: None,
+            unanswered: None,
             watches: Vec::new(),
             next_watch: 1,
             leases: Vec::new(),
@@ -176,6 +182,26 @@ impl Client {
         Ok(())
     }
 
+    /// How long the client waits for its next call, and the deadline that it tells the server.
+    pub fn limits(&mut self, odds: &Odds, is_healed: bool) -> (u64, Option<u32>) {
+        if is_healed {
+            return (self.patience_us, None);
+        }
+        let is_hasty = self.random.permille(odds.hasty);
+        let patience_us = match is_hasty {
+            true => self.random.around(4 * odds.delay_us.1 + odds.log_write_us.1),
+            false => self.patience_us,
+        };
+        // The server may reach the deadline first, or the client.
+        let timeout_us = self.random.between(patience_us / 2, patience_us * 5 / 4);
+        let timeout_ms = (timeout_us / 1_000 + 1) as u32;
+        (patience_us, self.random.permille(odds.deadlines).then_some(timeout_ms))
+    }
+
+    pub fn do_not_retry(&mut self, op: OpId) {
+        self.unanswered.take_if(|(last, ..)| *last == op);
+    }
+
     /// The next thing to ask for.
     pub fn next(&mut self, odds: &Odds, truth: &Truth, now_us: u64) -> Ask {
         let no_space = !truth.model.alarms.is_empty();
@@ -188,6 +214,11 @@ impl Client {
                 PutRequest { key, value, ..PutRequest::default() }.encode_to_vec()
             };
             return self.propose(Method::Put, put, now_us);
+        }
+        if let Some((_, method, request)) = self.unanswered.take()
+            && self.random.permille(odds.retries)
+        {
+            return self.propose(method, |_| request, now_us);
         }
         match self.random.weighted(&odds.requests) {
             0 => {
@@ -233,7 +264,9 @@ impl Client {
         now_us: u64,
     ) -> Ask {
         let op = self.op(now_us);
-        Ask::Write(op, method, request(self))
+        let request = request(self);
+        self.unanswered = Some((op, method, request.clone()));
+        Ask::Write(op, method, request)
     }
 
     fn key(&mut self, odds: &Odds) -> Bytes {

@@ -20,6 +20,7 @@ mod model;
 mod mutants;
 mod net;
 mod odds;
+mod proposals;
 mod random;
 mod report;
 mod runs;

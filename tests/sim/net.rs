@@ -253,7 +253,10 @@ impl World {
             let member = self.members.get_mut(&id).expect("it has a turn");
             let process = member.process.as_mut().expect("it has a turn");
             let node = process.server.node();
-            let check = self.laws.sent(&message, &member.shadow, node.raft());
+            let check = match &message {
+                PeerMessage::Propose { id, .. } => self.proposals.attempted(*id, self.now_us),
+                _ => self.laws.sent(&message, &member.shadow, node.raft()),
+            };
             if self.network.permille(repeat) {
                 process.transport.send(node, to, message.clone());
             }

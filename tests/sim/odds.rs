@@ -122,6 +122,11 @@ pub struct Odds {
     pub slow_watchers: u64,
     /// Of a thousand requests, so many are not waited for.
     pub overlaps: u64,
+    /// So many are given up after about the time of a normal answer, and so many have a `grpc-timeout`.
+    pub hasty: u64,
+    pub deadlines: u64,
+    /// Of a thousand writes that were given up, so many are sent again.
+    pub retries: u64,
 
     /// Dirty pages that replay of the log leaves unwritten. Not so few that a slow disk has a member replay for longer
     /// than it may be without a write after healing.
@@ -164,6 +169,7 @@ impl Odds {
             fault_weights[0] = 1;
         }
         let releases = &mut Random::of(seed, Concern::Releases, 0);
+        let calls = &mut Random::of(seed, Concern::Calls, 0);
         let mut requests = [0; 10];
         for (weight, most) in requests.iter_mut().zip([40, 10, 20, 30, 3, 5, 3, 10, 8, 4]) {
             *weight = maybe(random, most);
@@ -206,6 +212,9 @@ impl Odds {
             requests,
             slow_watchers: maybe(random, 500),
             overlaps: maybe(random, 400),
+            hasty: maybe(calls, 100),
+            deadlines: maybe(calls, 1_000),
+            retries: maybe(calls, 1_000),
             replay_dirty_bytes: random.pick(&[256 << 10, 1 << 20, REPLAY_DIRTY_BYTES]),
             holds_writes: random.one_in(2),
             snapshot_dirty_bytes: random.pick(&[256 << 10, 1 << 20, SNAPSHOT_DIRTY_BYTES]),

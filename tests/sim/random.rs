@@ -13,6 +13,7 @@ pub enum Concern {
     Clocks,
     Turns,
     Releases,
+    Calls,
 }
 
 pub struct Random(u64);

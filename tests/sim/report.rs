@@ -87,6 +87,7 @@ impl Report {
             "operations without room on the disk",
             "outcomes unknown",
             "progress told",
+            "requests cancelled",
             "requests timed out",
             "upgrades",
             "watches compacted",

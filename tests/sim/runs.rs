@@ -116,6 +116,8 @@ pub fn quiet(seed: u64, snapshot_count: u64) -> World {
         clients: 3,
         think_us: 8_000_000,
         patience_us: 7_000_000,
+        hasty: 0,
+        deadlines: 0,
         ..Odds::of(1, 0)
     };
     World::new(seed, odds)

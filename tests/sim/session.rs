@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use prost::Message;
 use ringd::client::{Connection, Event, Method, Outcome, Want};
+use ringd::h2::ErrorCode;
+use ringd::h2::frame::{FrameHeader, HEADER_LEN, Kind, flags};
 use ringd::proto::etcdserverpb::watch_request::RequestUnion;
 use ringd::proto::etcdserverpb::{
     CompactionResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, WatchRequest, WatchResponse,
@@ -11,10 +13,11 @@ use ringd::proto::etcdserverpb::{
 
 use crate::history::{OpId, Read};
 use crate::model::Refused;
+use crate::proposals::Signal;
 
-/// Tokens of the two streams. Unary calls have higher ones.
+/// Tokens of the streams. The token of a unary call is its stream ID, which is odd.
 const WATCHES: u32 = 0;
-const RENEWALS: u32 = 1;
+const RENEWALS: u32 = 2;
 
 #[derive(Clone, Debug)]
 pub enum Ask {
@@ -39,17 +42,26 @@ pub enum Say {
     WatchesEnded,
 }
 
+/// An open unary call.
+struct Call {
+    op: OpId,
+    /// The connection's name for its stream.
+    key: usize,
+    /// The answer, until the status has come.
+    answer: Option<Vec<u8>>,
+}
+
 pub struct Session {
     h2: Connection,
     /// Requests wait for the server's settings.
-    unsent: VecDeque<Ask>,
-    /// Unary calls by their tokens, each with its answer until the status has come.
-    calls: BTreeMap<u32, (OpId, Option<Vec<u8>>)>,
-    last_token: u32,
-    streams: [Option<usize>; 2],
+    unsent: VecDeque<(Ask, Option<u32>)>,
+    calls: BTreeMap<u32, Call>,
+    next_stream_id: u32,
+    /// The connection's names for the streams, by their tokens.
+    streams: BTreeMap<u32, usize>,
     renewals: VecDeque<OpId>,
-    /// The last write that was sent.
-    pub writing: Option<OpId>,
+    /// What the frame that ends or resets each of these streams will mean to the server.
+    signals: BTreeMap<u32, Signal>,
 }
 
 impl Session {
@@ -58,32 +70,48 @@ impl Session {
             h2: Connection::new("sim"),
             unsent: VecDeque::new(),
             calls: BTreeMap::new(),
-            last_token: RENEWALS,
-            streams: [None; 2],
+            next_stream_id: 1,
+            streams: BTreeMap::new(),
             renewals: VecDeque::new(),
-            writing: None,
+            signals: BTreeMap::new(),
         }
     }
 
-    pub fn ask(&mut self, ask: Ask) {
-        self.unsent.push_back(ask);
+    /// `timeout_ms` becomes the `grpc-timeout` of a unary call.
+    pub fn ask(&mut self, ask: Ask, timeout_ms: Option<u32>) {
+        self.unsent.push_back((ask, timeout_ms));
     }
 
-    /// Bytes for the server, with one request at most.
-    pub fn next_output(&mut self) -> Option<Vec<u8>> {
+    /// Bytes for the server. They end with the first frame that has a signal.
+    pub fn next_output(&mut self) -> Option<(Vec<u8>, Option<Signal>)> {
         if self.h2.is_ready()
-            && let Some(ask) = self.unsent.pop_front()
+            && let Some((ask, timeout_ms)) = self.unsent.pop_front()
         {
-            self.encode(ask);
+            self.encode(ask, timeout_ms);
         }
-        let output = self.h2.output().to_vec();
-        self.h2.sent(output.len());
-        (!output.is_empty()).then_some(output)
+        let output = self.h2.output();
+        // The preface is no frame.
+        let (mut len, mut signal) = (if self.h2.is_ready() { 0 } else { output.len() }, None);
+        while signal.is_none()
+            && let Some(header) = FrameHeader::parse(&output[len..])
+        {
+            len += HEADER_LEN + header.length;
+            let is_last = header.kind == Kind::Data && header.has(flags::END_STREAM);
+            if is_last || header.kind == Kind::RstStream {
+                signal = self.signals.remove(&header.stream.0);
+            }
+        }
+        let output = output[..len].to_vec();
+        self.h2.sent(len);
+        (len > 0).then_some((output, signal))
     }
 
-    fn encode(&mut self, ask: Ask) {
+    fn encode(&mut self, ask: Ask, timeout_ms: Option<u32>) {
         let (op, method, message) = match ask {
-            Ask::Write(op, method, message) => (*self.writing.insert(op), method, message),
+            Ask::Write(op, method, message) => {
+                self.signals.insert(self.next_stream_id, Signal::Write(op));
+                (op, method, message)
+            }
             Ask::Read(op, Read::Range(request), _) => (op, Method::Range, request.encode_to_vec()),
             Ask::Read(op, Read::Txn(request), _) => (op, Method::Txn, request.encode_to_vec()),
             Ask::Renew(op, id) => {
@@ -95,15 +123,33 @@ impl Session {
                 return self.send(WATCHES, Method::Watch, &request);
             }
         };
-        self.last_token += 1;
-        self.calls.insert(self.last_token, (op, None));
-        self.h2.open(method, &message, Want::Message, self.last_token);
+        let token = self.next_stream_id;
+        self.h2.set_timeout_ms(timeout_ms);
+        let key = self.open(method, token);
+        self.h2.set_timeout_ms(None);
+        self.h2.send(key, &message, true);
+        self.calls.insert(token, Call { op, key, answer: None });
+    }
+
+    fn open(&mut self, method: Method, token: u32) -> usize {
+        self.next_stream_id += 2;
+        self.h2.open_stream(method, Want::Message, token)
     }
 
     fn send(&mut self, token: u32, method: Method, message: &impl Message) {
-        let open = || self.h2.open_stream(method, Want::Message, token);
-        let stream = *self.streams[token as usize].get_or_insert_with(open);
-        self.h2.send(stream, &message.encode_to_vec(), false);
+        let key = self.streams.get(&token).copied().unwrap_or_else(|| self.open(method, token));
+        self.streams.insert(token, key);
+        self.h2.send(key, &message.encode_to_vec(), false);
+    }
+
+    /// Resets the stream of a unary call. False if the call has no stream of its own, or none yet.
+    pub fn cancel(&mut self, op: OpId) -> bool {
+        let Some((token, call)) = self.calls.extract_if(.., |_, call| call.op == op).next() else {
+            return false;
+        };
+        self.signals.insert(token, Signal::Cancel(op));
+        self.h2.cancel(call.key);
+        true
     }
 
     pub fn receive(&mut self, bytes: &[u8]) -> Vec<Say> {
@@ -115,24 +161,25 @@ impl Session {
                 said.push(Say::Renewed(op, decode(message)));
             }
             Event::Message { token, message } => {
-                let (_, answer) = self.calls.get_mut(&token).expect("an open call");
+                let Call { answer, .. } = self.calls.get_mut(&token).expect("an open call");
                 assert_eq!(answer.replace(message.to_vec()), None, "two answers to one call");
             }
             Event::End { token: WATCHES, outcome } => {
                 assert_eq!(text_of(&outcome), FOR_LEARNER, "the stream of watches ends");
-                self.streams[WATCHES as usize] = None;
+                self.streams.remove(&WATCHES);
                 said.push(Say::WatchesEnded);
             }
             Event::End { token: RENEWALS, outcome } => {
-                self.streams[RENEWALS as usize] = None;
+                self.streams.remove(&RENEWALS);
                 said.extend(self.renewals.drain(..).map(|op| failure(op, &outcome)));
             }
             Event::End { token, outcome } => {
+                self.signals.remove(&token);
                 said.push(match self.calls.remove(&token).expect("an open call") {
-                    (op, Some(answer)) if outcome == Outcome::Ok => {
+                    Call { op, answer: Some(answer), .. } if outcome == Outcome::Ok => {
                         Say::Told(op, Ok(split(answer)))
                     }
-                    (op, _) => failure(op, &outcome),
+                    Call { op, .. } => failure(op, &outcome),
                 });
             }
         });
@@ -162,6 +209,10 @@ fn text_of(outcome: &Outcome) -> &str {
 }
 
 fn failure(op: OpId, outcome: &Outcome) -> Say {
+    if *outcome == Outcome::Reset(ErrorCode::CANCEL) {
+        // The server has reached the deadline of the call.
+        return Say::Unknown(op);
+    }
     let refused = match text_of(outcome) {
         "requested lease not found" => Refused::LeaseNotFound,
         "lease already exists" => Refused::LeaseExists,

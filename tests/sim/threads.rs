@@ -3,8 +3,8 @@
 use ringd::rpc::{Endpoint, Errand, Front, Orders, Reports, Server};
 
 use crate::calls::Conn;
-use crate::history::OpId;
 use crate::member::{Input, Process};
+use crate::proposals::Signal;
 use crate::world::{Event, World};
 
 pub struct Thread {
@@ -20,8 +20,8 @@ impl Thread {
 }
 
 pub enum Mail {
-    /// A front's reports, and the write that they may complete.
-    Reports(usize, Reports, Option<(Conn, OpId)>),
+    /// A front's reports, and what they mean for the calls of a connection.
+    Reports(usize, Reports, Option<(Conn, Signal)>),
     Orders(usize, Orders),
     Errand(Errand),
 }
@@ -63,9 +63,9 @@ impl World {
     pub fn open_mail(&mut self, id: u64, mail: Mail) {
         let now_ms = self.own_ms(id);
         match mail {
-            Mail::Reports(thread, reports, write) => {
+            Mail::Reports(thread, reports, signal) => {
                 self.count("batches from other threads");
-                self.note_proposal(id, write, |server| {
+                self.feed_server(id, signal, |server| {
                     server.receive_reports(thread, reports, now_ms)
                 });
             }
@@ -76,9 +76,9 @@ impl World {
         }
     }
 
-    pub fn report(&mut self, id: u64, thread: usize, write: Option<(Conn, OpId)>) {
+    pub fn report(&mut self, id: u64, thread: usize, signal: Option<(Conn, Signal)>) {
         if let Some(reports) = self.process(id).threads[thread].front.take_reports() {
-            self.post(id, Mail::Reports(thread, reports, write));
+            self.post(id, Mail::Reports(thread, reports, signal));
         }
     }
 

@@ -5,7 +5,7 @@
 //! member the laws are checked, after each batch that it applies its state.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap, HashSet};
+use std::collections::{BTreeMap, BinaryHeap};
 
 use ringd::mutants::{self, Mutant};
 use ringd::node::{PageLoad, SnapshotOp, StopReason};
@@ -20,6 +20,7 @@ use crate::leases::Leases;
 use crate::member::{Input, LEASE_TTL_MIN_S, Member, Process};
 use crate::net::{Net, SocketId};
 use crate::odds::{Fault, Odds};
+use crate::proposals::Proposals;
 use crate::random::{Concern, Random};
 use crate::shadow::Record;
 use crate::threads::Mail;
@@ -38,7 +39,8 @@ pub enum Event {
     Mail(u64, Mail),
     Arrive(SocketId),
     Sent(Conn, Sent),
-    Said(Conn, Option<Vec<u8>>),
+    /// With the time at which the server sent it.
+    Said(Conn, Option<Vec<u8>>, u64),
     /// Looks for calls that should have ended.
     Audit,
     Start,
@@ -102,8 +104,7 @@ pub struct World {
     pub history: History,
     pub laws: Laws,
     pub leases: Leases,
-    /// Proposals of clients, so that those of members are told apart.
-    pub client_proposals: HashSet<u64>,
+    pub proposals: Proposals,
     pub trace: Trace,
     pub counts: BTreeMap<&'static str, u64>,
     pub faults: BTreeMap<Fault, u64>,
@@ -146,7 +147,7 @@ impl World {
             history: History::default(),
             laws: Laws::default(),
             leases: Leases::new(2 * odds.skew_ppm),
-            client_proposals: HashSet::new(),
+            proposals: Proposals::default(),
             trace: Trace::new(),
             counts: BTreeMap::new(),
             faults: BTreeMap::new(),
@@ -231,7 +232,7 @@ impl World {
             Event::Mail(incarnation, mail) => self.mail_arrives(whose, incarnation, mail),
             Event::Arrive(socket) => self.arrive(socket),
             Event::Sent(conn, sent) => self.reach_member(whose, conn, sent),
-            Event::Said(conn, bytes) => self.hear(conn, bytes),
+            Event::Said(conn, bytes, sent_us) => self.hear(conn, bytes, sent_us),
             Event::Audit => {
                 self.demand(self.find_open_call(false));
                 self.plan(self.now_us + 1_000_000, 0, Event::Audit);
@@ -395,6 +396,7 @@ impl World {
         };
         self.trace.note(now_us, id, what);
         self.check_laws(id);
+        self.check_appended(id);
         self.tick_transport(id);
         self.send_messages(id);
         if self.odds.reads_log {
@@ -476,10 +478,16 @@ impl World {
         self.check_leases();
     }
 
+    fn check_appended(&mut self, id: u64) {
+        let process = self.members[&id].process.as_ref().expect("it has a turn");
+        let check = self.proposals.after_turn(id, process.server.node().raft(), self.now_us);
+        self.demand(check);
+    }
+
     /// Checks the grants and revocations that were committed since the last call.
     fn check_leases(&mut self) {
         while let Some(change) = self.truth.lease_changes.pop_front() {
-            let by_client = self.client_proposals.contains(&change.proposal);
+            let by_client = self.proposals.is_of_client(change.proposal);
             let check = self.leases.committed(change, by_client, self.now_us);
             self.demand(check);
         }

@@ -1,0 +1,173 @@
+//! The proposals that members make for calls of clients.
+//!
+//! Once a member has processed the end of a call, it never sends or appends the proposal again. A call ends by a
+//! cancellation, a deadline, a disconnect or an answer. An attempt that was on its way before may still be committed,
+//! and so may one that leaves in the same turn.
+
+use std::collections::{BTreeMap, HashMap};
+
+use ringd::apply::envelope;
+use ringd::raft::{EntryKind, Raft};
+use ringd::rpc::Server;
+
+use crate::calls::Conn;
+use crate::history::OpId;
+use crate::truth::Check;
+use crate::world::World;
+
+/// What some input of a connection means for its calls.
+#[derive(Clone, Copy, Debug)]
+pub enum Signal {
+    /// The request of a write is complete.
+    Write(OpId),
+    Cancel(OpId),
+    Close,
+}
+
+#[derive(Default)]
+struct Proposal {
+    last_attempt_us: u64,
+    ended_us: Option<u64>,
+}
+
+impl Proposal {
+    fn check(&self, id: u64) -> Check {
+        match self.ended_us {
+            Some(ended_us) if ended_us < self.last_attempt_us => Err(format!(
+                "the call of proposal {id:x} ended at {ended_us} us, and its member repeats it at {} us",
+                self.last_attempt_us
+            )),
+            _ => Ok(()),
+        }
+    }
+}
+
+#[derive(Default)]
+pub struct Proposals {
+    by_id: HashMap<u64, Proposal>,
+    /// The proposals of calls that are open at their members.
+    open: BTreeMap<(Conn, OpId), u64>,
+    /// Term and index of the last entry that was seen in the log of each leader.
+    appended: BTreeMap<u64, (u64, u64)>,
+}
+
+impl Proposals {
+    /// False for the proposals that members make on their own.
+    pub fn is_of_client(&self, id: u64) -> bool {
+        self.by_id.contains_key(&id)
+    }
+
+    fn made(&mut self, conn: Conn, op: OpId, id: u64) {
+        self.by_id.insert(id, Proposal::default());
+        assert_eq!(self.open.insert((conn, op), id), None, "a call is proposed twice");
+    }
+
+    /// The member had processed the end of the call by `at_us`.
+    pub fn ended(&mut self, conn: Conn, op: OpId, at_us: u64) -> Check {
+        let Some(id) = self.open.remove(&(conn, op)) else { return Ok(()) };
+        let proposal = self.by_id.get_mut(&id).expect("it was made");
+        proposal.ended_us = Some(at_us);
+        proposal.check(id)
+    }
+
+    fn closed(&mut self, conn: Conn, now_us: u64) -> Check {
+        let open = self.open.range((conn, OpId(0))..(conn + 1, OpId(0)));
+        let ops: Vec<OpId> = open.map(|((_, op), _)| *op).collect();
+        ops.into_iter().try_for_each(|op| self.ended(conn, op, now_us))
+    }
+
+    /// The member that made the proposal sends it to a leader, or appends it.
+    pub fn attempted(&mut self, id: u64, now_us: u64) -> Check {
+        let Some(proposal) = self.by_id.get_mut(&id) else { return Ok(()) };
+        proposal.last_attempt_us = now_us;
+        proposal.check(id)
+    }
+
+    /// Finds the member's own proposals among the entries that it has appended since its last turn.
+    pub fn after_turn(&mut self, member: u64, raft: &Raft, now_us: u64) -> Check {
+        if !raft.is_leader() {
+            return Ok(());
+        }
+        let last = (raft.term().0, raft.last_index().0);
+        let seen = self.appended.insert(member, last).unwrap_or_default();
+        if seen == last {
+            return Ok(());
+        }
+        for entry in raft.unapplied() {
+            let is_new = entry.term.0 == last.0 && (entry.term.0, entry.index.0) > seen;
+            if is_new
+                && entry.kind == EntryKind::Normal
+                && let Ok(unwrapped) = envelope::unwrap(entry.data.clone())
+                && unwrapped.id >> MEMBER_SHIFT == member
+            {
+                self.attempted(unwrapped.id, now_us)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The ID of a proposal begins with 16 bits of its member's ID.
+const MEMBER_SHIFT: u32 = 48;
+
+impl World {
+    /// Gives the server input with one signal at most. Clients never see the ID of a proposal, but the checks need it
+    /// to find the entry.
+    pub fn feed_server(
+        &mut self,
+        id: u64,
+        signal: Option<(Conn, Signal)>,
+        input: impl FnOnce(&mut Server),
+    ) {
+        let server = &mut self.process(id).server;
+        let check = match signal {
+            None => return input(server),
+            Some((conn, Signal::Write(op))) => {
+                let proposal = server.node_mut().fresh_id() + 1;
+                input(server);
+                if server.node_mut().fresh_id() > proposal {
+                    self.proposals.made(conn, op, proposal);
+                    self.note_proposal(conn, op, proposal);
+                }
+                return;
+            }
+            Some((conn, Signal::Cancel(op))) => {
+                input(server);
+                self.proposals.ended(conn, op, self.now_us)
+            }
+            Some((conn, Signal::Close)) => {
+                input(server);
+                self.proposals.closed(conn, self.now_us)
+            }
+        };
+        self.demand(check);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn two_calls() -> Proposals {
+        let mut proposals = Proposals::default();
+        proposals.made(1, OpId(1), 7);
+        proposals.made(2, OpId(2), 8);
+        proposals
+    }
+
+    #[test]
+    fn an_attempt_after_the_end_of_its_call_is_found() {
+        let mut proposals = two_calls();
+        proposals.closed(1, 100).unwrap();
+        proposals.attempted(7, 100).unwrap();
+        proposals.attempted(8, 101).unwrap();
+        assert!(proposals.attempted(7, 101).unwrap_err().contains("repeats"));
+    }
+
+    #[test]
+    fn an_attempt_is_found_if_the_client_hears_of_the_end_later() {
+        let mut proposals = two_calls();
+        proposals.attempted(7, 101).unwrap();
+        assert!(proposals.ended(1, OpId(1), 100).unwrap_err().contains("repeats"));
+    }
+}
