@@ -10,7 +10,7 @@ use ringd::h2::{Gathered, Sink};
 use ringd::proto::etcdserverpb::{LeaseKeepAliveResponse, WatchResponse};
 use ringd::rpc::{ConnId, Endpoint, ListenerKind};
 
-use crate::client::{Client, InFlight};
+use crate::client::{Client, InFlight, Role};
 use crate::history::{OpId, Told};
 use crate::member::{Input, LEASE_TTL_MIN_S, REQUEST_TIMEOUT_MS};
 use crate::model::Refused;
@@ -56,7 +56,7 @@ pub struct Served {
 }
 
 impl World {
-    fn client(&mut self, number: u64) -> &mut Client {
+    pub fn client(&mut self, number: u64) -> &mut Client {
         &mut self.clients[number as usize - 1]
     }
 
@@ -259,18 +259,19 @@ impl World {
         }
         let client = &mut self.clients[number as usize - 1];
         let line = self.lines.get_mut(&conn).expect("it is connected");
-        let ask = client.next(&self.odds, &self.truth, self.now_us);
+        let ask = client.next(&self.odds, &self.truth, self.conduct, self.now_us);
         match &ask {
             Ask::Write(op, ..) => self.history.wrote(*op),
             Ask::Read(op, read, serializable) => {
                 self.history.asked(*op, read.clone(), *serializable)
             }
-            Ask::Renew(..) | Ask::Watch(_) => {}
+            Ask::Renew(..) | Ask::Watch(_) | Ask::Observe => {}
         }
         let (patience_us, timeout_ms) = client.limits(&self.odds, self.is_healed);
         line.session.ask(ask, timeout_ms);
         if let Some(call) = client.in_flight.take() {
-            client.awaited = (!client.random.permille(self.odds.overlaps)).then_some(call.op);
+            let overlaps = call.step.is_none() && client.random.permille(self.odds.overlaps);
+            client.awaited = (!overlaps).then_some(call.op);
             if client.awaited.is_none() {
                 client.do_not_retry(call.op);
             }
@@ -288,6 +289,16 @@ impl World {
         self.flush(conn);
     }
 
+    /// Sends the request that the client has just made, if it is connected. It does not wait for the answer.
+    pub fn send_aside(&mut self, number: u64, ask: Ask) {
+        let client = self.client(number);
+        let (Some(call), Some(conn)) = (client.in_flight.take(), client.conn) else { return };
+        let line = self.lines.get_mut(&conn).expect("it is connected");
+        line.session.ask(ask, None);
+        line.open.insert(call.op, call);
+        self.flush(conn);
+    }
+
     pub fn lose_patience(&mut self, number: u64, op: OpId) {
         let client = self.client(number);
         if client.awaited != Some(op) {
@@ -295,6 +306,9 @@ impl World {
         }
         let conn = client.conn.expect("it waits for an answer");
         let (resets, stays) = (client.random.one_in(2), client.random.one_in(4));
+        if self.is_healed && self.lines[&conn].open[&op].waits_for_lock() {
+            return;
+        }
         self.count("requests given up");
         let line = self.lines.get_mut(&conn).expect("it is connected");
         if resets && line.session.cancel(op) {
@@ -313,7 +327,8 @@ impl World {
     /// Finds a call that is open for too long. With `is_at_rest`, every open call is.
     pub fn find_open_call(&self, is_at_rest: bool) -> Check {
         for line in self.lines.values() {
-            let Some(call) = line.open.values().next() else { continue };
+            let mut open = line.open.values();
+            let Some(call) = open.find(|it| is_at_rest || !it.waits_for_lock()) else { continue };
             let process = self.members.get(&line.member).and_then(|it| it.process.as_ref());
             let since_us = process.map_or(self.now_us, |it| it.paused_until_us.max(call.sent_us));
             let is_slow = self.clients[line.client as usize - 1].is_slow;
@@ -356,8 +371,12 @@ impl World {
         let is_current = self.client(number).conn == Some(conn);
         let op = match say {
             Say::Watched(response) if is_current => return self.watched(number, &response),
+            Say::Observed(response) if is_current => {
+                let check = self.observed(number, response);
+                return self.demand(check);
+            }
             Say::WatchesEnded if is_current => return self.move_on(number),
-            Say::Watched(_) | Say::WatchesEnded => return,
+            Say::Watched(_) | Say::Observed(_) | Say::WatchesEnded => return,
             Say::Told(op, _) | Say::Refused(op) | Say::Unknown(op) | Say::Renewed(op, _) => op,
         };
         let Some(line) = self.lines.get_mut(&conn) else { return };
@@ -367,12 +386,17 @@ impl World {
         if !matches!(say, Say::Refused(_) | Say::Unknown(_)) {
             self.client(number).do_not_retry(op);
         }
-        if self.client(number).awaited.take_if(|awaited| *awaited == op).is_some() {
+        let is_awaited = self.client(number).awaited.take_if(|it| *it == op).is_some();
+        if is_awaited {
             self.think(number, 1);
         }
         match say {
+            Say::Told(_, result) if call.step.is_some() => {
+                let check = self.step_answered(number, &call, result, is_awaited);
+                return self.demand(check);
+            }
             Say::Told(_, result) => return self.told(&call, result),
-            Say::Renewed(_, response) => return self.renewed(&call, &response),
+            Say::Renewed(_, response) => return self.renewed(number, &call, &response),
             Say::Refused(_) => {
                 self.history.refused(op);
                 self.refused_proposals.extend(call.proposal);
@@ -388,7 +412,7 @@ impl World {
         }
     }
 
-    fn told(&mut self, call: &InFlight, result: Result<(i64, Vec<u8>), Refused>) {
+    pub fn told(&mut self, call: &InFlight, result: Result<(i64, Vec<u8>), Refused>) {
         let is_written = result.is_ok() && call.proposal.is_some();
         let told = match call.proposal {
             Some(id) => Told::Applied { id, result },
@@ -409,13 +433,15 @@ impl World {
         }
     }
 
-    fn renewed(&mut self, call: &InFlight, response: &LeaseKeepAliveResponse) {
+    fn renewed(&mut self, number: u64, call: &InFlight, response: &LeaseKeepAliveResponse) {
         if call.renews != Some(response.id) {
             self.demand(Err(format!("{call:?} is answered with {response:?}")));
         }
         if response.ttl > 0 {
             let check = self.leases.renewed(response.id, response.ttl, call.sent_us);
             self.demand(check);
+        } else if let Role::Contender(contender) = &mut self.client(number).role {
+            contender.lose_lease(response.id);
         }
     }
 

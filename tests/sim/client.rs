@@ -16,8 +16,10 @@ use ringd::proto::etcdserverpb::{
     LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCancelRequest,
     WatchCreateRequest, WatchProgressRequest, WatchResponse,
 };
+use ringd::proto::mvccpb::KeyValue;
 
 use crate::calls::Conn;
+use crate::contender::{self, Conduct, Contender, ELECTION, LOCK, Step};
 use crate::history::{OpId, Read};
 use crate::model::Model;
 use crate::odds::Odds;
@@ -36,6 +38,24 @@ pub struct InFlight {
     pub renews: Option<i64>,
     /// The ID that the server gave to a write.
     pub proposal: Option<u64>,
+    pub step: Option<Step>,
+}
+
+impl InFlight {
+    /// Whether it waits for other clients, without a limit.
+    pub fn waits_for_lock(&self) -> bool {
+        matches!(self.step, Some(Step::Acquire(_)))
+    }
+}
+
+pub enum Role {
+    /// It uses keys, leases and watches.
+    General,
+    /// It only wants to know whether the cluster takes writes, and soon.
+    Probe,
+    Contender(Contender),
+    /// With the last leader that it has observed.
+    Observer(Option<KeyValue>),
 }
 
 /// A watch on the present connection.
@@ -90,8 +110,7 @@ pub struct Client {
     leases: Vec<i64>,
     ops: u64,
     pub is_slow: bool,
-    /// It only wants to know whether the cluster takes writes, and soon.
-    is_probe: bool,
+    pub role: Role,
     pub think_us: u64,
     pub patience_us: u64,
 }
@@ -99,6 +118,13 @@ pub struct Client {
 /// How long a client that probes thinks and waits: both far below an election timeout.
 const PROBE_THINK_US: u64 = 50_000;
 const PROBE_PATIENCE_US: u64 = 500_000;
+
+/// How long contenders hold a lock and pause, and how long they wait for it, on average.
+const CONTENDER_THINK_US: [u64; 2] = [100_000, 400_000];
+const LOCK_PATIENCE_US: [u64; 3] = [50_000, 500_000, 3_000_000];
+
+/// A lease ID begins with the number of the client that has made it up.
+const LEASE_CLIENT_SHIFT: u32 = 20;
 
 /// Watches of one client at the same time.
 const WATCHES_MAX: usize = 3;
@@ -119,18 +145,30 @@ impl Client {
             leases: Vec::new(),
             ops: 0,
             is_slow: false,
-            is_probe: false,
+            role: Role::General,
             think_us: odds.think_us,
             patience_us: odds.patience_us,
         };
-        client.is_slow = client.random.permille(odds.slow_watchers);
+        match number.checked_sub(odds.clients + 1) {
+            None => client.is_slow = client.random.permille(odds.slow_watchers),
+            Some(nth) => {
+                client.role = match nth {
+                    _ if nth < odds.lockers => Role::Contender(Contender::new(LOCK)),
+                    _ if nth < odds.lockers + odds.candidates => {
+                        Role::Contender(Contender::new(ELECTION))
+                    }
+                    _ => Role::Observer(None),
+                };
+                client.think_us = client.random.pick(&CONTENDER_THINK_US);
+            }
+        }
         client
     }
 
     /// One that does nothing but put, one put after the other.
     pub fn probe(number: u64, random: Random, odds: &Odds) -> Client {
         Client {
-            is_probe: true,
+            role: Role::Probe,
             is_slow: false,
             think_us: PROBE_THINK_US,
             patience_us: PROBE_PATIENCE_US,
@@ -146,7 +184,8 @@ impl Client {
     /// A new connection: the watches go on where they were.
     pub fn resume(&mut self) -> Vec<Ask> {
         self.watches.retain(|watching| watching.is_wanted);
-        let mut asks = Vec::new();
+        let mut asks =
+            Vec::from_iter(matches!(self.role, Role::Observer(_)).then_some(Ask::Observe));
         for watching in &mut self.watches {
             watching.id = self.next_watch;
             watching.start = watching.watch.next;
@@ -190,6 +229,10 @@ impl Client {
         let is_hasty = self.random.permille(odds.hasty);
         let patience_us = match is_hasty {
             true => self.random.around(4 * odds.delay_us.1 + odds.log_write_us.1),
+            false if self.in_flight.as_ref().is_some_and(InFlight::waits_for_lock) => {
+                let mean_us = self.random.pick(&LOCK_PATIENCE_US);
+                self.random.around(mean_us)
+            }
             false => self.patience_us,
         };
         // The server may reach the deadline first, or the client.
@@ -203,12 +246,31 @@ impl Client {
     }
 
     /// The next thing to ask for.
-    pub fn next(&mut self, odds: &Odds, truth: &Truth, now_us: u64) -> Ask {
+    pub fn next(&mut self, odds: &Odds, truth: &Truth, conduct: Conduct, now_us: u64) -> Ask {
+        let unique = self.fresh_lease();
+        let call = match &mut self.role {
+            Role::General | Role::Probe => return self.next_general(odds, truth, now_us),
+            Role::Contender(contender) => contender.next(conduct, unique, &mut self.random),
+            Role::Observer(_) => contender::ask_for_leader(),
+        };
+        let ask = self.propose(call.method, |_| call.request, now_us);
+        if let Some(in_flight) = &mut self.in_flight {
+            in_flight.step = Some(call.step);
+        }
+        ask
+    }
+
+    fn fresh_lease(&self) -> i64 {
+        (self.number << LEASE_CLIENT_SHIFT | self.ops) as i64
+    }
+
+    fn next_general(&mut self, odds: &Odds, truth: &Truth, now_us: u64) -> Ask {
+        let is_probe = matches!(self.role, Role::Probe);
         let no_space = !truth.model.alarms.is_empty();
-        if no_space && (self.is_probe || self.random.one_in(4)) {
+        if no_space && (is_probe || self.random.one_in(4)) {
             return self.disarm(truth, now_us);
         }
-        if self.is_probe {
+        if is_probe {
             let put = |client: &mut Client| {
                 let (key, value) = (client.key(odds), client.value(odds));
                 PutRequest { key, value, ..PutRequest::default() }.encode_to_vec()
@@ -241,7 +303,7 @@ impl Client {
                 };
                 self.propose(Method::Compact, compact, now_us)
             }
-            5 => self.grant(truth, now_us),
+            5 => self.grant(odds, truth, now_us),
             6 => self.revoke(now_us),
             7 => self.renew(now_us),
             8 => self.watch(odds, truth),
@@ -252,8 +314,8 @@ impl Client {
     fn op(&mut self, now_us: u64) -> OpId {
         self.ops += 1;
         let op = OpId(self.number << 32 | self.ops);
-        let (grants, renews, proposal) = (None, None, None);
-        self.in_flight = Some(InFlight { op, sent_us: now_us, grants, renews, proposal });
+        let (grants, renews, proposal, step) = (None, None, None, None);
+        self.in_flight = Some(InFlight { op, sent_us: now_us, grants, renews, proposal, step });
         op
     }
 
@@ -265,6 +327,10 @@ impl Client {
     ) -> Ask {
         let op = self.op(now_us);
         let request = request(self);
+        if let Some(in_flight) = self.in_flight.as_mut().filter(|_| method == Method::LeaseGrant) {
+            let grant = LeaseGrantRequest::decode(&request[..]).expect("it was just encoded");
+            in_flight.grants = Some((grant.id, grant.ttl));
+        }
         self.unanswered = Some((op, method, request.clone()));
         Ask::Write(op, method, request)
     }
@@ -370,7 +436,7 @@ impl Client {
         let key = self.key(odds);
         let seen = truth.model.current - self.random.pick(&[0, 0, 0, 1, 3]);
         let known = truth.model.key_at(&key, seen);
-        let number = |of: fn(&ringd::proto::mvccpb::KeyValue) -> i64| known.map_or(0, of);
+        let number = |of: fn(&KeyValue) -> i64| known.map_or(0, of);
         let target = self.random.below(5) as i32;
         let target_union = match target {
             0 => TargetUnion::Version(number(|kv| kv.version)),
@@ -438,10 +504,12 @@ impl Client {
         TxnRequest { compare, success, failure }
     }
 
-    fn grant(&mut self, truth: &Truth, now_us: u64) -> Ask {
+    fn grant(&mut self, odds: &Odds, truth: &Truth, now_us: u64) -> Ask {
         let ttl = self.random.between(1, 6) as i64;
-        let fresh = (self.number << 20 | self.ops) as i64;
-        let taken = truth.model.leases.keys().next().copied();
+        let fresh = self.fresh_lease();
+        // The abandoned lease of a contender must expire.
+        let is_general = |id: &i64| *id as u64 >> LEASE_CLIENT_SHIFT <= odds.clients;
+        let taken = truth.model.leases.keys().next().copied().filter(is_general);
         let id = match self.random.below(10) {
             0 => taken,
             // This lease may have ended, or be about to.
@@ -454,9 +522,6 @@ impl Client {
             |_| LeaseGrantRequest { id, ttl }.encode_to_vec(),
             now_us,
         );
-        if let Some(in_flight) = &mut self.in_flight {
-            in_flight.grants = Some((id, ttl));
-        }
         if self.leases.len() == 4 {
             self.leases.remove(0);
         }
@@ -475,6 +540,10 @@ impl Client {
             0 => 0x7777,
             count => self.leases[self.random.index(count)],
         };
+        self.renew_lease(id, now_us)
+    }
+
+    pub fn renew_lease(&mut self, id: i64, now_us: u64) -> Ask {
         let op = self.op(now_us);
         if let Some(in_flight) = &mut self.in_flight {
             in_flight.renews = Some(id);

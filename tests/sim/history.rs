@@ -72,22 +72,37 @@ impl History {
         self.pending.remove(&op);
     }
 
+    /// Ends a call whose answer is checked elsewhere. Returns the index that had been seen when it was sent.
+    pub fn finish(&mut self, op: OpId) -> u64 {
+        self.pending.remove(&op).expect("a call ends once").floor
+    }
+
+    /// The same for a call that has made proposal `id`. Returns the index of its entry.
+    pub fn finish_write(&mut self, op: OpId, id: u64, truth: &Truth) -> Result<u64, String> {
+        let floor = self.finish(op);
+        self.place_write(floor, id, truth)
+    }
+
+    fn place_write(&mut self, floor: u64, id: u64, truth: &Truth) -> Result<u64, String> {
+        let applied = truth.index_of(id);
+        let applied =
+            applied.ok_or_else(|| format!("proposal {id:x} was answered, and is not committed"))?;
+        if applied <= floor {
+            return Err(format!(
+                "not linearizable: proposal {id:x} has index {applied}, but {floor} had been seen when it was sent"
+            ));
+        }
+        self.writes += 1;
+        self.floor = self.floor.max(applied);
+        Ok(applied)
+    }
+
     pub fn told(&mut self, op: OpId, told: &Told, truth: &Truth) -> Check {
         let Some(Pending { floor, read }) = self.pending.remove(&op) else { return Ok(()) };
         match (told, read) {
             (Told::Applied { id, result }, None) => {
-                let applied = truth.index_of(*id).ok_or_else(|| {
-                    format!("proposal {id:x} was answered, and is not committed: {result:?}")
-                })?;
-                if applied <= floor {
-                    return Err(format!(
-                        "not linearizable: proposal {id:x} has index {applied}, but {floor} had been seen when \
-                         it was sent"
-                    ));
-                }
-                self.writes += 1;
+                let applied = self.place_write(floor, *id, truth)?;
                 self.refused += u64::from(result.is_err());
-                self.floor = self.floor.max(applied);
                 answers_alike(applied, result, truth)
             }
             (Told::Read(result), Some((read, serializable))) => {

@@ -8,12 +8,14 @@
 mod behind;
 mod calls;
 mod client;
+mod contender;
 mod disk;
 mod faults;
 mod flapping;
 mod history;
 mod laws;
 mod leases;
+mod locks;
 mod member;
 mod model;
 #[cfg(feature = "mutants")]

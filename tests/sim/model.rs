@@ -44,6 +44,9 @@ pub enum Refused {
     MemberRemoved,
     NotLearner,
     NoVoterLeft,
+    NoElectionLeader,
+    NotElectionLeader,
+    SessionExpired,
 }
 
 /// A change of the members.
@@ -157,6 +160,13 @@ impl Model {
 
     pub fn key_at(&self, key: &[u8], main: i64) -> Option<&KeyValue> {
         version_at(self.keys.get(key)?, main)?.kv.as_ref()
+    }
+
+    /// The first revision after `main` that deletes the key.
+    pub fn first_deletion(&self, key: &[u8], main: i64) -> Option<i64> {
+        let versions = self.keys.get(key)?;
+        let later = &versions[versions.partition_point(|version| version.main <= main)..];
+        later.iter().find(|version| version.kv.is_none()).map(|version| version.main)
     }
 
     /// The keys of an interval that exist at a revision.

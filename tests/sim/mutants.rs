@@ -1,6 +1,8 @@
 //! Known bugs, turned on one at a time: a simulator that does not find them proves nothing.
 //!
 //! `cargo test --release --features mutants --test sim mutants -- --nocapture`
+//!
+//! `SIM_MUTANTS` selects some of them by their names, separated by commas.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
@@ -34,8 +36,11 @@ fn hunt(mutant: Mutant) -> (u64, Duration, Option<String>) {
 fn mutants_are_found() {
     std::panic::set_hook(Box::new(|_| {}));
     let mut missed = Vec::new();
-    // These clients hold no elections. `rpc::tests::services` finds that bug.
-    for &mutant in Mutant::ALL.iter().filter(|it| **it != Mutant::CancelTakesSuccessor) {
+    let only = std::env::var("SIM_MUTANTS").ok();
+    let is_wanted = |mutant: &&Mutant| {
+        only.as_ref().is_none_or(|names| names.split(',').any(|name| name == format!("{mutant:?}")))
+    };
+    for &mutant in Mutant::ALL.iter().filter(is_wanted) {
         let (seeds, took, found) = hunt(mutant);
         let what = found.as_ref().map_or("NOT FOUND", |text| text.lines().next().unwrap_or(""));
         let what: String = what.chars().take(160).collect();

@@ -127,6 +127,10 @@ pub struct Odds {
     pub deadlines: u64,
     /// Of a thousand writes that were given up, so many are sent again.
     pub retries: u64,
+    /// More clients: those that contend for one lock, those that run for one election, and those that observe it.
+    pub lockers: u64,
+    pub candidates: u64,
+    pub observers: u64,
 
     /// Dirty pages that replay of the log leaves unwritten. Not so few that a slow disk has a member replay for longer
     /// than it may be without a write after healing.
@@ -170,6 +174,7 @@ impl Odds {
         }
         let releases = &mut Random::of(seed, Concern::Releases, 0);
         let calls = &mut Random::of(seed, Concern::Calls, 0);
+        let candidates = calls.pick(&[0, 0, 0, 0, 2, 3]);
         let mut requests = [0; 10];
         for (weight, most) in requests.iter_mut().zip([40, 10, 20, 30, 3, 5, 3, 10, 8, 4]) {
             *weight = maybe(random, most);
@@ -215,6 +220,9 @@ impl Odds {
             hasty: maybe(calls, 100),
             deadlines: maybe(calls, 1_000),
             retries: maybe(calls, 1_000),
+            lockers: calls.pick(&[0, 0, 0, 0, 2, 3]),
+            candidates,
+            observers: calls.below(candidates + 1),
             replay_dirty_bytes: random.pick(&[256 << 10, 1 << 20, REPLAY_DIRTY_BYTES]),
             holds_writes: random.one_in(2),
             snapshot_dirty_bytes: random.pick(&[256 << 10, 1 << 20, SNAPSHOT_DIRTY_BYTES]),

@@ -118,6 +118,9 @@ pub fn quiet(seed: u64, snapshot_count: u64) -> World {
         patience_us: 7_000_000,
         hasty: 0,
         deadlines: 0,
+        lockers: 0,
+        candidates: 0,
+        observers: 0,
         ..Odds::of(1, 0)
     };
     World::new(seed, odds)

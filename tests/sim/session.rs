@@ -10,7 +10,9 @@ use ringd::proto::etcdserverpb::watch_request::RequestUnion;
 use ringd::proto::etcdserverpb::{
     CompactionResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, WatchRequest, WatchResponse,
 };
+use ringd::proto::v3electionpb::{LeaderRequest, LeaderResponse};
 
+use crate::contender::ELECTION;
 use crate::history::{OpId, Read};
 use crate::model::Refused;
 use crate::proposals::Signal;
@@ -18,14 +20,17 @@ use crate::proposals::Signal;
 /// Tokens of the streams. The token of a unary call is its stream ID, which is odd.
 const WATCHES: u32 = 0;
 const RENEWALS: u32 = 2;
+const OBSERVE: u32 = 4;
 
 #[derive(Clone, Debug)]
 pub enum Ask {
+    /// A write, or any call of the Lock and Election services.
     Write(OpId, Method, Vec<u8>),
     /// With `true` it is serializable.
     Read(OpId, Read, bool),
     Renew(OpId, i64),
     Watch(RequestUnion),
+    Observe,
 }
 
 #[derive(Debug)]
@@ -38,7 +43,8 @@ pub enum Say {
     Unknown(OpId),
     Renewed(OpId, LeaseKeepAliveResponse),
     Watched(WatchResponse),
-    /// A learner serves no watches.
+    Observed(LeaderResponse),
+    /// A learner serves no watches, and Observe also ends without a leader.
     WatchesEnded,
 }
 
@@ -122,6 +128,11 @@ impl Session {
                 let request = WatchRequest { request_union: Some(request) };
                 return self.send(WATCHES, Method::Watch, &request);
             }
+            Ask::Observe => {
+                let key = self.open(Method::Observe, OBSERVE);
+                let request = LeaderRequest { name: ELECTION.into() };
+                return self.h2.send(key, &request.encode_to_vec(), true);
+            }
         };
         let token = self.next_stream_id;
         self.h2.set_timeout_ms(timeout_ms);
@@ -156,6 +167,8 @@ impl Session {
         let mut said = Vec::new();
         let received = self.h2.receive(bytes, &mut |event| match event {
             Event::Message { token: WATCHES, message } => said.push(Say::Watched(decode(message))),
+            Event::Message { token: OBSERVE, message } => said.push(Say::Observed(decode(message))),
+            Event::End { token: OBSERVE, .. } => said.push(Say::WatchesEnded),
             Event::Message { token: RENEWALS, message } => {
                 let op = self.renewals.pop_front().expect("each renewal is answered once");
                 said.push(Say::Renewed(op, decode(message)));
@@ -216,6 +229,9 @@ fn failure(op: OpId, outcome: &Outcome) -> Say {
     let refused = match text_of(outcome) {
         "requested lease not found" => Refused::LeaseNotFound,
         "lease already exists" => Refused::LeaseExists,
+        "election: no leader" => Refused::NoElectionLeader,
+        "election: not leader" => Refused::NotElectionLeader,
+        "mutex: session is expired" => Refused::SessionExpired,
         "key not found" => Refused::KeyNotFound,
         "corrupt cluster" => Refused::Corrupt,
         "mvcc: database space exceeded" => Refused::NoSpace,

@@ -3,6 +3,7 @@
 //! expired; and after a crash of everybody at once nothing that was acknowledged is lost.
 
 use crate::client::Client;
+use crate::contender::Conduct;
 use crate::member::ELECTION_MS;
 use crate::random::{Concern, Random};
 use crate::truth::Check;
@@ -23,6 +24,7 @@ impl World {
     pub fn run(&mut self) -> u64 {
         self.run_until(self.odds.faulty_us);
         self.heal();
+        let healed_us = self.now_us;
         // The others may be about anything, and wait for what was lost.
         let number = self.clients.len() as u64 + 1;
         let random = Random::of(self.seed, Concern::Clients, number);
@@ -30,12 +32,8 @@ impl World {
         self.expect_progress("after healing");
         // Longer than any client waits, so that what was begun before ends.
         self.run_until(self.now_us + 2_000_000);
-        // A removed member may know nobody who could tell it so. One that is not a member yet may still become one.
-        for id in self.member_ids() {
-            if self.truth.model.removed.contains(&id) {
-                self.retire(id);
-            }
-        }
+        self.retire_removed();
+        self.expect_locks(healed_us);
         self.clients_stop = true;
         self.run_until(self.now_us + self.odds.patience_us + LEASES_END_US);
         self.expect_rest();
@@ -51,8 +49,28 @@ impl World {
         self.now_us
     }
 
+    /// A removed member may know nobody who could tell it so. One that is not a member yet may still become one.
+    fn retire_removed(&mut self) {
+        for id in self.member_ids() {
+            if self.truth.model.removed.contains(&id) {
+                self.retire(id);
+            }
+        }
+    }
+
+    /// Goes on until the check passes, which it must within `limit_us`.
+    pub fn run_until_passed(&mut self, limit_us: u64, check: impl Fn(&World) -> Check) {
+        let deadline_us = self.now_us + limit_us;
+        while check(self).is_err() && self.now_us < deadline_us {
+            self.run_until(self.now_us + 50_000);
+            self.retire_removed();
+        }
+        self.demand(check(self));
+    }
+
     fn heal(&mut self) {
         self.is_healed = true;
+        self.conduct = Conduct::Careful;
         self.net.cut.clear();
         self.net.walled.clear();
         for id in self.member_ids() {

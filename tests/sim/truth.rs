@@ -54,6 +54,9 @@ pub enum Answer {
 #[derive(Clone, Debug)]
 pub struct Applied {
     pub term: u64,
+    /// 0 for entries without a request.
+    pub proposal: u64,
+    pub ends_lease: bool,
     pub summary: Summary,
     pub result: Result<Answer, Refused>,
 }
@@ -196,17 +199,26 @@ impl Truth {
     }
 
     fn apply(&mut self, index: u64, term: u64, entry: &Logged) -> Check {
+        let (mut proposal, mut ends_lease) = (0, false);
         let result = if entry.data.is_empty() {
             Ok(Answer::Nothing)
         } else if entry.kind == NORMAL {
             let unwrapped = envelope::unwrap(entry.data.clone())
                 .map_err(|_| format!("the entry at {index} cannot be decoded"))?;
             self.note_id(unwrapped.id, index)?;
+            proposal = unwrapped.id;
+            ends_lease = matches!(unwrapped.request, Request::LeaseRevoke(_));
             self.request(unwrapped.id, unwrapped.request)
         } else {
             self.change(index, &entry.data)?
         };
-        self.applied.push(Applied { term, summary: self.model.summary(), result });
+        self.applied.push(Applied {
+            term,
+            proposal,
+            ends_lease,
+            summary: self.model.summary(),
+            result,
+        });
         Ok(())
     }
 

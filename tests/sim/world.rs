@@ -12,11 +12,13 @@ use ringd::node::{PageLoad, SnapshotOp, StopReason};
 use ringd::store;
 
 use crate::calls::{Conn, Line, Sent};
-use crate::client::Client;
+use crate::client::{Client, Role};
+use crate::contender::Conduct;
 use crate::disk::Done;
 use crate::history::{History, OpId};
 use crate::laws::Laws;
 use crate::leases::Leases;
+use crate::locks::Claim;
 use crate::member::{Input, LEASE_TTL_MIN_S, Member, Process};
 use crate::net::{Net, SocketId};
 use crate::odds::{Fault, Odds};
@@ -47,6 +49,8 @@ pub enum Event {
     /// Of a client, not of a member.
     Wake,
     Patience(OpId),
+    /// A contender renews its lease.
+    KeepAlive,
     Fault,
     /// Whoever leads crashes.
     Strike,
@@ -105,6 +109,8 @@ pub struct World {
     pub laws: Laws,
     pub leases: Leases,
     pub proposals: Proposals,
+    pub claims: Vec<Claim>,
+    pub conduct: Conduct,
     pub trace: Trace,
     pub counts: BTreeMap<&'static str, u64>,
     pub faults: BTreeMap<Fault, u64>,
@@ -128,7 +134,7 @@ impl World {
     pub fn new(seed: u64, odds: Odds) -> World {
         let members =
             (1..=odds.members).map(|id| (id, Member::new(id, seed, &odds, false))).collect();
-        let clients = (1..=odds.clients)
+        let clients = (1..=odds.clients + odds.lockers + odds.candidates + odds.observers)
             .map(|number| Client::new(number, Random::of(seed, Concern::Clients, number), &odds))
             .collect();
         let mut world = World {
@@ -148,6 +154,8 @@ impl World {
             laws: Laws::default(),
             leases: Leases::new(2 * odds.skew_ppm),
             proposals: Proposals::default(),
+            claims: Vec::new(),
+            conduct: Conduct::Careless,
             trace: Trace::new(),
             counts: BTreeMap::new(),
             faults: BTreeMap::new(),
@@ -168,9 +176,12 @@ impl World {
             let at_us = world.crashes.below(200_000);
             world.plan(at_us, id, Event::Start);
         }
-        for number in 1..=world.odds.clients {
+        for number in 1..=world.clients.len() as u64 {
             let at_us = world.crashes.below(500_000);
             world.think(number, at_us);
+            if matches!(world.client(number).role, Role::Contender(_)) {
+                world.plan(at_us, number, Event::KeepAlive);
+            }
         }
         let first = world.nemesis.around(world.odds.fault_every_us);
         world.plan(first, 0, Event::Fault);
@@ -234,12 +245,14 @@ impl World {
             Event::Sent(conn, sent) => self.reach_member(whose, conn, sent),
             Event::Said(conn, bytes, sent_us) => self.hear(conn, bytes, sent_us),
             Event::Audit => {
-                self.demand(self.find_open_call(false));
+                let claims = self.check_claims();
+                self.demand(claims.and(self.find_open_call(false)));
                 self.plan(self.now_us + 1_000_000, 0, Event::Audit);
             }
             Event::Start => self.start(whose),
             Event::Wake => self.wake(whose),
             Event::Patience(op) => self.lose_patience(whose, op),
+            Event::KeepAlive => self.keep_alive(whose),
             Event::Fault => self.next_fault(),
             Event::Strike => self.strike(),
             Event::Promote => self.inflict(Fault::Promote),

@@ -1,0 +1,133 @@
+//! Clients of the Lock and Election services. A contender keeps one lease alive, and uses it again when it retries at
+//! another member. An observer asks who leads.
+
+use bytes::Bytes;
+use prost::Message;
+use ringd::client::Method;
+use ringd::proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
+use ringd::proto::v3electionpb::{
+    CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest,
+};
+use ringd::proto::v3lockpb::{LockRequest, UnlockRequest};
+
+use crate::random::Random;
+
+/// The keys below these names sort before all keys of other clients, which therefore never delete them.
+pub const LOCK: &str = "a";
+pub const ELECTION: &str = "e";
+
+/// A contender renews its lease at this interval.
+pub const KEEP_ALIVE_US: u64 = 1_000_000;
+
+/// A call of a contender or an observer.
+#[derive(Clone, Debug)]
+pub enum Step {
+    Grant(i64),
+    Revoke,
+    /// Lock or Campaign. The revision of the key is not known yet.
+    Acquire(LeaderKey),
+    Proclaim(LeaderKey, Bytes),
+    /// Unlock or Resign.
+    Release(LeaderKey),
+    Leader,
+}
+
+/// How contenders behave in a phase of the run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Conduct {
+    /// They sometimes abandon or revoke their leases.
+    Careless,
+    Careful,
+    /// A leader neither resigns nor changes its value.
+    Staying,
+}
+
+pub struct Contender {
+    name: &'static str,
+    pub lease: Option<i64>,
+    /// The key from a successful answer, until its release is confirmed.
+    key: Option<LeaderKey>,
+    is_releasing: bool,
+    /// When it last got the lock.
+    pub acquired_us: u64,
+}
+
+impl Contender {
+    pub fn new(name: &'static str) -> Contender {
+        Contender { name, lease: None, key: None, is_releasing: false, acquired_us: 0 }
+    }
+
+    /// The next call. No other call gets the same `unique`.
+    pub fn next(&mut self, conduct: Conduct, unique: i64, random: &mut Random) -> Call {
+        if conduct == Conduct::Careless
+            && let Some(id) = self.lease.filter(|_| random.one_in(30))
+        {
+            self.lose_lease(id);
+            if random.one_in(2) {
+                return call(Step::Revoke, Method::LeaseRevoke, &LeaseRevokeRequest { id });
+            }
+        }
+        let Some(lease) = self.lease else {
+            let request = LeaseGrantRequest { id: unique, ttl: random.between(3, 6) as i64 };
+            return call(Step::Grant(unique), Method::LeaseGrant, &request);
+        };
+        let Some(key) = self.key.clone() else { return self.acquire(lease, random) };
+        if self.name == LOCK {
+            let request = UnlockRequest { key: key.key.clone() };
+            return call(Step::Release(key), Method::Unlock, &request);
+        }
+        if conduct == Conduct::Staying {
+            return ask_for_leader();
+        }
+        let leader = Some(key.clone());
+        if !self.is_releasing && random.one_in(2) {
+            let value = Bytes::from(unique.to_string());
+            let request = ProclaimRequest { leader, value: value.clone() };
+            return call(Step::Proclaim(key, value), Method::Proclaim, &request);
+        }
+        self.is_releasing = true;
+        call(Step::Release(key), Method::Resign, &ResignRequest { leader })
+    }
+
+    fn acquire(&self, lease: i64, random: &mut Random) -> Call {
+        let name = Bytes::from_static(self.name.as_bytes());
+        let key = format!("{}/{lease:x}", self.name).into();
+        let step = Step::Acquire(LeaderKey { name: name.clone(), key, rev: 0, lease });
+        if self.name == LOCK {
+            return call(step, Method::Lock, &LockRequest { name, lease });
+        }
+        // A retry may or may not change the value.
+        let value = random.pick(&["x", "y"]).into();
+        call(step, Method::Campaign, &CampaignRequest { name, lease, value })
+    }
+
+    pub fn acquired(&mut self, key: LeaderKey, now_us: u64) {
+        if self.lease == Some(key.lease) {
+            (self.key, self.is_releasing, self.acquired_us) = (Some(key), false, now_us);
+        }
+    }
+
+    pub fn released(&mut self) {
+        self.key = None;
+    }
+
+    pub fn lose_lease(&mut self, id: i64) {
+        if self.lease.take_if(|lease| *lease == id).is_some() {
+            self.key = None;
+        }
+    }
+}
+
+pub struct Call {
+    pub step: Step,
+    pub method: Method,
+    pub request: Vec<u8>,
+}
+
+fn call(step: Step, method: Method, request: &impl Message) -> Call {
+    Call { step, method, request: request.encode_to_vec() }
+}
+
+pub fn ask_for_leader() -> Call {
+    call(Step::Leader, Method::Leader, &LeaderRequest { name: ELECTION.into() })
+}

@@ -1,0 +1,249 @@
+//! The checks of locks and elections, against the committed history.
+//!
+//! - A call that succeeds has the oldest key below its name, unless that key has been deleted.
+//! - Only an Unlock, a Resign or the end of its lease deletes such a key. So nobody else can have the lock before.
+//! - Leader and Observe name only keys that have led, and never go back in time.
+//! - When the faults have ended, each contender gets its lock, and each observer learns who leads.
+
+use bytes::Bytes;
+use prost::Message;
+use ringd::proto::mvccpb::KeyValue;
+use ringd::proto::v3electionpb::{CampaignResponse, LeaderKey, LeaderResponse};
+use ringd::proto::v3lockpb::LockResponse;
+
+use crate::client::{InFlight, Role};
+use crate::contender::{Conduct, Contender, ELECTION, KEEP_ALIVE_US, LOCK, Step};
+use crate::model::{Model, Refused};
+use crate::truth::{Check, Truth};
+use crate::world::{Event, World};
+
+/// The time for all contenders to get their locks: a timeout of a call, the expiry of abandoned leases, and a few
+/// rounds of the queue.
+const ALL_ACQUIRE_US: u64 = 40_000_000;
+/// The time for observers to learn of a leader that stays, which may have to wait for a lease to expire, too.
+const ALL_OBSERVE_US: u64 = 20_000_000;
+
+/// The key of a successful call, and the revision of its answer.
+pub struct Claim {
+    key: Bytes,
+    revision: i64,
+}
+
+/// The revision and the rest of an answer.
+type Answer = Result<(i64, Vec<u8>), Refused>;
+
+/// The oldest key below a name.
+fn holder(model: &Model, name: &[u8], revision: i64) -> Option<KeyValue> {
+    let (start, end) = (Bytes::from([name, b"/"].concat()), [name, b"0"].concat());
+    model.keys_at(&start, &end, revision).min_by_key(|kv| kv.create_revision).cloned()
+}
+
+fn leader(model: &Model, revision: i64) -> Option<KeyValue> {
+    holder(model, ELECTION.as_bytes(), revision)
+}
+
+fn decode<M: Message + Default>(body: &[u8]) -> Result<M, String> {
+    M::decode(body).map_err(|error| error.to_string())
+}
+
+/// The key as of a revision, if it is still the one that was created for `own`.
+fn own_key<'m>(model: &'m Model, own: &LeaderKey, revision: i64) -> Option<&'m KeyValue> {
+    model.key_at(&own.key, revision).filter(|kv| kv.create_revision == own.rev)
+}
+
+/// Checks a successful Lock or Campaign whose first proposal has led to `proposed`. Returns the key with its revision.
+fn check_acquired(
+    model: &Model,
+    own: &LeaderKey,
+    proposed: i64,
+    (revision, body): &(i64, Vec<u8>),
+) -> Result<LeaderKey, String> {
+    let is_possible = (proposed..=model.current).contains(revision);
+    let kv = model.key_at(&own.key, *revision).filter(|kv| is_possible && kv.lease == own.lease);
+    let kv = kv.ok_or_else(|| format!("{own:?} is acquired, and was not there at {revision}"))?;
+    let own = LeaderKey { rev: kv.create_revision, ..own.clone() };
+    let is_right = match own.name == LOCK {
+        true => decode::<LockResponse>(body)?.key == own.key,
+        false => decode::<CampaignResponse>(body)?.leader.as_ref() == Some(&own),
+    };
+    if !is_right {
+        return Err(format!("{own:?} is acquired with a wrong answer at revision {revision}"));
+    }
+    match holder(model, &own.name, model.current) {
+        Some(other) if other.key != own.key && own_key(model, &own, model.current).is_some() => {
+            Err(format!("{own:?} is acquired while {other:?} has the lock"))
+        }
+        _ => Ok(own),
+    }
+}
+
+/// Checks an answer of Leader to a call that was sent when `floor` had been seen.
+fn check_leader(truth: &Truth, floor: u64, answer: &Answer) -> Check {
+    let model = &truth.model;
+    let mut possible = truth.at(floor).current..=model.current;
+    let is_right = match answer {
+        Ok((revision, body)) => {
+            let kv = decode::<LeaderResponse>(body)?.kv;
+            possible.contains(revision) && kv.is_some() && kv == leader(model, *revision)
+        }
+        Err(Refused::NoElectionLeader) => possible.any(|it| leader(model, it).is_none()),
+        Err(_) => false,
+    };
+    if is_right { Ok(()) } else { Err(format!("Leader after index {floor} says {answer:?}")) }
+}
+
+impl World {
+    fn contender(&mut self, number: u64) -> &mut Contender {
+        match &mut self.client(number).role {
+            Role::Contender(contender) => contender,
+            _ => panic!("client {number} is no contender"),
+        }
+    }
+
+    pub fn keep_alive(&mut self, number: u64) {
+        self.plan(self.now_us + KEEP_ALIVE_US, number, Event::KeepAlive);
+        if !self.clients_stop
+            && let Some(lease) = self.contender(number).lease
+        {
+            let now_us = self.now_us;
+            let ask = self.client(number).renew_lease(lease, now_us);
+            self.send_aside(number, ask);
+        }
+    }
+
+    /// Checks the answer to a call of a contender or an observer. `is_awaited` is false if the client has moved on.
+    pub fn step_answered(
+        &mut self,
+        number: u64,
+        call: &InFlight,
+        answer: Answer,
+        is_awaited: bool,
+    ) -> Check {
+        let step = call.step.as_ref().expect("a step");
+        match step {
+            Step::Grant(_) | Step::Revoke => {
+                if let (Step::Grant(id), Ok(_), true) = (step, &answer, is_awaited) {
+                    self.contender(number).lease = Some(*id);
+                }
+                self.told(call, answer);
+                return Ok(());
+            }
+            Step::Leader => {
+                self.count("leaders of elections read");
+                return check_leader(&self.truth, self.history.finish(call.op), &answer);
+            }
+            Step::Acquire(_) | Step::Proclaim(..) | Step::Release(_) => {}
+        }
+        let proposal = call.proposal.ok_or_else(|| format!("{call:?} has no proposal"))?;
+        let index = self.history.finish_write(call.op, proposal, &self.truth)?;
+        let applied = self.truth.applied(index).expect("it has an index");
+        let (model, proposed) = (&self.truth.model, applied.summary.at.current);
+        let wrong = || Err(format!("{call:?} at index {index} is answered with {answer:?}"));
+        match (step, &answer) {
+            _ if applied.result.as_ref().is_err_and(|error| answer != Err(*error)) => {
+                return wrong();
+            }
+            (Step::Acquire(own), Ok(answer)) => {
+                let own = check_acquired(model, own, proposed, answer)?;
+                self.claims.push(Claim { key: own.key.clone(), revision: answer.0 });
+                self.count("locks acquired");
+                if is_awaited {
+                    let now_us = self.now_us;
+                    self.contender(number).acquired(own, now_us);
+                }
+            }
+            (Step::Acquire(own), Err(Refused::SessionExpired | Refused::NotElectionLeader)) => {
+                if model.first_deletion(&own.key, proposed).is_none() {
+                    return wrong();
+                }
+            }
+            (Step::Acquire(own) | Step::Proclaim(own, _), Err(Refused::LeaseNotFound)) => {
+                if model.leases.contains_key(&own.lease) {
+                    return wrong();
+                }
+                self.contender(number).lose_lease(own.lease);
+            }
+            (Step::Proclaim(own, value), Ok(_)) => {
+                if own_key(model, own, proposed).is_none_or(|kv| kv.value != value) {
+                    return wrong();
+                }
+            }
+            (Step::Release(own), Ok(_))
+            | (Step::Proclaim(own, _), Err(Refused::NotElectionLeader)) => {
+                if own_key(model, own, proposed).is_some() {
+                    return wrong();
+                }
+                if is_awaited {
+                    self.contender(number).released();
+                }
+            }
+            (_, Err(Refused::NoSpace)) => {}
+            _ => return wrong(),
+        }
+        self.check_claims()
+    }
+
+    /// Finds out who has deleted the keys of successful calls.
+    pub fn check_claims(&mut self) -> Check {
+        let truth = &self.truth;
+        let deletion = |claim: &Claim| truth.model.first_deletion(&claim.key, claim.revision);
+        for claim in self.claims.extract_if(.., |claim| deletion(claim).is_some()) {
+            let deleted = deletion(&claim).expect("it was extracted for that");
+            let applied = truth.applied(truth.first_with(deleted)).expect("it is committed");
+            if !applied.ends_lease && !self.proposals.is_of_client(applied.proposal) {
+                return Err(format!(
+                    "a member has deleted {:?} on its own at revision {deleted}, which a call acquired at {}",
+                    claim.key, claim.revision
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks a message of Observe.
+    pub fn observed(&mut self, number: u64, response: LeaderResponse) -> Check {
+        self.count("leaders of elections observed");
+        let model = &self.truth.model;
+        let Role::Observer(last) = &mut self.clients[number as usize - 1].role else {
+            panic!("client {number} is no observer");
+        };
+        let told = response.header.as_ref().map_or(0, |header| header.revision);
+        let age = |kv: &KeyValue| (kv.create_revision, kv.mod_revision);
+        let is_right = response.kv.as_ref().is_some_and(|kv| {
+            let has_led = |revision| leader(model, revision).as_ref() == Some(kv);
+            (kv.mod_revision..=model.current).contains(&told)
+                && (has_led(kv.mod_revision) || has_led(told))
+                && last.as_ref().is_none_or(|last| age(last) <= age(kv))
+        });
+        if !is_right {
+            return Err(format!("client {number} observes {response:?} after {last:?}"));
+        }
+        *last = response.kv;
+        Ok(())
+    }
+
+    /// Contenders no longer give up their calls now, so a waiter that nobody wakes is found.
+    pub fn expect_locks(&mut self, healed_us: u64) {
+        self.run_until_passed(ALL_ACQUIRE_US, |world| {
+            world.clients.iter().try_for_each(|client| match &client.role {
+                Role::Contender(it) if it.acquired_us <= healed_us => Err(format!(
+                    "client {} with {:x?} never gets its lock",
+                    client.number, it.lease
+                )),
+                _ => Ok(()),
+            })
+        });
+        self.conduct = Conduct::Staying;
+        self.run_until_passed(ALL_OBSERVE_US, |world| {
+            let model = &world.truth.model;
+            let leader = leader(model, model.current);
+            world.clients.iter().try_for_each(|client| match &client.role {
+                Role::Observer(last) if leader.is_none() || *last != leader => {
+                    Err(format!("client {} observes {last:?}, not {leader:?}", client.number))
+                }
+                _ => Ok(()),
+            })
+        });
+        self.conduct = Conduct::Careful;
+    }
+}
