@@ -12,6 +12,7 @@ use ringd::rpc::{ConnId, Endpoint, ListenerKind};
 
 use crate::client::{Client, InFlight, Role};
 use crate::history::{OpId, Told};
+use crate::large::LARGE_BYTES;
 use crate::member::{Input, LEASE_TTL_MIN_S, REQUEST_TIMEOUT_MS};
 use crate::model::Refused;
 use crate::proposals::Signal;
@@ -413,6 +414,9 @@ impl World {
     }
 
     pub fn told(&mut self, call: &InFlight, result: Result<(i64, Vec<u8>), Refused>) {
+        if result.as_ref().is_ok_and(|(_, body)| body.len() > LARGE_BYTES) {
+            self.count("answers above 1 MiB");
+        }
         let is_written = result.is_ok() && call.proposal.is_some();
         let told = match call.proposal {
             Some(id) => Told::Applied { id, result },

@@ -1,7 +1,7 @@
 //! A client: mostly one request at a time, and watches beside it. Requests are made from what the
 //! protocol allows, not from what the server is known to do.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use prost::Message;
@@ -21,6 +21,7 @@ use ringd::proto::mvccpb::KeyValue;
 use crate::calls::Conn;
 use crate::contender::{self, Conduct, Contender, ELECTION, LOCK, Step};
 use crate::history::{OpId, Read};
+use crate::large;
 use crate::model::Model;
 use crate::odds::Odds;
 use crate::random::Random;
@@ -109,6 +110,8 @@ pub struct Client {
     next_watch: i64,
     leases: Vec<i64>,
     ops: u64,
+    /// Requests with large answers, which begin at `Odds::large_from_us`.
+    large: VecDeque<Request>,
     pub is_slow: bool,
     pub role: Role,
     pub think_us: u64,
@@ -144,11 +147,15 @@ impl Client {
             next_watch: 1,
             leases: Vec::new(),
             ops: 0,
+            large: VecDeque::new(),
             is_slow: false,
             role: Role::General,
             think_us: odds.think_us,
             patience_us: odds.patience_us,
         };
+        if number == 1 && odds.large_from_us.is_some() {
+            client.large = large::requests(&mut client.random);
+        }
         match number.checked_sub(odds.clients + 1) {
             None => client.is_slow = client.random.permille(odds.slow_watchers),
             Some(nth) => {
@@ -282,6 +289,11 @@ impl Client {
         {
             return self.propose(method, |_| request, now_us);
         }
+        if odds.large_from_us.is_some_and(|from_us| from_us <= now_us)
+            && let Some(request) = self.large.pop_front()
+        {
+            return self.ask(request, now_us);
+        }
         match self.random.weighted(&odds.requests) {
             0 => {
                 self.propose(Method::Put, |client| client.put(odds, truth).encode_to_vec(), now_us)
@@ -309,6 +321,23 @@ impl Client {
             8 => self.watch(odds, truth),
             _ => Ask::Watch(RequestUnion::ProgressRequest(WatchProgressRequest {})),
         }
+    }
+
+    fn ask(&mut self, request: Request, now_us: u64) -> Ask {
+        let (method, request) = match request {
+            Request::RequestRange(range) => {
+                let serializable = range.serializable;
+                return Ask::Read(self.op(now_us), Read::Range(range), serializable);
+            }
+            Request::RequestTxn(txn) if ringd::mvcc::is_read_only(&txn) => {
+                let serializable = ringd::mvcc::is_serializable(&txn);
+                return Ask::Read(self.op(now_us), Read::Txn(txn), serializable);
+            }
+            Request::RequestTxn(txn) => (Method::Txn, txn.encode_to_vec()),
+            Request::RequestPut(put) => (Method::Put, put.encode_to_vec()),
+            Request::RequestDeleteRange(delete) => (Method::DeleteRange, delete.encode_to_vec()),
+        };
+        self.propose(method, |_| request, now_us)
     }
 
     fn op(&mut self, now_us: u64) -> OpId {
@@ -428,8 +457,7 @@ impl Client {
 
     fn range(&mut self, odds: &Odds, truth: &Truth, now_us: u64) -> Ask {
         let request = self.range_request(odds, truth);
-        let serializable = request.serializable;
-        Ask::Read(self.op(now_us), Read::Range(request), serializable)
+        self.ask(Request::RequestRange(request), now_us)
     }
 
     fn compare(&mut self, odds: &Odds, truth: &Truth) -> Compare {
@@ -457,11 +485,7 @@ impl Client {
     /// A guarded update more often than not. No key is put twice, or put and deleted.
     fn transact(&mut self, odds: &Odds, truth: &Truth, now_us: u64) -> Ask {
         let request = self.txn(odds, truth, 1, &mut BTreeSet::new());
-        if ringd::mvcc::is_read_only(&request) {
-            let serializable = ringd::mvcc::is_serializable(&request);
-            return Ask::Read(self.op(now_us), Read::Txn(request), serializable);
-        }
-        self.propose(Method::Txn, |_| request.encode_to_vec(), now_us)
+        self.ask(Request::RequestTxn(request), now_us)
     }
 
     fn txn(

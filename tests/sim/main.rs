@@ -13,6 +13,7 @@ mod disk;
 mod faults;
 mod flapping;
 mod history;
+mod large;
 mod laws;
 mod leases;
 mod locks;

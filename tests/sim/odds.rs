@@ -131,6 +131,8 @@ pub struct Odds {
     pub lockers: u64,
     pub candidates: u64,
     pub observers: u64,
+    /// When the first client begins its requests with large answers, if it has any.
+    pub large_from_us: Option<u64>,
 
     /// Dirty pages that replay of the log leaves unwritten. Not so few that a slow disk has a member replay for longer
     /// than it may be without a write after healing.
@@ -223,6 +225,7 @@ impl Odds {
             lockers: calls.pick(&[0, 0, 0, 0, 2, 3]),
             candidates,
             observers: calls.below(candidates + 1),
+            large_from_us: calls.one_in(20).then(|| calls.below(faulty_us / 2 + 1)),
             replay_dirty_bytes: random.pick(&[256 << 10, 1 << 20, REPLAY_DIRTY_BYTES]),
             holds_writes: random.one_in(2),
             snapshot_dirty_bytes: random.pick(&[256 << 10, 1 << 20, SNAPSHOT_DIRTY_BYTES]),

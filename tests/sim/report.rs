@@ -70,6 +70,7 @@ impl Report {
             assert!(self.count(what) > least * self.seeds, "too few {what}");
         }
         for what in [
+            "answers above 1 MiB",
             "answers that are errors",
             "batches from other threads",
             "connections broken",

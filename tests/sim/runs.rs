@@ -121,6 +121,7 @@ pub fn quiet(seed: u64, snapshot_count: u64) -> World {
         lockers: 0,
         candidates: 0,
         observers: 0,
+        large_from_us: None,
         ..Odds::of(1, 0)
     };
     World::new(seed, odds)

@@ -178,7 +178,9 @@ impl Session {
                 assert_eq!(answer.replace(message.to_vec()), None, "two answers to one call");
             }
             Event::End { token: WATCHES, outcome } => {
-                assert_eq!(text_of(&outcome), FOR_LEARNER, "the stream of watches ends");
+                if !is_broken_off(&outcome) {
+                    assert_eq!(text_of(&outcome), FOR_LEARNER, "the stream of watches ends");
+                }
                 self.streams.remove(&WATCHES);
                 said.push(Say::WatchesEnded);
             }
@@ -221,7 +223,15 @@ fn text_of(outcome: &Outcome) -> &str {
     }
 }
 
+/// A member ends an answer that it makes in slices when it receives a snapshot.
+fn is_broken_off(outcome: &Outcome) -> bool {
+    *outcome == Outcome::Reset(ErrorCode::INTERNAL_ERROR)
+}
+
 fn failure(op: OpId, outcome: &Outcome) -> Say {
+    if is_broken_off(outcome) {
+        return Say::Unknown(op);
+    }
     if *outcome == Outcome::Reset(ErrorCode::CANCEL) {
         // The server has reached the deadline of the call.
         return Say::Unknown(op);
@@ -238,7 +248,7 @@ fn failure(op: OpId, outcome: &Outcome) -> Say {
         "mvcc: required revision has been compacted" => Refused::Compacted,
         "mvcc: required revision is a future revision" => Refused::FutureRevision,
         FOR_LEARNER | "too many requests" => return Say::Refused(op),
-        "no leader" | "context deadline exceeded" => return Say::Unknown(op),
+        "no leader" | "leader changed" | "context deadline exceeded" => return Say::Unknown(op),
         text if text.starts_with("request timed out") => return Say::Unknown(op),
         text => panic!("no client of this simulator can get this error: {text}"),
     };
