@@ -75,6 +75,10 @@ impl World {
                 }
                 self.reset(id, other)
             }
+            Fault::ProxyRestart => {
+                let down_us = self.nemesis.between(PROXY_DOWN_US / 2, PROXY_DOWN_US * 3 / 2);
+                self.restart_proxy(down_us)
+            }
             Fault::Outsider if !alone => {
                 // When it no longer holds to its leader.
                 self.plan(self.now_us + OUTSIDER_US, id, Event::Outsider);
@@ -278,6 +282,9 @@ impl World {
         self.truth.model.members.len() > 1 && self.propose_change(Change::Remove(id))
     }
 }
+
+/// How long a proxy that restarts refuses connections.
+pub const PROXY_DOWN_US: u64 = 150_000;
 
 /// How long after a change of the members the leader crashes, if it does.
 const STRIKE_US: u64 = 40_000;

@@ -24,6 +24,7 @@ mod mutants;
 mod net;
 mod odds;
 mod proposals;
+mod proxy;
 mod random;
 mod report;
 mod runs;

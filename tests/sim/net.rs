@@ -54,6 +54,8 @@ pub struct Net {
     pub cut: BTreeSet<(u64, u64)>,
     /// Directions in which a firewall refuses new connections.
     pub walled: BTreeSet<(u64, u64)>,
+    /// Until then all connections are refused.
+    proxy_down_until_us: u64,
     /// Hosts that are down.
     pub silent: BTreeSet<u64>,
     /// Time and delay of the last packet in each direction. Packets of one moment travel together.
@@ -125,7 +127,9 @@ impl World {
 
     fn accept(&mut self, id: SocketId, from: u64, to: u64) {
         let member = self.members.get(&to).filter(|member| member.process.is_some());
-        let Some(member) = member.filter(|_| !self.net.walled.contains(&(from, to))) else {
+        let is_refused =
+            self.net.walled.contains(&(from, to)) || self.now_us < self.net.proxy_down_until_us;
+        let Some(member) = member.filter(|_| !is_refused) else {
             return self.transmit(id, Packet::Refused);
         };
         for (at, socket) in self.net.sockets.range_mut(id - 1..=id) {
@@ -160,8 +164,17 @@ impl World {
 
     /// All connections between two members break, and what is on its way is lost. Returns whether there was one.
     pub fn reset(&mut self, one: u64, other: u64) -> bool {
-        let ids =
-            self.sockets_where(|it| [(one, other), (other, one)].contains(&(it.host, it.remote)));
+        self.reset_where(|it| [(one, other), (other, one)].contains(&(it.host, it.remote)))
+    }
+
+    /// The same for all members, and new connections are refused for `down_us`.
+    pub fn restart_proxy(&mut self, down_us: u64) -> bool {
+        self.net.proxy_down_until_us = self.now_us + down_us;
+        self.reset_where(|_| true)
+    }
+
+    fn reset_where(&mut self, is_wanted: impl Fn(&Socket) -> bool) -> bool {
+        let ids = self.sockets_where(is_wanted);
         for id in &ids {
             self.net.sockets.get_mut(id).expect("it was listed").coming.clear();
             self.transmit(id ^ 1, Packet::Closed);

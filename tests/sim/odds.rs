@@ -42,6 +42,8 @@ pub enum Fault {
     /// One member is cut off from all others, and a candidate that it does not know asks it for its vote, two terms ahead
     /// and without a pre-vote: its term rises, and theirs does not.
     Outsider,
+    /// A proxy in front of all members closes their connections, and refuses new ones for a moment.
+    ProxyRestart,
 }
 
 impl Fault {
@@ -66,6 +68,7 @@ impl Fault {
         Fault::Remove,
         Fault::Defragment,
         Fault::Outsider,
+        Fault::ProxyRestart,
     ];
 }
 
@@ -266,6 +269,7 @@ impl Fault {
             Fault::Remove => 4,
             Fault::Defragment => 4,
             Fault::Outsider => 6,
+            Fault::ProxyRestart => 4,
         }
     }
 }

@@ -101,7 +101,11 @@ fn no_seed_breaks_a_promise() {
 /// A quiet cluster of three, whose clients ask for something every few seconds: the log that stays
 /// in memory is looked at after each step.
 pub fn quiet(seed: u64, snapshot_count: u64) -> World {
-    let odds = Odds {
+    World::new(seed, quiet_odds(snapshot_count))
+}
+
+pub fn quiet_odds(snapshot_count: u64) -> Odds {
+    Odds {
         members: 3,
         loss: 0,
         repeat: 0,
@@ -123,8 +127,7 @@ pub fn quiet(seed: u64, snapshot_count: u64) -> World {
         observers: 0,
         large_from_us: None,
         ..Odds::of(1, 0)
-    };
-    World::new(seed, odds)
+    }
 }
 
 #[test]

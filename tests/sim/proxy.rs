@@ -1,0 +1,72 @@
+//! A proxy that restarts must not look like a leader that has crashed, and the other way round.
+
+use crate::faults::PROXY_DOWN_US;
+use crate::odds::Odds;
+use crate::random::{Concern, Random};
+use crate::runs::quiet_odds;
+use crate::world::World;
+
+/// The longest time from the crash of a leader to the election of the next one.
+const FAILOVER_US: u64 = 100_000;
+
+/// A cluster on a fast network, whose clients write and read all the time.
+fn busy(seed: u64, members: u64) -> World {
+    let odds = Odds {
+        members,
+        delay_us: (100, 1_000),
+        turn_us: 200,
+        mail_us: 200,
+        clients: 6,
+        think_us: 50_000,
+        // Only the server ends a call.
+        patience_us: 60_000_000,
+        slow_watchers: 0,
+        requests: [10, 0, 0, 5, 0, 1, 0, 2, 0, 0],
+        older: 0,
+        ..quiet_odds(1_000)
+    };
+    let mut world = World::new(seed, odds);
+    world.run_until(5_000_000);
+    world
+}
+
+#[test]
+fn a_proxy_restart_causes_no_election_and_no_client_error() {
+    for members in [3, 5] {
+        let mut world = busy(1, members);
+        let mut random = Random::of(1, Concern::Faults, 1);
+        let (leader, unknown) = (world.laws.last_leader(), world.history.unknown);
+        for restart in 0..40 {
+            assert!(world.restart_proxy(PROXY_DOWN_US));
+            let writes = world.history.writes;
+            world.run_until(world.now_us + random.between(1_000_000, 2_000_000));
+            assert_eq!(world.laws.last_leader(), leader, "restart {restart} of {members} members");
+            assert!(world.history.writes > writes, "no write after restart {restart}");
+        }
+        world.clients_stop = true;
+        world.run_until(world.now_us + 10_000_000);
+        world.demand(world.find_open_call(true));
+        assert_eq!(world.history.unknown, unknown, "calls have failed");
+        for failure in ["requests refused", "requests timed out"] {
+            assert_eq!(world.counts.get(failure), None, "{failure}");
+        }
+    }
+}
+
+#[test]
+fn a_crashed_leader_is_replaced_fast_between_proxy_restarts() {
+    for members in [3, 5] {
+        let mut world = busy(2, members);
+        for crash in 0..10 {
+            world.restart_proxy(PROXY_DOWN_US);
+            world.run_until(world.now_us + 1_500_000);
+            let (term, leader) = world.laws.last_leader().expect("a leader");
+            world.stop(leader);
+            world.run_until(world.now_us + FAILOVER_US);
+            let is_replaced = world.laws.last_leader().is_some_and(|(later, _)| later > term);
+            assert!(is_replaced, "crash {crash} of {members} members: {}", world.describe());
+            world.start(leader);
+            world.run_until(world.now_us + 1_500_000);
+        }
+    }
+}
