@@ -192,7 +192,7 @@ impl World {
 
     fn connect(&mut self, number: u64) -> Conn {
         let mut ids = self.member_ids();
-        ids.retain(|id| Some(*id) != self.shunned);
+        ids.retain(|id| Some(*id) != self.shunned && !self.members[id].is_apart);
         if self.clients_stop {
             // The watches must be completed now, and a learner serves none.
             ids.retain(|id| self.truth.model.members.get(id) != Some(&true));
@@ -238,6 +238,16 @@ impl World {
             }
         }
         self.think(number, 20_000);
+    }
+
+    pub fn restart_clients(&mut self) {
+        for number in 1..=self.clients.len() as u64 {
+            self.move_on(number);
+            self.client(number).restart();
+        }
+        while let Some(&conn) = self.lines.keys().next() {
+            self.hang_up(conn);
+        }
     }
 
     /// Plans the client's next request, instead of one that was planned before.

@@ -183,6 +183,18 @@ impl Client {
         }
     }
 
+    /// Forgets all that refers to the data of the cluster.
+    pub fn restart(&mut self) {
+        self.watches.clear();
+        match &mut self.role {
+            Role::General | Role::Probe => {}
+            Role::Contender(contender) => {
+                contender.lease.into_iter().for_each(|id| contender.lose_lease(id))
+            }
+            Role::Observer(last) => *last = None,
+        }
+    }
+
     /// How long this client waits before it reads.
     pub fn reading_us(&mut self) -> u64 {
         if self.is_slow && !self.watches.is_empty() { self.random.around(300_000) } else { 0 }

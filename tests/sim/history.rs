@@ -54,6 +54,11 @@ pub struct History {
 }
 
 impl History {
+    /// Begins the checks of another history.
+    pub fn restart(&mut self) {
+        self.floor = 0;
+    }
+
     pub fn wrote(&mut self, op: OpId) {
         self.pending.insert(op, Pending { floor: self.floor, read: None });
     }

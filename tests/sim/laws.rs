@@ -59,7 +59,13 @@ impl Laws {
             self.leads(member, raft, truth)
         } else {
             self.leader_ends.remove(&member);
-            Ok(())
+            let term = raft.term().0;
+            match raft.leader() {
+                Some(leader) if self.leaders.get(&term) != Some(&leader.0) => Err(format!(
+                    "member {member} follows {leader}, whom its history has not elected in term {term}"
+                )),
+                _ => Ok(()),
+            }
         }
     }
 

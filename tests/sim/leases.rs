@@ -60,6 +60,11 @@ impl Leases {
         Leases { leases: HashMap::new(), skew_ppm, expired: 0, renewed: 0, granted_again: 0 }
     }
 
+    /// Begins the checks of another history.
+    pub fn restart(&mut self) {
+        self.leases.clear();
+    }
+
     /// The shortest that a member's clock may take for so many seconds.
     fn least_us(&self, ttl_s: i64) -> u64 {
         let least_us = ttl_s as u64 * 1_000_000 * 1_000_000 / (1_000_000 + self.skew_ppm);

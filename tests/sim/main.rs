@@ -5,10 +5,12 @@
 //! -- --nocapture` replays one; `SIM_MINUTES=600 cargo test --release --test sim for_hours --
 //! --nocapture` goes on for so long with seeds that nobody has tried.
 
+mod backup;
 mod behind;
 mod calls;
 mod client;
 mod contender;
+mod disasters;
 mod disk;
 mod faults;
 mod flapping;

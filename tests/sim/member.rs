@@ -100,11 +100,18 @@ pub struct Member {
     pub stalled_until_us: u64,
     /// The next operation of a disk fails.
     pub fails_next: bool,
+    /// Nothing starts it.
+    pub is_kept_down: bool,
+    /// It belongs to the history without a majority.
+    pub is_apart: bool,
+    /// Its log has uncommitted entries of another history, which may keep it from joining.
+    pub may_stay_behind: bool,
+    /// The highest commit index that it has found on its disks.
+    pub kept_index: u64,
     pub random: Random,
     /// The highest level that the member's release supports.
     pub level_max: u16,
     releases: Random,
-    seed: u64,
     odds: Odds,
     /// Voters of the cluster when it was founded; for a member that joins, hints.
     joins: bool,
@@ -133,8 +140,11 @@ impl Member {
             },
             stalled_until_us: 0,
             fails_next: false,
+            is_kept_down: false,
+            is_apart: false,
+            may_stay_behind: false,
+            kept_index: 0,
             random: Random::of(seed, Concern::Disks, id),
-            seed,
             odds: odds.clone(),
             joins,
         }
@@ -191,7 +201,7 @@ impl Member {
             strict_reconfig_check: self.odds.strict_reconfig,
             first_id: 0,
             inflight_appends_max: self.odds.inflight_appends_max,
-            seed: self.seed,
+            seed: self.releases.next(),
         };
         let (entries, bytes) = options.kept_log(applier.cluster.members().len());
         let mut recovered = Recovered::new(applied, entries, bytes);
@@ -213,6 +223,7 @@ impl Member {
         if let Some(interval_ms) = self.odds.lease_checkpoint_ms {
             node.checkpoint_leases_every(interval_ms);
         }
+        self.kept_index = self.kept_index.max(node.raft().commit_index().0);
         let revision = node.applier.mvcc.current_revision();
         let mut server = serve(node, now_ms);
         let mut process = Process {
@@ -241,13 +252,28 @@ impl Member {
         wal::Options { segment_bytes, batch_bytes }
     }
 
-    fn founders(&self) -> Cluster {
+    pub fn founders(&self) -> Cluster {
         let member = |id| membership::Member {
             id,
             peer_urls: vec![format!("http://m{id}")],
             ..membership::Member::default()
         };
         Cluster::restore(CLUSTER, (1..=self.odds.members).map(member))
+    }
+
+    /// Whether it must have the state of the majority when the cluster is at rest.
+    pub fn must_catch_up(&self) -> bool {
+        let reports_conflict = |it: &Process| it.server.node().other_histories().next().is_some();
+        let has_excuse =
+            self.may_stay_behind && self.process.as_ref().is_some_and(reports_conflict);
+        !self.is_apart && !has_excuse
+    }
+
+    /// Gives a stopped member new disks.
+    pub fn wipe(&mut self) {
+        let store_id = self.random.next();
+        self.store_disk = StoreDisk::new(store::initial_image(&store::Options { store_id }));
+        (self.log_disk, self.shadow, self.kept_index) = Default::default();
     }
 
     /// The process ends at once, and with it the power if `random` says so.

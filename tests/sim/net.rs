@@ -13,6 +13,7 @@ use ringd::raft::NodeId;
 use crate::member::Input;
 use crate::odds::Odds;
 use crate::trace::{self, What};
+use crate::truth::Check;
 use crate::world::{Event, World};
 
 /// The shortest and the longest pause before a packet is sent again.
@@ -263,13 +264,10 @@ impl World {
         let (loss, repeat) =
             if self.is_healed { (0, 0) } else { (self.odds.loss, self.odds.repeat) };
         for (to, message) in self.process(id).server.take_messages() {
+            let check = self.check_sent(id, &message);
             let member = self.members.get_mut(&id).expect("it has a turn");
             let process = member.process.as_mut().expect("it has a turn");
             let node = process.server.node();
-            let check = match &message {
-                PeerMessage::Propose { id, .. } => self.proposals.attempted(*id, self.now_us),
-                _ => self.laws.sent(&message, &member.shadow, node.raft()),
-            };
             if self.network.permille(repeat) {
                 process.transport.send(node, to, message.clone());
             }
@@ -295,6 +293,15 @@ impl World {
             }
         }
         self.carry_out_effects(id, false);
+    }
+
+    fn check_sent(&mut self, id: u64, message: &PeerMessage) -> Check {
+        if let PeerMessage::Propose { id, .. } = message {
+            return self.proposals.attempted(*id, self.now_us);
+        }
+        let (member, _, laws) = self.history_of(id).expect("it has a turn");
+        let process = member.process.as_ref().expect("it has a turn");
+        laws.sent(message, &member.shadow, process.server.node().raft())
     }
 
     /// Some writes arrive in two reads.

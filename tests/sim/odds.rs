@@ -1,6 +1,7 @@
 //! What a seed draws for its run: sizes, probabilities and tempers, each of them 0 often enough
 //! that the others get their chance alone.
 
+use crate::disasters::Disaster;
 use crate::random::{Concern, Random};
 use ringd::node::{REPLAY_DIRTY_BYTES, SNAPSHOT_DIRTY_BYTES};
 
@@ -113,6 +114,7 @@ pub struct Odds {
     pub down_us: u64,
     pub pause_us: u64,
     pub cut_us: u64,
+    pub disaster: Option<Disaster>,
 
     // Clients.
     pub clients: u64,
@@ -214,6 +216,7 @@ impl Odds {
             down_us: random.pick(&[100_000, 1_000_000, 6_000_000]),
             pause_us: random.pick(&[200_000, 2_000_000, 8_000_000]),
             cut_us: random.pick(&[300_000, 3_000_000, 12_000_000]),
+            disaster: None,
             clients: random.between(1, 5),
             think_us: random.pick(&[5_000, 50_000, 200_000, 400_000]),
             patience_us: random.pick(&[500_000, 2_000_000, 7_000_000]),
@@ -245,7 +248,31 @@ impl Odds {
         if odds.batch_bytes > 1 && faulty_us <= MANY_CLIENTS_US && random.one_in(4) {
             odds.clients = 12;
         }
+        let disasters = &mut Random::of(seed, Concern::Disasters, 1);
+        if disasters.one_in(6) {
+            odds.add_disaster(disasters.pick(&Disaster::ALL), disasters);
+        }
         odds
+    }
+
+    fn add_disaster(&mut self, disaster: Disaster, random: &mut Random) {
+        self.disaster = Some(disaster);
+        if disaster == Disaster::LateFounder {
+            return;
+        }
+        if disaster != Disaster::FullRestore {
+            // With an odd number, one of two histories always has a majority.
+            self.members = random.pick(&[3, 3, 3, 5]);
+        }
+        // The first release cannot tell histories apart, and a new founding repeats the first list of members.
+        self.older = 0;
+        for (fault, weight) in Fault::ALL.iter().zip(&mut self.fault_weights) {
+            match fault {
+                Fault::Add | Fault::Promote | Fault::Remove => *weight = 0,
+                Fault::Crash => *weight += 1,
+                _ => {}
+            }
+        }
     }
 }
 

@@ -14,6 +14,7 @@ pub enum Concern {
     Turns,
     Releases,
     Calls,
+    Disasters,
 }
 
 pub struct Random(u64);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use ringd::raft::Mark;
 
+use crate::disasters::Disaster;
 use crate::odds::Fault;
 use crate::world::World;
 
@@ -87,6 +88,7 @@ impl Report {
             "loads of pages",
             "locks acquired",
             "members that ended as they were removed",
+            "members that stayed apart",
             "snapshots installed",
             "operations without room on the disk",
             "outcomes unknown",
@@ -99,6 +101,9 @@ impl Report {
             "writes of the log that were held back",
         ] {
             assert!(self.count(what) > 0, "no {what}");
+        }
+        for disaster in Disaster::ALL {
+            assert!(self.count(disaster.name()) > 0, "no {disaster:?}");
         }
         for fault in Fault::ALL {
             assert!(self.faults.contains_key(fault), "no {fault:?}");

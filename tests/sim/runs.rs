@@ -126,6 +126,7 @@ pub fn quiet_odds(snapshot_count: u64) -> Odds {
         candidates: 0,
         observers: 0,
         large_from_us: None,
+        disaster: None,
         ..Odds::of(1, 0)
     }
 }

@@ -153,7 +153,9 @@ impl World {
         let wanted: Vec<u64> = self.truth.model.members.keys().copied().collect();
         assert_eq!(self.member_ids(), wanted, "seed {}: who is a member", self.seed);
         let committed = self.truth.committed();
-        for (id, member) in &mut self.members {
+        let minority = self.check_minority();
+        self.demand(minority.and(self.check_refusals(true)));
+        for (id, member) in self.members.iter_mut().filter(|(_, member)| member.must_catch_up()) {
             let process = member.process.as_mut().expect("everybody runs");
             let applied = process.server.node().applier.applied_index();
             let whole = process.compare_all(&self.truth);
@@ -169,7 +171,8 @@ impl World {
                 .as_ref()
                 .map(|process| process.server.node().applier.digest().expect("sound"))
         };
-        let digests: Vec<_> = self.members.values().map(digest).collect();
+        let digests: Vec<_> =
+            self.members.values().filter(|it| it.must_catch_up()).map(digest).collect();
         let are_equal = digests.windows(2).all(|pair| pair[0] == pair[1]);
         assert!(are_equal, "seed {}: the members' states differ: {digests:x?}", self.seed);
         if self.odds.members > 1 && self.truth.model.level > 1 {

@@ -11,7 +11,7 @@ use ringd::apply::envelope::{self, Request};
 use ringd::membership::{Change, ProposedChange};
 use ringd::proto::etcdserverpb::alarm_request::AlarmAction;
 use ringd::proto::etcdserverpb::{
-    AlarmType, DeleteRangeResponse, PutResponse, TxnRequest, TxnResponse, request_op,
+    AlarmRequest, AlarmType, DeleteRangeResponse, PutResponse, TxnRequest, TxnResponse, request_op,
 };
 use ringd::raft::ConfChange;
 
@@ -81,6 +81,8 @@ pub struct Truth {
     waiting: BTreeMap<u64, u64>,
     /// Grants and revocations that the check of leases has yet to see, oldest first.
     pub lease_changes: VecDeque<LeaseChange>,
+    /// The entry that gives the history its ID.
+    pub history_id_index: Option<u64>,
 }
 
 /// The index of the entry that no log holds.
@@ -88,16 +90,36 @@ pub const FOUNDING: u64 = 1;
 
 impl Truth {
     pub fn new(voters: u64, lease_ttl_min_s: i64) -> Truth {
-        let model = Model::new(voters, lease_ttl_min_s);
+        Truth::founded_with(Model::new(voters, lease_ttl_min_s))
+    }
+
+    fn founded_with(model: Model) -> Truth {
+        let granted = |(id, ttl_s): (&i64, &i64)| LeaseChange {
+            id: *id,
+            proposal: 0,
+            granted_s: Some(*ttl_s),
+        };
         Truth {
+            lease_changes: model.leases.iter().map(granted).collect(),
+            history_id_index: None,
             founded: model.summary(),
             model,
             entries: HashMap::new(),
             applied: Vec::new(),
             by_id: HashMap::new(),
             waiting: BTreeMap::new(),
-            lease_changes: VecDeque::new(),
         }
+    }
+
+    /// The history that begins with a backup of this one at `index`. `empty` is this history at its founding.
+    pub fn restored(&self, index: u64, mut empty: Truth) -> Truth {
+        for index in FOUNDING + 1..=index {
+            let term = self.term_of(index).expect("it is committed");
+            empty.apply(index, term, &self.entries[&(index, term)]).expect("it was applied before");
+        }
+        // A backup has no level.
+        empty.model.level = 1;
+        Truth::founded_with(empty.model)
     }
 
     /// The last index whose entry the model has applied.
@@ -206,6 +228,9 @@ impl Truth {
             let unwrapped = envelope::unwrap(entry.data.clone())
                 .map_err(|_| format!("the entry at {index} cannot be decoded"))?;
             self.note_id(unwrapped.id, index)?;
+            if let Request::Alarm(request) = &unwrapped.request {
+                self.note_alarm(index, request)?;
+            }
             proposal = unwrapped.id;
             ends_lease = matches!(unwrapped.request, Request::LeaseRevoke(_));
             self.request(unwrapped.id, unwrapped.request)
@@ -219,6 +244,18 @@ impl Truth {
             summary: self.model.summary(),
             result,
         });
+        Ok(())
+    }
+
+    fn note_alarm(&mut self, index: u64, request: &AlarmRequest) -> Check {
+        if request.action == AlarmAction::Get as i32 {
+            self.history_id_index.get_or_insert(index);
+        }
+        if request.action == AlarmAction::Activate as i32
+            && request.alarm == AlarmType::Corrupt as i32
+        {
+            return Err(format!("CORRUPT is raised for member {} at {index}", request.member_id));
+        }
         Ok(())
     }
 

@@ -14,6 +14,7 @@ use ringd::store;
 use crate::calls::{Conn, Line, Sent};
 use crate::client::{Client, Role};
 use crate::contender::Conduct;
+use crate::disasters::{Minority, Restore, Stage};
 use crate::disk::Done;
 use crate::history::{History, OpId};
 use crate::laws::Laws;
@@ -60,6 +61,7 @@ pub enum Event {
     Outsider,
     Heal(Vec<(u64, u64)>),
     DiskHasRoom,
+    Disaster(Stage),
 }
 
 struct Planned {
@@ -107,6 +109,8 @@ pub struct World {
     pub truth: Truth,
     pub history: History,
     pub laws: Laws,
+    pub minority: Option<Minority>,
+    pub restore: Option<Restore>,
     pub leases: Leases,
     pub proposals: Proposals,
     pub claims: Vec<Claim>,
@@ -120,6 +124,7 @@ pub struct World {
     pub nemesis: Random,
     pub crashes: Random,
     pub turns: Random,
+    pub disasters: Random,
     /// Faults have ended.
     pub is_healed: bool,
     pub clients_stop: bool,
@@ -152,6 +157,8 @@ impl World {
             truth: Truth::new(odds.members, LEASE_TTL_MIN_S),
             history: History::default(),
             laws: Laws::default(),
+            minority: None,
+            restore: None,
             leases: Leases::new(2 * odds.skew_ppm),
             proposals: Proposals::default(),
             claims: Vec::new(),
@@ -164,6 +171,7 @@ impl World {
             nemesis: Random::of(seed, Concern::Faults, 0),
             crashes: Random::of(seed, Concern::Crashes, 0),
             turns: Random::of(seed, Concern::Turns, 0),
+            disasters: Random::of(seed, Concern::Disasters, 0),
             is_healed: false,
             clients_stop: false,
             wrote_since_us: None,
@@ -186,6 +194,7 @@ impl World {
         let first = world.nemesis.around(world.odds.fault_every_us);
         world.plan(first, 0, Event::Fault);
         world.plan(0, 0, Event::Audit);
+        world.plan_disaster();
         world
     }
 
@@ -246,7 +255,7 @@ impl World {
             Event::Said(conn, bytes, sent_us) => self.hear(conn, bytes, sent_us),
             Event::Audit => {
                 let claims = self.check_claims();
-                self.demand(claims.and(self.find_open_call(false)));
+                self.demand(claims.and(self.find_open_call(false)).and(self.check_refusals(false)));
                 self.plan(self.now_us + 1_000_000, 0, Event::Audit);
             }
             Event::Start => self.start(whose),
@@ -254,6 +263,7 @@ impl World {
             Event::Patience(op) => self.lose_patience(whose, op),
             Event::KeepAlive => self.keep_alive(whose),
             Event::Fault => self.next_fault(),
+            Event::Disaster(stage) => self.continue_disaster(stage),
             Event::Strike => self.strike(),
             Event::Promote => self.inflict(Fault::Promote),
             Event::Outsider => self.ask_as_outsider(whose),
@@ -276,13 +286,13 @@ impl World {
     // Members.
 
     pub fn start(&mut self, id: u64) {
-        let World { members, truth, now_us, .. } = self;
-        let Some(member) = members.get_mut(&id) else { return };
-        if member.process.is_some() {
+        let now_us = self.now_us;
+        let Some((member, truth, _)) = self.history_of(id) else { return };
+        if member.process.is_some() || member.is_kept_down {
             return;
         }
         let level_before = member.level_max;
-        let check = member.start(*now_us, truth);
+        let check = member.start(now_us, truth);
         let is_upgraded = member.level_max > level_before;
         let incarnation = member.incarnation;
         let applied = member
@@ -307,7 +317,7 @@ impl World {
             return;
         }
         member.stop(&mut self.crashes);
-        self.laws.stopped(id);
+        self.history_of(id).into_iter().for_each(|(_, _, laws)| laws.stopped(id));
         self.trace.note(self.now_us, id, What::Stop);
         self.close_sockets(id);
         self.break_lines(id);
@@ -483,8 +493,7 @@ impl World {
     }
 
     pub fn check_laws(&mut self, id: u64) {
-        let World { members, laws, truth, .. } = self;
-        let Some(member) = members.get(&id) else { return };
+        let Some((member, truth, laws)) = self.history_of(id) else { return };
         let Some(process) = member.process.as_ref() else { return };
         let check = laws.after_step(id, process.server.node().raft(), truth);
         self.demand(check);
@@ -498,7 +507,7 @@ impl World {
     }
 
     /// Checks the grants and revocations that were committed since the last call.
-    fn check_leases(&mut self) {
+    pub fn check_leases(&mut self) {
         while let Some(change) = self.truth.lease_changes.pop_front() {
             let by_client = self.proposals.is_of_client(change.proposal);
             let check = self.leases.committed(change, by_client, self.now_us);
@@ -507,8 +516,8 @@ impl World {
     }
 
     fn check_state(&mut self, id: u64) {
-        let World { members, truth, .. } = self;
-        let Some(process) = members.get_mut(&id).and_then(|m| m.process.as_mut()) else { return };
+        let Some((member, truth, _)) = self.history_of(id) else { return };
+        let Some(process) = member.process.as_mut() else { return };
         let check = process.compare(truth).map_err(|error| format!("member {id}: {error}"));
         self.demand(check);
     }
@@ -567,7 +576,8 @@ impl World {
                 let complaint = "gets an entry that its release does not know";
                 self.demand(Err(format!("member {id} {complaint}: {entry:?}")));
             }
-            let check = self.truth.logged(index, term, entry);
+            let (_, truth, _) = self.history_of(id).expect("it has a turn");
+            let check = truth.logged(index, term, entry);
             self.demand(check);
         }
         self.check_leases();

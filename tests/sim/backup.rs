@@ -1,0 +1,71 @@
+//! Backups: exported from a running member, and imported into the empty store of another one.
+
+use ringd::apply::export::{self, Export, Item};
+use ringd::apply::import::{self, Becomes, Import};
+use ringd::apply::{self, Applier, FOUNDING_INDEX};
+use ringd::store::{self, Store};
+
+use crate::member::{LEASE_TTL_MIN_S, Member};
+use crate::random::Digest;
+
+pub struct Backup {
+    /// The last entry that it contains.
+    pub index: u64,
+    /// Bucket, key and value.
+    entries: Vec<(&'static str, Vec<u8>, Vec<u8>)>,
+    digest: Digest,
+}
+
+impl Backup {
+    pub fn of(applier: &mut Applier) -> Backup {
+        let versions =
+            export::Versions { cluster: applier.cluster_version.clone(), downgrade: None };
+        let mut export = Export::begin(applier, versions);
+        // The first walk leaves values out.
+        export.rewind();
+        let (mut bucket, mut entries, mut digest) = ("", Vec::new(), Digest::EMPTY);
+        let mut visit = |item: Item<'_>| match item {
+            Item::Bucket(name) => bucket = name,
+            Item::Entry(key, value) => {
+                digest = digest.bytes(key).bytes(value);
+                entries.push((bucket, key.to_vec(), value.to_vec()));
+            }
+        };
+        while export.step(&applier.store, 1 << 20, &mut visit).expect("a sound store") {}
+        Backup { index: applier.applied_index(), entries, digest }
+    }
+
+    /// Replaces the data of a stopped member, as `ringd snapshot restore` does.
+    pub fn restore(&self, member: &mut Member) {
+        member.wipe();
+        let (map, len) = member.store_disk.map();
+        let mut store = Store::open(map, len, store::Options::default()).expect("a new store");
+        let mut import = Import::default();
+        for (bucket, key, value) in &self.entries {
+            import.entry(&mut store, bucket.as_bytes(), key, value).expect("a sound backup");
+        }
+        let becomes = Becomes {
+            cluster: &member.founders(),
+            member_id: member.id,
+            position: (FOUNDING_INDEX, 1),
+            configuration: None,
+            versions: import::Versions::default(),
+        };
+        import.finish(&mut store, &becomes).expect("a sound backup");
+        let options = apply::Options {
+            lease_ttl_min_s: LEASE_TTL_MIN_S,
+            joins: false,
+            level_max: member.level_max,
+        };
+        let mut applier =
+            Applier::open(store, member.founders(), member.id, options, 0).expect("a sound store");
+        applier.set_origin(self.digest.0).expect("a sound store");
+        let store = &mut applier.store;
+        store.begin_checkpoint();
+        while let Some((id, op)) = store.next_op() {
+            member.store_disk.start(id, op, &mut member.random);
+            member.store_disk.complete(id);
+            store.op_done(id);
+        }
+    }
+}

@@ -1,0 +1,334 @@
+//! Lost disks and restores, after which members with the same IDs may belong to two histories.
+//!
+//! At most one history has a majority. That one is `World::truth`, and clients use only its members. The other members
+//! are *apart*, and are checked against their own history. So all usual checks show that no member applies an entry or a
+//! snapshot of the other history, or follows its leader. At the end, members that are apart must still run and have
+//! their data, and exactly the members of different histories must refuse each other.
+
+use crate::backup::Backup;
+use crate::laws::Laws;
+use crate::member::{LEASE_TTL_MIN_S, Member};
+use crate::truth::{Check, FOUNDING, Truth};
+use crate::world::{Event, World};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Disaster {
+    /// A founding member starts for the first time when the others may be working.
+    LateFounder,
+    /// A majority loses its disks while the others are down, and founds the cluster again.
+    LostDisks,
+    /// All members stop. Some are restored from a backup, and the others start empty.
+    PartialRestore,
+    FullRestore,
+    /// Members are restored one after the other while the others run. The operator may give up half way.
+    RollingRestore,
+}
+
+impl Disaster {
+    pub const ALL: [Disaster; 5] = [
+        Disaster::LateFounder,
+        Disaster::LostDisks,
+        Disaster::PartialRestore,
+        Disaster::FullRestore,
+        Disaster::RollingRestore,
+    ];
+
+    /// The name of its counter.
+    pub fn name(self) -> &'static str {
+        match self {
+            Disaster::LateFounder => "founders that started late",
+            Disaster::LostDisks => "majorities that lost their disks",
+            Disaster::PartialRestore => "restores of some members",
+            Disaster::FullRestore => "restores of all members",
+            Disaster::RollingRestore => "restores beside running members",
+        }
+    }
+}
+
+/// The steps of a disaster. A step that cannot be taken yet is tried again.
+#[derive(Clone, Copy)]
+pub enum Stage {
+    LoseDisks,
+    /// Waits until the new history has its ID. Before that, empty members may join the old one.
+    AwaitHistory,
+    /// The members that were kept down start.
+    Return,
+    Backup,
+    Restore,
+    RestoreNext,
+}
+
+const RETRY_US: u64 = 20_000;
+
+/// The history without a majority.
+pub struct Minority {
+    pub truth: Truth,
+    pub laws: Laws,
+}
+
+impl Minority {
+    fn new(truth: Truth) -> Minority {
+        Minority { truth, laws: Laws::default() }
+    }
+}
+
+/// A restore in progress.
+pub struct Restore {
+    backup: Backup,
+    restored: Vec<u64>,
+}
+
+impl World {
+    pub fn plan_disaster(&mut self) {
+        let stage = match self.odds.disaster {
+            None => return,
+            Some(Disaster::LateFounder) => {
+                let id = self.shuffled_members()[0];
+                self.member(id).is_kept_down = true;
+                self.count(Disaster::LateFounder.name());
+                Stage::Return
+            }
+            Some(Disaster::LostDisks) => Stage::LoseDisks,
+            Some(_) => Stage::Backup,
+        };
+        // The first seconds matter most: the history gets its ID then.
+        let latest_us = self.disasters.pick(&[2_500_000, self.odds.faulty_us * 2 / 3]);
+        let at_us = self.disasters.below(latest_us + 1);
+        self.plan(at_us, 0, Event::Disaster(stage));
+    }
+
+    pub fn continue_disaster(&mut self, stage: Stage) {
+        let next = match stage {
+            Stage::AwaitHistory if self.truth.history_id_index.is_none() => Some(stage),
+            Stage::AwaitHistory => Some(Stage::Return),
+            Stage::Return => {
+                for id in self.member_ids() {
+                    if std::mem::take(&mut self.member(id).is_kept_down) {
+                        self.start_soon(id);
+                    }
+                }
+                None
+            }
+            _ if self.is_healed => None,
+            Stage::LoseDisks => Some(if self.lose_disks() { Stage::AwaitHistory } else { stage }),
+            Stage::Backup => Some(if self.back_up() { Stage::Restore } else { stage }),
+            Stage::Restore if self.odds.disaster == Some(Disaster::RollingRestore) => {
+                self.begin_rolling_restore();
+                Some(Stage::RestoreNext)
+            }
+            Stage::Restore => {
+                self.restore_at_once();
+                None
+            }
+            Stage::RestoreNext => self.restore_next().then_some(stage),
+        };
+        let delay_us = match next {
+            None => return,
+            Some(Stage::LoseDisks | Stage::AwaitHistory | Stage::Backup) => RETRY_US,
+            Some(_) => {
+                let most_us = self.disasters.pick(&[RETRY_US, 1_000_000, 3_000_000]);
+                self.disasters.below(most_us)
+            }
+        };
+        self.plan(self.now_us + delay_us, 0, Event::Disaster(next.expect("it has a delay")));
+    }
+
+    fn member(&mut self, id: u64) -> &mut Member {
+        self.members.get_mut(&id).expect("a member")
+    }
+
+    fn shuffled_members(&mut self) -> Vec<u64> {
+        let mut ids = self.member_ids();
+        ids.sort_by_cached_key(|_| self.disasters.next());
+        ids
+    }
+
+    fn majority(&self) -> usize {
+        self.members.len() / 2 + 1
+    }
+
+    fn start_soon(&mut self, id: u64) {
+        let at_us = self.now_us + self.disasters.below(500_000);
+        self.plan(at_us, id, Event::Start);
+    }
+
+    fn empty_history(&self) -> Truth {
+        Truth::new(self.odds.members, LEASE_TTL_MIN_S)
+    }
+
+    /// False if there is no history yet, or if it is open whether the survivors are bound to it.
+    fn lose_disks(&mut self) -> bool {
+        let Some(id_index) = self.truth.history_id_index else { return false };
+        let ids = self.shuffled_members();
+        let (wiped, survivors) = ids.split_at(self.majority());
+        let commits: Vec<u64> =
+            survivors.iter().map(|id| self.crash_and_read_commit(*id)).collect();
+        let are_bound = commits.iter().all(|commit| id_index <= *commit);
+        // A survivor that knows of no commit has no data to keep. It may join the new history, or report a conflict.
+        if !are_bound && commits != [FOUNDING] {
+            survivors.iter().for_each(|id| self.start_soon(*id));
+            return false;
+        }
+        for id in wiped {
+            self.stop(*id);
+            self.member(*id).wipe();
+            self.start_soon(*id);
+        }
+        for (id, commit) in survivors.iter().zip(commits) {
+            let member = self.member(*id);
+            (member.is_kept_down, member.is_apart, member.kept_index) = (true, are_bound, commit);
+        }
+        self.minority = Some(Minority::new(self.empty_history()));
+        self.swap_histories();
+        self.count(Disaster::LostDisks.name());
+        if !are_bound {
+            self.member(survivors[0]).may_stay_behind = true;
+            self.shunned = Some(survivors[0]);
+            self.count("survivors that knew of no commit");
+        }
+        true
+    }
+
+    /// Stops a member, and returns the commit index that it finds on its disks.
+    fn crash_and_read_commit(&mut self, id: u64) -> u64 {
+        self.stop(id);
+        self.start(id);
+        let commit = self.process(id).server.node().raft().commit_index().0;
+        self.stop(id);
+        commit
+    }
+
+    fn back_up(&mut self) -> bool {
+        let id = self.shuffled_members()[0];
+        let process = self.member(id).process.as_mut().filter(|process| process.is_open);
+        let backup = process.map(|process| Backup::of(&mut process.server.node_mut().applier));
+        self.restore = backup.map(|backup| Restore { backup, restored: Vec::new() });
+        self.restore.is_some()
+    }
+
+    /// The history that begins with the backup.
+    fn restored_history(&self) -> Truth {
+        let Restore { backup, .. } = self.restore.as_ref().expect("a backup was made");
+        self.truth.restored(backup.index, self.empty_history())
+    }
+
+    /// Restores a member. Returns whether a majority is restored now.
+    fn restore_member(&mut self, id: u64) -> bool {
+        self.stop(id);
+        let Restore { backup, restored } = self.restore.as_mut().expect("a backup was made");
+        backup.restore(self.members.get_mut(&id).expect("a member"));
+        restored.push(id);
+        let has_majority = restored.len() > self.members.len() / 2;
+        for member in self.members.values_mut() {
+            member.is_apart = restored.contains(&member.id) != has_majority;
+        }
+        self.start_soon(id);
+        has_majority
+    }
+
+    fn restore_at_once(&mut self) {
+        let ids = self.shuffled_members();
+        let disaster = self.odds.disaster.expect("it is under way");
+        let count = match disaster {
+            Disaster::FullRestore => ids.len(),
+            _ if self.disasters.one_in(2) => 1,
+            _ => 1 + self.disasters.index(ids.len() - 1),
+        };
+        for id in &ids {
+            self.stop(*id);
+            self.member(*id).wipe();
+            self.start_soon(*id);
+        }
+        ids[..count].iter().for_each(|id| _ = self.restore_member(*id));
+        let mut histories = [self.restored_history(), self.empty_history()];
+        if count < self.majority() {
+            histories.reverse();
+        }
+        let [serving, apart] = histories.map(Minority::new);
+        self.minority = Some(serving);
+        self.swap_histories();
+        self.minority = Some(apart);
+        self.count(disaster.name());
+    }
+
+    fn begin_rolling_restore(&mut self) {
+        self.minority = Some(Minority::new(self.restored_history()));
+        self.restore_next();
+        self.count(Disaster::RollingRestore.name());
+    }
+
+    /// Returns whether the operator goes on.
+    fn restore_next(&mut self) -> bool {
+        let mut ids = self.shuffled_members();
+        let restored = &self.restore.as_ref().expect("a backup was made").restored;
+        let had_majority = restored.len() >= self.majority();
+        ids.retain(|id| !restored.contains(id));
+        if self.restore_member(ids[0]) && !had_majority {
+            self.swap_histories();
+        }
+        ids.len() > 1 && !self.disasters.one_in(4)
+    }
+
+    /// The other history has the majority now. Clients begin anew, as after any loss of data.
+    fn swap_histories(&mut self) {
+        let claims = self.check_claims();
+        self.demand(claims);
+        self.claims.clear();
+        self.restart_clients();
+        self.history.restart();
+        self.leases.restart();
+        let Minority { truth, laws } = self.minority.as_mut().expect("there is another history");
+        std::mem::swap(&mut self.truth, truth);
+        std::mem::swap(&mut self.laws, laws);
+        self.check_leases();
+    }
+
+    /// A member, and the records of its history.
+    pub fn history_of(&mut self, id: u64) -> Option<(&mut Member, &mut Truth, &mut Laws)> {
+        let member = self.members.get_mut(&id)?;
+        Some(match self.minority.as_mut().filter(|_| member.is_apart) {
+            Some(Minority { truth, laws }) => (member, truth, laws),
+            None => (member, &mut self.truth, &mut self.laws),
+        })
+    }
+
+    /// Checks that members of one history do not refuse each other. At rest, those of different histories must.
+    pub fn check_refusals(&self, is_at_rest: bool) -> Check {
+        // A member learns only from the next connection that another one has been restored.
+        let may_be_outdated = !is_at_rest && self.odds.disaster == Some(Disaster::RollingRestore);
+        for (id, member) in self.members.iter().filter(|(_, member)| !member.may_stay_behind) {
+            let Some(process) = &member.process else { continue };
+            let others = self.members.values().filter(|other| other.is_apart != member.is_apart);
+            let expected: Vec<u64> = others.map(|other| other.id).collect();
+            let refused: Vec<_> = process.server.node().other_histories().collect();
+            let is_wrong = refused.iter().any(|(other, _)| !expected.contains(&other.0));
+            if (is_wrong && !may_be_outdated) || (is_at_rest && refused.len() != expected.len()) {
+                return Err(format!(
+                    "member {id} refuses {refused:?}, and {expected:?} are of another history"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks at rest that members that are apart have kept their data, and do not serve.
+    pub fn check_minority(&mut self) -> Check {
+        for id in self.member_ids() {
+            let Some((member, truth, _)) = self.history_of(id).filter(|it| it.0.is_apart) else {
+                continue;
+            };
+            let process = member.process.as_mut().expect("everybody runs");
+            process.compare_all(truth).map_err(|error| format!("member {id}: {error}"))?;
+            let node = process.server.node();
+            node.applier.store.check().map_err(|error| format!("member {id}: {error}"))?;
+            if node.applier.applied_index() < member.kept_index {
+                return Err(format!("member {id} has lost its entry {}", member.kept_index));
+            }
+            if let Some(leader) = node.raft().leader() {
+                return Err(format!("member {id} is apart, and has the leader {leader}"));
+            }
+            self.count("members that stayed apart");
+        }
+        Ok(())
+    }
+}
