@@ -261,6 +261,11 @@ impl Server {
         &mut self.core.metrics
     }
 
+    /// Ends the server. Another one can go on with its metrics, which take a while to set up.
+    pub fn into_metrics(self) -> Metrics {
+        self.core.metrics
+    }
+
     /// A new connection, unless there are too many.
     pub fn connect(&mut self, kind: ListenerKind, now_ms: u64) -> Option<ConnId> {
         if self.core.stopping {

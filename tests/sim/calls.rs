@@ -126,10 +126,10 @@ impl World {
     pub fn speak(&mut self, id: u64) {
         let process = self.process(id);
         let (mut dirty, mut outputs) = (Vec::new(), Vec::new());
+        let mut ids = Vec::new();
         for thread in (0..process.threads.len()).map(Some).chain([None]) {
-            let mut ids = Vec::new();
             process.endpoint(thread).drain_dirty(&mut ids);
-            dirty.extend(ids.into_iter().map(|id| (thread, id)));
+            dirty.extend(ids.drain(..).map(|id| (thread, id)));
         }
         let mut all = std::mem::take(&mut process.served);
         for (conn, served) in &mut all {

@@ -6,13 +6,12 @@
 //! That is all of it, transactions over many keys included: the indexes are one order of all
 //! operations, in which each has the effect and the answer that it has when alone.
 
-use std::collections::HashMap;
-
 use prost::Message;
 use ringd::proto::etcdserverpb::{
     DeleteRangeResponse, LeaseGrantResponse, PutResponse, RangeRequest, RangeResponse, TxnRequest,
     TxnResponse,
 };
+use rustc_hash::FxHashMap;
 
 use crate::model::{At, Refused};
 use crate::truth::{Answer, Check, FOUNDING, Truth};
@@ -46,7 +45,7 @@ struct Pending {
 pub struct History {
     /// The greatest index that an answer spoke of.
     floor: u64,
-    pending: HashMap<OpId, Pending>,
+    pending: FxHashMap<OpId, Pending>,
     pub writes: u64,
     pub reads: u64,
     pub refused: u64,

@@ -1,10 +1,9 @@
 //! What must hold after every step of every member: the properties of figure 3 of the Raft paper,
 //! and that nothing is said before it is durable.
 
-use std::collections::HashMap;
-
 use ringd::node::PeerMessage;
 use ringd::raft::{Body, LogIndex, Message, Raft, Term};
+use rustc_hash::FxHashMap;
 
 use crate::shadow::Shadow;
 use crate::truth::{Check, Truth};
@@ -12,14 +11,14 @@ use crate::truth::{Check, Truth};
 #[derive(Default)]
 pub struct Laws {
     /// Election Safety.
-    leaders: HashMap<u64, u64>,
-    votes: HashMap<(u64, u64), u64>,
+    leaders: FxHashMap<u64, u64>,
+    votes: FxHashMap<(u64, u64), u64>,
     /// Leader Append-Only: term, and index and term of the last entry when last seen.
-    leader_ends: HashMap<u64, (u64, u64, u64)>,
+    leader_ends: FxHashMap<u64, (u64, u64, u64)>,
     /// The commit index of each running member when last seen.
-    commits: HashMap<u64, u64>,
+    commits: FxHashMap<u64, u64>,
     /// In which term an index was committed: that of the leader that did it, which is the first to say so.
-    committed_in: HashMap<u64, u64>,
+    committed_in: FxHashMap<u64, u64>,
     pub elections: u64,
 }
 

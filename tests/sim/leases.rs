@@ -3,8 +3,7 @@
 //! The time is judged as a client must judge it: from the moment at which it sent the grant or the last successful
 //! renewal, on a clock that runs as fast as any member's may. An ID can be granted again after its lease has ended, so
 //! each committed grant counts as a lease of its own.
-
-use std::collections::HashMap;
+use rustc_hash::FxHashMap;
 
 use crate::truth::{Check, LeaseChange};
 
@@ -47,7 +46,7 @@ impl Lease {
 
 pub struct Leases {
     /// The leases that each ID has named, oldest first.
-    leases: HashMap<i64, Vec<Lease>>,
+    leases: FxHashMap<i64, Vec<Lease>>,
     /// By how many millionths a member's clock may run fast.
     skew_ppm: u64,
     pub expired: u64,
@@ -57,7 +56,7 @@ pub struct Leases {
 
 impl Leases {
     pub fn new(skew_ppm: u64) -> Leases {
-        Leases { leases: HashMap::new(), skew_ppm, expired: 0, renewed: 0, granted_again: 0 }
+        Leases { leases: FxHashMap::default(), skew_ppm, expired: 0, renewed: 0, granted_again: 0 }
     }
 
     /// Begins the checks of another history.

@@ -33,8 +33,13 @@ mod runs;
 mod session;
 mod settle;
 mod shadow;
+mod table;
 mod threads;
 mod trace;
 mod truth;
 mod watching;
 mod world;
+
+/// Simulated members allocate all the time, and this allocator is faster than that of the C library.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

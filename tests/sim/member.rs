@@ -96,6 +96,8 @@ pub struct Member {
     pub incoming: Option<StoreDisk>,
     pub shadow: Shadow,
     pub process: Option<Process>,
+    /// The metrics of the last process. No check reads them, and new ones cost more than the rest of a start.
+    metrics: Option<Metrics>,
     pub clock: Clock,
     pub stalled_until_us: u64,
     /// The next operation of a disk fails.
@@ -134,6 +136,7 @@ impl Member {
             incoming: None,
             shadow: Shadow::default(),
             process: None,
+            metrics: None,
             clock: Clock {
                 offset_us: clocks.below(1_000_000_000),
                 rate_ppm: 1_000_000 + skew - odds.skew_ppm,
@@ -225,7 +228,7 @@ impl Member {
         }
         self.kept_index = self.kept_index.max(node.raft().commit_index().0);
         let revision = node.applier.mvcc.current_revision();
-        let mut server = serve(node, now_ms);
+        let mut server = serve(node, self.metrics.take(), now_ms);
         let mut process = Process {
             threads: (1..self.odds.threads).map(|_| Thread::new(&mut server)).collect(),
             server,
@@ -278,7 +281,7 @@ impl Member {
 
     /// The process ends at once, and with it the power if `random` says so.
     pub fn stop(&mut self, random: &mut Random) {
-        self.process = None;
+        self.metrics = self.process.take().map(|process| process.server.into_metrics());
         self.incoming = None;
         self.fails_next = false;
         self.log_disk.crash(random);
@@ -286,7 +289,7 @@ impl Member {
     }
 }
 
-fn serve(node: Node, now_ms: u64) -> Server {
+fn serve(node: Node, metrics: Option<Metrics>, now_ms: u64) -> Server {
     let options = rpc::Options {
         max_txn_ops: 128,
         max_request_bytes: 1 << 20,
@@ -304,7 +307,9 @@ fn serve(node: Node, now_ms: u64) -> Server {
         fds_max: 0,
         h2: ringd::h2::Limits::default(),
     };
-    let metrics = Metrics::new(node.raft().id().0, Box::new(String::new), Box::new(|| 0.0));
+    let id = node.raft().id().0;
+    let metrics =
+        metrics.unwrap_or_else(|| Metrics::new(id, Box::new(String::new), Box::new(|| 0.0)));
     Server::new(node, options, metrics, now_ms)
 }
 

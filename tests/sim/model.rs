@@ -479,8 +479,8 @@ impl<'m> Txn<'m> {
     fn change(&mut self, delete: bool, kv: KeyValue) {
         let (main, sub) = (self.model.current + 1, self.changes);
         let versions = self.model.keys.entry(kv.key.clone()).or_default();
+        assert!(versions.last().is_none_or(|last| (last.main, last.sub) < (main, sub)));
         versions.push(Version { main, sub, kv: (!delete).then(|| kv.clone()) });
-        debug_assert!(versions.is_sorted_by_key(|version| (version.main, version.sub)));
         self.model.changes.push(Change { main, sub, delete, kv });
         self.changes += 1;
     }

@@ -3,12 +3,13 @@
 //! A connection delivers its bytes in order, in pieces of any size, late or not at all. A cut link loses packets, and the
 //! sender repeats them after growing pauses. A host without a process refuses connections, unless it is silent.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use ringd::node::PeerMessage;
 use ringd::peer::{Dial, Effect, End};
 use ringd::raft::NodeId;
+use rustc_hash::FxHashMap;
 
 use crate::member::Input;
 use crate::odds::Odds;
@@ -49,7 +50,7 @@ struct Socket {
 
 #[derive(Default)]
 pub struct Net {
-    sockets: BTreeMap<SocketId, Socket>,
+    sockets: FxHashMap<SocketId, Socket>,
     next: SocketId,
     /// Directions that lose all packets.
     pub cut: BTreeSet<(u64, u64)>,
@@ -60,7 +61,7 @@ pub struct Net {
     /// Hosts that are down.
     pub silent: BTreeSet<u64>,
     /// Time and delay of the last packet in each direction. Packets of one moment travel together.
-    delays: BTreeMap<(u64, u64), (u64, u64)>,
+    delays: FxHashMap<(u64, u64), (u64, u64)>,
 }
 
 impl World {
@@ -133,8 +134,9 @@ impl World {
         let Some(member) = member.filter(|_| !is_refused) else {
             return self.transmit(id, Packet::Refused);
         };
-        for (at, socket) in self.net.sockets.range_mut(id - 1..=id) {
-            socket.is_open |= *at == id;
+        for at in [id - 1, id] {
+            let socket = self.net.sockets.get_mut(&at).expect("both ends are removed together");
+            socket.is_open |= at == id;
             socket.is_older |= member.level_max == 1;
         }
         self.transmit(id, Packet::Accepted);
@@ -155,7 +157,9 @@ impl World {
 
     fn sockets_where(&self, is_wanted: impl Fn(&Socket) -> bool) -> Vec<SocketId> {
         let open = self.net.sockets.iter().filter(|(_, it)| it.is_open && is_wanted(it));
-        open.map(|(id, _)| *id).collect()
+        let mut ids: Vec<SocketId> = open.map(|(id, _)| *id).collect();
+        ids.sort_unstable();
+        ids
     }
 
     /// The process of a member has ended.

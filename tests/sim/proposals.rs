@@ -4,11 +4,12 @@
 //! cancellation, a deadline, a disconnect or an answer. An attempt that was on its way before may still be committed,
 //! and so may one that leaves in the same turn.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
 use ringd::apply::envelope;
 use ringd::raft::{EntryKind, Raft};
 use ringd::rpc::Server;
+use rustc_hash::FxHashMap;
 
 use crate::calls::Conn;
 use crate::history::OpId;
@@ -44,7 +45,7 @@ impl Proposal {
 
 #[derive(Default)]
 pub struct Proposals {
-    by_id: HashMap<u64, Proposal>,
+    by_id: FxHashMap<u64, Proposal>,
     /// The proposals of calls that are open at their members.
     open: BTreeMap<(Conn, OpId), u64>,
     /// Term and index of the last entry that was seen in the log of each leader.

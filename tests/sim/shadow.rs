@@ -81,7 +81,9 @@ impl View {
             Record::HardState { term, vote } => self.hard_state = (term, vote),
             Record::Snapshot { index, term } => self.terms = BTreeMap::from([(index, term)]),
             Record::Entry { index, term, .. } => {
-                drop(self.terms.split_off(&index));
+                if self.terms.last_key_value().is_some_and(|(last, _)| *last >= index) {
+                    drop(self.terms.split_off(&index));
+                }
                 self.terms.insert(index, term);
                 if self.terms.len() as u64 > 2 * KEPT {
                     self.terms = self.terms.split_off(&(index - KEPT));

@@ -4,7 +4,7 @@
 //! Entries are learned from what members write into their logs, commits from Raft's commit index.
 //! So nothing has to be told by the code under test but what it tells everybody.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use ringd::apply::envelope::{self, Request};
@@ -14,6 +14,7 @@ use ringd::proto::etcdserverpb::{
     AlarmRequest, AlarmType, DeleteRangeResponse, PutResponse, TxnRequest, TxnResponse, request_op,
 };
 use ringd::raft::ConfChange;
+use rustc_hash::FxHashMap;
 
 use crate::model::{At, MemberChange, Model, Refused, Summary};
 use crate::random::Digest;
@@ -73,10 +74,10 @@ pub struct LeaseChange {
 pub struct Truth {
     pub model: Model,
     founded: Summary,
-    entries: HashMap<(u64, u64), Logged>,
+    entries: FxHashMap<(u64, u64), Logged>,
     /// Of the entries from the second on: the founding of the cluster is the first.
     applied: Vec<Applied>,
-    by_id: HashMap<u64, u64>,
+    by_id: FxHashMap<u64, u64>,
     /// Committed, but nobody was seen to write it yet.
     waiting: BTreeMap<u64, u64>,
     /// Grants and revocations that the check of leases has yet to see, oldest first.
@@ -104,9 +105,9 @@ impl Truth {
             history_id_index: None,
             founded: model.summary(),
             model,
-            entries: HashMap::new(),
+            entries: FxHashMap::default(),
             applied: Vec::new(),
-            by_id: HashMap::new(),
+            by_id: FxHashMap::default(),
             waiting: BTreeMap::new(),
         }
     }

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 use ringd::mutants::{self, Mutant};
 use ringd::node::{PageLoad, SnapshotOp, StopReason};
 use ringd::store;
+use rustc_hash::FxHashMap;
 
 use crate::calls::{Conn, Line, Sent};
 use crate::client::{Client, Role};
@@ -26,6 +27,7 @@ use crate::odds::{Fault, Odds};
 use crate::proposals::Proposals;
 use crate::random::{Concern, Random};
 use crate::shadow::Record;
+use crate::table::Table;
 use crate::threads::Mail;
 use crate::trace::{Trace, What};
 use crate::truth::{Check, Truth};
@@ -98,7 +100,7 @@ pub struct World {
     pub now_us: u64,
     plan: BinaryHeap<Reverse<Planned>>,
     planned: u64,
-    pub members: BTreeMap<u64, Member>,
+    pub members: Table<Member>,
     pub clients: Vec<Client>,
     pub lines: BTreeMap<Conn, Line>,
     pub last_conn: Conn,
@@ -116,7 +118,7 @@ pub struct World {
     pub claims: Vec<Claim>,
     pub conduct: Conduct,
     pub trace: Trace,
-    pub counts: BTreeMap<&'static str, u64>,
+    pub counts: FxHashMap<&'static str, u64>,
     pub faults: BTreeMap<Fault, u64>,
     /// How often Raft took each of its rare turns.
     pub marks: Vec<u64>,
@@ -164,7 +166,7 @@ impl World {
             claims: Vec::new(),
             conduct: Conduct::Careless,
             trace: Trace::new(),
-            counts: BTreeMap::new(),
+            counts: FxHashMap::default(),
             faults: BTreeMap::new(),
             marks: vec![0; ringd::raft::Mark::ALL.len()],
             network: Random::of(seed, Concern::Network, 0),
