@@ -3,7 +3,7 @@
 //!
 //! `cargo test --test sim` runs some seeds; `SIM_SEED=17 cargo test --release --test sim one_seed
 //! -- --nocapture` replays one; `SIM_MINUTES=600 cargo test --release --test sim for_hours --
-//! --nocapture` goes on for so long with seeds that nobody has tried.
+//! --nocapture` goes on for so long with seeds that nobody has tried. `docs/TESTING.md` has more settings.
 
 mod backup;
 mod behind;

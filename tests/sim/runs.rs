@@ -1,6 +1,7 @@
 //! The runs: which seeds, how long, and what has to come of them.
 
-use std::time::{Duration, Instant};
+use std::str::FromStr;
+use std::time::Instant;
 
 use crate::odds::Odds;
 use crate::report::Report;
@@ -14,14 +15,19 @@ const SEEDS_FOR_LONG: u64 = 50_000;
 
 /// Seeds from here on are those of long runs.
 const LONG: u64 = 1_000_000;
+/// The distance between the first seeds of two processes of a long run.
+const SEEDS_PER_PART: u64 = 100_000_000;
+
+const DAY_US: f64 = 86_400e6;
 
 /// How long a seed's phase with faults is.
 fn faulty_us(seed: u64) -> u64 {
     if seed < LONG { 15_000_000 } else { 60_000_000 }
 }
 
-fn setting(name: &str) -> Option<u64> {
-    std::env::var(name).ok().and_then(|value| value.parse().ok())
+fn setting<T: FromStr>(name: &str) -> Option<T> {
+    let value = std::env::var(name).ok()?;
+    Some(value.parse().unwrap_or_else(|_| panic!("{name}={value} is not a valid number")))
 }
 
 /// Tells how to come back to a seed that fails, and what happened last.
@@ -168,13 +174,21 @@ fn one_seed() {
     report.print(started.elapsed());
 }
 
+/// Ends after `SIM_MINUTES` of real time or `SIM_DAYS` of simulated time, whichever comes first. Processes with different
+/// values of `SIM_PART` try different seeds.
 #[test]
 fn for_hours() {
-    let Some(minutes) = setting("SIM_MINUTES") else { return };
+    let (minutes, days) = (setting::<f64>("SIM_MINUTES"), setting::<f64>("SIM_DAYS"));
+    if minutes.is_none() && days.is_none() {
+        return;
+    }
     let started = Instant::now();
     let mut report = Report::default();
-    let mut seed = setting("SIM_FIRST").unwrap_or(LONG);
-    while started.elapsed() < Duration::from_secs(60 * minutes) {
+    let first = setting("SIM_FIRST").unwrap_or(LONG);
+    let mut seed = first + setting("SIM_PART").unwrap_or(0) * SEEDS_PER_PART;
+    while minutes.is_none_or(|minutes| started.elapsed().as_secs_f64() < 60.0 * minutes)
+        && days.is_none_or(|days| (report.simulated_us as f64) < DAY_US * days)
+    {
         report.add(&run(seed));
         seed += 1;
         if report.seeds.is_multiple_of(500) {
