@@ -20,7 +20,7 @@ use super::{Node, PeerMessage, SnapshotMessage};
 use crate::apply::checksum;
 use crate::apply::history::Mark;
 use crate::mutants::{self, Mutant};
-use crate::raft::{Body, Entry, LogIndex, NodeId};
+use crate::raft::{Body, Entry, LogIndex, LogPosition, NodeId};
 
 /// The history that a member belongs to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -93,6 +93,9 @@ fn conflict(own: History, theirs: Claim) -> Option<Conflict> {
 pub(super) struct Histories {
     /// The members that are refused, and when that is logged again.
     refused: BTreeMap<NodeId, (Conflict, u64)>,
+    /// A bound member whose message has confirmed a different candidate, and the own history at that time. This is
+    /// reported but proves nothing: the claim may be newer than the message.
+    contradicted: Option<(NodeId, History)>,
     /// A mark is to be appended as soon as this member leads. False from the first look that finds no need.
     may_need_mark: bool,
     /// `--force-new-cluster` has begun a new history.
@@ -101,7 +104,7 @@ pub(super) struct Histories {
 
 impl Histories {
     pub fn new(is_forced: bool) -> Histories {
-        Histories { refused: BTreeMap::new(), may_need_mark: true, is_forced }
+        Histories { refused: BTreeMap::new(), contradicted: None, may_need_mark: true, is_forced }
     }
 }
 
@@ -138,7 +141,12 @@ impl Node {
     /// The members that this one refuses because they belong to another history.
     pub fn other_histories(&self) -> impl Iterator<Item = (NodeId, Conflict)> + '_ {
         let refused = self.histories.refused.iter().map(|(id, (conflict, _))| (*id, *conflict));
-        refused.filter(|(id, _)| !self.applier.cluster.is_removed(id.0))
+        let contradicted = self
+            .histories
+            .contradicted
+            .filter(|(id, own)| *own == self.history() && !self.histories.refused.contains_key(id));
+        let all = refused.chain(contradicted.map(|(id, _)| (id, Conflict::Id)));
+        all.filter(|(id, _)| !self.applier.cluster.is_removed(id.0))
     }
 
     pub(crate) fn claim_for(&self, to: NodeId) -> Claim {
@@ -172,20 +180,40 @@ impl Node {
             (
                 History::Founding { candidate, .. },
                 History::Founding { candidate: id, .. } | History::Bound { id, .. },
-            ) if candidate != id => !self.confirms_candidate(message),
+            ) if candidate != id && self.confirms_candidate(message) => {
+                if matches!(claim.history, History::Bound { .. }) {
+                    let before = self.histories.contradicted.replace((from, own));
+                    if before.is_none_or(|(_, history)| history != own) {
+                        self.log_conflict(from, Conflict::Id);
+                    }
+                }
+                false
+            }
             _ => true,
         }
     }
 
-    /// Whether an append has an index and term in common with this log, at the own candidate or behind it. Within one
-    /// history, the sender would then have the same candidate.
+    /// Whether Raft would find an index and term of the message in this log, at the own candidate or behind it, and
+    /// append or commit there. Within one history, the sender would then have the same candidate.
     fn confirms_candidate(&self, message: &PeerMessage) -> bool {
-        let (PeerMessage::Raft(message), Some(mark)) = (message, self.first_request()) else {
-            return false;
+        let Some(mark) = self.first_request() else { return false };
+        let is_shared = |at: LogPosition| {
+            at.index >= mark.index && self.raft.term_at(at.index) == Some(at.term)
         };
-        let Body::Append { prev, entries, .. } = &message.body else { return false };
-        let mut positions = entries.iter().map(Entry::position).chain([*prev]);
-        positions.any(|at| at.index >= mark.index && self.raft.term_at(at.index) == Some(at.term))
+        match message {
+            PeerMessage::Raft(message) => match &message.body {
+                Body::Append { prev, entries, .. } => {
+                    entries.iter().map(Entry::position).chain([*prev]).any(is_shared)
+                }
+                Body::PreVoteRequest { committed, .. }
+                | Body::PreVoteResponse { committed, .. }
+                | Body::VoteRequest { committed, .. }
+                | Body::VoteResponse { committed, .. } => is_shared(*committed),
+                _ => false,
+            },
+            PeerMessage::Snapshot(SnapshotMessage::Offer { meta, .. }) => is_shared(meta.position),
+            _ => false,
+        }
     }
 
     fn refuse(&mut self, id: NodeId, conflict: Conflict) {
@@ -197,15 +225,19 @@ impl Node {
         *known = conflict;
         if *log_ms <= self.now_ms {
             *log_ms = self.now_ms + CONFLICT_LOG_MS;
-            tracing::error!(
-                remote_peer_id = %format_args!("{:x}", id.0),
-                cause = %conflict,
-                revision = self.applier.mvcc.current_revision(),
-                remedy = "both keep their data; decide which data is right, stop the other members, and \
-                          replace them, or use --force-new-cluster if no majority has the right data",
-                "refusing a member that belongs to another history of this cluster"
-            );
+            self.log_conflict(id, conflict);
         }
+    }
+
+    fn log_conflict(&self, id: NodeId, conflict: Conflict) {
+        tracing::error!(
+            remote_peer_id = %format_args!("{:x}", id.0),
+            cause = %conflict,
+            revision = self.applier.mvcc.current_revision(),
+            remedy = "both keep their data; decide which data is right, stop the other members, and \
+                      replace them, or use --force-new-cluster if no majority has the right data",
+            "refusing a member that belongs to another history of this cluster"
+        );
     }
 
     /// Appends the mark of a new history. Must run before this leader appends any request.
