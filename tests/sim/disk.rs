@@ -176,6 +176,10 @@ impl StoreDisk {
         (map, self.len)
     }
 
+    pub fn is_syncing(&self) -> bool {
+        self.in_flight.iter().any(|(_, op)| matches!(op, store::Op::Sync))
+    }
+
     pub fn set_cached(&self, bytes: std::ops::Range<u64>, is_cached: bool) {
         self.memory.set_cached(bytes.start..bytes.end.min(self.len), is_cached);
     }

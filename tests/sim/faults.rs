@@ -96,6 +96,11 @@ impl World {
                 member.fails_next = member.process.is_some();
                 member.fails_next
             }
+            Fault::CrashInCheckpoint => {
+                let Some(member) = self.members.get_mut(&id) else { return };
+                member.crashes_in_sync = true;
+                true
+            }
             Fault::DiskFull => {
                 let until_us = self.now_us + self.nemesis.around(self.odds.down_us);
                 let Some(member) = self.members.get_mut(&id) else { return };
@@ -139,7 +144,7 @@ impl World {
         }
     }
 
-    fn crash(&mut self, id: u64) -> bool {
+    pub fn crash(&mut self, id: u64) -> bool {
         if self.members.get(&id).is_none_or(|member| member.process.is_none()) {
             return false;
         }

@@ -102,6 +102,8 @@ pub struct Member {
     pub stalled_until_us: u64,
     /// The next operation of a disk fails.
     pub fails_next: bool,
+    /// It crashes before the next sync of its store is done.
+    pub crashes_in_sync: bool,
     /// Nothing starts it.
     pub is_kept_down: bool,
     /// It belongs to the history without a majority.
@@ -143,6 +145,7 @@ impl Member {
             },
             stalled_until_us: 0,
             fails_next: false,
+            crashes_in_sync: false,
             is_kept_down: false,
             is_apart: false,
             may_stay_behind: false,

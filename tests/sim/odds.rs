@@ -45,6 +45,8 @@ pub enum Fault {
     Outsider,
     /// A proxy in front of all members closes their connections, and refuses new ones for a moment.
     ProxyRestart,
+    /// The member crashes during the next sync of its store.
+    CrashInCheckpoint,
 }
 
 impl Fault {
@@ -70,6 +72,7 @@ impl Fault {
         Fault::Defragment,
         Fault::Outsider,
         Fault::ProxyRestart,
+        Fault::CrashInCheckpoint,
     ];
 }
 
@@ -296,7 +299,7 @@ impl Fault {
             Fault::Remove => 4,
             Fault::Defragment => 4,
             Fault::Outsider => 6,
-            Fault::ProxyRestart => 4,
+            Fault::ProxyRestart | Fault::CrashInCheckpoint => 4,
         }
     }
 }

@@ -75,6 +75,7 @@ impl Report {
             "answers that are errors",
             "batches from other threads",
             "connections broken",
+            "crashes during a sync of the store",
             "errands of other threads",
             "writes of the log that were handed out ahead",
             "ends of leaders detected",

@@ -80,6 +80,7 @@ impl World {
             member.store_disk.is_full = false;
             member.stalled_until_us = 0;
             member.fails_next = false;
+            member.crashes_in_sync = false;
             if let Some(process) = &mut member.process {
                 process.paused_until_us = process.paused_until_us.min(now_us);
                 process.turn_at_us = None;

@@ -624,6 +624,11 @@ impl World {
             self.plan(at_us, id, again);
             return;
         }
+        if member.store_disk.is_syncing() && std::mem::take(&mut member.crashes_in_sync) {
+            self.count("crashes during a sync of the store");
+            self.crash(id);
+            return;
+        }
         if std::mem::take(&mut member.fails_next) {
             if mutants::is_on(Mutant::FailedIsDone) {
                 let input = match op {
