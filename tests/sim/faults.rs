@@ -80,6 +80,8 @@ impl World {
                 self.restart_proxy(down_us)
             }
             Fault::Outsider if !alone => {
+                // A follower is as good as the leader: its log then falls behind while its term is ahead.
+                let id = self.any_member();
                 // When it no longer holds to its leader.
                 self.plan(self.now_us + OUTSIDER_US, id, Event::Outsider);
                 self.cut_off(id)

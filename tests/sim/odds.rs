@@ -179,6 +179,10 @@ impl Odds {
         let sync = random.pick(&[20, 200, 2_000, 20_000]);
         let mut fault_weights: Vec<u64> =
             Fault::ALL.iter().map(|fault| maybe(random, fault.weight_max())).collect();
+        if members == 2 {
+            // Only here does every election need the member whose term an outsider has raised.
+            fault_weights[Fault::Outsider as usize] *= 4;
+        }
         if fault_weights.iter().all(|weight| *weight == 0) {
             fault_weights[0] = 1;
         }
