@@ -223,9 +223,9 @@ fn text_of(outcome: &Outcome) -> &str {
     }
 }
 
-/// A member ends an answer that it makes in slices when it receives a snapshot.
+/// A member ends an answer that it makes in slices when it receives a snapshot. Reads get a code that clients retry.
 fn is_broken_off(outcome: &Outcome) -> bool {
-    *outcome == Outcome::Reset(ErrorCode::INTERNAL_ERROR)
+    matches!(*outcome, Outcome::Reset(ErrorCode::INTERNAL_ERROR | ErrorCode::REFUSED_STREAM))
 }
 
 fn failure(op: OpId, outcome: &Outcome) -> Say {
