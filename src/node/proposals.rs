@@ -149,6 +149,10 @@ impl Proposals {
             return;
         }
         for open in self.queue.iter_mut().filter(|open| !open.is_closed && !open.is_waiting) {
+            if open.term.is_none() {
+                // It may be lost with the former leader, and must not hold other large writes back.
+                self.large.remove(open.id);
+            }
             if open.term.is_some_and(|term| term < applied) {
                 open.is_waiting = true;
                 self.waiting.push(open.id);
@@ -419,6 +423,10 @@ impl Node {
         let term = self.raft.term();
         let forgotten = self.proposals.attempts_sent.saturating_sub(TAKEN_IDS_MAX as u64 / 2);
         for open in &mut self.proposals.queue {
+            if open.entry.is_none() || open.deadline_ms <= self.now_ms {
+                // It is probably lost, and must not hold other large writes back.
+                self.proposals.large.remove(open.id);
+            }
             let is_sent = !open.is_waiting && open.term == Some(term) && open.sent_as > forgotten;
             if is_sent
                 && self.now_ms < open.deadline_ms

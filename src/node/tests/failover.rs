@@ -141,3 +141,16 @@ fn a_write_that_is_sent_again_after_a_reconnect_takes_effect_once() {
         assert_eq!(revision(&mut net, follower), before + 1, "after {steps} steps, {restarts}");
     }
 }
+
+#[test]
+fn a_lost_large_write_without_a_caller_holds_no_other_back() {
+    let (mut net, leader, follower) = Net::with_value("k", "v");
+    net.isolate(follower);
+    let id = net.put(follower, "k", &"v".repeat(1_000_000));
+    net.run(300);
+    net.node(follower).abandon_proposals([id].into_iter());
+    net.heal();
+    net.node(follower).resend_proposals(NodeId(leader));
+    net.run(1_000);
+    assert!(net.node(follower).has_room_for(500_000));
+}
