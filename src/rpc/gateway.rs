@@ -208,7 +208,8 @@ impl Server {
         } else if call.message.is_some() {
             connection.open_window(stream);
         } else if !call.method.client_streams && !call.is_websocket {
-            let (bytes, deadline_ms) = (call.body_bytes.unwrap_or(bytes_max), call.deadline_ms);
+            let (bytes, deadline_ms) =
+                (call.body_bytes.unwrap_or(limits::INTAKE_UNKNOWN_BYTES), call.deadline_ms);
             self.await_request(id, stream, data.len(), bytes.min(bytes_max), deadline_ms);
         }
     }

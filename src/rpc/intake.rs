@@ -176,7 +176,10 @@ impl Server {
         let now_ms = *now_ms;
         intake.next_scan_ms = now_ms + limits::DEADLINE_SCAN_MS;
         let applied = node.applier.applied_index();
-        if intake.applied.0 != applied {
+        // A member that has nothing to apply is not stuck: the budget is held by slow senders.
+        let is_idle =
+            node.large_proposal_bytes() == 0 && !intake.has_complete() && !node.is_choked();
+        if intake.applied.0 != applied || is_idle {
             intake.applied = (applied, now_ms);
         }
         let (is_contended, applied_ms) = (!intake.turns.is_empty(), intake.applied.1);

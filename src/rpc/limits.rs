@@ -50,6 +50,9 @@ pub const INTAKE_BYTES_MAX: usize = 48 << 20;
 /// One connection's share of it. Chosen: 1 Gbit/s for a round trip of 60 ms.
 pub const CONNECTION_INTAKE_BYTES_MAX: usize = 8 << 20;
 
+/// The reservation for a JSON body without a length. Chosen: a few slow uploads cannot take the whole budget.
+pub const INTAKE_UNKNOWN_BYTES: usize = 1 << 20;
+
 /// With so many large requests in the server, a connection whose requests wait gets narrow windows. Chosen: their usual
 /// initial windows are 8 MiB together.
 pub const INTAKE_REQUESTS_WIDE_MAX: usize = 128;

@@ -224,6 +224,35 @@ fn a_waiting_write_is_never_proposed_after_its_caller_has_gone() {
 }
 
 #[test]
+fn a_write_outlasts_slow_senders_that_hold_the_budget() {
+    let mut bed = Bed::ready();
+    let request = put("large", 1_000_000);
+    let mut slow = [(); 7].map(|()| Writer::new(&mut bed, 8, &request));
+    // Each client sends 4,000 bytes on each of its streams per second.
+    let drip = |bed: &mut Bed, slow: &mut [Writer]| {
+        for Writer { peer, uploads, sent_bytes } in slow {
+            for (stream, data, sent) in uploads.iter_mut() {
+                peer.send(bed, &frame(0, 0, *stream, &data[*sent..][..4_000]));
+                *sent += 4_000;
+                *sent_bytes += 4_000;
+            }
+        }
+    };
+    drip(&mut bed, &mut slow);
+    let mut fast = [Writer::new(&mut bed, 1, &request)];
+    for _ in 0..REQUEST_TIMEOUT_MS / 1_000 + 3 {
+        fast[0].send(&mut bed);
+        bed.now_ms += 1_000;
+        drip(&mut bed, &mut slow);
+        bed.settle();
+    }
+    fast[0].send(&mut bed);
+    assert_eq!(fast[0].answers().next(), Some((None, "")), "it still waits");
+    slow.iter().for_each(|writer| bed.server.disconnect(writer.peer.id));
+    complete(&mut bed, &mut fast);
+}
+
+#[test]
 fn waiting_writes_time_out_without_a_leader() {
     let members = [MEMBER, 8, 9].map(|id| Member { id, ..Default::default() });
     let mut bed = Bed::of(members);
