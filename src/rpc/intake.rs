@@ -17,9 +17,10 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::checked::Checked;
+use super::checked::{Checked, Valid};
 use super::connection::{Call, Caller, ConnId, Connection, Connections, Sender, StreamKey};
 use super::large_requests::{Budget, LargeRequest, Stage};
+use super::method::Method;
 use super::{Core, Server, error, limits};
 use crate::grpc::Code;
 use crate::h2::StreamId;
@@ -306,6 +307,14 @@ impl Core {
         let must_wait = was_held || client_deadline_ms <= self.now_ms || self.intake.has_complete();
         if !must_wait && self.node.has_room_for(message.len()) {
             return self.call(connections, caller, message, checked);
+        }
+        if matches!(caller.method, Method::Range | Method::Txn) && client_deadline_ms > self.now_ms
+        {
+            // Reads need no room in the node.
+            let checked = Checked::of(caller.method, message.clone(), self.options.max_txn_ops);
+            if matches!(checked.request, Ok(Valid::Range(_) | Valid::ReadOnly(_))) {
+                return self.call(connections, caller, message, Some(checked));
+            }
         }
         let kept_max = limits::CONNECTION_GATHERED_MAX_BYTES + self.message_bytes_max();
         if connection.large.reserved_bytes() + message.len() > kept_max {

@@ -253,6 +253,20 @@ fn a_write_outlasts_slow_senders_that_hold_the_budget() {
 }
 
 #[test]
+fn a_long_read_does_not_wait_behind_large_writes() {
+    let mut bed = Bed::of([MEMBER, 8, 9].map(|id| Member { id, ..Default::default() }));
+    let mut writers = [Writer::new(&mut bed, 30, &put("large", 1_000_000))];
+    send_to_blocked_disk(&mut bed, &mut writers);
+    let mut peer = bed.connect();
+    let key = vec![b'k'; 6_000].into();
+    let range = RangeRequest { key, serializable: true, ..Default::default() };
+    let stream = peer.call(&mut bed, "/etcdserverpb.KV/Range", &range);
+    bed.settle();
+    peer.take(&mut bed);
+    assert_eq!(peer.answer(stream), OK);
+}
+
+#[test]
 fn waiting_writes_time_out_without_a_leader() {
     let members = [MEMBER, 8, 9].map(|id| Member { id, ..Default::default() });
     let mut bed = Bed::of(members);
