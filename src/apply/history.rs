@@ -41,10 +41,10 @@ impl Mark {
     }
 }
 
-/// What the store holds. Stores of earlier releases and of etcd have no such record until they apply a mark.
+/// The identity in the store. Stores of earlier releases and of etcd have no such record until they apply a mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Record {
-    /// What the cluster was founded from: [`EMPTY_ORIGIN`], or the digest of a backup.
+    /// The data that the cluster was founded from: [`EMPTY_ORIGIN`], or the digest of a backup.
     pub origin: u64,
     /// 0 until a mark is applied.
     pub id: u64,

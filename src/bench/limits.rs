@@ -22,7 +22,7 @@ pub(super) const PREFILL_BYTES_PER_TXN: usize = 512 << 10;
 pub(super) const RECONNECT_PAUSE_NS: u64 = 100_000_000;
 /// At the start, all connections must stand by then.
 pub(super) const CONNECT_PATIENCE_NS: u64 = 10_000_000_000;
-/// What is in flight at the end is waited for this long after the last response, and so is an open loop that lags.
+/// Timeout for the last requests of a run, from the last response on. It also applies to an open loop that lags.
 pub(super) const DRAIN_PATIENCE_NS: u64 = 10_000_000_000;
 
 /// Histograms reach from a nanosecond to an hour, with three significant digits.

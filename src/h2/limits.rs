@@ -105,7 +105,7 @@ pub(super) const WINDOW_BYTES_DEFAULT: u32 = 65_535;
 pub(super) const PACED_WINDOW_BYTES: u32 = WINDOW_BYTES_DEFAULT;
 /// The same while many requests wait. Chosen: ten thousand waiting requests take 40 MiB.
 pub(crate) const PACED_WINDOW_NARROW_BYTES: u32 = 4 << 10;
-/// A connection is paced only if the full window of a stream is so many times its initial one.
+/// A connection is paced only if the full window of a stream is at least this many times its initial one.
 pub(super) const PACED_WINDOW_SHARE_MIN: u32 = 4;
 /// The largest window (RFC 9113, 6.9.1).
 pub(super) const WINDOW_BYTES_MAX: u32 = (1 << 31) - 1;

@@ -18,7 +18,7 @@ use crate::apply::envelope::Kind;
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
 use crate::raft::{NodeId, Term};
 
-/// What a member has applied up to the index `to`.
+/// A summary of the entries that a member has applied up to the index `to`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Checksum {
     pub from: u64,
@@ -66,7 +66,7 @@ impl Window {
     }
 }
 
-/// What the leader knows about a follower.
+/// The result of the comparisons with one follower.
 #[derive(Default)]
 struct Compared {
     /// Both are equal up to this index.

@@ -48,7 +48,7 @@ impl History {
     }
 }
 
-/// What a member tells another one about its history.
+/// A member's statement to another one about its history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Claim {
     pub history: History,

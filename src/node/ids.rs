@@ -22,7 +22,7 @@ const COUNT_LAST: u64 = 15 << (COUNT_BITS - 4);
 const IDS_PER_MS: u64 = 1 << 8;
 /// Distance of the clock from the known ids: more than a member can have open (`Options::pending_max` is 10,000).
 const CLOCK_GAP: u64 = 1 << 15;
-/// A start waits so long for the clock to get ahead. The store's bound and the gap amount to 384 ms, so a member waits
+/// A start waits at most this long for the clock to get ahead. The store's bound and the gap amount to 384 ms, so a member waits
 /// only if it was started twice within that time, or if its clock was set back.
 const CLOCK_WAIT_MS_MAX: u64 = 1_000;
 

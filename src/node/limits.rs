@@ -35,12 +35,12 @@ pub const LARGE_OPEN_BYTES_MAX: usize = 16 << 20;
 pub const LARGE_OPEN_BYTES_MIN: usize = 1 << 20;
 pub const LARGE_OPEN_SLOW_MS: u64 = 1_000;
 
-/// Large proposals wait while so many bytes of entries are uncommitted or unwritten. The limit for forwarded ones falls
+/// Large proposals wait while this many bytes of entries are uncommitted or unwritten. The limit for forwarded ones falls
 /// to the second value when checkpoints are behind. Chosen: the large proposals of two members, and half as much again.
 pub const BACKLOG_BYTES_MAX: usize = 40 << 20;
 pub const BACKLOG_BYTES_MIN: usize = 8 << 20;
 
-/// A forwarded proposal that was refused so often has a higher limit, so that newer ones cannot starve it. Chosen:
+/// A forwarded proposal that was refused this often has a higher limit, so that newer ones cannot starve it. Chosen:
 /// few attempts, since each sends the whole entry; and small writes keep a quarter of what may be uncommitted.
 pub const FORWARDED_ATTEMPTS_YIELDING: u64 = 2;
 pub const BACKLOG_RETRIED_BYTES_MAX: usize = 48 << 20;
@@ -153,7 +153,7 @@ pub const TAKEN_IDS_MAX: usize = 16_384;
 /// and without the log nothing else would come to ask.
 pub const LOG_RETRY_MS: u64 = 1_000;
 
-/// NOSPACE is put off so long for a checkpoint that frees a segment of the log: less than a client waits for a write.
+/// NOSPACE is delayed this long for a checkpoint that frees a segment of the log: less than a client waits for a write.
 pub const LOG_CHECKPOINT_WAIT_MS: u64 = 5_000;
 
 /// One in this many bytes of a segment is kept for NOSPACE and for deletions. The next segment is asked for when half

@@ -53,12 +53,12 @@ pub const CONNECTION_INTAKE_BYTES_MAX: usize = 8 << 20;
 /// The reservation for a JSON body without a length. Chosen: a few slow uploads cannot take the whole budget.
 pub const INTAKE_UNKNOWN_BYTES: usize = 1 << 20;
 
-/// With so many large requests in the server, a connection whose requests wait gets narrow windows. Chosen: their usual
+/// With this many large requests in the server, a connection whose requests wait gets narrow windows. Chosen: their usual
 /// initial windows are 8 MiB together.
 pub const INTAKE_REQUESTS_WIDE_MAX: usize = 128;
 
-/// While others wait, a request loses its reservation if its connection sends less than so many bytes of large
-/// requests in so much time. Chosen: one frame; and less than half of the request timeout.
+/// While others wait, a request loses its reservation if its connection sends less than this many bytes of large
+/// requests in this time. Chosen: one frame; and less than half of the request timeout.
 pub const INTAKE_PROGRESS_BYTES: usize = 16 << 10;
 pub const INTAKE_STALL_MS: u64 = 3_000;
 
