@@ -300,8 +300,9 @@ impl World {
     }
 
     fn check_sent(&mut self, id: u64, message: &PeerMessage) -> Check {
-        if let PeerMessage::Propose { id, .. } = message {
-            return self.proposals.attempted(*id, self.now_us);
+        if let PeerMessage::Propose { id: proposal, entry, .. } = message {
+            self.recognise_proposal(id, *proposal, entry);
+            return self.proposals.attempted(*proposal, self.now_us);
         }
         let (member, _, laws) = self.history_of(id).expect("it has a turn");
         let process = member.process.as_ref().expect("it has a turn");

@@ -3,6 +3,9 @@
 //! Once a member has processed the end of a call, it never sends or appends the proposal again. A call ends by a
 //! cancellation, a deadline, a disconnect or an answer. An attempt that was on its way before may still be committed,
 //! and so may one that leaves in the same turn.
+//!
+//! Most writes are proposed when their last byte arrives. A large one may wait for room first; its proposal is then
+//! recognised by the bytes of its request.
 
 use std::collections::BTreeMap;
 
@@ -20,9 +23,39 @@ use crate::world::World;
 #[derive(Clone, Copy, Debug)]
 pub enum Signal {
     /// The request of a write is complete.
-    Write(OpId),
+    Write(OpId, Fingerprint),
     Cancel(OpId),
     Close,
+}
+
+/// The length and the checksum of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Fingerprint(usize, u32);
+
+impl Fingerprint {
+    pub fn of(request: &[u8]) -> Fingerprint {
+        Fingerprint(request.len(), crc32c::crc32c(request))
+    }
+
+    /// An entry ends with its request.
+    fn is_in(self, entry: &[u8]) -> bool {
+        entry
+            .len()
+            .checked_sub(self.0)
+            .is_some_and(|start| Fingerprint::of(&entry[start..]) == self)
+    }
+}
+
+/// Shorter requests never wait.
+const WAITING_BYTES_MIN: usize = 1_000;
+
+/// A large write that has arrived and has no proposal yet.
+struct Waiting {
+    member: u64,
+    conn: Conn,
+    op: OpId,
+    request: Fingerprint,
+    ended_us: Option<u64>,
 }
 
 #[derive(Default)]
@@ -48,6 +81,7 @@ pub struct Proposals {
     by_id: FxHashMap<u64, Proposal>,
     /// The proposals of calls that are open at their members.
     open: BTreeMap<(Conn, OpId), u64>,
+    waiting: Vec<Waiting>,
     /// Term and index of the last entry that was seen in the log of each leader.
     appended: BTreeMap<u64, (u64, u64)>,
 }
@@ -65,6 +99,9 @@ impl Proposals {
 
     /// The member had processed the end of the call by `at_us`.
     pub fn ended(&mut self, conn: Conn, op: OpId, at_us: u64) -> Check {
+        for write in self.waiting.iter_mut().filter(|it| (it.conn, it.op) == (conn, op)) {
+            write.ended_us.get_or_insert(at_us);
+        }
         let Some(id) = self.open.remove(&(conn, op)) else { return Ok(()) };
         let proposal = self.by_id.get_mut(&id).expect("it was made");
         proposal.ended_us = Some(at_us);
@@ -73,7 +110,8 @@ impl Proposals {
 
     fn closed(&mut self, conn: Conn, now_us: u64) -> Check {
         let open = self.open.range((conn, OpId(0))..(conn + 1, OpId(0)));
-        let ops: Vec<OpId> = open.map(|((_, op), _)| *op).collect();
+        let waiting = self.waiting.iter().filter(|it| it.conn == conn).map(|it| it.op);
+        let ops: Vec<OpId> = open.map(|((_, op), _)| *op).chain(waiting).collect();
         ops.into_iter().try_for_each(|op| self.ended(conn, op, now_us))
     }
 
@@ -112,6 +150,42 @@ impl Proposals {
 const MEMBER_SHIFT: u32 = 48;
 
 impl World {
+    /// Finds the call of a proposal that a member has made for a write that had to wait.
+    pub fn recognise_proposal(&mut self, member: u64, id: u64, entry: &[u8]) {
+        let proposals = &mut self.proposals;
+        if entry.len() < WAITING_BYTES_MIN || proposals.is_of_client(id) {
+            return;
+        }
+        let served = &self.members[&member].process.as_ref().expect("it has a turn").served;
+        let writes = proposals.waiting.iter().enumerate();
+        let equal = writes.filter(|(_, it)| it.member == member && it.request.is_in(entry));
+        // A client may have sent the request twice. Open calls are served in their order.
+        let found =
+            equal.min_by_key(|(_, it)| it.ended_us.is_some() || !served.contains_key(&it.conn));
+        let Some((at, _)) = found else { return };
+        let Waiting { conn, op, ended_us, .. } = proposals.waiting.remove(at);
+        proposals.made(conn, op, id);
+        if let Some(ended_us) = ended_us {
+            proposals.ended(conn, op, ended_us).expect("it has no attempt yet");
+        }
+        self.note_proposal(conn, op, id);
+    }
+
+    /// The same for the entries that a leader has appended.
+    pub fn recognise_appended(&mut self, member: u64) {
+        if self.proposals.waiting.is_empty() {
+            return;
+        }
+        let raft =
+            self.members[&member].process.as_ref().expect("it has a turn").server.node().raft();
+        let entries =
+            raft.unapplied().map(|entry| (envelope::id_of(&entry.data), entry.data.clone()));
+        let own: Vec<_> = entries.filter(|(id, _)| id >> MEMBER_SHIFT == member).collect();
+        for (id, entry) in own {
+            self.recognise_proposal(member, id, &entry);
+        }
+    }
+
     /// Gives the server input with one signal at most. Clients never see the ID of a proposal, but the checks need it
     /// to find the entry.
     pub fn feed_server(
@@ -123,12 +197,20 @@ impl World {
         let server = &mut self.process(id).server;
         let check = match signal {
             None => return input(server),
-            Some((conn, Signal::Write(op))) => {
+            Some((conn, Signal::Write(op, request))) => {
                 let proposal = server.node_mut().fresh_id() + 1;
                 input(server);
                 if server.node_mut().fresh_id() > proposal {
                     self.proposals.made(conn, op, proposal);
                     self.note_proposal(conn, op, proposal);
+                } else if request.0 >= WAITING_BYTES_MIN {
+                    self.proposals.waiting.push(Waiting {
+                        member: id,
+                        conn,
+                        op,
+                        request,
+                        ended_us: None,
+                    });
                 }
                 return;
             }

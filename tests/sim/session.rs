@@ -15,7 +15,7 @@ use ringd::proto::v3electionpb::{LeaderRequest, LeaderResponse};
 use crate::contender::ELECTION;
 use crate::history::{OpId, Read};
 use crate::model::Refused;
-use crate::proposals::Signal;
+use crate::proposals::{Fingerprint, Signal};
 
 /// Tokens of the streams. The token of a unary call is its stream ID, which is odd.
 const WATCHES: u32 = 0;
@@ -115,7 +115,8 @@ impl Session {
     fn encode(&mut self, ask: Ask, timeout_ms: Option<u32>) {
         let (op, method, message) = match ask {
             Ask::Write(op, method, message) => {
-                self.signals.insert(self.next_stream_id, Signal::Write(op));
+                self.signals
+                    .insert(self.next_stream_id, Signal::Write(op, Fingerprint::of(&message)));
                 (op, method, message)
             }
             Ask::Read(op, Read::Range(request), _) => (op, Method::Range, request.encode_to_vec()),

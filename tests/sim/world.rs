@@ -503,6 +503,7 @@ impl World {
     }
 
     fn check_appended(&mut self, id: u64) {
+        self.recognise_appended(id);
         let process = self.members[&id].process.as_ref().expect("it has a turn");
         let check = self.proposals.after_turn(id, process.server.node().raft(), self.now_us);
         self.demand(check);
