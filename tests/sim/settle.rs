@@ -134,6 +134,22 @@ impl World {
         }
     }
 
+    /// With the smallest log segments and one append in flight, a member reads only two old entries per round trip. It
+    /// gets more time as long as it applies some in each election timeout.
+    fn wait_for_followers(&mut self) {
+        let lag = |world: &World| -> u64 {
+            let members = world.members.values().filter(|member| member.must_catch_up());
+            let processes = members.filter_map(|member| member.process.as_ref());
+            let applied = processes.map(|process| process.server.node().applier.applied_index());
+            applied.map(|applied| world.truth.committed().saturating_sub(applied)).sum()
+        };
+        let mut before = u64::MAX;
+        while (1..before).contains(&lag(self)) {
+            before = lag(self);
+            self.run_until(self.now_us + ELECTION_MS * 1_000);
+        }
+    }
+
     /// Some watcher that has not got everything.
     fn find_waiting_watcher(&self) -> Check {
         for client in &self.clients {
@@ -148,6 +164,7 @@ impl World {
 
     /// Nothing is going on any more: all is as it must be.
     fn expect_rest(&mut self) {
+        self.wait_for_followers();
         self.wait_for_readers();
         self.retire_strangers();
         self.expect_no_ghosts();
