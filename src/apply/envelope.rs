@@ -157,6 +157,11 @@ pub fn level_of(entry: &[u8]) -> Option<LevelSetRequest> {
     LevelSetRequest::decode(request_of(entry, Kind::Level)?).ok()
 }
 
+/// The request in an entry that publishes a member's name and client URLs. `None` for any other entry.
+pub(crate) fn member_attributes_of(entry: &[u8]) -> Option<ClusterMemberAttrSetRequest> {
+    ClusterMemberAttrSetRequest::decode(request_of(entry, Kind::MemberAttributes)?).ok()
+}
+
 /// The proposal id in the header of an entry; 0 if there is none.
 pub fn id_of(entry: &[u8]) -> u64 {
     let header = field_of(entry, HEADER_FIELD).map(RequestHeader::decode);

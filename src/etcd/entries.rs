@@ -82,7 +82,9 @@ pub fn proposal(entry: &messages::Entry) -> Result<(u64, Entry), Unreadable> {
 /// Whether an entry changes the members or the cluster version, which etcd up to 3.5 does not keep in its database.
 pub fn is_of_members(entry: &messages::Entry) -> bool {
     let data = entry.data.as_deref().unwrap_or_default();
-    entry.kind == CONF_CHANGE || old_request(data).is_some()
+    entry.kind == CONF_CHANGE
+        || old_request(data).is_some()
+        || envelope::member_attributes_of(data).is_some()
 }
 
 /// Applies such an entry to the members. Returns the cluster version if the entry sets it.
@@ -98,7 +100,10 @@ pub fn apply_to_members(
         }
         return Ok(None);
     }
-    match old_request(data).as_ref().and_then(meaning) {
+    // A young cluster of 3.6 or later has no storage version yet, and publishes with v3 requests.
+    let published = envelope::member_attributes_of(data)
+        .and_then(|request| Some(Told::Attributes(request.member_id, request.member_attributes?)));
+    match published.or_else(|| old_request(data).as_ref().and_then(meaning)) {
         Some(Told::Attributes(id, attributes)) => {
             if let Some(member) = cluster.member_mut(id) {
                 member.name = attributes.name;

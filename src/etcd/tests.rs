@@ -267,3 +267,18 @@ fn no_bytes_cause_a_panic() {
         let _ = Record::decode(bytes.as_slice());
     }
 }
+
+#[test]
+fn client_urls_that_are_published_with_v3_requests_are_replayed() {
+    use crate::apply::envelope::{self, Kind};
+    use crate::proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};
+    let client_urls = vec!["http://a:2379".to_owned()];
+    let attributes = Attributes { name: "a".to_owned(), client_urls: client_urls.clone() };
+    let request = ClusterMemberAttrSetRequest { member_id: 1, member_attributes: Some(attributes) };
+    let data = envelope::wrap(7, Kind::MemberAttributes, &request.encode_to_vec());
+    let entry = messages::Entry { kind: 0, term: 2, index: 5, data: Some(data.into()) };
+    let mut cluster = Cluster::restore(1, [Member { id: 1, ..Member::default() }]);
+    assert!(entries::is_of_members(&entry));
+    assert_eq!(entries::apply_to_members(&entry, &mut cluster), Ok(None));
+    assert_eq!(cluster.member(1).unwrap().client_urls, client_urls);
+}
