@@ -182,6 +182,13 @@ impl Links {
         self.links.get(&to).map_or(0, |link| link.lost_us)
     }
 
+    /// Ends the pause between attempts to reach a member.
+    pub(super) fn hasten(&mut self, member: NodeId, class: Class, now_us: u64) {
+        if let Some(link) = self.links.get_mut(&member) {
+            link.lanes[class as usize].0.hasten(now_us);
+        }
+    }
+
     /// Replaces a working connection with a new one.
     pub(super) fn dial_again(&mut self, member: NodeId, class: Class, now_us: u64) {
         let Some(link) = self.links.get_mut(&member) else { return };

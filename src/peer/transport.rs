@@ -398,6 +398,8 @@ impl Transport {
                     self.note_connection(node, new.from);
                     if let Some(greeting) = ringd {
                         node.note_release(greeting.from, greeting.version < HISTORIES);
+                        // The member runs again. It is no witness for a probe before it is dialled from here.
+                        self.links.hasten(greeting.from, greeting.lane, now_us);
                         self.renew_claims(node);
                     }
                     if new.lane == Class::Data && !self.links.is_up(new.from, Class::Data) {
