@@ -143,7 +143,7 @@ mod tests {
         let first = of(&[], 0);
         assert_eq!(first >> 48, 0x1234);
         assert!(of(&[], u64::MAX) - first > 1 << 44, "two members do not meet");
-        // What the first release made of the time in 2029.
+        // An id that the first release derives from the clock in 2029.
         let by_clock = 0x1234 << 48 | (1_880_000_000_000 & ((1 << 40) - 1)) << 8;
         assert!(of(&[by_clock], 0) > by_clock);
         let mut last = first;

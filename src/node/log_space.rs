@@ -1,4 +1,4 @@
-//! What a member does when its log finds the disk full.
+//! Frees space when the log finds the disk full.
 //!
 //! Old segments stay until a checkpoint covers their entries, which may take many seconds. So the log first frees its
 //! own space: segments that are held for members that are behind, then those that a checkpoint can cover. Only if that

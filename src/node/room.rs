@@ -30,7 +30,7 @@ impl LargeProposals {
         self.bytes -= self.open.remove(&id).map_or(0, |(bytes, _)| bytes);
     }
 
-    /// Whether the oldest one takes so long that further ones might time out behind it.
+    /// Whether the oldest one is slow enough for later ones to time out behind it.
     fn is_slow(&self, now_ms: u64) -> bool {
         let oldest = self.open.first_key_value();
         oldest.is_some_and(|(_, (_, since_ms))| since_ms + LARGE_OPEN_SLOW_MS <= now_ms)

@@ -10,7 +10,7 @@ use super::{End, Inbound, Links};
 use crate::node::Node;
 use crate::raft::NodeId;
 
-/// Who sends on a connection.
+/// The sender on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Sender {
     /// The leader. Its log can have entries above this member's `--max-request-bytes`.

@@ -194,7 +194,7 @@ impl Inbound {
         self.stage = Stage::Over;
     }
 
-    /// The greeting of a ringd member.
+    /// The handshake of a ringd member.
     pub(super) fn ringd_greeting(&self) -> Option<Hello> {
         self.greeting().filter(|_| self.etcd.is_none())
     }

@@ -19,7 +19,7 @@ use crate::history::OpId;
 use crate::truth::Check;
 use crate::world::World;
 
-/// What some input of a connection means for its calls.
+/// The effect of a connection's input on its calls.
 #[derive(Clone, Copy, Debug)]
 pub enum Signal {
     /// The request of a write is complete.

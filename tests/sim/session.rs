@@ -66,7 +66,7 @@ pub struct Session {
     /// The connection's names for the streams, by their tokens.
     streams: BTreeMap<u32, usize>,
     renewals: VecDeque<OpId>,
-    /// What the frame that ends or resets each of these streams will mean to the server.
+    /// The signal for the frame that ends or resets each of these streams.
     signals: BTreeMap<u32, Signal>,
 }
 

@@ -20,7 +20,7 @@ const PUT: &str = "/etcdserverpb.KV/Put";
 const OK: (Option<&str>, &str) = (Some("0"), "");
 const TIMED_OUT: (Option<&str>, &str) = (Some("14"), "etcdserver: request timed out");
 const FRAME_BYTES: usize = 16_384;
-/// What a server may take of a burst while its disk completes no write.
+/// The most bytes of a burst that a server may accept while its disk completes no write.
 const TAKEN_BYTES_MAX: usize = 64 << 20;
 
 fn put(key: &str, value_bytes: usize) -> PutRequest {
