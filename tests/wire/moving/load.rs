@@ -26,6 +26,15 @@ async fn call(client: &Client, path: &str, request: &impl Message) -> bool {
 /// Makes `writes` changes that depend on `seed`; only their order between clients varies. With `kill`, the server is
 /// killed during the writes.
 pub fn write(server: &mut Server, seed: u64, writes: usize, kill: bool) {
+    write_with(server, seed, writes, WRITERS, kill);
+}
+
+/// Makes the same history each time, because there is only one client.
+pub fn write_in_order(server: &mut Server, seed: u64, writes: usize) {
+    write_with(server, seed, writes, 1, false);
+}
+
+fn write_with(server: &mut Server, seed: u64, writes: usize, clients: u64, kill: bool) {
     block_on(async {
         let client = Client::connect(server.client).await;
         users(&client, seed).await;
@@ -35,7 +44,7 @@ pub fn write(server: &mut Server, seed: u64, writes: usize, kill: bool) {
         }
         let (done, enough) = (Arc::new(AtomicUsize::new(0)), Arc::new(Notify::new()));
         let mut writers = Vec::new();
-        for number in 0..WRITERS {
+        for number in 0..clients {
             let client = Client::connect(server.client).await;
             let (done, enough) = (Arc::clone(&done), Arc::clone(&enough));
             let mut rng = Rng::new(seed * WRITERS + number);

@@ -254,7 +254,13 @@ fn what_cannot_be_restored_is_refused_with_the_exit_codes_of_etcdutl() {
 #[test]
 fn a_damaged_backup_never_becomes_a_member_that_does_not_start() {
     let home = TempDir::new().expect("a temporary directory");
-    let (file, _) = backup(Kind::Ringd, 16, home.path());
+    // Whether damage can be noticed depends on what it hits, so the layout of the file must not vary.
+    let mut server = Server::start(Kind::Ringd, &ARGS);
+    load::write_in_order(&mut server, 16, WRITES);
+    server.run().unwrap_or_else(|ended| panic!("{ended:#?}"));
+    let file = home.path().join("backup.db");
+    save(&server, &file);
+    server.stop();
     let bytes = std::fs::read(&file).expect("a file");
     let damaged = home.path().join("damaged.db");
     let (mut refused_count, mut restored) = (0, 0);
