@@ -70,3 +70,23 @@ fn a_crashed_leader_is_replaced_fast_between_proxy_restarts() {
         }
     }
 }
+
+#[test]
+fn a_crashed_leader_is_replaced_fast_just_after_a_follower_has_restarted() {
+    let mut world = busy(3, 3);
+    for crash in 0..10 {
+        let (term, leader) = world.laws.last_leader().expect("a leader");
+        let follower = world.member_ids().into_iter().find(|id| *id != leader).expect("a follower");
+        world.stop(follower);
+        // The pauses between attempts to dial it grow meanwhile.
+        world.run_until(world.now_us + 3_000_000 + crash * 80_000);
+        world.start(follower);
+        world.run_until(world.now_us + 150_000);
+        world.stop(leader);
+        world.run_until(world.now_us + FAILOVER_US);
+        let is_replaced = world.laws.last_leader().is_some_and(|(later, _)| later > term);
+        assert!(is_replaced, "crash {crash}: {}", world.describe());
+        world.start(leader);
+        world.run_until(world.now_us + 1_500_000);
+    }
+}
