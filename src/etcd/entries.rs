@@ -116,6 +116,16 @@ pub fn apply_to_members(
     }
 }
 
+/// The change of the members in an entry, if it is one.
+pub(super) fn change_in(entry: &messages::Entry) -> Result<Option<Change>, Unreadable> {
+    let data = entry.data.as_deref().unwrap_or_default();
+    (entry.kind == CONF_CHANGE).then(|| Ok(change(data)?.change)).transpose()
+}
+
+pub(super) fn v2_request_in(entry: &messages::Entry) -> Option<OldRequest> {
+    old_request(entry.data.as_deref().filter(|_| entry.kind == NORMAL)?)
+}
+
 fn change(data: &[u8]) -> Result<ProposedChange, Unreadable> {
     let change = messages::ConfChange::decode(data).map_err(|_| Unreadable)?;
     let context = || -> Result<Context, Unreadable> {

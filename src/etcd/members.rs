@@ -7,6 +7,8 @@ use serde_json::json;
 use std::collections::BTreeMap;
 
 use super::messages::{SnapFile, Snapshot};
+use super::replay::{self, Roles};
+use super::v2_keys::{self, V2Keys};
 use crate::membership::{Cluster, Member};
 
 /// Why a `.snap` file cannot be used.
@@ -30,6 +32,14 @@ pub struct Known {
     pub index: u64,
 }
 
+/// Everything that ringd needs of a `.snap` file.
+#[derive(Debug, Default)]
+pub(crate) struct Content {
+    pub known: Known,
+    pub roles: Roles,
+    pub v2_keys: V2Keys,
+}
+
 #[derive(Debug, Default, Deserialize)]
 struct Tree {
     #[serde(rename = "Root", default)]
@@ -48,26 +58,52 @@ impl Node {
     fn child(&self, name: &str) -> Option<&Node> {
         self.children.as_ref()?.get(name)
     }
+
+    /// Adds the paths of all keys below this node, whose own path is `path`. The JSON parser limits the depth.
+    fn collect_keys(&self, path: &str, keys: &mut V2Keys) {
+        match &self.children {
+            None => drop(keys.0.insert(path.to_owned())),
+            Some(children) => {
+                for (name, child) in children {
+                    child.collect_keys(&format!("{path}/{name}"), keys);
+                }
+            }
+        }
+    }
 }
 
-/// Reads a `.snap` file.
+/// Reads the members in a `.snap` file.
 pub fn of_snap_file(bytes: &[u8]) -> Result<Known, SnapError> {
+    Ok(content_of_snap_file(bytes)?.known)
+}
+
+pub(crate) fn content_of_snap_file(bytes: &[u8]) -> Result<Content, SnapError> {
     let SnapFile { crc, data } = SnapFile::decode(bytes).map_err(|_| SnapError::Message)?;
     let data = data.ok_or(SnapError::Message)?;
     if crc32c::crc32c(&data) != crc {
         return Err(SnapError::Checksum);
     }
-    let snapshot = Snapshot::decode(data.as_slice()).map_err(|_| SnapError::Message)?;
-    of_tree(&snapshot.data.unwrap_or_default(), snapshot.metadata.index)
+    let Snapshot { data, metadata } =
+        Snapshot::decode(data.as_slice()).map_err(|_| SnapError::Message)?;
+    let root = root_of(&data.unwrap_or_default())?;
+    let mut v2_keys = V2Keys::default();
+    if let Some(keys) = root.child(&v2_keys::ROOT[1..]).filter(|node| node.children.is_some()) {
+        keys.collect_keys("", &mut v2_keys);
+    }
+    let known = known(&root, metadata.index).ok_or(SnapError::Members)?;
+    Ok(Content { known, roles: replay::roles_of(&metadata.conf_state), v2_keys })
 }
 
 /// Reads the tree of names itself, as it was after the entry at `index`.
 pub fn of_tree(tree: &[u8], index: u64) -> Result<Known, SnapError> {
-    let tree: Tree = match tree.is_empty() {
-        true => Tree::default(),
-        false => serde_json::from_slice(tree).map_err(|_| SnapError::Members)?,
-    };
-    known(&tree.root, index).ok_or(SnapError::Members)
+    known(&root_of(tree)?, index).ok_or(SnapError::Members)
+}
+
+fn root_of(tree: &[u8]) -> Result<Node, SnapError> {
+    if tree.is_empty() {
+        return Ok(Node::default());
+    }
+    serde_json::from_slice(tree).map(|tree: Tree| tree.root).map_err(|_| SnapError::Members)
 }
 
 /// Writes such a tree. etcd up to 3.6 does not take a snapshot without one.

@@ -73,7 +73,11 @@ fn export(Arguments { data_dir, target, wal_dir }: &Arguments) -> Result<String,
         let _ = std::fs::remove_dir_all(&unfinished);
     }
     written?;
-    Ok(format!("exported {}: {}", target.display(), offline::summary(&node)?))
+    let hint = match wal_dir {
+        Some(_) => "; etcd's log is in member/wal there, so start etcd without --wal-dir",
+        None => "",
+    };
+    Ok(format!("exported {}: {}{hint}", target.display(), offline::summary(&node)?))
 }
 
 fn write_member(node: &mut Node, dir: &Path) -> Result<(), String> {

@@ -13,6 +13,7 @@
 //! <data-dir>/member/ringd/wal/        the log, or --wal-dir
 //! <wal>/format                        the same identity, so that a log and a store that do not
 //!                                     belong together are never opened together
+//! <wal>/.wal                          with --wal-dir: keeps etcd from deleting the directory
 //! ```
 //!
 //! Invariants: `member/ringd` exists only whole, since it gets its name by one rename after
@@ -176,6 +177,12 @@ impl DataDir {
         Ok(DataDir { root: names.root, wal: names.wal, unclean, _lock: lock })
     }
 
+    /// Whether a path below `<data-dir>/member` is needed for files other than the log.
+    pub(crate) fn uses_in_member(path: &Path) -> bool {
+        let own = ["lock", "snap", "restoring", "ringd", "ringd.tmp"];
+        path.iter().next().is_none_or(|first| own.iter().any(|name| first == *name))
+    }
+
     /// Whether a member has begun in this directory. Where none has, `open` makes it.
     pub fn is_there(data_dir: &Path) -> bool {
         Names::new(data_dir, None).root.exists()
@@ -327,6 +334,15 @@ impl Names {
     fn keep_etcd_out(&self) -> io::Result<()> {
         const TEXT: &[u8] =
             b"This is the data directory of ringd. This file keeps etcd from starting here.\n";
+        // etcd deletes a log directory in which no name ends with `.wal`. With this name, it fails to find its log and
+        // ends. The name has no extension for `first_etcd_log`, so earlier releases of ringd do not mind it.
+        let in_log = self.wal.join(".wal");
+        if self.wal_is_separate && !in_log.exists() {
+            const OF_LOG: &[u8] =
+                b"This is the log directory of ringd. This file keeps etcd from deleting it.\n";
+            files::write_synced(&in_log, OF_LOG)?;
+            files::sync_dir(&self.wal)?;
+        }
         let path = self.member.join("snap");
         match std::fs::symlink_metadata(&path) {
             Ok(found) if !found.is_dir() => return Ok(()),

@@ -4,8 +4,10 @@
 //! at a start is what a crash has left, and goes.
 
 use crate::apply::import::Becomes;
+use crate::etcd::replay::{self, Members};
 use crate::membership::Cluster;
 use crate::node::{Becoming, SnapshotOp};
+use crate::raft::Configuration;
 use crate::shell::commands::snapshot::fill;
 use crate::shell::disk::files;
 use crate::shell::disk::log_disk::LogDisk;
@@ -181,12 +183,19 @@ fn import(path: &Path, database: &Path, becoming: &Becoming) -> Result<(), Strin
         if origin.index != position.0 {
             return Err(format!("it stands at entry {}, not {}", origin.index, position.0));
         }
-        let cluster = match origin.storage_version {
-            Some(_) => Cluster::restore(*cluster_id, origin.members).with_removed(origin.removed),
-            // etcd up to 3.5 keeps them elsewhere.
-            None => Cluster::restore(*cluster_id, cluster.members().cloned())
-                .with_removed(cluster.removed()),
-        };
+        let stored = Cluster::restore(*cluster_id, origin.members).with_removed(origin.removed);
+        let sent = Cluster::restore(*cluster_id, cluster.members().cloned())
+            .with_removed(cluster.removed());
+        // etcd up to 3.5 keeps the records beside its database.
+        let (records, others) =
+            if origin.storage_version.is_some() { (&stored, &sent) } else { (&sent, &stored) };
+        let raft = Configuration::decode(configuration).map_err(|error| error.to_string())?;
+        let roles = raft.members().iter().map(|id| (id.0, raft.is_learner(id))).collect();
+        let Members { cluster, warnings } =
+            replay::reconcile(&roles, records, others).map_err(|error| error.to_string())?;
+        for warning in warnings {
+            tracing::warn!("{warning}");
+        }
         let becomes = Becomes {
             cluster: &cluster,
             member_id: *member_id,

@@ -3,11 +3,14 @@
 mod entries;
 mod members;
 mod migration;
+mod pasts;
+mod paths;
 mod random;
 mod services;
 mod states;
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use prost::Message;
@@ -17,12 +20,13 @@ use crate::block_on;
 use crate::client::{Client, Reply};
 use crate::cluster::Cluster;
 use crate::members::etcdctl_at;
-use crate::server::{PATIENCE, skip, tool};
+use crate::server::{Kind, PATIENCE, skip, tool};
 
-/// The programs of etcd 3.7, 3.6 and 3.5.
+/// The programs of etcd 3.7, 3.6, 3.5 and 3.4.
 const NEWEST: &str = "etcd";
 const V3_6: &str = "etcd-3.6";
 const V3_5: &str = "etcd-3.5";
+const V3_4: &str = "etcd-3.4";
 
 /// Without this flag, etcd changes its members only when they have been connected for five seconds.
 const NO_WAITING: &str = "--strict-reconfig-check=false";
@@ -58,7 +62,7 @@ use with_each_release;
 fn etcd(program: &str) -> Option<PathBuf> {
     let found = tool("etcdctl").and(tool(program));
     if found.is_none() {
-        let why = format!("no {program} or no etcdctl (tests/tools/build makes them)");
+        let why = format!("no {program} or no etcdctl (see docs/TESTING.md)");
         skip(std::thread::current().name().unwrap_or_default(), &why);
     }
     found
@@ -97,13 +101,34 @@ impl Cluster {
 
     /// Stops an etcd member, and starts ringd with its flags and data.
     fn replace(&mut self, at: usize) {
+        self.shut_down(at);
+        self.members[at].own_binary = None;
+        self.members[at].own_args.push("--ringd-adopt-etcd-data".to_owned());
+        self.run(at);
+    }
+
+    fn shut_down(&mut self, at: usize) {
         if self.runs(at) {
             self.signal(at, libc::SIGTERM);
             self.wait_end(at);
         }
-        self.members[at].own_binary = None;
-        self.members[at].own_args.push("--ringd-adopt-etcd-data".to_owned());
-        self.run(at);
+    }
+
+    /// Runs `ringd COMMAND DATA-DIR MORE…` for a stopped member. Returns all output, as an error if it fails.
+    fn convert(&self, at: usize, command: &str, more: &[&str]) -> Result<String, String> {
+        let mut ringd = Command::new(Kind::Ringd.binary().expect("the binary under test"));
+        let output =
+            ringd.arg(command).arg(self.data_dir(at)).args(more).output().expect("it runs");
+        let text = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
+        assert!(!text.contains("panicked"), "{text}");
+        if output.status.success() { Ok(text) } else { Err(text) }
+    }
+
+    /// The IDs of the members that `at` lists, and whether each is a learner.
+    fn roles(&self, at: usize) -> Vec<(u64, bool)> {
+        let list: pb::MemberListResponse =
+            self.call(at, "Cluster/MemberList", &pb::MemberListRequest::default()).message();
+        list.members.iter().map(|member| (member.id, member.is_learner)).collect()
     }
 
     fn try_ctl(&self, at: usize, args: &[&str]) -> Result<String, String> {

@@ -13,17 +13,19 @@
 //! because they lack everything that the member has acknowledged since.
 //!
 //! ```text
-//! source.rs   locks and reads the files of the etcd member
-//! log.rs      writes ringd's log
+//! source.rs       locks and reads the files of the etcd member
+//! snap_files.rs   chooses the snapshot from which the members are replayed
+//! log.rs          writes ringd's log
 //! ```
 
 mod log;
+mod snap_files;
 mod source;
 
 use std::ffi::{CString, OsString};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Parser;
@@ -53,11 +55,14 @@ struct Adopt {
     /// Directory of the log, if etcd had one of its own
     #[arg(long, value_name = "DIR")]
     wal_dir: Option<PathBuf>,
+    /// Go on although there are keys of the v2 API, which ringd does not have
+    #[arg(long)]
+    drop_v2_data: bool,
 }
 
 /// Runs the command. `args`: the arguments after `adopt`.
 pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
-    command::run(args, |Adopt { data_dir, wal_dir }| take_over(data_dir, wal_dir.as_deref()))
+    command::run(args, |adopt| take_over(adopt, &|warning| eprintln!("Warning: {warning}")))
 }
 
 /// Does the same at the start of a member, if `--ringd-adopt-etcd-data` is set and there is data of etcd.
@@ -66,13 +71,16 @@ pub fn at_start(config: &Config) -> Result<(), String> {
         return Ok(());
     }
     tracing::info!("taking over the data of an etcd member");
-    let line = take_over(&config.data_dir, config.wal_dir.as_deref())?;
+    let (data_dir, wal_dir) = (config.data_dir.clone(), config.wal_dir.clone());
+    let adopt = Adopt { data_dir, wal_dir, drop_v2_data: false };
+    let line = take_over(&adopt, &|warning| tracing::warn!("{warning}"))?;
     tracing::info!("{line}");
     Ok(())
 }
 
 /// Returns the closing line.
-fn take_over(data_dir: &Path, wal_dir: Option<&Path>) -> Result<String, String> {
+fn take_over(adopt: &Adopt, warn: &dyn Fn(&str)) -> Result<String, String> {
+    let (data_dir, wal_dir) = (adopt.data_dir.as_path(), adopt.wal_dir.as_deref());
     let originals = data_dir.join(ORIGINALS);
     if source::is_there(&originals) {
         return Err(format!(
@@ -81,7 +89,23 @@ fn take_over(data_dir: &Path, wal_dir: Option<&Path>) -> Result<String, String> 
         ));
     }
     let etcd = EtcdMember::open(data_dir, wal_dir)?;
-    clear(&originals, wal_dir)
+    match etcd.v2_keys.describe() {
+        Some(keys) if adopt.drop_v2_data => warn(&format!("dropping {keys}")),
+        Some(keys) => {
+            return Err(format!(
+                "etcd has {keys}, which ringd does not serve; move such data to the v3 API first, or leave it behind \
+                 with `ringd adopt --drop-v2-data`"
+            ));
+        }
+        None => {}
+    }
+    etcd.warnings.iter().for_each(|warning| warn(warning));
+    // A log directory inside `member` moves with the exchange, so the new one is built inside the new `member`.
+    let moving = wal_dir.map(|wal_dir| inside_member(data_dir, wal_dir)).transpose()?.flatten();
+    let moving = moving.map(|inside| originals.join("member").join(inside));
+    let staying = wal_dir.filter(|_| moving.is_none());
+    let wal_dir = moving.as_deref().or(staying);
+    clear(&originals, staying)
         .map_err(|error| format!("cannot clear what an interrupted adoption left: {error}"))?;
     DataDir::restore(&originals, wal_dir, open::initial_store, |new| {
         log::write(&new.wal, &etcd)?;
@@ -109,7 +133,7 @@ fn take_over(data_dir: &Path, wal_dir: Option<&Path>) -> Result<String, String> 
     for dir in [data_dir, &originals] {
         files::sync_dir(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
     }
-    if let Some(wal_dir) = wal_dir {
+    if let Some(wal_dir) = staying {
         set_aside(wal_dir).map_err(|error| format!("{}: {error}", wal_dir.display()))?;
     }
     Ok(format!(
@@ -117,6 +141,31 @@ fn take_over(data_dir: &Path, wal_dir: Option<&Path>) -> Result<String, String> 
         data_dir.display(),
         originals.display()
     ))
+}
+
+/// The path of the log directory relative to `<data-dir>/member`, if it is in there by name or through a link.
+fn inside_member(data_dir: &Path, wal_dir: &Path) -> Result<Option<PathBuf>, String> {
+    let resolve = |path: &Path| std::fs::canonicalize(path).ok();
+    let below = |dir: PathBuf| {
+        let dir = resolve(&dir)?;
+        [std::path::absolute(wal_dir).ok(), resolve(wal_dir)].into_iter().flatten().find_map(
+            |path| {
+                let base = path.ancestors().find(|base| resolve(base).as_ref() == Some(&dir))?;
+                let rest = path.strip_prefix(base).ok()?;
+                let stays_below = rest.components().all(|part| part != Component::ParentDir);
+                stays_below.then(|| rest.to_owned())
+            },
+        )
+    };
+    let inside = below(data_dir.join("member"));
+    let is_taken = inside.as_deref().is_some_and(DataDir::uses_in_member);
+    if is_taken || below(data_dir.join(ORIGINALS)).is_some() {
+        return Err(format!(
+            "ringd needs {} for its own files; move etcd's log to another directory, and give that as --wal-dir",
+            wal_dir.display()
+        ));
+    }
+    Ok(inside)
 }
 
 /// An error in one line.

@@ -6,22 +6,30 @@
 
 use std::fs::{File, TryLockError};
 use std::io;
+use std::ops::RangeInclusive;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
 use memmap2::Mmap;
 use prost::Message;
 
+use super::snap_files;
 use crate::apply::import::{Origin, Versions};
 use crate::bbolt::read;
 use crate::etcd::messages::{self, Record};
-use crate::etcd::{entries, log, members};
+use crate::etcd::replay::{self, Replay, Roles};
+use crate::etcd::v2_keys::V2Keys;
+use crate::etcd::{entries, log};
 use crate::membership::Cluster;
 use crate::node::Metadata;
 use crate::raft::{Configuration, Entry, HardState, LogIndex, LogPosition, NodeId, Term};
+use crate::version::minor_of;
 
 /// Buckets that describe the member. All of them are small.
 const OF_MEMBER: [&[u8]; 4] = [b"cluster", b"members", b"members_removed", b"meta"];
+
+/// From this storage version on, etcd makes Raft's configuration from the records in its database.
+const RECORDS_ARE_CONFIGURATION: (u16, u16) = (3, 7);
 
 /// A mapped file. It stays locked until this is dropped.
 struct Mapped {
@@ -47,6 +55,9 @@ pub struct EtcdMember {
     /// The members at that entry.
     pub cluster: Cluster,
     pub versions: Versions,
+    /// Differences between etcd's list of members and the real one.
+    pub warnings: Vec<String>,
+    pub v2_keys: V2Keys,
     /// Keeps etcd from starting.
     _lock: File,
     database: Mapped,
@@ -88,16 +99,27 @@ impl EtcdMember {
         let log = open_log(&wal)?;
         let known = Known::read(&log)?;
         let mut database = map(&path)?;
-        let mut origin = origin(&database)?;
-        if let Some(arrived) = known.snapshot()
+        let (mut origin, mut roles) = origin(&database)?;
+        if let Some(arrived) = known.snapshots.last()
             && arrived.index > origin.index
         {
             database = map(&snap.join(format!("{:016x}.snap.db", arrived.index)))?;
-            origin = self::origin(&database)?;
+            (origin, roles) = self::origin(&database)?;
         }
         if origin.index == 0 {
             let path = path.display();
             return Err(format!("{path}: the member has not got through its first start"));
+        }
+        if origin.index > known.last_index || origin.term > known.state.term {
+            return Err(format!(
+                "the log in {} is older than the database: it ends at entry {} in term {}, the database at entry {} in \
+                 term {}; give --wal-dir as etcd had it",
+                wal.display(),
+                known.last_index,
+                known.state.term,
+                origin.index,
+                origin.term
+            ));
         }
         let mut member = EtcdMember {
             metadata: known
@@ -107,12 +129,15 @@ impl EtcdMember {
             position: LogPosition::default(),
             cluster: Cluster::default(),
             versions: origin.versions.clone(),
+            warnings: Vec::new(),
+            v2_keys: V2Keys::default(),
             _lock: lock,
             database,
             log,
             kept: Vec::new(),
         };
-        let term = member.select(&origin, &snap)?;
+        let (term, of_members) = member.select(&origin)?;
+        member.find_members(&origin, roles.as_ref(), &known, &snap, &of_members)?;
         member.position = LogPosition { index: LogIndex(origin.index), term: Term(term) };
         let messages::HardState { term, vote, commit } = known.state;
         member.state = HardState {
@@ -174,13 +199,9 @@ impl EtcdMember {
         format!("{}: {what} at offset {}", path.unwrap_or_default(), place.offset)
     }
 
-    /// Finds the entries after the database's last one, and the members. Returns the term of that last entry.
-    fn select(&mut self, origin: &Origin, snap: &Path) -> Result<u64, String> {
-        // etcd up to 3.5 keeps the members in `.snap` files and in the log.
-        let mut known = match origin.storage_version {
-            Some(_) => None,
-            None => Some(newest_snap_file(snap)?),
-        };
+    /// Finds the entries after the database's last one. Returns the term of that last entry, and all entries that are
+    /// about members or the v2 store.
+    fn select(&mut self, origin: &Origin) -> Result<(u64, Vec<Place>), String> {
         let mut term = origin.term;
         let (mut kept, mut of_members) = (Vec::<Place>::new(), Vec::<Place>::new());
         read_log(&self.log, &mut |file, offset, record| {
@@ -193,74 +214,103 @@ impl EtcdMember {
             for places in [&mut kept, &mut of_members] {
                 while places.pop_if(|last| last.index >= place.index).is_some() {}
             }
+            if entries::is_of_members(&entry) {
+                of_members.push(place);
+            }
             if place.index > origin.index {
                 if place.index != kept.last().map_or(origin.index, |last| last.index) + 1 {
                     return Err("entries are missing before this one");
                 }
                 kept.push(place);
-                return Ok(());
-            }
-            if place.index == origin.index {
+            } else if place.index == origin.index {
                 term = place.term;
-            }
-            if known.as_ref().is_some_and(|known| place.index > known.index)
-                && entries::is_of_members(&entry)
-            {
-                of_members.push(place);
             }
             Ok(())
         })?;
         self.kept = kept;
-        let cluster_id = self.metadata.cluster_id;
-        let Some(known) = &mut known else {
-            self.cluster = Cluster::restore(cluster_id, origin.members.iter().cloned())
-                .with_removed(origin.removed.iter().copied());
-            return Ok(term);
-        };
-        for place in &of_members {
-            let entry = self.entry(place).ok_or_else(|| self.damaged(place, "it has changed"))?;
-            let version = entries::apply_to_members(&entry, &mut known.cluster)
-                .map_err(|error| self.damaged(place, &error.to_string()))?;
-            known.version = version.or(known.version.take());
+        Ok((term, of_members))
+    }
+
+    /// Finds the members at the database's last entry, and the keys of the v2 API.
+    fn find_members(
+        &mut self,
+        origin: &Origin,
+        roles: Option<&Roles>,
+        known: &Known,
+        snap: &Path,
+        of_members: &[Place],
+    ) -> Result<(), String> {
+        let stored = Cluster::restore(self.metadata.cluster_id, origin.members.iter().cloned())
+            .with_removed(origin.removed.iter().copied());
+        let version = origin.storage_version.as_deref();
+        if version.and_then(minor_of).is_some_and(|version| version >= RECORDS_ARE_CONFIGURATION) {
+            self.cluster = stored;
+            return Ok(());
         }
-        self.cluster = Cluster::restore(cluster_id, known.cluster.members().cloned())
-            .with_removed(known.cluster.removed());
-        self.versions.cluster = known.version.take().or(self.versions.cluster.take());
-        Ok(term)
+        let is_authority = version.is_some();
+        let snapshot = snap_files::choose(snap, &known.snapshots, &known.entries, !is_authority)?;
+        let (from, mut v2_keys) = (snapshot.known.index, snapshot.v2_keys);
+        let database = replay::Database { members: &stored, is_authority, roles };
+        let mut replay = Replay::new(snapshot.known, snapshot.roles, database);
+        for place in of_members.iter().filter(|place| place.index > from) {
+            let entry = self.entry(place).ok_or_else(|| self.damaged(place, "it has changed"))?;
+            v2_keys.apply(&entry);
+            if place.index <= origin.index {
+                replay.apply(&entry).map_err(|error| self.damaged(place, &error.to_string()))?;
+            }
+        }
+        // Later versions have dropped these keys already, or refused to start.
+        if !is_authority {
+            self.v2_keys = v2_keys;
+            self.versions.cluster = replay.version.take().or(self.versions.cluster.take());
+        }
+        let members = replay.finish().map_err(|error| format!("{}: {error}", snap.display()))?;
+        (self.cluster, self.warnings) = (members.cluster, members.warnings);
+        Ok(())
     }
 }
 
-/// Content of the log other than entries.
-#[derive(Default)]
+/// Content of the log other than the data of entries.
 struct Known {
     metadata: Option<Metadata>,
     state: messages::HardState,
+    /// The committed ones, oldest first.
     snapshots: Vec<messages::Position>,
+    /// Indexes of the last entries without a gap.
+    entries: RangeInclusive<u64>,
+    /// Of the last entry or snapshot.
+    last_index: u64,
 }
 
 impl Known {
     fn read(files: &[Mapped]) -> Result<Known, String> {
-        let mut known = Known::default();
+        let (mut metadata, mut state) = (None, messages::HardState::default());
+        let mut snapshots = Vec::<messages::Position>::new();
+        let (mut first, mut last) = (1, 0_u64);
         read_log(files, &mut |_, _, record| {
             let data = record.data.as_deref().unwrap_or_default();
             match record.kind {
                 log::METADATA => {
                     let messages::Metadata { member_id, cluster_id } = decode(data)?;
-                    known.metadata = Some(Metadata { cluster_id, member_id });
+                    metadata = Some(Metadata { cluster_id, member_id });
                 }
-                log::STATE => known.state = decode(data)?,
-                log::SNAPSHOT => known.snapshots.push(decode(data)?),
+                log::STATE => state = decode(data)?,
+                log::SNAPSHOT => snapshots.push(decode(data)?),
+                log::ENTRY => {
+                    let index = entry_of(&record)?.index;
+                    if !(first..=last.saturating_add(1)).contains(&index) {
+                        first = index;
+                    }
+                    last = index;
+                }
                 _ => {}
             }
             Ok(())
         })?;
-        Ok(known)
-    }
-
-    /// The newest committed snapshot.
-    fn snapshot(&self) -> Option<&messages::Position> {
-        let counts = self.snapshots.iter().filter(|snapshot| snapshot.index <= self.state.commit);
-        counts.max_by_key(|snapshot| snapshot.index)
+        snapshots.retain(|snapshot| snapshot.index <= state.commit);
+        snapshots.sort_by_key(|snapshot| snapshot.index);
+        let last_index = snapshots.last().map_or(last, |snapshot| snapshot.index.max(last));
+        Ok(Known { metadata, state, snapshots, entries: first..=last, last_index })
     }
 }
 
@@ -287,42 +337,25 @@ fn read_log(
     Ok(())
 }
 
-fn origin(database: &Mapped) -> Result<Origin, String> {
+/// Also returns Raft's configuration, if the database has one.
+fn origin(database: &Mapped) -> Result<(Origin, Option<Roles>), String> {
     let in_file = |error: &dyn std::fmt::Display| format!("{}: {error}", database.path.display());
     let file = read::File::open(&database.map).map_err(|damage| in_file(&damage))?;
-    let mut origin = Origin::default();
+    let (mut origin, mut roles) = (Origin::default(), None);
     for name in OF_MEMBER {
         let Some(mut entries) = file.bucket(name).map_err(|damage| in_file(&damage))? else {
             continue;
         };
         while let Some(entry) = entries.next().map_err(|damage| in_file(&damage))? {
+            if name == b"meta" && entry.key == b"confState" {
+                roles = replay::roles_of_json(entry.value);
+            }
             origin
                 .entry(name, entry.key, entry.value)
                 .map_err(|error| in_file(&format!("{error} at offset {}", entry.offset)))?;
         }
     }
-    Ok(origin)
-}
-
-/// Reads the newest `.snap` file, whose name is `<term>-<index>`. A young member has none.
-fn newest_snap_file(dir: &Path) -> Result<members::Known, String> {
-    let in_dir = |error: io::Error| format!("{}: {error}", dir.display());
-    let mut newest: Option<(u64, PathBuf)> = None;
-    for entry in std::fs::read_dir(dir).map_err(in_dir)? {
-        let path = entry.map_err(in_dir)?.path();
-        let index = path.file_name().and_then(|name| {
-            let (_, index) = name.to_str()?.strip_suffix(".snap")?.split_once('-')?;
-            u64::from_str_radix(index, 16).ok()
-        });
-        if let Some(index) = index
-            && newest.as_ref().is_none_or(|(newest, _)| *newest < index)
-        {
-            newest = Some((index, path));
-        }
-    }
-    let Some((_, path)) = newest else { return Ok(members::Known::default()) };
-    let bytes = std::fs::read(&path).map_err(|error| format!("{}: {error}", path.display()))?;
-    members::of_snap_file(&bytes).map_err(|error| format!("{}: {error}", path.display()))
+    Ok((origin, roles))
 }
 
 fn open_log(dir: &Path) -> Result<Vec<Mapped>, String> {

@@ -1,0 +1,54 @@
+//! Chooses the snapshot from which etcd would replay its log.
+//!
+//! etcd writes a `.snap` file first and records it in the log afterwards. A file that the log does not name is left
+//! from a crash in between, or from an earlier cluster in the same directory.
+
+use std::io;
+use std::ops::RangeInclusive;
+use std::path::Path;
+
+use crate::etcd::members::{self, Content};
+use crate::etcd::messages::Position;
+use crate::etcd::replay;
+
+/// `recorded`: the committed snapshots in the log, oldest first. `entries`: the indexes of the log's last entries
+/// without a gap. `needs_records`: only these files have the records of the members, as up to etcd 3.5.
+pub fn choose(
+    dir: &Path,
+    recorded: &[Position],
+    entries: &RangeInclusive<u64>,
+    needs_records: bool,
+) -> Result<Content, String> {
+    let newest = recorded.last().map_or(0, |snapshot| snapshot.index);
+    let is_continued =
+        |index: u64| index == newest || (*entries.start() <= index + 1 && newest <= *entries.end());
+    let mut first_error = None;
+    for Position { index, term, conf_state } in recorded.iter().rev() {
+        if *index == 0 || !is_continued(*index) {
+            continue;
+        }
+        let path = dir.join(format!("{term:016x}-{index:016x}.snap"));
+        let read = std::fs::read(&path)
+            .and_then(|bytes| members::content_of_snap_file(&bytes).map_err(io::Error::other));
+        match (read, conf_state) {
+            (Ok(content), _) => return Ok(content),
+            (Err(_), Some(state)) if !needs_records => {
+                let mut content = Content { roles: replay::roles_of(state), ..Content::default() };
+                content.known.index = *index;
+                return Ok(content);
+            }
+            (Err(error), _) => {
+                first_error.get_or_insert(format!("{}: {error}", path.display()));
+            }
+        }
+    }
+    match first_error {
+        // The first entries of a cluster that was not restored add its members.
+        Some(error) if !is_continued(0) => Err(error),
+        None if *entries.start() > 1 && !entries.is_empty() => Err(format!(
+            "{}: the log names no snapshot, and its beginning is missing",
+            dir.display()
+        )),
+        _ => Ok(Content::default()),
+    }
+}

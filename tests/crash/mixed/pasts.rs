@@ -1,0 +1,160 @@
+//! Clusters with a past: etcd's list of members differs from Raft's, or its log has changes that were refused.
+
+use std::path::Path;
+use std::process::Command;
+
+use ringd::proto::etcdserverpb as pb;
+
+use super::{NO_WAITING, RINGD, V3_4, V3_5, V3_6, etcd, eventually, with_each_release};
+use crate::cluster::Cluster;
+
+/// Debian's etcdctl, of the same release as `V3_4`.
+const OLD_ETCDCTL: &str = "/usr/bin/etcdctl";
+
+impl Cluster {
+    /// The peer URL of a member that never starts.
+    fn absent_url(&mut self) -> String {
+        let at = self.prepare_joining("absent");
+        self.members.remove(at).peer_url()
+    }
+
+    /// Asks the first member to add a learner. Returns its ID, or the error.
+    fn add_absent_learner(&mut self) -> Result<u64, String> {
+        let request = pb::MemberAddRequest { peer_urls: vec![self.absent_url()], is_learner: true };
+        let reply = self.call(0, "Cluster/MemberAdd", &request);
+        if reply.code() != 0 {
+            return Err(reply.text());
+        }
+        Ok(reply.message::<pb::MemberAddResponse>().member.expect("a member").id)
+    }
+
+    fn update_url(&mut self, id: u64) {
+        let request = pb::MemberUpdateRequest { id, peer_urls: vec![self.absent_url()] };
+        assert_eq!(self.call(0, "Cluster/MemberUpdate", &request).code(), 0);
+    }
+
+    /// Restarts all members with another release, and waits for the cluster version.
+    pub(super) fn upgrade_etcd(&mut self, etcd: &Path, version: &str) {
+        for at in 0..self.members.len() {
+            self.shut_down(at);
+            self.members[at].own_binary = Some(etcd.to_owned());
+            self.run(at);
+        }
+        for at in self.running() {
+            self.expect_cluster_version(at, version);
+        }
+    }
+
+    pub(super) fn expect_cluster_version(&self, at: usize, version: &str) {
+        eventually("the cluster version", || {
+            let line = format!("etcd_cluster_version{{cluster_version=\"{version}\"}}");
+            (self.counted(at, &line) == 1.0).then_some(()).ok_or(line)
+        });
+    }
+
+    /// Makes the leader drop the beginning of its log.
+    fn shorten_log(&self) {
+        self.fill(0, 4, 30, 10);
+    }
+}
+
+fn short_log(etcd: &Path) -> [&'static str; 3] {
+    let catch_up = match etcd.ends_with(V3_5) {
+        true => "--experimental-snapshot-catchup-entries=5",
+        false => "--snapshot-catchup-entries=5",
+    };
+    [NO_WAITING, "--snapshot-count=20", catch_up]
+}
+
+with_each_release!(refused_learners_do_not_become_members);
+fn refused_learners_do_not_become_members(etcd: &Path) {
+    let mut cluster = Cluster::stopped(1, &[NO_WAITING]).run_by(etcd);
+    let id = cluster.add_absent_learner().expect("the first learner");
+    let second = cluster.prepare_joining("second");
+    let url = cluster.members.remove(second).peer_url();
+    let request = pb::MemberAddRequest { peer_urls: vec![url], is_learner: true };
+    assert!(cluster.call(0, "Cluster/MemberAdd", &request).text().contains("too many learner"));
+    cluster.add_absent_learner().expect_err("one learner is the limit");
+    assert_eq!(cluster.call(0, "Cluster/MemberRemove", &pb::MemberRemoveRequest { id }).code(), 0);
+    cluster.join(0, Some(etcd));
+    let expected = cluster.roles(0);
+    assert_eq!(expected.len(), 2);
+    for at in [0, 1] {
+        cluster.replace(at);
+        assert_eq!(cluster.roles(at), expected);
+    }
+    cluster.expect_service();
+}
+
+#[test]
+fn learners_within_a_higher_limit_stay_members() {
+    let Some(etcd) = etcd(V3_6) else { return };
+    let mut cluster = Cluster::stopped(1, &[NO_WAITING, "--max-learners=2"]).run_by(&etcd);
+    let added = [(); 3].map(|()| cluster.add_absent_learner().is_ok());
+    assert_eq!(added, [true, true, false]);
+    let expected = cluster.roles(0);
+    cluster.replace(0);
+    assert_eq!(cluster.roles(0), expected);
+}
+
+with_each_release!(a_learner_whose_url_was_updated_gets_no_vote);
+fn a_learner_whose_url_was_updated_gets_no_vote(etcd: &Path) {
+    // The update is replayed from the log, or is part of a snapshot.
+    for is_in_snapshot in [false, true] {
+        let mut cluster = Cluster::stopped(1, &short_log(etcd)).run_by(etcd);
+        let id = cluster.add_absent_learner().expect("a learner");
+        cluster.update_url(id);
+        if is_in_snapshot {
+            cluster.shorten_log();
+        }
+        cluster.replace(0);
+        assert!(cluster.roles(0).contains(&(id, true)));
+        cluster.ctl(0, &["put", "k", "v"]);
+    }
+}
+
+with_each_release!(a_snapshot_with_an_updated_learner_is_installed);
+fn a_snapshot_with_an_updated_learner_is_installed(etcd: &Path) {
+    let mut cluster = Cluster::mixed(etcd, &short_log(etcd));
+    cluster.shut_down(1);
+    let id = cluster.add_absent_learner().expect("a learner");
+    cluster.update_url(id);
+    cluster.shorten_log();
+    cluster.run(1);
+    cluster.wait_for_line(1, "the state of another member was installed");
+    assert!(cluster.roles(1).contains(&(id, true)));
+    cluster.expect_service();
+}
+
+#[test]
+fn members_from_before_a_restore_are_left_out() {
+    let (Some(v3_4), Some(v3_5), Some(v3_6)) = (etcd(V3_4), etcd(V3_5), etcd(V3_6)) else { return };
+    let lost = Cluster::stopped(3, &[]).run_by(&v3_4);
+    lost.ctl(0, &["put", "k", "before"]);
+    let backup = lost.data_dir(0).with_file_name("backup.db");
+    lost.ctl(0, &["snapshot", "save", backup.to_str().expect("UTF-8")]);
+
+    let mut cluster = Cluster::stopped(1, &[NO_WAITING]);
+    let url = cluster.members[0].peer_url();
+    let mut restore = Command::new(OLD_ETCDCTL);
+    restore.args(["snapshot", "restore"]).arg(&backup).arg("--data-dir").arg(cluster.data_dir(0));
+    restore.args(["--name=m0", "--initial-advertise-peer-urls", &url]);
+    let output = restore.arg(format!("--initial-cluster=m0={url}")).output().expect("it runs");
+    assert!(output.status.success(), "{output:?}");
+    drop(lost);
+    cluster.upgrade_etcd(&v3_4, "3.4");
+    cluster.upgrade_etcd(&v3_5, "3.5");
+    // The cluster version stays, because etcd 3.6 waits for the old members. It writes them into its snapshots.
+    cluster.members[0].own_args.push("--snapshot-count=20".to_owned());
+    cluster.upgrade_etcd(&v3_6, "3.5");
+    cluster.shorten_log();
+    assert_eq!(cluster.roles(0).len(), 4, "etcd lists the old members");
+
+    cluster.shut_down(0);
+    let said = cluster.convert(0, "adopt", &[]).expect("adopted");
+    assert_eq!(said.matches("is not in Raft's configuration").count(), 3, "{said}");
+    cluster.replace(0);
+    assert_eq!(cluster.roles(0).len(), 1);
+    cluster.join(0, RINGD);
+    cluster.expect_service();
+}
