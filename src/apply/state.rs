@@ -24,11 +24,12 @@
 //! LEASE tree  lease id, 8 bytes BE     leasepb.Lease
 //! ```
 
+use bytes::Bytes;
 use prost::Message;
 
 use crate::membership::{Cluster, Member};
 use crate::mvcc::MvccError;
-use crate::proto::leasepb;
+use crate::proto::{authpb, leasepb};
 use crate::store::{Corruption, Store, Tree, View};
 
 pub const META: Tree = Tree(2);
@@ -167,14 +168,18 @@ pub fn set_downgrade(store: &mut Store, to: Option<&str>) -> Result<(), Corrupti
 }
 
 /// A hash of all users and roles. That there are few of them is why it is not made in slices: all are
-/// in memory, too.
+/// in memory, too. Passwords are left out, because each member of etcd 3.4 has salted them differently.
 pub fn hash_of_users(view: View<'_>) -> Result<u32, Corruption> {
+    const USERS: &[u8] = b"auth/user/";
     let mut hash = 0;
-    for kind in [&b"auth/user/"[..], b"auth/role/"] {
+    for kind in [USERS, b"auth/role/"] {
         let mut cursor = view.cursor(META);
         let mut more = cursor.seek(kind)?;
         while more && cursor.key().starts_with(kind) {
-            for part in [cursor.key(), cursor.value()?] {
+            let user = authpb::User::decode(cursor.value()?).ok().filter(|_| kind == USERS);
+            let user = user.map(|user| authpb::User { password: Bytes::new(), ..user });
+            let user = user.map(|user| user.encode_to_vec());
+            for part in [cursor.key(), user.as_deref().unwrap_or(cursor.value()?)] {
                 hash = crc32c::crc32c_append(hash, &(part.len() as u64).to_be_bytes());
                 hash = crc32c::crc32c_append(hash, part);
             }

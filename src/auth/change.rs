@@ -5,7 +5,9 @@ use base64::alphabet::STANDARD;
 use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
 use bytes::Bytes;
 use prost::Message;
+use sha2::{Digest, Sha256};
 
+use super::password;
 use super::permissions::{Permissions, is_valid};
 use super::{
     Auth, AuthError, ENABLED, Identity, NAME_BYTES_MAX, REVISION, ROLE, ROOT, Record, Request,
@@ -67,14 +69,14 @@ impl Auth {
                 let response = AuthStatusResponse { header: None, enabled, auth_revision };
                 return Ok(response.encode_to_vec());
             }
-            Request::UserAdd(request) => self.add_user(request)?,
+            Request::UserAdd(request) => self.add_user(request, index)?,
             Request::UserDelete(request) => self.delete_user(request)?,
             Request::UserGet(request) => {
                 let user = self.users.get(&request.name).ok_or(AuthError::UserNotFound)?;
                 let roles = user.stored.roles.clone();
                 return Ok(AuthUserGetResponse { header: None, roles }.encode_to_vec());
             }
-            Request::UserChangePassword(request) => self.change_password(request)?,
+            Request::UserChangePassword(request) => self.change_password(request, index)?,
             Request::UserGrantRole(request) => self.grant_role(request)?,
             Request::UserRevokeRole(request) => self.revoke_role(request)?,
             Request::UserList(_) => {
@@ -149,7 +151,7 @@ impl Auth {
         Ok(AuthenticateResponse { header: None, token }.encode_to_vec())
     }
 
-    fn add_user(&mut self, request: &AuthUserAddRequest) -> Result<(), AuthError> {
+    fn add_user(&mut self, request: &AuthUserAddRequest, index: u64) -> Result<(), AuthError> {
         if request.name.is_empty() {
             return Err(AuthError::UserEmpty);
         }
@@ -160,7 +162,7 @@ impl Auth {
         let options = request.options.unwrap_or_default();
         let password = match options.no_password {
             true => Bytes::new(),
-            false => hashed(&request.hashed_password)?,
+            false => hash_in(&request.name, &request.password, &request.hashed_password, index)?,
         };
         let name = request.name.clone();
         let stored = authpb::User {
@@ -193,11 +195,12 @@ impl Auth {
     fn change_password(
         &mut self,
         request: &AuthUserChangePasswordRequest,
+        index: u64,
     ) -> Result<(), AuthError> {
         let user = self.users.get_mut(&request.name).ok_or(AuthError::UserNotFound)?;
         user.stored.password = match user.has_no_password() {
             true => Bytes::new(),
-            false => hashed(&request.hashed_password)?,
+            false => hash_in(&request.name, &request.password, &request.hashed_password, index)?,
         };
         self.save_user(&request.name);
         self.tokens.drop_user(&request.name);
@@ -375,6 +378,17 @@ impl Auth {
 
 fn check_name(name: &str) -> Result<(), AuthError> {
     if name.len() > NAME_BYTES_MAX { Err(AuthError::NameTooLong) } else { Ok(()) }
+}
+
+/// The hash of the password in the entry at `index`. etcd up to 3.4 has logged the password itself.
+fn hash_in(user: &str, plain: &str, encoded: &str, index: u64) -> Result<Bytes, AuthError> {
+    if plain.is_empty() || !encoded.is_empty() {
+        return hashed(encoded);
+    }
+    // All members must store the same hash, so the salt comes from the entry.
+    let digest = Sha256::new().chain_update(index.to_be_bytes()).chain_update(user).finalize();
+    let salt = digest.first_chunk().expect("32 bytes are more than 16");
+    Ok(password::hash(plain, password::COST_DEFAULT, *salt).into())
 }
 
 /// What a member that was asked has made of a password. Line breaks count for nothing, as in Go.

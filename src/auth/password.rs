@@ -87,18 +87,18 @@ pub enum Done {
     Signed(Option<String>),
 }
 
+/// A bcrypt hash in the version that etcd writes.
+pub(super) fn hash(password: &str, cost: u32, salt: [u8; 16]) -> String {
+    let hashed = bcrypt::hash_with_salt(password, cost.clamp(COST_MIN, COST_MAX), salt);
+    hashed.expect("the cost is allowed").format_for_version(bcrypt::Version::TwoA)
+}
+
 impl Op {
     pub fn run(self, entropy: &Entropy) -> Done {
         let (salt, letters) = entropy.split_first_chunk::<16>().expect("80 bytes are more than 16");
         match self {
             Op::Sign { jwt, who, unix_s } => Done::Signed(jwt.sign(&who, unix_s)),
-            Op::Hash { password, cost } => {
-                let cost = cost.clamp(COST_MIN, COST_MAX);
-                let hashed = bcrypt::hash_with_salt(&password.0, cost, *salt);
-                // etcd's version of the form.
-                let version = bcrypt::Version::TwoA;
-                Done::Hashed(hashed.expect("the cost is allowed").format_for_version(version))
-            }
+            Op::Hash { password, cost } => Done::Hashed(hash(&password.0, cost, *salt)),
             Op::Compare { password, hash } => {
                 let hash = std::str::from_utf8(&hash).unwrap_or_default();
                 match bcrypt::verify(&password.0, hash) {

@@ -2,6 +2,7 @@
 //! the others for their hash of the same revision, and raises CORRUPT for those that differ from the
 //! majority. Reading the history costs time, so it goes in slices. With it goes a hash of users and
 //! roles, of which there is no history: members that are at another auth revision are not compared.
+//! Neither are releases before 0.3.0, whose hash of users includes the passwords.
 //! Leases are not compared: none of their revisions says which of them a member should have.
 //!
 //! Hashes are compared only if they were made with the same bound of compaction; a member that
@@ -55,8 +56,6 @@ pub(super) struct HashCheck {
     /// When a comparison is wanted for data of an earlier release or of etcd, and the earliest time for the next such one.
     early_ms: Option<u64>,
     next_early_ms: u64,
-    /// The number of that comparison. It leaves out users: members of etcd 3.4 have hashed their passwords differently.
-    early_context: u64,
     last_context: u64,
     work: VecDeque<Work>,
     round: Option<Round>,
@@ -72,7 +71,6 @@ impl HashCheck {
             next_ms: now_ms.saturating_add(interval_ms.unwrap_or(u64::MAX)),
             early_ms: None,
             next_early_ms: 0,
-            early_context: 0,
             last_context: first_id,
             work: VecDeque::new(),
             round: None,
@@ -121,7 +119,7 @@ impl Node {
         {
             check.last_context += 1;
             let context = check.last_context;
-            (check.early_context, check.next_early_ms) = (context, now_ms + HASH_DOUBT_MS);
+            check.next_early_ms = now_ms + HASH_DOUBT_MS;
             self.take_hash_request(self.raft.id(), context, self.applier.mvcc.current_revision());
         }
         if let Some(interval_ms) = self.hash_check.interval_ms
@@ -233,7 +231,8 @@ impl Node {
                 revision,
                 compact_revision,
                 hash,
-                auth_revision: users.revision,
+                // No auth revision is 0, so the other member compares nothing.
+                auth_revision: if self.older.contains(&work.from) { 0 } else { users.revision },
                 users_hash: users.hash,
             };
             self.messages.push((work.from, answer));
@@ -279,7 +278,7 @@ impl Node {
                 round.answers.insert(from.0, value.hash);
             }
         }
-        if round.own_users.revision == users.revision {
+        if round.own_users.revision == users.revision && !self.older.contains(&from) {
             round.users.insert(from.0, users.hash);
         }
     }
@@ -300,9 +299,7 @@ impl Node {
     /// Who is not with the majority; if there is none, who is not with the leader.
     fn judge_hashes(&mut self, round: &Round) {
         self.judge(round.own.hash, &round.answers);
-        if round.context != self.hash_check.early_context {
-            self.judge(round.own_users.hash, &round.users);
-        }
+        self.judge(round.own_users.hash, &round.users);
     }
 
     fn judge(&mut self, own: u32, answers: &BTreeMap<u64, u32>) {

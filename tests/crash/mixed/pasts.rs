@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use ringd::proto::etcdserverpb as pb;
 
@@ -157,4 +158,38 @@ fn members_from_before_a_restore_are_left_out() {
     assert_eq!(cluster.roles(0).len(), 1);
     cluster.join(0, RINGD);
     cluster.expect_service();
+}
+
+#[test]
+fn passwords_that_etcd_3_4_has_salted_on_each_member_raise_no_alarm() {
+    let (Some(v3_4), Some(v3_5)) = (etcd(V3_4), etcd(V3_5)) else { return };
+    let mut cluster = Cluster::stopped(3, &["--bcrypt-cost=4"]).run_by(&v3_4);
+    cluster.ctl(0, &["user", "add", "root:secret"]);
+    cluster.upgrade_etcd(&v3_5, "3.5");
+    for at in 0..3 {
+        let checks = ["--feature-gates=InitialCorruptCheck=true", "--corrupt-check-time=200ms"];
+        cluster.members[at].own_args.extend(checks.map(str::to_owned));
+        cluster.replace(at);
+    }
+    // Each member now compares itself with two of ringd.
+    for at in 0..3 {
+        cluster.replace(at);
+    }
+    std::thread::sleep(Duration::from_secs(1));
+    assert_eq!(cluster.alarms(0), []);
+    cluster.expect_service();
+}
+
+#[test]
+fn a_plain_password_in_the_log_of_etcd_3_4_is_hashed() {
+    let (Some(v3_4), Some(v3_5)) = (etcd(V3_4), etcd(V3_5)) else { return };
+    let mut cluster = Cluster::stopped(1, &[NO_WAITING, "--bcrypt-cost=4"]).run_by(&v3_4);
+    cluster.ctl(0, &["user", "add", "root:secret"]);
+    cluster.ctl(0, &["user", "grant-role", "root", "root"]);
+    cluster.upgrade_etcd(&v3_5, "3.5");
+    // The new member gets the whole log.
+    let ringd = cluster.join(0, RINGD);
+    cluster.ctl(0, &["auth", "enable"]);
+    cluster.ctl(ringd, &["--user=root:secret", "put", "k", "v"]);
+    assert!(cluster.try_ctl(ringd, &["--user=root:wrong", "put", "k", "v"]).is_err());
 }
