@@ -149,6 +149,7 @@ impl Import {
     /// again.
     pub fn give_up_before(&mut self, revision: i64) {
         self.scheduled = revision;
+        self.history.note_bump(revision);
     }
 
     /// Records the content as the origin of a new cluster. Members that restore the same content with the same revision

@@ -1,5 +1,6 @@
 //! The history as etcd's `key` bucket has it: every change that is there, in order.
 
+use super::bump::Bump;
 use super::error::MvccError;
 use super::keys::REV;
 use super::pieces::{CUT_BYTES_MAX, Stored};
@@ -22,9 +23,11 @@ pub fn walk(
     let mut cursor = view.cursor(REV);
     cursor.read_ahead();
     let mut found = cursor.seek(&from.to_bytes())?;
+    let mut bump = Bump::ahead_of(view, from)?;
     let mut seen = 0;
     while found {
         let revision = Revision::from_bytes(cursor.key()).ok_or_else(malformed)?;
+        bump.pass(Some(revision), |key| visit(key, &[]));
         if seen >= budget {
             return Ok(Some(revision));
         }
@@ -41,5 +44,6 @@ pub fn walk(
         }
         found = cursor.next()?;
     }
+    bump.pass(None, |key| visit(key, &[]));
     Ok(None)
 }

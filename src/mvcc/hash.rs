@@ -12,7 +12,10 @@
 //! has come. etcd's does, for the short time that it takes, if no key exists at R. And for ten
 //! revisions that were compacted to, etcd answers from memory what it computed while compacting,
 //! with the bound before; this layer always computes.
+//!
+//! The record of a bumped revision (`bump.rs`) counts as a key that exists.
 
+use super::bump::Bump;
 use super::error::MvccError;
 use super::keys::{Interval, KeyBuf, REV};
 use super::pieces::Stored;
@@ -32,6 +35,9 @@ pub struct HashKv {
     /// Whether any key exists at the revision.
     keeps: bool,
     next: Revision,
+    bump: Bump,
+    /// The hash with the record of a bumped revision, if there is one. `crc` is without it.
+    bumped_crc: Option<u32>,
 }
 
 /// What a HashKV request answers.
@@ -49,7 +55,10 @@ impl HashKv {
         let revision = if revision < 0 { revision } else { reader.resolve(revision)? };
         let everything = Interval::new(b"\0", b"\0");
         let compact = reader.revisions.compact;
+        let bump = Bump::ahead_of(reader.view, Revision::default())?;
         Ok(HashKv {
+            bump,
+            bumped_crc: (bump.is_ahead() && revision > 0).then(|| crc32c::crc32c(BUCKET)),
             crc: crc32c::crc32c(BUCKET),
             revision,
             compact,
@@ -85,12 +94,21 @@ impl HashKv {
             } else {
                 Revision::new(i64::MAX, 0)
             };
+            if let Some(crc) = &mut self.bumped_crc {
+                self.bump.pass(Some(revision), |key| *crc = crc32c::crc32c_append(*crc, key));
+            }
             if revision.main > self.revision {
                 return Ok(Some(self.value()));
             }
             let record = Record::decode(cursor.value()?).ok_or_else(malformed)?;
-            if self.takes(reader, revision, &record)? {
+            if self.takes(reader, revision, &record, self.keeps)? {
                 add_change(&mut self.crc, reader, revision, &record)?;
+            }
+            if let Some(mut crc) = self.bumped_crc
+                && self.takes(reader, revision, &record, true)?
+            {
+                add_change(&mut crc, reader, revision, &record)?;
+                self.bumped_crc = Some(crc);
             }
             self.next = revision.next();
             found = cursor.next()?;
@@ -103,6 +121,7 @@ impl HashKv {
         reader: &Reader<'_>,
         revision: Revision,
         record: &Record<'_>,
+        keeps: bool,
     ) -> Result<bool, MvccError> {
         if revision.main > self.compact {
             return Ok(true);
@@ -110,7 +129,7 @@ impl HashKv {
         if record.tombstone {
             return Ok(false);
         }
-        let newest_up_to = if self.keeps { self.revision } else { self.compact };
+        let newest_up_to = if keeps { self.revision } else { self.compact };
         if newest_up_to == reader.revisions.removed {
             return Ok(true);
         }
@@ -120,7 +139,14 @@ impl HashKv {
     }
 
     fn value(&self) -> HashKvValue {
-        HashKvValue { hash: self.crc, compact_revision: self.compact, hash_revision: self.revision }
+        let hash = self.bumped_crc.unwrap_or(self.crc);
+        HashKvValue { hash, compact_revision: self.compact, hash_revision: self.revision }
+    }
+
+    /// The finished hash without the record of a bumped revision. ringd members compare this one, because releases before
+    /// 0.3.0 have dropped that record when they imported data.
+    pub(crate) fn without_bump(&self) -> u32 {
+        self.crc
     }
 }
 
@@ -148,13 +174,16 @@ impl HashBucket {
         let mut cursor = reader.view.cursor(REV);
         cursor.read_ahead();
         let mut found = cursor.seek(&self.next.to_bytes())?;
+        let mut bump = Bump::ahead_of(reader.view, self.next)?;
         for _ in 0..budget {
             if !found {
+                bump.pass(None, |key| self.crc = crc32c::crc32c_append(self.crc, key));
                 return Ok(Some(self.crc));
             }
             let malformed = || MvccError::damaged("a record of a change is malformed");
             let revision = Revision::from_bytes(cursor.key()).ok_or_else(malformed)?;
             let record = Record::decode(cursor.value()?).ok_or_else(malformed)?;
+            bump.pass(Some(revision), |key| self.crc = crc32c::crc32c_append(self.crc, key));
             add_change(&mut self.crc, reader, revision, &record)?;
             self.next = revision.next();
             found = cursor.next()?;

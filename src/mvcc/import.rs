@@ -3,6 +3,7 @@
 //! The result is the same as if the changes had been applied here. Changes that compactions have removed are missing,
 //! as they would be here; so the predecessor of a change is the newest change of its key that is still there.
 
+use super::bump;
 use super::error::MvccError;
 use super::keys::{KEY, KeyBuf, LEASE_KEYS, META, lease_key, meta};
 use super::pieces;
@@ -28,12 +29,18 @@ pub enum ImportError {
 #[derive(Debug, Default)]
 pub struct Import {
     last: Revision,
+    /// The revision of the last bump.
+    bump: Option<i64>,
 }
 
 impl Import {
     /// The newest revision so far; 0 before the first.
     pub fn revision(&self) -> i64 {
         self.last.main
+    }
+
+    pub(crate) fn note_bump(&mut self, revision: i64) {
+        self.bump = Some(revision);
     }
 
     /// Imports the next entry of the bucket. After an error, the store must be discarded.
@@ -51,6 +58,7 @@ impl Import {
         self.last = revision;
         if message.is_empty() && !tombstone {
             // etcd raises the revision after a restore by an empty change, which has no key.
+            self.note_bump(revision.main);
             return Ok(());
         }
         let malformed = || ImportError::Change(revision.main);
@@ -66,6 +74,9 @@ impl Import {
     /// Ends the import. `scheduled` and `finished` are the revisions of etcd's last scheduled and last finished
     /// compaction, or -1 for none. What is left to remove is removed as after any compaction.
     pub fn finish(self, store: &mut Store, scheduled: i64, finished: i64) -> Result<(), MvccError> {
+        if let Some(revision) = self.bump.filter(|revision| *revision <= scheduled) {
+            bump::save(store, revision)?;
+        }
         let finished = finished.min(scheduled);
         let bounds = [(meta::COMPACT_SCHEDULED, scheduled), (meta::COMPACT_FINISHED, finished)];
         for (name, revision) in bounds.into_iter().filter(|&(_, revision)| revision >= 0) {

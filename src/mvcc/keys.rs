@@ -34,6 +34,8 @@ pub mod meta {
     pub const COMPACT_FINISHED: &[u8] = b"mvcc/compact/finished";
     /// Everything below this revision (main and sub, 12 bytes) was looked at by the compaction.
     pub const COMPACT_CURSOR: &[u8] = b"mvcc/compact/cursor";
+    /// The revision to which the last restore with `--bump-revision` went (8 bytes).
+    pub const BUMP: &[u8] = b"mvcc/bump";
 }
 
 /// Keys of the store up to this length are built without allocating. Kubernetes' keys have 40 to

@@ -40,7 +40,10 @@ struct Work {
 /// One comparison at the leader.
 struct Round {
     context: u64,
+    /// Without the record of a bumped revision.
     own: HashKvValue,
+    /// The same hash as etcd computes it.
+    own_as_etcd: u32,
     own_users: UsersValue,
     /// When to ask the members again that have not answered. Only in the comparison before this member serves.
     again_ms: Option<u64>,
@@ -223,9 +226,13 @@ impl Node {
     fn hash_is(&mut self, work: &Work, value: HashKvValue) -> Result<(), Corruption> {
         let users = self.applier.users()?;
         let context = work.context;
+        let as_etcd = value.hash;
+        let hash = work.hash.as_ref().map_or(as_etcd, HashKv::without_bump);
+        let value = HashKvValue { hash, ..value };
         if work.from != self.raft.id() {
             let (revision, compact_revision) = (value.hash_revision, value.compact_revision);
-            let hash = value.hash;
+            // Questions of etcd members do not name their sender.
+            let hash = if work.from == NodeId(0) { as_etcd } else { hash };
             let answer = PeerMessage::HashKvIs {
                 context,
                 revision,
@@ -244,6 +251,7 @@ impl Node {
         self.hash_check.round = Some(Round {
             context,
             own: value,
+            own_as_etcd: as_etcd,
             own_users: users,
             again_ms: is_initial.then_some(self.now_ms + HASH_RETRY_MS),
             answers: BTreeMap::new(),
@@ -271,11 +279,12 @@ impl Node {
         if round.own.hash_revision == value.hash_revision
             && round.own.compact_revision == value.compact_revision
         {
-            let differs = value.hash != round.own.hash;
+            let hash = if value.hash == round.own_as_etcd { round.own.hash } else { value.hash };
+            let differs = hash != round.own.hash;
             if is_etcd && self.foreign.is_first_doubt(from, differs) {
                 self.hash_check.next_ms = self.hash_check.next_ms.min(self.now_ms + HASH_DOUBT_MS);
             } else {
-                round.answers.insert(from.0, value.hash);
+                round.answers.insert(from.0, hash);
             }
         }
         if round.own_users.revision == users.revision && !self.older.contains(&from) {

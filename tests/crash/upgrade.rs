@@ -50,7 +50,7 @@ fn releases_or_skip(test: &str) -> Option<Vec<PathBuf>> {
     RELEASES.iter().map(|commit| binary_or_skip(test, commit)).collect()
 }
 
-fn binary_or_skip(test: &str, commit: &str) -> Option<PathBuf> {
+pub fn binary_or_skip(test: &str, commit: &str) -> Option<PathBuf> {
     let found = tool(&format!("ringd-{commit}"));
     match std::env::var_os(WITHOUT_HISTORY) {
         _ if found.is_some() => {}

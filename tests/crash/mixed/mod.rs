@@ -124,6 +124,24 @@ impl Cluster {
         if output.status.success() { Ok(text) } else { Err(text) }
     }
 
+    fn save_backup(&self, at: usize) -> PathBuf {
+        let backup = self.data_dir(at).with_file_name("backup.db");
+        self.ctl(at, &["snapshot", "save", backup.to_str().expect("UTF-8")]);
+        backup
+    }
+
+    /// Makes the data directory of a member with `PROGRAM snapshot restore`.
+    fn restore_with(&self, program: &Path, backup: &Path, at: usize, more: &[&str]) {
+        let all = self.members.iter().map(|it| format!("{}={}", it.name, it.peer_url()));
+        let mut restore = Command::new(program);
+        restore.args(["snapshot", "restore"]).arg(backup).arg("--data-dir").arg(self.data_dir(at));
+        restore.args(["--name", &self.members[at].name]).args(more);
+        restore.args(["--initial-advertise-peer-urls", &self.members[at].peer_url()]);
+        restore.args(["--initial-cluster", &all.collect::<Vec<_>>().join(",")]);
+        let output = restore.output().expect("it runs");
+        assert!(output.status.success(), "{output:?}");
+    }
+
     /// The IDs of the members that `at` lists, and whether each is a learner.
     fn roles(&self, at: usize) -> Vec<(u64, bool)> {
         let list: pb::MemberListResponse =

@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use ringd::proto::etcdserverpb as pb;
 
-use super::{NO_WAITING, RINGD, V3_4, V3_5, V3_6, etcd, eventually, with_each_release};
+use super::{NEWEST, NO_WAITING, RINGD, V3_4, V3_5, V3_6, etcd, eventually, with_each_release};
+use crate::block_on;
 use crate::cluster::Cluster;
+use crate::server::tool;
 
 /// Debian's etcdctl, of the same release as `V3_4`.
 const OLD_ETCDCTL: &str = "/usr/bin/etcdctl";
@@ -132,16 +134,8 @@ fn members_from_before_a_restore_are_left_out() {
     let (Some(v3_4), Some(v3_5), Some(v3_6)) = (etcd(V3_4), etcd(V3_5), etcd(V3_6)) else { return };
     let lost = Cluster::stopped(3, &[]).run_by(&v3_4);
     lost.ctl(0, &["put", "k", "before"]);
-    let backup = lost.data_dir(0).with_file_name("backup.db");
-    lost.ctl(0, &["snapshot", "save", backup.to_str().expect("UTF-8")]);
-
     let mut cluster = Cluster::stopped(1, &[NO_WAITING]);
-    let url = cluster.members[0].peer_url();
-    let mut restore = Command::new(OLD_ETCDCTL);
-    restore.args(["snapshot", "restore"]).arg(&backup).arg("--data-dir").arg(cluster.data_dir(0));
-    restore.args(["--name=m0", "--initial-advertise-peer-urls", &url]);
-    let output = restore.arg(format!("--initial-cluster=m0={url}")).output().expect("it runs");
-    assert!(output.status.success(), "{output:?}");
+    cluster.restore_with(Path::new(OLD_ETCDCTL), &lost.save_backup(0), 0, &[]);
     drop(lost);
     cluster.upgrade_etcd(&v3_4, "3.4");
     cluster.upgrade_etcd(&v3_5, "3.5");
@@ -192,4 +186,69 @@ fn a_plain_password_in_the_log_of_etcd_3_4_is_hashed() {
     cluster.ctl(0, &["auth", "enable"]);
     cluster.ctl(ringd, &["--user=root:secret", "put", "k", "v"]);
     assert!(cluster.try_ctl(ringd, &["--user=root:wrong", "put", "k", "v"]).is_err());
+}
+
+/// Three etcd members whose data `etcdutl` has restored with a bumped revision.
+fn bumped(etcd: &Path, args: &[&str]) -> Cluster {
+    let former = Cluster::stopped(1, &[]).run_by(etcd);
+    former.fill(0, 1, 5, 10);
+    let backup = former.save_backup(0);
+    let cluster = Cluster::stopped(3, args);
+    for at in 0..3 {
+        let bump = ["--bump-revision=1000000", "--mark-compacted"];
+        cluster.restore_with(&tool("etcdutl").expect("etcdutl"), &backup, at, &bump);
+    }
+    let cluster = cluster.run_by(etcd);
+    cluster.fill(0, 1, 3, 10);
+    cluster.ctl(0, &["compact", "--physical", "1000008"]);
+    cluster.fill(0, 1, 3, 10);
+    cluster
+}
+
+#[test]
+fn hashes_are_those_of_etcd_after_a_restore_with_a_bumped_revision() {
+    let Some(etcd) = etcd(NEWEST) else { return };
+    let checks = ["--feature-gates=InitialCorruptCheck=true", "--corrupt-check-time=200ms"];
+    let mut cluster = bumped(&etcd, &[&short_log(&etcd)[..], &checks].concat());
+    cluster.replace(1);
+    cluster.expect_service();
+    // etcd compares itself with ringd when it starts.
+    cluster.kill(2);
+    cluster.run(2);
+    // An etcd member gets the record back with a snapshot.
+    cluster.move_leader(1);
+    cluster.shorten_log();
+    let last = cluster.join(1, Some(&etcd));
+    cluster.wait_for_line(last, "applied snapshot");
+    cluster.expect_service();
+    // Without keys, etcd hashes differently, unless it has the record.
+    cluster.ctl(0, &["del", "", "--from-key"]);
+    block_on(cluster.expect_equal_hashes());
+    assert_eq!(cluster.alarms(0), []);
+}
+
+#[test]
+fn a_member_that_has_dropped_the_record_of_a_bumped_revision_raises_no_alarm() {
+    let earlier = crate::upgrade::binary_or_skip("a dropped record of a bump", "822dbac");
+    let (Some(etcd), Some(earlier)) = (etcd(NEWEST), earlier) else { return };
+    let mut cluster = bumped(&etcd, &[]);
+    (0..3).for_each(|at| cluster.shut_down(at));
+    let adopted = Command::new(earlier).arg("adopt").arg(cluster.data_dir(0)).output();
+    assert!(adopted.expect("it runs").status.success());
+    let flags = [
+        "--ringd-adopt-etcd-data",
+        "--feature-gates=InitialCorruptCheck=true",
+        "--corrupt-check-time=200ms",
+    ];
+    for at in 0..3 {
+        cluster.members[at].own_binary = None;
+        cluster.members[at].own_args.extend(flags.map(str::to_owned));
+        cluster.launch(at);
+    }
+    (0..3).for_each(|at| cluster.wait_ready(at));
+    cluster.kill(0);
+    cluster.run(0);
+    std::thread::sleep(Duration::from_secs(1));
+    assert_eq!(cluster.alarms(0), []);
+    cluster.ctl(0, &["put", "k", "v"]);
 }

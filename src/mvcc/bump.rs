@@ -1,0 +1,38 @@
+//! The empty record with which etcd raises the revision in a restore with `--bump-revision`.
+//!
+//! etcd takes it for the live version of the empty key. No client can read or delete that key, so the newest such record
+//! stays in etcd's hashes for ever. ringd stores only its revision, and adds the record to hashes and exports.
+
+use super::error::MvccError;
+use super::keys::{META, meta};
+use super::revision::Revision;
+use crate::store::{Corruption, Store, View};
+
+pub(super) fn save(store: &mut Store, revision: i64) -> Result<(), Corruption> {
+    store.put(META, meta::BUMP, &revision.to_be_bytes(), false)
+}
+
+/// The record during a walk through the history, until the walk has passed it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Bump(Option<Revision>);
+
+impl Bump {
+    /// For a walk that begins at `from`.
+    pub fn ahead_of(view: View<'_>, from: Revision) -> Result<Bump, MvccError> {
+        let Some(record) = view.get(META, meta::BUMP)? else { return Ok(Bump(None)) };
+        let main = record.try_into().map_err(|_| MvccError::damaged("the bumped revision"))?;
+        Ok(Bump(Some(Revision::new(i64::from_be_bytes(main), 0)).filter(|at| from <= *at)))
+    }
+
+    pub fn is_ahead(self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Calls `visit` with the record's key in etcd's bucket, if the record comes before the change `next`. `None` is the
+    /// end of the history.
+    pub fn pass(&mut self, next: Option<Revision>, visit: impl FnOnce(&[u8])) {
+        if let Some(at) = self.0.take_if(|at| next.is_none_or(|next| *at < next)) {
+            visit(at.write_bucket_key(false, &mut [0; 18]));
+        }
+    }
+}
