@@ -36,6 +36,11 @@ pub fn minor_of(version: &str) -> Option<(u16, u16)> {
     Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
 }
 
+/// Whether a cluster of this version is one of etcd 3.5 or older, which has no storage version.
+pub(crate) fn is_before_3_6(cluster_version: &str) -> bool {
+    minor_of(cluster_version).is_some_and(|version| version < (3, 6))
+}
+
 /// The first release that supports a level.
 pub fn release_of(level: u16) -> Option<&'static str> {
     LEVELS.iter().find(|(known, _)| *known == level).map(|(_, release)| *release)

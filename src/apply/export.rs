@@ -199,9 +199,11 @@ impl Export {
         let mut entries = vec![
             (b"confState".to_vec(), conf_state.to_string().into_bytes()),
             (b"consistent_index".to_vec(), index.to_be_bytes().to_vec()),
-            (b"storageVersion".to_vec(), self.versions.cluster.clone().into()),
             (b"term".to_vec(), term.to_be_bytes().to_vec()),
         ];
+        if !crate::version::is_before_3_6(&self.versions.cluster) {
+            entries.push((b"storageVersion".to_vec(), self.versions.cluster.clone().into()));
+        }
         let bounds = [
             (&b"finishedCompactRev"[..], self.revisions.removed),
             (&b"scheduledCompactRev"[..], self.revisions.compact),

@@ -39,7 +39,7 @@ use crate::proto::etcdserverpb::{
     request_op,
 };
 use crate::proto::leasepb;
-use crate::proto::membershippb::ClusterMemberAttrSetRequest;
+use crate::proto::membershippb::{ClusterMemberAttrSetRequest, DowngradeInfoSetRequest};
 use crate::store::{Corruption, Store};
 use crate::version::{self, CLUSTER_VERSION, TooOld};
 use envelope::{LevelSetRequest, Request, Unwrapped};
@@ -138,6 +138,8 @@ pub struct Applier {
     pub downgrade: Option<String>,
     /// What the members have agreed to speak.
     pub cluster_version: String,
+    /// The version to which an operator has allowed the cluster to rise.
+    pub(crate) version_goal: Option<String>,
     /// The level of the cluster, which decides what entries do (`version::LEVELS`).
     pub level: u16,
     /// The first release that supports this level.
@@ -178,6 +180,7 @@ impl Applier {
         let alarms = Alarms::load(&store)?;
         let auth = auth::load(&store)?;
         let downgrade = state::downgrade(&store)?;
+        let version_goal = state::version_goal(&store)?;
         let cluster_version = state::cluster_version(&store)?;
         let cluster_version = cluster_version.unwrap_or_else(|| CLUSTER_VERSION.to_owned());
         if state::identity(&store)?.is_none() {
@@ -214,6 +217,7 @@ impl Applier {
             auth,
             downgrade,
             cluster_version,
+            version_goal,
             level,
             release,
             history,
@@ -390,12 +394,7 @@ impl Applier {
             Request::Alarm(request) => self.alarm(request),
             Request::MemberAttributes(request) => self.set_member_attributes(request),
             Request::Auth(request) => self.apply_auth(request, now_ms),
-            Request::Downgrade(request) => {
-                self.downgrade = request.enabled.then(|| request.ver.clone());
-                state::set_downgrade(&mut self.store, self.downgrade.as_deref())
-                    .map_err(MvccError::from)?;
-                Ok(self.reply(Vec::new()))
-            }
+            Request::Downgrade(request) => self.set_downgrade(request),
             Request::ClusterVersion(request) => self.set_cluster_version(&request.ver),
             Request::LeaseCheckpoint(request) => self.lease_checkpoint(request),
             Request::Level(request) => self.set_level(request),
@@ -429,6 +428,23 @@ impl Applier {
         }
         self.counts.growing += u64::from(grows);
         Ok(())
+    }
+
+    /// A cancellation lets the version rise: to where the downgrade began, or without one to the version in the request.
+    fn set_downgrade(&mut self, request: &DowngradeInfoSetRequest) -> Result<Reply, ApplyError> {
+        let target = request.enabled.then(|| request.ver.clone());
+        let former = std::mem::replace(&mut self.downgrade, target);
+        state::set_downgrade(&mut self.store, self.downgrade.as_deref())
+            .map_err(MvccError::from)?;
+        let began = former.as_deref().and_then(version::minor_of);
+        let began = began.map(|(major, minor)| (major, minor.saturating_add(1)));
+        if !request.enabled
+            && let Some((major, minor)) = began.or(version::minor_of(&request.ver))
+        {
+            let goal = self.version_goal.insert(format!("{major}.{minor}.0"));
+            state::set_version_goal(&mut self.store, goal).map_err(MvccError::from)?;
+        }
+        Ok(self.reply(Vec::new()))
     }
 
     fn set_cluster_version(&mut self, to: &str) -> Result<Reply, ApplyError> {

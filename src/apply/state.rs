@@ -9,7 +9,9 @@
 //!                                      before the first change: then the members above
 //!             "downgrade"              the version that a downgrade goes to; not there without one
 //!             "cluster-version"        what members speak with each other; not there before a
-//!                                      downgrade first changed it: then this server's own
+//!                                      downgrade or an import set it: then this server's own
+//!             "version-goal"           the version that the cluster may rise to; not there before
+//!                                      a downgrade was cancelled
 //!             "level"                  the level of the cluster (src/version.rs), u16 BE; not there: 1
 //!             "release"                the first release of ringd that supports this level
 //!             "proposals"              upper bound of the proposal ids that this member has used, u64 BE
@@ -42,6 +44,7 @@ const REMOVED: &[u8] = b"removed/";
 pub(super) const AUTH: &[u8] = b"auth/";
 const DOWNGRADE: &[u8] = b"downgrade";
 const CLUSTER_VERSION: &[u8] = b"cluster-version";
+const VERSION_GOAL: &[u8] = b"version-goal";
 const LEVEL: &[u8] = b"level";
 const RELEASE: &[u8] = b"release";
 const PROPOSALS: &[u8] = b"proposals";
@@ -165,6 +168,15 @@ pub fn set_downgrade(store: &mut Store, to: Option<&str>) -> Result<(), Corrupti
         Some(version) => store.put(META, DOWNGRADE, version.as_bytes(), false),
         None => store.delete(META, DOWNGRADE).map(drop),
     }
+}
+
+pub(super) fn version_goal(store: &Store) -> Result<Option<String>, MvccError> {
+    let record = store.view().get(META, VERSION_GOAL)?;
+    Ok(record.map(|version| String::from_utf8_lossy(version).into_owned()))
+}
+
+pub(super) fn set_version_goal(store: &mut Store, version: &str) -> Result<(), Corruption> {
+    store.put(META, VERSION_GOAL, version.as_bytes(), false)
 }
 
 /// A hash of all users and roles. That there are few of them is why it is not made in slices: all are

@@ -1,7 +1,8 @@
-//! What the members speak with each other, kept by the leader as etcd's keeps it: a downgrade that was
-//! enabled, or cancelled, changes it with the leader's next look, some seconds later, and only while
-//! every member is heard from. All members of ringd are of one version. With etcd members, it is not raised above the
-//! lowest version among them: they would end.
+//! The cluster version, which the leader changes as etcd's does: some seconds after its cause, and only while every member
+//! is heard from.
+//!
+//! With etcd members it rises to the lowest version among them. Without them it stays, so that the former etcd can join
+//! again and read the backups, until an operator raises it with `etcdctl downgrade cancel`.
 
 use prost::Message;
 
@@ -11,6 +12,9 @@ use crate::apply::envelope::Kind;
 use crate::proto::membershippb::ClusterVersionSetRequest;
 use crate::raft::{NodeId, Term};
 use crate::version::{CLUSTER_VERSION, minor_of};
+
+/// The oldest etcd that can be a member.
+const OLDEST: (u16, u16) = (3, 5);
 
 #[derive(Default)]
 pub(super) struct VersionCheck {
@@ -29,20 +33,9 @@ impl Node {
         }
         self.upkeep.versions = VersionCheck { next_ms: self.now_ms + VERSION_CHECK_MS, term };
         let applier = &self.applier;
-        let wanted = applier.downgrade.as_deref().unwrap_or(CLUSTER_VERSION);
         let all_heard = applier.cluster.members().all(|member| self.is_heard(NodeId(member.id)));
-        if applier.cluster_version == wanted || !all_heard {
-            return;
-        }
-        let is_too_high = |lowest: &(u16, u16)| minor_of(wanted).is_none_or(|to| to > *lowest);
-        let lowest = self.lowest_etcd().filter(is_too_high);
-        let current = minor_of(&applier.cluster_version);
-        if lowest.is_some_and(|lowest| current.is_none_or(|current| current >= lowest)) {
-            return;
-        }
-        let lowest = lowest.map(|(major, minor)| format!("{major}.{minor}.0"));
-        let wanted = lowest.as_deref().unwrap_or(wanted);
-        let request = ClusterVersionSetRequest { ver: wanted.to_owned() };
+        let Some(wanted) = self.wanted_version().filter(|_| all_heard) else { return };
+        let request = ClusterVersionSetRequest { ver: wanted.clone() };
         tracing::info!(
             from = applier.cluster_version,
             to = wanted,
@@ -50,5 +43,23 @@ impl Node {
         );
         // If it is refused, the next look finds it again.
         self.propose_as_leader(None, Kind::ClusterVersion, &request.encode_to_vec());
+    }
+
+    /// The version that the cluster should have, if it has another one.
+    fn wanted_version(&self) -> Option<String> {
+        let applier = &self.applier;
+        let current = minor_of(&applier.cluster_version);
+        let wanted = match (&applier.downgrade, self.lowest_etcd()) {
+            (Some(target), _) => minor_of(target),
+            // etcd members end if the version is above their own.
+            (None, Some(lowest)) => current.max(Some(lowest)),
+            (None, None) => {
+                let goal = applier.version_goal.as_deref().and_then(minor_of);
+                current.max(goal).max(Some(OLDEST))
+            }
+        };
+        let (major, minor) =
+            wanted.min(minor_of(CLUSTER_VERSION)).filter(|to| Some(*to) != current)?;
+        Some(format!("{major}.{minor}.0"))
     }
 }

@@ -184,6 +184,14 @@ impl Core {
                 Ok(()) => DowngradeInfoSetRequest { enabled: true, ver: text_of(target) },
                 Err(error) => return self.reply(connections, caller, Err(error)),
             },
+            // The cluster has kept the version of the etcd that it was migrated from.
+            Downgrade::Cancel
+                if self.node.applier.downgrade.is_none()
+                    && self.node.etcd_members() == 0
+                    && self.cluster_version() != version::CLUSTER_VERSION =>
+            {
+                DowngradeInfoSetRequest { enabled: false, ver: version::CLUSTER_VERSION.to_owned() }
+            }
             // etcd complains of a cancelled downgrade that there is not in its log only.
             Downgrade::Cancel if self.node.applier.downgrade.is_none() => {
                 let message = self.downgraded();

@@ -17,11 +17,12 @@ use crate::bbolt::{Leaves, Planner};
 use crate::etcd::messages::{
     ConfState, HardState, Metadata, Position, SnapFile, Snapshot, SnapshotMetadata,
 };
-use crate::etcd::{entries, log};
+use crate::etcd::{entries, log, members};
 use crate::node::Node;
 use crate::shell::commands::{command, offline, progress};
 use crate::shell::disk::data_dir::DataDir;
 use crate::shell::disk::files;
+use crate::version::minor_of;
 
 /// Bytes of the state that are exported at a time.
 const SLICE_BYTES: usize = 1 << 20;
@@ -31,7 +32,7 @@ const UNFINISHED: &str = "member.unfinished";
 #[derive(Debug, Parser)]
 #[command(
     name = "ringd export",
-    about = "Writes a data directory that etcd 3.7 starts from, as the same member",
+    about = "Writes a data directory that etcd starts from, as the same member",
     after_help = "The member must be stopped, and must not be started on DATA-DIR again once etcd has run on TARGET."
 )]
 struct Arguments {
@@ -77,7 +78,8 @@ fn export(Arguments { data_dir, target, wal_dir }: &Arguments) -> Result<String,
         Some(_) => "; etcd's log is in member/wal there, so start etcd without --wal-dir",
         None => "",
     };
-    Ok(format!("exported {}: {}{hint}", target.display(), offline::summary(&node)?))
+    let (summary, version) = (offline::summary(&node)?, &node.applier.cluster_version);
+    Ok(format!("exported {}: {summary}, cluster version {version}{hint}", target.display()))
 }
 
 fn write_member(node: &mut Node, dir: &Path) -> Result<(), String> {
@@ -94,7 +96,9 @@ fn write_member(node: &mut Node, dir: &Path) -> Result<(), String> {
     files::write_synced(&first, &log).map_err(in_dir)?;
     let (index, term) = applied;
     let metadata = SnapshotMetadata { conf_state, index, term };
-    let data = Snapshot { data: None, metadata }.encode_to_vec();
+    // etcd up to 3.6 does not start without the members in its v2 store.
+    let tree = members::tree(&node.applier.cluster, &node.applier.cluster_version);
+    let data = Snapshot { data: Some(tree), metadata }.encode_to_vec();
     let file = SnapFile { crc: crc32c::crc32c(&data), data: Some(data) }.encode_to_vec();
     let path = snap.join(format!("{term:016x}-{index:016x}.snap"));
     files::write_synced(&path, &file).map_err(in_dir)?;
@@ -164,8 +168,9 @@ fn log_of(node: &Node, applied: (u64, u64), conf_state: &ConfState) -> Result<Ve
     log.record(&mut out, log::SNAPSHOT, &Position::default());
     let position = Position { index, term, conf_state: Some(conf_state.clone()) };
     log.record(&mut out, log::SNAPSHOT, &position);
+    let release = minor_of(&node.applier.cluster_version).unwrap_or((u16::MAX, 0));
     for entry in node.raft().unapplied() {
-        let given = entries::give_back(entry);
+        let given = entries::give_back_to(release, entry);
         let given = given.map_err(|error| format!("entry {}: {error}", entry.index))?;
         log.record(&mut out, log::ENTRY, &given);
     }

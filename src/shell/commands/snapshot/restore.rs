@@ -90,7 +90,8 @@ fn fill(
             import.give_up_before(revision.ok_or("--bump-revision is too large")?);
         }
         import.found_cluster(store).map_err(|error| error.to_string())?;
-        let versions = Versions::default();
+        // The way back to the etcd of the backup stays open.
+        let versions = Versions { downgrade: None, ..import.origin.versions.clone() };
         let becomes =
             Becomes { cluster, member_id, position: POSITION, configuration: None, versions };
         import.finish(store, &becomes).map_err(|error| error.to_string())
