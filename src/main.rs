@@ -39,6 +39,9 @@ fn main() -> ExitCode {
     if args.next_if(|arg| arg == "export").is_some() {
         return shell::commands::export::run(args);
     }
+    if args.next_if(|arg| arg == "migrate").is_some() {
+        return shell::commands::migrate::run(args);
+    }
     if args.next_if(|arg| arg == "completion").is_some() {
         let shell = args.next().unwrap_or_default();
         return print(config::completion(&shell.to_string_lossy()));

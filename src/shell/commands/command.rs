@@ -15,17 +15,9 @@ pub fn run<A: Parser>(
     args: impl Iterator<Item = OsString>,
     work: impl FnOnce(&A) -> Result<String, String>,
 ) -> ExitCode {
-    let name = OsString::from(A::command().get_name());
-    let arguments = match A::try_parse_from(std::iter::once(name).chain(args)) {
+    let arguments = match parse(args) {
         Ok(arguments) => arguments,
-        Err(error) if error.use_stderr() => {
-            eprint!("{error}");
-            return ExitCode::from(EXIT_USAGE);
-        }
-        Err(help) => {
-            out::print(help.to_string());
-            return ExitCode::SUCCESS;
-        }
+        Err(code) => return code,
     };
     match work(&arguments) {
         Ok(line) => {
@@ -37,6 +29,19 @@ pub fn run<A: Parser>(
             ExitCode::from(EXIT_ERROR)
         }
     }
+}
+
+/// If there is nothing to run, prints the help or the mistake, and returns the exit code as the error.
+pub fn parse<A: Parser>(args: impl Iterator<Item = OsString>) -> Result<A, ExitCode> {
+    let name = OsString::from(A::command().get_name());
+    A::try_parse_from(std::iter::once(name).chain(args)).map_err(|error| {
+        if error.use_stderr() {
+            eprint!("{error}");
+            return ExitCode::from(EXIT_USAGE);
+        }
+        out::print(error.to_string());
+        ExitCode::SUCCESS
+    })
 }
 
 /// Size of the data that a command has moved, for its closing line.

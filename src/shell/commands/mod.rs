@@ -1,4 +1,4 @@
-//! The commands that do not serve: `ringd check`, `snapshot`, `adopt`, `export`, `bench`, `ctl` and `utl`.
+//! The commands that do not serve: `ringd check`, `snapshot`, `adopt`, `export`, `migrate`, `bench`, `ctl` and `utl`.
 //!
 //! `offline.rs` loads a member without serving, and `store_file.rs` changes a store without it; `command.rs`, `out.rs` and
 //! `progress.rs` are their arguments and output.
@@ -9,6 +9,7 @@ pub mod check;
 mod command;
 pub mod ctl;
 pub mod export;
+pub mod migrate;
 mod offline;
 pub mod out;
 mod progress;

@@ -8,6 +8,7 @@ mod paths;
 mod random;
 mod services;
 mod states;
+mod verify;
 mod way_back;
 
 use std::path::{Path, PathBuf};

@@ -15,6 +15,7 @@ mod mirror;
 mod password;
 mod save;
 mod signals;
+mod verify;
 mod watch;
 
 use std::ffi::OsString;
@@ -31,6 +32,21 @@ type Ended = Result<ExitCode, Failure>;
 
 /// `name` is how the program was called, `args` what follows.
 pub fn run(name: &'static str, args: impl IntoIterator<Item = OsString>) -> ExitCode {
+    run_with(name, args, execute)
+}
+
+/// Runs `ringd migrate verify`. `options` are those of `ringd ctl`.
+pub(super) fn verify(options: Vec<OsString>) -> ExitCode {
+    // This command has no options of its own, so it only brings the parser to read the common ones.
+    let args = ["alarm", "list"].map(OsString::from).into_iter().chain(options);
+    run_with("ringd ctl", args, |_, arguments| verify::run(&mut Context::new(&arguments.global)?))
+}
+
+fn run_with(
+    name: &'static str,
+    args: impl IntoIterator<Item = OsString>,
+    execute: fn(&'static str, Arguments) -> Ended,
+) -> ExitCode {
     let env: Vec<_> = std::env::vars_os().collect();
     let ended = match args::parse(name, args.into_iter().collect(), &env) {
         Ok(Parsed::Print(text)) => {

@@ -1,0 +1,158 @@
+//! `ringd migrate verify`: whether all members serve, follow one leader, and have the same data. It changes nothing.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use super::Ended;
+use super::context::Context;
+use crate::client::Method;
+use crate::ctl::failure::{EXIT_ERROR, Failure};
+use crate::proto::etcdserverpb as pb;
+use crate::shell::client::Client;
+use crate::shell::commands::out;
+
+/// Attempts to get hashes that can be compared, and the pause between them.
+const HASH_ATTEMPTS: usize = 10;
+const HASH_PAUSE: Duration = Duration::from_millis(200);
+
+/// A member that has answered.
+struct Member {
+    name: String,
+    client: Client,
+    status: pb::StatusResponse,
+}
+
+pub fn run(context: &mut Context) -> Ended {
+    let request = pb::MemberListRequest { linearizable: true };
+    let listed: pb::MemberListResponse = context.call(Method::MemberList, &request)?;
+    let mut passes = true;
+    let mut report = |what: &str, result: Result<String, String>| {
+        passes &= result.is_ok();
+        let (verdict, text) = result.map_or_else(|text| ("FAIL", text), |text| ("ok  ", text));
+        out::print(format!("{verdict} {what}: {text}\n"));
+    };
+    let mut members = Vec::new();
+    for member in &listed.members {
+        let what = format!("member {:x} {}", member.id, member.name);
+        let reached = reach(context, member)?;
+        report(what.trim_end(), reached.as_ref().map_err(String::clone).and_then(describe));
+        members.extend(reached);
+    }
+    report("leader", common_leader(&members));
+    report("alarms", alarms(context));
+    // etcd does not let a learner answer.
+    members.retain(|member| !member.status.is_learner);
+    report("data", compare_hashes(context, &mut members));
+    out::print(if passes { "The cluster is sound.\n" } else { "Do not go on.\n" });
+    Ok(if passes { ExitCode::SUCCESS } else { ExitCode::from(EXIT_ERROR) })
+}
+
+/// The inner error is one of the member, the outer one of this command's options.
+fn reach(context: &Context, listed: &pb::Member) -> Result<Result<Member, String>, Failure> {
+    if listed.client_urls.is_empty() {
+        return Ok(Err("it has never started".to_owned()));
+    }
+    let endpoints = context.global.read_endpoints(&listed.client_urls)?;
+    let mut client = Client::new(context.settings_for(endpoints)?);
+    let status =
+        client.call::<pb::StatusResponse>(Method::Status, &pb::StatusRequest {}, context.until());
+    Ok(status.map_err(|error| error.to_string()).and_then(|status| {
+        let answering = status.header.unwrap_or_default().member_id;
+        if answering != listed.id {
+            return Err(format!("member {answering:x} answers at its client URL"));
+        }
+        if !status.is_learner {
+            current_revision(context, &mut client)?;
+        }
+        Ok(Member { name: listed.name.clone(), client, status })
+    }))
+}
+
+fn describe(member: &Member) -> Result<String, String> {
+    let pb::StatusResponse { errors, version, is_learner, .. } = &member.status;
+    match (errors.is_empty(), is_learner) {
+        (false, _) => Err(errors.join("; ")),
+        (true, true) => Ok(format!("version {version}, a learner; its data is not compared")),
+        (true, false) => Ok(format!("version {version}, healthy")),
+    }
+}
+
+/// A linearizable read, which needs a majority.
+fn current_revision(context: &Context, client: &mut Client) -> Result<i64, String> {
+    let read = pb::RangeRequest { key: "health".into(), count_only: true, ..Default::default() };
+    let answer = client.call::<pb::RangeResponse>(Method::Range, &read, context.until());
+    Ok(answer.map_err(|error| error.to_string())?.header.unwrap_or_default().revision)
+}
+
+fn common_leader(members: &[Member]) -> Result<String, String> {
+    let mut leaders: Vec<u64> = members.iter().map(|member| member.status.leader).collect();
+    leaders.dedup();
+    match leaders[..] {
+        [] | [0] => Err("there is none".to_owned()),
+        [leader] => Ok(format!("{leader:x}")),
+        _ => Err("the members name different ones".to_owned()),
+    }
+}
+
+fn alarms(context: &mut Context) -> Result<String, String> {
+    let answer = context.try_call::<pb::AlarmResponse>(Method::Alarm, &pb::AlarmRequest::default());
+    let alarms = answer.map_err(|error| error.to_string())?.alarms;
+    let describe = |it: &pb::AlarmMember| format!("{:?} at {:x}", it.alarm(), it.member_id);
+    let all: Vec<String> = alarms.iter().map(describe).collect();
+    if all.is_empty() { Ok("none".to_owned()) } else { Err(all.join(", ")) }
+}
+
+/// Hashes can be compared only if they are of the same revision and the same compaction.
+fn compare_hashes(context: &Context, members: &mut [Member]) -> Result<String, String> {
+    let (mut trouble, mut has_differed) = ("no member has answered".to_owned(), false);
+    for _ in 0..HASH_ATTEMPTS {
+        match hashes(context, members) {
+            Err(error) if !has_differed => trouble = error,
+            Err(_) => {}
+            Ok((revision, hashes)) if hashes.iter().all(|hash| *hash == hashes[0]) => {
+                return Ok(format!(
+                    "{} members have hash {} at revision {revision}",
+                    hashes.len(),
+                    hashes[0]
+                ));
+            }
+            Ok((revision, hashes)) => {
+                let each =
+                    members.iter().zip(hashes).map(|(it, hash)| format!("{} {hash}", it.name));
+                let each = each.collect::<Vec<_>>().join(", ");
+                trouble = format!("the hashes differ at revision {revision}: {each}");
+                // While etcd compacts, one of its hashes can differ without a reason.
+                if std::mem::replace(&mut has_differed, true) {
+                    break;
+                }
+            }
+        }
+        std::thread::sleep(HASH_PAUSE);
+    }
+    Err(trouble)
+}
+
+/// The current revision, and each member's hash of it.
+fn hashes(context: &Context, members: &mut [Member]) -> Result<(i64, Vec<u32>), String> {
+    let first = members.first_mut().ok_or("no member has answered")?;
+    let revision = current_revision(context, &mut first.client)?;
+    // For a revision that it has compacted to, etcd answers with the hash from before that compaction. It computes a new
+    // one if it is asked for its newest revision, which is 0.
+    for asked in [revision, 0] {
+        let mut answers = Vec::new();
+        for Member { name, client, .. } in &mut *members {
+            let request = pb::HashKvRequest { revision: asked };
+            let answer =
+                client.call::<pb::HashKvResponse>(Method::HashKv, &request, context.until());
+            answers.push(answer.map_err(|error| format!("{name}: {error}"))?);
+        }
+        let is_comparable = answers.iter().all(|answer| {
+            answer.compact_revision == answers[0].compact_revision
+                && (asked != 0 || answer.header.unwrap_or_default().revision == revision)
+        });
+        if is_comparable {
+            return Ok((revision, answers.iter().map(|answer| answer.hash).collect()));
+        }
+    }
+    Err("the members have compacted to different revisions; try again".to_owned())
+}
