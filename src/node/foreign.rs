@@ -5,6 +5,8 @@
 //! - An etcd leader goes on slowly with a member until an append is answered, also one that brings no entries.
 //! - Proposals and questions for a read index bear no term; whoever leads takes them, and others pass proposals on.
 //! - An etcd leader appends every change of the members. The proposer has to check it, and to ask for a promotion.
+//! - An etcd founder begins its log with one committed entry for each member, and ringd with a single one. It cannot
+//!   follow a log that a ringd leader has begun.
 //! - They end when the cluster's version becomes higher than their own.
 //! - Simple tokens name another index (`src/auth/tokens.rs`).
 //!
@@ -17,6 +19,7 @@ use bytes::Bytes;
 use super::message::{PeerMessage, Refusal};
 use super::proposals::Forwarded;
 use super::{Node, members};
+use crate::apply::history::EMPTY_ORIGIN;
 use crate::membership::{Change, ProposedChange};
 use crate::raft::{
     Body, ConfChange, Entry, EntryKind, LogIndex, MEMBERS_MAX, Message, NodeId, Term,
@@ -39,6 +42,8 @@ pub(super) struct Foreign {
     releases: BTreeMap<NodeId, Release>,
     /// Members whose last hash of the history was another one than ours.
     doubted: BTreeSet<NodeId>,
+    /// Founders that this member has refused as their leader.
+    stranded: BTreeSet<NodeId>,
     /// Promotions that this member proposes, by proposal: the learner, and the token of the client.
     promotions: BTreeMap<u64, (u64, String)>,
     /// Appends of the leader that came too early, by the index before their first entry.
@@ -54,6 +59,7 @@ impl Default for Foreign {
             learners_max: LEARNERS_MAX,
             releases: BTreeMap::new(),
             doubted: BTreeSet::new(),
+            stranded: BTreeSet::new(),
             promotions: BTreeMap::new(),
             early: BTreeMap::new(),
             early_bytes: 0,
@@ -150,6 +156,25 @@ impl Node {
             self.forget_support(from);
             self.applier.auth.tokens.names_index_before = true;
         }
+    }
+
+    /// Whether this leader must ignore a member, because it is an etcd founder of a cluster that ringd has founded. Such a
+    /// member acknowledges entries that it does not have.
+    pub(super) fn refuses_founder(&mut self, from: NodeId) -> bool {
+        let cluster = &self.applier.cluster;
+        let is_stranded = self.is_etcd(from)
+            && self.raft.is_leader()
+            && self.applier.history().is_some_and(|record| record.origin == EMPTY_ORIGIN)
+            // Only a founder has a name before it has published its URLs.
+            && cluster.member(from.0).is_some_and(|it| !it.name.is_empty() && it.client_urls.is_empty());
+        if is_stranded && self.foreign.stranded.insert(from) {
+            tracing::error!(
+                peer_id = %format_args!("{:x}", from.0),
+                "an etcd member cannot be a founder of a cluster that ringd has founded, and is ignored; remove it with \
+                 `etcdctl member remove`, delete its data, and add it again with `etcdctl member add`"
+            );
+        }
+        is_stranded
     }
 
     pub(super) fn forget_removed_etcd(&mut self) {

@@ -38,6 +38,9 @@ impl Node {
     /// Takes a message of another member, which the transport has seen to come from there.
     pub fn receive(&mut self, from: NodeId, message: PeerMessage, now_ms: u64) {
         self.now_ms = self.now_ms.max(now_ms);
+        if self.refuses_founder(from) {
+            return;
+        }
         self.note_heard(from);
         match message {
             PeerMessage::Raft(message) => self.handle_raft(from, message),

@@ -145,3 +145,26 @@ fn a_follower_rejects_few_appends_of_a_busy_etcd_leader() {
     );
     assert!(appends > 1_000.0 && rejected < appends / 100.0, "{rejected} of {appends}");
 }
+
+#[test]
+fn an_etcd_founder_among_ringd_founders_is_refused_and_can_join_again() {
+    let Some(etcd) = super::etcd(super::NEWEST) else { return };
+    let mut cluster = Cluster::stopped(3, &[NO_WAITING]);
+    cluster.members[2].own_binary = Some(etcd.clone());
+    (0..2).for_each(|at| cluster.launch(at));
+    (0..2).for_each(|at| cluster.wait_ready(at));
+    cluster.move_leader(0);
+    cluster.launch(2);
+    cluster.wait_for_line(0, "an etcd member cannot be a founder");
+    cluster.ctl(0, &["put", "k", "v"]);
+
+    cluster.kill(2);
+    let request = pb::MemberRemoveRequest { id: cluster.listed_id(0, 2) };
+    cluster.insist(0, "Cluster/MemberRemove", &request, "member not found");
+    cluster.members.pop();
+    let at = cluster.add_learner(0, Some(&etcd));
+    std::fs::remove_dir_all(cluster.data_dir(at)).expect("the data of the founder");
+    cluster.run(at);
+    cluster.promote(0, at);
+    cluster.expect_service();
+}
