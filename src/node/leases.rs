@@ -11,8 +11,11 @@
 //! A new leader gives leases their full time, as it does not know when they were renewed. With `LeaseCheckpoint`, the
 //! leader regularly proposes checkpoints: entries that say how much time long leases have left. Before such a lease
 //! is renewed, another entry has to end its checkpoint: else the next leader would end the lease too early.
+//!
+//! Beside etcd members, ringd keeps no checkpoints, but they may have some from an etcd leader. So a ringd leader ends the
+//! checkpoint of each lease at its first renewal in the term.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use prost::Message;
 
@@ -74,6 +77,8 @@ pub(super) struct LeaseQuestions {
     expiring: BTreeMap<LeaseId, Vec<Question>>,
     /// Renewals that wait for the end of a checkpoint, with the id of the proposal that ends it.
     renewing: BTreeMap<LeaseId, (u64, Vec<Question>)>,
+    /// Leases whose checkpoints at etcd members this leader has ended, and in which term.
+    ended_for_etcd: (Term, BTreeSet<LeaseId>),
     /// Interval of the checkpoints. `None` if there are to be none.
     checkpoint_ms: Option<u64>,
     /// The last term in which this member, as the leader, has set leases to the time in their checkpoints.
@@ -248,9 +253,9 @@ impl Node {
 
     fn answer_question(&mut self, question: Question) {
         let now_ms = self.now_ms;
-        let has_checkpoints = self.applier.level >= version::LEASE_CHECKPOINTS;
-        let lessor = &mut self.applier.lessor;
         let lease = question.lease;
+        let has_checkpoint = self.may_have_checkpoint(lease);
+        let lessor = &mut self.applier.lessor;
         let answer = match question.what {
             What::Renew if lessor.is_expired(lease, now_ms) => {
                 let waiting = self.lease_questions.expiring.entry(lease).or_default();
@@ -261,7 +266,7 @@ impl Node {
                 }
                 return;
             }
-            What::Renew if has_checkpoints && lessor.is_checkpointed(lease) => {
+            What::Renew if has_checkpoint => {
                 return self.end_checkpoint(question);
             }
             What::Renew => LeaseAnswer::Renewed { ttl_s: lessor.renew(lease, now_ms).unwrap_or(0) },
@@ -271,6 +276,17 @@ impl Node {
             },
         };
         self.give_answer(question, answer);
+    }
+
+    fn may_have_checkpoint(&self, lease: LeaseId) -> bool {
+        if self.applier.level >= version::LEASE_CHECKPOINTS {
+            return self.applier.lessor.is_checkpointed(lease);
+        }
+        let (term, ended) = &self.lease_questions.ended_for_etcd;
+        self.lease_questions.checkpoint_ms.is_some()
+            && self.etcd_members() > 0
+            && self.applier.lessor.contains(lease)
+            && !(*term == self.raft.term() && ended.contains(&lease))
     }
 
     /// Proposes the end of a lease's checkpoint. The question is answered when that is applied.
@@ -297,14 +313,19 @@ impl Node {
         if self.lease_questions.renewing.is_empty() {
             return;
         }
-        let (is_leader, lessor) = (self.raft.is_leader(), &self.applier.lessor);
-        let proposals = &self.proposals;
         let renewing = std::mem::take(&mut self.lease_questions.renewing);
         let (waiting, ended): (BTreeMap<_, _>, BTreeMap<_, _>) =
             renewing.into_iter().partition(|(lease, (proposal, _))| {
-                lessor.is_checkpointed(*lease) && proposals.is_open(*proposal)
+                self.may_have_checkpoint(*lease) && self.proposals.is_open(*proposal)
             });
-        if is_leader {
+        if self.raft.is_leader() {
+            if self.applier.level < version::LEASE_CHECKPOINTS {
+                let (term, leases) = &mut self.lease_questions.ended_for_etcd;
+                if std::mem::replace(term, self.raft.term()) != *term {
+                    leases.clear();
+                }
+                leases.extend(ended.keys());
+            }
             self.lease_questions.renewing = waiting;
             let questions = ended.into_values().flat_map(|(_, questions)| questions);
             questions.for_each(|question| self.answer_question(question));
@@ -339,9 +360,11 @@ impl Node {
         if !self.raft.is_leader() {
             self.lease_questions.expiring.clear();
         }
-        if !self.lease_questions.expiring.is_empty() {
+        let LeaseQuestions { expiring, ended_for_etcd: (_, ended), .. } = &self.lease_questions;
+        if !expiring.is_empty() || !ended.is_empty() {
             for notice in &output.notices {
                 let Notice::LeaseRevoked(lease) = notice else { continue };
+                self.lease_questions.ended_for_etcd.1.remove(lease);
                 for question in self.lease_questions.expiring.remove(lease).unwrap_or_default() {
                     self.give_answer(question, LeaseAnswer::Renewed { ttl_s: 0 });
                 }

@@ -87,3 +87,26 @@ fn a_member_that_differs_does_not_serve_if_it_has_to_compare_first() {
         assert_eq!(reason, is_damaged.then_some(StopReason::Inconsistent));
     }
 }
+
+#[test]
+fn beside_etcd_members_the_first_renewal_in_a_term_ends_their_checkpoint() {
+    let mut net = Net::of(3);
+    // The silent member keeps the level down, as an etcd member does.
+    net.isolate(3);
+    let leader = net.leader();
+    let now_ms = net.bed(leader).now_ms;
+    net.node(leader).checkpoint_leases();
+    net.node(leader).receive(NodeId(3), PeerMessage::IsEtcd { release: (3, 7) }, now_ms);
+    grant(&mut net, leader, 7, 60);
+    net.run(1_000);
+    let entries_for_a_renewal = |net: &mut Net| {
+        let before = net.node(leader).applier.applied_index();
+        let asked = net.node(leader).renew_lease(LeaseId(7));
+        net.until("it is renewed", |net| {
+            let answers = &net.bed(leader).output.lease_answers;
+            answers.contains(&(asked, LeaseAnswer::Renewed { ttl_s: 60 }))
+        });
+        net.node(leader).applier.applied_index() - before
+    };
+    assert_eq!([(); 3].map(|()| entries_for_a_renewal(&mut net)), [1, 0, 0]);
+}
