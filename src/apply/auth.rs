@@ -4,6 +4,7 @@
 //! permitted when it was proposed and is not any more does not happen.
 
 use super::envelope::Request;
+use super::omitted::Omitted;
 use super::{Applier, ApplyError, Reply, state};
 use crate::auth::access::{self, Need, Visit};
 use crate::auth::{self, Auth, Identity};
@@ -71,13 +72,25 @@ impl Applier {
     }
 
     /// Whether an entry may take effect.
-    pub(super) fn authorize(&self, who: &Identity, request: &Request) -> Result<(), ApplyError> {
+    pub(super) fn authorize(
+        &self,
+        who: &Identity,
+        request: &Request,
+        entry: &[u8],
+    ) -> Result<(), ApplyError> {
         match request {
             Request::Put(request) => self.permits(who, |visit| access::put(request, visit)),
             Request::DeleteRange(request) => {
                 self.permits(who, |visit| access::delete_range(request, visit))
             }
-            Request::Txn(request) => self.permits(who, |visit| access::txn(request, visit)),
+            Request::Txn(request) => {
+                let omitted = Omitted::of_entry(entry);
+                let depth = access::Depth {
+                    nested: !omitted.contains(Omitted::NESTED_PERMISSIONS),
+                    put_options: !omitted.contains(Omitted::PUT_OPTIONS),
+                };
+                self.permits(who, |visit| access::txn_to(depth, request, visit))
+            }
             Request::LeaseRevoke(request) => {
                 self.permits(who, |visit| access::lease_revoke(request.id, visit))
             }

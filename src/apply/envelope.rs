@@ -54,6 +54,8 @@ const HEADER_FIELD: u32 = 100;
 const ORIGINAL_FIELD: u32 = 2001;
 /// ringd's own: the mark of a history, beside a request without effect.
 pub(super) const HISTORY_FIELD: u32 = 2002;
+/// ringd's own: the checks that etcd members omit for the transaction in the entry.
+pub(super) const OMITTED_FIELD: u32 = 2003;
 
 /// Whose requests are those of nobody in particular.
 pub const NOBODY: &auth::Identity = &auth::Identity { user: String::new(), revision: 0 };

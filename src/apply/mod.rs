@@ -17,6 +17,7 @@ pub mod export;
 pub(crate) mod history;
 pub mod import;
 mod members;
+pub(crate) mod omitted;
 mod state;
 
 use prost::Message;
@@ -43,6 +44,7 @@ use crate::proto::membershippb::{ClusterMemberAttrSetRequest, DowngradeInfoSetRe
 use crate::store::{Corruption, Store};
 use crate::version::{self, CLUSTER_VERSION, TooOld};
 use envelope::{LevelSetRequest, Request, Unwrapped};
+use omitted::Omitted;
 
 /// Where the log of a new cluster begins.
 pub const FOUNDING_INDEX: u64 = 1;
@@ -295,7 +297,7 @@ impl Applier {
             self.checksum = checksum::Running { base: index, sum: 0 };
         }
         let before = self.counters();
-        let result = self.dispatch(&who, &request, now_ms);
+        let result = self.dispatch(&who, &request, data, now_ms);
         self.add_effect(before, id);
         match result {
             Err(ApplyError::Mvcc(MvccError::Corruption(corruption))) => Err(corruption),
@@ -376,11 +378,12 @@ impl Applier {
         &mut self,
         who: &Identity,
         request: &Request,
+        entry: &[u8],
         now_ms: u64,
     ) -> Result<Reply, ApplyError> {
-        self.admit(request)?;
+        self.admit(request, entry)?;
         if self.auth.is_enabled() {
-            self.authorize(who, request)?;
+            self.authorize(who, request, entry)?;
         }
         match request {
             Request::Put(request) => self.put(request),
@@ -403,7 +406,7 @@ impl Applier {
     }
 
     /// What the alarms forbid.
-    fn admit(&mut self, request: &Request) -> Result<(), ApplyError> {
+    fn admit(&mut self, request: &Request, entry: &[u8]) -> Result<(), ApplyError> {
         let writes = !matches!(
             request,
             Request::Alarm(_)
@@ -420,7 +423,7 @@ impl Applier {
         }
         let grows = match request {
             Request::Put(_) | Request::LeaseGrant(_) => true,
-            Request::Txn(request) => puts(request),
+            Request::Txn(request) => puts(request, entry),
             _ => false,
         };
         if grows && self.alarms.active(AlarmType::Nospace) {
@@ -602,11 +605,13 @@ impl Applier {
     }
 }
 
-/// Whether a transaction may add a key in one of its branches.
-fn puts(request: &TxnRequest) -> bool {
+/// Whether the transaction in `entry` may add a key in one of its branches.
+fn puts(request: &TxnRequest, entry: &[u8]) -> bool {
     request.success.iter().chain(&request.failure).any(|op| match &op.request {
         Some(request_op::Request::RequestPut(_)) => true,
-        Some(request_op::Request::RequestTxn(nested)) => puts(nested),
+        Some(request_op::Request::RequestTxn(nested)) => {
+            !Omitted::of_entry(entry).contains(Omitted::NESTED_QUOTA) && puts(nested, entry)
+        }
         _ => false,
     })
 }

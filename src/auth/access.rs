@@ -62,21 +62,42 @@ pub fn delete_range<'r, E>(
     Ok(())
 }
 
+/// The parts of a transaction that are checked. Only entries of older etcd members leave some out.
+#[derive(Clone, Copy)]
+pub(crate) struct Depth {
+    pub nested: bool,
+    /// The lease and the `prev_kv` of a put.
+    pub put_options: bool,
+}
+
 pub fn txn<'r, E>(request: &'r TxnRequest, visit: Visit<'r, '_, E>) -> Result<(), E> {
+    txn_to(Depth { nested: true, put_options: true }, request, visit)
+}
+
+pub(crate) fn txn_to<'r, E>(
+    depth: Depth,
+    request: &'r TxnRequest,
+    visit: Visit<'r, '_, E>,
+) -> Result<(), E> {
     for compare in &request.compare {
         let (key, range_end) = (&compare.key, &compare.range_end);
         visit(Need::Keys { right: Right::Read, key, range_end })?;
     }
-    request.success.iter().chain(&request.failure).try_for_each(|op| operation(op, visit))
+    request.success.iter().chain(&request.failure).try_for_each(|op| operation(depth, op, visit))
 }
 
-fn operation<'r, E>(op: &'r RequestOp, visit: Visit<'r, '_, E>) -> Result<(), E> {
+fn operation<'r, E>(depth: Depth, op: &'r RequestOp, visit: Visit<'r, '_, E>) -> Result<(), E> {
     match &op.request {
         Some(request_op::Request::RequestRange(request)) => range(request, visit),
-        Some(request_op::Request::RequestPut(request)) => put(request, visit),
+        Some(request_op::Request::RequestPut(request)) if depth.put_options => put(request, visit),
+        Some(request_op::Request::RequestPut(request)) => {
+            visit(Need::Keys { right: Right::Write, key: &request.key, range_end: b"" })
+        }
         Some(request_op::Request::RequestDeleteRange(request)) => delete_range(request, visit),
-        Some(request_op::Request::RequestTxn(request)) => txn(request, visit),
-        None => Ok(()),
+        Some(request_op::Request::RequestTxn(request)) if depth.nested => {
+            txn_to(depth, request, visit)
+        }
+        Some(request_op::Request::RequestTxn(_)) | None => Ok(()),
     }
 }
 

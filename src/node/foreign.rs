@@ -8,6 +8,7 @@
 //! - An etcd founder begins its log with one committed entry for each member, and ringd with a single one. It cannot
 //!   follow a log that a ringd leader has begun.
 //! - They end when the cluster's version becomes higher than their own.
+//! - Older releases omit checks of transactions (`src/apply/omitted.rs`).
 //! - Simple tokens name another index (`src/auth/tokens.rs`).
 //!
 //! That they support no level of the cluster (`level.rs`) needs no rule: they never say that they do.
@@ -20,6 +21,7 @@ use super::message::{PeerMessage, Refusal};
 use super::proposals::Forwarded;
 use super::{Node, members};
 use crate::apply::history::EMPTY_ORIGIN;
+use crate::apply::omitted::Omitted;
 use crate::membership::{Change, ProposedChange};
 use crate::raft::{
     Body, ConfChange, Entry, EntryKind, LogIndex, MEMBERS_MAX, Message, NodeId, Term,
@@ -40,6 +42,8 @@ const LEARNERS_MAX: usize = 1;
 pub(super) struct Foreign {
     pub(super) learners_max: usize,
     releases: BTreeMap<NodeId, Release>,
+    /// For those of them that omit checks.
+    omitted: BTreeMap<NodeId, Omitted>,
     /// Members whose last hash of the history was another one than ours.
     doubted: BTreeSet<NodeId>,
     /// Founders that this member has refused as their leader.
@@ -58,6 +62,7 @@ impl Default for Foreign {
         Foreign {
             learners_max: LEARNERS_MAX,
             releases: BTreeMap::new(),
+            omitted: BTreeMap::new(),
             doubted: BTreeSet::new(),
             stranded: BTreeSet::new(),
             promotions: BTreeMap::new(),
@@ -146,6 +151,7 @@ impl Node {
         if cluster.member(from.0).is_none() && !may_be {
             return;
         }
+        self.foreign.omitted.remove(&from);
         if self.foreign.releases.insert(from, release).is_none() {
             let (major, minor) = release;
             tracing::info!(
@@ -156,6 +162,17 @@ impl Node {
             self.forget_support(from);
             self.applier.auth.tokens.names_index_before = true;
         }
+    }
+
+    pub(super) fn handle_etcd_omits(&mut self, from: NodeId, omitted: Omitted) {
+        if self.is_etcd(from) {
+            self.foreign.omitted.insert(from, omitted);
+        }
+    }
+
+    /// The checks that any etcd member omits.
+    pub(super) fn omitted_by_etcd(&self) -> Omitted {
+        Omitted(self.foreign.omitted.values().fold(0, |all, omitted| all | omitted.0))
     }
 
     /// Whether this leader must ignore a member, because it is an etcd founder of a cluster that ringd has founded. Such a
@@ -186,6 +203,7 @@ impl Node {
     pub(super) fn forget_etcd(&mut self, is_over: impl Fn(NodeId) -> bool) {
         let before = self.foreign.releases.len();
         self.foreign.releases.retain(|id, _| !is_over(*id));
+        self.foreign.omitted.retain(|id, _| !is_over(*id));
         if before > 0 && self.foreign.releases.is_empty() {
             tracing::info!("the last etcd member has left; all members are of ringd");
             self.applier.auth.tokens.names_index_before = false;
@@ -205,6 +223,12 @@ impl Node {
         if let Body::ReadIndexResponse { incarnation, context, .. } = &mut message.body {
             *incarnation = self.options.first_id;
             *context = context.wrapping_sub(*incarnation);
+        }
+        if let Body::Append { entries, .. } = &mut message.body
+            && let Some(omitted) = self.foreign.omitted.get(&from)
+        {
+            let requests = entries.iter_mut().filter(|entry| entry.kind == EntryKind::Normal);
+            requests.for_each(|entry| omitted.mark(&mut entry.data));
         }
         let last = self.raft.last_index();
         match &message.body {
@@ -294,7 +318,12 @@ impl Node {
         if proposal.term != Term(0) {
             return Some(proposal);
         }
-        let Forwarded { id, attempt, kind, entry, .. } = proposal;
+        let Forwarded { id, attempt, kind, mut entry, .. } = proposal;
+        if kind == EntryKind::Normal
+            && let Some(omitted) = self.foreign.omitted.get(&from)
+        {
+            omitted.mark(&mut entry);
+        }
         let term = self.raft.term();
         if self.raft.is_leader() {
             let entry = match kind {

@@ -85,6 +85,8 @@ pub enum PeerMessage {
         /// Major and minor version.
         release: (u16, u16),
     },
+    /// Follows `IsEtcd` if that release omits checks of transactions. The bits are those of field 2003 of an entry.
+    EtcdOmits(u8),
     /// Applies to all later messages on the connection. The transport sends it and keeps it.
     History(Claim),
     /// Asks for the checksum of the entries behind index `from` up to `to`.
@@ -206,6 +208,7 @@ impl PeerMessage {
             | PeerMessage::Gone
             | PeerMessage::Supports { .. }
             | PeerMessage::IsEtcd { .. }
+            | PeerMessage::EtcdOmits(_)
             | PeerMessage::Promote { .. }
             | PeerMessage::Snapshot(_) => Class::Urgent,
         }

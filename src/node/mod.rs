@@ -51,6 +51,7 @@ use std::ops::Range;
 
 use prost::Message;
 
+pub(crate) use crate::apply::omitted::Omitted;
 pub use checksum::Checksum;
 pub use cold::{PageLoad, PageWait};
 pub use compactor::Retention;

@@ -5,6 +5,7 @@ use super::proposals::Forwarded;
 use super::snapshot::Answer;
 use super::{LeaseAnswer, Node, StopReason};
 use crate::apply::UsersValue;
+use crate::apply::omitted::Omitted;
 use crate::mvcc::HashKvValue;
 use crate::raft::{self, Body, NodeId};
 
@@ -51,6 +52,7 @@ impl Node {
             PeerMessage::Gone => self.is_gone = true,
             PeerMessage::Supports { level } => self.handle_supports(from, level),
             PeerMessage::IsEtcd { release } => self.handle_is_etcd(from, release),
+            PeerMessage::EtcdOmits(bits) => self.handle_etcd_omits(from, Omitted(bits)),
             // Only etcd members take it.
             PeerMessage::Promote { .. } => {}
             // The transport keeps it.

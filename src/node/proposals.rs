@@ -279,7 +279,9 @@ impl Node {
         if entry.len() > self.options.request_bytes_max {
             return Err(ProposeError::TooLarge);
         }
-        self.submit(id, EntryKind::Normal, entry.into())?;
+        let mut entry = entry.into();
+        self.omitted_by_etcd().mark(&mut entry);
+        self.submit(id, EntryKind::Normal, entry)?;
         if request.len() > LARGE_REQUEST_BYTES && self.proposals.is_open(id) {
             self.proposals.large.insert(id, request.len(), self.now_ms);
         }

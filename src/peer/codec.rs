@@ -228,6 +228,7 @@ pub fn encode(message: &PeerMessage, version: u16, out: &mut Vec<u8>) {
         PeerMessage::Gone => put(out, version, GONE, |_| {}),
         // Only said within a process, or to etcd members.
         PeerMessage::IsEtcd { .. }
+        | PeerMessage::EtcdOmits(_)
         | PeerMessage::Promote { .. }
         | PeerMessage::Snapshot(
             SnapshotMessage::OfferDatabase { .. } | SnapshotMessage::Database { .. },

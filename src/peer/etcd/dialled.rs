@@ -67,7 +67,8 @@ impl Dialled {
                 410 => return Err(PeerError::Refused(Refusal::Removed)),
                 status => return Err(PeerError::Status(status)),
             }
-            into.push(PeerMessage::IsEtcd { release: self.release.ok_or(malformed(Malformed))? });
+            let release = self.release.ok_or(malformed(Malformed))?;
+            into.extend(served::introduce(release, &answer.fields));
             let body = Body::of(&answer.fields, true).map_err(malformed)?;
             self.open = Some((body, Reader::new(stream)));
         }

@@ -20,6 +20,7 @@ use super::translate;
 use crate::etcd::members;
 use crate::etcd::messages::kind;
 use crate::membership::Cluster;
+use crate::node::Omitted;
 use crate::node::PeerMessage;
 use crate::peer::hello::VERSION as PROTOCOL;
 use crate::peer::{Arrived, Hello, PeerError, Refusal, Roster, StateOf};
@@ -290,7 +291,7 @@ impl Served {
                 self.stage = Stage::Stream(stream);
                 self.release = release;
                 into.push(Arrived::Greeting(hello));
-                into.push(Arrived::Message(PeerMessage::IsEtcd { release }));
+                into.extend(introduce(release, &request.fields).map(Arrived::Message));
                 return;
             }
             Err(refusal) => refusal,
@@ -341,7 +342,7 @@ impl Served {
         if roster.is_removal_settled && roster.cluster.is_removed(from.0) {
             return Err(pages::text(403, "removed member"));
         }
-        let mut messages = vec![PeerMessage::IsEtcd { release }];
+        let mut messages = introduce(release, &request.fields).collect();
         translate::receive(from, roster.own, message, &mut messages).map_err(|_| unreadable())?;
         self.sender = Some(from);
         into.extend(messages.into_iter().map(Arrived::Message));
@@ -408,6 +409,16 @@ fn check(fields: &Fields, roster: Roster<'_>) -> Result<(u16, u16), Page> {
 /// Major and minor version of the sender.
 pub fn release(fields: &Fields) -> Option<(u16, u16)> {
     minor_of(fields.get("X-Server-Version")?)
+}
+
+/// Tells the node about the etcd member that has sent these fields.
+pub(super) fn introduce(
+    release: (u16, u16),
+    fields: &Fields,
+) -> impl Iterator<Item = PeerMessage> + use<> {
+    let Omitted(bits) = Omitted::by_etcd(fields.get("X-Server-Version").unwrap_or_default());
+    let omits = (bits != 0).then_some(PeerMessage::EtcdOmits(bits));
+    std::iter::once(PeerMessage::IsEtcd { release }).chain(omits)
 }
 
 fn put_page((status, kind, content): Page, cluster: u64, out: &mut Vec<u8>) {

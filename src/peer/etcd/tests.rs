@@ -444,7 +444,10 @@ fn an_etcd_member_is_asked_for_a_stream_and_heard_on_it() {
         dialled.receive(&hello, Bytes::copy_from_slice(piece), &mut heard).expect("a stream");
     }
     assert!(dialled.is_open());
-    assert_eq!(heard, [PeerMessage::IsEtcd { release: (3, 6) }, message]);
+    assert_eq!(
+        heard,
+        [PeerMessage::IsEtcd { release: (3, 6) }, PeerMessage::EtcdOmits(7), message]
+    );
     let ended = dialled.receive(&hello, Bytes::from_static(b"0\r\n\r\n"), &mut heard);
     assert_eq!(ended, Err(PeerError::Ended));
 

@@ -5,6 +5,7 @@ mod members;
 mod migration;
 mod pasts;
 mod paths;
+mod permissions;
 mod random;
 mod services;
 mod states;

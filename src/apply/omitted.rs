@@ -1,0 +1,97 @@
+//! Checks of transactions that older releases of etcd omit.
+//!
+//! Such members apply a transaction that ringd would refuse, and acknowledge it. To stay equal, ringd must apply it too.
+//! The omitted checks are written into the entry when it comes from such a member or is proposed beside one. So all ringd
+//! members apply it alike, also after a restart and when the etcd members have gone.
+
+use bytes::Bytes;
+
+use super::envelope::{self, Kind, OMITTED_FIELD};
+
+/// A set of checks. The bits are part of the format of entries.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Omitted(pub u8);
+
+impl Omitted {
+    /// Permissions for anything in a nested transaction.
+    pub const NESTED_PERMISSIONS: Omitted = Omitted(1);
+    /// Permissions for the lease and the `prev_kv` of a put.
+    pub const PUT_OPTIONS: Omitted = Omitted(2);
+    /// The alarm NOSPACE for puts in a nested transaction.
+    pub const NESTED_QUOTA: Omitted = Omitted(4);
+
+    /// For a version such as `3.5.21`.
+    pub fn by_etcd(version: &str) -> Omitted {
+        let mut numbers = version.split(['.', '-', '+']).map(|part| part.parse::<u16>().ok());
+        let [major, minor, patch] = [(); 3].map(|()| numbers.next().flatten());
+        // The first patch release that has each of the three checks.
+        let [nested, put_options, quota] = match (major, minor) {
+            (Some(3), Some(5)) => [28, 30, 33],
+            (Some(3), Some(6)) => [9, 11, 14],
+            (Some(3), Some(7)) => [0, 0, 1],
+            _ => [0, 0, 0],
+        };
+        let checks = [
+            (Omitted::NESTED_PERMISSIONS, nested),
+            (Omitted::PUT_OPTIONS, put_options),
+            (Omitted::NESTED_QUOTA, quota),
+        ];
+        let omitted = checks.into_iter().filter(|(_, first)| patch.is_some_and(|it| it < *first));
+        Omitted(omitted.map(|(check, _)| check.0).sum())
+    }
+
+    pub fn contains(self, check: Omitted) -> bool {
+        self.0 & check.0 != 0
+    }
+
+    pub fn of_entry(entry: &[u8]) -> Omitted {
+        let bits = envelope::field_of(entry, OMITTED_FIELD).and_then(<[u8]>::first);
+        Omitted(bits.copied().unwrap_or_default())
+    }
+
+    /// Writes the set into an entry, if that is a transaction without one.
+    pub fn mark(self, entry: &mut Bytes) {
+        if self != Omitted::default()
+            && envelope::field_of(entry, Kind::Txn as u32).is_some()
+            && envelope::field_of(entry, OMITTED_FIELD).is_none()
+        {
+            let mut marked = entry.to_vec();
+            prost::encoding::bytes::encode(OMITTED_FIELD, &vec![self.0], &mut marked);
+            *entry = marked.into();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_omitted_checks_depend_on_the_patch_release() {
+        for (version, bits) in [
+            ("3.5.21", 7),
+            ("3.5.30", 4),
+            ("3.5.33", 0),
+            ("3.6.0-rc.1", 7),
+            ("3.6.10", 6),
+            ("3.6.14", 0),
+            ("3.7.0", 4),
+            ("3.7.1", 0),
+            ("3.8.0", 0),
+            ("nonsense", 0),
+        ] {
+            assert_eq!(Omitted::by_etcd(version), Omitted(bits), "{version}");
+        }
+    }
+
+    #[test]
+    fn only_transactions_are_marked_and_the_first_mark_stays() {
+        let [mut txn, mut put] = [Kind::Txn, Kind::Put].map(|it| envelope::wrap(1, it, b"").into());
+        for omitted in [Omitted(6), Omitted(7)] {
+            omitted.mark(&mut txn);
+            omitted.mark(&mut put);
+        }
+        assert_eq!([&txn, &put].map(|it| Omitted::of_entry(it)), [Omitted(6), Omitted(0)]);
+        assert_eq!(envelope::unwrap(txn).map(|entry| entry.id), Ok(1));
+    }
+}

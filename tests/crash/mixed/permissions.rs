@@ -1,0 +1,165 @@
+//! Random requests of users with few permissions, with leases and during NOSPACE, have the same effect on members of both
+//! kinds. `RINGD_MIXED_REQUESTS` sets their number for each leader.
+
+use std::path::Path;
+
+use bytes::Bytes;
+use prost::Message;
+use ringd::proto::etcdserverpb as pb;
+use ringd::proto::etcdserverpb::request_op::Request as Op;
+
+use super::{eventually, with_each_release};
+use crate::client::{Client, Reply, frame};
+use crate::cluster::Cluster;
+use crate::rng::Rng;
+use crate::{block_on, rounds};
+
+const USERS: [&str; 2] = ["root", "app"];
+const LEASES: usize = 3;
+
+/// A user who is logged in at one member.
+struct Session {
+    client: Client,
+    token: String,
+}
+
+impl Session {
+    async fn open(cluster: &Cluster, at: usize, user: &str) -> Session {
+        let client = Client::connect(cluster.members[at].client).await;
+        let request = pb::AuthenticateRequest { name: user.into(), password: "secret".into() };
+        let answer: pb::AuthenticateResponse =
+            client.call("/etcdserverpb.Auth/Authenticate", &request).await.message();
+        Session { client, token: answer.token }
+    }
+
+    async fn call(&self, method: &str, request: &impl Message) -> Reply {
+        let (path, body) = (format!("/etcdserverpb.{method}"), frame(&request.encode_to_vec()));
+        self.client.call_with(&path, &[("token", &self.token)], body).await
+    }
+
+    /// The keys, their hash, and the leases.
+    async fn state(&self) -> (pb::RangeResponse, u32, Vec<i64>) {
+        let all =
+            pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+        let keys: pb::RangeResponse = self.call("KV/Range", &all).await.message();
+        let hash: pb::HashKvResponse =
+            self.call("Maintenance/HashKV", &pb::HashKvRequest::default()).await.message();
+        let leases: pb::LeaseLeasesResponse =
+            self.call("Lease/LeaseLeases", &pb::LeaseLeasesRequest {}).await.message();
+        let mut leases: Vec<i64> = leases.leases.iter().map(|lease| lease.id).collect();
+        leases.sort_unstable();
+        (pb::RangeResponse { header: None, ..keys }, hash.hash, leases)
+    }
+}
+
+/// `app` may read and write the first kind of keys, only write the second, and not touch the third.
+fn key(rng: &mut Rng, number: usize) -> Bytes {
+    format!("{}/{number}", rng.pick(&["both", "both", "write", "none"])).into()
+}
+
+fn lease(rng: &mut Rng) -> i64 {
+    1 + rng.below(LEASES) as i64
+}
+
+fn put(rng: &mut Rng, number: usize) -> pb::PutRequest {
+    pb::PutRequest {
+        key: key(rng, number),
+        value: rng.next().to_string().into(),
+        lease: if rng.chance(40) { lease(rng) } else { 0 },
+        prev_kv: rng.chance(30),
+        ..Default::default()
+    }
+}
+
+/// It has no reads: if one is not permitted, etcd 3.5 and 3.6 apply the writes on some of their own members only.
+fn txn(rng: &mut Rng, depth: usize) -> pb::TxnRequest {
+    let mut success = Vec::new();
+    for number in (depth * 2..).take(1 + rng.below(2)) {
+        let request =
+            match rng.weighted(&[5, 1, if success.is_empty() && depth < 2 { 4 } else { 0 }]) {
+                0 => Op::RequestPut(put(rng, number)),
+                1 => Op::RequestDeleteRange(pb::DeleteRangeRequest {
+                    key: key(rng, number),
+                    prev_kv: rng.chance(30),
+                    ..Default::default()
+                }),
+                _ => Op::RequestTxn(txn(rng, depth + 1)),
+            };
+        success.push(pb::RequestOp { request: Some(request) });
+    }
+    let compare = rng.chance(30).then(|| pb::Compare { key: key(rng, 9), ..Default::default() });
+    pb::TxnRequest { compare: compare.into_iter().collect(), success, failure: Vec::new() }
+}
+
+async fn send(root: &Session, user: &Session, rng: &mut Rng) -> Reply {
+    match rng.weighted(&[60, 15, 12, 4, 9]) {
+        0 => user.call("KV/Txn", &txn(rng, 0)).await,
+        1 => user.call("KV/Put", &put(rng, 0)).await,
+        2 => {
+            user.call("Lease/LeaseGrant", &pb::LeaseGrantRequest { id: lease(rng), ttl: 3_600 })
+                .await
+        }
+        3 => user.call("Lease/LeaseRevoke", &pb::LeaseRevokeRequest { id: lease(rng) }).await,
+        _ => {
+            use pb::alarm_request::AlarmAction::{Activate, Deactivate};
+            let action = if rng.chance(30) { Activate } else { Deactivate }.into();
+            let alarm = pb::AlarmType::Nospace.into();
+            root.call("Maintenance/Alarm", &pb::AlarmRequest { action, member_id: 1, alarm }).await
+        }
+    }
+}
+
+async fn exercise(cluster: &Cluster, rng: &mut Rng) {
+    let mut sessions = Vec::new();
+    for at in 0..3 {
+        let [root, app] = USERS.map(|user| Session::open(cluster, at, user));
+        sessions.push([root.await, app.await]);
+    }
+    let (count, mut succeeded) = (rounds("RINGD_MIXED_REQUESTS", 200), 0);
+    for number in 1..=count {
+        let [root, app] = &sessions[rng.below(3)];
+        let user = if rng.chance(25) { root } else { app };
+        succeeded += u64::from(send(root, user, rng).await.code() == 0);
+        if number % 50 == 0 {
+            let first = sessions[0][0].state().await;
+            for (at, [root, _]) in sessions.iter().enumerate() {
+                assert_eq!(root.state().await, first, "member {at} after {number} requests");
+            }
+        }
+    }
+    assert!((count as u64 / 5..count as u64).contains(&succeeded), "{succeeded} of {count}");
+    let [root, _] = &sessions[0];
+    let action = pb::alarm_request::AlarmAction::Deactivate.into();
+    let alarm = pb::AlarmType::Nospace.into();
+    root.call("Maintenance/Alarm", &pb::AlarmRequest { action, member_id: 1, alarm }).await;
+}
+
+with_each_release!(all_members_stay_equal);
+fn all_members_stay_equal(etcd: &Path) {
+    let mut cluster = Cluster::mixed(etcd, &["--bcrypt-cost=4"]);
+    for command in [
+        "user add root:secret",
+        "user grant-role root root",
+        "user add app:secret",
+        "role add app",
+        "role grant-permission app readwrite --prefix both/",
+        "role grant-permission app write --prefix write/",
+        "user grant-role app app",
+    ] {
+        cluster.ctl(0, &command.split(' ').collect::<Vec<_>>());
+    }
+    let (mut rng, root) = (Rng::new(31), "--user=root:secret");
+    for leader in [0, 1] {
+        cluster.move_leader(leader);
+        cluster.ctl(0, &["auth", "enable"]);
+        (0..3).for_each(|at| {
+            drop(eventually("a login", || cluster.try_ctl(at, &[root, "get", "k"])))
+        });
+        block_on(exercise(&cluster, &mut rng));
+        cluster.ctl(0, &[root, "auth", "disable"]);
+    }
+    // The member applies its log again, before it has heard of the others.
+    cluster.kill(1);
+    cluster.run(1);
+    cluster.expect_service();
+}
