@@ -36,6 +36,9 @@ pub fn minor_of(version: &str) -> Option<(u16, u16)> {
     Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
 }
 
+/// The oldest etcd that can be a member beside ringd.
+pub(crate) const OLDEST_ETCD: (u16, u16) = (3, 5);
+
 /// Whether a cluster of this version is one of etcd 3.5 or older, which has no storage version.
 pub(crate) fn is_before_3_6(cluster_version: &str) -> bool {
     minor_of(cluster_version).is_some_and(|version| version < (3, 6))

@@ -13,7 +13,7 @@ const SUBCOMMANDS: &[(&str, &str)] = &[
     ("snapshot", "Restore a backup, or show what it contains"),
     ("adopt", "Take over the data of a stopped etcd member"),
     ("export", "Write a data directory for etcd"),
-    ("migrate", "Check a cluster during a migration"),
+    ("migrate", "Check a cluster before and during a migration"),
     ("bench", "Measure a server under load"),
     ("completion", "Print completions for a shell"),
     ("man", "Print the manual page"),

@@ -17,7 +17,7 @@ pub fn text() -> String {
         \x20 ringd snapshot     restore a backup, or show what it contains\n\
         \x20 ringd adopt        take over the data of a stopped etcd member\n\
         \x20 ringd export       write a data directory for etcd\n\
-        \x20 ringd migrate      check a cluster during a migration\n\
+        \x20 ringd migrate      check a cluster before and during a migration\n\
         \x20 ringd bench        measure a server under load\n\
         \x20 ringd completion   print completions for bash, zsh or fish\n\
         \x20 ringd man          print the manual page\n\

@@ -11,10 +11,7 @@ use super::limits::VERSION_CHECK_MS;
 use crate::apply::envelope::Kind;
 use crate::proto::membershippb::ClusterVersionSetRequest;
 use crate::raft::{NodeId, Term};
-use crate::version::{CLUSTER_VERSION, minor_of};
-
-/// The oldest etcd that can be a member.
-const OLDEST: (u16, u16) = (3, 5);
+use crate::version::{CLUSTER_VERSION, OLDEST_ETCD, minor_of};
 
 #[derive(Default)]
 pub(super) struct VersionCheck {
@@ -55,7 +52,7 @@ impl Node {
             (None, Some(lowest)) => current.max(Some(lowest)),
             (None, None) => {
                 let goal = applier.version_goal.as_deref().and_then(minor_of);
-                current.max(goal).max(Some(OLDEST))
+                current.max(goal).max(Some(OLDEST_ETCD))
             }
         };
         let (major, minor) =

@@ -1,5 +1,6 @@
 //! ringd and real etcd members in one cluster. This file has what an operator does to such a cluster.
 
+mod check;
 mod entries;
 mod members;
 mod migration;
@@ -71,6 +72,18 @@ fn etcd(program: &str) -> Option<PathBuf> {
     found
 }
 
+/// Runs a command of ringd. Returns all its output, as an error if the exit code is 1.
+fn ringd(args: &[&str]) -> Result<String, String> {
+    let mut command = Command::new(Kind::Ringd.binary().expect("the binary under test"));
+    let output = command.args(args).output().expect("it runs");
+    let text = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
+    match output.status.code() {
+        Some(0) => Ok(text),
+        Some(1) => Err(text),
+        code => panic!("{args:?} ends with {code:?}: {text}"),
+    }
+}
+
 /// Waits until `found` gives something. Its last error is shown if it never does.
 fn eventually<T>(what: &str, mut found: impl FnMut() -> Result<T, String>) -> T {
     let begun = Instant::now();
@@ -117,14 +130,11 @@ impl Cluster {
         }
     }
 
-    /// Runs `ringd COMMAND DATA-DIR MORE…` for a stopped member. Returns all output, as an error if it fails.
+    /// Runs `ringd COMMAND DATA-DIR MORE…` for a stopped member.
     fn convert(&self, at: usize, command: &str, more: &[&str]) -> Result<String, String> {
-        let mut ringd = Command::new(Kind::Ringd.binary().expect("the binary under test"));
-        let output =
-            ringd.arg(command).arg(self.data_dir(at)).args(more).output().expect("it runs");
-        let text = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
-        assert!(!text.contains("panicked"), "{text}");
-        if output.status.success() { Ok(text) } else { Err(text) }
+        let data_dir = self.data_dir(at);
+        let command: Vec<&str> = command.split(' ').collect();
+        ringd(&[&command[..], &[data_dir.to_str().expect("UTF-8")], more].concat())
     }
 
     fn save_backup(&self, at: usize) -> PathBuf {

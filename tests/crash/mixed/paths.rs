@@ -86,8 +86,12 @@ fn an_old_log_in_the_default_place_is_refused() {
     cluster.ctl(0, &["put", "k", "in the new log"]);
     cluster.shut_down(0);
 
-    let said = cluster.convert(0, "adopt", &[]).expect_err("--wal-dir was forgotten");
-    assert!(said.contains("older than the database") && said.contains("--wal-dir"), "{said}");
+    for command in ["migrate check", "adopt"] {
+        let said = cluster.convert(0, command, &[]).expect_err("--wal-dir was forgotten");
+        assert!(said.contains("older than the database") && said.contains("--wal-dir"), "{said}");
+    }
+    let log = log.to_str().expect("UTF-8");
+    cluster.convert(0, "migrate check", &["--wal-dir", log]).expect("with the right log");
     cluster.replace(0);
     assert_eq!(value(&cluster), "in the new log");
 }
@@ -136,8 +140,10 @@ fn keys_of_the_v2_api_are_dropped_only_on_request() {
     cluster.ctl(0, &["put", "k", "v"]);
     cluster.shut_down(0);
 
-    let said = cluster.convert(0, "adopt", &[]).expect_err("keys would be lost");
-    assert!(said.contains(r#"2 keys of the v2 API, such as "/in/snapshot""#), "{said}");
+    for command in ["migrate check", "adopt"] {
+        let said = cluster.convert(0, command, &[]).expect_err("keys would be lost");
+        assert!(said.contains(r#"2 keys of the v2 API, such as "/in/snapshot""#), "{said}");
+    }
     let said = cluster.convert(0, "adopt", &["--drop-v2-data"]).expect("adopted");
     assert!(said.contains("Warning: dropping 2 keys"), "{said}");
     cluster.members[0].own_args.clear();

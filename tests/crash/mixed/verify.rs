@@ -1,23 +1,14 @@
 //! `ringd migrate verify` passes on sound clusters, and names what is wrong with others.
 
 use std::path::Path;
-use std::process::Command;
 
-use super::{NEWEST, etcd, with_each_release};
+use super::{NEWEST, etcd, ringd, with_each_release};
 use crate::cluster::Cluster;
-use crate::server::{Kind, tool};
+use crate::server::tool;
 
-/// The output, as an error if the exit code is 1.
 fn verify(cluster: &Cluster, more: &[&str]) -> Result<String, String> {
-    let mut command = Command::new(Kind::Ringd.binary().expect("the binary under test"));
-    command.args(["migrate", "verify", "--endpoints", &cluster.members[0].client.to_string()]);
-    let output = command.args(more).output().expect("it runs");
-    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    match output.status.code() {
-        Some(0) => Ok(text),
-        Some(1) => Err(text),
-        code => panic!("{code:?}: {text}"),
-    }
+    let endpoint = cluster.members[0].client.to_string();
+    ringd(&[&["migrate", "verify", "--endpoints", &endpoint], more].concat())
 }
 
 with_each_release!(a_mixed_cluster_passes_also_at_the_compacted_revision);

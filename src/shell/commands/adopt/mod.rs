@@ -38,6 +38,7 @@ use crate::shell::disk::data_dir::DataDir;
 use crate::shell::disk::{files, segments};
 use crate::shell::startup::open;
 use source::EtcdMember;
+pub(super) use source::{has_etcd_data, is_in_use};
 
 /// Directory for etcd's files, in the data directory and in the directory of the log.
 const ORIGINALS: &str = "etcd-original";
@@ -67,7 +68,7 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
 
 /// Does the same at the start of a member, if `--ringd-adopt-etcd-data` is set and there is data of etcd.
 pub fn at_start(config: &Config) -> Result<(), String> {
-    if !config.adopt_etcd_data || !source::is_there(&config.data_dir) {
+    if !config.adopt_etcd_data || !has_etcd_data(&config.data_dir) {
         return Ok(());
     }
     tracing::info!("taking over the data of an etcd member");
@@ -78,26 +79,39 @@ pub fn at_start(config: &Config) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the closing line.
-fn take_over(adopt: &Adopt, warn: &dyn Fn(&str)) -> Result<String, String> {
-    let (data_dir, wal_dir) = (adopt.data_dir.as_path(), adopt.wal_dir.as_deref());
+/// Locks and reads the member in a directory. Fails if it cannot be adopted there.
+pub(super) fn examine(data_dir: &Path, wal_dir: Option<&Path>) -> Result<EtcdMember, String> {
     let originals = data_dir.join(ORIGINALS);
-    if source::is_there(&originals) {
+    if has_etcd_data(&originals) {
         return Err(format!(
             "{} holds the files of an earlier adoption; move them out of the data directory",
             originals.display()
         ));
     }
     let etcd = EtcdMember::open(data_dir, wal_dir)?;
-    match etcd.v2_keys.describe() {
-        Some(keys) if adopt.drop_v2_data => warn(&format!("dropping {keys}")),
-        Some(keys) => {
-            return Err(format!(
-                "etcd has {keys}, which ringd does not serve; move such data to the v3 API first, or leave it behind \
-                 with `ringd adopt --drop-v2-data`"
-            ));
-        }
-        None => {}
+    wal_dir.map(|wal_dir| inside_member(data_dir, wal_dir)).transpose()?;
+    Ok(etcd)
+}
+
+/// The error for a member that has keys of the v2 API.
+pub(super) fn v2_refusal(etcd: &EtcdMember) -> Option<String> {
+    let keys = etcd.v2_keys.describe()?;
+    Some(format!(
+        "etcd has {keys}, which ringd does not serve; move such data to the v3 API first, or leave it behind with \
+         `ringd adopt --drop-v2-data`"
+    ))
+}
+
+/// Returns the closing line.
+fn take_over(adopt: &Adopt, warn: &dyn Fn(&str)) -> Result<String, String> {
+    let (data_dir, wal_dir) = (adopt.data_dir.as_path(), adopt.wal_dir.as_deref());
+    let originals = data_dir.join(ORIGINALS);
+    let etcd = examine(data_dir, wal_dir)?;
+    if let Some(refusal) = v2_refusal(&etcd).filter(|_| !adopt.drop_v2_data) {
+        return Err(refusal);
+    }
+    if let Some(keys) = etcd.v2_keys.describe() {
+        warn(&format!("dropping {keys}"));
     }
     etcd.warnings.iter().for_each(|warning| warn(warning));
     // A log directory inside `member` moves with the exchange, so the new one is built inside the new `member`.

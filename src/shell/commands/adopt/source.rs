@@ -67,8 +67,14 @@ pub struct EtcdMember {
 }
 
 /// Whether a directory holds the database of an etcd member.
-pub fn is_there(data_dir: &Path) -> bool {
+pub fn has_etcd_data(data_dir: &Path) -> bool {
     data_dir.join("member/snap/db").is_file()
+}
+
+/// Whether etcd runs on a directory.
+pub fn is_in_use(data_dir: &Path) -> bool {
+    let file = File::open(data_dir.join("member/snap/db"));
+    file.is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
 /// The log files, oldest first.

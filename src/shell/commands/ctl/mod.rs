@@ -15,7 +15,7 @@ mod mirror;
 mod password;
 mod save;
 mod signals;
-mod verify;
+pub(super) mod verify;
 mod watch;
 
 use std::ffi::OsString;
@@ -25,7 +25,7 @@ use super::out;
 use crate::ctl::args::{self, Arguments, Asked, Parsed, Snapshot};
 use crate::ctl::failure::Failure;
 use crate::version::{CLUSTER_VERSION, VERSION};
-use context::Context;
+pub(super) use context::Context;
 
 /// How a command ends: with an exit code, or with an error that is shown.
 type Ended = Result<ExitCode, Failure>;
@@ -35,17 +35,20 @@ pub fn run(name: &'static str, args: impl IntoIterator<Item = OsString>) -> Exit
     run_with(name, args, execute)
 }
 
-/// Runs `ringd migrate verify`. `options` are those of `ringd ctl`.
-pub(super) fn verify(options: Vec<OsString>) -> ExitCode {
+/// Runs a command of `ringd migrate` with a client. `options` are those of `ringd ctl`.
+pub(super) fn with_client(
+    options: Vec<OsString>,
+    command: impl FnOnce(&mut Context) -> Ended,
+) -> ExitCode {
     // This command has no options of its own, so it only brings the parser to read the common ones.
     let args = ["alarm", "list"].map(OsString::from).into_iter().chain(options);
-    run_with("ringd ctl", args, |_, arguments| verify::run(&mut Context::new(&arguments.global)?))
+    run_with("ringd ctl", args, |_, arguments| command(&mut Context::new(&arguments.global)?))
 }
 
 fn run_with(
     name: &'static str,
     args: impl IntoIterator<Item = OsString>,
-    execute: fn(&'static str, Arguments) -> Ended,
+    execute: impl FnOnce(&'static str, Arguments) -> Ended,
 ) -> ExitCode {
     let env: Vec<_> = std::env::vars_os().collect();
     let ended = match args::parse(name, args.into_iter().collect(), &env) {

@@ -23,14 +23,23 @@ struct Member {
 }
 
 pub fn run(context: &mut Context) -> Ended {
-    let request = pb::MemberListRequest { linearizable: true };
-    let listed: pb::MemberListResponse = context.call(Method::MemberList, &request)?;
     let mut passes = true;
-    let mut report = |what: &str, result: Result<String, String>| {
+    examine(context, &mut |what, result| {
         passes &= result.is_ok();
         let (verdict, text) = result.map_or_else(|text| ("FAIL", text), |text| ("ok  ", text));
         out::print(format!("{verdict} {what}: {text}\n"));
-    };
+    })?;
+    out::print(if passes { "The cluster is sound.\n" } else { "Do not go on.\n" });
+    Ok(if passes { ExitCode::SUCCESS } else { ExitCode::from(EXIT_ERROR) })
+}
+
+/// Calls `report` with the name and the result of each check. Returns the members that have answered, by name.
+pub fn examine(
+    context: &mut Context,
+    report: &mut dyn FnMut(&str, Result<String, String>),
+) -> Result<Vec<(String, pb::StatusResponse)>, Failure> {
+    let request = pb::MemberListRequest { linearizable: true };
+    let listed: pb::MemberListResponse = context.call(Method::MemberList, &request)?;
     let mut members = Vec::new();
     for member in &listed.members {
         let what = format!("member {:x} {}", member.id, member.name);
@@ -40,11 +49,11 @@ pub fn run(context: &mut Context) -> Ended {
     }
     report("leader", common_leader(&members));
     report("alarms", alarms(context));
+    let statuses = members.iter().map(|it| (it.name.clone(), it.status.clone())).collect();
     // etcd does not let a learner answer.
     members.retain(|member| !member.status.is_learner);
     report("data", compare_hashes(context, &mut members));
-    out::print(if passes { "The cluster is sound.\n" } else { "Do not go on.\n" });
-    Ok(if passes { ExitCode::SUCCESS } else { ExitCode::from(EXIT_ERROR) })
+    Ok(statuses)
 }
 
 /// The inner error is one of the member, the outer one of this command's options.

@@ -1,0 +1,107 @@
+//! Examines a data directory or a backup of etcd. All of it is read, and nothing is written.
+
+use std::ffi::CString;
+use std::fs::File;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use super::report::{Report, space_for};
+use crate::bbolt::read;
+use crate::ctl::print::size;
+use crate::mvcc::{Revision, key_in_message};
+use crate::shell::commands::adopt;
+use crate::shell::commands::snapshot::source::Source;
+use crate::version::{OLDEST_ETCD, minor_of};
+
+/// bbolt's magic number, behind the header of the first page.
+const MAGIC: (u64, u32) = (16, 0xED0C_DAED);
+
+pub fn is_backup(path: &Path) -> bool {
+    let (offset, magic) = MAGIC;
+    let mut found = [0; 4];
+    File::open(path).and_then(|file| file.read_exact_at(&mut found, offset)).is_ok()
+        && found == magic.to_le_bytes()
+}
+
+pub fn backup(path: &Path, report: &mut Report) {
+    let source = match Source::open(path) {
+        Ok(source) => source,
+        Err(failure) => return report.blocks(&failure.line),
+    };
+    let verified =
+        source.hash().map_or(Ok(()), |_| source.verify().map_err(|failure| failure.line));
+    if let Err(damage) = verified.and_then(|()| read_all(source.database())) {
+        return report.blocks(&format!("{damage}; make a new backup"));
+    }
+    if source.hash().is_none() {
+        report.differs("the file has no hash; restore it with --skip-hash-check");
+    }
+    report.note("a restore founds a new cluster, without keys of the v2 API");
+    report.needs("each member", source.database().len() as u64);
+}
+
+pub fn directory(data_dir: &Path, wal_dir: Option<&Path>, report: &mut Report) {
+    let etcd = match adopt::examine(data_dir, wal_dir) {
+        Ok(etcd) => etcd,
+        Err(line) => return report.blocks(&line),
+    };
+    let in_database = |damage| format!("{}: {damage}", etcd.database_path().display());
+    if let Err(damage) =
+        read_all(etcd.database()).map_err(in_database).and(etcd.entries(&mut |_| Ok(())))
+    {
+        report.blocks(&format!("{damage}; replace this member with a new one"));
+    }
+    if let Some(refusal) = adopt::v2_refusal(&etcd) {
+        report.blocks(&refusal);
+    }
+    if let Some(version) = &etcd.versions.cluster
+        && minor_of(version) < Some(OLDEST_ETCD)
+    {
+        report.differs(&format!("the cluster version is {version}; ringd raises it to 3.5, and works only beside etcd 3.5 and later"));
+    }
+    etcd.warnings.iter().for_each(|warning| report.differs(warning));
+    space(data_dir, report);
+}
+
+/// Compares the space that a conversion needs with the free space. The member may be running.
+pub fn space(data_dir: &Path, report: &mut Report) {
+    let Ok(database) = data_dir.join("member/snap/db").metadata() else { return };
+    report.needs("the conversion", database.len());
+    if let Some(free) = free_bytes(data_dir).filter(|free| *free < space_for(database.len())) {
+        report.blocks(&format!(
+            "only {} are free in {}; make room",
+            size(free),
+            data_dir.display()
+        ));
+    }
+}
+
+fn free_bytes(dir: &Path) -> Option<u64> {
+    let path = CString::new(dir.as_os_str().as_bytes()).ok()?;
+    // SAFETY: the structure is plain numbers, for all of which 0 is a value.
+    let mut found: libc::statvfs = unsafe { std::mem::zeroed() };
+    // SAFETY: the path ends in 0, and both arguments live until the call returns.
+    let is_known = unsafe { libc::statvfs(path.as_ptr(), &mut found) } == 0;
+    is_known.then(|| found.f_bavail.saturating_mul(found.f_frsize))
+}
+
+/// Reads every page, and the key of every change.
+fn read_all(database: &[u8]) -> Result<(), String> {
+    let damaged = |damage: read::Damage| damage.to_string();
+    let file = read::File::open(database).map_err(damaged)?;
+    let mut buckets = file.buckets().map_err(damaged)?;
+    while let Some(bucket) = buckets.next().map_err(damaged)? {
+        let mut entries = file.open_bucket(&bucket).map_err(damaged)?;
+        while let Some(entry) = entries.next().map_err(damaged)? {
+            let is_change = || {
+                Revision::from_bucket_key(entry.key).is_some()
+                    && (entry.value.is_empty() || key_in_message(entry.value).is_some())
+            };
+            if bucket.key == b"key" && !is_change() {
+                return Err(format!("a change is not readable at offset {}", entry.offset));
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,56 @@
+//! The findings of `ringd migrate check`. Each is printed at once, in one line.
+
+use std::process::ExitCode;
+
+use crate::ctl::print::size;
+use crate::shell::commands::out;
+
+/// The conversion of one gigabyte takes about this long.
+const SECONDS_PER_GIGABYTE: u64 = 10;
+/// The first segments of ringd's log.
+const LOG_BYTES: u64 = 256 << 20;
+
+/// Disk space for ringd's copy of a database of this size. With small values, its store is larger than etcd's file.
+pub fn space_for(database_bytes: u64) -> u64 {
+    database_bytes.saturating_add(database_bytes / 4).saturating_add(LOG_BYTES)
+}
+
+#[derive(Default)]
+pub struct Report {
+    is_blocked: bool,
+}
+
+impl Report {
+    pub fn subject(&mut self, name: &str) {
+        out::print(format!("{name}:\n"));
+    }
+
+    /// The migration must not begin. The text includes the remedy.
+    pub fn blocks(&mut self, text: &str) {
+        self.is_blocked = true;
+        out::print(format!("  BLOCKS   {text}\n"));
+    }
+
+    pub fn differs(&mut self, text: &str) {
+        out::print(format!("  differs  {text}\n"));
+    }
+
+    pub fn note(&mut self, text: &str) {
+        out::print(format!("  note     {text}\n"));
+    }
+
+    pub fn needs(&mut self, who: &str, database_bytes: u64) {
+        let seconds = database_bytes.saturating_mul(SECONDS_PER_GIGABYTE).div_ceil(1_000_000_000);
+        let space = size(space_for(database_bytes));
+        self.note(&format!("{who} needs about {space} of free disk space and {seconds} s"));
+    }
+
+    pub fn finish(self) -> ExitCode {
+        out::print(if self.is_blocked {
+            "Do not go on.\n"
+        } else {
+            "Nothing blocks the migration.\n"
+        });
+        if self.is_blocked { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+    }
+}

@@ -1,0 +1,217 @@
+//! Finds etcd's flags and variables in a file, and shows what ringd makes of them.
+//!
+//! The file is a pod manifest, a systemd unit (also the output of `systemctl cat`), a file of `ETCD_*` variables, or etcd's
+//! configuration file.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+
+use super::data;
+use super::report::Report;
+use crate::config::{Command, Config};
+use crate::shell::commands::adopt;
+use crate::shell::read_config;
+
+/// Stands for a value that is known only when the member starts. Most of them are the host in a URL.
+const UNKNOWN: &str = "127.0.0.1";
+
+/// How etcd is started.
+#[derive(Debug, Default, PartialEq)]
+struct Start {
+    args: Vec<String>,
+    env: BTreeMap<String, String>,
+}
+
+pub fn examine(path: &Path, report: &mut Report) {
+    let config = match configuration(path) {
+        Ok(config) => config,
+        Err(line) => return report.blocks(&line),
+    };
+    config.warnings.iter().for_each(|warning| report.differs(warning));
+    if config.force_new_cluster {
+        report.blocks(
+            "--force-new-cluster would remove all other members at the next start; remove the flag",
+        );
+    }
+    let Config { data_dir, wal_dir, .. } = &config;
+    if !adopt::has_etcd_data(data_dir) {
+        report.note(&format!("{} holds no data of etcd on this machine", data_dir.display()));
+    } else if adopt::is_in_use(data_dir) {
+        report.note(&format!("{} is in use, so only its size is examined", data_dir.display()));
+        data::space(data_dir, report);
+    } else {
+        data::directory(data_dir, wal_dir.as_deref(), report);
+    }
+}
+
+fn configuration(path: &Path) -> Result<Config, String> {
+    let text = read_config(path)?;
+    let of_file =
+        |path: &Path, text: &str| Config::from_file(path, text).map_err(|error| error.to_string());
+    let is_assignment =
+        |line: &str| ["ExecStart=", "ETCD_"].iter().any(|it| line.trim_start().starts_with(it));
+    let start = match serde_norway::from_str::<Pod>(&text) {
+        Ok(pod) => of_pod(pod)?,
+        Err(_) if text.lines().any(is_assignment) => of_unit(&text, &read_config)?,
+        Err(_) => return of_file(path, &text),
+    };
+    match Config::parse(start.args, start.env)
+        .map_err(|error| format!("{error}; ringd would not start"))?
+    {
+        Command::Run(config) => Ok(*config),
+        Command::ReadFile(path) => of_file(&path, &read_config(&path)?),
+        Command::Version | Command::Help => Err("the command does not start a member".to_owned()),
+    }
+}
+
+#[derive(Deserialize)]
+struct Pod {
+    spec: Spec,
+}
+
+#[derive(Deserialize)]
+struct Spec {
+    #[serde(default)]
+    containers: Vec<Container>,
+    /// Of a StatefulSet.
+    template: Option<Box<Pod>>,
+}
+
+#[derive(Deserialize)]
+struct Container {
+    name: String,
+    #[serde(default)]
+    command: Vec<String>,
+    #[serde(default)]
+    args: Vec<String>,
+    #[serde(default)]
+    env: Vec<Variable>,
+}
+
+#[derive(Deserialize)]
+struct Variable {
+    name: String,
+    value: Option<String>,
+}
+
+fn of_pod(Pod { spec }: Pod) -> Result<Start, String> {
+    if let Some(template) = spec.template {
+        return of_pod(*template);
+    }
+    let mut containers = spec.containers;
+    containers.sort_by_key(|container| container.name != "etcd");
+    let container = containers.into_iter().next().ok_or("the manifest has no container")?;
+    let mut env = BTreeMap::new();
+    for Variable { name, value } in container.env {
+        let value = expand(value.as_deref().unwrap_or(UNKNOWN), ("$(", ')'), &env);
+        env.insert(name, value);
+    }
+    let words = container.command.iter().chain(&container.args);
+    let words = words.map(|word| expand(word, ("$(", ')'), &env)).collect();
+    Ok(Start { args: arguments(words)?, env })
+}
+
+/// `read` gives the content of an `EnvironmentFile`.
+fn of_unit(text: &str, read: &dyn Fn(&Path) -> Result<String, String>) -> Result<Start, String> {
+    let split =
+        |value: &str| shlex::split(value).ok_or_else(|| format!("a quote is not closed: {value}"));
+    let (mut command, mut env, mut files) = (String::new(), BTreeMap::new(), Vec::new());
+    let text = text.replace("%H", "localhost");
+    for (name, value) in assignments(&text) {
+        match name.as_str() {
+            "ExecStart" => command = value,
+            "Environment" => env.extend(assignments(&split(&value)?.join("\n"))),
+            "EnvironmentFile" => files.push(value),
+            _ if name.starts_with("ETCD_") => drop(env.insert(name, unquote(&value))),
+            _ => {}
+        }
+    }
+    for file in files {
+        let path = PathBuf::from(file.trim_start_matches('-'));
+        // A dash makes the file optional.
+        if !file.starts_with('-') || path.exists() {
+            env.extend(assignments(&read(&path)?).map(|(name, value)| (name, unquote(&value))));
+        }
+    }
+    let mut words = Vec::new();
+    for word in split(&command)? {
+        match word.strip_prefix('$').filter(|name| !name.starts_with('{')) {
+            Some(name) => words.extend(split(env.get(name).map_or("", String::as_str))?),
+            None => words.push(expand(&word, ("${", '}'), &env)),
+        }
+    }
+    Ok(Start { args: arguments(words)?, env })
+}
+
+/// The lines `NAME=VALUE` of a text, with their continuation lines.
+fn assignments(text: &str) -> impl Iterator<Item = (String, String)> + use<> {
+    let lines = text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';']));
+    let joined = lines.collect::<Vec<_>>().join("\n").replace("\\\n", " ");
+    let pairs = joined.lines().filter_map(|line| line.split_once('='));
+    pairs
+        .map(|(name, value)| (name.trim().to_owned(), value.trim().to_owned()))
+        .collect::<Vec<_>>()
+        .into_iter()
+}
+
+fn unquote(value: &str) -> String {
+    shlex::split(value).map_or_else(|| value.to_owned(), |words| words.join(" "))
+}
+
+/// Replaces each reference to a variable, which stands between `marks`.
+fn expand(text: &str, marks: (&str, char), env: &BTreeMap<String, String>) -> String {
+    let (mut expanded, mut rest) = (String::new(), text);
+    while let Some((before, after)) = rest.split_once(marks.0)
+        && let Some((name, after)) = after.split_once(marks.1)
+    {
+        expanded.extend([before, env.get(name).map_or(UNKNOWN, String::as_str)]);
+        rest = after;
+    }
+    expanded + rest
+}
+
+/// The words of a command without its program.
+fn arguments(mut words: Vec<String>) -> Result<Vec<String>, String> {
+    if words.first().is_some_and(|first| !first.starts_with("--")) {
+        let program = words.remove(0);
+        if !["etcd", "ringd"].iter().any(|name| program.ends_with(name)) {
+            return Err(format!(
+                "etcd is started through {program}; give a file with its flags or variables instead"
+            ));
+        }
+    }
+    Ok(words)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn start<const N: usize>(args: &[&str], env: [(&str, &str); N]) -> Start {
+        let env = env.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+        Start { args: args.iter().map(|arg| (*arg).to_owned()).collect(), env }
+    }
+
+    #[test]
+    fn a_unit_is_read_with_its_overrides_and_variables() {
+        let unit = "[Service]\nEnvironment=\"ETCD_NAME=%H\" DIR=/old\nEnvironmentFile=/etc/default/etcd\n\
+            EnvironmentFile=-/no/such/file\nExecStart=/usr/bin/etcd --old\n# override.conf\nExecStart=\n\
+            ExecStart=/usr/bin/etcd \\\n  # a comment\n  --data-dir=${DIR}/data $MORE $NONE\n";
+        let read = |_: &Path| Ok("DIR=/new\r\nMORE=\"--a --b\"\r\n".to_owned());
+        let env = [("ETCD_NAME", "localhost"), ("DIR", "/new"), ("MORE", "--a --b")];
+        assert_eq!(of_unit(unit, &read), Ok(start(&["--data-dir=/new/data", "--a", "--b"], env)));
+        assert!(of_unit("ExecStart=/bin/sh -c etcd", &read).unwrap_err().contains("/bin/sh"));
+    }
+
+    #[test]
+    fn a_manifest_is_read_with_its_variables() {
+        let manifest = "spec:\n template:\n  spec:\n   containers:\n   - {name: backup, command: [sleep]}\n   \
+            - name: etcd\n     command: [etcd, '--name=$(NAME)']\n     args: ['--x=http://$(IP):1']\n     \
+            env: [{name: NAME, value: a}, {name: IP, valueFrom: {}}]\n";
+        let expected =
+            start(&["--name=a", "--x=http://127.0.0.1:1"], [("NAME", "a"), ("IP", UNKNOWN)]);
+        assert_eq!(of_pod(serde_norway::from_str(manifest).unwrap()), Ok(expected));
+    }
+}

@@ -1,0 +1,69 @@
+//! `ringd migrate check` on running clusters, backups and files with flags. `paths.rs` and `random_pasts.rs` compare it
+//! with `adopt`.
+
+use std::fs;
+use std::path::Path;
+
+use super::{V3_4, V3_5, etcd, ringd};
+use crate::cluster::Cluster;
+
+fn check_cluster(cluster: &Cluster) -> Result<String, String> {
+    ringd(&["migrate", "check", "--endpoints", &cluster.members[0].client.to_string()])
+}
+
+fn check(path: &Path) -> Result<String, String> {
+    ringd(&["migrate", "check", path.to_str().expect("UTF-8")])
+}
+
+#[test]
+fn a_cluster_of_etcd_3_4_must_be_upgraded_first() {
+    let (Some(v3_4), Some(v3_5)) = (etcd(V3_4), etcd(V3_5)) else { return };
+    let mut cluster = Cluster::stopped(1, &[]).run_by(&v3_4);
+    let said = check_cluster(&cluster).expect_err("too old");
+    assert!(said.contains("BLOCKS   m0 runs etcd 3.4"), "{said}");
+    cluster.upgrade_etcd(&v3_5, "3.5");
+    let said = check_cluster(&cluster).expect("new enough");
+    assert!(said.contains("fewer than three voters") && said.contains("m0 needs about"), "{said}");
+}
+
+#[test]
+fn a_damaged_backup_blocks() {
+    let Some(etcd) = etcd(V3_5) else { return };
+    let cluster = Cluster::stopped(1, &[]).run_by(&etcd);
+    let backup = cluster.save_backup(0);
+    assert!(check(&backup).expect("sound").contains("each member needs about"));
+    let mut bytes = fs::read(&backup).expect("a file");
+    bytes[9_000] ^= 1;
+    fs::write(&backup, bytes).expect("written");
+    assert!(check(&backup).expect_err("damaged").contains("make a new backup"));
+}
+
+#[test]
+fn flags_are_read_from_manifests_units_and_configuration_files() {
+    let Some(etcd) = etcd(V3_5) else { return };
+    let mut cluster = Cluster::stopped(1, &[]).run_by(&etcd);
+    let (dir, file) = (cluster.data_dir(0), cluster.data_dir(0).with_file_name("flags"));
+    let dir = dir.display();
+    let check_text = |text: String| {
+        fs::write(&file, text).expect("written");
+        check(&file)
+    };
+    let manifest = |flag: &str| {
+        format!(
+            "spec:\n  containers:\n  - name: etcd\n    command: [etcd, --data-dir={dir}, {flag}]\n"
+        )
+    };
+    let said = check_text(manifest("--backend-batch-limit=5")).expect("a flag without effect");
+    assert!(said.contains("differs") && said.contains("backend-batch-limit"), "{said}");
+    assert!(said.contains("is in use") && said.contains("the conversion needs"), "{said}");
+    let said = check_text(manifest("--no-such-flag")).expect_err("an unknown flag");
+    assert!(said.contains("no-such-flag"), "{said}");
+
+    cluster.shut_down(0);
+    let said = check_text(format!("[Service]\nExecStart=/usr/bin/etcd --data-dir {dir}\n"));
+    assert!(!said.expect("a unit").contains("is in use"));
+    let said = check_text(format!("data-dir: {dir}\nwal-dir: {dir}/member\n"));
+    assert!(said.expect_err("the log is elsewhere").contains("holds no log of etcd"));
+    let said = check_text(format!("ETCD_DATA_DIR=\"{dir}\"\nETCD_FORCE_NEW_CLUSTER=true\n"));
+    assert!(said.expect_err("a forgotten flag").contains("--force-new-cluster"));
+}
