@@ -8,6 +8,7 @@ mod pasts;
 mod paths;
 mod permissions;
 mod random;
+mod random_pasts;
 mod services;
 mod states;
 mod verify;

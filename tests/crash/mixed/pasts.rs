@@ -12,7 +12,7 @@ use crate::cluster::Cluster;
 use crate::server::tool;
 
 /// Debian's etcdctl, of the same release as `V3_4`.
-const OLD_ETCDCTL: &str = "/usr/bin/etcdctl";
+pub const OLD_ETCDCTL: &str = "/usr/bin/etcdctl";
 
 impl Cluster {
     /// The peer URL of a member that never starts.
@@ -22,7 +22,7 @@ impl Cluster {
     }
 
     /// Asks the first member to add a learner. Returns its ID, or the error.
-    fn add_absent_learner(&mut self) -> Result<u64, String> {
+    pub(super) fn add_absent_learner(&mut self) -> Result<u64, String> {
         let request = pb::MemberAddRequest { peer_urls: vec![self.absent_url()], is_learner: true };
         let reply = self.call(0, "Cluster/MemberAdd", &request);
         if reply.code() != 0 {
@@ -31,7 +31,7 @@ impl Cluster {
         Ok(reply.message::<pb::MemberAddResponse>().member.expect("a member").id)
     }
 
-    fn update_url(&mut self, id: u64) {
+    pub(super) fn update_url(&mut self, id: u64) {
         let request = pb::MemberUpdateRequest { id, peer_urls: vec![self.absent_url()] };
         assert_eq!(self.call(0, "Cluster/MemberUpdate", &request).code(), 0);
     }
