@@ -3,13 +3,14 @@
 //! An entry is checked when it is applied, as of then: whoever proposed it has only said on whose behalf. What was
 //! permitted when it was proposed and is not any more does not happen.
 
-use super::envelope::Request;
+use super::envelope::{self, Request};
 use super::omitted::Omitted;
 use super::{Applier, ApplyError, Reply, state};
 use crate::auth::access::{self, Need, Visit};
 use crate::auth::{self, Auth, Identity};
 use crate::lease::LeaseId;
 use crate::mvcc::MvccError;
+use crate::proto::etcdserverpb::AlarmType;
 use crate::store::Store;
 
 /// So many permitted keys of a lease are passed one by one before the search for the first one behind them. Less in tests,
@@ -71,6 +72,19 @@ impl Applier {
         }
     }
 
+    /// Checks all permissions for a request that is not proposed yet. `field` is its kind.
+    pub(crate) fn authorize_early(
+        &self,
+        who: &Identity,
+        field: u32,
+        request: &[u8],
+    ) -> Result<(), ApplyError> {
+        match envelope::unwrap(envelope::wrap_for(who, 0, field, request).into()) {
+            Ok(entry) if self.auth.is_enabled() => self.authorize(who, &entry.request, &[]),
+            _ => Ok(()),
+        }
+    }
+
     /// Whether an entry may take effect.
     pub(super) fn authorize(
         &self,
@@ -78,6 +92,11 @@ impl Applier {
         request: &Request,
         entry: &[u8],
     ) -> Result<(), ApplyError> {
+        if self.alarms.active(AlarmType::Nospace)
+            && Omitted::of_entry(entry).contains(Omitted::PERMISSIONS_WITHOUT_SPACE)
+        {
+            return Ok(());
+        }
         match request {
             Request::Put(request) => self.permits(who, |visit| access::put(request, visit)),
             Request::DeleteRange(request) => {

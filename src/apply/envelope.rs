@@ -54,7 +54,7 @@ const HEADER_FIELD: u32 = 100;
 const ORIGINAL_FIELD: u32 = 2001;
 /// ringd's own: the mark of a history, beside a request without effect.
 pub(super) const HISTORY_FIELD: u32 = 2002;
-/// ringd's own: the checks that etcd members omit for the transaction in the entry.
+/// ringd's own: the checks that etcd members omit for the request in the entry.
 pub(super) const OMITTED_FIELD: u32 = 2003;
 
 /// Whose requests are those of nobody in particular.
@@ -180,7 +180,7 @@ pub(super) fn field_of(entry: &[u8], wanted: u32) -> Option<&[u8]> {
 }
 
 /// The messages in an entry, with their field numbers.
-fn fields(mut entry: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
+pub(super) fn fields(mut entry: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     std::iter::from_fn(move || {
         while !entry.is_empty() {
             let (field, wire_type) = decode_key(&mut entry).ok()?;

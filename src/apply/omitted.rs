@@ -1,12 +1,13 @@
-//! Checks of transactions that older releases of etcd omit.
+//! Checks of requests that older releases of etcd omit.
 //!
-//! Such members apply a transaction that ringd would refuse, and acknowledge it. To stay equal, ringd must apply it too.
+//! Such members apply a request that ringd would refuse, and acknowledge it. To stay equal, ringd must apply it too.
 //! The omitted checks are written into the entry when it comes from such a member or is proposed beside one. So all ringd
 //! members apply it alike, also after a restart and when the etcd members have gone.
 
 use bytes::Bytes;
 
 use super::envelope::{self, Kind, OMITTED_FIELD};
+use crate::auth;
 
 /// A set of checks. The bits are part of the format of entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -19,22 +20,25 @@ impl Omitted {
     pub const PUT_OPTIONS: Omitted = Omitted(2);
     /// The alarm NOSPACE for puts in a nested transaction.
     pub const NESTED_QUOTA: Omitted = Omitted(4);
+    /// All permissions, while the alarm NOSPACE is raised.
+    pub const PERMISSIONS_WITHOUT_SPACE: Omitted = Omitted(8);
 
     /// For a version such as `3.5.21`.
     pub fn by_etcd(version: &str) -> Omitted {
         let mut numbers = version.split(['.', '-', '+']).map(|part| part.parse::<u16>().ok());
         let [major, minor, patch] = [(); 3].map(|()| numbers.next().flatten());
-        // The first patch release that has each of the three checks.
-        let [nested, put_options, quota] = match (major, minor) {
-            (Some(3), Some(5)) => [28, 30, 33],
-            (Some(3), Some(6)) => [9, 11, 14],
-            (Some(3), Some(7)) => [0, 0, 1],
-            _ => [0, 0, 0],
+        // The first patch release that has each check.
+        let [nested, put_options, quota, without_space] = match (major, minor) {
+            (Some(3), Some(5)) => [28, 30, 33, 36],
+            (Some(3), Some(6)) => [9, 11, 14, 0],
+            (Some(3), Some(7)) => [0, 0, 1, 0],
+            _ => [0; 4],
         };
         let checks = [
             (Omitted::NESTED_PERMISSIONS, nested),
             (Omitted::PUT_OPTIONS, put_options),
             (Omitted::NESTED_QUOTA, quota),
+            (Omitted::PERMISSIONS_WITHOUT_SPACE, without_space),
         ];
         let omitted = checks.into_iter().filter(|(_, first)| patch.is_some_and(|it| it < *first));
         Omitted(omitted.map(|(check, _)| check.0).sum())
@@ -49,10 +53,19 @@ impl Omitted {
         Omitted(bits.copied().unwrap_or_default())
     }
 
-    /// Writes the set into an entry, if that is a transaction without one.
+    /// Whether the set can matter for the request in this field of an entry.
+    pub fn concerns(self, field: u32) -> bool {
+        let is_allowed_without_space = [Kind::DeleteRange as u32, Kind::LeaseRevoke as u32]
+            .contains(&field)
+            || auth::Kind::ALL.iter().any(|kind| *kind as u32 == field);
+        (self != Omitted::default() && field == Kind::Txn as u32)
+            || (self.contains(Omitted::PERMISSIONS_WITHOUT_SPACE) && is_allowed_without_space)
+    }
+
+    /// Writes the set into an entry that it concerns, unless that has one.
     pub fn mark(self, entry: &mut Bytes) {
         if self != Omitted::default()
-            && envelope::field_of(entry, Kind::Txn as u32).is_some()
+            && envelope::fields(entry).any(|(field, _)| self.concerns(field))
             && envelope::field_of(entry, OMITTED_FIELD).is_none()
         {
             let mut marked = entry.to_vec();
@@ -69,9 +82,10 @@ mod tests {
     #[test]
     fn the_omitted_checks_depend_on_the_patch_release() {
         for (version, bits) in [
-            ("3.5.21", 7),
-            ("3.5.30", 4),
-            ("3.5.33", 0),
+            ("3.5.21", 15),
+            ("3.5.30", 12),
+            ("3.5.33", 8),
+            ("3.5.36", 0),
             ("3.6.0-rc.1", 7),
             ("3.6.10", 6),
             ("3.6.14", 0),

@@ -8,7 +8,7 @@
 //! - An etcd founder begins its log with one committed entry for each member, and ringd with a single one. It cannot
 //!   follow a log that a ringd leader has begun.
 //! - They end when the cluster's version becomes higher than their own.
-//! - Older releases omit checks of transactions (`src/apply/omitted.rs`).
+//! - Older releases omit checks of requests (`src/apply/omitted.rs`).
 //! - Simple tokens name another index (`src/auth/tokens.rs`).
 //!
 //! That they support no level of the cluster (`level.rs`) needs no rule: they never say that they do.
@@ -171,7 +171,7 @@ impl Node {
     }
 
     /// The checks that any etcd member omits.
-    pub(super) fn omitted_by_etcd(&self) -> Omitted {
+    pub(crate) fn omitted_by_etcd(&self) -> Omitted {
         Omitted(self.foreign.omitted.values().fold(0, |all, omitted| all | omitted.0))
     }
 

@@ -85,7 +85,7 @@ pub enum PeerMessage {
         /// Major and minor version.
         release: (u16, u16),
     },
-    /// Follows `IsEtcd` if that release omits checks of transactions. The bits are those of field 2003 of an entry.
+    /// Follows `IsEtcd` if that release omits checks of requests. The bits are those of field 2003 of an entry.
     EtcdOmits(u8),
     /// Applies to all later messages on the connection. The transport sends it and keeps it.
     History(Claim),

@@ -16,7 +16,7 @@ use super::method::Method;
 use super::metrics::Count;
 use super::validate;
 use super::{Answer, Core, Proposal, Read, limits};
-use crate::apply::envelope::Kind;
+use crate::apply::envelope::{Kind, NOBODY};
 use crate::apply::{ApplyError, Outcome, Reply};
 use crate::membership::ChangeError;
 use crate::mvcc::{LargeAnswer, MvccError, is_serializable};
@@ -233,6 +233,13 @@ impl Core {
         then: Then,
     ) -> Answer {
         let who = attempt!(self.identity(shown,));
+        // These checks may be omitted when the entry is applied, and this member's clients must not gain by that.
+        if self.node.omitted_by_etcd().concerns(field)
+            && let Err(error) =
+                self.node.applier.authorize_early(who.as_ref().unwrap_or(NOBODY), field, message)
+        {
+            return apply_error(&error).into();
+        }
         let proposed = self.node.propose_for(who.as_ref(), field, message);
         self.await_outcome(proposed, caller, then)
     }

@@ -92,7 +92,7 @@ fn txn(rng: &mut Rng, depth: usize) -> pb::TxnRequest {
 }
 
 async fn send(root: &Session, user: &Session, rng: &mut Rng) -> Reply {
-    match rng.weighted(&[60, 15, 12, 4, 9]) {
+    match rng.weighted(&[55, 15, 12, 4, 8, 9]) {
         0 => user.call("KV/Txn", &txn(rng, 0)).await,
         1 => user.call("KV/Put", &put(rng, 0)).await,
         2 => {
@@ -100,13 +100,19 @@ async fn send(root: &Session, user: &Session, rng: &mut Rng) -> Reply {
                 .await
         }
         3 => user.call("Lease/LeaseRevoke", &pb::LeaseRevokeRequest { id: lease(rng) }).await,
-        _ => {
-            use pb::alarm_request::AlarmAction::{Activate, Deactivate};
-            let action = if rng.chance(30) { Activate } else { Deactivate }.into();
-            let alarm = pb::AlarmType::Nospace.into();
-            root.call("Maintenance/Alarm", &pb::AlarmRequest { action, member_id: 1, alarm }).await
+        4 => {
+            let request = pb::DeleteRangeRequest { key: key(rng, 0), ..Default::default() };
+            user.call("KV/DeleteRange", &request).await
         }
+        _ => set_no_space(root, rng.chance(30)).await,
     }
+}
+
+async fn set_no_space(root: &Session, is_raised: bool) -> Reply {
+    use pb::alarm_request::AlarmAction::{Activate, Deactivate};
+    let action = if is_raised { Activate } else { Deactivate }.into();
+    let alarm = pb::AlarmType::Nospace.into();
+    root.call("Maintenance/Alarm", &pb::AlarmRequest { action, member_id: 1, alarm }).await
 }
 
 async fn exercise(cluster: &Cluster, rng: &mut Rng) {
@@ -128,10 +134,23 @@ async fn exercise(cluster: &Cluster, rng: &mut Rng) {
         }
     }
     assert!((count as u64 / 5..count as u64).contains(&succeeded), "{succeeded} of {count}");
-    let [root, _] = &sessions[0];
-    let action = pb::alarm_request::AlarmAction::Deactivate.into();
-    let alarm = pb::AlarmType::Nospace.into();
-    root.call("Maintenance/Alarm", &pb::AlarmRequest { action, member_id: 1, alarm }).await;
+    // Whatever etcd omits, clients of the ringd member are checked in full.
+    let [root, app] = &sessions[1];
+    set_no_space(root, true).await;
+    let delete = pb::DeleteRangeRequest { key: "none/0".into(), ..Default::default() };
+    let nest = |op| pb::TxnRequest {
+        success: vec![pb::RequestOp { request: Some(op) }],
+        ..Default::default()
+    };
+    let nested = nest(Op::RequestTxn(nest(Op::RequestDeleteRange(delete.clone()))));
+    for reply in [
+        app.call("KV/DeleteRange", &delete).await,
+        app.call("KV/Txn", &nested).await,
+        app.call("Auth/AuthDisable", &pb::AuthDisableRequest {}).await,
+    ] {
+        assert_eq!(reply.text(), "etcdserver: permission denied");
+    }
+    set_no_space(root, false).await;
 }
 
 with_each_release!(all_members_stay_equal);

@@ -36,7 +36,9 @@ pub fn examine(context: &mut Context, report: &mut Report) -> Result<(), Failure
     let mut omitted: Vec<Omitted> = statuses().map(|it| Omitted::by_etcd(&it.version)).collect();
     omitted.dedup();
     if omitted.len() > 1 {
-        report.differs("the members' releases check transactions differently; give all etcd members the same one");
+        report.differs(
+            "the members' releases check requests differently; give all etcd members the same one",
+        );
     }
     report.note("keys of the v2 API and the log show only in a data directory; `ringd adopt` checks them first");
     Ok(())
