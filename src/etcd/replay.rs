@@ -72,8 +72,8 @@ pub(crate) fn reconcile(
         let record = records.member(id).or(others.member(id)).ok_or(MembersError::NoRecord(id))?;
         if is_learner && !record.is_learner {
             warnings.push(format!(
-                "etcd lists member {id:x} as a voter, but it is a learner in Raft's configuration, and stays one. etcd \
-                 members cannot promote it; while there are any, remove it and add it again instead"
+                "etcd lists member {id:x} as a voter, but it is a learner in Raft's configuration, and stays one. Do \
+                 not promote it while an etcd member leads"
             ));
         }
         members.push(Member { is_learner, ..record.clone() });

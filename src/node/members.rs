@@ -141,6 +141,11 @@ impl Node {
         }
         if self.applier.cluster.check(&proposed.change).is_ok() {
             self.check_quorum_after(&proposed.change)?;
+            if let Change::Promote(learner) = proposed.change
+                && !self.may_promote(learner)
+            {
+                return Err(Refusal::Later);
+            }
         }
         match self.raft.propose_conf_change(&change) {
             Ok(_) => Ok(()),
@@ -273,6 +278,7 @@ impl Node {
         }
         let outcome = self.applier.apply_change(index, term, &proposed, &encoded)?;
         self.forget_strangers();
+        self.note_learner_record(&proposed);
         Ok(Outcome { id: self.proposal_behind(&proposed), ..outcome })
     }
 

@@ -26,6 +26,7 @@ mod gather;
 mod hash_check;
 mod history;
 mod ids;
+mod learner_records;
 mod leases;
 mod level;
 mod limits;

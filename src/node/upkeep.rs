@@ -1,7 +1,8 @@
 //! Regular checks of a member, once in each turn: versions and level of the cluster, checksums, the quota of its own store,
-//! additions of members that are impossible, and lease checkpoints.
+//! additions of members that are impossible, etcd's records of learners, and lease checkpoints.
 
 use super::Node;
+use super::learner_records::LearnerRecords;
 use super::level::Levels;
 use super::versions::VersionCheck;
 
@@ -9,6 +10,7 @@ use super::versions::VersionCheck;
 pub(super) struct Upkeep {
     pub versions: VersionCheck,
     pub levels: Levels,
+    pub learner_records: LearnerRecords,
     /// `Counts::growing` when the quota was last looked at.
     grown: u64,
     /// When to look again for additions of members that are impossible.
@@ -23,6 +25,7 @@ impl Node {
         self.compare_checksums();
         self.check_quota();
         self.check_additions();
+        self.repair_learner_records();
         self.see_to_lease_checkpoints();
     }
 

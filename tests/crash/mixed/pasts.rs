@@ -252,3 +252,33 @@ fn a_member_that_has_dropped_the_record_of_a_bumped_revision_raises_no_alarm() {
     assert_eq!(cluster.alarms(0), []);
     cluster.ctl(0, &["put", "k", "v"]);
 }
+
+with_each_release!(an_updated_learner_is_promoted_on_all_members);
+fn an_updated_learner_is_promoted_on_all_members(etcd: &Path) {
+    for leader in [0, 1] {
+        let mut cluster = Cluster::stopped(2, &[NO_WAITING]).run_by(etcd);
+        cluster.move_leader(0);
+        let learner = cluster.add_learner(0, Some(etcd));
+        cluster.run(learner);
+        let (id, url) = (cluster.listed_id(0, learner), cluster.members[learner].peer_url());
+        let update = pb::MemberUpdateRequest { id, peer_urls: vec![url] };
+        // A ringd follower must see the update. A ringd leader also copes with one from before its start.
+        if leader == 0 {
+            cluster.replace(1);
+        }
+        assert_eq!(cluster.call(0, "Cluster/MemberUpdate", &update).code(), 0);
+        if leader == 0 {
+            let is_learner = || cluster.roles(0).contains(&(id, true));
+            eventually("the repair", || is_learner().then_some(()).ok_or(String::new()));
+        } else {
+            cluster.ctl(1, &["put", "k", "v"]);
+            cluster.replace(1);
+            cluster.move_leader(1);
+        }
+        cluster.insist(leader, "Cluster/MemberPromote", &pb::MemberPromoteRequest { id }, "\0");
+        // Without the ringd member, the two etcd members have a majority only if both vote.
+        cluster.move_leader(0);
+        cluster.kill(1);
+        eventually("a write with the new voter", || cluster.try_ctl(0, &["put", "k", "v"]));
+    }
+}

@@ -43,3 +43,15 @@ fn members_with_different_data_do_not_pass() {
     let said = verify(&cluster.run_by(&etcd), &[]).expect_err("the values differ");
     assert!(said.contains("FAIL data: the hashes differ at revision 2"), "{said}");
 }
+
+with_each_release!(a_cluster_with_users_and_a_learner_passes);
+fn a_cluster_with_users_and_a_learner_passes(etcd: &Path) {
+    let mut cluster = Cluster::stopped(1, &[super::NO_WAITING, "--bcrypt-cost=4"]).run_by(etcd);
+    let learner = cluster.add_learner(0, Some(etcd));
+    cluster.run(learner);
+    cluster.ctl(0, &["user", "add", "root:secret"]);
+    cluster.ctl(0, &["user", "grant-role", "root", "root"]);
+    cluster.ctl(0, &["auth", "enable"]);
+    let said = verify(&cluster, &["--user=root:secret"]).expect("sound");
+    assert!(said.contains("m1: a learner"), "{said}");
+}

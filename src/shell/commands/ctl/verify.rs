@@ -8,7 +8,7 @@ use super::context::Context;
 use crate::client::Method;
 use crate::ctl::failure::{EXIT_ERROR, Failure};
 use crate::proto::etcdserverpb as pb;
-use crate::shell::client::Client;
+use crate::shell::client::{Client, Login};
 use crate::shell::commands::out;
 
 /// Attempts to get hashes that can be compared, and the pause between them.
@@ -20,6 +20,8 @@ struct Member {
     name: String,
     client: Client,
     status: pb::StatusResponse,
+    /// The members that it lists, and whether each is a learner. Learners do not answer this.
+    roles: Option<Vec<(u64, bool)>>,
 }
 
 pub fn run(context: &mut Context) -> Ended {
@@ -47,11 +49,13 @@ pub fn examine(
         report(what.trim_end(), reached.as_ref().map_err(String::clone).and_then(describe));
         members.extend(reached);
     }
-    report("leader", common_leader(&members));
-    report("alarms", alarms(context));
-    let statuses = members.iter().map(|it| (it.name.clone(), it.status.clone())).collect();
-    // etcd does not let a learner answer.
+    let told = members.iter().filter(|member| !member.status.version.is_empty());
+    let statuses = told.map(|it| (it.name.clone(), it.status.clone())).collect();
+    // etcd does not let a learner answer the other questions.
     members.retain(|member| !member.status.is_learner);
+    report("leader", common_leader(&members));
+    report("members", common_members(&members));
+    report("alarms", alarms(context));
     report("data", compare_hashes(context, &mut members));
     Ok(statuses)
 }
@@ -62,26 +66,57 @@ fn reach(context: &Context, listed: &pb::Member) -> Result<Result<Member, String
         return Ok(Err("it has never started".to_owned()));
     }
     let endpoints = context.global.read_endpoints(&listed.client_urls)?;
-    let mut client = Client::new(context.settings_for(endpoints)?);
-    let status =
-        client.call::<pb::StatusResponse>(Method::Status, &pb::StatusRequest {}, context.until());
-    Ok(status.map_err(|error| error.to_string()).and_then(|status| {
-        let answering = status.header.unwrap_or_default().member_id;
-        if answering != listed.id {
-            return Err(format!("member {answering:x} answers at its client URL"));
+    let mut settings = context.settings_for(endpoints)?;
+    if listed.is_learner {
+        // A learner refuses logins.
+        settings.login = Login::Nobody;
+    }
+    let mut client = Client::new(settings);
+    let answers = ask(context, &mut client, listed);
+    Ok(answers.map(|(status, roles)| Member { name: listed.name.clone(), client, status, roles }))
+}
+
+type Answers = (pb::StatusResponse, Option<Vec<(u64, bool)>>);
+
+fn ask(context: &Context, client: &mut Client, listed: &pb::Member) -> Result<Answers, String> {
+    let status: pb::StatusResponse =
+        match client.call(Method::Status, &pb::StatusRequest {}, context.until()) {
+            // It runs, and says no more without a login.
+            Err(error) if listed.is_learner && error.says("user name is empty") => {
+                return Ok((pb::StatusResponse { is_learner: true, ..Default::default() }, None));
+            }
+            answer => answer.map_err(|error| error.to_string())?,
+        };
+    let answering = status.header.unwrap_or_default().member_id;
+    if answering != listed.id {
+        return Err(format!("member {answering:x} answers at its client URL"));
+    }
+    if status.is_learner {
+        return Ok((status, None));
+    }
+    current_revision(context, client)?;
+    let list = client.call(Method::MemberList, &pb::MemberListRequest::default(), context.until());
+    let list: pb::MemberListResponse = list.map_err(|error| error.to_string())?;
+    Ok((status, Some(list.members.iter().map(|it| (it.id, it.is_learner)).collect())))
+}
+
+fn common_members(members: &[Member]) -> Result<String, String> {
+    let mut lists: Vec<_> = members.iter().filter_map(|member| member.roles.as_ref()).collect();
+    lists.dedup();
+    match lists[..] {
+        [list] => Ok(format!("all list the same {}", list.len())),
+        _ => {
+            Err("the members do not list the same voters and learners; compare their `member list`"
+                .to_owned())
         }
-        if !status.is_learner {
-            current_revision(context, &mut client)?;
-        }
-        Ok(Member { name: listed.name.clone(), client, status })
-    }))
+    }
 }
 
 fn describe(member: &Member) -> Result<String, String> {
     let pb::StatusResponse { errors, version, is_learner, .. } = &member.status;
     match (errors.is_empty(), is_learner) {
         (false, _) => Err(errors.join("; ")),
-        (true, true) => Ok(format!("version {version}, a learner; its data is not compared")),
+        (true, true) => Ok("a learner; its data is not compared".to_owned()),
         (true, false) => Ok(format!("version {version}, healthy")),
     }
 }

@@ -1,0 +1,74 @@
+//! Repairs the records that etcd up to 3.6 keeps of learners.
+//!
+//! An update of a learner's URL through such a member records the learner as a voter. etcd then refuses its promotion and
+//! ringd accepts it, so the two would have different voters. An update from ringd names the role, and so repairs the record.
+
+use std::collections::BTreeMap;
+
+use super::message::PeerMessage;
+use super::{Node, members};
+use crate::membership::{Change, ProposedChange};
+use crate::raft::EntryKind;
+
+/// The proposal ID of a repair. No client waits for it.
+const REPAIR: u64 = 0;
+
+#[derive(Default)]
+pub(super) struct LearnerRecords {
+    /// By learner. One that is missing may have been updated before this member started.
+    is_repaired: BTreeMap<u64, bool>,
+    next_attempt_ms: u64,
+}
+
+impl Node {
+    /// A change has been applied.
+    pub(super) fn note_learner_record(&mut self, applied: &ProposedChange) {
+        let (cluster, records) = (&self.applier.cluster, &mut self.upkeep.learner_records);
+        if let Change::UpdatePeerUrls { id, .. } = applied.change {
+            records.is_repaired.insert(id, applied.proposal == REPAIR);
+        }
+        records.is_repaired.retain(|id, _| cluster.member(*id).is_some_and(|it| it.is_learner));
+    }
+
+    /// Whether this leader may append the promotion of a learner. If not, its record is repaired first.
+    pub(super) fn may_promote(&mut self, learner: u64) -> bool {
+        !self.has_older_etcd()
+            || *self.upkeep.learner_records.is_repaired.entry(learner).or_default()
+    }
+
+    pub(super) fn repair_learner_records(&mut self) {
+        let records = &self.upkeep.learner_records;
+        let Some((&id, _)) = records.is_repaired.iter().find(|(_, is_repaired)| !**is_repaired)
+        else {
+            return;
+        };
+        // A repair with an old URL would undo a later update.
+        let is_current = self.applier.applied_index() == self.raft.last_index().0;
+        let (Some(learner), Some(leader)) = (self.applier.cluster.member(id), self.raft.leader())
+        else {
+            return;
+        };
+        let may_ask = self.raft.is_leader() || (is_current && self.is_etcd(leader));
+        if self.now_ms < records.next_attempt_ms
+            || !learner.is_learner
+            || !may_ask
+            || !self.has_older_etcd()
+        {
+            return;
+        }
+        let change = Change::UpdatePeerUrls { id, peer_urls: learner.peer_urls.clone() };
+        let entry = members::change_entry(
+            &self.applier.cluster,
+            &ProposedChange { proposal: REPAIR, change },
+        );
+        self.upkeep.learner_records.next_attempt_ms = self.now_ms + self.options.election_ms;
+        if self.raft.is_leader() {
+            // If it is refused, the next attempt follows.
+            let _ = self.append_change(&entry);
+        } else {
+            let (term, kind) = (self.raft.term(), EntryKind::ConfChange);
+            self.messages
+                .push((leader, PeerMessage::Propose { id: REPAIR, attempt: 1, term, kind, entry }));
+        }
+    }
+}
