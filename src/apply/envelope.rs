@@ -56,6 +56,8 @@ const ORIGINAL_FIELD: u32 = 2001;
 pub(super) const HISTORY_FIELD: u32 = 2002;
 /// ringd's own: the checks that etcd members omit for the request in the entry.
 pub(super) const OMITTED_FIELD: u32 = 2003;
+/// ringd's own: a bumped revision, beside a request without effect.
+pub(super) const BUMP_FIELD: u32 = 2004;
 
 /// Whose requests are those of nobody in particular.
 pub const NOBODY: &auth::Identity = &auth::Identity { user: String::new(), revision: 0 };

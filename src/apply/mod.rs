@@ -11,6 +11,7 @@
 
 mod alarm;
 mod auth;
+mod bump;
 pub(crate) mod checksum;
 pub mod envelope;
 pub mod export;
@@ -394,7 +395,10 @@ impl Applier {
             Request::Compaction(request) => self.compact(request),
             Request::LeaseGrant(request) => self.lease_grant(request, now_ms),
             Request::LeaseRevoke(request) => self.lease_revoke(request),
-            Request::Alarm(request) => self.alarm(request),
+            Request::Alarm(request) => {
+                self.apply_bump(entry)?;
+                self.alarm(request)
+            }
             Request::MemberAttributes(request) => self.set_member_attributes(request),
             Request::Auth(request) => self.apply_auth(request, now_ms),
             Request::Downgrade(request) => self.set_downgrade(request),

@@ -8,7 +8,13 @@ use super::keys::{META, meta};
 use super::revision::Revision;
 use crate::store::{Corruption, Store, View};
 
-pub(super) fn save(store: &mut Store, revision: i64) -> Result<(), Corruption> {
+pub(crate) fn load(view: View<'_>) -> Result<Option<i64>, MvccError> {
+    let Some(record) = view.get(META, meta::BUMP)? else { return Ok(None) };
+    let main = record.try_into().map_err(|_| MvccError::damaged("the bumped revision"))?;
+    Ok(Some(i64::from_be_bytes(main)))
+}
+
+pub(crate) fn save(store: &mut Store, revision: i64) -> Result<(), Corruption> {
     store.put(META, meta::BUMP, &revision.to_be_bytes(), false)
 }
 
@@ -19,9 +25,7 @@ pub(super) struct Bump(Option<Revision>);
 impl Bump {
     /// For a walk that begins at `from`.
     pub fn ahead_of(view: View<'_>, from: Revision) -> Result<Bump, MvccError> {
-        let Some(record) = view.get(META, meta::BUMP)? else { return Ok(Bump(None)) };
-        let main = record.try_into().map_err(|_| MvccError::damaged("the bumped revision"))?;
-        Ok(Bump(Some(Revision::new(i64::from_be_bytes(main), 0)).filter(|at| from <= *at)))
+        Ok(Bump(load(view)?.map(|main| Revision::new(main, 0)).filter(|at| from <= *at)))
     }
 
     pub fn is_ahead(self) -> bool {

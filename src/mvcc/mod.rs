@@ -23,7 +23,7 @@
 //! permissions nor the life of leases, and of the store it knows keys and values, not pages.
 
 mod answer;
-mod bump;
+pub(crate) mod bump;
 mod changes;
 mod compact;
 mod compare;

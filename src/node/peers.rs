@@ -112,6 +112,7 @@ impl Node {
             self.hash_check.hasten(self.now_ms);
         } else {
             self.older.remove(&id);
+            self.upkeep.bump_told = raft::Term(0);
         }
     }
 

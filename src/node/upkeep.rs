@@ -2,9 +2,12 @@
 //! additions of members that are impossible, etcd's records of learners, and lease checkpoints.
 
 use super::Node;
+use super::history::History;
 use super::learner_records::LearnerRecords;
 use super::level::Levels;
+use super::message::PeerMessage;
 use super::versions::VersionCheck;
+use crate::raft::{EntryKind, Term};
 
 #[derive(Default)]
 pub(super) struct Upkeep {
@@ -15,6 +18,8 @@ pub(super) struct Upkeep {
     grown: u64,
     /// When to look again for additions of members that are impossible.
     additions_ms: u64,
+    /// The term in which this member has last told the others its bumped revision.
+    pub bump_told: Term,
 }
 
 impl Node {
@@ -27,6 +32,31 @@ impl Node {
         self.check_additions();
         self.repair_learner_records();
         self.see_to_lease_checkpoints();
+        self.tell_bump();
+    }
+
+    /// Proposes the entry of `src/apply/bump.rs` once in each term, and when a member has connected. Nobody waits for it.
+    fn tell_bump(&mut self) {
+        let (term, kind) = (self.raft.term(), EntryKind::Normal);
+        if self.upkeep.bump_told == term || !self.hears_leader() || !self.is_caught_up() {
+            return;
+        }
+        self.upkeep.bump_told = term;
+        let (Some(entry), Some(leader)) = (self.applier.bump_entry(), self.raft.leader()) else {
+            return;
+        };
+        // The first request of a new cluster must be the mark of its history. All its members have the same record.
+        if matches!(self.history(), History::Founding { .. }) || self.peers().next().is_none() {
+            return;
+        }
+        if self.raft.is_leader() {
+            let _ = self.raft.propose(entry.into());
+        } else {
+            self.messages.push((
+                leader,
+                PeerMessage::Propose { id: 0, attempt: 1, term, kind, entry: entry.into() },
+            ));
+        }
     }
 
     /// Raises NOSPACE if the store of this member has reached its quota. The member that takes a client's write

@@ -250,7 +250,9 @@ fn a_member_that_has_dropped_the_record_of_a_bumped_revision_raises_no_alarm() {
     cluster.run(0);
     std::thread::sleep(Duration::from_secs(1));
     assert_eq!(cluster.alarms(0), []);
-    cluster.ctl(0, &["put", "k", "v"]);
+    // It gets the record from the others.
+    let endpoint = cluster.members[0].client.to_string();
+    eventually("equal hashes", || super::ringd(&["migrate", "verify", "--endpoints", &endpoint]));
 }
 
 with_each_release!(an_updated_learner_is_promoted_on_all_members);
