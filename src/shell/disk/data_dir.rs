@@ -261,6 +261,13 @@ impl Names {
     fn new(data_dir: &Path, wal_dir: Option<&Path>) -> Names {
         let member = data_dir.join("member");
         let root = member.join("ringd");
+        // For etcd, `--wal-dir <data-dir>/member/wal` is the same as no flag. So either may follow an adoption with the other.
+        let (own, of_etcd) = (root.join("wal"), member.join("wal"));
+        let wal_dir = match wal_dir {
+            None if !own.exists() && of_etcd.join("format").exists() => Some(of_etcd.as_path()),
+            Some(dir) if dir == of_etcd && own.exists() => None,
+            wal_dir => wal_dir,
+        };
         Names {
             data_dir: data_dir.to_owned(),
             lock: member.join("lock"),

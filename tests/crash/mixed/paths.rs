@@ -150,3 +150,31 @@ fn keys_of_the_v2_api_are_dropped_only_on_request() {
     cluster.replace(0);
     assert_eq!(value(&cluster), "v");
 }
+
+#[test]
+fn the_default_log_directory_may_be_named_or_not() {
+    let Some(etcd) = etcd(NEWEST) else { return };
+    for is_named_to_adopt in [true, false] {
+        let (mut cluster, flag) = with_log_in(&etcd, "member/wal");
+        cluster.shut_down(0);
+        let flags: &[&str] = if is_named_to_adopt { &[&flag] } else { &[] };
+        cluster.convert(0, "adopt", flags).expect("adopted");
+        cluster.members[0].own_args.retain(|_| !is_named_to_adopt);
+        cluster.replace(0);
+        assert_eq!(value(&cluster), "by etcd");
+    }
+}
+
+#[test]
+fn a_log_directory_behind_a_linked_member_directory_stays_in_use() {
+    let Some(etcd) = etcd(NEWEST) else { return };
+    let mut cluster = Cluster::stopped(1, &[]);
+    let real = cluster.data_dir(0).with_file_name("real");
+    [&real, &cluster.data_dir(0)].into_iter().try_for_each(fs::create_dir).expect("directories");
+    std::os::unix::fs::symlink(&real, cluster.data_dir(0).join("member")).expect("a link");
+    cluster.members[0].own_args.push(format!("--wal-dir={}/wal", real.display()));
+    let mut cluster = cluster.run_by(&etcd);
+    cluster.ctl(0, &["put", "k", "by etcd"]);
+    cluster.replace(0);
+    assert_eq!(value(&cluster), "by etcd");
+}

@@ -114,6 +114,11 @@ fn take_over(adopt: &Adopt, warn: &dyn Fn(&str)) -> Result<String, String> {
         warn(&format!("dropping {keys}"));
     }
     etcd.warnings.iter().for_each(|warning| warn(warning));
+    if wal_dir.is_none() && data_dir.join("member/wal").is_symlink() {
+        warn(
+            "member/wal is a link, but ringd's log will be in the data directory; --wal-dir keeps it elsewhere",
+        );
+    }
     // A log directory inside `member` moves with the exchange, so the new one is built inside the new `member`.
     let moving = wal_dir.map(|wal_dir| inside_member(data_dir, wal_dir)).transpose()?.flatten();
     let moving = moving.map(|inside| originals.join("member").join(inside));
@@ -160,20 +165,24 @@ fn take_over(adopt: &Adopt, warn: &dyn Fn(&str)) -> Result<String, String> {
 /// The path of the log directory relative to `<data-dir>/member`, if it is in there by name or through a link.
 fn inside_member(data_dir: &Path, wal_dir: &Path) -> Result<Option<PathBuf>, String> {
     let resolve = |path: &Path| std::fs::canonicalize(path).ok();
-    let below = |dir: PathBuf| {
-        let dir = resolve(&dir)?;
+    // Compares directory entries, not their targets: the exchange moves a link, and leaves its target.
+    let is_entry = |path: &Path, name: &str| {
+        path.file_name().is_some_and(|it| it == name)
+            && path.parent().and_then(resolve) == resolve(data_dir)
+    };
+    let below = |name: &str| {
         [std::path::absolute(wal_dir).ok(), resolve(wal_dir)].into_iter().flatten().find_map(
             |path| {
-                let base = path.ancestors().find(|base| resolve(base).as_ref() == Some(&dir))?;
-                let rest = path.strip_prefix(base).ok()?;
+                let rest =
+                    path.strip_prefix(path.ancestors().find(|base| is_entry(base, name))?).ok()?;
                 let stays_below = rest.components().all(|part| part != Component::ParentDir);
                 stays_below.then(|| rest.to_owned())
             },
         )
     };
-    let inside = below(data_dir.join("member"));
+    let inside = below("member");
     let is_taken = inside.as_deref().is_some_and(DataDir::uses_in_member);
-    if is_taken || below(data_dir.join(ORIGINALS)).is_some() {
+    if is_taken || below(ORIGINALS).is_some() {
         return Err(format!(
             "ringd needs {} for its own files; move etcd's log to another directory, and give that as --wal-dir",
             wal_dir.display()

@@ -119,7 +119,8 @@ impl EtcdMember {
         if origin.index > known.last_index || origin.term > known.state.term {
             return Err(format!(
                 "the log in {} is older than the database: it ends at entry {} in term {}, the database at entry {} in \
-                 term {}; give --wal-dir as etcd had it",
+                 term {}; give --wal-dir as etcd had it. If that is its log, start etcd, wait until it is healthy, and \
+                 stop it with SIGTERM",
                 wal.display(),
                 known.last_index,
                 known.state.term,
