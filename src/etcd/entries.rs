@@ -122,8 +122,12 @@ pub(super) fn change_in(entry: &messages::Entry) -> Result<Option<Change>, Unrea
     (entry.kind == CONF_CHANGE).then(|| Ok(change(data)?.change)).transpose()
 }
 
-pub(super) fn v2_request_in(entry: &messages::Entry) -> Option<OldRequest> {
-    old_request(entry.data.as_deref().filter(|_| entry.kind == NORMAL)?)
+/// The v2 request in an entry, with the fields that `R` has.
+pub(super) fn v2_request_in<R: Message + Default>(entry: &messages::Entry) -> Option<R> {
+    let data = entry.data.as_deref().filter(|_| entry.kind == NORMAL)?;
+    let outer = OldRequest::decode(data).ok().filter(|outer| !outer.method.is_empty())?;
+    let is_whole = OLD_METHODS.contains(&outer.method.as_slice());
+    R::decode(if is_whole { data } else { &outer.method }).ok()
 }
 
 fn change(data: &[u8]) -> Result<ProposedChange, Unreadable> {

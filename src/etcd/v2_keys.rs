@@ -1,8 +1,10 @@
 //! Finds keys of the v2 API in the files of etcd up to 3.5. ringd cannot serve them, and must not drop them unnoticed.
 //!
-//! Conditions and times to live are ignored, so a key may be reported that no longer exists.
+//! Times to live and deletions with a condition are ignored, so a key may be reported that no longer exists.
 
 use std::collections::BTreeSet;
+
+use prost::Message;
 
 use super::entries;
 use super::messages::Entry;
@@ -10,17 +12,34 @@ use super::messages::Entry;
 /// The directory of the v2 store that holds the keys of clients.
 pub(super) const ROOT: &str = "/1";
 
+/// The fields of etcd's v2 request that tell whether a key may be left.
+#[derive(Message)]
+struct Request {
+    #[prost(bytes = "vec", tag = "2")]
+    method: Vec<u8>,
+    #[prost(bytes = "vec", tag = "3")]
+    path: Vec<u8>,
+    #[prost(bytes = "vec", tag = "6")]
+    previous_value: Vec<u8>,
+    #[prost(uint64, tag = "7")]
+    previous_index: u64,
+    #[prost(bool, tag = "12")]
+    is_recursive: bool,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct V2Keys(pub(super) BTreeSet<String>);
 
 impl V2Keys {
     /// Follows one entry of the log.
     pub fn apply(&mut self, entry: &Entry) {
-        let Some(request) = entries::v2_request_in(entry) else { return };
+        let Some(request) = entries::v2_request_in::<Request>(entry) else { return };
         let path = String::from_utf8_lossy(&request.path);
         let Some(key) = path.strip_prefix(ROOT).filter(|key| key.starts_with('/')) else { return };
         match request.method.as_slice() {
             b"PUT" | b"POST" => drop(self.0.insert(key.to_owned())),
+            b"DELETE" if !request.previous_value.is_empty() || request.previous_index != 0 => {}
+            b"DELETE" if !request.is_recursive => drop(self.0.remove(key)),
             b"DELETE" => {
                 // `0` is the character after `/`.
                 let below = self.0.range(format!("{key}/")..format!("{key}0")).cloned();

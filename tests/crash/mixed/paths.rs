@@ -117,13 +117,14 @@ fn a_snap_file_that_the_log_does_not_name_is_ignored() {
     assert_eq!(cluster.roles(0), expected);
 }
 
-fn v2_request(cluster: &Cluster, method: &str, path: &str) {
+/// Returns whether the request has succeeded.
+fn v2_request(cluster: &Cluster, method: &str, path: &str) -> bool {
     let address = cluster.members[0].client;
     let mut tcp = TcpStream::connect(address).expect("a connection");
     write!(tcp, "{method} /v2/keys{path} HTTP/1.0\r\nHost: {address}\r\n\r\n").expect("sent");
     let mut answer = String::new();
     tcp.read_to_string(&mut answer).expect("an answer");
-    assert!(answer.starts_with("HTTP/1.0 20"), "{answer}");
+    answer.starts_with("HTTP/1.0 20")
 }
 
 #[test]
@@ -132,11 +133,13 @@ fn keys_of_the_v2_api_are_dropped_only_on_request() {
     let mut cluster = Cluster::stopped(1, &["--snapshot-count=20"]);
     cluster.members[0].own_args.push("--enable-v2".to_owned());
     let mut cluster = cluster.run_by(&etcd);
-    v2_request(&cluster, "PUT", "/in/snapshot?value=1");
-    v2_request(&cluster, "PUT", "/gone/too?value=1");
+    assert!(v2_request(&cluster, "PUT", "/in/snapshot?value=1"));
+    assert!(v2_request(&cluster, "PUT", "/gone/too?value=1"));
     cluster.fill(0, 1, 22, 10);
-    v2_request(&cluster, "PUT", "/in/the-log?value=1");
-    v2_request(&cluster, "DELETE", "/gone?recursive=true");
+    assert!(v2_request(&cluster, "PUT", "/in/the-log?value=1"));
+    assert!(v2_request(&cluster, "DELETE", "/gone?recursive=true"));
+    assert!(!v2_request(&cluster, "DELETE", "/in"));
+    assert!(!v2_request(&cluster, "DELETE", "/in/the-log?prevValue=wrong"));
     cluster.ctl(0, &["put", "k", "v"]);
     cluster.shut_down(0);
 
