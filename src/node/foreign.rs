@@ -20,7 +20,6 @@ use bytes::Bytes;
 use super::message::{PeerMessage, Refusal};
 use super::proposals::Forwarded;
 use super::{Node, members};
-use crate::apply::history::EMPTY_ORIGIN;
 use crate::apply::omitted::Omitted;
 use crate::membership::{Change, ProposedChange};
 use crate::raft::{
@@ -175,19 +174,19 @@ impl Node {
         Omitted(self.foreign.omitted.values().fold(0, |all, omitted| all | omitted.0))
     }
 
-    /// Whether this leader must ignore a member, because it is an etcd founder of a cluster that ringd has founded. Such a
+    /// Whether this leader must ignore a member, because it is an etcd founder of a cluster that ringd has founded or restored. Such a
     /// member acknowledges entries that it does not have.
     pub(super) fn refuses_founder(&mut self, from: NodeId) -> bool {
         let cluster = &self.applier.cluster;
         let is_stranded = self.is_etcd(from)
             && self.raft.is_leader()
-            && self.applier.history().is_some_and(|record| record.origin == EMPTY_ORIGIN)
+            && self.applier.history().is_some()
             // Only a founder has a name before it has published its URLs.
             && cluster.member(from.0).is_some_and(|it| !it.name.is_empty() && it.client_urls.is_empty());
         if is_stranded && self.foreign.stranded.insert(from) {
             tracing::error!(
                 peer_id = %format_args!("{:x}", from.0),
-                "an etcd member cannot be a founder of a cluster that ringd has founded, and is ignored; remove it with \
+                "an etcd member cannot be a founder of a cluster that ringd has founded or restored, and is ignored; remove it with \
                  `etcdctl member remove`, delete its data, and add it again with `etcdctl member add`"
             );
         }

@@ -168,3 +168,20 @@ fn an_etcd_founder_among_ringd_founders_is_refused_and_can_join_again() {
     cluster.promote(0, at);
     cluster.expect_service();
 }
+
+#[test]
+fn an_etcd_member_in_a_cluster_that_ringd_has_restored_is_refused() {
+    let Some(etcd) = super::etcd(super::NEWEST) else { return };
+    let former = Cluster::stopped(1, &[]).run_by(&etcd);
+    let (mut cluster, backup) = (Cluster::stopped(3, &[]), former.save_backup(0));
+    let ringd = crate::server::Kind::Ringd.binary();
+    for (at, program) in [ringd.clone(), ringd, crate::server::tool("etcdutl")].iter().enumerate() {
+        cluster.restore_with(program.as_ref().expect("a program"), &backup, at, &[]);
+    }
+    cluster.members[2].own_binary = Some(etcd);
+    (0..2).for_each(|at| cluster.launch(at));
+    (0..2).for_each(|at| cluster.wait_ready(at));
+    cluster.move_leader(0);
+    cluster.launch(2);
+    cluster.wait_for_line(0, "an etcd member cannot be a founder");
+}
