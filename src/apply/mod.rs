@@ -437,16 +437,14 @@ impl Applier {
         Ok(())
     }
 
-    /// A cancellation lets the version rise: to where the downgrade began, or without one to the version in the request.
+    /// A cancellation by ringd names the version to which the cluster may rise. etcd's names none, and also stands for the
+    /// end of a successful downgrade.
     fn set_downgrade(&mut self, request: &DowngradeInfoSetRequest) -> Result<Reply, ApplyError> {
-        let target = request.enabled.then(|| request.ver.clone());
-        let former = std::mem::replace(&mut self.downgrade, target);
+        self.downgrade = request.enabled.then(|| request.ver.clone());
         state::set_downgrade(&mut self.store, self.downgrade.as_deref())
             .map_err(MvccError::from)?;
-        let began = former.as_deref().and_then(version::minor_of);
-        let began = began.map(|(major, minor)| (major, minor.saturating_add(1)));
         if !request.enabled
-            && let Some((major, minor)) = began.or(version::minor_of(&request.ver))
+            && let Some((major, minor)) = version::minor_of(&request.ver)
         {
             let goal = self.version_goal.insert(format!("{major}.{minor}.0"));
             state::set_version_goal(&mut self.store, goal).map_err(MvccError::from)?;

@@ -197,7 +197,11 @@ impl Core {
                 let message = self.downgraded();
                 return self.reply(connections, caller, Ok(message));
             }
-            Downgrade::Cancel => DowngradeInfoSetRequest::default(),
+            Downgrade::Cancel => {
+                let target = self.node.applier.downgrade.as_deref().and_then(target_of);
+                let began = target.map(|(major, minor)| text_of((major, minor.saturating_add(1))));
+                DowngradeInfoSetRequest { enabled: false, ver: began.unwrap_or_default() }
+            }
         };
         let set = prost::Message::encode_to_vec(&set);
         let shown = &self.presented(connections, caller);

@@ -8,9 +8,8 @@ use crate::apply::envelope::Kind;
 use crate::proto::membershippb::DowngradeInfoSetRequest;
 use crate::raft::NodeId;
 
-fn set_downgrade(net: &mut Net, target: Option<&str>) {
-    let (enabled, ver) = (target.is_some(), target.unwrap_or_default().to_owned());
-    let request = DowngradeInfoSetRequest { enabled, ver }.encode_to_vec();
+fn set_downgrade(net: &mut Net, enabled: bool, version: &str) {
+    let request = DowngradeInfoSetRequest { enabled, ver: version.to_owned() }.encode_to_vec();
     let at = net.leader();
     let id = net.node(at).propose(Kind::Downgrade, &request).unwrap();
     net.until("the outcome", |net| net.outcome(at, id).is_some());
@@ -28,7 +27,7 @@ fn the_leader_lowers_the_cluster_version_when_it_hears_all_members_and_raises_it
     let follower = net.follower();
     net.isolate(follower);
     net.until("silence", |net| !net.node(leader).is_heard(NodeId(follower)));
-    set_downgrade(&mut net, Some("3.6.0"));
+    set_downgrade(&mut net, true, "3.6.0");
     net.run(3 * VERSION_CHECK_MS);
     assert!(all_speak(&net, "3.7.0"), "a version was lowered that a silent member may speak");
 
@@ -44,6 +43,10 @@ fn the_leader_lowers_the_cluster_version_when_it_hears_all_members_and_raises_it
     let leader = net.leader();
     net.node(leader).transfer_leadership(NodeId(follower)).unwrap();
     net.until("the other leader", |net| net.find_leader() == Some(follower));
-    set_downgrade(&mut net, None);
+    // This is how etcd ends a successful downgrade.
+    set_downgrade(&mut net, false, "");
+    net.run(3 * VERSION_CHECK_MS);
+    assert!(all_speak(&net, "3.6.0"));
+    set_downgrade(&mut net, false, "3.7.0");
     net.until("the version it had", |net| all_speak(net, "3.7.0"));
 }
