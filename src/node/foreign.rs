@@ -174,8 +174,8 @@ impl Node {
         Omitted(self.foreign.omitted.values().fold(0, |all, omitted| all | omitted.0))
     }
 
-    /// Whether this leader must ignore a member, because it is an etcd founder of a cluster that ringd has founded or restored. Such a
-    /// member acknowledges entries that it does not have.
+    /// Whether this leader must ignore a member, because it is an etcd founder of a cluster that ringd has founded or
+    /// restored. Such a member acknowledges entries that it does not have.
     pub(super) fn refuses_founder(&mut self, from: NodeId) -> bool {
         let cluster = &self.applier.cluster;
         let is_stranded = self.is_etcd(from)
@@ -186,8 +186,8 @@ impl Node {
         if is_stranded && self.foreign.stranded.insert(from) {
             tracing::error!(
                 peer_id = %format_args!("{:x}", from.0),
-                "an etcd member cannot be a founder of a cluster that ringd has founded or restored, and is ignored; remove it with \
-                 `etcdctl member remove`, delete its data, and add it again with `etcdctl member add`"
+                "an etcd member cannot be a founder of a cluster that ringd has founded or restored, and is ignored; \
+                 remove it with `etcdctl member remove`, delete its data, and add it again with `etcdctl member add`"
             );
         }
         is_stranded

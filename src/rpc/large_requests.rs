@@ -47,7 +47,7 @@ impl Drop for Reservation {
 }
 
 pub(super) enum Stage {
-    /// The client waits for its window. The request will take so many bytes.
+    /// The client waits for its window. The number is the size of the request in bytes.
     Queued { bytes: usize },
     /// The client may send since this time.
     Arriving { since_ms: u64 },

@@ -261,7 +261,8 @@ impl Names {
     fn new(data_dir: &Path, wal_dir: Option<&Path>) -> Names {
         let member = data_dir.join("member");
         let root = member.join("ringd");
-        // For etcd, `--wal-dir <data-dir>/member/wal` is the same as no flag. So either may follow an adoption with the other.
+        // For etcd, `--wal-dir <data-dir>/member/wal` is the same as no flag. So a start may use either after
+        // an adoption with the other.
         let (own, of_etcd) = (root.join("wal"), member.join("wal"));
         let wal_dir = match wal_dir {
             None if !own.exists() && of_etcd.join("format").exists() => Some(of_etcd.as_path()),

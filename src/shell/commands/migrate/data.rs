@@ -58,7 +58,9 @@ pub fn directory(data_dir: &Path, wal_dir: Option<&Path>, report: &mut Report) {
     if let Some(version) = &etcd.versions.cluster
         && minor_of(version) < Some(OLDEST_ETCD)
     {
-        report.differs(&format!("the cluster version is {version}; ringd raises it to 3.5, and works only beside etcd 3.5 and later"));
+        report.differs(&format!(
+"the cluster version is {version}; ringd raises it to 3.5, and works only beside etcd 3.5 and later"
+));
     }
     etcd.warnings.iter().for_each(|warning| report.differs(warning));
     space(data_dir, report);
