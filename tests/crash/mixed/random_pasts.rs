@@ -19,6 +19,7 @@ const VERSIONS: [&str; 4] = ["3.4", "3.5", "3.6", "3.7"];
 const THREADS: usize = 5;
 /// No error contains it.
 const NEVER: &str = "\0";
+const RARE_SNAPSHOTS: &str = "--snapshot-count=10000";
 const ROOT: &str = "--user=root:secret";
 
 struct Past<'a> {
@@ -27,7 +28,7 @@ struct Past<'a> {
     /// The programs of all releases, and the place of the one that runs.
     programs: &'a [PathBuf],
     release: usize,
-    /// etcd 3.6 and later do not work properly with the records that a restore by 3.4 leaves.
+    /// etcd 3.6 fails with the records that a restore by 3.4 leaves, and 3.7 with a log of 3.5.
     newest_release: usize,
     has_wal_dirs: bool,
     has_root: bool,
@@ -144,6 +145,10 @@ impl Past<'_> {
             if self.release == 1 {
                 self.change_members();
             }
+            // etcd 3.7 panics if it replays a request of 3.5, so a snapshot must follow the last one.
+            if self.release == 2 {
+                self.cluster.fill(0, 1, 30, 10);
+            }
             self.release += 1;
             (0..3).for_each(|at| self.cluster.shut_down(at));
             self.start_etcd();
@@ -251,12 +256,13 @@ impl Past<'_> {
 
 fn run(seed: u64, programs: &[PathBuf]) {
     let mut rng = Rng::new(seed);
-    let snapshots = rng.pick(&["--snapshot-count=20", "--snapshot-count=10000"]);
+    let snapshots = rng.pick(&["--snapshot-count=20", RARE_SNAPSHOTS]);
+    let release = rng.below(4);
     let mut past = Past {
         cluster: Cluster::stopped(3, &[NO_WAITING, "--bcrypt-cost=4", snapshots]),
         programs,
-        release: rng.below(4),
-        newest_release: 3,
+        release,
+        newest_release: if release < 2 && snapshots == RARE_SNAPSHOTS { 2 } else { 3 },
         has_wal_dirs: rng.chance(30),
         has_root: false,
         generation: 0,
