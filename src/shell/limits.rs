@@ -169,3 +169,6 @@ pub const MAP_RESERVE_BYTES: u64 = 512 << 30;
 
 /// Where addresses are limited, less is reserved; below this there is no use in starting.
 pub const MAP_RESERVE_BYTES_MIN: u64 = 1 << 30;
+
+/// Interval at which the event loop wakes while the files are opened.
+pub(super) const START_WAKE_INTERVAL: Duration = Duration::from_millis(50);

@@ -104,6 +104,12 @@ fn serve(config: &Config) -> Result<(), String> {
     tls.start(config, &config.data_dir)?;
     let (server, peers) = open::server(config, &data_dir, founding, &tls, clock)?;
     let ended = event_loop.run(async {
+        // glommio can go to sleep and miss the end of an operation. Later the member's timers wake it; here there are none.
+        let waking = runtime::spawn(async {
+            loop {
+                runtime::sleep(limits::START_WAKE_INTERVAL).await;
+            }
+        });
         let log_disk = LogDisk::open(data_dir.wal_path(), durability)
             .await
             .map_err(|error| format!("cannot prepare the writing of the log: {error}"))?;
@@ -115,6 +121,7 @@ fn serve(config: &Config) -> Result<(), String> {
         let disks = (log_disk, store_disk, snapshot_disk);
         let core = Core::new(server, config.threads, clock, disks, peers, tls)
             .map_err(|error| format!("cannot start {} threads: {error}", config.threads))?;
+        drop(waking);
         run_until_stopped(&core, bound).await
     });
     ended?;
