@@ -36,7 +36,7 @@ struct Past<'a> {
     generation: usize,
 }
 
-/// What a migration must keep.
+/// The state that a migration must preserve.
 #[derive(Debug, PartialEq)]
 struct State {
     members: Vec<pb::Member>,
