@@ -104,7 +104,7 @@ fn serve(config: &Config) -> Result<(), String> {
     tls.start(config, &config.data_dir)?;
     let (server, peers) = open::server(config, &data_dir, founding, &tls, clock)?;
     let ended = event_loop.run(async {
-        // glommio can go to sleep and miss the end of an operation. Later the member's timers wake it; here there are none.
+        // The loop has been seen to hang here on io_uring, probably after a lost wake-up. No other timer runs yet.
         let waking = runtime::spawn(async {
             loop {
                 runtime::sleep(limits::START_WAKE_INTERVAL).await;
