@@ -92,9 +92,7 @@ impl Applier {
         request: &Request,
         entry: &[u8],
     ) -> Result<(), ApplyError> {
-        if self.alarms.active(AlarmType::Nospace)
-            && Omitted::of_entry(entry).contains(Omitted::PERMISSIONS_WITHOUT_SPACE)
-        {
+        if self.alarms.active(AlarmType::Nospace) && self.is_unchecked(entry)? {
             return Ok(());
         }
         match request {

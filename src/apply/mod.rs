@@ -397,9 +397,22 @@ impl Applier {
             Request::LeaseRevoke(request) => self.lease_revoke(request),
             Request::Alarm(request) => {
                 self.apply_bump(entry)?;
-                self.alarm(request)
+                let had_no_space = self.alarms.active(AlarmType::Nospace);
+                let reply = self.alarm(request)?;
+                if self.alarms.active(AlarmType::Nospace) != had_no_space {
+                    let omits =
+                        Omitted::of_entry(entry).contains(Omitted::PERMISSIONS_WITHOUT_SPACE);
+                    self.set_unchecked(omits && !had_no_space)?;
+                }
+                Ok(reply)
             }
-            Request::MemberAttributes(request) => self.set_member_attributes(request),
+            Request::MemberAttributes(request) => {
+                // etcd 3.5 publishes itself with a v2 request at each start.
+                if envelope::original_of(entry).is_some() {
+                    self.set_unchecked(false)?;
+                }
+                self.set_member_attributes(request)
+            }
             Request::Auth(request) => self.apply_auth(request, now_ms),
             Request::Downgrade(request) => self.set_downgrade(request),
             Request::ClusterVersion(request) => self.set_cluster_version(&request.ver),

@@ -7,7 +7,9 @@
 use bytes::Bytes;
 
 use super::envelope::{self, Kind, OMITTED_FIELD};
+use super::{Applier, state};
 use crate::auth;
+use crate::mvcc::MvccError;
 
 /// A set of checks. The bits are part of the format of entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -20,7 +22,7 @@ impl Omitted {
     pub const PUT_OPTIONS: Omitted = Omitted(2);
     /// The alarm NOSPACE for puts in a nested transaction.
     pub const NESTED_QUOTA: Omitted = Omitted(4);
-    /// All permissions, while the alarm NOSPACE is raised.
+    /// All permissions, from the alarm NOSPACE until a member of etcd restarts.
     pub const PERMISSIONS_WITHOUT_SPACE: Omitted = Omitted(8);
 
     /// For a version such as `3.5.21`.
@@ -44,6 +46,12 @@ impl Omitted {
         Omitted(omitted.map(|(check, _)| check.0).sum())
     }
 
+    /// What any etcd member of a cluster with this version may omit.
+    pub fn at_most(cluster_version: &str) -> Omitted {
+        let minor = cluster_version.rsplit_once('.').map_or("", |(minor, _)| minor);
+        Omitted::by_etcd(&format!("{minor}.0"))
+    }
+
     pub fn contains(self, check: Omitted) -> bool {
         self.0 & check.0 != 0
     }
@@ -55,8 +63,9 @@ impl Omitted {
 
     /// Whether the set can matter for the request in this field of an entry.
     pub fn concerns(self, field: u32) -> bool {
-        let is_allowed_without_space = [Kind::DeleteRange as u32, Kind::LeaseRevoke as u32]
-            .contains(&field)
+        let is_allowed_without_space = [Kind::DeleteRange, Kind::LeaseRevoke, Kind::Alarm]
+            .iter()
+            .any(|kind| *kind as u32 == field)
             || auth::Kind::ALL.iter().any(|kind| *kind as u32 == field);
         (self != Omitted::default() && field == Kind::Txn as u32)
             || (self.contains(Omitted::PERMISSIONS_WITHOUT_SPACE) && is_allowed_without_space)
@@ -72,6 +81,24 @@ impl Omitted {
             prost::encoding::bytes::encode(OMITTED_FIELD, &vec![self.0], &mut marked);
             *entry = marked.into();
         }
+    }
+}
+
+impl Applier {
+    /// Whether an entry is applied without any check of its permissions.
+    pub(super) fn is_unchecked(&self, entry: &[u8]) -> Result<bool, MvccError> {
+        Ok(Omitted::of_entry(entry).contains(Omitted::PERMISSIONS_WITHOUT_SPACE)
+            && self.store.view().get(state::META, state::UNCHECKED)?.is_some())
+    }
+
+    /// Notes that etcd members stop checking permissions, or check them again.
+    pub(super) fn set_unchecked(&mut self, is_unchecked: bool) -> Result<(), MvccError> {
+        if is_unchecked {
+            self.store.put(state::META, state::UNCHECKED, &[1], false)?;
+        } else if self.store.view().get(state::META, state::UNCHECKED)?.is_some() {
+            self.store.delete(state::META, state::UNCHECKED)?;
+        }
+        Ok(())
     }
 }
 

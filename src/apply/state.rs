@@ -12,6 +12,7 @@
 //!                                      downgrade or an import set it: then this server's own
 //!             "version-goal"           the version that the cluster may rise to; not there before
 //!                                      a downgrade was cancelled
+//!             "unchecked"              there while etcd 3.5 members check no permissions, after NOSPACE
 //!             "level"                  the level of the cluster (src/version.rs), u16 BE; not there: 1
 //!             "release"                the first release of ringd that supports this level
 //!             "proposals"              upper bound of the proposal ids that this member has used, u64 BE
@@ -45,6 +46,7 @@ pub(super) const AUTH: &[u8] = b"auth/";
 const DOWNGRADE: &[u8] = b"downgrade";
 const CLUSTER_VERSION: &[u8] = b"cluster-version";
 const VERSION_GOAL: &[u8] = b"version-goal";
+pub(super) const UNCHECKED: &[u8] = b"unchecked";
 const LEVEL: &[u8] = b"level";
 const RELEASE: &[u8] = b"release";
 const PROPOSALS: &[u8] = b"proposals";
@@ -126,10 +128,11 @@ pub fn adopt(
 }
 
 /// Whether a record is the same on all members at the same applied index. All are, except the member's own id, the
-/// bound of its proposal ids, the start of its checksum, and its progress in removing compacted history.
+/// bound of its proposal ids, the start of its checksum, its progress in removing compacted history, and what it has seen
+/// of etcd's checks.
 pub fn is_replicated(tree: Tree, key: &[u8]) -> bool {
     tree != META
-        || (![CLUSTER, PROPOSALS, super::checksum::RECORD].contains(&key)
+        || (![CLUSTER, PROPOSALS, UNCHECKED, super::checksum::RECORD].contains(&key)
             && !key.starts_with(b"mvcc/"))
 }
 

@@ -174,6 +174,19 @@ impl Node {
         Omitted(self.foreign.omitted.values().fold(0, |all, omitted| all | omitted.0))
     }
 
+    /// The same, including what a member may omit that this one has not heard since its start.
+    pub(crate) fn possibly_omitted(&self) -> Omitted {
+        let known = self.omitted_by_etcd();
+        let version = &self.applier.cluster_version;
+        // etcd 3.7 omits no permissions.
+        if version == crate::version::CLUSTER_VERSION
+            || self.peers().all(|(id, _)| self.is_etcd(id) || self.has_told_level(id))
+        {
+            return known;
+        }
+        Omitted(known.0 | Omitted::at_most(version).0)
+    }
+
     /// Whether this leader must ignore a member, because it is an etcd founder of a cluster that ringd has founded or
     /// restored. Such a member acknowledges entries that it does not have.
     pub(super) fn refuses_founder(&mut self, from: NodeId) -> bool {

@@ -94,6 +94,11 @@ impl Node {
         self.propose_as_leader(None, Kind::Level, &request.encode_to_vec());
     }
 
+    /// Whether a member has named its level, as only members of ringd do.
+    pub(super) fn has_told_level(&self, id: NodeId) -> bool {
+        self.upkeep.levels.supported.contains_key(&id)
+    }
+
     /// The highest level that a member supports. 0 if it has not said so, or was silent for a while since: it may
     /// have been started again with an earlier release.
     fn supported_by(&self, id: NodeId) -> u16 {

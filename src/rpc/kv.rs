@@ -234,7 +234,8 @@ impl Core {
     ) -> Answer {
         let who = attempt!(self.identity(shown,));
         // These checks may be omitted when the entry is applied, and this member's clients must not gain by that.
-        if self.node.omitted_by_etcd().concerns(field)
+        if self.node.applier.auth.is_enabled()
+            && self.node.possibly_omitted().concerns(field)
             && let Err(error) =
                 self.node.applier.authorize_early(who.as_ref().unwrap_or(NOBODY), field, message)
         {

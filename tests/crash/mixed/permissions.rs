@@ -8,7 +8,7 @@ use prost::Message;
 use ringd::proto::etcdserverpb as pb;
 use ringd::proto::etcdserverpb::request_op::Request as Op;
 
-use super::{eventually, with_each_release};
+use super::{V3_5, V3_6, etcd, eventually, with_each_release};
 use crate::client::{Client, Reply, frame};
 use crate::cluster::Cluster;
 use crate::rng::Rng;
@@ -138,14 +138,9 @@ async fn exercise(cluster: &Cluster, rng: &mut Rng) {
     let [root, app] = &sessions[1];
     set_no_space(root, true).await;
     let delete = pb::DeleteRangeRequest { key: "none/0".into(), ..Default::default() };
-    let nest = |op| pb::TxnRequest {
-        success: vec![pb::RequestOp { request: Some(op) }],
-        ..Default::default()
-    };
-    let nested = nest(Op::RequestTxn(nest(Op::RequestDeleteRange(delete.clone()))));
     for reply in [
         app.call("KV/DeleteRange", &delete).await,
-        app.call("KV/Txn", &nested).await,
+        app.call("KV/Txn", &nested_delete("none/0")).await,
         app.call("Auth/AuthDisable", &pb::AuthDisableRequest {}).await,
     ] {
         assert_eq!(reply.text(), "etcdserver: permission denied");
@@ -156,17 +151,7 @@ async fn exercise(cluster: &Cluster, rng: &mut Rng) {
 with_each_release!(all_members_stay_equal);
 fn all_members_stay_equal(etcd: &Path) {
     let mut cluster = Cluster::mixed(etcd, &["--bcrypt-cost=4"]);
-    for command in [
-        "user add root:secret",
-        "user grant-role root root",
-        "user add app:secret",
-        "role add app",
-        "role grant-permission app readwrite --prefix both/",
-        "role grant-permission app write --prefix write/",
-        "user grant-role app app",
-    ] {
-        cluster.ctl(0, &command.split(' ').collect::<Vec<_>>());
-    }
+    add_users(&cluster);
     let (mut rng, root) = (Rng::new(31), "--user=root:secret");
     for leader in [0, 1] {
         cluster.move_leader(leader);
@@ -181,4 +166,76 @@ fn all_members_stay_equal(etcd: &Path) {
     cluster.kill(1);
     cluster.run(1);
     cluster.expect_service();
+}
+
+fn add_users(cluster: &Cluster) {
+    for command in [
+        "user add root:secret",
+        "user grant-role root root",
+        "user add app:secret",
+        "role add app",
+        "role grant-permission app readwrite --prefix both/",
+        "role grant-permission app write --prefix write/",
+        "user grant-role app app",
+    ] {
+        cluster.ctl(0, &command.split(' ').collect::<Vec<_>>());
+    }
+}
+
+fn nested_delete(key: &'static str) -> pb::TxnRequest {
+    let nest = |op| pb::TxnRequest {
+        success: vec![pb::RequestOp { request: Some(op) }],
+        ..Default::default()
+    };
+    let delete = pb::DeleteRangeRequest { key: key.into(), ..Default::default() };
+    nest(Op::RequestTxn(nest(Op::RequestDeleteRange(delete))))
+}
+
+/// Enables authentication in a cluster that has the key `none/0`.
+fn protect(cluster: &Cluster) {
+    add_users(cluster);
+    cluster.ctl(0, &["put", "none/0", "secret"]);
+    cluster.ctl(0, &["auth", "enable"]);
+}
+
+fn expect_secret_everywhere(cluster: &Cluster) {
+    for at in 0..3 {
+        let get = ["--user=root:secret", "get", "none/0"];
+        let found = eventually("a login", || cluster.try_ctl(at, &get));
+        assert!(found.contains("secret"), "member {at} has lost the key");
+    }
+}
+
+#[test]
+fn permissions_are_checked_during_no_space_once_etcd_3_5_has_restarted() {
+    let Some(etcd) = etcd(V3_5) else { return };
+    let mut cluster = Cluster::mixed(&etcd, &["--bcrypt-cost=4"]);
+    protect(&cluster);
+    block_on(async { set_no_space(&Session::open(&cluster, 0, "root").await, true).await });
+    for at in [0, 2] {
+        cluster.shut_down(at);
+        cluster.run(at);
+    }
+    assert!(cluster.try_ctl(0, &["--user=app:secret", "del", "none/0"]).is_err());
+    assert!(cluster.try_ctl(0, &["auth", "disable"]).is_err());
+    expect_secret_everywhere(&cluster);
+    assert!(cluster.try_ctl(1, &["get", "none/0"]).is_err(), "authentication is off");
+}
+
+#[test]
+fn a_forbidden_request_is_not_proposed_while_an_etcd_member_is_unheard() {
+    let Some(etcd) = etcd(V3_6) else { return };
+    let mut cluster = Cluster::mixed(&etcd, &["--bcrypt-cost=4"]);
+    cluster.replace(2);
+    protect(&cluster);
+    cluster.shut_down(0);
+    cluster.shut_down(1);
+    cluster.run(1);
+    eventually("a login", || cluster.try_ctl(1, &["--user=root:secret", "get", "k"]));
+    let reply = block_on(async {
+        Session::open(&cluster, 1, "app").await.call("KV/Txn", &nested_delete("none/0")).await
+    });
+    assert_eq!(reply.text(), "etcdserver: permission denied");
+    cluster.run(0);
+    expect_secret_everywhere(&cluster);
 }
