@@ -10,6 +10,7 @@ use crate::auth;
 use crate::membership::Member;
 use crate::mvcc::{MvccError, Revision, Revisions, export};
 use crate::proto::etcdserverpb::AlarmMember;
+use crate::proto::leasepb;
 use crate::store::{Snapshot, Store, View};
 use prost::Message;
 
@@ -48,6 +49,8 @@ pub struct Export {
     versions: Versions,
     at: Place,
     is_first_walk: bool,
+    /// Below that level, imported checkpoints of leases are not ended by a renewal.
+    has_checkpoints: bool,
 }
 
 /// What the backend says of versions.
@@ -75,6 +78,7 @@ impl Export {
             versions,
             at: Place::Before(0),
             is_first_walk: true,
+            has_checkpoints: applier.level >= crate::version::LEASE_CHECKPOINTS,
         }
     }
 
@@ -149,7 +153,13 @@ impl Export {
                 while more && seen < budget {
                     let value = cursor.value()?;
                     seen += cursor.key().len() + value.len();
-                    entry(cursor.key(), value);
+                    match leasepb::Lease::decode(value) {
+                        Ok(lease) if lease.remaining_ttl != 0 && !self.has_checkpoints => {
+                            let renewed = leasepb::Lease { remaining_ttl: 0, ..lease };
+                            entry(cursor.key(), &renewed.encode_to_vec());
+                        }
+                        _ => entry(cursor.key(), value),
+                    }
                     more = cursor.next()?;
                 }
                 match more {

@@ -5,6 +5,7 @@ use super::cluster::{Net, newcomer};
 use super::disasters::checkpoint;
 use super::*;
 use crate::apply::envelope::LevelSetRequest;
+use crate::apply::export::{Export, Item, Versions};
 use crate::apply::import::Import;
 use crate::membership::Change;
 use crate::proto::leasepb::Lease;
@@ -57,6 +58,19 @@ fn a_cluster_of_one_begins_with_the_newest_level() {
     assert_eq!(net.node(1).applier.level, version::LEVEL);
 }
 
+fn exported_values(applier: &mut Applier) -> Vec<Vec<u8>> {
+    let mut export =
+        Export::begin(applier, Versions { cluster: "3.6.0".to_owned(), downgrade: None });
+    let mut values = Vec::new();
+    let mut visit = |item: Item<'_>| {
+        if let Item::Entry(_, value) = item {
+            values.push(value.to_vec());
+        }
+    };
+    while export.step(&applier.store, usize::MAX, &mut visit).unwrap() {}
+    values
+}
+
 /// Below that level renewals do not reset them, so they are out of date.
 #[test]
 fn lease_checkpoints_that_came_from_etcd_are_forgotten_when_the_level_rises() {
@@ -70,6 +84,11 @@ fn lease_checkpoints_that_came_from_etcd_are_forgotten_when_the_level_rises() {
         lessor.checkpoint(LeaseId(lease.id), lease.remaining_ttl);
         net.node(member).applier.commit().unwrap();
     }
+    let renewed = Lease { remaining_ttl: 0, ..lease }.encode_to_vec();
+    assert!(
+        exported_values(&mut net.node(1).applier).contains(&renewed),
+        "a backup has the checkpoint"
+    );
     net.until("the level is raised", |net| is_raised(net));
     for member in 1..=3 {
         let is_checkpointed = |net: &mut Net| {
