@@ -55,3 +55,28 @@ fn a_cluster_with_users_and_a_learner_passes(etcd: &Path) {
     let said = verify(&cluster, &["--user=root:secret"]).expect("sound");
     assert!(said.contains("m1: a learner"), "{said}");
 }
+
+#[test]
+fn a_member_with_more_revisions_does_not_pass() {
+    let Some(etcd) = etcd(NEWEST) else { return };
+    for ahead in 0..2 {
+        let cluster = Cluster::stopped(2, &[]);
+        let former = Cluster::stopped(1, &[]).run_by(&etcd);
+        for at in [1 - ahead, ahead] {
+            former.ctl(0, &["put", "k", "v"]);
+            let etcdutl = tool("etcdutl").expect("etcdutl");
+            cluster.restore_with(&etcdutl, &former.save_backup(0), at, &[]);
+        }
+        let said = verify(&cluster.run_by(&etcd), &[]).expect_err("one has a write more");
+        assert!(said.contains(&format!("the revisions differ: m{ahead} has 3")), "{said}");
+    }
+}
+
+#[test]
+fn a_forgotten_promotion_does_not_pass() {
+    let mut cluster = Cluster::start_direct(2, &[]);
+    let learner = cluster.add_learner(0, super::RINGD);
+    cluster.run(learner);
+    let said = verify(&cluster, &[]).expect_err("two voters");
+    assert!(said.contains("promote or remove it"), "{said}");
+}

@@ -103,7 +103,15 @@ fn ask(context: &Context, client: &mut Client, listed: &pb::Member) -> Result<An
 fn common_members(members: &[Member]) -> Result<String, String> {
     let mut lists: Vec<_> = members.iter().filter_map(|member| member.roles.as_ref()).collect();
     lists.dedup();
+    let lacks_promotion = |list: &[(u64, bool)]| {
+        let voters = list.iter().filter(|(_, is_learner)| !is_learner).count();
+        voters < list.len() && voters.is_multiple_of(2)
+    };
     match lists[..] {
+        [list] if lacks_promotion(list) => {
+            Err("there is a learner beside an even number of voters; promote or remove it"
+                .to_owned())
+        }
         [list] => Ok(format!("all list the same {}", list.len())),
         _ => {
             Err("the members do not list the same voters and learners; compare their `member list`"
@@ -176,10 +184,26 @@ fn compare_hashes(context: &Context, members: &mut [Member]) -> Result<String, S
     Err(trouble)
 }
 
+/// The highest revision of all members. Each must have reached it when it is asked again, because these reads are
+/// linearizable.
+fn common_revision(context: &Context, members: &mut [Member]) -> Result<i64, String> {
+    let mut read_all = || -> Result<Vec<(i64, String)>, String> {
+        let read =
+            |it: &mut Member| Ok((current_revision(context, &mut it.client)?, it.name.clone()));
+        members.iter_mut().map(read).collect()
+    };
+    let (highest, ahead) = read_all()?.into_iter().max().ok_or("no member has answered")?;
+    match read_all()?.into_iter().find(|(revision, _)| *revision < highest) {
+        Some((revision, behind)) => {
+            Err(format!("the revisions differ: {ahead} has {highest}, but {behind} has {revision}"))
+        }
+        None => Ok(highest),
+    }
+}
+
 /// The current revision, and each member's hash of it.
 fn hashes(context: &Context, members: &mut [Member]) -> Result<(i64, Vec<u32>), String> {
-    let first = members.first_mut().ok_or("no member has answered")?;
-    let revision = current_revision(context, &mut first.client)?;
+    let revision = common_revision(context, members)?;
     // For a revision that it has compacted to, etcd answers with the hash from before that compaction. It computes a new
     // one if it is asked for its newest revision, which is 0.
     for asked in [revision, 0] {
