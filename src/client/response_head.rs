@@ -1,6 +1,6 @@
 //! What matters of a block of response headers or trailers, from a cache where the block repeats.
 
-use std::rc::Rc;
+use std::sync::Arc;
 
 use super::limits::{HEADER_BYTES_MAX, HEADS_CACHED};
 use crate::grpc;
@@ -28,18 +28,18 @@ struct Cached {
     /// it stays.
     generation: u64,
     block: Box<[u8]>,
-    head: Rc<ResponseHead>,
+    head: Arc<ResponseHead>,
 }
 
 impl ResponseHeads {
-    pub fn decode(&mut self, block: &[u8]) -> Result<Rc<ResponseHead>, DecodeError> {
+    pub fn decode(&mut self, block: &[u8]) -> Result<Arc<ResponseHead>, DecodeError> {
         let generation = self.decoder.generation();
         let known = self
             .cached
             .iter()
             .find(|cached| cached.generation == generation && *cached.block == *block);
         if let Some(cached) = known {
-            return Ok(Rc::clone(&cached.head));
+            return Ok(Arc::clone(&cached.head));
         }
         let mut head = ResponseHead::default();
         self.decoder.decode(block, HEADER_BYTES_MAX, &mut |decoded| {
@@ -53,9 +53,9 @@ impl ResponseHeads {
                 _ => {}
             }
         })?;
-        let head = Rc::new(head);
+        let head = Arc::new(head);
         if self.decoder.generation() == generation && head.message.is_empty() {
-            let cached = Cached { generation, block: block.into(), head: Rc::clone(&head) };
+            let cached = Cached { generation, block: block.into(), head: Arc::clone(&head) };
             let stale = self.cached.iter().position(|old| old.generation != generation);
             match stale {
                 Some(place) => self.cached[place] = cached,

@@ -27,6 +27,7 @@ const HINTS: &[(&str, &str)] = &[
         "'endpoint status -w fields' shows the newest revision",
     ),
     ("requested lease not found", "'lease list' shows all leases"),
+    ("not supported for learner", "add a voting member to --endpoints; 'member list' shows them"),
     ("member not found", "'member list' shows all members and their ids"),
     ("unhealthy cluster", "'endpoint health --cluster' shows which members do not answer"),
     (

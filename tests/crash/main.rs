@@ -12,6 +12,7 @@ mod busy_join;
 mod client;
 mod clients;
 mod cluster;
+mod ctl_failover;
 /// The generator of the differential test.
 #[allow(dead_code)]
 #[path = "../wire/differential"]

@@ -51,7 +51,7 @@ pub struct Global {
     /// Time limit of a command [default: 5s; snapshot save: none]
     #[arg(long, global = true, hide = true, value_parser = duration, value_name = "TIME")]
     pub command_timeout: Option<Duration>,
-    /// Time limit for connecting to one endpoint
+    /// Time limit for connecting to one endpoint; 0s means none
     #[arg(long, global = true, hide = true, value_parser = duration, default_value = "2s", value_name = "TIME")]
     pub dial_timeout: Duration,
     /// Idle time after which a connection is checked with a ping, at least 10s

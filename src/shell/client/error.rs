@@ -4,6 +4,7 @@ use std::{fmt, io};
 
 use crate::client::Outcome;
 use crate::grpc::Code;
+use crate::h2::ErrorCode;
 
 /// What the system says, as Go words it: without a number, and in small letters.
 pub fn reason(error: &io::Error) -> String {
@@ -22,6 +23,8 @@ pub enum Error {
     Deadline(Option<String>),
     /// The connection has ended after the request was sent: whether it took effect is not known.
     Lost(String),
+    /// The server was going away, and has not looked at the request.
+    Refused,
     /// The server does not know this user, or did not answer when it was asked.
     Login(Box<Error>),
     /// Somebody has asked this program to end.
@@ -48,18 +51,35 @@ impl Error {
             Outcome::Malformed | Outcome::Ok => {
                 Error::status(Code::Internal, "the answer cannot be read")
             }
+            Outcome::Refused | Outcome::Reset(ErrorCode::REFUSED_STREAM) => Error::Refused,
             Outcome::Reset(code) => {
                 Error::Lost(format!("stream terminated by RST_STREAM: {code:?}"))
             }
-            Outcome::Refused => Error::Lost("the server is going away".to_owned()),
         }
     }
 
     pub fn is_unavailable(&self) -> bool {
         match self {
             Error::Status { code, .. } => *code == Code::Unavailable as u32,
-            Error::Lost(_) => true,
+            Error::Lost(_) | Error::Refused => true,
             _ => false,
+        }
+    }
+
+    /// The request has certainly had no effect, and another member may take it.
+    pub fn is_refusal(&self) -> bool {
+        *self == Error::Refused || self.says("etcdserver: no leader") || self.is_of_learner()
+    }
+
+    pub fn is_of_learner(&self) -> bool {
+        self.says("rpc not supported for learner")
+    }
+
+    /// Time ran out, perhaps during the login.
+    pub fn is_deadline(&self) -> bool {
+        match self {
+            Error::Login(error) => error.is_deadline(),
+            error => matches!(error, Error::Deadline(_)),
         }
     }
 
@@ -100,6 +120,9 @@ impl fmt::Display for Error {
             },
             Error::Deadline(_) => f.write_str("context deadline exceeded"),
             Error::Lost(why) => write!(f, "rpc error: code = Unavailable desc = {why}"),
+            Error::Refused => {
+                f.write_str("rpc error: code = Unavailable desc = the server is going away")
+            }
             Error::Login(error) => error.fmt(f),
             Error::Interrupted => f.write_str("context canceled"),
         }

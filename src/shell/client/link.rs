@@ -16,6 +16,8 @@ use crate::tls::{describe, dial};
 const READ_BYTES: usize = 256 << 10;
 /// The number of a call, of which there is one at a time.
 const CALL: u32 = 0;
+/// gRPC's value for a keepalive timeout of zero.
+const PING_TIMEOUT_DEFAULT: Duration = Duration::from_secs(20);
 
 pub struct Link {
     pub connection: Connection,
@@ -56,7 +58,10 @@ impl Link {
             buffer: vec![0; READ_BYTES],
             answer_bytes_max: settings.answer_bytes_max,
             silence: settings.keepalive_time,
-            patience: settings.keepalive_timeout,
+            patience: match settings.keepalive_timeout {
+                Duration::ZERO => PING_TIMEOUT_DEFAULT,
+                timeout => timeout,
+            },
             heard: Instant::now(),
             pinged: None,
         };
@@ -64,6 +69,11 @@ impl Link {
             link.exchange(until, &mut |_| {}).map_err(|error| text(&error))?;
         }
         Ok(link)
+    }
+
+    /// Time since the server has last sent something.
+    pub fn idle_time(&self) -> Duration {
+        self.heard.elapsed()
     }
 
     /// One request, and every message of the answer. Without a deadline it takes as long as the server gives signs of
@@ -129,16 +139,20 @@ impl Link {
         if left.is_zero() {
             return Err(io::ErrorKind::TimedOut.into());
         }
+        // Set before the write, because the first write waits for the TLS handshake.
+        self.socket.set_read_timeout(Some(left.max(Duration::from_millis(1))))?;
         let output = self.connection.output();
         if !output.is_empty() {
             // A part of a frame that was written cannot be taken back: this ends the connection.
             self.socket.set_write_timeout(Some(self.patience))?;
             let written = self.wire.write_all(output).and_then(|()| self.wire.flush());
-            written.map_err(|error| io::Error::other(text(&error)))?;
+            written.map_err(|error| match error.kind() {
+                io::ErrorKind::WouldBlock => io::Error::other("timed out"),
+                _ => io::Error::other(text(&error)),
+            })?;
             let length = output.len();
             self.connection.sent(length);
         }
-        self.socket.set_read_timeout(Some(left))?;
         let got = self.wire.read(&mut self.buffer).map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock => io::ErrorKind::TimedOut.into(),
             _ => error,

@@ -1,6 +1,7 @@
 //! A client of ringd and etcd with sockets that wait: for `ringd ctl`, and for discovery.
 //!
 //! ```text
+//! dial.rs     connects to the first endpoint that answers
 //! link.rs     one connection
 //! watch.rs    watchers that outlive their connections
 //! session.rs  a lease that is kept alive beside other work
@@ -8,8 +9,10 @@
 //! ```
 //!
 //! What the bytes mean is `crate::client`. A [`Client`] tries its endpoints in turns until one answers or time is up.
-//! Invariant: a request that may have taken effect is sent a second time only if it changes nothing.
+//! Invariant: a request that may have taken effect is sent a second time only if a repetition does no harm. One that no
+//! server has looked at is always sent again.
 
+pub mod dial;
 pub mod error;
 pub mod link;
 pub mod session;
@@ -38,7 +41,14 @@ pub const SILENCE_MIN: Duration = Duration::from_secs(10);
 const WAIT_MAX: Duration = Duration::from_millis(200);
 /// Between two rounds through all endpoints: the first pause, and the longest.
 const PAUSE_MIN: Duration = Duration::from_millis(25);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// After this idle time, the member may be frozen or gone. A request that cannot be repeated gets a new connection,
+/// whose handshake shows that the member answers.
+const IDLE_MAX: Duration = Duration::from_millis(250);
+/// Limit of the first attempt of [`Client::call_anywhere`]. It doubles with each round through the endpoints.
+const FIRST_ATTEMPT: Duration = Duration::from_millis(500);
+/// It stops growing above the servers' own limit for a request.
+const LAST_ATTEMPT: Duration = Duration::from_secs(8);
 
 /// How the client authenticates.
 #[derive(Clone, Debug, Default)]
@@ -61,6 +71,7 @@ pub struct Settings {
     /// Host name that the servers' certificates must be valid for, if it is not the host of the endpoint.
     pub server_name: Option<String>,
     pub login: Login,
+    /// Limit of one attempt to connect; zero for none.
     pub dial_timeout: Duration,
     pub keepalive_time: Duration,
     pub keepalive_timeout: Duration,
@@ -111,12 +122,37 @@ impl Files<'_> {
     }
 }
 
+/// When a request is sent again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Retry {
+    /// Only if no server has looked at it.
+    IfRefused,
+    /// Also if its outcome is unknown.
+    IfUnavailable,
+    /// Also if the answer is late.
+    IfSlow,
+}
+
+impl Retry {
+    fn of(method: Method) -> Retry {
+        use Method::*;
+        // etcd's clients repeat these too. At worst, a lease without keys is left over until it expires.
+        let is_harmless = matches!(
+            method,
+            LeaseGrant | LeaseRevoke | LeaseKeepAlive | Alarm | Snapshot | Defragment | MoveLeader
+        );
+        if method.only_reads() || is_harmless { Retry::IfUnavailable } else { Retry::IfRefused }
+    }
+}
+
 pub struct Client {
     settings: Settings,
-    /// Which endpoint is tried next.
-    next: usize,
+    /// Index of the endpoint that is connected, or is dialled first.
+    current: usize,
     link: Option<Link>,
     token: Option<String>,
+    /// When the last request was last sent. A renewed lease counts from then.
+    last_attempt: Instant,
     /// The last failure.
     trouble: Option<String>,
 }
@@ -127,7 +163,14 @@ impl Client {
             Login::Token(token) => Some(token.clone()),
             _ => None,
         };
-        Client { settings, next: 0, link: None, token, trouble: None }
+        Client {
+            settings,
+            current: 0,
+            link: None,
+            token,
+            last_attempt: Instant::now(),
+            trouble: None,
+        }
     }
 
     pub fn settings(&self) -> &Settings {
@@ -141,20 +184,51 @@ impl Client {
         request: &impl Message,
         until: Instant,
     ) -> Result<R, Error> {
+        self.unary(method, request, until, Retry::of(method))
+    }
+
+    /// The same for a small request that the caller knows to be safe to repeat. If a member does not answer soon, the
+    /// next one is asked.
+    pub fn call_anywhere<R: Message + Default>(
+        &mut self,
+        method: Method,
+        request: &impl Message,
+        until: Instant,
+    ) -> Result<R, Error> {
+        self.unary(method, request, until, Retry::IfSlow)
+    }
+
+    fn unary<R: Message + Default>(
+        &mut self,
+        method: Method,
+        request: &impl Message,
+        until: Instant,
+        retry: Retry,
+    ) -> Result<R, Error> {
         let mut answer = Bytes::new();
-        let request = request.encode_to_vec();
-        self.stream(method, &request, Some(until), &mut |message| {
+        self.send(method, &request.encode_to_vec(), Some(until), retry, &mut |message| {
             answer = Bytes::copy_from_slice(message);
         })?;
         R::decode(answer).map_err(|error| Error::status(Code::Internal, error.to_string()))
     }
 
-    /// The same for an answer of many messages. It begins anew only as long as there was none.
+    /// A request with an answer of many messages. It begins anew only as long as there was none.
     pub fn stream(
         &mut self,
         method: Method,
         request: &[u8],
         until: Option<Instant>,
+        on_message: &mut dyn FnMut(&[u8]),
+    ) -> Result<(), Error> {
+        self.send(method, request, until, Retry::of(method), on_message)
+    }
+
+    fn send(
+        &mut self,
+        method: Method,
+        request: &[u8],
+        until: Option<Instant>,
+        retry: Retry,
         on_message: &mut dyn FnMut(&[u8]),
     ) -> Result<(), Error> {
         let max = self.settings.request_bytes_max;
@@ -163,22 +237,31 @@ impl Client {
                 format!("trying to send message larger than max ({} vs. {max})", request.len());
             return Err(Error::status(Code::ResourceExhausted, text));
         }
-        let mut has_begun = false;
-        let mut has_new_token = false;
-        let mut pause = PAUSE_MIN;
+        if retry == Retry::IfRefused {
+            self.link.take_if(|link| link.idle_time() > IDLE_MAX);
+        }
+        let endpoints = self.settings.endpoints.len();
+        let stop = self.settings.stop.clone();
+        let (mut failures, mut has_new_token) = (0, false);
+        let (mut pause, mut attempt_max) = (PAUSE_MIN, FIRST_ATTEMPT);
         loop {
             let mut link = self.connect(until)?;
-            let stop = self.settings.stop.clone();
-            let result = link.call(method, request, until, &stop, &mut |message| {
-                has_begun = true;
+            // A member that is cut off refuses at once then. If all do, the request waits at one for a leader.
+            if endpoints > 1 && failures < endpoints {
+                link.connection.require_leader();
+            }
+            self.last_attempt = Instant::now();
+            let attempt_end = (retry == Retry::IfSlow).then(|| self.last_attempt + attempt_max);
+            let deadline = until.into_iter().chain(attempt_end).min();
+            let mut has_begun = false;
+            let result = link.call(method, request, deadline, &stop, &mut |message| {
+                // The only message of such a call counts when the call has ended well.
+                has_begun = retry != Retry::IfSlow;
                 on_message(message);
             });
-            let error = match result {
-                Ok(()) => {
-                    self.link = Some(link);
-                    return Ok(());
-                }
-                Err(error) => error,
+            let Err(error) = result else {
+                self.link = Some(link);
+                return Ok(());
             };
             self.debug(|| format!("{}: {error}", method.path()));
             if error.wants_new_token() && self.has_password() && !has_new_token && !has_begun {
@@ -186,8 +269,13 @@ impl Client {
                 self.token = None;
                 continue;
             }
-            let is_repeatable = method.only_reads() && error.is_unavailable() && !has_begun;
-            if !is_repeatable {
+            let tries_again = match &error {
+                _ if has_begun => false,
+                Error::Deadline(_) => deadline != until,
+                _ if error.is_of_learner() => endpoints > 1,
+                _ => error.is_refusal() || (retry != Retry::IfRefused && error.is_unavailable()),
+            };
+            if !tries_again {
                 if matches!(error, Error::Status { .. }) {
                     self.link = Some(link);
                 }
@@ -196,10 +284,21 @@ impl Client {
                     error => error,
                 });
             }
-            // Another member may do better.
-            self.trouble = Some(error.to_string());
-            self.rest(&mut pause, until)?;
+            self.pass_over(&error);
+            // The next member may not know the token of this one.
+            (failures, has_new_token) = (failures + 1, false);
+            if failures.is_multiple_of(endpoints) {
+                attempt_max = (attempt_max * 2).min(LAST_ATTEMPT);
+                self.rest(&mut pause, until)?;
+            }
         }
+    }
+
+    /// The current endpoint has failed, so the next connection begins with the one after it.
+    fn pass_over(&mut self, error: &Error) {
+        let endpoints = &self.settings.endpoints;
+        self.trouble = Some(format!("{}: {error}", endpoints[self.current].text));
+        self.current = (self.current + 1) % endpoints.len();
     }
 
     /// A connection on which calls can be made, by the user if there is one: the last one if it is still good, else
@@ -211,26 +310,14 @@ impl Client {
         let mut pause = PAUSE_MIN;
         loop {
             for _ in 0..self.settings.endpoints.len() {
-                let endpoint = &self.settings.endpoints[self.next % self.settings.endpoints.len()];
-                let endpoint = endpoint.clone();
-                self.next += 1;
-                let dialled = Instant::now() + self.settings.dial_timeout;
-                let by = until.map_or(dialled, |until| until.min(dialled));
-                match Link::open(&self.settings, &endpoint, by) {
-                    Ok(mut link) => {
-                        self.debug(|| format!("connected to {}", endpoint.text));
-                        match self.authenticate(&mut link, by) {
-                            Ok(()) => return Ok(link),
-                            Err(error) if error.is_unavailable() => {
-                                self.trouble = Some(format!("{}: {error}", endpoint.text));
-                            }
-                            Err(error) => return Err(Error::Login(Box::new(error))),
-                        }
-                    }
-                    Err(error) => {
-                        self.debug(|| format!("{}: {error}", endpoint.text));
-                        self.trouble = Some(format!("{}: {error}", endpoint.text));
-                    }
+                let Some(mut link) = self.dial(until) else { break };
+                let has_choice = self.settings.endpoints.len() > 1;
+                match self.authenticate(&mut link, until) {
+                    Ok(()) => return Ok(link),
+                    Err(error @ Error::Deadline(_)) => self.pass_over(&error),
+                    Err(error) if error.is_unavailable() => self.pass_over(&error),
+                    Err(error) if error.is_of_learner() && has_choice => self.pass_over(&error),
+                    Err(error) => return Err(Error::Login(Box::new(error))),
                 }
             }
             self.rest(&mut pause, until).map_err(|error| match error {
@@ -240,6 +327,22 @@ impl Client {
                 error => error,
             })?;
         }
+    }
+
+    fn dial(&mut self, until: Option<Instant>) -> Option<Link> {
+        if until.is_some_and(|until| Instant::now() >= until) {
+            return None;
+        }
+        let mut trouble = None;
+        let found = dial::race(&self.settings, self.current, until, &mut |failure| {
+            self.debug(|| failure.clone());
+            trouble = Some(failure);
+        });
+        self.trouble = trouble.or(self.trouble.take());
+        let (index, link) = found?;
+        self.current = index;
+        self.debug(|| format!("connected to {}", self.settings.endpoints[index].text));
+        Some(link)
     }
 
     /// The token that authenticates requests; none if the servers require no user.
@@ -261,7 +364,9 @@ impl Client {
         matches!(self.settings.login, Login::Password { .. })
     }
 
-    fn authenticate(&mut self, link: &mut Link, until: Instant) -> Result<(), Error> {
+    fn authenticate(&mut self, link: &mut Link, until: Option<Instant>) -> Result<(), Error> {
+        let limit = Instant::now() + dial::attempt_timeout(&self.settings);
+        let until = until.map_or(limit, |until| until.min(limit));
         if let (None, Login::Password { name, password }) = (&self.token, &self.settings.login) {
             let request =
                 pb::AuthenticateRequest { name: name.clone(), password: password.clone() };

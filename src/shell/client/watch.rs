@@ -7,25 +7,28 @@
 //! Invariant: each change is told once and in order, however often the connection is lost. What the server cannot tell
 //! any more, because it was compacted, ends the watcher with a response that says so.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use prost::Message;
 use prost::bytes::Bytes;
 
 use super::error::Error;
 use super::link::Link;
-use super::{Client, Settings};
+use super::{Client, Settings, dial};
 use crate::client::{Event, Method, Outcome, Want};
 use crate::proto::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
 
 /// The stream of all watchers, and the only one of its connection.
 const STREAM: u32 = 1;
+const REOPEN_INTERVAL: Duration = Duration::from_millis(100);
 
 pub struct Watcher {
     client: Client,
     watches: Vec<Watch>,
     open: Option<Open>,
+    /// When the last connection was made.
+    opened: Option<Instant>,
     /// Why the last connection ended, until somebody asks.
     lost: Option<String>,
 }
@@ -52,7 +55,13 @@ pub struct Told {
 
 impl Watcher {
     pub fn new(settings: Settings) -> Watcher {
-        Watcher { client: Client::new(settings), watches: Vec::new(), open: None, lost: None }
+        Watcher {
+            client: Client::new(settings),
+            watches: Vec::new(),
+            open: None,
+            opened: None,
+            lost: None,
+        }
     }
 
     /// Begins to watch; the number is that in [`Told`].
@@ -111,8 +120,10 @@ impl Watcher {
         match end {
             None => {}
             Some(error) if error.is_unavailable() => self.lose(&error.to_string()),
-            Some(error) if error.wants_new_token() => {
-                self.client.forget_token();
+            Some(error) if error.is_of_learner() && self.client.settings().endpoints.len() > 1 => {
+                self.lose(&error.to_string());
+            }
+            Some(error) if error.wants_new_token() && self.client.has_password() => {
                 self.lose(&error.to_string());
             }
             Some(error) if told.is_empty() => return Err(error),
@@ -142,9 +153,7 @@ impl Watcher {
             if response.canceled {
                 if response.cancel_reason.ends_with("no leader") {
                     // Another member may know one.
-                    self.lost = Some(response.cancel_reason.clone());
-                    self.open = None;
-                    return;
+                    return self.lose(&response.cancel_reason);
                 }
                 watch.has_ended = true;
             } else if response.created {
@@ -164,21 +173,31 @@ impl Watcher {
 
     fn lose(&mut self, why: &str) {
         if self.open.take().is_some() {
+            self.client.pass_over(&Error::Lost(why.to_owned()));
+            // The token may have expired long ago, or be unknown to the next member.
+            self.client.forget_token();
             self.lost = Some(why.to_owned());
         }
     }
 
     /// False if there is no connection yet. A member that is far away needs more time to connect than to tell something.
     fn reopen(&mut self) -> Result<bool, Error> {
-        let until = Instant::now() + self.client.settings().dial_timeout;
+        // Members that accept connections and refuse the watch are not asked without a pause.
+        if let Some(opened) = self.opened {
+            std::thread::sleep(REOPEN_INTERVAL.saturating_sub(opened.elapsed()));
+        }
+        let until = Instant::now() + dial::attempt_timeout(self.client.settings());
         let mut link = match self.client.connect(Some(until)) {
             Ok(link) => link,
-            Err(Error::Deadline(trouble)) => {
-                self.lost = trouble.or(self.lost.take());
+            // Only the first login has to succeed in time.
+            Err(error @ Error::Login(_)) if self.opened.is_none() => return Err(error),
+            Err(error) if error.is_deadline() => {
+                self.lost = error.trouble().map(str::to_owned).or(self.lost.take());
                 return Ok(false);
             }
             Err(error) => return Err(error),
         };
+        self.opened = Some(Instant::now());
         link.connection.require_leader();
         let stream = link.connection.open_stream(Method::Watch, Want::Message, STREAM);
         self.open = Some(Open { link, stream });

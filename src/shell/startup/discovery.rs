@@ -63,7 +63,7 @@ fn settings(discovery: &Discovery) -> Result<Settings, String> {
     Ok(Settings {
         tls: files.read(&endpoints)?,
         login,
-        dial_timeout: Duration::from_millis(discovery.dial_timeout_ms.max(1)),
+        dial_timeout: Duration::from_millis(discovery.dial_timeout_ms),
         keepalive_time: Duration::from_millis(discovery.keepalive_time_ms).max(SILENCE_MIN),
         keepalive_timeout: Duration::from_millis(discovery.keepalive_timeout_ms),
         ..Settings::new(endpoints)

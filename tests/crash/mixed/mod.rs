@@ -193,7 +193,7 @@ impl Cluster {
     }
 
     /// Adds a learner through the member `through`, and does not start it. Returns its place.
-    fn add_learner(&mut self, through: usize, binary: Option<&Path>) -> usize {
+    pub fn add_learner(&mut self, through: usize, binary: Option<&Path>) -> usize {
         let at = self.prepare_joining(&format!("m{}", self.members.len()));
         self.members[at].own_binary = binary.map(Path::to_owned);
         let request =

@@ -75,7 +75,7 @@ fn authenticate(options: &Options, user: &str) -> Result<Option<String>, String>
         login: Login::Password { name: name.to_owned(), password: password.to_owned() },
         ..Settings::new(options.places.clone())
     };
-    let until = Instant::now() + settings.dial_timeout;
+    let until = Instant::now() + crate::shell::client::dial::attempt_timeout(&settings);
     Client::new(settings).token(until).map_err(|error| error.to_string())
 }
 

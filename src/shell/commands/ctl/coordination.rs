@@ -24,6 +24,7 @@ use crate::shell::client::watch::Watcher;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::range_request::{SortOrder, SortTarget};
 use pb::request_op::Request;
+use pb::response_op::Response;
 
 /// Of the lease of a candidate, in seconds: that of etcd's clients.
 const ELECT_TTL: i64 = 60;
@@ -39,8 +40,7 @@ pub fn lock(lock: &Lock, context: impl FnOnce() -> Result<Context, Failure>) -> 
     let signals = Signals::listen()?;
     let mut queue = Queue::enter(context()?, &bytes(name), Bytes::new(), lock.ttl)?;
     if let Err(error) = queue.wait(&signals) {
-        // The lease ends by itself if nobody can be reached.
-        let _ = queue.leave();
+        queue.give_up();
         return Err(error);
     }
     if !command.is_empty() {
@@ -48,7 +48,7 @@ pub fn lock(lock: &Lock, context: impl FnOnce() -> Result<Context, Failure>) -> 
         let left = queue.leave();
         return ended.and_then(|code| left.map(|()| code));
     }
-    let held = queue.own_key()?;
+    let held = queue.own_key(&signals)?;
     if held.kvs.is_empty() {
         return Err(Failure::error("lock lost on init"));
     }
@@ -101,11 +101,10 @@ pub fn elect(elect: &Elect, context: impl FnOnce() -> Result<Context, Failure>) 
     let Some(proposal) = proposal else { return observe(context()?, &bytes(name), &signals) };
     let mut queue = Queue::enter(context()?, &bytes(name), bytes(proposal), ELECT_TTL)?;
     if let Err(error) = queue.wait(&signals) {
-        // The lease ends by itself if nobody can be reached.
-        let _ = queue.leave();
+        queue.give_up();
         return Err(error);
     }
-    let held = queue.own_key()?;
+    let held = queue.own_key(&signals)?;
     queue.context.show(&Answer::Get(&held))?;
     queue.hold(&signals, "elect: session expired")
 }
@@ -137,13 +136,19 @@ impl Queue {
         let put =
             pb::PutRequest { key: key.clone(), value, lease: session.lease, ..Default::default() };
         let put = pb::RequestOp { request: Some(Request::RequestPut(put)) };
+        // If the key exists, an earlier attempt has made it.
+        let get = pb::RangeRequest { key: key.clone(), ..Default::default() };
+        let get = pb::RequestOp { request: Some(Request::RequestRange(get)) };
         let request =
-            pb::TxnRequest { compare: vec![is_new], success: vec![put], failure: Vec::new() };
-        let response: pb::TxnResponse = context.call(Method::Txn, &request)?;
-        if !response.succeeded {
-            return Err(Failure::error("the key of a new lease is there already"));
-        }
-        let entered = response.header.map_or(0, |header| header.revision);
+            pb::TxnRequest { compare: vec![is_new], success: vec![put], failure: vec![get] };
+        let until = context.until().max(Instant::now() + session.ttl);
+        let response = context.client.call_anywhere(Method::Txn, &request, until);
+        let response: pb::TxnResponse = response.map_err(|error| failure(EXIT_ERROR, &error))?;
+        let entered = match response.responses.first().and_then(|op| op.response.as_ref()) {
+            Some(Response::ResponseRange(found)) => found.kvs.first().map(|kv| kv.create_revision),
+            _ => response.header.map(|header| header.revision),
+        };
+        let entered = entered.ok_or_else(|| Failure::error("the answer names no revision"))?;
         Ok(Queue { context, session, prefix, key, entered })
     }
 
@@ -151,13 +156,13 @@ impl Queue {
     fn wait(&mut self, signals: &Signals) -> Result<(), Failure> {
         loop {
             let before = newest(&self.prefix, self.entered - 1);
-            let found: pb::RangeResponse = self.context.call(Method::Range, &before)?;
+            let found = self.read(&before, signals)?;
             let Some(last) = found.kvs.into_iter().next() else { break };
             let revision = found.header.map_or(0, |header| header.revision);
             self.wait_for_end_of(last.key, revision, signals)?;
         }
         // A lease that has ended has taken the own key along.
-        if self.own_key()?.kvs.is_empty() {
+        if self.own_key(signals)?.kvs.is_empty() {
             return Err(Failure::error("mutex: session is expired"));
         }
         Ok(())
@@ -183,9 +188,18 @@ impl Queue {
         }
     }
 
-    fn own_key(&mut self) -> Result<pb::RangeResponse, Failure> {
-        let request = pb::RangeRequest { key: self.key.clone(), ..Default::default() };
-        self.context.call(Method::Range, &request)
+    fn own_key(&mut self, signals: &Signals) -> Result<pb::RangeResponse, Failure> {
+        self.read(&pb::RangeRequest { key: self.key.clone(), ..Default::default() }, signals)
+    }
+
+    /// Keeps asking for as long as the lease lives.
+    fn read(
+        &mut self,
+        request: &pb::RangeRequest,
+        signals: &Signals,
+    ) -> Result<pb::RangeResponse, Failure> {
+        let gives_up = || signals.have_come() || self.session.has_expired();
+        read_until(&mut self.context, request, gives_up)
     }
 
     /// Until a signal comes; then the key is given back.
@@ -200,10 +214,32 @@ impl Queue {
         Ok(ExitCode::SUCCESS)
     }
 
-    fn leave(mut self) -> Result<(), Failure> {
+    /// Leaves after a failure. The lease ends by itself if nobody can be reached.
+    fn give_up(mut self) {
         let until = self.context.until();
+        let _ = self.session.end(&mut self.context.client, until);
+    }
+
+    fn leave(mut self) -> Result<(), Failure> {
+        // Others wait for the key, so it is worth trying until it would expire anyway.
+        let until = self.context.until().max(Instant::now() + self.session.ttl);
         let ended = self.session.end(&mut self.context.client, until);
         ended.map_err(|error| failure(EXIT_ERROR, &error))
+    }
+}
+
+/// Reads at any member. After each `--command-timeout` without an answer, `gives_up` decides.
+fn read_until(
+    context: &mut Context,
+    request: &pb::RangeRequest,
+    gives_up: impl Fn() -> bool,
+) -> Result<pb::RangeResponse, Failure> {
+    loop {
+        let until = context.until();
+        match context.client.call_anywhere(Method::Range, request, until) {
+            Err(error) if error.is_deadline() && !gives_up() => {}
+            result => return result.map_err(|error| failure(EXIT_ERROR, &error)),
+        }
     }
 }
 
@@ -233,8 +269,11 @@ fn observe(mut context: Context, name: &[u8], signals: &Signals) -> Ended {
         ..Default::default()
     };
     let mut shown: Option<KeyValue> = None;
+    let mut has_begun = false;
     while !signals.have_come() {
-        let found: pb::RangeResponse = context.call(Method::Range, &oldest)?;
+        // Wrong endpoints are reported at the start. Later, an outage is waited out.
+        let found = read_until(&mut context, &oldest, || !has_begun || signals.have_come())?;
+        has_begun = true;
         let revision = found.header.as_ref().map_or(0, |header| header.revision);
         let leader = found.kvs.into_iter().next();
         if let Some(leader) = leader.clone().filter(|leader| shown.as_ref() != Some(leader)) {

@@ -1,7 +1,6 @@
 //! lease grant, revoke, keep-alive, timetolive, list.
 
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
 
 use super::Ended;
 use super::context::{Context, failure};
@@ -12,7 +11,7 @@ use crate::ctl::number;
 use crate::ctl::print::{Answer, Format};
 use crate::proto::etcdserverpb as pb;
 use crate::shell::client::error::Error;
-use crate::shell::client::session::keep_alive;
+use crate::shell::client::session::Renewals;
 use crate::shell::commands::out;
 
 pub fn run(lease: &Lease, context: impl FnOnce() -> Result<Context, Failure>) -> Ended {
@@ -71,19 +70,24 @@ fn failed(what: &str, error: &Error) -> Failure {
 
 /// Until the lease has ended.
 fn keep(id: i64, once: bool, mut context: Context) -> Ended {
+    let mut renewals = Renewals::new(id, context.until());
+    let mut was_renewed = false;
     loop {
-        let until = context.until();
-        let response = keep_alive(&mut context.client, id, until);
-        let response = response.map_err(|error| failure(EXIT_CONNECTION, &error))?;
-        if response.ttl <= 0 {
-            break;
+        match renewals.next(&mut context.client) {
+            Ok(response) if response.ttl > 0 => context.show(&Answer::LeaseKeepAlive(&response))?,
+            Ok(_) => break,
+            // As in etcdctl, the lease counts as expired then.
+            Err(error) if error.is_deadline() && was_renewed => {
+                let reason = error.trouble().unwrap_or("no member answers");
+                eprintln!("warning: the lease was not renewed within its time to live: {reason}");
+                break;
+            }
+            Err(error) => return Err(failure(EXIT_CONNECTION, &error)),
         }
-        context.show(&Answer::LeaseKeepAlive(&response))?;
         if once {
             return Ok(ExitCode::SUCCESS);
         }
-        let next = Instant::now() + Duration::from_secs(response.ttl as u64) / 3;
-        std::thread::sleep(next.saturating_duration_since(Instant::now()));
+        was_renewed = true;
     }
     if once {
         let text = "etcdserver: requested lease not found";

@@ -85,11 +85,26 @@ pub fn move_leader(args: &[String], context: impl FnOnce() -> Result<Context, Fa
     let mut context = context()?;
     let until = context.until();
     let endpoints = context.endpoints(false)?;
-    // Only the leader takes the request.
+    // Only the leader takes the request. All are asked at once, because some may not answer.
+    let (sender, statuses) = std::sync::mpsc::channel();
     for endpoint in &endpoints {
         let mut client = Client::new(context.settings_for(vec![endpoint.clone()])?);
-        let call = client.call::<pb::StatusResponse>(Method::Status, &pb::StatusRequest {}, until);
-        let status = call.map_err(|error| failure(EXIT_ERROR, &error))?;
+        let sender = sender.clone();
+        std::thread::spawn(move || {
+            let status = client.call(Method::Status, &pb::StatusRequest {}, until);
+            let _ = sender.send((client, status));
+        });
+    }
+    drop(sender);
+    let mut last_error = None;
+    for (mut client, status) in statuses {
+        let status: pb::StatusResponse = match status {
+            Ok(status) => status,
+            Err(error) => {
+                last_error = Some(error);
+                continue;
+            }
+        };
         if status.header.as_ref().is_some_and(|header| header.member_id == status.leader) {
             let request = pb::MoveLeaderRequest { target_id: target };
             let response = client.call(Method::MoveLeader, &request, until);
@@ -97,6 +112,9 @@ pub fn move_leader(args: &[String], context: impl FnOnce() -> Result<Context, Fa
             context.show(&Answer::MoveLeader(status.leader, target, &response))?;
             return Ok(ExitCode::SUCCESS);
         }
+    }
+    if let Some(error) = last_error {
+        return Err(failure(EXIT_ERROR, &error));
     }
     let names: Vec<_> = endpoints.iter().map(|endpoint| endpoint.text.as_str()).collect();
     Err(Failure::arguments(format!("no leader endpoint given at [{}]", names.join(" ")))

@@ -31,7 +31,7 @@ const TXN_BYTES: usize = 1 << 20;
 /// The number of copied keys is shown this often, as etcdctl shows it.
 const REPORT_PERIOD: Duration = Duration::from_secs(30);
 const WATCH_PERIOD: Duration = Duration::from_millis(200);
-/// How long the destination may be away.
+/// How long the source or the destination may be away.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 pub fn run(mirror: &MakeMirror, context: impl FnOnce() -> Result<Context, Failure>) -> Ended {
@@ -142,7 +142,10 @@ impl Copier {
                 revision,
                 ..Default::default()
             };
-            let page: pb::RangeResponse = self.source.call(Method::Range, &request)?;
+            // Wrong endpoints are reported soon, but a copy that has begun outlasts a frozen member.
+            let until = if revision == 0 { self.source.until() } else { Instant::now() + PATIENCE };
+            let page = self.source.client.call(Method::Range, &request, until);
+            let page: pb::RangeResponse = page.map_err(|error| failure(EXIT_ERROR, &error))?;
             if revision == 0 {
                 revision = page.header.map_or(0, |header| header.revision);
             }

@@ -1,0 +1,64 @@
+//! Connects to the first endpoint that completes a handshake.
+//!
+//! Endpoints are dialled in their order. The next one is dialled when the last has failed, or has been silent for a
+//! short time, so a frozen member delays a command only by that time.
+
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::channel;
+use std::time::{Duration, Instant};
+
+use super::link::Link;
+use super::{Settings, WAIT_MAX};
+
+/// The time that an endpoint has for its handshake before the next one is dialled too.
+const HEAD_START: Duration = Duration::from_millis(100);
+/// Limit of one attempt if the settings have none, as in gRPC. Attempts are repeated.
+const ATTEMPT_MAX: Duration = Duration::from_secs(20);
+
+/// Dials each endpoint at most once, beginning with the one at index `first`. Returns the index of the connected one.
+/// `on_failure` gets the endpoint and the reason of each failed attempt.
+pub(super) fn race(
+    settings: &Settings,
+    first: usize,
+    until: Option<Instant>,
+    on_failure: &mut dyn FnMut(String),
+) -> Option<(usize, Link)> {
+    let count = settings.endpoints.len();
+    let mut waiting = (first..first + count).map(|index| index % count).peekable();
+    let (sender, results) = channel();
+    let (mut open, mut next_start) = (0, Instant::now());
+    while open > 0 || waiting.peek().is_some() {
+        if settings.stop.load(Ordering::Relaxed) {
+            return None;
+        }
+        let now = Instant::now();
+        if let Some(index) = waiting.next_if(|_| now >= next_start) {
+            let limit = now + attempt_timeout(settings);
+            let deadline = until.map_or(limit, |until| until.min(limit));
+            let (settings, sender) = (settings.clone(), sender.clone());
+            // The thread of a slower endpoint ends by its deadline, and closes its connection.
+            std::thread::spawn(move || {
+                let link = Link::open(&settings, &settings.endpoints[index], deadline);
+                let _ = sender.send((index, link));
+            });
+            (open, next_start) = (open + 1, now + HEAD_START);
+        }
+        let wait = waiting.peek().map_or(WAIT_MAX, |_| next_start.saturating_duration_since(now));
+        match results.recv_timeout(wait) {
+            Ok((index, Ok(link))) => return Some((index, link)),
+            Ok((index, Err(reason))) => {
+                on_failure(format!("{}: {reason}", settings.endpoints[index].text));
+                (open, next_start) = (open - 1, now);
+            }
+            // A lookup of a name has no deadline of its own.
+            Err(_) if until.is_some_and(|until| now >= until + WAIT_MAX) => return None,
+            Err(_) => {}
+        }
+    }
+    None
+}
+
+/// Limit of one attempt to connect.
+pub(crate) fn attempt_timeout(settings: &Settings) -> Duration {
+    if settings.dial_timeout.is_zero() { ATTEMPT_MAX } else { settings.dial_timeout }
+}
