@@ -56,25 +56,18 @@ impl<'a> File<'a> {
     /// Finds the newest of the two meta pages that is sound.
     pub fn open(bytes: &'a [u8]) -> Result<File<'a>, Damage> {
         let damage = |offset, what| Damage { offset, what };
-        let first = Meta::read(bytes, 0);
-        // The second meta page follows the first page. If the first one is damaged, try every page size.
-        let second = match first {
-            Some(first) => Meta::read(bytes, first.page_size),
-            None => {
-                let sizes = std::iter::successors(Some(PAGE_SIZE_MIN), |size| Some(size * 2));
-                sizes
-                    .take_while(|&size| size <= PAGE_SIZE_MAX)
-                    .find_map(|size| Meta::read(bytes, size).filter(|meta| meta.page_size == size))
-            }
-        };
-        let newest = [first, second].into_iter().flatten().max_by_key(|meta| meta.transaction);
         let Meta { page_size, root, pages, .. } =
-            newest.ok_or_else(|| damage(0, "no meta page of a bbolt database"))?;
+            Meta::newest(bytes).ok_or_else(|| damage(0, "no meta page of a bbolt database"))?;
         let length = pages.checked_mul(page_size as u64);
         if length.is_none_or(|length| length > bytes.len() as u64) {
             return Err(damage(bytes.len() as u64, "the file is cut off: pages are missing"));
         }
         Ok(File { bytes, page_size, root, pages })
+    }
+
+    /// Length of all pages, as the meta pages at the beginning of a file state it. `None` if neither is sound.
+    pub(crate) fn stated_bytes(bytes: &[u8]) -> Option<u64> {
+        Meta::newest(bytes).map(|meta| meta.pages.saturating_mul(meta.page_size as u64))
     }
 
     /// Length of all pages.
@@ -141,6 +134,21 @@ impl<'a> File<'a> {
 }
 
 impl Meta {
+    fn newest(bytes: &[u8]) -> Option<Meta> {
+        let first = Meta::read(bytes, 0);
+        // The second meta page follows the first page. If the first one is damaged, try every page size.
+        let second = match first {
+            Some(first) => Meta::read(bytes, first.page_size),
+            None => {
+                let sizes = std::iter::successors(Some(PAGE_SIZE_MIN), |size| Some(size * 2));
+                sizes
+                    .take_while(|&size| size <= PAGE_SIZE_MAX)
+                    .find_map(|size| Meta::read(bytes, size).filter(|meta| meta.page_size == size))
+            }
+        };
+        [first, second].into_iter().flatten().max_by_key(|meta| meta.transaction)
+    }
+
     fn read(bytes: &[u8], at: usize) -> Option<Meta> {
         let page = bytes.get(at..)?;
         let flags = u16::from_le_bytes(page.get(8..10)?.try_into().ok()?);

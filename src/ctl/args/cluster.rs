@@ -179,7 +179,7 @@ pub enum Downgrade {
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Snapshot {
-    /// Save the data of one member to a file
+    /// Save the data of one member to a file, or with - to the standard output
     Save {
         #[arg(value_name = "FILE")]
         args: Vec<OsString>,

@@ -5,7 +5,7 @@
 
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, BufWriter, Write};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -62,7 +62,7 @@ fn export(Arguments { data_dir, target, wal_dir }: &Arguments) -> Result<String,
         _ => {}
     }
     files::create_dir_durably(target).map_err(in_target)?;
-    if std::fs::read_dir(target).map_err(in_target)?.next().is_some() {
+    if !files::is_vacant(target) {
         return Err(format!("{} is not empty", target.display()));
     }
     let written = write_member(&mut node, &unfinished).and_then(|()| {
@@ -88,7 +88,10 @@ fn write_member(node: &mut Node, dir: &Path) -> Result<(), String> {
     for made in [&snap, &wal] {
         files::create_dir_durably(made).map_err(in_dir)?;
     }
-    write_database(node, &snap.join("db"))?;
+    let path = snap.join("db");
+    let database = files::create(&path).map_err(in_dir)?;
+    write_database(node, &database, &path.display().to_string())?;
+    database.sync_all().map_err(in_dir)?;
     let applied = (node.applier.applied_index(), node.applier.applied_term());
     let conf_state = conf_state(node);
     let log = log_of(node, applied, &conf_state)?;
@@ -113,9 +116,8 @@ fn conf_state(node: &Node) -> ConfState {
     ConfState { voters: ids(false), learners: ids(true), auto_leave: false }
 }
 
-/// Writes the state as a bbolt file: one pass plans the pages, the next one writes them.
-fn write_database(node: &mut Node, path: &Path) -> Result<(), String> {
-    let in_file = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
+/// Writes the state as a bbolt file: one pass plans the pages, the next one writes them. `name` is for errors.
+pub(super) fn write_database(node: &mut Node, mut out: &File, name: &str) -> Result<(), String> {
     let versions = Versions {
         cluster: node.applier.cluster_version.clone(),
         downgrade: node.applier.downgrade.clone(),
@@ -129,7 +131,6 @@ fn write_database(node: &mut Node, path: &Path) -> Result<(), String> {
     };
     while export.step(store, SLICE_BYTES, &mut plan).map_err(|error| error.to_string())? {}
     let plan = planner.finish();
-    let mut out = BufWriter::new(files::create(path).map_err(|error| in_file(&error))?);
     let bar = progress::of_bytes(plan.bytes);
     let mut leaves = Leaves::new(&plan);
     let mut ready = plan.head;
@@ -145,16 +146,12 @@ fn write_database(node: &mut Node, path: &Path) -> Result<(), String> {
         if !more {
             leaves.finish(&mut ready);
         }
-        out.write_all(&ready).map_err(|error| in_file(&error))?;
+        out.write_all(&ready).map_err(|error| format!("{name}: {error}"))?;
         bar.inc(ready.len() as u64);
         ready.clear();
     }
     bar.finish_and_clear();
-    let synced = out
-        .into_inner()
-        .map_err(io::IntoInnerError::into_error)
-        .and_then(|file: File| file.sync_all());
-    synced.map_err(|error| in_file(&error))
+    Ok(())
 }
 
 /// The log. It begins after the last applied entry.

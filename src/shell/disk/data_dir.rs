@@ -123,12 +123,17 @@ impl DataDir {
     /// Whether a backup may be restored here: the directory is missing, empty, or left by an interrupted restore.
     pub fn may_be_restored(data_dir: &Path) -> bool {
         let names = Names::new(data_dir, None);
-        match std::fs::read_dir(data_dir) {
-            Ok(mut entries) => {
-                entries.next().is_none() || (names.restoring.exists() && !names.root.exists())
-            }
-            Err(error) => error.kind() == io::ErrorKind::NotFound,
-        }
+        files::is_vacant(data_dir) || (names.restoring.exists() && !names.root.exists())
+    }
+
+    /// The data directory of ringd that a path means: the directory itself, its `member`, or the path at which etcd has
+    /// its database.
+    pub fn named_by(path: &Path) -> Option<&Path> {
+        [("", 0), ("member", 1), ("member/snap/db", 3)].into_iter().find_map(|(end, depth)| {
+            let dir = path.ancestors().nth(depth).filter(|_| path.ends_with(end))?;
+            let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
+            DataDir::is_there(dir).then_some(dir)
+        })
     }
 
     /// Creates a directory with the store and the log that `fill` writes. No member can start in it until all of it is
@@ -340,8 +345,13 @@ impl Names {
     /// An etcd that is started on this directory finds nothing that it knows, begins an empty cluster beside our data, and
     /// says nothing. With a file in the place of its directory it ends with an error that names the file.
     fn keep_etcd_out(&self) -> io::Result<()> {
-        const TEXT: &[u8] =
-            b"This is the data directory of ringd. This file keeps etcd from starting here.\n";
+        const TEXT: &[u8] = b"\
+This is the data directory of ringd. This file keeps etcd from starting here.
+There is no member/snap/db to copy. To make a backup of a running member:
+    etcdctl snapshot save FILE
+To restore from the data directory of a stopped member, or from a copy of all of it:
+    ringd snapshot restore DATA-DIR --data-dir NEW-DIR
+";
         // etcd deletes a log directory in which no name ends with `.wal`. With this name, it fails to find its log and
         // ends. The name has no extension for `first_etcd_log`, so earlier releases of ringd do not mind it.
         let in_log = self.wal.join(".wal");
@@ -353,6 +363,8 @@ impl Names {
         }
         let path = self.member.join("snap");
         match std::fs::symlink_metadata(&path) {
+            // Earlier releases wrote a shorter text.
+            Ok(found) if found.is_file() && found.len() < TEXT.len() as u64 => {}
             Ok(found) if !found.is_dir() => return Ok(()),
             // What an etcd may have left that did not get far.
             Ok(_) => std::fs::remove_dir(&path)?,

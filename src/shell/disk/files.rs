@@ -11,6 +11,16 @@ use std::path::Path;
 use crate::shell::limits::ZERO_PIECE_BYTES;
 use crate::shell::refusals::{self, is_refusal};
 
+/// Whether a directory is missing or empty. A new file system counts as empty, although it has `lost+found`.
+pub fn is_vacant(dir: &Path) -> bool {
+    match std::fs::read_dir(dir) {
+        Ok(mut entries) => {
+            entries.all(|entry| entry.is_ok_and(|it| it.file_name() == "lost+found"))
+        }
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    }
+}
+
 #[cfg(test)]
 pub mod journal;
 

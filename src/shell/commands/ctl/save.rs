@@ -2,12 +2,12 @@
 //!
 //! The data goes into `FILE.part`, which becomes FILE when all of it is there, its hash is right, and it is synced. One
 //! thread receives, another one hashes and writes; what waits between them is bounded, so memory does not depend on the
-//! size.
+//! size. The standard output, a pipe or a device gets the data as it comes; only the exit code says that it is complete.
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
-use std::io::Write;
-use std::os::fd::AsRawFd;
+use std::io::{self, IsTerminal, Write};
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -51,16 +51,48 @@ pub fn run(args: &[OsString], context: impl FnOnce() -> Result<Context, Failure>
         return Err(interrupted(format!("{text} [{}]", names.join(" ")))
             .with_hint("name one member with --endpoints"));
     }
-    // An interrupted command leaves no part of a file.
-    Signals::note_in(&context.client.settings().stop)?;
-    let part = Part::create(Path::new(path)).map_err(interrupted)?;
-    let version = receive(&mut context, &part)?;
-    part.finish(Path::new(path)).map_err(interrupted)?;
-    out::print(format!("Snapshot saved at {}\n", path.to_string_lossy()));
+    let mut report = format!("Snapshot saved at {}\n", path.to_string_lossy());
+    let path = Path::new(path);
+    let stream = open_stream(path).map_err(interrupted)?;
+    let version = match &stream {
+        Some(stream) => receive(&mut context, stream)?,
+        None => {
+            // An interrupted command leaves no part of a file.
+            Signals::note_in(&context.client.settings().stop)?;
+            let part = Part::create(path).map_err(interrupted)?;
+            let version = receive(&mut context, &part.file)?;
+            part.finish(path).map_err(interrupted)?;
+            version
+        }
+    };
     if !version.is_empty() {
-        out::print(format!("Server version {version}\n"));
+        report += &format!("Server version {version}\n");
+    }
+    match stream {
+        // The standard output may be the stream.
+        Some(_) => eprint!("{report}"),
+        None => out::print(report),
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Opens a target that must not be replaced by a new file: the standard output, a pipe, a device or an open descriptor.
+fn open_stream(path: &Path) -> Result<Option<File>, String> {
+    let is_descriptor = ["/dev/stderr", "/dev/fd", "/proc"].iter().any(|it| path.starts_with(it));
+    let opened = if path == "-" || path == "/dev/stdout" {
+        io::stdout().as_fd().try_clone_to_owned().map(File::from)
+    } else if is_descriptor || path.metadata().is_ok_and(|it| !it.is_file() && !it.is_dir()) {
+        OpenOptions::new().write(true).truncate(true).open(path)
+    } else {
+        return Ok(None);
+    };
+    match opened {
+        Ok(file) if file.is_terminal() => {
+            Err("a snapshot is not written to a terminal; redirect the output".to_owned())
+        }
+        Ok(file) => Ok(Some(file)),
+        Err(error) => Err(format!("could not open {}: {}", path.display(), reason(&error))),
+    }
 }
 
 /// The file while it is not whole. It goes when it is dropped.
@@ -86,7 +118,6 @@ impl Part {
     }
 
     fn finish(self, path: &Path) -> Result<(), String> {
-        self.file.sync_all().map_err(|error| format!("could not fsync snapshot: {error}"))?;
         fs::rename(&self.path, path).map_err(|error| {
             format!("could not rename {} to {} ({error})", self.path.display(), path.display())
         })?;
@@ -105,8 +136,8 @@ impl Drop for Part {
 }
 
 /// Returns the version of the server; servers before 3.6 do not tell it.
-fn receive(context: &mut Context, part: &Part) -> Result<String, Failure> {
-    let file = part.file.try_clone();
+fn receive(context: &mut Context, target: &File) -> Result<String, Failure> {
+    let file = target.try_clone();
     let file = file.map_err(|error| Failure::new(EXIT_INTERRUPTED, error.to_string()))?;
     // Without --command-timeout it may take as long as it does.
     let until = context.global.command_timeout.map(|timeout| Instant::now() + timeout);
@@ -172,7 +203,11 @@ fn write(mut file: File, pieces: &Receiver<Bytes>) -> Result<(), String> {
     if tail != hash.finalize()[..] {
         return Err("the snapshot has changed on its way: its hash is wrong".to_owned());
     }
-    Ok(())
+    match file.sync_all() {
+        // Pipes and most devices cannot be synced.
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
+        synced => synced.map_err(|error| format!("could not fsync snapshot: {error}")),
+    }
 }
 
 fn write_back(file: &File, from: u64, length: u64) {

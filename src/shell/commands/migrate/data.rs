@@ -11,7 +11,7 @@ use crate::bbolt::read;
 use crate::ctl::print::size;
 use crate::mvcc::{Revision, key_in_message};
 use crate::shell::commands::adopt;
-use crate::shell::commands::snapshot::source::Source;
+use crate::shell::commands::snapshot::{fill, source::Source, unpack};
 use crate::version::{OLDEST_ETCD, minor_of};
 
 /// bbolt's magic number, behind the header of the first page.
@@ -19,9 +19,12 @@ const MAGIC: (u64, u32) = (16, 0xED0C_DAED);
 
 pub fn is_backup(path: &Path) -> bool {
     let (offset, magic) = MAGIC;
-    let mut found = [0; 4];
-    File::open(path).and_then(|file| file.read_exact_at(&mut found, offset)).is_ok()
-        && found == magic.to_le_bytes()
+    let read = |offset| {
+        let mut found = [0; 4];
+        File::open(path).and_then(|file| file.read_exact_at(&mut found, offset)).map(|()| found)
+    };
+    read(offset).is_ok_and(|found| found == magic.to_le_bytes())
+        || read(0).is_ok_and(|head| unpack::is_compressed(&head))
 }
 
 pub fn backup(path: &Path, report: &mut Report) {
@@ -29,11 +32,11 @@ pub fn backup(path: &Path, report: &mut Report) {
         Ok(source) => source,
         Err(failure) => return report.blocks(&failure.line),
     };
-    let verified =
-        source.hash().map_or(Ok(()), |_| source.verify().map_err(|failure| failure.line));
+    let verified = source.verify_unless_plain().map_err(|failure| failure.line);
     if let Err(damage) = verified.and_then(|()| read_all(source.database())) {
         return report.blocks(&format!("{damage}; make a new backup"));
     }
+    names(source.database(), report);
     if source.hash().is_none() {
         report.differs("the file has no hash; restore it with --skip-hash-check");
     }
@@ -52,6 +55,7 @@ pub fn directory(data_dir: &Path, wal_dir: Option<&Path>, report: &mut Report) {
     {
         report.blocks(&format!("{damage}; replace this member with a new one"));
     }
+    names(etcd.database(), report);
     if let Some(refusal) = adopt::v2_refusal(&etcd) {
         report.blocks(&refusal);
     }
@@ -86,6 +90,19 @@ fn free_bytes(dir: &Path) -> Option<u64> {
     // SAFETY: the path ends in 0, and both arguments live until the call returns.
     let is_known = unsafe { libc::statvfs(path.as_ptr(), &mut found) } == 0;
     is_known.then(|| found.f_bavail.saturating_mul(found.f_frsize))
+}
+
+/// Examines the names of users and roles. Damage is reported by [`read_all`].
+fn names(database: &[u8], report: &mut Report) {
+    for bucket in [b"authUsers", b"authRoles"] {
+        let opened = read::File::open(database).and_then(|file| file.bucket(bucket));
+        let Ok(Some(mut entries)) = opened else { continue };
+        while let Ok(Some(entry)) = entries.next() {
+            if let Err(line) = fill::check_name(bucket, entry.key) {
+                report.blocks(&line);
+            }
+        }
+    }
 }
 
 /// Reads every page, and the key of every change.

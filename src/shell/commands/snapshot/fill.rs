@@ -25,6 +25,7 @@ pub fn take_in(
     while let Some(bucket) = buckets.next().map_err(damaged)? {
         let mut entries = file.open_bucket(&bucket).map_err(damaged)?;
         while let Some(entry) = entries.next().map_err(damaged)? {
+            check_name(bucket.key, entry.key)?;
             import
                 .entry(&mut new.store, bucket.key, entry.key, entry.value)
                 .map_err(|error| format!("{error} at offset {}", entry.offset))?;
@@ -39,4 +40,17 @@ pub fn take_in(
     let imported = finish(import, &mut new.store)?;
     new.finish().map_err(in_store)?;
     Ok(imported)
+}
+
+/// Refuses the name of a user or role that ringd cannot hold. etcd 3.5 accepts any bytes.
+pub(crate) fn check_name(bucket: &[u8], key: &[u8]) -> Result<(), String> {
+    let kind = match bucket {
+        b"authUsers" => "user",
+        b"authRoles" => "role",
+        _ => return Ok(()),
+    };
+    str::from_utf8(key).map(drop).map_err(|_| {
+        let name = key.escape_ascii();
+        format!("the name of the {kind} \"{name}\" is not valid UTF-8; in etcd, replace this {kind} with one whose name is")
+    })
 }

@@ -4,6 +4,7 @@
 //!
 //! ```text
 //! source.rs    maps the file of the backup and verifies its hash
+//! unpack.rs    reads compressed files and pipes
 //! status.rs    shows what is in it
 //! restore.rs   creates a data directory from it
 //! fill.rs      fills a new store
@@ -13,6 +14,7 @@ pub mod fill;
 mod restore;
 pub mod source;
 mod status;
+pub(super) mod unpack;
 
 pub use restore::run as restore;
 pub use status::run as status;
@@ -49,6 +51,8 @@ impl Failure {
 
 #[derive(Debug, Args)]
 pub struct Restore {
+    /// A backup, which may be compressed with gzip or zstd; - for the standard input; or the data directory of a
+    /// stopped ringd member
     #[arg(value_name = "FILE")]
     files: Vec<PathBuf>,
     /// Directory to create. The default is NAME.etcd
@@ -57,6 +61,9 @@ pub struct Restore {
     /// Directory for the log. The default is inside the data directory
     #[arg(long, value_name = "DIR")]
     wal_dir: Option<PathBuf>,
+    /// If FILE is a data directory: the --wal-dir of its member
+    #[arg(long, value_name = "DIR")]
+    source_wal_dir: Option<PathBuf>,
     /// Name of this member
     #[arg(long, default_value = "default")]
     name: String,

@@ -11,6 +11,7 @@ use crate::membership::Cluster;
 use crate::mvcc::Revision;
 use crate::shell::commands::command;
 use crate::shell::disk::data_dir::DataDir;
+use crate::shell::disk::files;
 use crate::shell::startup::open;
 use std::ffi::OsString;
 use std::path::Path;
@@ -33,14 +34,20 @@ pub fn run(options: &Restore) -> Result<String, Failure> {
     if !DataDir::may_be_restored(data_dir) {
         return Err(format!("data-dir {data_dir:?} not empty or could not be read").into());
     }
-    if let Some(wal_dir) = options.wal_dir.as_ref().filter(|wal_dir| wal_dir.exists()) {
+    if let Some(wal_dir) = options.wal_dir.as_ref().filter(|dir| !files::is_vacant(dir)) {
         return Err(format!("wal-dir {wal_dir:?} exists").into());
     }
-    let source = Source::open(file)?;
+    // The disk of the data directory has to have room for the data anyway.
+    let folder = data_dir.ancestors().find(|dir| dir.is_dir()).or(Some(Path::new(".")));
+    let member = DataDir::named_by(file);
+    let source = match member {
+        Some(dir) => Source::of_member(dir, options.source_wal_dir.as_deref(), folder)?,
+        None => Source::open_using(file, folder)?,
+    };
     let restored =
         DataDir::restore(data_dir, options.wal_dir.as_deref(), open::initial_store, |new| {
             std::thread::scope(|scope| {
-                let verified = scope.spawn(|| match options.skip_hash_check {
+                let verified = scope.spawn(|| match options.skip_hash_check || member.is_some() {
                     true => Ok(()),
                     false => source.verify(),
                 });

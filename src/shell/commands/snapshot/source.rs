@@ -1,17 +1,22 @@
 //! The file of a backup. A snapshot ends with the SHA-256 of its content. A plain copy of a member's database has no
 //! hash; its length shows the difference.
 
-use super::Failure;
+use super::{Failure, unpack};
+use crate::bbolt::read;
+use crate::shell::commands::{export, offline};
+use crate::shell::disk::data_dir::DataDir;
 use memmap2::Mmap;
 use sha2::{Digest, Sha256};
 use std::fs::File;
 use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 const HASH_BYTES: usize = 32;
 /// The length of a database is a multiple of this.
 const SECTOR_BYTES: usize = 512;
 const HASHED_AT_ONCE: usize = 1 << 20;
+const STANDARD_INPUT: &str = "-";
 
 pub struct Source {
     map: Option<Mmap>,
@@ -21,23 +26,63 @@ impl Source {
     /// As [`Source::open`], with etcdutl's words if there is no such file.
     pub fn find(path: &Path) -> Result<Source, Failure> {
         match path.metadata() {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && path != STANDARD_INPUT => {
                 Err(format!("stat {}: no such file or directory", path.display()).into())
             }
             _ => Source::open(path),
         }
     }
 
+    /// `path` is a file or a pipe, or `-` for the standard input. Its content may be compressed.
     pub fn open(path: &Path) -> Result<Source, Failure> {
-        let in_file = |error| format!("{}: {error}", path.display());
-        let file = File::open(path).map_err(in_file)?;
-        if file.metadata().map_err(in_file)?.len() == 0 {
+        Source::open_using(path, None)
+    }
+
+    /// The same. If a temporary file is needed, it is made in `folder`.
+    pub(crate) fn open_using(path: &Path, folder: Option<&Path>) -> Result<Source, Failure> {
+        let source = plain_file(path, folder).and_then(|file| Source::map(&file));
+        let checked = source.and_then(|source| source.check_length().map(|()| source));
+        checked.map_err(|line| format!("{}: {line}", path.display()).into())
+    }
+
+    /// The committed state of a stopped ringd member. It has no hash.
+    pub(crate) fn of_member(
+        data_dir: &Path,
+        wal_dir: Option<&Path>,
+        folder: Option<&Path>,
+    ) -> Result<Source, Failure> {
+        let dir = DataDir::inspect(data_dir, wal_dir)?;
+        let file = unpack::temporary_file(folder)?;
+        export::write_database(&mut offline::member(&dir)?, &file, "temporary file")?;
+        Ok(Source::map(&file)?)
+    }
+
+    fn map(file: &File) -> Result<Source, String> {
+        if file.metadata().map_err(|error| error.to_string())?.len() == 0 {
             return Ok(Source { map: None });
         }
         // SAFETY: a map of a file that another process shortens ends this process by a signal. It is a
         // backup, which nobody writes to, and nothing of it is kept beyond this command.
-        let map = unsafe { Mmap::map(&file) }.map_err(in_file)?;
+        let map = unsafe { Mmap::map(file) }.map_err(|error| error.to_string())?;
         Ok(Source { map: Some(map) })
+    }
+
+    /// Refuses what no option can restore, so that the error about the hash does not hide the cause.
+    fn check_length(&self) -> Result<(), String> {
+        let length = self.bytes().len();
+        match read::File::stated_bytes(self.bytes()) {
+            Some(stated) if stated <= length as u64 => Ok(()),
+            Some(stated) => {
+                Err(format!("the file is truncated at offset {length} of at least {stated} bytes"))
+            }
+            None if length == 0 => Err("the file is empty: it is truncated at offset 0".to_owned()),
+            None if length < SECTOR_BYTES => {
+                Err(format!("the file is truncated at offset {length}, or is no backup"))
+            }
+            None => Err(unpack::other_format(self.bytes()).unwrap_or_else(|| {
+                "the file is no backup: no meta page of a bbolt database at offset 0".to_owned()
+            })),
+        }
     }
 
     fn bytes(&self) -> &[u8] {
@@ -58,8 +103,18 @@ impl Source {
         bytes.get(..bytes.len() - hash_bytes).unwrap_or_default()
     }
 
+    /// As [`Source::verify`], but a plain copy of a database passes.
+    pub(crate) fn verify_unless_plain(&self) -> Result<(), Failure> {
+        if self.bytes().len().is_multiple_of(SECTOR_BYTES) { Ok(()) } else { self.verify() }
+    }
+
     /// Compares the hash with the content. A file without a hash is an error.
     pub fn verify(&self) -> Result<(), Failure> {
+        match self.bytes().len() % SECTOR_BYTES {
+            0 | HASH_BYTES => {}
+            ..HASH_BYTES => return Err("the snapshot is truncated within its hash".into()),
+            _ => return Err("the snapshot is truncated, or has other data after its end".into()),
+        }
         let hash = self.hash().ok_or("snapshot missing hash but --skip-hash-check=false")?;
         let mut sha = Sha256::new();
         self.database().chunks(HASHED_AT_ONCE).for_each(|piece| sha.update(piece));
@@ -71,4 +126,26 @@ impl Source {
         Err(format!("the snapshot is damaged: expected sha256 {}, got {}", hex(hash), hex(&found))
             .into())
     }
+}
+
+/// The file itself if it can be mapped as it is, else a temporary file with its content.
+fn plain_file(path: &Path, folder: Option<&Path>) -> Result<File, String> {
+    if path == STANDARD_INPUT {
+        return unpack::to_file(io::stdin().lock(), folder);
+    }
+    if DataDir::named_by(path).is_some() {
+        return Err(
+            "this is ringd's data directory, which has no member/snap/db; save a backup with \
+                    `ringd ctl snapshot save`, or examine it with `ringd check`"
+                .to_owned(),
+        );
+    }
+    let file = File::open(path).map_err(|error| error.to_string())?;
+    let kind = file.metadata().map_err(|error| error.to_string())?.file_type();
+    if kind.is_dir() {
+        return Err("this is a directory; of etcd's data directory, give member/snap/db".to_owned());
+    }
+    let mut head = [0; 4];
+    let is_compressed = file.read_exact_at(&mut head, 0).is_ok() && unpack::is_compressed(&head);
+    if kind.is_file() && !is_compressed { Ok(file) } else { unpack::to_file(file, folder) }
 }

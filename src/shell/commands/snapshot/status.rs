@@ -30,6 +30,7 @@ pub fn run(files: &[PathBuf], format: &str) -> Result<String, Failure> {
         return Err(Failure::arguments("snapshot status requires exactly one argument"));
     };
     let source = Source::find(file)?;
+    source.verify_unless_plain()?;
     let status = read(source.database(), KEYS_AT_A_TIME);
     let status = status.map_err(|error| format!("{}: {error}", file.display()))?;
     row(&status).print(format, &status)

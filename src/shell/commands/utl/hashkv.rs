@@ -25,7 +25,7 @@ pub fn run(
     wal_dir: Option<&Path>,
     format: &str,
 ) -> Result<String, Failure> {
-    let value = match data_dir(path) {
+    let value = match DataDir::named_by(path).or(path.is_dir().then_some(path)) {
         Some(dir) => of_member(dir, wal_dir, revision)?,
         None => {
             let source = Source::find(path)?;
@@ -45,16 +45,6 @@ pub fn run(
         cells,
     };
     row.print(format, &Json { hash, hash_revision, compact_revision })
-}
-
-/// The data directory that is meant, if it is one: also by the path at which etcd has its database.
-fn data_dir(path: &Path) -> Option<&Path> {
-    if path.is_dir() {
-        return Some(path);
-    }
-    let root = path.ends_with("member/snap/db").then(|| path.ancestors().nth(3)).flatten()?;
-    let root = if root.as_os_str().is_empty() { Path::new(".") } else { root };
-    DataDir::is_there(root).then_some(root)
 }
 
 fn of_member(dir: &Path, wal_dir: Option<&Path>, revision: i64) -> Result<HashKvValue, Failure> {

@@ -95,6 +95,7 @@ enum Snapshot {
     Restore(Restore),
     /// Print hash, revision, number of keys, size and version of a backup
     Status {
+        /// A backup, which may be compressed with gzip or zstd; - for the standard input
         #[arg(value_name = "FILE")]
         files: Vec<PathBuf>,
     },
