@@ -4,6 +4,8 @@
 use std::fs;
 use std::path::Path;
 
+use ringd::proto::etcdserverpb as pb;
+
 use super::{V3_4, V3_5, etcd, ringd};
 use crate::cluster::Cluster;
 
@@ -66,4 +68,51 @@ fn flags_are_read_from_manifests_units_and_configuration_files() {
     assert!(said.expect_err("the log is elsewhere").contains("holds no log of etcd"));
     let said = check_text(format!("ETCD_DATA_DIR=\"{dir}\"\nETCD_FORCE_NEW_CLUSTER=true\n"));
     assert!(said.expect_err("a forgotten flag").contains("--force-new-cluster"));
+}
+
+#[test]
+fn no_file_passes_without_being_understood() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let pod = "spec: {containers: [{name: etcd, command: [etcd, --force-new-cluster]}]}";
+    fs::write(dir.path().join("etcd"), "ETCD_FORCE_NEW_CLUSTER=true\n").expect("written");
+    let unit = format!("EnvironmentFile=-{}/%p\nExecStart=etcd\n", dir.path().display());
+    let (forced, unknown) = (Some("--force-new-cluster"), Some("no settings of etcd"));
+    for (text, refusal) in [
+        (&format!("{pod}\n---\n")[..], forced),
+        (&format!("kind: Service\n---\n{pod}"), forced),
+        (&format!("items: [{{{pod}}}]"), forced),
+        (&unit, forced),
+        ("export ETCD_NAME=default\nexport ETCD_FORCE_NEW_CLUSTER=true\n", forced),
+        ("", unknown),
+        ("a: [", unknown),
+        ("name: x\nservices: {etcd: {command: etcd}}", unknown),
+        ("spec: {containers: [{name: etcd, envFrom: []}]}", Some("envFrom")),
+        ("ETCD_PROXY=on", Some("proxy")),
+        ("spec: {containers: [{env: [{name: ETCD_SNAPSHOT_COUNT, valueFrom: {}}]}]}", None),
+        (&format!("{unit}EnvironmentFile=\n"), None),
+    ] {
+        let file = dir.path().join("file");
+        fs::write(&file, text).expect("written");
+        let said = check(&file);
+        match refusal {
+            Some(part) => {
+                assert!(said.as_ref().is_err_and(|it| it.contains(part)), "{text}: {said:?}")
+            }
+            None => assert!(said.is_ok(), "{text}: {said:?}"),
+        }
+    }
+}
+
+#[test]
+fn a_name_that_is_not_utf_8_blocks() {
+    let Some(etcd) = etcd(V3_5) else { return };
+    let mut cluster = Cluster::stopped(1, &[]).run_by(&etcd);
+    // Both requests have the name in field 1.
+    let role = pb::RangeRequest { key: b"r\xfc"[..].into(), ..Default::default() };
+    assert_eq!(cluster.call(0, "Auth/RoleAdd", &role).code(), 0);
+    let (running, backup) = (check_cluster(&cluster), check(&cluster.save_backup(0)));
+    cluster.shut_down(0);
+    for said in [running, backup, check(&cluster.data_dir(0)), cluster.convert(0, "adopt", &[])] {
+        assert!(said.as_ref().is_err_and(|it| it.contains("is not valid UTF-8")), "{said:?}");
+    }
 }

@@ -2,10 +2,11 @@
 
 use super::report::Report;
 use crate::apply::omitted::Omitted;
+use crate::client::Method;
 use crate::ctl::failure::Failure;
-use crate::proto::etcdserverpb::StatusResponse;
+use crate::proto::etcdserverpb::{AuthRoleListResponse, AuthUserListResponse, StatusResponse};
 use crate::shell::commands::ctl::{Context, verify};
-use crate::version::{CLUSTER_VERSION, OLDEST_ETCD, minor_of};
+use crate::version::{CLUSTER_VERSION, OLDEST_ETCD, VERSION, minor_of};
 
 pub fn examine(context: &mut Context, report: &mut Report) -> Result<(), Failure> {
     let members = verify::examine(context, &mut |what, result| {
@@ -33,11 +34,21 @@ pub fn examine(context: &mut Context, report: &mut Report) -> Result<(), Failure
             "with fewer than three voters, the cluster does not serve while a member is converted",
         );
     }
-    let mut omitted: Vec<Omitted> = statuses().map(|it| Omitted::by_etcd(&it.version)).collect();
+    // ringd members report the newest version.
+    let of_etcd = statuses().filter(|status| status.version != VERSION);
+    let mut omitted: Vec<Omitted> = of_etcd.map(|it| Omitted::by_etcd(&it.version)).collect();
     omitted.dedup();
     if omitted.len() > 1 {
         report.differs(
             "the members' releases check requests differently; give all etcd members the same one",
+        );
+    }
+    // These calls have empty requests, and their answers cannot be decoded if a name is not UTF-8.
+    let users = context.try_call::<AuthUserListResponse>(Method::UserList, &()).err();
+    let roles = context.try_call::<AuthRoleListResponse>(Method::RoleList, &()).err();
+    if users.iter().chain(&roles).any(|error| error.to_string().contains("UTF-8")) {
+        report.blocks(
+            "the name of a user or role is not valid UTF-8; replace it with one whose name is",
         );
     }
     report.note("keys of the v2 API and the log show only in a data directory; `ringd adopt` checks them first");

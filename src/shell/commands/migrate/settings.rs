@@ -4,9 +4,11 @@
 //! configuration file.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
+use serde_norway::Value;
 
 use super::data;
 use super::report::Report;
@@ -16,6 +18,9 @@ use crate::shell::read_config;
 
 /// Stands for a value that is known only when the member starts. Most of them are the host in a URL.
 const UNKNOWN: &str = "127.0.0.1";
+
+const NOT_UNDERSTOOD: &str = "no settings of etcd were found; give a pod manifest, a systemd unit, a file of ETCD_* \
+    variables, or etcd's configuration file";
 
 /// How etcd is started.
 #[derive(Debug, Default, PartialEq)]
@@ -36,7 +41,10 @@ pub fn examine(path: &Path, report: &mut Report) {
         );
     }
     let Config { data_dir, wal_dir, .. } = &config;
-    if !adopt::has_etcd_data(data_dir) {
+    let is_hidden = |error: io::Error| error.kind() == io::ErrorKind::PermissionDenied;
+    if data_dir.join("member/snap/db").metadata().is_err_and(is_hidden) {
+        report.blocks(&format!("{} cannot be read; run this as root", data_dir.display()));
+    } else if !adopt::has_etcd_data(data_dir) {
         report.note(&format!("{} holds no data of etcd on this machine", data_dir.display()));
     } else if adopt::is_in_use(data_dir) {
         report.note(&format!("{} is in use, so only its size is examined", data_dir.display()));
@@ -50,38 +58,56 @@ fn configuration(path: &Path) -> Result<Config, String> {
     let text = read_config(path)?;
     let of_file =
         |path: &Path, text: &str| Config::from_file(path, text).map_err(|error| error.to_string());
-    let is_assignment =
-        |line: &str| ["ExecStart=", "ETCD_"].iter().any(|it| line.trim_start().starts_with(it));
-    let start = match serde_norway::from_str::<Pod>(&text) {
-        Ok(pod) => of_pod(pod)?,
-        Err(_) if text.lines().any(is_assignment) => of_unit(&text, &read_config)?,
-        Err(_) => return of_file(path, &text),
+    let is_assignment = |line: &str| {
+        ["ExecStart=", "ETCD_", "export ETCD_"].iter().any(|it| line.trim_start().starts_with(it))
     };
-    match Config::parse(start.args, start.env)
-        .map_err(|error| format!("{error}; ringd would not start"))?
-    {
+    // After an error, the parser would return that error for ever.
+    let documents = serde_norway::Deserializer::from_str(&text).map(Value::deserialize);
+    let documents: Vec<Value> = documents.map_while(Result::ok).collect();
+    let mut start = match find_container(&documents) {
+        Some(container) => of_container(container)?,
+        None if text.lines().any(is_assignment) => of_unit(&text, &read_config)?,
+        None if documents.first().is_some_and(is_configuration) => return of_file(path, &text),
+        None => return Err(NOT_UNDERSTOOD.to_owned()),
+    };
+    if start.env.get("ETCD_PROXY").is_some_and(|mode| mode != "off") {
+        return Err("ETCD_PROXY starts a proxy of the v2 API, which ringd does not have".to_owned());
+    }
+    // The default stands in for a value that is known only at the start.
+    start.env.retain(|_, value| value != UNKNOWN);
+    match Config::parse(start.args, start.env).map_err(|error| {
+        format!("{error}; ringd would not start, so remove or correct this setting")
+    })? {
         Command::Run(config) => Ok(*config),
         Command::ReadFile(path) => of_file(&path, &read_config(&path)?),
         Command::Version | Command::Help => Err("the command does not start a member".to_owned()),
     }
 }
 
-#[derive(Deserialize)]
-struct Pod {
-    spec: Spec,
+/// Whether a document has one of the keys that every configuration file of etcd has.
+fn is_configuration(document: &Value) -> bool {
+    let keys = ["name", "data-dir", "listen-client-urls", "initial-cluster"];
+    keys.iter().any(|key| document.get(key).is_some()) && document.get("services").is_none()
 }
 
-#[derive(Deserialize)]
-struct Spec {
-    #[serde(default)]
-    containers: Vec<Container>,
-    /// Of a StatefulSet.
-    template: Option<Box<Pod>>,
+/// The container `etcd`, or else the first one, of the pods, StatefulSets and lists in a manifest.
+fn find_container(documents: &[Value]) -> Option<&Value> {
+    fn collect<'a>(object: &'a Value, found: &mut Vec<&'a Value>) {
+        let list = |value: &'a Value| value.as_sequence().into_iter().flatten();
+        found.extend(list(&object["spec"]["containers"]));
+        for inner in list(&object["items"]).chain(object["spec"].get("template")) {
+            collect(inner, found);
+        }
+    }
+    let mut found = Vec::new();
+    documents.iter().for_each(|document| collect(document, &mut found));
+    found.into_iter().min_by_key(|container| container["name"] != "etcd")
 }
 
 #[derive(Deserialize)]
 struct Container {
-    name: String,
+    #[serde(rename = "envFrom")]
+    env_from: Option<Value>,
     #[serde(default)]
     command: Vec<String>,
     #[serde(default)]
@@ -96,13 +122,15 @@ struct Variable {
     value: Option<String>,
 }
 
-fn of_pod(Pod { spec }: Pod) -> Result<Start, String> {
-    if let Some(template) = spec.template {
-        return of_pod(*template);
+fn of_container(container: &Value) -> Result<Start, String> {
+    let container = Container::deserialize(container)
+        .map_err(|error| format!("the container is not valid: {error}"))?;
+    if container.env_from.is_some() {
+        return Err(
+            "the container has settings in `envFrom`; give a file with its variables instead"
+                .to_owned(),
+        );
     }
-    let mut containers = spec.containers;
-    containers.sort_by_key(|container| container.name != "etcd");
-    let container = containers.into_iter().next().ok_or("the manifest has no container")?;
     let mut env = BTreeMap::new();
     for Variable { name, value } in container.env {
         let value = expand(value.as_deref().unwrap_or(UNKNOWN), ("$(", ')'), &env);
@@ -118,10 +146,18 @@ fn of_unit(text: &str, read: &dyn Fn(&Path) -> Result<String, String>) -> Result
     let split =
         |value: &str| shlex::split(value).ok_or_else(|| format!("a quote is not closed: {value}"));
     let (mut command, mut env, mut files) = (String::new(), BTreeMap::new(), Vec::new());
-    let text = text.replace("%H", "localhost");
+    // `systemctl cat` names the unit's file in a comment.
+    let unit = text.lines().find_map(|line| line.strip_prefix("# /")?.strip_suffix(".service"));
+    let unit = unit.and_then(|path| path.rsplit('/').next()).unwrap_or("etcd");
+    let text = text.replace("%H", "localhost").replace("%p", unit).replace("%N", unit);
     for (name, value) in assignments(&text) {
         match name.as_str() {
             "ExecStart" => command = value,
+            "Environment" if value.is_empty() => env.clear(),
+            "EnvironmentFile" if value.is_empty() => files.clear(),
+            "EnvironmentFile" if value.contains(['%', '*']) => {
+                return Err(format!("the name {value} is not understood; give that file instead"));
+            }
             "Environment" => env.extend(assignments(&split(&value)?.join("\n"))),
             "EnvironmentFile" => files.push(value),
             _ if name.starts_with("ETCD_") => drop(env.insert(name, unquote(&value))),
@@ -149,7 +185,8 @@ fn of_unit(text: &str, read: &dyn Fn(&Path) -> Result<String, String>) -> Result
 fn assignments(text: &str) -> impl Iterator<Item = (String, String)> + use<> {
     let lines = text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';']));
     let joined = lines.collect::<Vec<_>>().join("\n").replace("\\\n", " ");
-    let pairs = joined.lines().filter_map(|line| line.split_once('='));
+    let pairs =
+        joined.lines().filter_map(|line| line.trim_start_matches("export ").split_once('='));
     pairs
         .map(|(name, value)| (name.trim().to_owned(), value.trim().to_owned()))
         .collect::<Vec<_>>()
@@ -212,6 +249,7 @@ mod tests {
             env: [{name: NAME, value: a}, {name: IP, valueFrom: {}}]\n";
         let expected =
             start(&["--name=a", "--x=http://127.0.0.1:1"], [("NAME", "a"), ("IP", UNKNOWN)]);
-        assert_eq!(of_pod(serde_norway::from_str(manifest).unwrap()), Ok(expected));
+        let documents = [serde_norway::from_str(manifest).unwrap()];
+        assert_eq!(of_container(find_container(&documents).unwrap()), Ok(expected));
     }
 }
