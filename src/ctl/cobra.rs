@@ -1,10 +1,10 @@
 //! Command lines as cobra reads them, by clap: `--prefix=true`, values that begin with a dash, options that are given
-//! twice, abbreviated commands. Complaints are cobra's, and so is their exit code.
+//! twice or before their command, abbreviated commands. Complaints are cobra's, and so is their exit code.
 
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{ArgAction, ArgMatches, Command};
+use clap::{Arg, ArgAction, ArgMatches, Command};
 use clap_complete::Shell;
 
 use super::args::boolean;
@@ -47,11 +47,13 @@ pub fn adapt(command: Command) -> Command {
     names.into_iter().fold(command, |command, name| command.mut_subcommand(name, adapt))
 }
 
-/// Turns `--flag=true` into `--flag` and drops `--flag=false`, for switches that clap takes without a value.
+/// Moves the names of the commands to the front. Turns `--flag=true` into `--flag` and drops `--flag=false`, for switches
+/// that clap takes without a value.
 pub fn prepare(command: &Command, args: Vec<OsString>) -> Result<Vec<OsString>, Failure> {
+    let (path, args) = split_commands(command, args);
+    let mut out: Vec<OsString> = path.iter().map(|command| command.get_name().into()).collect();
     // The same name may be a switch of one command, and take a value in another.
-    let mut asked = vec![command];
-    let mut out: Vec<OsString> = Vec::with_capacity(args.len());
+    let asked = [&[command], &path[..]].concat();
     let mut args = args.into_iter();
     while let Some(arg) = args.next() {
         if arg == "--" {
@@ -60,8 +62,6 @@ pub fn prepare(command: &Command, args: Vec<OsString>) -> Result<Vec<OsString>, 
             break;
         }
         let text = arg.to_str().unwrap_or_default();
-        let next = asked.last().copied().and_then(|command| below(command, text));
-        asked.extend(next);
         let switch = text.strip_prefix("--").and_then(|text| text.split_once('='));
         match switch.filter(|(name, _)| asked.iter().any(|command| has_switch(command, name))) {
             Some((name, value)) => {
@@ -79,6 +79,64 @@ pub fn prepare(command: &Command, args: Vec<OsString>) -> Result<Vec<OsString>, 
         }
     }
     Ok(out)
+}
+
+/// Separates the commands that `args` name below `root` from all other arguments, which keep their order.
+pub(crate) fn split_commands(
+    root: &Command,
+    args: Vec<OsString>,
+) -> (Vec<&Command>, Vec<OsString>) {
+    let (mut path, mut rest) = (vec![root], Vec::new());
+    let mut command = root;
+    let mut args = args.into_iter().peekable();
+    while let Some(arg) = args.next_if(|arg| arg != "--" && command.has_subcommands()) {
+        let named = |arg: &OsString| below(command, arg.to_str()?);
+        if !arg.as_encoded_bytes().starts_with(b"-") {
+            let Some(next) = named(&arg) else {
+                // The mistake is this word, and not an option before it that another command may have.
+                rest.insert(0, arg);
+                break;
+            };
+            path.push(next);
+            command = next;
+            continue;
+        }
+        // cobra takes the next word for the value of any unknown option, but this may be a switch of a later command.
+        let later = match args.peek() {
+            Some(next) if next.as_encoded_bytes().starts_with(b"-") => Some(command),
+            next => next.and_then(named),
+        };
+        let is_switch_below =
+            find_option(&path, &arg).is_none() && later.is_some_and(|it| is_switch_in(it, &arg));
+        let value = args.next_if(|_| takes_next(&path, &arg) && !is_switch_below);
+        rest.extend([arg].into_iter().chain(value));
+    }
+    rest.extend(args);
+    (path.split_off(1), rest)
+}
+
+/// Whether `arg` is an option whose value is the next argument. Unknown options count as such.
+pub(crate) fn takes_next(path: &[&Command], arg: &OsString) -> bool {
+    let is_bare = match arg.as_encoded_bytes() {
+        b"--" | b"--help" | b"-h" => false,
+        [b'-', b'-', name @ ..] => !name.contains(&b'='),
+        other => matches!(other, [b'-', _]),
+    };
+    let needs_value = |arg: &Arg| arg.get_action().takes_values() && !arg.is_require_equals_set();
+    is_bare && find_option(path, arg).is_none_or(needs_value)
+}
+
+/// Whether a command, or one below it, has `arg` as a switch.
+fn is_switch_in(command: &Command, arg: &OsString) -> bool {
+    !takes_next(&[command], arg) || command.get_subcommands().any(|sub| is_switch_in(sub, arg))
+}
+
+fn find_option<'a>(path: &[&'a Command], arg: &OsString) -> Option<&'a Arg> {
+    let text = arg.to_str()?;
+    path.iter().flat_map(|command| command.get_arguments()).find(|option| {
+        option.get_long().is_some_and(|long| text.strip_prefix("--") == Some(long))
+            || option.get_short().is_some_and(|short| text.chars().eq(['-', short]))
+    })
 }
 
 /// The command of this name, which may be abbreviated, below another.

@@ -9,6 +9,7 @@ mod answers;
 mod coverage;
 mod differences;
 mod normal;
+mod permutations;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
