@@ -44,7 +44,7 @@ fn main() -> ExitCode {
     }
     if args.next_if(|arg| arg == "completion").is_some() {
         let shell = args.next().unwrap_or_default();
-        return print(config::completion(&shell.to_string_lossy()));
+        return print(shell::commands::completion::script(&shell.to_string_lossy()));
     }
     if args.next_if(|arg| arg == "man").is_some() {
         return print(Ok(config::man()));

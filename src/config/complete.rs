@@ -2,10 +2,14 @@
 
 use std::fmt::Write;
 
+use clap::{Arg, ArgAction, Command, ValueHint};
+use clap_complete::Shell;
+
 use super::flags::{Effect, FLAGS, Flag, Group, env_name};
 use super::value::Kind;
 use super::{UsageError, err};
 
+const SHELLS: [&str; 3] = ["bash", "zsh", "fish"];
 const SUBCOMMANDS: &[(&str, &str)] = &[
     ("ctl", "Read, write, watch and administer a cluster, like etcdctl"),
     ("utl", "Work with backups and the data of stopped members, like etcdutl"),
@@ -27,88 +31,35 @@ fn obeyed() -> impl Iterator<Item = (&'static Flag, Group, &'static str)> {
     })
 }
 
-/// The script for a shell.
-pub fn completion(shell: &str) -> Result<String, UsageError> {
-    match shell {
-        "bash" => Ok(bash()),
-        "zsh" => Ok(zsh()),
-        "fish" => Ok(fish()),
-        other => Err(err(format!("completion for {other:?}: must be one of bash, zsh, fish"))),
-    }
-}
-
-fn bash() -> String {
-    let flags: Vec<_> = obeyed().map(|(flag, _, _)| format!("--{}", flag.name)).collect();
-    let commands: Vec<_> = SUBCOMMANDS.iter().map(|(name, _)| *name).collect();
-    let mut cases = String::new();
-    for (flag, _, _) in obeyed() {
-        if let Kind::OneOf(names) | Kind::Words(names) = flag.kind {
-            let names = names.join(" ");
-            let _ = writeln!(
-                cases,
-                "    --{}) COMPREPLY=($(compgen -W \"{names}\" -- \"$word\")); return ;;",
-                flag.name
-            );
-        } else if is_path(flag.name) {
-            let _ = writeln!(
-                cases,
-                "    --{}) COMPREPLY=($(compgen -f -- \"$word\")); return ;;",
-                flag.name
-            );
+/// The script for a shell. `described` are the commands whose arguments are completed too.
+pub fn completion(shell: &str, described: Vec<Command>) -> Result<String, UsageError> {
+    let Some(known) = shell.parse::<Shell>().ok().filter(|_| SHELLS.contains(&shell)) else {
+        return Err(err(format!("completion for {shell:?}: must be one of {}", SHELLS.join(", "))));
+    };
+    let flags = obeyed().map(|(flag, _, help)| {
+        let arg = Arg::new(flag.name).long(flag.name).help(help);
+        match flag.kind {
+            Kind::Bool => arg.action(ArgAction::SetTrue),
+            Kind::OneOf(names) | Kind::Words(names) => arg.value_parser(names.to_vec()),
+            _ if is_path(flag.name) => arg.value_hint(ValueHint::AnyPath),
+            _ => arg.value_hint(ValueHint::Other),
         }
-    }
-    format!(
-        "# bash completion of ringd: source <(ringd completion bash)\n\
-         _ringd() {{\n  \
-         local word=${{COMP_WORDS[COMP_CWORD]}} before=${{COMP_WORDS[COMP_CWORD-1]}}\n  \
-         COMPREPLY=()\n  \
-         case $before in\n{cases}    \
-         completion) COMPREPLY=($(compgen -W \"bash zsh fish\" -- \"$word\")); return ;;\n  \
-         esac\n  \
-         local words=\"{flags}\"\n  \
-         [ \"$COMP_CWORD\" = 1 ] && words=\"$words {commands}\"\n  \
-         COMPREPLY=($(compgen -W \"$words\" -- \"$word\"))\n\
-         }}\n\
-         complete -F _ringd ringd\n",
-        flags = flags.join(" "),
-        commands = commands.join(" "),
-    )
-}
-
-fn zsh() -> String {
-    let mut out = String::from("#compdef ringd\n_arguments \\\n");
-    for (flag, _, help) in obeyed() {
-        let help = help.replace('\'', "'\\''").replace(['[', ']'], "").replace(':', "\\:");
-        let action = match flag.kind {
-            Kind::Bool => String::new(),
-            Kind::OneOf(names) | Kind::Words(names) => format!(":value:({})", names.join(" ")),
-            _ if is_path(flag.name) => ":path:_files".to_owned(),
-            _ => ":value: ".to_owned(),
+    });
+    let commands = SUBCOMMANDS.iter().map(|&(name, help)| {
+        let command = match described.iter().find(|command| command.get_name() == name) {
+            Some(command) => command.clone().bin_name(format!("ringd {name}")),
+            None if name == "completion" => {
+                Command::new(name).arg(Arg::new("SHELL").value_parser(SHELLS))
+            }
+            None => Command::new(name),
         };
-        let _ = writeln!(out, "  '--{}=[{help}]{action}' \\", flag.name);
-    }
-    let commands: Vec<_> = SUBCOMMANDS.iter().map(|(name, _)| *name).collect();
-    let _ = writeln!(out, "  '1::command:({})'", commands.join(" "));
-    out
-}
-
-fn fish() -> String {
-    let quoted = |text: &str| text.replace('\\', "\\\\").replace('\'', "\\'");
-    let mut out = String::from("# fish completion of ringd: ringd completion fish | source\n");
-    for (name, help) in SUBCOMMANDS {
-        let _ =
-            writeln!(out, "complete -c ringd -n __fish_use_subcommand -f -a {name} -d '{help}'");
-    }
-    for (flag, _, help) in obeyed() {
-        let takes = match flag.kind {
-            Kind::Bool => String::new(),
-            Kind::OneOf(names) | Kind::Words(names) => format!(" -x -a '{}'", names.join(" ")),
-            _ if is_path(flag.name) => " -r".to_owned(),
-            _ => " -x".to_owned(),
-        };
-        let _ = writeln!(out, "complete -c ringd -l {}{takes} -d '{}'", flag.name, quoted(help));
-    }
-    out
+        command.about(help)
+    });
+    let mut ringd =
+        Command::new("ringd").args(flags).subcommands(commands).disable_help_subcommand(true);
+    let mut script = Vec::new();
+    clap_complete::generate(known, &mut ringd, "ringd", &mut script);
+    Ok(String::from_utf8_lossy(&script).into_owned())
 }
 
 fn is_path(name: &str) -> bool {

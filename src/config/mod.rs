@@ -307,7 +307,15 @@ pub enum LogOutput {
 
 /// Completions for a shell: bash, zsh or fish.
 pub fn completion(shell: &str) -> Result<String, UsageError> {
-    complete::completion(shell)
+    completion_with(shell, Vec::new())
+}
+
+/// The same, and for the arguments of these commands.
+pub(crate) fn completion_with(
+    shell: &str,
+    commands: Vec<clap::Command>,
+) -> Result<String, UsageError> {
+    complete::completion(shell, commands)
 }
 
 /// The manual page, in roff.

@@ -19,6 +19,7 @@ mod file_systems;
 mod floods;
 mod frames;
 mod gateway;
+mod guides;
 mod h2spec;
 mod heap;
 mod http;

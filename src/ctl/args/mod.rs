@@ -67,6 +67,7 @@ pub enum Asked {
     #[command(subcommand)]
     Alarm(Alarm),
     /// Give free space in the members' files back to the file system
+    #[command(after_help = "With --data-dir DIR, it works on a stopped member, as in etcdutl.")]
     Defrag(Cluster),
     /// Hand leadership to another member
     MoveLeader {
@@ -78,7 +79,10 @@ pub enum Asked {
     #[command(subcommand)]
     Downgrade(Downgrade),
     /// Backups
-    #[command(subcommand)]
+    #[command(
+        subcommand,
+        after_help = "'snapshot restore' and 'snapshot status' work as in etcdutl."
+    )]
     Snapshot(Snapshot),
 
     /// Hold a lock until a command, or this one, ends

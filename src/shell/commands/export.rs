@@ -35,7 +35,7 @@ const UNFINISHED: &str = "member.unfinished";
     about = "Writes a data directory that etcd starts from, as the same member",
     after_help = "The member must be stopped, and must not be started on DATA-DIR again once etcd has run on TARGET."
 )]
-struct Arguments {
+pub(super) struct Arguments {
     #[arg(value_name = "DATA-DIR")]
     data_dir: PathBuf,
     /// Data directory to create for etcd

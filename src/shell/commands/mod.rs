@@ -7,6 +7,7 @@ pub mod adopt;
 pub mod bench;
 pub mod check;
 mod command;
+pub mod completion;
 pub mod ctl;
 pub mod export;
 pub mod migrate;

@@ -50,7 +50,7 @@ const ORIGINALS: &str = "etcd-original";
     after_help = "The result is the same member of the same cluster. Start ringd with the flags that etcd had. \
                   etcd's files are kept in DATA-DIR/etcd-original; never start a member on them again."
 )]
-struct Adopt {
+pub(super) struct Adopt {
     #[arg(value_name = "DATA-DIR")]
     data_dir: PathBuf,
     /// Directory of the log, if etcd had one of its own

@@ -12,6 +12,7 @@ mod kv;
 mod leases;
 mod members;
 mod mirror;
+mod offline;
 mod password;
 mod save;
 mod signals;
@@ -21,8 +22,9 @@ mod watch;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use super::out;
+use super::{out, utl};
 use crate::ctl::args::{self, Arguments, Asked, Parsed, Snapshot};
+use crate::ctl::cobra;
 use crate::ctl::failure::Failure;
 use crate::version::{CLUSTER_VERSION, VERSION};
 pub(super) use context::Context;
@@ -32,7 +34,16 @@ type Ended = Result<ExitCode, Failure>;
 
 /// `name` is how the program was called, `args` what follows.
 pub fn run(name: &'static str, args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    run_with(name, args, execute)
+    let args: Vec<OsString> = args.into_iter().collect();
+    match offline::arguments(name, &args) {
+        Some(args) => utl::run(args.into_iter()),
+        None => run_with(name, args, execute),
+    }
+}
+
+/// The command line for completions. Options that all commands have are hidden from help, but are completed.
+pub(super) fn completed(name: &'static str) -> clap::Command {
+    offline::command(name).mut_args(|arg| arg.hide(false))
 }
 
 /// Runs a command of `ringd migrate` with a client. `options` are those of `ringd ctl`.
@@ -95,7 +106,11 @@ fn execute(name: &'static str, Arguments { global, command }: Arguments) -> Ende
         Asked::Check(check) => check::run(&check, context),
         Asked::MakeMirror(mirror) => mirror::run(&mirror, context),
         Asked::Completion { shell } => {
-            out::print(args::completion(name, &shell));
+            // Shells complete programs, so `ringd ctl` gets the script for all of `ringd`.
+            let whole = super::completion::script(&shell).ok().filter(|_| name != "etcdctl");
+            out::print(
+                whole.unwrap_or_else(|| cobra::completion(&shell, completed("etcdctl"), "etcdctl")),
+            );
             Ok(ExitCode::SUCCESS)
         }
         // It was answered when the command line was read.

@@ -28,7 +28,7 @@ use report::Report;
     name = "ringd migrate",
     about = "Checks a cluster before and during a migration from etcd"
 )]
-enum Migrate {
+pub(super) enum Migrate {
     /// Lists what would block a migration or behave differently, and the space and time that it needs
     #[command(
         override_usage = "ringd migrate check [--wal-dir DIR] [PATH]... [OPTIONS]",

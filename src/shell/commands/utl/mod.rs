@@ -113,6 +113,10 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     run_as(NAME, args)
 }
 
+pub(super) fn command() -> clap::Command {
+    Utl::command()
+}
+
 /// `name`: what stands before the arguments, for texts about them.
 pub fn run_as(name: &'static str, args: impl Iterator<Item = OsString>) -> ExitCode {
     let command = || Utl::command().name(name).bin_name(name);
