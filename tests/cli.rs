@@ -18,6 +18,12 @@ type Case<'a> = (&'a [&'a str], &'a [(&'a str, &'a str)], &'a str);
 #[test]
 fn bad_flags_are_one_line_and_exit_code_two() {
     let cases: &[Case<'_>] = &[
+        (
+            &["grpc-proxy", "start"],
+            &[],
+            "ringd does not include `etcd grpc-proxy`; run that command with etcd's own program, which works in front \
+             of ringd\n",
+        ),
         (&["--nope"], &[], "flag provided but not defined: -nope\n"),
         (
             &["--listen-client-urls=http://127.0.0.1:1"],

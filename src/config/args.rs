@@ -106,6 +106,12 @@ impl Settings {
                     None => break,
                 },
                 Some(body) if !body.is_empty() => body,
+                _ if arg == "grpc-proxy" || arg == "gateway" => {
+                    return Err(err(format!(
+                        "ringd does not include `etcd {arg}`; run that command with etcd's own program, which works in \
+                         front of ringd"
+                    )));
+                }
                 _ => return Err(err(format!("{arg:?} is not a valid flag"))),
             };
             if body.starts_with(['-', '=']) {
