@@ -371,7 +371,16 @@ impl Applier {
 
     /// One slice of removing what compactions gave up.
     pub fn compact_step(&mut self, budget: usize) -> Result<(), Corruption> {
+        let was_pending = self.mvcc.compaction_pending();
         let step = self.mvcc.compact_step(&mut self.store, budget);
+        if was_pending && !self.mvcc.compaction_pending() {
+            tracing::info!(
+                "compact-revision" = self.mvcc.compact_revision(),
+                "current-db-size-bytes" = self.size_bytes(),
+                "current-db-size-in-use-bytes" = self.store.in_use_bytes(),
+                "finished scheduled compaction"
+            );
+        }
         step.map(drop).map_err(MvccError::into_corruption)
     }
 
@@ -528,6 +537,7 @@ impl Applier {
 
     fn compact(&mut self, request: &CompactionRequest) -> Result<Reply, ApplyError> {
         self.mvcc.compact(&mut self.store, request.revision)?;
+        tracing::info!(revision = request.revision, "compact tree index");
         Ok(self.reply(Vec::new()))
     }
 

@@ -4,6 +4,8 @@
 
 use std::collections::VecDeque;
 
+use super::events::log_auto_compaction;
+
 /// `--auto-compaction-mode` with its `--auto-compaction-retention`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retention {
@@ -29,11 +31,14 @@ pub struct Compactor {
     next_ms: u64,
     /// The revision at each look, oldest first: time and revision.
     samples: VecDeque<(u64, i64)>,
+    /// The last revision that was due, until it is compacted.
+    proposed: Option<i64>,
 }
 
 impl Compactor {
     pub fn new(retention: Retention, now_ms: u64) -> Compactor {
-        let mut compactor = Compactor { retention, next_ms: 0, samples: VecDeque::new() };
+        let mut compactor =
+            Compactor { retention, next_ms: 0, samples: VecDeque::new(), proposed: None };
         compactor.next_ms = now_ms + compactor.step_ms();
         compactor
     }
@@ -55,6 +60,9 @@ impl Compactor {
     /// The revision to compact now, if it is time for one. `leads` is false on a follower, which
     /// only watches the clock.
     pub fn due(&mut self, now_ms: u64, current: i64, compacted: i64, leads: bool) -> Option<i64> {
+        if let Some(revision) = self.proposed.take_if(|revision| *revision <= compacted) {
+            log_auto_compaction("completed", self.retention, revision);
+        }
         if self.retention == Retention::Off || now_ms < self.next_ms {
             return None;
         }
@@ -76,7 +84,12 @@ impl Compactor {
                 oldest?
             }
         };
-        (leads && revision > compacted && revision > 1).then_some(revision)
+        if !leads || revision <= compacted || revision <= 1 {
+            return None;
+        }
+        log_auto_compaction("starting", self.retention, revision);
+        self.proposed = Some(revision);
+        self.proposed
     }
 }
 

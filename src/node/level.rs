@@ -88,7 +88,11 @@ impl Node {
         else {
             return;
         };
-        tracing::info!(level, release, "all members support a higher cluster level; raising it");
+        tracing::info!(
+            cluster_level = level,
+            release,
+            "all members support a higher cluster level; raising it"
+        );
         let request = LevelSetRequest { level: level.into(), release: release.to_owned() };
         // If it is refused, the next look finds it again.
         self.propose_as_leader(None, Kind::Level, &request.encode_to_vec());

@@ -272,6 +272,7 @@ impl Node {
             return Ok(self.applier.refuse_change(index, term, *proposal, error));
         };
         let encoded = configuration.encode();
+        self.log_change(of_members);
         if let Change::Remove(_) = of_members {
             self.last_removal = entry.index;
             self.raft.save_commit();

@@ -19,6 +19,7 @@ mod checksum;
 mod cold;
 mod compactor;
 mod defrag;
+mod events;
 mod failover;
 mod foreign;
 mod founding;
@@ -161,7 +162,7 @@ impl Options {
 /// Why a member must end.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StopReason {
-    #[error("this member has been permanently removed from the cluster")]
+    #[error("the member has been permanently removed from the cluster")]
     Removed,
     /// What members hold contradicts what they have acknowledged.
     #[error("{0}")]
@@ -484,7 +485,7 @@ impl Node {
     }
 
     /// Whether the members know this one's name and addresses, so that clients are told them.
-    fn is_published(&self) -> bool {
+    pub(crate) fn is_published(&self) -> bool {
         let Options { metadata, name, client_urls, .. } = &self.options;
         let known = self.applier.cluster.member(metadata.member_id);
         known.is_some_and(|own| own.name == *name && own.client_urls == *client_urls)
@@ -751,6 +752,7 @@ impl Node {
         if self.leadership.leader == Some(self.raft.id()) && state.term > self.leadership.led_term {
             self.deposed_until_ms = now_ms + self.options.election_ms;
         }
+        self.log_leader(self.leadership.leader, state.leader, state.term);
         self.leadership.leader = state.leader;
         self.leadership.since_ms = now_ms;
         if state.leader.is_some() {

@@ -415,6 +415,17 @@ impl Links {
                 if *error == PeerError::Refused(Refusal::Removed) {
                     self.events.push(Event::Removed { by: id.member });
                 }
+                if let PeerError::Refused(Refusal::Cluster(theirs)) = error
+                    && self.links.get(&id.member).is_some_and(|link| link.complain_us <= now_us)
+                {
+                    // etcd's line, which scripts wait for.
+                    tracing::warn!(
+                        remote_peer_id = format!("{:x}", id.member.0),
+                        remote_peer_cluster_id = format!("{theirs:x}"),
+                        error = "cluster ID mismatch",
+                        "request sent was ignored by remote peer due to cluster ID mismatch"
+                    );
+                }
                 self.failed(id, &error.to_string(), now_us);
             }
         }

@@ -61,6 +61,8 @@ pub struct Transport {
     effects: VecDeque<Effect>,
     /// No line about strangers is logged before this time.
     complain_us: u64,
+    /// When the next refusal of a peer may be logged.
+    refusal_log_us: u64,
     /// The last removal after which the connections of removed members were closed.
     ended_after: LogIndex,
     /// The oldest version of the protocol that will do.
@@ -81,6 +83,7 @@ impl Transport {
             last_number: 0,
             effects: VecDeque::new(),
             complain_us: 0,
+            refusal_log_us: 0,
             ended_after: LogIndex::default(),
             minimum: 0,
             probe: None,
@@ -407,6 +410,10 @@ impl Transport {
                     }
                 }
                 Arrived::Refused(greeting, refusal) => {
+                    if self.refusal_log_us <= now_us {
+                        self.refusal_log_us = now_us + COMPLAINT_INTERVAL_MS * 1000;
+                        log_refusal(self.own, &greeting, refusal);
+                    }
                     let reason = match refusal {
                         Refusal::Version(_) => format!(
                             "refused: its release is too old for the cluster (peer protocol version {}); upgrade it",
@@ -498,6 +505,11 @@ impl Transport {
                         node.note_release(member, version < HISTORIES);
                     }
                     tracing::info!(peer_id = hex(member), "peer became active");
+                    tracing::info!(
+                        local_member_id = hex(self.own),
+                        remote_peer_id = hex(member),
+                        "established TCP streaming connection with remote peer"
+                    );
                 }
                 Event::Active { member, lane: Class::Data } => node.resend_proposals(member),
                 Event::Active { .. } => {}
@@ -505,6 +517,12 @@ impl Transport {
                     if lane == Class::Urgent {
                         node.set_linked(member, false);
                         self.note_connection(node, member);
+                        tracing::warn!(
+                            local_member_id = hex(self.own),
+                            remote_peer_id = hex(member),
+                            error = reason,
+                            "lost TCP streaming connection with remote peer"
+                        );
                         tracing::warn!(
                             peer_id = hex(member),
                             error = reason,
@@ -530,6 +548,30 @@ impl Transport {
                 .push_back(Effect::Measured(member, Measure::DroppedTotal(counters.dropped)));
         }
         true
+    }
+}
+
+/// Logs etcd's line for a refused peer. Scripts tell by it that this member's data is not that of the expected member.
+fn log_refusal(own: NodeId, hello: &Hello, refusal: Refusal) {
+    match refusal {
+        Refusal::Member(_) => tracing::warn!(
+            local_member_id = hex(own),
+            remote_peer_id_header = hex(hello.to),
+            remote_peer_id_from = hex(hello.from),
+            "ignored streaming request; ID mismatch"
+        ),
+        Refusal::Cluster(cluster) => tracing::warn!(
+            local_member_id = hex(own),
+            local_member_cluster_id = hex(NodeId(cluster)),
+            remote_peer_cluster_id = hex(NodeId(hello.cluster)),
+            "request cluster ID mismatch"
+        ),
+        Refusal::Removed => tracing::warn!(
+            local_member_id = hex(own),
+            remote_peer_id_from = hex(hello.from),
+            "rejected stream from remote peer because it was removed"
+        ),
+        Refusal::Version(_) => {}
     }
 }
 

@@ -4,7 +4,7 @@
 //! sync may succeed without having written anything. So nothing is retried and nothing is answered
 //! any more: one line, and the process is gone.
 
-use crate::shell::log::FATAL;
+use crate::shell::log::{EXIT, FATAL};
 use std::fmt::Display;
 use std::path::Path;
 
@@ -15,7 +15,7 @@ pub const EXIT_FATAL: u8 = 1;
 pub fn disk(operation: &str, path: &Path, offset: Option<u64>, error: &dyn Display) -> ! {
     match offset {
         Some(offset) => tracing::error!(
-            target: FATAL,
+            target: EXIT,
             operation,
             path = %path.display(),
             offset,
@@ -23,7 +23,7 @@ pub fn disk(operation: &str, path: &Path, offset: Option<u64>, error: &dyn Displ
             "disk operation failed; the member stops, because the content of the disk is now unknown"
         ),
         None => tracing::error!(
-            target: FATAL,
+            target: EXIT,
             operation,
             path = %path.display(),
             error = %error,
@@ -45,6 +45,6 @@ pub fn corruption(what: &dyn Display) -> ! {
 
 /// A listening socket that the event loop cannot take.
 pub fn socket(address: &str, error: &dyn Display) -> ! {
-    tracing::error!(target: FATAL, address, error = %error, "cannot accept connections");
+    tracing::error!(target: EXIT, address, error = %error, "cannot accept connections");
     std::process::exit(EXIT_FATAL.into())
 }

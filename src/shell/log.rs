@@ -33,8 +33,13 @@ use rotate::RotatingFile;
 /// Where the lines of the process go.
 static OUTPUTS: OnceLock<Arc<[Queue]>> = OnceLock::new();
 
-/// Target of an `error!` after which the process ends.
+/// Target of an `error!` after which the process ends, because its data is damaged or its member was removed. Some
+/// scripts delete the data directory after such a line.
 pub const FATAL: &str = "fatal";
+/// Target of any other `error!` after which the process ends. Its line has the level `error`, but is never filtered out.
+pub(crate) const EXIT: &str = "exit";
+/// Keys that every line has.
+const RESERVED_KEYS: [&str; 4] = ["level", "ts", "caller", "msg"];
 /// Target of an `error!` that tells of a panic.
 pub const PANIC: &str = "panic";
 
@@ -164,12 +169,20 @@ impl Logger {
     }
 
     fn line(&self, event: &Event<'_>) -> String {
-        let mut fields =
-            Fields { message: String::new(), json: String::new(), format: self.format };
+        let mut fields = Fields {
+            message: String::new(),
+            json: String::new(),
+            keys: RESERVED_KEYS.map(str::to_owned).into(),
+            format: self.format,
+        };
         event.record(&mut fields);
         let metadata = event.metadata();
         let said = Said {
-            level: name(severity(metadata)),
+            level: name(if metadata.target() == EXIT {
+                LogLevel::Error
+            } else {
+                severity(metadata)
+            }),
             caller: &caller(metadata),
             message: &fields.message,
             fields: &fields.json,
@@ -243,7 +256,7 @@ impl Subscriber for Logger {
 
 fn severity(metadata: &Metadata<'_>) -> LogLevel {
     match *metadata.level() {
-        Level::ERROR if metadata.target() == FATAL => LogLevel::Fatal,
+        Level::ERROR if [FATAL, EXIT].contains(&metadata.target()) => LogLevel::Fatal,
         Level::ERROR if metadata.target() == PANIC => LogLevel::Panic,
         Level::ERROR => LogLevel::Error,
         Level::WARN => LogLevel::Warn,
@@ -280,6 +293,8 @@ fn caller(metadata: &Metadata<'_>) -> String {
 struct Fields {
     message: String,
     json: String,
+    /// The keys that the line has so far.
+    keys: Vec<String>,
     format: LogFormat,
 }
 
@@ -298,7 +313,13 @@ impl Fields {
             Some(name) => (name, true),
             None => (field.name(), false),
         };
-        quote(&mut self.json, name);
+        // etcd's keys have dashes, which names in Rust cannot have.
+        let mut key = name.replace('_', "-");
+        while self.keys.contains(&key) {
+            key.insert_str(0, "field-");
+        }
+        quote(&mut self.json, &key);
+        self.keys.push(key);
         self.json.push_str(colon);
         is_json
     }
@@ -459,6 +480,28 @@ mod tests {
                 r#""msg":"hello world","data-dir":"default.etcd","count":3,"at":-4,"on":true,"#,
                 r#""share":0.5,"error":"no \"luck\"","shown":"info","urls":["http://a:1","b\n"]}"#
             )
+        );
+    }
+
+    #[test]
+    fn no_key_appears_twice() {
+        let lines = logged(LogLevel::Info, LogFormat::Json, || {
+            tracing::info!(level = 2, msg = "x", peer_id = 1, "peer-id" = 2, "hello");
+        });
+        let fields =
+            r#""msg":"hello","field-level":2,"field-msg":"x","peer-id":1,"field-peer-id":2}"#;
+        assert!(lines[0].ends_with(fields), "{lines:?}");
+    }
+
+    #[test]
+    fn the_last_error_passes_every_filter_and_is_not_fatal() {
+        let lines = logged(LogLevel::Fatal, LogFormat::Json, || {
+            tracing::error!("filtered");
+            tracing::error!(target: EXIT, "last");
+        });
+        assert!(
+            matches!(&lines[..], [line] if line.starts_with(r#"{"level":"error""#)),
+            "{lines:?}"
         );
     }
 

@@ -45,7 +45,7 @@ use network::{default_host, tls::Tls};
 use reactor::{Core, Ended};
 use runtime::clock::Clock;
 use runtime::signals;
-use startup::{join, open, systemd};
+use startup::{announce, join, open, systemd};
 use std::cell::RefCell;
 use std::path::Path;
 use std::process::ExitCode;
@@ -75,7 +75,12 @@ pub fn run(config: &Config) -> ExitCode {
     let code = match serve(&config) {
         Ok(()) => ExitCode::SUCCESS,
         Err(line) => {
-            tracing::error!(target: log::FATAL, "{line}");
+            // After any other error the data may be good, or be the only copy.
+            if line == StopReason::Removed.to_string() {
+                tracing::error!(target: log::FATAL, "{line}");
+            } else {
+                tracing::error!(target: log::EXIT, "{line}");
+            }
             ExitCode::from(fatal::EXIT_FATAL)
         }
     };
@@ -93,16 +98,19 @@ fn serve(config: &Config) -> Result<(), String> {
     let bound = listener::bind_all(config)?;
     let mut tls = Tls::open(config)?;
     adopt::at_start(config)?;
-    let founding = match DataDir::is_there(&config.data_dir) {
+    let is_restart = DataDir::is_there(&config.data_dir);
+    let founding = match is_restart {
         true => None,
         false => Some(join::found(config, &tls.dialling(), true)?),
     };
     let data_dir = DataDir::open(&config.data_dir, config.wal_dir.as_deref(), open::initial_store)
         .map_err(|error| error.to_string())?;
+    announce::starting(config, is_restart);
     let durability = log_disk::probe(data_dir.wal_path(), config.unsafe_no_fsync, &event_loop)
         .map_err(|error| format!("cannot write to {}: {error}", data_dir.wal_path().display()))?;
     tls.start(config, &config.data_dir)?;
     let (server, peers) = open::server(config, &data_dir, founding, &tls, clock)?;
+    announce::loaded(config, server.node(), is_restart);
     let ended = event_loop.run(async {
         // The loop has been seen to hang here on io_uring, probably after a lost wake-up. No other timer runs yet.
         let waking = runtime::spawn(async {
@@ -128,7 +136,7 @@ fn serve(config: &Config) -> Result<(), String> {
     if let Err(error) = data_dir.mark_stopped() {
         tracing::warn!(error = %error, "could not mark the clean stop");
     }
-    tracing::info!("stopped");
+    tracing::info!(name = config.name, "closed etcd server");
     Ok(())
 }
 
@@ -138,7 +146,8 @@ async fn run_until_stopped(core: &Rc<Core>, bound: Vec<Bound>) -> Result<(), Str
     let stopper = core.clone();
     runtime::spawn(async move {
         stop.wait().await;
-        tracing::info!("received a signal; shutting down");
+        tracing::info!("received signal; shutting down");
+        tracing::info!("closing etcd server");
         systemd::stopping();
         stopper.stop();
     })
@@ -194,6 +203,9 @@ async fn run_until_stopped(core: &Rc<Core>, bound: Vec<Bound>) -> Result<(), Str
         if !is_ready && core.is_ready() {
             is_ready = true;
             core.serve_early(false);
+            if core.is_published() {
+                tracing::info!("published local member to cluster through raft");
+            }
             tracing::info!("ready to serve client requests");
             systemd::ready();
         }

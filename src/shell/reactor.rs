@@ -134,6 +134,11 @@ impl Core {
         self.server.borrow().is_ready()
     }
 
+    /// Whether the cluster knows this member's name and client URLs.
+    pub(crate) fn is_published(&self) -> bool {
+        self.server.borrow().node().is_published()
+    }
+
     /// Whether another member is sending its state to this one.
     pub fn is_sent_state(&self) -> bool {
         self.server.borrow().node().arriving().is_some()

@@ -65,6 +65,11 @@ impl Dialled {
             match answer.status {
                 200 => {}
                 410 => return Err(PeerError::Refused(Refusal::Removed)),
+                412 if let Some(theirs) = answer.fields.id("X-Etcd-Cluster-ID")
+                    && theirs != hello.cluster =>
+                {
+                    return Err(PeerError::Refused(Refusal::Cluster(theirs)));
+                }
                 status => return Err(PeerError::Status(status)),
             }
             let release = self.release.ok_or(malformed(Malformed))?;

@@ -2,7 +2,6 @@
 //! has cut the file. The kernel then sends SIGBUS, and all that is left to do is to say where, and to
 //! end: what was asked for cannot be had, and whoever asked has no way to be told.
 
-use crate::shell::log::FATAL;
 use crate::store::Warmer;
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -25,7 +24,7 @@ pub fn install(map: Warmer) {
     };
     if installed != 0 {
         let error = io::Error::last_os_error();
-        tracing::warn!(target: FATAL, error = %error, "could not install the handler for unreadable pages");
+        tracing::warn!(error = %error, "could not install the handler for unreadable pages");
     }
 }
 

@@ -6,7 +6,7 @@ use crate::shell::limits::{READ_CHUNK_BYTES, READ_WINDOW_MIN_BYTES};
 use crate::shell::runtime::net::Stream;
 use bytes::{Bytes, BytesMut};
 use smallvec::SmallVec;
-use socket2::SockRef;
+use socket2::{SockAddr, SockRef};
 use std::cell::RefCell;
 use std::io::{self, IoSlice};
 use std::net::{Shutdown, SocketAddr};
@@ -79,9 +79,23 @@ impl Socket {
     /// The address of the other end; none on a Unix socket. An IPv4 address is given as such, even if the listener is
     /// of IPv6.
     pub fn remote(&self) -> Option<SocketAddr> {
-        // SAFETY: `stream` keeps the descriptor open as long as `self` lives, which the borrow does not outlive.
-        let fd = unsafe { BorrowedFd::borrow_raw(self.fd) };
-        let remote = SockRef::from(&fd).peer_addr().ok()?.as_socket()?;
+        // Unlike `getpeername`, this option also answers after a reset. It fails if it is asked for more than the address.
+        let lengths = [size_of::<libc::sockaddr_in6>(), size_of::<libc::sockaddr_in>()];
+        let remote = lengths.into_iter().find_map(|bytes| {
+            // SAFETY: the storage has room for any address, and the call writes at most `length` bytes of it. The
+            // descriptor is open as long as `self` lives.
+            let found = unsafe {
+                SockAddr::try_init(|storage, length| {
+                    *length = bytes as libc::socklen_t;
+                    let (level, option) = (libc::SOL_SOCKET, libc::SO_PEERNAME);
+                    match libc::getsockopt(self.fd, level, option, storage.cast(), length) {
+                        0 => Ok(()),
+                        _ => Err(io::Error::last_os_error()),
+                    }
+                })
+            };
+            found.ok()?.1.as_socket()
+        })?;
         Some(SocketAddr::new(remote.ip().to_canonical(), remote.port()))
     }
 

@@ -3,6 +3,7 @@
 //! `join` decides which cluster and which id a first start has, with `discovery` and `srv` (DNS); `open` makes a server
 //! of what the disk holds; `systemd` tells the init daemon.
 
+pub mod announce;
 pub mod discovery;
 pub mod join;
 pub mod open;

@@ -2,6 +2,7 @@
 
 mod check;
 mod entries;
+mod log_lines;
 mod members;
 mod migration;
 mod pasts;

@@ -144,7 +144,7 @@ impl Tls {
 
     fn reject(&self, clock: Clock, socket: &Socket, kind: Kind, failed: &handshake::Failed) {
         let Some(unlogged) = lock(&self.rejections).admit(clock.now_ms()) else { return };
-        let remote = socket.remote().map_or_else(String::new, |address| address.to_string());
+        let remote = remote_text(socket);
         let (ips, names) = failed.certificate.as_ref().map(shown_names).unwrap_or_default();
         tracing::warn!(
             "remote-addr" = remote,
@@ -161,7 +161,7 @@ impl Tls {
     /// Somebody has spoken TLS where plaintext is spoken.
     pub fn reject_plain(&self, clock: Clock, socket: &Socket) {
         let Some(unlogged) = lock(&self.rejections).admit(clock.now_ms()) else { return };
-        let remote = socket.remote().map_or_else(String::new, |address| address.to_string());
+        let remote = remote_text(socket);
         tracing::warn!(
             "remote-addr" = remote,
             error = SPEAKS_TLS,
@@ -169,6 +169,11 @@ impl Tls {
             "rejected connection on client endpoint"
         );
     }
+}
+
+/// The other end of a Unix socket is `@`, as in etcd.
+fn remote_text(socket: &Socket) -> String {
+    socket.remote().map_or_else(|| "@".to_owned(), |address| address.to_string())
 }
 
 /// What is said of who dials the wrong port, or by the wrong scheme.

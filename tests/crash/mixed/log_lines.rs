@@ -1,0 +1,137 @@
+//! Scripts wait for etcd's log messages. ringd writes the same ones for the same events.
+
+use std::io::Write;
+use std::path::Path;
+
+use serde_json::Value;
+
+use super::{NEWEST, NO_WAITING, RINGD, V3_5, etcd, eventually};
+use crate::cluster::Cluster;
+use crate::server::{Kind, Server, run_to_end};
+
+/// Waits for a line with this part of a message, and expects these keys in it.
+fn expect(cluster: &Cluster, at: usize, message: &str, keys: &[&str]) {
+    let line = eventually(message, || {
+        let mut lines = cluster.log(at).into_iter().filter_map(|it| serde_json::from_str(&it).ok());
+        let has_message =
+            |line: &Value| line["msg"].as_str().is_some_and(|it| it.contains(message));
+        lines.find(has_message).ok_or_else(|| format!("{:#?}", cluster.log(at)))
+    });
+    for key in keys {
+        assert!(line.get(key).is_some(), "no {key} in {line}");
+    }
+}
+
+fn log_events(program: Option<&Path>) {
+    let mut cluster = Cluster::stopped(2, &[NO_WAITING, "--auto-compaction-retention=1s"]);
+    for at in 0..2 {
+        cluster.members[at].own_binary = program.map(Path::to_owned);
+        cluster.launch(at);
+    }
+    (0..2).for_each(|at| cluster.wait_ready(at));
+    cluster.ctl(0, &["put", "k", "v"]);
+    let third = cluster.join(0, program);
+    let (id, url) =
+        (format!("{:x}", cluster.listed_id(0, third)), cluster.members[third].peer_url());
+    cluster.ctl(0, &["member", "update", &id, "--peer-urls", &url]);
+    cluster.move_leader(0);
+    cluster.ctl(0, &["put", "k", "v"]);
+    cluster.remove(0, third);
+    expect(&cluster, 0, "completed auto periodic compaction", &["revision", "compact-period"]);
+    cluster.shut_down(1);
+    cluster.run(1);
+    let own = "local-member-id";
+    for (at, message, keys) in [
+        (0, "starting an etcd server", &["etcd-version", "name", "data-dir"][..]),
+        (0, "starting local member", &[own, "cluster-id"]),
+        (0, "starting etcd server", &[own, "local-server-version"]),
+        (0, "now serving peer/client/metrics", &[own, "listen-client-urls"]),
+        (0, "published local member to cluster through raft", &[]),
+        (0, "peer became active", &["peer-id"]),
+        (0, "established TCP streaming connection with remote peer", &[own, "remote-peer-id"]),
+        (0, "lost TCP streaming connection with remote peer", &["remote-peer-id", "error"]),
+        (0, " elected leader ", &[]),
+        (0, " became leader at term ", &[]),
+        (0, "added member", &[own, "added-peer-id", "added-peer-peer-urls"]),
+        (0, "promote member", &["promoted-member-id"]),
+        (0, "updated member", &["updated-remote-peer-id", "updated-remote-peer-urls"]),
+        (0, "removed member", &["removed-remote-peer-id", "removed-remote-peer-urls"]),
+        (0, "starting auto periodic compaction", &["revision"]),
+        (0, "compact tree index", &["revision"]),
+        (0, "finished scheduled compaction", &["compact-revision", "current-db-size-bytes"]),
+        (1, "restarting local member", &[own, "cluster-id", "commit-index"]),
+        (1, "recovered/added member from store", &["recovered-remote-peer-id"]),
+    ] {
+        expect(&cluster, at, message, keys);
+    }
+
+    // A member of another cluster takes the place of the second one.
+    cluster.shut_down(1);
+    std::fs::remove_dir_all(cluster.data_dir(1)).expect("removed");
+    cluster.members[1].own_args.push("--initial-cluster-token=other".to_owned());
+    cluster.shut_down(0);
+    cluster.launch(1);
+    cluster.wait_for_line(1, "now serving peer/client/metrics");
+    cluster.launch(0);
+    cluster.wait_for_line(1, r#""error":"cluster ID mismatch""#);
+
+    cluster.signal(1, libc::SIGTERM);
+    for message in ["received signal; shutting down", "closing etcd server", "closed etcd server"] {
+        // Before it is ready, etcd has no handler for signals.
+        program.is_none().then(|| expect(&cluster, 1, message, &[]));
+    }
+}
+
+#[test]
+fn etcd_logs_the_expected_messages() {
+    etcd(NEWEST).inspect(|etcd| log_events(Some(etcd)));
+}
+
+#[test]
+fn ringd_logs_the_same_messages() {
+    etcd(NEWEST).inspect(|_| log_events(RINGD));
+}
+
+#[test]
+fn only_a_removed_member_ends_with_a_fatal_line() {
+    let Some(etcd) = etcd(V3_5) else { return };
+    let fatal = r#""level":"fatal""#;
+    let mut cluster = Cluster::stopped(1, &[]).run_by(&etcd);
+    cluster.members[0].own_binary = None;
+    let ports_in_use = run_to_end(&mut cluster.command(0));
+    cluster.shut_down(0);
+    let not_adopted = run_to_end(cluster.command(0).arg("--log-level=fatal"));
+    for ended in [ports_in_use, not_adopted] {
+        assert_eq!(ended.status.code(), Some(1), "{ended:#?}");
+        assert!(ended.log.last().is_some_and(|it| it.contains(r#""level":"error""#)), "{ended:#?}");
+        assert!(!ended.log.iter().any(|line| line.contains(fatal)), "{ended:#?}");
+    }
+
+    let mut cluster = Cluster::start(3, &[]);
+    cluster.remove(0, 2);
+    let ended = run_to_end(&mut cluster.command(2));
+    let last = ended.log.last().expect("a line");
+    let removed = "the member has been permanently removed from the cluster";
+    assert!(last.contains(fatal) && last.contains(removed), "{ended:#?}");
+}
+
+#[test]
+fn a_rejected_connection_has_its_address_after_a_reset() {
+    let server = Server::start_tls(Kind::Ringd, &["--auto-tls"]);
+    let pid = libc::pid_t::try_from(server.pid()).expect("a process ID");
+    // SAFETY: a plain call; the process is our child, and has not been waited for.
+    let signal = |signal| assert_eq!(unsafe { libc::kill(pid, signal) }, 0);
+    // The server looks at the connection only after its reset.
+    signal(libc::SIGSTOP);
+    let mut tcp = std::net::TcpStream::connect(server.client).expect("a connection");
+    let address = tcp.local_addr().expect("an address");
+    tcp.write_all(b"GET / HTTP/1.1\r\n\r\n").expect("sent");
+    socket2::SockRef::from(&tcp).set_linger(Some(std::time::Duration::ZERO)).expect("an option");
+    drop(tcp);
+    signal(libc::SIGCONT);
+    let line = eventually("the rejection", || {
+        let found = server.log().into_iter().find(|line| line.contains("rejected connection"));
+        found.ok_or_else(|| format!("{:#?}", server.log()))
+    });
+    assert!(line.contains(&format!(r#""remote-addr":"{address}""#)), "{line}");
+}
