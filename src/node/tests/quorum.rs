@@ -54,6 +54,19 @@ fn members_come_and_go_by_etcds_rules() {
 }
 
 #[test]
+fn a_new_leader_accepts_a_change_without_waiting() {
+    for (down, expected) in [(0, Ok(())), (1, Err("Unhealthy".to_owned()))] {
+        let mut net = Net::of(3);
+        let leader = net.leader();
+        net.settle();
+        let follower = net.follower();
+        lose(&mut net, leader, &[follower][..down]);
+        assert!(net.node(leader).now_ms() < 5_000);
+        assert_eq!(net.change(leader, Change::Add(newcomer(9, true))), expected);
+    }
+}
+
+#[test]
 fn a_link_that_was_broken_a_moment_ago_does_not_count() {
     let mut net = Net::of(3);
     let leader = net.leader();
