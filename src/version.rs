@@ -4,7 +4,7 @@
 //! 3.5.0-3.5.12, test frameworks pick flag names by it, and `RangeStream` begins with 3.7.
 
 /// etcd's version, in `--version`, `/version` and `Status`.
-pub const VERSION: &str = "3.7.1";
+pub const VERSION: &str = "3.7.5";
 
 /// The version the cluster as a whole speaks: `major.minor.0`. It is what `Status.storage_version` says, too; the data
 /// format itself is ringd's own.
@@ -91,7 +91,7 @@ mod tests {
         let text = text();
         let heads: Vec<_> = text.lines().map(|l| l.split(": ").next().unwrap_or("")).collect();
         assert_eq!(heads, ["etcd Version", "Git SHA", "Go Version", "Go OS/Arch"]);
-        assert!(text.starts_with("etcd Version: 3.7.1\n"));
+        assert!(text.starts_with("etcd Version: 3.7.5\n"));
         assert!(text.ends_with('\n'));
     }
 

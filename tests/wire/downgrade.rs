@@ -71,7 +71,7 @@ async fn story(kind: Kind) -> Vec<String> {
         until_line(&server, line).await;
     }
     let ready = until_line(&server, "The server is ready to downgrade").await;
-    for part in [r#""target-version":"3.6.0""#, r#""server-version":"3.7.1""#] {
+    for part in [r#""target-version":"3.6.0""#, r#""server-version":"3.7.5""#] {
         assert!(ready.contains(part), "{kind}: {ready}");
     }
 

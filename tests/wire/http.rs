@@ -105,7 +105,7 @@ fn http_answers_are_those_of_a_real_etcd() {
     }
     // Etcd learns some of its versions after its start.
     let version = get(ringd.client, "/version");
-    assert_eq!(version.body, r#"{"etcdserver":"3.7.1","etcdcluster":"3.7.0","storage":"3.7.0"}"#);
+    assert_eq!(version.body, r#"{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"3.7.0"}"#);
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn metrics_have_the_names_that_others_read() {
         for name in [
             "etcd_server_has_leader 1",
             "etcd_server_is_leader 1",
-            "etcd_server_version{server_version=\"3.7.1\"} 1",
+            "etcd_server_version{server_version=\"3.7.5\"} 1",
             "etcd_disk_wal_fsync_duration_seconds_count",
             "etcd_disk_backend_commit_duration_seconds_count",
             "etcd_mvcc_db_total_size_in_bytes",

@@ -1,4 +1,4 @@
-//! Answers as text, in the formats of `--write-out`. Every byte is the same as in etcdctl 3.7.1, except where
+//! Answers as text, in the formats of `--write-out`. Every byte is the same as in etcdctl 3.7.5, except where
 //! `protobuf.rs` says otherwise.
 //!
 //! Pure functions: a [`Printer`] is given an answer and the buffers that it adds to. It deliberately knows neither

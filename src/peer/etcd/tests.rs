@@ -205,7 +205,7 @@ fn announced_lengths_are_bounded_and_cost_no_memory() {
 fn head(path: &str, change: (&str, &str)) -> Vec<u8> {
     let mut fields = vec![
         ("X-Server-From", "a1"),
-        ("X-Server-Version", "3.7.1"),
+        ("X-Server-Version", "3.7.5"),
         ("X-Min-Cluster-Version", "3.0.0"),
         ("X-Etcd-Cluster-ID", "77"),
         ("X-Raft-To", "b2"),
@@ -234,7 +234,7 @@ fn streams_are_opened_to_members_of_this_cluster_and_refused_in_etcds_words() {
     for (path, lane) in [("message", Class::Urgent), ("msgapp", Class::Data)] {
         let (answer, arrived) = ask(&head(&format!("GET /raft/stream/{path}/a1"), same));
         assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
-        assert!(answer.contains("X-Server-Version: 3.7.1\r\n") && !answer.contains("Length"));
+        assert!(answer.contains("X-Server-Version: 3.7.5\r\n") && !answer.contains("Length"));
         let hello = Hello { version: VERSION, cluster: CLUSTER, from: FROM, to: TO, lane };
         let release = Arrived::Message(PeerMessage::IsEtcd { release: (3, 7) });
         assert_eq!(arrived, [Arrived::Greeting(hello), release]);
@@ -313,7 +313,7 @@ fn a_member_that_joins_is_told_members_and_versions() {
     };
     assert_eq!(
         page("/version").1,
-        r#"{"etcdserver":"3.7.1","etcdcluster":"3.7.0","storage":"3.7.0"}"#
+        r#"{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"3.7.0"}"#
     );
     assert_eq!(page("/raft/probing").1, r#"{"OK":true,"Now":"2025-12-21T06:53:20.042Z"}"#);
     assert_eq!(page("/downgrade/enabled").1, "false");

@@ -246,7 +246,7 @@ fn leases() -> Vec<Case> {
 fn cluster() -> Vec<Case> {
     let status = pb::StatusResponse {
         header: header(),
-        version: "3.7.1".to_owned(),
+        version: "3.7.5".to_owned(),
         storage_version: "3.7.0".to_owned(),
         db_size: 1_234_567,
         db_size_in_use: 1_000_001,

@@ -1,4 +1,4 @@
-//! etcdctl 3.7.1, Debian's 3.4, and `ringd ctl`: the same commands write the same, against ringd and against a real etcd.
+//! etcdctl 3.7.5, Debian's 3.4, and `ringd ctl`: the same commands write the same, against ringd and against a real etcd.
 //!
 //! The commands are data, in `script.txt`, and in `tls.txt` for TLS with users. Each program gets a run of its own with each
 //! server. All are compared, command by command, with etcdctl against etcd; with `RINGD_SHOW` in the environment that run is
@@ -33,7 +33,7 @@ const FORMATS: [&str; 3] = ["simple", "json", "fields"];
 /// A program that is called `etcdctl`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Program {
-    /// 3.7.1
+    /// 3.7.5
     Newest,
     /// 3.4, of Debian
     Old,

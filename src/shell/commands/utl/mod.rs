@@ -1,6 +1,6 @@
 //! `ringd utl`, which is etcdutl: commands for backups, and for the data of a member that does not run.
 //!
-//! Commands, flags, output and exit codes are those of etcdutl 3.7.1. Its data directories are ringd's.
+//! Commands, flags, output and exit codes are those of etcdutl 3.7.5. Its data directories are ringd's.
 //!
 //! ```text
 //! hashkv.rs     the hash by which members are compared
