@@ -1,5 +1,5 @@
 # Takes the place of /etc/kubernetes/manifests/etcd.yaml on a control-plane node of kubeadm. It is what kubeadm writes, with
-# another image. NODE and ADDRESS are the node's name and address. kubeadm-patches/ makes kubeadm write it by itself.
+# another image and one more flag. NODE and ADDRESS are the node's name and address. kubeadm-patches/ makes kubeadm write it.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -33,6 +33,7 @@ spec:
     - --snapshot-count=10000
     - --trusted-ca-file=/etc/kubernetes/pki/etcd/ca.crt
     - --watch-progress-notify-interval=5s
+    - --ringd-adopt-etcd-data=true
     image: ringd:0.3.0
     imagePullPolicy: IfNotPresent
     livenessProbe:

@@ -61,6 +61,19 @@ fn packages_can_be_made_and_have_what_a_build_needs() {
 }
 
 #[test]
+fn image_tags_in_the_documents_name_both_versions() {
+    let tag = format!("{}-ringd.{}", ringd::version::VERSION, env!("CARGO_PKG_VERSION"));
+    for name in ["KUBEADM.md", "INSTALL.md"] {
+        let text = std::fs::read_to_string(Path::new(ROOT).join("docs").join(name)).expect(name);
+        let tags = text.matches("-ringd.0").count();
+        assert!(
+            tags > 0 && text.matches(&tag).count() == tags,
+            "{name} has a tag other than {tag}"
+        );
+    }
+}
+
+#[test]
 fn manifests_name_the_image_of_this_version() {
     let image = format!("image: ringd:{}", env!("CARGO_PKG_VERSION"));
     for name in ["kubeadm-etcd.yaml", "kubeadm-patches/etcd.yaml"] {
