@@ -91,6 +91,12 @@ fn no_seed_breaks_a_promise() {
     }
 }
 
+/// In this seed, the log of a full disk removed thousands of old segments before it created a new one.
+#[test]
+fn writes_go_on_while_many_segments_are_removed() {
+    run(301_006_872);
+}
+
 /// A quiet cluster of three, whose clients ask for something every few seconds: the log that stays
 /// in memory is looked at after each step.
 pub fn quiet(seed: u64, snapshot_count: u64) -> World {

@@ -83,6 +83,8 @@ pub struct Writer {
     short_of_space: bool,
     /// No creation is tried until something has changed.
     creation_rests: bool,
+    /// A removal has ended since the last creation failed.
+    has_freed: bool,
     pool: Vec<Blocks>,
 }
 
@@ -124,6 +126,7 @@ impl Writer {
             remove: None,
             short_of_space: false,
             creation_rests: false,
+            has_freed: false,
             pool: Vec::new(),
         }
     }
@@ -203,6 +206,7 @@ impl Writer {
             let removed = self.remove.take_if(|(id, _)| *id == op);
             assert!(removed.is_some(), "{op:?} is not out");
             self.creation_rests = false;
+            self.has_freed = true;
         }
         None
     }
@@ -214,6 +218,7 @@ impl Writer {
         assert!(created.is_some(), "{op:?} is not a creation");
         self.short_of_space = true;
         self.creation_rests = true;
+        self.has_freed = false;
     }
 
     /// There may be space again.
@@ -352,8 +357,8 @@ impl Writer {
         if self.create.is_some() || self.creation_rests || !self.blank.is_empty() {
             return None;
         }
-        if self.short_of_space && self.remove.is_some() {
-            // It needs the space that this removal frees.
+        if self.short_of_space && self.remove.is_some() && !self.has_freed {
+            // It needs the space that this removal frees. It must not wait for all that follow, which may be many.
             return None;
         }
         let waiting_bytes = match self.place_of_front() {

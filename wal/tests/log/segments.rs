@@ -326,3 +326,28 @@ fn memory_is_used_again_on_the_steady_path() {
     places.dedup();
     assert!(places.len() <= 4, "{} buffers", places.len());
 }
+
+#[test]
+fn a_creation_on_a_full_disk_waits_for_one_removal_and_not_for_all() {
+    let mut writer = with_first_segment();
+    (1..=20).for_each(|index| write_one_and_create(&mut writer, index));
+    let create = loop {
+        writer.append(ENTRY, 21, &[b"x"]);
+        let (write, ..) = expect_write(&mut writer);
+        writer.op_done(write);
+        if let Some((id, Op::Create { .. })) = writer.next_op() {
+            break id;
+        }
+    };
+    writer.no_space(create);
+    writer.release(21);
+    let next_removal = |writer: &mut Writer| match writer.next_op() {
+        Some((id, Op::Remove { .. })) => id,
+        other => panic!("{other:?}"),
+    };
+    let first = next_removal(&mut writer);
+    assert!(has_nothing_to_do(&mut writer));
+    writer.op_done(first);
+    next_removal(&mut writer);
+    expect_create(&mut writer);
+}
