@@ -279,8 +279,11 @@ impl World {
             Ask::Renew(..) | Ask::Watch(_) | Ask::Observe => {}
         }
         let (patience_us, timeout_ms) = client.limits(&self.odds, self.is_healed);
+        let is_large =
+            matches!(&ask, Ask::Write(.., bytes) if bytes.len() >= crate::large::VALUE_BYTES);
         line.session.ask(ask, timeout_ms);
-        if let Some(call) = client.in_flight.take() {
+        if let Some(mut call) = client.in_flight.take() {
+            call.is_large = is_large;
             let overlaps = call.step.is_none() && client.random.permille(self.odds.overlaps);
             client.awaited = (!overlaps).then_some(call.op);
             if client.awaited.is_none() {
@@ -343,7 +346,8 @@ impl World {
             let process = self.members.get(&line.member).and_then(|it| it.process.as_ref());
             let since_us = process.map_or(self.now_us, |it| it.paused_until_us.max(call.sent_us));
             let is_slow = self.clients[line.client as usize - 1].is_slow;
-            if is_at_rest || (since_us + ANSWER_US < self.now_us && !is_slow) {
+            let wait_us = if call.is_large { REQUEST_TIMEOUT_MS * 1_000 } else { 0 };
+            if is_at_rest || (since_us + wait_us + ANSWER_US < self.now_us && !is_slow) {
                 return Err(format!("member {} never answers {call:?}", line.member));
             }
         }

@@ -40,6 +40,8 @@ pub struct InFlight {
     /// The ID that the server gave to a write.
     pub proposal: Option<u64>,
     pub step: Option<Step>,
+    /// It may wait for room before its request timeout begins.
+    pub is_large: bool,
 }
 
 impl InFlight {
@@ -356,7 +358,8 @@ impl Client {
         self.ops += 1;
         let op = OpId(self.number << 32 | self.ops);
         let (grants, renews, proposal, step) = (None, None, None, None);
-        self.in_flight = Some(InFlight { op, sent_us: now_us, grants, renews, proposal, step });
+        self.in_flight =
+            Some(InFlight { op, sent_us: now_us, grants, renews, proposal, step, is_large: false });
         op
     }
 

@@ -15,7 +15,7 @@ use crate::random::Random;
 /// Answers above this size count as large.
 pub const LARGE_BYTES: usize = 1 << 20;
 
-const VALUE_BYTES: usize = 250_000;
+pub const VALUE_BYTES: usize = 250_000;
 /// The deletion of the higher number of values exceeds the 4 MiB from which a watch response is made in slices.
 const VALUES: [usize; 3] = [5, 6, 18];
 const READS: usize = 6;

@@ -89,7 +89,9 @@ impl World {
             self.plan(now_us, id, Event::Start);
         }
         // Disks and network become ordinary ones.
-        self.odds.log_write_us.1 = self.odds.log_write_us.1.min(20_000);
+        // A log that writes one record at a time needs a fast disk to do more than clients ask for.
+        let write_us_max = if self.odds.batch_bytes == 1 { 4_000 } else { 20_000 };
+        self.odds.log_write_us.1 = self.odds.log_write_us.1.min(write_us_max);
         self.odds.log_write_us.0 = self.odds.log_write_us.0.min(self.odds.log_write_us.1);
         self.odds.delay_us = (self.odds.delay_us.0, self.odds.delay_us.1.min(20_000));
     }
