@@ -7,7 +7,8 @@ use std::time::Instant;
 
 use tempfile::TempDir;
 
-use crate::server::{Kind, PATIENCE, Server};
+use crate::ports::free_ports;
+use crate::server::{Kind, PATIENCE, Server, etcd_or_skip};
 
 const SERVER: [&str; 1] = ["--unsafe-no-fsync"];
 
@@ -198,4 +199,37 @@ fn an_interactive_watch_obeys_lines() {
     assert_eq!(watch.line(), "progress notify: 3");
     drop(input);
     assert_eq!(watch.child.wait().expect("it ends").code(), Some(3), "no further line");
+}
+
+#[test]
+fn leases_and_watches_work_through_the_proxies_of_etcd() {
+    let Some(etcd) = etcd_or_skip("etcd's proxies") else { return };
+    let server = Server::start(Kind::Ringd, &SERVER);
+    let dir = TempDir::new().expect("a temporary directory");
+    for kind in ["grpc-proxy", "gateway"] {
+        let [at, _] = free_ports().map(|address| address.to_string());
+        let mut proxy = Command::new(&etcd);
+        proxy.args([kind, "start", "--listen-addr", &at, "--endpoints", &server.endpoint()]);
+        proxy.current_dir(dir.path()).stdout(Stdio::piped()).stderr(Stdio::null());
+        let mut child = proxy.spawn().expect("etcd starts");
+        let _proxy = Running { lines: BufReader::new(child.stdout.take().expect("piped")), child };
+        let granted = written(&at, &["lease", "grant", "600", "--command-timeout=60s"]);
+        let lease = granted.split(' ').nth(1).expect("its ID");
+        assert!(written(&at, &["lease", "keep-alive", "--once", lease]).contains("keepalived"));
+        written(&at, &["put", kind, "1"]);
+        let mut watch = Running::start(&at, &["watch", kind, "--rev=1"]);
+        assert_eq!([watch.line(), watch.line(), watch.line()], ["PUT", kind, "1"]);
+    }
+}
+
+#[test]
+fn a_lock_that_was_lost_during_its_command_is_an_error() {
+    let server = Server::start(Kind::Ringd, &SERVER);
+    let revoke = format!("{} ctl lease revoke ${{ETCD_LOCK_KEY#l/}}", env!("CARGO_BIN_EXE_ringd"));
+    let output = run(&server.endpoint(), &["lock", "l", "--", "sh", "-c", &revoke]);
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains("another client may have"),
+        "{output:?}"
+    );
 }

@@ -86,17 +86,27 @@ impl Link {
         stop: &AtomicBool,
         on_message: &mut dyn FnMut(&[u8]),
     ) -> Result<(), Error> {
-        self.connection.open(method, request, Want::Message, CALL);
-        let mut ended = None;
+        // etcd's proxy ends a stream of renewals without an answer if the client closes its side first.
+        let is_renewal = method == Method::LeaseKeepAlive;
+        let stream = self.connection.open_stream(method, Want::Message, CALL);
+        self.connection.send(stream, request, !is_renewal);
+        let (mut ended, mut is_answered) = (None, false);
         loop {
             match ended {
                 Some(Outcome::Ok) => return Ok(()),
                 Some(outcome) => return Err(Error::of(outcome, self.answer_bytes_max)),
+                None if is_renewal && is_answered => {
+                    self.connection.cancel(stream);
+                    return Ok(());
+                }
                 None if stop.load(Ordering::Relaxed) => return Err(Error::Interrupted),
                 None => {}
             }
             self.listen(until, &mut |event| match event {
-                Event::Message { message, .. } => on_message(message),
+                Event::Message { message, .. } => {
+                    is_answered = true;
+                    on_message(message);
+                }
                 Event::End { outcome, .. } => ended = Some(outcome),
             })?;
         }

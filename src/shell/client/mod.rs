@@ -45,7 +45,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// After this idle time, the member may be frozen or gone. A request that cannot be repeated gets a new connection,
 /// whose handshake shows that the member answers.
 const IDLE_MAX: Duration = Duration::from_millis(250);
-/// Limit of the first attempt of [`Client::call_anywhere`]. It doubles with each round through the endpoints.
+/// Limit of the first attempt of [`Client::call_anywhere`]. It doubles with each attempt.
 const FIRST_ATTEMPT: Duration = Duration::from_millis(500);
 /// It stops growing above the servers' own limit for a request.
 const LAST_ATTEMPT: Duration = Duration::from_secs(8);
@@ -153,6 +153,8 @@ pub struct Client {
     token: Option<String>,
     /// When the last request was last sent. A renewed lease counts from then.
     last_attempt: Instant,
+    /// The last request was sent more than once.
+    was_repeated: bool,
     /// The last failure.
     trouble: Option<String>,
 }
@@ -169,6 +171,7 @@ impl Client {
             link: None,
             token,
             last_attempt: Instant::now(),
+            was_repeated: false,
             trouble: None,
         }
     }
@@ -251,7 +254,11 @@ impl Client {
                 link.connection.require_leader();
             }
             self.last_attempt = Instant::now();
-            let attempt_end = (retry == Retry::IfSlow).then(|| self.last_attempt + attempt_max);
+            self.was_repeated = failures > 0;
+            // An attempt is given up only if there is time for a longer one: all members may be slow.
+            let has_time = until.is_none_or(|until| self.last_attempt + 3 * attempt_max <= until);
+            let attempt_end =
+                (retry == Retry::IfSlow && has_time).then(|| self.last_attempt + attempt_max);
             let deadline = until.into_iter().chain(attempt_end).min();
             let mut has_begun = false;
             let result = link.call(method, request, deadline, &stop, &mut |message| {
@@ -287,8 +294,10 @@ impl Client {
             self.pass_over(&error);
             // The next member may not know the token of this one.
             (failures, has_new_token) = (failures + 1, false);
-            if failures.is_multiple_of(endpoints) {
+            if error.is_deadline() {
                 attempt_max = (attempt_max * 2).min(LAST_ATTEMPT);
+            }
+            if failures.is_multiple_of(endpoints) {
                 self.rest(&mut pause, until)?;
             }
         }

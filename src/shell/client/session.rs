@@ -25,8 +25,7 @@ impl Session {
     /// Makes the lease.
     pub fn start(client: &mut Client, ttl: i64, until: Instant) -> Result<Session, Error> {
         let request = pb::LeaseGrantRequest { ttl, id: 0 };
-        let granted: pb::LeaseGrantResponse =
-            client.call_anywhere(Method::LeaseGrant, &request, until)?;
+        let granted: pb::LeaseGrantResponse = client.call(Method::LeaseGrant, &request, until)?;
         let has_expired = Arc::new(AtomicBool::new(false));
         let is_over = Arc::new(AtomicBool::new(false));
         // It goes on when the program is asked to end: the key is given back after that.
@@ -47,12 +46,19 @@ impl Session {
 
     /// Ends the lease; its keys go with it.
     pub fn end(self, client: &mut Client, until: Instant) -> Result<(), Error> {
+        let has_expired = self.has_expired();
         self.is_over.store(true, Ordering::Relaxed);
         let request = pb::LeaseRevokeRequest { id: self.lease };
         match client.call_anywhere::<pb::LeaseRevokeResponse>(Method::LeaseRevoke, &request, until)
         {
-            // It has expired, or an earlier attempt has revoked it.
-            Err(error) if error.says("requested lease not found") => Ok(()),
+            // An earlier attempt has revoked it. Otherwise it has expired, and its owner must hear that.
+            Err(error)
+                if error.says("requested lease not found")
+                    && client.was_repeated
+                    && !has_expired =>
+            {
+                Ok(())
+            }
             result => result.map(|_| ()),
         }
     }
@@ -67,7 +73,15 @@ impl Drop for Session {
 /// Returns when the lease has ended, or is not needed any more.
 fn keep(mut client: Client, lease: i64, ttl: Duration) {
     let mut renewals = Renewals::after(lease, Instant::now(), ttl);
-    while renewals.next(&mut client).is_ok_and(|response| response.ttl > 0) {}
+    loop {
+        match renewals.next(&mut client) {
+            Ok(response) if response.ttl > 0 => {}
+            Ok(_) | Err(Error::Interrupted) => return,
+            Err(_) if Instant::now() >= renewals.expires => return,
+            // There is time left for another attempt.
+            Err(_) => std::thread::sleep(WAIT_MAX),
+        }
+    }
 }
 
 /// Renews a lease after each third of its time to live, at whichever member answers.

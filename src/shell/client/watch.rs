@@ -2,7 +2,7 @@
 //! they have told.
 //!
 //! All watchers share one stream. Their ids are their places in the list, counted from 1, so that they mean the same
-//! on every connection.
+//! on every connection. etcd's proxy assigns ids of its own, which are noted when it confirms a watcher.
 //!
 //! Invariant: each change is told once and in order, however often the connection is lost. What the server cannot tell
 //! any more, because it was compacted, ends the watcher with a response that says so.
@@ -38,6 +38,8 @@ struct Watch {
     create: pb::WatchCreateRequest,
     /// The server has not said that this connection has it.
     is_awaited: bool,
+    /// Its id on this connection, once it is confirmed.
+    id: Option<i64>,
     has_ended: bool,
 }
 
@@ -67,7 +69,7 @@ impl Watcher {
     /// Begins to watch; the number is that in [`Told`].
     pub fn add(&mut self, mut create: pb::WatchCreateRequest) -> usize {
         let is_awaited = self.open.is_some();
-        self.watches.push(Watch { create: create.clone(), is_awaited, has_ended: false });
+        self.watches.push(Watch { create: create.clone(), is_awaited, id: None, has_ended: false });
         create.watch_id = self.watches.len() as i64;
         self.send(RequestUnion::CreateRequest(create));
         self.watches.len() - 1
@@ -135,21 +137,21 @@ impl Watcher {
 
     fn take(&mut self, response: pb::WatchResponse, told: &mut Vec<Told>) {
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
+        let only = |at: Option<usize>| at.map_or(0..0, |at| at..at + 1);
         let targets = match (response.watch_id, response.created) {
-            // A watcher that was refused has no id, and answers come in the order of the requests.
-            (-1, true) => {
-                let first = self.watches.iter().position(|watch| watch.is_awaited);
-                first.map_or(0..0, |at| at..at + 1)
-            }
+            // Answers come in the order of the requests. A watcher that was refused has no id.
+            (_, true) => only(self.watches.iter().position(|watch| watch.is_awaited)),
             // Progress that was asked for is everybody's.
             (-1, false) => 0..self.watches.len(),
-            (id, _) => usize::try_from(id - 1).map_or(0..0, |at| at..at.saturating_add(1)),
+            (id, false) => only(self.watches.iter().position(|watch| watch.id == Some(id))),
         };
         for at in targets {
             let Some(watch) = self.watches.get_mut(at).filter(|watch| !watch.has_ended) else {
                 continue;
             };
-            watch.is_awaited = false;
+            if response.created {
+                (watch.is_awaited, watch.id) = (false, Some(response.watch_id));
+            }
             if response.canceled {
                 if response.cancel_reason.ends_with("no leader") {
                     // Another member may know one.
@@ -202,6 +204,7 @@ impl Watcher {
         let stream = link.connection.open_stream(Method::Watch, Want::Message, STREAM);
         self.open = Some(Open { link, stream });
         for at in 0..self.watches.len() {
+            self.watches[at].id = None;
             self.watches[at].is_awaited = !self.watches[at].has_ended;
             if self.watches[at].is_awaited {
                 let watch_id = at as i64 + 1;

@@ -45,7 +45,10 @@ pub fn lock(lock: &Lock, context: impl FnOnce() -> Result<Context, Failure>) -> 
     }
     if !command.is_empty() {
         let ended = execute(command, &queue);
-        let left = queue.leave();
+        // Others wait for the key, so it is worth trying until it would expire anyway.
+        let until = queue.context.until().max(Instant::now() + queue.session.ttl);
+        let until = if signals.have_come() { queue.context.until() } else { until };
+        let left = queue.leave(until);
         return ended.and_then(|code| left.map(|()| code));
     }
     let held = queue.own_key(&signals)?;
@@ -210,21 +213,27 @@ impl Queue {
             }
             std::thread::sleep(PERIOD);
         }
-        self.leave()?;
+        let until = self.context.until();
+        self.leave(until)?;
         Ok(ExitCode::SUCCESS)
     }
 
     /// Leaves after a failure. The lease ends by itself if nobody can be reached.
-    fn give_up(mut self) {
+    fn give_up(self) {
         let until = self.context.until();
-        let _ = self.session.end(&mut self.context.client, until);
+        let _ = self.leave(until);
     }
 
-    fn leave(mut self) -> Result<(), Failure> {
-        // Others wait for the key, so it is worth trying until it would expire anyway.
-        let until = self.context.until().max(Instant::now() + self.session.ttl);
-        let ended = self.session.end(&mut self.context.client, until);
-        ended.map_err(|error| failure(EXIT_ERROR, &error))
+    fn leave(mut self, until: Instant) -> Result<(), Failure> {
+        self.session.end(&mut self.context.client, until).map_err(|error| {
+            let failure = failure(EXIT_ERROR, &error);
+            match error.says("requested lease not found") {
+                true => failure.with_hint(
+                    "the lease has expired, so another client may have held the key meanwhile",
+                ),
+                false => failure,
+            }
+        })
     }
 }
 
