@@ -410,7 +410,11 @@ impl Transport {
                     }
                 }
                 Arrived::Refused(greeting, refusal) => {
-                    if self.refusal_log_us <= now_us {
+                    // Then the sender is out of date, and nothing is wrong with this member's data.
+                    let is_stale = matches!(refusal, Refusal::Member(_))
+                        && (!knows(node, greeting.from)
+                            || node.applier.cluster.is_removed(greeting.to.0));
+                    if self.refusal_log_us <= now_us && !is_stale {
                         self.refusal_log_us = now_us + COMPLAINT_INTERVAL_MS * 1000;
                         log_refusal(self.own, &greeting, refusal);
                     }

@@ -135,3 +135,27 @@ fn a_rejected_connection_has_its_address_after_a_reset() {
     });
     assert!(line.contains(&format!(r#""remote-addr":"{address}""#)), "{line}");
 }
+
+#[test]
+fn a_dial_for_a_replaced_member_is_not_logged_as_a_mismatch() {
+    let Some(_) = etcd(NEWEST) else { return };
+    let mut cluster = Cluster::start_direct(3, &[NO_WAITING]);
+    cluster.kill(2);
+    // The second member is replaced at its address while the third is down.
+    let fourth = cluster.join(0, RINGD);
+    cluster.remove(0, 1);
+    std::fs::remove_dir_all(cluster.data_dir(1)).expect("removed");
+    let url = cluster.members[1].peer_url();
+    let add = ["member", "add", "m1", "--learner", "--peer-urls", &url];
+    eventually("the addition", || cluster.try_ctl(0, &add));
+    let all = cluster.members.iter().map(|it| format!("{}={}", it.name, it.peer_url()));
+    let all = format!("--initial-cluster={}", all.collect::<Vec<_>>().join(","));
+    cluster.members[1].own_args.extend([all, "--initial-cluster-state=existing".to_owned()]);
+    cluster.listed_id(fourth, 1);
+    cluster.run(1);
+    // The third one cannot learn of the replacement now.
+    [0, fourth].into_iter().for_each(|at| cluster.kill(at));
+    cluster.launch(2);
+    cluster.wait_for_line(1, "member ID mismatch");
+    assert!(!cluster.log(1).iter().any(|line| line.contains("ignored streaming request")));
+}
