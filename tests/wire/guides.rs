@@ -143,7 +143,7 @@ fn compressed_backups_and_pipes_are_read() {
 fn a_backup_is_saved_to_the_standard_output_and_to_a_pipe() {
     let (_server, shell) = Shell::with_backup();
     let save = "etcdctl --endpoints $ENDPOINT snapshot save";
-    shell.run(&format!("{save} - | gzip >a; {save} /dev/fd/1 >b; {save} >(cat >c); wait $!"));
+    shell.run(&format!("{save} - 2>&1 | gzip >a; {save} /dev/fd/1 >b; {save} >(cat >c); wait $!"));
     shell.run(&format!("mkfifo pipe; timeout 60 cat pipe >d & {save} pipe; wait $!"));
     assert!(fs::metadata(shell.path("pipe")).expect("it exists").file_type().is_fifo());
     for name in ["a", "b", "c", "d"] {
@@ -201,6 +201,8 @@ fn a_data_directory_is_restored() {
         shell.run(&format!("etcdutl snapshot restore {source} --data-dir d{number}"));
         shell.expect_restored(&format!("d{number}"), "newer");
     }
+    shell.run("cp -r copy partial; rm partial/member/ringd/wal/*.log");
+    shell.refuses("etcdutl snapshot restore partial", "the files of the log are missing");
     shell.refuses("etcdutl snapshot status copy/member/snap/db", "ringd ctl snapshot save");
 }
 

@@ -102,6 +102,10 @@ pub fn member(data_dir: &DataDir) -> Result<Node, String> {
         |error: &dyn std::fmt::Display| format!("{}: {error}", data_dir.wal_path().display());
     let mut log =
         Log { dir: data_dir.wal_path().to_owned(), bar: ProgressBar::hidden(), before: |_| {} };
+    // Without a clean stop, the newest writes are only in the log.
+    if data_dir.was_unclean() && log.list().map_err(|error| in_log(&error))?.is_empty() {
+        return Err(in_log(&"the files of the log are missing; a copy needs all *.log files too"));
+    }
     let mut recovered = start.recovered();
     let records = wal::recover(&mut log, &mut |record| {
         recovered.visit(record.kind, record.index, record.bytes());

@@ -68,10 +68,9 @@ pub fn run(args: &[OsString], context: impl FnOnce() -> Result<Context, Failure>
     if !version.is_empty() {
         report += &format!("Server version {version}\n");
     }
-    match stream {
-        // The standard output may be the stream.
-        Some(_) => eprint!("{report}"),
-        None => out::print(report),
+    // Either output of this process may be the stream.
+    if stream.is_none() {
+        out::print(report);
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -4,7 +4,7 @@
 use super::{Failure, unpack};
 use crate::bbolt::read;
 use crate::shell::commands::{export, offline};
-use crate::shell::disk::data_dir::DataDir;
+use crate::shell::disk::data_dir::{DataDir, DataDirError};
 use memmap2::Mmap;
 use sha2::{Digest, Sha256};
 use std::fs::File;
@@ -51,9 +51,25 @@ impl Source {
         wal_dir: Option<&Path>,
         folder: Option<&Path>,
     ) -> Result<Source, Failure> {
-        let dir = DataDir::inspect(data_dir, wal_dir)?;
+        let dir = DataDir::inspect(data_dir, wal_dir).map_err(|error| match error {
+            DataDirError::Locked { dir } => {
+                format!("{} is in use; stop its member, or save a backup from it", dir.display())
+            }
+            DataDirError::Mismatch { wal, what, .. } => {
+                format!("{}: {what}; name the member's log with --source-wal-dir", wal.display())
+            }
+            other => other.to_string(),
+        })?;
+        let mut node = offline::member(&dir)?;
+        let left_out = node.raft().unapplied().filter(|entry| !entry.data.is_empty()).count();
+        if left_out > 0 {
+            eprintln!(
+                "warning: the last {left_out} entries of the log are left out, because the member has not recorded them \
+                 as committed; some may have been acknowledged"
+            );
+        }
         let file = unpack::temporary_file(folder)?;
-        export::write_database(&mut offline::member(&dir)?, &file, "temporary file")?;
+        export::write_database(&mut node, &file, "temporary file")?;
         Ok(Source::map(&file)?)
     }
 
