@@ -150,7 +150,8 @@ class Cluster:
         remove, add, start, promote = blocks(PAGE, "The way back")
         for node, other in zip(self.nodes, self.nodes[1:] + self.nodes[:1], strict=True):
             say(f"the way back for {node.name}")
-            node.run(fill(remove, OTHER=other.address, ID=member_id(node)))
+            # For five seconds after a member's start, this is refused and changes nothing.
+            node.wait_for(fill(remove, OTHER=other.address, ID=member_id(node)))
             added = node.run(fill(add, OTHER=other.address, NAME=node.name, ADDRESS=node.address))
             [new_id] = re.findall(r"Member +(\w+) added", added)
             [members] = re.findall(r'ETCD_INITIAL_CLUSTER="(.*)"', added)
