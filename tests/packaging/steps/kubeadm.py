@@ -116,6 +116,8 @@ class Cluster:
             expect(member_id(node) == before, "the member has another ID")
 
     def upgrade(self, first: str, others: str = "", renews: bool = True) -> None:
+        # Its health check fails while the scheduler restarts after an interruption.
+        self.nodes[0].wait_for(f"kubeadm upgrade plan {self.version}")
         for node in self.nodes:
             say(f"kubeadm upgrade on {node.name}")
             before = served_certificate(node)
