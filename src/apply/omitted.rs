@@ -46,7 +46,7 @@ impl Omitted {
         Omitted(omitted.map(|(check, _)| check.0).sum())
     }
 
-    /// What any etcd member of a cluster with this version may omit.
+    /// The checks that an etcd member of a cluster with this version may omit.
     pub fn at_most(cluster_version: &str) -> Omitted {
         let minor = cluster_version.rsplit_once('.').map_or("", |(minor, _)| minor);
         Omitted::by_etcd(&format!("{minor}.0"))

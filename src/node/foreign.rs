@@ -174,7 +174,7 @@ impl Node {
         Omitted(self.foreign.omitted.values().fold(0, |all, omitted| all | omitted.0))
     }
 
-    /// The same, including what a member may omit that this one has not heard since its start.
+    /// The same, including the checks that a member may omit if this one has not heard it since its start.
     pub(crate) fn possibly_omitted(&self) -> Omitted {
         let known = self.omitted_by_etcd();
         let version = &self.applier.cluster_version;

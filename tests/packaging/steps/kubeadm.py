@@ -64,7 +64,7 @@ class Cluster:
         first, *others = self.nodes
         say(f"kubeadm init, and {len(others)} joins")
         text = CONFIGURATION.format(init=init, cluster=cluster, version=self.version)
-        first.write("/root/kubeadm.yaml", text)
+        first.write("kubeadm.yaml", text)
         first.run(f"echo {first.address} control-plane >>/etc/hosts\n{INIT}")
         for node in others:
             upload = "kubeadm init phase upload-certs --upload-certs --config kubeadm.yaml"
@@ -87,10 +87,10 @@ class Cluster:
     def reconfigure(self, before: str, after: str) -> None:
         """Plays the editor that `kubectl edit` starts."""
         first = self.nodes[0]
-        first.write("/root/after", textwrap.indent(after, "    "))
-        script = f"#!/bin/sh\nsed -i -e '{before}{{r /root/after' -e 'd}}' \"$1\"\n"
-        first.write("/root/editor", script)
-        edited = first.run(f"chmod +x editor; export KUBE_EDITOR=/root/editor\n{RECONFIGURE}")
+        first.write("after", textwrap.indent(after, "    "))
+        script = f"#!/bin/sh\nsed -i -e '{before}{{r after' -e 'd}}' \"$1\"\n"
+        first.write("editor", script)
+        edited = first.run(f"chmod +x editor; export KUBE_EDITOR=./editor\n{RECONFIGURE}")
         expect("edited" in edited, edited)
 
     def change_api_server(self) -> None:
@@ -111,7 +111,7 @@ class Cluster:
             started = time.monotonic()
             node.run(REPLACE)
             say(f"{node.name} runs ringd {time.monotonic() - started:.0f} s after the mv")
-            node.run(VERIFY + "ringd snapshot status /root/before-ringd-*.db")
+            node.run(VERIFY + "ringd snapshot status before-ringd-*.db")
             self.expect_program(node, "ringd")
             expect(member_id(node) == before, "the member has another ID")
 
@@ -131,11 +131,11 @@ class Cluster:
     def restore(self, program: str) -> None:
         stop, restore, start = blocks(PAGE, "Restore")
         say(f"restore with {program}")
-        [saved] = self.nodes[0].path("/root").glob("before-ringd-*.db")
+        [saved] = self.nodes[0].path(".").glob("before-ringd-*.db")
         backup = saved.read_bytes()
         members = ",".join(f"{it.name}=https://{it.address}:2380" for it in self.nodes)
         for node in self.nodes:
-            node.path("/root/restore.db").write_bytes(backup)
+            node.path("restore.db").write_bytes(backup)
             node.run(stop)
         for node in self.nodes:
             command = fill(restore, NAME=node.name, ADDRESS=node.address, MEMBERS=members)

@@ -167,8 +167,8 @@ class Machine:
         return done.stdout
 
     def path(self, name: str) -> Path:
-        """Returns where the test finds a file of this machine."""
-        return Path(f"/proc/{self.init}/root{name}")
+        """Returns where the test finds a file of this machine. Relative names are in its home."""
+        return Path(f"/proc/{self.init}/root{Path('/root') / name}")
 
     def write(self, name: str, text: str) -> None:
         self.path(name).parent.mkdir(parents=True, exist_ok=True)
