@@ -122,15 +122,15 @@ impl Files<'_> {
     }
 }
 
-/// When a request is sent again.
+/// The failures after which a request is sent again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Retry {
     /// Only if no server has looked at it.
-    IfRefused,
+    Refused,
     /// Also if its outcome is unknown.
-    IfUnavailable,
+    Unavailable,
     /// Also if the answer is late.
-    IfSlow,
+    Slow,
 }
 
 impl Retry {
@@ -141,7 +141,7 @@ impl Retry {
             method,
             LeaseGrant | LeaseRevoke | LeaseKeepAlive | Alarm | Snapshot | Defragment | MoveLeader
         );
-        if method.only_reads() || is_harmless { Retry::IfUnavailable } else { Retry::IfRefused }
+        if method.only_reads() || is_harmless { Retry::Unavailable } else { Retry::Refused }
     }
 }
 
@@ -198,7 +198,7 @@ impl Client {
         request: &impl Message,
         until: Instant,
     ) -> Result<R, Error> {
-        self.unary(method, request, until, Retry::IfSlow)
+        self.unary(method, request, until, Retry::Slow)
     }
 
     fn unary<R: Message + Default>(
@@ -240,7 +240,7 @@ impl Client {
                 format!("trying to send message larger than max ({} vs. {max})", request.len());
             return Err(Error::status(Code::ResourceExhausted, text));
         }
-        if retry == Retry::IfRefused {
+        if retry == Retry::Refused {
             self.link.take_if(|link| link.idle_time() > IDLE_MAX);
         }
         let endpoints = self.settings.endpoints.len();
@@ -258,12 +258,12 @@ impl Client {
             // An attempt is given up only if there is time for a longer one: all members may be slow.
             let has_time = until.is_none_or(|until| self.last_attempt + 3 * attempt_max <= until);
             let attempt_end =
-                (retry == Retry::IfSlow && has_time).then(|| self.last_attempt + attempt_max);
+                (retry == Retry::Slow && has_time).then(|| self.last_attempt + attempt_max);
             let deadline = until.into_iter().chain(attempt_end).min();
             let mut has_begun = false;
             let result = link.call(method, request, deadline, &stop, &mut |message| {
                 // The only message of such a call counts when the call has ended well.
-                has_begun = retry != Retry::IfSlow;
+                has_begun = retry != Retry::Slow;
                 on_message(message);
             });
             let Err(error) = result else {
@@ -280,7 +280,7 @@ impl Client {
                 _ if has_begun => false,
                 Error::Deadline(_) => deadline != until,
                 _ if error.is_of_learner() => endpoints > 1,
-                _ => error.is_refusal() || (retry != Retry::IfRefused && error.is_unavailable()),
+                _ => error.is_refusal() || (retry != Retry::Refused && error.is_unavailable()),
             };
             if !tries_again {
                 if matches!(error, Error::Status { .. }) {
