@@ -1,7 +1,8 @@
 //! `ringd ctl` where no comparison with etcdctl shows it: connections that break, locks, elections, mirrors, backups.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
 use std::time::Instant;
 
@@ -232,4 +233,48 @@ fn a_lock_that_was_lost_during_its_command_is_an_error() {
         String::from_utf8_lossy(&output.stderr).contains("another client may have"),
         "{output:?}"
     );
+}
+
+#[test]
+fn a_write_with_an_unknown_outcome_is_not_sent_again() {
+    let server = Server::start(Kind::Ringd, &SERVER);
+    let at = server.endpoint();
+    let proxy = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let through = proxy.local_addr().expect("an address");
+    // With this endpoint twice, a second attempt would come here too.
+    let args = ["put", "a", "1", "--command-timeout=30s", "--dial-timeout=30s"];
+    let mut put = ctl(&format!("{through},{through}"), &args);
+    let put = put.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("ringd ctl starts");
+    let (mut client, _) = proxy.accept().expect("a connection");
+    let mut member = TcpStream::connect(server.client).expect("a connection");
+    let [mut from, mut to] = [&client, &member].map(|it| it.try_clone().expect("a copy"));
+    std::thread::spawn(move || std::io::copy(&mut from, &mut to));
+    // Only the server's settings come through, which the client needs before its request.
+    let mut settings = [0; 1024];
+    let length = member.read(&mut settings).expect("the settings");
+    client.write_all(&settings[..length]).expect("sent");
+    let started = Instant::now();
+    while written(&at, &["get", "a"]).is_empty() {
+        assert!(started.elapsed() < PATIENCE, "the write has not arrived");
+    }
+    client.shutdown(Shutdown::Both).expect("closed");
+    let output = put.wait_with_output().expect("it ends");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("code = Unavailable"), "{output:?}");
+}
+
+#[test]
+fn a_frozen_member_with_tls_does_not_keep_a_command_waiting() {
+    let frozen = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let server = Server::start_tls(Kind::Ringd, &["--auto-tls"]);
+    let both =
+        format!("https://{},https://{}", frozen.local_addr().expect("an address"), server.client);
+    let args = [
+        "put",
+        "a",
+        "1",
+        "--insecure-skip-tls-verify",
+        "--dial-timeout=0s",
+        "--command-timeout=15s",
+    ];
+    assert_eq!(written(&both, &args), "OK\n");
 }
