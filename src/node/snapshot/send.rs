@@ -114,6 +114,11 @@ impl Transfer {
         self.cut - self.acknowledged
     }
 
+    /// Whether a ringd member has acknowledged all bytes, and has not reported the result yet.
+    fn awaits_installation(&self) -> bool {
+        matches!(self.source, Source::State(_)) && self.acknowledged == self.length
+    }
+
     fn has_work(&self) -> bool {
         let may_cut = !self.source.is_done() || !self.uncut.is_empty();
         self.sent < self.pieces.len() || (may_cut && self.open_bytes() < self.window.bytes())
@@ -172,6 +177,11 @@ impl Node {
                             version: self.applier.cluster_version.clone(),
                         },
                     });
+                } else if transfer.awaits_installation() {
+                    // No chunk is left to resend, so a receiver that has restarted would stay silent until the
+                    // timeout. It answers this empty chunk with `Over`; any other receiver ignores it.
+                    let (offset, data) = (transfer.cut, Bytes::new());
+                    say(SnapshotMessage::Piece { transfer: number, offset, data });
                 }
             }
             if !transfer.is_taken || !transfer.has_work() {

@@ -528,6 +528,10 @@ fn a_crash_at_any_step_of_receiving_a_state_leaves_the_old_or_the_new() {
         let applied = net.node(follower).applier.applied_index();
         let is_between = (50..=200).contains(&applied);
         assert!(!is_between, "step {step}: neither the old nor the new state");
+        let restart_ms = net.now_ms;
+        net.until("catch-up", |net| net.bed(follower).get("k49", 0).is_some());
+        let took_ms = net.now_ms - restart_ms;
+        assert!(took_ms < limits::SNAPSHOT_SILENCE_MS / 4, "step {step}: waited {took_ms} ms");
         net.settle();
         assert!(net.bed(follower).get("before", 0).is_some(), "step {step}");
         assert!(net.bed(follower).get("k49", 0).is_some(), "step {step}");
