@@ -214,9 +214,12 @@ struct Known {
 impl Taken {
     /// Whether an answer to the attempt was given, or will come of itself.
     fn is_known(&self, from: NodeId, id: u64, attempt: u64) -> bool {
-        self.by.get(&from).is_some_and(|seen| {
-            id <= seen.floor || seen.by_id.get(&id).is_some_and(|known| known.attempt >= attempt)
-        })
+        // The entry that passes on a bumped revision has ID 0 every time. Applying it twice is harmless.
+        id != 0
+            && self.by.get(&from).is_some_and(|seen| {
+                id <= seen.floor
+                    || seen.by_id.get(&id).is_some_and(|known| known.attempt >= attempt)
+            })
     }
 
     /// Whether the proposal may be appended.
@@ -600,6 +603,14 @@ mod tests {
         assert!(taken.by[&NodeId(2)].by_id.is_empty() && !taken.by[&from].by_id.is_empty());
         assert!(!taken.take(NodeId(2), 7, 1) && !taken.take(NodeId(2), 9, 2));
         assert!(taken.take(NodeId(2), 10, 1));
+    }
+
+    #[test]
+    fn proposals_without_an_id_are_never_duplicates() {
+        let mut taken = Taken::default();
+        let from = NodeId(1);
+        assert!(taken.take(from, 7, 1));
+        assert!(taken.take(from, 0, 1) && taken.take(from, 0, 1));
     }
 
     #[test]
