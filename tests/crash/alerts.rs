@@ -1,7 +1,7 @@
-//! What the alerts and dashboards of etcd's mixin ask for is there to be found in a cluster of ringd.
+//! A ringd cluster exports all metrics that the alerts and dashboards of etcd's monitoring mixin use.
 //!
-//! The operands of their expressions are evaluated by Prometheus' own promtool on two scrapes of three members under
-//! load: each must give a number for each member, or for the cluster where the members are summed up.
+//! promtool evaluates the operands of the mixin's expressions on two scrapes of three members under load. Each operand
+//! must yield a number per member, or one number if it aggregates over the cluster.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -19,11 +19,12 @@ use crate::server::{PATIENCE, skip, tool};
 const MEMBERS: usize = 3;
 const JOB: &str = "etcd";
 
-/// The codes that count as failures of the server.
+/// Regex of the gRPC codes that the mixin counts as server failures.
 const FAILED: &str =
     "Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded";
 
-/// Metrics, and the labels by which they are selected or summed up. Histograms by the name of their buckets.
+/// Required metrics, with the labels that the mixin selects or aggregates by. Histograms are listed by their `_bucket`
+/// series.
 const SERIES: &[(&str, &[(&str, &str)])] = &[
     ("etcd_server_has_leader", &[]),
     ("etcd_server_leader_changes_seen_total", &[]),
@@ -54,7 +55,7 @@ const WATCH: &str = "etcdserverpb.Watch";
 const LEASE: &str = "etcdserverpb.Lease";
 const SENT_FAILURES: &str = "etcd_network_peer_sent_failures_total";
 
-/// What has to happen between the two scrapes at each member, so that rates and quantiles are numbers.
+/// Counters that must increase on each member between the two scrapes, so that rates and quantiles are defined.
 const GROWING: &[&str] = &[
     "etcd_disk_wal_fsync_duration_seconds_count",
     "etcd_disk_backend_commit_duration_seconds_count",
@@ -62,10 +63,10 @@ const GROWING: &[&str] = &[
     "etcd_server_proposals_committed_total",
 ];
 
-/// What is watched, with `{of}` for the choice of the cluster and `{failed}` for the codes above; and whether there is
-/// a value for each member, or one for all of them.
+/// PromQL expressions from the mixin, and whether each yields a value per member or per cluster. `{of}` is a
+/// placeholder for the cluster's label selector, and `{failed}` for [`FAILED`].
 const EXPRESSIONS: &[(&str, Answers)] = &[
-    // Alerts: who is down, who leads, what fails, what is slow, what fills up.
+    // Alerts: members down, leadership, failures, latency and database size.
     ("sum without (instance) (up{of} == bool 0)", Answers::Cluster),
     (
         "count without (To) (sum without (instance) (rate(etcd_network_peer_sent_failures_total{of}[2m])) > 0.01)",
@@ -150,7 +151,7 @@ enum Answers {
     Cluster,
 }
 
-/// The series of one member: name with labels as they stand there, and the value.
+/// One member's metric values, keyed by the series name with its labels.
 type Scrape = BTreeMap<String, f64>;
 
 fn scrape(cluster: &Cluster, at: usize) -> Scrape {
@@ -168,7 +169,7 @@ fn scrape_all(cluster: &Cluster) -> Vec<Scrape> {
     (0..MEMBERS).map(|at| scrape(cluster, at)).collect()
 }
 
-/// An empty text stands for any.
+/// Whether `series` has the given metric name and labels. An empty label value matches any value.
 fn has(series: &str, name: &str, labels: &[(&str, &str)]) -> bool {
     let (found, rest) = series.split_once('{').unwrap_or((series, ""));
     found == name
@@ -182,7 +183,7 @@ fn sum(scrape: &Scrape, name: &str) -> f64 {
     scrape.iter().filter(|(series, _)| has(series, name, &[])).map(|(_, value)| value).sum()
 }
 
-/// Clients of one member, whose streams stay open.
+/// A client of one member, with an open watch stream and an open keep-alive stream.
 struct Clients {
     client: Client,
     _streams: [Stream; 2],
@@ -210,12 +211,12 @@ impl Clients {
             let range = pb::RangeRequest { key: "alerts".into(), ..Default::default() };
             self.client.call("/etcdserverpb.KV/Range", &range).await;
         }
-        // There is no root: this fails with FailedPrecondition.
+        // This fails with FailedPrecondition, because there is no root user.
         self.client.call("/etcdserverpb.Auth/AuthEnable", &pb::AuthEnableRequest {}).await;
     }
 }
 
-/// Loads all members until `is_met`, and gives the scrapes that met it.
+/// Sends requests to all members until their scrapes satisfy `is_met`, and returns those scrapes.
 async fn load_until(
     cluster: &Cluster,
     clients: &[Clients],
@@ -251,7 +252,7 @@ fn all_series_are_there(scrapes: &[Scrape]) -> Result<(), String> {
     Ok(())
 }
 
-/// What the members could not send to one of them.
+/// Sums the send failures of the members in `alive` to the member with the hex ID `down`.
 fn failures(cluster: &Cluster, alive: [usize; 2], down: &str) -> f64 {
     let failed = |series: &str| has(series, SENT_FAILURES, &[("To", down)]);
     alive
@@ -261,7 +262,7 @@ fn failures(cluster: &Cluster, alive: [usize; 2], down: &str) -> f64 {
         .sum()
 }
 
-/// Kills a member, and starts it again when others have counted more messages that they could not send to it.
+/// Kills a member, waits until the others count new send failures to it, and restarts it.
 async fn go_down_for_a_while(cluster: &mut Cluster, down: usize, alive: [usize; 2], id: &str) {
     let before = failures(cluster, alive, id);
     cluster.kill(down);
@@ -274,7 +275,8 @@ async fn go_down_for_a_while(cluster: &mut Cluster, down: usize, alive: [usize; 
     cluster.run(down);
 }
 
-/// A file for `promtool test rules`: two scrapes, a minute apart, and what each expression is to give at the second.
+/// Builds the input of `promtool test rules`: two scrapes one minute apart, and the expected result of each expression
+/// at the second scrape.
 fn rules(scrapes: [&[Scrape]; 2]) -> String {
     let quoted = |text: &str| serde_json::to_string(text).expect("a text");
     let mut text = "evaluation_interval: 1m\ntests:\n- interval: 1m\n  input_series:\n".to_owned();
@@ -303,7 +305,7 @@ fn rules(scrapes: [&[Scrape]; 2]) -> String {
             .replace("{of}", &format!("{{{choice}}}"))
             .replace("{of:", &format!("{{{choice},"))
             .replace("{failed}", FAILED);
-        // Neither nothing nor "not a number", which is not above anything.
+        // `> -Inf` filters out NaN, so both a missing value and NaN fail the count.
         let (expression, count) = match answers {
             Answers::Members => {
                 (format!("count(count by (instance) (({operand}) > -Inf))"), MEMBERS)
@@ -332,7 +334,7 @@ fn the_alerts_of_etcds_mixin_find_their_series() {
         }
         let there = all_series_are_there;
         let before = load_until(&cluster, &clients, "what is asked for", there).await;
-        // Once more, between the scrapes.
+        // Cause send failures again, this time between the two scrapes.
         clients.pop();
         go_down_for_a_while(&mut cluster, down, alive, &id).await;
         clients.push(Clients::of(&cluster, down).await);

@@ -1,6 +1,7 @@
-//! A member joins a cluster that has much to keep and much to do, is promoted, and no client notices.
+//! A member joins a large, busy cluster and is promoted, without any effect on clients.
 //!
-//! `cargo test` does it small, over a slow link, so that the log gets far ahead of what the leader has in memory. Larger:
+//! By default the data set is small and the link is slow, so that the log grows far beyond the entries that the leader
+//! keeps in memory. For a large run:
 //!
 //! ```text
 //! RINGD_BUSY_KEYS=3000000 RINGD_BUSY_RATE=10000 RINGD_BUSY_P999_MS=100 \
@@ -23,7 +24,7 @@ use crate::{block_on, rounds};
 const KEYS: usize = 12_000;
 const VALUE_BYTES: usize = 1024;
 
-/// `ringd bench put`, which ends with this value at the latest.
+/// A running `ringd bench put` process, which is killed on drop.
 struct Load(Child);
 
 impl Load {
@@ -36,7 +37,7 @@ impl Load {
         Load(command.spawn().expect("a process"))
     }
 
-    /// Waits for its end; what it has measured.
+    /// Waits for the benchmark to finish, and returns its JSON report.
     fn report(mut self) -> serde_json::Value {
         let mut text = String::new();
         let output = self.0.stdout.as_mut().expect("piped");
@@ -44,7 +45,7 @@ impl Load {
         serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}"))
     }
 
-    /// Ends the load at once.
+    /// Stops the benchmark with SIGTERM, and returns its JSON report.
     fn stop(self) -> serde_json::Value {
         let pid = libc::pid_t::try_from(self.0.id()).expect("a process id");
         // SAFETY: plain system call; the child has not been waited for, so the id is still its own.
@@ -69,7 +70,8 @@ fn get(address: SocketAddr, path: &str) -> Option<String> {
     Some(answer)
 }
 
-/// Whether a member says in all places that a state is on its way to it. It lives, and is not ready.
+/// Whether a member reports an incoming snapshot on `/livez`, on `/readyz` and in its status. Also asserts that it is
+/// live but not ready meanwhile.
 async fn tells_how_far_it_is(cluster: &Cluster, at: usize) -> bool {
     const SAID: &str = "receiving the state of member ";
     let address = cluster.members[at].client;
@@ -94,7 +96,7 @@ fn a_member_joins_a_busy_cluster_with_one_transfer_and_no_write_fails() {
     if is_small {
         args.extend(["--snapshot-count=100", "--snapshot-catchup-entries=100"]);
     }
-    // Proxies would need as much of the processor as a member.
+    // Large runs use no proxies, which would need as much CPU as a member.
     let mut cluster =
         if is_small { Cluster::start(3, &args) } else { Cluster::start_direct(3, &args) };
     block_on(async {
@@ -117,7 +119,7 @@ fn a_member_joins_a_busy_cluster_with_one_transfer_and_no_write_fails() {
         assert_eq!(added.code(), 0, "{added:?}");
         let id = added.message::<pb::MemberAddResponse>().member.expect("a member").id;
         if is_small {
-            // Some seconds for the state, and a hundred entries in a quarter of one.
+            // At this rate the snapshot takes several seconds, while 100 new entries take only a quarter of a second.
             let slow = Condition { bytes_per_s: 4 << 20, ..Condition::default() };
             cluster.net.set(cluster.id(leader).await, id, slow);
         }
@@ -138,14 +140,14 @@ fn a_member_joins_a_busy_cluster_with_one_transfer_and_no_write_fails() {
         }
         let took = begun.elapsed();
         assert!(told || !is_small, "it says nothing while it gets the state");
-        // From now on the others may need it.
+        // Keep the load running for a while, now that the new member counts toward the quorum.
         tokio::time::sleep(Duration::from_secs(3)).await;
         let report = load.stop();
 
         let transfers: f64 =
             (0..3).map(|at| cluster.counted(at, "etcd_network_snapshot_send_success{")).sum();
         assert_eq!(transfers, 1.0, "one transfer is enough");
-        // On a busy machine the load may not send all that it should. That says nothing of the cluster.
+        // The request rate is not checked, because the benchmark may fall behind on a busy machine.
         for name in ["failed", "connections_lost"] {
             assert_eq!(report[name], 0, "{name}: {:?}", report["errors"]);
         }

@@ -1,5 +1,5 @@
-//! Client libraries of Rust, Go, Python and Node, each against a cluster of three that speaks TLS and asks for
-//! certificates. What those of other languages do is in `tests/clients`.
+//! Runs the Rust, Go, Python and Node client libraries against a three-member cluster with mutual TLS. The programs for
+//! the other languages are in `tests/clients`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -19,7 +19,7 @@ fn file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients").join(name)
 }
 
-/// A cluster that serves, and what a client needs to be served by it.
+/// Starts a three-member cluster with mutual TLS. Returns it with the CA, which has also issued a client certificate.
 fn secure_cluster() -> (Cluster, Pki) {
     let mut pki = Pki::new();
     pki.issue("member", &Order::new("member", HERE));
@@ -43,7 +43,8 @@ fn endpoints(cluster: &Cluster) -> Vec<String> {
     cluster.endpoints().iter().map(|addr| format!("https://{addr}")).collect()
 }
 
-/// Runs a program of `tests/clients` if what it needs has been made ready: the `stamp` says so.
+/// Runs a program from `tests/clients` against the cluster. Skips it if `<stamp>.stamp` is missing, which means that it
+/// was not built.
 fn drive(cluster: &Cluster, pki: &Pki, stamp: &str, mut program: Command) {
     if !file("bin").join(format!("{stamp}.stamp")).is_file() {
         return skip(stamp, "its client is not there (tests/clients/build makes it ready)");

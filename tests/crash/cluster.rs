@@ -1,7 +1,8 @@
-//! A cluster of processes, each behind a proxy of its own.
+//! A cluster of server processes, by default with a proxy in front of each peer port. Members are identified by their
+//! index in `Cluster::members`, usually called `at`.
 //!
-//! Invariants: every process is ended through its own child handle, at the latest when the cluster is dropped; one that
-//! panicked fails its test.
+//! Invariants: every process is stopped through its own child handle, at the latest when the cluster is dropped. A
+//! panic in a member fails the test.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -32,18 +33,18 @@ pub struct Member {
     pub name: String,
     pub client: SocketAddr,
     listen: SocketAddr,
-    /// Where the others find it: its proxy, or itself with TLS, which no proxy sees through.
+    /// The peer address that other members dial. This is the proxy, unless there is none: the proxy cannot inspect TLS.
     advertised: SocketAddr,
     peer_scheme: &'static str,
     initial_cluster: String,
     state: &'static str,
-    /// In place of the one in the cluster's own directory.
+    /// Overrides the default data directory, which is inside the cluster's temporary directory.
     pub own_data_dir: Option<PathBuf>,
-    /// In place of the one under test: an earlier release.
+    /// Overrides the binary under test, for example with an earlier release or with etcd.
     pub own_binary: Option<PathBuf>,
-    /// In addition to the flags of all members.
+    /// Extra flags for this member, appended to the flags of the cluster.
     pub own_args: Vec<String>,
-    /// A network namespace that its process runs in.
+    /// The network namespace in which the process runs, if any.
     namespace: Option<String>,
     starts: usize,
     running: Option<Running>,
@@ -60,7 +61,7 @@ impl Cluster {
         Cluster::stopped(count, args).started()
     }
 
-    /// The same without proxies between the members.
+    /// Like [`Self::start`], but without proxies between the members.
     pub fn start_direct(count: usize, args: &[&str]) -> Cluster {
         Cluster::stopped_at(&(0..count).map(|_| free_ports()).collect::<Vec<_>>(), args).started()
     }
@@ -71,17 +72,17 @@ impl Cluster {
         self
     }
 
-    /// Members behind proxies, not started yet.
+    /// Creates `count` members behind proxies, without starting them.
     pub fn stopped(count: usize, args: &[&str]) -> Cluster {
         Cluster::stopped_as("http", count, args)
     }
 
-    /// With TLS between the members, for which `args` and those of each member say the rest.
+    /// Like [`Self::stopped`], but with `https` peer URLs. The caller must pass the TLS flags, in `args` or per member.
     pub fn stopped_secure(count: usize, args: &[&str]) -> Cluster {
         Cluster::stopped_as("https", count, args)
     }
 
-    /// Each member in a network namespace at an address of its own, and without a proxy.
+    /// Creates one member per network namespace, at the given IP address and without a proxy. Does not start them.
     pub fn stopped_in(namespaces: &[(String, IpAddr)], args: &[&str]) -> Cluster {
         let at = |(_, ip): &(_, IpAddr)| [2379, 2380].map(|port| SocketAddr::new(*ip, port));
         let addresses: Vec<_> = namespaces.iter().map(at).collect();
@@ -92,7 +93,7 @@ impl Cluster {
         cluster
     }
 
-    /// Members at these addresses, for clients and for each other, and without a proxy.
+    /// Creates one member per pair of client and peer address, without a proxy. Does not start them.
     pub fn stopped_at(addresses: &[[SocketAddr; 2]], args: &[&str]) -> Cluster {
         let mut cluster = Cluster::stopped_as("http", addresses.len(), args);
         for (member, [client, peer]) in cluster.members.iter_mut().zip(addresses) {
@@ -118,7 +119,7 @@ impl Cluster {
         cluster
     }
 
-    /// Tells all members of each other.
+    /// Sets every member's `--initial-cluster` to the list of all members.
     fn introduce(&mut self) {
         let all: Vec<_> = self.members.iter().map(Member::in_cluster).collect();
         for member in &mut self.members {
@@ -147,7 +148,7 @@ impl Cluster {
         });
     }
 
-    /// A further member, which others are yet to be told of. Gives its place.
+    /// Configures a new member that will join the existing cluster, and returns its index. Does not call MemberAdd.
     pub fn prepare_joining(&mut self, name: &str) -> usize {
         self.prepare(name);
         let all: Vec<_> = self.members.iter().map(Member::in_cluster).collect();
@@ -167,7 +168,7 @@ impl Cluster {
         let binary = member.own_binary.clone().or_else(|| Kind::Ringd.binary());
         let binary = binary.expect("the binary is there");
         let mut command = match &member.namespace {
-            // It becomes the member's process.
+            // `ip netns exec` replaces itself with the member's process.
             Some(namespace) => {
                 let mut command = Command::new("ip");
                 command.args(["netns", "exec", namespace]).arg(binary);
@@ -188,18 +189,18 @@ impl Cluster {
             .arg(format!("--initial-cluster-state={}", member.state))
             .args(&self.args)
             .args(&member.own_args);
-        // Members of one cluster differ, and each changes with its starts.
+        // Vary the I/O backend between members, and between the restarts of each member.
         choose_io(&mut command, at + member.starts);
         command
     }
 
-    /// Starts a process and does not wait for it.
+    /// Starts a member without waiting for it to be ready.
     pub fn launch(&mut self, at: usize) {
         let command = self.command(at);
         self.launch_as(at, command);
     }
 
-    /// With another command line.
+    /// Like [`Self::launch`], but with a custom command.
     pub fn launch_as(&mut self, at: usize, mut command: Command) {
         let member = &mut self.members[at];
         assert!(member.running.is_none(), "{} runs already", member.name);
@@ -225,7 +226,7 @@ impl Cluster {
         self.wait_ready(at);
     }
 
-    /// Waits until a member has said that it serves.
+    /// Waits until a member logs that it is ready to serve clients.
     pub fn wait_ready(&self, at: usize) {
         self.wait_for_line(at, READY);
     }
@@ -250,7 +251,7 @@ impl Cluster {
         self.members[at].running.is_some()
     }
 
-    /// SIGKILL.
+    /// Kills a member with SIGKILL, and waits for it to exit.
     pub fn kill(&mut self, at: usize) {
         let mut running = self.members[at].running.take().expect("the member runs");
         running.child.kill().expect("killing a child");
@@ -258,7 +259,7 @@ impl Cluster {
         complain_of_panic(&running.log);
     }
 
-    /// Waits for a process that ends by itself.
+    /// Waits for a member to exit by itself.
     pub fn wait_end(&mut self, at: usize) -> ExitStatus {
         let mut running = self.members[at].running.take().expect("the member runs");
         let tries = PATIENCE.as_millis() / 10;
@@ -285,7 +286,7 @@ impl Cluster {
         self.members.iter().map(|member| member.client).collect()
     }
 
-    /// What a member says of itself, if it answers.
+    /// Returns a member's status, or `None` if it is down, fails the request, or does not respond within two seconds.
     pub async fn status(&self, at: usize) -> Option<pb::StatusResponse> {
         if !self.runs(at) {
             return None;
@@ -299,7 +300,7 @@ impl Cluster {
         tokio::time::timeout(Duration::from_secs(2), answer).await.ok().flatten()
     }
 
-    /// A member's `/metrics`.
+    /// Returns a member's response to `GET /metrics`.
     pub fn metrics(&self, at: usize) -> String {
         use std::io::{Read, Write};
         let addr = self.members[at].client;
@@ -312,23 +313,23 @@ impl Cluster {
         answer
     }
 
-    /// The sum of the metrics whose lines begin with `name`.
+    /// Returns the sum of a member's metrics whose lines begin with `name`.
     pub fn counted(&self, at: usize, name: &str) -> f64 {
         let text = self.metrics(at);
         let values = text.lines().filter(|line| line.starts_with(name));
         values.filter_map(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok()).sum()
     }
 
-    /// The places of the members that run.
+    /// Returns the indexes of the running members.
     pub fn running(&self) -> Vec<usize> {
         (0..self.members.len()).filter(|at| self.runs(*at)).collect()
     }
 
-    /// All running members have the same history up to the leader's revision.
+    /// Asserts that all running members have the same HashKV at the leader's current revision.
     pub async fn expect_equal_hashes(&self) {
         let compared = async {
             loop {
-                // Hashes with different bounds of compaction say nothing.
+                // Hashes are only comparable if the compacted revisions are equal.
                 if let Some(hashes) = self.hashes().await
                     && hashes.iter().all(|(compacted, _)| *compacted == hashes[0].0)
                 {
@@ -341,7 +342,7 @@ impl Cluster {
         assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
     }
 
-    /// The bound of compaction and the hash of each running member, if all of them answer.
+    /// Returns the compacted revision and the hash of each running member, or `None` if a request fails.
     async fn hashes(&self) -> Option<Vec<(i64, u32)>> {
         let revision = self.status(self.leader().await).await?.header?.revision;
         let mut hashes = Vec::new();
@@ -366,7 +367,7 @@ impl Cluster {
         status.header.expect("a header").member_id
     }
 
-    /// The place of the member that leads, when a majority of those that answer says so.
+    /// Waits until a majority of the responding members agree on a leader, and returns the leader's index.
     pub async fn leader(&self) -> usize {
         for _ in 0..PATIENCE.as_millis() / 20 {
             let mut votes = std::collections::BTreeMap::<u64, usize>::new();

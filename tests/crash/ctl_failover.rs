@@ -1,5 +1,5 @@
-//! `ringd ctl` and etcdctl run side by side while members fail. `ringd ctl` must succeed in everything, and so wherever
-//! etcdctl does. With `RINGD_SHOW` in the environment, the results of both are printed.
+//! Runs `ringd ctl` and etcdctl side by side while members fail. Every command of `ringd ctl` must succeed, so it is at
+//! least as robust as etcdctl. Set `RINGD_SHOW` to print the results of both.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -14,10 +14,11 @@ use crate::server::{Kind, PATIENCE, Server, skip, tool};
 
 /// Time to live of leases and locks, in seconds.
 const TTL: &str = "12";
-/// Renewals that take longer than that time.
+/// Number of lease renewals that together take longer than [`TTL`].
 const RENEWALS: usize = 4;
 
-/// One of the two programs, and its long-lived commands. Its name is the prefix of its keys.
+/// Runs commands with either `ringd ctl` or etcdctl, and tracks the long-running ones. `name` is the prefix of its
+/// keys.
 struct Operator {
     name: &'static str,
     program: Vec<PathBuf>,
@@ -52,7 +53,8 @@ impl Operator {
         fs::read_to_string(self.dir.path().join(job)).expect("a file")
     }
 
-    /// With a learner among its endpoints, a command of etcdctl may fail at its start. Its result says so later.
+    /// Waits until `holds` shows that a command has started. Only `ringd ctl` must succeed: etcdctl may fail to start
+    /// if an endpoint is a learner, which shows up later in `results`.
     fn expect(&self, what: &str, holds: impl FnMut() -> bool) {
         let is_own = self.name == "own";
         let holds = within(if is_own { PATIENCE } else { PATIENCE / 12 }, holds);
@@ -86,7 +88,7 @@ impl Operator {
         }
     }
 
-    /// Finds out which commands still do their work. Each gets at most `limit`.
+    /// Records in `results` which commands still work. Waits at most `limit` for each.
     fn examine(&mut self, mirror: &Server, limit: Duration) {
         let put = self.run("put @/data after").is_some();
         let renewed = |this: &Self| this.output("keep-alive").matches("keepalived").count();
@@ -123,7 +125,7 @@ impl Operator {
             ("mirror", mirrored),
             ("member list", self.run("member list").is_some()),
             ("alarm list", self.run("alarm list").is_some()),
-            // A frozen member must not use up the time of a probe.
+            // A frozen member must not use up the whole command timeout.
             ("get", self.run("get @/data --dial-timeout=1m --command-timeout=30s").is_some()),
         ]);
     }
@@ -153,7 +155,8 @@ fn within(limit: Duration, mut holds: impl FnMut() -> bool) -> bool {
     true
 }
 
-/// `setup` are commands before the others start, and `options` are added to all of those.
+/// Starts the long-running commands with both programs, injects `fault`, and checks that those of `ringd ctl` still
+/// work. The `setup` commands run first, and `options` are added to all later commands.
 fn compare(
     mut cluster: Cluster,
     setup: &[&str],
@@ -188,7 +191,7 @@ fn compare(
     fault(&mut cluster);
     let [own, theirs] = &mut operators;
     std::thread::scope(|scope| {
-        // Where etcdctl fails, the test does not wait long.
+        // Use a shorter limit for etcdctl, so that its failures do not slow down the test.
         scope.spawn(|| theirs.examine(&mirror, PATIENCE / 3));
         own.examine(&mirror, PATIENCE);
     });
@@ -225,7 +228,7 @@ fn commands_outlast_a_killed_member() {
 fn commands_outlast_a_frozen_member() {
     compare(three_members(), &[], &[], |cluster| {
         cluster.signal(2, libc::SIGSTOP);
-        // If it led, a write fails or not by chance until the others have noticed.
+        // If the frozen member was the leader, writes may fail until the others have elected a new one.
         let get =
             || crate::members::etcdctl_at(&cluster.members[0].client.to_string(), &["get", "k"]);
         assert!(tool("etcdctl").is_none() || within(PATIENCE, || get().is_ok()));
@@ -250,6 +253,6 @@ fn a_member_without_a_leader_is_passed_over() {
     let endpoints = format!("{},{}", cluster.members[0].client, other.endpoint());
     let mut put = Command::new(Kind::Ringd.binary().expect("the binary under test"));
     put.args(["ctl", "--endpoints", &endpoints, "put", "k", "v"]);
-    // For an election timeout, the member still expects a new leader.
+    // Retry, because the member still expects a new leader for one election timeout.
     assert!(within(PATIENCE / 2, || put.output().expect("it runs").status.success()));
 }

@@ -1,5 +1,5 @@
-//! What happens to members while clients go on: the leader is killed again and again; links are cut and slowed down,
-//! processes are paused and killed, at random.
+//! Injects faults under client load: repeated leader kills, and random link cuts, slow links, paused processes and
+//! crashes.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -14,12 +14,12 @@ use crate::rng::Rng;
 use crate::traffic::Traffic;
 use crate::{block_on, rounds};
 
-/// Of the members' flags below, for the figures.
+/// The election timeout in [`ARGS`], in milliseconds.
 const ELECTION_MS: u64 = 1_000;
 const ARGS: &[&str] = &["--heartbeat-interval=100", "--election-timeout=1000"];
 
-/// Until a write is accepted again by one of the members, tried often. The key is none of the traffic's, which alone
-/// makes revisions: so the probe compares with a version that no key has, and writes nothing.
+/// Polls all running members until one accepts a write. Only the traffic may create revisions, so the probe is a
+/// transaction whose comparison always fails.
 async fn until_writable(cluster: &Cluster) {
     loop {
         for at in (0..cluster.members.len()).filter(|at| cluster.runs(*at)) {
@@ -53,7 +53,7 @@ async fn until_writable(cluster: &Cluster) {
 #[test]
 fn killing_the_leader_under_load_loses_nothing_that_was_acknowledged() {
     let rounds = rounds("RINGD_CLUSTER_KILLS", 3);
-    // Without proxies, which would accept connections for a member that has ended.
+    // Use no proxies, because they would still accept connections for a killed member.
     let mut cluster = Cluster::start_direct(3, ARGS);
     block_on(async {
         let traffic = Traffic::start(cluster.endpoints(), 1);
@@ -106,7 +106,7 @@ fn links_are_cut_and_slowed_and_members_paused_and_no_history_is_wrong() {
         let mut rng = Rng::new(3);
         let mut done = [0; 7];
         for round in 0..rounds {
-            // Each kind once, then as it comes.
+            // Inject each kind of fault once, and then pick at random.
             let kind = if round < done.len() { round } else { rng.below(done.len()) };
             done[kind] += 1;
             let leader = cluster.leader().await;
@@ -151,13 +151,13 @@ fn links_are_cut_and_slowed_and_members_paused_and_no_history_is_wrong() {
     });
 }
 
-/// The others may elect another leader meanwhile for a reason of their own, when the machine or its disk stands still:
-/// then it says nothing, and is tried again.
+/// Number of attempts for the test below. A stall of the machine or its disk can cause an unrelated election, which
+/// makes an attempt inconclusive.
 const CUT_OFF_TRIES: usize = 5;
 
 #[test]
 fn a_member_that_was_cut_off_comes_back_without_a_new_term() {
-    // Each on a cluster of its own: the history of a try knows nothing of the one before.
+    // Each attempt needs a new cluster, because the history check assumes an empty store.
     let is_unnoticed = |_| {
         let cluster = Cluster::start(3, ARGS);
         block_on(is_cut_off_unnoticed(&cluster))

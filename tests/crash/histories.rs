@@ -1,4 +1,4 @@
-//! Members with the same IDs but different pasts: after lost disks, and after restores that went wrong.
+//! Tests members that have matching IDs but diverged histories, after lost disks or incomplete restores.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -21,7 +21,7 @@ fn ringd(args: &[&str]) {
     assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// A running cluster with revision 6, and a backup of it at revision 3.
+/// Returns a running cluster at revision 6, and a backup of it from revision 3.
 fn cluster_with_backup(dir: &TempDir) -> (Cluster, PathBuf) {
     let cluster = Cluster::start_direct(3, FAST);
     let backup = dir.path().join("backup.db");
@@ -45,26 +45,27 @@ fn empty(cluster: &mut Cluster, at: usize) {
     std::fs::remove_dir_all(cluster.data_dir(at)).expect("a data directory");
 }
 
-/// Restores a stopped member with the flags of its first start, and starts it.
+/// Restores a stopped member from `backup` with the flags of its first start, and starts it.
 fn restore(cluster: &mut Cluster, at: usize, backup: &Path) {
     let command = cluster.command(at);
     let flags: Vec<&str> = command.get_args().filter_map(|arg| arg.to_str()).collect();
     let is_wanted = |flag: &&str| flag.starts_with("--initial-") && !flag.contains("-state=");
     let backup = backup.to_string_lossy();
-    // The first four are the name and the data directory.
+    // The first four arguments set the name and the data directory.
     let mut args = [&["snapshot", "restore", &backup], &flags[..4]].concat();
     args.extend(flags.iter().copied().filter(is_wanted));
     ringd(&args);
     cluster.launch(at);
 }
 
-/// Both sides report the refusal, and `odd` serves nothing that needs the others.
+/// Asserts that member `odd` and the others reject each other, that `odd` logs `cause`, and that it serves no
+/// linearizable reads.
 fn expect_apart(cluster: &Cluster, odd: usize, cause: &str) {
     for at in cluster.running() {
         cluster.wait_for_line(at, REFUSAL);
     }
     cluster.wait_for_line(odd, cause);
-    // A member that has data lets clients in after three election timeouts.
+    // A member with existing data accepts clients after three election timeouts, even without a leader.
     cluster.wait_for_line(odd, "serving client traffic");
     block_on(async {
         let status = cluster.status(odd).await.expect("it answers");
@@ -82,7 +83,7 @@ fn two_emptied_members_do_not_replace_the_data_of_the_third() {
     let mut cluster = Cluster::start_direct(3, FAST);
     write(&cluster, 2, 5);
     let before = revision(&cluster, 2);
-    // After SIGTERM its store has all that it has applied.
+    // A clean shutdown writes all applied entries to the store.
     cluster.signal(2, libc::SIGTERM);
     cluster.wait_end(2);
     (0..2).for_each(|at| empty(&mut cluster, at));
@@ -112,7 +113,7 @@ fn a_restored_member_does_not_join_empty_ones() {
 fn members_that_are_restored_in_turn_form_a_cluster_of_their_own() {
     let dir = TempDir::new().expect("a temporary directory");
     let (mut cluster, backup) = cluster_with_backup(&dir);
-    // The second time the old members have the same backup as their origin.
+    // In the second round, the old members were themselves restored from the same backup.
     for cause in ["restored from a backup", "emptied or restored"] {
         empty(&mut cluster, 0);
         restore(&mut cluster, 0, &backup);

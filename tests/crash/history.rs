@@ -1,25 +1,24 @@
-//! What clients were told, and whether it can be true.
+//! Records the responses that clients received, and checks them for linearizability.
 //!
-//! Each key is a register, each value is written once, and every answer names a revision: that of the put, or that of
-//! the value which was read. So the order in which everything must have happened is known, and linearizability is
-//! three rules:
-//! - a revision belongs to one put, and what is read at a revision is what was put there;
-//! - what begins after something has ended is not before it: not of its key, and not of the whole store;
-//! - nothing is read before somebody began to write it.
+//! Each key is a register, and each value is written only once. Every response carries the revision of the put, or of
+//! the value that was read. This fixes the order of all operations, so linearizability reduces to three rules:
+//! - each revision belongs to one put, and a read at that revision returns the value of that put;
+//! - an operation that begins after another has ended sees no older revision, of its key or of the store;
+//! - no value is read before its put has begun.
 
 use std::collections::BTreeMap;
 
-/// One answered call. Times are microseconds of one clock.
+/// A successful put or read. All times are microseconds on the same clock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Op {
     pub begun_us: u64,
     pub ended_us: u64,
     pub key: u32,
-    /// The value that was put or read; 0 for a key that is not there.
+    /// The value that was put or read; 0 if the key did not exist.
     pub value: u64,
-    /// Of the put, or of the value that was read; 0 for a key that is not there.
+    /// The revision of the put, or the mod revision of the value that was read; 0 if the key did not exist.
     pub revision: i64,
-    /// Of the store, as the answer's header has it.
+    /// The store revision from the response header.
     pub store_revision: i64,
     pub is_put: bool,
 }
@@ -27,19 +26,19 @@ pub struct Op {
 #[derive(Debug, Default)]
 pub struct History {
     pub ops: Vec<Op>,
-    /// Key and beginning of every put, answered or not, by its value.
+    /// Key and start time of every put that was sent, acknowledged or not, indexed by its unique value.
     pub puts: BTreeMap<u64, (u32, u64)>,
-    /// What the watcher saw: key and value by revision.
+    /// The key and value of each event that the watcher received, by revision.
     pub watched: BTreeMap<i64, (u32, u64)>,
 }
 
 impl History {
-    /// What cannot be true, if anything.
+    /// Checks the history, and describes the first violation, if any.
     pub fn complaint(&self) -> Option<String> {
         self.revisions().or_else(|| self.real_time()).or_else(|| self.watch())
     }
 
-    /// The longest time between two acknowledgements of writes, within these times.
+    /// Returns the longest gap between acknowledged writes from `from_us` to `to_us`.
     pub fn longest_pause_us(&self, from_us: u64, to_us: u64) -> u64 {
         let acknowledged = self.ops.iter().filter(|op| op.is_put).map(|op| op.ended_us);
         let mut times: Vec<u64> = acknowledged.filter(|at| (from_us..to_us).contains(at)).collect();
@@ -111,8 +110,7 @@ impl History {
         None
     }
 
-    /// The watcher checks that revisions have no gap as it takes them; here they are held against
-    /// the answers.
+    /// Checks the watch events against the acknowledged puts. The watcher itself checks for gaps between revisions.
     fn watch(&self) -> Option<String> {
         let mut seen: BTreeMap<u64, i64> = BTreeMap::new();
         for (revision, (_, value)) in self.watched.iter().filter(|(_, (_, value))| *value != 0) {
@@ -131,7 +129,7 @@ impl History {
     }
 }
 
-/// Each rule is broken once by hand, so that the checker is known to see it.
+/// Tests of the checker itself, with handwritten histories that violate each rule.
 mod planted {
     use super::*;
 
@@ -153,7 +151,7 @@ mod planted {
     fn what_can_be_true_is_believed() {
         let ops = vec![put(0, 10, 1, 2), read(5, 30, 2, 3), put(20, 30, 2, 3), read(31, 32, 2, 3)];
         assert_eq!(history(ops).complaint(), None);
-        // A put without an answer may have happened at any time, or never.
+        // An unacknowledged put may have taken effect at any time, or never.
         assert_eq!(history(vec![put(0, 10, 1, 2), read(50, 60, 3, 9)]).complaint(), None);
     }
 

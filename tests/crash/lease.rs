@@ -1,4 +1,4 @@
-//! A lease that is renewed all the time, through one member after the other, and must never expire.
+//! A lease that is renewed continuously, through each member in turn, and must never expire.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,7 +20,7 @@ pub struct Lease {
 impl Lease {
     const ID: i64 = 7_777;
     const TTL_S: i64 = 15;
-    /// Not one of the traffic's keys. It is written once, before the traffic begins.
+    /// The key attached to the lease. It is written once before the traffic starts, and the traffic does not use it.
     const KEY: &str = "key/1000";
 
     pub async fn begin(endpoints: Vec<SocketAddr>) -> Lease {
@@ -44,7 +44,7 @@ impl Lease {
         *self.endpoints.lock().expect("no poison") = endpoints;
     }
 
-    /// Returns how often it was renewed.
+    /// Stops renewing, and checks that the lease exists on every member. Returns the number of renewals.
     pub async fn end(self) -> usize {
         self.stop.store(true, Ordering::Relaxed);
         let renewals = self.thread.join().expect("the lease lives");

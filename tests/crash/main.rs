@@ -1,9 +1,9 @@
-//! Clusters of real processes: members are killed, paused, cut off and slowed down, while writers, readers and a
-//! watcher record what they are told, and every record is checked.
+//! Fault tests on clusters of real processes. Members are killed, paused, partitioned and slowed down, while writers,
+//! readers and a watcher record all responses, which are then checked.
 //!
-//! Members talk through proxies of the test, one in front of each member's peer port, which tell the two ends apart
-//! by the greeting and can cut, slow down or delay each direction of each pair. `cargo test` runs a short bounded
-//! round of each; `RINGD_CLUSTER_KILLS`, `RINGD_CLUSTER_FAULTS` and `RINGD_UPGRADE_ORDERS` set how many.
+//! A test proxy sits in front of each member's peer port. It identifies both ends from the handshake, and can cut,
+//! throttle or delay each direction of each link. `cargo test` runs only a few rounds; `RINGD_CLUSTER_KILLS`,
+//! `RINGD_CLUSTER_FAULTS` and `RINGD_UPGRADE_ORDERS` set their number.
 
 mod alerts;
 mod busy_join;
@@ -13,7 +13,7 @@ mod client;
 mod clients;
 mod cluster;
 mod ctl_failover;
-/// The generator of the differential test.
+/// The request generator of the differential test, reused as load for mixed clusters.
 #[allow(dead_code)]
 #[path = "../wire/differential"]
 mod differential {
@@ -51,7 +51,8 @@ mod tls;
 mod traffic;
 mod upgrade;
 
-/// A runtime of one thread. Traffic has a thread and a runtime of its own, and goes on while the test waits.
+/// Runs a future on a new single-threaded tokio runtime. `Traffic` has its own thread, so it continues while the test
+/// blocks.
 pub fn block_on<F: Future>(future: F) -> F::Output {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -60,7 +61,7 @@ pub fn block_on<F: Future>(future: F) -> F::Output {
         .block_on(future)
 }
 
-/// How often, by an environment variable or as `cargo test` does it.
+/// Returns the number in the environment variable `variable`, or `default` if it has none.
 pub fn rounds(variable: &str, default: usize) -> usize {
     std::env::var(variable).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }

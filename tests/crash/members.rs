@@ -1,4 +1,4 @@
-//! Starting a cluster, and changing who belongs to it, with the real `etcdctl` where it is there.
+//! Tests cluster bootstrap and membership changes, with the real `etcdctl` if it is installed.
 
 use std::process::Command;
 use std::sync::atomic::Ordering;
@@ -12,7 +12,7 @@ use crate::server::{PATIENCE, run_to_end, skip, tool};
 use crate::traffic::Traffic;
 use crate::{block_on, rounds};
 
-/// Runs `etcdctl` against all members and gives what it printed.
+/// Runs `etcdctl` with all members as endpoints, and returns its output.
 fn etcdctl(cluster: &Cluster, args: &[&str]) -> Result<String, String> {
     let endpoints: Vec<_> = cluster.endpoints().iter().map(ToString::to_string).collect();
     etcdctl_at(&endpoints.join(","), args)
@@ -50,7 +50,7 @@ fn etcdctl_sees_and_changes_the_members() {
     assert_eq!(health.matches("is healthy").count(), 3, "{health}");
     let status = run(&["endpoint", "status", "--cluster", "-w", "fields"]);
     assert_eq!(status.matches("\"MemberID\"").count(), 3, "{status}");
-    // All of them name the same leader.
+    // All members report the same leader.
     let mut leaders: Vec<_> =
         status.lines().filter(|line| line.starts_with("\"Leader\"")).collect();
     leaders.dedup();
@@ -94,7 +94,7 @@ fn a_member_joins_while_puts_go_on_and_another_is_removed() {
         assert!(added.contains("added as learner to cluster"), "{added}");
         cluster.run(at);
         let id = format!("{:x}", cluster.id(at).await);
-        // A learner that is behind is not promoted; it catches up by itself.
+        // Promotion fails until the learner has caught up.
         let mut tries = 0;
         while let Err(err) = etcdctl_at(&old, &["member", "promote", &id]) {
             tries += 1;
@@ -113,7 +113,7 @@ fn a_member_joins_while_puts_go_on_and_another_is_removed() {
         let ended = cluster.wait_end(removed_at);
         assert!(ended.success(), "etcd ends with 0 as well: {ended}");
         traffic.progress(300).await;
-        // Started again, it has nothing to say.
+        // A removed member refuses to start again.
         let again = run_to_end(&mut cluster.command(removed_at));
         let told = again.log.iter().any(|line| line.contains("permanently removed"));
         assert!(told && again.status.code() == Some(1), "{again:?}");
@@ -134,10 +134,10 @@ fn a_member_that_lost_its_disk_is_refused_under_its_old_id() {
     assert!(!cluster.data_dir(0).join("member/ringd").exists(), "nothing was made");
 }
 
-/// Values of which a large state is made.
+/// Size of each value that is written to make the snapshot large.
 const FILL_BYTES: usize = 256 << 10;
 
-/// Small puts, one after the other, until something is so; how long each took.
+/// Sends small puts one at a time until `is_over` returns true for their count. Returns the sorted latencies.
 async fn latencies(client: &Client, mut is_over: impl FnMut(usize) -> bool) -> Vec<Duration> {
     let mut latencies = Vec::new();
     while !is_over(latencies.len()) {
@@ -149,7 +149,7 @@ async fn latencies(client: &Client, mut is_over: impl FnMut(usize) -> bool) -> V
     latencies
 }
 
-/// Of sorted times, in milliseconds.
+/// Returns the 99th percentile of sorted latencies, in milliseconds.
 fn p99_ms(sorted: &[Duration]) -> f64 {
     sorted[(sorted.len() * 99 / 100).min(sorted.len() - 1)].as_secs_f64() * 1e3
 }
@@ -194,7 +194,7 @@ fn a_member_gets_a_large_state_while_puts_go_on() {
         };
         let reply = joined.call("/etcdserverpb.KV/Range", &all).await;
         assert_eq!(reply.message::<pb::RangeResponse>().count, pieces as i64);
-        // Who led may have changed, and a transfer may have been made again.
+        // Check all members as senders: the leader may have changed, and the snapshot may have been sent again.
         let receiver = cluster.id(at).await;
         let counted = |at: usize, series: &str| {
             let text = cluster.metrics(at);
@@ -263,7 +263,7 @@ fn a_member_whose_fellows_are_lost_goes_on_alone_when_it_is_told_to() {
         assert_eq!(members.len(), 1, "{members:?}");
         assert_eq!(members[0].id, cluster.id(survivor).await);
 
-        // From now on without the flag. Who was lost is told so.
+        // Restart without the flag. A former member that returns learns that it was removed.
         cluster.kill(survivor);
         cluster.run(survivor);
         let client = Client::try_connect(at).await.expect("it serves");
@@ -278,7 +278,7 @@ fn a_member_whose_fellows_are_lost_goes_on_alone_when_it_is_told_to() {
 fn members_of_two_clusters_do_not_mix() {
     let mut cluster = Cluster::stopped(2, &[]);
     cluster.launch(0);
-    // The same addresses, another token: another cluster.
+    // The same addresses with a different token give a different cluster ID.
     let mut command = cluster.command(1);
     command.arg("--initial-cluster-token=other");
     cluster.launch_as(1, command);

@@ -1,8 +1,8 @@
-//! Members on network interfaces of their own, which go down.
+//! Runs each member on its own network interface, and takes the interfaces down.
 //!
-//! What is on its way is lost then, and the kernel sends it again later and later; a proxy can only hold it back.
-//! The test starts itself again in a network and a mount namespace, in which it makes everything else: so nothing of
-//! it is left, however it ends, and no packet leaves the machine.
+//! This drops packets in flight and triggers TCP retransmission with backoff, whereas a proxy can only delay data. Each
+//! test re-executes itself in new network and mount namespaces. So it leaves nothing behind, however it ends, and no
+//! packet leaves the machine.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -18,7 +18,7 @@ use crate::upgrade::release_or_skip;
 use crate::{block_on, rounds};
 
 const MEMBERS: usize = 3;
-/// Set in the process that runs in the namespaces.
+/// Environment variable that is set in the re-executed test process.
 const INSIDE: &str = "RINGD_TEST_INSIDE_NAMESPACES";
 
 fn succeeds(program: &str, line: &str) -> bool {
@@ -30,12 +30,13 @@ fn ip(line: &str) {
     assert!(succeeds("ip", line), "ip {line}");
 }
 
-/// The end of the member's link that is not the member's.
+/// Returns the name of the test's end of a member's veth pair.
 fn link(at: usize) -> String {
     format!("link{at}")
 }
 
-/// A namespace for each member, connected with this one, which passes on what they say to each other.
+/// Creates `count` network namespaces, with the current namespace as their router. Returns their names and IP
+/// addresses.
 fn connect(count: usize) -> Vec<(String, IpAddr)> {
     assert!(succeeds("mount", "-t tmpfs tmpfs /run"), "a place for the names of namespaces");
     ip("link set lo up");
@@ -99,7 +100,7 @@ fn go_down() {
             let leader = cluster.leader().await;
             let victim = (leader + round % MEMBERS) % MEMBERS;
             ip(&format!("link set {} down", link(victim)));
-            // Short ones are over before the kernel has sent anything again, long ones after links were given up.
+            // Short outages end before the kernel retransmits; long ones end after the peer connections have timed out.
             let length_ms = if round % 2 == 0 { 4_000 } else { 300 } + rng.below(2_000) as u64;
             tokio::time::sleep(Duration::from_millis(length_ms)).await;
             ip(&format!("link set {} up", link(victim)));
@@ -128,8 +129,8 @@ fn flapping_links_are_not_taken_for_the_end_of_a_leader() {
     in_namespaces(test, || flap(&release));
 }
 
-/// A cluster of the first release suffers the same outages beside today's. Elections depend on random timeouts, so their
-/// numbers are only printed.
+/// Subjects a cluster of the current build and one of the first release to the same outages. Elections depend on random
+/// timeouts, so their counts are printed but not checked.
 fn flap(release: &Path) {
     let duration = Duration::from_secs(rounds("RINGD_FLAP_SECONDS", 5) as u64);
     let namespaces = connect(2 * MEMBERS);

@@ -1,8 +1,7 @@
-//! A proxy in front of one member's peer port, and the network that all proxies together are.
+//! TCP proxies in front of the members' peer ports, which simulate network faults.
 //!
-//! Which member dials is read from the greeting (docs/FORMAT.md): its id stands at a fixed place of the first bytes.
-//! A direction that is cut forwards nothing and closes nothing, as a network does; what was sent meanwhile arrives
-//! when it is whole again.
+//! A proxy reads the IDs of both members from fixed offsets in the handshake (docs/FORMAT.md). Like a real network, a
+//! cut direction stalls without closing the connection, and the pending data arrives once it is healed.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -11,24 +10,25 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-/// Magic, head of the frame, version, lane and cluster stand before the id of the one who dials.
+/// Offset of the dialer's member ID in the handshake. It follows the magic, frame header, version, connection class and
+/// cluster ID.
 const FROM_AT: usize = 8 + 16 + 2 + 1 + 8;
 const GREETING: usize = FROM_AT + 8 + 8;
-/// Stands for both ends of a connection without such a greeting, as in etcd's protocol.
+/// The member ID assumed for both ends of a connection without ringd's handshake, as in etcd's peer protocol.
 pub const UNKNOWN: u64 = 0;
-/// How long a pump waits before it looks at the state of its direction again.
+/// Polling interval while a direction is cut.
 const STEP: Duration = Duration::from_millis(10);
 
-/// What one direction of one pair does to bytes.
+/// The faults that apply to one direction of the link between two members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Condition {
     pub cut: bool,
     pub delay_ms: u64,
-    /// 0 is no limit.
+    /// Bandwidth limit; 0 means unlimited.
     pub bytes_per_s: u64,
 }
 
-/// Conditions by the ids of sender and receiver.
+/// The simulated network that all proxies share: a [`Condition`] per pair of sender ID and receiver ID.
 #[derive(Clone, Default)]
 pub struct Net {
     conditions: Arc<Mutex<BTreeMap<(u64, u64), Condition>>>,
@@ -39,7 +39,7 @@ impl Net {
         self.conditions.lock().expect("no poison").insert((from, to), condition);
     }
 
-    /// Both directions between one and all of the others.
+    /// Applies `condition` in both directions between member `one` and each of `others`.
     pub fn isolate(&self, one: u64, others: &[u64], condition: Condition) {
         for other in others.iter().filter(|other| **other != one) {
             self.set(one, *other, condition);
@@ -56,7 +56,7 @@ impl Net {
     }
 }
 
-/// Listens on a port of its own for ever and forwards to `target`.
+/// Starts a proxy to `target`, which runs until the process exits. Returns its address.
 pub fn start(net: &Net, target: SocketAddr) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free loopback port");
     let address = listener.local_addr().expect("its address");
@@ -77,7 +77,7 @@ fn forward(net: &Net, mut dialler: TcpStream, target: SocketAddr) {
     let _ = member.set_nodelay(true);
     let mut first = [0; GREETING];
     let _ = dialler.set_read_timeout(Some(Duration::from_secs(5)));
-    // One who asks for the members says less; it is let through as it is.
+    // A request for the member list is shorter than a handshake, and is forwarded without being identified.
     let mut got = 0;
     while got < first.len() {
         match dialler.read(&mut first[got..]) {
@@ -124,7 +124,7 @@ fn pump(net: &Net, (from, to): (u64, u64), mut source: TcpStream, mut sink: TcpS
         if condition.delay_ms > 0 {
             thread::sleep(Duration::from_millis(condition.delay_ms));
         }
-        // No rate: no limit.
+        // A rate of 0 means unlimited.
         if let Some(micros) = (got as u64 * 1_000_000).checked_div(condition.bytes_per_s) {
             thread::sleep(Duration::from_micros(micros));
         }

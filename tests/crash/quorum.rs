@@ -1,4 +1,4 @@
-//! How many members may be away, and what a member says when there are too few.
+//! Tests how many member failures a cluster tolerates, and the error that clients get without a quorum.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ async fn put(cluster: &Cluster, at: usize) -> Reply {
     client.call("/etcdserverpb.KV/Put", &request).await
 }
 
-/// Tried until it succeeds: whoever led may be among those that are away.
+/// Retries a put until it succeeds, because the leader may have been killed.
 pub async fn put_until_accepted(cluster: &Cluster, at: usize) {
     let trying = async {
         while put(cluster, at).await.code() != 0 {
@@ -40,7 +40,7 @@ fn members_survive(count: usize, tolerated: usize) {
         let says_why = ["no leader", "timed out", "leader changed"];
         let says_why = says_why.iter().any(|why| text.contains(why));
         assert!(text.starts_with("etcdserver: ") && says_why, "{refused:?}");
-        // One comes back, and the rest happens by itself.
+        // Restarting one member restores the quorum, without further intervention.
         cluster.launch(tolerated);
         put_until_accepted(&cluster, count - 1).await;
         for at in 0..tolerated {

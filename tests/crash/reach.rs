@@ -1,4 +1,4 @@
-//! Members of which some cannot dial others: because an address is wrong, or is not known yet.
+//! Tests clusters in which some members cannot dial others, because a peer URL is wrong or not yet known.
 
 use std::time::Instant;
 
@@ -10,7 +10,7 @@ use crate::cluster::Cluster;
 use crate::ports::free_ports;
 use crate::server::PATIENCE;
 
-/// A put through this member is acknowledged, at the latest when elections are over.
+/// Retries a put through member `at` until it is acknowledged. Panics on timeout.
 async fn writes(cluster: &Cluster, at: usize) {
     let begin = Instant::now();
     let request = pb::PutRequest { key: "reached".into(), ..Default::default() };
@@ -49,7 +49,7 @@ async fn make_leader(cluster: &Cluster, at: usize) {
     }
 }
 
-/// Starts a stopped member again, which listens elsewhere.
+/// Restarts a stopped member with a different peer listen URL.
 fn run_at(cluster: &mut Cluster, at: usize, peer_url: &str) {
     let mut command = cluster.command(at);
     command.arg(format!("--listen-peer-urls={peer_url}"));
@@ -63,7 +63,7 @@ fn a_member_that_returns_follows_a_leader_that_has_moved_meanwhile() {
     block_on(async {
         let moved = cluster.id(2).await;
         cluster.kill(0);
-        // What is given to a leader that has just died may be lost.
+        // Wait for a live leader, because a proposal forwarded to the killed one would be lost.
         cluster.leader().await;
         let [port, _] = free_ports();
         let url = format!("http://{port}");
@@ -73,7 +73,7 @@ fn a_member_that_returns_follows_a_leader_that_has_moved_meanwhile() {
         make_leader(&cluster, 2).await;
         cluster.run(0);
         writes(&cluster, 0).await;
-        // Two of three are a majority, whichever they are.
+        // Any two of the three members form a quorum.
         cluster.kill(1);
         writes(&cluster, 2).await;
         writes(&cluster, 0).await;
@@ -82,7 +82,7 @@ fn a_member_that_returns_follows_a_leader_that_has_moved_meanwhile() {
 
 #[test]
 fn a_member_that_returns_follows_a_leader_that_was_added_meanwhile() {
-    // With the check, three members accept no fourth while one of them is down.
+    // With the strict check, a three-member cluster rejects a fourth member while one is down.
     let mut cluster = Cluster::start(3, &["--strict-reconfig-check=false"]);
     block_on(async {
         cluster.kill(0);
@@ -97,7 +97,7 @@ fn a_member_that_returns_follows_a_leader_that_was_added_meanwhile() {
             if added.code() == 0 {
                 break;
             }
-            // A new leader changes nothing before it has committed an entry of its own.
+            // A new leader rejects membership changes until it has committed an entry of its own term.
             assert!(begin.elapsed() < PATIENCE, "{added:?}");
             tokio::time::sleep(std::time::Duration::from_millis(100)).await;
         }
@@ -118,7 +118,7 @@ fn a_member_that_returns_follows_a_leader_that_was_added_meanwhile() {
 fn a_member_that_nobody_can_dial_takes_part_and_can_lead() {
     let mut cluster = Cluster::start(3, &[]);
     block_on(async {
-        // Nothing listens there.
+        // Nothing listens on this address.
         let [nowhere, _] = free_ports();
         let id = cluster.id(0).await;
         update(&cluster, 1, id, &format!("http://{nowhere}")).await;

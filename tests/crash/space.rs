@@ -1,4 +1,4 @@
-//! One member of three has a disk of its own, and that is full.
+//! Tests a three-member cluster in which one member's disk is full.
 
 use std::path::Path;
 
@@ -14,10 +14,10 @@ use crate::server::{PATIENCE, forbidden};
 const NOSPACE: i32 = 1;
 const EXCEEDED: &str = "etcdserver: mvcc: database space exceeded";
 const VALUE_BYTES: usize = 1 << 20;
-/// What the member writes before somebody else takes the rest of its disk.
+/// Number of values that are written before another file uses up the rest of the disk.
 const BEFORE: usize = 30;
 
-/// Tried until it is answered by a member that has a leader: leadership may be on its way.
+/// Retries a request until it succeeds or fails with NOSPACE. Other errors may occur during a leader change.
 async fn call(cluster: &Cluster, at: usize, path: &str, request: &impl prost::Message) -> Reply {
     let trying = async {
         loop {
@@ -72,7 +72,7 @@ async fn lead_with(cluster: &Cluster, at: usize) {
     panic!("leadership does not move");
 }
 
-/// Number and hash of all that a member has at a revision.
+/// Returns the revision and the hash from a member's HashKV response for `revision`.
 async fn hash(cluster: &Cluster, at: usize, revision: i64) -> (i64, u32) {
     let request = pb::HashKvRequest { revision };
     let reply = call(cluster, at, "/etcdserverpb.Maintenance/HashKV", &request).await;
@@ -80,7 +80,7 @@ async fn hash(cluster: &Cluster, at: usize, revision: i64) -> (i64, u32) {
     (hash.hash_revision, hash.hash)
 }
 
-/// The member 0 has the disk. Its part is another one, so that both are tried.
+/// Fills the disk of member 0, checks the alarm, and recovers. `leads` says whether that member is the leader.
 fn a_full_disk(leads: bool) {
     let Some(disk) = Disk::mount() else {
         let why = "this user may not mount a small file system";
@@ -107,18 +107,18 @@ fn a_full_disk(leads: bool) {
             written += 1;
             assert!(written < 2 * DISK_MIB, "nobody minds the full disk");
         }
-        // It is the cluster's alarm, and names who raised it.
+        // The alarm applies to the whole cluster, and names the member that raised it.
         let full = cluster.id(0).await;
         for at in 0..3 {
             assert_eq!(alarm(&cluster, at, 0, 0).await, [full], "at {at}");
             assert_eq!(put(&cluster, at, "one more".to_owned()).await.text(), EXCEEDED);
             assert_eq!(count(&cluster, at).await as usize, written, "at {at}");
         }
-        // The full one may come back, too.
+        // The member with the full disk can also restart.
         cluster.kill(0);
         cluster.run(0);
         assert_eq!(count(&cluster, 0).await as usize, written);
-        // What frees space goes on, wherever it is asked for.
+        // Deletes still work through every member.
         for at in 0..3 {
             let key = format!("fill/{at}").into();
             let request = pb::DeleteRangeRequest { key, ..Default::default() };
@@ -139,8 +139,8 @@ fn a_full_disk(leads: bool) {
     });
 }
 
-/// Until the member has found that there is room it may raise the alarm again, and one that it has raised before may
-/// still be on its way.
+/// Disarms the alarm and retries a put until it succeeds. The member may raise the alarm again until it notices the
+/// free space, and an earlier alarm proposal may still be in flight.
 async fn put_again(cluster: &Cluster, at: usize, full: u64) -> pb::PutResponse {
     let trying = async {
         loop {

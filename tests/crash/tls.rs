@@ -40,7 +40,7 @@ impl Pki {
         format!("--{flag}={}", self.path(file).display())
     }
 
-    /// A certificate is shown and asked for.
+    /// Returns the flags for mutual TLS between peers, with the certificate named `file`.
     pub fn mutual(&self, file: &str) -> Vec<String> {
         vec![
             self.flag("peer-cert-file", &format!("{file}.pem")),
@@ -50,7 +50,7 @@ impl Pki {
         ]
     }
 
-    /// The same with another certificate for dialling.
+    /// Like [`Self::mutual`], but with the certificate `client` for outgoing connections.
     fn dialling_as(&self, file: &str, client: &str) -> Vec<String> {
         let mut args = self.mutual(file);
         args.push(self.flag("peer-client-cert-file", &format!("{client}.pem")));
@@ -65,7 +65,7 @@ pub fn launch(cluster: &mut Cluster, at: usize, args: &[String]) {
     cluster.launch_as(at, command);
 }
 
-/// Tried until it succeeds: whoever led may just have been killed.
+/// Retries a put until it succeeds, because the leader may just have been killed.
 async fn put(cluster: &Cluster, at: usize, key: &str) {
     let client = Client::connect(cluster.members[at].client).await;
     let request =
@@ -78,7 +78,7 @@ async fn put(cluster: &Cluster, at: usize, key: &str) {
     tokio::time::timeout(PATIENCE, trying).await.expect("a majority accepts writes");
 }
 
-/// How many keys a member has, by its own account.
+/// Returns the number of keys, read through member `at`.
 async fn count(cluster: &Cluster, at: usize) -> i64 {
     let client = Client::connect(cluster.members[at].client).await;
     let request = pb::RangeRequest {
@@ -102,13 +102,13 @@ fn members_with_certificates_form_a_cluster_that_another_one_joins() {
         put(&cluster, 0, "a").await;
         put(&cluster, 1, "b").await;
     });
-    // One comes back.
+    // A restarted member rejoins.
     cluster.kill(2);
     block_on(put(&cluster, 0, "c"));
     launch(&mut cluster, 2, &args);
     cluster.wait_ready(2);
     assert_eq!(block_on(count(&cluster, 2)), 3);
-    // And one is new. It asks the others who belongs to the cluster, over TLS.
+    // A new member joins. It fetches the member list from the others over TLS.
     let at = cluster.prepare_joining("m3");
     block_on(async {
         let client = Client::connect(cluster.members[0].client).await;
@@ -116,7 +116,7 @@ fn members_with_certificates_form_a_cluster_that_another_one_joins() {
             peer_urls: vec![cluster.members[at].peer_url()],
             is_learner: false,
         };
-        // Not before all have been heard for some seconds.
+        // MemberAdd fails until all members have been connected for a few seconds.
         for _ in 0..1000 {
             let reply = client.call("/etcdserverpb.Cluster/MemberAdd", &request).await;
             if reply.code() == 0 {
@@ -136,7 +136,7 @@ fn members_that_dial_with_the_wrong_certificate_are_refused_and_named() {
     let mut pki = Pki::new();
     pki.issue("member", &Order::new("member", HERE));
     pki.issue("elsewhere", &Order::new("member", &["10.9.9.9"]));
-    // An address in disguise: the resolver knows it without asking anybody.
+    // This DNS name is 10.9.9.9 in hex, so it resolves without a DNS query.
     pki.issue("named", &Order::new("member", &["0x0a090909"]));
     let good = pki.mutual("member");
     let mut cluster = Cluster::stopped_secure(3, &["--peer-cert-allowed-cn=member"]);
@@ -147,7 +147,7 @@ fn members_that_dial_with_the_wrong_certificate_are_refused_and_named() {
         ("named", ["does not match any of DNSNames [\\\"0x0a090909\\\"]", "127.0.0.1"]),
     ] {
         launch(&mut cluster, 2, &pki.dialling_as("member", certificate));
-        // The one that answers for the leader's election, whoever of the two that is.
+        // Both running members log the rejection.
         for at in 0..2 {
             cluster.wait_for_line(at, reasons[0]);
             let log = cluster.log(at);
@@ -157,7 +157,7 @@ fn members_that_dial_with_the_wrong_certificate_are_refused_and_named() {
         }
         cluster.kill(2);
     }
-    // One by one, they are told to take it from anywhere.
+    // Restart the members one by one without the check of the peer's address.
     for at in 0..2 {
         let mut lenient = good.clone();
         lenient.push("--peer-skip-client-san-verification".to_owned());
@@ -181,7 +181,7 @@ fn members_that_are_nobody_here_are_refused_and_named() {
     (0..2).for_each(|at| launch(&mut cluster, at, &strict));
     (0..2).for_each(|at| cluster.wait_ready(at));
     launch(&mut cluster, 2, &pki.mutual("other"));
-    // In both directions: who dials it finds out as well.
+    // The name is checked in both directions: on accepted and on outgoing connections.
     for at in 0..2 {
         cluster.wait_for_line(
             at,
@@ -205,7 +205,7 @@ fn members_make_certificates_for_themselves() {
         let made = cluster.data_dir(at).join("fixtures/peer");
         assert!(made.join("cert.pem").is_file() && made.join("key.pem").is_file());
     }
-    // Who speaks plaintext there is told of.
+    // A plaintext connection to the peer port is logged.
     use std::io::Write;
     let listen = cluster.members[0].peer_url().replace("https://", "");
     std::net::TcpStream::connect(listen).unwrap().write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();

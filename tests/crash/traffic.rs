@@ -1,4 +1,4 @@
-//! Writers, readers and a watcher that go on whatever happens to the members.
+//! Background client load for fault tests: writers, readers and a watcher that keep running while members fail.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -18,11 +18,11 @@ use crate::rng::Rng;
 const WRITERS: u64 = 6;
 const READERS: u64 = 4;
 const KEYS: usize = 5;
-/// Others may write keys with this prefix.
+/// Key prefix for writes by other clients. The history check ignores the values of these keys.
 pub const OTHERS: &[u8] = b"other/";
-/// Longer than an election; an answer that comes later is no answer.
+/// Default timeout of a call. It is longer than an election takes.
 const CALL_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// After a failure, so that a member that is down is not asked a thousand times a second.
+/// Delay after a failed call, so that clients do not spin while a member is down.
 const PAUSE: Duration = Duration::from_millis(5);
 
 pub struct Traffic {
@@ -41,9 +41,9 @@ pub struct Shared {
     pub acknowledged: AtomicU64,
     pub reads: AtomicU64,
     pub failed: AtomicU64,
-    /// Errors that members have answered with, and calls that they left unanswered.
+    /// Error messages from members, and timeouts of calls.
     pub errors: Mutex<Vec<String>>,
-    /// An answer that comes later is no answer.
+    /// Current timeout of a call, in milliseconds.
     pub patience_ms: AtomicU64,
 }
 
@@ -91,7 +91,8 @@ fn value_of(value: &[u8]) -> u64 {
 }
 
 impl Traffic {
-    /// Every write makes a revision. Nobody else may write, except below [`OTHERS`].
+    /// Starts the clients on a background thread. Each of their writes creates one revision. Other clients may only
+    /// write keys under [`OTHERS`].
     pub fn start(endpoints: Vec<SocketAddr>, seed: u64) -> Traffic {
         let shared = Arc::new(Shared {
             started: Instant::now(),
@@ -135,7 +136,7 @@ impl Traffic {
         tokio::time::timeout(patience, waiting).await.expect("writes are accepted again");
     }
 
-    /// Ends it, waits until the watcher has seen every acknowledged write, and checks everything.
+    /// Stops the clients, waits until the watcher has seen every acknowledged write, and checks the history.
     pub fn finish(self) -> History {
         self.shared.stop.store(true, Ordering::Relaxed);
         self.thread.join().expect("no task panicked");
@@ -155,14 +156,14 @@ async fn run(shared: Arc<Shared>, seed: u64) {
     for number in 0..READERS {
         tasks.push(tokio::spawn(read(Arc::clone(&shared), rng(100 + number))));
     }
-    // The watcher ends when it has seen all that the others were told, so it is waited for last.
+    // Wait for the watcher last, because it exits only after it has seen every acknowledged write.
     tasks.push(tokio::spawn(watch(Arc::clone(&shared), rng(200))));
     for task in tasks {
         task.await.expect("no task panicked");
     }
 }
 
-/// A client of one member, replaced when a call fails.
+/// A client of a random member. It reconnects after a failed call, and occasionally at random.
 struct Caller {
     client: Option<Client>,
 }
@@ -248,10 +249,11 @@ async fn read(shared: Arc<Shared>, mut rng: Rng) {
     }
 }
 
-/// Follows all keys from the first revision on, at one member after another.
+/// Watches all keys from the first revision on. Resumes on a random member whenever the stream ends or stalls.
 async fn watch(shared: Arc<Shared>, mut rng: Rng) {
     loop {
-        // Written by whom is known by then: the writers stop before they are waited for.
+        // Exit once the traffic has stopped and all acknowledged writes were seen. Otherwise resume after the last
+        // event.
         let goal = {
             let history = shared.history.lock().expect("no poison");
             let acknowledged = history.ops.iter().filter(|op| op.is_put);
@@ -279,7 +281,7 @@ async fn watch(shared: Arc<Shared>, mut rng: Rng) {
         };
         let union = pb::watch_request::RequestUnion::CreateRequest(create);
         stream.send(&pb::WatchRequest { request_union: Some(union) });
-        // A member that says nothing for a while may be cut off: another is asked.
+        // A silent member may be partitioned, so reconnect after a timeout.
         while let Ok(Some(bytes)) = tokio::time::timeout(CALL_TIMEOUT, stream.next()).await {
             let response = pb::WatchResponse::decode(bytes).expect("a watch response");
             if response.canceled {
@@ -288,7 +290,7 @@ async fn watch(shared: Arc<Shared>, mut rng: Rng) {
             let mut history = shared.history.lock().expect("no poison");
             let mut changes: Vec<_> =
                 response.events.into_iter().filter_map(|event| event.kv).collect();
-            // Others may change several keys in one revision.
+            // Other clients may change several keys in one revision.
             changes.dedup_by(|next, kv| {
                 next.key.starts_with(OTHERS) && next.mod_revision == kv.mod_revision
             });

@@ -1,6 +1,6 @@
-//! Members of an earlier release are replaced by today's one after the other, and back, while clients go on.
+//! Rolling upgrades from earlier releases to the current build, and rollbacks, under client load.
 //!
-//! `RINGD_UPGRADE_ORDERS` sets how many of the six orders are tried. An order counts members from the leader on.
+//! `RINGD_UPGRADE_ORDERS` sets how many of the six possible member orders are tested.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -19,33 +19,35 @@ use crate::{block_on, rounds};
 /// The commits of 0.1.0 and 0.2.0. `tests/tools/build-release` has the same list.
 const RELEASES: [&str; 2] = ["0a01d17", "822dbac"];
 const MEMBERS: usize = 3;
-/// Members keep a short log, so that one that is away for a while gets the state, from either release.
+/// Flags for a short log, so that a member that is down for a while needs a snapshot, from the old or the new release.
 const ARGS: &[&str] = &[
     "--heartbeat-interval=100",
     "--election-timeout=1000",
     "--snapshot-count=100",
     "--snapshot-catchup-entries=100",
 ];
-/// For many writes at once. With a short log they make a follower get the state, and it then misses their outcomes.
+/// Flags for tests with many concurrent writes. With a short log, a follower would get a snapshot and miss the results
+/// of its pending writes.
 const LONG_LOG: &[&str] =
     &["--heartbeat-interval=100", "--election-timeout=1000", "--snapshot-count=100000"];
-/// The first one begins with the leader, and the second one ends with it.
+/// All orders of upgrading three members, as offsets from the leader. The first order starts with the leader, and the
+/// second ends with it.
 const ORDERS: [[usize; MEMBERS]; 6] =
     [[0, 1, 2], [1, 2, 0], [2, 0, 1], [0, 2, 1], [1, 0, 2], [2, 1, 0]];
 
-/// More proposals than a leader remembers of one member (`TAKEN_IDS_MAX`, 16,384 in all releases).
+/// Exceeds the number of proposal IDs that a leader remembers per member (`TAKEN_IDS_MAX`, 16,384 in all releases).
 const MANY_WRITES: usize = 17_000;
 const WRITERS: usize = 100;
 
-/// Set by `.ci/run` where the history is missing: these tests are skipped then, and do not fail.
+/// Set by `.ci/run` if the checkout has no Git history to build earlier releases from. These tests are then skipped.
 const WITHOUT_HISTORY: &str = "RINGD_TESTS_WITHOUT_HISTORY";
 
-/// The binary of the first release.
+/// Returns the binary of the first release, or reports the test as skipped.
 pub fn release_or_skip(test: &str) -> Option<PathBuf> {
     binary_or_skip(test, RELEASES[0])
 }
 
-/// The binaries of all releases, oldest first.
+/// Returns the binaries of all releases, oldest first, or reports the test as skipped.
 fn releases_or_skip(test: &str) -> Option<Vec<PathBuf>> {
     RELEASES.iter().map(|commit| binary_or_skip(test, commit)).collect()
 }
@@ -62,12 +64,12 @@ pub fn binary_or_skip(test: &str, commit: &str) -> Option<PathBuf> {
     found
 }
 
-/// A cluster with clients, of which nothing may be lost.
+/// A cluster during a rolling upgrade, with the client load and the lease that must survive it.
 struct Upgrade {
     cluster: Cluster,
     traffic: Traffic,
     lease: Lease,
-    /// What was done, and when it began and ended, in the time of the traffic.
+    /// The description, start time and end time of each step, in microseconds on the traffic's clock.
     steps: Vec<(String, u64, u64)>,
 }
 
@@ -85,7 +87,7 @@ impl Upgrade {
         Upgrade { cluster, traffic, lease, steps: Vec::new() }
     }
 
-    /// Ends a member and starts it again, as an earlier release or as today's.
+    /// Stops or kills a member, and restarts it with the binary `by`, or with the current build if that is `None`.
     async fn restart(&mut self, at: usize, by: Option<&Path>, how: End) {
         if how == End::Killed {
             self.cluster.kill(at);
@@ -93,7 +95,7 @@ impl Upgrade {
             self.cluster.signal(at, libc::SIGTERM);
             let status = self.cluster.wait_end(at);
             assert!(status.success(), "{status}");
-            // More than the others' log keeps.
+            // Write more entries than the others keep in their logs, so that the member needs a snapshot.
             self.traffic.progress(400).await;
         }
         self.cluster.members[at].own_binary = by.map(Path::to_owned);
@@ -107,7 +109,7 @@ impl Upgrade {
         self.restart(at, by, how).await;
         self.traffic.progress(200).await;
         self.cluster.expect_equal_hashes().await;
-        // Traffic makes progress through the other members, too.
+        // The traffic may have used only other members, so also write through this one.
         self.write_through(at, 1).await;
         let what = format!(
             "member {at}{} {how:?} and back as {}",
@@ -117,7 +119,8 @@ impl Upgrade {
         self.steps.push((what, began, self.traffic.shared().now_us()));
     }
 
-    /// Sends so many writes through one member. A write may be lost when the leader changes, but not twice in a row.
+    /// Sends about `count` writes through member `at`. A write may fail when the leader changes, but not twice in a
+    /// row.
     async fn write_through(&self, at: usize, count: usize) {
         let endpoint = self.cluster.members[at].client;
         let mut writers = JoinSet::new();
@@ -137,7 +140,7 @@ impl Upgrade {
         writers.join_all().await;
     }
 
-    /// Checks what clients were told, and says how long writes had to wait at each step.
+    /// Checks the lease, the alarms and the client history, and prints the longest write pause of each step.
     async fn finish(self) {
         let Upgrade { cluster, traffic, lease, steps } = self;
         let renewals = lease.end().await;
@@ -176,7 +179,7 @@ fn a_cluster_is_upgraded_member_by_member_and_loses_nothing() {
 async fn upgrade_in_order(release: &Path, number: usize, order: &[usize]) {
     let mut upgrade = Upgrade::start(release, ARGS, 10 + number as u64).await;
     let first = upgrade.cluster.leader().await;
-    // For comparison: what a restart of the leader costs without an upgrade.
+    // As a baseline, measure a restart of the leader without an upgrade.
     upgrade.replace(first, Some(release), End::Stopped).await;
     let first = upgrade.cluster.leader().await;
     for (step, place) in order.iter().enumerate() {
@@ -201,7 +204,7 @@ fn a_complete_upgrade_is_taken_back_to_the_second_release() {
     block_on(upgrade_and_go_back(&release, MEMBERS));
 }
 
-/// Upgrades `count` members, from the leader on, and returns them to `release`.
+/// Upgrades `count` members, starting with the leader, and then rolls them back to `release`.
 async fn upgrade_and_go_back(release: &Path, count: usize) {
     let mut upgrade = Upgrade::start(release, ARGS, 20).await;
     let first = upgrade.cluster.leader().await;
@@ -209,7 +212,7 @@ async fn upgrade_and_go_back(release: &Path, count: usize) {
     for (at, how) in members.iter().zip([End::Stopped, End::Killed, End::Stopped]) {
         upgrade.replace(*at, None, how).await;
     }
-    // The first release does not keep such values in its leaves.
+    // Write values of sizes that the first release does not store inline in leaf pages.
     let client = Client::connect(upgrade.cluster.members[members[1]].client).await;
     for length in (2_100..4_100).step_by(100) {
         let key = [OTHERS, length.to_string().as_bytes()].concat().into();
@@ -223,7 +226,7 @@ async fn upgrade_and_go_back(release: &Path, count: usize) {
     upgrade.finish().await;
 }
 
-/// A leader of 0.1.0 drops proposals whose ids are lower than those that it remembers of the same member.
+/// A leader of 0.1.0 drops a proposal whose ID is lower than the IDs that it remembers from the same member.
 #[test]
 fn writes_through_a_member_work_after_it_goes_back() {
     let test = "writes_through_a_member_work_after_it_goes_back";
@@ -235,7 +238,7 @@ fn writes_through_a_member_work_after_it_goes_back() {
             upgrade.replace(follower, None, End::Stopped).await;
             upgrade.write_through(follower, MANY_WRITES).await;
             upgrade.replace(follower, Some(release), End::Stopped).await;
-            // A second attempt.
+            // Upgrade and roll back a second time.
             upgrade.replace(follower, None, End::Killed).await;
             upgrade.replace(follower, Some(release), End::Killed).await;
             upgrade.finish().await;
@@ -243,7 +246,8 @@ fn writes_through_a_member_work_after_it_goes_back() {
     }
 }
 
-/// The ids of 0.2.0 are far ahead of the clock. Today's must not be lower, and those of 0.1.0 are.
+/// The proposal IDs of 0.2.0 are far ahead of the clock. The current build must not use lower IDs. 0.1.0 does, so a
+/// rollback to it needs a restart of the other members.
 #[test]
 fn a_member_that_ran_the_second_release_goes_back_when_the_others_are_restarted() {
     let test = "a_member_that_ran_the_second_release_goes_back_when_the_others_are_restarted";
@@ -256,7 +260,7 @@ fn a_member_that_ran_the_second_release_goes_back_when_the_others_are_restarted(
         upgrade.replace(follower, second, End::Stopped).await;
         upgrade.write_through(follower, MANY_WRITES).await;
         upgrade.replace(follower, None, End::Stopped).await;
-        // The remedy of docs/UPGRADES.md.
+        // Follow the workaround in docs/UPGRADES.md.
         upgrade.restart(follower, first, End::Stopped).await;
         upgrade.restart(leader, first, End::Stopped).await;
         upgrade.replace(other, first, End::Stopped).await;

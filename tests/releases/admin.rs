@@ -1,4 +1,4 @@
-//! The client that writes and reads the data of these directories, as root at one member.
+//! A client of one member that writes and reads the test data, as root once auth is enabled.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,7 +13,7 @@ pub const PASSWORD: &str = "secret";
 
 pub struct Admin {
     pub client: Client,
-    /// Empty before there are users.
+    /// Auth token; empty until the first login.
     token: String,
 }
 
@@ -30,7 +30,8 @@ impl Admin {
         self.token = answer.token;
     }
 
-    /// Asks until there is an answer: without a leader a member is unavailable (code 14).
+    /// Sends a request that must succeed. Retries on UNAVAILABLE (code 14), which a member returns while it has no
+    /// leader.
     pub async fn call<A: Message + Default>(&self, path: &str, request: &impl Message) -> A {
         let mut refused = Reply::default();
         let answered = tokio::time::timeout(PATIENCE, async {
@@ -59,7 +60,7 @@ impl Admin {
         let _: pb::PutResponse = self.call("/etcdserverpb.KV/Put", &request).await;
     }
 
-    /// The newest revision.
+    /// Returns the current revision, from a linearizable read.
     pub async fn revision(&self) -> i64 {
         let request = pb::RangeRequest { key: "a".into(), count_only: true, ..Default::default() };
         let range: pb::RangeResponse = self.call("/etcdserverpb.KV/Range", &request).await;

@@ -1,5 +1,5 @@
-//! Data directories in one compressed file. Segments of the log are mostly zeros: what is nothing but zeros is neither
-//! stored nor unpacked, but left out of the file as a hole.
+//! Packs data directories into `.tar.gz` files. Log segments are mostly zeros, so all-zero blocks are stored and
+//! unpacked as holes in sparse files.
 
 use std::fs::{self, File};
 use std::io;
@@ -12,7 +12,7 @@ use flate2::write::GzEncoder;
 
 const BLOCK: usize = 4096;
 
-/// Packs the folder `from` with all that is in it.
+/// Packs the directory `from` recursively into the archive `to`.
 pub fn pack(from: &Path, to: &Path) -> io::Result<()> {
     let copy = tempfile::tempdir()?;
     copy_with_holes(from, copy.path())?;

@@ -1,4 +1,4 @@
-//! Everything that a client can read of a member's data, as text. It is committed beside the packed directories.
+//! Dumps all client-visible data of a member as text. The dumps are committed next to the archived data directories.
 
 use std::fmt::Write;
 
@@ -6,15 +6,15 @@ use ringd::proto::etcdserverpb as pb;
 
 use super::admin::Admin;
 
-/// Longer keys and values are shown by their length and a checksum.
+/// Keys and values longer than this are abbreviated to a prefix, their length and a checksum.
 const SHOWN_BYTES: usize = 64;
-/// At how many revisions all keys are listed.
+/// Number of revisions at which the dump lists all keys.
 const LISTS: i64 = 4;
-/// At how many revisions the hash is asked for.
+/// Number of revisions at which the dump records the hash.
 const HASHES: i64 = 16;
 
-/// The contents up to `revision`: the same at any later time, as long as nothing but keys changes and nothing more is
-/// compacted.
+/// Dumps a member's data up to `revision`. The dump stays the same later, as long as only keys change and there is no
+/// further compaction.
 pub async fn describe(admin: &Admin, revision: i64) -> String {
     let mut out = String::new();
     let compacted = hash(admin, revision).await.compact_revision;
@@ -31,13 +31,13 @@ pub async fn describe(admin: &Admin, revision: i64) -> String {
     out
 }
 
-/// The revision that a text describes.
+/// Parses the revision from the first line of a dump.
 pub fn revision(text: &str) -> i64 {
     let number = text.strip_prefix("revision ").and_then(|rest| rest.split_once(','));
     number.and_then(|(number, _)| number.parse().ok()).expect("the first line names a revision")
 }
 
-/// The first line that differs, with some lines around it. `None` if the texts are equal.
+/// Describes the first differing line of two dumps, with some context. Returns `None` if they are equal.
 pub fn difference(found: &str, expected: &str) -> Option<String> {
     let [found, expected] = [found, expected].map(|text| text.lines().collect::<Vec<_>>());
     if found == expected {

@@ -1,9 +1,9 @@
-//! The bytes of the data format: of pages, of a batch of the log, and of every kind of record in the store's trees.
+//! Golden test of the on-disk format: store pages, a log batch, and every kind of record in the store's trees.
 //!
-//! `format-N.txt` has what the code wrote when format N was released. What it writes now has all of these lines: else
-//! directories of the same number would differ. Lines may be added with `UPDATE=1`, for a new kind of record that
-//! earlier releases skip or refuse. A changed line needs a new number (`FORMAT` in `src/shell/disk/data_dir.rs`), for which `UPDATE=1`
-//! begins a new file.
+//! `format-N.txt` is a dump of what the code wrote when format N was released. The current code must still produce all
+//! of its lines, or directories with the same format number would differ. `UPDATE=1` may add lines, for a new kind of
+//! record that earlier releases skip or reject. A changed line needs a new format number (`FORMAT` in
+//! `src/shell/disk/data_dir.rs`), for which `UPDATE=1` creates a new file.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -46,7 +46,7 @@ fn what_is_written_changes_only_with_the_number_of_the_format() {
     }
 }
 
-/// Sixteen bytes a line. Of equal lines in a row only the first is shown.
+/// Appends a hex dump of `bytes` to `out`, with 16 bytes per line. Consecutive equal lines are shown once.
 fn dump(out: &mut String, what: &str, bytes: &[u8]) {
     let mut former = None;
     for (number, line) in bytes.chunks(16).enumerate() {
@@ -74,7 +74,7 @@ fn log() -> String {
     out
 }
 
-/// One page of each kind at least, and a key that is too long for a node.
+/// Dumps a store that has at least one page of each kind, and a key that is too long for a tree node.
 fn pages() -> String {
     let disk = MemoryDisk::new(RESERVE_BYTES, &STORE);
     let mut store = disk.open().expect("a new store");
@@ -87,7 +87,7 @@ fn pages() -> String {
     for last in [b"a", b"b"] {
         put(1, &[&[b'l'; 3_488][..], last].concat(), b"of a long key", true);
     }
-    // More than one leaf holds.
+    // These values do not fit into one leaf, which forces an inner page.
     for key in 0..5 {
         put(2, &[b'k', key], &[key; 2_000], key % 2 == 0);
     }
@@ -105,7 +105,7 @@ fn pages() -> String {
         kinds.insert(kind);
         dump(&mut out, &format!("page {number} {}", KINDS[kind - 1]), page);
         if kind == 5 {
-            // The other pages of a run have no head.
+            // Only the first overflow page of a value has a header.
             let more = u32::from_le_bytes(page[28..32].try_into().expect("four bytes")) - 1;
             for (number, page) in pages.by_ref().take(more as usize) {
                 dump(&mut out, &format!("page {number} run"), page);
@@ -116,7 +116,7 @@ fn pages() -> String {
     out
 }
 
-/// Every entry of all trees after requests of every kind.
+/// Applies requests of every kind, and dumps all entries of all trees.
 fn records() -> String {
     let disk = MemoryDisk::new(RESERVE_BYTES, &STORE);
     let store = disk.open().expect("a new store");
@@ -150,13 +150,13 @@ fn records() -> String {
         assert!(applied.expect("a sound store").result.is_ok());
     }
     applier.commit().expect("a sound store");
-    // The compaction stops half way, so that the store has a record of how far it got.
+    // Leave the compaction unfinished, so that the store contains its progress record.
     applier.compact_step(1).expect("a sound store");
 
     out + &entries(&applier.store)
 }
 
-/// Records that are cut, and the version by which the first release refuses them.
+/// Dumps values that are split into chunks, and the store version that makes the first release reject them.
 fn pieces() -> String {
     let disk = MemoryDisk::new(RESERVE_BYTES, &STORE);
     let mut store = disk.open().expect("a new store");
@@ -198,7 +198,7 @@ fn shown(bytes: &[u8]) -> String {
     format!("\"{head}\"..({} bytes, {:08x})", bytes.len(), crc32c::crc32c(bytes))
 }
 
-/// Each with its field of `InternalRaftRequest`.
+/// Returns encoded requests of every kind, each with its field number in `InternalRaftRequest`.
 fn requests() -> Vec<(u32, Vec<u8>)> {
     use ringd::apply::envelope::Kind;
     use ringd::auth::Kind as Auth;

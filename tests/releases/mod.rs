@@ -1,12 +1,13 @@
-//! Data directories that earlier releases have written open in this one, with all that is in them.
+//! The current build opens data directories that earlier releases have written, with all their data.
 //!
-//! A folder beside this file is named after the commit of a release. It holds what `tests/releases/make` has made with
-//! that release's binary, three packed directories, and for each the contents as that release itself showed them:
-//! - `stopped`: of a member that was stopped;
-//! - `killed`: of one that was killed while clients wrote;
-//! - `lagging`: of three members; one was away so long that the others' log does not reach back to what it has.
+//! Each folder next to this file is named after the commit of a release. It holds three archives that
+//! `tests/releases/make` has created with that release's binary, each with a dump of the data as that release served
+//! it:
+//! - `stopped`: a member that was shut down cleanly;
+//! - `killed`: a member that was killed during writes;
+//! - `lagging`: three members, one of which is so far behind that it needs a snapshot.
 //!
-//! Members dial the addresses that are in their data. These are addresses of the loopback network, which a test claims
+//! Members dial the peer addresses stored in their data. These are fixed loopback addresses, which a test reserves
 //! before it uses them.
 
 mod admin;
@@ -30,23 +31,23 @@ use crate::ports::closed;
 use crate::server::{Kind, PATIENCE};
 use admin::Admin;
 
-/// The log is short, so that a member that was away soon needs a snapshot.
+/// Flags for all members. The log is short, so that a member that is down soon needs a snapshot.
 const ARGS: &[&str] = &[
     "--snapshot-count=100",
     "--snapshot-catchup-entries=50",
     "--bcrypt-cost=4",
     "--auto-compaction-retention=0",
 ];
-/// Neither the system nor `ports.rs` gives out this port and the next.
+/// This port and the next lie outside both the ephemeral range and the range of `ports.rs`.
 const CLIENT_PORT: u16 = 7_117;
 const PEER_PORT: u16 = 7_118;
-/// How often addresses are tried that another clone of the repository may use for the same test.
+/// Number of attempts to reserve the addresses, which the same test in another checkout may be using.
 const CLAIM_TRIES: usize = 3_000;
 
 struct Sample {
     name: &'static str,
     members: u8,
-    /// Its part of the loopback network: 127.0.`net`.1 and so on.
+    /// Third octet of the members' loopback addresses: 127.0.`net`.1 and so on.
     net: u8,
 }
 
@@ -54,12 +55,12 @@ const STOPPED: Sample = Sample { name: "stopped", members: 1, net: 17 };
 const KILLED: Sample = Sample { name: "killed", members: 1, net: 18 };
 const LAGGING: Sample = Sample { name: "lagging", members: 3, net: 19 };
 
-/// Members at the addresses that are in their data.
+/// A cluster at the fixed addresses that are stored in its data directories.
 struct Opened {
     cluster: Cluster,
-    /// The addresses are this test's for as long as this socket is bound.
+    /// Reserves the addresses for this test while the socket is bound.
     _claim: UdpSocket,
-    /// Refuses connections to a member that was removed: the others may dial it while they replay their log.
+    /// Refuses connections to the address of a removed member, which the others may dial while they replay their logs.
     _nobody: Socket,
 }
 
@@ -68,7 +69,7 @@ impl Sample {
         SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, self.net, member + 1)), port)
     }
 
-    /// Claims the addresses, and starts nothing yet. The data of all members is in `folder`.
+    /// Reserves the addresses, and sets up a stopped cluster whose data directories are in `folder`.
     fn open(&self, folder: &Path) -> Opened {
         let claim = (0..CLAIM_TRIES).find_map(|_| {
             let claimed = UdpSocket::bind(self.address(0, PEER_PORT)).ok();
@@ -97,7 +98,8 @@ impl Sample {
         release.join(format!("{}.txt", self.name))
     }
 
-    /// Opens what a release has written, compares everything, writes more, and looks again after a restart.
+    /// Opens a release's archive and compares its data with the dump. Then writes more keys, restarts, and compares
+    /// again.
     fn check(&self, release: &Path) {
         let home = TempDir::new().expect("a temporary directory");
         archive::unpack(&self.archive(release), home.path()).expect("a packed directory");
@@ -135,7 +137,7 @@ impl Sample {
         }
     }
 
-    /// Fills new members, packs what they leave, and writes down what they say is in it.
+    /// Fills new members with data, and writes the archive and its dump into the folder `release`.
     fn make(&self, release: &Path) {
         let home = TempDir::new().expect("a temporary directory");
         let Opened { mut cluster, _claim, _nobody } = self.open(home.path());
@@ -177,7 +179,7 @@ fn start(cluster: &mut Cluster) {
     (0..cluster.members.len()).for_each(|at| cluster.wait_ready(at));
 }
 
-/// Stops all members that run, at once: none waits for a majority.
+/// Stops all running members at the same time, so that none waits for a quorum.
 fn stop(cluster: &mut Cluster) {
     let running: Vec<_> = (0..cluster.members.len()).filter(|at| cluster.runs(*at)).collect();
     running.iter().for_each(|at| cluster.signal(*at, libc::SIGTERM));
@@ -187,7 +189,7 @@ fn stop(cluster: &mut Cluster) {
     }
 }
 
-/// Waits until all members have this revision, while there are no users.
+/// Waits until all members have applied `revision`. Works only while auth is disabled.
 async fn reach(cluster: &Cluster, revision: i64) {
     for at in 0..cluster.members.len() {
         let reached = async {
@@ -215,7 +217,7 @@ async fn compare(cluster: &Cluster, expected: &str) {
     let revision = contents::revision(expected);
     for at in 0..cluster.members.len() {
         let admin = log_in(cluster, at).await;
-        // It is answered when the member has everything that was committed before.
+        // This linearizable read waits until the member has applied all committed entries.
         let newest = admin.revision().await;
         assert!(newest >= revision, "member {at} is at revision {newest}, not at {revision}");
         let found = contents::describe(&admin, revision).await;
@@ -225,7 +227,7 @@ async fn compare(cluster: &Cluster, expected: &str) {
     }
 }
 
-/// The folders of all releases.
+/// Returns the folders of all releases.
 fn releases() -> Vec<PathBuf> {
     let here = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases");
     let entries = fs::read_dir(here).expect("this folder").map(|entry| entry.expect("an entry"));
@@ -250,7 +252,7 @@ fn data_of_a_cluster_with_a_member_that_lags_opens() {
     releases().iter().for_each(|release| LAGGING.check(release));
 }
 
-/// Set by `tests/releases/make`: where the directories of a release are to lie.
+/// Environment variable that `tests/releases/make` sets to the output folder for a release's archives.
 const MAKE: &str = "RINGD_RELEASE_FOLDER";
 
 #[test]

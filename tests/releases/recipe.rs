@@ -1,4 +1,4 @@
-//! What is written into the directories: everything that the format has a place for.
+//! The requests that fill the archived data directories. They cover every feature of the on-disk format.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,18 +8,18 @@ use ringd::proto::etcdserverpb as pb;
 
 use super::admin::{Admin, PASSWORD};
 
-/// Leases, and with them their keys, outlive every test.
+/// Base lease TTL in seconds, long enough that no lease expires during a test.
 const TTL_S: i64 = 1_000_000;
-/// Longer than what a node of the store holds of a key; the last one is longer than a page.
+/// Key lengths that exceed the inline limit of a tree node. The last one also exceeds a page.
 const LONG_KEYS: [usize; 3] = [3_489, 3_600, 20_000];
-/// Longer than what a leaf holds of a value, than a page, and than a batch of the log.
+/// Value lengths that exceed the inline limit of a leaf, a page, and a log batch, respectively.
 const LARGE_VALUES: [usize; 3] = [2_049, 30_000, 1_200_000];
-/// Writes that are acknowledged before the process is killed.
+/// Number of writes that are acknowledged before the process is killed.
 const UNDER_LOAD: usize = 300;
-/// Clients that write until the process is killed.
+/// Number of clients that write until the process is killed.
 pub const WRITERS: usize = 4;
 
-/// What is written before there are users. A learner is added and removed; no process listens at its URL, `learner`.
+/// Writes leases and keys before auth is enabled. Also adds and removes a learner with the unused peer URL `learner`.
 pub async fn first_half(admin: &Admin, learner: &str) {
     for id in 1..=3 {
         let grant = pb::LeaseGrantRequest { id, ttl: id * TTL_S };
@@ -29,7 +29,7 @@ pub async fn first_half(admin: &Admin, learner: &str) {
         admin.put(format!("a/{number:02}"), format!("first {number}"), number % 4).await;
     }
     for (number, length) in LONG_KEYS.into_iter().enumerate() {
-        // Equal but for their last bytes.
+        // These keys differ only in their last byte.
         for last in [b'a', b'b', b'c'] {
             let mut key = vec![b'l'; length];
             key.push(last);
@@ -50,7 +50,7 @@ pub async fn first_half(admin: &Admin, learner: &str) {
         admin.call("/etcdserverpb.Cluster/MemberRemove", &remove).await;
 }
 
-/// Users, a compaction, deletions, changes of several keys at once. Logs `admin` in.
+/// Adds users, enables auth and logs `admin` in. Then adds transactions, a compaction and deletes.
 pub async fn second_half(admin: &mut Admin) {
     users(admin).await;
     for round in 0..5 {
@@ -68,7 +68,7 @@ pub async fn second_half(admin: &mut Admin) {
     delete(admin, "large/30000", "").await;
 }
 
-/// Makes the store durable, and then writes some entries that only the log has.
+/// Forces a checkpoint, and then writes some entries that exist only in the log.
 pub async fn the_end(admin: &Admin) {
     let path = "/etcdserverpb.Maintenance/Defragment";
     let _: pb::DefragmentResponse = admin.call(path, &pb::DefragmentRequest {}).await;
@@ -112,7 +112,7 @@ async fn delete(admin: &Admin, from: &'static str, to: &'static str) {
     let _: pb::DeleteRangeResponse = admin.call("/etcdserverpb.KV/DeleteRange", &request).await;
 }
 
-/// One revision with two puts and a deletion.
+/// Sends a transaction with two puts and a delete.
 async fn several(admin: &Admin, round: usize) {
     use pb::request_op::Request::{RequestDeleteRange, RequestPut};
     let put = |key: String| {

@@ -1,4 +1,5 @@
-//! A snapshot of ringd is a file of etcd: etcd's tools take it, and a real etcd that starts on it serves what ringd had.
+//! ringd writes backups in etcd's format: etcd's tools accept them, and a real etcd restored from one serves the same
+//! data.
 
 use std::path::Path;
 use std::process::Command;
@@ -34,7 +35,7 @@ async fn put(client: &Client, key: &str, value: Vec<u8>, lease: i64) {
     done(client, "/etcdserverpb.KV/Put", &request).await;
 }
 
-/// Keys with histories, large values, deletions, leases, and transactions of several changes.
+/// Writes keys with several versions, large values, deletions, leases, and transactions with many puts.
 async fn fill(client: &Client) {
     for (id, ttl) in [(7, 3_600), (i64::MAX, 500_000), (1 << 40, 86_400)] {
         let request = LeaseGrantRequest { id, ttl };
@@ -65,7 +66,7 @@ async fn fill(client: &Client) {
     put(client, "key/01/again", b"back".to_vec(), 0).await;
 }
 
-/// All that a client can see of keys and leases.
+/// Returns all keys, all leases and the HashKV result, without the fields that differ between servers.
 async fn seen(client: &Client) -> (RangeResponse, Vec<LeaseTimeToLiveResponse>, HashKvResponse) {
     let everything =
         RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
@@ -153,7 +154,7 @@ fn the_messages_of_a_snapshot_have_etcds_sizes_and_end_with_the_hash() {
         let mut messages = Vec::new();
         while let Some(message) = stream.next().await {
             messages.push(SnapshotResponse::decode(message).expect("a SnapshotResponse"));
-            // What is written meanwhile is not in it, and holds nothing up.
+            // A concurrent write is not blocked by the backup, and is not part of it.
             put(&client, "meanwhile", vec![1; 1_000], 0).await;
         }
         assert_eq!(stream.reply().code(), 0);

@@ -17,7 +17,7 @@ const HEAP_BYTES_MAX: u64 = 400 << 20;
 const PUTS: [&str; 7] = ["put", "--value-size", "1000000", "--keys", "200", "-n", "300"];
 const KUBERNETES: [&str; 5] = ["kubernetes", "--value-size", "9000", "-n", "300"];
 
-/// A running `ringd bench`. It ends with the test.
+/// A running `ringd bench` process, which is killed on drop.
 struct Bench(Child);
 
 impl Drop for Bench {
@@ -68,7 +68,7 @@ fn a_member_with_three_threads_takes_bursts_of_large_writes() {
     }
 }
 
-/// Waits for a leader, and returns the other members.
+/// Waits for a leader, and returns the client addresses of the two followers.
 fn followers(trio: &Trio) -> Vec<SocketAddr> {
     let until = Instant::now() + PATIENCE;
     let is_follower = |member: &SocketAddr| {

@@ -1,4 +1,4 @@
-//! `ringd check`, on directories that a real process has written, and on what becomes of them.
+//! Tests `ringd check` on data directories that a real server has written, both intact and corrupted.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,7 +19,7 @@ fn check(dir: &Path, more: &[&str]) -> Output {
     Command::new(binary).arg("check").args(more).arg(dir).output().expect("it runs")
 }
 
-/// Exit code and what it printed.
+/// Runs `ringd check`, and returns its exit code and output.
 fn outcome(dir: &Path) -> (Option<i32>, String) {
     let output = check(dir, &[]);
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -35,7 +35,7 @@ fn assert_damaged(dir: &Path, says: &[&str]) {
     assert!(text.lines().any(|line| line.starts_with("DAMAGED ")), "{text}");
 }
 
-/// What a member has written that had 300 keys, a checkpoint, some more keys, and SIGTERM.
+/// Writes 300 keys, forces a checkpoint, writes 30 more, and stops the server. Returns its data directory.
 fn written(server: &mut Server) -> PathBuf {
     block_on(async {
         let client = Client::connect(server.client).await;
@@ -53,7 +53,7 @@ fn written(server: &mut Server) -> PathBuf {
     server.data_dir()
 }
 
-/// Names, contents and times of change of all files.
+/// Returns the content and modification time of every file below `dir`, by path.
 fn everything(dir: &Path) -> BTreeMap<PathBuf, (Vec<u8>, std::time::SystemTime)> {
     let mut all = BTreeMap::new();
     let mut left = vec![dir.to_owned()];
@@ -72,7 +72,7 @@ fn everything(dir: &Path) -> BTreeMap<PathBuf, (Vec<u8>, std::time::SystemTime)>
     all
 }
 
-/// Changes a file, looks, and puts it back.
+/// Modifies a file with `change`, calls `look`, and then restores the file.
 fn with_change(path: &Path, change: impl FnOnce(&mut Vec<u8>), look: impl FnOnce()) {
     let before = fs::read(path).expect("a file");
     let mut content = before.clone();
@@ -129,7 +129,7 @@ fn a_data_directory_is_checked_and_damage_is_named_with_file_and_offset() {
         },
     );
 
-    // Pages that no meta reaches any more may hold anything; all others are found.
+    // Corruption must be reported in every page in use. Pages that no meta page references may hold anything.
     let content = fs::read(&store).expect("a file");
     let nodes = (2..content.len() / PAGE).filter(|page| matches!(content[page * PAGE + 16], 2..=5));
     let (mut found, mut free) = (0, 0);
@@ -150,7 +150,7 @@ fn a_data_directory_is_checked_and_damage_is_named_with_file_and_offset() {
     }
     assert!(found > 5, "{found} of the pages were in use, {free} were not");
 
-    // A segment in the middle is gone, then the oldest one, then all of the log.
+    // Remove a segment in the middle, then the oldest one, then the whole log.
     let (moved, third) = (dir.join("moved"), log.join("0000000000000003.log"));
     fs::write(&third, [0_u8; PAGE]).expect("written");
     assert_damaged(&dir, &["0000000000000002.log: the segment is missing"]);

@@ -1,7 +1,7 @@
-//! A gRPC client that hides nothing: every message's bytes, every header and trailer, calls that overlap.
+//! A low-level gRPC client for tests. It exposes raw messages, headers and trailers, and supports concurrent calls.
 //!
-//! Built on the `h2` crate alone. It does not retry, has no deadlines of its own beside a guard against hanging,
-//! and does not interpret what it receives.
+//! It uses only the `h2` crate. It does not retry or interpret responses, and its only timeout is a guard against
+//! hangs.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 
 use crate::server::PATIENCE;
 
-/// Larger than any answer of these tests, so that flow control is not what they wait for.
+/// HTTP/2 flow-control window. It exceeds every response in these tests, so that they never wait for flow control.
 const WINDOW: u32 = 64 << 20;
 
 #[derive(Clone)]
@@ -25,7 +25,7 @@ pub struct Client {
     authority: String,
 }
 
-/// Header or trailer fields, sorted; values are ASCII or shown as Rust shows bytes.
+/// Sorted header or trailer fields. Non-ASCII values are formatted as a list of bytes.
 pub type Fields = Vec<(String, String)>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub struct Reply {
     pub head: Fields,
     pub messages: Vec<Bytes>,
     pub tail: Fields,
-    /// What ended the stream when it was neither trailers nor a trailers-only head.
+    /// The transport error or timeout, if the stream did not end normally.
     pub broken: Option<String>,
 }
 
@@ -47,12 +47,12 @@ impl Reply {
         }
     }
 
-    /// `grpc-status`, or -1 when there was none.
+    /// Returns `grpc-status`, or -1 if it is missing.
     pub fn code(&self) -> i32 {
         self.field("grpc-status").and_then(|code| code.parse().ok()).unwrap_or(-1)
     }
 
-    /// `grpc-message` without its percent-encoding.
+    /// Returns `grpc-message`, percent-decoded.
     pub fn text(&self) -> String {
         let raw = self.field("grpc-message").unwrap_or_default().as_bytes();
         let mut text = Vec::new();
@@ -73,12 +73,12 @@ impl Reply {
         String::from_utf8_lossy(&text).into_owned()
     }
 
-    /// Code and text, as a table of expectations holds them.
+    /// Returns the gRPC status code and message.
     pub fn status(&self) -> (i32, String) {
         (self.code(), self.text())
     }
 
-    /// The only message of a successful unary call.
+    /// Decodes the response of a unary call. Panics unless the call succeeded with exactly one message.
     pub fn message<A: Message + Default>(&self) -> A {
         assert_eq!(self.code(), 0, "the call failed: {self:?}");
         assert_eq!(self.messages.len(), 1, "one message is expected: {self:?}");
@@ -104,17 +104,17 @@ impl Client {
         Ok(Client { h2, authority: addr.to_string() })
     }
 
-    /// One message there, all messages back.
+    /// Sends one request message, and collects the whole response.
     pub async fn call(&self, path: &str, message: &impl Message) -> Reply {
         self.call_raw(path, frame(&message.encode_to_vec())).await
     }
 
-    /// The same with a body as given: nothing says that it must be a message, or a whole frame.
+    /// Like [`Self::call`], but sends `body` unchanged. It need not be a valid gRPC message.
     pub async fn call_raw(&self, path: &str, body: Bytes) -> Reply {
         self.call_with(path, &[], body).await
     }
 
-    /// And with further header fields, which replace the usual ones of the same name.
+    /// Like [`Self::call_raw`], with extra request headers. They override default headers of the same name.
     pub async fn call_with(&self, path: &str, metadata: &[(&str, &str)], body: Bytes) -> Reply {
         match self.open_raw(path, metadata, Some(body)).await {
             Ok((_, response)) => collect(response).await,
@@ -122,7 +122,7 @@ impl Client {
         }
     }
 
-    /// A call that stays open in both directions.
+    /// Opens a bidirectional stream.
     pub async fn open(&self, path: &str) -> Stream {
         self.open_with(path, &[]).await
     }
@@ -131,7 +131,7 @@ impl Client {
         self.try_open(path, metadata).await.expect("a stream can be opened")
     }
 
-    /// The same where the server may have ended.
+    /// Like [`Self::open_with`], but returns an error instead of panicking, for example if the server has exited.
     pub async fn try_open(
         &self,
         path: &str,
@@ -162,14 +162,14 @@ impl Client {
         let mut h2 = self.h2.clone().ready().await?;
         let (response, mut send) = h2.send_request(request, false)?;
         if let Some(body) = body {
-            // A server that has answered already may have closed the stream: the answer is what counts.
+            // Ignore errors: the server may have responded and closed the stream already.
             let _ = send.send_data(body, true);
         }
         Ok((send, response))
     }
 }
 
-/// The length-prefixed form in which a message travels.
+/// Prepends the 5-byte gRPC length prefix to a message.
 pub fn frame(message: &[u8]) -> Bytes {
     let mut framed = BytesMut::with_capacity(message.len() + 5);
     framed.put_u8(0);
@@ -276,7 +276,7 @@ struct InboxState {
     ended: bool,
 }
 
-/// A call in progress. Answers are read as they arrive, whether somebody waits for them or not.
+/// An open streaming call. A background task buffers responses as they arrive.
 pub struct Stream {
     send: SendStream<Bytes>,
     inbox: Arc<Inbox>,
@@ -289,16 +289,16 @@ impl Stream {
     }
 
     pub fn send_raw(&mut self, bytes: Bytes) {
-        // A stream that the server has ended is noticed by what comes back.
+        // Ignore errors: if the server has closed the stream, the caller notices when it reads.
         let _ = self.send.send_data(bytes, false);
     }
 
-    /// Ends this direction.
+    /// Closes the sending half of the stream.
     pub fn finish(&mut self) {
         let _ = self.send.send_data(Bytes::new(), true);
     }
 
-    /// The next message, `None` when the stream has ended.
+    /// Waits for the next message. Returns `None` at the end of the stream.
     pub async fn next(&mut self) -> Option<Bytes> {
         self.next_in_time().await.expect("a message before patience ends")
     }
@@ -331,7 +331,8 @@ impl Stream {
         }
     }
 
-    /// As a reply: the next message, or how the stream has ended without one.
+    /// Waits for the next message, and wraps it in a [`Reply`]. If the stream ends first, the reply has its final
+    /// status.
     pub async fn next_or_end(&mut self) -> Reply {
         match self.next_in_time().await {
             Ok(Some(message)) => {
@@ -342,7 +343,7 @@ impl Stream {
         }
     }
 
-    /// What is there already and has not been taken.
+    /// Returns the next buffered message, without waiting.
     pub fn try_next(&mut self) -> Option<Bytes> {
         let state = self.inbox.state.lock().expect("no poison");
         let message = state.reply.messages.get(self.taken).cloned();
@@ -350,12 +351,12 @@ impl Stream {
         message
     }
 
-    /// Everything so far.
+    /// Returns the headers, messages and trailers received so far.
     pub fn reply(&self) -> Reply {
         self.inbox.state.lock().expect("no poison").reply.clone()
     }
 
-    /// Everything, when the server has ended the stream.
+    /// Waits until the server ends the stream, and returns the whole response.
     pub async fn end(&mut self) -> Reply {
         while self.next().await.is_some() {}
         self.reply()

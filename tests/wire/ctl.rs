@@ -1,4 +1,5 @@
-//! `ringd ctl` where no comparison with etcdctl shows it: connections that break, locks, elections, mirrors, backups.
+//! Tests of `ringd ctl` that the comparison with etcdctl does not cover: broken connections, locks, elections, mirrors
+//! and backups.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -24,14 +25,14 @@ fn run(endpoints: &str, args: &[&str]) -> Output {
     ctl(endpoints, args).output().expect("ringd ctl starts")
 }
 
-/// What a command writes that is to succeed.
+/// Runs a command that must succeed, and returns its stdout.
 fn written(endpoints: &str, args: &[&str]) -> String {
     let output = run(endpoints, args);
     assert!(output.status.success(), "{args:?}: {output:?}");
     String::from_utf8(output.stdout).expect("text")
 }
 
-/// A command that goes on. It ends with the test.
+/// A long-running command, which is killed on drop.
 struct Running {
     child: Child,
     lines: BufReader<ChildStdout>,
@@ -75,7 +76,7 @@ fn a_watch_goes_on_after_its_member_has_restarted() {
     server.stop();
     server.run().expect("it starts again");
     written(&at, &["put", "a", "2"]);
-    // Neither missing nor told twice.
+    // The watch neither misses nor repeats an event.
     assert_eq!([watch.line(), watch.line(), watch.line()], ["PUT", "a", "2"]);
 }
 
@@ -88,7 +89,7 @@ fn a_lock_is_handed_on_and_says_how_its_command_ended() {
     assert!(held.starts_with("l/"), "{held}");
     let mut second =
         Running::start(&at, &["lock", "l", "--", "sh", "-c", "echo $ETCD_LOCK_KEY; exit 7"]);
-    // The second one has asked for the lock when its key is there.
+    // The second command is waiting for the lock once its key exists.
     let started = Instant::now();
     while written(&at, &["get", "l/", "--prefix", "--keys-only"]).matches("l/").count() < 2 {
         assert!(started.elapsed() < PATIENCE, "the second one does not queue");
@@ -173,7 +174,7 @@ fn a_reader_that_has_seen_enough_is_no_error() {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
         let mut child = command.spawn().expect("ringd starts");
-        // Whatever it writes, nobody is there.
+        // Close the pipe, so that every write to stdout fails.
         drop(child.stdout.take());
         let output = child.wait_with_output().expect("it ends");
         let said = String::from_utf8_lossy(&output.stderr);
@@ -241,7 +242,7 @@ fn a_write_with_an_unknown_outcome_is_not_sent_again() {
     let at = server.endpoint();
     let proxy = TcpListener::bind("127.0.0.1:0").expect("a port");
     let through = proxy.local_addr().expect("an address");
-    // With this endpoint twice, a second attempt would come here too.
+    // The proxy is listed twice, so that a retry would also reach it.
     let args = ["put", "a", "1", "--command-timeout=30s", "--dial-timeout=30s"];
     let mut put = ctl(&format!("{through},{through}"), &args);
     let put = put.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("ringd ctl starts");
@@ -249,7 +250,7 @@ fn a_write_with_an_unknown_outcome_is_not_sent_again() {
     let mut member = TcpStream::connect(server.client).expect("a connection");
     let [mut from, mut to] = [&client, &member].map(|it| it.try_clone().expect("a copy"));
     std::thread::spawn(move || std::io::copy(&mut from, &mut to));
-    // Only the server's settings come through, which the client needs before its request.
+    // Forward only the server's SETTINGS, which the client needs before it sends its request.
     let mut settings = [0; 1024];
     let length = member.read(&mut settings).expect("the settings");
     client.write_all(&settings[..length]).expect("sent");

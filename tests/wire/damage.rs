@@ -1,4 +1,4 @@
-//! A store whose file has rotten while the member was down, or is cut while it runs: what is damaged is never served.
+//! Corrupt data is never served. The store file is corrupted while the member is down, or truncated while it runs.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
@@ -35,7 +35,7 @@ async fn get(client: &Client, key: usize) -> Reply {
     client.call("/etcdserverpb.KV/Range", &range).await
 }
 
-/// A store that holds the keys, and no log to replay.
+/// Returns a stopped server whose keys are all in the store, so that it has no log to replay.
 fn filled() -> Server {
     let mut server = Server::start(Kind::Ringd, &[]);
     block_on(async { fill(&Client::connect(server.client).await).await });
@@ -49,7 +49,7 @@ fn a_byte_that_rots_while_the_member_is_down_raises_corrupt_and_is_not_served() 
     let path = server.data_dir().join("member/ringd/store");
     let image = std::fs::read(&path).expect("the store");
     let value = [b'x'; VALUE_BYTES];
-    // In the middle: what is at the end is read at the start.
+    // Corrupt a value in the middle of the file, because startup reads the pages at the end.
     let mut values = (0..image.len() - VALUE_BYTES).filter(|at| image[*at..].starts_with(&value));
     let at = values.nth(KEYS / 2).expect("a value") + 99;
     let file = OpenOptions::new().write(true).open(&path).expect("the store");
@@ -57,7 +57,7 @@ fn a_byte_that_rots_while_the_member_is_down_raises_corrupt_and_is_not_served() 
     server.run().expect("it starts");
     block_on(async {
         let client = Client::connect(server.client).await;
-        // Nobody has asked for it when it is found.
+        // The scrubber finds the corruption before any client reads the key.
         let list = pb::AlarmRequest::default();
         let found = tokio::time::timeout(PATIENCE, async {
             loop {

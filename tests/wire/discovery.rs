@@ -1,4 +1,4 @@
-//! Members that find each other by the v3 discovery service: an etcd, or a ringd, under a token.
+//! Bootstraps clusters through the v3 discovery service. Both etcd and ringd act as that service.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -16,7 +16,7 @@ use crate::client::Client;
 use crate::ports::free_ports;
 use crate::server::{Kind, PATIENCE, Server, etcd_or_skip, kinds, run_to_end};
 
-/// A member that is to be founded by discovery.
+/// A member that bootstraps through discovery.
 struct Member {
     name: String,
     client: SocketAddr,
@@ -59,12 +59,12 @@ impl Member {
         child.wait().expect("waiting for a child");
     }
 
-    /// A client, once the member serves.
+    /// Waits until the member serves requests, and returns a client for it.
     async fn connect(&self) -> Client {
         let connected = async {
             loop {
                 if let Ok(client) = Client::try_connect(self.client).await {
-                    // The sockets of a killed process may outlive it for a moment.
+                    // Check with a request, because the listener of a killed process may outlive it for a moment.
                     let range = pb::RangeRequest { key: "k".into(), ..Default::default() };
                     if client.call("/etcdserverpb.KV/Range", &range).await.code() == 0 {
                         return client;
@@ -95,7 +95,7 @@ async fn set_size(client: &Client, token: &str, size: &str) {
     put(client, &format!("/_etcd/registry/{token}/_config/size"), size).await;
 }
 
-/// What members have reported under a token.
+/// Returns the keys and values that members have registered under `token`.
 async fn reported(client: &Client, token: &str) -> Vec<(Bytes, Bytes)> {
     let key = format!("/_etcd/registry/{token}/members/");
     let mut end = key.clone().into_bytes();
@@ -105,7 +105,7 @@ async fn reported(client: &Client, token: &str) -> Vec<(Bytes, Bytes)> {
     found.kvs.into_iter().map(|kv| (kv.key, kv.value)).collect()
 }
 
-/// Waits until so many have.
+/// Waits until `count` members have registered under `token`.
 async fn wait_for_reports(client: &Client, token: &str, count: usize) -> Vec<(Bytes, Bytes)> {
     let waited = async {
         loop {
@@ -145,14 +145,14 @@ fn members_find_each_other_at_a_discovery_service() {
             let mut names: Vec<_> = list.members.iter().map(|m| m.name.as_str()).collect();
             names.sort_unstable();
             assert_eq!(names, ["a", "b", "c"]);
-            // The keys are named after the members.
+            // Each registration key ends with the member ID.
             for member in &list.members {
                 let found = reported(&registry, "t").await;
                 let end = format!("/members/{:x}", member.id);
                 assert!(found.iter().any(|(key, _)| key.ends_with(end.as_bytes())), "{end}");
             }
 
-            // Started again, a member needs nobody who tells it where it belongs.
+            // A restarted member does not use discovery, so even a wrong token works.
             members[1].stop();
             drop(registry);
             let nowhere = members[1].command(Kind::Ringd, &service, "other", &[]);
@@ -194,7 +194,7 @@ fn a_discovery_service_that_cannot_be_reached_is_waited_for() {
         command.stdin(Stdio::null()).stdout(Stdio::null());
         command.stderr(File::create(&said).expect("a file"));
         members[0].child = Some(command.spawn().expect("a process"));
-        // Before there is a connection, and again while it waits for the other.
+        // The member retries before its first connection, and again while it waits for the second member.
         wait_for_retries(&said, 1);
         service.run().expect("it ran before");
         block_on(async {
@@ -205,7 +205,7 @@ fn a_discovery_service_that_cannot_be_reached_is_waited_for() {
         wait_for_retries(&said, retried + 1);
         service.run().expect("it ran before");
 
-        // The first of its endpoints is none.
+        // The first discovery endpoint of the second member is unreachable.
         let [nobody, _] = free_ports();
         let endpoints = format!("--discovery-endpoints={nobody},{}", service.endpoint());
         let command = members[1].command(Kind::Ringd, &service, "t", &[&endpoints]);
@@ -240,7 +240,7 @@ fn a_member_reports_to_the_discovery_service_what_a_real_etcd_reports() {
     block_on(async {
         let registry = Client::connect(service.client).await;
         for urls in 1..=2 {
-            // The same name and addresses, one after the other, under one token.
+            // Run etcd and then ringd with the same name, addresses and token.
             let mut member = Member::new("m1");
             let token = format!("t{urls}");
             set_size(&registry, &token, "5").await;

@@ -1,4 +1,4 @@
-//! A small file system of a test's own, to be filled up.
+//! A small private file system for disk-full tests.
 
 use std::fs::File;
 use std::io::Write;
@@ -7,13 +7,13 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-/// Small enough to be filled in a moment, large enough for a member's first files.
+/// Disk size: small enough to fill quickly, and large enough for a member's initial files.
 pub const DISK_MIB: usize = 300;
 
-/// Unmounted when dropped.
+/// A mounted file system, which is unmounted on drop.
 pub struct Disk {
     home: TempDir,
-    /// Holds the file that is mounted, if it is one.
+    /// Directory of the image file, if the file system is loop-mounted.
     _image: Option<TempDir>,
 }
 
@@ -25,7 +25,8 @@ impl Disk {
         mount(&["-t", "tmpfs", "-o", &size, "tmpfs"], disk.path()).then_some(disk)
     }
 
-    /// A file system of another kind, in a file. `None` if `mkfs` for it is missing, or if this user may not mount it.
+    /// Creates a file system of type `kind` in an image file, and mounts it. Returns `None` if its `mkfs` is missing,
+    /// or if this user may not mount it.
     pub fn make(kind: &str, mib: usize) -> Option<Disk> {
         let home = TempDir::new().expect("a temporary directory");
         let image = TempDir::new().expect("a temporary directory");
@@ -48,7 +49,7 @@ impl Disk {
         self.path().join("data.etcd")
     }
 
-    /// Somebody else's file takes all the space that is left.
+    /// Uses up all free space with a file named `ballast`.
     pub fn fill_up(&self) -> File {
         let mut file = File::create(self.path().join("ballast")).expect("a file");
         let piece = vec![1; 64 << 10];
@@ -64,7 +65,7 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // Nothing is mounted when mounting was refused, and then this is refused as well.
+        // Ignore errors: if mounting failed, unmounting fails too.
         let _ = Command::new("umount").arg(self.path()).output();
     }
 }

@@ -1,5 +1,5 @@
-//! A downgrade from its order to its end: what clients are told at each step is what a real etcd tells. How long a step
-//! takes is not compared: both lower the version when the leader looks next.
+//! Runs a downgrade on ringd and on a real etcd, and compares the responses at each step. Timing is not compared: both
+//! lower the version at the leader's next periodic check.
 
 use std::time::{Duration, Instant};
 
@@ -29,7 +29,7 @@ async fn status(client: &Client) -> String {
     format!("{} {} {:?}", status.storage_version, info.enabled, info.target_version)
 }
 
-/// Waits until clients and the version page are told this version; what the status then says.
+/// Waits until both the Status RPC and `/version` report `version`, and returns the status.
 async fn until_version(server: &Server, client: &Client, version: &str) -> String {
     let started = Instant::now();
     let page = format!(r#""etcdcluster":"{version}","storage":"{version}""#);
@@ -75,7 +75,7 @@ async fn story(kind: Kind) -> Vec<String> {
         assert!(ready.contains(part), "{kind}: {ready}");
     }
 
-    // It is no matter of the process.
+    // The downgrade survives a restart.
     server.stop();
     server.run().expect("it starts again");
     let client = Client::connect(server.client).await;

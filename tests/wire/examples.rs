@@ -1,5 +1,5 @@
-//! The programs of docs/CLIENTS.md: each takes a lease and a lock, and follows changes while the server is killed and
-//! started again.
+//! Runs the example programs of docs/CLIENTS.md. Each takes a lease and a lock, and watches keys while the server is
+//! killed and restarted.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
@@ -12,7 +12,7 @@ use etcd_client::{Client, GetOptions};
 use crate::block_on;
 use crate::server::{Kind, PATIENCE, Server, skip};
 
-/// What each program shows of the keys, whatever happens to its connection.
+/// The key changes that each program must print, despite the server restart.
 const CHANGES: [&str; 4] =
     ["config/a = 1", "config/color = red", "config/color = blue", "config/color deleted"];
 
@@ -20,13 +20,13 @@ fn file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients").join(name)
 }
 
-/// The programs that can be run here, by the name in their keys.
+/// Returns the installed example programs, each with the name that it uses in its keys.
 fn programs() -> Vec<(&'static str, Command)> {
     let mut python = Command::new(file("bin/venv/bin/python"));
     python.arg(file("python/example.py"));
     let mut node = Command::new("node");
     node.arg(file("node/example.js"));
-    // Cargo builds it with all tests.
+    // `cargo test` builds the Rust example along with the tests.
     let rust = Path::new(env!("CARGO_BIN_EXE_ringd")).with_file_name("examples").join("client");
     let all = [
         ("python", file("bin/python.stamp"), python),
@@ -45,7 +45,7 @@ fn programs() -> Vec<(&'static str, Command)> {
     there
 }
 
-/// The programs while they run, and what they have written. They end with this.
+/// The running example programs and their output. They are killed on drop.
 struct Running {
     children: Vec<Child>,
     lines: Receiver<(&'static str, String)>,
@@ -68,7 +68,7 @@ impl Running {
         running
     }
 
-    /// Until each program has written this line, in which NAME stands for its own.
+    /// Waits until every program has printed `line`, with `NAME` replaced by the program's name.
     fn wait_for(&mut self, line: &str) {
         let is_there =
             |(name, written): (&&str, &Vec<String>)| written.contains(&line.replace("NAME", name));

@@ -19,7 +19,7 @@ async fn put(client: &Client, n: usize, length: usize) -> (i32, String) {
     client.call(PUT, &put).await.status()
 }
 
-/// How many keys there are.
+/// Returns the number of keys.
 async fn held(client: &Client) -> usize {
     let all = pb::RangeRequest {
         key: "\0".into(),
@@ -31,10 +31,10 @@ async fn held(client: &Client) -> usize {
     usize::try_from(found.count).expect("a count")
 }
 
-/// XFS reserves space for all of a range that is to be allocated, also for what it has already.
+/// XFS needs free space for the whole range of an allocation, including the part that is already allocated.
 #[test]
 fn on_xfs_a_store_grows_until_the_disk_is_full() {
-    /// Of a disk of 512, the log takes 192 and the file system 64. A store that runs into the reservation ends at 160.
+    /// Of the 512 MiB disk, the log uses 192 and XFS 64. A store that hit this XFS limitation would stop at 160 MiB.
     const STORE_MIB: usize = 200;
     let Some(disk) = Disk::make("xfs", 512) else {
         return forbidden("XFS", &["mkfs.xfs", "mount"], "this user may not mount it");
@@ -46,14 +46,14 @@ fn on_xfs_a_store_grows_until_the_disk_is_full() {
             assert_eq!(put(&client, n, VALUE_BYTES).await, (0, String::new()), "{n} MiB");
         }
     });
-    // There is no room for a new file then, not even for an empty one.
+    // After this, not even an empty file can be created.
     drop(disk.fill_up());
     assert!(server.stop().success());
     server.run().expect("it starts on a full disk");
     assert_eq!(block_on(async { held(&Client::connect(server.client).await).await }), STORE_MIB);
 }
 
-/// btrfs writes nothing in place, so that a full disk refuses a write into blocks that are there.
+/// btrfs is copy-on-write, so on a full disk even overwriting existing blocks can fail.
 #[test]
 fn on_a_full_btrfs_a_member_lives_and_starts() {
     let Some(disk) = Disk::make("btrfs", 512) else {
@@ -79,7 +79,7 @@ fn on_a_full_btrfs_a_member_lives_and_starts() {
     assert!(server.stop().success());
 }
 
-/// A data directory in a lower layer, as of an image that was made with data in it.
+/// This happens when a container image already contains a data directory.
 #[test]
 fn a_data_directory_in_a_lower_layer_of_overlayfs_is_served() {
     let layers = tempfile::tempdir().expect("a temporary directory");
@@ -96,7 +96,7 @@ fn a_data_directory_in_a_lower_layer_of_overlayfs_is_served() {
             assert_eq!(put(&client, n, 100_000).await.0, 0);
         }
     });
-    // Once from a clean stop, once from a log that has to be replayed.
+    // Round 0 starts after a clean shutdown, round 1 with a log to replay.
     for round in 0..2 {
         if round == 0 {
             assert!(server.stop().success());
@@ -132,7 +132,7 @@ fn a_data_directory_in_a_lower_layer_of_overlayfs_is_served() {
     }
 }
 
-/// Unmounted when dropped.
+/// An overlayfs mount, which is unmounted on drop.
 struct Overlay(PathBuf);
 
 impl Overlay {

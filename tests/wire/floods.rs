@@ -1,5 +1,5 @@
-//! The known floods against the real server: each ends its connection or is left waiting, memory stays
-//! bounded, and another client is served all the while.
+//! Known HTTP/2 floods against a real server. The server closes the connection or stops reading from it, its memory
+//! stays bounded, and it keeps serving another client.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -23,24 +23,25 @@ use crate::server::{Kind, Server};
 const RST_STREAM: u8 = 3;
 const ENHANCE_YOUR_CALM: u32 = 11;
 const RANGE: &str = "/etcdserverpb.KV/Range";
-/// What a flood may add to the heap. As many calls as a connection may have streams, whose answers all wait for
-/// windows, take most: 65,536 times 600 bytes.
+/// Maximum heap growth during a flood. The worst case is a connection with the maximum number of streams, all blocked
+/// by flow control: 65,536 times 600 bytes.
 const GROWTH_BYTES_MAX: u64 = 64 << 20;
-/// A flood that nobody stops ends here.
+/// A flood stops after this many bytes, unless the server stops it earlier.
 const FLOOD_BYTES_MAX: usize = 64 << 20;
 
-/// How a flood came to its end.
+/// How a flood ended.
 #[derive(Debug, PartialEq, Eq)]
 enum End {
-    /// The server closed the connection, with this code in its GOAWAY if that could still be read.
+    /// The server closed the connection. Holds the GOAWAY error code, if the client could still read it.
     Closed(Option<u32>),
-    /// The server stopped reading: TCP pushes back.
+    /// The server stopped reading, so TCP backpressure blocked the client.
     LeftWaiting,
-    /// The flood was allowed to finish.
+    /// The server accepted the whole flood.
     Served,
 }
 
-/// Sends `first`, then pieces until the server has had enough, reading what it says or not.
+/// Sends `first`, and then generated chunks until the server closes the connection or stops reading. `reads` says
+/// whether the client reads responses meanwhile.
 fn flood(
     addr: SocketAddr,
     reads: bool,
@@ -80,7 +81,7 @@ fn flood(
     }
     let _ = tcp.shutdown(std::net::Shutdown::Write);
     if !reads && end == End::Served {
-        // A server that has said GOAWAY goes on throwing away what comes, for a moment.
+        // After sending GOAWAY, the server discards input for a while, so the writes may all have succeeded.
         tcp.set_read_timeout(Some(Duration::from_secs(20))).expect("a timeout");
         let mut answer = Vec::new();
         let _ = tcp.read_to_end(&mut answer);
@@ -92,7 +93,7 @@ fn flood(
     }
 }
 
-/// Runs a flood while another client is served; the heap must not grow.
+/// Runs `flood` while another client sends puts. Checks that they succeed, and that heap growth stays bounded.
 fn held<T>(server: &Server, flood: impl FnOnce(SocketAddr) -> T + Send) -> T
 where
     T: Send,
@@ -127,7 +128,7 @@ fn headers(flags: u8, stream: u32) -> Vec<u8> {
     frame(HEADERS, END_HEADERS | flags, stream, &head(&call(RANGE)))
 }
 
-/// A call whose answer is a few bytes.
+/// Returns the frames of a Range request with a tiny response.
 fn get(stream: u32) -> Vec<u8> {
     let range = pb::RangeRequest { key: "a".into(), ..Default::default() };
     let body = frame(DATA, END_STREAM, stream, &message(&range.encode_to_vec()));
@@ -143,7 +144,7 @@ fn floods_of_frames_end_their_connection() {
     let server = Server::start(Kind::Ringd, &[]);
     let reset = |stream| frame(RST_STREAM, 0, stream, &8u32.to_be_bytes());
     let rapid_reset = |n: usize| [headers(0, request(n)), reset(request(n))].concat();
-    // The server resets each of these itself: a request ends, and more of it comes.
+    // A WINDOW_UPDATE of 0 is a stream error, so the server itself resets each of these streams.
     let provoked = |n: usize| {
         let stream = request(n);
         [headers(0, stream), frame(WINDOW_UPDATE, 0, stream, &[0; 4])].concat()
@@ -171,12 +172,12 @@ fn floods_of_frames_end_their_connection() {
 #[test]
 fn who_does_not_read_is_left_waiting() {
     let server = Server::start(Kind::Ringd, &[]);
-    // The first answers fill the windows, those of further calls wait in their streams, and when there are
-    // as many as a connection may have, the refusals fill the socket.
+    // The first responses fill the flow-control windows, and later ones wait in their streams. Once the stream limit is
+    // reached, the server's stream resets fill the socket.
     let calls = |n: usize| get(request(n));
     let end = held(&server, |addr| flood(addr, false, &[], calls));
     assert!(matches!(end, End::LeftWaiting | End::Closed(_)), "answers: {end:?}");
-    // Windows of zero: answers wait in their streams, and there is a largest number of these.
+    // With a window of zero, responses wait in their streams, and the number of streams is limited.
     let no_window = frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 0]);
     let many = |n: usize| if n < 15_000 { get(request(n)) } else { Vec::new() };
     let end = held(&server, |addr| flood(addr, true, &no_window, many));
@@ -185,7 +186,7 @@ fn who_does_not_read_is_left_waiting() {
 
 #[test]
 fn idle_connections_cost_little_and_nobody_waits_for_them() {
-    // The server inherits the limit that this raises.
+    // This raises the file descriptor limit, which the server then inherits.
     let count = connections_max();
     let server = Server::start(Kind::Ringd, &[]);
     let before = anonymous_bytes(server.pid());
@@ -224,7 +225,7 @@ fn sockets_whose_connections_are_over_leave_descriptors_for_files() {
         let listed = std::fs::read_dir(format!("/proc/{}/fd", server.pid()));
         listed.expect("a process of ours").count()
     };
-    // Each is refused and ended by the server, which waits a while for the other end to do so as well.
+    // The server rejects and shuts down each connection, and then lingers until the client closes it too.
     let mut refused = Vec::new();
     let mut most = 0;
     for n in 0..LIMIT + 200 {
@@ -235,7 +236,7 @@ fn sockets_whose_connections_are_over_leave_descriptors_for_files() {
             most = most.max(descriptors());
         }
     }
-    // The kernel's queue takes them all at once, so most of them may still be ahead of the server.
+    // The kernel queues all connections at once, so the server may not have accepted most of them yet.
     let until = Instant::now() + Duration::from_secs(30);
     while most <= LIMIT / 2 && Instant::now() < until {
         most = most.max(descriptors());
@@ -248,7 +249,7 @@ fn sockets_whose_connections_are_over_leave_descriptors_for_files() {
     assert!(!log.iter().any(|line| line.contains("failed to accept")), "{log:#?}");
 }
 
-/// Ten thousand, or what the limit on file descriptors of this process allows.
+/// Raises the file descriptor limit, and returns how many connections it allows, up to 10,000.
 fn connections_max() -> usize {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: plain system calls on a structure of this function.

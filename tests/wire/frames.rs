@@ -1,4 +1,4 @@
-//! Bytes that are no HTTP/2: the connection ends with the error that RFC 9113 names, and nobody else notices.
+//! Malformed HTTP/2 input closes the connection with the error code from RFC 9113, and does not affect other clients.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -37,7 +37,7 @@ pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// Literal fields, never indexed: what a head says must not depend on what came before.
+/// HPACK-encodes header fields as literals without indexing, so that the block does not depend on earlier blocks.
 pub fn head(fields: &[(&str, &str)]) -> Vec<u8> {
     let mut block = Vec::new();
     for (name, value) in fields {
@@ -61,7 +61,7 @@ pub fn call(path: &str) -> [(&str, &str); 6] {
     ]
 }
 
-/// A connection with one whole Range call.
+/// Returns the bytes that a client sends for a connection with one Range call.
 fn session() -> Vec<u8> {
     let block = head(&call("/etcdserverpb.KV/Range"));
     [
@@ -74,11 +74,11 @@ fn session() -> Vec<u8> {
     .concat()
 }
 
-/// Everything that the server says to these bytes, after which nothing more comes.
+/// Sends `bytes`, closes the sending half, and returns everything that the server sends back.
 fn exchange(addr: SocketAddr, bytes: &[u8]) -> Vec<u8> {
     let mut tcp = TcpStream::connect(addr).expect("a connection");
     tcp.set_read_timeout(Some(PATIENCE)).expect("a timeout");
-    // The server may have closed before all is sent.
+    // The server may close the connection before all bytes are sent.
     let _ = tcp.write_all(bytes);
     let _ = tcp.shutdown(Shutdown::Write);
     let mut answer = Vec::new();
@@ -90,13 +90,13 @@ fn exchange(addr: SocketAddr, bytes: &[u8]) -> Vec<u8> {
     answer
 }
 
-/// The error code of the GOAWAY in an answer.
+/// Returns the error code of the first GOAWAY frame in the server's output.
 pub fn goaway(answer: &[u8]) -> Option<u32> {
     let (_, payload) = frames(answer).find(|(kind, _)| *kind == GOAWAY)?;
     payload.get(4..8)?.try_into().ok().map(u32::from_be_bytes)
 }
 
-/// A client that watches a key from now on, and after the created response reads nothing any more.
+/// Opens a connection that watches `key`, and stops reading after the created response.
 pub fn lazy_watcher(addr: SocketAddr, key: &[u8]) -> TcpStream {
     let create = pb::WatchCreateRequest { key: key.to_vec().into(), ..Default::default() };
     let union = pb::watch_request::RequestUnion::CreateRequest(create);
@@ -126,7 +126,7 @@ fn has_data(answer: &[u8]) -> bool {
     frames(answer).any(|(kind, _)| kind == DATA)
 }
 
-/// The whole frames of an answer: kind and payload.
+/// Iterates over the complete frames in the server's output, as pairs of frame type and payload.
 pub fn frames(answer: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     let mut rest = answer;
     std::iter::from_fn(move || {
@@ -209,7 +209,7 @@ fn damaged_sessions_harm_nobody_else() {
                 _ => bytes.extend((0..rng.below(40)).map(|_| 0xff)),
             }
         }
-        // Whatever it says: the connection ends, since nothing more comes.
+        // Any response is fine, as long as the server closes the connection at the end of the input.
         exchange(server.client, &bytes);
     }
     assert_serves(&server);

@@ -1,4 +1,4 @@
-//! The JSON gateway: the same answers as a real etcd's, byte for byte, but for the spaces that Go's encoder draws.
+//! The JSON gateway responds like a real etcd, byte for byte, except for the random spaces of Go's JSON encoder.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -10,7 +10,7 @@ fn post(addr: SocketAddr, path: &str, body: &str) -> String {
     let head = format!("POST {path} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n");
     let response = request(addr, &format!("{head}Content-Length: {}\r\n\r\n{body}", body.len()));
     let mut headers = response.headers;
-    // A length is told, or the body comes in chunks: Go does the first up to 2 KiB.
+    // Go sends Content-Length for bodies of up to 2 KiB, and uses chunked encoding above that.
     let is_chunked = headers.contains(&("transfer-encoding".into(), "chunked".into()));
     let volatile = ["date", "content-length", "transfer-encoding"];
     headers.retain(|(name, _)| !volatile.contains(&name.as_str()));
@@ -29,9 +29,10 @@ pub fn dechunk(mut rest: &str) -> String {
     body
 }
 
-/// Without the spaces that Go puts behind commas or does not, and without what differs between any two servers.
+/// Normalizes a JSON body: removes the spaces that Go randomly emits after commas, and masks values that differ between
+/// any two servers.
 pub fn normal(body: &str) -> String {
-    // The key of a session that the server has made.
+    // This lock key contains the ID of a lease that the server has chosen.
     if body.contains("\"key\":\"Lz") {
         return "a key below a slash".to_owned();
     }
@@ -48,7 +49,7 @@ pub fn normal(body: &str) -> String {
         escaped = c == '\\' && !escaped;
         out.push(c);
     }
-    // The build of etcd has drawn which space it puts here.
+    // Depending on the build, etcd emits a normal or a non-breaking space here.
     out = out.replace("proto:\u{a0}", "proto: ");
     for name in ["raft_term", "raftTerm", "raftIndex", "raftAppliedIndex", "dbSize", "dbSizeInUse"]
     {
@@ -64,7 +65,7 @@ pub fn normal(body: &str) -> String {
     out
 }
 
-/// The lines of a stream, as many as asked for, while it goes on.
+/// An open streaming response of the gateway, which is read line by line.
 struct Stream {
     tcp: TcpStream,
     seen: Vec<u8>,
@@ -96,7 +97,7 @@ impl Stream {
     }
 }
 
-/// In this order: each finds what those before have left.
+/// Paths and bodies of the requests to compare. Order matters: each request sees the effects of the earlier ones.
 const REQUESTS: &[(&str, &str)] = &[
     ("/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy","prev_kv":true}"#),
     ("/v3/kv/put", r#"{"key":"Zm9v","value":"PGE+Jg==","prevKv":true}"#),
@@ -158,7 +159,7 @@ const REQUESTS: &[(&str, &str)] = &[
     ("/v3/kv/lease/timetolive", r#"{"ID":9,"keys":true}"#),
     ("/v3/lease/keepalive", r#"{"ID":7}"#),
     ("/v3/lease/keepalive", r#"{"ID":7}{"ID":"8"} x"#),
-    // No message ever comes, and so none is answered.
+    // These bodies contain no valid message, so they get no response message.
     ("/v3/lease/keepalive", r#"{"ID":7-8}"#),
     ("/v3/lease/keepalive", ""),
     ("/v3/lease/revoke", r#"{"ID":7}"#),
@@ -299,7 +300,7 @@ fn large_answers_and_small_pieces_come_whole() {
     }
     let all = post(server.client, "/v3/kv/range", r#"{"key":"AA==","range_end":"AA=="}"#);
     assert!(all.starts_with("200 ") && all.len() > 3 * value.len(), "{} bytes", all.len());
-    // More than etcd takes for one request.
+    // This exceeds etcd's request size limit.
     let large = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(4 << 20));
     assert!(post(server.client, "/v3/kv/put", &large).starts_with("429 "));
 
@@ -307,7 +308,7 @@ fn large_answers_and_small_pieces_come_whole() {
                   Transfer-Encoding: chunked\r\n\r\n7\r\n{\"key\":\r\n7\r\n\"bm9u\"}\r\n0\r\n\r\n";
     let response = request(server.client, chunks);
     assert!(response.status == 200 && response.body.contains("revision"), "{response:?}");
-    // Two requests in one piece, answered in their order.
+    // Two pipelined requests get their responses in order.
     let two = "POST /v3/kv/range HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n\r\n\
                GET /version HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
     let answers = request(server.client, two).body;
@@ -315,7 +316,7 @@ fn large_answers_and_small_pieces_come_whole() {
     assert!(first.is_some() && first < second, "{answers}");
 }
 
-/// A frame of a client, whose mask changes nothing.
+/// Builds a client's WebSocket text frame, with an all-zero mask.
 fn masked(payload: &str) -> Vec<u8> {
     let len = u8::try_from(payload.len()).expect("a short message");
     assert!(len < 126);

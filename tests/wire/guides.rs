@@ -1,5 +1,5 @@
-//! Backups as people keep them, and the command lines of the Kubernetes page "Operating etcd clusters" and of etcd's guides to
-//! recovery and maintenance. The scripts run in bash, with ringd under the names of etcd's programs.
+//! Tests common ways of storing backups, and the commands from the Kubernetes page "Operating etcd clusters" and from
+//! etcd's recovery and maintenance guides. The scripts run in bash, with `etcdctl` and `etcdutl` linked to ringd.
 
 use std::fs;
 use std::os::unix::fs::FileTypeExt;
@@ -25,7 +25,7 @@ impl Shell {
         Shell { dir, endpoint: server.endpoint() }
     }
 
-    /// With a server that has the key `k`, and its backup `snapshot.db`.
+    /// Starts a server, puts the key `k`, and saves a backup as `snapshot.db`.
     fn with_backup() -> (Server, Shell) {
         let server = Server::start(Kind::Ringd, &[]);
         let shell = Shell::new(&server);
@@ -59,7 +59,7 @@ impl Shell {
         assert!(error.contains(reason) && !error.contains("skip-hash"), "{script}: {error}");
     }
 
-    /// Starts a server on a restored directory, and expects the value of `k`.
+    /// Starts a server on a restored directory, and checks that the key `k` has `value`.
     #[track_caller]
     fn expect_restored(&self, dir: &str, value: &str) {
         let server = Server::start_at(Kind::Ringd, &[], &self.path(dir));

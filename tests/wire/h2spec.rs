@@ -1,4 +1,4 @@
-//! The conformance suite of others: h2spec, every case of it, the strict ones included.
+//! Runs all cases of h2spec, the third-party HTTP/2 conformance suite, including the strict ones.
 
 use std::process::Command;
 

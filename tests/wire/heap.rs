@@ -1,6 +1,6 @@
-//! The heap of a process, as the kernel sees it.
+//! Reads the heap size of a process from `/proc`.
 
-/// Resident memory that is no file: heap and stacks.
+/// Returns the resident anonymous memory of a process, which is its heap and stacks.
 pub fn anonymous_bytes(pid: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("a process of ours");
     let line = status.lines().find(|line| line.starts_with("RssAnon:")).expect("RssAnon");

@@ -1,4 +1,4 @@
-//! HTTP/1.1 on the client port: the same answers as a real etcd's.
+//! HTTP/1.1 requests on the client port get the same responses as from a real etcd.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -8,7 +8,7 @@ use crate::server::{Kind, PATIENCE, Server, etcd_or_skip, kinds};
 #[derive(Debug, PartialEq, Eq)]
 pub struct Response {
     pub status: u16,
-    /// Name in lower case, value.
+    /// Pairs of lowercase header name and value.
     pub headers: Vec<(String, String)>,
     pub body: String,
 }
@@ -38,7 +38,7 @@ pub fn request(addr: SocketAddr, request: &str) -> Response {
 }
 
 impl Response {
-    /// Without the date; and the checks are in the order of a Go map, that is in none.
+    /// Removes the Date header, and sorts headers and body lines: etcd lists health checks in Go's random map order.
     fn normal(mut self) -> Response {
         self.headers.retain(|(name, _)| name != "date");
         self.headers.sort();
@@ -103,7 +103,7 @@ fn http_answers_are_those_of_a_real_etcd() {
         };
         assert_eq!(send(&ringd), send(&etcd), "{method} {path}");
     }
-    // Etcd learns some of its versions after its start.
+    // `/version` is not compared with etcd, which sets some of its versions only a while after startup.
     let version = get(ringd.client, "/version");
     assert_eq!(version.body, r#"{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"3.7.0"}"#);
 }
@@ -138,7 +138,7 @@ fn odd_heads_harm_nobody() {
         tcp.set_read_timeout(Some(PATIENCE)).expect("a timeout");
         let _ = tcp.write_all(head);
         let _ = tcp.shutdown(Shutdown::Write);
-        // Answered or not, the connection ends.
+        // The server must close the connection, with or without a response.
         let _ = tcp.read_to_end(&mut Vec::new());
         assert_eq!(get(server.client, "/health").status, 200, "{head:?}");
     }
@@ -172,14 +172,14 @@ fn http_and_grpc_may_have_places_of_their_own() {
         assert_eq!(get(http, "/health").status, 200, "{kind}");
         let version = get(http, "/version");
         assert_eq!(version.status, 200, "{kind}");
-        // Where gRPC is alone, HTTP/1.1 is not answered.
+        // The gRPC-only listener does not serve HTTP/1.1.
         let mut tcp = TcpStream::connect(server.client).expect("a connection");
         tcp.set_read_timeout(Some(PATIENCE)).expect("a timeout");
         tcp.write_all(b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n").expect("a request is sent");
         let mut answer = Vec::new();
         let _ = tcp.read_to_end(&mut answer);
         assert!(!answer.starts_with(b"HTTP/1.1 200"), "{kind}: {answer:?}");
-        // The line may reach this test after the server has begun to answer.
+        // The log line may arrive after the server has started to respond.
         let started = std::time::Instant::now();
         while !server.log().iter().any(|line| line.contains("\"traffic\":\"grpc\"")) {
             assert!(started.elapsed() < PATIENCE, "{kind} does not log its gRPC address");
@@ -192,7 +192,7 @@ fn http_and_grpc_may_have_places_of_their_own() {
 fn clients_may_come_by_a_unix_socket() {
     let folder = tempfile::tempdir().expect("a temporary directory");
     let path = folder.path().join("client");
-    // The last of a flag counts.
+    // This overrides the default flag, because the last occurrence wins.
     let url = format!("--listen-client-urls=unix://{}", path.display());
     let mut server = Server::start(Kind::Ringd, &[&url]);
     let mut socket = std::os::unix::net::UnixStream::connect(&path).expect("a connection");
@@ -218,7 +218,7 @@ fn debug_vars_are_json_with_what_etcd_has_in_it() {
     assert_eq!(vars["raft.status"]["id"], vars["raft.status"]["lead"]);
 }
 
-/// Which doors a flag opens, and the kind of what is behind them, are etcd's; where only Go has a profile, it is said.
+/// Each flag enables the same debug pages as in etcd, with the same content types. Pages for Go-only profiles say so.
 #[test]
 fn pages_for_debugging_are_where_etcd_has_them() {
     const OPEN: [&str; 5] = [

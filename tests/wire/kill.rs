@@ -1,9 +1,9 @@
-//! Writers at full speed, `kill -9`, restart, again and again: nothing that was acknowledged is lost, revisions never go
-//! back, and a watch that is resumed from the last revision it has seen misses nothing and repeats nothing.
+//! Repeatedly kills and restarts a server under full write load. No acknowledged write may be lost, the revision never
+//! decreases, and a watch that resumes from its last revision neither misses nor repeats an event.
 //!
-//! `RINGD_KILL_CYCLES` sets how often (20 by default). Every write makes a revision, and one watcher follows all keys
-//! through all cycles; so its history must be without gaps, each acknowledged write must be in it at the revision of
-//! its answer, and replaying it must give the keys that are there.
+//! `RINGD_KILL_CYCLES` sets the number of cycles (20 by default). Every write creates a revision, and one watcher
+//! follows all keys across all cycles. So its history must have no gaps, must contain each acknowledged write at the
+//! revision of its response, and must yield the server's current keys when replayed.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -24,22 +24,22 @@ use crate::server::{Kind, Server};
 
 const DEFAULT_CYCLES: u64 = 20;
 const WRITERS: u64 = 16;
-/// Writers share connections, as the goroutines of a client do.
+/// Number of connections that the writers share, like the goroutines of a Go client.
 const CONNECTIONS: usize = 4;
-/// Every so many cycles values are large, so that logs and checkpoints move on as well.
+/// Every nth cycle writes large values, to trigger log rotation and checkpoints.
 const LARGE_EVERY: u64 = 5;
-/// Every so many cycles the server is killed while it starts, too.
+/// Every nth cycle also kills the server during startup.
 const KILLED_STARTING_EVERY: u64 = 4;
 const LEASE: i64 = 4_711;
 
 #[derive(Clone, Debug)]
 struct Write {
     revision: i64,
-    /// Key and value; `None` for a deletion.
+    /// Changed keys with their new values; `None` is a deletion.
     changes: Vec<(Bytes, Option<Bytes>)>,
 }
 
-/// What is known for sure, beside what the watcher has seen.
+/// The writes that the server has acknowledged in the current cycle.
 #[derive(Default)]
 struct Ledger {
     acknowledged: Mutex<Vec<Write>>,
@@ -56,12 +56,12 @@ struct Stored {
     lease: i64,
 }
 
-/// The watcher's side: all changes by revision, and the keys that they amount to.
+/// The watcher's view: all changes by revision, and the resulting keys.
 #[derive(Default)]
 struct History {
     changes: BTreeMap<i64, Vec<(Bytes, Option<Bytes>)>>,
     keys: BTreeMap<Bytes, Stored>,
-    /// What is to be in it as soon as the server is up again.
+    /// Acknowledged writes that must appear in `changes` after the next restart.
     acknowledged: Vec<Write>,
 }
 
@@ -89,7 +89,7 @@ fn killed_writers_lose_nothing_that_was_acknowledged() {
     assert!(acknowledged > cycles as usize * 10, "hardly anything was written");
 }
 
-/// Checks what the last cycle has left, writes, and kills. Gives the number of acknowledged writes.
+/// Verifies the previous cycle, starts the writers, and kills the server. Returns the number of acknowledged writes.
 async fn one_cycle(server: &mut Server, cycle: u64, history: &mut History) -> usize {
     let mut rng = Rng::new(cycle);
     let mut watch = verify(server, cycle, history).await;
@@ -157,7 +157,7 @@ impl Writer {
                 vec![(own, Some(first)), (shared, Some(second))],
             ),
             _ => {
-                // Put in the same transaction: so the deletion always makes a revision.
+                // Add a put, so that the transaction creates a revision even if the deleted key does not exist.
                 let gone = pb::DeleteRangeRequest { key: own.clone(), ..Default::default() };
                 (
                     vec![Op::RequestDeleteRange(gone), put(&shared, &first, 0)],
@@ -193,7 +193,8 @@ async fn write(mut writer: Writer, client: Client, ledger: Arc<Ledger>, enough: 
     }
 }
 
-/// The server is up again: the watcher is resumed, and what it has seen by then is compared with what is there.
+/// After a restart, resumes the watch and compares the watcher's history with the server's keys and lease. Returns the
+/// watch stream.
 async fn verify(server: &Server, cycle: u64, history: &mut History) -> Stream {
     let client = Client::connect(server.client).await;
     let everything = pb::RangeRequest {
@@ -201,7 +202,7 @@ async fn verify(server: &Server, cycle: u64, history: &mut History) -> Stream {
         range_end: Bytes::from_static(b"\0"),
         ..Default::default()
     };
-    // The first of all reads is one that waits for nobody.
+    // Start with a serializable read: it does not wait for Raft, so it shows the state right after startup.
     let at_once = pb::RangeRequest { serializable: true, count_only: true, ..everything.clone() };
     let mut there = pb::RangeResponse::default();
     let mut current = 0;
@@ -270,7 +271,7 @@ async fn verify(server: &Server, cycle: u64, history: &mut History) -> Stream {
 }
 
 impl History {
-    /// The revision up to which everything is known. A store that has seen nothing is at 1.
+    /// Returns the last revision that the watcher has seen, or 1 for an empty store.
     fn last(&self) -> i64 {
         self.changes.last_key_value().map_or(1, |(revision, _)| *revision)
     }
@@ -281,7 +282,7 @@ impl History {
         for (index, event) in response.events.into_iter().enumerate() {
             let kv = event.kv.expect("a key");
             let revision = kv.mod_revision;
-            // The events of a revision come together.
+            // All events of a revision arrive in the same response.
             let last = self.last();
             let next = revision == last + 1 || (index > 0 && revision == last);
             assert!(next, "cycle {cycle}: {revision} comes after {last}");
@@ -315,7 +316,7 @@ impl History {
     }
 }
 
-/// Starts the server and kills it before or after it is ready, whatever comes first.
+/// Starts the server and kills it after a random delay, whether or not it is ready.
 fn kill_while_starting(server: &Server, cycle: u64) {
     let mut rng = Rng::new(cycle);
     let mut command = server.command();

@@ -1,4 +1,4 @@
-//! Answers that are larger than the memory they may take, and clients that do not read them.
+//! Large Range responses use bounded memory, even if clients do not read them.
 //!
 //! `RINGD_LARGE_KEYS` sets the number of keys (1,000,000 for a long run: docs/TESTING.md).
 
@@ -23,7 +23,7 @@ use crate::server::{Kind, PATIENCE, Server};
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const KEYS_PER_TXN: usize = 1_000;
 const VALUE_BYTES: usize = 256;
-/// What lists may add to the heap, whatever the number of keys.
+/// Maximum heap growth for listing all keys, regardless of their number.
 const GROWTH_BYTES_MAX: u64 = 64 << 20;
 const LAZY_CLIENTS: usize = 6;
 
@@ -35,7 +35,7 @@ fn all() -> pb::RangeRequest {
     pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() }
 }
 
-/// A server with as many keys as [`keys`] says.
+/// Starts a server and writes [`keys`] keys.
 fn filled() -> Server {
     let server = Server::start(Kind::Ringd, &["--max-txn-ops=1000"]);
     block_on(async {
@@ -54,7 +54,7 @@ fn filled() -> Server {
     server
 }
 
-/// The most that the heap of a process had while `work` ran, above what it had before.
+/// Returns the peak heap growth of process `pid` while `work` runs, in bytes.
 pub fn growth(pid: u32, work: impl FnOnce()) -> u64 {
     let before = anonymous_bytes(pid);
     let most = AtomicU64::new(before);
@@ -72,7 +72,7 @@ pub fn growth(pid: u32, work: impl FnOnce()) -> u64 {
     most.into_inner() - before
 }
 
-/// A list of all keys is asked for, and not read. With `opened`, the windows would let all of it through.
+/// Requests all keys without reading the response. With `opened`, the flow-control windows fit the whole response.
 fn ask_for_all(addr: SocketAddr, opened: bool) -> TcpStream {
     let window = if opened { 0x7fff_ffffu32 } else { 65_535 };
     let setting = [&[0, 4][..], &window.to_be_bytes()].concat();
@@ -90,7 +90,7 @@ fn ask_for_all(addr: SocketAddr, opened: bool) -> TcpStream {
     tcp
 }
 
-/// Reads until a stream has ended: the DATA of it.
+/// Reads a response up to its trailers, and returns the payload of its DATA frames.
 fn read_data(tcp: &mut TcpStream) -> Vec<u8> {
     let (mut data, mut input) = (Vec::new(), Vec::new());
     let mut buffer = vec![0; 1 << 20];
@@ -142,7 +142,7 @@ fn lists_that_are_not_read_cost_a_bounded_part_and_others_are_served() {
         }
         block_on(async {
             let client = Client::connect(server.client).await;
-            // Each sees what it has written, while the lists still show the state in which they began.
+            // This client sees its own writes, while the pending lists keep their older read views.
             for n in 0..500 {
                 let key = format!("key-{n:08}").into();
                 let put = pb::PutRequest { key, value: "new".into(), ..Default::default() };
@@ -155,6 +155,6 @@ fn lists_that_are_not_read_cost_a_bounded_part_and_others_are_served() {
     });
     eprintln!("{LAZY_CLIENTS} lists, not read: {} KiB more on the heap", grown >> 10);
     assert!(grown < GROWTH_BYTES_MAX && grown < answered, "{grown} bytes more on the heap");
-    // The first has its windows open: it gets the rest once it reads, of the state that was pinned.
+    // The first client has large windows. Once it reads, it gets the keys as they were before the puts.
     check_all(&read_data(&mut lazy[0]));
 }

@@ -1,5 +1,5 @@
-//! Ordinary use with an ordinary client: the crate `etcd-client`. Every test runs against ringd, and against a real etcd
-//! where there is one, so that it says what etcd does and not what we believe.
+//! Tests ordinary use through the `etcd-client` crate. Every test also runs against a real etcd, if one is installed,
+//! which validates the expectations.
 
 use std::time::Duration;
 
@@ -40,7 +40,7 @@ fn shown(event: &Event) -> String {
     format!("{}: {} {what}, was {before}", kv.mod_revision(), kv.key_str().expect("text"))
 }
 
-/// So many events of a watch stream.
+/// Reads at least `count` events from a watch stream, and formats them as text.
 async fn events(stream: &mut WatchStream, count: usize) -> Result<Vec<String>, Error> {
     let mut events = Vec::new();
     while events.len() < count {
@@ -116,7 +116,7 @@ fn a_range_can_be_streamed() {
 #[test]
 fn a_transaction_does_one_thing_or_the_other() {
     on_each(|kind, mut client| async move {
-        // A lock as everybody writes it: create the key if it is not there.
+        // The usual lock pattern: create the key if it does not exist.
         let lock = |owner: &str| {
             Txn::new()
                 .when([Compare::create_revision("lock", CompareOp::Equal, 0)])
@@ -131,7 +131,7 @@ fn a_transaction_does_one_thing_or_the_other() {
             [TxnOpResponse::Get(got)] => assert_eq!(pairs(got.kvs()), [("lock", "first")]),
             other => panic!("{kind}: {other:?}"),
         }
-        // Everything in one revision, and later operations see earlier ones.
+        // All operations share one revision, and later operations see the effects of earlier ones.
         let several = Txn::new()
             .when([
                 Compare::value("lock", CompareOp::Equal, "first"),
@@ -242,7 +242,7 @@ fn a_lease_that_nobody_renews_takes_its_keys_along() {
         client.put("l/1", "x", with_lease()).await?;
         client.put("l/2", "x", with_lease()).await?;
         client.put("l/3", "x", with_lease()).await?;
-        // Another lease, or none, takes a key away from it.
+        // A put with another lease, or with none, detaches the key from its lease.
         client.put("l/3", "stays", None).await?;
         let seen = events(&mut watch, 6).await?;
         assert_eq!(seen[4..], ["6: l/1 deleted, was -", "6: l/2 deleted, was -"], "{kind}");
@@ -263,7 +263,7 @@ fn a_lease_that_is_renewed_stays() {
         let mut end = client.watch("ends", watch_end).await?;
         client.put("stays", "x", Some(PutOptions::new().with_lease(1))).await?;
         client.put("ends", "x", Some(PutOptions::new().with_lease(2))).await?;
-        // The other one is renewed until this one has ended, several times its own length if need be.
+        // Keep renewing lease 1 until lease 2 has expired, however long that takes.
         let (mut keeper, mut answers) = client.lease_keep_alive(1).await?;
         loop {
             keeper.keep_alive().await?;
@@ -356,12 +356,12 @@ fn the_member_tells_about_itself() {
     });
 }
 
-/// Calls on one connection, and how many of them are under way at a time. `RINGD_LIBRARY_CALLS` names another number.
+/// Total number of calls on one connection. `RINGD_LIBRARY_CALLS` overrides it.
 const CALLS: usize = 20_000;
 const CALLS_AT_A_TIME: usize = 2_000;
 
-/// The library ends each request with an empty frame of its own, which comes after the answer when many calls are under
-/// way.
+/// `etcd-client` ends each request with a separate empty DATA frame. With many concurrent calls, that frame arrives
+/// after the server has responded.
 #[test]
 fn a_busy_connection_completes_every_call() {
     let calls = std::env::var("RINGD_LIBRARY_CALLS").ok().and_then(|calls| calls.parse().ok());

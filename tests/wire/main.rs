@@ -1,7 +1,8 @@
-//! ringd seen from outside: processes, sockets, real clients, and a real etcd to compare it with.
+//! Black-box tests of ringd, with real processes, sockets and clients, and with a real etcd for comparison.
 //!
-//! `RINGD_BIN` names another server binary to test. Tests that need programs which are not there (`tests/tools/build`
-//! makes them from Go sources, `tests/tools/install-debian` gets the old etcdctl) say so in one line.
+//! `RINGD_BIN` selects another server binary. A test that needs a missing program prints one line and is skipped.
+//! `tests/tools/build` builds these programs from Go sources, and `tests/tools/install-debian` installs the old
+//! etcdctl.
 
 mod backup;
 mod bursts;
@@ -48,7 +49,7 @@ mod unread_log;
 mod watch;
 mod watchers;
 
-/// Each test has a runtime of its own, with one thread.
+/// Runs a future on a new single-threaded tokio runtime.
 pub fn block_on<F: Future>(future: F) -> F::Output {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()

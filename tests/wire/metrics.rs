@@ -1,4 +1,4 @@
-//! `/metrics` beside a real etcd's: names, types and labels.
+//! Compares the metric names, types and labels on `/metrics` with those of a real etcd.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -15,10 +15,10 @@ use crate::gateway::dechunk;
 use crate::http::{get, request};
 use crate::server::{Kind, PATIENCE, Server, etcd_or_skip, skip, tool};
 
-/// Name of a metric: its type, and the sets of labels that its series have.
+/// Maps each metric name to its type and to the sets of label names of its series.
 type Metrics = BTreeMap<String, (String, BTreeSet<Vec<String>>)>;
 
-/// What etcd exports of things that there are not here: a Go runtime, a v2 store.
+/// Prefixes of etcd metrics that ringd omits, because it has no Go runtime and no v2 store.
 const ABSENT: &[&str] =
     &["go_", "etcd_debugging_store_reads_total", "etcd_debugging_store_writes_total"];
 
@@ -46,7 +46,7 @@ fn metrics(text: &str) -> Metrics {
     found
 }
 
-/// A bit of everything, so that what is shown only once it has happened is shown.
+/// Sends various requests, because some metrics appear only after their first event.
 fn exercise(server: &Server) {
     let post = |path: &str, body: &str| {
         let head = format!("POST {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n");
@@ -122,7 +122,7 @@ fn what_was_done_is_counted() {
     }
 }
 
-/// Waits for a line: what is sent is counted after it was sent.
+/// Waits until `/metrics` contains `line`. Metrics about a response are updated only after it was sent.
 fn wait_for_metric(server: &Server, line: &str) {
     for _ in 0..PATIENCE.as_millis() / 20 {
         let text = get(server.client, "/metrics").body;
@@ -185,7 +185,7 @@ fn promtool_finds_no_error() {
         .expect("promtool starts");
     promtool.stdin.take().expect("piped").write_all(text.as_bytes()).expect("promtool reads");
     let output = promtool.wait_with_output().expect("promtool ends");
-    // Exit code 3 stands for remarks on names, which are etcd's.
+    // Exit code 3 means lint warnings. They are tolerated for metric names taken from etcd.
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(matches!(output.status.code(), Some(0 | 3)), "{said}");
     assert!(!said.lines().any(|line| line.contains("error while linting")), "{said}");

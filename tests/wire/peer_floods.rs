@@ -14,7 +14,7 @@ use crate::client::Client;
 use crate::large::growth;
 use crate::server::{Kind, PATIENCE, Server};
 
-/// The budget for incomplete messages, as much again for buffers that grow, and some to spare.
+/// Maximum heap growth: the budget for incomplete messages, the same again for growing buffers, and a margin.
 const GROWTH_BYTES_MAX: u64 = 192 << 20;
 
 /// Writes a key, and returns the header of the response.
@@ -26,7 +26,7 @@ fn put(server: &Server) -> pb::ResponseHeader {
     })
 }
 
-/// Sends as much as the server takes before it closes the connection.
+/// Sends `head` and `body` to the peer port, until all is sent or the server closes the connection.
 fn send(server: &Server, head: &[u8], mut body: &[u8]) -> TcpStream {
     let mut tcp = TcpStream::connect(server.peer).expect("a connection");
     tcp.set_write_timeout(Some(Duration::from_millis(10))).expect("a timeout");
@@ -36,7 +36,7 @@ fn send(server: &Server, head: &[u8], mut body: &[u8]) -> TcpStream {
     while !body.is_empty() && Instant::now() < until {
         match tcp.write(body) {
             Ok(written) => body = &body[written..],
-            // A closed connection can leave the sender with a full window. Only reading shows its end.
+            // After the server has closed the connection, writes may just block. Only a read shows the close.
             Err(error) if error.kind() == ErrorKind::WouldBlock => {
                 if matches!(tcp.read(&mut [0; 256]), Ok(0)) {
                     break;
@@ -49,7 +49,7 @@ fn send(server: &Server, head: &[u8], mut body: &[u8]) -> TcpStream {
     tcp
 }
 
-/// The head of a request with one Raft message, in etcd's protocol.
+/// Builds the HTTP headers of a request that carries one Raft message in etcd's peer protocol.
 fn etcd_head(cluster: u64, from: u64, bytes: usize) -> Vec<u8> {
     let head = format!(
         "POST /raft HTTP/1.1\r\nHost: x\r\nX-Server-From: {from:x}\r\nX-Server-Version: 3.6.0\r\n\
@@ -58,7 +58,7 @@ fn etcd_head(cluster: u64, from: u64, bytes: usize) -> Vec<u8> {
     head.into_bytes()
 }
 
-/// A handshake in ringd's protocol, and the head of a frame.
+/// Builds a handshake in ringd's peer protocol, followed by the header of a frame of length `bytes`.
 fn ringd_head(own: &pb::ResponseHeader, from: u64, bytes: u32) -> Vec<u8> {
     let (cluster, from, to) = (own.cluster_id, NodeId(from), NodeId(own.member_id));
     let mut out = Vec::new();
@@ -72,7 +72,7 @@ fn a_message_of_empty_entries_is_refused_before_it_is_decoded() {
     let server = Server::start(Kind::Ringd, &[]);
     let own = put(&server);
     let entries = [0x3a, 0].repeat(16 << 20);
-    // Only a message in the name of the leader is read to its end.
+    // The server reads the whole message only if it claims to come from the leader.
     for from in [1, own.member_id] {
         let grown = growth(server.pid(), || {
             let mut tcp = send(&server, &etcd_head(own.cluster_id, from, entries.len()), &entries);

@@ -1,9 +1,8 @@
-//! Loopback ports for the servers of a test: a port stays the test's own while its server is down.
+//! Allocates loopback ports for test servers. A port stays reserved while its server is down.
 //!
-//! A port that the system gives out for the asking is not: once its server is killed, any connection that anybody
-//! makes may leave from it, and the server cannot listen there again. So ports are taken from below those that
-//! the system gives out, in blocks; the UDP port at the head of a block, bound for as long as the process lives,
-//! tells other tests that the block is taken.
+//! An ephemeral port would not: once the server is killed, any outgoing connection may take the port, and the restart
+//! fails. So ports are allocated in blocks below the ephemeral range. A test process claims a block by binding its
+//! first port for UDP until the process exits.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
@@ -12,11 +11,11 @@ use std::sync::Mutex;
 use socket2::{Domain, Socket, Type};
 
 const LOWEST: u16 = 10_000;
-/// From here on the system chooses, where nobody set `net.ipv4.ip_local_port_range`.
+/// Start of Linux's default ephemeral port range (`net.ipv4.ip_local_port_range`).
 const GIVEN_OUT_FROM: u16 = 32_768;
 const BLOCK: u16 = 50;
 
-/// The block that ports come from now.
+/// The block from which this process currently allocates ports.
 static BLOCKS: Mutex<Option<Block>> = Mutex::new(None);
 
 struct Block {
@@ -24,13 +23,13 @@ struct Block {
     end: u16,
 }
 
-/// For clients and for members.
+/// Allocates two addresses, for the client and peer listeners of a server.
 pub fn free_ports() -> [SocketAddr; 2] {
     let mut block = BLOCKS.lock().expect("no poison");
     [free_port(&mut block), free_port(&mut block)]
 }
 
-/// Takes a port without listening: who connects is refused, for as long as the socket lives.
+/// Binds a port without listening, so that connections to it are refused for as long as the socket exists.
 pub fn closed(address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     socket.bind(&address.into())?;
@@ -46,7 +45,7 @@ fn free_port(block: &mut Option<Block>) -> SocketAddr {
         }
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, current.next));
         current.next += 1;
-        // Something that is no test may listen there.
+        // An unrelated program may be listening on this port.
         if TcpListener::bind(address).is_ok() {
             return address;
         }

@@ -1,6 +1,6 @@
-//! What the kernel says about a process.
+//! Reads process statistics from `/proc`.
 
-/// Resident memory.
+/// Returns the resident set size of a process.
 pub fn resident_bytes(pid: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("a process of ours");
     let line = status.lines().find(|line| line.starts_with("VmRSS:")).expect("VmRSS");

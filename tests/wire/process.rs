@@ -1,4 +1,4 @@
-//! ringd as a process: what it refuses to start on, and how it ends.
+//! Tests startup errors and shutdown of the ringd process.
 
 use std::path::Path;
 use std::process::Command;
@@ -11,7 +11,7 @@ use crate::client::Client;
 use crate::ports::free_ports;
 use crate::server::{Ended, Kind, Server, run_to_end};
 
-/// What it ends with when it cannot serve; 2 is for a command line that it does not understand.
+/// Exit code for a fatal error. An invalid command line exits with 2.
 const EXIT_FATAL: i32 = 1;
 
 fn ringd(data_dir: &Path) -> Command {
@@ -26,7 +26,7 @@ fn ringd(data_dir: &Path) -> Command {
     command
 }
 
-/// One line, which says all this.
+/// Asserts that the process failed with a single log line, which contains all strings in `says`.
 fn assert_refused(ended: &Ended, says: &[&str]) {
     assert_eq!(ended.status.code(), Some(EXIT_FATAL), "{ended:#?}");
     assert_eq!(ended.log.len(), 1, "one line: {ended:#?}");
@@ -65,7 +65,7 @@ fn an_etcd_data_directory_is_refused_and_left_alone() {
     if Kind::Etcd.binary().is_some() {
         let mut etcd = Server::start_at(Kind::Etcd, &[], &dir);
         put(&etcd, "before");
-        // While it runs, and when it has ended.
+        // Check both while etcd is running and after it has stopped.
         is_etcds(&dir);
         etcd.stop();
         is_etcds(&dir);

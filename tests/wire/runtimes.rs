@@ -1,6 +1,6 @@
-//! io_uring and epoll: which of them a member uses, what it says about that, and that it is the same member on both.
+//! Tests the choice between io_uring and epoll, the log line about it, and that a member works on both.
 //!
-//! All other tests of servers run on both as well, see `choose_io` in `server.rs`.
+//! All other server tests also run on both; see `choose_io` in `server.rs`.
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -23,7 +23,7 @@ async fn put(client: &Client, key: String) -> i64 {
     put.header.expect("a header").revision
 }
 
-/// A filter as in the default profiles of container runtimes: the call is answered with EPERM.
+/// Installs a seccomp filter that makes the system call `CALL` fail with EPERM, as container runtimes do by default.
 fn forbid<const CALL: libc::c_long>() -> std::io::Result<()> {
     let op = |code: u32, k: u32, jump_true, jump_false| libc::sock_filter {
         code: code as u16,
@@ -33,7 +33,7 @@ fn forbid<const CALL: libc::c_long>() -> std::io::Result<()> {
     };
     let refuse = libc::SECCOMP_RET_ERRNO | libc::EPERM as u32;
     let mut filter = [
-        // The number of the system call, which is the first field of what the filter sees.
+        // Load the system call number, which is the first field of `seccomp_data`.
         op(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0, 0),
         op(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, CALL as u32, 0, 1),
         op(libc::BPF_RET | libc::BPF_K, refuse, 0, 0),
@@ -48,7 +48,7 @@ fn forbid<const CALL: libc::c_long>() -> std::io::Result<()> {
     if set { Ok(()) } else { Err(std::io::Error::last_os_error()) }
 }
 
-/// 64 KiB of lockable memory, as containers and old distributions have it.
+/// Limits lockable memory to 64 KiB, the default in containers and old distributions.
 fn lock_little_memory() -> std::io::Result<()> {
     let limit = libc::rlimit { rlim_cur: 64 << 10, rlim_max: 64 << 10 };
     // SAFETY: a plain system call that reads `limit`.
@@ -58,10 +58,10 @@ fn lock_little_memory() -> std::io::Result<()> {
     }
 }
 
-/// What a child does to itself before it becomes a server.
+/// A function that restricts the server process between fork and exec.
 type Restriction = fn() -> std::io::Result<()>;
 
-/// Environments in which io_uring cannot be used, and what the log says about each.
+/// Restrictions that make io_uring unusable, each with the expected text in the log.
 const ENVIRONMENTS: [(Restriction, &str); 3] = [
     (forbid::<{ libc::SYS_io_uring_setup }>, "seccomp"),
     (forbid::<{ libc::SYS_io_uring_enter }>, "seccomp"),

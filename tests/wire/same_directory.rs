@@ -1,4 +1,4 @@
-//! An etcd that is started on the data directory of ringd, as when somebody rolls back the binary and not the data.
+//! Starts etcd on a data directory of ringd, as happens when an operator rolls back the binary but not the data.
 
 use std::process::Command;
 

@@ -1,8 +1,8 @@
 //! docs/deploy/seccomp.json and the filter of docs/deploy/ringd.service allow all system calls that ringd makes, and
 //! ringd continues without those that are optional.
 //!
-//! A runtime answers calls that the profile does not name with EPERM. Here they end the process with SIGSYS, so that none
-//! goes unnoticed.
+//! Container runtimes fail unlisted calls with EPERM. Here such calls kill the process with SIGSYS, so that none goes
+//! unnoticed.
 
 use std::collections::BTreeSet;
 use std::os::unix::process::CommandExt;
@@ -27,16 +27,16 @@ use crate::tls::Pki;
 
 const PROFILE: &str = include_str!("../../docs/deploy/seccomp.json");
 const UNIT: &str = include_str!("../../docs/deploy/ringd.service");
-/// What the profile allows and the default profiles of container runtimes do not.
+/// System calls that ringd's profile allows in addition to the default profiles of container runtimes.
 const IO_URING: [&str; 3] = ["io_uring_setup", "io_uring_enter", "io_uring_register"];
-/// In the kernel's `linux/audit.h`: x86-64, little-endian, 64 bits.
+/// The constant of the same name in the kernel's `linux/audit.h`: x86-64, little-endian, 64 bits.
 const AUDIT_ARCH_X86_64: u32 = 0xc000_003e;
-/// Where the filter finds the number of a call and the architecture that it is of.
+/// Offset of the system call number in `seccomp_data`. The architecture follows it.
 const NUMBER_AT: u32 = 0;
 const ARCH_AT: u32 = 4;
 
-/// What the kernel answers to each call that the profile names: as the profile says, or with EPERM to those of `refused`.
-/// Conditions on arguments are left out, so a call that is allowed with some arguments is allowed.
+/// Parses the profile into pairs of system call number and seccomp action. Calls in `refused` fail with EPERM instead.
+/// Conditions on arguments are ignored, so a call that is allowed for some arguments is always allowed.
 fn answers(refused: &[&str]) -> Vec<(u32, u32)> {
     let errno = |number| libc::SECCOMP_RET_ERRNO | number;
     let profile: serde_json::Value = serde_json::from_str(PROFILE).unwrap();
@@ -51,7 +51,7 @@ fn answers(refused: &[&str]) -> Vec<(u32, u32)> {
         };
         for name in rule["names"].as_array().unwrap().iter().map(|name| name.as_str().unwrap()) {
             named.push(name);
-            // Some calls are those of other processors.
+            // Some calls exist only on other architectures.
             if let Ok(call) = name.parse::<Sysno>() {
                 let is_refused = refused.contains(&name);
                 answers.push((
@@ -65,7 +65,7 @@ fn answers(refused: &[&str]) -> Vec<(u32, u32)> {
     answers
 }
 
-/// What a program prints. `None`, with a line that says so, if it is not installed.
+/// Runs a program and returns its stdout. If it is not installed, reports the test as skipped and returns `None`.
 fn output_or_skip(test: &str, command: &mut Command) -> Option<String> {
     let Ok(output) = command.output() else {
         skip(test, &format!("no {} in PATH", command.get_program().display()));
@@ -75,7 +75,7 @@ fn output_or_skip(test: &str, command: &mut Command) -> Option<String> {
     Some(String::from_utf8(output.stdout).unwrap())
 }
 
-/// The calls that the unit allows, with the groups as the installed systemd defines them.
+/// Returns the system calls that the systemd unit allows, with groups expanded by the installed systemd.
 fn unit_answers(test: &str) -> Option<Vec<(u32, u32)>> {
     let lines = UNIT.lines().filter_map(|line| line.strip_prefix("SystemCallFilter="));
     let mut names: Vec<String> = lines.flat_map(str::split_whitespace).map(str::to_owned).collect();
@@ -108,7 +108,7 @@ fn filter(answers: &[(u32, u32)]) -> Vec<libc::sock_filter> {
     program
 }
 
-/// Puts the process that a command starts under the profile, without the calls of `refused`.
+/// Returns a hook that applies the seccomp profile to a command. Calls in `refused` fail with EPERM.
 fn confined(refused: &[&str]) -> Prepare {
     filtered(&answers(refused))
 }
@@ -138,7 +138,8 @@ async fn ask<A: Message + Default>(client: &Client, path: &str, request: &impl M
     reply.message()
 }
 
-/// What needs the kernel in ways of its own: large values, a snapshot, defragmentation, checkpoints, passwords.
+/// Exercises features that need special system calls: large values, a backup, defragmentation, checkpoints and password
+/// hashing.
 async fn work(server: &Server) {
     let client = Client::connect(server.client).await;
     for n in 0..200_usize {
@@ -168,11 +169,11 @@ async fn count(server: &Server) -> i64 {
     ask::<pb::RangeResponse>(&client, "/etcdserverpb.KV/Range", &all).await.count
 }
 
-/// It works, is stopped, is killed, and has lost nothing.
+/// Checks that a server under `prepare` handles a workload, and keeps its data across a clean shutdown and a kill.
 fn lives(prepare: Prepare) {
     let mut server = Server::start_prepared("http", &["--bcrypt-cost=4"], prepare);
     block_on(work(&server));
-    // A stop writes a last checkpoint; after a kill the log is replayed.
+    // A clean shutdown writes a final checkpoint; after a kill the log is replayed.
     let status = server.stop();
     assert!(status.success(), "{status}");
     server.run().expect("it starts again");
@@ -194,7 +195,7 @@ fn a_member_lives_under_the_profile_that_is_shipped() {
     lives(confined(&[]));
 }
 
-/// What a pod has with `RuntimeDefault`: epoll takes the place of io_uring, and needs no call that the profile lacks.
+/// With Kubernetes' `RuntimeDefault` profile, ringd falls back to epoll, which needs no calls outside that profile.
 #[test]
 fn a_member_lives_under_the_default_profile_of_runtimes() {
     let confine = confined(&IO_URING);
@@ -217,7 +218,7 @@ fn under_the_profile_there_is_tls() {
     assert!(status.success(), "{status}");
 }
 
-/// They find each other by a name, and send each other what they are given.
+/// Covers the system calls for resolving host names and for peer connections.
 #[test]
 fn under_the_profile_members_make_a_cluster() {
     let prepare = confined(&[]);
@@ -239,7 +240,7 @@ fn under_the_profile_members_make_a_cluster() {
     }
 }
 
-/// Without its last rule the file is what `RuntimeDefault` means with containerd.
+/// Without its last rule, the profile equals containerd's `RuntimeDefault`.
 #[test]
 fn the_profile_adds_io_uring_to_the_default_of_a_runtime() {
     let profile: serde_json::Value = serde_json::from_str(PROFILE).unwrap();
@@ -254,7 +255,7 @@ fn a_member_lives_under_the_filter_of_the_unit() {
     lives(filtered(&answers));
 }
 
-/// The calls that the sources below `folder` make by number.
+/// Collects the system calls that the Rust files below `folder` make through `libc::SYS_*`.
 fn numbered_calls(folder: &Path, calls: &mut BTreeSet<Sysno>) {
     for path in std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
         if path.is_dir() {
@@ -268,7 +269,8 @@ fn numbered_calls(folder: &Path, calls: &mut BTreeSet<Sysno>) {
     }
 }
 
-/// This also covers calls that no test reaches, and those of libraries: most functions of libc are named like their call.
+/// Checks the binary's imports, because most libc functions are named after their system call. This also covers calls
+/// in libraries and calls that no test reaches.
 #[test]
 fn the_unit_and_the_profile_allow_all_calls_of_the_binary() {
     let test = "the_unit_and_the_profile_allow_all_calls_of_the_binary";
@@ -295,7 +297,7 @@ fn the_unit_and_the_profile_allow_all_calls_of_the_binary() {
     }
 }
 
-/// Waits for the log line about a refused call, and checks that there is only one.
+/// Waits for the log line about a blocked system call, and checks that there is only one.
 fn expect_one_line(server: &Server, call: &str) {
     let field = format!(r#""call":"{call}""#);
     let lines = || server.log().iter().filter(|line| line.contains(&field)).count();

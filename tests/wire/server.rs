@@ -1,8 +1,8 @@
-//! A server process of the test: ringd, or a real etcd to compare it with.
+//! Runs a server process for a test: ringd, or a real etcd for comparison.
 //!
-//! Invariants: a server has its own data directory and its own loopback ports; it is ended through its own child
-//! handle and by nothing else, at the latest when it is dropped; a server that panicked fails its test.
-//! What it writes to stdout and stderr is kept, and waiting for it to be ready is waiting for its log line.
+//! Invariants: each server has its own data directory and loopback ports. It is only stopped through its own child
+//! handle, at the latest on drop. A server panic fails the test. Stdout and stderr are captured, and a log line signals
+//! that the server is ready.
 
 use std::fmt;
 use std::io::{BufRead, BufReader, Read};
@@ -18,15 +18,15 @@ use tempfile::TempDir;
 
 use crate::ports::free_ports;
 
-/// Guards against a hang; a server that is well needs a fraction of it.
+/// Timeout for all waits in tests. It only guards against hangs; a healthy server needs a fraction of it.
 pub const PATIENCE: Duration = Duration::from_secs(60);
-/// Stands in arguments for the address that clients come to.
+/// Placeholder in server arguments, which is replaced with the server's client address.
 pub const CLIENT: &str = "{client}";
-/// Says what a ringd serves sockets and files with.
+/// Environment variable that selects ringd's I/O backend, io_uring or epoll.
 pub const IO: &str = "ETCD_RINGD_IO";
 pub const THREADS: &str = "ETCD_RINGD_THREADS";
 const READY: &str = "ready to serve client requests";
-/// Something that is no test may take a port between its choice and its use.
+/// Maximum number of start attempts. An unrelated program may take a port between its allocation and its use.
 const STARTS_MAX: usize = 5;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,7 +36,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// The binary, or `None` when it is not there (only a real etcd can be missing).
+    /// Returns the path of the server binary, or `None` if a real etcd is wanted and is not installed.
     pub fn binary(self) -> Option<PathBuf> {
         match self {
             Kind::Ringd => Some(
@@ -59,7 +59,7 @@ impl fmt::Display for Kind {
     }
 }
 
-/// A program that `tests/tools/build` has made.
+/// Returns the path of a program built by `tests/tools/build`, if it exists.
 pub fn tool(name: &str) -> Option<PathBuf> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/bin").join(name);
     path.is_file().then_some(path)
@@ -68,14 +68,14 @@ pub fn tool(name: &str) -> Option<PathBuf> {
 /// Set by `.ci/run`: a test that lacks a program fails, instead of being skipped.
 const NEED_TOOLS: &str = "RINGD_TESTS_NEED_TOOLS";
 
-/// Says once per test, in one line, which program it lacks.
+/// Prints that a test is skipped because a program is missing. Panics instead if [`NEED_TOOLS`] is set.
 pub fn skip(test: &str, why: &str) {
     assert!(std::env::var_os(NEED_TOOLS).is_none(), "{test} would be skipped: {why}");
     eprintln!("skipped {test}: {why}");
 }
 
-/// Says that this user may not run a test, which is no failure. If one of `programs` is missing, that is the reason,
-/// and [`skip`] says so.
+/// Prints that a test is skipped for lack of privileges, which is never a failure. If one of `programs` is missing,
+/// calls [`skip`] instead.
 pub fn forbidden(test: &str, programs: &[&str], why: &str) {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let is_there = |name: &str| std::env::split_paths(&path).any(|dir| dir.join(name).is_file());
@@ -85,7 +85,7 @@ pub fn forbidden(test: &str, programs: &[&str], why: &str) {
     }
 }
 
-/// Etcd's path, or the line that says that the test is skipped.
+/// Returns the path of the etcd binary. If there is none, reports the test as skipped.
 pub fn etcd_or_skip(test: &str) -> Option<PathBuf> {
     let found = Kind::Etcd.binary();
     if found.is_none() {
@@ -94,7 +94,7 @@ pub fn etcd_or_skip(test: &str) -> Option<PathBuf> {
     found
 }
 
-/// ringd, and a real etcd beside it where there is one: for tests whose expectations are etcd's own answers.
+/// Returns the servers to test: ringd, and a real etcd if one is installed, which validates the test's expectations.
 pub fn kinds() -> Vec<Kind> {
     match etcd_or_skip("the part with a real etcd") {
         Some(_) => vec![Kind::Ringd, Kind::Etcd],
@@ -107,9 +107,10 @@ enum Home {
     Given(PathBuf),
 }
 
-/// Has a ringd use io_uring or epoll, and one thread or three, by the name of the test and a number of its own. So each
-/// run of all tests has all four kinds, and each test has the same again. If a variable is set for the tests, all
-/// servers obey it. Benchmarks, which run on the main thread, get the default number of threads.
+/// Selects io_uring or epoll, and one or three threads, from the test name and `number`.
+///
+/// So the whole suite covers all four combinations, and each test always gets the same one. Environment variables set
+/// for the test run take precedence. Benchmarks, which run on the main thread, get the default number of threads.
 pub fn choose_io(command: &mut Command, number: usize) {
     let thread = std::thread::current();
     let name = thread.name().unwrap_or_default();
@@ -122,7 +123,7 @@ pub fn choose_io(command: &mut Command, number: usize) {
     }
 }
 
-/// What else is to be done to the command of a server before it is run.
+/// A hook that modifies the server's command before each start.
 pub type Prepare = Arc<dyn Fn(&mut Command) + Send + Sync>;
 
 pub struct Server {
@@ -133,7 +134,7 @@ pub struct Server {
     args: Vec<String>,
     scheme: &'static str,
     prepare: Option<Prepare>,
-    /// With each start ringd takes the other kind of event loop.
+    /// Number of starts so far. ringd alternates between io_uring and epoll with each start.
     starts: usize,
     running: Option<Running>,
 }
@@ -141,11 +142,11 @@ pub struct Server {
 struct Running {
     child: Child,
     log: Arc<Mutex<Vec<String>>>,
-    /// They end when the outputs do.
+    /// Threads that read stdout and stderr until the pipes close.
     readers: Vec<JoinHandle<()>>,
 }
 
-/// Why a server did not start: how it ended, and what it wrote.
+/// Exit status and output of a server process that has ended.
 #[derive(Debug)]
 pub struct Ended {
     pub status: ExitStatus,
@@ -157,12 +158,12 @@ impl Server {
         Self::start_in(kind, "http", args, None, None)
     }
 
-    /// ringd, from a command that is not an ordinary one.
+    /// Starts ringd, with `prepare` applied to its command.
     pub fn start_prepared(scheme: &'static str, args: &[&str], prepare: Prepare) -> Server {
         Self::start_in(Kind::Ringd, scheme, args, None, Some(prepare))
     }
 
-    /// Clients need TLS; `args` say which.
+    /// Starts a server with an `https` client URL. `args` must contain the TLS flags.
     pub fn start_tls(kind: Kind, args: &[&str]) -> Server {
         Self::start_in(kind, "https", args, None, None)
     }
@@ -171,7 +172,7 @@ impl Server {
         Self::start_in(kind, "https", args, Some(data_dir), None)
     }
 
-    /// With a data directory that outlives the server.
+    /// Starts a server on the given data directory, which is not deleted on drop.
     pub fn start_at(kind: Kind, args: &[&str], data_dir: &Path) -> Server {
         Self::start_in(kind, "http", args, Some(data_dir), None)
     }
@@ -219,7 +220,7 @@ impl Server {
         self.run_watched(|_| {})
     }
 
-    /// The same, and says its process id as soon as there is one.
+    /// Like [`Self::run`], and calls `begun` with the process ID right after the spawn.
     pub fn run_watched(&mut self, begun: impl FnOnce(u32)) -> Result<(), Ended> {
         assert!(self.running.is_none(), "the server runs already");
         let (mut running, ready) = launch(&mut self.command());
@@ -242,8 +243,8 @@ impl Server {
         }
     }
 
-    /// The command line of this server. Both kinds advertise the same addresses, so that their member and cluster ids
-    /// are equal, too; nobody dials them in a cluster of one.
+    /// Builds the server's command line. ringd and etcd advertise the same fixed addresses, so that they get the same
+    /// member and cluster IDs. A single-member cluster never dials these addresses.
     pub fn command(&self) -> Command {
         let binary = self.kind.binary().expect("the binary is there");
         let mut command = Command::new(binary);
@@ -281,13 +282,13 @@ impl Server {
         self.running.as_ref().expect("the server runs").child.id()
     }
 
-    /// What it has written so far.
+    /// Returns the lines that the server has written so far.
     pub fn log(&self) -> Vec<String> {
         let running = self.running.as_ref().expect("the server runs");
         running.log.lock().expect("no poison").clone()
     }
 
-    /// The end of a process that ends by itself.
+    /// Waits for the process to exit by itself.
     pub fn wait(&mut self) -> Ended {
         let mut running = self.running.take().expect("the server runs");
         let status = running.child.wait().expect("waiting for a child");
@@ -297,7 +298,7 @@ impl Server {
         Ended { status, log: take_log(&running.log) }
     }
 
-    /// SIGKILL: nothing of the process gets a last word.
+    /// Kills the process with SIGKILL, and waits for it to exit.
     pub fn kill(&mut self) {
         let mut running = self.running.take().expect("the server runs");
         running.child.kill().expect("killing a child");
@@ -305,7 +306,7 @@ impl Server {
         complain_of_panic(self.kind, &running.log);
     }
 
-    /// SIGTERM, and the end of the process.
+    /// Sends SIGTERM, and waits for the process to exit.
     pub fn stop(&mut self) -> ExitStatus {
         let mut running = self.running.take().expect("the server runs");
         let pid = libc::pid_t::try_from(running.child.id()).expect("a process id");
@@ -345,8 +346,8 @@ fn take_log(log: &Mutex<Vec<String>>) -> Vec<String> {
     std::mem::take(&mut *log.lock().expect("no poison"))
 }
 
-/// Starts a process and reads both of its outputs line by line. The receiver gets one message at the ready line, and
-/// is disconnected when both outputs have ended without it.
+/// Spawns a process, and collects its stdout and stderr line by line. The receiver gets a message when the server logs
+/// that it is ready, and disconnects when both pipes close.
 fn launch(command: &mut Command) -> (Running, mpsc::Receiver<()>) {
     let mut child = command
         .stdin(Stdio::null())

@@ -1,5 +1,5 @@
-//! No space left: by the quota, and on the disk itself. Writes are refused with etcd's NOSPACE, everything that frees
-//! space goes on, and nothing that was there is lost.
+//! Tests an exceeded quota and a full disk. Writes are rejected with etcd's NOSPACE alarm, requests that free space
+//! still work, and no data is lost.
 
 use bytes::Bytes;
 use ringd::proto::etcdserverpb as pb;
@@ -58,7 +58,7 @@ async fn disarm(client: &Client) {
     assert!(alarms(client, 0).await.is_empty(), "the alarm is gone");
 }
 
-/// What NOSPACE refuses, and what it does not.
+/// Checks that the NOSPACE alarm is raised, and that it blocks writes but not reads.
 async fn refused_while_full(kind: Kind, client: &Client) {
     use pb::request_op::Request::{RequestPut, RequestRange};
     assert_exceeded(kind, &put(client, "one more".to_owned(), 1).await);
@@ -125,7 +125,7 @@ fn a_full_quota_raises_nospace_until_space_is_freed_and_the_alarm_disarmed() {
             assert_eq!(excluded.status, 200, "{kind}: {excluded:?}");
             assert_eq!(count(&client).await.0 as usize, written, "{kind}");
 
-            // The alarm is part of the state.
+            // The alarm survives a restart.
             server.kill();
             server.run().expect("it starts again");
             let client = Client::connect(server.client).await;
@@ -179,7 +179,7 @@ fn a_full_disk_raises_nospace_and_loses_nothing() {
     drop(server);
 }
 
-/// Everything that frees space needs some: pages are never changed where a crash could need them. The member keeps it.
+/// The store is copy-on-write, so even freeing space needs new pages. The member keeps a reserve for that.
 #[test]
 fn on_a_full_disk_deletions_and_compactions_make_room_for_writes() {
     let Some(disk) = Disk::mount() else {
@@ -190,7 +190,7 @@ fn on_a_full_disk_deletions_and_compactions_make_room_for_writes() {
     let mut server = Server::start_at(kind, &[], &disk.data_dir());
     block_on(async {
         let client = Client::connect(server.client).await;
-        // What is left of the disk goes to somebody else, but for a part that the store fills.
+        // Write 40 MiB into the store, and then use up the rest of the disk with another file.
         let mut written = 0;
         while written < 40 {
             let reply = put(&client, format!("fill/{written}"), LARGE_VALUE_BYTES).await;
@@ -228,7 +228,7 @@ fn on_a_full_disk_deletions_and_compactions_make_room_for_writes() {
     drop(server);
 }
 
-/// Writes so many MiB into the log, and nothing into the store.
+/// Appends `mib` MiB to the log without changing the store, through large deletes that match no key.
 async fn fill_log(client: &Client, mib: usize) {
     let range_end = vec![b'z'; LARGE_VALUE_BYTES].into();
     let delete = pb::DeleteRangeRequest { key: "z".into(), range_end, prev_kv: false };
@@ -238,7 +238,7 @@ async fn fill_log(client: &Client, mib: usize) {
     }
 }
 
-/// A member whose store has its reserve, and whose log has two segments.
+/// Starts a server whose store has allocated its space reserve, and whose log has two segments.
 fn with_two_segments(disk: &Disk) -> Server {
     let server = Server::start_at(Kind::Ringd, &[], &disk.data_dir());
     block_on(async {
@@ -267,7 +267,7 @@ fn on_a_full_disk_the_log_reuses_its_segments_without_an_alarm() {
     drop(server);
 }
 
-/// A write into blocks that are shared with a copy needs free space. Only the older segment can provide it.
+/// Writing to blocks that are shared with a reflink copy needs free space. Only the older segment can provide it.
 #[test]
 fn a_log_write_into_shared_blocks_gets_the_space_of_an_old_segment() {
     let Some(disk) = Disk::make("xfs", 512) else {

@@ -1,5 +1,5 @@
-//! Requests that are refused: the code and the text are etcd's own. The table is checked against a real etcd, too, where
-//! there is one.
+//! Rejected requests get etcd's status code and message. The expectations are also checked against a real etcd, if one
+//! is installed.
 
 use bytes::Bytes;
 use prost::Message;
@@ -10,7 +10,7 @@ use crate::client::{Client, frame};
 use crate::server::{Kind, Server, kinds};
 
 const MAX_REQUEST_BYTES: usize = 20_000;
-/// What gRPC lets through beyond that.
+/// gRPC accepts messages that exceed [`MAX_REQUEST_BYTES`] by up to this size.
 const OVERHEAD_BYTES: usize = 512 << 10;
 const MAX_TXN_OPS: usize = 4;
 
@@ -94,7 +94,7 @@ fn txn(success: Vec<pb::RequestOp>) -> pb::TxnRequest {
     pb::TxnRequest { success, ..Default::default() }
 }
 
-/// The store holds `a`, was written to five times, and is compacted at 4.
+/// Returns the test cases. They assume that the key `a` was put five times, and that revision 4 is compacted.
 fn cases() -> Vec<Case> {
     use pb::request_op::Request::{RequestDeleteRange, RequestPut, RequestRange, RequestTxn};
     let at = |revision| pb::RangeRequest { revision, ..range("a") };
@@ -405,15 +405,15 @@ fn refused_requests_get_etcds_code_and_text() {
                 let expected = (case.code, case.text);
                 assert_eq!(reply.status(), expected, "{kind}: {}: {reply:?}", case.what);
             }
-            // None of them has left anything behind.
+            // None of the requests has created a revision.
             let a: pb::RangeResponse = client.call(RANGE, &range("a")).await.message();
             assert_eq!(a.header.map(|header| header.revision), Some(6), "{kind}");
         });
     }
 }
 
-/// What is no request at all. Etcd's text about bytes that are no message has a space that is an ordinary one or not, as
-/// its build has drawn it.
+/// Covers malformed bodies, paths and headers. Depending on the build, etcd's message for invalid protobuf contains a
+/// normal or a non-breaking space.
 #[test]
 fn calls_that_are_none_get_the_codes_and_texts_of_grpc_go() {
     let good = frame(&range("a").encode_to_vec());

@@ -1,4 +1,4 @@
-//! The part of systemd: what a process of `Type=notify` says to the socket that it is given, and when.
+//! Tests the `sd_notify` messages that ringd sends as a `Type=notify` service. The test takes the role of systemd.
 
 use std::os::unix::net::UnixDatagram;
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -9,7 +9,7 @@ use crate::http;
 use crate::ports::free_ports;
 use crate::server::{Kind, PATIENCE};
 
-/// A process that tells this test what it would tell systemd.
+/// A ringd process whose `NOTIFY_SOCKET` belongs to this test.
 pub struct Member {
     child: Child,
     socket: UnixDatagram,
@@ -51,7 +51,7 @@ impl Member {
         assert!(said.lines().any(|line| line == "READY=1"), "{said:?}");
     }
 
-    /// SIGTERM, and the end of the process.
+    /// Sends SIGTERM, and waits for the process to exit.
     pub fn stop(mut self) -> ExitStatus {
         let pid = libc::pid_t::try_from(self.child.id()).expect("a process id");
         // SAFETY: plain system call; the child has not been waited for, so the id is still its own.
@@ -62,7 +62,7 @@ impl Member {
 
 impl Drop for Member {
     fn drop(&mut self) {
-        // Without effect on one that has been waited for.
+        // This has no effect if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -78,7 +78,7 @@ fn systemd_hears_that_clients_are_served_and_that_the_end_has_begun() {
     ];
     let member = Member::spawn(&args, |_| {});
     member.wait_until_ready();
-    // It is so at once: units that are ordered behind it may come.
+    // The server must be healthy right after READY=1, because systemd now starts dependent units.
     assert_eq!(http::get(member.client, "/health").body, r#"{"health":"true","reason":""}"#);
     let socket = member.socket.try_clone().expect("a descriptor");
     let status = member.stop();

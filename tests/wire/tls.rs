@@ -1,4 +1,4 @@
-//! TLS of the client port, with real sockets, a real etcdctl, and a real etcd to compare with.
+//! Tests TLS on the client port, with real sockets and a real etcdctl, and compares with a real etcd.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -15,7 +15,7 @@ use tempfile::TempDir;
 use crate::ports::free_ports;
 use crate::server::{Kind, PATIENCE, Server, kinds, run_to_end, skip, tool};
 
-/// Files of an authority and of those that it vouches for.
+/// A test CA, and a temporary directory with its certificate and the certificates that it issues.
 pub struct Pki {
     dir: TempDir,
     authority: Authority,
@@ -32,7 +32,7 @@ impl Pki {
         self.dir.path().join(file)
     }
 
-    /// Writes `<file>.pem` and `<file>-key.pem`.
+    /// Issues a certificate, and writes `<file>.pem` and `<file>-key.pem`.
     pub fn issue(&mut self, file: &str, order: &Order<'_>) -> Issued {
         let issued = self.authority.issue(order);
         self.write(file, &issued);
@@ -44,12 +44,12 @@ impl Pki {
         std::fs::write(self.path(&format!("{file}-key.pem")), &issued.key).unwrap();
     }
 
-    /// A flag whose value is a file.
+    /// Returns `--<flag>=<path of file>`.
     pub fn flag(&self, flag: &str, file: &str) -> String {
         format!("--{flag}={}", self.path(file).display())
     }
 
-    /// What a server with the certificate `server` needs that asks clients for one.
+    /// Returns the server flags for mutual TLS with the certificate named `server`.
     pub fn mutual(&self) -> Vec<String> {
         vec![
             self.flag("cert-file", "server.pem"),
@@ -69,7 +69,7 @@ pub fn start(kind: Kind, args: &[String]) -> Server {
     Server::start_tls(kind, &args)
 }
 
-/// Connections as a client makes them, from bytes up.
+/// A minimal TLS client that sends raw HTTP/1.1 requests.
 pub struct Dialler(Material);
 
 impl Dialler {
@@ -93,7 +93,7 @@ impl Dialler {
         self.0.client.clone()
     }
 
-    /// The answer to a plain GET, or why there is none.
+    /// Sends a GET request, and returns the raw response or an error message.
     fn get(&self, at: SocketAddr, path: &str) -> Result<String, String> {
         let socket = TcpStream::connect(at).map_err(|error| error.to_string())?;
         socket.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -113,7 +113,7 @@ impl Dialler {
     }
 }
 
-/// Waits until something that was begun has shown itself.
+/// Polls `look` until it returns a value. Panics on timeout.
 fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let started = Instant::now();
     loop {
@@ -132,7 +132,7 @@ fn wait_for_line(server: &Server, parts: &[&str]) -> String {
 
 fn etcdctl(server: &Server, options: &[String], command: &[&str]) -> Option<Output> {
     let mut etcdctl = Command::new(tool("etcdctl")?);
-    // What comes later wins: a command may be given less time.
+    // Later options win, so a caller can pass a shorter timeout.
     etcdctl.arg(format!("--endpoints=https://{}", server.client)).arg("--command-timeout=20s");
     Some(etcdctl.args(options).args(command).output().expect("etcdctl runs"))
 }
@@ -254,7 +254,7 @@ fn whose_certificate_is_taken_is_what_etcd_takes() {
     }
 }
 
-/// For etcd it can be said in a file alone.
+/// etcd has this setting only in its configuration file, so the test covers only ringd.
 #[test]
 fn only_clients_with_an_allowed_common_name_are_served() {
     let mut pki = Pki::new();
@@ -313,7 +313,7 @@ fn ghsa_6vch_q96h_7gc3_a_handshake_that_stalls_ends_and_holds_nobody_up() {
     let server = start(Kind::Ringd, &args);
     let mut stalled: Vec<TcpStream> =
         (0..50).map(|_| TcpStream::connect(server.client).unwrap()).collect();
-    // Some begin, and never go on: a record is announced that does not come.
+    // Half of the connections send the start of a TLS record and then stall.
     for socket in stalled.iter_mut().step_by(2) {
         socket.write_all(&[0x16, 3, 1, 2, 0, 1]).unwrap();
     }
@@ -321,7 +321,7 @@ fn ghsa_6vch_q96h_7gc3_a_handshake_that_stalls_ends_and_holds_nobody_up() {
     for socket in &mut stalled {
         socket.set_read_timeout(Some(PATIENCE)).unwrap();
         let mut rest = Vec::new();
-        // The server's end, whether it is a FIN or a reset.
+        // Wait until the server closes the connection, with a FIN or a reset.
         drop(socket.read_to_end(&mut rest));
         assert!(rest.is_empty());
     }
@@ -395,7 +395,7 @@ fn a_certificate_that_the_server_makes_for_itself_stays() {
         let read = |file: &str| std::fs::read(made.join(file)).unwrap();
         let certificate = read("cert.pem");
         let key = read("key.pem");
-        // It can be trusted by who has it.
+        // A client can use the generated certificate as its trusted CA.
         let trusted = String::from_utf8(certificate.clone()).unwrap();
         if kind == Kind::Ringd {
             let dialler = Dialler::new(None, Some(trusted), Policy::default());
@@ -426,7 +426,7 @@ fn files_that_change_are_taken_together_or_not_at_all() {
     };
     assert!(expiry(&pki.client(Some(&old_client))) > 365 * 86_400);
 
-    // Half a set: a certificate without its key.
+    // An incomplete update: a new certificate without its key.
     let other = Authority::new("next").issue(&Order::new("server", &["127.0.0.1"]));
     std::fs::write(pki.path("server.pem"), &other.certificate).unwrap();
     let refused = "certificates have changed and cannot be used; still using the old ones";
@@ -435,7 +435,7 @@ fn files_that_change_are_taken_together_or_not_at_all() {
     assert!(line.contains("server.pem"), "{line}");
     assert!(pki.client(Some(&old_client)).is_served(server.client));
 
-    // All of another authority, which etcd would not take.
+    // A complete switch to another CA, which etcd would not reload.
     let old = std::mem::replace(&mut pki, Pki::new());
     let next_server = pki.issue("server", &Order::new("server", &["127.0.0.1"]));
     let next_client = pki.issue("client", &Order::new("client", &[]));
@@ -448,7 +448,7 @@ fn files_that_change_are_taken_together_or_not_at_all() {
     assert!(!old.client(Some(&old_client)).is_served(server.client));
     assert!(!pki.client(Some(&old_client)).is_served(server.client));
 
-    // Who is revoked now is refused from now on.
+    // A newly revoked certificate is rejected without a restart.
     let (_, pem) = pki.authority.revoke(&[next_client.serial]);
     std::fs::write(old.path("crl.pem"), pem).unwrap();
     wait_for("the revocation", || {

@@ -1,4 +1,4 @@
-//! HTTP on a client port with TLS: the same answers as a real etcd's, over HTTP/1.1 and over HTTP/2.
+//! HTTPS requests on the client port get the same responses as from a real etcd, over HTTP/1.1 and HTTP/2.
 
 use std::io::{Read, Write};
 use std::net::SocketAddr;
@@ -18,7 +18,7 @@ use crate::http::get;
 use crate::server::{CLIENT, Kind, PATIENCE, etcd_or_skip, kinds};
 use crate::tls::{Pki, start};
 
-/// What is asked of both; the answers' fields are compared but for the date and how the length is told.
+/// Method, path and body of the requests to compare. The comparison ignores the date and the framing headers.
 const REQUESTS: &[(&str, &str, &str)] = &[
     ("GET", "/health", ""),
     ("GET", "/health?serializable=true", ""),
@@ -56,7 +56,7 @@ impl Answer {
         let volatile = ["date", "content-length", "transfer-encoding", "connection"];
         fields.retain(|(name, _)| !volatile.contains(&name.as_str()));
         fields.sort();
-        // The checks are in the order of a Go map, that is in none.
+        // etcd lists health checks in Go's random map order.
         let mut lines: Vec<&str> = body.split_inclusive('\n').collect();
         lines.sort_unstable();
         Answer { status, fields, body: normal(&lines.concat()) }
@@ -70,7 +70,7 @@ struct Client<'a> {
 }
 
 impl Client<'_> {
-    /// One request by HTTP/1.1, and what is answered until there are so many lines or the connection ends.
+    /// Sends one HTTP/1.1 request. Reads `lines` JSON lines of the response, or all of it if `lines` is 0.
     fn http1(&self, method: &str, path: &str, host: &str, body: &str, lines: usize) -> Answer {
         let socket = std::net::TcpStream::connect(self.addr).unwrap();
         socket.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -101,7 +101,7 @@ impl Client<'_> {
         Answer::new(status, fields.collect(), body)
     }
 
-    /// The same by HTTP/2.
+    /// Like [`Self::http1`], but over HTTP/2.
     fn http2(&self, method: &str, path: &str, host: &str, body: &str, lines: usize) -> Answer {
         let exchange = async {
             let tcp = TcpStream::connect(self.addr).await.unwrap();
@@ -165,7 +165,7 @@ fn https_answers_are_those_of_a_real_etcd() {
     let servers = [Kind::Ringd, Kind::Etcd].map(|kind| start(kind, &pki.mutual()));
     let [ringd, etcd] =
         [0, 1].map(|index| Client { pki: &pki, own: &own, addr: servers[index].client });
-    // Etcd learns some of its versions after its start.
+    // etcd sets some of its versions only a while after startup.
     while !etcd.http1("GET", "/version", "x", "", 0).body.contains("\"storage\":\"3.7.0\"") {}
     for (method, path, body) in REQUESTS {
         let by_http1 = |client: &Client<'_>| client.http1(method, path, "any", body, 0);

@@ -1,4 +1,4 @@
-//! JSON Web Tokens: what ringd signs a real etcd takes, and the other way round.
+//! Tests auth tokens. A real etcd accepts the JWTs that ringd signs, and vice versa.
 
 use ringd::proto::etcdserverpb as pb;
 
@@ -11,7 +11,7 @@ fn key(name: &str) -> String {
     format!("{}/tests/wire/keys/{name}", env!("CARGO_MANIFEST_DIR"))
 }
 
-/// A server with user root, on which auth is enabled.
+/// Starts a server with `--auth-token=<token>`, adds the user root, and enables auth.
 async fn start(kind: Kind, token: &str) -> (Server, Client) {
     let token = format!("--auth-token={token}");
     let server = Server::start(kind, &["--unsafe-no-fsync", "--bcrypt-cost=4", &token]);
@@ -80,7 +80,7 @@ async fn exchange(method: &str, private: &str, public: Option<&str>) {
         let refused = (16, "etcdserver: invalid auth token".to_owned());
         assert_eq!(read(client, "token", &forged).await, refused, "{method}");
     }
-    // A change of roles makes tokens old.
+    // A role change raises the auth revision, which invalidates existing tokens.
     for client in [&ringd, &etcd] {
         let role = pb::AuthRoleAddRequest { name: "r".to_owned() };
         let body = frame(&role.encode_to_vec());

@@ -1,4 +1,4 @@
-//! A log output that nobody reads, as when a container runtime stands still or a terminal is stopped.
+//! Tests a log output that is not being read, as with a stalled container runtime or a suspended terminal.
 
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead, BufReader, Write};
@@ -12,10 +12,10 @@ use crate::client::Client;
 use crate::http;
 use crate::server::{Kind, Server};
 
-/// What a pipe holds: the next line written into it waits for a reader.
+/// Capacity of a pipe. Once it is full, the next write blocks until a reader drains it.
 const PIPE_BYTES: usize = 64 << 10;
 
-/// Both ends of a named pipe that is full.
+/// Creates a named pipe, opens it for reading and writing, and fills it.
 fn full_pipe(path: &Path) -> File {
     assert!(Command::new("mkfifo").arg(path).status().expect("mkfifo runs").success());
     let mut pipe = OpenOptions::new().read(true).write(true).open(path).expect("a pipe");
@@ -31,7 +31,7 @@ fn a_server_whose_log_nobody_reads_serves_and_can_be_stopped() {
     let path = home.path().join("log");
     let pipe = full_pipe(&path);
     let outputs = format!("--log-outputs=stderr,{}", path.display());
-    // That it starts is known from the other output: neither waits for the other.
+    // The ready line arrives on stderr: a blocked log output does not block the other outputs.
     let mut server = Server::start(Kind::Ringd, &[&outputs]);
     block_on(async {
         let client = Client::connect(server.client).await;
@@ -41,7 +41,7 @@ fn a_server_whose_log_nobody_reads_serves_and_can_be_stopped() {
     assert_eq!(http::get(server.client, "/livez").status, 200);
     let metrics = http::get(server.client, "/metrics").body;
     assert!(metrics.contains("\nringd_log_lines_dropped_total 0\n"), "{metrics}");
-    // A reader that comes later finds all lines in their order.
+    // A late reader gets all lines in order.
     let mut lines = BufReader::new(pipe).lines().skip(1);
     for line in server.log() {
         assert_eq!(lines.next().expect("a line").expect("text"), line);

@@ -1,5 +1,5 @@
-//! Watches, bare: what the protocol says about order, progress, fragments, compaction, and what a client that does not
-//! read may cost the others. Expectations are checked against a real etcd, too.
+//! Tests the raw Watch protocol: ordering, progress, fragments, compaction, and isolation from clients that do not
+//! read. The expectations are also checked against a real etcd.
 
 use bytes::Bytes;
 use prost::Message;
@@ -82,7 +82,7 @@ fn ids_are_given_out_and_refused_as_etcd_does() {
                     "{kind}"
                 );
             }
-            // An unknown id is not answered; so the next answer is about the known one.
+            // Canceling an unknown ID gets no response, so the next response is for ID 2.
             send(&mut stream, RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 77 }));
             send(&mut stream, RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 2 }));
             let answer: pb::WatchResponse = stream.message().await;
@@ -106,7 +106,7 @@ fn progress_is_told_on_request_and_by_itself() {
         let server = Server::start(kind, &["--watch-progress-notify-interval=100ms"]);
         block_on(async {
             let client = Client::connect(server.client).await;
-            // Without a watcher there is nobody to tell: the next answer is another one's.
+            // A progress request on a stream without watchers gets no response, so the created response comes first.
             let mut stream = open(&client).await;
             send(&mut stream, RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
             created(&mut stream, create("a", 0)).await;
@@ -126,7 +126,7 @@ fn progress_is_told_on_request_and_by_itself() {
                     break;
                 }
             }
-            // A watcher of the future is not told of a past that it did not ask for.
+            // A watcher with a future start revision gets no progress notifications or events before that revision.
             let mut future = open(&client).await;
             let notify =
                 pb::WatchCreateRequest { progress_notify: true, ..create("b", current + 2) };
@@ -167,7 +167,7 @@ fn a_large_revision_comes_in_fragments_where_that_is_asked_for() {
                 let txn = pb::TxnRequest { success: success.collect(), ..Default::default() };
                 let _: pb::TxnResponse = client.call("/etcdserverpb.KV/Txn", &txn).await.message();
             }
-            // 12 MB of events: whole for the one, in parts below gRPC's limit for the other.
+            // The 12 MB of events arrive whole, or with `fragment` in parts below gRPC's message limit.
             for fragment in [false, true] {
                 let mut stream = open(&client).await;
                 let watch = pb::WatchCreateRequest {
@@ -204,11 +204,12 @@ fn a_large_revision_comes_in_fragments_where_that_is_asked_for() {
     }
 }
 
-/// All histories of one key that make so many revisions, watched from each revision after each compaction.
+/// Tries every put/delete history of one key up to a fixed length. After each possible compaction, watches from each
+/// revision.
 #[test]
 fn no_compaction_takes_an_event_from_a_watcher_that_may_see_it() {
     for kind in kinds() {
-        // Etcd looks into the past every 100 ms only.
+        // Use shorter histories for etcd, which catches up unsynced watchers only every 100 ms.
         let length = if kind == Kind::Ringd { 6 } else { 3 };
         let server = Server::start(kind, &["--unsafe-no-fsync"]);
         block_on(async {
@@ -220,10 +221,11 @@ fn no_compaction_takes_an_event_from_a_watcher_that_may_see_it() {
     }
 }
 
-/// A set bit deletes the key if it is there. Anything else puts it.
+/// Writes and checks one history. Step n deletes the key if bit n of `history` is set and the key exists, and puts it
+/// otherwise.
 async fn compacted_history(kind: Kind, client: &Client, length: u32, history: u32) {
     let key = format!("history/{length}/{history}");
-    // Revision, value after it, value before it.
+    // Each entry is a revision, the new value and the previous value.
     let mut changes: Vec<(i64, Option<String>, Option<String>)> = Vec::new();
     for step in 0..length {
         let before = changes.last().and_then(|(_, value, _)| value.clone());
@@ -266,7 +268,7 @@ async fn compacted_history(kind: Kind, client: &Client, length: u32, history: u3
         let expected = (compacted..=last).flat_map(|start| {
             let changes = changes.iter().filter(move |change| change.0 >= start);
             changes.map(move |(revision, value, before)| {
-                // What was there before is not known any more at the revision of the compaction.
+                // An event at the compacted revision has no previous value.
                 let before = before.clone().filter(|_| *revision > compacted);
                 (start, *revision, value.clone(), before)
             })
@@ -287,7 +289,7 @@ fn a_watcher_that_does_not_read_keeps_nobody_waiting() {
         let server = Server::start(kind, &["--unsafe-no-fsync"]);
         block_on(async {
             let client = Client::connect(server.client).await;
-            // Its connection has a window of 64 KiB, which nobody opens again.
+            // This watcher's connection has a 64 KiB flow-control window, which is never replenished.
             let lazy = crate::frames::lazy_watcher(server.client, b"k");
             let mut keen = open(&client).await;
             created(&mut keen, create("k", 0)).await;

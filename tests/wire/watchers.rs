@@ -1,4 +1,4 @@
-//! Many watchers: what each costs, and that a gzip-speaking client is understood like any other.
+//! Tests the memory use of many idle watchers, and gzip-compressed requests.
 
 use std::io::Write;
 
@@ -14,7 +14,7 @@ use crate::server::{Kind, Server, kinds};
 
 const STREAMS: usize = 10;
 const WATCHERS: usize = 100_000;
-/// The target of a watcher that waits, with a key of its own.
+/// Heap budget for one idle watcher on a unique key.
 const HEAP_BYTES_MAX: u64 = 350;
 
 async fn watch(streams: &mut [Stream], from: usize, count: usize) {
@@ -23,7 +23,7 @@ async fn watch(streams: &mut [Stream], from: usize, count: usize) {
         let create = pb::WatchCreateRequest { key, ..Default::default() };
         let union = RequestUnion::CreateRequest(create);
         streams[n % STREAMS].send(&pb::WatchRequest { request_union: Some(union) });
-        // Answers are taken along the way, so that none waits in the server when it is weighed.
+        // Read the responses regularly, so that none is buffered in the server when its heap is measured.
         if n % 1_000 == 999 {
             for stream in &mut *streams {
                 for _ in 0..1_000 / STREAMS {
@@ -50,7 +50,7 @@ fn a_watcher_that_waits_costs_less_than_350_bytes() {
         let each = (anonymous_bytes(server.pid()) - before) / WATCHERS as u64;
         eprintln!("an idle watcher with a key of its own: {each} bytes of heap");
         assert!(each < HEAP_BYTES_MAX, "{each} bytes");
-        // They wait, and they are there.
+        // The idle watchers still deliver events.
         let key = "/registry/configmaps/namespace/00050003".into();
         let put = pb::PutRequest { key, value: "v".into(), ..Default::default() };
         let _: pb::PutResponse = client.call("/etcdserverpb.KV/Put", &put).await.message();

@@ -1,5 +1,5 @@
-//! `ringd migrate check` on running clusters, backups and files with flags. `paths.rs` and `random_pasts.rs` compare it
-//! with `adopt`.
+//! Tests `ringd migrate check` on running clusters, backups and configuration files. `paths.rs` and `random_pasts.rs`
+//! check that it agrees with `adopt`.
 
 use std::fs;
 use std::path::Path;
@@ -107,7 +107,7 @@ fn no_file_passes_without_being_understood() {
 fn a_name_that_is_not_utf_8_blocks() {
     let Some(etcd) = etcd(V3_5) else { return };
     let mut cluster = Cluster::stopped(1, &[]).run_by(&etcd);
-    // Both requests have the name in field 1.
+    // Send a RangeRequest as RoleAdd: both use field 1, and its key may hold invalid UTF-8.
     let role = pb::RangeRequest { key: b"r\xfc"[..].into(), ..Default::default() };
     assert_eq!(cluster.call(0, "Auth/RoleAdd", &role).code(), 0);
     let (running, backup) = (check_cluster(&cluster), check(&cluster.save_backup(0)));

@@ -14,7 +14,8 @@ use crate::differential::generate::nowhere;
 use crate::{block_on, rounds};
 
 with_each_release!(random_requests_have_the_same_effect_on_both_kinds);
-/// `RINGD_MIXED_STEPS` sets their number under each leader.
+/// Sends random requests through the ringd member, and compares its state with an etcd member after each.
+/// `RINGD_MIXED_STEPS` sets the number of steps per leader.
 fn random_requests_have_the_same_effect_on_both_kinds(etcd: &Path) {
     let cluster = Cluster::mixed(etcd, &[&["--bcrypt-cost=4"], checks(etcd)].concat());
     let mut requests = Requests::new(rounds("RINGD_MIXED_SEED", 1) as u64);
@@ -55,7 +56,7 @@ fn random_requests_have_the_same_effect_on_both_kinds(etcd: &Path) {
     }
 }
 
-/// The revision and the number of keys.
+/// Returns a member's revision and number of keys.
 async fn state(client: &Client) -> (i64, i64) {
     let all = pb::RangeRequest {
         key: "\0".into(),
@@ -108,7 +109,7 @@ fn requests_that_would_end_etcd_members_do_not_reach_them() {
     let delete = pb::DeleteRangeRequest { key: "a".into(), range_end: "\0".into(), prev_kv: false };
     for leader in [0, 1] {
         cluster.move_leader(leader);
-        // Deeper than protobuf libraries decode by default.
+        // Nest transactions deeper than the default recursion limit of protobuf libraries.
         let deep =
             (0..100).fold(txn(vec![put(false)]), |inner, _| txn(vec![Op::RequestTxn(inner)]));
         assert_eq!(cluster.call(1, "KV/Txn", &deep).text(), "");

@@ -1,4 +1,4 @@
-//! Scripts wait for etcd's log messages. ringd writes the same ones for the same events.
+//! ringd logs the same messages as etcd for the same events, because scripts wait for them.
 
 use std::io::Write;
 use std::path::Path;
@@ -9,7 +9,7 @@ use super::{NEWEST, NO_WAITING, RINGD, V3_5, etcd, eventually};
 use crate::cluster::Cluster;
 use crate::server::{Kind, Server, run_to_end};
 
-/// Waits for a line with this part of a message, and expects these keys in it.
+/// Waits for a JSON log line whose message contains `message`, and asserts that it has the fields in `keys`.
 fn expect(cluster: &Cluster, at: usize, message: &str, keys: &[&str]) {
     let line = eventually(message, || {
         let mut lines = cluster.log(at).into_iter().filter_map(|it| serde_json::from_str(&it).ok());
@@ -65,7 +65,7 @@ fn log_events(program: Option<&Path>) {
         expect(&cluster, at, message, keys);
     }
 
-    // A member of another cluster takes the place of the second one.
+    // Replace the second member with a member of another cluster.
     cluster.shut_down(1);
     std::fs::remove_dir_all(cluster.data_dir(1)).expect("removed");
     cluster.members[1].own_args.push("--initial-cluster-token=other".to_owned());
@@ -77,7 +77,7 @@ fn log_events(program: Option<&Path>) {
 
     cluster.signal(1, libc::SIGTERM);
     for message in ["received signal; shutting down", "closing etcd server", "closed etcd server"] {
-        // Before it is ready, etcd has no handler for signals.
+        // Check only ringd: etcd has no signal handler until it is ready.
         program.is_none().then(|| expect(&cluster, 1, message, &[]));
     }
 }
@@ -121,7 +121,7 @@ fn a_rejected_connection_has_its_address_after_a_reset() {
     let pid = libc::pid_t::try_from(server.pid()).expect("a process ID");
     // SAFETY: a plain call; the process is our child, and has not been waited for.
     let signal = |signal| assert_eq!(unsafe { libc::kill(pid, signal) }, 0);
-    // The server looks at the connection only after its reset.
+    // Pause the server, so that it accepts the connection only after the reset.
     signal(libc::SIGSTOP);
     let mut tcp = std::net::TcpStream::connect(server.client).expect("a connection");
     let address = tcp.local_addr().expect("an address");
@@ -153,7 +153,7 @@ fn a_dial_for_a_replaced_member_is_not_logged_as_a_mismatch() {
     cluster.members[1].own_args.extend([all, "--initial-cluster-state=existing".to_owned()]);
     cluster.listed_id(fourth, 1);
     cluster.run(1);
-    // The third one cannot learn of the replacement now.
+    // Kill the other two, so that the third member cannot learn of the replacement.
     [0, fourth].into_iter().for_each(|at| cluster.kill(at));
     cluster.launch(2);
     cluster.wait_for_line(1, "member ID mismatch");

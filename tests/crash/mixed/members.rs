@@ -1,4 +1,4 @@
-//! Members of both kinds join, follow, lead and leave.
+//! Membership changes and leadership transfers in clusters of ringd and etcd members.
 
 use std::path::Path;
 
@@ -23,7 +23,7 @@ fn join_follow_lead_and_leave(mut cluster: Cluster, etcd: &Path) {
         cluster.move_leader(leader);
         cluster.expect_service();
     }
-    // An etcd member announces itself at each start, here to a ringd leader.
+    // An etcd member publishes its attributes at each start, here through a ringd leader.
     cluster.kill(second);
     cluster.run(second);
     cluster.expect_service();
@@ -53,7 +53,7 @@ fn etcd_members_join_a_cluster_that_ringd_has_founded() {
     cluster.run(0);
     cluster.expect_service();
     let first = cluster.join(0, Some(&etcd));
-    // The etcd follower asks the ringd leader for these promotions.
+    // The etcd follower forwards these promotions to the ringd leader.
     let second = cluster.join(first, Some(&etcd));
     cluster.join(first, RINGD);
     cluster.expect_service();
@@ -70,7 +70,7 @@ fn no_member_promotes_a_learner_that_is_behind(etcd: &Path) {
     let request = pb::MemberPromoteRequest { id: cluster.listed_id(0, learner) };
     for leader in [1, 0] {
         cluster.move_leader(leader);
-        // Twice: etcd asks again on the same connection.
+        // Ask each member twice, because etcd reuses its connection for the second forwarded request.
         for at in [0, 1, 2, 0, 1, 2] {
             let reply = cluster.call(at, "Cluster/MemberPromote", &request);
             assert!(reply.text().contains("in sync with leader"), "{leader} {at}: {reply:?}");
@@ -85,7 +85,7 @@ fn no_member_promotes_a_learner_that_is_behind(etcd: &Path) {
     assert!(members.len() == 4 && members.iter().all(|member| !member.is_learner), "{members:?}");
 }
 
-/// An etcd leader appends whatever another member proposes, so that member has to check it.
+/// An etcd leader appends forwarded proposals unchecked, so the ringd follower must do the quorum check itself.
 #[test]
 fn the_follower_of_an_etcd_leader_protects_the_majority() {
     let Some(etcd) = etcd(NEWEST) else { return };
@@ -103,7 +103,7 @@ fn the_follower_of_an_etcd_leader_protects_the_majority() {
     cluster.expect_service();
 }
 
-/// Such a member asks the leader for no stream, so the leader has to send requests.
+/// The etcd member opens no stream to an unknown leader, so the ringd leader must send its messages as HTTP requests.
 #[test]
 fn an_etcd_member_follows_a_leader_that_it_has_never_heard_of() {
     let Some(etcd) = etcd(NEWEST) else { return };
@@ -116,7 +116,7 @@ fn an_etcd_member_follows_a_leader_that_it_has_never_heard_of() {
     cluster.expect_service();
 }
 
-/// etcd 3.7 sends each batch of appends in reverse order. `RINGD_MIXED_PUTS` sets the puts of each writer.
+/// etcd 3.7 sends each batch of appends in reverse order. `RINGD_MIXED_PUTS` sets the number of puts per writer.
 #[test]
 fn a_follower_rejects_few_appends_of_a_busy_etcd_leader() {
     let Some(etcd) = etcd(NEWEST) else { return };
@@ -124,7 +124,7 @@ fn a_follower_rejects_few_appends_of_a_busy_etcd_leader() {
     let mut lags = Vec::new();
     std::thread::scope(|scope| {
         let writers = scope.spawn(|| cluster.fill(0, 200, rounds("RINGD_MIXED_PUTS", 100), 256));
-        // A linearizable read waits until the follower has applied all that was committed before it.
+        // Measure the lag with linearizable reads, which wait until the follower has applied all earlier commits.
         while !writers.is_finished() {
             let (begun, key) = (std::time::Instant::now(), "probe".into());
             assert_eq!(

@@ -1,8 +1,8 @@
-//! A cluster moves from etcd to ringd and back while it serves: three members are replaced in place, three etcd members
-//! are added, and the ringd members are removed.
+//! Live migration from etcd to ringd and back: three members are replaced in place, three etcd members are added, and
+//! the ringd members are removed.
 //!
-//! `RINGD_MIXED_ROUNDS` sets the number of migrations with random requests and a killed member, and `RINGD_MIXED_SEED` the
-//! seed of the first.
+//! `RINGD_MIXED_ROUNDS` sets the number of migrations with random requests and a killed member, and `RINGD_MIXED_SEED`
+//! sets the first seed.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,9 +16,9 @@ use crate::rng::Rng;
 use crate::traffic::Traffic;
 use crate::{block_on, rounds};
 
-/// Steps of [`Migration::there_and_back`].
+/// Number of steps in [`Migration::there_and_back`].
 const STEPS: usize = 15;
-/// Migrations at a time. They wait for elections and starts most of the time.
+/// Number of migrations that run in parallel. They mostly wait for elections and process starts.
 const THREADS: usize = 4;
 
 struct Migration {
@@ -28,7 +28,7 @@ struct Migration {
     rng: Rng,
     /// A random member is killed before the step with this number.
     kill_at: Option<usize>,
-    /// The name, start and end of each step, by the clock of the traffic.
+    /// The name, start time and end time of each step, in microseconds on the traffic's clock.
     steps: Vec<(&'static str, u64, u64)>,
 }
 
@@ -45,7 +45,7 @@ impl Migration {
         self.rng.pick(&self.cluster.running())
     }
 
-    /// Does one step under load, and compares the hashes after it.
+    /// Runs one migration step under load, and then compares the hashes of all members.
     fn step(&mut self, what: &'static str, action: impl FnOnce(&mut Cluster)) {
         if self.kill_at == Some(self.steps.len()) {
             let victim = self.any_member();
@@ -82,7 +82,7 @@ impl Migration {
         }
     }
 
-    /// Checks what the clients were told. Returns the longest pause of writes in each step, in milliseconds.
+    /// Checks the lease and the client history. Returns the longest write pause of each step, in milliseconds.
     fn finish(self) -> Vec<(&'static str, u64)> {
         block_on(self.lease.end());
         assert_eq!(self.cluster.alarms(3), []);
@@ -124,7 +124,7 @@ fn a_migration_survives_random_requests_and_a_killed_member() {
 
 fn migrate_at_random(etcd: &Path, seed: u64) {
     println!("seed {seed} begins");
-    // With a short log, members that were away get the whole state.
+    // With a short log, members that were down need a snapshot.
     let short_log = ["--snapshot-count=50", "--snapshot-catchup-entries=20"];
     let args = [checks(etcd), if seed % 2 == 1 { &short_log } else { &[] }].concat();
     let mut migration = Migration::start(etcd, &args, seed);

@@ -1,4 +1,4 @@
-//! ringd and real etcd members in one cluster. This file has what an operator does to such a cluster.
+//! Tests of clusters that mix ringd and real etcd members. This file has the operator actions that the tests share.
 
 mod check;
 mod entries;
@@ -28,18 +28,18 @@ use crate::cluster::Cluster;
 use crate::members::etcdctl_at;
 use crate::server::{Kind, PATIENCE, skip, tool};
 
-/// The programs of etcd 3.7, 3.6, 3.5 and 3.4.
+/// Name of the etcd 3.7 binary. Those of 3.6, 3.5 and 3.4 follow.
 const NEWEST: &str = "etcd";
 const V3_6: &str = "etcd-3.6";
 const V3_5: &str = "etcd-3.5";
 const V3_4: &str = "etcd-3.4";
 
-/// Without this flag, etcd changes its members only when they have been connected for five seconds.
+/// Without this flag, etcd rejects membership changes until its members have been connected for five seconds.
 const NO_WAITING: &str = "--strict-reconfig-check=false";
-/// Stands for ringd where the program of a member is asked for.
+/// Selects ringd in a parameter that takes the path of a member's binary.
 const RINGD: Option<&Path> = None;
 
-/// Makes a test for each release of etcd from a function that takes its program.
+/// Defines one test each for etcd 3.5, 3.6 and 3.7, from a function that takes the path of the etcd binary.
 macro_rules! with_each_release {
     ($test:ident) => {
         mod $test {
@@ -64,7 +64,7 @@ macro_rules! with_each_release {
 }
 use with_each_release;
 
-/// A real etcd, or none if the test is to be skipped.
+/// Returns the path of an etcd binary. If it or etcdctl is missing, reports the test as skipped and returns `None`.
 fn etcd(program: &str) -> Option<PathBuf> {
     let found = tool("etcdctl").and(tool(program));
     if found.is_none() {
@@ -74,7 +74,7 @@ fn etcd(program: &str) -> Option<PathBuf> {
     found
 }
 
-/// Runs a command of ringd. Returns all its output, as an error if the exit code is 1.
+/// Runs a ringd subcommand, and returns its stderr and stdout: as `Ok` for exit code 0, and as `Err` for exit code 1.
 fn ringd(args: &[&str]) -> Result<String, String> {
     let mut command = Command::new(Kind::Ringd.binary().expect("the binary under test"));
     let output = command.args(args).output().expect("it runs");
@@ -86,7 +86,7 @@ fn ringd(args: &[&str]) -> Result<String, String> {
     }
 }
 
-/// Waits until `found` gives something. Its last error is shown if it never does.
+/// Polls `found` until it returns `Ok`. On timeout, panics with its last error.
 fn eventually<T>(what: &str, mut found: impl FnMut() -> Result<T, String>) -> T {
     let begun = Instant::now();
     loop {
@@ -99,7 +99,7 @@ fn eventually<T>(what: &str, mut found: impl FnMut() -> Result<T, String>) -> T 
 }
 
 impl Cluster {
-    /// Starts all members as etcd.
+    /// Starts all members with the given etcd binary.
     fn run_by(mut self, etcd: &Path) -> Cluster {
         for at in 0..self.members.len() {
             self.members[at].own_binary = Some(etcd.to_owned());
@@ -109,7 +109,7 @@ impl Cluster {
         self
     }
 
-    /// An etcd leader at place 0, a ringd member at place 1, and another etcd member.
+    /// Starts a three-member cluster: an etcd leader at index 0, a ringd member at index 1, and etcd at index 2.
     fn mixed(etcd: &Path, args: &[&str]) -> Cluster {
         let mut cluster = Cluster::stopped(3, args).run_by(etcd);
         cluster.move_leader(0);
@@ -145,7 +145,7 @@ impl Cluster {
         backup
     }
 
-    /// Makes the data directory of a member with `PROGRAM snapshot restore`.
+    /// Creates a member's data directory from `backup` with `PROGRAM snapshot restore`.
     fn restore_with(&self, program: &Path, backup: &Path, at: usize, more: &[&str]) {
         let all = self.members.iter().map(|it| format!("{}={}", it.name, it.peer_url()));
         let mut restore = Command::new(program);
@@ -157,7 +157,7 @@ impl Cluster {
         assert!(output.status.success(), "{output:?}");
     }
 
-    /// The IDs of the members that `at` lists, and whether each is a learner.
+    /// Returns the member list of member `at`, as pairs of ID and learner flag.
     fn roles(&self, at: usize) -> Vec<(u64, bool)> {
         let list: pb::MemberListResponse =
             self.call(at, "Cluster/MemberList", &pb::MemberListRequest::default()).message();
@@ -173,7 +173,7 @@ impl Cluster {
         done.unwrap_or_else(|error| panic!("{args:?} at {}: {error}", self.members[at].name))
     }
 
-    /// One call. The method is named as in `KV/Put`.
+    /// Sends one unary request to member `at`. `method` has the form `KV/Put`.
     fn call(&self, at: usize, method: &str, request: &impl Message) -> Reply {
         block_on(async {
             let client = Client::connect(self.members[at].client).await;
@@ -181,7 +181,8 @@ impl Cluster {
         })
     }
 
-    /// Repeats a change of the members until it succeeds, or until `done` in the error shows that an earlier attempt did.
+    /// Retries a request until it succeeds, or until its error contains `done`, which shows that an earlier attempt
+    /// succeeded.
     fn insist(&self, at: usize, method: &str, request: &impl Message, done: &str) {
         eventually(method, || {
             let reply = self.call(at, method, request);
@@ -193,21 +194,21 @@ impl Cluster {
         });
     }
 
-    /// Adds a learner through the member `through`, and does not start it. Returns its place.
+    /// Adds a learner through the member `through`, without starting it. Returns its index.
     pub fn add_learner(&mut self, through: usize, binary: Option<&Path>) -> usize {
         let at = self.prepare_joining(&format!("m{}", self.members.len()));
         self.members[at].own_binary = binary.map(Path::to_owned);
         let request =
             pb::MemberAddRequest { peer_urls: vec![self.members[at].peer_url()], is_learner: true };
         self.insist(through, "Cluster/MemberAdd", &request, "already exist");
-        // At its start, the new member may ask any of them for the members.
+        // Wait until all members know the learner, because it may fetch the member list from any of them.
         for other in self.running() {
             self.listed_id(other, at);
         }
         at
     }
 
-    /// The ID of the member `of`, as soon as the member `at` knows it.
+    /// Waits until member `at` lists the member with index `of`, and returns that member's ID.
     fn listed_id(&self, at: usize, of: usize) -> u64 {
         eventually("the member is listed", || {
             let list: pb::MemberListResponse =
@@ -226,7 +227,7 @@ impl Cluster {
         });
     }
 
-    /// Adds a learner, starts it, and makes it a voter. Returns its place.
+    /// Adds a learner, starts it, and promotes it to a voter. Returns its index.
     fn join(&mut self, through: usize, binary: Option<&Path>) -> usize {
         let at = self.add_learner(through, binary);
         self.run(at);
@@ -234,14 +235,14 @@ impl Cluster {
         at
     }
 
-    /// Removes a member, which must end by itself.
+    /// Removes member `at` through the member `through`, and waits for it to exit.
     fn remove(&mut self, through: usize, at: usize) {
         let request = pb::MemberRemoveRequest { id: self.listed_id(through, at) };
         self.insist(through, "Cluster/MemberRemove", &request, "member not found");
         self.wait_end(at);
     }
 
-    /// Returns when all running members follow `to`.
+    /// Transfers leadership to member `to`, and waits until all running members follow it.
     fn move_leader(&self, to: usize) {
         let request = pb::MoveLeaderRequest { target_id: self.listed_id(to, to) };
         eventually("the change of the leader", || {
@@ -255,7 +256,7 @@ impl Cluster {
         });
     }
 
-    /// Writes through each running member, reads that through all, and compares their hashes.
+    /// Checks that a write through each running member is visible on all of them, and that their hashes match.
     fn expect_service(&self) {
         for writer in self.running() {
             let put = pb::PutRequest { key: "probe".into(), ..Default::default() };
@@ -274,7 +275,7 @@ impl Cluster {
         reply.message::<pb::AlarmResponse>().alarms
     }
 
-    /// Makes `each` puts of so many bytes with each of so many concurrent writers.
+    /// Runs `writers` concurrent writers against member `at`. Each puts `each` values of length `bytes`.
     fn fill(&self, at: usize, writers: usize, each: usize, bytes: usize) {
         block_on(async {
             let client = Client::connect(self.members[at].client).await;

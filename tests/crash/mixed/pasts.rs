@@ -1,4 +1,5 @@
-//! Clusters with a past: etcd's list of members differs from Raft's, or its log has changes that were refused.
+//! Migrates etcd clusters with an unusual history: etcd's member list differs from Raft's configuration, or its log
+//! contains rejected membership changes.
 
 use std::path::Path;
 use std::process::Command;
@@ -15,13 +16,13 @@ use crate::server::tool;
 pub const OLD_ETCDCTL: &str = "/usr/bin/etcdctl";
 
 impl Cluster {
-    /// The peer URL of a member that never starts.
+    /// Allocates a peer URL for a member that is never started.
     fn absent_url(&mut self) -> String {
         let at = self.prepare_joining("absent");
         self.members.remove(at).peer_url()
     }
 
-    /// Asks the first member to add a learner. Returns its ID, or the error.
+    /// Adds a learner that is never started, through member 0. Returns its ID or the error message.
     pub(super) fn add_absent_learner(&mut self) -> Result<u64, String> {
         let request = pb::MemberAddRequest { peer_urls: vec![self.absent_url()], is_learner: true };
         let reply = self.call(0, "Cluster/MemberAdd", &request);
@@ -36,7 +37,7 @@ impl Cluster {
         assert_eq!(self.call(0, "Cluster/MemberUpdate", &request).code(), 0);
     }
 
-    /// Restarts all members with another release, and waits for the cluster version.
+    /// Restarts all members with another etcd release, and waits until they report the cluster version `version`.
     pub(super) fn upgrade_etcd(&mut self, etcd: &Path, version: &str) {
         for at in 0..self.members.len() {
             self.shut_down(at);
@@ -55,7 +56,7 @@ impl Cluster {
         });
     }
 
-    /// Makes the leader drop the beginning of its log.
+    /// Writes enough entries to make the leader compact its Raft log, given the flags of [`short_log`].
     fn shorten_log(&self) {
         self.fill(0, 4, 30, 10);
     }
@@ -139,7 +140,8 @@ fn members_from_before_a_restore_are_left_out() {
     drop(lost);
     cluster.upgrade_etcd(&v3_4, "3.4");
     cluster.upgrade_etcd(&v3_5, "3.5");
-    // The cluster version stays, because etcd 3.6 waits for the old members. It writes them into its snapshots.
+    // The cluster version stays at 3.5, because etcd 3.6 waits for the stale members. It writes them into its
+    // snapshots.
     cluster.members[0].own_args.push("--snapshot-count=20".to_owned());
     cluster.upgrade_etcd(&v3_6, "3.5");
     cluster.shorten_log();
@@ -165,7 +167,7 @@ fn passwords_that_etcd_3_4_has_salted_on_each_member_raise_no_alarm() {
         cluster.members[at].own_args.extend(checks.map(str::to_owned));
         cluster.replace(at);
     }
-    // Each member now compares itself with two of ringd.
+    // Restart each member, so that its initial corruption check runs against two ringd members.
     for at in 0..3 {
         cluster.replace(at);
     }
@@ -181,14 +183,14 @@ fn a_plain_password_in_the_log_of_etcd_3_4_is_hashed() {
     cluster.ctl(0, &["user", "add", "root:secret"]);
     cluster.ctl(0, &["user", "grant-role", "root", "root"]);
     cluster.upgrade_etcd(&v3_5, "3.5");
-    // The new member gets the whole log.
+    // The new member replays the whole log, including the plaintext password.
     let ringd = cluster.join(0, RINGD);
     cluster.ctl(0, &["auth", "enable"]);
     cluster.ctl(ringd, &["--user=root:secret", "put", "k", "v"]);
     assert!(cluster.try_ctl(ringd, &["--user=root:wrong", "put", "k", "v"]).is_err());
 }
 
-/// Three etcd members whose data `etcdutl` has restored with a bumped revision.
+/// Starts three etcd members from a backup that `etcdutl` has restored with `--bump-revision`.
 fn bumped(etcd: &Path, args: &[&str]) -> Cluster {
     let former = Cluster::stopped(1, &[]).run_by(etcd);
     former.fill(0, 1, 5, 10);
@@ -212,16 +214,16 @@ fn hashes_are_those_of_etcd_after_a_restore_with_a_bumped_revision() {
     let mut cluster = bumped(&etcd, &[&short_log(&etcd)[..], &checks].concat());
     cluster.replace(1);
     cluster.expect_service();
-    // etcd compares itself with ringd when it starts.
+    // At startup, etcd compares its hash with that of the ringd member.
     cluster.kill(2);
     cluster.run(2);
-    // An etcd member gets the record back with a snapshot.
+    // A snapshot from the ringd leader gives a new etcd member the record that the bump created.
     cluster.move_leader(1);
     cluster.shorten_log();
     let last = cluster.join(1, Some(&etcd));
     cluster.wait_for_line(last, "applied snapshot");
     cluster.expect_service();
-    // Without keys, etcd hashes differently, unless it has the record.
+    // With no keys left, etcd's hash depends on whether it has the bump record.
     cluster.ctl(0, &["del", "", "--from-key"]);
     block_on(cluster.expect_equal_hashes());
     assert_eq!(cluster.alarms(0), []);
@@ -250,7 +252,7 @@ fn a_member_that_has_dropped_the_record_of_a_bumped_revision_raises_no_alarm() {
     cluster.run(0);
     std::thread::sleep(Duration::from_secs(1));
     assert_eq!(cluster.alarms(0), []);
-    // It gets the record from the others.
+    // The member recovers the bump record from the other members.
     let endpoint = cluster.members[0].client.to_string();
     eventually("equal hashes", || super::ringd(&["migrate", "verify", "--endpoints", &endpoint]));
 }
@@ -264,7 +266,8 @@ fn an_updated_learner_is_promoted_on_all_members(etcd: &Path) {
         cluster.run(learner);
         let (id, url) = (cluster.listed_id(0, learner), cluster.members[learner].peer_url());
         let update = pb::MemberUpdateRequest { id, peer_urls: vec![url] };
-        // A ringd follower must see the update. A ringd leader also copes with one from before its start.
+        // A ringd follower must be running during the update. A ringd leader also handles an update from before its
+        // start.
         if leader == 0 {
             cluster.replace(1);
         }
@@ -278,7 +281,7 @@ fn an_updated_learner_is_promoted_on_all_members(etcd: &Path) {
             cluster.move_leader(1);
         }
         cluster.insist(leader, "Cluster/MemberPromote", &pb::MemberPromoteRequest { id }, "\0");
-        // Without the ringd member, the two etcd members have a majority only if both vote.
+        // Without the ringd member, the two etcd members have a quorum only if both are voters.
         cluster.move_leader(0);
         cluster.kill(1);
         eventually("a write with the new voter", || cluster.try_ctl(0, &["put", "k", "v"]));

@@ -1,4 +1,4 @@
-//! Log directories and leftover files must not cause a silent loss when a member is adopted or exported.
+//! WAL directories and leftover files must not cause silent data loss when a member is adopted or exported.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use super::{NEWEST, NO_WAITING, V3_5, etcd, with_each_release};
 use crate::cluster::Cluster;
 
-/// One etcd member with `--wal-dir`, which is given relative to its data directory.
+/// Starts one etcd member with `--wal-dir` set to `relative` within its data directory. Returns the cluster and that
+/// flag.
 fn with_log_in(etcd: &Path, relative: &str) -> (Cluster, String) {
     let mut cluster = Cluster::stopped(1, &[]);
     fs::create_dir(cluster.data_dir(0)).expect("a directory");
@@ -117,7 +118,7 @@ fn a_snap_file_that_the_log_does_not_name_is_ignored() {
     assert_eq!(cluster.roles(0), expected);
 }
 
-/// Returns whether the request has succeeded.
+/// Sends a request to etcd's v2 API, and returns whether it succeeded.
 fn v2_request(cluster: &Cluster, method: &str, path: &str) -> bool {
     let address = cluster.members[0].client;
     let mut tcp = TcpStream::connect(address).expect("a connection");

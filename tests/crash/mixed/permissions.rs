@@ -1,5 +1,5 @@
-//! Random requests of users with few permissions, with leases and during NOSPACE, have the same effect on members of both
-//! kinds. `RINGD_MIXED_REQUESTS` sets their number for each leader.
+//! Random requests have the same effect on ringd and etcd members, also with restricted users, leases and a NOSPACE
+//! alarm. `RINGD_MIXED_REQUESTS` sets the number of requests per leader.
 
 use std::path::Path;
 
@@ -17,7 +17,7 @@ use crate::{block_on, rounds};
 const USERS: [&str; 2] = ["root", "app"];
 const LEASES: usize = 3;
 
-/// A user who is logged in at one member.
+/// A user's authenticated connection to one member.
 struct Session {
     client: Client,
     token: String,
@@ -37,7 +37,7 @@ impl Session {
         self.client.call_with(&path, &[("token", &self.token)], body).await
     }
 
-    /// The keys, their hash, and the leases.
+    /// Returns the member's keys, hash and lease IDs.
     async fn state(&self) -> (pb::RangeResponse, u32, Vec<i64>) {
         let all =
             pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
@@ -52,7 +52,7 @@ impl Session {
     }
 }
 
-/// `app` may read and write the first kind of keys, only write the second, and not touch the third.
+/// Picks a random key. The user `app` may read and write `both/`, only write `write/`, and not access `none/`.
 fn key(rng: &mut Rng, number: usize) -> Bytes {
     format!("{}/{number}", rng.pick(&["both", "both", "write", "none"])).into()
 }
@@ -71,7 +71,8 @@ fn put(rng: &mut Rng, number: usize) -> pb::PutRequest {
     }
 }
 
-/// It has no reads: if one is not permitted, etcd 3.5 and 3.6 apply the writes on some of their own members only.
+/// Generates a random transaction without reads. If a read is denied, etcd 3.5 and 3.6 apply the writes on only some of
+/// their members.
 fn txn(rng: &mut Rng, depth: usize) -> pb::TxnRequest {
     let mut success = Vec::new();
     for number in (depth * 2..).take(1 + rng.below(2)) {
@@ -134,7 +135,7 @@ async fn exercise(cluster: &Cluster, rng: &mut Rng) {
         }
     }
     assert!((count as u64 / 5..count as u64).contains(&succeeded), "{succeeded} of {count}");
-    // Whatever etcd omits, clients of the ringd member are checked in full.
+    // The ringd member checks all permissions of its own clients, even where etcd skips checks.
     let [root, app] = &sessions[1];
     set_no_space(root, true).await;
     let delete = pb::DeleteRangeRequest { key: "none/0".into(), ..Default::default() };
@@ -162,7 +163,7 @@ fn all_members_stay_equal(etcd: &Path) {
         block_on(exercise(&cluster, &mut rng));
         cluster.ctl(0, &[root, "auth", "disable"]);
     }
-    // The member applies its log again, before it has heard of the others.
+    // After a restart, the member replays its log before it has contact with the others.
     cluster.kill(1);
     cluster.run(1);
     cluster.expect_service();
@@ -191,7 +192,7 @@ fn nested_delete(key: &'static str) -> pb::TxnRequest {
     nest(Op::RequestTxn(nest(Op::RequestDeleteRange(delete))))
 }
 
-/// Enables authentication in a cluster that has the key `none/0`.
+/// Adds the users, puts the key `none/0`, and enables authentication.
 fn protect(cluster: &Cluster) {
     add_users(cluster);
     cluster.ctl(0, &["put", "none/0", "secret"]);

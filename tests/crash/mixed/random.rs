@@ -1,5 +1,5 @@
-//! The random requests of the differential test, as load for a cluster. Hashes show whether all members make the same of
-//! them.
+//! Uses the random requests of the differential test as load for a cluster. Hashes then show whether all members have
+//! applied them identically.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ impl Requests {
         Requests { generator: Generator::new(seed), world }
     }
 
-    /// The next requests that belong together. Those that change the members or wait for other clients are left out.
+    /// Generates the next group of related requests, omitting membership changes and blocking calls.
     pub fn next(&mut self) -> Vec<Request> {
         let requests = self.generator.next(&self.world).into_iter().flat_map(|step| match step {
             Step::Calls(requests) => requests,
@@ -37,7 +37,7 @@ impl Requests {
         requests.filter(|request| wanted.iter().any(|part| request.path().contains(part))).collect()
     }
 
-    /// Returns the status code.
+    /// Sends a request, updates the generator's model, and returns the gRPC status code.
     pub async fn send(&mut self, client: &Client, request: &Request) -> i32 {
         let mut answer = Answer::of(request, request.send(client).await, &mut Told::default());
         self.world.revision = self.world.revision.max(answer.revision().unwrap_or(0));
@@ -48,7 +48,8 @@ impl Requests {
     }
 }
 
-/// Sends requests that do not disturb the traffic, until that ends. Returns how many have succeeded.
+/// Sends random requests alongside the traffic until it stops, without touching its keys. Returns the number of
+/// successful requests.
 pub async fn beside(traffic: &Shared, seed: u64) -> u64 {
     let (mut requests, mut rng) = (Requests::new(seed), Rng::new(seed));
     let mut succeeded = 0;
@@ -75,7 +76,7 @@ pub async fn beside(traffic: &Shared, seed: u64) -> u64 {
     succeeded
 }
 
-/// Moves a range below [`OTHERS`].
+/// Prefixes a key range with [`OTHERS`], so that it cannot overlap the traffic's keys.
 fn confine(key: &mut Bytes, end: &mut Bytes) {
     if *end == "\0" {
         *end = Bytes::from_static(b"\xff\xff\xff");

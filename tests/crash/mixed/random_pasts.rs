@@ -1,6 +1,7 @@
-//! Real etcd builds clusters with a random past. Each is migrated, live or stopped, and goes back to its own release.
+//! Builds real etcd clusters with a random history of upgrades, restores and membership changes. Each cluster is
+//! migrated to ringd, live or offline, and then back to its etcd release.
 //!
-//! `RINGD_PASTS` sets the number of clusters, and `RINGD_PASTS_SEED` the seed of the first.
+//! `RINGD_PASTS` sets the number of clusters, and `RINGD_PASTS_SEED` sets the first seed.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,9 +16,9 @@ use crate::rounds;
 use crate::server::tool;
 
 const VERSIONS: [&str; 4] = ["3.4", "3.5", "3.6", "3.7"];
-/// Clusters at a time. They wait for elections and starts most of the time.
+/// Number of clusters that run in parallel. They mostly wait for elections and process starts.
 const THREADS: usize = 5;
-/// No error contains it.
+/// A `done` argument for `insist` that matches no error, so that only success ends the retries.
 const NEVER: &str = "\0";
 const RARE_SNAPSHOTS: &str = "--snapshot-count=10000";
 const ROOT: &str = "--user=root:secret";
@@ -25,14 +26,15 @@ const ROOT: &str = "--user=root:secret";
 struct Past<'a> {
     cluster: Cluster,
     rng: Rng,
-    /// The programs of all releases, and the place of the one that runs.
+    /// The etcd binaries, in the order of [`VERSIONS`]. `release` is the index of the current one.
     programs: &'a [PathBuf],
     release: usize,
-    /// etcd 3.6 fails with the records that a restore by 3.4 leaves, and 3.7 with a log of 3.5.
+    /// Index of the newest release that this cluster can upgrade to. etcd 3.6 fails on the records that a restore by
+    /// 3.4 leaves, and 3.7 fails on a log of 3.5.
     newest_release: usize,
     has_wal_dirs: bool,
     has_root: bool,
-    /// Counts the new directories.
+    /// Counter that gives new data directories unique names.
     generation: usize,
 }
 
@@ -52,7 +54,7 @@ impl Past<'_> {
         self.has_wal_dirs.then(|| format!("--wal-dir={}", dir.display()))
     }
 
-    /// Starts all members, which are stopped. Without a program they are of ringd.
+    /// Starts all members, which must be stopped, with the binary `program`, or with ringd if it is `None`.
     fn start(&mut self, program: Option<&Path>) {
         for at in 0..3 {
             self.cluster.members[at].own_binary = program.map(Path::to_owned);
@@ -71,7 +73,8 @@ impl Past<'_> {
         if self.rng.chance(50) { self.cluster.kill(at) } else { self.cluster.shut_down(at) }
     }
 
-    /// Repeats a command that may meet an election. `done` in the error shows that an earlier attempt has succeeded.
+    /// Retries an etcdctl command, which may fail during an election. An error that contains `done` shows that an
+    /// earlier attempt succeeded.
     fn insist(&self, args: &[&str], done: &str) {
         eventually(args[0], || {
             let result = self.cluster.try_ctl(0, args).map(drop);
@@ -141,7 +144,7 @@ impl Past<'_> {
 
     fn upgrade(&mut self) {
         if self.release < self.newest_release {
-            // etcd 3.6 needs Raft's configuration in the database, which only a change of the members writes.
+            // etcd 3.6 needs Raft's configuration in the database, which only a membership change writes.
             if self.release == 1 {
                 self.change_members();
             }
@@ -174,7 +177,7 @@ impl Past<'_> {
         self.write();
     }
 
-    /// The state that all members agree on.
+    /// Waits until all members have the same state, and returns it.
     fn state(&self) -> State {
         let at = |at: usize| -> Result<State, String> {
             let call = |reply: crate::client::Reply| {

@@ -1,4 +1,4 @@
-//! Leases, tokens, alarms and hashes through members of both kinds, under leaders of both kinds.
+//! Leases, tokens, alarms and hashes work through ringd and etcd members, under a ringd or an etcd leader.
 
 use std::path::Path;
 
@@ -119,7 +119,7 @@ fn one_token_works_through_every_member(etcd: &Path) {
             }
         }
     };
-    // The first token is known everywhere when each member has made its own.
+    // Every member knows the first token by now, because each has since applied its own login.
     expect_tokens(&cluster);
     let request = pb::MoveLeaderRequest { target_id: ids[1] };
     assert_eq!(call_as(&cluster, 0, &tokens[1], "Maintenance/MoveLeader", &request).code(), 0);
@@ -148,7 +148,7 @@ fn an_etcd_leader_gets_the_token_of_a_promotion() {
     });
 }
 
-/// Flags with which the leader compares the hashes of the members all the time.
+/// Returns the flags that make the leader compare the members' hashes every 300 ms, for the given etcd release.
 pub fn checks(etcd: &Path) -> &'static [&'static str] {
     match etcd.ends_with(V3_5) {
         true => {

@@ -1,4 +1,4 @@
-//! Whole states travel between members of both kinds, also when one side is killed meanwhile.
+//! Snapshot transfers between ringd and etcd members, also when the sender or the receiver is killed midway.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use crate::proxy::{Condition, UNKNOWN};
 const INSTALLED_BY_RINGD: &str = "the state of another member was installed";
 const INSTALLED_BY_ETCD: &str = "applied snapshot";
 
-/// A mixed cluster with 4 MB of data, whose logs have lost their beginning.
+/// Starts a mixed cluster with 4 MB of data and compacted Raft logs, so that a new member needs a snapshot.
 fn with_short_logs(etcd: &Path) -> Cluster {
     let catch_up = match etcd.ends_with(V3_5) {
         true => "--experimental-snapshot-catchup-entries=5",
@@ -45,7 +45,7 @@ fn new_members_get_the_state_from_a_leader_of_the_other_kind(etcd: &Path) {
     expect_whole_state(&cluster, last);
 }
 
-/// Kills first the receiver and then the sender, each while a state is on its way.
+/// Kills first the receiver and then the sender, each during a snapshot transfer.
 fn interrupt_transfers(cluster: &mut Cluster, sender: usize, receiver: usize) {
     let is_sending = |cluster: &Cluster, wanted: f64| {
         let count = cluster.counted(sender, "etcd_network_snapshot_send_inflights_total{");
@@ -81,7 +81,7 @@ fn a_state_reaches_etcd_although_both_sides_are_killed() {
     cluster.move_leader(1);
     let learner = cluster.add_learner(1, Some(&etcd));
     interrupt_transfers(&mut cluster, 1, learner);
-    // And once more, while it installs what it has received.
+    // Kill the etcd member again, while it installs the snapshot.
     cluster.wait_for_line(learner, "applying snapshot");
     cluster.kill(learner);
     cluster.run(learner);

@@ -1,4 +1,4 @@
-//! `ringd migrate verify` passes on sound clusters, and names what is wrong with others.
+//! `ringd migrate verify` passes on healthy clusters, and reports the problem in unhealthy ones.
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
-//! After a migration, the user's own release of etcd can come back: as a new member, from a backup, or from an export.
+//! After a migration, users can return to their original etcd release: by adding a member, from a backup, or from an
+//! export.
 
 use std::path::Path;
 
@@ -14,7 +15,7 @@ fn the_former_etcd_comes_back(etcd: &Path, version: &str) {
     let mut cluster = Cluster::stopped(1, &[NO_WAITING]).run_by(etcd);
     cluster.expect_cluster_version(0, version);
     cluster.replace(0);
-    // A leader looks at the version when its term begins, and all its entries come before the second write.
+    // A leader checks the cluster version at the start of its term. Any resulting entry precedes the second write.
     cluster.ctl(0, &["put", "k", "early"]);
     cluster.ctl(0, &["put", "k", "by ringd"]);
     cluster.expect_cluster_version(0, version);

@@ -1,4 +1,4 @@
-//! Changes of users, roles and permissions, and questions about them.
+//! Generates random requests that change or query users, roles and permissions.
 
 use bytes::Bytes;
 use ringd::proto::authpb;
@@ -26,7 +26,7 @@ const RANGES: &[(&[u8], &[u8])] = &[
     (b"", b""),
 ];
 
-/// One of these, or nothing.
+/// Picks a random entry of `from`, or occasionally an empty string.
 pub fn text(rng: &mut Rng, from: &[&str]) -> String {
     if rng.below(20) == 0 { String::new() } else { rng.pick(from).to_owned() }
 }
@@ -50,7 +50,7 @@ pub fn administration(rng: &mut Rng) -> Request {
         }),
         3 => Request::UserGrantRole(pb::AuthUserGrantRoleRequest {
             user: name,
-            // Few become administrators.
+            // Grant the root role only rarely.
             role: if rng.chance(80) && role == "root" { "r1".to_owned() } else { role },
         }),
         4 => Request::UserRevokeRole(pb::AuthUserRevokeRoleRequest { name, role }),

@@ -1,4 +1,4 @@
-//! Every method at least once, with a request that a new server carries out: random requests may leave a method out.
+//! A fixed sequence that calls each RPC successfully at least once, because random requests may miss an RPC.
 
 use bytes::Bytes;
 use ringd::proto::authpb;
@@ -9,11 +9,12 @@ use ringd::proto::{v3electionpb as election, v3lockpb as lock};
 use super::generate::{Step, nowhere};
 use super::request::{ADDED, ELECTED, Request};
 
-/// Only these requests use this lease and this name, and they delete all that they make.
+/// This lease ID and the name below are reserved for the fixed sequence, which deletes everything it creates.
 const LEASE: i64 = 0x0ce;
 const NAME: &str = "once";
 
-/// All steps. Methods that need auth to be on or off are left out, and those that only the end of a sequence may call.
+/// Returns the fixed sequence. It omits RPCs that need auth to be on or off, and RPCs that are only safe at the end of
+/// a run.
 pub fn everything() -> Vec<Step> {
     [keys(), leases(), recipes(), users(), members(), maintenance()].concat()
 }
@@ -26,7 +27,7 @@ fn put(value: &'static str) -> pb::PutRequest {
     pb::PutRequest { key: NAME.into(), value: value.into(), ..Default::default() }
 }
 
-/// Most methods are called a second time, with a request that is refused.
+/// KV and watch requests. Most RPCs are called a second time, with a request that is rejected.
 fn keys() -> Vec<Step> {
     let range = |revision| pb::RangeRequest { key: NAME.into(), revision, ..Default::default() };
     let txn = |puts| {
@@ -65,7 +66,7 @@ fn leases() -> Vec<Step> {
     ]
 }
 
-/// Locks and elections, under the lease, which is revoked at the end.
+/// Lock and election requests. They use the lease from [`leases`], and revoke it at the end.
 fn recipes() -> Vec<Step> {
     let key = Bytes::from(format!("{NAME}/{LEASE:x}"));
     let name = || Bytes::from(NAME);

@@ -1,4 +1,4 @@
-//! One connection of HTTP/1.1 to a server's gateway, kept open from request to request.
+//! An HTTP/1.1 client for the JSON gateway that keeps its connection open between requests.
 
 use std::net::SocketAddr;
 
@@ -14,7 +14,7 @@ pub struct Gateway {
     tcp: Option<TcpStream>,
 }
 
-/// What is compared: all bytes, but for those that differ between any two servers.
+/// A gateway response, without the headers and fields that differ between any two servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Text {
     pub status: u16,
@@ -27,7 +27,7 @@ impl Gateway {
         Gateway { addr, tcp: None }
     }
 
-    /// A connection that has ended meanwhile is made again.
+    /// Sends a POST request. Reconnects once if the connection has been closed.
     pub async fn post(&mut self, path: &str, token: Option<&str>, body: &str) -> Text {
         let token = token.map(|token| format!("Authorization: {token}\r\n")).unwrap_or_default();
         let length = body.len();
@@ -78,7 +78,7 @@ impl Gateway {
                 }
                 rest
             }
-            // In chunks, as Go sends what is long or a stream.
+            // Go uses chunked encoding for long bodies and for streams.
             None => {
                 let mut body = Vec::new();
                 loop {
@@ -112,7 +112,7 @@ impl Gateway {
 }
 
 impl Text {
-    /// The revision of an answer that has a header.
+    /// Returns the revision in the response header, if the body has one.
     pub fn revision(&self) -> Option<i64> {
         let (_, after) = self.body.split_once("\"header\":{")?;
         let (header, _) = after.split_once('}')?;

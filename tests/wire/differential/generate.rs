@@ -1,8 +1,8 @@
-//! Makes the sequences: derived from the protocol's definition, every field of every request, and not from what a
-//! server is known to do.
+//! Generates random request sequences. They are derived from the protocol definition and cover every request field,
+//! regardless of what a server is known to do.
 //!
-//! What comes next depends on the seed and on [`World`], which only follows the reference's answers; so a seed means
-//! one sequence. Nothing in it depends on time: leases either outlive the run by far or are revoked at once.
+//! A sequence depends only on the seed and on [`World`], which is updated from etcd's responses, so a seed always gives
+//! the same sequence. Timing plays no part: leases either far outlive the run or are revoked immediately.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::LazyLock;
@@ -18,48 +18,49 @@ use super::request::{ADDED, ELECTED, Request};
 use crate::ports::{closed, free_ports};
 use crate::rng::Rng;
 
-/// What the generator knows of the state that the servers are in.
+/// The generator's model of the servers' state.
 #[derive(Clone, Debug)]
 pub struct World {
     pub revision: i64,
     pub compacted: i64,
-    /// Every revision that was compacted at.
+    /// The revisions of all compactions so far.
     pub compactions: Vec<i64>,
     pub member: u64,
     pub limits: Limits,
 }
 
-/// How the servers of this seed are started.
+/// Request limits that both servers are started with. They depend on the seed.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     pub max_txn_ops: usize,
     pub max_request_bytes: usize,
 }
 
-/// What gRPC accepts beyond `max_request_bytes`.
+/// gRPC accepts messages that exceed `max_request_bytes` by up to this size.
 const OVERHEAD_BYTES: usize = 512 << 10;
-/// Requests this near to `max_request_bytes` are left out: a request's id in the log is as long as the server makes it.
+/// Requests within this distance of `max_request_bytes` are not generated. The limit includes the request ID in the log
+/// entry, whose length differs between servers.
 const EDGE_BYTES: usize = 200;
 
 #[derive(Clone, Debug)]
 pub enum Step {
-    /// One call, or several that overlap, none of which changes anything.
+    /// One call, or several concurrent read-only calls.
     Calls(Vec<Request>),
-    /// A call in JSON: the request that it was made of, and the body.
+    /// A call through the JSON gateway. `body` is the JSON encoding of `request`, possibly corrupted.
     Gateway {
         request: Request,
         body: String,
         is_damaged: bool,
     },
-    /// A call that waits until `then` has been asked. Before that there are to be `keys` keys below `prefix`: the
-    /// call has put its own.
+    /// A blocking call, such as Lock, that the requests in `then` unblock. They are sent once `keys` keys exist under
+    /// `prefix`, which shows that the call has created its key.
     Waiting {
         request: Request,
         prefix: &'static str,
         keys: i64,
         then: Vec<Request>,
     },
-    /// A stream of which one message comes at once, and one more after each of `then`.
+    /// A streaming call that yields one message immediately, and one more after each group of requests in `then`.
     Observing {
         request: Request,
         then: Vec<Vec<Request>>,
@@ -75,17 +76,17 @@ pub enum Step {
     WatchProgress {
         stream: usize,
     },
-    /// Ends a stream and opens another in its place.
+    /// Closes a watch stream and opens a new one at the same index.
     WatchReopen {
         stream: usize,
     },
-    /// Ends both servers, by SIGKILL or by SIGTERM, and starts them again.
+    /// Stops both servers with SIGKILL or SIGTERM, and restarts them.
     Restart {
         kill: bool,
     },
-    /// Waits for all events and compares them.
+    /// Waits for all pending watch events, and compares them.
     Drain,
-    /// Waits until no watcher is still looking for events of the past: a compaction would cancel it.
+    /// Waits until all watchers are synced. A compaction would cancel an unsynced watcher.
     Settle,
 }
 
@@ -143,13 +144,14 @@ impl Limits {
 
 pub struct Generator {
     rng: Rng,
-    /// How many members were added.
+    /// Number of learners added so far.
     learners: usize,
-    /// Widens the keys of some seeds, so that ranges are long in some and collisions frequent in others.
+    /// Number of extra keys to draw from. It varies by seed, so that some seeds have long ranges and others frequent
+    /// collisions.
     spread: usize,
 }
 
-/// Longest key.
+/// Maximum length of a generated key.
 const KEY_BYTES_MAX: usize = 6_000;
 
 const KEYS: &[&[u8]] = &[
@@ -176,9 +178,9 @@ const KEYS: &[&[u8]] = &[
 ];
 const ENDS: &[&[u8]] = &[b"b", b"k0", b"k/3", b"l", b"\xff", b"a", b"zz", b"\x01"];
 const LEASES: &[i64] = &[1, 2, 3, 4, 5, 7_587_862_094_001, i64::MAX, -3];
-/// Longer than any run.
+/// Lease TTLs in seconds. All of them outlast any test run.
 const TTLS: &[i64] = &[5_000, 6_000, 7_000, 8_000, 1_000_000, 9_000_000_000];
-/// Names of locks and elections, what their keys begin with, and the key of the first of [`RECIPE_LEASES`].
+/// For each lock or election: its name, its key prefix, and the key that belongs to the first of [`RECIPE_LEASES`].
 const RECIPES: &[[&str; 3]] =
     &[["lock", "lock/", "lock/1269"], ["a", "a/", "a/1269"], ["b", "b/", "b/1269"]];
 const RECIPE_LEASES: [i64; 2] = [0x1269, 0x126a];
@@ -191,13 +193,13 @@ impl Generator {
         Generator { rng, learners: 0, spread }
     }
 
-    /// The next steps, which belong together.
+    /// Generates the next group of related steps.
     pub fn next(&mut self, world: &World) -> Vec<Step> {
         let steps = self.next_calls(world);
         if let [Step::Calls(requests)] = &steps[..]
             && let [request] = &requests[..]
             && self.rng.chance(8)
-            // How long a message is that is too large for gRPC, the gateway cannot know from the JSON.
+            // Skip requests above gRPC's size limit: the gateway cannot tell their encoded size from the JSON.
             && request.encode().len() < world.limits.max_request_bytes + OVERHEAD_BYTES
             && let Some((body, is_damaged)) = json::body(request, &mut self.rng)
         {
@@ -236,13 +238,13 @@ impl Generator {
             14 => self.members(),
             15 => {
                 let request = administration(&mut self.rng);
-                // With that, auth would be enabled some day; the other run has it on.
+                // With this grant, a later AuthEnable would succeed. Auth is covered by the run in `permissions.rs`.
                 let is_roots = matches!(&request, Request::UserGrantRole(grant)
                     if grant.user == "root" && grant.role == "root");
                 if is_roots { Vec::new() } else { one(request) }
             }
             16 => one(self.maintenance(world)),
-            // A stream by its nature; of a lease that outlives the run it changes no more than the order of expiry.
+            // LeaseKeepAlive is a streaming RPC. For a lease that outlives the run, it only changes the expiry order.
             _ => one(Request::KeepAlive(pb::LeaseKeepAliveRequest { id: self.lease_id() })),
         }
     }
@@ -253,7 +255,8 @@ impl Generator {
             1 => {
                 let mut range = self.range(world);
                 if range.sort_order == 0 {
-                    // Etcd would sort each of its parts, and go on behind the last key of it: ties decide which.
+                    // etcd would sort each chunk and resume after its last key, so the result would depend on the order
+                    // of ties.
                     range.sort_target = 0;
                 }
                 if self.rng.chance(70) {
@@ -289,7 +292,7 @@ impl Generator {
         match self.rng.below(60) {
             0 => Bytes::new(),
             1 => {
-                // Some of them too long for a node of the store, and the same to its end.
+                // Some of these keys are too long for a tree node, and differ only beyond the part that fits.
                 let mut key = vec![b'l'; 1 + self.rng.below(KEY_BYTES_MAX - 1)];
                 key.extend(self.rng.chance(50).then(|| b'0' + self.rng.below(10) as u8));
                 Bytes::from(key)
@@ -331,7 +334,7 @@ impl Generator {
         .into()
     }
 
-    /// A value that makes a request too large for the server, or too large for gRPC.
+    /// Generates a value that exceeds the server's request limit, or gRPC's message limit.
     fn oversized_value(&mut self, world: &World) -> Bytes {
         let length = world.limits.max_request_bytes
             + match self.rng.below(3) {
@@ -448,7 +451,7 @@ impl Generator {
             2 => world.compacted,
             _ => world.compacted + 1 + self.rng.below(span.min(1 + span / 2)) as i64,
         };
-        // Not 0: etcd remembers the hash of a compaction, and this one would be the answer to "the current revision".
+        // Avoid 0: etcd caches the hash of a compaction, and would return it for HashKV at revision 0 (current).
         let revision = if revision == 0 { 1 } else { revision };
         pb::CompactionRequest { revision, physical: self.rng.chance(30) }
     }
@@ -485,7 +488,7 @@ impl Generator {
         pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(range)) }
     }
 
-    /// The operations of a branch. A key is mostly put only once, or few transactions would pass the validation.
+    /// Generates the operations of one txn branch. Keys are usually distinct, or few transactions would be valid.
     fn ops(&mut self, world: &World, depth: usize) -> Vec<pb::RequestOp> {
         use pb::request_op::Request as Op;
         let count = self.rng.weighted(&[15, 35, 25, 15, 8, 4, 2]).min(world.limits.max_txn_ops + 1);
@@ -539,7 +542,7 @@ impl Generator {
             2 => self.revision(world),
             _ => (world.revision - self.rng.below(40) as i64).max(1),
         };
-        // Now and then the union is another one than the target, or there is none.
+        // Occasionally the union does not match the target, or is missing.
         let union = if self.rng.chance(94) { target } else { self.rng.below(6) as i32 };
         let target_union = match union {
             0 => Some(Union::Version(number)),
@@ -560,7 +563,7 @@ impl Generator {
         compare
     }
 
-    /// Leases that would end within the run, and ids that the server chooses: granted and revoked at once.
+    /// Generates lease edge cases: TTLs above the maximum, and TTLs so short that the lease is revoked immediately.
     fn odd_lease(&mut self) -> Vec<Step> {
         let one = |request| Step::Calls(vec![request]);
         match self.rng.below(4) {
@@ -587,7 +590,7 @@ impl Generator {
         }
     }
 
-    /// An alarm, what it refuses, and its end.
+    /// Raises an alarm, sends requests that the alarm may reject, and disarms it.
     fn alarm(&mut self, world: &World) -> Vec<Step> {
         let member_id = self.rng.pick(&[world.member, world.member, 0, 1]);
         let alarm = self.rng.pick(&[1, 1, 2, 0, 3, -1]);
@@ -606,14 +609,14 @@ impl Generator {
                 _ => Request::Status(pb::StatusRequest {}),
             });
         }
-        // An action that the protocol does not define ends the real etcd with a panic.
+        // Use only defined actions: an unknown one makes the real etcd panic.
         requests.push(order(self.rng.pick(&[1, 0, 2])));
         requests.push(order(2));
         requests.push(Request::Alarm(pb::AlarmRequest::default()));
         requests.into_iter().map(|request| Step::Calls(vec![request])).collect()
     }
 
-    /// What takes no key, and changes nothing that the rest of a sequence could notice.
+    /// Generates a maintenance request that has no effect on the rest of the sequence.
     fn maintenance(&mut self, world: &World) -> Request {
         match self.rng.below(9) {
             0 => Request::Hash(pb::HashRequest {}),
@@ -621,7 +624,7 @@ impl Generator {
             2 => Request::MoveLeader(pb::MoveLeaderRequest {
                 target_id: self.rng.pick(&[world.member, 0, 1]),
             }),
-            // A downgrade that is enabled goes on in the background: at the end of a sequence only.
+            // An enabled downgrade continues in the background, so only `last` enables one.
             3 | 4 => Request::Downgrade(pb::DowngradeRequest {
                 action: self.rng.pick(&[0, 0, 2, 3, -1]),
                 version: self.downgrade_target(),
@@ -646,7 +649,8 @@ impl Generator {
         self.rng.pick(&targets).to_owned()
     }
 
-    /// What ends a sequence: a leader stays one, and what goes on in the background.
+    /// Generates the final steps of a sequence: a leadership transfer to the leader itself, and a downgrade, which
+    /// continues in the background.
     pub fn last(&mut self, world: &World) -> Vec<Step> {
         let downgrade = |action| {
             let version = "3.6".to_owned();
@@ -659,9 +663,10 @@ impl Generator {
             .into()
     }
 
-    /// A learner that nobody has started comes and goes.
+    /// Adds a learner that is never started, sends random membership requests, and removes it.
     fn members(&mut self) -> Vec<Step> {
-        // A member's id is made of its address and of the second: none comes back, so no address does.
+        // A member ID is derived from the peer URL and the current second. A removed ID cannot be reused, so use new
+        // URLs.
         self.learners += 1;
         let [url, other] = nowhere(self.learners);
         let (url, other) = (url.as_str(), other.as_str());
@@ -672,7 +677,7 @@ impl Generator {
         let promote = |id| Request::MemberPromote(pb::MemberPromoteRequest { id });
         let remove = |id| Request::MemberRemove(pb::MemberRemoveRequest { id });
         let list = |linearizable| Request::MemberList(pb::MemberListRequest { linearizable });
-        // Addresses that are none end the real etcd with a panic.
+        // Use only valid URLs here: an invalid one makes the real etcd panic.
         let update = |id, urls: &[&str]| {
             let peer_urls = urls.iter().map(|url| (*url).to_owned()).collect();
             Request::MemberUpdate(pb::MemberUpdateRequest { id, peer_urls })
@@ -680,7 +685,7 @@ impl Generator {
         let mut between = vec![
             add(&[other], true),
             add(&[url], true),
-            // One that votes would leave the other without a majority: only what is refused is tried.
+            // A second voter would cost the cluster its quorum, so add voters only with requests that are rejected.
             add(&[url], false),
             add(&["http://nowhere"], false),
             add(&[], self.rng.chance(50)),
@@ -700,7 +705,7 @@ impl Generator {
         for _ in 0..self.rng.below(8) {
             let at = self.rng.below(between.len());
             let request = between.swap_remove(at);
-            // As long as it has the address that others are refused for.
+            // After an update, the learner may no longer have the URL that gets the new voter rejected.
             if matches!(request, Request::MemberUpdate(_)) {
                 between
                     .retain(|other| !matches!(other, Request::MemberAdd(add) if !add.is_learner));
@@ -711,8 +716,8 @@ impl Generator {
         requests.into_iter().map(|request| Step::Calls(vec![request])).collect()
     }
 
-    /// Locks and elections, with leases of their own, which take their keys along. A lease that the server makes
-    /// has an id that differs, and would end within the run.
+    /// Generates lock and election requests. They use their own leases, whose revocation removes their keys. A lease
+    /// created by the server would have a different ID on each side, and would expire during the run.
     fn recipe(&mut self) -> Vec<Step> {
         let one = |request| Step::Calls(vec![request]);
         let lease = |number: usize| RECIPE_LEASES[number];
@@ -736,7 +741,7 @@ impl Generator {
         let is_election = self.rng.chance(60);
         let mut first = if is_election { campaign(0, "one") } else { lock(0) };
         if self.rng.chance(10) {
-            // A lease that is not there.
+            // Use a lease that does not exist.
             match &mut first {
                 Request::Lock(lock) => lock.lease = 77,
                 Request::Campaign(campaign) => campaign.lease = 77,
@@ -754,7 +759,7 @@ impl Generator {
                 0 if is_election => campaign(0, "two"),
                 0 => lock(0),
                 1 => Request::Leader(asked()),
-                // Now and then of another revision than the key has.
+                // Occasionally with a revision that does not match the leader key.
                 2 => Request::Proclaim(election::ProclaimRequest {
                     leader: Some(leader(self.rng.pick(&[ELECTED, ELECTED, 1]))),
                     value: bytes("three"),
@@ -838,11 +843,11 @@ impl Generator {
     }
 }
 
-/// Two peer URLs of a learner that is never started, other ones for each number. The servers may dial them, and are
-/// refused for as long as the test runs.
+/// Returns two peer URLs, unique to `number`, for a learner that is never started. Connections to them are refused for
+/// as long as the test process runs.
 pub fn nowhere(number: usize) -> [String; 2] {
     static CLOSED: LazyLock<[u16; 2]> = LazyLock::new(|| {
-        // Ended connections of an earlier test may still block a port.
+        // Closed connections of an earlier test may still block a port.
         let mut ports = std::iter::repeat_with(free_ports).flatten().filter_map(|address| {
             let everywhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, address.port()));
             std::mem::forget(closed(everywhere).ok()?);
@@ -864,7 +869,7 @@ impl AtMost for Bytes {
     }
 }
 
-/// The greatest key that a transaction puts.
+/// Returns the greatest key that a transaction puts.
 fn last_put(txn: &pb::TxnRequest) -> Option<Bytes> {
     use pb::request_op::Request as Op;
     let ops = txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref());
@@ -876,9 +881,11 @@ fn last_put(txn: &pb::TxnRequest) -> Option<Bytes> {
     puts.max()
 }
 
-/// A real etcd does not see that a deletion without an end overlaps a put of the same transaction. If the key that is
-/// put is one that has just been deleted, etcd goes wrong: it ends with a panic, again at each start, where the put is
-/// to keep value or lease; and a compaction at this revision loses the key, and ends it when the key is read.
+/// Turns open-ended deletes that may overlap a put of the same transaction into single-key deletes.
+///
+/// The real etcd does not detect such an overlap, and misbehaves if the put follows the delete. With `ignore_value` or
+/// `ignore_lease` it panics, also on every restart. A compaction at that revision loses the key, and reading the key
+/// then crashes etcd.
 fn spare_puts(txn: &mut pb::TxnRequest, last: &Bytes) {
     use pb::request_op::Request as Op;
     let ops = txn.success.iter_mut().chain(&mut txn.failure);

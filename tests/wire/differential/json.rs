@@ -1,5 +1,5 @@
-//! Requests as bodies for the JSON gateway, in the many ways in which JSON may have them: names of either kind, numbers
-//! as such or as strings, enums by name or by number, fields in any order; and now and then damaged.
+//! Encodes requests for the JSON gateway, choosing at random between valid forms: protobuf or camelCase field names,
+//! quoted or bare numbers, enum names or numbers, and field order. Some bodies are corrupted on purpose.
 
 use std::fmt::Write;
 
@@ -11,8 +11,10 @@ use ringd::proto::schema::{ENUMS, Field, Kind, MESSAGES, METHODS, Message};
 use super::request::Request;
 use crate::rng::Rng;
 
-/// The body, and whether it is damaged. Answers of the gateway are compared byte by byte: requests whose answers come in an order that is open, or tell a
-/// time, are not made.
+/// Returns a JSON body for `request`, and whether it was corrupted on purpose.
+///
+/// Gateway responses are compared byte by byte, so this returns `None` for requests whose response is not
+/// deterministic, for example because it contains a time or has an unspecified order.
 pub fn body(request: &Request, rng: &mut Rng) -> Option<(String, bool)> {
     let request = match request.clone() {
         Request::Range(mut range) => {
@@ -38,7 +40,8 @@ pub fn body(request: &Request, rng: &mut Rng) -> Option<(String, bool)> {
     path(&request)?;
     let method = METHODS.iter().find(|method| method.path == request.path())?;
     let mut text = object(&MESSAGES[method.request], &request.encode(), rng);
-    // What is damaged may still be a request, but another one: not where that would end the real etcd, or go on by itself.
+    // A corrupted body may still be a valid, different request. Avoid RPCs where that could crash the real etcd or
+    // start background work.
     let is_harmless = !matches!(
         request,
         Request::Alarm(_)
@@ -53,7 +56,7 @@ pub fn body(request: &Request, rng: &mut Rng) -> Option<(String, bool)> {
     Some((text, is_damaged))
 }
 
-/// Where the gateway has it; `None` for a method that is not to be had there.
+/// Returns the gateway path for a request, or `None` if this test does not send it through the gateway.
 pub fn path(request: &Request) -> Option<&'static str> {
     Some(match request {
         Request::Range(_) => "/v3/kv/range",
@@ -101,7 +104,7 @@ fn without_ties_in(txn: &mut pb::TxnRequest) {
     }
 }
 
-/// A message of the wire as JSON.
+/// Converts a protobuf-encoded message to a JSON object.
 fn object(message: &Message, mut wire: &[u8], rng: &mut Rng) -> String {
     let mut members: Vec<(&Field, Vec<String>)> = Vec::new();
     while !wire.is_empty() {
@@ -196,7 +199,7 @@ fn varint(wire: &mut &[u8]) -> u64 {
     value
 }
 
-/// One change, to what is still text.
+/// Corrupts `text` with one random edit. The result is still valid UTF-8.
 fn damage(text: &mut String, rng: &mut Rng) {
     const PIECES: &[&str] = &[
         "{", "}", "[", "]", "\"", ":", ",", "0", "-", "1.5", "1e3", "null", "true", " ", "\\",

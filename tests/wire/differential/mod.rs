@@ -1,10 +1,13 @@
-//! The same generated requests to ringd and to a real etcd: every answer is the same, field by field.
+//! Differential test: sends the same generated requests to ringd and to a real etcd, and compares the responses field
+//! by field.
 //!
-//! `RINGD_DIFFERENTIAL_REQUESTS` sets how many requests are sent (30,000 by default), four of five without auth and the
-//! fifth with it (`permissions.rs`), in sequences of [`SEQUENCE_REQUESTS`] with the seeds 1, 2, 3 and so on, each on
-//! fresh servers. `RINGD_DIFFERENTIAL_SEED` is the first seed, and the only one if no number of requests is given. Each
-//! sequence begins with every method once, and goes on at random. A difference is printed with its seed, step, request
-//! and both answers, and with the shortest sequence that could be found in [`SHRINK_RUNS_MAX`] runs.
+//! `RINGD_DIFFERENTIAL_REQUESTS` sets the number of requests (30,000 by default). One fifth of them run with auth
+//! enabled (`permissions.rs`). They are sent in sequences of [`SEQUENCE_REQUESTS`], with the seeds 1, 2, 3 and so on,
+//! each on fresh servers. `RINGD_DIFFERENTIAL_SEED` sets the first seed; if no number of requests is set, only that
+//! seed runs.
+//!
+//! Each sequence calls every RPC once, and then continues at random. A mismatch is printed with its seed, step, request
+//! and both responses, and with the shortest failing sequence found in [`SHRINK_RUNS_MAX`] runs.
 
 mod administration;
 mod everything;
@@ -30,11 +33,11 @@ use crate::server::{Kind, etcd_or_skip};
 
 const SEQUENCE_REQUESTS: usize = 5_000;
 const DEFAULT_REQUESTS: usize = 30_000;
-/// Each takes two starts of a server.
+/// Maximum number of reruns for shrinking a failing sequence. Each rerun starts two servers.
 const SHRINK_RUNS_MAX: usize = 60;
-/// The last ones of a sequence that could not be made shorter.
+/// A failure report shows at most this many steps from the end of the shrunk sequence.
 const SHOWN_STEPS_MAX: usize = 40;
-/// A sequence is mostly one request at a time, and waits for a restart now and then.
+/// Number of sequences that run in parallel. One sequence mostly waits, for a response or a restart.
 const THREADS: usize = 4;
 
 #[test]
@@ -49,10 +52,11 @@ fn with_auth_on_generated_requests_get_the_answers_of_a_real_etcd() {
     run_seeds("differential with auth", 1, permissions::sequence, &[PROMOTE]);
 }
 
-/// A learner that nobody has started cannot be promoted; `tests/crash/members.rs` promotes one that is.
+/// This RPC never succeeds here, because the learners are never started. `tests/crash/members.rs` covers promotion.
 const PROMOTE: &str = "/etcdserverpb.Cluster/MemberPromote";
 
-/// `fifths` of all requests, seed by seed, each on a thread of its own. `unasked` are methods that cannot succeed here.
+/// Runs `sequence` for as many seeds as needed to send `fifths` / 5 of all requests, on [`THREADS`] threads. Every RPC
+/// except those in `unasked` must succeed at least once.
 fn run_seeds(
     test: &str,
     fifths: usize,
@@ -103,12 +107,12 @@ fn run_seeds(
     total.assert_alive(unasked);
 }
 
-/// How a seed is run again.
+/// Returns the command that reruns a seed.
 fn replay(seed: u64) -> String {
     format!("RINGD_DIFFERENTIAL_SEED={seed} cargo test --test wire differential")
 }
 
-/// One seed on fresh servers; the report of a difference is the error.
+/// Runs one seed on fresh servers. On a mismatch, returns a report as the error.
 fn sequence(seed: u64, tally: &mut Tally) -> Result<(), String> {
     let limits = Limits::of_seed(seed);
     let mut generator = Generator::new(seed);
@@ -128,7 +132,7 @@ fn sequence(seed: u64, tally: &mut Tally) -> Result<(), String> {
 
     let mut report =
         format!("\nseed {seed} differs ({limits:?}, replay: {})\n{difference}", replay(seed));
-    // To make it shorter may take minutes.
+    // Print the report first, because shrinking may take minutes.
     eprintln!("{report}");
     let (shortest, difference) = shrink(limits, done, difference);
     let _ = writeln!(report, "shrunk to {} steps:", shortest.len());
@@ -139,7 +143,8 @@ fn sequence(seed: u64, tally: &mut Tally) -> Result<(), String> {
     Err(report)
 }
 
-/// Leaves out steps, as long as some difference remains: whole kinds of them first, then ever smaller parts.
+/// Shrinks a failing sequence by removing steps as long as it still fails: first whole kinds of steps, then ever
+/// smaller slices.
 fn shrink(limits: Limits, steps: Vec<Step>, last: Difference) -> (Vec<Step>, Difference) {
     let steps: Vec<Step> = steps.into_iter().flat_map(one_by_one).collect();
     let mut best = Shrinking { limits, steps, last, runs: 0 };

@@ -1,8 +1,8 @@
-//! The same with auth on: several users, each request by one of them or by nobody, and now and then a change of users,
-//! roles or permissions.
+//! The differential test with auth enabled. Each request is sent by one of several users or anonymously, and users,
+//! roles and permissions change now and then.
 //!
-//! Left out is one thing: ranges whose end is not behind their beginning. Whether etcd permits them hangs on the order
-//! in which a balanced tree was filled.
+//! Ranges whose end is not greater than their start are skipped. Whether etcd permits them depends on the insertion
+//! order of its interval tree.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ use crate::client::Client;
 use crate::rng::Rng;
 use crate::server::{Kind, Server};
 
-/// Requests before the one that is answered in two ways.
+/// Number of preceding requests that a failure report shows.
 const SHOWN_MAX: usize = 12;
 
 struct Side {
@@ -37,14 +37,14 @@ struct Side {
 struct Pair<'a> {
     sides: Vec<Side>,
     world: World,
-    /// As far as the reference has agreed.
+    /// Current password of each user, according to the changes that etcd has accepted.
     passwords: BTreeMap<String, String>,
     tally: &'a mut Tally,
-    /// What was asked last, for the report.
+    /// The most recent requests, for the failure report.
     last: Vec<String>,
 }
 
-/// One seed on fresh servers; the report of a difference is the error.
+/// Runs one seed on fresh servers. On a mismatch, returns a report as the error.
 pub fn sequence(seed: u64, tally: &mut Tally) -> Result<(), String> {
     block_on(run(seed, tally))
         .map_err(|report| format!("\nseed {seed} differs (replay: {}):\n{report}", replay(seed)))
@@ -81,7 +81,7 @@ async fn run(seed: u64, tally: &mut Tally) -> Result<(), String> {
             pair.without_auth(user, meanwhile.collect()).await?;
             continue;
         }
-        // What belongs together is by one user: an alarm is to be withdrawn by who has raised it.
+        // One user sends all steps of a group, so that a user who may raise an alarm also disarms it.
         let user = user(&mut rng);
         for step in generator.next(&pair.world) {
             pair.take(user, step).await?;
@@ -128,22 +128,24 @@ impl Pair<'_> {
                     self.ask(user, request).await?;
                 }
             }
-            // What a damaged one is about is not known.
+            // Skip corrupted bodies: it is unknown which keys they refer to.
             Step::Gateway { request, body, is_damaged: false } => {
                 self.gateway(user, &request, &body).await?;
             }
             Step::WatchCreate { request, .. } => self.watch(user, request).await?,
-            // The first message of it, or the end: whether there is one hangs on what was permitted before.
+            // Compare only the first message or the status. Whether a leader exists depends on which earlier requests
+            // were permitted.
             Step::Observing { request, .. } if self.has_leader(&request).await => {
                 self.first_message(user, request).await?;
             }
-            // Who waits for a lock may wait for ever here.
+            // Skip all other steps. A blocking Lock could wait forever here.
             _ => {}
         }
         Ok(())
     }
 
-    /// Auth is off for a while, by whoever may do that; tokens end with it.
+    /// Tries to disable auth as `user`, sends the requests in `meanwhile`, and enables auth again. Disabling auth
+    /// invalidates tokens, so all users log in again.
     async fn without_auth(
         &mut self,
         user: Option<&str>,
@@ -161,7 +163,7 @@ impl Pair<'_> {
         Ok(())
     }
 
-    /// Users to begin with, each asked for before and after auth is on.
+    /// Creates the initial users and roles, enables auth, and logs the users in.
     async fn found(&mut self) -> Result<(), String> {
         let user = |name: &str| {
             Request::UserAdd(pb::AuthUserAddRequest {
@@ -264,7 +266,7 @@ impl Pair<'_> {
         self.compare(user, &request, answers)
     }
 
-    /// What the reference has done.
+    /// Updates the model after etcd has accepted `request`.
     fn learn(&mut self, request: &Request, revision: Option<i64>) {
         self.world.revision = self.world.revision.max(revision.unwrap_or_default());
         match request {
@@ -317,7 +319,7 @@ impl Pair<'_> {
         leader.send_as(&side.client, &side.metadata(Some("root"))).await.code() == 0
     }
 
-    /// Of a stream that goes on then.
+    /// Opens a streaming call on both servers, and compares the first message or the final status.
     async fn first_message(&mut self, user: Option<&str>, request: Request) -> Result<(), String> {
         let mut answers = Vec::new();
         for side in &mut self.sides {
@@ -373,7 +375,7 @@ impl Pair<'_> {
         )
     }
 
-    /// Keeps what was asked; if the answers were not the same, the report is the error.
+    /// Records a request whose responses match. If they differ, returns a report as the error.
     fn agree(&mut self, is_same: bool, asked: String, sides: [String; 2]) -> Result<(), String> {
         if is_same {
             self.last.push(asked);

@@ -1,4 +1,4 @@
-//! The requests of a sequence and the answers to them, typed, and how two answers are compared.
+//! Typed requests and responses of the differential test, and the rules for comparing two responses.
 
 use bytes::Bytes;
 use prost::Message;
@@ -10,7 +10,7 @@ use ringd::proto::{v3electionpb as election, v3lockpb as lock};
 use super::ties;
 use crate::client::{Client, Fields, Reply, Stream, frame};
 
-/// One line per method: its variant, its path, its messages.
+/// Defines `Request` and `Content` from one line per RPC: variant name, path, request type and response type.
 macro_rules! methods {
     ($($name:ident $path:literal $request:ty, $response:ty;)*) => {
         #[derive(Clone, Debug, PartialEq)]
@@ -20,7 +20,7 @@ macro_rules! methods {
         pub enum Content { $($name($response),)* }
 
         impl Request {
-            /// As gRPC has it: `/package.Service/Method`.
+            /// Returns the gRPC path, `/package.Service/Method`.
             pub fn path(&self) -> &'static str {
                 match self { $(Request::$name(_) => concat!("/", $path),)* }
             }
@@ -33,7 +33,7 @@ macro_rules! methods {
                 match self { $(Request::$name(message) => client.call(self.path(), message).await,)* }
             }
 
-            /// A stream of answers to this one message, which goes on.
+            /// Sends this request with the given headers, and returns the open response stream.
             pub async fn open_as(&self, client: &Client, metadata: &[(&str, &str)]) -> Stream {
                 let mut stream = client.open_with(self.path(), metadata).await;
                 match self { $(Request::$name(message) => stream.send(message),)* }
@@ -41,7 +41,7 @@ macro_rules! methods {
                 stream
             }
 
-            /// With further fields in the head.
+            /// Sends this request with the given headers, and collects the whole response.
             pub async fn send_as(&self, client: &Client, metadata: &[(&str, &str)]) -> Reply {
                 client.call_with(self.path(), metadata, frame(&self.encode())).await
             }
@@ -141,24 +141,24 @@ methods! {
     HealthWatch "grpc.health.v1.Health/Watch" HealthCheckRequest, HealthCheckResponse;
 }
 
-/// An answer in the form in which it is compared.
+/// A decoded response, normalized for comparison.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Answer {
     pub head: Fields,
     pub messages: Vec<Content>,
     pub tail: Fields,
     pub broken: Option<String>,
-    /// Set when a message has fields that the schema does not know, or is not encoded as etcd encodes it.
+    /// The raw bytes of a message that has unknown fields, or is not encoded exactly as etcd would encode it.
     pub foreign_bytes: Option<Bytes>,
 }
 
-/// Stands in requests and answers for the id of the member that was added last: each server makes its own.
+/// Placeholder for the ID of the most recently added member, which differs between the two servers.
 pub const ADDED: u64 = 7_000_000_000;
 
-/// Stands in requests for the revision of who was elected last.
+/// Placeholder for the revision of the most recently elected leader key.
 pub const ELECTED: i64 = -7_000_000_000;
 
-/// What a server has said, and later requests need.
+/// One server's actual values for the placeholders [`ADDED`] and [`ELECTED`].
 #[derive(Clone, Copy, Default)]
 pub struct Told {
     added: u64,
@@ -166,7 +166,7 @@ pub struct Told {
 }
 
 impl Request {
-    /// With what this server has said in the place of [`ADDED`] and [`ELECTED`].
+    /// Returns a copy of the request with [`ADDED`] and [`ELECTED`] replaced by one server's actual values.
     pub fn to(&self, told: Told) -> Request {
         let mut request = self.clone();
         let member = match &mut request {
@@ -199,7 +199,7 @@ impl Request {
 }
 
 impl Content {
-    /// Notes what later requests need, and puts [`ADDED`] in the place of the id of who was added.
+    /// Records the server's values for the placeholders, and replaces the added member's ID with [`ADDED`].
     fn note(&mut self, told: &mut Told) {
         let members = match self {
             Content::MemberAdd(response) => {
@@ -221,7 +221,7 @@ impl Content {
         for member in members.iter_mut().filter(|member| member.id == told.added) {
             member.id = ADDED;
         }
-        // They come in the order of their ids.
+        // Members are listed by ID, so sort again after the replacement.
         members.sort_by_key(|member| member.id);
     }
 }
@@ -248,7 +248,7 @@ impl Answer {
                 Err(_) => answer.foreign_bytes = Some(bytes),
             }
         }
-        // How many there are depends on the size of the file, which is a server's own.
+        // The number of backup chunks depends on the file size, which differs between servers.
         if matches!(request, Request::Snapshot(_)) {
             answer.messages.dedup();
         }
@@ -259,7 +259,7 @@ impl Answer {
         Some(self.messages.last_mut()?.header_mut()?.revision)
     }
 
-    /// A stream that goes on has none yet: what it has said so far is no error.
+    /// Returns the gRPC status code, or -1 if there is none. An open stream that has delivered messages counts as OK.
     pub fn code(&self) -> i32 {
         let mut fields = self.tail.iter().chain(&self.head);
         match fields.find(|(name, _)| name == "grpc-status") {
@@ -270,17 +270,17 @@ impl Answer {
     }
 }
 
-/// Takes out what two servers with the same history may differ in: terms, sizes, indices, orders that etcd leaves open.
-/// Of a number that is a server's own it remains whether it is there.
+/// Masks values that may differ between two servers with the same history: terms, sizes, indexes, and orders that etcd
+/// leaves unspecified. A masked number only shows whether it was non-zero.
 fn mask(message: &mut Content) {
     if let Some(header) = message.header_mut() {
         header.raft_term = header.raft_term.min(1);
     }
     match message {
-        // In the order of a Go map, that is in none.
+        // etcd returns the keys in Go's random map order.
         Content::LeaseTimeToLive(lease) => lease.keys.sort(),
-        // In the order of expiry, in which leases that were granted or renewed within a moment, or before a restart,
-        // are equal or not depending on the clock.
+        // etcd lists leases by expiry. That order depends on timing if leases were granted or renewed at almost the
+        // same moment, or before a restart.
         Content::LeaseLeases(list) => list.leases.sort_by_key(|lease| lease.id),
         Content::Status(status) => {
             status.db_size_in_use =
@@ -291,12 +291,12 @@ fn mask(message: &mut Content) {
             status.raft_index = status.raft_index.min(1);
             status.raft_term = status.raft_term.min(1);
             reach(&mut status.storage_version);
-            // One space or two, as the build of protobuf's Go library has drawn it.
+            // Go's protobuf library emits one or two spaces, chosen at random per build.
             for error in &mut status.errors {
                 *error = error.replace("  ", " ");
             }
         }
-        // Over the pages of a bbolt file.
+        // etcd computes this hash over its bbolt file.
         Content::Hash(hash) => hash.hash = hash.hash.min(1),
         Content::Snapshot(part) => {
             part.blob.clear();
@@ -307,24 +307,25 @@ fn mask(message: &mut Content) {
     }
 }
 
-/// Etcd raises the version of its storage in steps, some seconds after its start and after a downgrade was enabled.
+/// Normalizes the storage version. etcd raises it in steps, some seconds after startup and after a downgrade is
+/// enabled.
 fn reach(storage_version: &mut String) {
     if ["", "3.5.0", "3.6.0"].contains(&storage_version.as_str()) {
         *storage_version = "3.7.0".to_owned();
     }
 }
 
-/// A lease's remaining time is compared with this tolerance: the servers are not asked in the same instant.
+/// Tolerance for comparing remaining lease TTLs, because the two servers are not queried at the same instant.
 const TTL_TOLERANCE_SECONDS: i64 = 5;
 
-/// Equal field by field, apart from what is nobody's promise.
+/// Compares two responses field by field, ignoring differences that etcd's API leaves unspecified.
 pub fn same(request: &Request, left: &Answer, right: &Answer) -> bool {
     if left == right {
         return true;
     }
     if matches!(request, Request::MemberAdd(_)) && left.code() != 0 && right.code() != 0 {
-        // An id has the second in it. Of two members with one address the second one has the id of the first if it
-        // is added within the same second, which is the case on one side and not on the other now and then.
+        // A member ID is derived from the peer URL and the current second. Adding a URL twice fails with a duplicate ID
+        // only within the same second, which may happen on one server and not on the other.
         let says = |answer: &Answer, texts: &[&str]| {
             let mut fields = answer.tail.iter().chain(&answer.head);
             fields.any(|(_, value)| texts.contains(&&**value))
@@ -342,7 +343,7 @@ pub fn same(request: &Request, left: &Answer, right: &Answer) -> bool {
     }
     let (mut left, mut right) = (left.clone(), right.clone());
     if request.is_stream() && left.messages.is_empty() && right.messages.is_empty() {
-        // Etcd sends the head of a stream with its first message, ringd at once.
+        // etcd sends the headers of a stream with its first message, while ringd sends them immediately.
         for answer in [&mut left, &mut right] {
             let mut fields = std::mem::take(&mut answer.head);
             fields.append(&mut answer.tail);
@@ -360,7 +361,7 @@ pub fn same(request: &Request, left: &Answer, right: &Answer) -> bool {
                 ties::level_all(txn, left);
                 ties::level_all(txn, right);
             }
-            // How far down it has come meanwhile.
+            // The reported version depends on how far the downgrade has progressed.
             (Request::Downgrade(asked), Content::Downgrade(left), Content::Downgrade(right))
                 if asked.action == pb::downgrade_request::DowngradeAction::Cancel as i32 =>
             {

@@ -1,4 +1,4 @@
-//! Sends one sequence to two servers and compares what comes back.
+//! Sends one sequence of requests to ringd and etcd, and compares the responses.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Debug};
@@ -16,13 +16,13 @@ use super::watching::Watching;
 use crate::client::{Client, Reply, Stream};
 use crate::server::{Kind, PATIENCE, Server};
 
-/// What is printed of a request or an answer.
+/// Maximum number of characters printed for a request or response.
 const SHOWN_CHARS: usize = 3_000;
 const SHOWN_RUN_CHARS: usize = 20;
 
 pub const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
-/// The two sides, the reference second.
+/// The two servers under comparison. The second one, etcd, is the reference.
 pub const SIDES: [Kind; 2] = [Kind::Ringd, Kind::Etcd];
 
 struct Side {
@@ -31,18 +31,18 @@ struct Side {
     gateway: Gateway,
     told: Told,
     streams: Vec<Watching>,
-    /// Watches everything from the beginning: from it is known what the other watchers are to get.
+    /// Watches all keys from the start. Its events determine which events the other watchers must receive.
     auditor: Watching,
     history: Vec<mvccpb::Event>,
     server: Server,
 }
 
-/// What was done, to show that the run was about something.
+/// Statistics of a run, used to check that it has exercised every RPC.
 #[derive(Default)]
 pub struct Tally {
     pub requests: usize,
     pub events: usize,
-    /// By the method's path and the code; those of the gateway by its path and the HTTP status.
+    /// Response counts by RPC path and gRPC status code, or by gateway path and HTTP status.
     pub answers: BTreeMap<(&'static str, i32), usize>,
 }
 
@@ -62,7 +62,7 @@ impl fmt::Display for Difference {
     }
 }
 
-/// As Rust shows it, without the fields that say nothing and without the middle of long values.
+/// Formats a value with `Debug`, omitting fields with default values and abbreviating long values.
 pub fn shorten(shown: impl Debug) -> String {
     let mut shown = format!("{shown:?}");
     for nothing in [": 0,", ": false,", ": b\"\",", ": None,"] {
@@ -92,7 +92,8 @@ pub fn shorten(shown: impl Debug) -> String {
     }
 }
 
-/// Runs a sequence on fresh servers. `source` gives the next steps, until `None`; `done` collects them.
+/// Runs a sequence on fresh servers. `source` yields groups of steps until it returns `None`. Each step is appended to
+/// `done`.
 pub async fn run(
     limits: Limits,
     source: &mut dyn FnMut(&World, usize) -> Option<Vec<Step>>,
@@ -111,7 +112,7 @@ pub async fn run(
     pair.drain(tally).await
 }
 
-/// Both, side by side.
+/// Starts ringd and etcd in parallel.
 pub fn start(args: &[String]) -> Vec<Server> {
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     std::thread::scope(|scope| {
@@ -125,7 +126,7 @@ struct Pair {
     sides: [Side; 2],
     world: World,
     step: usize,
-    /// A watcher was created that starts in the past.
+    /// Whether a watcher with a past start revision was created since the last [`Step::Settle`].
     unsettled: bool,
 }
 
@@ -196,7 +197,7 @@ impl Pair {
                 side.server.stop();
             }
         }
-        // They start side by side.
+        // Start both servers in parallel.
         std::thread::scope(|scope| {
             for side in [&mut *left, &mut *right] {
                 scope.spawn(|| {
@@ -322,7 +323,7 @@ impl Pair {
         Ok(())
     }
 
-    /// Of both streams, or the end of both.
+    /// Compares the next message of both streams, or their final status if they have ended.
     async fn next_message(
         &mut self,
         request: &Request,
@@ -336,8 +337,8 @@ impl Pair {
         self.compare(request, replies.try_into().expect("two sides"), tally)
     }
 
-    /// Etcd keeps the hashes that its compactions compute on their way, and answers with them from the moment on at
-    /// which the compaction is done. ringd always hashes what there is.
+    /// Whether etcd may respond to this HashKV request from its cache. It caches the hash computed during a compaction,
+    /// and returns it once the compaction is done. ringd always hashes the current data.
     fn is_from_memory(&self, request: &Request) -> bool {
         matches!(request, Request::HashKv(hash) if self.world.compactions.contains(&hash.revision))
     }
@@ -399,8 +400,10 @@ impl Pair {
         Ok(())
     }
 
-    /// Etcd looks into the past for all watchers that need it at once, now and then. So when one that is created now is
-    /// done with it, all are. Etcd says by an answer to a progress request that it is done.
+    /// Waits until all watchers are synced.
+    ///
+    /// etcd periodically catches up all unsynced watchers together, so once a new one is synced, all are. A response to
+    /// a progress request shows that the new one is synced.
     async fn settle(&mut self) -> Result<(), Difference> {
         if !std::mem::take(&mut self.unsettled) {
             return Ok(());
@@ -414,7 +417,7 @@ impl Pair {
         Ok(())
     }
 
-    /// Waits on both sides for the next answer that fits, and compares the two.
+    /// Waits for the next watch control response from both servers, checks it with `fits`, and compares the two.
     async fn answer_on(
         &mut self,
         at: usize,
@@ -444,7 +447,7 @@ impl Pair {
         Difference { step: self.step, what: "a watch stream".to_owned(), sides }
     }
 
-    /// Waits until every watcher has what the history holds for it, and compares the events.
+    /// Waits until every watcher has received all of its expected events, and compares the events of both servers.
     async fn drain(&mut self, tally: &mut Tally) -> Result<(), Difference> {
         let current = self.world.revision;
         for index in 0..2 {
@@ -513,7 +516,7 @@ impl Side {
                 return Err(format!("a watch of everything stops at {last}, not at {current}"));
             }
         }
-        // Both sides' events are compared, and forgotten, right after this.
+        // The caller compares and clears the events right after this, so none is appended twice.
         self.history.extend(everything.events.iter().cloned());
         for watching in &mut self.streams {
             for watcher in watching.watchers.values_mut() {
@@ -563,7 +566,7 @@ fn everything() -> pb::WatchCreateRequest {
     }
 }
 
-/// Waits until a call has put its key, or has ended without one.
+/// Waits until `keys` keys exist under `prefix`, which shows that `call` has created its key, or until `call` finishes.
 pub async fn has_put_its_key(
     client: &Client,
     prefix: &'static str,
@@ -590,14 +593,14 @@ pub async fn has_put_its_key(
     counted.await.expect("a call puts its key before patience ends");
 }
 
-/// The same on both sides.
+/// Returns the server's member ID, which is the same for ringd and etcd.
 pub async fn own_member(client: &Client) -> u64 {
     let path = "/etcdserverpb.Maintenance/Status";
     let status: pb::StatusResponse = client.call(path, &pb::StatusRequest {}).await.message();
     status.header.map_or(0, |header| header.member_id)
 }
 
-/// The replies to calls that are all under way at the same time.
+/// Sends all requests concurrently, and returns the responses in request order.
 async fn replies(client: &Client, told: Told, requests: &[Request]) -> Vec<Reply> {
     if let [request] = requests {
         return vec![request.to(told).send(client).await];
@@ -616,7 +619,7 @@ async fn replies(client: &Client, told: Told, requests: &[Request]) -> Vec<Reply
     replies
 }
 
-/// The first event that is not the same on both sides, with its neighbour before.
+/// Formats the first differing event of each side, with the events before and after it.
 fn differing(left: &[mvccpb::Event], right: &[mvccpb::Event]) -> [String; 2] {
     let equal = left.iter().zip(right).take_while(|(left, right)| left == right).count();
     let show = |events: &[mvccpb::Event]| {
@@ -636,7 +639,8 @@ impl Tally {
         }
     }
 
-    /// A comparison of nothing is equal, too: every method has succeeded, and been refused where it can be.
+    /// Guards against a vacuous run: every RPC except those in `unasked` must have succeeded, the main KV RPCs must
+    /// also have been rejected, and over 1 % of the requests must have used the gateway.
     pub fn assert_alive(&self, unasked: &[&str]) {
         let methods = METHODS.iter().filter(|method| !method.path.starts_with("/grpc.reflection."));
         for path in methods.map(|method| method.path).filter(|path| !unasked.contains(path)) {

@@ -1,8 +1,8 @@
-//! Ranges that are sorted by something that several keys have in common: in which order these come is open.
+//! Normalizes sorted range responses with ties, such as keys with the same version. The order of ties is unspecified.
 //!
-//! Etcd sorts with Go's `sort.Sort`, which is not stable beyond a dozen elements. So both answers are put into the
-//! same order before they are compared, provided that they are sorted at all; and where a limit cuts through keys that
-//! are equal, which of them are there is open as well, and only how many counts.
+//! etcd sorts with Go's `sort.Sort`, which is unstable for more than 12 elements. So ties are ordered by key before the
+//! comparison, provided that the response is sorted at all. If a limit cuts through a group of ties, it is also
+//! unspecified which of them are returned, so only their number is compared.
 
 use std::cmp::Ordering;
 
@@ -10,7 +10,7 @@ use ringd::proto::etcdserverpb as pb;
 use ringd::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use ringd::proto::mvccpb::KeyValue;
 
-/// Up to here Go sorts by insertion, which keeps the order of what is equal.
+/// Up to this many elements, Go uses insertion sort, which is stable.
 const STABLE_MAX: i64 = 12;
 
 pub fn level(request: &pb::RangeRequest, response: &mut pb::RangeResponse) {
@@ -44,7 +44,7 @@ pub fn level(request: &pb::RangeRequest, response: &mut pb::RangeResponse) {
     }
 }
 
-/// The ranges of a transaction, nested ones included.
+/// Applies [`level`] to all range responses of a transaction, including nested ones.
 pub fn level_all(request: &pb::TxnRequest, response: &mut pb::TxnResponse) {
     use pb::request_op::Request::{RequestRange, RequestTxn};
     use pb::response_op::Response::{ResponseRange, ResponseTxn};

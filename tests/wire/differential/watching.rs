@@ -1,8 +1,8 @@
-//! The watch half of a sequence: streams with many watchers, on each of the two sides.
+//! Watch streams of the differential test. Each stream has many watchers, and exists once per server.
 //!
-//! How events are cut into responses is a server's own business; what is compared is each watcher's events in their
-//! order. Checked on each side alone: responses come in the order of revisions, hold whole revisions, and carry a
-//! header that is not older than their events.
+//! Servers may batch events into responses differently, so only each watcher's sequence of events is compared. Each
+//! server is also checked on its own: responses arrive in revision order, contain whole revisions, and have a header
+//! revision that is not older than their events.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,27 +15,27 @@ use ringd::proto::mvccpb;
 use crate::client::{Client, Stream};
 use crate::server::PATIENCE;
 
-/// A progress request that finds a watcher not caught up gets no answer: it is asked again after this time.
+/// Retry interval for progress requests. A server ignores such a request while a watcher is unsynced.
 const PROGRESS_AGAIN: Duration = Duration::from_millis(150);
 
-/// One stream of one side.
+/// One watch stream to one server.
 pub struct Watching {
     pub stream: Stream,
     pub watchers: BTreeMap<i64, Watcher>,
-    /// Responses to what was asked: created, canceled, progress.
+    /// Control responses received so far: created, canceled and progress.
     pub answers: Vec<pb::WatchResponse>,
 }
 
 pub struct Watcher {
     pub request: pb::WatchCreateRequest,
-    /// The first revision that is to be delivered.
+    /// The first revision that this watcher must receive.
     from: i64,
-    /// Events that have not been compared yet, and how many came since it was created.
+    /// Events that have not been compared yet.
     pub events: Vec<mvccpb::Event>,
     pub received: usize,
     pub last_revision: i64,
     last_was_fragment: bool,
-    /// How many events the history holds for it, of the history's first `counted` ones.
+    /// Number of events that this watcher must receive, out of the first `counted` events of the history.
     pub expected: usize,
     counted: usize,
 }
@@ -76,7 +76,7 @@ impl Watching {
                 from,
                 events: Vec::new(),
                 received: 0,
-                // Nothing older is to come, nor anything of this one.
+                // The first event must have a greater revision than this.
                 last_revision: from - 1,
                 last_was_fragment: false,
                 expected: 0,
@@ -85,20 +85,20 @@ impl Watching {
         );
     }
 
-    /// The server has canceled it, because what it wanted is compacted. Its id stays taken until the client cancels it,
-    /// too, and so long progress requests get no answer.
+    /// Records that the server has canceled a watcher because its start revision is compacted. Until the client cancels
+    /// it too, its ID stays in use and the server ignores progress requests.
     pub fn end(&mut self, watch_id: i64) {
         let watcher = self.watchers.get_mut(&watch_id).expect("it was created");
         watcher.request.start_revision = i64::MAX;
         watcher.from = i64::MAX;
     }
 
-    /// A watcher that waits for a revision that is not there yet keeps progress requests from being answered.
+    /// Whether a watcher starts at a future revision. The server ignores progress requests in that case.
     pub fn waits_for_future(&self, current: i64) -> bool {
         self.watchers.values().any(|watcher| watcher.request.start_revision > current)
     }
 
-    /// Takes one response, waiting for it.
+    /// Waits for one response and processes it.
     pub async fn receive(&mut self) -> Result<(), String> {
         match self.stream.next().await {
             Some(bytes) => self.absorb(&bytes),
@@ -106,7 +106,7 @@ impl Watching {
         }
     }
 
-    /// Takes what is there.
+    /// Processes all buffered responses, without waiting.
     pub fn receive_ready(&mut self) -> Result<(), String> {
         while let Some(bytes) = self.stream.try_next() {
             self.absorb(&bytes)?;
@@ -114,8 +114,8 @@ impl Watching {
         Ok(())
     }
 
-    /// The next answer, which has to be the one that is asked for. Answers to progress requests that were asked more
-    /// than once may come at any time.
+    /// Waits for the next created or canceled response, which must satisfy `fits`. Skips progress responses, because
+    /// retried progress requests may produce them at any time.
     pub async fn answer(
         &mut self,
         fits: impl Fn(&pb::WatchResponse) -> bool,
@@ -131,7 +131,7 @@ impl Watching {
         }
     }
 
-    /// Asks for progress until there is an answer.
+    /// Sends progress requests until the server responds to one.
     pub async fn until_progress(&mut self, current: i64) -> Result<(), String> {
         self.answers.retain(|answer| answer.created || answer.canceled);
         let asked = tokio::time::timeout(PATIENCE, async {
@@ -171,7 +171,7 @@ impl Watching {
         Ok(())
     }
 
-    /// The answer to a progress request says no more and no less than how far everything is delivered.
+    /// Checks that every progress response reports exactly the revision `current`, and has no other content.
     pub fn check_progress(&self, current: i64) -> Result<(), String> {
         let expected = pb::WatchResponse { watch_id: -1, ..Default::default() };
         for answer in self.answers.iter().filter(|answer| is_progress(answer)) {
@@ -237,7 +237,7 @@ fn is_progress(answer: &pb::WatchResponse) -> bool {
 }
 
 impl Watcher {
-    /// Counts the events that the history, grown since, holds for it.
+    /// Adds this watcher's matching events among the new entries of `history` to `expected`.
     pub fn count(&mut self, history: &[mvccpb::Event]) {
         let new = history.get(self.counted..).unwrap_or_default();
         self.expected += new.iter().filter(|event| self.wants(event)).count();

@@ -1,5 +1,5 @@
-//! What a response looks like in each output format. `answers.txt` has what etcdctl wrote when it got these responses;
-//! `UPDATE=1` has it write them anew, from a server that answers each call with what it is told to.
+//! Checks how `ringd ctl` prints each response in each output format. `answers.txt` has etcdctl's output for the same
+//! responses. `UPDATE=1` regenerates it, by running etcdctl against a mock server.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -31,13 +31,14 @@ const FORMATS: [&str; 8] = [
     "-w fields --hex",
     "-w json --hex",
 ];
-/// As long as any address of the server with the answers, since tables are as wide as their cells.
+/// Placeholder for the mock server's address. It has the same length, because the width of a table depends on its
+/// cells.
 const ENDPOINT: &str = "127.0.0.1:NNNNN";
 
-/// What the server sends for each method.
+/// The encoded responses that the mock server sends, by RPC path.
 type Canned = BTreeMap<&'static str, Vec<Vec<u8>>>;
 
-/// A command, what the server answers, and what there is to print.
+/// A test case: the command line, the mock server's responses, and the same responses as input for ringd's printer.
 struct Case {
     args: &'static str,
     canned: Canned,
@@ -453,7 +454,7 @@ fn users() -> Vec<Case> {
     ]
 }
 
-/// What was written: a line each, and bytes that are no text as escapes.
+/// Formats output for `answers.txt`: each line gets a prefix, and lines that are not printable text are escaped.
 fn shown(out: &[u8], error: Option<&str>) -> String {
     let mut shown = String::new();
     for line in out.split_inclusive(|byte| *byte == b'\n') {
@@ -503,7 +504,7 @@ fn every_answer_looks_as_etcdctl_wrote_it() {
         for format in FORMATS {
             let own = format!("{format} {}\n{}", case.args, printed(case, format));
             let theirs = expected.next().expect("as many answers");
-            // etcdctl revokes a lease before it finds that its printer does not know the answer.
+            // etcdctl fails to print some responses, for example after it has revoked a lease. ringd may print them.
             let is_better = theirs.contains("marshal unsupported") && !own.contains('!');
             if own != theirs && !is_better {
                 let _ = writeln!(faults, "--- ringd\n{own}--- etcdctl\n{theirs}");
@@ -551,7 +552,7 @@ fn health_is_shown_with_the_reason_of_its_lack() {
     );
 }
 
-/// What etcdctl makes of the answers.
+/// Runs etcdctl against a mock server with the responses of `case`, and returns its output.
 fn written(etcdctl: &Path, case: &Case, format: &str) -> String {
     let server = Replay::start(case.canned.clone());
     let endpoint = server.address.to_string();
@@ -564,25 +565,25 @@ fn written(etcdctl: &Path, case: &Case, format: &str) -> String {
         .stderr(Stdio::piped())
         .spawn()
         .expect("etcdctl starts");
-    // An empty transaction, or a password.
+    // Stdin is an empty transaction or a password.
     let input: &[u8] = if case.args == "txn" { b"\n\n\n" } else { b"secret\n" };
-    // Most commands do not read it.
+    // Ignore errors: most commands do not read stdin.
     let _ = child.stdin.take().expect("piped").write_all(input);
     let output = child.wait_with_output().expect("etcdctl ends");
     let mut out = output.stdout;
     if format.starts_with("-w simple") && case.args.starts_with("member add") {
-        // What follows the answer is for the start of the new member.
+        // Keep only the first line. The rest is startup configuration for the new member.
         out.truncate(1 + out.iter().position(|byte| *byte == b'\n').expect("a line"));
     }
     let errors = String::from_utf8_lossy(&output.stderr).into_owned();
     let error = errors.lines().find_map(|line| line.strip_prefix("Error: "));
     let error = error.filter(|error| error.contains("supported"));
-    // It goes on with addresses in memory.
+    // Cut off the rest of the message, which contains memory addresses.
     let error = error.and_then(|error| error.split(" (").next());
     shown(&out, error).replace(&endpoint, ENDPOINT)
 }
 
-/// A server that gives the same answers to each call of a method. It ends with its thread.
+/// A mock gRPC server that sends the same responses to every call of an RPC. It stops on drop.
 struct Replay {
     address: SocketAddr,
     end: Option<tokio::sync::oneshot::Sender<()>>,
@@ -623,7 +624,7 @@ async fn accept(listener: TcpListener, canned: Arc<Canned>) {
 
 async fn serve(stream: TcpStream, canned: Arc<Canned>) {
     let Ok(mut connection) = h2::server::handshake(stream).await else { return };
-    // Streams whose bodies go on.
+    // Keeps watch streams open.
     let mut open = Vec::new();
     while let Some(Ok((request, mut respond))) = connection.accept().await {
         let messages = canned.get(request.uri().path());
@@ -635,7 +636,7 @@ async fn serve(stream: TcpStream, canned: Arc<Canned>) {
             body.send_data(frame(message), false).expect("the stream is open");
         }
         if request.uri().path().ends_with("/Watch") {
-            // Its end would make the client begin anew.
+            // If the stream ended, the client would open a new one.
             open.push((request, body));
             continue;
         }

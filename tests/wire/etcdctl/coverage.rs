@@ -1,4 +1,4 @@
-//! Every command and every option that etcdctl's help names stands in one of the scripts.
+//! Checks that the test scripts use every command and option in etcdctl's help.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -7,7 +7,7 @@ use std::process::Command;
 use super::{SCRIPT, TLS_SCRIPT, assignment};
 use crate::server::{skip, tool};
 
-/// What no script has, and why.
+/// Commands and options that no script uses, each with the reason.
 const LEFT_OUT: &[(&str, &str)] = &[
     (
         "options --discovery-srv",
@@ -21,7 +21,7 @@ const LEFT_OUT: &[(&str, &str)] = &[
     ("check perf --prefix", "the same"),
 ];
 
-/// What the variables of the scripts stand for, as far as options go.
+/// The options that each script variable expands to.
 const VARIABLES: [(&str, &str); 4] = [
     ("$ROOT", "$TLS --user root --password"),
     ("$ALICE", "$TLS --user alice --password"),
@@ -75,7 +75,8 @@ fn help(etcdctl: &Path, args: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// The commands below one, with all their words: what stands before the flags in lines that are indented by two.
+/// Parses the subcommands of `above` from its help text, and returns the full command path of each. They are listed
+/// before the flags, indented by two spaces.
 fn children(help: &str, above: &[String]) -> Vec<Vec<String>> {
     let before_flags = help.lines().take_while(|line| !line.starts_with("Flags:"));
     let lines = before_flags.filter_map(|line| line.strip_prefix("  "));
@@ -87,7 +88,7 @@ fn children(help: &str, above: &[String]) -> Vec<Vec<String>> {
     named.map(|name| above.iter().cloned().chain([name.to_owned()]).collect()).collect()
 }
 
-/// Long names and short ones.
+/// Parses the options from a help text, as pairs of long name and optional short name.
 fn options(help: &str) -> Vec<(String, Option<char>)> {
     let option = |line: &str| {
         let line = line.trim_start();
@@ -113,7 +114,7 @@ fn has(call: &[String], long: &str, short: Option<char>) -> bool {
     })
 }
 
-/// The words of every call of etcdctl in the scripts, variables replaced.
+/// Returns the arguments of every etcdctl call in the scripts, with variables expanded.
 fn calls() -> Vec<Vec<String>> {
     let mut calls = Vec::new();
     for line in SCRIPT.lines().chain(TLS_SCRIPT.lines()) {
@@ -123,7 +124,7 @@ fn calls() -> Vec<Vec<String>> {
         let line = line.strip_prefix('!').unwrap_or(line);
         let mut line = match assignment(line) {
             Some((_, command)) => format!("etcdctl {command}"),
-            // In several formats.
+            // These lines run with an added `-w` option.
             None if line.starts_with(['*', '+']) => line.replacen("etcdctl", "etcdctl -w json", 1),
             None => line.to_owned(),
         };

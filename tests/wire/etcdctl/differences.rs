@@ -1,6 +1,6 @@
-//! In what `ringd ctl` differs from etcdctl on purpose.
+//! Intentional differences between `ringd ctl` and etcdctl.
 
-/// How a line of a script begins, and why it writes something else.
+/// Prefixes of the script lines whose output differs, each with the reason.
 const LISTED: &[(&str, &str)] = &[
     ("etcdctl check nonsense", "a misspelt command is an error; etcdctl shows help and succeeds"),
     (
@@ -15,19 +15,19 @@ const LISTED: &[(&str, &str)] = &[
     ("for shell in", "the completions are made by another program, and are of other lengths"),
 ];
 
-/// Lines on the standard error that only one of the two writes: log lines of etcd's client (as `normal.rs` leaves them),
-/// and what to do next.
+/// Prefixes of stderr lines that only one of the two programs writes: log lines of etcd's client (as normalized by
+/// `normal.rs`), and hints for the user.
 const ONLY_ONE: [&str; 3] = ["\"msg\":", "hint: ", "Run 'etcdctl"];
 
-/// Whether `ringd ctl` wrote what etcdctl did, or else something that is listed.
+/// Whether the two outputs differ exactly if `command` is in [`LISTED`].
 pub fn are_as_listed(command: &str, own: &str, theirs: &str) -> bool {
     let is_same = comparable(own) == comparable(theirs);
     let is_listed = LISTED.iter().any(|(line, _)| command.starts_with(line));
-    // An entry that is not needed any more is an error.
+    // An obsolete entry in the list also fails the test.
     is_same != is_listed
 }
 
-/// Without what is meant for people only: logs, hints, and how a command is used, which follows an error.
+/// Removes output that is meant only for people: logs, hints, and the usage text after an error.
 fn comparable(written: &str) -> String {
     let (out, err) = written.split_once("stderr:\n").unwrap_or((written, ""));
     let is_for_programs = |line: &&str| !ONLY_ONE.iter().any(|start| line.starts_with(start));
@@ -38,7 +38,7 @@ fn comparable(written: &str) -> String {
     format!("{}\n{}\n{ended}", out.trim_end(), kept.join("\n"))
 }
 
-/// The line about how a command ended, if it did not succeed.
+/// Returns the line with the exit status, or an empty string if the command succeeded.
 fn status(written: &str) -> &str {
     written.lines().last().filter(|line| line.contains("exit status: ")).unwrap_or_default()
 }

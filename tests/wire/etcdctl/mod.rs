@@ -1,9 +1,10 @@
-//! etcdctl 3.7.5, Debian's 3.4, and `ringd ctl`: the same commands write the same, against ringd and against a real etcd.
+//! Runs the same commands with etcdctl 3.7.5, Debian's etcdctl 3.4 and `ringd ctl`, against ringd and against a real
+//! etcd, and compares the output.
 //!
-//! The commands are data, in `script.txt`, and in `tls.txt` for TLS with users. Each program gets a run of its own with each
-//! server. All are compared, command by command, with etcdctl against etcd; with `RINGD_SHOW` in the environment that run is
-//! printed. `normal.rs` masks what two servers may differ in: addresses, lease ids, terms, indices, sizes, durations.
-//! `differences.rs` lists in what `ringd ctl` differs from etcdctl on purpose.
+//! The commands are in `script.txt`, and in `tls.txt` for TLS with auth. Each program runs once against each server.
+//! Each run is compared, command by command, with etcdctl against etcd; set `RINGD_SHOW` to print that reference run.
+//! `normal.rs` masks values that may differ between servers: addresses, lease IDs, terms, indexes, sizes and durations.
+//! `differences.rs` lists the intentional differences of `ringd ctl`.
 
 mod answers;
 mod coverage;
@@ -30,14 +31,14 @@ const SERVER: [&str; 2] = ["--unsafe-no-fsync", "--bcrypt-cost=4"];
 const NO_LINE: &str = "no further line";
 const FORMATS: [&str; 3] = ["simple", "json", "fields"];
 
-/// A program that is called `etcdctl`.
+/// The program that the scripts run under the name `etcdctl`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Program {
-    /// 3.7.5
+    /// etcdctl 3.7.5.
     Newest,
-    /// 3.4, of Debian
+    /// Debian's etcdctl 3.4.
     Old,
-    /// ringd
+    /// `ringd ctl`.
     Own,
 }
 
@@ -83,7 +84,7 @@ fn etcdctl_writes_the_same_as_against_etcd_over_tls_as_a_user() {
     });
 }
 
-/// Takes a minute, whatever the server. How fast it is found to be, is left open.
+/// Runs `check perf`, which always takes a minute. The measured performance is not checked.
 fn check_perf(mut program: Command) {
     let server = Server::start(Kind::Ringd, &SERVER);
     let args = "check perf --load=s --prefix=perf/ --auto-compact --auto-defrag";
@@ -151,7 +152,7 @@ fn compare(
     assert!(report.is_empty(), "{test} writes something else:\n\n{report}");
 }
 
-/// A command as the script has it, and what came of it.
+/// A script line and its normalized output.
 type Outcome = (String, String);
 
 struct Session {
@@ -159,7 +160,7 @@ struct Session {
     dir: TempDir,
     bin: PathBuf,
     newest: bool,
-    /// Names of the script and their values.
+    /// Script variables by name.
     variables: BTreeMap<String, String>,
     background: Option<(Child, usize, String)>,
     outcomes: Vec<Outcome>,
@@ -224,7 +225,7 @@ impl Session {
         Session { server, dir, bin, newest, variables, background: None, outcomes }
     }
 
-    /// Etcd finds out which version its storage has some seconds after its start.
+    /// Waits until the server reports its storage version. etcd does so only some seconds after startup.
     fn settle(&self) {
         let started = Instant::now();
         while self.newest
@@ -291,7 +292,7 @@ impl Session {
         let mut shell = Command::new("/bin/sh");
         shell
             .arg("-c")
-            // A process that is to be ended must be the child itself.
+            // Use `exec`, so that killing the child kills etcdctl and not only the shell.
             .arg(if command.starts_with("etcdctl") {
                 format!("exec {command}")
             } else {
@@ -307,7 +308,7 @@ impl Session {
         shell
     }
 
-    /// Everything that a command writes, and how it ends.
+    /// Runs a shell command, and returns its stdout, its stderr and, on failure, its exit status.
     fn write_of(&self, command: &str) -> String {
         let output = self
             .shell(command)
@@ -336,7 +337,7 @@ fn assignment(line: &str) -> Option<(&str, &str)> {
     name.chars().all(is_name).then_some((name, command))
 }
 
-/// Ends the process when it has written so many lines, or when patience ends.
+/// Reads the first `lines` lines of the child's stdout, or until a timeout, and then kills the child.
 fn first_lines(mut child: Child, lines: usize) -> String {
     let output = child.stdout.take().expect("piped");
     let (sender, receiver) = std::sync::mpsc::channel();

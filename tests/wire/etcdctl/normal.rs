@@ -1,8 +1,8 @@
-//! What etcdctl wrote, without what two servers may differ in.
+//! Normalizes etcdctl's output by masking values that may differ between two servers.
 
 use std::collections::BTreeMap;
 
-/// What stands before a value that is masked.
+/// The value that follows one of these prefixes is masked.
 const MASKED_AFTER: &[&str] = &[
     "\"raft_term\":",
     "\"raftTerm\":",
@@ -24,7 +24,7 @@ const MASKED_AFTER: &[&str] = &[
     "remaining(",
 ];
 
-/// What locks and elections of the script are called; their keys end with the id of a lease.
+/// Key prefixes of the script's locks and elections. Their keys end with a lease ID.
 const LEASE_KEYS: [&str; 2] = ["lock/", "election/"];
 
 pub fn normal(
@@ -35,7 +35,7 @@ pub fn normal(
 ) -> String {
     let mut text = written.replace(endpoint, "ENDPOINT");
     for (name, value) in variables.iter().filter(|(name, _)| name.starts_with('L')) {
-        // Ids of members are padded in some places.
+        // Member IDs are padded in some output.
         text = text.replace(&format!("Member {value:>16}"), &format!("Member {name}"));
         text = text.replace(value, name);
         if let Ok(id) = u64::from_str_radix(value, 16) {
@@ -80,7 +80,7 @@ fn mask_after(text: &str, before: &str) -> String {
     masked
 }
 
-/// A warning of the client itself: only what it says, not when and where.
+/// Reduces a log line of etcd's client to its message and error, without time and source location.
 fn log_line(line: &str) -> String {
     match (line.find("\"msg\":"), line.find("\"error\":")) {
         (Some(message), Some(error)) => {
@@ -91,7 +91,8 @@ fn log_line(line: &str) -> String {
     }
 }
 
-/// Sizes, terms, indices and durations of `endpoint status` and `endpoint health`, whose columns are separated by commas or by bars.
+/// Masks sizes, terms, indexes and durations in a line of `endpoint status` or `endpoint health`. Columns are separated
+/// by commas or bars.
 fn mask_columns(line: &str) -> String {
     let bar = if line.contains('|') {
         '|'
@@ -109,7 +110,7 @@ fn mask_columns(line: &str) -> String {
     columns.collect::<Vec<_>>().join(&bar.to_string())
 }
 
-/// Tables are as wide as their widest cells.
+/// Collapses runs of spaces and dashes, because the width of a table depends on its cells.
 fn single_spaces(line: &str) -> String {
     let mut kept = String::new();
     for char in line.chars() {

@@ -1,9 +1,9 @@
-//! Options may stand anywhere on a command line, also before their command.
+//! Options are accepted anywhere on the command line, even before their command.
 
 use super::{Program, Session};
 use crate::server::{Kind, skip, tool};
 
-/// Commands that change nothing, and their options.
+/// Commands that do not modify the server, each with the options to move around.
 const COMMANDS: &[(&str, &[&str])] = &[
     ("etcdctl get a", &["--rev=2", "--print-value-only"]),
     ("etcdctl get a", &["--rev 2", "-w fields"]),
@@ -17,7 +17,7 @@ const COMMANDS: &[(&str, &[&str])] = &[
     ("etcdutl snapshot restore $DIR/s.db", &["--data-dir $DIR/$$", "--skip-hash-check"]),
 ];
 
-/// Each way to put the options between the words behind the program's name.
+/// Returns every command line that results from inserting `options` anywhere after the program name.
 fn placements(command: &str, options: &[&str]) -> Vec<String> {
     let mut lines: Vec<Vec<&str>> = vec![command.split(' ').collect()];
     for option in options {
@@ -50,7 +50,8 @@ fn ringd_accepts_every_order_that_etcdctl_and_etcdutl_accept() {
         let expected = of_etcd(&format!("{command} {}", options.join(" ")));
         assert!(expected.is_some(), "{command} {options:?}");
         for line in placements(command, options) {
-            // etcd's tools take the word behind a switch for its value, if the switch stands before its command.
+            // etcd's tools reject some orders: if a boolean flag precedes its command, they take the next word as its
+            // value.
             accepted += usize::from(of_etcd(&line) == expected);
             assert_eq!(run(line.clone()), expected, "{line}");
         }

@@ -1,4 +1,4 @@
-//! Random histories: puts, deletions, transactions, leases, compactions and users, by several clients at once.
+//! Writes random histories from concurrent clients: puts, deletes, transactions, leases, compactions and users.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ pub fn write(server: &mut Server, seed: u64, writes: usize, kill: bool) {
     write_with(server, seed, writes, WRITERS, kill);
 }
 
-/// Makes the same history each time, because there is only one client.
+/// Like [`write`], but with a single client, so that a seed always gives the same history.
 pub fn write_in_order(server: &mut Server, seed: u64, writes: usize) {
     write_with(server, seed, writes, 1, false);
 }
@@ -72,7 +72,7 @@ fn write_with(server: &mut Server, seed: u64, writes: usize, clients: u64, kill:
     }
 }
 
-/// Returns false if the server is gone.
+/// Sends one random write. Returns false if the server is down.
 async fn change(client: &Client, rng: &mut Rng) -> bool {
     let key = |rng: &mut Rng| -> Vec<u8> { format!("key/{:02}", rng.below(40)).into() };
     let put = |rng: &mut Rng| pb::PutRequest {
@@ -128,7 +128,7 @@ async fn change(client: &Client, rng: &mut Rng) -> bool {
             client.call("/etcdserverpb.KV/Compact", &request).await
         }
     };
-    // Some requests are refused, such as a put with a revoked lease. That is fine.
+    // Some requests are rejected, such as a put with a revoked lease. That is fine.
     reply.broken.is_none() && reply.code() != -1
 }
 
@@ -160,7 +160,7 @@ async fn users(client: &Client, seed: u64) {
     }
 }
 
-/// Afterwards only root may read everything.
+/// Enables auth. Afterwards only root may read all keys.
 pub fn enable_auth(server: &Server) {
     block_on(async {
         let client = Client::connect(server.client).await;
@@ -168,7 +168,7 @@ pub fn enable_auth(server: &Server) {
     });
 }
 
-/// Checks that a moved member accepts writes.
+/// Checks that a migrated member accepts writes. Does nothing if auth is enabled.
 pub fn write_on(server: &mut Server, seed: u64) {
     block_on(async {
         let client = Client::connect(server.client).await;
@@ -183,7 +183,7 @@ pub fn write_on(server: &mut Server, seed: u64) {
     });
 }
 
-/// Puts new keys through all members until `kill` ends them. Returns the acknowledged keys.
+/// Puts new keys through all three members, and calls `kill` during the writes. Returns the acknowledged keys.
 pub fn write_to_three(members: [SocketAddr; 3], kill: impl FnOnce()) -> Vec<Vec<u8>> {
     block_on(async {
         let (done, enough) = (Arc::new(AtomicUsize::new(0)), Arc::new(Notify::new()));

@@ -1,7 +1,7 @@
-//! Moving between etcd and ringd: restored backups, adopted data directories, exported ones.
+//! Offline migration between etcd and ringd: restoring backups, and adopting and exporting data directories.
 //!
-//! `RINGD_MOVES` sets how many random histories are moved each way (2 by default: one member was stopped, one killed
-//! under load).
+//! `RINGD_MOVES` sets how many random histories are migrated in each direction. The default is 2: one from a member
+//! that was stopped, and one from a member that was killed under load.
 
 mod load;
 mod offline;
@@ -66,7 +66,8 @@ fn look(kind: Kind, dir: &Path) -> Seen {
     seen
 }
 
-/// Lets a server fill a directory. It is killed for odd seeds, and has auth enabled for every fourth one.
+/// Runs a server on `dir` and writes a random history. Odd seeds kill it under load, and every fourth seed enables
+/// auth.
 fn written(kind: Kind, seed: u64, dir: &Path) {
     let mut server = Server::start_at(kind, &ARGS, dir);
     load::write(&mut server, seed, WRITES, seed % 2 == 1);
@@ -77,7 +78,7 @@ fn written(kind: Kind, seed: u64, dir: &Path) {
     }
 }
 
-/// Part of the closing line: "revision R, K keys, M member", without the plural.
+/// Returns the expected part of the summary line of `adopt`, `export` and `restore`: "revision R, K keys, M member".
 fn closing(seen: &Seen) -> String {
     let keys = seen.at.last_key_value().map_or(0, |(_, (keys, _))| keys.count);
     format!("revision {}, {keys} keys, {} member", seen.revision, seen.members.len())
@@ -104,7 +105,7 @@ fn an_etcd_member_goes_on_as_ringd_and_back() {
         assert!(line.contains(&closing(&expected)), "{line}");
         let mut back = Server::start_at(Kind::Etcd, &ARGS, &given_back);
         seen::of(&back).assert_same(&expected, &format!("seed {seed}: given back"));
-        // It accepts writes.
+        // The exported member accepts writes.
         load::write_on(&mut back, seed);
     }
 }
@@ -155,7 +156,7 @@ fn with_the_flag_a_start_takes_over_what_etcd_left_and_the_originals_are_kept() 
     seen::of(&server).assert_same(&expected, "started again");
     server.stop();
 
-    // etcd's own files are complete.
+    // The preserved etcd files are complete, so etcd can start on them.
     let kept = path("kept");
     copy(&data.join("etcd-original"), &kept);
     std::fs::rename(wal.join("etcd-original"), kept.join("member/wal")).expect("moved");
@@ -219,7 +220,7 @@ fn what_cannot_be_taken_over_is_named_and_left_as_it_was() {
         &|data| edit(db(data), &|bytes| bytes[8192..].iter_mut().for_each(|byte| *byte ^= 0x55)),
         &["snap/db", "at offset"],
     );
-    // The next attempt succeeds after a failed one.
+    // After the file is repaired, a second attempt succeeds.
     copy(&db(&original), &db(&rotten));
     done(&["adopt", text(&rotten)]);
     look(Kind::Ringd, &rotten).assert_same(&expected, "taken over at the second attempt");

@@ -1,4 +1,4 @@
-//! The commands of `ringd utl` beside those for backups: hashes, defragmentation, versions; compared with etcdutl.
+//! Tests the `ringd utl` commands for hashes, defragmentation and versions, and compares them with etcdutl.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -14,7 +14,7 @@ use crate::server::{Kind, Server, skip, tool};
 
 const NO_ETCDUTL: &str = "no etcdutl (tests/tools/build makes it)";
 
-/// What a program that reads the output goes by.
+/// Returns the parts of the output that scripts rely on: exit code, stdout and the `Error:` line.
 fn outcome(output: &Output) -> (Option<i32>, String, String) {
     let errors = String::from_utf8_lossy(&output.stderr);
     let error = errors.lines().find(|line| line.starts_with("Error: ")).unwrap_or_default();
@@ -79,7 +79,7 @@ fn hashes_and_complaints_are_printed_like_etcdutl_does() {
         &["defrag"],
         &["completion", "nonsense"],
     ] {
-        // etcdutl changes the file that it looks at.
+        // etcdutl modifies the file that it reads, so restore the files afterwards.
         let before = [&file, &bumped].map(|file| std::fs::read(file).expect("a file"));
         let theirs = Command::new(&etcdutl).args(args).output().expect("it runs");
         for (file, bytes) in [&file, &bumped].iter().zip(before) {

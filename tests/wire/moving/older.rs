@@ -1,7 +1,7 @@
-//! Adopts members of etcd 3.5 and 3.6. `archives/` holds their data directories, each with a description of what the
-//! member itself served.
+//! Adopts members of etcd 3.5 and 3.6. `archives/` holds their data directories, each with a text dump of the data that
+//! etcd served from it.
 //!
-//! To create an archive again, name a binary:
+//! To regenerate an archive, pass an etcd binary:
 //! `RINGD_ETCD_BIN=PATH RINGD_ETCD_ARCHIVE=etcd-3.5 cargo test --test wire older`.
 
 use std::fmt::Write;
@@ -16,7 +16,7 @@ use super::{copy, done, load, look, text};
 use crate::server::{Kind, Server};
 
 const ARCHIVES: [&str; 2] = ["etcd-3.5", "etcd-3.6"];
-/// Few entries for each snapshot, so that there are `.snap` files.
+/// etcd flags with a low snapshot count, so that the archives contain `.snap` files.
 const ARGS: [&str; 3] =
     ["--bcrypt-cost=4", "--snapshot-count=40", "--experimental-snapshot-catchup-entries=20"];
 
@@ -30,7 +30,7 @@ fn tar(args: &[&str]) {
     assert!(status.success(), "{args:?}");
 }
 
-/// Describes the state in text, one line for each key, user and so on.
+/// Dumps the state as text, with one line per member, user, role, lease and revision.
 fn describe(seen: &Seen) -> String {
     let mut out = String::new();
     let _ = writeln!(

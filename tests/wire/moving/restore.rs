@@ -13,7 +13,7 @@ use crate::block_on;
 use crate::client::Client;
 use crate::server::{Kind, Server, skip, tool};
 
-/// The flags with which `Server` starts its members.
+/// The cluster flags that `Server` uses, so that a restored member gets the same IDs.
 const MEMBER: [&str; 4] = [
     "--initial-cluster",
     "default=http://127.0.0.1:2380",
@@ -21,7 +21,7 @@ const MEMBER: [&str; 4] = [
     "http://127.0.0.1:2380",
 ];
 
-/// Saves a snapshot like `etcdctl snapshot save`.
+/// Saves a backup, like `etcdctl snapshot save`.
 fn save(server: &Server, file: &Path) {
     let bytes = block_on(async {
         let client = Client::connect(server.client).await;
@@ -41,7 +41,7 @@ fn save(server: &Server, file: &Path) {
     std::fs::write(file, bytes).expect("written");
 }
 
-/// A backup of a member with a random history, and what its clients could see.
+/// Writes a random history to a new server. Returns the path of its backup, and the state that clients saw.
 pub fn backup(kind: Kind, seed: u64, home: &Path) -> (PathBuf, seen::Seen) {
     let mut server = Server::start(kind, &ARGS);
     load::write(&mut server, seed, WRITES, false);
@@ -244,7 +244,7 @@ fn what_cannot_be_restored_is_refused_with_the_exit_codes_of_etcdutl() {
             std::fs::remove_dir_all(&free).expect("removed");
         }
     }
-    // A copy of a database has no hash.
+    // A plain copy of the database file has no hash trailer.
     restore(&plain, &free, &["--skip-hash-check"]);
     look(Kind::Ringd, &free)
         .without_members()
@@ -254,7 +254,7 @@ fn what_cannot_be_restored_is_refused_with_the_exit_codes_of_etcdutl() {
 #[test]
 fn a_damaged_backup_never_becomes_a_member_that_does_not_start() {
     let home = TempDir::new().expect("a temporary directory");
-    // Whether damage can be noticed depends on what it hits, so the layout of the file must not vary.
+    // Whether corruption is detectable depends on the bytes that it hits, so the file layout must be deterministic.
     let mut server = Server::start(Kind::Ringd, &ARGS);
     load::write_in_order(&mut server, 16, WRITES);
     server.run().unwrap_or_else(|ended| panic!("{ended:#?}"));

@@ -1,4 +1,5 @@
-//! Everything that clients can see of a member: keys and hashes at every readable revision, leases, users, members.
+//! Captures the client-visible state of a member: keys and hashes at every readable revision, leases, users and
+//! members.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use crate::block_on;
 use crate::client::{Client, frame};
 use crate::server::Server;
 
-/// The password of root wherever auth is enabled.
+/// The password of all test users, including root.
 pub const SECRET: &str = "secret";
 
 #[derive(Debug, Default)]
@@ -17,7 +18,7 @@ pub struct Seen {
     pub revision: i64,
     /// Revision of the last compaction; -1 if there was none.
     pub compacted: i64,
-    /// Keys and HashKV by revision. The compacted revision has no hash here, because etcd may answer with the one from
+    /// Keys and HashKV by revision. The compacted revision has no hash here, because etcd may return the one from
     /// before the compaction.
     pub at: BTreeMap<i64, (pb::RangeResponse, Option<u32>)>,
     pub leases: BTreeMap<i64, (i64, Vec<Vec<u8>>)>,
@@ -30,7 +31,7 @@ pub struct Seen {
 }
 
 impl Seen {
-    /// Without the parts that belong to the cluster and not to its data.
+    /// Clears the members, IDs and alarms, which belong to the cluster and not to its data.
     pub fn without_members(self) -> Seen {
         Seen { members: Vec::new(), ids: (0, 0), alarms: Vec::new(), ..self }
     }
@@ -54,7 +55,7 @@ impl Seen {
     }
 }
 
-/// Calls as root, if auth is enabled.
+/// A client that authenticates as root if auth is enabled.
 struct Root {
     client: Client,
     token: Option<String>,
@@ -71,7 +72,7 @@ impl Root {
     }
 }
 
-/// Token of root; `None` while auth is disabled.
+/// Logs in as root, and returns the token. Returns `None` while auth is disabled.
 pub async fn token(client: &Client) -> Option<String> {
     let request = pb::AuthenticateRequest { name: "root".into(), password: SECRET.into() };
     let reply = client.call("/etcdserverpb.Auth/Authenticate", &request).await;

@@ -1,4 +1,4 @@
-//! Three members on one machine, of etcd or of ringd, on the same addresses and directories.
+//! A local three-member cluster that can run as etcd or as ringd, on the same addresses and directories.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -40,7 +40,7 @@ impl Trio {
         self.running.iter().map(Child::id).collect()
     }
 
-    /// The flags that a first start and a restore have in common.
+    /// Returns the flags of member `index` that both its first start and `snapshot restore` need.
     pub fn flags(&self, index: usize) -> Vec<String> {
         let peer = |index: usize| format!("http://{}", self.ports[index][1]);
         let cluster = [0, 1, 2].map(|index| format!("{}={}", NAMES[index], peer(index)));
@@ -76,7 +76,8 @@ impl Trio {
         }
     }
 
-    /// Waits until all members have the same revision, keys and hash. Nobody may write meanwhile.
+    /// Waits until all members have the same revision, keys and hash, and returns the revision and keys. There must be
+    /// no concurrent writes.
     pub fn agreed(&self) -> (i64, Vec<ringd::proto::mvccpb::KeyValue>) {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -100,7 +101,7 @@ impl Trio {
 
 type State = (i64, u32, Vec<ringd::proto::mvccpb::KeyValue>);
 
-/// `None` if the member does not answer, for example because there is no leader.
+/// Returns a member's revision, hash and keys, or `None` if a request fails, for example because there is no leader.
 async fn state(member: SocketAddr) -> Option<State> {
     let client = Client::try_connect(member).await.ok()?;
     let everything =
