@@ -320,7 +320,7 @@ fn rules(scrapes: [&[Scrape]; 2]) -> String {
 }
 
 #[test]
-fn the_alerts_of_etcds_mixin_find_their_series() {
+fn metrics_support_all_etcd_mixin_alert_and_dashboard_queries() {
     let mut cluster = Cluster::start(MEMBERS, &["--metrics=extensive"]);
     let (before, after) = block_on(async {
         let leader = cluster.leader().await;

@@ -88,7 +88,7 @@ async fn tells_how_far_it_is(cluster: &Cluster, at: usize) -> bool {
 }
 
 #[test]
-fn a_member_joins_a_busy_cluster_with_one_transfer_and_no_write_fails() {
+fn member_joins_busy_cluster_with_one_snapshot_and_no_failed_write() {
     let keys = rounds("RINGD_BUSY_KEYS", KEYS);
     let rate = rounds("RINGD_BUSY_RATE", 400);
     let is_small = keys <= KEYS;

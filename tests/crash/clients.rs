@@ -63,7 +63,7 @@ fn drive(cluster: &Cluster, pki: &Pki, stamp: &str, mut program: Command) {
 }
 
 #[test]
-fn client_libraries_of_other_languages_find_an_etcd() {
+fn go_python_and_node_etcd_clients_work() {
     let (cluster, pki) = secure_cluster();
     drive(&cluster, &pki, "go", Command::new(file("bin/go")));
     let mut python = Command::new(file("bin/venv/bin/python"));
@@ -75,7 +75,7 @@ fn client_libraries_of_other_languages_find_an_etcd() {
 }
 
 #[test]
-fn the_client_library_of_rust_finds_an_etcd() {
+fn rust_etcd_client_works() {
     let (cluster, pki) = secure_cluster();
     let read = |file: &str| std::fs::read(pki.path(file)).expect("a file of the authority");
     let tls = TlsOptions::new()

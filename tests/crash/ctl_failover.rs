@@ -208,7 +208,7 @@ fn three_members() -> Cluster {
 }
 
 #[test]
-fn commands_of_a_user_outlast_a_rolling_restart() {
+fn authenticated_ctl_commands_survive_rolling_restart() {
     let setup = ["user add root:secret", "user grant-role root root", "auth enable"];
     compare(three_members(), &setup, &["--user=root:secret"], |cluster| {
         for at in (0..3).rev() {
@@ -220,12 +220,12 @@ fn commands_of_a_user_outlast_a_rolling_restart() {
 }
 
 #[test]
-fn commands_outlast_a_killed_member() {
+fn ctl_commands_survive_killed_member() {
     compare(three_members(), &[], &[], |cluster| cluster.kill(2));
 }
 
 #[test]
-fn commands_outlast_a_frozen_member() {
+fn ctl_commands_survive_frozen_member() {
     compare(three_members(), &[], &[], |cluster| {
         cluster.signal(2, libc::SIGSTOP);
         // If the frozen member was the leader, writes may fail until the others have elected a new one.
@@ -236,7 +236,7 @@ fn commands_outlast_a_frozen_member() {
 }
 
 #[test]
-fn commands_pass_over_a_learner() {
+fn ctl_commands_skip_learner_endpoint() {
     let mut cluster = three_members();
     let learner = cluster.add_learner(0, None);
     cluster.run(learner);
@@ -244,7 +244,7 @@ fn commands_pass_over_a_learner() {
 }
 
 #[test]
-fn a_member_without_a_leader_is_passed_over() {
+fn ctl_skips_endpoint_without_leader() {
     let mut cluster = Cluster::start_direct(2, &[]);
     cluster.kill(1);
     let leaderless = || crate::block_on(cluster.status(0)).is_some_and(|it| it.leader == 0);

@@ -51,7 +51,7 @@ async fn until_writable(cluster: &Cluster) {
 }
 
 #[test]
-fn killing_the_leader_under_load_loses_nothing_that_was_acknowledged() {
+fn killing_the_leader_under_load_loses_no_acknowledged_write() {
     let rounds = rounds("RINGD_CLUSTER_KILLS", 3);
     // Use no proxies, because they would still accept connections for a killed member.
     let mut cluster = Cluster::start_direct(3, ARGS);
@@ -93,7 +93,7 @@ fn killing_the_leader_under_load_loses_nothing_that_was_acknowledged() {
 }
 
 #[test]
-fn links_are_cut_and_slowed_and_members_paused_and_no_history_is_wrong() {
+fn history_stays_linearizable_with_faulty_links_and_paused_members() {
     let rounds = rounds("RINGD_CLUSTER_FAULTS", 8);
     let mut cluster = Cluster::start(3, ARGS);
     let count = cluster.members.len();

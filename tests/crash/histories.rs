@@ -79,7 +79,7 @@ fn expect_apart(cluster: &Cluster, odd: usize, cause: &str) {
 }
 
 #[test]
-fn two_emptied_members_do_not_replace_the_data_of_the_third() {
+fn two_wiped_members_do_not_overwrite_data_of_third() {
     let mut cluster = Cluster::start_direct(3, FAST);
     write(&cluster, 2, 5);
     let before = revision(&cluster, 2);
@@ -97,7 +97,7 @@ fn two_emptied_members_do_not_replace_the_data_of_the_third() {
 }
 
 #[test]
-fn a_restored_member_does_not_join_empty_ones() {
+fn member_restored_from_backup_does_not_join_wiped_members() {
     let dir = TempDir::new().expect("a temporary directory");
     let (mut cluster, backup) = cluster_with_backup(&dir);
     (0..3).for_each(|at| empty(&mut cluster, at));
@@ -110,7 +110,7 @@ fn a_restored_member_does_not_join_empty_ones() {
 }
 
 #[test]
-fn members_that_are_restored_in_turn_form_a_cluster_of_their_own() {
+fn members_restored_one_by_one_form_cluster_separate_from_old_members() {
     let dir = TempDir::new().expect("a temporary directory");
     let (mut cluster, backup) = cluster_with_backup(&dir);
     // In the second round, the old members were themselves restored from the same backup.

@@ -148,7 +148,7 @@ mod planted {
     }
 
     #[test]
-    fn what_can_be_true_is_believed() {
+    fn checker_accepts_linearizable_histories() {
         let ops = vec![put(0, 10, 1, 2), read(5, 30, 2, 3), put(20, 30, 2, 3), read(31, 32, 2, 3)];
         assert_eq!(history(ops).complaint(), None);
         // An unacknowledged put may have taken effect at any time, or never.
@@ -156,14 +156,14 @@ mod planted {
     }
 
     #[test]
-    fn the_longest_pause_is_that_of_writes_alone() {
+    fn longest_write_pause_ignores_reads() {
         let history = history(vec![put(0, 10, 1, 2), read(11, 12, 1, 2), put(20, 30, 2, 3)]);
         assert_eq!(history.longest_pause_us(5, 35), 20);
         assert_eq!(history.longest_pause_us(30, 70), 40);
     }
 
     #[test]
-    fn what_cannot_be_true_is_found() {
+    fn checker_detects_each_linearizability_violation() {
         let lies = [
             ("a stale read", vec![put(0, 10, 1, 2), put(20, 30, 2, 3), read(31, 32, 1, 2)]),
             ("a read before the write", vec![read(0, 10, 2, 3)]),

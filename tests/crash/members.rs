@@ -28,10 +28,10 @@ pub fn etcdctl_at(endpoints: &str, args: &[&str]) -> Result<String, String> {
 }
 
 #[test]
-fn etcdctl_sees_and_changes_the_members() {
+fn etcdctl_lists_and_updates_members_and_moves_leader() {
     if tool("etcdctl").is_none() {
         return skip(
-            "etcdctl_sees_and_changes_the_members",
+            "etcdctl_lists_and_updates_members_and_moves_leader",
             "no etcdctl (tests/tools/build makes it)",
         );
     }
@@ -77,8 +77,8 @@ fn sorted_by_name(list: &str) -> Vec<&str> {
 }
 
 #[test]
-fn a_member_joins_while_puts_go_on_and_another_is_removed() {
-    let name = "a_member_joins_while_puts_go_on_and_another_is_removed";
+fn member_is_added_and_leader_removed_under_load() {
+    let name = "member_is_added_and_leader_removed_under_load";
     if tool("etcdctl").is_none() {
         return skip(name, "no etcdctl (tests/tools/build makes it)");
     }
@@ -124,7 +124,7 @@ fn a_member_joins_while_puts_go_on_and_another_is_removed() {
 }
 
 #[test]
-fn a_member_that_lost_its_disk_is_refused_under_its_old_id() {
+fn member_with_lost_data_cannot_rejoin_with_old_id() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.kill(0);
     std::fs::remove_dir_all(cluster.data_dir(0)).expect("its data");
@@ -155,7 +155,7 @@ fn p99_ms(sorted: &[Duration]) -> f64 {
 }
 
 #[test]
-fn a_member_gets_a_large_state_while_puts_go_on() {
+fn new_member_receives_snapshot_of_large_state_under_load() {
     let mib = rounds("RINGD_JOIN_MIB", 16);
     let pieces = mib * (1 << 20) / FILL_BYTES;
     let mut cluster =
@@ -236,7 +236,7 @@ async fn count(at: &Client, key: &str) -> i64 {
 }
 
 #[test]
-fn a_member_whose_fellows_are_lost_goes_on_alone_when_it_is_told_to() {
+fn force_new_cluster_recovers_from_quorum_loss() {
     let mut cluster = Cluster::start(3, &[]);
     block_on(async {
         let survivor = cluster.leader().await;
@@ -275,7 +275,7 @@ fn a_member_whose_fellows_are_lost_goes_on_alone_when_it_is_told_to() {
 }
 
 #[test]
-fn members_of_two_clusters_do_not_mix() {
+fn peers_with_different_cluster_ids_reject_each_other() {
     let mut cluster = Cluster::stopped(2, &[]);
     cluster.launch(0);
     // The same addresses with a different token give a different cluster ID.
@@ -287,7 +287,7 @@ fn members_of_two_clusters_do_not_mix() {
 }
 
 #[test]
-fn what_does_not_fit_together_is_one_line() {
+fn inconsistent_initial_cluster_flags_fail_startup() {
     let cluster = Cluster::stopped(2, &[]);
     let other = cluster.members[1].peer_url();
     for (args, expected) in [

@@ -82,8 +82,8 @@ fn in_namespaces(test: &str, inside: impl FnOnce()) {
 }
 
 #[test]
-fn interfaces_go_down_and_no_history_is_wrong() {
-    in_namespaces("network::interfaces_go_down_and_no_history_is_wrong", go_down);
+fn history_stays_linearizable_when_network_interfaces_go_down() {
+    in_namespaces("network::history_stays_linearizable_when_network_interfaces_go_down", go_down);
 }
 
 fn go_down() {
@@ -123,8 +123,8 @@ fn go_down() {
 }
 
 #[test]
-fn flapping_links_are_not_taken_for_the_end_of_a_leader() {
-    let test = "network::flapping_links_are_not_taken_for_the_end_of_a_leader";
+fn flapping_links_are_not_mistaken_for_leader_crash() {
+    let test = "network::flapping_links_are_not_mistaken_for_leader_crash";
     let Some(release) = release_or_skip(test) else { return };
     in_namespaces(test, || flap(&release));
 }

@@ -54,11 +54,11 @@ fn members_survive(count: usize, tolerated: usize) {
 }
 
 #[test]
-fn five_members_survive_two_and_recover_from_three() {
+fn five_members_tolerate_two_failures_and_recover_from_three() {
     members_survive(5, 2);
 }
 
 #[test]
-fn seven_members_survive_three_and_recover_from_four() {
+fn seven_members_tolerate_three_failures_and_recover_from_four() {
     members_survive(7, 3);
 }

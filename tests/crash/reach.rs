@@ -58,7 +58,7 @@ fn run_at(cluster: &mut Cluster, at: usize, peer_url: &str) {
 }
 
 #[test]
-fn a_member_that_returns_follows_a_leader_that_has_moved_meanwhile() {
+fn restarted_member_follows_leader_whose_peer_url_changed() {
     let mut cluster = Cluster::start(3, &[]);
     block_on(async {
         let moved = cluster.id(2).await;
@@ -81,7 +81,7 @@ fn a_member_that_returns_follows_a_leader_that_has_moved_meanwhile() {
 }
 
 #[test]
-fn a_member_that_returns_follows_a_leader_that_was_added_meanwhile() {
+fn restarted_member_follows_leader_added_while_it_was_down() {
     // With the strict check, a three-member cluster rejects a fourth member while one is down.
     let mut cluster = Cluster::start(3, &["--strict-reconfig-check=false"]);
     block_on(async {
@@ -115,7 +115,7 @@ fn a_member_that_returns_follows_a_leader_that_was_added_meanwhile() {
 }
 
 #[test]
-fn a_member_that_nobody_can_dial_takes_part_and_can_lead() {
+fn member_with_unreachable_peer_url_can_follow_and_lead() {
     let mut cluster = Cluster::start(3, &[]);
     block_on(async {
         // Nothing listens on this address.

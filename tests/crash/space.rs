@@ -162,11 +162,11 @@ fn make_room(disk: &Disk) {
 }
 
 #[test]
-fn a_follower_whose_disk_is_full_stops_the_writes_of_all_and_recovers() {
+fn full_follower_disk_raises_cluster_wide_nospace_and_recovers() {
     a_full_disk(false);
 }
 
 #[test]
-fn a_leader_whose_disk_is_full_stops_the_writes_of_all_and_recovers() {
+fn full_leader_disk_raises_cluster_wide_nospace_and_recovers() {
     a_full_disk(true);
 }

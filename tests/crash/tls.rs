@@ -91,7 +91,7 @@ async fn count(cluster: &Cluster, at: usize) -> i64 {
 }
 
 #[test]
-fn members_with_certificates_form_a_cluster_that_another_one_joins() {
+fn cluster_with_peer_tls_forms_and_accepts_new_member() {
     let mut pki = Pki::new();
     pki.issue("member", &Order::new("member", HERE));
     let args = pki.mutual("member");
@@ -132,7 +132,7 @@ fn members_with_certificates_form_a_cluster_that_another_one_joins() {
 }
 
 #[test]
-fn members_that_dial_with_the_wrong_certificate_are_refused_and_named() {
+fn peer_certificate_for_wrong_address_is_rejected_and_logged() {
     let mut pki = Pki::new();
     pki.issue("member", &Order::new("member", HERE));
     pki.issue("elsewhere", &Order::new("member", &["10.9.9.9"]));
@@ -170,7 +170,7 @@ fn members_that_dial_with_the_wrong_certificate_are_refused_and_named() {
 }
 
 #[test]
-fn members_that_are_nobody_here_are_refused_and_named() {
+fn peer_with_disallowed_common_name_is_rejected_and_logged() {
     let mut pki = Pki::new();
     pki.issue("member", &Order::new("member", HERE));
     pki.issue("other", &Order::new("stranger", HERE));
@@ -196,7 +196,7 @@ fn members_that_are_nobody_here_are_refused_and_named() {
 }
 
 #[test]
-fn members_make_certificates_for_themselves() {
+fn peer_auto_tls_generates_working_certificates() {
     let mut cluster = Cluster::stopped_secure(3, &["--peer-auto-tls"]);
     (0..3).for_each(|at| cluster.launch(at));
     (0..3).for_each(|at| cluster.wait_ready(at));

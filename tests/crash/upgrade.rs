@@ -168,8 +168,8 @@ enum End {
 }
 
 #[test]
-fn a_cluster_is_upgraded_member_by_member_and_loses_nothing() {
-    let test = "a_cluster_is_upgraded_member_by_member_and_loses_nothing";
+fn cluster_is_upgraded_member_by_member_without_data_loss() {
+    let test = "cluster_is_upgraded_member_by_member_without_data_loss";
     let Some(releases) = releases_or_skip(test) else { return };
     for (number, order) in ORDERS.iter().take(rounds("RINGD_UPGRADE_ORDERS", 1)).enumerate() {
         releases.iter().for_each(|release| block_on(upgrade_in_order(release, number, order)));
@@ -191,15 +191,15 @@ async fn upgrade_in_order(release: &Path, number: usize, order: &[usize]) {
 }
 
 #[test]
-fn an_upgrade_is_taken_back_before_it_is_complete() {
-    let test = "an_upgrade_is_taken_back_before_it_is_complete";
+fn partial_upgrade_can_be_rolled_back() {
+    let test = "partial_upgrade_can_be_rolled_back";
     let Some(releases) = releases_or_skip(test) else { return };
     releases.iter().for_each(|release| block_on(upgrade_and_go_back(release, MEMBERS - 1)));
 }
 
 #[test]
-fn a_complete_upgrade_is_taken_back_to_the_second_release() {
-    let test = "a_complete_upgrade_is_taken_back_to_the_second_release";
+fn complete_upgrade_can_be_rolled_back_to_release_0_2() {
+    let test = "complete_upgrade_can_be_rolled_back_to_release_0_2";
     let Some(release) = binary_or_skip(test, RELEASES[1]) else { return };
     block_on(upgrade_and_go_back(&release, MEMBERS));
 }
@@ -228,8 +228,8 @@ async fn upgrade_and_go_back(release: &Path, count: usize) {
 
 /// A leader of 0.1.0 drops a proposal whose ID is lower than the IDs that it remembers from the same member.
 #[test]
-fn writes_through_a_member_work_after_it_goes_back() {
-    let test = "writes_through_a_member_work_after_it_goes_back";
+fn writes_through_member_succeed_after_its_rollback() {
+    let test = "writes_through_member_succeed_after_its_rollback";
     let Some(releases) = releases_or_skip(test) else { return };
     for release in &releases {
         block_on(async {
@@ -249,8 +249,8 @@ fn writes_through_a_member_work_after_it_goes_back() {
 /// The proposal IDs of 0.2.0 are far ahead of the clock. The current build must not use lower IDs. 0.1.0 does, so a
 /// rollback to it needs a restart of the other members.
 #[test]
-fn a_member_that_ran_the_second_release_goes_back_when_the_others_are_restarted() {
-    let test = "a_member_that_ran_the_second_release_goes_back_when_the_others_are_restarted";
+fn rollback_from_release_0_2_to_0_1_works_after_restarting_other_members() {
+    let test = "rollback_from_release_0_2_to_0_1_works_after_restarting_other_members";
     let Some(releases) = releases_or_skip(test) else { return };
     let (first, second) = (Some(&*releases[0]), Some(&*releases[1]));
     block_on(async {
@@ -270,8 +270,8 @@ fn a_member_that_ran_the_second_release_goes_back_when_the_others_are_restarted(
 }
 
 #[test]
-fn the_first_release_refuses_a_store_with_pieces() {
-    let Some(release) = release_or_skip("the_first_release_refuses_a_store_with_pieces") else {
+fn release_0_1_rejects_store_with_chunked_values() {
+    let Some(release) = release_or_skip("release_0_1_rejects_store_with_chunked_values") else {
         return;
     };
     let mut cluster = Cluster::start(1, &[]);

@@ -47,7 +47,7 @@ fn copy_with_holes(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 #[test]
-fn a_directory_comes_back_with_its_holes() {
+fn archive_round_trips_sparse_files() {
     use std::os::unix::fs::MetadataExt;
     let home = tempfile::tempdir().expect("a temporary directory");
     let [from, to, file] = ["from", "to", "file"].map(|name| home.path().join(name));

@@ -31,7 +31,7 @@ fn number() -> u32 {
 }
 
 #[test]
-fn what_is_written_changes_only_with_the_number_of_the_format() {
+fn on_disk_bytes_match_golden_file_of_format_version() {
     let file = format!("tests/releases/format-{}.txt", number());
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(&file);
     let written = [log(), pages(), records(), pieces()].concat();

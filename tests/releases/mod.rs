@@ -238,17 +238,17 @@ fn releases() -> Vec<PathBuf> {
 }
 
 #[test]
-fn data_of_a_member_that_was_stopped_opens() {
+fn opens_data_of_stopped_member_from_earlier_releases() {
     releases().iter().for_each(|release| STOPPED.check(release));
 }
 
 #[test]
-fn data_of_a_member_that_was_killed_under_load_opens() {
+fn opens_data_of_killed_member_from_earlier_releases() {
     releases().iter().for_each(|release| KILLED.check(release));
 }
 
 #[test]
-fn data_of_a_cluster_with_a_member_that_lags_opens() {
+fn opens_data_of_cluster_with_lagging_member_from_earlier_releases() {
     releases().iter().for_each(|release| LAGGING.check(release));
 }
 
@@ -256,7 +256,7 @@ fn data_of_a_cluster_with_a_member_that_lags_opens() {
 const MAKE: &str = "RINGD_RELEASE_FOLDER";
 
 #[test]
-fn directories_of_this_release_can_be_made() {
+fn current_build_can_create_release_archives() {
     if let Some(folder) = std::env::var_os(MAKE) {
         let folder = PathBuf::from(folder);
         fs::create_dir_all(&folder).expect("a folder");

@@ -99,8 +99,8 @@ fn run(program: &Path, args: &[&str]) -> String {
 }
 
 #[test]
-fn a_real_etcd_serves_what_a_snapshot_holds() {
-    let test = "a_real_etcd_serves_what_a_snapshot_holds";
+fn etcd_restored_from_ringd_backup_serves_same_data() {
+    let test = "etcd_restored_from_ringd_backup_serves_same_data";
     let (Some(etcdctl), Some(etcdutl)) = (tool("etcdctl"), tool("etcdutl")) else {
         return skip(test, "no etcdctl or etcdutl (tests/tools/build makes them, and needs Go)");
     };
@@ -143,7 +143,7 @@ fn a_real_etcd_serves_what_a_snapshot_holds() {
 }
 
 #[test]
-fn the_messages_of_a_snapshot_have_etcds_sizes_and_end_with_the_hash() {
+fn backup_stream_has_etcd_chunk_size_and_ends_with_sha256() {
     let server = Server::start(Kind::Ringd, &["--unsafe-no-fsync"]);
     block_on(async {
         let client = Client::connect(server.client).await;
@@ -177,8 +177,8 @@ fn the_messages_of_a_snapshot_have_etcds_sizes_and_end_with_the_hash() {
 }
 
 #[test]
-fn a_real_etcd_has_the_users_and_roles_that_a_snapshot_holds() {
-    let test = "a_real_etcd_has_the_users_and_roles_that_a_snapshot_holds";
+fn etcd_restored_from_ringd_backup_has_same_users_and_roles() {
+    let test = "etcd_restored_from_ringd_backup_has_same_users_and_roles";
     let (Some(etcdctl), Some(etcdutl)) = (tool("etcdctl"), tool("etcdutl")) else {
         return skip(test, "no etcdctl or etcdutl (tests/tools/build makes them, and needs Go)");
     };

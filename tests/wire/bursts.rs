@@ -60,7 +60,7 @@ fn burst(args: &[&str], members: &[SocketAddr], pids: &[u32]) {
 }
 
 #[test]
-fn a_member_with_three_threads_takes_bursts_of_large_writes() {
+fn three_thread_member_handles_large_write_bursts_with_bounded_heap() {
     let threads = |command: &mut Command| _ = command.env(THREADS, "3");
     let server = Server::start_prepared("http", &[], std::sync::Arc::new(threads));
     for args in [&PUTS[..], &KUBERNETES] {
@@ -93,7 +93,7 @@ fn followers(trio: &Trio) -> Vec<SocketAddr> {
 }
 
 #[test]
-fn followers_take_bursts_of_large_writes() {
+fn followers_handle_large_write_bursts_with_bounded_heap() {
     let home = tempfile::tempdir().expect("a directory");
     let mut trio = Trio::new(home.path());
     trio.start(Kind::Ringd);

@@ -83,7 +83,7 @@ fn with_change(path: &Path, change: impl FnOnce(&mut Vec<u8>), look: impl FnOnce
 }
 
 #[test]
-fn a_data_directory_is_checked_and_damage_is_named_with_file_and_offset() {
+fn check_reports_corruption_with_file_and_offset() {
     let mut server = Server::start(Kind::Ringd, &[]);
     let (code, text) = outcome(&server.data_dir());
     assert_eq!(code, Some(2), "{text}");
@@ -164,7 +164,7 @@ fn a_data_directory_is_checked_and_damage_is_named_with_file_and_offset() {
 }
 
 #[test]
-fn what_cannot_be_checked_is_one_line() {
+fn check_rejects_etcd_or_missing_directory_with_one_error_line() {
     let home = TempDir::new().expect("a temporary directory");
     let etcd = home.path().join("etcd");
     fs::create_dir_all(etcd.join("member/snap")).expect("a directory");

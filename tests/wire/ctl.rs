@@ -67,7 +67,7 @@ impl Drop for Running {
 }
 
 #[test]
-fn a_watch_goes_on_after_its_member_has_restarted() {
+fn ctl_watch_resumes_after_member_restart() {
     let mut server = Server::start(Kind::Ringd, &SERVER);
     let at = server.endpoint();
     written(&at, &["put", "a", "1"]);
@@ -81,7 +81,7 @@ fn a_watch_goes_on_after_its_member_has_restarted() {
 }
 
 #[test]
-fn a_lock_is_handed_on_and_says_how_its_command_ended() {
+fn ctl_lock_passes_to_next_waiter_and_returns_command_exit_code() {
     let server = Server::start(Kind::Ringd, &SERVER);
     let at = server.endpoint();
     let mut first = Running::start(&at, &["lock", "l"]);
@@ -103,7 +103,7 @@ fn a_lock_is_handed_on_and_says_how_its_command_ended() {
 }
 
 #[test]
-fn an_observer_sees_who_is_elected() {
+fn ctl_elect_listen_prints_each_new_leader() {
     let server = Server::start(Kind::Ringd, &SERVER);
     let at = server.endpoint();
     let mut observer = Running::start(&at, &["elect", "-l", "e"]);
@@ -117,7 +117,7 @@ fn an_observer_sees_who_is_elected() {
 }
 
 #[test]
-fn a_mirror_has_all_keys_and_follows() {
+fn make_mirror_copies_existing_keys_and_later_changes() {
     let [from, to] = [(), ()].map(|()| Server::start(Kind::Ringd, &SERVER));
     let (source, target) = (from.endpoint(), to.endpoint());
     for number in 0..3 {
@@ -143,7 +143,7 @@ fn a_mirror_has_all_keys_and_follows() {
 }
 
 #[test]
-fn a_snapshot_is_whole_or_not_there() {
+fn snapshot_save_writes_complete_file_or_fails() {
     let server = Server::start(Kind::Ringd, &SERVER);
     let at = server.endpoint();
     written(&at, &["put", "a", "1"]);
@@ -161,7 +161,7 @@ fn a_snapshot_is_whole_or_not_there() {
 }
 
 #[test]
-fn a_reader_that_has_seen_enough_is_no_error() {
+fn closed_stdout_does_not_cause_panic() {
     let server = Server::start(Kind::Ringd, &SERVER);
     let at = server.endpoint();
     let value = "x".repeat(200_000);
@@ -183,7 +183,7 @@ fn a_reader_that_has_seen_enough_is_no_error() {
 }
 
 #[test]
-fn an_interactive_watch_obeys_lines() {
+fn interactive_watch_reads_commands_from_stdin() {
     let server = Server::start(Kind::Ringd, &SERVER);
     let at = server.endpoint();
     let mut command = ctl(&at, &["watch", "-i"]);
@@ -225,7 +225,7 @@ fn leases_and_watches_work_through_the_proxies_of_etcd() {
 }
 
 #[test]
-fn a_lock_that_was_lost_during_its_command_is_an_error() {
+fn ctl_lock_fails_if_lock_is_lost_while_command_runs() {
     let server = Server::start(Kind::Ringd, &SERVER);
     let revoke = format!("{} ctl lease revoke ${{ETCD_LOCK_KEY#l/}}", env!("CARGO_BIN_EXE_ringd"));
     let output = run(&server.endpoint(), &["lock", "l", "--", "sh", "-c", &revoke]);
@@ -237,7 +237,7 @@ fn a_lock_that_was_lost_during_its_command_is_an_error() {
 }
 
 #[test]
-fn a_write_with_an_unknown_outcome_is_not_sent_again() {
+fn write_with_unknown_outcome_is_not_retried() {
     let server = Server::start(Kind::Ringd, &SERVER);
     let at = server.endpoint();
     let proxy = TcpListener::bind("127.0.0.1:0").expect("a port");
@@ -264,7 +264,7 @@ fn a_write_with_an_unknown_outcome_is_not_sent_again() {
 }
 
 #[test]
-fn a_frozen_member_with_tls_does_not_keep_a_command_waiting() {
+fn ctl_skips_endpoint_with_stalled_tls_handshake() {
     let frozen = TcpListener::bind("127.0.0.1:0").expect("a port");
     let server = Server::start_tls(Kind::Ringd, &["--auto-tls"]);
     let both =

@@ -44,7 +44,7 @@ fn filled() -> Server {
 }
 
 #[test]
-fn a_byte_that_rots_while_the_member_is_down_raises_corrupt_and_is_not_served() {
+fn bit_flip_in_store_raises_corrupt_alarm_and_is_not_served() {
     let mut server = filled();
     let path = server.data_dir().join("member/ringd/store");
     let image = std::fs::read(&path).expect("the store");
@@ -93,7 +93,7 @@ fn a_byte_that_rots_while_the_member_is_down_raises_corrupt_and_is_not_served() 
 }
 
 #[test]
-fn a_store_that_is_cut_under_the_member_ends_it_with_the_offset() {
+fn truncating_store_file_stops_member_and_logs_offset() {
     let mut server = filled();
     server.run().expect("it starts");
     let path = server.data_dir().join("member/ringd/store");

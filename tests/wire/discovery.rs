@@ -120,7 +120,7 @@ async fn wait_for_reports(client: &Client, token: &str, count: usize) -> Vec<(By
 }
 
 #[test]
-fn members_find_each_other_at_a_discovery_service() {
+fn cluster_bootstraps_through_discovery_service() {
     for kind in kinds() {
         let service = Server::start(kind, &[]);
         block_on(async {
@@ -181,7 +181,7 @@ fn members_find_each_other_at_a_discovery_service() {
 }
 
 #[test]
-fn a_discovery_service_that_cannot_be_reached_is_waited_for() {
+fn member_retries_unreachable_discovery_service() {
     for kind in kinds() {
         let mut service = Server::start(kind, &[]);
         block_on(async {
@@ -232,7 +232,7 @@ fn wait_for_retries(log: &Path, count: usize) {
 }
 
 #[test]
-fn a_member_reports_to_the_discovery_service_what_a_real_etcd_reports() {
+fn discovery_registration_matches_etcd() {
     if etcd_or_skip("what is reported to the discovery service").is_none() {
         return;
     }
@@ -263,7 +263,7 @@ fn a_member_reports_to_the_discovery_service_what_a_real_etcd_reports() {
 }
 
 #[test]
-fn a_discovery_service_may_ask_who_the_user_is() {
+fn discovery_works_with_authenticated_service() {
     for kind in kinds() {
         let service = Server::start(kind, &[]);
         block_on(async {

@@ -88,7 +88,7 @@ async fn story(kind: Kind) -> Vec<String> {
 }
 
 #[test]
-fn a_downgrade_goes_as_in_a_real_etcd() {
+fn downgrade_responses_match_etcd() {
     if etcd_or_skip("a downgrade").is_none() {
         return;
     }

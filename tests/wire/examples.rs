@@ -105,7 +105,7 @@ async fn connect(server: &Server) -> Client {
 }
 
 #[test]
-fn the_programs_of_the_clients_page_do_what_it_says() {
+fn documented_client_examples_work_across_server_restart() {
     let mut server = Server::start(Kind::Ringd, &[]);
     block_on(async { connect(&server).await.put("config/a", "1", None).await }).expect("a put");
     let mut running = Running::start(&server.endpoint());

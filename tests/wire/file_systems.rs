@@ -55,7 +55,7 @@ fn on_xfs_a_store_grows_until_the_disk_is_full() {
 
 /// btrfs is copy-on-write, so on a full disk even overwriting existing blocks can fail.
 #[test]
-fn on_a_full_btrfs_a_member_lives_and_starts() {
+fn member_keeps_running_and_restarts_on_full_btrfs() {
     let Some(disk) = Disk::make("btrfs", 512) else {
         return forbidden("btrfs", &["mkfs.btrfs", "mount"], "this user may not mount it");
     };
@@ -81,7 +81,7 @@ fn on_a_full_btrfs_a_member_lives_and_starts() {
 
 /// This happens when a container image already contains a data directory.
 #[test]
-fn a_data_directory_in_a_lower_layer_of_overlayfs_is_served() {
+fn data_directory_in_overlayfs_lower_layer_works() {
     let layers = tempfile::tempdir().expect("a temporary directory");
     let folder = |name: &str| -> PathBuf {
         let path = layers.path().join(name);

@@ -140,7 +140,7 @@ fn calmed(end: &End) -> bool {
 }
 
 #[test]
-fn floods_of_frames_end_their_connection() {
+fn http2_frame_floods_close_their_connection() {
     let server = Server::start(Kind::Ringd, &[]);
     let reset = |stream| frame(RST_STREAM, 0, stream, &8u32.to_be_bytes());
     let rapid_reset = |n: usize| [headers(0, request(n)), reset(request(n))].concat();
@@ -170,7 +170,7 @@ fn floods_of_frames_end_their_connection() {
 }
 
 #[test]
-fn who_does_not_read_is_left_waiting() {
+fn client_that_does_not_read_gets_backpressure() {
     let server = Server::start(Kind::Ringd, &[]);
     // The first responses fill the flow-control windows, and later ones wait in their streams. Once the stream limit is
     // reached, the server's stream resets fill the socket.
@@ -185,7 +185,7 @@ fn who_does_not_read_is_left_waiting() {
 }
 
 #[test]
-fn idle_connections_cost_little_and_nobody_waits_for_them() {
+fn idle_connections_use_little_memory_and_do_not_block_others() {
     // This raises the file descriptor limit, which the server then inherits.
     let count = connections_max();
     let server = Server::start(Kind::Ringd, &[]);
@@ -206,7 +206,7 @@ fn idle_connections_cost_little_and_nobody_waits_for_them() {
 }
 
 #[test]
-fn sockets_whose_connections_are_over_leave_descriptors_for_files() {
+fn lingering_sockets_do_not_exhaust_file_descriptors() {
     const LIMIT: usize = 500;
     let limited = |command: &mut Command| {
         let limit = || {

@@ -147,7 +147,7 @@ fn assert_serves(server: &Server) {
 }
 
 #[test]
-fn malformed_frames_end_their_connection_with_the_error_of_the_rfc() {
+fn malformed_frames_get_goaway_with_rfc_error_code() {
     let server = Server::start(Kind::Ringd, &[]);
     let empty = frame(SETTINGS, 0, 0, &[]);
     let big_update = frame(WINDOW_UPDATE, 0, 0, &0x7fff_ffff_u32.to_be_bytes());
@@ -193,7 +193,7 @@ fn malformed_frames_end_their_connection_with_the_error_of_the_rfc() {
 }
 
 #[test]
-fn damaged_sessions_harm_nobody_else() {
+fn corrupted_http2_input_does_not_affect_other_clients() {
     let server = Server::start(Kind::Ringd, &[]);
     let whole = session();
     assert_eq!(goaway(&exchange(server.client, &whole)), None, "the session itself is well");

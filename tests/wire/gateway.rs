@@ -212,7 +212,7 @@ const REQUESTS: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn gateway_answers_are_those_of_a_real_etcd() {
+fn gateway_responses_match_etcd() {
     if etcd_or_skip("gateway").is_none() {
         return;
     }
@@ -240,7 +240,7 @@ fn gateway_answers_are_those_of_a_real_etcd() {
 }
 
 #[test]
-fn a_watch_by_the_gateway_goes_on() {
+fn gateway_watch_streams_same_events_as_etcd() {
     if etcd_or_skip("gateway").is_none() {
         return;
     }
@@ -260,7 +260,7 @@ fn a_watch_by_the_gateway_goes_on() {
 }
 
 #[test]
-fn a_snapshot_by_the_gateway_is_a_stream_of_blobs() {
+fn gateway_streams_backup_in_chunks() {
     let server = Server::start(Kind::Ringd, &[]);
     let answer = post(server.client, "/v3/maintenance/snapshot", "{}");
     let lines: Vec<_> = answer.lines().filter(|line| line.starts_with("{\"result\"")).collect();
@@ -269,7 +269,7 @@ fn a_snapshot_by_the_gateway_is_a_stream_of_blobs() {
 }
 
 #[test]
-fn what_is_off_or_not_for_everybody_is_not_answered() {
+fn gateway_flag_host_whitelist_and_cors_are_enforced() {
     let server = Server::start(Kind::Ringd, &["--enable-grpc-gateway=false"]);
     assert!(post(server.client, "/v3/kv/range", "{}").starts_with("404 "));
     let args = ["--host-whitelist=localhost,good.example", "--cors=http://page:80"];
@@ -291,7 +291,7 @@ fn what_is_off_or_not_for_everybody_is_not_answered() {
 }
 
 #[test]
-fn large_answers_and_small_pieces_come_whole() {
+fn gateway_handles_large_chunked_and_pipelined_requests() {
     let server = Server::start(Kind::Ringd, &[]);
     let value = "A".repeat(700 << 10);
     for key in ["YQ==", "Yg==", "Yw=="] {
@@ -324,7 +324,7 @@ fn masked(payload: &str) -> Vec<u8> {
 }
 
 #[test]
-fn pages_watch_by_websocket() {
+fn websocket_watch_matches_etcd() {
     if etcd_or_skip("websocket").is_none() {
         return;
     }
@@ -373,7 +373,7 @@ fn pages_watch_by_websocket() {
 }
 
 #[test]
-fn users_come_by_the_gateway_with_their_tokens() {
+fn gateway_token_authentication_matches_etcd() {
     if etcd_or_skip("gateway").is_none() {
         return;
     }

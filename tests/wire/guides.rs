@@ -69,7 +69,7 @@ impl Shell {
 }
 
 #[test]
-fn backups_are_verified_and_restored_as_the_guides_say() {
+fn backup_and_restore_commands_from_etcd_guides_work() {
     let (_server, shell) = Shell::with_backup();
     let table = shell.run("etcdutl --write-out=table snapshot status snapshot.db");
     assert!(table.contains("TOTAL KEYS"), "{table}");
@@ -102,7 +102,7 @@ fn backups_are_verified_and_restored_as_the_guides_say() {
 }
 
 #[test]
-fn a_full_store_is_repaired_as_the_maintenance_guide_says() {
+fn nospace_recovery_from_etcd_maintenance_guide_works() {
     let server = Server::start(Kind::Ringd, &["--quota-backend-bytes=16777216"]);
     let script = format!(
         r#"export ETCDCTL_API=3 ETCDCTL_ENDPOINTS=:{}
@@ -122,7 +122,7 @@ fn a_full_store_is_repaired_as_the_maintenance_guide_says() {
 }
 
 #[test]
-fn compressed_backups_and_pipes_are_read() {
+fn backups_are_restored_from_compressed_files_and_pipes() {
     let (_server, shell) = Shell::with_backup();
     let plain = fs::read(shell.path("snapshot.db")).expect("a file");
     fs::write(shell.path("s.zst"), zstd::encode_all(&plain[..], 3).expect("zstd"))
@@ -153,7 +153,7 @@ fn a_backup_is_saved_to_the_standard_output_and_to_a_pipe() {
 }
 
 #[test]
-fn the_fault_of_a_backup_is_named() {
+fn invalid_backup_is_rejected_with_specific_reason() {
     let (_server, shell) = Shell::with_backup();
     let plain = fs::read(shell.path("snapshot.db")).expect("a file");
     let packed = zstd::encode_all(&plain[..], 3).expect("zstd");
@@ -178,7 +178,7 @@ fn the_fault_of_a_backup_is_named() {
 }
 
 #[test]
-fn a_new_file_system_counts_as_empty() {
+fn directory_with_only_lost_and_found_counts_as_empty() {
     let (_server, shell) = Shell::with_backup();
     shell.run("mkdir -p {data,other,wal,exported}/lost+found");
     shell.run("etcdutl snapshot restore snapshot.db --data-dir other --wal-dir wal");
@@ -188,7 +188,7 @@ fn a_new_file_system_counts_as_empty() {
 }
 
 #[test]
-fn a_data_directory_is_restored() {
+fn snapshot_restore_accepts_data_directory_as_source() {
     let (mut server, shell) = Shell::with_backup();
     let dir = server.data_dir().display().to_string();
     shell.run("etcdctl --endpoints $ENDPOINT put k newer");

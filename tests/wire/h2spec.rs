@@ -5,7 +5,7 @@ use std::process::Command;
 use crate::server::{Kind, Server, skip, tool};
 
 #[test]
-fn h2spec_passes_without_a_waiver() {
+fn all_h2spec_cases_pass() {
     let Some(h2spec) = tool("h2spec") else {
         return skip("h2spec", "no h2spec (tests/tools/build makes it, and needs Go)");
     };

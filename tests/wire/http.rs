@@ -50,7 +50,7 @@ impl Response {
 }
 
 #[test]
-fn http_answers_are_those_of_a_real_etcd() {
+fn http_responses_match_etcd() {
     if etcd_or_skip("http").is_none() {
         return;
     }
@@ -109,7 +109,7 @@ fn http_answers_are_those_of_a_real_etcd() {
 }
 
 #[test]
-fn odd_heads_harm_nobody() {
+fn malformed_http1_requests_leave_server_healthy() {
     let server = Server::start(Kind::Ringd, &[]);
     let heads: &[&[u8]] = &[
         b"GET ?x HTTP/1.1\r\n\r\n",
@@ -145,7 +145,7 @@ fn odd_heads_harm_nobody() {
 }
 
 #[test]
-fn metrics_have_the_names_that_others_read() {
+fn well_known_etcd_metrics_are_exported() {
     for kind in kinds() {
         let server = Server::start(kind, &[]);
         let metrics = get(server.client, "/metrics").body;
@@ -164,7 +164,7 @@ fn metrics_have_the_names_that_others_read() {
 }
 
 #[test]
-fn http_and_grpc_may_have_places_of_their_own() {
+fn http_and_grpc_can_use_separate_listeners() {
     let [_, http] = crate::ports::free_ports();
     for kind in kinds() {
         let urls = format!("--listen-client-http-urls=http://{http}");
@@ -189,7 +189,7 @@ fn http_and_grpc_may_have_places_of_their_own() {
 }
 
 #[test]
-fn clients_may_come_by_a_unix_socket() {
+fn clients_can_connect_over_unix_socket() {
     let folder = tempfile::tempdir().expect("a temporary directory");
     let path = folder.path().join("client");
     // This overrides the default flag, because the last occurrence wins.
@@ -207,7 +207,7 @@ fn clients_may_come_by_a_unix_socket() {
 }
 
 #[test]
-fn debug_vars_are_json_with_what_etcd_has_in_it() {
+fn debug_vars_has_etcd_json_fields() {
     let server = Server::start(Kind::Ringd, &[]);
     let response = get(server.client, "/debug/vars");
     assert_eq!(response.status, 200);
@@ -220,7 +220,7 @@ fn debug_vars_are_json_with_what_etcd_has_in_it() {
 
 /// Each flag enables the same debug pages as in etcd, with the same content types. Pages for Go-only profiles say so.
 #[test]
-fn pages_for_debugging_are_where_etcd_has_them() {
+fn debug_endpoints_match_etcd() {
     const OPEN: [&str; 5] = [
         "/debug/pprof",
         "/debug/pprof/",

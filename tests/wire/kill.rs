@@ -66,7 +66,7 @@ struct History {
 }
 
 #[test]
-fn killed_writers_lose_nothing_that_was_acknowledged() {
+fn sigkill_under_load_loses_no_acknowledged_write() {
     let cycles = std::env::var("RINGD_KILL_CYCLES").ok().and_then(|text| text.parse().ok());
     let cycles = cycles.unwrap_or(DEFAULT_CYCLES);
     let mut server = Server::start(Kind::Ringd, &[]);

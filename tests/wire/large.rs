@@ -123,7 +123,7 @@ fn check_all(data: &[u8]) {
 }
 
 #[test]
-fn a_list_of_all_keys_is_made_as_it_is_read() {
+fn large_range_response_is_streamed_with_bounded_memory() {
     let server = filled();
     let grown =
         growth(server.pid(), || check_all(&read_data(&mut ask_for_all(server.client, true))));
@@ -132,7 +132,7 @@ fn a_list_of_all_keys_is_made_as_it_is_read() {
 }
 
 #[test]
-fn lists_that_are_not_read_cost_a_bounded_part_and_others_are_served() {
+fn unread_range_responses_use_bounded_memory_and_do_not_block_others() {
     let server = filled();
     let answered = keys() as u64 * VALUE_BYTES as u64 * LAZY_CLIENTS as u64;
     let mut lazy = Vec::new();

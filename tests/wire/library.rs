@@ -114,7 +114,7 @@ fn a_range_can_be_streamed() {
 }
 
 #[test]
-fn a_transaction_does_one_thing_or_the_other() {
+fn txn_runs_success_or_failure_branch_atomically() {
     on_each(|kind, mut client| async move {
         // The usual lock pattern: create the key if it does not exist.
         let lock = |owner: &str| {
@@ -159,7 +159,7 @@ fn a_transaction_does_one_thing_or_the_other() {
 }
 
 #[test]
-fn compaction_ends_the_past() {
+fn compaction_rejects_reads_of_older_revisions() {
     on_each(|kind, mut client| async move {
         for value in ["1", "2", "3"] {
             client.put("a", value, None).await?;
@@ -176,7 +176,7 @@ fn compaction_ends_the_past() {
 }
 
 #[test]
-fn watchers_see_what_they_asked_for_in_order() {
+fn watchers_receive_matching_events_in_order() {
     on_each(|kind, mut client| async move {
         client.put("a/1", "old", None).await?;
         let options = WatchOptions::new().with_prefix().with_prev_key();
@@ -204,7 +204,7 @@ fn watchers_see_what_they_asked_for_in_order() {
 }
 
 #[test]
-fn a_watch_is_canceled_and_says_so() {
+fn watch_gets_canceled_response_on_cancel_or_compaction() {
     on_each(|kind, mut client| async move {
         let mut stream = client.watch("a", None).await?;
         let first = stream.message().await?.expect("an answer");
@@ -229,7 +229,7 @@ fn a_watch_is_canceled_and_says_so() {
 }
 
 #[test]
-fn a_lease_that_nobody_renews_takes_its_keys_along() {
+fn expired_lease_deletes_its_keys() {
     on_each(|kind, mut client| async move {
         let granted = client.lease_grant(1, Some(LeaseGrantOptions::new().with_id(7))).await?;
         assert_eq!(
@@ -255,7 +255,7 @@ fn a_lease_that_nobody_renews_takes_its_keys_along() {
 }
 
 #[test]
-fn a_lease_that_is_renewed_stays() {
+fn renewed_lease_does_not_expire() {
     on_each(|kind, mut client| async move {
         client.lease_grant(2, Some(LeaseGrantOptions::new().with_id(1))).await?;
         client.lease_grant(2, Some(LeaseGrantOptions::new().with_id(2))).await?;
@@ -300,7 +300,7 @@ fn leases_are_listed_in_the_order_in_which_they_expire() {
 }
 
 #[test]
-fn leases_and_their_keys_outlive_a_restart() {
+fn leases_and_their_keys_survive_restart() {
     for kind in kinds() {
         let mut server = Server::start(kind, &[]);
         let before = block_on(attach(kind, &server));
@@ -336,7 +336,7 @@ async fn find_attached(kind: Kind, server: &Server) -> Result<(), Error> {
 }
 
 #[test]
-fn the_member_tells_about_itself() {
+fn status_and_member_list_describe_single_member() {
     on_each(|kind, mut client| async move {
         let status = client.status().await?;
         let id = status.header().expect("a header").member_id();

@@ -67,7 +67,7 @@ fn exercise(server: &Server) {
 }
 
 #[test]
-fn every_metric_of_a_real_etcd_is_there_with_its_type_and_labels() {
+fn every_etcd_metric_exists_with_same_type_and_labels() {
     if etcd_or_skip("metrics").is_none() {
         return;
     }
@@ -98,7 +98,7 @@ fn every_metric_of_a_real_etcd_is_there_with_its_type_and_labels() {
 }
 
 #[test]
-fn what_was_done_is_counted() {
+fn request_metrics_have_exact_counts() {
     let server = Server::start(Kind::Ringd, &["--metrics=extensive"]);
     exercise(&server);
     let text = get(server.client, "/metrics").body;
@@ -135,7 +135,7 @@ fn wait_for_metric(server: &Server, line: &str) {
 }
 
 #[test]
-fn what_watchers_cost_is_measured() {
+fn watch_send_loop_durations_are_recorded() {
     let server = Server::start(Kind::Ringd, &["--watch-progress-notify-interval=100ms"]);
     block_on(async {
         let client = Client::connect(server.client).await;
@@ -169,7 +169,7 @@ fn what_watchers_cost_is_measured() {
 }
 
 #[test]
-fn promtool_finds_no_error() {
+fn metrics_pass_promtool_check() {
     let Some(promtool) = tool("promtool") else {
         return skip("promtool", "no promtool (tests/tools/install-debian gets it)");
     };

@@ -68,7 +68,7 @@ fn ringd_head(own: &pb::ResponseHeader, from: u64, bytes: u32) -> Vec<u8> {
 }
 
 #[test]
-fn a_message_of_empty_entries_is_refused_before_it_is_decoded() {
+fn huge_raft_message_of_empty_entries_is_rejected_before_decoding() {
     let server = Server::start(Kind::Ringd, &[]);
     let own = put(&server);
     let entries = [0x3a, 0].repeat(16 << 20);
@@ -86,7 +86,7 @@ fn a_message_of_empty_entries_is_refused_before_it_is_decoded() {
 }
 
 #[test]
-fn incomplete_messages_of_all_peer_connections_share_a_budget() {
+fn incomplete_peer_messages_share_one_memory_budget() {
     let server = Server::start(Kind::Ringd, &[]);
     let own = put(&server);
     let part = vec![0; 3 << 20];

@@ -45,7 +45,7 @@ fn put(server: &Server, key: &'static str) -> i64 {
 }
 
 #[test]
-fn a_data_directory_in_use_is_refused_and_left_alone() {
+fn startup_rejects_data_directory_in_use() {
     let server = Server::start(Kind::Ringd, &[]);
     put(&server, "before");
     let ended = run_to_end(&mut ringd(&server.data_dir()));
@@ -55,7 +55,7 @@ fn a_data_directory_in_use_is_refused_and_left_alone() {
 }
 
 #[test]
-fn an_etcd_data_directory_is_refused_and_left_alone() {
+fn startup_rejects_etcd_data_directory_and_leaves_it_intact() {
     let home = TempDir::new().expect("a temporary directory");
     let dir = home.path().join("default.etcd");
     let is_etcds = |dir: &Path| {
@@ -79,7 +79,7 @@ fn an_etcd_data_directory_is_refused_and_left_alone() {
 }
 
 #[test]
-fn an_address_in_use_is_one_line() {
+fn address_in_use_fails_startup_with_one_error_line() {
     let server = Server::start(Kind::Ringd, &[]);
     let home = TempDir::new().expect("a temporary directory");
     let mut command = ringd(home.path());
@@ -88,7 +88,7 @@ fn an_address_in_use_is_one_line() {
 }
 
 #[test]
-fn an_unusable_data_directory_is_one_line() {
+fn unusable_data_directory_fails_startup_with_one_error_line() {
     let home = TempDir::new().expect("a temporary directory");
     let file = home.path().join("file");
     std::fs::write(&file, b"").expect("a file");
@@ -97,7 +97,7 @@ fn an_unusable_data_directory_is_one_line() {
 }
 
 #[test]
-fn sigterm_ends_streams_and_the_process_and_keeps_everything() {
+fn sigterm_closes_streams_and_exits_without_data_loss() {
     let mut server = Server::start(Kind::Ringd, &[]);
     put(&server, "kept");
     let addr = server.client;

@@ -77,7 +77,7 @@ fn prepared(io: &'static str, environment: fn() -> std::io::Result<()>) -> Prepa
 }
 
 #[test]
-fn without_io_uring_a_member_serves_and_survives_and_says_why_in_one_line() {
+fn member_falls_back_to_epoll_and_logs_why_io_uring_is_unavailable() {
     for (environment, reason) in ENVIRONMENTS {
         let mut server = Server::start_prepared("http", &[], prepared("auto", environment));
         for round in 0..3 {
@@ -100,7 +100,7 @@ fn without_io_uring_a_member_serves_and_survives_and_says_why_in_one_line() {
 }
 
 #[test]
-fn who_demands_io_uring_gets_it_or_an_error() {
+fn forced_io_uring_fails_startup_if_unavailable() {
     for (environment, reason) in ENVIRONMENTS {
         let home = TempDir::new().expect("a temporary directory");
         let mut command = Command::new(Kind::Ringd.binary().expect("the binary under test"));
@@ -117,7 +117,7 @@ fn who_demands_io_uring_gets_it_or_an_error() {
 }
 
 #[test]
-fn on_epoll_there_is_tls_and_an_orderly_end() {
+fn tls_and_graceful_shutdown_work_on_epoll() {
     let mut pki = Pki::new();
     pki.issue("server", &Order::new("server", &["127.0.0.1"]));
     let own = pki.issue("client", &Order::new("client", &[]));

@@ -10,7 +10,7 @@ use crate::ports::free_ports;
 use crate::server::{Kind, Server, etcd_or_skip, run_to_end};
 
 #[test]
-fn etcd_ends_with_an_error_and_leaves_the_data_as_it_is() {
+fn etcd_fails_on_ringd_data_directory_and_leaves_it_intact() {
     let Some(etcd) = etcd_or_skip("an etcd on the directory of ringd") else { return };
     let mut server = Server::start(Kind::Ringd, &[]);
     let put = pb::PutRequest { key: "key".into(), ..Default::default() };

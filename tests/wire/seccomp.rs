@@ -191,13 +191,13 @@ fn lives(prepare: Prepare) {
 }
 
 #[test]
-fn a_member_lives_under_the_profile_that_is_shipped() {
+fn member_runs_under_shipped_seccomp_profile() {
     lives(confined(&[]));
 }
 
 /// With Kubernetes' `RuntimeDefault` profile, ringd falls back to epoll, which needs no calls outside that profile.
 #[test]
-fn a_member_lives_under_the_default_profile_of_runtimes() {
+fn member_runs_under_default_container_seccomp_profile() {
     let confine = confined(&IO_URING);
     lives(Arc::new(move |command: &mut Command| {
         command.env(IO, "auto");
@@ -206,7 +206,7 @@ fn a_member_lives_under_the_default_profile_of_runtimes() {
 }
 
 #[test]
-fn under_the_profile_there_is_tls() {
+fn tls_works_under_shipped_seccomp_profile() {
     let mut pki = Pki::new();
     pki.issue("server", &Order::new("server", &["127.0.0.1"]));
     let own = pki.issue("client", &Order::new("client", &[]));
@@ -220,7 +220,7 @@ fn under_the_profile_there_is_tls() {
 
 /// Covers the system calls for resolving host names and for peer connections.
 #[test]
-fn under_the_profile_members_make_a_cluster() {
+fn cluster_forms_under_shipped_seccomp_profile() {
     let prepare = confined(&[]);
     let [a, b] = free_ports().map(|address| address.port());
     let cluster = format!("--initial-cluster=a=http://localhost:{a},b=http://localhost:{b}");
@@ -242,7 +242,7 @@ fn under_the_profile_members_make_a_cluster() {
 
 /// Without its last rule, the profile equals containerd's `RuntimeDefault`.
 #[test]
-fn the_profile_adds_io_uring_to_the_default_of_a_runtime() {
+fn seccomp_profile_allows_io_uring_only_in_its_last_rule() {
     let profile: serde_json::Value = serde_json::from_str(PROFILE).unwrap();
     let (last, rest) = profile["syscalls"].as_array().unwrap().split_last().unwrap();
     assert_eq!(last["names"], serde_json::json!(IO_URING));
@@ -250,8 +250,8 @@ fn the_profile_adds_io_uring_to_the_default_of_a_runtime() {
 }
 
 #[test]
-fn a_member_lives_under_the_filter_of_the_unit() {
-    let Some(answers) = unit_answers("a_member_lives_under_the_filter_of_the_unit") else { return };
+fn member_runs_under_systemd_syscall_filter() {
+    let Some(answers) = unit_answers("member_runs_under_systemd_syscall_filter") else { return };
     lives(filtered(&answers));
 }
 
@@ -272,8 +272,8 @@ fn numbered_calls(folder: &Path, calls: &mut BTreeSet<Sysno>) {
 /// Checks the binary's imports, because most libc functions are named after their system call. This also covers calls
 /// in libraries and calls that no test reaches.
 #[test]
-fn the_unit_and_the_profile_allow_all_calls_of_the_binary() {
-    let test = "the_unit_and_the_profile_allow_all_calls_of_the_binary";
+fn systemd_unit_and_seccomp_profile_allow_all_syscalls_of_binary() {
+    let test = "systemd_unit_and_seccomp_profile_allow_all_syscalls_of_binary";
     let Some(unit) = unit_answers(test) else { return };
     let mut nm = Command::new("nm");
     nm.args(["--dynamic", "--undefined-only"]).arg(Kind::Ringd.binary().unwrap());
@@ -309,7 +309,7 @@ fn expect_one_line(server: &Server, call: &str) {
 }
 
 #[test]
-fn a_member_works_without_optional_calls_and_logs_each_once() {
+fn member_works_without_optional_syscalls_and_logs_each_once() {
     let calls = ["mincore", "madvise", "fallocate", "sync_file_range", "ioctl", "getrusage"];
     let after_crash = "fadvise64";
     let prepare = confined(&[&calls[..], &[after_crash]].concat());
@@ -324,7 +324,7 @@ fn a_member_works_without_optional_calls_and_logs_each_once() {
 }
 
 #[test]
-fn pages_count_as_in_memory_if_mincore_is_refused() {
+fn pages_are_assumed_resident_if_mincore_is_blocked() {
     let file = tempfile::tempfile().unwrap();
     file.set_len(1 << 20).unwrap();
     let map = Map::open(&file, 1 << 20).unwrap();

@@ -99,7 +99,7 @@ async fn free(client: &Client) {
 }
 
 #[test]
-fn a_full_quota_raises_nospace_until_space_is_freed_and_the_alarm_disarmed() {
+fn exceeded_quota_blocks_writes_until_space_is_freed_and_alarm_disarmed() {
     for kind in kinds() {
         let quota = format!("--quota-backend-bytes={QUOTA_BYTES}");
         let mut server = Server::start(kind, &[&quota]);
@@ -181,7 +181,7 @@ fn a_full_disk_raises_nospace_and_loses_nothing() {
 
 /// The store is copy-on-write, so even freeing space needs new pages. The member keeps a reserve for that.
 #[test]
-fn on_a_full_disk_deletions_and_compactions_make_room_for_writes() {
+fn delete_and_compaction_free_space_on_full_disk() {
     let Some(disk) = Disk::mount() else {
         let why = "this user may not mount a small file system";
         return forbidden("a full disk", &["mount"], why);
@@ -269,7 +269,7 @@ fn on_a_full_disk_the_log_reuses_its_segments_without_an_alarm() {
 
 /// Writing to blocks that are shared with a reflink copy needs free space. Only the older segment can provide it.
 #[test]
-fn a_log_write_into_shared_blocks_gets_the_space_of_an_old_segment() {
+fn log_write_to_reflinked_segment_succeeds_on_full_disk() {
     let Some(disk) = Disk::make("xfs", 512) else {
         return forbidden("XFS", &["mkfs.xfs", "mount"], "this user may not mount it");
     };

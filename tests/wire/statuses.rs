@@ -396,7 +396,7 @@ async fn prepared(kind: Kind) -> (Server, Client) {
 }
 
 #[test]
-fn refused_requests_get_etcds_code_and_text() {
+fn rejected_requests_get_etcd_status_code_and_message() {
     for kind in kinds() {
         block_on(async {
             let (_server, client) = prepared(kind).await;
@@ -415,7 +415,7 @@ fn refused_requests_get_etcds_code_and_text() {
 /// Covers malformed bodies, paths and headers. Depending on the build, etcd's message for invalid protobuf contains a
 /// normal or a non-breaking space.
 #[test]
-fn calls_that_are_none_get_the_codes_and_texts_of_grpc_go() {
+fn malformed_calls_get_grpc_go_status_code_and_message() {
     let good = frame(&range("a").encode_to_vec());
     let raw = Bytes::from_static;
     let twice: Bytes = [&good[..], &good[..]].concat().into();

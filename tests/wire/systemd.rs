@@ -69,7 +69,7 @@ impl Drop for Member {
 }
 
 #[test]
-fn systemd_hears_that_clients_are_served_and_that_the_end_has_begun() {
+fn systemd_is_notified_of_ready_and_stopping() {
     let [_, peer] = free_ports();
     let args = [
         format!("--listen-peer-urls=http://{peer}"),

@@ -142,7 +142,7 @@ fn text(output: &[u8]) -> String {
 }
 
 #[test]
-fn etcdctl_speaks_tls_with_a_certificate_of_its_own() {
+fn etcdctl_works_over_mutual_tls() {
     let mut pki = Pki::new();
     pki.issue("server", &Order::new("server", &["localhost", "127.0.0.1"]));
     pki.issue("alice", &Order::new("alice", &[]));
@@ -174,7 +174,7 @@ fn etcdctl_speaks_tls_with_a_certificate_of_its_own() {
 }
 
 #[test]
-fn the_common_name_of_a_certificate_is_a_user() {
+fn client_certificate_common_name_authenticates_user() {
     let mut pki = Pki::new();
     pki.issue("server", &Order::new("server", &["127.0.0.1"]));
     for name in ["root", "alice", "nobody"] {
@@ -220,7 +220,7 @@ fn the_common_name_of_a_certificate_is_a_user() {
 }
 
 #[test]
-fn whose_certificate_is_taken_is_what_etcd_takes() {
+fn client_certificate_validation_matches_etcd() {
     let mut pki = Pki::new();
     pki.issue("server", &Order::new("server", &["127.0.0.1"]));
     let alice = pki.issue("alice", &Order::new("alice", &["alice.example"]));
@@ -273,7 +273,7 @@ fn only_clients_with_an_allowed_common_name_are_served() {
 }
 
 #[test]
-fn ghsa_3wh4_j44w_pg92_revoked_certificates_are_refused_on_every_listener() {
+fn ghsa_3wh4_j44w_pg92_revoked_certificates_are_rejected_on_every_listener() {
     let mut pki = Pki::new();
     pki.issue("server", &Order::new("server", &["127.0.0.1"]));
     let good = pki.issue("good", &Order::new("good", &["127.0.0.1"]));
@@ -304,7 +304,7 @@ fn ghsa_3wh4_j44w_pg92_revoked_certificates_are_refused_on_every_listener() {
 }
 
 #[test]
-fn ghsa_6vch_q96h_7gc3_a_handshake_that_stalls_ends_and_holds_nobody_up() {
+fn ghsa_6vch_q96h_7gc3_stalled_tls_handshake_times_out_without_blocking_others() {
     let mut pki = Pki::new();
     pki.issue("server", &Order::new("server", &["127.0.0.1"]));
     let own = pki.issue("own", &Order::new("own", &[]));
@@ -329,7 +329,7 @@ fn ghsa_6vch_q96h_7gc3_a_handshake_that_stalls_ends_and_holds_nobody_up() {
 }
 
 #[test]
-fn who_speaks_the_wrong_protocol_is_told_of_in_one_line() {
+fn plaintext_on_tls_port_and_tls_on_plaintext_port_are_logged() {
     let mut pki = Pki::new();
     pki.issue("server", &Order::new("server", &["127.0.0.1"]));
     let secure = start(Kind::Ringd, &pki.mutual());
@@ -350,7 +350,7 @@ fn who_speaks_the_wrong_protocol_is_told_of_in_one_line() {
 }
 
 #[test]
-fn old_versions_are_refused_where_they_are_not_wanted() {
+fn tls_min_and_max_version_flags_are_enforced() {
     let mut pki = Pki::new();
     pki.issue("server", &Order::new("server", &["127.0.0.1"]));
     let args = [
@@ -381,7 +381,7 @@ fn old_versions_are_refused_where_they_are_not_wanted() {
 }
 
 #[test]
-fn a_certificate_that_the_server_makes_for_itself_stays() {
+fn auto_tls_certificate_is_reused_after_restart() {
     let data = TempDir::new().unwrap();
     for kind in kinds() {
         let data_dir = data.path().join(kind.to_string());
@@ -408,7 +408,7 @@ fn a_certificate_that_the_server_makes_for_itself_stays() {
 }
 
 #[test]
-fn files_that_change_are_taken_together_or_not_at_all() {
+fn changed_tls_files_are_reloaded_only_as_consistent_set() {
     let mut pki = Pki::new();
     pki.issue("server", &Order::new("server", &["127.0.0.1"]));
     let old_client = pki.issue("client", &Order::new("client", &[]));
@@ -457,7 +457,7 @@ fn files_that_change_are_taken_together_or_not_at_all() {
 }
 
 #[test]
-fn files_that_cannot_be_used_are_one_line_and_no_server() {
+fn invalid_tls_files_fail_startup_with_reason() {
     let mut pki = Pki::new();
     pki.issue("a", &Order::new("a", &["127.0.0.1"]));
     pki.issue("b", &Order::new("b", &["127.0.0.1"]));

@@ -157,7 +157,7 @@ fn pki() -> (Pki, Issued) {
 }
 
 #[test]
-fn https_answers_are_those_of_a_real_etcd() {
+fn https_responses_match_etcd() {
     if etcd_or_skip("https").is_none() {
         return;
     }
@@ -192,7 +192,7 @@ fn https_answers_are_those_of_a_real_etcd() {
 }
 
 #[test]
-fn a_host_that_is_not_named_is_served_where_there_is_tls() {
+fn host_whitelist_does_not_apply_over_tls() {
     let (pki, own) = pki();
     let mut args = pki.mutual();
     args.push("--host-whitelist=good.example".to_owned());
@@ -229,7 +229,7 @@ fn urls_with_and_without_tls_share_a_port() {
 }
 
 #[test]
-fn a_place_for_https_alone_serves_both_versions_of_http() {
+fn separate_https_listener_serves_http1_and_http2() {
     let (pki, own) = pki();
     for kind in kinds() {
         let [_, addr] = crate::ports::free_ports();

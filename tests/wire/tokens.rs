@@ -44,7 +44,7 @@ async fn read(client: &Client, name: &str, token: &str) -> (i32, String) {
 }
 
 #[test]
-fn tokens_of_each_kind_of_key_are_good_on_both_servers() {
+fn jwts_of_each_key_type_are_valid_on_both_ringd_and_etcd() {
     if etcd_or_skip("tokens").is_none() {
         return;
     }
@@ -92,7 +92,7 @@ async fn exchange(method: &str, private: &str, public: Option<&str>) {
 }
 
 #[test]
-fn users_outlive_a_restart_however_the_server_ended() {
+fn users_survive_kill_and_clean_restart() {
     let (mut server, _) = block_on(start(Kind::Ringd, "simple"));
     let refused = (3, "etcdserver: user name is empty".to_owned());
     block_on(async {
@@ -117,7 +117,7 @@ fn users_outlive_a_restart_however_the_server_ended() {
 }
 
 #[test]
-fn a_server_with_the_public_key_alone_makes_no_tokens() {
+fn server_with_only_jwt_public_key_cannot_issue_tokens() {
     let token = format!("jwt,sign-method=ES256,pub-key={}", key("p256-public.pem"));
     for kind in crate::server::kinds() {
         block_on(async {
@@ -129,7 +129,7 @@ fn a_server_with_the_public_key_alone_makes_no_tokens() {
 }
 
 #[test]
-fn options_and_keys_that_make_no_sense_end_the_start_with_one_line() {
+fn invalid_auth_token_flag_fails_startup_with_reason() {
     let rsa = key("rsa.pem");
     for (token, what) in [
         ("nonsense".to_owned(), "must be simple, or jwt with its options"),

@@ -26,7 +26,7 @@ fn full_pipe(path: &Path) -> File {
 }
 
 #[test]
-fn a_server_whose_log_nobody_reads_serves_and_can_be_stopped() {
+fn blocked_log_output_does_not_block_requests_or_shutdown() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let path = home.path().join("log");
     let pipe = full_pipe(&path);

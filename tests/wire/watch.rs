@@ -51,7 +51,7 @@ fn revision(response: &pb::WatchResponse) -> i64 {
 }
 
 #[test]
-fn ids_are_given_out_and_refused_as_etcd_does() {
+fn watch_ids_are_assigned_and_rejected_like_in_etcd() {
     for kind in kinds() {
         let server = Server::start(kind, &[]);
         block_on(async {
@@ -101,7 +101,7 @@ fn ids_are_given_out_and_refused_as_etcd_does() {
 }
 
 #[test]
-fn progress_is_told_on_request_and_by_itself() {
+fn watch_progress_is_sent_on_request_and_periodically() {
     for kind in kinds() {
         let server = Server::start(kind, &["--watch-progress-notify-interval=100ms"]);
         block_on(async {
@@ -146,7 +146,7 @@ fn progress_is_told_on_request_and_by_itself() {
 }
 
 #[test]
-fn a_large_revision_comes_in_fragments_where_that_is_asked_for() {
+fn large_watch_response_is_fragmented_only_on_request() {
     const VALUE_BYTES: usize = 200_000;
     const KEYS: usize = 20;
     for kind in kinds() {
@@ -207,7 +207,7 @@ fn a_large_revision_comes_in_fragments_where_that_is_asked_for() {
 /// Tries every put/delete history of one key up to a fixed length. After each possible compaction, watches from each
 /// revision.
 #[test]
-fn no_compaction_takes_an_event_from_a_watcher_that_may_see_it() {
+fn watchers_get_all_events_at_or_after_compacted_revision() {
     for kind in kinds() {
         // Use shorter histories for etcd, which catches up unsynced watchers only every 100 ms.
         let length = if kind == Kind::Ringd { 6 } else { 3 };
@@ -282,7 +282,7 @@ async fn compacted_history(kind: Kind, client: &Client, length: u32, history: u3
 }
 
 #[test]
-fn a_watcher_that_does_not_read_keeps_nobody_waiting() {
+fn stalled_watcher_does_not_block_writes_or_other_watchers() {
     const PUTS: usize = 400;
     const VALUE_BYTES: usize = 100_000;
     for kind in kinds() {
@@ -317,7 +317,7 @@ fn a_watcher_that_does_not_read_keeps_nobody_waiting() {
 }
 
 #[test]
-fn a_watcher_that_catches_up_gets_a_thousand_revisions_at_a_time_and_the_newest_in_the_header() {
+fn unsynced_watcher_gets_batches_of_1000_with_current_revision_in_header() {
     for kind in kinds() {
         let server = Server::start(kind, &["--unsafe-no-fsync"]);
         block_on(async {

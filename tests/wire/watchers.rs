@@ -36,7 +36,7 @@ async fn watch(streams: &mut [Stream], from: usize, count: usize) {
 }
 
 #[test]
-fn a_watcher_that_waits_costs_less_than_350_bytes() {
+fn idle_watcher_uses_less_than_350_bytes() {
     let server = Server::start(Kind::Ringd, &[]);
     block_on(async {
         let client = Client::connect(server.client).await;
@@ -69,7 +69,7 @@ fn gzip(message: &[u8]) -> Bytes {
 }
 
 #[test]
-fn compressed_requests_are_answered_as_etcd_answers_them() {
+fn compressed_requests_are_handled_like_in_etcd() {
     const MAX: usize = 20_000;
     const OVERHEAD: usize = 512 << 10;
     let max = format!("--max-request-bytes={MAX}");

@@ -18,7 +18,7 @@ fn check(path: &Path) -> Result<String, String> {
 }
 
 #[test]
-fn a_cluster_of_etcd_3_4_must_be_upgraded_first() {
+fn migrate_check_requires_upgrade_from_etcd_3_4() {
     let (Some(v3_4), Some(v3_5)) = (etcd(V3_4), etcd(V3_5)) else { return };
     let mut cluster = Cluster::stopped(1, &[]).run_by(&v3_4);
     let said = check_cluster(&cluster).expect_err("too old");
@@ -29,7 +29,7 @@ fn a_cluster_of_etcd_3_4_must_be_upgraded_first() {
 }
 
 #[test]
-fn a_damaged_backup_blocks() {
+fn migrate_check_rejects_corrupt_backup() {
     let Some(etcd) = etcd(V3_5) else { return };
     let cluster = Cluster::stopped(1, &[]).run_by(&etcd);
     let backup = cluster.save_backup(0);
@@ -41,7 +41,7 @@ fn a_damaged_backup_blocks() {
 }
 
 #[test]
-fn flags_are_read_from_manifests_units_and_configuration_files() {
+fn migrate_check_reads_flags_from_manifests_systemd_units_and_config_files() {
     let Some(etcd) = etcd(V3_5) else { return };
     let mut cluster = Cluster::stopped(1, &[]).run_by(&etcd);
     let (dir, file) = (cluster.data_dir(0), cluster.data_dir(0).with_file_name("flags"));
@@ -71,7 +71,7 @@ fn flags_are_read_from_manifests_units_and_configuration_files() {
 }
 
 #[test]
-fn no_file_passes_without_being_understood() {
+fn migrate_check_rejects_unrecognized_or_unsafe_config_files() {
     let dir = tempfile::tempdir().expect("a directory");
     let pod = "spec: {containers: [{name: etcd, command: [etcd, --force-new-cluster]}]}";
     fs::write(dir.path().join("etcd"), "ETCD_FORCE_NEW_CLUSTER=true\n").expect("written");
@@ -104,7 +104,7 @@ fn no_file_passes_without_being_understood() {
 }
 
 #[test]
-fn a_name_that_is_not_utf_8_blocks() {
+fn non_utf8_role_name_blocks_migration() {
     let Some(etcd) = etcd(V3_5) else { return };
     let mut cluster = Cluster::stopped(1, &[]).run_by(&etcd);
     // Send a RangeRequest as RoleAdd: both use field 1, and its key may hold invalid UTF-8.

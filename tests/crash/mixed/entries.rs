@@ -13,10 +13,10 @@ use crate::cluster::Cluster;
 use crate::differential::generate::nowhere;
 use crate::{block_on, rounds};
 
-with_each_release!(random_requests_have_the_same_effect_on_both_kinds);
+with_each_release!(random_requests_have_same_effect_on_ringd_and_etcd_members);
 /// Sends random requests through the ringd member, and compares its state with an etcd member after each.
 /// `RINGD_MIXED_STEPS` sets the number of steps per leader.
-fn random_requests_have_the_same_effect_on_both_kinds(etcd: &Path) {
+fn random_requests_have_same_effect_on_ringd_and_etcd_members(etcd: &Path) {
     let cluster = Cluster::mixed(etcd, &[&["--bcrypt-cost=4"], checks(etcd)].concat());
     let mut requests = Requests::new(rounds("RINGD_MIXED_SEED", 1) as u64);
     for leader in [0, 1] {
@@ -68,8 +68,8 @@ async fn state(client: &Client) -> (i64, i64) {
     (found.header.expect("a header").revision, found.count)
 }
 
-with_each_release!(etcd_applies_changes_of_members_and_versions_by_ringd);
-fn etcd_applies_changes_of_members_and_versions_by_ringd(etcd: &Path) {
+with_each_release!(etcd_applies_membership_and_version_changes_proposed_by_ringd);
+fn etcd_applies_membership_and_version_changes_proposed_by_ringd(etcd: &Path) {
     let mut cluster = Cluster::mixed(etcd, &[NO_WAITING]);
     cluster.move_leader(1);
     let learner = cluster.add_learner(1, RINGD);
@@ -96,7 +96,7 @@ fn etcd_applies_changes_of_members_and_versions_by_ringd(etcd: &Path) {
 }
 
 #[test]
-fn requests_that_would_end_etcd_members_do_not_reach_them() {
+fn requests_that_would_crash_etcd_members_do_not_reach_them() {
     let Some(etcd) = etcd(NEWEST) else { return };
     let cluster = Cluster::mixed(&etcd, &[]);
     let txn = |ops: Vec<Op>| {

@@ -88,12 +88,12 @@ fn etcd_logs_the_expected_messages() {
 }
 
 #[test]
-fn ringd_logs_the_same_messages() {
+fn ringd_logs_same_messages_as_etcd() {
     etcd(NEWEST).inspect(|_| log_events(RINGD));
 }
 
 #[test]
-fn only_a_removed_member_ends_with_a_fatal_line() {
+fn only_removed_member_exits_with_fatal_log_level() {
     let Some(etcd) = etcd(V3_5) else { return };
     let fatal = r#""level":"fatal""#;
     let mut cluster = Cluster::stopped(1, &[]).run_by(&etcd);
@@ -116,7 +116,7 @@ fn only_a_removed_member_ends_with_a_fatal_line() {
 }
 
 #[test]
-fn a_rejected_connection_has_its_address_after_a_reset() {
+fn rejected_connection_logs_remote_address_even_after_tcp_reset() {
     let server = Server::start_tls(Kind::Ringd, &["--auto-tls"]);
     let pid = libc::pid_t::try_from(server.pid()).expect("a process ID");
     // SAFETY: a plain call; the process is our child, and has not been waited for.
@@ -137,7 +137,7 @@ fn a_rejected_connection_has_its_address_after_a_reset() {
 }
 
 #[test]
-fn a_dial_for_a_replaced_member_is_not_logged_as_a_mismatch() {
+fn dial_to_replaced_member_is_not_logged_as_ignored_streaming_request() {
     let Some(_) = etcd(NEWEST) else { return };
     let mut cluster = Cluster::start_direct(3, &[NO_WAITING]);
     cluster.kill(2);

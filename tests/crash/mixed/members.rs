@@ -32,13 +32,13 @@ fn join_follow_lead_and_leave(mut cluster: Cluster, etcd: &Path) {
     cluster.expect_service();
 }
 
-with_each_release!(members_of_both_kinds_join_follow_and_lead_each_other);
-fn members_of_both_kinds_join_follow_and_lead_each_other(etcd: &Path) {
+with_each_release!(ringd_and_etcd_members_join_follow_and_lead_each_other);
+fn ringd_and_etcd_members_join_follow_and_lead_each_other(etcd: &Path) {
     join_follow_lead_and_leave(Cluster::stopped(1, &[NO_WAITING]).run_by(etcd), etcd);
 }
 
-with_each_release!(members_of_both_kinds_use_tls_with_each_other);
-fn members_of_both_kinds_use_tls_with_each_other(etcd: &Path) {
+with_each_release!(ringd_and_etcd_members_communicate_over_peer_tls);
+fn ringd_and_etcd_members_communicate_over_peer_tls(etcd: &Path) {
     let mut pki = Pki::new();
     pki.issue("member", &Order::new("member", HERE));
     let tls = pki.mutual("member");
@@ -47,7 +47,7 @@ fn members_of_both_kinds_use_tls_with_each_other(etcd: &Path) {
 }
 
 #[test]
-fn etcd_members_join_a_cluster_that_ringd_has_founded() {
+fn etcd_members_join_cluster_bootstrapped_by_ringd() {
     let Some(etcd) = etcd(NEWEST) else { return };
     let mut cluster = Cluster::stopped_secure(1, &[NO_WAITING, "--peer-auto-tls"]);
     cluster.run(0);
@@ -63,8 +63,8 @@ fn etcd_members_join_a_cluster_that_ringd_has_founded() {
     cluster.expect_service();
 }
 
-with_each_release!(no_member_promotes_a_learner_that_is_behind);
-fn no_member_promotes_a_learner_that_is_behind(etcd: &Path) {
+with_each_release!(lagging_learner_cannot_be_promoted_through_any_member);
+fn lagging_learner_cannot_be_promoted_through_any_member(etcd: &Path) {
     let mut cluster = Cluster::mixed(etcd, &[NO_WAITING]);
     let learner = cluster.add_learner(1, RINGD);
     let request = pb::MemberPromoteRequest { id: cluster.listed_id(0, learner) };
@@ -87,7 +87,7 @@ fn no_member_promotes_a_learner_that_is_behind(etcd: &Path) {
 
 /// An etcd leader appends forwarded proposals unchecked, so the ringd follower must do the quorum check itself.
 #[test]
-fn the_follower_of_an_etcd_leader_protects_the_majority() {
+fn follower_of_etcd_leader_rejects_member_removal_that_breaks_quorum() {
     let Some(etcd) = etcd(NEWEST) else { return };
     let mut cluster = Cluster::mixed(&etcd, &[]);
     let learner = cluster.add_learner(1, RINGD);
@@ -105,7 +105,7 @@ fn the_follower_of_an_etcd_leader_protects_the_majority() {
 
 /// The etcd member opens no stream to an unknown leader, so the ringd leader must send its messages as HTTP requests.
 #[test]
-fn an_etcd_member_follows_a_leader_that_it_has_never_heard_of() {
+fn restarted_etcd_member_follows_ringd_leader_added_while_it_was_down() {
     let Some(etcd) = etcd(NEWEST) else { return };
     let mut cluster = Cluster::stopped(3, &[NO_WAITING]).run_by(&etcd);
     cluster.move_leader(0);
@@ -147,7 +147,7 @@ fn a_follower_rejects_few_appends_of_a_busy_etcd_leader() {
 }
 
 #[test]
-fn an_etcd_founder_among_ringd_founders_is_refused_and_can_join_again() {
+fn etcd_member_cannot_bootstrap_with_ringd_but_can_join_later() {
     let Some(etcd) = super::etcd(super::NEWEST) else { return };
     let mut cluster = Cluster::stopped(3, &[NO_WAITING]);
     cluster.members[2].own_binary = Some(etcd.clone());
@@ -170,7 +170,7 @@ fn an_etcd_founder_among_ringd_founders_is_refused_and_can_join_again() {
 }
 
 #[test]
-fn an_etcd_member_in_a_cluster_that_ringd_has_restored_is_refused() {
+fn etcd_member_is_rejected_from_cluster_restored_by_ringd() {
     let Some(etcd) = super::etcd(super::NEWEST) else { return };
     let former = Cluster::stopped(1, &[]).run_by(&etcd);
     let (mut cluster, backup) = (Cluster::stopped(3, &[]), former.save_backup(0));

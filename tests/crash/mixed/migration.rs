@@ -92,8 +92,8 @@ impl Migration {
     }
 }
 
-with_each_release!(a_cluster_moves_to_ringd_and_back_while_it_serves);
-fn a_cluster_moves_to_ringd_and_back_while_it_serves(from: &Path) {
+with_each_release!(cluster_migrates_to_ringd_and_back_under_load);
+fn cluster_migrates_to_ringd_and_back_under_load(from: &Path) {
     let Some(newest) = etcd(NEWEST) else { return };
     let mut migration = Migration::start(from, &[], 0);
     migration.traffic.shared().rest_ms.store(5, Ordering::Relaxed);

@@ -70,8 +70,8 @@ fn short_log(etcd: &Path) -> [&'static str; 3] {
     [NO_WAITING, "--snapshot-count=20", catch_up]
 }
 
-with_each_release!(refused_learners_do_not_become_members);
-fn refused_learners_do_not_become_members(etcd: &Path) {
+with_each_release!(learners_rejected_by_etcd_stay_rejected_after_migration);
+fn learners_rejected_by_etcd_stay_rejected_after_migration(etcd: &Path) {
     let mut cluster = Cluster::stopped(1, &[NO_WAITING]).run_by(etcd);
     let id = cluster.add_absent_learner().expect("the first learner");
     let second = cluster.prepare_joining("second");
@@ -91,7 +91,7 @@ fn refused_learners_do_not_become_members(etcd: &Path) {
 }
 
 #[test]
-fn learners_within_a_higher_limit_stay_members() {
+fn learners_allowed_by_max_learners_flag_survive_migration() {
     let Some(etcd) = etcd(V3_6) else { return };
     let mut cluster = Cluster::stopped(1, &[NO_WAITING, "--max-learners=2"]).run_by(&etcd);
     let added = [(); 3].map(|()| cluster.add_absent_learner().is_ok());
@@ -101,8 +101,8 @@ fn learners_within_a_higher_limit_stay_members() {
     assert_eq!(cluster.roles(0), expected);
 }
 
-with_each_release!(a_learner_whose_url_was_updated_gets_no_vote);
-fn a_learner_whose_url_was_updated_gets_no_vote(etcd: &Path) {
+with_each_release!(learner_with_updated_url_stays_learner_after_migration);
+fn learner_with_updated_url_stays_learner_after_migration(etcd: &Path) {
     // The update is replayed from the log, or is part of a snapshot.
     for is_in_snapshot in [false, true] {
         let mut cluster = Cluster::stopped(1, &short_log(etcd)).run_by(etcd);
@@ -117,8 +117,8 @@ fn a_learner_whose_url_was_updated_gets_no_vote(etcd: &Path) {
     }
 }
 
-with_each_release!(a_snapshot_with_an_updated_learner_is_installed);
-fn a_snapshot_with_an_updated_learner_is_installed(etcd: &Path) {
+with_each_release!(etcd_snapshot_with_updated_learner_url_is_installed);
+fn etcd_snapshot_with_updated_learner_url_is_installed(etcd: &Path) {
     let mut cluster = Cluster::mixed(etcd, &short_log(etcd));
     cluster.shut_down(1);
     let id = cluster.add_absent_learner().expect("a learner");
@@ -131,7 +131,7 @@ fn a_snapshot_with_an_updated_learner_is_installed(etcd: &Path) {
 }
 
 #[test]
-fn members_from_before_a_restore_are_left_out() {
+fn adopt_drops_stale_members_left_by_etcd_3_4_restore() {
     let (Some(v3_4), Some(v3_5), Some(v3_6)) = (etcd(V3_4), etcd(V3_5), etcd(V3_6)) else { return };
     let lost = Cluster::stopped(3, &[]).run_by(&v3_4);
     lost.ctl(0, &["put", "k", "before"]);
@@ -157,7 +157,7 @@ fn members_from_before_a_restore_are_left_out() {
 }
 
 #[test]
-fn passwords_that_etcd_3_4_has_salted_on_each_member_raise_no_alarm() {
+fn per_member_password_salts_of_etcd_3_4_raise_no_corrupt_alarm() {
     let (Some(v3_4), Some(v3_5)) = (etcd(V3_4), etcd(V3_5)) else { return };
     let mut cluster = Cluster::stopped(3, &["--bcrypt-cost=4"]).run_by(&v3_4);
     cluster.ctl(0, &["user", "add", "root:secret"]);
@@ -177,7 +177,7 @@ fn passwords_that_etcd_3_4_has_salted_on_each_member_raise_no_alarm() {
 }
 
 #[test]
-fn a_plain_password_in_the_log_of_etcd_3_4_is_hashed() {
+fn plaintext_password_in_etcd_3_4_log_is_hashed_on_replay() {
     let (Some(v3_4), Some(v3_5)) = (etcd(V3_4), etcd(V3_5)) else { return };
     let mut cluster = Cluster::stopped(1, &[NO_WAITING, "--bcrypt-cost=4"]).run_by(&v3_4);
     cluster.ctl(0, &["user", "add", "root:secret"]);
@@ -208,7 +208,7 @@ fn bumped(etcd: &Path, args: &[&str]) -> Cluster {
 }
 
 #[test]
-fn hashes_are_those_of_etcd_after_a_restore_with_a_bumped_revision() {
+fn hashkv_matches_etcd_after_restore_with_bumped_revision() {
     let Some(etcd) = etcd(NEWEST) else { return };
     let checks = ["--feature-gates=InitialCorruptCheck=true", "--corrupt-check-time=200ms"];
     let mut cluster = bumped(&etcd, &[&short_log(&etcd)[..], &checks].concat());
@@ -230,7 +230,7 @@ fn hashes_are_those_of_etcd_after_a_restore_with_a_bumped_revision() {
 }
 
 #[test]
-fn a_member_that_has_dropped_the_record_of_a_bumped_revision_raises_no_alarm() {
+fn missing_bump_revision_record_raises_no_corrupt_alarm() {
     let earlier = crate::upgrade::binary_or_skip("a dropped record of a bump", "822dbac");
     let (Some(etcd), Some(earlier)) = (etcd(NEWEST), earlier) else { return };
     let mut cluster = bumped(&etcd, &[]);
@@ -257,8 +257,8 @@ fn a_member_that_has_dropped_the_record_of_a_bumped_revision_raises_no_alarm() {
     eventually("equal hashes", || super::ringd(&["migrate", "verify", "--endpoints", &endpoint]));
 }
 
-with_each_release!(an_updated_learner_is_promoted_on_all_members);
-fn an_updated_learner_is_promoted_on_all_members(etcd: &Path) {
+with_each_release!(learner_with_updated_url_is_promoted_on_all_members);
+fn learner_with_updated_url_is_promoted_on_all_members(etcd: &Path) {
     for leader in [0, 1] {
         let mut cluster = Cluster::stopped(2, &[NO_WAITING]).run_by(etcd);
         cluster.move_leader(0);

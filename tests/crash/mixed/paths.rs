@@ -56,7 +56,7 @@ fn etcd_does_not_delete_the_log_directory_of_ringd(etcd: &Path) {
 }
 
 #[test]
-fn a_log_directory_inside_the_data_directory_stays_in_use() {
+fn wal_dir_inside_data_directory_works_after_adoption() {
     let Some(etcd) = etcd(NEWEST) else { return };
     for relative in ["member/wal", "member/log/", "log"] {
         let (mut cluster, flag) = with_log_in(&etcd, relative);
@@ -72,7 +72,7 @@ fn a_log_directory_inside_the_data_directory_stays_in_use() {
 }
 
 #[test]
-fn an_old_log_in_the_default_place_is_refused() {
+fn adopt_rejects_stale_log_in_default_wal_dir() {
     let Some(etcd) = etcd(NEWEST) else { return };
     let mut cluster = Cluster::stopped(1, &[]).run_by(&etcd);
     cluster.shut_down(0);
@@ -98,7 +98,7 @@ fn an_old_log_in_the_default_place_is_refused() {
 }
 
 #[test]
-fn a_snap_file_that_the_log_does_not_name_is_ignored() {
+fn adopt_ignores_snap_file_not_referenced_by_log() {
     let Some(etcd) = etcd(V3_5) else { return };
     let mut other = Cluster::stopped(1, &["--snapshot-count=20"]).run_by(&etcd);
     other.fill(0, 4, 30, 10);
@@ -129,7 +129,7 @@ fn v2_request(cluster: &Cluster, method: &str, path: &str) -> bool {
 }
 
 #[test]
-fn keys_of_the_v2_api_are_dropped_only_on_request() {
+fn adopt_drops_v2_keys_only_with_explicit_flag() {
     let Some(etcd) = etcd(V3_5) else { return };
     let mut cluster = Cluster::stopped(1, &["--snapshot-count=20"]);
     cluster.members[0].own_args.push("--enable-v2".to_owned());
@@ -156,7 +156,7 @@ fn keys_of_the_v2_api_are_dropped_only_on_request() {
 }
 
 #[test]
-fn the_default_log_directory_may_be_named_or_not() {
+fn default_wal_dir_may_be_explicit_or_implicit() {
     let Some(etcd) = etcd(NEWEST) else { return };
     for is_named_to_adopt in [true, false] {
         let (mut cluster, flag) = with_log_in(&etcd, "member/wal");
@@ -170,7 +170,7 @@ fn the_default_log_directory_may_be_named_or_not() {
 }
 
 #[test]
-fn a_log_directory_behind_a_linked_member_directory_stays_in_use() {
+fn wal_dir_behind_symlinked_member_directory_works_after_adoption() {
     let Some(etcd) = etcd(NEWEST) else { return };
     let mut cluster = Cluster::stopped(1, &[]);
     let real = cluster.data_dir(0).with_file_name("real");

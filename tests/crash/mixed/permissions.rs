@@ -208,7 +208,7 @@ fn expect_secret_everywhere(cluster: &Cluster) {
 }
 
 #[test]
-fn permissions_are_checked_during_no_space_once_etcd_3_5_has_restarted() {
+fn permissions_are_enforced_under_nospace_after_etcd_3_5_restarts() {
     let Some(etcd) = etcd(V3_5) else { return };
     let mut cluster = Cluster::mixed(&etcd, &["--bcrypt-cost=4"]);
     protect(&cluster);
@@ -224,7 +224,7 @@ fn permissions_are_checked_during_no_space_once_etcd_3_5_has_restarted() {
 }
 
 #[test]
-fn a_forbidden_request_is_not_proposed_while_an_etcd_member_is_unheard() {
+fn unauthorized_request_is_not_proposed_while_etcd_member_is_unreachable() {
     let Some(etcd) = etcd(V3_6) else { return };
     let mut cluster = Cluster::mixed(&etcd, &["--bcrypt-cost=4"]);
     cluster.replace(2);

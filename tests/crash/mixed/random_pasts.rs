@@ -299,7 +299,7 @@ fn run(seed: u64, programs: &[PathBuf]) {
 }
 
 #[test]
-fn clusters_with_a_random_past_migrate_and_come_back() {
+fn etcd_clusters_with_random_history_migrate_and_roll_back() {
     let programs: Option<Vec<PathBuf>> = [V3_4, V3_5, V3_6, NEWEST].into_iter().map(etcd).collect();
     let Some(programs) = programs else { return };
     let first = rounds("RINGD_PASTS_SEED", 0);

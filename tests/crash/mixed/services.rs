@@ -75,8 +75,8 @@ fn call_as(
     })
 }
 
-with_each_release!(a_transaction_with_a_forbidden_read_writes_on_no_member);
-fn a_transaction_with_a_forbidden_read_writes_on_no_member(etcd: &Path) {
+with_each_release!(txn_with_unauthorized_read_writes_on_no_member);
+fn txn_with_unauthorized_read_writes_on_no_member(etcd: &Path) {
     use pb::request_op::Request as Op;
     let cluster = Cluster::mixed(etcd, &["--bcrypt-cost=4"]);
     for command in [
@@ -101,8 +101,8 @@ fn a_transaction_with_a_forbidden_read_writes_on_no_member(etcd: &Path) {
     assert_eq!(cluster.ctl(0, &["--user=u:p", "get", "own"]), "");
 }
 
-with_each_release!(one_token_works_through_every_member);
-fn one_token_works_through_every_member(etcd: &Path) {
+with_each_release!(auth_token_is_valid_on_every_member);
+fn auth_token_is_valid_on_every_member(etcd: &Path) {
     let mut cluster = Cluster::mixed(etcd, &[NO_WAITING, "--bcrypt-cost=4"]);
     let ids = [0, 1, 2].map(|at| cluster.listed_id(0, at));
     enable_auth(&cluster);
@@ -135,7 +135,7 @@ fn one_token_works_through_every_member(etcd: &Path) {
 }
 
 #[test]
-fn an_etcd_leader_gets_the_token_of_a_promotion() {
+fn member_promote_forwards_auth_token_to_etcd_leader() {
     let Some(etcd) = etcd(NEWEST) else { return };
     let mut cluster = Cluster::mixed(&etcd, &[NO_WAITING, "--bcrypt-cost=4"]);
     let learner = cluster.add_learner(0, RINGD);
@@ -162,8 +162,8 @@ pub fn checks(etcd: &Path) -> &'static [&'static str] {
     }
 }
 
-with_each_release!(a_ringd_leader_finds_an_etcd_member_that_differs);
-fn a_ringd_leader_finds_an_etcd_member_that_differs(etcd: &Path) {
+with_each_release!(ringd_leader_raises_corrupt_alarm_for_diverged_etcd_member);
+fn ringd_leader_raises_corrupt_alarm_for_diverged_etcd_member(etcd: &Path) {
     const VALUE: &str = "a value that will be damaged";
     let mut cluster = Cluster::mixed(etcd, &checks(etcd)[..1]);
     cluster.move_leader(1);

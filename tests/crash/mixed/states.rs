@@ -30,8 +30,8 @@ fn expect_whole_state(cluster: &Cluster, at: usize) {
     assert_eq!(cluster.ctl(at, &["role", "list"]), "reader\n");
 }
 
-with_each_release!(new_members_get_the_state_from_a_leader_of_the_other_kind);
-fn new_members_get_the_state_from_a_leader_of_the_other_kind(etcd: &Path) {
+with_each_release!(ringd_and_etcd_install_snapshots_from_each_other);
+fn ringd_and_etcd_install_snapshots_from_each_other(etcd: &Path) {
     let mut cluster = with_short_logs(etcd);
     let ringd = cluster.join(0, RINGD);
     cluster.wait_for_line(ringd, INSTALLED_BY_RINGD);
@@ -64,7 +64,7 @@ fn interrupt_transfers(cluster: &mut Cluster, sender: usize, receiver: usize) {
 }
 
 #[test]
-fn a_state_reaches_ringd_although_both_sides_are_killed() {
+fn snapshot_from_etcd_to_ringd_survives_killed_sender_and_receiver() {
     let Some(etcd) = etcd(NEWEST) else { return };
     let mut cluster = with_short_logs(&etcd);
     let learner = cluster.add_learner(0, RINGD);
@@ -75,7 +75,7 @@ fn a_state_reaches_ringd_although_both_sides_are_killed() {
 }
 
 #[test]
-fn a_state_reaches_etcd_although_both_sides_are_killed() {
+fn snapshot_from_ringd_to_etcd_survives_killed_sender_and_receiver() {
     let Some(etcd) = etcd(NEWEST) else { return };
     let mut cluster = with_short_logs(&etcd);
     cluster.move_leader(1);

@@ -11,8 +11,8 @@ fn verify(cluster: &Cluster, more: &[&str]) -> Result<String, String> {
     ringd(&[&["migrate", "verify", "--endpoints", &endpoint], more].concat())
 }
 
-with_each_release!(a_mixed_cluster_passes_also_at_the_compacted_revision);
-fn a_mixed_cluster_passes_also_at_the_compacted_revision(etcd: &Path) {
+with_each_release!(verify_passes_on_mixed_cluster_before_and_after_compaction);
+fn verify_passes_on_mixed_cluster_before_and_after_compaction(etcd: &Path) {
     let mut cluster = Cluster::mixed(etcd, &[]);
     for value in ["1", "2", "3"] {
         cluster.ctl(0, &["put", "k", value]);
@@ -32,7 +32,7 @@ fn a_mixed_cluster_passes_also_at_the_compacted_revision(etcd: &Path) {
 }
 
 #[test]
-fn members_with_different_data_do_not_pass() {
+fn verify_fails_if_members_have_different_data() {
     let Some(etcd) = etcd(NEWEST) else { return };
     let cluster = Cluster::stopped(2, &[]);
     for (at, value) in ["one", "other"].into_iter().enumerate() {
@@ -44,8 +44,8 @@ fn members_with_different_data_do_not_pass() {
     assert!(said.contains("FAIL data: the hashes differ at revision 2"), "{said}");
 }
 
-with_each_release!(a_cluster_with_users_and_a_learner_passes);
-fn a_cluster_with_users_and_a_learner_passes(etcd: &Path) {
+with_each_release!(verify_passes_with_auth_and_learner);
+fn verify_passes_with_auth_and_learner(etcd: &Path) {
     let mut cluster = Cluster::stopped(1, &[super::NO_WAITING, "--bcrypt-cost=4"]).run_by(etcd);
     let learner = cluster.add_learner(0, Some(etcd));
     cluster.run(learner);
@@ -57,7 +57,7 @@ fn a_cluster_with_users_and_a_learner_passes(etcd: &Path) {
 }
 
 #[test]
-fn a_member_with_more_revisions_does_not_pass() {
+fn verify_fails_if_member_has_extra_revisions() {
     let Some(etcd) = etcd(NEWEST) else { return };
     for ahead in 0..2 {
         let cluster = Cluster::stopped(2, &[]);
@@ -73,7 +73,7 @@ fn a_member_with_more_revisions_does_not_pass() {
 }
 
 #[test]
-fn a_forgotten_promotion_does_not_pass() {
+fn verify_fails_for_two_voters_and_unpromoted_learner() {
     let mut cluster = Cluster::start_direct(2, &[]);
     let learner = cluster.add_learner(0, super::RINGD);
     cluster.run(learner);

@@ -49,17 +49,17 @@ fn the_former_etcd_comes_back(etcd: &Path, version: &str) {
 }
 
 #[test]
-fn etcd_3_5_comes_back_until_the_operator_raises_the_version() {
+fn rollback_to_etcd_3_5_works_until_cluster_version_is_raised() {
     super::etcd(V3_5).inspect(|etcd| the_former_etcd_comes_back(etcd, "3.5"));
 }
 
 #[test]
-fn etcd_3_6_comes_back_until_the_operator_raises_the_version() {
+fn rollback_to_etcd_3_6_works_until_cluster_version_is_raised() {
     super::etcd(V3_6).inspect(|etcd| the_former_etcd_comes_back(etcd, "3.6"));
 }
 
 #[test]
-fn the_version_follows_upgraded_etcd_members() {
+fn cluster_version_rises_when_etcd_members_are_upgraded() {
     let (Some(v3_5), Some(v3_6)) = (super::etcd(V3_5), super::etcd(V3_6)) else { return };
     let mut cluster = Cluster::mixed(&v3_5, &[]);
     cluster.move_leader(1);

@@ -41,14 +41,14 @@ const SHOWN_STEPS_MAX: usize = 40;
 const THREADS: usize = 4;
 
 #[test]
-fn generated_requests_get_the_answers_of_a_real_etcd() {
+fn random_requests_get_same_responses_as_from_etcd() {
     // Auth is never enabled in this run.
     let unasked = [PROMOTE, "/etcdserverpb.Auth/AuthEnable", "/etcdserverpb.Auth/Authenticate"];
     run_seeds("differential", 4, sequence, &unasked);
 }
 
 #[test]
-fn with_auth_on_generated_requests_get_the_answers_of_a_real_etcd() {
+fn random_requests_with_auth_get_same_responses_as_from_etcd() {
     run_seeds("differential with auth", 1, permissions::sequence, &[PROMOTE]);
 }
 

@@ -484,7 +484,7 @@ fn printed(case: &Case, format: &str) -> String {
 }
 
 #[test]
-fn every_answer_looks_as_etcdctl_wrote_it() {
+fn every_response_prints_like_etcdctl_in_every_format() {
     let cases: Vec<Case> = [keys(), leases(), cluster(), users()].into_iter().flatten().collect();
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(FILE);
     let etcdctl = std::env::var_os("UPDATE").and_then(|_| tool("etcdctl"));
@@ -516,7 +516,7 @@ fn every_answer_looks_as_etcdctl_wrote_it() {
 }
 
 #[test]
-fn health_is_shown_with_the_reason_of_its_lack() {
+fn endpoint_health_prints_reason_for_unhealthy_endpoint() {
     let health = |is_healthy, error: &str| Health {
         endpoint: "a:2379".to_owned(),
         is_healthy,

@@ -33,7 +33,7 @@ const VARIABLES: [(&str, &str); 4] = [
 ];
 
 #[test]
-fn every_command_and_option_of_etcdctls_help_is_in_a_script() {
+fn scripts_cover_every_etcdctl_command_and_option() {
     let Some(etcdctl) = tool("etcdctl") else {
         return skip("etcdctl's help", "no etcdctl (tests/tools/build makes it, and needs Go)");
     };

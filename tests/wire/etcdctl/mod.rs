@@ -45,7 +45,7 @@ enum Program {
 const OLD: &str = "/usr/bin/etcdctl";
 
 #[test]
-fn the_newest_etcdctl_writes_the_same_as_against_etcd() {
+fn etcdctl_output_is_same_for_ringd_and_etcd() {
     match tool("etcdctl") {
         Some(_) => compare("etcdctl", SCRIPT, &[Program::Newest, Program::Own], Session::plain),
         None => skip("etcdctl", "no etcdctl (tests/tools/build makes it, and needs Go)"),
@@ -53,7 +53,7 @@ fn the_newest_etcdctl_writes_the_same_as_against_etcd() {
 }
 
 #[test]
-fn etcdctl_3_4_writes_the_same_as_against_etcd() {
+fn etcdctl_3_4_output_is_same_for_ringd_and_etcd() {
     if Path::new(OLD).is_file() {
         compare("etcdctl 3.4", SCRIPT, &[Program::Old], Session::plain);
     } else {
@@ -62,7 +62,7 @@ fn etcdctl_3_4_writes_the_same_as_against_etcd() {
 }
 
 #[test]
-fn etcdctl_writes_the_same_as_against_etcd_over_tls_as_a_user() {
+fn etcdctl_output_with_tls_and_auth_is_same_for_ringd_and_etcd() {
     let Some(etcdctl) = tool("etcdctl") else {
         return skip("etcdctl as a user", "no etcdctl (tests/tools/build makes it, and needs Go)");
     };

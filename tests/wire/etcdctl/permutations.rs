@@ -28,7 +28,7 @@ fn placements(command: &str, options: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn ringd_accepts_every_order_that_etcdctl_and_etcdutl_accept() {
+fn ringd_accepts_every_option_order_that_etcdctl_and_etcdutl_accept() {
     if tool("etcdctl").is_none() {
         return skip("orders of options", "no etcdctl (tests/tools/build makes it, and needs Go)");
     }

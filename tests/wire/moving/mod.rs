@@ -85,8 +85,8 @@ fn closing(seen: &Seen) -> String {
 }
 
 #[test]
-fn an_etcd_member_goes_on_as_ringd_and_back() {
-    if etcd_or_skip("an_etcd_member_goes_on_as_ringd_and_back").is_none() {
+fn etcd_data_survives_adopt_then_export() {
+    if etcd_or_skip("etcd_data_survives_adopt_then_export").is_none() {
         return;
     }
     for seed in seeds() {
@@ -111,8 +111,8 @@ fn an_etcd_member_goes_on_as_ringd_and_back() {
 }
 
 #[test]
-fn a_ringd_member_goes_on_as_etcd_and_back() {
-    if etcd_or_skip("a_ringd_member_goes_on_as_etcd_and_back").is_none() {
+fn ringd_data_survives_export_then_adopt() {
+    if etcd_or_skip("ringd_data_survives_export_then_adopt").is_none() {
         return;
     }
     for seed in seeds() {
@@ -130,8 +130,8 @@ fn a_ringd_member_goes_on_as_etcd_and_back() {
 }
 
 #[test]
-fn with_the_flag_a_start_takes_over_what_etcd_left_and_the_originals_are_kept() {
-    if etcd_or_skip("with_the_flag_a_start_takes_over_what_etcd_left").is_none() {
+fn adopt_flag_converts_etcd_data_at_startup_and_keeps_originals() {
+    if etcd_or_skip("adopt_flag_converts_etcd_data_at_startup_and_keeps_originals").is_none() {
         return;
     }
     let home = TempDir::new().expect("a temporary directory");
@@ -170,8 +170,8 @@ fn with_the_flag_a_start_takes_over_what_etcd_left_and_the_originals_are_kept() 
 }
 
 #[test]
-fn what_cannot_be_taken_over_is_named_and_left_as_it_was() {
-    if etcd_or_skip("what_cannot_be_taken_over_is_named_and_left_as_it_was").is_none() {
+fn adopt_rejects_corrupt_or_in_use_etcd_directory() {
+    if etcd_or_skip("adopt_rejects_corrupt_or_in_use_etcd_directory").is_none() {
         return;
     }
     let home = TempDir::new().expect("a temporary directory");
@@ -227,8 +227,8 @@ fn what_cannot_be_taken_over_is_named_and_left_as_it_was() {
 }
 
 #[test]
-fn a_cluster_of_three_goes_from_etcd_to_ringd_and_back() {
-    if etcd_or_skip("a_cluster_of_three_goes_from_etcd_to_ringd_and_back").is_none() {
+fn three_member_cluster_migrates_offline_to_ringd_and_back() {
+    if etcd_or_skip("three_member_cluster_migrates_offline_to_ringd_and_back").is_none() {
         return;
     }
     let home = TempDir::new().expect("a temporary directory");

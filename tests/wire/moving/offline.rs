@@ -22,7 +22,7 @@ fn outcome(output: &Output) -> (Option<i32>, String, String) {
 }
 
 #[test]
-fn the_hash_of_a_backup_is_that_of_its_member_at_every_revision() {
+fn hashkv_of_backup_matches_live_member() {
     let mut compacted = 0;
     for (kind, seed) in crate::server::kinds().into_iter().zip([20, 22]) {
         let home = TempDir::new().expect("a temporary directory");
@@ -39,9 +39,9 @@ fn the_hash_of_a_backup_is_that_of_its_member_at_every_revision() {
 }
 
 #[test]
-fn hashes_and_complaints_are_printed_like_etcdutl_does() {
+fn utl_prints_same_hashes_and_errors_as_etcdutl() {
     let Some(etcdutl) = tool("etcdutl") else {
-        return skip("hashes_and_complaints_are_printed_like_etcdutl_does", NO_ETCDUTL);
+        return skip("utl_prints_same_hashes_and_errors_as_etcdutl", NO_ETCDUTL);
     };
     let home = TempDir::new().expect("a temporary directory");
     let (file, seen) = backup(Kind::Ringd, 24, home.path());
@@ -91,7 +91,7 @@ fn hashes_and_complaints_are_printed_like_etcdutl_does() {
 }
 
 #[test]
-fn a_member_that_does_not_run_has_the_hash_that_it_had() {
+fn offline_hashkv_matches_online_hashkv() {
     let home = TempDir::new().expect("a temporary directory");
     let dir = home.path().join("data");
     written(Kind::Ringd, 25, &dir);
@@ -115,7 +115,7 @@ fn store_bytes(dir: &Path) -> u64 {
 }
 
 #[test]
-fn a_member_that_does_not_run_is_made_shorter_and_loses_nothing() {
+fn offline_defrag_shrinks_store_without_data_loss() {
     const VALUES: usize = 160;
     let home = TempDir::new().expect("a temporary directory");
     let dir = home.path().join("data");
@@ -162,7 +162,7 @@ fn a_member_that_does_not_run_is_made_shorter_and_loses_nothing() {
 }
 
 #[test]
-fn a_shell_gets_completions_for_etcdutl() {
+fn utl_generates_shell_completions() {
     for shell in ["bash", "zsh", "fish", "powershell"] {
         let script = done(&["utl", "completion", shell]);
         for word in ["etcdutl", "hashkv", "defrag", "snapshot"] {

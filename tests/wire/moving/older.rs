@@ -77,7 +77,7 @@ fn make(name: &str) {
 }
 
 #[test]
-fn members_of_older_etcds_are_taken_over() {
+fn etcd_3_5_and_3_6_data_directories_are_adopted() {
     if let Ok(name) = std::env::var("RINGD_ETCD_ARCHIVE") {
         make(&name);
     }

@@ -62,7 +62,7 @@ fn restore(file: &Path, dir: &Path, more: &[&str]) -> String {
 }
 
 #[test]
-fn a_backup_is_restored_whoever_made_it() {
+fn backups_from_ringd_and_etcd_are_restored() {
     let kinds = crate::server::kinds();
     for (kind, seed) in kinds.into_iter().flat_map(|kind| seeds().map(move |seed| (kind, seed))) {
         let home = TempDir::new().expect("a temporary directory");
@@ -79,10 +79,10 @@ fn a_backup_is_restored_whoever_made_it() {
 }
 
 #[test]
-fn what_is_restored_is_what_etcdutl_restores() {
+fn restore_gives_same_state_as_etcdutl() {
     let Some(etcdutl) = tool("etcdutl") else {
         return skip(
-            "what_is_restored_is_what_etcdutl_restores",
+            "restore_gives_same_state_as_etcdutl",
             "no etcdutl (tests/tools/build makes it)",
         );
     };
@@ -112,10 +112,10 @@ fn what_is_restored_is_what_etcdutl_restores() {
 }
 
 #[test]
-fn the_status_of_a_backup_is_printed_like_etcdutl_does() {
+fn snapshot_status_output_matches_etcdutl() {
     let Some(etcdutl) = tool("etcdutl") else {
         return skip(
-            "the_status_of_a_backup_is_printed_like_etcdutl_does",
+            "snapshot_status_output_matches_etcdutl",
             "no etcdutl (tests/tools/build makes it)",
         );
     };
@@ -158,7 +158,7 @@ fn three_members_are_restored_from_one_backup_and_form_a_cluster() {
 }
 
 #[test]
-fn after_a_bump_watchers_are_told_to_list_again() {
+fn restore_with_bumped_revision_cancels_old_watches_as_compacted() {
     let home = TempDir::new().expect("a temporary directory");
     let (file, before) = backup(Kind::Ringd, 12, home.path());
     let dir = home.path().join("restored");
@@ -200,7 +200,7 @@ fn after_a_bump_watchers_are_told_to_list_again() {
 }
 
 #[test]
-fn what_cannot_be_restored_is_refused_with_the_exit_codes_of_etcdutl() {
+fn restore_errors_have_same_exit_codes_as_etcdutl() {
     let home = TempDir::new().expect("a temporary directory");
     let path = |name: &str| home.path().join(name);
     let (file, expected) = backup(Kind::Ringd, 14, home.path());
@@ -252,7 +252,7 @@ fn what_cannot_be_restored_is_refused_with_the_exit_codes_of_etcdutl() {
 }
 
 #[test]
-fn a_damaged_backup_never_becomes_a_member_that_does_not_start() {
+fn corrupt_backup_is_rejected_or_restores_to_valid_directory() {
     let home = TempDir::new().expect("a temporary directory");
     // Whether corruption is detectable depends on the bytes that it hits, so the file layout must be deterministic.
     let mut server = Server::start(Kind::Ringd, &ARGS);
@@ -299,7 +299,7 @@ fn a_damaged_backup_never_becomes_a_member_that_does_not_start() {
 }
 
 #[test]
-fn an_interrupted_restore_is_refused_until_it_is_run_again() {
+fn startup_fails_after_interrupted_restore_until_restore_is_rerun() {
     let home = TempDir::new().expect("a temporary directory");
     let (file, expected) = backup(Kind::Ringd, 18, home.path());
     let dir = home.path().join("restored");
