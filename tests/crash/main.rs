@@ -37,7 +37,7 @@ mod network;
 mod ports;
 mod proxy;
 mod quorum;
-mod reach;
+mod reachability;
 #[path = "../releases/mod.rs"]
 mod releases;
 #[allow(dead_code)]

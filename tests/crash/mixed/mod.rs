@@ -10,10 +10,10 @@ mod paths;
 mod permissions;
 mod random;
 mod random_pasts;
+mod rollback;
 mod services;
-mod states;
+mod snapshots;
 mod verify;
-mod way_back;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -16,7 +16,7 @@ const LISTED: &[(&str, &str)] = &[
 ];
 
 /// Prefixes of stderr lines that only one of the two programs writes: log lines of etcd's client (as normalized by
-/// `normal.rs`), and hints for the user.
+/// `normalize.rs`), and hints for the user.
 const ONLY_ONE: [&str; 3] = ["\"msg\":", "hint: ", "Run 'etcdctl"];
 
 /// Whether the two outputs differ exactly if `command` is in [`LISTED`].

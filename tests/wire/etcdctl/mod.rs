@@ -3,14 +3,14 @@
 //!
 //! The commands are in `script.txt`, and in `tls.txt` for TLS with auth. Each program runs once against each server.
 //! Each run is compared, command by command, with etcdctl against etcd; set `RINGD_SHOW` to print that reference run.
-//! `normal.rs` masks values that may differ between servers: addresses, lease IDs, terms, indexes, sizes and durations.
+//! `normalize.rs` masks values that may differ between servers: addresses, lease IDs, terms, indexes, sizes and durations.
 //! `differences.rs` lists the intentional differences of `ringd ctl`.
 
-mod answers;
 mod coverage;
 mod differences;
-mod normal;
+mod normalize;
 mod permutations;
+mod responses;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -284,7 +284,7 @@ impl Session {
         } else {
             self.write_of(line)
         };
-        let normal = normal::normal(&written, line, &self.server.endpoint(), &self.variables);
+        let normal = normalize::normal(&written, line, &self.server.endpoint(), &self.variables);
         self.outcomes.push((line.to_owned(), normal));
     }
 

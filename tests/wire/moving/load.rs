@@ -9,7 +9,7 @@ use ringd::proto::etcdserverpb as pb;
 use ringd::proto::etcdserverpb::request_op::Request as Op;
 use tokio::sync::Notify;
 
-use super::seen::SECRET;
+use super::client_view::SECRET;
 use crate::block_on;
 use crate::client::Client;
 use crate::rng::Rng;

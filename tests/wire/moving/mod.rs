@@ -3,11 +3,11 @@
 //! `RINGD_MOVES` sets how many random histories are migrated in each direction. The default is 2: one from a member
 //! that was stopped, and one from a member that was killed under load.
 
+mod client_view;
 mod load;
 mod offline;
 mod older;
 mod restore;
-mod seen;
 pub mod trio;
 
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use std::process::{Command, Output};
 use tempfile::TempDir;
 
 use crate::server::{Kind, Server, etcd_or_skip};
-use seen::Seen;
+use client_view::Seen;
 use trio::Trio;
 
 const ARGS: [&str; 1] = ["--bcrypt-cost=4"];
@@ -61,7 +61,7 @@ fn text(path: &Path) -> &str {
 /// Starts a server on a directory, records what clients can see, and stops it.
 fn look(kind: Kind, dir: &Path) -> Seen {
     let mut server = Server::start_at(kind, &ARGS, dir);
-    let seen = seen::of(&server);
+    let seen = client_view::of(&server);
     server.stop();
     seen
 }
@@ -104,7 +104,7 @@ fn etcd_data_survives_adopt_then_export() {
         let line = done(&["export", text(&data), text(&given_back)]);
         assert!(line.contains(&closing(&expected)), "{line}");
         let mut back = Server::start_at(Kind::Etcd, &ARGS, &given_back);
-        seen::of(&back).assert_same(&expected, &format!("seed {seed}: given back"));
+        client_view::of(&back).assert_same(&expected, &format!("seed {seed}: given back"));
         // The exported member accepts writes.
         load::write_on(&mut back, seed);
     }
@@ -149,11 +149,11 @@ fn adopt_flag_converts_etcd_data_at_startup_and_keeps_originals() {
     let args = [ARGS[0], "--ringd-adopt-etcd-data", &wal_dir];
     let expected = look(Kind::Etcd, &original);
     let mut server = Server::start_at(Kind::Ringd, &args, &data);
-    seen::of(&server).assert_same(&expected, "taken over at the start");
+    client_view::of(&server).assert_same(&expected, "taken over at the start");
     server.kill();
     // The flag has no effect on adopted data.
     server.run().unwrap_or_else(|ended| panic!("{ended:#?}"));
-    seen::of(&server).assert_same(&expected, "started again");
+    client_view::of(&server).assert_same(&expected, "started again");
     server.stop();
 
     // The preserved etcd files are complete, so etcd can start on them.

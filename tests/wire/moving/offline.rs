@@ -7,7 +7,7 @@ use ringd::proto::etcdserverpb as pb;
 use tempfile::TempDir;
 
 use super::restore::backup;
-use super::{ARGS, done, look, refused, ringd, seen, text, written};
+use super::{ARGS, client_view, done, look, refused, ringd, text, written};
 use crate::block_on;
 use crate::client::Client;
 use crate::server::{Kind, Server, skip, tool};
@@ -142,7 +142,7 @@ fn offline_defrag_shrinks_store_without_data_loss() {
         let compact = pb::CompactionRequest { revision, physical: true };
         assert_eq!(client.call("/etcdserverpb.KV/Compact", &compact).await.code(), 0);
     });
-    let expected = seen::of(&server);
+    let expected = client_view::of(&server);
     let in_use = ["utl", "defrag", "--timeout=100ms", "--data-dir", text(&dir)];
     let (code, line) = refused(&in_use);
     assert!(code == 1 && line.contains("in use by another process"), "{line}");

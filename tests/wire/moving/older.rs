@@ -11,7 +11,7 @@ use std::process::Command;
 use prost::Message;
 use tempfile::TempDir;
 
-use super::seen::Seen;
+use super::client_view::Seen;
 use super::{copy, done, load, look, text};
 use crate::server::{Kind, Server};
 
@@ -69,7 +69,7 @@ fn make(name: &str) {
     load::write(&mut server, 35, 180, true);
     copy(&data, &copied);
     server.run().unwrap_or_else(|ended| panic!("{ended:#?}"));
-    let description = describe(&super::seen::of(&server));
+    let description = describe(&super::client_view::of(&server));
     server.kill();
     std::fs::create_dir_all(file(name, "txt").parent().expect("a folder")).expect("made");
     std::fs::write(file(name, "txt"), description).expect("written");

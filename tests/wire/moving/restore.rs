@@ -8,7 +8,7 @@ use ringd::proto::etcdserverpb as pb;
 use tempfile::TempDir;
 
 use super::trio::Trio;
-use super::{ARGS, WRITES, closing, done, load, look, refused, ringd, seeds, seen, text};
+use super::{ARGS, WRITES, client_view, closing, done, load, look, refused, ringd, seeds, text};
 use crate::block_on;
 use crate::client::Client;
 use crate::server::{Kind, Server, skip, tool};
@@ -25,7 +25,7 @@ const MEMBER: [&str; 4] = [
 fn save(server: &Server, file: &Path) {
     let bytes = block_on(async {
         let client = Client::connect(server.client).await;
-        let token = seen::token(&client).await;
+        let token = client_view::token(&client).await;
         let metadata: Vec<_> =
             token.iter().map(|token| ("authorization", token.as_str())).collect();
         let mut stream = client.open_with("/etcdserverpb.Maintenance/Snapshot", &metadata).await;
@@ -42,7 +42,7 @@ fn save(server: &Server, file: &Path) {
 }
 
 /// Writes a random history to a new server. Returns the path of its backup, and the state that clients saw.
-pub fn backup(kind: Kind, seed: u64, home: &Path) -> (PathBuf, seen::Seen) {
+pub fn backup(kind: Kind, seed: u64, home: &Path) -> (PathBuf, client_view::Seen) {
     let mut server = Server::start(kind, &ARGS);
     load::write(&mut server, seed, WRITES, false);
     server.run().unwrap_or_else(|ended| panic!("{ended:#?}"));
@@ -51,7 +51,7 @@ pub fn backup(kind: Kind, seed: u64, home: &Path) -> (PathBuf, seen::Seen) {
     }
     let file = home.join("backup.db");
     save(&server, &file);
-    let seen = seen::of(&server);
+    let seen = client_view::of(&server);
     server.stop();
     (file, seen)
 }

@@ -1,4 +1,4 @@
-//! Checks how `ringd ctl` prints each response in each output format. `answers.txt` has etcdctl's output for the same
+//! Checks how `ringd ctl` prints each response in each output format. `responses.txt` has etcdctl's output for the same
 //! responses. `UPDATE=1` regenerates it, by running etcdctl against a mock server.
 
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ use crate::block_on;
 use crate::client::frame;
 use crate::server::tool;
 
-const FILE: &str = "tests/wire/etcdctl/answers.txt";
+const FILE: &str = "tests/wire/etcdctl/responses.txt";
 const FORMATS: [&str; 8] = [
     "-w simple",
     "-w simple --hex",
@@ -454,7 +454,7 @@ fn users() -> Vec<Case> {
     ]
 }
 
-/// Formats output for `answers.txt`: each line gets a prefix, and lines that are not printable text are escaped.
+/// Formats output for `responses.txt`: each line gets a prefix, and lines that are not printable text are escaped.
 fn shown(out: &[u8], error: Option<&str>) -> String {
     let mut shown = String::new();
     for line in out.split_inclusive(|byte| *byte == b'\n') {
