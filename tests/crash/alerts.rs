@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use crate::block_on;
 use crate::client::{Client, Stream};
 use crate::cluster::Cluster;
-use crate::server::{PATIENCE, skip, tool};
+use crate::server::{TIMEOUT, skip, tool};
 
 const MEMBERS: usize = 3;
 const JOB: &str = "etcd";
@@ -65,88 +65,88 @@ const GROWING: &[&str] = &[
 
 /// PromQL expressions from the mixin, and whether each yields a value per member or per cluster. `{of}` is a
 /// placeholder for the cluster's label selector, and `{failed}` for [`FAILED`].
-const EXPRESSIONS: &[(&str, Answers)] = &[
+const EXPRESSIONS: &[(&str, Scope)] = &[
     // Alerts: members down, leadership, failures, latency and database size.
-    ("sum without (instance) (up{of} == bool 0)", Answers::Cluster),
+    ("sum without (instance) (up{of} == bool 0)", Scope::Cluster),
     (
         "count without (To) (sum without (instance) (rate(etcd_network_peer_sent_failures_total{of}[2m])) > 0.01)",
-        Answers::Cluster,
+        Scope::Cluster,
     ),
-    ("sum without (instance) (up{of} == bool 1)", Answers::Cluster),
-    ("(count without (instance) (up{of}) + 1) / 2", Answers::Cluster),
-    ("etcd_server_has_leader{of}", Answers::Members),
+    ("sum without (instance) (up{of} == bool 1)", Scope::Cluster),
+    ("(count without (instance) (up{of}) + 1) / 2", Scope::Cluster),
+    ("etcd_server_has_leader{of}", Scope::Members),
     (
         "increase((max without (instance) (etcd_server_leader_changes_seen_total{of}))[15m:1m])",
-        Answers::Cluster,
+        Scope::Cluster,
     ),
     (
         "100 * sum without (grpc_type, grpc_code) (rate(grpc_server_handled_total{of:grpc_code=~\"{failed}\"}[5m])) \
          / sum without (grpc_type, grpc_code) (rate(grpc_server_handled_total{of}[5m]))",
-        Answers::Members,
+        Scope::Members,
     ),
     (
         "histogram_quantile(0.99, sum without (grpc_type) \
          (rate(grpc_server_handling_seconds_bucket{of:grpc_method!=\"Defragment\",grpc_type=\"unary\"}[5m])))",
-        Answers::Members,
+        Scope::Members,
     ),
     (
         "histogram_quantile(0.99, rate(etcd_network_peer_round_trip_time_seconds_bucket{of}[5m]))",
-        Answers::Members,
+        Scope::Members,
     ),
-    ("rate(etcd_server_proposals_failed_total{of}[15m])", Answers::Members),
+    ("rate(etcd_server_proposals_failed_total{of}[15m])", Scope::Members),
     (
         "histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{of}[5m]))",
-        Answers::Members,
+        Scope::Members,
     ),
     (
         "histogram_quantile(0.99, rate(etcd_disk_backend_commit_duration_seconds_bucket{of}[5m]))",
-        Answers::Members,
+        Scope::Members,
     ),
     (
         "last_over_time(etcd_mvcc_db_total_size_in_bytes{of}[5m]) \
          / last_over_time(etcd_server_quota_backend_bytes{of}[5m])",
-        Answers::Members,
+        Scope::Members,
     ),
     (
         "predict_linear(etcd_mvcc_db_total_size_in_bytes{of}[4h], 4 * 60 * 60) \
          - etcd_server_quota_backend_bytes{of}",
-        Answers::Members,
+        Scope::Members,
     ),
     (
         "last_over_time(etcd_mvcc_db_total_size_in_use_in_bytes{of}[5m]) \
          / last_over_time(etcd_mvcc_db_total_size_in_bytes{of}[5m])",
-        Answers::Members,
+        Scope::Members,
     ),
     // Dashboards.
-    ("sum(etcd_server_has_leader{of})", Answers::Cluster),
-    ("sum(rate(grpc_server_started_total{of:grpc_type=\"unary\"}[5m]))", Answers::Cluster),
+    ("sum(etcd_server_has_leader{of})", Scope::Cluster),
+    ("sum(rate(grpc_server_started_total{of:grpc_type=\"unary\"}[5m]))", Scope::Cluster),
     (
         "sum(rate(grpc_server_handled_total{of:grpc_type=\"unary\",grpc_code=~\"{failed}\"}[5m]))",
-        Answers::Cluster,
+        Scope::Cluster,
     ),
     (
         "sum(grpc_server_started_total{of:grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\"}) \
          - sum(grpc_server_handled_total{of:grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\"})",
-        Answers::Cluster,
+        Scope::Cluster,
     ),
     (
         "sum(grpc_server_started_total{of:grpc_service=\"etcdserverpb.Lease\",grpc_type=\"bidi_stream\"}) \
          - sum(grpc_server_handled_total{of:grpc_service=\"etcdserverpb.Lease\",grpc_type=\"bidi_stream\"})",
-        Answers::Cluster,
+        Scope::Cluster,
     ),
-    ("process_resident_memory_bytes{of}", Answers::Members),
-    ("rate(etcd_network_client_grpc_received_bytes_total{of}[5m])", Answers::Members),
-    ("rate(etcd_network_client_grpc_sent_bytes_total{of}[5m])", Answers::Members),
-    ("sum by (instance) (rate(etcd_network_peer_received_bytes_total{of}[5m]))", Answers::Members),
-    ("sum by (instance) (rate(etcd_network_peer_sent_bytes_total{of}[5m]))", Answers::Members),
-    ("sum(etcd_server_proposals_pending{of})", Answers::Cluster),
-    ("sum(rate(etcd_server_proposals_committed_total{of}[5m]))", Answers::Cluster),
-    ("sum(rate(etcd_server_proposals_applied_total{of}[5m]))", Answers::Cluster),
-    ("changes(etcd_server_leader_changes_seen_total{of}[1d])", Answers::Members),
+    ("process_resident_memory_bytes{of}", Scope::Members),
+    ("rate(etcd_network_client_grpc_received_bytes_total{of}[5m])", Scope::Members),
+    ("rate(etcd_network_client_grpc_sent_bytes_total{of}[5m])", Scope::Members),
+    ("sum by (instance) (rate(etcd_network_peer_received_bytes_total{of}[5m]))", Scope::Members),
+    ("sum by (instance) (rate(etcd_network_peer_sent_bytes_total{of}[5m]))", Scope::Members),
+    ("sum(etcd_server_proposals_pending{of})", Scope::Cluster),
+    ("sum(rate(etcd_server_proposals_committed_total{of}[5m]))", Scope::Cluster),
+    ("sum(rate(etcd_server_proposals_applied_total{of}[5m]))", Scope::Cluster),
+    ("changes(etcd_server_leader_changes_seen_total{of}[1d])", Scope::Members),
 ];
 
 #[derive(Clone, Copy)]
-enum Answers {
+enum Scope {
     Members,
     Cluster,
 }
@@ -155,8 +155,8 @@ enum Answers {
 type Scrape = BTreeMap<String, f64>;
 
 fn scrape(cluster: &Cluster, at: usize) -> Scrape {
-    let answer = cluster.metrics(at);
-    let lines = answer.lines().filter(|line| line.starts_with(|c: char| c.is_ascii_lowercase()));
+    let response = cluster.metrics(at);
+    let lines = response.lines().filter(|line| line.starts_with(|c: char| c.is_ascii_lowercase()));
     lines
         .filter_map(|line| {
             let (series, value) = line.rsplit_once(' ')?;
@@ -237,11 +237,11 @@ async fn load_until(
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    let met = tokio::time::timeout(PATIENCE, trying).await;
+    let met = tokio::time::timeout(TIMEOUT, trying).await;
     met.unwrap_or_else(|_| panic!("{what}: {missing}"))
 }
 
-fn all_series_are_there(scrapes: &[Scrape]) -> Result<(), String> {
+fn all_series_exist(scrapes: &[Scrape]) -> Result<(), String> {
     for (at, scrape) in scrapes.iter().enumerate() {
         for (name, labels) in SERIES {
             if !scrape.keys().any(|series| has(series, name, labels)) {
@@ -271,7 +271,7 @@ async fn go_down_for_a_while(cluster: &mut Cluster, down: usize, alive: [usize; 
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, counted).await.expect("what cannot be sent is counted");
+    tokio::time::timeout(TIMEOUT, counted).await.expect("send failures are counted");
     cluster.run(down);
 }
 
@@ -286,7 +286,8 @@ fn rules(scrapes: [&[Scrape]; 2]) -> String {
             let (name, labels) = series.split_once('{').unwrap_or((series, "}"));
             let comma = if labels == "}" { "" } else { "," };
             let series = quoted(&format!("{name}{{{own}{comma}{labels}"));
-            writeln!(text, "  - series: {series}\n    values: '{before} {after}'").expect("room");
+            writeln!(text, "  - series: {series}\n    values: '{before} {after}'")
+                .expect("a string grows");
         };
         series("up", 1.0, 1.0);
         for (name, before) in befores {
@@ -300,21 +301,20 @@ fn rules(scrapes: [&[Scrape]; 2]) -> String {
     }
     text.push_str("  promql_expr_test:\n");
     let choice = format!("job=~\".*{JOB}.*\"");
-    for (operand, answers) in EXPRESSIONS {
+    for (operand, scope) in EXPRESSIONS {
         let operand = operand
             .replace("{of}", &format!("{{{choice}}}"))
             .replace("{of:", &format!("{{{choice},"))
             .replace("{failed}", FAILED);
         // `> -Inf` filters out NaN, so both a missing value and NaN fail the count.
-        let (expression, count) = match answers {
-            Answers::Members => {
-                (format!("count(count by (instance) (({operand}) > -Inf))"), MEMBERS)
-            }
-            Answers::Cluster => (format!("count(({operand}) > -Inf)"), 1),
+        let (expression, count) = match scope {
+            Scope::Members => (format!("count(count by (instance) (({operand}) > -Inf))"), MEMBERS),
+            Scope::Cluster => (format!("count(({operand}) > -Inf)"), 1),
         };
         let expression = quoted(&expression);
-        writeln!(text, "  - expr: {expression}\n    eval_time: 1m").expect("room");
-        writeln!(text, "    exp_samples: [{{ labels: '{{}}', value: {count} }}]").expect("room");
+        writeln!(text, "  - expr: {expression}\n    eval_time: 1m").expect("a string grows");
+        writeln!(text, "    exp_samples: [{{ labels: '{{}}', value: {count} }}]")
+            .expect("a string grows");
     }
     text
 }
@@ -332,14 +332,14 @@ fn metrics_support_all_etcd_mixin_alert_and_dashboard_queries() {
         for at in [leader, other, down] {
             clients.push(Clients::of(&cluster, at).await);
         }
-        let there = all_series_are_there;
-        let before = load_until(&cluster, &clients, "what is asked for", there).await;
+        let there = all_series_exist;
+        let before = load_until(&cluster, &clients, "required series", there).await;
         // Cause send failures again, this time between the two scrapes.
         clients.pop();
         go_down_for_a_while(&mut cluster, down, alive, &id).await;
         clients.push(Clients::of(&cluster, down).await);
-        let after = load_until(&cluster, &clients, "what is to grow", |scrapes| {
-            all_series_are_there(scrapes)?;
+        let after = load_until(&cluster, &clients, "increasing counters", |scrapes| {
+            all_series_exist(scrapes)?;
             for (at, (before, after)) in before.iter().zip(scrapes).enumerate() {
                 for name in GROWING {
                     let from = if at == down { 0.0 } else { sum(before, name) };

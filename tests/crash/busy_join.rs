@@ -18,7 +18,7 @@ use ringd::proto::etcdserverpb as pb;
 use crate::client::Client;
 use crate::cluster::Cluster;
 use crate::proxy::Condition;
-use crate::server::{Kind, PATIENCE};
+use crate::server::{Kind, TIMEOUT};
 use crate::{block_on, rounds};
 
 const KEYS: usize = 12_000;
@@ -30,7 +30,7 @@ struct Load(Child);
 impl Load {
     fn start(endpoints: &[SocketAddr], args: &[&str]) -> Load {
         let endpoints: Vec<_> = endpoints.iter().map(ToString::to_string).collect();
-        let mut command = Command::new(Kind::Ringd.binary().expect("the binary is there"));
+        let mut command = Command::new(Kind::Ringd.binary().expect("the server binary"));
         command.args(["bench", "put", "--json=-", &format!("--endpoints={}", endpoints.join(","))]);
         command.arg(format!("--value-size={VALUE_BYTES}")).args(args);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
@@ -63,21 +63,23 @@ impl Drop for Load {
 
 fn get(address: SocketAddr, path: &str) -> Option<String> {
     let mut tcp = TcpStream::connect(address).ok()?;
-    tcp.set_read_timeout(Some(PATIENCE)).ok()?;
+    tcp.set_read_timeout(Some(TIMEOUT)).ok()?;
     write!(tcp, "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").ok()?;
-    let mut answer = String::new();
-    tcp.read_to_string(&mut answer).ok()?;
-    Some(answer)
+    let mut response = String::new();
+    tcp.read_to_string(&mut response).ok()?;
+    Some(response)
 }
 
 /// Whether a member reports an incoming snapshot on `/livez`, on `/readyz` and in its status. Also asserts that it is
 /// live but not ready meanwhile.
-async fn tells_how_far_it_is(cluster: &Cluster, at: usize) -> bool {
+async fn reports_snapshot_progress(cluster: &Cluster, at: usize) -> bool {
     const SAID: &str = "receiving the state of member ";
     let address = cluster.members[at].client;
     let says = |path, status| {
-        let answer = get(address, path).filter(|answer| answer.contains(SAID));
-        answer.inspect(|answer| assert!(answer.starts_with(status), "{path}: {answer}")).is_some()
+        let response = get(address, path).filter(|response| response.contains(SAID));
+        response
+            .inspect(|response| assert!(response.starts_with(status), "{path}: {response}"))
+            .is_some()
     };
     says("/livez", "HTTP/1.1 200 ")
         && says("/readyz", "HTTP/1.1 503 ")
@@ -126,7 +128,7 @@ fn member_joins_busy_cluster_with_one_snapshot_and_no_failed_write() {
         cluster.launch(at);
 
         let (mut told, begun) = (false, Instant::now());
-        let patience = Duration::from_secs(120 + keys as u64 / 1_000);
+        let timeout = Duration::from_secs(120 + keys as u64 / 1_000);
         loop {
             let request = pb::MemberPromoteRequest { id };
             let reply = client.call("/etcdserverpb.Cluster/MemberPromote", &request).await;
@@ -134,12 +136,12 @@ fn member_joins_busy_cluster_with_one_snapshot_and_no_failed_write() {
                 break;
             }
             assert!(reply.text().contains("in sync with leader"), "{reply:?}");
-            assert!(begun.elapsed() < patience, "it never catches up");
-            told |= tells_how_far_it_is(&cluster, at).await;
+            assert!(begun.elapsed() < timeout, "it never catches up");
+            told |= reports_snapshot_progress(&cluster, at).await;
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         let took = begun.elapsed();
-        assert!(told || !is_small, "it says nothing while it gets the state");
+        assert!(told || !is_small, "the member did not report its snapshot progress");
         // Keep the load running for a while, now that the new member counts toward the quorum.
         tokio::time::sleep(Duration::from_secs(3)).await;
         let report = load.stop();

@@ -85,7 +85,7 @@ fn rust_etcd_client_works() {
     block_on(async {
         let mut client =
             Client::connect(endpoints(&cluster), Some(options)).await.expect("a connection");
-        use_it(&mut client).await.expect("what etcd would do");
+        use_it(&mut client).await.expect("all calls succeed");
     });
 }
 
@@ -118,7 +118,7 @@ async fn use_it(client: &mut Client) -> Result<(), etcd_client::Error> {
     client.put("rust/leased", "", Some(PutOptions::new().with_lease(lease))).await?;
     let (mut keeper, mut kept) = client.lease_keep_alive(lease).await?;
     keeper.keep_alive().await?;
-    assert_eq!(kept.message().await?.expect("an answer").ttl(), 60);
+    assert_eq!(kept.message().await?.expect("a response").ttl(), 60);
 
     let lock = client.lock("rust/lock", None).await?;
     client.unlock(lock.key()).await?;
@@ -127,7 +127,7 @@ async fn use_it(client: &mut Client) -> Result<(), etcd_client::Error> {
     assert_eq!(leader.kv().expect("a leader").value(), b"the leader");
     let key = campaign.leader().expect("a leader's key").clone();
     client.resign(Some(etcd_client::ResignOptions::new().with_leader(key))).await?;
-    assert!(client.leader("rust/election").await.is_err(), "nobody leads");
+    assert!(client.leader("rust/election").await.is_err(), "there is no leader");
 
     client.lease_revoke(lease).await?;
     assert_eq!(client.get("rust/leased", None).await?.count(), 0);

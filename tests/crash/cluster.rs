@@ -16,7 +16,7 @@ use tempfile::TempDir;
 use crate::client::Client;
 use crate::ports::free_ports;
 use crate::proxy::{self, Net};
-use crate::server::{Kind, PATIENCE, choose_io};
+use crate::server::{Kind, TIMEOUT, choose_io};
 
 const READY: &str = "ready to serve client requests";
 
@@ -166,7 +166,7 @@ impl Cluster {
     pub fn command(&self, at: usize) -> Command {
         let member = &self.members[at];
         let binary = member.own_binary.clone().or_else(|| Kind::Ringd.binary());
-        let binary = binary.expect("the binary is there");
+        let binary = binary.expect("the server binary");
         let mut command = match &member.namespace {
             // `ip netns exec` replaces itself with the member's process.
             Some(namespace) => {
@@ -232,7 +232,7 @@ impl Cluster {
     }
 
     pub fn wait_for_line(&self, at: usize, text: &str) {
-        let tries = PATIENCE.as_millis() / 10;
+        let tries = TIMEOUT.as_millis() / 10;
         for _ in 0..tries {
             if self.log(at).iter().any(|line| line.contains(text)) {
                 return;
@@ -256,16 +256,16 @@ impl Cluster {
         let mut running = self.members[at].running.take().expect("the member runs");
         running.child.kill().expect("killing a child");
         running.child.wait().expect("waiting for a child");
-        complain_of_panic(&running.log);
+        assert_no_panic(&running.log);
     }
 
     /// Waits for a member to exit by itself.
     pub fn wait_end(&mut self, at: usize) -> ExitStatus {
         let mut running = self.members[at].running.take().expect("the member runs");
-        let tries = PATIENCE.as_millis() / 10;
+        let tries = TIMEOUT.as_millis() / 10;
         for _ in 0..tries {
             if let Some(status) = running.child.try_wait().expect("waiting for a child") {
-                complain_of_panic(&running.log);
+                assert_no_panic(&running.log);
                 return status;
             }
             std::thread::sleep(Duration::from_millis(10));
@@ -291,13 +291,13 @@ impl Cluster {
         if !self.runs(at) {
             return None;
         }
-        let answer = async {
+        let response = async {
             let client = Client::try_connect(self.members[at].client).await.ok()?;
             let path = "/etcdserverpb.Maintenance/Status";
             let reply = client.call(path, &pb::StatusRequest::default()).await;
             (reply.code() == 0).then(|| reply.message())
         };
-        tokio::time::timeout(Duration::from_secs(2), answer).await.ok().flatten()
+        tokio::time::timeout(Duration::from_secs(2), response).await.ok().flatten()
     }
 
     /// Returns a member's response to `GET /metrics`.
@@ -305,12 +305,12 @@ impl Cluster {
         use std::io::{Read, Write};
         let addr = self.members[at].client;
         let mut tcp = std::net::TcpStream::connect(addr).expect("a connection");
-        tcp.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        tcp.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
         write!(tcp, "GET /metrics HTTP/1.0\r\nHost: {addr}\r\nConnection: close\r\n\r\n")
             .expect("a request is sent");
-        let mut answer = String::new();
-        tcp.read_to_string(&mut answer).expect("an answer");
-        answer
+        let mut response = String::new();
+        tcp.read_to_string(&mut response).expect("a response");
+        response
     }
 
     /// Returns the sum of a member's metrics whose lines begin with `name`.
@@ -338,7 +338,7 @@ impl Cluster {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        let hashes = tokio::time::timeout(PATIENCE, compared).await.expect("all members answer");
+        let hashes = tokio::time::timeout(TIMEOUT, compared).await.expect("all members respond");
         assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
     }
 
@@ -356,20 +356,20 @@ impl Cluster {
                 }
                 tokio::time::sleep(Duration::from_millis(10)).await;
             };
-            let answer: pb::HashKvResponse = (reply.code() == 0).then(|| reply.message())?;
-            hashes.push((answer.compact_revision, answer.hash));
+            let response: pb::HashKvResponse = (reply.code() == 0).then(|| reply.message())?;
+            hashes.push((response.compact_revision, response.hash));
         }
         Some(hashes)
     }
 
     pub async fn id(&self, at: usize) -> u64 {
-        let status = self.status(at).await.expect("a member that answers");
+        let status = self.status(at).await.expect("a member that responds");
         status.header.expect("a header").member_id
     }
 
     /// Waits until a majority of the responding members agree on a leader, and returns the leader's index.
     pub async fn leader(&self) -> usize {
-        for _ in 0..PATIENCE.as_millis() / 20 {
+        for _ in 0..TIMEOUT.as_millis() / 20 {
             let mut votes = std::collections::BTreeMap::<u64, usize>::new();
             let mut ids = Vec::new();
             for at in 0..self.members.len() {
@@ -410,13 +410,13 @@ impl Drop for Cluster {
                     eprintln!("{} wrote: {line}", member.name);
                 }
             } else {
-                complain_of_panic(&running.log);
+                assert_no_panic(&running.log);
             }
         }
     }
 }
 
-fn complain_of_panic(log: &Mutex<Vec<String>>) {
+fn assert_no_panic(log: &Mutex<Vec<String>>) {
     let log = log.lock().expect("no poison");
     if let Some(at) = log.iter().position(|line| line.contains("panicked at")) {
         panic!("a member panicked: {:#?}", &log[at..log.len().min(at + 20)]);

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 use crate::cluster::Cluster;
-use crate::server::{Kind, PATIENCE, Server, skip, tool};
+use crate::server::{Kind, Server, TIMEOUT, skip, tool};
 
 /// Time to live of leases and locks, in seconds.
 const TTL: &str = "12";
@@ -57,7 +57,7 @@ impl Operator {
     /// if an endpoint is a learner, which shows up later in `results`.
     fn expect(&self, what: &str, holds: impl FnMut() -> bool) {
         let is_own = self.name == "own";
-        let holds = within(if is_own { PATIENCE } else { PATIENCE / 12 }, holds);
+        let holds = within(if is_own { TIMEOUT } else { TIMEOUT / 12 }, holds);
         assert!(holds || !is_own, "{what} has not started");
     }
 
@@ -192,8 +192,8 @@ fn compare(
     let [own, theirs] = &mut operators;
     std::thread::scope(|scope| {
         // Use a shorter limit for etcdctl, so that its failures do not slow down the test.
-        scope.spawn(|| theirs.examine(&mirror, PATIENCE / 3));
-        own.examine(&mirror, PATIENCE);
+        scope.spawn(|| theirs.examine(&mirror, TIMEOUT / 3));
+        own.examine(&mirror, TIMEOUT);
     });
     let report = format!("ringd ctl: {:?}\netcdctl:   {:?}", own.results, theirs.results);
     if std::env::var_os("RINGD_SHOW").is_some() {
@@ -231,7 +231,7 @@ fn ctl_commands_survive_frozen_member() {
         // If the frozen member was the leader, writes may fail until the others have elected a new one.
         let get =
             || crate::members::etcdctl_at(&cluster.members[0].client.to_string(), &["get", "k"]);
-        assert!(tool("etcdctl").is_none() || within(PATIENCE, || get().is_ok()));
+        assert!(tool("etcdctl").is_none() || within(TIMEOUT, || get().is_ok()));
     });
 }
 
@@ -248,11 +248,11 @@ fn ctl_skips_endpoint_without_leader() {
     let mut cluster = Cluster::start_direct(2, &[]);
     cluster.kill(1);
     let leaderless = || crate::block_on(cluster.status(0)).is_some_and(|it| it.leader == 0);
-    assert!(within(PATIENCE, leaderless));
+    assert!(within(TIMEOUT, leaderless));
     let other = Server::start(Kind::Ringd, &[]);
     let endpoints = format!("{},{}", cluster.members[0].client, other.endpoint());
     let mut put = Command::new(Kind::Ringd.binary().expect("the binary under test"));
     put.args(["ctl", "--endpoints", &endpoints, "put", "k", "v"]);
     // Retry, because the member still expects a new leader for one election timeout.
-    assert!(within(PATIENCE / 2, || put.output().expect("it runs").status.success()));
+    assert!(within(TIMEOUT / 2, || put.output().expect("it runs").status.success()));
 }

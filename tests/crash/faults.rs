@@ -57,7 +57,7 @@ fn killing_the_leader_under_load_loses_no_acknowledged_write() {
     let mut cluster = Cluster::start_direct(3, ARGS);
     block_on(async {
         let traffic = Traffic::start(cluster.endpoints(), 1);
-        traffic.shared().patience_ms.store(20_000, Ordering::Relaxed);
+        traffic.shared().timeout_ms.store(20_000, Ordering::Relaxed);
         let mut pauses_ms = Vec::new();
         for _ in 0..rounds {
             traffic.progress(200).await;
@@ -173,13 +173,13 @@ async fn is_cut_off_unnoticed(cluster: &Cluster) -> bool {
     }
     let leader = cluster.leader().await;
     let away = (leader + 1) % 3;
-    let before = cluster.status(leader).await.expect("it answers").raft_term;
+    let before = cluster.status(leader).await.expect("the member responds").raft_term;
     let traffic = Traffic::start(vec![cluster.members[leader].client], 4);
     traffic.progress(10).await;
     cluster.net.isolate(ids[away], &ids, Condition { cut: true, ..Condition::default() });
     tokio::time::sleep(Duration::from_millis(4 * ELECTION_MS)).await;
-    let leads = cluster.status(leader).await.expect("it answers");
-    let cut_off = cluster.status(away).await.expect("it answers");
+    let leads = cluster.status(leader).await.expect("the member responds");
+    let cut_off = cluster.status(away).await.expect("the member responds");
     cluster.net.heal();
     if (leads.leader, leads.raft_term) != (ids[leader], before) {
         traffic.finish();
@@ -192,9 +192,9 @@ async fn is_cut_off_unnoticed(cluster: &Cluster) -> bool {
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    let after = cluster.status(away).await.expect("it answers");
+    let after = cluster.status(away).await.expect("the member responds");
     assert_eq!((after.leader, after.raft_term), (ids[leader], before));
-    assert_eq!(traffic.shared().failed.load(Ordering::Relaxed), 0, "nobody noticed");
+    assert_eq!(traffic.shared().failed.load(Ordering::Relaxed), 0, "no call failed");
     traffic.finish();
     true
 }

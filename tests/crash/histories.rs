@@ -16,7 +16,7 @@ const FAST: &[&str] = &["--heartbeat-interval=50", "--election-timeout=500"];
 const REFUSAL: &str = "refusing a member that belongs to another history";
 
 fn ringd(args: &[&str]) {
-    let binary = Kind::Ringd.binary().expect("the binary is there");
+    let binary = Kind::Ringd.binary().expect("the server binary");
     let output = Command::new(binary).args(args).output().expect("a process");
     assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
@@ -37,10 +37,10 @@ fn write(cluster: &Cluster, at: usize, count: usize) {
 }
 
 fn revision(cluster: &Cluster, at: usize) -> i64 {
-    block_on(cluster.status(at)).expect("it answers").header.expect("a header").revision
+    block_on(cluster.status(at)).expect("the member responds").header.expect("a header").revision
 }
 
-fn empty(cluster: &mut Cluster, at: usize) {
+fn wipe(cluster: &mut Cluster, at: usize) {
     cluster.kill(at);
     std::fs::remove_dir_all(cluster.data_dir(at)).expect("a data directory");
 }
@@ -60,7 +60,7 @@ fn restore(cluster: &mut Cluster, at: usize, backup: &Path) {
 
 /// Asserts that member `odd` and the others reject each other, that `odd` logs `cause`, and that it serves no
 /// linearizable reads.
-fn expect_apart(cluster: &Cluster, odd: usize, cause: &str) {
+fn expect_mutual_rejection(cluster: &Cluster, odd: usize, cause: &str) {
     for at in cluster.running() {
         cluster.wait_for_line(at, REFUSAL);
     }
@@ -68,7 +68,7 @@ fn expect_apart(cluster: &Cluster, odd: usize, cause: &str) {
     // A member with existing data accepts clients after three election timeouts, even without a leader.
     cluster.wait_for_line(odd, "serving client traffic");
     block_on(async {
-        let status = cluster.status(odd).await.expect("it answers");
+        let status = cluster.status(odd).await.expect("the member responds");
         assert!(status.errors.iter().any(|it| it.contains("another history")), "{status:?}");
         let client = Client::connect(cluster.members[odd].client).await;
         let request = pb::RangeRequest { key: "key".into(), ..Default::default() };
@@ -86,12 +86,12 @@ fn two_wiped_members_do_not_overwrite_data_of_third() {
     // A clean shutdown writes all applied entries to the store.
     cluster.signal(2, libc::SIGTERM);
     cluster.wait_end(2);
-    (0..2).for_each(|at| empty(&mut cluster, at));
+    (0..2).for_each(|at| wipe(&mut cluster, at));
     (0..2).for_each(|at| cluster.launch(at));
     (0..2).for_each(|at| cluster.wait_ready(at));
     write(&cluster, 0, 20);
     cluster.launch(2);
-    expect_apart(&cluster, 2, "founded twice");
+    expect_mutual_rejection(&cluster, 2, "founded twice");
     write(&cluster, 1, 1);
     assert_eq!(revision(&cluster, 2), before);
 }
@@ -100,12 +100,12 @@ fn two_wiped_members_do_not_overwrite_data_of_third() {
 fn member_restored_from_backup_does_not_join_wiped_members() {
     let dir = TempDir::new().expect("a temporary directory");
     let (mut cluster, backup) = cluster_with_backup(&dir);
-    (0..3).for_each(|at| empty(&mut cluster, at));
+    (0..3).for_each(|at| wipe(&mut cluster, at));
     restore(&mut cluster, 0, &backup);
     (1..3).for_each(|at| cluster.launch(at));
     cluster.wait_ready(1);
     write(&cluster, 1, 10);
-    expect_apart(&cluster, 0, "restored from a backup");
+    expect_mutual_rejection(&cluster, 0, "restored from a backup");
     assert_eq!(revision(&cluster, 0), 3);
 }
 
@@ -115,26 +115,26 @@ fn members_restored_one_by_one_form_cluster_separate_from_old_members() {
     let (mut cluster, backup) = cluster_with_backup(&dir);
     // In the second round, the old members were themselves restored from the same backup.
     for cause in ["restored from a backup", "emptied or restored"] {
-        empty(&mut cluster, 0);
+        wipe(&mut cluster, 0);
         restore(&mut cluster, 0, &backup);
         write(&cluster, 2, 3);
-        expect_apart(&cluster, 0, cause);
+        expect_mutual_rejection(&cluster, 0, cause);
         assert_eq!(revision(&cluster, 0), 3);
 
         let before = revision(&cluster, 2);
-        empty(&mut cluster, 1);
+        wipe(&mut cluster, 1);
         restore(&mut cluster, 1, &backup);
         (0..2).for_each(|at| cluster.wait_ready(at));
         write(&cluster, 0, 10);
         assert_eq!(revision(&cluster, 2), before);
 
-        empty(&mut cluster, 2);
+        wipe(&mut cluster, 2);
         restore(&mut cluster, 2, &backup);
         cluster.wait_ready(2);
         write(&cluster, 2, 1);
         block_on(cluster.expect_equal_hashes());
         for at in 0..3 {
-            assert_eq!(block_on(cluster.status(at)).expect("it answers").errors, [""; 0]);
+            assert_eq!(block_on(cluster.status(at)).expect("the member responds").errors, [""; 0]);
         }
     }
 }

@@ -34,7 +34,7 @@ pub struct History {
 
 impl History {
     /// Checks the history, and describes the first violation, if any.
-    pub fn complaint(&self) -> Option<String> {
+    pub fn violation(&self) -> Option<String> {
         self.revisions().or_else(|| self.real_time()).or_else(|| self.watch())
     }
 
@@ -54,7 +54,7 @@ impl History {
                 continue;
             }
             let Some((key, begun_us)) = self.puts.get(&op.value) else {
-                return Some(format!("a value that nobody wrote: {op:?}"));
+                return Some(format!("a value that was never written: {op:?}"));
             };
             if *key != op.key || *begun_us > op.ended_us {
                 return Some(format!("read before it was written, or at another key: {op:?}"));
@@ -130,7 +130,7 @@ impl History {
 }
 
 /// Tests of the checker itself, with handwritten histories that violate each rule.
-mod planted {
+mod checker {
     use super::*;
 
     fn put(begun_us: u64, ended_us: u64, value: u64, revision: i64) -> Op {
@@ -150,9 +150,9 @@ mod planted {
     #[test]
     fn checker_accepts_linearizable_histories() {
         let ops = vec![put(0, 10, 1, 2), read(5, 30, 2, 3), put(20, 30, 2, 3), read(31, 32, 2, 3)];
-        assert_eq!(history(ops).complaint(), None);
+        assert_eq!(history(ops).violation(), None);
         // An unacknowledged put may have taken effect at any time, or never.
-        assert_eq!(history(vec![put(0, 10, 1, 2), read(50, 60, 3, 9)]).complaint(), None);
+        assert_eq!(history(vec![put(0, 10, 1, 2), read(50, 60, 3, 9)]).violation(), None);
     }
 
     #[test]
@@ -167,21 +167,21 @@ mod planted {
         let lies = [
             ("a stale read", vec![put(0, 10, 1, 2), put(20, 30, 2, 3), read(31, 32, 1, 2)]),
             ("a read before the write", vec![read(0, 10, 2, 3)]),
-            ("a value of nobody", vec![read(0, 10, 9, 3)]),
+            ("an unwritten value", vec![read(0, 10, 9, 3)]),
             ("two values of a revision", vec![put(0, 10, 1, 2), put(20, 30, 2, 2)]),
             ("a value at two revisions", vec![put(0, 10, 1, 2), read(20, 30, 1, 3)]),
             ("a key that is gone", vec![put(0, 10, 1, 2), read(20, 30, 0, 0)]),
         ];
         for (name, ops) in lies {
-            assert!(history(ops).complaint().is_some(), "{name}");
+            assert!(history(ops).violation().is_some(), "{name}");
         }
         let older = Op { key: 2, store_revision: 2, ..read(31, 32, 0, 0) };
-        assert!(history(vec![put(20, 30, 2, 3), older]).complaint().is_some(), "an older store");
+        assert!(history(vec![put(20, 30, 2, 3), older]).violation().is_some(), "an older store");
         let mut lost = history(vec![put(0, 10, 1, 2)]);
         lost.watched = [(3, (1, 2))].into();
-        assert!(lost.complaint().is_some(), "lost");
+        assert!(lost.violation().is_some(), "lost");
         let mut twice = history(vec![put(0, 10, 1, 2)]);
         twice.watched = [(2, (1, 1)), (3, (1, 1))].into();
-        assert!(twice.complaint().is_some(), "applied twice");
+        assert!(twice.violation().is_some(), "applied twice");
     }
 }

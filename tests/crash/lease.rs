@@ -73,9 +73,9 @@ async fn renew(endpoints: &Mutex<Vec<SocketAddr>>, stop: &AtomicBool) -> usize {
             let mut stream =
                 client.try_open("/etcdserverpb.Lease/LeaseKeepAlive", &[]).await.ok()?;
             stream.send(&pb::LeaseKeepAliveRequest { id: Lease::ID });
-            let answer =
+            let response =
                 <pb::LeaseKeepAliveResponse as prost::Message>::decode(stream.next().await?);
-            Some(answer.expect("an answer").ttl)
+            Some(response.expect("a response").ttl)
         };
         let renewed = tokio::time::timeout(Duration::from_secs(1), renewed).await;
         if let Ok(Some(ttl)) = renewed {

@@ -8,7 +8,7 @@ use ringd::proto::etcdserverpb as pb;
 
 use crate::client::Client;
 use crate::cluster::Cluster;
-use crate::server::{PATIENCE, run_to_end, skip, tool};
+use crate::server::{TIMEOUT, run_to_end, skip, tool};
 use crate::traffic::Traffic;
 use crate::{block_on, rounds};
 
@@ -107,8 +107,8 @@ fn member_is_added_and_leader_removed_under_load() {
         let removed_at = cluster.leader().await;
         let removed = format!("{:x}", cluster.id(removed_at).await);
         let endpoint = cluster.members[(removed_at + 1) % 3].client.to_string();
-        let answer = etcdctl_at(&endpoint, &["member", "remove", &removed]);
-        assert!(answer.is_ok(), "{answer:?}");
+        let response = etcdctl_at(&endpoint, &["member", "remove", &removed]);
+        assert!(response.is_ok(), "{response:?}");
         cluster.wait_for_line(removed_at, "permanently removed from the cluster");
         let ended = cluster.wait_end(removed_at);
         assert!(ended.success(), "etcd ends with 0 as well: {ended}");
@@ -142,7 +142,7 @@ async fn latencies(client: &Client, mut is_over: impl FnMut(usize) -> bool) -> V
     let mut latencies = Vec::new();
     while !is_over(latencies.len()) {
         let started = Instant::now();
-        assert!(put(client, "small", PATIENCE).await, "puts go on");
+        assert!(put(client, "small", TIMEOUT).await, "puts go on");
         latencies.push(started.elapsed());
     }
     latencies.sort_unstable();
@@ -157,13 +157,13 @@ fn p99_ms(sorted: &[Duration]) -> f64 {
 #[test]
 fn new_member_receives_snapshot_of_large_state_under_load() {
     let mib = rounds("RINGD_JOIN_MIB", 16);
-    let pieces = mib * (1 << 20) / FILL_BYTES;
+    let values = mib * (1 << 20) / FILL_BYTES;
     let mut cluster =
         Cluster::start(3, &["--snapshot-count=100", "--snapshot-catchup-entries=100"]);
     block_on(async {
         let leader = cluster.leader().await;
         let client = Client::try_connect(cluster.members[leader].client).await.expect("it serves");
-        for number in 0..pieces {
+        for number in 0..values {
             let value = vec![number as u8; FILL_BYTES].into();
             let key = format!("large/{number:06}").into();
             let request = pb::PutRequest { key, value, ..Default::default() };
@@ -193,7 +193,7 @@ fn new_member_receives_snapshot_of_large_state_under_load() {
             ..Default::default()
         };
         let reply = joined.call("/etcdserverpb.KV/Range", &all).await;
-        assert_eq!(reply.message::<pb::RangeResponse>().count, pieces as i64);
+        assert_eq!(reply.message::<pb::RangeResponse>().count, values as i64);
         // Check all members as senders: the leader may have changed, and the snapshot may have been sent again.
         let receiver = cluster.id(at).await;
         let counted = |at: usize, series: &str| {
@@ -203,7 +203,7 @@ fn new_member_receives_snapshot_of_large_state_under_load() {
         };
         for name in ["send_success", "send_total_duration_seconds_count"] {
             let series = format!("etcd_network_snapshot_{name}{{To=\"{receiver:x}\"}}");
-            assert!((0..3).any(|at| counted(at, &series)), "nobody has {series}");
+            assert!((0..3).any(|at| counted(at, &series)), "no member has {series}");
         }
         for series in [
             "etcd_network_snapshot_receive_success{",
@@ -223,10 +223,10 @@ fn new_member_receives_snapshot_of_large_state_under_load() {
     });
 }
 
-async fn put(at: &Client, key: &str, patience: Duration) -> bool {
+async fn put(at: &Client, key: &str, timeout: Duration) -> bool {
     let request = pb::PutRequest { key: key.to_owned().into(), ..Default::default() };
     let call = at.call("/etcdserverpb.KV/Put", &request);
-    tokio::time::timeout(patience, call).await.is_ok_and(|reply| reply.code() == 0)
+    tokio::time::timeout(timeout, call).await.is_ok_and(|reply| reply.code() == 0)
 }
 
 async fn count(at: &Client, key: &str) -> i64 {
@@ -243,7 +243,7 @@ fn force_new_cluster_recovers_from_quorum_loss() {
         let others = [(survivor + 1) % 3, (survivor + 2) % 3];
         let at = cluster.members[survivor].client;
         let client = Client::try_connect(at).await.expect("it serves");
-        assert!(put(&client, "acknowledged", PATIENCE).await);
+        assert!(put(&client, "acknowledged", TIMEOUT).await);
         others.iter().for_each(|other| cluster.kill(*other));
         assert!(!put(&client, "never acknowledged", Duration::from_secs(1)).await);
         cluster.signal(survivor, libc::SIGTERM);
@@ -256,7 +256,7 @@ fn force_new_cluster_recovers_from_quorum_loss() {
         let client = Client::try_connect(at).await.expect("it serves");
         assert_eq!(count(&client, "acknowledged").await, 1);
         assert_eq!(count(&client, "never acknowledged").await, 0);
-        assert!(put(&client, "alone", PATIENCE).await);
+        assert!(put(&client, "alone", TIMEOUT).await);
         let request = pb::MemberListRequest::default();
         let list = client.call("/etcdserverpb.Cluster/MemberList", &request).await;
         let members = list.message::<pb::MemberListResponse>().members;

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use crate::cluster::Cluster;
 use crate::rng::Rng;
-use crate::server::{PATIENCE, forbidden};
+use crate::server::{TIMEOUT, skip_unprivileged};
 use crate::traffic::Traffic;
 use crate::upgrade::release_or_skip;
 use crate::{block_on, rounds};
@@ -68,7 +68,7 @@ fn in_namespaces(test: &str, inside: impl FnOnce()) {
     let may = Command::new("unshare").args(words).output();
     if !may.is_ok_and(|output| output.status.success()) {
         let programs = ["unshare", "mount", "ip"];
-        return forbidden(test, &programs, "this user may not make network namespaces");
+        return skip_unprivileged(test, &programs, "this user may not make network namespaces");
     }
     let this = std::env::current_exe().expect("this program");
     let mut again = Command::new("unshare");
@@ -109,7 +109,7 @@ fn go_down() {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
             };
-            tokio::time::timeout(PATIENCE, back).await.expect("it is back");
+            tokio::time::timeout(TIMEOUT, back).await.expect("it is back");
         }
         traffic.progress(50).await;
         let failed = traffic.shared().failed.load(Ordering::Relaxed);

@@ -13,7 +13,7 @@ use std::time::Duration;
 /// Offset of the dialer's member ID in the handshake. It follows the magic, frame header, version, connection class and
 /// cluster ID.
 const FROM_AT: usize = 8 + 16 + 2 + 1 + 8;
-const GREETING: usize = FROM_AT + 8 + 8;
+const HANDSHAKE_BYTES: usize = FROM_AT + 8 + 8;
 /// The member ID assumed for both ends of a connection without ringd's handshake, as in etcd's peer protocol.
 pub const UNKNOWN: u64 = 0;
 /// Polling interval while a direction is cut.
@@ -75,7 +75,7 @@ fn forward(net: &Net, mut dialler: TcpStream, target: SocketAddr) {
     let Ok(mut member) = TcpStream::connect(target) else { return };
     let _ = dialler.set_nodelay(true);
     let _ = member.set_nodelay(true);
-    let mut first = [0; GREETING];
+    let mut first = [0; HANDSHAKE_BYTES];
     let _ = dialler.set_read_timeout(Some(Duration::from_secs(5)));
     // A request for the member list is shorter than a handshake, and is forwarded without being identified.
     let mut got = 0;
@@ -89,7 +89,7 @@ fn forward(net: &Net, mut dialler: TcpStream, target: SocketAddr) {
         }
     }
     let id = |at: usize| u64::from_le_bytes(first[at..at + 8].try_into().expect("eight bytes"));
-    let pair = (got == GREETING && first[12] == 1).then(|| (id(FROM_AT), id(FROM_AT + 8)));
+    let pair = (got == HANDSHAKE_BYTES && first[12] == 1).then(|| (id(FROM_AT), id(FROM_AT + 8)));
     let (from, to) = pair.unwrap_or((UNKNOWN, UNKNOWN));
     wait_while_cut(net, from, to);
     if member.write_all(&first[..got]).is_err() {

@@ -7,7 +7,7 @@ use ringd::proto::etcdserverpb as pb;
 use crate::block_on;
 use crate::client::{Client, Reply};
 use crate::cluster::Cluster;
-use crate::server::PATIENCE;
+use crate::server::TIMEOUT;
 
 async fn put(cluster: &Cluster, at: usize) -> Reply {
     let client = Client::connect(cluster.members[at].client).await;
@@ -22,7 +22,7 @@ pub async fn put_until_accepted(cluster: &Cluster, at: usize) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, trying).await.expect("a majority accepts writes");
+    tokio::time::timeout(TIMEOUT, trying).await.expect("a majority accepts writes");
 }
 
 fn members_survive(count: usize, tolerated: usize) {

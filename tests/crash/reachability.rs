@@ -8,18 +8,18 @@ use crate::block_on;
 use crate::client::Client;
 use crate::cluster::Cluster;
 use crate::ports::free_ports;
-use crate::server::PATIENCE;
+use crate::server::TIMEOUT;
 
 /// Retries a put through member `at` until it is acknowledged. Panics on timeout.
 async fn writes(cluster: &Cluster, at: usize) {
     let begin = Instant::now();
     let request = pb::PutRequest { key: "reached".into(), ..Default::default() };
-    while begin.elapsed() < PATIENCE {
+    while begin.elapsed() < TIMEOUT {
         let put = async {
             let client = Client::try_connect(cluster.members[at].client).await.ok()?;
             Some(client.call("/etcdserverpb.KV/Put", &request).await.code())
         };
-        if let Ok(Some(0)) = tokio::time::timeout(PATIENCE, put).await {
+        if let Ok(Some(0)) = tokio::time::timeout(TIMEOUT, put).await {
             return;
         }
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
@@ -42,7 +42,7 @@ async fn make_leader(cluster: &Cluster, at: usize) {
         if leader == at {
             return;
         }
-        assert!(begin.elapsed() < PATIENCE, "{} never leads", cluster.members[at].name);
+        assert!(begin.elapsed() < TIMEOUT, "{} never leads", cluster.members[at].name);
         let client = Client::try_connect(cluster.members[leader].client).await.expect("it serves");
         let request = pb::MoveLeaderRequest { target_id };
         client.call("/etcdserverpb.Maintenance/MoveLeader", &request).await;
@@ -98,14 +98,14 @@ fn restarted_member_follows_leader_added_while_it_was_down() {
                 break;
             }
             // A new leader rejects membership changes until it has committed an entry of its own term.
-            assert!(begin.elapsed() < PATIENCE, "{added:?}");
+            assert!(begin.elapsed() < TIMEOUT, "{added:?}");
             tokio::time::sleep(std::time::Duration::from_millis(100)).await;
         }
         cluster.run(at);
         let request = pb::MemberPromoteRequest { id: cluster.id(at).await };
         let begin = Instant::now();
         while client.call("/etcdserverpb.Cluster/MemberPromote", &request).await.code() != 0 {
-            assert!(begin.elapsed() < PATIENCE, "it never catches up");
+            assert!(begin.elapsed() < TIMEOUT, "it never catches up");
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         }
         make_leader(&cluster, at).await;

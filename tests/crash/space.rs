@@ -9,7 +9,7 @@ use crate::block_on;
 use crate::client::{Client, Reply};
 use crate::cluster::Cluster;
 use crate::disk::{DISK_MIB, Disk};
-use crate::server::{PATIENCE, forbidden};
+use crate::server::{TIMEOUT, skip_unprivileged};
 
 const NOSPACE: i32 = 1;
 const EXCEEDED: &str = "etcdserver: mvcc: database space exceeded";
@@ -31,7 +31,7 @@ async fn call(cluster: &Cluster, at: usize, path: &str, request: &impl prost::Me
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, trying).await.expect("an answer")
+    tokio::time::timeout(TIMEOUT, trying).await.expect("a response")
 }
 
 async fn put(cluster: &Cluster, at: usize, key: String) -> Reply {
@@ -60,7 +60,7 @@ async fn alarm(cluster: &Cluster, at: usize, action: i32, member_id: u64) -> Vec
 
 async fn lead_with(cluster: &Cluster, at: usize) {
     let id = cluster.id(at).await;
-    for _ in 0..PATIENCE.as_millis() / 20 {
+    for _ in 0..TIMEOUT.as_millis() / 20 {
         let leader = cluster.leader().await;
         if leader == at {
             return;
@@ -84,7 +84,7 @@ async fn hash(cluster: &Cluster, at: usize, revision: i64) -> (i64, u32) {
 fn a_full_disk(leads: bool) {
     let Some(disk) = Disk::mount() else {
         let why = "this user may not mount a small file system";
-        return forbidden("a full disk in a cluster", &["mount"], why);
+        return skip_unprivileged("a full disk in a cluster", &["mount"], why);
     };
     let mut cluster = Cluster::stopped(3, &[]);
     cluster.members[0].own_data_dir = Some(disk.data_dir());
@@ -105,7 +105,7 @@ fn a_full_disk(leads: bool) {
                 break;
             }
             written += 1;
-            assert!(written < 2 * DISK_MIB, "nobody minds the full disk");
+            assert!(written < 2 * DISK_MIB, "the full disk raised no alarm");
         }
         // The alarm applies to the whole cluster, and names the member that raised it.
         let full = cluster.id(0).await;
@@ -125,7 +125,7 @@ fn a_full_disk(leads: bool) {
             let reply = call(&cluster, at, "/etcdserverpb.KV/DeleteRange", &request).await;
             assert_eq!(reply.message::<pb::DeleteRangeResponse>().deleted, 1);
         }
-        make_room(&disk);
+        free_space(&disk);
         let mut revision = 0;
         for at in 0..3 {
             let taken = put_again(&cluster, at, full).await;
@@ -152,10 +152,10 @@ async fn put_again(cluster: &Cluster, at: usize, full: u64) -> pb::PutResponse {
             tokio::time::sleep(std::time::Duration::from_millis(100)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, trying).await.expect("writes are taken again")
+    tokio::time::timeout(TIMEOUT, trying).await.expect("writes are taken again")
 }
 
-fn make_room(disk: &Disk) {
+fn free_space(disk: &Disk) {
     let ballast: &Path = &disk.path().join("ballast");
     std::fs::remove_file(ballast).expect("the ballast goes");
     disk.grow();

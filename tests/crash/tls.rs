@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use crate::block_on;
 use crate::client::Client;
 use crate::cluster::Cluster;
-use crate::server::PATIENCE;
+use crate::server::TIMEOUT;
 
 pub const HERE: &[&str] = &["127.0.0.1", "localhost"];
 
@@ -75,7 +75,7 @@ async fn put(cluster: &Cluster, at: usize, key: &str) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, trying).await.expect("a majority accepts writes");
+    tokio::time::timeout(TIMEOUT, trying).await.expect("a majority accepts writes");
 }
 
 /// Returns the number of keys, read through member `at`.

@@ -44,7 +44,7 @@ pub struct Shared {
     /// Error messages from members, and timeouts of calls.
     pub errors: Mutex<Vec<String>>,
     /// Current timeout of a call, in milliseconds.
-    pub patience_ms: AtomicU64,
+    pub timeout_ms: AtomicU64,
 }
 
 impl Shared {
@@ -105,7 +105,7 @@ impl Traffic {
             reads: AtomicU64::new(0),
             failed: AtomicU64::new(0),
             errors: Mutex::default(),
-            patience_ms: AtomicU64::new(CALL_TIMEOUT.as_millis() as u64),
+            timeout_ms: AtomicU64::new(CALL_TIMEOUT.as_millis() as u64),
         });
         let of_thread = Arc::clone(&shared);
         let thread = thread::spawn(move || block_on(run(of_thread, seed)));
@@ -132,8 +132,8 @@ impl Traffic {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        let patience = crate::server::PATIENCE;
-        tokio::time::timeout(patience, waiting).await.expect("writes are accepted again");
+        let timeout = crate::server::TIMEOUT;
+        tokio::time::timeout(timeout, waiting).await.expect("writes are accepted again");
     }
 
     /// Stops the clients, waits until the watcher has seen every acknowledged write, and checks the history.
@@ -141,7 +141,7 @@ impl Traffic {
         self.shared.stop.store(true, Ordering::Relaxed);
         self.thread.join().expect("no task panicked");
         let history = std::mem::take(&mut *self.shared.history.lock().expect("no poison"));
-        assert_eq!(history.complaint(), None);
+        assert_eq!(history.violation(), None);
         assert!(!history.ops.is_empty() && !history.watched.is_empty(), "nothing happened");
         history
     }
@@ -177,7 +177,7 @@ impl Caller {
         request: &impl Message,
     ) -> Option<A> {
         let note = |error: String| shared.errors.lock().expect("no poison").push(error);
-        let answer = async {
+        let response = async {
             if self.client.is_none() || rng.chance(2) {
                 self.client = Client::try_connect(shared.endpoint(rng)).await.ok();
             }
@@ -187,15 +187,15 @@ impl Caller {
             }
             (reply.code() == 0 && reply.broken.is_none()).then(|| reply.message())
         };
-        let patience = Duration::from_millis(shared.patience_ms.load(Ordering::Relaxed));
-        let answer = tokio::time::timeout(patience, answer).await;
-        let answer = answer.inspect_err(|late| note(late.to_string())).ok().flatten();
-        if answer.is_none() {
+        let timeout = Duration::from_millis(shared.timeout_ms.load(Ordering::Relaxed));
+        let response = tokio::time::timeout(timeout, response).await;
+        let response = response.inspect_err(|late| note(late.to_string())).ok().flatten();
+        if response.is_none() {
             self.client = None;
             shared.failed.fetch_add(1, Ordering::Relaxed);
             tokio::time::sleep(PAUSE).await;
         }
-        answer
+        response
     }
 }
 
@@ -212,10 +212,10 @@ async fn write(shared: Arc<Shared>, mut rng: Rng) {
             value: Bytes::from(value.to_string()),
             ..Default::default()
         };
-        let answer: Option<pb::PutResponse> =
+        let response: Option<pb::PutResponse> =
             caller.call(&shared, &mut rng, "/etcdserverpb.KV/Put", &request).await;
-        let Some(answer) = answer else { continue };
-        let revision = answer.header.expect("a header").revision;
+        let Some(response) = response else { continue };
+        let revision = response.header.expect("a header").revision;
         let ended_us = shared.now_us();
         let op =
             Op { begun_us, ended_us, key, value, revision, store_revision: revision, is_put: true };
@@ -231,17 +231,17 @@ async fn read(shared: Arc<Shared>, mut rng: Rng) {
         let key = rng.below(KEYS) as u32;
         let begun_us = shared.now_us();
         let request = pb::RangeRequest { key: key_of(key), ..Default::default() };
-        let answer: Option<pb::RangeResponse> =
+        let response: Option<pb::RangeResponse> =
             caller.call(&shared, &mut rng, "/etcdserverpb.KV/Range", &request).await;
-        let Some(answer) = answer else { continue };
-        let found = answer.kvs.first();
+        let Some(response) = response else { continue };
+        let found = response.kvs.first();
         let op = Op {
             begun_us,
             ended_us: shared.now_us(),
             key,
             value: found.map_or(0, |kv| value_of(&kv.value)),
             revision: found.map_or(0, |kv| kv.mod_revision),
-            store_revision: answer.header.expect("a header").revision,
+            store_revision: response.header.expect("a header").revision,
             is_put: false,
         };
         shared.history.lock().expect("no poison").ops.push(op);

@@ -296,5 +296,5 @@ fn release_0_1_rejects_store_with_chunked_values() {
     assert!(!cluster.wait_end(0).success());
     cluster.members[0].own_binary = None;
     cluster.run(0);
-    assert_eq!(swap().prev_kv.expect("the key is there").value, put.value);
+    assert_eq!(swap().prev_kv.expect("the key exists").value, put.value);
 }

@@ -7,7 +7,7 @@ use prost::Message;
 use ringd::proto::etcdserverpb as pb;
 
 use crate::client::{Client, Reply, frame};
-use crate::server::PATIENCE;
+use crate::server::TIMEOUT;
 
 pub const PASSWORD: &str = "secret";
 
@@ -25,16 +25,16 @@ impl Admin {
     pub async fn log_in(&mut self, name: &str) {
         let (name, password) = (name.to_owned(), PASSWORD.to_owned());
         let request = pb::AuthenticateRequest { name, password };
-        let answer: pb::AuthenticateResponse =
+        let response: pb::AuthenticateResponse =
             self.call("/etcdserverpb.Auth/Authenticate", &request).await;
-        self.token = answer.token;
+        self.token = response.token;
     }
 
     /// Sends a request that must succeed. Retries on UNAVAILABLE (code 14), which a member returns while it has no
     /// leader.
     pub async fn call<A: Message + Default>(&self, path: &str, request: &impl Message) -> A {
         let mut refused = Reply::default();
-        let answered = tokio::time::timeout(PATIENCE, async {
+        let answered = tokio::time::timeout(TIMEOUT, async {
             loop {
                 let reply = self.try_call(path, request).await;
                 match reply.code() {

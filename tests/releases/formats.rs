@@ -34,7 +34,7 @@ fn number() -> u32 {
 fn on_disk_bytes_match_golden_file_of_format_version() {
     let file = format!("tests/releases/format-{}.txt", number());
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(&file);
-    let written = [log(), pages(), records(), pieces()].concat();
+    let written = [log(), pages(), records(), chunks()].concat();
     let released = std::fs::read_to_string(&path).unwrap_or_default();
     let lines: BTreeSet<&str> = written.lines().collect();
     let changed: Vec<_> = released.lines().filter(|line| !lines.contains(line)).take(9).collect();
@@ -157,7 +157,7 @@ fn records() -> String {
 }
 
 /// Dumps values that are split into chunks, and the store version that makes the first release reject them.
-fn pieces() -> String {
+fn chunks() -> String {
     let disk = MemoryDisk::new(RESERVE_BYTES, &STORE);
     let mut store = disk.open().expect("a new store");
     let mut mvcc = ringd::mvcc::Mvcc::open(&store).expect("a sound store");

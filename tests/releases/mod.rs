@@ -28,7 +28,7 @@ use tempfile::TempDir;
 use crate::block_on;
 use crate::cluster::Cluster;
 use crate::ports::closed;
-use crate::server::{Kind, PATIENCE};
+use crate::server::{Kind, TIMEOUT};
 use admin::Admin;
 
 /// Flags for all members. The log is short, so that a member that is down soon needs a snapshot.
@@ -61,7 +61,7 @@ struct Opened {
     /// Reserves the addresses for this test while the socket is bound.
     _claim: UdpSocket,
     /// Refuses connections to the address of a removed member, which the others may dial while they replay their logs.
-    _nobody: Socket,
+    _closed_port: Socket,
 }
 
 impl Sample {
@@ -86,8 +86,8 @@ impl Sample {
             member.own_data_dir = Some(folder.join(&member.name));
         }
         let _claim = claim.expect("the addresses are free at some time");
-        let _nobody = closed(self.address(self.members, PEER_PORT)).expect("an address of ours");
-        Opened { cluster, _claim, _nobody }
+        let _closed_port = closed(self.address(self.members, PEER_PORT)).expect("a free address");
+        Opened { cluster, _claim, _closed_port }
     }
 
     fn archive(&self, release: &Path) -> PathBuf {
@@ -104,7 +104,7 @@ impl Sample {
         let home = TempDir::new().expect("a temporary directory");
         archive::unpack(&self.archive(release), home.path()).expect("a packed directory");
         let expected = fs::read_to_string(self.contents(release)).expect("its contents");
-        let Opened { mut cluster, _claim, _nobody } = self.open(home.path());
+        let Opened { mut cluster, _claim, _closed_port } = self.open(home.path());
         start(&mut cluster);
         block_on(async {
             compare(&cluster, &expected).await;
@@ -115,11 +115,11 @@ impl Sample {
         });
         if self.members > 1 {
             let received = "etcd_network_snapshot_receive_success";
-            let sent_state = (0..cluster.members.len()).any(|at| {
+            let received_snapshot = (0..cluster.members.len()).any(|at| {
                 let metrics = cluster.metrics(at);
                 metrics.lines().any(|line| line.starts_with(received) && !line.ends_with(" 0"))
             });
-            assert!(sent_state, "the member that was away caught up by the log alone");
+            assert!(received_snapshot, "the member that was away caught up by the log alone");
         }
         stop(&mut cluster);
         start(&mut cluster);
@@ -130,7 +130,7 @@ impl Sample {
         });
         stop(&mut cluster);
         for at in 0..cluster.members.len() {
-            let binary = Kind::Ringd.binary().expect("the binary is there");
+            let binary = Kind::Ringd.binary().expect("the server binary");
             let checked = Command::new(binary).arg("check").arg(cluster.data_dir(at)).output();
             let checked = checked.expect("it runs");
             assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stdout));
@@ -140,14 +140,14 @@ impl Sample {
     /// Fills new members with data, and writes the archive and its dump into the folder `release`.
     fn make(&self, release: &Path) {
         let home = TempDir::new().expect("a temporary directory");
-        let Opened { mut cluster, _claim, _nobody } = self.open(home.path());
+        let Opened { mut cluster, _claim, _closed_port } = self.open(home.path());
         start(&mut cluster);
         let learner = format!("http://{}", self.address(self.members, PEER_PORT));
         block_on(async {
             let mut admin = Admin::connect(cluster.members[0].client).await;
             recipe::first_half(&admin, &learner).await;
             if self.members > 1 {
-                reach(&cluster, admin.revision().await).await;
+                wait_for_revision(&cluster, admin.revision().await).await;
                 cluster.kill(cluster.members.len() - 1);
             }
             recipe::second_half(&mut admin).await;
@@ -190,7 +190,7 @@ fn stop(cluster: &mut Cluster) {
 }
 
 /// Waits until all members have applied `revision`. Works only while auth is disabled.
-async fn reach(cluster: &Cluster, revision: i64) {
+async fn wait_for_revision(cluster: &Cluster, revision: i64) {
     for at in 0..cluster.members.len() {
         let reached = async {
             loop {
@@ -201,7 +201,7 @@ async fn reach(cluster: &Cluster, revision: i64) {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        let reached = tokio::time::timeout(PATIENCE, reached).await;
+        let reached = tokio::time::timeout(TIMEOUT, reached).await;
         reached.unwrap_or_else(|_| panic!("member {at} does not get to revision {revision}"));
     }
 }

@@ -67,7 +67,9 @@ async fn fill(client: &Client) {
 }
 
 /// Returns all keys, all leases and the HashKV result, without the fields that differ between servers.
-async fn seen(client: &Client) -> (RangeResponse, Vec<LeaseTimeToLiveResponse>, HashKvResponse) {
+async fn client_view(
+    client: &Client,
+) -> (RangeResponse, Vec<LeaseTimeToLiveResponse>, HashKvResponse) {
     let everything =
         RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
     let mut keys: RangeResponse = call(client, "/etcdserverpb.KV/Range", &everything).await;
@@ -116,7 +118,7 @@ fn etcd_restored_from_ringd_backup_serves_same_data() {
                 let request = CompactionRequest { revision: 40, physical: true };
                 done(&client, "/etcdserverpb.KV/Compact", &request).await;
             }
-            seen(&client).await
+            client_view(&client).await
         });
         assert!(before.0.count > 3_700 && before.1.len() == 3);
 
@@ -134,7 +136,7 @@ fn etcd_restored_from_ringd_backup_serves_same_data() {
         let data = path("data.etcd");
         run(&etcdutl, &["snapshot", "restore", &file, "--data-dir", &data]);
         let etcd = Server::start_at(Kind::Etcd, &["--unsafe-no-fsync"], Path::new(&data));
-        let after = block_on(async { seen(&Client::connect(etcd.client).await).await });
+        let after = block_on(async { client_view(&Client::connect(etcd.client).await).await });
         assert_eq!(before.0.kvs.len(), after.0.kvs.len());
         assert!(before.0 == after.0, "keys differ");
         assert_eq!(before.1, after.1, "leases differ");

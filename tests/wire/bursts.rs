@@ -11,7 +11,7 @@ use crate::block_on;
 use crate::client::Client;
 use crate::heap::anonymous_bytes;
 use crate::moving::trio::Trio;
-use crate::server::{Kind, PATIENCE, Server, THREADS};
+use crate::server::{Kind, Server, THREADS, TIMEOUT};
 
 const HEAP_BYTES_MAX: u64 = 400 << 20;
 const PUTS: [&str; 7] = ["put", "--value-size", "1000000", "--keys", "200", "-n", "300"];
@@ -70,7 +70,7 @@ fn three_thread_member_handles_large_write_bursts_with_bounded_heap() {
 
 /// Waits for a leader, and returns the client addresses of the two followers.
 fn followers(trio: &Trio) -> Vec<SocketAddr> {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     let is_follower = |member: &SocketAddr| {
         block_on(async {
             let Ok(client) = Client::try_connect(*member).await else { return false };

@@ -26,7 +26,7 @@ fn outcome(dir: &Path) -> (Option<i32>, String) {
     (output.status.code(), text + &String::from_utf8_lossy(&output.stderr))
 }
 
-fn assert_damaged(dir: &Path, says: &[&str]) {
+fn assert_corrupt(dir: &Path, says: &[&str]) {
     let (code, text) = outcome(dir);
     assert_eq!(code, Some(1), "{text}");
     for part in says {
@@ -54,7 +54,7 @@ fn written(server: &mut Server) -> PathBuf {
 }
 
 /// Returns the content and modification time of every file below `dir`, by path.
-fn everything(dir: &Path) -> BTreeMap<PathBuf, (Vec<u8>, std::time::SystemTime)> {
+fn read_all_files(dir: &Path) -> BTreeMap<PathBuf, (Vec<u8>, std::time::SystemTime)> {
     let mut all = BTreeMap::new();
     let mut left = vec![dir.to_owned()];
     while let Some(dir) = left.pop() {
@@ -90,7 +90,7 @@ fn check_reports_corruption_with_file_and_offset() {
     assert!(text.contains("in use by another process"), "{text}");
 
     let dir = written(&mut server);
-    let before = everything(&dir);
+    let before = read_all_files(&dir);
     let (code, text) = outcome(&dir);
     assert_eq!(code, Some(0), "{text}");
     assert!(text.ends_with("\nlog and store fit together\nsound\n"), "{text}");
@@ -99,7 +99,7 @@ fn check_reports_corruption_with_file_and_offset() {
     assert_eq!((&json["sound"], &json["clean_stop"]), (&true.into(), &true.into()));
     let entry = |part: &str, name: &str| json[part][name].as_u64().expect("a number");
     assert!(entry("store", "entry") >= 300 && entry("log", "last_entry") >= 330, "{json}");
-    assert!(everything(&dir) == before, "a check changes nothing");
+    assert!(read_all_files(&dir) == before, "a check changes nothing");
 
     let store = dir.join("member/ringd/store");
     let log = dir.join("member/ringd/wal");
@@ -111,21 +111,21 @@ fn check_reports_corruption_with_file_and_offset() {
         &first,
         |bytes| bytes[100] ^= 4,
         || {
-            assert_damaged(&dir, &[&format!("{first_name} at offset 0: damage")]);
+            assert_corrupt(&dir, &[&format!("{first_name} at offset 0: damage")]);
         },
     );
     with_change(
         &first,
         |bytes| bytes.truncate(5000),
         || {
-            assert_damaged(&dir, &[&format!("{first_name} at offset 5000"), "multiple of 4096"]);
+            assert_corrupt(&dir, &[&format!("{first_name} at offset 5000"), "multiple of 4096"]);
         },
     );
     with_change(
         &store,
         |bytes| bytes.truncate(4 * PAGE),
         || {
-            assert_damaged(&dir, &[&store_name, "and the file has 32768"]);
+            assert_corrupt(&dir, &[&store_name, "and the file has 32768"]);
         },
     );
 
@@ -153,11 +153,11 @@ fn check_reports_corruption_with_file_and_offset() {
     // Remove a segment in the middle, then the oldest one, then the whole log.
     let (moved, third) = (dir.join("moved"), log.join("0000000000000003.log"));
     fs::write(&third, [0_u8; PAGE]).expect("written");
-    assert_damaged(&dir, &["0000000000000002.log: the segment is missing"]);
+    assert_corrupt(&dir, &["0000000000000002.log: the segment is missing"]);
     fs::rename(&first, &moved).expect("moved");
-    assert_damaged(&dir, &["0000000000000003.log at offset 0: no beginning"]);
+    assert_corrupt(&dir, &["0000000000000003.log at offset 0: no beginning"]);
     fs::remove_file(&third).expect("removed");
-    assert_damaged(&dir, &["the disk has lost the end of the log"]);
+    assert_corrupt(&dir, &["the disk has lost the end of the log"]);
     fs::rename(&moved, &first).expect("moved");
     assert_eq!(outcome(&dir).0, Some(0));
     server.run().expect("it starts again");
@@ -180,7 +180,7 @@ fn check_rejects_etcd_or_missing_directory_with_one_error_line() {
         assert!(output.stdout.is_empty());
     }
     assert!(!nothing.exists());
-    assert_eq!(everything(&etcd).len(), 1, "nothing is left in it");
+    assert_eq!(read_all_files(&etcd).len(), 1, "nothing is left in it");
     let output = check(home.path(), &["--nope"]);
     assert_eq!(output.status.code(), Some(2));
     let output = check(home.path(), &["--help"]);

@@ -14,7 +14,7 @@ use prost::Message;
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
-use crate::server::PATIENCE;
+use crate::server::TIMEOUT;
 
 /// HTTP/2 flow-control window. It exceeds every response in these tests, so that they never wait for flow control.
 const WINDOW: u32 = 64 << 20;
@@ -30,9 +30,9 @@ pub type Fields = Vec<(String, String)>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reply {
-    pub head: Fields,
+    pub headers: Fields,
     pub messages: Vec<Bytes>,
-    pub tail: Fields,
+    pub trailers: Fields,
     /// The transport error or timeout, if the stream did not end normally.
     pub broken: Option<String>,
 }
@@ -40,9 +40,9 @@ pub struct Reply {
 impl Reply {
     fn field(&self, name: &str) -> Option<&str> {
         let find = |fields: &'_ Fields| fields.iter().position(|(key, _)| key == name);
-        match (find(&self.tail), find(&self.head)) {
-            (Some(at), _) => Some(&self.tail[at].1),
-            (None, Some(at)) => Some(&self.head[at].1),
+        match (find(&self.trailers), find(&self.headers)) {
+            (Some(at), _) => Some(&self.trailers[at].1),
+            (None, Some(at)) => Some(&self.headers[at].1),
             (None, None) => None,
         }
     }
@@ -196,26 +196,26 @@ fn fields(map: &HeaderMap) -> Fields {
 async fn collect(response: ResponseFuture) -> Reply {
     let mut reply = Reply::default();
     let collected = tokio::time::timeout(
-        PATIENCE,
+        TIMEOUT,
         receive(response, |event| match event {
-            Event::Head(head) => reply.head = head,
+            Event::Headers(headers) => reply.headers = headers,
             Event::Message(message) => reply.messages.push(message),
-            Event::Tail(tail) => reply.tail = tail,
+            Event::Trailers(trailers) => reply.trailers = trailers,
         }),
     )
     .await;
     reply.broken = match collected {
         Ok(Ok(())) => None,
         Ok(Err(err)) => Some(err.to_string()),
-        Err(_) => Some("no answer".to_owned()),
+        Err(_) => Some("no response".to_owned()),
     };
     reply
 }
 
 enum Event {
-    Head(Fields),
+    Headers(Fields),
     Message(Bytes),
-    Tail(Fields),
+    Trailers(Fields),
 }
 
 async fn receive(response: ResponseFuture, mut visit: impl FnMut(Event)) -> Result<(), h2::Error> {
@@ -224,7 +224,7 @@ async fn receive(response: ResponseFuture, mut visit: impl FnMut(Event)) -> Resu
     if head.status != 200 {
         head_fields.push((":status".to_owned(), head.status.as_str().to_owned()));
     }
-    visit(Event::Head(head_fields));
+    visit(Event::Headers(head_fields));
     let mut buffer = BytesMut::new();
     while let Some(data) = body.data().await {
         let data = data?;
@@ -240,7 +240,7 @@ async fn receive(response: ResponseFuture, mut visit: impl FnMut(Event)) -> Resu
         }
     }
     if let Some(trailers) = body.trailers().await? {
-        visit(Event::Tail(fields(&trailers)));
+        visit(Event::Trailers(fields(&trailers)));
     }
     Ok(())
 }
@@ -249,9 +249,9 @@ async fn read(response: ResponseFuture, inbox: Arc<Inbox>) {
     let ended = receive(response, |event| {
         let mut state = inbox.state.lock().expect("no poison");
         match event {
-            Event::Head(head) => state.reply.head = head,
+            Event::Headers(headers) => state.reply.headers = headers,
             Event::Message(message) => state.reply.messages.push(message),
-            Event::Tail(tail) => state.reply.tail = tail,
+            Event::Trailers(trailers) => state.reply.trailers = trailers,
         }
         drop(state);
         inbox.changed.notify_waiters();
@@ -300,11 +300,11 @@ impl Stream {
 
     /// Waits for the next message. Returns `None` at the end of the stream.
     pub async fn next(&mut self) -> Option<Bytes> {
-        self.next_in_time().await.expect("a message before patience ends")
+        self.next_in_time().await.expect("a message before the timeout")
     }
 
     async fn next_in_time(&mut self) -> Result<Option<Bytes>, tokio::time::error::Elapsed> {
-        let next = tokio::time::timeout(PATIENCE, async {
+        let next = tokio::time::timeout(TIMEOUT, async {
             loop {
                 let mut changed = std::pin::pin!(self.inbox.changed.notified());
                 changed.as_mut().enable();
@@ -336,7 +336,7 @@ impl Stream {
     pub async fn next_or_end(&mut self) -> Reply {
         match self.next_in_time().await {
             Ok(Some(message)) => {
-                Reply { head: self.reply().head, messages: vec![message], ..Reply::default() }
+                Reply { headers: self.reply().headers, messages: vec![message], ..Reply::default() }
             }
             Ok(None) => Reply { messages: Vec::new(), ..self.reply() },
             Err(_) => Reply { broken: Some("no message".to_owned()), ..Reply::default() },

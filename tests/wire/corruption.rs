@@ -9,7 +9,7 @@ use ringd::proto::etcdserverpb as pb;
 use crate::block_on;
 use crate::client::{Client, Reply};
 use crate::http;
-use crate::server::{Kind, PATIENCE, Server};
+use crate::server::{Kind, Server, TIMEOUT};
 
 const KEYS: usize = 4_000;
 const VALUE_BYTES: usize = 500;
@@ -59,7 +59,7 @@ fn bit_flip_in_store_raises_corrupt_alarm_and_is_not_served() {
         let client = Client::connect(server.client).await;
         // The scrubber finds the corruption before any client reads the key.
         let list = pb::AlarmRequest::default();
-        let found = tokio::time::timeout(PATIENCE, async {
+        let found = tokio::time::timeout(TIMEOUT, async {
             loop {
                 let alarms: pb::AlarmResponse =
                     client.call("/etcdserverpb.Maintenance/Alarm", &list).await.message();

@@ -10,7 +10,7 @@ use std::time::Instant;
 use tempfile::TempDir;
 
 use crate::ports::free_ports;
-use crate::server::{Kind, PATIENCE, Server, etcd_or_skip};
+use crate::server::{Kind, Server, TIMEOUT, etcd_or_skip};
 
 const SERVER: [&str; 1] = ["--unsafe-no-fsync"];
 
@@ -92,7 +92,7 @@ fn ctl_lock_passes_to_next_waiter_and_returns_command_exit_code() {
     // The second command is waiting for the lock once its key exists.
     let started = Instant::now();
     while written(&at, &["get", "l/", "--prefix", "--keys-only"]).matches("l/").count() < 2 {
-        assert!(started.elapsed() < PATIENCE, "the second one does not queue");
+        assert!(started.elapsed() < TIMEOUT, "the second one does not queue");
     }
     first.interrupt();
     assert!(first.child.wait().expect("it ends").success());
@@ -133,7 +133,7 @@ fn make_mirror_copies_existing_keys_and_later_changes() {
             if found == expected {
                 return;
             }
-            assert!(started.elapsed() < PATIENCE, "expected {expected:?}, found {found:?}");
+            assert!(started.elapsed() < TIMEOUT, "expected {expected:?}, found {found:?}");
         }
     };
     wait_for("c/0\nold\nc/1\nold\nc/2\nold\n");
@@ -152,7 +152,11 @@ fn snapshot_save_writes_complete_file_or_fails() {
     let path = file.to_str().expect("text");
     let said = written(&at, &["snapshot", "save", path]);
     assert_eq!(said, format!("Snapshot saved at {path}\nServer version 3.7.0\n"));
-    assert_eq!(fs::metadata(&file).expect("it is there").len() % 512, 32, "the hash is its end");
+    assert_eq!(
+        fs::metadata(&file).expect("the file exists").len() % 512,
+        32,
+        "the hash is its end"
+    );
     assert_eq!(fs::read_dir(dir.path()).expect("a folder").count(), 1, "nothing else is left");
     let missing = run(&at, &["snapshot", "save", &format!("{path}/no/folder")]);
     assert_eq!(missing.status.code(), Some(5), "{missing:?}");
@@ -256,7 +260,7 @@ fn write_with_unknown_outcome_is_not_retried() {
     client.write_all(&settings[..length]).expect("sent");
     let started = Instant::now();
     while written(&at, &["get", "a"]).is_empty() {
-        assert!(started.elapsed() < PATIENCE, "the write has not arrived");
+        assert!(started.elapsed() < TIMEOUT, "the write has not arrived");
     }
     client.shutdown(Shutdown::Both).expect("closed");
     let output = put.wait_with_output().expect("it ends");

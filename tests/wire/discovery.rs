@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use crate::block_on;
 use crate::client::Client;
 use crate::ports::free_ports;
-use crate::server::{Kind, PATIENCE, Server, etcd_or_skip, kinds, run_to_end};
+use crate::server::{Kind, Server, TIMEOUT, etcd_or_skip, kinds, run_to_end};
 
 /// A member that bootstraps through discovery.
 struct Member {
@@ -33,7 +33,7 @@ impl Member {
     }
 
     fn command(&self, kind: Kind, service: &Server, token: &str, args: &[&str]) -> Command {
-        let mut command = Command::new(kind.binary().expect("the binary is there"));
+        let mut command = Command::new(kind.binary().expect("the server binary"));
         command
             .args(["--name", &self.name])
             .arg("--data-dir")
@@ -73,7 +73,7 @@ impl Member {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        let connected = tokio::time::timeout(PATIENCE, connected).await;
+        let connected = tokio::time::timeout(TIMEOUT, connected).await;
         connected.unwrap_or_else(|_| panic!("{} does not serve", self.name))
     }
 }
@@ -96,7 +96,7 @@ async fn set_size(client: &Client, token: &str, size: &str) {
 }
 
 /// Returns the keys and values that members have registered under `token`.
-async fn reported(client: &Client, token: &str) -> Vec<(Bytes, Bytes)> {
+async fn registrations(client: &Client, token: &str) -> Vec<(Bytes, Bytes)> {
     let key = format!("/_etcd/registry/{token}/members/");
     let mut end = key.clone().into_bytes();
     *end.last_mut().expect("a key") += 1;
@@ -106,17 +106,17 @@ async fn reported(client: &Client, token: &str) -> Vec<(Bytes, Bytes)> {
 }
 
 /// Waits until `count` members have registered under `token`.
-async fn wait_for_reports(client: &Client, token: &str, count: usize) -> Vec<(Bytes, Bytes)> {
+async fn wait_for_registrations(client: &Client, token: &str, count: usize) -> Vec<(Bytes, Bytes)> {
     let waited = async {
         loop {
-            let found = reported(client, token).await;
+            let found = registrations(client, token).await;
             if found.len() >= count {
                 return found;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, waited).await.expect("members report")
+    tokio::time::timeout(TIMEOUT, waited).await.expect("members report")
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn cluster_bootstraps_through_discovery_service() {
             for (count, member) in members.iter_mut().enumerate() {
                 let command = member.command(Kind::Ringd, &service, "t", &[]);
                 member.start(command);
-                wait_for_reports(&registry, "t", count + 1).await;
+                wait_for_registrations(&registry, "t", count + 1).await;
             }
             let clients = [members[0].connect().await, members[2].connect().await];
             put(&clients[0], "k", "v").await;
@@ -147,7 +147,7 @@ fn cluster_bootstraps_through_discovery_service() {
             assert_eq!(names, ["a", "b", "c"]);
             // Each registration key ends with the member ID.
             for member in &list.members {
-                let found = reported(&registry, "t").await;
+                let found = registrations(&registry, "t").await;
                 let end = format!("/members/{:x}", member.id);
                 assert!(found.iter().any(|(key, _)| key.ends_with(end.as_bytes())), "{end}");
             }
@@ -198,7 +198,7 @@ fn member_retries_unreachable_discovery_service() {
         wait_for_retries(&said, 1);
         service.run().expect("it ran before");
         block_on(async {
-            wait_for_reports(&Client::connect(service.client).await, "t", 1).await;
+            wait_for_registrations(&Client::connect(service.client).await, "t", 1).await;
         });
         let retried = count_retries(&said);
         service.kill();
@@ -224,7 +224,7 @@ fn count_retries(log: &Path) -> usize {
 }
 
 fn wait_for_retries(log: &Path, count: usize) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while count_retries(log) < count {
         assert!(Instant::now() < deadline, "it does not try again");
         std::thread::sleep(Duration::from_millis(20));
@@ -233,7 +233,7 @@ fn wait_for_retries(log: &Path, count: usize) {
 
 #[test]
 fn discovery_registration_matches_etcd() {
-    if etcd_or_skip("what is reported to the discovery service").is_none() {
+    if etcd_or_skip("discovery registration").is_none() {
         return;
     }
     let service = Server::start(Kind::Etcd, &[]);
@@ -251,7 +251,7 @@ fn discovery_registration_matches_etcd() {
             for kind in [Kind::Etcd, Kind::Ringd] {
                 let command = member.command(kind, &service, &token, &args);
                 member.start(command);
-                reports.push(wait_for_reports(&registry, &token, 1).await);
+                reports.push(wait_for_registrations(&registry, &token, 1).await);
                 member.stop();
                 let key = reports[reports.len() - 1][0].0.clone();
                 let delete = pb::DeleteRangeRequest { key, ..Default::default() };

@@ -52,8 +52,8 @@ impl Disk {
     /// Uses up all free space with a file named `ballast`.
     pub fn fill_up(&self) -> File {
         let mut file = File::create(self.path().join("ballast")).expect("a file");
-        let piece = vec![1; 64 << 10];
-        while file.write_all(&piece).is_ok() {}
+        let chunk = vec![1; 64 << 10];
+        while file.write_all(&chunk).is_ok() {}
         file
     }
 

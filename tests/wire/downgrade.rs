@@ -11,9 +11,9 @@ use ringd::proto::etcdserverpb::downgrade_request::DowngradeAction::{
 use crate::block_on;
 use crate::client::Client;
 use crate::http;
-use crate::server::{Kind, PATIENCE, Server, etcd_or_skip};
+use crate::server::{Kind, Server, TIMEOUT, etcd_or_skip};
 
-async fn order(client: &Client, action: DowngradeAction, version: &str) -> String {
+async fn downgrade(client: &Client, action: DowngradeAction, version: &str) -> String {
     let request = pb::DowngradeRequest { action: action as i32, version: version.to_owned() };
     let reply = client.call("/etcdserverpb.Maintenance/Downgrade", &request).await;
     match reply.code() {
@@ -25,7 +25,7 @@ async fn order(client: &Client, action: DowngradeAction, version: &str) -> Strin
 async fn status(client: &Client) -> String {
     let path = "/etcdserverpb.Maintenance/Status";
     let status: pb::StatusResponse = client.call(path, &pb::StatusRequest {}).await.message();
-    let info = status.downgrade_info.expect("it is always there");
+    let info = status.downgrade_info.expect("downgrade info");
     format!("{} {} {:?}", status.storage_version, info.enabled, info.target_version)
 }
 
@@ -38,7 +38,7 @@ async fn until_version(server: &Server, client: &Client, version: &str) -> Strin
         if found.starts_with(version) && http::get(server.client, "/version").body.contains(&page) {
             return found;
         }
-        assert!(started.elapsed() < PATIENCE, "{}: never {version}, still {found}", server.kind);
+        assert!(started.elapsed() < TIMEOUT, "{}: never {version}, still {found}", server.kind);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -49,21 +49,21 @@ async fn until_line(server: &Server, text: &str) -> String {
         if let Some(line) = server.log().into_iter().find(|line| line.contains(text)) {
             return line;
         }
-        assert!(started.elapsed() < PATIENCE, "{}: no line with {text:?}", server.kind);
+        assert!(started.elapsed() < TIMEOUT, "{}: no line with {text:?}", server.kind);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-async fn story(kind: Kind) -> Vec<String> {
+async fn run_downgrade(kind: Kind) -> Vec<String> {
     let mut server = Server::start(kind, &["--unsafe-no-fsync"]);
     let client = Client::connect(server.client).await;
-    let mut told = vec![until_version(&server, &client, "3.7.0").await];
-    told.push(order(&client, Enable, "3.6").await);
-    told.push(until_version(&server, &client, "3.6.0").await);
+    let mut transcript = vec![until_version(&server, &client, "3.7.0").await];
+    transcript.push(downgrade(&client, Enable, "3.6").await);
+    transcript.push(until_version(&server, &client, "3.6.0").await);
     for (action, version) in
         [(Validate, "3.5"), (Validate, "3.6"), (Validate, "3.7"), (Enable, "3.6"), (Enable, "x")]
     {
-        told.push(order(&client, action, version).await);
+        transcript.push(downgrade(&client, action, version).await);
     }
     let metrics = http::get(server.client, "/metrics").body;
     assert!(metrics.contains("etcd_cluster_version{cluster_version=\"3.6\"} 1"), "{kind}");
@@ -79,12 +79,12 @@ async fn story(kind: Kind) -> Vec<String> {
     server.stop();
     server.run().expect("it starts again");
     let client = Client::connect(server.client).await;
-    told.push(until_version(&server, &client, "3.6.0").await);
-    told.push(order(&client, Cancel, "").await);
-    told.push(until_version(&server, &client, "3.7.0").await);
-    told.push(order(&client, Cancel, "").await);
-    told.push(order(&client, Validate, "3.6.2").await);
-    told
+    transcript.push(until_version(&server, &client, "3.6.0").await);
+    transcript.push(downgrade(&client, Cancel, "").await);
+    transcript.push(until_version(&server, &client, "3.7.0").await);
+    transcript.push(downgrade(&client, Cancel, "").await);
+    transcript.push(downgrade(&client, Validate, "3.6.2").await);
+    transcript
 }
 
 #[test]
@@ -94,8 +94,8 @@ fn downgrade_responses_match_etcd() {
     }
     let [ringd, etcd] = std::thread::scope(|scope| {
         [Kind::Ringd, Kind::Etcd]
-            .map(|kind| scope.spawn(move || block_on(story(kind))))
-            .map(|story| story.join().expect("a story"))
+            .map(|kind| scope.spawn(move || block_on(run_downgrade(kind))))
+            .map(|run_downgrade| run_downgrade.join().expect("a story"))
     });
     assert_eq!(ringd, etcd);
 }

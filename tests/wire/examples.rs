@@ -10,7 +10,7 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use etcd_client::{Client, GetOptions};
 
 use crate::block_on;
-use crate::server::{Kind, PATIENCE, Server, skip};
+use crate::server::{Kind, Server, TIMEOUT, skip};
 
 /// The key changes that each program must print, despite the server restart.
 const CHANGES: [&str; 4] =
@@ -73,7 +73,7 @@ impl Running {
         let is_there =
             |(name, written): (&&str, &Vec<String>)| written.contains(&line.replace("NAME", name));
         while !self.written.iter().all(is_there) {
-            match self.lines.recv_timeout(PATIENCE) {
+            match self.lines.recv_timeout(TIMEOUT) {
                 Ok((name, line)) => self.written.get_mut(name).expect("it was started").push(line),
                 Err(_) => panic!("not all have written {line:?}: {:#?}", self.written),
             }

@@ -8,7 +8,7 @@ use ringd::proto::etcdserverpb as pb;
 use crate::block_on;
 use crate::client::Client;
 use crate::disk::Disk;
-use crate::server::{Kind, Server, forbidden};
+use crate::server::{Kind, Server, skip_unprivileged};
 
 const VALUE_BYTES: usize = 1 << 20;
 const PUT: &str = "/etcdserverpb.KV/Put";
@@ -20,7 +20,7 @@ async fn put(client: &Client, n: usize, length: usize) -> (i32, String) {
 }
 
 /// Returns the number of keys.
-async fn held(client: &Client) -> usize {
+async fn count_keys(client: &Client) -> usize {
     let all = pb::RangeRequest {
         key: "\0".into(),
         range_end: "\0".into(),
@@ -37,7 +37,7 @@ fn on_xfs_a_store_grows_until_the_disk_is_full() {
     /// Of the 512 MiB disk, the log uses 192 and XFS 64. A store that hit this XFS limitation would stop at 160 MiB.
     const STORE_MIB: usize = 200;
     let Some(disk) = Disk::make("xfs", 512) else {
-        return forbidden("XFS", &["mkfs.xfs", "mount"], "this user may not mount it");
+        return skip_unprivileged("XFS", &["mkfs.xfs", "mount"], "this user may not mount it");
     };
     let mut server = Server::start_at(Kind::Ringd, &[], &disk.data_dir());
     block_on(async {
@@ -50,14 +50,17 @@ fn on_xfs_a_store_grows_until_the_disk_is_full() {
     drop(disk.fill_up());
     assert!(server.stop().success());
     server.run().expect("it starts on a full disk");
-    assert_eq!(block_on(async { held(&Client::connect(server.client).await).await }), STORE_MIB);
+    assert_eq!(
+        block_on(async { count_keys(&Client::connect(server.client).await).await }),
+        STORE_MIB
+    );
 }
 
 /// btrfs is copy-on-write, so on a full disk even overwriting existing blocks can fail.
 #[test]
 fn member_keeps_running_and_restarts_on_full_btrfs() {
     let Some(disk) = Disk::make("btrfs", 512) else {
-        return forbidden("btrfs", &["mkfs.btrfs", "mount"], "this user may not mount it");
+        return skip_unprivileged("btrfs", &["mkfs.btrfs", "mount"], "this user may not mount it");
     };
     let mut server = Server::start_at(Kind::Ringd, &[], &disk.data_dir());
     block_on(async {
@@ -74,7 +77,7 @@ fn member_keeps_running_and_restarts_on_full_btrfs() {
         server.kill();
         server.run().expect("it starts on a full disk");
         let client = Client::connect(server.client).await;
-        assert_eq!(held(&client).await, 20);
+        assert_eq!(count_keys(&client).await, 20);
     });
     assert!(server.stop().success());
 }
@@ -106,7 +109,7 @@ fn data_directory_in_overlayfs_lower_layer_works() {
         let [upper, work, merged] =
             ["upper", "work", "merged"].map(|name| folder(&format!("{name}{round}")));
         let Some(mounted) = Overlay::mount(&lower, &upper, &work, &merged) else {
-            return forbidden("overlayfs", &["mount"], "this user may not mount it");
+            return skip_unprivileged("overlayfs", &["mount"], "this user may not mount it");
         };
         let mut above = Server::start_at(Kind::Ringd, &[], &merged.join("data.etcd"));
         block_on(async {
@@ -124,11 +127,11 @@ fn data_directory_in_overlayfs_lower_layer_works() {
         });
         above.kill();
         above.run().expect("it starts again");
-        assert_eq!(block_on(async { held(&Client::connect(above.client).await).await }), 100);
+        assert_eq!(block_on(async { count_keys(&Client::connect(above.client).await).await }), 100);
         assert!(above.stop().success());
         drop(mounted);
         server.run().expect("the lower one is as it was");
-        assert_eq!(block_on(async { held(&Client::connect(server.client).await).await }), 50);
+        assert_eq!(block_on(async { count_keys(&Client::connect(server.client).await).await }), 50);
     }
 }
 

@@ -15,7 +15,7 @@ use crate::block_on;
 use crate::client::{Client, frame as message};
 use crate::frames::{
     CONTINUATION, DATA, END_HEADERS, END_STREAM, HEADERS, PING, PREFACE, SETTINGS, WINDOW_UPDATE,
-    call, frame, goaway, head,
+    call, frame, goaway, header_block,
 };
 use crate::heap::anonymous_bytes;
 use crate::server::{Kind, Server};
@@ -35,7 +35,7 @@ enum End {
     /// The server closed the connection. Holds the GOAWAY error code, if the client could still read it.
     Closed(Option<u32>),
     /// The server stopped reading, so TCP backpressure blocked the client.
-    LeftWaiting,
+    Blocked,
     /// The server accepted the whole flood.
     Served,
 }
@@ -46,7 +46,7 @@ fn flood(
     addr: SocketAddr,
     reads: bool,
     first: &[u8],
-    mut piece: impl FnMut(usize) -> Vec<u8>,
+    mut chunk: impl FnMut(usize) -> Vec<u8>,
 ) -> End {
     let mut tcp = TcpStream::connect(addr).expect("a connection");
     tcp.set_write_timeout(Some(Duration::from_millis(500))).expect("a timeout");
@@ -54,15 +54,15 @@ fn flood(
     let reader = reads.then(|| {
         let mut tcp = tcp.try_clone().expect("another handle");
         std::thread::spawn(move || {
-            let mut answer = Vec::new();
-            let _ = tcp.read_to_end(&mut answer);
-            goaway(&answer)
+            let mut response = Vec::new();
+            let _ = tcp.read_to_end(&mut response);
+            goaway(&response)
         })
     });
     let mut sent = 0;
     let mut end = End::Served;
     for n in 0.. {
-        let bytes = piece(n);
+        let bytes = chunk(n);
         if bytes.is_empty() || sent > FLOOD_BYTES_MAX {
             break;
         }
@@ -70,7 +70,7 @@ fn flood(
         match tcp.write_all(&bytes) {
             Ok(()) => {}
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
-                end = End::LeftWaiting;
+                end = End::Blocked;
                 break;
             }
             Err(_) => {
@@ -83,9 +83,9 @@ fn flood(
     if !reads && end == End::Served {
         // After sending GOAWAY, the server discards input for a while, so the writes may all have succeeded.
         tcp.set_read_timeout(Some(Duration::from_secs(20))).expect("a timeout");
-        let mut answer = Vec::new();
-        let _ = tcp.read_to_end(&mut answer);
-        return goaway(&answer).map_or(end, |code| End::Closed(Some(code)));
+        let mut response = Vec::new();
+        let _ = tcp.read_to_end(&mut response);
+        return goaway(&response).map_or(end, |code| End::Closed(Some(code)));
     }
     match reader.map(|reader| reader.join().expect("no panic")) {
         Some(code @ Some(_)) => End::Closed(code),
@@ -94,7 +94,7 @@ fn flood(
 }
 
 /// Runs `flood` while another client sends puts. Checks that they succeed, and that heap growth stays bounded.
-fn held<T>(server: &Server, flood: impl FnOnce(SocketAddr) -> T + Send) -> T
+fn while_serving<T>(server: &Server, flood: impl FnOnce(SocketAddr) -> T + Send) -> T
 where
     T: Send,
 {
@@ -125,7 +125,7 @@ fn request(n: usize) -> u32 {
 }
 
 fn headers(flags: u8, stream: u32) -> Vec<u8> {
-    frame(HEADERS, END_HEADERS | flags, stream, &head(&call(RANGE)))
+    frame(HEADERS, END_HEADERS | flags, stream, &header_block(&call(RANGE)))
 }
 
 /// Returns the frames of a Range request with a tiny response.
@@ -135,7 +135,7 @@ fn get(stream: u32) -> Vec<u8> {
     [headers(0, stream), body].concat()
 }
 
-fn calmed(end: &End) -> bool {
+fn is_enhance_your_calm(end: &End) -> bool {
     *end == End::Closed(Some(ENHANCE_YOUR_CALM))
 }
 
@@ -154,19 +154,19 @@ fn http2_frame_floods_close_their_connection() {
     let empty = |_| frame(DATA, 0, 1, &[]).repeat(20);
     let continuation = |_| frame(CONTINUATION, 0, 1, &[0; 64]);
 
-    let end = held(&server, |addr| flood(addr, true, &[], rapid_reset));
-    assert!(calmed(&end), "rapid reset: {end:?}");
-    let end = held(&server, |addr| flood(addr, true, &[], provoked));
-    assert!(calmed(&end), "provoked resets: {end:?}");
-    let end = held(&server, |addr| flood(addr, true, &[], settings));
-    assert!(calmed(&end), "SETTINGS: {end:?}");
-    let end = held(&server, |addr| flood(addr, true, &[], pings));
-    assert!(calmed(&end), "PING: {end:?}");
-    let end = held(&server, |addr| flood(addr, true, &headers(0, 1), empty));
-    assert!(calmed(&end), "empty DATA: {end:?}");
-    let block = frame(HEADERS, 0, 1, &head(&call(RANGE)));
-    let end = held(&server, |addr| flood(addr, true, &block, continuation));
-    assert!(calmed(&end), "CONTINUATION: {end:?}");
+    let end = while_serving(&server, |addr| flood(addr, true, &[], rapid_reset));
+    assert!(is_enhance_your_calm(&end), "rapid reset: {end:?}");
+    let end = while_serving(&server, |addr| flood(addr, true, &[], provoked));
+    assert!(is_enhance_your_calm(&end), "provoked resets: {end:?}");
+    let end = while_serving(&server, |addr| flood(addr, true, &[], settings));
+    assert!(is_enhance_your_calm(&end), "SETTINGS: {end:?}");
+    let end = while_serving(&server, |addr| flood(addr, true, &[], pings));
+    assert!(is_enhance_your_calm(&end), "PING: {end:?}");
+    let end = while_serving(&server, |addr| flood(addr, true, &headers(0, 1), empty));
+    assert!(is_enhance_your_calm(&end), "empty DATA: {end:?}");
+    let block = frame(HEADERS, 0, 1, &header_block(&call(RANGE)));
+    let end = while_serving(&server, |addr| flood(addr, true, &block, continuation));
+    assert!(is_enhance_your_calm(&end), "CONTINUATION: {end:?}");
 }
 
 #[test]
@@ -175,13 +175,13 @@ fn client_that_does_not_read_gets_backpressure() {
     // The first responses fill the flow-control windows, and later ones wait in their streams. Once the stream limit is
     // reached, the server's stream resets fill the socket.
     let calls = |n: usize| get(request(n));
-    let end = held(&server, |addr| flood(addr, false, &[], calls));
-    assert!(matches!(end, End::LeftWaiting | End::Closed(_)), "answers: {end:?}");
+    let end = while_serving(&server, |addr| flood(addr, false, &[], calls));
+    assert!(matches!(end, End::Blocked | End::Closed(_)), "answers: {end:?}");
     // With a window of zero, responses wait in their streams, and the number of streams is limited.
     let no_window = frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 0]);
     let many = |n: usize| if n < 15_000 { get(request(n)) } else { Vec::new() };
-    let end = held(&server, |addr| flood(addr, true, &no_window, many));
-    assert!(matches!(end, End::Served | End::LeftWaiting), "window 0: {end:?}");
+    let end = while_serving(&server, |addr| flood(addr, true, &no_window, many));
+    assert!(matches!(end, End::Served | End::Blocked), "window 0: {end:?}");
 }
 
 #[test]
@@ -198,7 +198,7 @@ fn idle_connections_use_little_memory_and_do_not_block_others() {
             tcp
         })
         .collect();
-    held(&server, |_| ());
+    while_serving(&server, |_| ());
     let each = (anonymous_bytes(server.pid()) - before) / count as u64;
     eprintln!("{count} idle connections: {each} bytes of heap each");
     assert!(each < 16_384, "{each} bytes for an idle connection");
@@ -223,7 +223,7 @@ fn lingering_sockets_do_not_exhaust_file_descriptors() {
     let server = Server::start_prepared("http", &[], Arc::new(limited));
     let descriptors = || {
         let listed = std::fs::read_dir(format!("/proc/{}/fd", server.pid()));
-        listed.expect("a process of ours").count()
+        listed.expect("a running process").count()
     };
     // The server rejects and shuts down each connection, and then lingers until the client closes it too.
     let mut refused = Vec::new();
@@ -242,7 +242,7 @@ fn lingering_sockets_do_not_exhaust_file_descriptors() {
         most = most.max(descriptors());
         std::thread::sleep(Duration::from_millis(1));
     }
-    held(&server, |_| ());
+    while_serving(&server, |_| ());
     assert!(most > LIMIT / 2, "only {most} descriptors: they do not linger");
     assert!(most < LIMIT - 50, "{most} descriptors of {LIMIT}");
     let log = server.log();

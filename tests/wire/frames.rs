@@ -9,7 +9,7 @@ use ringd::proto::etcdserverpb as pb;
 use crate::block_on;
 use crate::client::Client;
 use crate::rng::Rng;
-use crate::server::{Kind, PATIENCE, Server};
+use crate::server::{Kind, Server, TIMEOUT};
 
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 pub const DATA: u8 = 0;
@@ -38,7 +38,7 @@ pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 }
 
 /// HPACK-encodes header fields as literals without indexing, so that the block does not depend on earlier blocks.
-pub fn head(fields: &[(&str, &str)]) -> Vec<u8> {
+pub fn header_block(fields: &[(&str, &str)]) -> Vec<u8> {
     let mut block = Vec::new();
     for (name, value) in fields {
         block.push(0);
@@ -63,7 +63,7 @@ pub fn call(path: &str) -> [(&str, &str); 6] {
 
 /// Returns the bytes that a client sends for a connection with one Range call.
 fn session() -> Vec<u8> {
-    let block = head(&call("/etcdserverpb.KV/Range"));
+    let block = header_block(&call("/etcdserverpb.KV/Range"));
     [
         PREFACE,
         &frame(SETTINGS, 0, 0, &[]),
@@ -77,22 +77,22 @@ fn session() -> Vec<u8> {
 /// Sends `bytes`, closes the sending half, and returns everything that the server sends back.
 fn exchange(addr: SocketAddr, bytes: &[u8]) -> Vec<u8> {
     let mut tcp = TcpStream::connect(addr).expect("a connection");
-    tcp.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    tcp.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     // The server may close the connection before all bytes are sent.
     let _ = tcp.write_all(bytes);
     let _ = tcp.shutdown(Shutdown::Write);
-    let mut answer = Vec::new();
-    match tcp.read_to_end(&mut answer) {
+    let mut response = Vec::new();
+    match tcp.read_to_end(&mut response) {
         Ok(_) => {}
         Err(err) if err.kind() == std::io::ErrorKind::ConnectionReset => {}
         Err(err) => panic!("the connection stays open: {err}"),
     }
-    answer
+    response
 }
 
 /// Returns the error code of the first GOAWAY frame in the server's output.
-pub fn goaway(answer: &[u8]) -> Option<u32> {
-    let (_, payload) = frames(answer).find(|(kind, _)| *kind == GOAWAY)?;
+pub fn goaway(response: &[u8]) -> Option<u32> {
+    let (_, payload) = frames(response).find(|(kind, _)| *kind == GOAWAY)?;
     payload.get(4..8)?.try_into().ok().map(u32::from_be_bytes)
 }
 
@@ -105,36 +105,36 @@ pub fn lazy_watcher(addr: SocketAddr, key: &[u8]) -> TcpStream {
     let bytes = [
         PREFACE,
         &frame(SETTINGS, 0, 0, &[]),
-        &frame(HEADERS, END_HEADERS, 1, &head(&call("/etcdserverpb.Watch/Watch"))),
+        &frame(HEADERS, END_HEADERS, 1, &header_block(&call("/etcdserverpb.Watch/Watch"))),
         &frame(DATA, 0, 1, &body),
     ]
     .concat();
     let mut tcp = TcpStream::connect(addr).expect("a connection");
-    tcp.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    tcp.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     tcp.write_all(&bytes).expect("a request is sent");
-    let mut answer = Vec::new();
-    while !has_data(&answer) {
+    let mut response = Vec::new();
+    while !has_data(&response) {
         let mut buffer = [0; 1024];
-        let length = tcp.read(&mut buffer).expect("an answer");
+        let length = tcp.read(&mut buffer).expect("a response");
         assert!(length > 0, "the connection is closed");
-        answer.extend(&buffer[..length]);
+        response.extend(&buffer[..length]);
     }
     tcp
 }
 
-fn has_data(answer: &[u8]) -> bool {
-    frames(answer).any(|(kind, _)| kind == DATA)
+fn has_data(response: &[u8]) -> bool {
+    frames(response).any(|(kind, _)| kind == DATA)
 }
 
 /// Iterates over the complete frames in the server's output, as pairs of frame type and payload.
-pub fn frames(answer: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
-    let mut rest = answer;
+pub fn frames(response: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
+    let mut rest = response;
     std::iter::from_fn(move || {
-        let (head, tail) = rest.split_first_chunk::<9>()?;
-        let length = u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
+        let (header, tail) = rest.split_first_chunk::<9>()?;
+        let length = u32::from_be_bytes([0, header[0], header[1], header[2]]) as usize;
         let payload = tail.get(..length)?;
         rest = &tail[length..];
-        Some((head[3], payload))
+        Some((header[3], payload))
     })
 }
 
@@ -186,8 +186,8 @@ fn malformed_frames_get_goaway_with_rfc_error_code() {
         ("server push", frame(SETTINGS, 0, 0, &[0, 2, 0, 0, 0, 7]), PROTOCOL_ERROR),
     ];
     for (what, frames, code) in cases {
-        let answer = exchange(server.client, &[PREFACE, &frames].concat());
-        assert_eq!(goaway(&answer), Some(code), "{what}: {answer:?}");
+        let response = exchange(server.client, &[PREFACE, &frames].concat());
+        assert_eq!(goaway(&response), Some(code), "{what}: {response:?}");
     }
     assert_serves(&server);
 }

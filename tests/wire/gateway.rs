@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
 use crate::http::request;
-use crate::server::{Kind, PATIENCE, Server, etcd_or_skip};
+use crate::server::{Kind, Server, TIMEOUT, etcd_or_skip};
 
 fn post(addr: SocketAddr, path: &str, body: &str) -> String {
     let head = format!("POST {path} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n");
@@ -74,7 +74,7 @@ struct Stream {
 impl Stream {
     fn open(addr: SocketAddr, path: &str, body: &str) -> Stream {
         let mut tcp = TcpStream::connect(addr).expect("a connection");
-        tcp.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        tcp.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
         let len = body.len();
         let head =
             format!("POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: {len}\r\n\r\n{body}");
@@ -89,10 +89,10 @@ impl Stream {
             if lines.len() >= count {
                 return lines[..count].iter().map(|line| normal(line)).collect();
             }
-            let mut piece = [0; 4096];
-            let got = self.tcp.read(&mut piece).expect("more of the stream");
+            let mut chunk = [0; 4096];
+            let got = self.tcp.read(&mut chunk).expect("more of the stream");
             assert!(got > 0, "the stream ended: {text}");
-            self.seen.extend_from_slice(&piece[..got]);
+            self.seen.extend_from_slice(&chunk[..got]);
         }
     }
 }
@@ -262,10 +262,10 @@ fn gateway_watch_streams_same_events_as_etcd() {
 #[test]
 fn gateway_streams_backup_in_chunks() {
     let server = Server::start(Kind::Ringd, &[]);
-    let answer = post(server.client, "/v3/maintenance/snapshot", "{}");
-    let lines: Vec<_> = answer.lines().filter(|line| line.starts_with("{\"result\"")).collect();
-    assert!(lines.len() >= 2 && lines[0].contains("\"blob\":\""), "{answer}");
-    assert!(!lines[lines.len() - 1].contains("remaining_bytes"), "{answer}");
+    let response = post(server.client, "/v3/maintenance/snapshot", "{}");
+    let lines: Vec<_> = response.lines().filter(|line| line.starts_with("{\"result\"")).collect();
+    assert!(lines.len() >= 2 && lines[0].contains("\"blob\":\""), "{response}");
+    assert!(!lines[lines.len() - 1].contains("remaining_bytes"), "{response}");
 }
 
 #[test]
@@ -331,7 +331,7 @@ fn websocket_watch_matches_etcd() {
     let seen = [Kind::Ringd, Kind::Etcd].map(|kind| {
         let server = Server::start(kind, &[]);
         let mut tcp = TcpStream::connect(server.client).expect("a connection");
-        tcp.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        tcp.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
         let addr = server.client;
         let head = format!(
             "GET /v3/watch HTTP/1.1\r\nHost: {addr}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
@@ -341,7 +341,7 @@ fn websocket_watch_matches_etcd() {
         let mut head = Vec::new();
         let mut byte = [0];
         while !head.ends_with(b"\r\n\r\n") {
-            tcp.read_exact(&mut byte).expect("an answer");
+            tcp.read_exact(&mut byte).expect("a response");
             head.push(byte[0]);
         }
         let head = String::from_utf8_lossy(&head).to_ascii_lowercase();

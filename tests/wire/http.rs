@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 
-use crate::server::{Kind, PATIENCE, Server, etcd_or_skip, kinds};
+use crate::server::{Kind, Server, TIMEOUT, etcd_or_skip, kinds};
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Response {
@@ -20,12 +20,12 @@ pub fn get(addr: SocketAddr, path: &str) -> Response {
 /// Sends bytes, and reads until the server closes the connection.
 pub fn request(addr: SocketAddr, request: &str) -> Response {
     let mut tcp = TcpStream::connect(addr).expect("a connection");
-    tcp.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    tcp.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     tcp.write_all(request.as_bytes()).expect("a request is sent");
-    let mut answer = Vec::new();
-    tcp.read_to_end(&mut answer).expect("an answer");
-    let answer = String::from_utf8_lossy(&answer);
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head and a body");
+    let mut response = Vec::new();
+    tcp.read_to_end(&mut response).expect("a response");
+    let response = String::from_utf8_lossy(&response);
+    let (head, body) = response.split_once("\r\n\r\n").expect("headers and a body");
     let mut lines = head.lines();
     let status = lines.next().and_then(|line| line.split(' ').nth(1)?.parse().ok());
     let headers = lines.filter_map(|line| line.split_once(": "));
@@ -135,7 +135,7 @@ fn malformed_http1_requests_leave_server_healthy() {
     ];
     for head in heads {
         let mut tcp = TcpStream::connect(server.client).expect("a connection");
-        tcp.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        tcp.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
         let _ = tcp.write_all(head);
         let _ = tcp.shutdown(Shutdown::Write);
         // The server must close the connection, with or without a response.
@@ -174,15 +174,15 @@ fn http_and_grpc_can_use_separate_listeners() {
         assert_eq!(version.status, 200, "{kind}");
         // The gRPC-only listener does not serve HTTP/1.1.
         let mut tcp = TcpStream::connect(server.client).expect("a connection");
-        tcp.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        tcp.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
         tcp.write_all(b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n").expect("a request is sent");
-        let mut answer = Vec::new();
-        let _ = tcp.read_to_end(&mut answer);
-        assert!(!answer.starts_with(b"HTTP/1.1 200"), "{kind}: {answer:?}");
+        let mut response = Vec::new();
+        let _ = tcp.read_to_end(&mut response);
+        assert!(!response.starts_with(b"HTTP/1.1 200"), "{kind}: {response:?}");
         // The log line may arrive after the server has started to respond.
         let started = std::time::Instant::now();
         while !server.log().iter().any(|line| line.contains("\"traffic\":\"grpc\"")) {
-            assert!(started.elapsed() < PATIENCE, "{kind} does not log its gRPC address");
+            assert!(started.elapsed() < TIMEOUT, "{kind} does not log its gRPC address");
             std::thread::sleep(std::time::Duration::from_millis(10));
         }
     }
@@ -196,13 +196,13 @@ fn clients_can_connect_over_unix_socket() {
     let url = format!("--listen-client-urls=unix://{}", path.display());
     let mut server = Server::start(Kind::Ringd, &[&url]);
     let mut socket = std::os::unix::net::UnixStream::connect(&path).expect("a connection");
-    socket.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    socket.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     socket
         .write_all(b"GET /health HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
         .expect("a request is sent");
-    let mut answer = String::new();
-    socket.read_to_string(&mut answer).expect("an answer");
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    let mut response = String::new();
+    socket.read_to_string(&mut response).expect("a response");
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
     server.stop();
 }
 

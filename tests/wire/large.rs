@@ -15,10 +15,10 @@ use crate::block_on;
 use crate::client::{Client, frame as message};
 use crate::frames::{
     DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, SETTINGS, WINDOW_UPDATE, call, frame, frames,
-    head,
+    header_block,
 };
 use crate::heap::anonymous_bytes;
-use crate::server::{Kind, PATIENCE, Server};
+use crate::server::{Kind, Server, TIMEOUT};
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const KEYS_PER_TXN: usize = 1_000;
@@ -80,12 +80,12 @@ fn ask_for_all(addr: SocketAddr, opened: bool) -> TcpStream {
         PREFACE,
         &frame(SETTINGS, 0, 0, &setting),
         &frame(WINDOW_UPDATE, 0, 0, &(window - 65_535).max(1).to_be_bytes()),
-        &frame(HEADERS, END_HEADERS, 1, &head(&call(RANGE))),
+        &frame(HEADERS, END_HEADERS, 1, &header_block(&call(RANGE))),
         &frame(DATA, END_STREAM, 1, &message(&all().encode_to_vec())),
     ]
     .concat();
     let mut tcp = TcpStream::connect(addr).expect("a connection");
-    tcp.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    tcp.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     tcp.write_all(&bytes).expect("a request is sent");
     tcp
 }
@@ -96,7 +96,7 @@ fn read_data(tcp: &mut TcpStream) -> Vec<u8> {
     let mut buffer = vec![0; 1 << 20];
     let mut header_frames = 0;
     while header_frames < 2 {
-        let length = tcp.read(&mut buffer).expect("an answer");
+        let length = tcp.read(&mut buffer).expect("a response");
         assert!(length > 0, "the connection is closed");
         input.extend_from_slice(&buffer[..length]);
         let mut taken = 0;

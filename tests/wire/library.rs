@@ -207,10 +207,10 @@ fn watchers_receive_matching_events_in_order() {
 fn watch_gets_canceled_response_on_cancel_or_compaction() {
     on_each(|kind, mut client| async move {
         let mut stream = client.watch("a", None).await?;
-        let first = stream.message().await?.expect("an answer");
+        let first = stream.message().await?.expect("a response");
         assert!(first.created(), "{kind}: {first:?}");
         stream.cancel(first.watch_id()).await?;
-        let last = stream.message().await?.expect("an answer");
+        let last = stream.message().await?.expect("a response");
         assert!(last.canceled() && last.compact_revision() == 0, "{kind}: {last:?}");
 
         for value in ["1", "2", "3"] {
@@ -218,9 +218,9 @@ fn watch_gets_canceled_response_on_cancel_or_compaction() {
         }
         client.compact(3, None).await?;
         let mut late = client.watch("a", Some(WatchOptions::new().with_start_revision(2))).await?;
-        let mut last = late.message().await?.expect("an answer");
+        let mut last = late.message().await?.expect("a response");
         if last.created() {
-            last = late.message().await?.expect("another answer");
+            last = late.message().await?.expect("another response");
         }
         assert!(last.canceled(), "{kind}: {last:?}");
         assert_eq!(last.compact_revision(), 3, "{kind}");
@@ -267,8 +267,8 @@ fn renewed_lease_does_not_expire() {
         let (mut keeper, mut answers) = client.lease_keep_alive(1).await?;
         loop {
             keeper.keep_alive().await?;
-            let answer = answers.message().await?.expect("an answer");
-            assert_eq!((answer.id(), answer.ttl()), (1, 2), "{kind}");
+            let response = answers.message().await?.expect("a response");
+            assert_eq!((response.id(), response.ttl()), (1, 2), "{kind}");
             let event = tokio::time::timeout(Duration::from_millis(200), events(&mut end, 1));
             if event.await.is_ok() {
                 break;

@@ -13,7 +13,7 @@ use crate::block_on;
 use crate::client::Client;
 use crate::gateway::dechunk;
 use crate::http::{get, request};
-use crate::server::{Kind, PATIENCE, Server, etcd_or_skip, skip, tool};
+use crate::server::{Kind, Server, TIMEOUT, etcd_or_skip, skip, tool};
 
 /// Maps each metric name to its type and to the sets of label names of its series.
 type Metrics = BTreeMap<String, (String, BTreeSet<Vec<String>>)>;
@@ -74,9 +74,9 @@ fn every_etcd_metric_exists_with_same_type_and_labels() {
     let [ours, theirs] = [Kind::Ringd, Kind::Etcd].map(|kind| {
         let server = Server::start(kind, &["--metrics=extensive"]);
         exercise(&server);
-        let answer = get(server.client, "/metrics");
-        let is_chunked = answer.headers.iter().any(|(name, _)| name == "transfer-encoding");
-        metrics(&if is_chunked { dechunk(&answer.body) } else { answer.body })
+        let response = get(server.client, "/metrics");
+        let is_chunked = response.headers.iter().any(|(name, _)| name == "transfer-encoding");
+        metrics(&if is_chunked { dechunk(&response.body) } else { response.body })
     });
     let mut faults = Vec::new();
     for (name, (kind, labels)) in &theirs {
@@ -124,7 +124,7 @@ fn request_metrics_have_exact_counts() {
 
 /// Waits until `/metrics` contains `line`. Metrics about a response are updated only after it was sent.
 fn wait_for_metric(server: &Server, line: &str) {
-    for _ in 0..PATIENCE.as_millis() / 20 {
+    for _ in 0..TIMEOUT.as_millis() / 20 {
         let text = get(server.client, "/metrics").body;
         if text.lines().any(|found| found == line) {
             return;

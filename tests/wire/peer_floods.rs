@@ -12,7 +12,7 @@ use ringd::raft::NodeId;
 use crate::block_on;
 use crate::client::Client;
 use crate::large::growth;
-use crate::server::{Kind, PATIENCE, Server};
+use crate::server::{Kind, Server, TIMEOUT};
 
 /// Maximum heap growth: the budget for incomplete messages, the same again for growing buffers, and a margin.
 const GROWTH_BYTES_MAX: u64 = 192 << 20;
@@ -32,7 +32,7 @@ fn send(server: &Server, head: &[u8], mut body: &[u8]) -> TcpStream {
     tcp.set_write_timeout(Some(Duration::from_millis(10))).expect("a timeout");
     tcp.set_read_timeout(Some(Duration::from_millis(1))).expect("a timeout");
     tcp.write_all(head).expect("the socket takes it");
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     while !body.is_empty() && Instant::now() < until {
         match tcp.write(body) {
             Ok(written) => body = &body[written..],
@@ -45,12 +45,12 @@ fn send(server: &Server, head: &[u8], mut body: &[u8]) -> TcpStream {
             Err(_) => break,
         }
     }
-    tcp.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    tcp.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     tcp
 }
 
 /// Builds the HTTP headers of a request that carries one Raft message in etcd's peer protocol.
-fn etcd_head(cluster: u64, from: u64, bytes: usize) -> Vec<u8> {
+fn etcd_headers(cluster: u64, from: u64, bytes: usize) -> Vec<u8> {
     let head = format!(
         "POST /raft HTTP/1.1\r\nHost: x\r\nX-Server-From: {from:x}\r\nX-Server-Version: 3.6.0\r\n\
          X-Min-Cluster-Version: 3.0.0\r\nX-Etcd-Cluster-ID: {cluster:x}\r\nContent-Length: {bytes}\r\n\r\n"
@@ -59,7 +59,7 @@ fn etcd_head(cluster: u64, from: u64, bytes: usize) -> Vec<u8> {
 }
 
 /// Builds a handshake in ringd's peer protocol, followed by the header of a frame of length `bytes`.
-fn ringd_head(own: &pb::ResponseHeader, from: u64, bytes: u32) -> Vec<u8> {
+fn ringd_handshake(own: &pb::ResponseHeader, from: u64, bytes: u32) -> Vec<u8> {
     let (cluster, from, to) = (own.cluster_id, NodeId(from), NodeId(own.member_id));
     let mut out = Vec::new();
     Hello { version: VERSION, cluster, from, to, lane: Class::Data }.encode(&mut out);
@@ -75,7 +75,8 @@ fn huge_raft_message_of_empty_entries_is_rejected_before_decoding() {
     // The server reads the whole message only if it claims to come from the leader.
     for from in [1, own.member_id] {
         let grown = growth(server.pid(), || {
-            let mut tcp = send(&server, &etcd_head(own.cluster_id, from, entries.len()), &entries);
+            let mut tcp =
+                send(&server, &etcd_headers(own.cluster_id, from, entries.len()), &entries);
             // The response or the end of the connection shows that the server is done.
             let _ = tcp.read(&mut [0]);
         });
@@ -93,8 +94,8 @@ fn incomplete_peer_messages_share_one_memory_budget() {
     let mut open = Vec::new();
     let grown = growth(server.pid(), || {
         for from in 1..=100 {
-            open.push(send(&server, &ringd_head(&own, from, 64 << 20), &part));
-            open.push(send(&server, &etcd_head(own.cluster_id, from, 64 << 20), &part));
+            open.push(send(&server, &ringd_handshake(&own, from, 64 << 20), &part));
+            open.push(send(&server, &etcd_headers(own.cluster_id, from, 64 << 20), &part));
         }
     });
     put(&server);

@@ -12,7 +12,7 @@ use socket2::{Domain, Socket, Type};
 
 const LOWEST: u16 = 10_000;
 /// Start of Linux's default ephemeral port range (`net.ipv4.ip_local_port_range`).
-const GIVEN_OUT_FROM: u16 = 32_768;
+const EPHEMERAL_FROM: u16 = 32_768;
 const BLOCK: u16 = 50;
 
 /// The block from which this process currently allocates ports.
@@ -53,7 +53,7 @@ fn free_port(block: &mut Option<Block>) -> SocketAddr {
 }
 
 fn claim() -> Block {
-    let mut heads = (LOWEST..GIVEN_OUT_FROM - BLOCK).step_by(usize::from(BLOCK));
+    let mut heads = (LOWEST..EPHEMERAL_FROM - BLOCK).step_by(usize::from(BLOCK));
     let mine =
         heads.find_map(|head| Some((UdpSocket::bind((Ipv4Addr::LOCALHOST, head)).ok()?, head)));
     let (claim, head) = mine.expect("a block of ports that no other test has");

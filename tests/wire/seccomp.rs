@@ -21,7 +21,7 @@ use crate::block_on;
 use crate::client::Client;
 use crate::http;
 use crate::ports::free_ports;
-use crate::server::{IO, Kind, PATIENCE, Prepare, Server, skip};
+use crate::server::{IO, Kind, Prepare, Server, TIMEOUT, skip};
 use crate::systemd::Member;
 use crate::tls::Pki;
 
@@ -37,14 +37,14 @@ const ARCH_AT: u32 = 4;
 
 /// Parses the profile into pairs of system call number and seccomp action. Calls in `refused` fail with EPERM instead.
 /// Conditions on arguments are ignored, so a call that is allowed for some arguments is always allowed.
-fn answers(refused: &[&str]) -> Vec<(u32, u32)> {
+fn actions(refused: &[&str]) -> Vec<(u32, u32)> {
     let errno = |number| libc::SECCOMP_RET_ERRNO | number;
     let profile: serde_json::Value = serde_json::from_str(PROFILE).unwrap();
     assert_eq!(profile["defaultAction"], "SCMP_ACT_ERRNO");
-    let mut answers = Vec::new();
+    let mut actions = Vec::new();
     let mut named = Vec::new();
     for rule in profile["syscalls"].as_array().unwrap() {
-        let answer = match rule["action"].as_str().unwrap() {
+        let action = match rule["action"].as_str().unwrap() {
             "SCMP_ACT_ALLOW" => libc::SECCOMP_RET_ALLOW,
             "SCMP_ACT_ERRNO" => errno(rule["errnoRet"].as_u64().unwrap() as u32),
             other => panic!("{other}"),
@@ -54,15 +54,15 @@ fn answers(refused: &[&str]) -> Vec<(u32, u32)> {
             // Some calls exist only on other architectures.
             if let Ok(call) = name.parse::<Sysno>() {
                 let is_refused = refused.contains(&name);
-                answers.push((
+                actions.push((
                     call.id() as u32,
-                    if is_refused { errno(libc::EPERM as u32) } else { answer },
+                    if is_refused { errno(libc::EPERM as u32) } else { action },
                 ));
             }
         }
     }
     assert!(refused.iter().all(|name| named.contains(name)), "{refused:?}");
-    answers
+    actions
 }
 
 /// Runs a program and returns its stdout. If it is not installed, reports the test as skipped and returns `None`.
@@ -76,24 +76,24 @@ fn output_or_skip(test: &str, command: &mut Command) -> Option<String> {
 }
 
 /// Returns the system calls that the systemd unit allows, with groups expanded by the installed systemd.
-fn unit_answers(test: &str) -> Option<Vec<(u32, u32)>> {
+fn unit_actions(test: &str) -> Option<Vec<(u32, u32)>> {
     let lines = UNIT.lines().filter_map(|line| line.strip_prefix("SystemCallFilter="));
     let mut names: Vec<String> = lines.flat_map(str::split_whitespace).map(str::to_owned).collect();
-    let (mut groups, mut answers) = (BTreeSet::new(), Vec::new());
+    let (mut groups, mut actions) = (BTreeSet::new(), Vec::new());
     while let Some(name) = names.pop() {
         assert!(!name.starts_with('~'), "only lists of allowed calls are understood");
         if let Ok(call) = name.parse::<Sysno>() {
-            answers.push((call.id() as u32, libc::SECCOMP_RET_ALLOW));
+            actions.push((call.id() as u32, libc::SECCOMP_RET_ALLOW));
         } else if name.starts_with('@') && groups.insert(name.clone()) {
             let mut analyze = Command::new("systemd-analyze");
             let group = output_or_skip(test, analyze.args(["syscall-filter", &name]))?;
             names.extend(group.lines().map(|line| line.trim().to_owned()));
         }
     }
-    Some(answers)
+    Some(actions)
 }
 
-fn filter(answers: &[(u32, u32)]) -> Vec<libc::sock_filter> {
+fn filter(actions: &[(u32, u32)]) -> Vec<libc::sock_filter> {
     let op = |code: u32, k: u32, jt, jf| libc::sock_filter { code: code as u16, jt, jf, k };
     let load = |at| op(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, at, 0, 0);
     let skip_unless = |value| op(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, value, 0, 1);
@@ -101,8 +101,8 @@ fn filter(answers: &[(u32, u32)]) -> Vec<libc::sock_filter> {
     let other_arch = op(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, AUDIT_ARCH_X86_64, 1, 0);
     let mut program =
         vec![load(ARCH_AT), other_arch, end(libc::SECCOMP_RET_KILL_PROCESS), load(NUMBER_AT)];
-    for (number, answer) in answers {
-        program.extend([skip_unless(*number), end(*answer)]);
+    for (number, action) in actions {
+        program.extend([skip_unless(*number), end(*action)]);
     }
     program.push(end(libc::SECCOMP_RET_KILL_PROCESS));
     program
@@ -110,11 +110,11 @@ fn filter(answers: &[(u32, u32)]) -> Vec<libc::sock_filter> {
 
 /// Returns a hook that applies the seccomp profile to a command. Calls in `refused` fail with EPERM.
 fn confined(refused: &[&str]) -> Prepare {
-    filtered(&answers(refused))
+    filtered(&actions(refused))
 }
 
-fn filtered(answers: &[(u32, u32)]) -> Prepare {
-    let filter = Arc::new(filter(answers));
+fn filtered(actions: &[(u32, u32)]) -> Prepare {
+    let filter = Arc::new(filter(actions));
     Arc::new(move |command: &mut Command| {
         let filter = Arc::clone(&filter);
         // SAFETY: between fork and exec only system calls are made, and nothing is allocated.
@@ -170,7 +170,7 @@ async fn count(server: &Server) -> i64 {
 }
 
 /// Checks that a server under `prepare` handles a workload, and keeps its data across a clean shutdown and a kill.
-fn lives(prepare: Prepare) {
+fn assert_works(prepare: Prepare) {
     let mut server = Server::start_prepared("http", &["--bcrypt-cost=4"], prepare);
     block_on(work(&server));
     // A clean shutdown writes a final checkpoint; after a kill the log is replayed.
@@ -192,14 +192,14 @@ fn lives(prepare: Prepare) {
 
 #[test]
 fn member_runs_under_shipped_seccomp_profile() {
-    lives(confined(&[]));
+    assert_works(confined(&[]));
 }
 
 /// With Kubernetes' `RuntimeDefault` profile, ringd falls back to epoll, which needs no calls outside that profile.
 #[test]
 fn member_runs_under_default_container_seccomp_profile() {
     let confine = confined(&IO_URING);
-    lives(Arc::new(move |command: &mut Command| {
+    assert_works(Arc::new(move |command: &mut Command| {
         command.env(IO, "auto");
         confine(command);
     }));
@@ -251,8 +251,8 @@ fn seccomp_profile_allows_io_uring_only_in_its_last_rule() {
 
 #[test]
 fn member_runs_under_systemd_syscall_filter() {
-    let Some(answers) = unit_answers("member_runs_under_systemd_syscall_filter") else { return };
-    lives(filtered(&answers));
+    let Some(actions) = unit_actions("member_runs_under_systemd_syscall_filter") else { return };
+    assert_works(filtered(&actions));
 }
 
 /// Collects the system calls that the Rust files below `folder` make through `libc::SYS_*`.
@@ -274,7 +274,7 @@ fn numbered_calls(folder: &Path, calls: &mut BTreeSet<Sysno>) {
 #[test]
 fn systemd_unit_and_seccomp_profile_allow_all_syscalls_of_binary() {
     let test = "systemd_unit_and_seccomp_profile_allow_all_syscalls_of_binary";
-    let Some(unit) = unit_answers(test) else { return };
+    let Some(unit) = unit_actions(test) else { return };
     let mut nm = Command::new("nm");
     nm.args(["--dynamic", "--undefined-only"]).arg(Kind::Ringd.binary().unwrap());
     let Some(imports) = output_or_skip(test, &mut nm) else { return };
@@ -289,9 +289,9 @@ fn systemd_unit_and_seccomp_profile_allow_all_syscalls_of_binary() {
     numbered_calls(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut calls);
     let known = [Sysno::mincore, Sysno::fadvise64, Sysno::mmap, Sysno::renameat2];
     assert!(known.iter().all(|call| calls.contains(call)), "{calls:?}");
-    for (name, answers) in [("the unit", unit), ("the profile", answers(&[]))] {
+    for (name, actions) in [("the unit", unit), ("the profile", actions(&[]))] {
         let is_allowed =
-            |call: &Sysno| answers.contains(&(call.id() as u32, libc::SECCOMP_RET_ALLOW));
+            |call: &Sysno| actions.contains(&(call.id() as u32, libc::SECCOMP_RET_ALLOW));
         let refused: Vec<_> = calls.iter().filter(|call| !is_allowed(call)).collect();
         assert!(refused.is_empty(), "{name} refuses {refused:?}");
     }
@@ -302,7 +302,7 @@ fn expect_one_line(server: &Server, call: &str) {
     let field = format!(r#""call":"{call}""#);
     let lines = || server.log().iter().filter(|line| line.contains(&field)).count();
     let started = Instant::now();
-    while lines() == 0 && started.elapsed() < PATIENCE {
+    while lines() == 0 && started.elapsed() < TIMEOUT {
         std::thread::sleep(Duration::from_millis(10));
     }
     assert_eq!(lines(), 1, "lines about {call}");
@@ -331,7 +331,7 @@ fn pages_are_assumed_resident_if_mincore_is_blocked() {
     assert!(!map.is_in_memory(0..1));
     // A filter applies to the thread that installs it.
     let confined = std::thread::spawn(move || {
-        install(&filter(&answers(&["mincore"]))).unwrap();
+        install(&filter(&actions(&["mincore"]))).unwrap();
         map.is_in_memory(0..1)
     });
     assert!(confined.join().unwrap());

@@ -19,7 +19,7 @@ use tempfile::TempDir;
 use crate::ports::free_ports;
 
 /// Timeout for all waits in tests. It only guards against hangs; a healthy server needs a fraction of it.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 /// Placeholder in server arguments, which is replaced with the server's client address.
 pub const CLIENT: &str = "{client}";
 /// Environment variable that selects ringd's I/O backend, io_uring or epoll.
@@ -76,7 +76,7 @@ pub fn skip(test: &str, why: &str) {
 
 /// Prints that a test is skipped for lack of privileges, which is never a failure. If one of `programs` is missing,
 /// calls [`skip`] instead.
-pub fn forbidden(test: &str, programs: &[&str], why: &str) {
+pub fn skip_unprivileged(test: &str, programs: &[&str], why: &str) {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let is_there = |name: &str| std::env::split_paths(&path).any(|dir| dir.join(name).is_file());
     match programs.iter().find(|name| !is_there(name)) {
@@ -226,7 +226,7 @@ impl Server {
         let (mut running, ready) = launch(&mut self.command());
         self.starts += 1;
         begun(running.child.id());
-        match ready.recv_timeout(PATIENCE) {
+        match ready.recv_timeout(TIMEOUT) {
             Ok(()) => {
                 self.running = Some(running);
                 Ok(())
@@ -246,7 +246,7 @@ impl Server {
     /// Builds the server's command line. ringd and etcd advertise the same fixed addresses, so that they get the same
     /// member and cluster IDs. A single-member cluster never dials these addresses.
     pub fn command(&self) -> Command {
-        let binary = self.kind.binary().expect("the binary is there");
+        let binary = self.kind.binary().expect("the server binary");
         let mut command = Command::new(binary);
         command
             .args(["--name", "default"])
@@ -303,7 +303,7 @@ impl Server {
         let mut running = self.running.take().expect("the server runs");
         running.child.kill().expect("killing a child");
         running.child.wait().expect("waiting for a child");
-        complain_of_panic(self.kind, &running.log);
+        assert_no_panic(self.kind, &running.log);
     }
 
     /// Sends SIGTERM, and waits for the process to exit.
@@ -314,7 +314,7 @@ impl Server {
         let sent = unsafe { libc::kill(pid, libc::SIGTERM) };
         assert_eq!(sent, 0, "SIGTERM to a child");
         let status = running.child.wait().expect("waiting for a child");
-        complain_of_panic(self.kind, &running.log);
+        assert_no_panic(self.kind, &running.log);
         status
     }
 }
@@ -330,12 +330,12 @@ impl Drop for Server {
                 eprintln!("{} wrote: {line}", self.kind);
             }
         } else {
-            complain_of_panic(self.kind, &running.log);
+            assert_no_panic(self.kind, &running.log);
         }
     }
 }
 
-fn complain_of_panic(kind: Kind, log: &Mutex<Vec<String>>) {
+fn assert_no_panic(kind: Kind, log: &Mutex<Vec<String>>) {
     let log = log.lock().expect("no poison");
     if let Some(at) = log.iter().position(|line| line.contains("panicked at")) {
         panic!("{kind} panicked: {:#?}", &log[at..log.len().min(at + 20)]);
@@ -383,7 +383,7 @@ fn launch(command: &mut Command) -> (Running, mpsc::Receiver<()>) {
 /// Runs a process that is expected to end by itself.
 pub fn run_to_end(command: &mut Command) -> Ended {
     let (mut running, ready) = launch(command);
-    match ready.recv_timeout(PATIENCE) {
+    match ready.recv_timeout(TIMEOUT) {
         Ok(()) | Err(RecvTimeoutError::Timeout) => {
             let _ = running.child.kill();
             let _ = running.child.wait();

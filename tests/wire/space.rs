@@ -8,7 +8,7 @@ use crate::block_on;
 use crate::client::{Client, Reply};
 use crate::disk::{DISK_MIB, Disk};
 use crate::http;
-use crate::server::{Kind, Server, forbidden, kinds};
+use crate::server::{Kind, Server, kinds, skip_unprivileged};
 
 const NOSPACE: i32 = 1;
 const EXCEEDED: (i32, &str) = (8, "etcdserver: mvcc: database space exceeded");
@@ -59,7 +59,7 @@ async fn disarm(client: &Client) {
 }
 
 /// Checks that the NOSPACE alarm is raised, and that it blocks writes but not reads.
-async fn refused_while_full(kind: Kind, client: &Client) {
+async fn assert_nospace(kind: Kind, client: &Client) {
     use pb::request_op::Request::{RequestPut, RequestRange};
     assert_exceeded(kind, &put(client, "one more".to_owned(), 1).await);
     let one = pb::PutRequest { key: Bytes::from_static(b"one more"), ..Default::default() };
@@ -112,11 +112,14 @@ fn exceeded_quota_blocks_writes_until_space_is_freed_and_alarm_disarmed() {
                     break reply;
                 }
                 written += 1;
-                assert!(written < 4 * QUOTA_BYTES / VALUE_BYTES, "{kind}: the quota holds nobody");
+                assert!(
+                    written < 4 * QUOTA_BYTES / VALUE_BYTES,
+                    "{kind}: the quota is not enforced"
+                );
             };
             assert_exceeded(kind, &refusal);
             assert!(written > QUOTA_BYTES / VALUE_BYTES / 4, "{kind}: refused at {written}");
-            refused_while_full(kind, &client).await;
+            assert_nospace(kind, &client).await;
             let health = http::get(server.client, "/health");
             assert_eq!(health.status, 503, "{kind}: {health:?}");
             let nospace = "{\"health\":\"false\",\"reason\":\"ALARM NOSPACE\"}\n";
@@ -129,7 +132,7 @@ fn exceeded_quota_blocks_writes_until_space_is_freed_and_alarm_disarmed() {
             server.kill();
             server.run().expect("it starts again");
             let client = Client::connect(server.client).await;
-            refused_while_full(kind, &client).await;
+            assert_nospace(kind, &client).await;
 
             free(&client).await;
             assert_exceeded(kind, &put(&client, "not yet".to_owned(), 1).await);
@@ -144,7 +147,7 @@ fn exceeded_quota_blocks_writes_until_space_is_freed_and_alarm_disarmed() {
 fn a_full_disk_raises_nospace_and_loses_nothing() {
     let Some(disk) = Disk::mount() else {
         let why = "this user may not mount a small file system";
-        return forbidden("a full disk", &["mount"], why);
+        return skip_unprivileged("a full disk", &["mount"], why);
     };
     let kind = Kind::Ringd;
     let mut server = Server::start_at(kind, &[], &disk.data_dir());
@@ -157,16 +160,16 @@ fn a_full_disk_raises_nospace_and_loses_nothing() {
                 break reply;
             }
             written += 1;
-            assert!(written < 2 * DISK_MIB, "more is written than there is room for");
+            assert!(written < 2 * DISK_MIB, "more was written than the disk holds");
         };
         assert_exceeded(kind, &refusal);
-        refused_while_full(kind, &client).await;
+        assert_nospace(kind, &client).await;
         assert_eq!(count(&client).await.0 as usize, written);
 
         server.kill();
         server.run().expect("it starts on a full disk");
         let client = Client::connect(server.client).await;
-        refused_while_full(kind, &client).await;
+        assert_nospace(kind, &client).await;
         assert_eq!(count(&client).await.0 as usize, written);
 
         disk.grow();
@@ -184,7 +187,7 @@ fn a_full_disk_raises_nospace_and_loses_nothing() {
 fn delete_and_compaction_free_space_on_full_disk() {
     let Some(disk) = Disk::mount() else {
         let why = "this user may not mount a small file system";
-        return forbidden("a full disk", &["mount"], why);
+        return skip_unprivileged("a full disk", &["mount"], why);
     };
     let kind = Kind::Ringd;
     let mut server = Server::start_at(kind, &[], &disk.data_dir());
@@ -204,10 +207,10 @@ fn delete_and_compaction_free_space_on_full_disk() {
                 break reply;
             }
             written += 1;
-            assert!(written < DISK_MIB, "more is written than there is room for");
+            assert!(written < DISK_MIB, "more was written than the disk holds");
         };
         assert_exceeded(kind, &refusal);
-        refused_while_full(kind, &client).await;
+        assert_nospace(kind, &client).await;
         assert_eq!(count(&client).await.0 as usize, written);
 
         free(&client).await;
@@ -254,7 +257,7 @@ fn with_two_segments(disk: &Disk) -> Server {
 fn on_a_full_disk_the_log_reuses_its_segments_without_an_alarm() {
     let Some(disk) = Disk::mount() else {
         let why = "this user may not mount a small file system";
-        return forbidden("a full disk", &["mount"], why);
+        return skip_unprivileged("a full disk", &["mount"], why);
     };
     let server = with_two_segments(&disk);
     drop(disk.fill_up());
@@ -271,7 +274,7 @@ fn on_a_full_disk_the_log_reuses_its_segments_without_an_alarm() {
 #[test]
 fn log_write_to_reflinked_segment_succeeds_on_full_disk() {
     let Some(disk) = Disk::make("xfs", 512) else {
-        return forbidden("XFS", &["mkfs.xfs", "mount"], "this user may not mount it");
+        return skip_unprivileged("XFS", &["mkfs.xfs", "mount"], "this user may not mount it");
     };
     let server = with_two_segments(&disk);
     let newest =

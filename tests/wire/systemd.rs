@@ -7,7 +7,7 @@ use tempfile::TempDir;
 
 use crate::http;
 use crate::ports::free_ports;
-use crate::server::{Kind, PATIENCE};
+use crate::server::{Kind, TIMEOUT};
 
 /// A ringd process whose `NOTIFY_SOCKET` belongs to this test.
 pub struct Member {
@@ -22,7 +22,7 @@ impl Member {
         let home = TempDir::new().expect("a temporary directory");
         let path = home.path().join("notify");
         let socket = UnixDatagram::bind(&path).expect("a socket");
-        socket.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        socket.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
         let [client, _] = free_ports();
         let mut command = Command::new(Kind::Ringd.binary().expect("the binary under test"));
         command

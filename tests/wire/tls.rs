@@ -13,7 +13,7 @@ use rustls::ClientConfig;
 use tempfile::TempDir;
 
 use crate::ports::free_ports;
-use crate::server::{Kind, PATIENCE, Server, kinds, run_to_end, skip, tool};
+use crate::server::{Kind, Server, TIMEOUT, kinds, run_to_end, skip, tool};
 
 /// A test CA, and a temporary directory with its certificate and the certificates that it issues.
 pub struct Pki {
@@ -59,8 +59,8 @@ impl Pki {
         ]
     }
 
-    pub fn client(&self, own: Option<&Issued>) -> Dialler {
-        Dialler::new(own, Some(self.authority.certificate()), Policy::default())
+    pub fn client(&self, own: Option<&Issued>) -> TlsClient {
+        TlsClient::new(own, Some(self.authority.certificate()), Policy::default())
     }
 }
 
@@ -70,10 +70,10 @@ pub fn start(kind: Kind, args: &[String]) -> Server {
 }
 
 /// A minimal TLS client that sends raw HTTP/1.1 requests.
-pub struct Dialler(Material);
+pub struct TlsClient(Material);
 
-impl Dialler {
-    fn new(own: Option<&Issued>, trusted: Option<String>, policy: Policy) -> Dialler {
+impl TlsClient {
+    fn new(own: Option<&Issued>, trusted: Option<String>, policy: Policy) -> TlsClient {
         let content = |text: &str| Content { path: "of the test".to_owned(), bytes: text.into() };
         let contents = Contents {
             client_certificate: own
@@ -86,7 +86,7 @@ impl Dialler {
             protocols: vec![b"http/1.1"],
             ..Rules::default()
         };
-        Dialler(Material::new(&contents, &rules, &policy).unwrap())
+        TlsClient(Material::new(&contents, &rules, &policy).unwrap())
     }
 
     pub fn config(&self) -> Arc<ClientConfig> {
@@ -96,20 +96,20 @@ impl Dialler {
     /// Sends a GET request, and returns the raw response or an error message.
     fn get(&self, at: SocketAddr, path: &str) -> Result<String, String> {
         let socket = TcpStream::connect(at).map_err(|error| error.to_string())?;
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         let mut stream = dial(self.0.client.clone(), "127.0.0.1", socket)?;
         let request = format!("GET {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n");
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         let done = stream
             .write_all(request.as_bytes())
-            .and_then(|()| stream.read_to_end(&mut answer).map(drop));
+            .and_then(|()| stream.read_to_end(&mut response).map(drop));
         done.map_err(|error| error.to_string())?;
-        let answer = String::from_utf8(answer).unwrap();
-        if answer.is_empty() { Err("closed without an answer".to_owned()) } else { Ok(answer) }
+        let response = String::from_utf8(response).unwrap();
+        if response.is_empty() { Err("closed without a response".to_owned()) } else { Ok(response) }
     }
 
     pub fn is_served(&self, at: SocketAddr) -> bool {
-        self.get(at, "/version").is_ok_and(|answer| answer.starts_with("HTTP/1.1 200"))
+        self.get(at, "/version").is_ok_and(|response| response.starts_with("HTTP/1.1 200"))
     }
 }
 
@@ -120,7 +120,7 @@ fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
         if let Some(found) = look() {
             return found;
         }
-        assert!(started.elapsed() < PATIENCE, "in vain: {what}");
+        assert!(started.elapsed() < TIMEOUT, "timed out waiting for {what}");
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
 }
@@ -319,7 +319,7 @@ fn ghsa_6vch_q96h_7gc3_stalled_tls_handshake_times_out_without_blocking_others()
     }
     assert!(pki.client(Some(&own)).is_served(server.client));
     for socket in &mut stalled {
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         let mut rest = Vec::new();
         // Wait until the server closes the connection, with a FIN or a reset.
         drop(socket.read_to_end(&mut rest));
@@ -335,7 +335,7 @@ fn plaintext_on_tls_port_and_tls_on_plaintext_port_are_logged() {
     let secure = start(Kind::Ringd, &pki.mutual());
     let mut plain = TcpStream::connect(secure.client).unwrap();
     plain.write_all(b"GET /health HTTP/1.1\r\nHost: a\r\n\r\n").unwrap();
-    plain.set_read_timeout(Some(PATIENCE)).unwrap();
+    plain.set_read_timeout(Some(TIMEOUT)).unwrap();
     drop(plain.read_to_end(&mut Vec::new()));
     wait_for_line(
         &secure,
@@ -360,7 +360,7 @@ fn tls_min_and_max_version_flags_are_enforced() {
     ];
     let of = |min, max| {
         let policy = Policy::new(min, max, Vec::new()).unwrap();
-        Dialler::new(None, Some(pki.authority.certificate()), policy)
+        TlsClient::new(None, Some(pki.authority.certificate()), policy)
     };
     for kind in kinds() {
         let server = start(kind, &args);
@@ -398,7 +398,7 @@ fn auto_tls_certificate_is_reused_after_restart() {
         // A client can use the generated certificate as its trusted CA.
         let trusted = String::from_utf8(certificate.clone()).unwrap();
         if kind == Kind::Ringd {
-            let dialler = Dialler::new(None, Some(trusted), Policy::default());
+            let dialler = TlsClient::new(None, Some(trusted), Policy::default());
             assert!(dialler.is_served(server.client));
         }
         server.stop();
@@ -418,7 +418,7 @@ fn changed_tls_files_are_reloaded_only_as_consistent_set() {
     args.push(pki.flag("client-crl-file", "crl.pem"));
     let server = start(Kind::Ringd, &args);
     assert!(pki.client(Some(&old_client)).is_served(server.client));
-    let expiry = |dialler: &Dialler| {
+    let expiry = |dialler: &TlsClient| {
         let metrics = dialler.get(server.client, "/metrics").unwrap();
         let name = "ringd_tls_certificate_expiry_seconds{file=\"cert-file\"} ";
         let line = metrics.lines().find_map(|line| line.strip_prefix(name));

@@ -15,7 +15,7 @@ use tokio_rustls::TlsConnector;
 use crate::block_on;
 use crate::gateway::{dechunk, normal};
 use crate::http::get;
-use crate::server::{CLIENT, Kind, PATIENCE, etcd_or_skip, kinds};
+use crate::server::{CLIENT, Kind, TIMEOUT, etcd_or_skip, kinds};
 use crate::tls::{Pki, start};
 
 /// Method, path and body of the requests to compare. The comparison ignores the date and the framing headers.
@@ -43,14 +43,14 @@ const REQUESTS: &[(&str, &str, &str)] = &[
 const WATCH: &str = r#"{"create_request":{"key":"Zm9v","start_revision":"1"}}"#;
 
 #[derive(Debug, PartialEq, Eq)]
-struct Answer {
+struct Response {
     status: u16,
     fields: Vec<(String, String)>,
     body: String,
 }
 
-impl Answer {
-    fn new(status: u16, mut fields: Vec<(String, String)>, body: &str) -> Answer {
+impl Response {
+    fn new(status: u16, mut fields: Vec<(String, String)>, body: &str) -> Response {
         let is_chunked = fields.contains(&("transfer-encoding".into(), "chunked".into()));
         let body = if is_chunked { dechunk(body) } else { body.to_owned() };
         let volatile = ["date", "content-length", "transfer-encoding", "connection"];
@@ -59,7 +59,7 @@ impl Answer {
         // etcd lists health checks in Go's random map order.
         let mut lines: Vec<&str> = body.split_inclusive('\n').collect();
         lines.sort_unstable();
-        Answer { status, fields, body: normal(&lines.concat()) }
+        Response { status, fields, body: normal(&lines.concat()) }
     }
 }
 
@@ -71,9 +71,9 @@ struct Client<'a> {
 
 impl Client<'_> {
     /// Sends one HTTP/1.1 request. Reads `lines` JSON lines of the response, or all of it if `lines` is 0.
-    fn http1(&self, method: &str, path: &str, host: &str, body: &str, lines: usize) -> Answer {
+    fn http1(&self, method: &str, path: &str, host: &str, body: &str, lines: usize) -> Response {
         let socket = std::net::TcpStream::connect(self.addr).unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         let config = self.pki.client(Some(self.own)).config();
         let mut stream = dial(config, "127.0.0.1", socket).unwrap();
         let length = body.len();
@@ -82,27 +82,27 @@ impl Client<'_> {
              Content-Length: {length}\r\n\r\n{body}"
         );
         stream.write_all(request.as_bytes()).unwrap();
-        let mut answer = Vec::new();
-        let mut piece = [0; 4096];
-        let json_lines = |answer: &[u8]| {
-            answer.split(|byte| *byte == b'\n').filter(|line| line.starts_with(b"{")).count()
+        let mut response = Vec::new();
+        let mut chunk = [0; 4096];
+        let json_lines = |response: &[u8]| {
+            response.split(|byte| *byte == b'\n').filter(|line| line.starts_with(b"{")).count()
         };
-        while lines == 0 || json_lines(&answer) < lines || !answer.ends_with(b"\n\r\n") {
-            match stream.read(&mut piece).unwrap() {
+        while lines == 0 || json_lines(&response) < lines || !response.ends_with(b"\n\r\n") {
+            match stream.read(&mut chunk).unwrap() {
                 0 => break,
-                got => answer.extend_from_slice(&piece[..got]),
+                got => response.extend_from_slice(&chunk[..got]),
             }
         }
-        let answer = String::from_utf8(answer).unwrap();
-        let (head, body) = answer.split_once("\r\n\r\n").expect("a head and a body");
+        let response = String::from_utf8(response).unwrap();
+        let (head, body) = response.split_once("\r\n\r\n").expect("headers and a body");
         let status = head.split(' ').nth(1).unwrap().parse().unwrap();
         let fields = head.lines().filter_map(|line| line.split_once(": "));
         let fields = fields.map(|(name, value)| (name.to_ascii_lowercase(), value.to_owned()));
-        Answer::new(status, fields.collect(), body)
+        Response::new(status, fields.collect(), body)
     }
 
     /// Like [`Self::http1`], but over HTTP/2.
-    fn http2(&self, method: &str, path: &str, host: &str, body: &str, lines: usize) -> Answer {
+    fn http2(&self, method: &str, path: &str, host: &str, body: &str, lines: usize) -> Response {
         let exchange = async {
             let tcp = TcpStream::connect(self.addr).await.unwrap();
             let mut config = Arc::unwrap_or_clone(self.pki.client(Some(self.own)).config());
@@ -128,16 +128,16 @@ impl Client<'_> {
             let mut received = Vec::new();
             let newlines = |bytes: &[u8]| bytes.iter().filter(|byte| **byte == b'\n').count();
             while lines == 0 || newlines(&received) < lines {
-                let Some(piece) = stream.data().await else { break };
-                let piece = piece.unwrap();
-                stream.flow_control().release_capacity(piece.len()).unwrap();
-                received.extend_from_slice(&piece);
+                let Some(chunk) = stream.data().await else { break };
+                let chunk = chunk.unwrap();
+                stream.flow_control().release_capacity(chunk.len()).unwrap();
+                received.extend_from_slice(&chunk);
             }
             let body = String::from_utf8(received).unwrap();
-            Answer::new(head.status.as_u16(), fields(&head.headers), &body)
+            Response::new(head.status.as_u16(), fields(&head.headers), &body)
         };
         block_on(async {
-            tokio::time::timeout(PATIENCE, exchange).await.expect("an answer in time")
+            tokio::time::timeout(TIMEOUT, exchange).await.expect("a response before the timeout")
         })
     }
 }

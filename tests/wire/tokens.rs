@@ -142,7 +142,7 @@ fn invalid_auth_token_flag_fails_startup_with_reason() {
         ("jwt,sign-method=RS256,priv-key=/nowhere".to_owned(), "/nowhere"),
     ] {
         let home = tempfile::TempDir::new().expect("a temporary directory");
-        let binary = Kind::Ringd.binary().expect("the binary is there");
+        let binary = Kind::Ringd.binary().expect("the server binary");
         let mut command = std::process::Command::new(binary);
         command
             .arg("--data-dir")

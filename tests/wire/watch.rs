@@ -28,9 +28,9 @@ fn create(key: &str, start_revision: i64) -> pb::WatchCreateRequest {
 
 async fn created(stream: &mut Stream, request: pb::WatchCreateRequest) -> i64 {
     send(stream, RequestUnion::CreateRequest(request));
-    let answer: pb::WatchResponse = stream.message().await;
-    assert!(answer.created && !answer.canceled, "{answer:?}");
-    answer.watch_id
+    let response: pb::WatchResponse = stream.message().await;
+    assert!(response.created && !response.canceled, "{response:?}");
+    response.watch_id
 }
 
 async fn put(client: &Client, key: &str, value: impl Into<Bytes>) -> i64 {
@@ -183,7 +183,7 @@ fn large_watch_response_is_fragmented_only_on_request() {
                 while seen.len() < 3 * KEYS || last_was_fragment {
                     let bytes = stream.next().await.expect("the stream stays open");
                     let part = pb::WatchResponse::decode(bytes.clone()).expect("a response");
-                    assert!(fragment || !part.fragment, "{kind}: nobody asked for fragments");
+                    assert!(fragment || !part.fragment, "{kind}: fragments were not requested");
                     assert!(!fragment || bytes.len() <= limit, "{kind}: {} bytes", bytes.len());
                     last_was_fragment = part.fragment;
                     parts += 1;

@@ -27,8 +27,8 @@ async fn watch(streams: &mut [Stream], from: usize, count: usize) {
         if n % 1_000 == 999 {
             for stream in &mut *streams {
                 for _ in 0..1_000 / STREAMS {
-                    let answer: pb::WatchResponse = stream.message().await;
-                    assert!(answer.created && !answer.canceled, "{answer:?}");
+                    let response: pb::WatchResponse = stream.message().await;
+                    assert!(response.created && !response.canceled, "{response:?}");
                 }
             }
         }

@@ -10,7 +10,7 @@ use super::services::checks;
 use super::{NEWEST, NO_WAITING, RINGD, V3_5, etcd, eventually, with_each_release};
 use crate::client::Client;
 use crate::cluster::Cluster;
-use crate::differential::generate::nowhere;
+use crate::differential::generate::unreachable_urls;
 use crate::{block_on, rounds};
 
 with_each_release!(random_requests_have_same_effect_on_ringd_and_etcd_members);
@@ -74,7 +74,7 @@ fn etcd_applies_membership_and_version_changes_proposed_by_ringd(etcd: &Path) {
     cluster.move_leader(1);
     let learner = cluster.add_learner(1, RINGD);
     let id = format!("{:x}", cluster.listed_id(1, learner));
-    let [url, _] = nowhere(1);
+    let [url, _] = unreachable_urls(1);
     cluster.ctl(1, &["member", "update", &id, "--peer-urls", &url]);
     cluster.expect_service();
     assert!(cluster.ctl(0, &["member", "list"]).contains(&url));

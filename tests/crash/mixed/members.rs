@@ -77,11 +77,11 @@ fn lagging_learner_cannot_be_promoted_through_any_member(etcd: &Path) {
         }
     }
     cluster.run(learner);
-    let answer = eventually("the promotion", || {
+    let response = eventually("the promotion", || {
         let reply = cluster.call(1, "Cluster/MemberPromote", &request);
         if reply.text().contains("in sync with leader") { Err(reply.text()) } else { Ok(reply) }
     });
-    let members = answer.message::<pb::MemberPromoteResponse>().members;
+    let members = response.message::<pb::MemberPromoteResponse>().members;
     assert!(members.len() == 4 && members.iter().all(|member| !member.is_learner), "{members:?}");
 }
 
@@ -160,7 +160,7 @@ fn etcd_member_cannot_bootstrap_with_ringd_but_can_join_later() {
 
     cluster.kill(2);
     let request = pb::MemberRemoveRequest { id: cluster.listed_id(0, 2) };
-    cluster.insist(0, "Cluster/MemberRemove", &request, "member not found");
+    cluster.retry(0, "Cluster/MemberRemove", &request, "member not found");
     cluster.members.pop();
     let at = cluster.add_learner(0, Some(&etcd));
     std::fs::remove_dir_all(cluster.data_dir(at)).expect("the data of the founder");

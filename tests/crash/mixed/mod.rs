@@ -26,7 +26,7 @@ use crate::block_on;
 use crate::client::{Client, Reply};
 use crate::cluster::Cluster;
 use crate::members::etcdctl_at;
-use crate::server::{Kind, PATIENCE, skip, tool};
+use crate::server::{Kind, TIMEOUT, skip, tool};
 
 /// Name of the etcd 3.7 binary. Those of 3.6, 3.5 and 3.4 follow.
 const NEWEST: &str = "etcd";
@@ -92,7 +92,7 @@ fn eventually<T>(what: &str, mut found: impl FnMut() -> Result<T, String>) -> T 
     loop {
         match found() {
             Ok(value) => return value,
-            Err(error) => assert!(begun.elapsed() < PATIENCE, "{what}: {error}"),
+            Err(error) => assert!(begun.elapsed() < TIMEOUT, "{what}: {error}"),
         }
         std::thread::sleep(Duration::from_millis(50));
     }
@@ -183,7 +183,7 @@ impl Cluster {
 
     /// Retries a request until it succeeds, or until its error contains `done`, which shows that an earlier attempt
     /// succeeded.
-    fn insist(&self, at: usize, method: &str, request: &impl Message, done: &str) {
+    fn retry(&self, at: usize, method: &str, request: &impl Message, done: &str) {
         eventually(method, || {
             let reply = self.call(at, method, request);
             if reply.code() == 0 || reply.text().contains(done) {
@@ -200,7 +200,7 @@ impl Cluster {
         self.members[at].own_binary = binary.map(Path::to_owned);
         let request =
             pb::MemberAddRequest { peer_urls: vec![self.members[at].peer_url()], is_learner: true };
-        self.insist(through, "Cluster/MemberAdd", &request, "already exist");
+        self.retry(through, "Cluster/MemberAdd", &request, "already exist");
         // Wait until all members know the learner, because it may fetch the member list from any of them.
         for other in self.running() {
             self.listed_id(other, at);
@@ -238,7 +238,7 @@ impl Cluster {
     /// Removes member `at` through the member `through`, and waits for it to exit.
     fn remove(&mut self, through: usize, at: usize) {
         let request = pb::MemberRemoveRequest { id: self.listed_id(through, at) };
-        self.insist(through, "Cluster/MemberRemove", &request, "member not found");
+        self.retry(through, "Cluster/MemberRemove", &request, "member not found");
         self.wait_end(at);
     }
 

@@ -280,7 +280,7 @@ fn learner_with_updated_url_is_promoted_on_all_members(etcd: &Path) {
             cluster.replace(1);
             cluster.move_leader(1);
         }
-        cluster.insist(leader, "Cluster/MemberPromote", &pb::MemberPromoteRequest { id }, "\0");
+        cluster.retry(leader, "Cluster/MemberPromote", &pb::MemberPromoteRequest { id }, "\0");
         // Without the ringd member, the two etcd members have a quorum only if both are voters.
         cluster.move_leader(0);
         cluster.kill(1);

@@ -123,9 +123,9 @@ fn v2_request(cluster: &Cluster, method: &str, path: &str) -> bool {
     let address = cluster.members[0].client;
     let mut tcp = TcpStream::connect(address).expect("a connection");
     write!(tcp, "{method} /v2/keys{path} HTTP/1.0\r\nHost: {address}\r\n\r\n").expect("sent");
-    let mut answer = String::new();
-    tcp.read_to_string(&mut answer).expect("an answer");
-    answer.starts_with("HTTP/1.0 20")
+    let mut response = String::new();
+    tcp.read_to_string(&mut response).expect("a response");
+    response.starts_with("HTTP/1.0 20")
 }
 
 #[test]

@@ -27,9 +27,9 @@ impl Session {
     async fn open(cluster: &Cluster, at: usize, user: &str) -> Session {
         let client = Client::connect(cluster.members[at].client).await;
         let request = pb::AuthenticateRequest { name: user.into(), password: "secret".into() };
-        let answer: pb::AuthenticateResponse =
+        let response: pb::AuthenticateResponse =
             client.call("/etcdserverpb.Auth/Authenticate", &request).await.message();
-        Session { client, token: answer.token }
+        Session { client, token: response.token }
     }
 
     async fn call(&self, method: &str, request: &impl Message) -> Reply {

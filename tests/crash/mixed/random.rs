@@ -9,7 +9,7 @@ use ringd::proto::etcdserverpb::request_op::Request as Op;
 
 use crate::client::Client;
 use crate::differential::generate::{Generator, Limits, Step, World};
-use crate::differential::request::{Answer, Request, Told};
+use crate::differential::request::{Placeholders, Request, Response};
 use crate::rng::Rng;
 use crate::traffic::{OTHERS, Shared};
 
@@ -39,12 +39,13 @@ impl Requests {
 
     /// Sends a request, updates the generator's model, and returns the gRPC status code.
     pub async fn send(&mut self, client: &Client, request: &Request) -> i32 {
-        let mut answer = Answer::of(request, request.send(client).await, &mut Told::default());
-        self.world.revision = self.world.revision.max(answer.revision().unwrap_or(0));
-        if let (Request::Compact(compaction), 0) = (request, answer.code()) {
+        let mut response =
+            Response::of(request, request.send(client).await, &mut Placeholders::default());
+        self.world.revision = self.world.revision.max(response.revision().unwrap_or(0));
+        if let (Request::Compact(compaction), 0) = (request, response.code()) {
             self.world.compacted = compaction.revision;
         }
-        answer.code()
+        response.code()
     }
 }
 

@@ -18,7 +18,7 @@ use crate::server::tool;
 const VERSIONS: [&str; 4] = ["3.4", "3.5", "3.6", "3.7"];
 /// Number of clusters that run in parallel. They mostly wait for elections and process starts.
 const THREADS: usize = 5;
-/// A `done` argument for `insist` that matches no error, so that only success ends the retries.
+/// A `done` argument for `retry` that matches no error, so that only success ends the retries.
 const NEVER: &str = "\0";
 const RARE_SNAPSHOTS: &str = "--snapshot-count=10000";
 const ROOT: &str = "--user=root:secret";
@@ -75,7 +75,7 @@ impl Past<'_> {
 
     /// Retries an etcdctl command, which may fail during an election. An error that contains `done` shows that an
     /// earlier attempt succeeded.
-    fn insist(&self, args: &[&str], done: &str) {
+    fn retry(&self, args: &[&str], done: &str) {
         eventually(args[0], || {
             let result = self.cluster.try_ctl(0, args).map(drop);
             result.or_else(|error| if error.contains(done) { Ok(()) } else { Err(error) })
@@ -84,15 +84,15 @@ impl Past<'_> {
 
     fn write(&mut self) {
         let (key, value) = (format!("k{}", self.rng.below(5)), self.rng.next().to_string());
-        self.insist(&["put", &key, &value], NEVER);
+        self.retry(&["put", &key, &value], NEVER);
         self.cluster.fill(0, 2, 1 + self.rng.below(25), 10);
         match self.rng.below(3) {
-            0 => self.insist(&["lease", "grant", "3600"], NEVER),
-            1 => self.insist(&["del", "--prefix", "fill/0"], NEVER),
+            0 => self.retry(&["lease", "grant", "3600"], NEVER),
+            1 => self.retry(&["del", "--prefix", "fill/0"], NEVER),
             _ => {
                 let status = crate::block_on(self.cluster.status(0)).expect("a status");
                 let revision = status.header.expect("a header").revision - 1;
-                self.insist(&["compact", "--physical", &revision.to_string()], "compacted");
+                self.retry(&["compact", "--physical", &revision.to_string()], "compacted");
             }
         }
     }
@@ -106,12 +106,7 @@ impl Past<'_> {
             self.cluster.update_url(id);
         }
         self.cluster.fill(0, 1, self.rng.below(30), 10);
-        self.cluster.insist(
-            0,
-            "Cluster/MemberRemove",
-            &pb::MemberRemoveRequest { id },
-            "not found",
-        );
+        self.cluster.retry(0, "Cluster/MemberRemove", &pb::MemberRemoveRequest { id }, "not found");
     }
 
     fn new_directories(&mut self) -> Vec<PathBuf> {
@@ -169,8 +164,8 @@ impl Past<'_> {
                 self.cluster.run(at);
             }
             _ => {
-                self.insist(&["user", "add", "root:secret"], "already exists");
-                self.insist(&["user", "grant-role", "root", "root"], NEVER);
+                self.retry(&["user", "add", "root:secret"], "already exists");
+                self.retry(&["user", "grant-role", "root", "root"], NEVER);
                 self.has_root = true;
             }
         }
@@ -213,7 +208,7 @@ impl Past<'_> {
     fn expect(&self, expected: &State, when: &str) {
         assert_eq!(&self.state(), expected, "{when}");
         if self.has_root {
-            self.insist(&["auth", "enable"], "user name is empty");
+            self.retry(&["auth", "enable"], "user name is empty");
             for at in 0..3 {
                 eventually("a login", || self.cluster.try_ctl(at, &[ROOT, "get", "k"]));
                 assert!(self.cluster.try_ctl(at, &["--user=root:wrong", "get", "k"]).is_err());
@@ -282,12 +277,12 @@ fn run(seed: u64, programs: &[PathBuf]) {
         let (action, alarm) =
             (pb::alarm_request::AlarmAction::Activate.into(), pb::AlarmType::Nospace.into());
         let request = pb::AlarmRequest { action, member_id: past.cluster.roles(0)[0].0, alarm };
-        past.cluster.insist(0, "Maintenance/Alarm", &request, NEVER);
+        past.cluster.retry(0, "Maintenance/Alarm", &request, NEVER);
     }
     let before = past.state();
     past.migrate();
     past.expect(&before, "migrated");
-    past.insist(&["alarm", "disarm"], NEVER);
+    past.retry(&["alarm", "disarm"], NEVER);
     past.write();
     let endpoint = past.cluster.members[0].client.to_string();
     eventually("the cluster check", || ringd(&["migrate", "verify", "--endpoints", &endpoint]));

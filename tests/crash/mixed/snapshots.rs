@@ -24,7 +24,7 @@ fn with_short_logs(etcd: &Path) -> Cluster {
     cluster
 }
 
-fn expect_whole_state(cluster: &Cluster, at: usize) {
+fn expect_complete_data(cluster: &Cluster, at: usize) {
     cluster.expect_service();
     assert!(cluster.ctl(at, &["lease", "list"]).contains("found 1 leases"));
     assert_eq!(cluster.ctl(at, &["role", "list"]), "reader\n");
@@ -35,14 +35,14 @@ fn ringd_and_etcd_install_snapshots_from_each_other(etcd: &Path) {
     let mut cluster = with_short_logs(etcd);
     let ringd = cluster.join(0, RINGD);
     cluster.wait_for_line(ringd, INSTALLED_BY_RINGD);
-    expect_whole_state(&cluster, ringd);
+    expect_complete_data(&cluster, ringd);
     cluster.move_leader(ringd);
     let last = cluster.join(ringd, Some(etcd));
     cluster.wait_for_line(last, INSTALLED_BY_ETCD);
     cluster.kill(last);
     cluster.run(last);
     cluster.move_leader(last);
-    expect_whole_state(&cluster, last);
+    expect_complete_data(&cluster, last);
 }
 
 /// Kills first the receiver and then the sender, each during a snapshot transfer.
@@ -71,7 +71,7 @@ fn snapshot_from_etcd_to_ringd_survives_killed_sender_and_receiver() {
     interrupt_transfers(&mut cluster, 0, learner);
     cluster.wait_ready(learner);
     cluster.promote(0, learner);
-    expect_whole_state(&cluster, learner);
+    expect_complete_data(&cluster, learner);
 }
 
 #[test]
@@ -86,5 +86,5 @@ fn snapshot_from_ringd_to_etcd_survives_killed_sender_and_receiver() {
     cluster.kill(learner);
     cluster.run(learner);
     cluster.promote(1, learner);
-    expect_whole_state(&cluster, learner);
+    expect_complete_data(&cluster, learner);
 }

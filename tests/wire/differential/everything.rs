@@ -6,7 +6,7 @@ use ringd::proto::etcdserverpb as pb;
 use ringd::proto::health::{HealthCheckRequest, HealthListRequest};
 use ringd::proto::{v3electionpb as election, v3lockpb as lock};
 
-use super::generate::{Step, nowhere};
+use super::generate::{Step, unreachable_urls};
 use super::request::{ADDED, ELECTED, Request};
 
 /// This lease ID and the name below are reserved for the fixed sequence, which deletes everything it creates.
@@ -16,7 +16,7 @@ const NAME: &str = "once";
 /// Returns the fixed sequence. It omits RPCs that need auth to be on or off, and RPCs that are only safe at the end of
 /// a run.
 pub fn everything() -> Vec<Step> {
-    [keys(), leases(), recipes(), users(), members(), maintenance()].concat()
+    [keys(), leases(), locks_and_elections(), users(), members(), maintenance()].concat()
 }
 
 fn one(request: Request) -> Step {
@@ -67,7 +67,7 @@ fn leases() -> Vec<Step> {
 }
 
 /// Lock and election requests. They use the lease from [`leases`], and revoke it at the end.
-fn recipes() -> Vec<Step> {
+fn locks_and_elections() -> Vec<Step> {
     let key = Bytes::from(format!("{NAME}/{LEASE:x}"));
     let name = || Bytes::from(NAME);
     let asked = || election::LeaderRequest { name: name() };
@@ -128,7 +128,7 @@ fn users() -> Vec<Step> {
 
 /// Adds a learner that is never started, and removes it.
 fn members() -> Vec<Step> {
-    let [url, other] = nowhere(0);
+    let [url, other] = unreachable_urls(0);
     vec![
         one(Request::MemberAdd(pb::MemberAddRequest { peer_urls: vec![url], is_learner: true })),
         one(Request::MemberUpdate(pb::MemberUpdateRequest { id: ADDED, peer_urls: vec![other] })),

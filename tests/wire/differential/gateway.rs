@@ -7,7 +7,7 @@ use tokio::net::TcpStream;
 
 use crate::client::Fields;
 use crate::gateway::normal;
-use crate::server::PATIENCE;
+use crate::server::TIMEOUT;
 
 pub struct Gateway {
     addr: SocketAddr,
@@ -16,7 +16,7 @@ pub struct Gateway {
 
 /// A gateway response, without the headers and fields that differ between any two servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Text {
+pub struct GatewayResponse {
     pub status: u16,
     pub headers: Fields,
     pub body: String,
@@ -28,7 +28,7 @@ impl Gateway {
     }
 
     /// Sends a POST request. Reconnects once if the connection has been closed.
-    pub async fn post(&mut self, path: &str, token: Option<&str>, body: &str) -> Text {
+    pub async fn post(&mut self, path: &str, token: Option<&str>, body: &str) -> GatewayResponse {
         let token = token.map(|token| format!("Authorization: {token}\r\n")).unwrap_or_default();
         let length = body.len();
         let request = format!(
@@ -48,10 +48,10 @@ impl Gateway {
             }
             panic!("{} closes its connections: {path}: {body}", self.addr);
         };
-        tokio::time::timeout(PATIENCE, asked).await.expect("an answer before patience ends")
+        tokio::time::timeout(TIMEOUT, asked).await.expect("a response before the timeout")
     }
 
-    async fn ask(&mut self, request: &[u8]) -> Option<Text> {
+    async fn ask(&mut self, request: &[u8]) -> Option<GatewayResponse> {
         let tcp = self.tcp.as_mut()?;
         tcp.write_all(request).await.ok()?;
         let mut seen = Vec::new();
@@ -107,11 +107,11 @@ impl Gateway {
         let volatile = ["date", "content-length", "transfer-encoding"];
         headers.retain(|(name, _)| !volatile.contains(&name.as_str()));
         headers.sort();
-        Some(Text { status, headers, body: normal(&String::from_utf8_lossy(&body)) })
+        Some(GatewayResponse { status, headers, body: normal(&String::from_utf8_lossy(&body)) })
     }
 }
 
-impl Text {
+impl GatewayResponse {
     /// Returns the revision in the response header, if the body has one.
     pub fn revision(&self) -> Option<i64> {
         let (_, after) = self.body.split_once("\"header\":{")?;

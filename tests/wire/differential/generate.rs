@@ -50,7 +50,7 @@ pub enum Step {
     Gateway {
         request: Request,
         body: String,
-        is_damaged: bool,
+        is_corrupted: bool,
     },
     /// A blocking call, such as Lock, that the requests in `then` unblock. They are sent once `keys` keys exist under
     /// `prefix`, which shows that the call has created its key.
@@ -180,10 +180,10 @@ const ENDS: &[&[u8]] = &[b"b", b"k0", b"k/3", b"l", b"\xff", b"a", b"zz", b"\x01
 const LEASES: &[i64] = &[1, 2, 3, 4, 5, 7_587_862_094_001, i64::MAX, -3];
 /// Lease TTLs in seconds. All of them outlast any test run.
 const TTLS: &[i64] = &[5_000, 6_000, 7_000, 8_000, 1_000_000, 9_000_000_000];
-/// For each lock or election: its name, its key prefix, and the key that belongs to the first of [`RECIPE_LEASES`].
-const RECIPES: &[[&str; 3]] =
+/// For each lock or election: its name, its key prefix, and the key that belongs to the first of [`LOCK_LEASES`].
+const LOCK_NAMES: &[[&str; 3]] =
     &[["lock", "lock/", "lock/1269"], ["a", "a/", "a/1269"], ["b", "b/", "b/1269"]];
-const RECIPE_LEASES: [i64; 2] = [0x1269, 0x126a];
+const LOCK_LEASES: [i64; 2] = [0x1269, 0x126a];
 const SHORT_TTLS: &[i64] = &[0, 1, 2, -1, i64::MIN];
 
 impl Generator {
@@ -201,9 +201,9 @@ impl Generator {
             && self.rng.chance(8)
             // Skip requests above gRPC's size limit: the gateway cannot tell their encoded size from the JSON.
             && request.encode().len() < world.limits.max_request_bytes + OVERHEAD_BYTES
-            && let Some((body, is_damaged)) = json::body(request, &mut self.rng)
+            && let Some((body, is_corrupted)) = json::body(request, &mut self.rng)
         {
-            return vec![Step::Gateway { request: request.clone(), body, is_damaged }];
+            return vec![Step::Gateway { request: request.clone(), body, is_corrupted }];
         }
         steps
     }
@@ -230,11 +230,11 @@ impl Generator {
             })),
             6 => one(Request::LeaseRevoke(pb::LeaseRevokeRequest { id: self.lease_id() })),
             7 => self.watch(world),
-            8 => self.odd_lease(),
+            8 => self.lease_edge_case(),
             9 => one(Request::Defragment(pb::DefragmentRequest {})),
             10 => self.alarm(world),
             12 => vec![Step::Drain, Step::Settle, Step::Restart { kill: self.rng.chance(70) }],
-            13 => self.recipe(),
+            13 => self.lock_or_election(),
             14 => self.members(),
             15 => {
                 let request = administration(&mut self.rng);
@@ -444,12 +444,12 @@ impl Generator {
     }
 
     fn compact(&mut self, world: &World) -> pb::CompactionRequest {
-        let span = (world.revision - world.compacted).max(1) as usize;
+        let revisions = (world.revision - world.compacted).max(1) as usize;
         let revision = match self.rng.below(10) {
             0 => self.revision(world),
             1 => world.revision,
             2 => world.compacted,
-            _ => world.compacted + 1 + self.rng.below(span.min(1 + span / 2)) as i64,
+            _ => world.compacted + 1 + self.rng.below(revisions.min(1 + revisions / 2)) as i64,
         };
         // Avoid 0: etcd caches the hash of a compaction, and would return it for HashKV at revision 0 (current).
         let revision = if revision == 0 { 1 } else { revision };
@@ -475,7 +475,7 @@ impl Generator {
         if depth == 0
             && let Some(last) = last_put(&txn)
         {
-            spare_puts(&mut txn, &last);
+            avoid_put_delete_overlap(&mut txn, &last);
         }
         txn
     }
@@ -564,7 +564,7 @@ impl Generator {
     }
 
     /// Generates lease edge cases: TTLs above the maximum, and TTLs so short that the lease is revoked immediately.
-    fn odd_lease(&mut self) -> Vec<Step> {
+    fn lease_edge_case(&mut self) -> Vec<Step> {
         let one = |request| Step::Calls(vec![request]);
         match self.rng.below(4) {
             0 => vec![one(Request::LeaseGrant(pb::LeaseGrantRequest {
@@ -668,7 +668,7 @@ impl Generator {
         // A member ID is derived from the peer URL and the current second. A removed ID cannot be reused, so use new
         // URLs.
         self.learners += 1;
-        let [url, other] = nowhere(self.learners);
+        let [url, other] = unreachable_urls(self.learners);
         let (url, other) = (url.as_str(), other.as_str());
         let add = |urls: &[&str], is_learner| {
             let peer_urls = urls.iter().map(|url| (*url).to_owned()).collect();
@@ -718,10 +718,10 @@ impl Generator {
 
     /// Generates lock and election requests. They use their own leases, whose revocation removes their keys. A lease
     /// created by the server would have a different ID on each side, and would expire during the run.
-    fn recipe(&mut self) -> Vec<Step> {
+    fn lock_or_election(&mut self) -> Vec<Step> {
         let one = |request| Step::Calls(vec![request]);
-        let lease = |number: usize| RECIPE_LEASES[number];
-        let [name, below, key] = RECIPES[self.rng.below(RECIPES.len())];
+        let lease = |number: usize| LOCK_LEASES[number];
+        let [name, below, key] = LOCK_NAMES[self.rng.below(LOCK_NAMES.len())];
         let bytes = |text: &'static str| Bytes::from_static(text.as_bytes());
         let lock =
             |number| Request::Lock(lock::LockRequest { name: bytes(name), lease: lease(number) });
@@ -845,7 +845,7 @@ impl Generator {
 
 /// Returns two peer URLs, unique to `number`, for a learner that is never started. Connections to them are refused for
 /// as long as the test process runs.
-pub fn nowhere(number: usize) -> [String; 2] {
+pub fn unreachable_urls(number: usize) -> [String; 2] {
     static CLOSED: LazyLock<[u16; 2]> = LazyLock::new(|| {
         // Closed connections of an earlier test may still block a port.
         let mut ports = std::iter::repeat_with(free_ports).flatten().filter_map(|address| {
@@ -886,7 +886,7 @@ fn last_put(txn: &pb::TxnRequest) -> Option<Bytes> {
 /// The real etcd does not detect such an overlap, and misbehaves if the put follows the delete. With `ignore_value` or
 /// `ignore_lease` it panics, also on every restart. A compaction at that revision loses the key, and reading the key
 /// then crashes etcd.
-fn spare_puts(txn: &mut pb::TxnRequest, last: &Bytes) {
+fn avoid_put_delete_overlap(txn: &mut pb::TxnRequest, last: &Bytes) {
     use pb::request_op::Request as Op;
     let ops = txn.success.iter_mut().chain(&mut txn.failure);
     for op in ops.filter_map(|op| op.request.as_mut()) {
@@ -894,7 +894,7 @@ fn spare_puts(txn: &mut pb::TxnRequest, last: &Bytes) {
             Op::RequestDeleteRange(delete) if delete.range_end == "\0" && delete.key <= last => {
                 delete.range_end = Bytes::new();
             }
-            Op::RequestTxn(inner) => spare_puts(inner, last),
+            Op::RequestTxn(inner) => avoid_put_delete_overlap(inner, last),
             _ => {}
         }
     }

@@ -49,11 +49,11 @@ pub fn body(request: &Request, rng: &mut Rng) -> Option<(String, bool)> {
             | Request::Downgrade(_)
             | Request::UserGrantRole(_)
     );
-    let is_damaged = is_harmless && rng.chance(15);
-    if is_damaged {
-        damage(&mut text, rng);
+    let is_corrupted = is_harmless && rng.chance(15);
+    if is_corrupted {
+        corrupt(&mut text, rng);
     }
-    Some((text, is_damaged))
+    Some((text, is_corrupted))
 }
 
 /// Returns the gateway path for a request, or `None` if this test does not send it through the gateway.
@@ -200,8 +200,8 @@ fn varint(wire: &mut &[u8]) -> u64 {
 }
 
 /// Corrupts `text` with one random edit. The result is still valid UTF-8.
-fn damage(text: &mut String, rng: &mut Rng) {
-    const PIECES: &[&str] = &[
+fn corrupt(text: &mut String, rng: &mut Rng) {
+    const TOKENS: &[&str] = &[
         "{", "}", "[", "]", "\"", ":", ",", "0", "-", "1.5", "1e3", "null", "true", " ", "\\",
         "\\u00", "x", "é",
     ];
@@ -211,7 +211,7 @@ fn damage(text: &mut String, rng: &mut Rng) {
     match rng.below(4) {
         0 => text.truncate(at),
         1 => text.replace_range(at..next, ""),
-        2 => text.insert_str(at, rng.pick(PIECES)),
-        _ => text.replace_range(at..next, rng.pick(PIECES)),
+        2 => text.insert_str(at, rng.pick(TOKENS)),
+        _ => text.replace_range(at..next, rng.pick(TOKENS)),
     }
 }

@@ -43,8 +43,8 @@ const THREADS: usize = 4;
 #[test]
 fn random_requests_get_same_responses_as_from_etcd() {
     // Auth is never enabled in this run.
-    let unasked = [PROMOTE, "/etcdserverpb.Auth/AuthEnable", "/etcdserverpb.Auth/Authenticate"];
-    run_seeds("differential", 4, sequence, &unasked);
+    let exempt = [PROMOTE, "/etcdserverpb.Auth/AuthEnable", "/etcdserverpb.Auth/Authenticate"];
+    run_seeds("differential", 4, sequence, &exempt);
 }
 
 #[test]
@@ -56,12 +56,12 @@ fn random_requests_with_auth_get_same_responses_as_from_etcd() {
 const PROMOTE: &str = "/etcdserverpb.Cluster/MemberPromote";
 
 /// Runs `sequence` for as many seeds as needed to send `fifths` / 5 of all requests, on [`THREADS`] threads. Every RPC
-/// except those in `unasked` must succeed at least once.
+/// except those in `exempt` must succeed at least once.
 fn run_seeds(
     test: &str,
     fifths: usize,
     sequence: impl Fn(u64, &mut Tally) -> Result<(), String> + Sync,
-    unasked: &[&str],
+    exempt: &[&str],
 ) {
     let Some(etcd) = etcd_or_skip(test) else { return };
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
@@ -104,7 +104,7 @@ fn run_seeds(
     println!("{total}");
     let failures = failures.into_inner().expect("no poison");
     assert!(failures.is_empty(), "{failures}");
-    total.assert_alive(unasked);
+    total.assert_coverage(exempt);
 }
 
 /// Returns the command that reruns a seed.

@@ -14,7 +14,7 @@ use super::administration::{USERS, administration, text};
 use super::everything::everything;
 use super::gateway::Gateway;
 use super::generate::{Generator, Limits, Step, World};
-use super::request::{Answer, Content, Request, Told, same};
+use super::request::{Content, Placeholders, Request, Response, same};
 use super::run::{Tally, WATCH, own_member, shorten, start};
 use super::{SEQUENCE_REQUESTS, json, replay};
 use crate::block_on;
@@ -29,7 +29,7 @@ struct Side {
     kind: Kind,
     client: Client,
     gateway: Gateway,
-    told: Told,
+    placeholders: Placeholders,
     tokens: BTreeMap<String, String>,
     _server: Server,
 }
@@ -55,7 +55,7 @@ async fn run(seed: u64, tally: &mut Tally) -> Result<(), String> {
     let limits = Limits::of_seed(seed);
     let mut generator = Generator::new(seed);
     let mut pair = Pair::start(limits, tally).await;
-    pair.found().await?;
+    pair.set_up_users().await?;
     for step in everything() {
         pair.take(Some("root"), step).await?;
     }
@@ -68,7 +68,7 @@ async fn run(seed: u64, tally: &mut Tally) -> Result<(), String> {
             continue;
         }
         if rng.chance(4) {
-            pair.log_in_somebody(&mut rng).await?;
+            pair.log_in_random_user(&mut rng).await?;
             continue;
         }
         if rng.below(400) == 0 {
@@ -113,8 +113,9 @@ impl Pair<'_> {
         for server in start(&args) {
             let client = Client::connect(server.client).await;
             let gateway = Gateway::new(server.client);
-            let (kind, told, tokens) = (server.kind, Told::default(), BTreeMap::new());
-            sides.push(Side { kind, client, gateway, told, tokens, _server: server });
+            let (kind, placeholders, tokens) =
+                (server.kind, Placeholders::default(), BTreeMap::new());
+            sides.push(Side { kind, client, gateway, placeholders, tokens, _server: server });
         }
         let member = own_member(&sides[0].client).await;
         let world = World { revision: 1, compacted: -1, compactions: Vec::new(), member, limits };
@@ -129,7 +130,7 @@ impl Pair<'_> {
                 }
             }
             // Skip corrupted bodies: it is unknown which keys they refer to.
-            Step::Gateway { request, body, is_damaged: false } => {
+            Step::Gateway { request, body, is_corrupted: false } => {
                 self.gateway(user, &request, &body).await?;
             }
             Step::WatchCreate { request, .. } => self.watch(user, request).await?,
@@ -164,7 +165,7 @@ impl Pair<'_> {
     }
 
     /// Creates the initial users and roles, enables auth, and logs the users in.
-    async fn found(&mut self) -> Result<(), String> {
+    async fn set_up_users(&mut self) -> Result<(), String> {
         let user = |name: &str| {
             Request::UserAdd(pb::AuthUserAddRequest {
                 name: name.to_owned(),
@@ -209,7 +210,7 @@ impl Pair<'_> {
         Ok(())
     }
 
-    async fn log_in_somebody(&mut self, rng: &mut Rng) -> Result<(), String> {
+    async fn log_in_random_user(&mut self, rng: &mut Rng) -> Result<(), String> {
         let name = text(rng, USERS);
         let known = self.passwords.get(&name).cloned();
         let password = match known {
@@ -224,10 +225,10 @@ impl Pair<'_> {
         let request =
             Request::Authenticate(pb::AuthenticateRequest { name: name.clone(), password });
         let mut tokens = Vec::new();
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for side in &mut self.sides {
             let reply = request.send(&side.client).await;
-            let mut answer = Answer::of(&request, reply, &mut side.told);
+            let mut answer = Response::of(&request, reply, &mut side.placeholders);
             for message in &mut answer.messages {
                 if let Content::Authenticate(response) = message {
                     let token = std::mem::take(&mut response.token);
@@ -238,32 +239,32 @@ impl Pair<'_> {
                     tokens.push(token);
                 }
             }
-            answers.push(answer);
+            responses.push(answer);
         }
         if tokens.len() == self.sides.len() {
             for (side, token) in self.sides.iter_mut().zip(tokens) {
                 side.tokens.insert(name.clone(), token);
             }
         }
-        self.compare(Some(&name), &request, answers)
+        self.compare(Some(&name), &request, responses)
     }
 
     async fn ask(&mut self, user: Option<&str>, request: Request) -> Result<(), String> {
-        let from_memory = matches!(&request, Request::HashKv(hash) if self.world.compactions.contains(&hash.revision));
-        if from_memory || has_empty_range(&request) {
+        let is_cached_hash = matches!(&request, Request::HashKv(hash) if self.world.compactions.contains(&hash.revision));
+        if is_cached_hash || has_empty_range(&request) {
             return Ok(());
         }
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for side in &mut self.sides {
             let metadata = side.metadata(user);
-            let reply = request.to(side.told).send_as(&side.client, &metadata).await;
-            answers.push(Answer::of(&request, reply, &mut side.told));
+            let reply = request.to(side.placeholders).send_as(&side.client, &metadata).await;
+            responses.push(Response::of(&request, reply, &mut side.placeholders));
         }
-        if answers[1].code() == 0 {
-            let revision = answers[1].revision();
+        if responses[1].code() == 0 {
+            let revision = responses[1].revision();
             self.learn(&request, revision);
         }
-        self.compare(user, &request, answers)
+        self.compare(user, &request, responses)
     }
 
     /// Updates the model after etcd has accepted `request`.
@@ -301,7 +302,7 @@ impl Pair<'_> {
             texts.push(side.gateway.post(path, token, body).await);
         }
         self.tally.requests += 1;
-        *self.tally.answers.entry((path, texts[1].status.into())).or_default() += 1;
+        *self.tally.responses.entry((path, texts[1].status.into())).or_default() += 1;
         if texts[1].status == 200 {
             self.learn(request, texts[1].revision());
         }
@@ -321,12 +322,16 @@ impl Pair<'_> {
 
     /// Opens a streaming call on both servers, and compares the first message or the final status.
     async fn first_message(&mut self, user: Option<&str>, request: Request) -> Result<(), String> {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for side in &mut self.sides {
             let mut stream = request.open_as(&side.client, &side.metadata(user)).await;
-            answers.push(Answer::of(&request, stream.next_or_end().await, &mut side.told));
+            responses.push(Response::of(
+                &request,
+                stream.next_or_end().await,
+                &mut side.placeholders,
+            ));
         }
-        self.compare(user, &request, answers)
+        self.compare(user, &request, responses)
     }
 
     async fn watch(
@@ -339,7 +344,7 @@ impl Pair<'_> {
         }
         let union = pb::watch_request::RequestUnion::CreateRequest(create);
         let request = pb::WatchRequest { request_union: Some(union) };
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for side in &self.sides {
             let mut stream = side.client.open_with(WATCH, &side.metadata(user)).await;
             stream.send(&request);
@@ -348,14 +353,14 @@ impl Pair<'_> {
                 header.raft_term = header.raft_term.min(1);
             }
             stream.finish();
-            answers.push(response);
+            responses.push(response);
         }
         self.tally.requests += 1;
-        *self.tally.answers.entry((WATCH, 0)).or_default() += 1;
+        *self.tally.responses.entry((WATCH, 0)).or_default() += 1;
         self.agree(
-            answers[0] == answers[1],
+            responses[0] == responses[1],
             format!("{user:?}: {}", shorten(&request)),
-            [shorten(&answers[0]), shorten(&answers[1])],
+            [shorten(&responses[0]), shorten(&responses[1])],
         )
     }
 
@@ -363,11 +368,11 @@ impl Pair<'_> {
         &mut self,
         user: Option<&str>,
         request: &Request,
-        answers: Vec<Answer>,
+        responses: Vec<Response>,
     ) -> Result<(), String> {
-        let [left, right] = answers.as_slice() else { unreachable!("two sides") };
+        let [left, right] = responses.as_slice() else { unreachable!("two sides") };
         self.tally.requests += 1;
-        *self.tally.answers.entry((request.path(), right.code())).or_default() += 1;
+        *self.tally.responses.entry((request.path(), right.code())).or_default() += 1;
         self.agree(
             same(request, left, right),
             format!("{user:?}: {}", shorten(request)),

@@ -143,13 +143,13 @@ methods! {
 
 /// A decoded response, normalized for comparison.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Answer {
-    pub head: Fields,
+pub struct Response {
+    pub headers: Fields,
     pub messages: Vec<Content>,
-    pub tail: Fields,
+    pub trailers: Fields,
     pub broken: Option<String>,
     /// The raw bytes of a message that has unknown fields, or is not encoded exactly as etcd would encode it.
-    pub foreign_bytes: Option<Bytes>,
+    pub unexpected_bytes: Option<Bytes>,
 }
 
 /// Placeholder for the ID of the most recently added member, which differs between the two servers.
@@ -160,14 +160,14 @@ pub const ELECTED: i64 = -7_000_000_000;
 
 /// One server's actual values for the placeholders [`ADDED`] and [`ELECTED`].
 #[derive(Clone, Copy, Default)]
-pub struct Told {
+pub struct Placeholders {
     added: u64,
     elected: i64,
 }
 
 impl Request {
     /// Returns a copy of the request with [`ADDED`] and [`ELECTED`] replaced by one server's actual values.
-    pub fn to(&self, told: Told) -> Request {
+    pub fn to(&self, placeholders: Placeholders) -> Request {
         let mut request = self.clone();
         let member = match &mut request {
             Request::MemberRemove(request) => Some(&mut request.id),
@@ -177,7 +177,7 @@ impl Request {
             _ => None,
         };
         if let Some(id) = member.filter(|id| **id == ADDED) {
-            *id = told.added;
+            *id = placeholders.added;
         }
         let leader = match &mut request {
             Request::Proclaim(request) => request.leader.as_mut(),
@@ -185,7 +185,7 @@ impl Request {
             _ => None,
         };
         if let Some(leader) = leader.filter(|leader| leader.rev == ELECTED) {
-            leader.rev = told.elected;
+            leader.rev = placeholders.elected;
         }
         request
     }
@@ -200,16 +200,16 @@ impl Request {
 
 impl Content {
     /// Records the server's values for the placeholders, and replaces the added member's ID with [`ADDED`].
-    fn note(&mut self, told: &mut Told) {
+    fn note(&mut self, placeholders: &mut Placeholders) {
         let members = match self {
             Content::MemberAdd(response) => {
                 if let Some(member) = &mut response.member {
-                    told.added = std::mem::replace(&mut member.id, ADDED);
+                    placeholders.added = std::mem::replace(&mut member.id, ADDED);
                 }
                 &mut response.members
             }
             Content::Campaign(response) => {
-                told.elected = response.leader.as_ref().map_or(0, |leader| leader.rev);
+                placeholders.elected = response.leader.as_ref().map_or(0, |leader| leader.rev);
                 return;
             }
             Content::MemberRemove(response) => &mut response.members,
@@ -218,7 +218,7 @@ impl Content {
             Content::MemberList(response) => &mut response.members,
             _ => return,
         };
-        for member in members.iter_mut().filter(|member| member.id == told.added) {
+        for member in members.iter_mut().filter(|member| member.id == placeholders.added) {
             member.id = ADDED;
         }
         // Members are listed by ID, so sort again after the replacement.
@@ -226,33 +226,33 @@ impl Content {
     }
 }
 
-impl Answer {
-    pub fn of(request: &Request, reply: Reply, told: &mut Told) -> Answer {
-        let mut answer = Answer {
-            head: reply.head,
+impl Response {
+    pub fn of(request: &Request, reply: Reply, placeholders: &mut Placeholders) -> Response {
+        let mut response = Response {
+            headers: reply.headers,
             messages: Vec::new(),
-            tail: reply.tail,
+            trailers: reply.trailers,
             broken: reply.broken,
-            foreign_bytes: None,
+            unexpected_bytes: None,
         };
         for bytes in reply.messages {
             match request.decode(bytes.clone()) {
                 Ok(mut message) => {
                     if message.encode() != bytes {
-                        answer.foreign_bytes = Some(bytes);
+                        response.unexpected_bytes = Some(bytes);
                     }
-                    message.note(told);
+                    message.note(placeholders);
                     mask(&mut message);
-                    answer.messages.push(message);
+                    response.messages.push(message);
                 }
-                Err(_) => answer.foreign_bytes = Some(bytes),
+                Err(_) => response.unexpected_bytes = Some(bytes),
             }
         }
         // The number of backup chunks depends on the file size, which differs between servers.
         if matches!(request, Request::Snapshot(_)) {
-            answer.messages.dedup();
+            response.messages.dedup();
         }
-        answer
+        response
     }
 
     pub fn revision(&mut self) -> Option<i64> {
@@ -261,7 +261,7 @@ impl Answer {
 
     /// Returns the gRPC status code, or -1 if there is none. An open stream that has delivered messages counts as OK.
     pub fn code(&self) -> i32 {
-        let mut fields = self.tail.iter().chain(&self.head);
+        let mut fields = self.trailers.iter().chain(&self.headers);
         match fields.find(|(name, _)| name == "grpc-status") {
             Some((_, code)) => code.parse().unwrap_or(-1),
             None if self.broken.is_none() && !self.messages.is_empty() => 0,
@@ -290,7 +290,7 @@ fn mask(message: &mut Content) {
                 u64::from((1..=status.raft_index).contains(&status.raft_applied_index));
             status.raft_index = status.raft_index.min(1);
             status.raft_term = status.raft_term.min(1);
-            reach(&mut status.storage_version);
+            normalize_version(&mut status.storage_version);
             // Go's protobuf library emits one or two spaces, chosen at random per build.
             for error in &mut status.errors {
                 *error = error.replace("  ", " ");
@@ -301,7 +301,7 @@ fn mask(message: &mut Content) {
         Content::Snapshot(part) => {
             part.blob.clear();
             part.remaining_bytes = 0;
-            reach(&mut part.version);
+            normalize_version(&mut part.version);
         }
         _ => {}
     }
@@ -309,7 +309,7 @@ fn mask(message: &mut Content) {
 
 /// Normalizes the storage version. etcd raises it in steps, some seconds after startup and after a downgrade is
 /// enabled.
-fn reach(storage_version: &mut String) {
+fn normalize_version(storage_version: &mut String) {
     if ["", "3.5.0", "3.6.0"].contains(&storage_version.as_str()) {
         *storage_version = "3.7.0".to_owned();
     }
@@ -319,15 +319,15 @@ fn reach(storage_version: &mut String) {
 const TTL_TOLERANCE_SECONDS: i64 = 5;
 
 /// Compares two responses field by field, ignoring differences that etcd's API leaves unspecified.
-pub fn same(request: &Request, left: &Answer, right: &Answer) -> bool {
+pub fn same(request: &Request, left: &Response, right: &Response) -> bool {
     if left == right {
         return true;
     }
     if matches!(request, Request::MemberAdd(_)) && left.code() != 0 && right.code() != 0 {
         // A member ID is derived from the peer URL and the current second. Adding a URL twice fails with a duplicate ID
         // only within the same second, which may happen on one server and not on the other.
-        let says = |answer: &Answer, texts: &[&str]| {
-            let mut fields = answer.tail.iter().chain(&answer.head);
+        let says = |answer: &Response, texts: &[&str]| {
+            let mut fields = answer.trailers.iter().chain(&answer.headers);
             fields.any(|(_, value)| texts.contains(&&**value))
         };
         let same_id = ["etcdserver: member ID already exist"];
@@ -345,21 +345,21 @@ pub fn same(request: &Request, left: &Answer, right: &Answer) -> bool {
     if request.is_stream() && left.messages.is_empty() && right.messages.is_empty() {
         // etcd sends the headers of a stream with its first message, while ringd sends them immediately.
         for answer in [&mut left, &mut right] {
-            let mut fields = std::mem::take(&mut answer.head);
-            fields.append(&mut answer.tail);
+            let mut fields = std::mem::take(&mut answer.headers);
+            fields.append(&mut answer.trailers);
             fields.retain(|(name, _)| name.starts_with("grpc-"));
-            answer.tail = fields;
+            answer.trailers = fields;
         }
     }
     for (left, right) in left.messages.iter_mut().zip(&mut right.messages) {
         match (request, &mut *left, &mut *right) {
             (Request::Range(range), Content::Range(left), Content::Range(right)) => {
-                ties::level(range, left);
-                ties::level(range, right);
+                ties::normalize(range, left);
+                ties::normalize(range, right);
             }
             (Request::Txn(txn), Content::Txn(left), Content::Txn(right)) => {
-                ties::level_all(txn, left);
-                ties::level_all(txn, right);
+                ties::normalize_txn(txn, left);
+                ties::normalize_txn(txn, right);
             }
             // The reported version depends on how far the downgrade has progressed.
             (Request::Downgrade(asked), Content::Downgrade(left), Content::Downgrade(right))

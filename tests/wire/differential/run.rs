@@ -11,10 +11,10 @@ use ringd::proto::schema::METHODS;
 use super::gateway::Gateway;
 use super::generate::{Limits, STREAMS, Step, World};
 use super::json;
-use super::request::{Answer, Request, Told, same};
-use super::watching::Watching;
+use super::request::{Placeholders, Request, Response, same};
+use super::watching::WatchStream;
 use crate::client::{Client, Reply, Stream};
-use crate::server::{Kind, PATIENCE, Server};
+use crate::server::{Kind, Server, TIMEOUT};
 
 /// Maximum number of characters printed for a request or response.
 const SHOWN_CHARS: usize = 3_000;
@@ -29,10 +29,10 @@ struct Side {
     kind: Kind,
     client: Client,
     gateway: Gateway,
-    told: Told,
-    streams: Vec<Watching>,
+    placeholders: Placeholders,
+    streams: Vec<WatchStream>,
     /// Watches all keys from the start. Its events determine which events the other watchers must receive.
-    auditor: Watching,
+    auditor: WatchStream,
     history: Vec<mvccpb::Event>,
     server: Server,
 }
@@ -43,7 +43,7 @@ pub struct Tally {
     pub requests: usize,
     pub events: usize,
     /// Response counts by RPC path and gRPC status code, or by gateway path and HTTP status.
-    pub answers: BTreeMap<(&'static str, i32), usize>,
+    pub responses: BTreeMap<(&'static str, i32), usize>,
 }
 
 pub struct Difference {
@@ -158,7 +158,7 @@ impl Pair {
             Step::Observing { request, then } => self.observing(request, then, tally).await,
             Step::WatchCreate { stream, request } => {
                 tally.requests += 1;
-                *tally.answers.entry((WATCH, 0)).or_default() += 1;
+                *tally.responses.entry((WATCH, 0)).or_default() += 1;
                 self.watch_create(stream, &request).await
             }
             Step::WatchCancel { stream, watch_id } => {
@@ -173,7 +173,7 @@ impl Pair {
                 for side in &mut self.sides {
                     let mut old = std::mem::replace(
                         &mut side.streams[stream],
-                        Watching::open(&side.client).await,
+                        WatchStream::open(&side.client).await,
                     );
                     old.stream.finish();
                 }
@@ -214,8 +214,8 @@ impl Pair {
     async fn calls(&mut self, requests: Vec<Request>, tally: &mut Tally) -> Result<(), Difference> {
         let [left, right] = &self.sides;
         let (left, right) = tokio::join!(
-            replies(&left.client, left.told, &requests),
-            replies(&right.client, right.told, &requests)
+            replies(&left.client, left.placeholders, &requests),
+            replies(&right.client, right.placeholders, &requests)
         );
         for ((request, left), right) in requests.iter().zip(left).zip(right) {
             self.compare(request, [left, right], tally)?;
@@ -230,11 +230,11 @@ impl Pair {
         tally: &mut Tally,
     ) -> Result<(), Difference> {
         let [left, right] = replies;
-        let left = Answer::of(request, left, &mut self.sides[0].told);
-        let mut right = Answer::of(request, right, &mut self.sides[1].told);
+        let left = Response::of(request, left, &mut self.sides[0].placeholders);
+        let mut right = Response::of(request, right, &mut self.sides[1].placeholders);
         tally.requests += 1;
-        *tally.answers.entry((request.path(), right.code())).or_default() += 1;
-        if self.is_from_memory(request) {
+        *tally.responses.entry((request.path(), right.code())).or_default() += 1;
+        if self.is_cached_hash(request) {
             return Ok(());
         }
         if !same(request, &left, &right) {
@@ -265,7 +265,7 @@ impl Pair {
         let (left, right) =
             tokio::join!(left.gateway.post(path, None, body), right.gateway.post(path, None, body));
         tally.requests += 1;
-        *tally.answers.entry((path, right.status.into())).or_default() += 1;
+        *tally.responses.entry((path, right.status.into())).or_default() += 1;
         if left != right {
             return Err(Difference {
                 step: self.step,
@@ -287,9 +287,9 @@ impl Pair {
     ) -> Result<(), Difference> {
         let mut calls = Vec::new();
         for side in &self.sides {
-            let (client, request) = (side.client.clone(), request.to(side.told));
+            let (client, request) = (side.client.clone(), request.to(side.placeholders));
             let call = tokio::spawn(async move { request.send(&client).await });
-            has_put_its_key(&side.client, prefix, keys, &call).await;
+            wait_for_key_of_call(&side.client, prefix, keys, &call).await;
             calls.push(call);
         }
         for request in then {
@@ -339,7 +339,7 @@ impl Pair {
 
     /// Whether etcd may respond to this HashKV request from its cache. It caches the hash computed during a compaction,
     /// and returns it once the compaction is done. ringd always hashes the current data.
-    fn is_from_memory(&self, request: &Request) -> bool {
+    fn is_cached_hash(&self, request: &Request) -> bool {
         matches!(request, Request::HashKv(hash) if self.world.compactions.contains(&hash.revision))
     }
 
@@ -351,7 +351,8 @@ impl Pair {
         for side in &mut self.sides {
             side.streams[at].create(request);
         }
-        let created = self.answer_on(at, request, |answer| answer.created).await?;
+        let created =
+            self.compare_control_response(at, request, |response| response.created).await?;
         if created.canceled {
             return Ok(());
         }
@@ -363,7 +364,10 @@ impl Pair {
         self.unsettled |= (1..=current).contains(&start);
         if start != 0 && start < self.world.compacted {
             let id = created.watch_id;
-            self.answer_on(at, request, |answer| answer.canceled && answer.watch_id == id).await?;
+            self.compare_control_response(at, request, |response| {
+                response.canceled && response.watch_id == id
+            })
+            .await?;
             for side in &mut self.sides {
                 side.streams[at].end(id);
             }
@@ -379,7 +383,10 @@ impl Pair {
             return Ok(());
         }
         let what = format!("cancel of {watch_id}");
-        self.answer_on(at, &what, |answer| answer.canceled && answer.watch_id == watch_id).await?;
+        self.compare_control_response(at, &what, |response| {
+            response.canceled && response.watch_id == watch_id
+        })
+        .await?;
         for side in &mut self.sides {
             side.streams[at].watchers.remove(&watch_id);
         }
@@ -418,7 +425,7 @@ impl Pair {
     }
 
     /// Waits for the next watch control response from both servers, checks it with `fits`, and compares the two.
-    async fn answer_on(
+    async fn compare_control_response(
         &mut self,
         at: usize,
         what: &dyn Debug,
@@ -428,8 +435,8 @@ impl Pair {
         for index in 0..2 {
             let side = &mut self.sides[index];
             let kind = side.kind;
-            let answer = side.streams[at].answer(&fits).await;
-            found.push(answer.map_err(|err| self.misbehaves(kind, format!("{what:?}: {err}")))?);
+            let response = side.streams[at].control_response(&fits).await;
+            found.push(response.map_err(|err| self.misbehaves(kind, format!("{what:?}: {err}")))?);
         }
         if found[0] != found[1] {
             return Err(Difference {
@@ -489,8 +496,8 @@ impl Side {
         let client = Client::connect(server.client).await;
         let gateway = Gateway::new(server.client);
         let (auditor, streams) = open_watches(&client, 1).await;
-        let (told, history) = (Told::default(), Vec::new());
-        Side { kind, client, gateway, told, streams, auditor, history, server }
+        let (placeholders, history) = (Placeholders::default(), Vec::new());
+        Side { kind, client, gateway, placeholders, streams, auditor, history, server }
     }
 
     async fn reconnect(&mut self, revision: i64) {
@@ -501,7 +508,7 @@ impl Side {
 
     async fn catch_up(&mut self, current: i64) -> Result<(), String> {
         let auditor = &mut self.auditor;
-        let caught_up = tokio::time::timeout(PATIENCE, async {
+        let caught_up = tokio::time::timeout(TIMEOUT, async {
             while auditor.watchers[&0].last_revision < current {
                 auditor.receive().await?;
             }
@@ -523,7 +530,7 @@ impl Side {
                 watcher.count(&self.history);
             }
             watching.receive_ready()?;
-            let arrived = tokio::time::timeout(PATIENCE, async {
+            let arrived = tokio::time::timeout(TIMEOUT, async {
                 while watching.lacks_events() {
                     watching.receive().await?;
                 }
@@ -545,14 +552,14 @@ impl Side {
     }
 }
 
-async fn open_watches(client: &Client, revision: i64) -> (Watching, Vec<Watching>) {
-    let mut auditor = Watching::open(client).await;
+async fn open_watches(client: &Client, revision: i64) -> (WatchStream, Vec<WatchStream>) {
+    let mut auditor = WatchStream::open(client).await;
     auditor.create(&everything());
-    auditor.answer(|answer| answer.created).await.expect("a created response");
+    auditor.control_response(|response| response.created).await.expect("a created response");
     auditor.add(0, &everything(), revision);
     let mut streams = Vec::new();
     for _ in 0..STREAMS {
-        streams.push(Watching::open(client).await);
+        streams.push(WatchStream::open(client).await);
     }
     (auditor, streams)
 }
@@ -567,7 +574,7 @@ fn everything() -> pb::WatchCreateRequest {
 }
 
 /// Waits until `keys` keys exist under `prefix`, which shows that `call` has created its key, or until `call` finishes.
-pub async fn has_put_its_key(
+pub async fn wait_for_key_of_call(
     client: &Client,
     prefix: &'static str,
     keys: i64,
@@ -581,7 +588,7 @@ pub async fn has_put_its_key(
         count_only: true,
         ..Default::default()
     };
-    let counted = tokio::time::timeout(PATIENCE, async {
+    let counted = tokio::time::timeout(TIMEOUT, async {
         while !call.is_finished() {
             let response: pb::RangeResponse =
                 client.call("/etcdserverpb.KV/Range", &range).await.message();
@@ -590,7 +597,7 @@ pub async fn has_put_its_key(
             }
         }
     });
-    counted.await.expect("a call puts its key before patience ends");
+    counted.await.expect("the call creates its key before the timeout");
 }
 
 /// Returns the server's member ID, which is the same for ringd and etcd.
@@ -601,14 +608,14 @@ pub async fn own_member(client: &Client) -> u64 {
 }
 
 /// Sends all requests concurrently, and returns the responses in request order.
-async fn replies(client: &Client, told: Told, requests: &[Request]) -> Vec<Reply> {
+async fn replies(client: &Client, placeholders: Placeholders, requests: &[Request]) -> Vec<Reply> {
     if let [request] = requests {
-        return vec![request.to(told).send(client).await];
+        return vec![request.to(placeholders).send(client).await];
     }
     let calls: Vec<_> = requests
         .iter()
         .map(|request| {
-            let (client, request) = (client.clone(), request.to(told));
+            let (client, request) = (client.clone(), request.to(placeholders));
             tokio::spawn(async move { request.send(&client).await })
         })
         .collect();
@@ -634,24 +641,24 @@ impl Tally {
     pub fn add(&mut self, other: Tally) {
         self.requests += other.requests;
         self.events += other.events;
-        for (answer, count) in other.answers {
-            *self.answers.entry(answer).or_default() += count;
+        for (response, count) in other.responses {
+            *self.responses.entry(response).or_default() += count;
         }
     }
 
-    /// Guards against a vacuous run: every RPC except those in `unasked` must have succeeded, the main KV RPCs must
+    /// Guards against a vacuous run: every RPC except those in `exempt` must have succeeded, the main KV RPCs must
     /// also have been rejected, and over 1 % of the requests must have used the gateway.
-    pub fn assert_alive(&self, unasked: &[&str]) {
+    pub fn assert_coverage(&self, exempt: &[&str]) {
         let methods = METHODS.iter().filter(|method| !method.path.starts_with("/grpc.reflection."));
-        for path in methods.map(|method| method.path).filter(|path| !unasked.contains(path)) {
-            assert!(self.answers.contains_key(&(path, 0)), "no {path} succeeded: {self}");
+        for path in methods.map(|method| method.path).filter(|path| !exempt.contains(path)) {
+            assert!(self.responses.contains_key(&(path, 0)), "no {path} succeeded: {self}");
         }
         for method in ["Range", "RangeStream", "Put", "Txn", "Compact"] {
             let path = format!("/etcdserverpb.KV/{method}");
             let is_refusal = |(name, code): &(&str, i32)| *name == path && *code != 0;
-            assert!(self.answers.keys().any(is_refusal), "no {path} was refused: {self}");
+            assert!(self.responses.keys().any(is_refusal), "no {path} was refused: {self}");
         }
-        let by_gateway = self.answers.iter().filter(|((path, _), _)| path.starts_with("/v3/"));
+        let by_gateway = self.responses.iter().filter(|((path, _), _)| path.starts_with("/v3/"));
         let by_gateway: usize = by_gateway.map(|(_, count)| count).sum();
         assert!(by_gateway * 100 > self.requests, "few requests went through the gateway: {self}");
     }
@@ -664,7 +671,7 @@ impl fmt::Display for Tally {
             "{} requests, {} events compared; answers by code:",
             self.requests, self.events
         )?;
-        for ((path, code), count) in &self.answers {
+        for ((path, code), count) in &self.responses {
             let name = path.strip_prefix("/etcdserverpb.").unwrap_or(path);
             write!(f, " {name}/{code}={count}")?;
         }

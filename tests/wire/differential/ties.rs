@@ -13,7 +13,7 @@ use ringd::proto::mvccpb::KeyValue;
 /// Up to this many elements, Go uses insertion sort, which is stable.
 const STABLE_MAX: i64 = 12;
 
-pub fn level(request: &pb::RangeRequest, response: &mut pb::RangeResponse) {
+pub fn normalize(request: &pb::RangeRequest, response: &mut pb::RangeResponse) {
     let order = |left: &KeyValue, right: &KeyValue| {
         let ascending = match SortTarget::try_from(request.sort_target) {
             Ok(SortTarget::Version) => left.version.cmp(&right.version),
@@ -44,18 +44,18 @@ pub fn level(request: &pb::RangeRequest, response: &mut pb::RangeResponse) {
     }
 }
 
-/// Applies [`level`] to all range responses of a transaction, including nested ones.
-pub fn level_all(request: &pb::TxnRequest, response: &mut pb::TxnResponse) {
+/// Applies [`normalize`] to all range responses of a transaction, including nested ones.
+pub fn normalize_txn(request: &pb::TxnRequest, response: &mut pb::TxnResponse) {
     use pb::request_op::Request::{RequestRange, RequestTxn};
     use pb::response_op::Response::{ResponseRange, ResponseTxn};
     let branch = if response.succeeded { &request.success } else { &request.failure };
     for (request, response) in branch.iter().zip(&mut response.responses) {
         match (&request.request, &mut response.response) {
             (Some(RequestRange(request)), Some(ResponseRange(response))) => {
-                level(request, response)
+                normalize(request, response)
             }
             (Some(RequestTxn(request)), Some(ResponseTxn(response))) => {
-                level_all(request, response)
+                normalize_txn(request, response)
             }
             _ => {}
         }

@@ -13,17 +13,17 @@ use ringd::proto::etcdserverpb as pb;
 use ringd::proto::mvccpb;
 
 use crate::client::{Client, Stream};
-use crate::server::PATIENCE;
+use crate::server::TIMEOUT;
 
 /// Retry interval for progress requests. A server ignores such a request while a watcher is unsynced.
-const PROGRESS_AGAIN: Duration = Duration::from_millis(150);
+const PROGRESS_RETRY: Duration = Duration::from_millis(150);
 
 /// One watch stream to one server.
-pub struct Watching {
+pub struct WatchStream {
     pub stream: Stream,
     pub watchers: BTreeMap<i64, Watcher>,
     /// Control responses received so far: created, canceled and progress.
-    pub answers: Vec<pb::WatchResponse>,
+    pub responses: Vec<pb::WatchResponse>,
 }
 
 pub struct Watcher {
@@ -40,10 +40,10 @@ pub struct Watcher {
     counted: usize,
 }
 
-impl Watching {
-    pub async fn open(client: &Client) -> Watching {
+impl WatchStream {
+    pub async fn open(client: &Client) -> WatchStream {
         let stream = client.open("/etcdserverpb.Watch/Watch").await;
-        Watching { stream, watchers: BTreeMap::new(), answers: Vec::new() }
+        WatchStream { stream, watchers: BTreeMap::new(), responses: Vec::new() }
     }
 
     pub fn create(&mut self, request: &pb::WatchCreateRequest) {
@@ -116,40 +116,44 @@ impl Watching {
 
     /// Waits for the next created or canceled response, which must satisfy `fits`. Skips progress responses, because
     /// retried progress requests may produce them at any time.
-    pub async fn answer(
+    pub async fn control_response(
         &mut self,
         fits: impl Fn(&pb::WatchResponse) -> bool,
     ) -> Result<pb::WatchResponse, String> {
         loop {
-            self.answers.retain(|answer| answer.created || answer.canceled);
-            if self.answers.is_empty() {
+            self.responses.retain(|response| response.created || response.canceled);
+            if self.responses.is_empty() {
                 self.receive().await?;
                 continue;
             }
-            let answer = self.answers.remove(0);
-            return if fits(&answer) { Ok(answer) } else { Err(format!("answered {answer:?}")) };
+            let response = self.responses.remove(0);
+            return if fits(&response) {
+                Ok(response)
+            } else {
+                Err(format!("unexpected response: {response:?}"))
+            };
         }
     }
 
     /// Sends progress requests until the server responds to one.
     pub async fn until_progress(&mut self, current: i64) -> Result<(), String> {
-        self.answers.retain(|answer| answer.created || answer.canceled);
-        let asked = tokio::time::timeout(PATIENCE, async {
+        self.responses.retain(|response| response.created || response.canceled);
+        let asked = tokio::time::timeout(TIMEOUT, async {
             loop {
                 self.progress();
-                let answer = tokio::time::timeout(PROGRESS_AGAIN, async {
-                    while !self.answers.iter().any(is_progress) {
+                let response = tokio::time::timeout(PROGRESS_RETRY, async {
+                    while !self.responses.iter().any(is_progress) {
                         self.receive().await?;
                     }
                     Ok::<_, String>(())
                 });
-                if let Ok(outcome) = answer.await {
+                if let Ok(outcome) = response.await {
                     break outcome;
                 }
             }
         });
         match asked.await {
-            Err(_) => Err("a progress request is not answered".to_owned()),
+            Err(_) => Err("no response to a progress request".to_owned()),
             Ok(outcome) => outcome.and_then(|()| self.check_progress(current)),
         }
     }
@@ -162,11 +166,14 @@ impl Watching {
             ..Default::default()
         };
         self.create(&request);
-        let id = self.answer(|answer| answer.created && !answer.canceled).await?.watch_id;
+        let id = self
+            .control_response(|response| response.created && !response.canceled)
+            .await?
+            .watch_id;
         self.add(id, &request, current);
         self.until_progress(current).await?;
         self.cancel(id);
-        self.answer(|answer| answer.canceled && answer.watch_id == id).await?;
+        self.control_response(|response| response.canceled && response.watch_id == id).await?;
         self.watchers.remove(&id);
         Ok(())
     }
@@ -174,11 +181,11 @@ impl Watching {
     /// Checks that every progress response reports exactly the revision `current`, and has no other content.
     pub fn check_progress(&self, current: i64) -> Result<(), String> {
         let expected = pb::WatchResponse { watch_id: -1, ..Default::default() };
-        for answer in self.answers.iter().filter(|answer| is_progress(answer)) {
-            let revision = answer.header.as_ref().map_or(0, |header| header.revision);
-            let bare = pb::WatchResponse { header: None, ..answer.clone() };
+        for response in self.responses.iter().filter(|response| is_progress(response)) {
+            let revision = response.header.as_ref().map_or(0, |header| header.revision);
+            let bare = pb::WatchResponse { header: None, ..response.clone() };
             if revision != current || bare != expected {
-                return Err(format!("expected progress to {current}: {answer:?}"));
+                return Err(format!("expected progress to {current}: {response:?}"));
             }
         }
         Ok(())
@@ -195,13 +202,13 @@ impl Watching {
         let at = header.revision;
         if response.created || response.canceled || response.watch_id == -1 {
             if !response.events.is_empty() {
-                return Err(format!("an answer with events: {response:?}"));
+                return Err(format!("a control response with events: {response:?}"));
             }
-            self.answers.push(response);
+            self.responses.push(response);
             return Ok(());
         }
         let Some(watcher) = self.watchers.get_mut(&response.watch_id) else {
-            return Err(format!("nobody watches with this id: {response:?}"));
+            return Err(format!("unknown watch ID: {response:?}"));
         };
         for (index, event) in response.events.iter().enumerate() {
             let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
@@ -219,7 +226,7 @@ impl Watching {
             watcher.last_revision = revision;
         }
         if response.events.is_empty() && !watcher.request.progress_notify {
-            return Err(format!("nothing was asked for: {response:?}"));
+            return Err(format!("unrequested progress notification: {response:?}"));
         }
         watcher.last_was_fragment = response.fragment;
         watcher.received += response.events.len();
@@ -232,8 +239,8 @@ impl Watching {
     }
 }
 
-fn is_progress(answer: &pb::WatchResponse) -> bool {
-    answer.watch_id == -1 && !answer.created
+fn is_progress(response: &pb::WatchResponse) -> bool {
+    response.watch_id == -1 && !response.created
 }
 
 impl Watcher {

@@ -3,8 +3,8 @@
 //!
 //! The commands are in `script.txt`, and in `tls.txt` for TLS with auth. Each program runs once against each server.
 //! Each run is compared, command by command, with etcdctl against etcd; set `RINGD_SHOW` to print that reference run.
-//! `normalize.rs` masks values that may differ between servers: addresses, lease IDs, terms, indexes, sizes and durations.
-//! `differences.rs` lists the intentional differences of `ringd ctl`.
+//! `normalize.rs` masks values that may differ between servers: addresses, lease IDs, terms, indexes, sizes and
+//! durations. `differences.rs` lists the intentional differences of `ringd ctl`.
 
 mod coverage;
 mod differences;
@@ -22,7 +22,7 @@ use std::time::Instant;
 use ringd::tls::authority::Order;
 use tempfile::TempDir;
 
-use crate::server::{CLIENT, Kind, PATIENCE, Server, etcd_or_skip, skip, tool};
+use crate::server::{CLIENT, Kind, Server, TIMEOUT, etcd_or_skip, skip, tool};
 use crate::tls::Pki;
 
 const SCRIPT: &str = include_str!("script.txt");
@@ -209,7 +209,7 @@ impl Session {
         let dir = TempDir::new().expect("a temporary directory");
         let newest = program != Program::Old;
         let bin = match program {
-            Program::Newest => tool("etcdctl").expect("it is there").with_file_name(""),
+            Program::Newest => tool("etcdctl").expect("the file exists").with_file_name(""),
             Program::Old => Path::new(OLD).with_file_name(""),
             Program::Own => {
                 let bin = dir.path().join("bin");
@@ -229,9 +229,9 @@ impl Session {
     fn settle(&self) {
         let started = Instant::now();
         while self.newest
-            && !self.write_of("etcdctl $TLS -w json endpoint status").contains("3.7.0")
+            && !self.output_of("etcdctl $TLS -w json endpoint status").contains("3.7.0")
         {
-            assert!(started.elapsed() < PATIENCE, "{} has no storage version", self.server.kind);
+            assert!(started.elapsed() < TIMEOUT, "{} has no storage version", self.server.kind);
         }
     }
 
@@ -271,18 +271,18 @@ impl Session {
             first_lines(child, lines)
         } else if let Some((name, command)) = assignment(line) {
             if command == "revision" {
-                let written = self.write_of("etcdctl $ROOT -w json get nothing");
+                let written = self.output_of("etcdctl $ROOT -w json get nothing");
                 let after = written.split_once("\"revision\":").expect("a revision").1;
                 let digits = after.split(|char: char| !char.is_ascii_digit()).next();
                 self.variables.insert(name.to_owned(), digits.unwrap_or_default().to_owned());
                 return;
             }
-            let written = self.write_of(&format!("etcdctl {command}"));
+            let written = self.output_of(&format!("etcdctl {command}"));
             let id = written.split_whitespace().nth(1).expect("lease ID granted").to_owned();
             self.variables.insert(name.to_owned(), id);
             written
         } else {
-            self.write_of(line)
+            self.output_of(line)
         };
         let normal = normalize::normal(&written, line, &self.server.endpoint(), &self.variables);
         self.outcomes.push((line.to_owned(), normal));
@@ -309,7 +309,7 @@ impl Session {
     }
 
     /// Runs a shell command, and returns its stdout, its stderr and, on failure, its exit status.
-    fn write_of(&self, command: &str) -> String {
+    fn output_of(&self, command: &str) -> String {
         let output = self
             .shell(command)
             .stderr(Stdio::piped())
@@ -344,7 +344,7 @@ fn first_lines(mut child: Child, lines: usize) -> String {
     std::thread::spawn(move || read_lines(output, &sender));
     let mut written = String::new();
     for _ in 0..lines {
-        match receiver.recv_timeout(PATIENCE) {
+        match receiver.recv_timeout(TIMEOUT) {
             Ok(line) => written.push_str(&line),
             Err(err) => {
                 let _ = writeln!(written, "{NO_LINE}: {err}");

@@ -36,9 +36,9 @@ fn ringd_accepts_every_option_order_that_etcdctl_and_etcdutl_accept() {
     let folder = session.dir.path().display().to_string();
     session.variables.insert("DIR".to_owned(), folder);
     for line in ["put a 1", "put a 2", "put get 3", "snapshot save $DIR/s.db"] {
-        assert!(!session.write_of(&format!("etcdctl {line}")).contains("exit status"), "{line}");
+        assert!(!session.output_of(&format!("etcdctl {line}")).contains("exit status"), "{line}");
     }
-    let tools = tool("etcdctl").expect("it is there").with_file_name("");
+    let tools = tool("etcdctl").expect("the file exists").with_file_name("");
     let run = |line: String| {
         let output = session.shell(&line).stderr(std::process::Stdio::piped()).output();
         let output = output.expect("a shell");

@@ -478,7 +478,7 @@ fn printed(case: &Case, format: &str) -> String {
     let name = format.split(' ').nth(1).unwrap_or_default();
     let printer = Printer::new(name, format.contains("--hex")).expect("a format");
     let mut text = Text::default();
-    let done = case.answers.iter().try_for_each(|answer| printer.print(answer, &mut text));
+    let done = case.answers.iter().try_for_each(|response| printer.print(response, &mut text));
     assert!(text.err.is_empty());
     shown(&text.out, done.err().as_deref())
 }
@@ -503,7 +503,7 @@ fn every_response_prints_like_etcdctl_in_every_format() {
     for case in &cases {
         for format in FORMATS {
             let own = format!("{format} {}\n{}", case.args, printed(case, format));
-            let theirs = expected.next().expect("as many answers");
+            let theirs = expected.next().expect("an expected output for each case");
             // etcdctl fails to print some responses, for example after it has revoked a lease. ringd may print them.
             let is_better = theirs.contains("marshal unsupported") && !own.contains('!');
             if own != theirs && !is_better {
@@ -527,7 +527,9 @@ fn endpoint_health_prints_reason_for_unhealthy_endpoint() {
     let print = |format| {
         let mut text = Text::default();
         let printer = Printer::new(format, false).expect("a format");
-        printer.print(&Answer::EndpointHealth(&all), &mut text).expect("it has this answer");
+        printer
+            .print(&Answer::EndpointHealth(&all), &mut text)
+            .expect("the format supports this response");
         [text.out, text.err].map(|text| String::from_utf8(text).expect("a text"))
     };
     let [out, err] = print("simple");
@@ -554,7 +556,7 @@ fn endpoint_health_prints_reason_for_unhealthy_endpoint() {
 
 /// Runs etcdctl against a mock server with the responses of `case`, and returns its output.
 fn written(etcdctl: &Path, case: &Case, format: &str) -> String {
-    let server = Replay::start(case.canned.clone());
+    let server = MockServer::start(case.canned.clone());
     let endpoint = server.address.to_string();
     assert_eq!(endpoint.len(), ENDPOINT.len(), "a port of five digits");
     let mut child = Command::new(etcdctl)
@@ -584,20 +586,20 @@ fn written(etcdctl: &Path, case: &Case, format: &str) -> String {
 }
 
 /// A mock gRPC server that sends the same responses to every call of an RPC. It stops on drop.
-struct Replay {
+struct MockServer {
     address: SocketAddr,
     end: Option<tokio::sync::oneshot::Sender<()>>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
-impl Replay {
-    fn start(canned: Canned) -> Replay {
+impl MockServer {
+    fn start(canned: Canned) -> MockServer {
         let (end, ended) = tokio::sync::oneshot::channel();
         let (at, address) = std::sync::mpsc::channel();
         let thread = std::thread::spawn(move || {
             block_on(async {
                 let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-                at.send(listener.local_addr().expect("an address")).expect("somebody waits");
+                at.send(listener.local_addr().expect("an address")).expect("the test waits");
                 tokio::select! {
                     () = accept(listener, Arc::new(canned)) => {}
                     _ = ended => {}
@@ -605,11 +607,11 @@ impl Replay {
             });
         });
         let address = address.recv().expect("an address");
-        Replay { address, end: Some(end), thread: Some(thread) }
+        MockServer { address, end: Some(end), thread: Some(thread) }
     }
 }
 
-impl Drop for Replay {
+impl Drop for MockServer {
     fn drop(&mut self) {
         self.end.take();
         let _ = self.thread.take().map(std::thread::JoinHandle::join);
@@ -630,7 +632,7 @@ async fn serve(stream: TcpStream, canned: Arc<Canned>) {
         let messages = canned.get(request.uri().path());
         let head = http::Response::builder().header("content-type", "application/grpc");
         let mut body = respond
-            .send_response(head.body(()).expect("a head"), false)
+            .send_response(head.body(()).expect("headers"), false)
             .expect("the stream is open");
         for message in messages.into_iter().flatten() {
             body.send_data(frame(message), false).expect("the stream is open");

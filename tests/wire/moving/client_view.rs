@@ -14,7 +14,7 @@ use crate::server::Server;
 pub const SECRET: &str = "secret";
 
 #[derive(Debug, Default)]
-pub struct Seen {
+pub struct ClientView {
     pub revision: i64,
     /// Revision of the last compaction; -1 if there was none.
     pub compacted: i64,
@@ -30,14 +30,14 @@ pub struct Seen {
     pub ids: (u64, u64),
 }
 
-impl Seen {
+impl ClientView {
     /// Clears the members, IDs and alarms, which belong to the cluster and not to its data.
-    pub fn without_members(self) -> Seen {
-        Seen { members: Vec::new(), ids: (0, 0), alarms: Vec::new(), ..self }
+    pub fn without_members(self) -> ClientView {
+        ClientView { members: Vec::new(), ids: (0, 0), alarms: Vec::new(), ..self }
     }
 
     /// Compares part by part, so that a failure names the difference and does not print the whole state.
-    pub fn assert_same(&self, other: &Seen, what: &str) {
+    pub fn assert_same(&self, other: &ClientView, what: &str) {
         assert_eq!(
             (self.revision, self.compacted, &self.members, self.ids, &self.alarms),
             (other.revision, other.compacted, &other.members, other.ids, &other.alarms),
@@ -79,16 +79,17 @@ pub async fn token(client: &Client) -> Option<String> {
     (reply.code() == 0).then(|| reply.message::<pb::AuthenticateResponse>().token)
 }
 
-pub fn of(server: &Server) -> Seen {
+pub fn of(server: &Server) -> ClientView {
     block_on(async { look(Client::connect(server.client).await).await })
 }
 
-async fn look(client: Client) -> Seen {
+async fn look(client: Client) -> ClientView {
     let status = client.call("/etcdserverpb.Auth/AuthStatus", &pb::AuthStatusRequest {}).await;
     let status: pb::AuthStatusResponse = status.message();
     let token = token(&client).await;
     let root = Root { client, token };
-    let mut seen = Seen { auth: (status.enabled, status.auth_revision), ..Seen::default() };
+    let mut seen =
+        ClientView { auth: (status.enabled, status.auth_revision), ..ClientView::default() };
     keys(&root, &mut seen).await;
     leases(&root, &mut seen).await;
     users(&root, &mut seen).await;
@@ -103,7 +104,7 @@ async fn look(client: Client) -> Seen {
     seen
 }
 
-async fn keys(root: &Root, seen: &mut Seen) {
+async fn keys(root: &Root, seen: &mut ClientView) {
     let hash = "/etcdserverpb.Maintenance/HashKV";
     let newest: pb::HashKvResponse = root.call(hash, &pb::HashKvRequest { revision: 0 }).await;
     seen.revision = newest.header.expect("a header").revision;
@@ -122,7 +123,7 @@ async fn keys(root: &Root, seen: &mut Seen) {
     }
 }
 
-async fn leases(root: &Root, seen: &mut Seen) {
+async fn leases(root: &Root, seen: &mut ClientView) {
     let leases: pb::LeaseLeasesResponse =
         root.call("/etcdserverpb.Lease/LeaseLeases", &pb::LeaseLeasesRequest {}).await;
     for id in leases.leases.iter().map(|lease| lease.id) {
@@ -135,7 +136,7 @@ async fn leases(root: &Root, seen: &mut Seen) {
     }
 }
 
-async fn users(root: &Root, seen: &mut Seen) {
+async fn users(root: &Root, seen: &mut ClientView) {
     let users: pb::AuthUserListResponse =
         root.call("/etcdserverpb.Auth/UserList", &pb::AuthUserListRequest {}).await;
     for name in users.users {

@@ -169,7 +169,7 @@ pub fn enable_auth(server: &Server) {
 }
 
 /// Checks that a migrated member accepts writes. Does nothing if auth is enabled.
-pub fn write_on(server: &mut Server, seed: u64) {
+pub fn assert_accepts_writes(server: &mut Server, seed: u64) {
     block_on(async {
         let client = Client::connect(server.client).await;
         let status = client.call("/etcdserverpb.Auth/AuthStatus", &pb::AuthStatusRequest {}).await;

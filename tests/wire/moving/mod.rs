@@ -16,7 +16,7 @@ use std::process::{Command, Output};
 use tempfile::TempDir;
 
 use crate::server::{Kind, Server, etcd_or_skip};
-use client_view::Seen;
+use client_view::ClientView;
 use trio::Trio;
 
 const ARGS: [&str; 1] = ["--bcrypt-cost=4"];
@@ -59,7 +59,7 @@ fn text(path: &Path) -> &str {
 }
 
 /// Starts a server on a directory, records what clients can see, and stops it.
-fn look(kind: Kind, dir: &Path) -> Seen {
+fn look(kind: Kind, dir: &Path) -> ClientView {
     let mut server = Server::start_at(kind, &ARGS, dir);
     let seen = client_view::of(&server);
     server.stop();
@@ -79,7 +79,7 @@ fn written(kind: Kind, seed: u64, dir: &Path) {
 }
 
 /// Returns the expected part of the summary line of `adopt`, `export` and `restore`: "revision R, K keys, M member".
-fn closing(seen: &Seen) -> String {
+fn summary(seen: &ClientView) -> String {
     let keys = seen.at.last_key_value().map_or(0, |(_, (keys, _))| keys.count);
     format!("revision {}, {keys} keys, {} member", seen.revision, seen.members.len())
 }
@@ -99,14 +99,14 @@ fn etcd_data_survives_adopt_then_export() {
         assert!(expected.revision > 100 && !expected.leases.is_empty());
 
         let line = done(&["adopt", text(&data)]);
-        assert!(line.contains(&closing(&expected)), "{line} {}", closing(&expected));
+        assert!(line.contains(&summary(&expected)), "{line} {}", summary(&expected));
         look(Kind::Ringd, &data).assert_same(&expected, &format!("seed {seed}: adopted"));
         let line = done(&["export", text(&data), text(&given_back)]);
-        assert!(line.contains(&closing(&expected)), "{line}");
+        assert!(line.contains(&summary(&expected)), "{line}");
         let mut back = Server::start_at(Kind::Etcd, &ARGS, &given_back);
         client_view::of(&back).assert_same(&expected, &format!("seed {seed}: given back"));
         // The exported member accepts writes.
-        load::write_on(&mut back, seed);
+        load::assert_accepts_writes(&mut back, seed);
     }
 }
 

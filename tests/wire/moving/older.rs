@@ -11,7 +11,7 @@ use std::process::Command;
 use prost::Message;
 use tempfile::TempDir;
 
-use super::client_view::Seen;
+use super::client_view::ClientView;
 use super::{copy, done, load, look, text};
 use crate::server::{Kind, Server};
 
@@ -31,7 +31,7 @@ fn tar(args: &[&str]) {
 }
 
 /// Dumps the state as text, with one line per member, user, role, lease and revision.
-fn describe(seen: &Seen) -> String {
+fn describe(seen: &ClientView) -> String {
     let mut out = String::new();
     let _ = writeln!(
         out,

@@ -8,7 +8,7 @@ use ringd::proto::etcdserverpb as pb;
 use tempfile::TempDir;
 
 use super::trio::Trio;
-use super::{ARGS, WRITES, client_view, closing, done, load, look, refused, ringd, seeds, text};
+use super::{ARGS, WRITES, client_view, done, load, look, refused, ringd, seeds, summary, text};
 use crate::block_on;
 use crate::client::Client;
 use crate::server::{Kind, Server, skip, tool};
@@ -42,7 +42,7 @@ fn save(server: &Server, file: &Path) {
 }
 
 /// Writes a random history to a new server. Returns the path of its backup, and the state that clients saw.
-pub fn backup(kind: Kind, seed: u64, home: &Path) -> (PathBuf, client_view::Seen) {
+pub fn backup(kind: Kind, seed: u64, home: &Path) -> (PathBuf, client_view::ClientView) {
     let mut server = Server::start(kind, &ARGS);
     load::write(&mut server, seed, WRITES, false);
     server.run().unwrap_or_else(|ended| panic!("{ended:#?}"));
@@ -69,7 +69,7 @@ fn backups_from_ringd_and_etcd_are_restored() {
         let (file, expected) = backup(kind, seed, home.path());
         let dir = home.path().join("restored");
         let line = restore(&file, &dir, &[]);
-        assert!(line.contains(&closing(&expected)), "{line}");
+        assert!(line.contains(&summary(&expected)), "{line}");
         let restored = look(Kind::Ringd, &dir);
         assert_eq!(restored.ids, expected.ids, "made with the same flags");
         restored

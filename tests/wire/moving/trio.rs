@@ -11,7 +11,7 @@ use super::{ARGS, text};
 use crate::block_on;
 use crate::client::Client;
 use crate::ports::free_ports;
-use crate::server::{Kind, PATIENCE};
+use crate::server::{Kind, TIMEOUT};
 
 const NAMES: [&str; 3] = ["m1", "m2", "m3"];
 
@@ -57,7 +57,7 @@ impl Trio {
         for (index, dir) in self.dirs().iter().enumerate() {
             let [client, peer] = self.ports[index];
             let client = format!("http://{client}");
-            let mut command = Command::new(kind.binary().expect("the binary is there"));
+            let mut command = Command::new(kind.binary().expect("the server binary"));
             command.args(self.flags(index)).args(ARGS).args(["--data-dir", text(dir)]);
             command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
             command.args(["--listen-peer-urls", &format!("http://{peer}")]);
@@ -79,7 +79,7 @@ impl Trio {
     /// Waits until all members have the same revision, keys and hash, and returns the revision and keys. There must be
     /// no concurrent writes.
     pub fn agreed(&self) -> (i64, Vec<ringd::proto::mvccpb::KeyValue>) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let states = block_on(async {
                 let mut states = Vec::new();
