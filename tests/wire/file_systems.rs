@@ -69,7 +69,7 @@ fn member_keeps_running_and_restarts_on_full_btrfs() {
             assert_eq!(put(&client, n, VALUE_BYTES).await.0, 0);
         }
         drop(disk.fill_up());
-        // Each is answered: it is written, or refused for want of space.
+        // Each put either succeeds or is rejected with NOSPACE.
         for n in 0..200 {
             let (code, text) = put(&client, n % 20, 1000).await;
             assert!(code == 0 || text.ends_with("database space exceeded"), "{n}: {code} {text}");
