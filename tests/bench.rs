@@ -1,5 +1,5 @@
-//! `ringd bench` as its users run it: every shape, briefly, against a ringd and, where it is there, a
-//! real etcd; and what it says when something is wrong.
+//! End-to-end tests of `ringd bench`: a short run of every shape against ringd and, if available, etcd, and the error
+//! messages.
 
 #[allow(dead_code)]
 #[path = "wire/ports.rs"]
@@ -81,7 +81,7 @@ fn every_shape_is_answered_without_an_error() {
         }
         let changes = ["lease update", "pod update", "pod create", "pod delete"];
         let changes: u64 = changes.iter().map(|&operation| count(&report, operation)).sum();
-        // Deletions carry no value, and so no stamp that a latency could be told by.
+        // Delete events have no value, and so no timestamp from which to measure a latency.
         let stamped = changes - count(&report, "pod delete");
         assert_eq!(count(&report, "delivery"), 3 * stamped, "{report:#?}");
     }

@@ -1,4 +1,4 @@
-//! The program as it meets an operator: what it prints, and with what code it ends.
+//! Tests of the server's command line: output and exit codes.
 
 use std::process::{Command, Output};
 
@@ -12,7 +12,7 @@ fn ringd(args: &[&str], env: &[(&str, &str)]) -> Output {
     command.args(args).envs(env.iter().copied()).output().expect("the program starts")
 }
 
-/// Arguments, environment, and the line that they get.
+/// Arguments, environment variables and the expected error line.
 type Case<'a> = (&'a [&'a str], &'a [(&'a str, &'a str)], &'a str);
 
 #[test]
@@ -83,7 +83,7 @@ fn completions_are_taken_by_their_shells_where_these_are() {
         let folder = tempfile::tempdir().unwrap();
         let script = folder.path().join("script");
         std::fs::write(&script, output.stdout).unwrap();
-        // A shell that is not there checks nothing.
+        // Skip the syntax check if the shell is not installed.
         if let Ok(checked) = Command::new(shell).args(args).arg(&script).output() {
             assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));
         }

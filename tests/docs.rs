@@ -1,12 +1,12 @@
-//! The documents against the code: the format's drawings and figures, the flags, the tests that the guarantees
-//! name, the programs of the clients page, every link, and the commands of the README.
+//! Checks the documents against the code: format diagrams and constants, flags, the tests named by the guarantees, the
+//! client examples, all links, and the README's commands.
 //!
-//! In `docs/FORMAT.md`
-//! - a drawing stands behind a line `<!-- drawing: FILE -->`, and is the one in the head of that file;
-//! - a constant stands in a table row `| NAME | VALUE | FILE | … |`, and has that value there;
-//! - every drawing of the files in [`FORMAT_FILES`] is shown.
+//! In `docs/FORMAT.md`:
+//! - a diagram follows a line `<!-- drawing: FILE -->` and must equal one in that file's module comment;
+//! - a constant is a table row `| NAME | VALUE | FILE | … |` and must have that value in that file;
+//! - every diagram of the files in [`FORMAT_FILES`] must be shown.
 //!
-//! So a change of the format changes the document, or this test fails. `UPDATE=1` redraws.
+//! So these tests fail if the format changes and the document does not. `UPDATE=1` copies the diagrams over.
 
 #[allow(dead_code)]
 #[path = "wire/ports.rs"]
@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The files whose heads draw what lies on the disk.
+/// Files whose module comments have diagrams of an on-disk or wire format.
 const FORMAT_FILES: &[&str] = &[
     "wal/src/batch.rs",
     "wal/src/record.rs",
@@ -39,15 +39,15 @@ const FORMAT_FILES: &[&str] = &[
     "src/peer/codec.rs",
 ];
 
-/// Where constants are looked up that are named by other constants.
+/// Files to search for constants that appear in the definitions of other constants.
 const LIMITS_FILES: &[&str] = &["wal/src/limits.rs", "src/store/limits.rs", "src/store/page.rs"];
 
-/// Pages for reading have at most so many bytes.
+/// Size limit for pages that are meant to be read from start to end.
 const PAGE_BYTES_MAX: usize = 20_000;
-/// Pages for looking something up may be longer.
+/// Reference pages, which are exempt from the size limit.
 const REFERENCES: &[&str] = &["docs/CONFIGURATION.md", "docs/FORMAT.md"];
 
-/// Each promise in them is followed by the names of its tests.
+/// Pages in which each guarantee must name the tests that check it.
 const GUARANTEES: &[&str] = &["docs/GUARANTEES.md", "docs/GUARANTEES-API.md"];
 
 /// README.md and all pages in `docs`.
@@ -187,7 +187,7 @@ fn the_clients_page_shows_the_programs_that_are_tested() {
     }
 }
 
-/// Path and text of each file that a page shows in a block behind `<!-- file: PATH -->`.
+/// Path and content of each file that a page quotes in a code block after `<!-- file: PATH -->`.
 fn shown_files(document: &str) -> Vec<(String, String)> {
     let parts = document.split("<!-- file: ").skip(1);
     let shown = parts.map(|part| {
@@ -241,7 +241,7 @@ fn every_link_of_the_documents_leads_somewhere() {
     assert!(faults.is_empty(), "{}", faults.join("\n"));
 }
 
-/// What links to the sections of a page are called.
+/// The link anchors of a page's headings.
 fn anchors(page: &str) -> impl Iterator<Item = String> {
     let heads = page.lines().filter(|line| line.starts_with('#'));
     let heads = heads.filter_map(|line| line.trim_start_matches('#').strip_prefix(' '));
@@ -260,7 +260,7 @@ fn what_runs_before_a_change_goes_in_is_the_test_command_of_the_readme() {
     assert!(runs, ".ci/run has no `step {command}`");
 }
 
-/// The `text` blocks in the comment at the head of a file.
+/// The `text` code blocks in a file's module comment.
 fn drawings(source: &str) -> Vec<String> {
     let head: String = source
         .lines()
@@ -275,7 +275,7 @@ fn drawings(source: &str) -> Vec<String> {
         .collect()
 }
 
-/// File and text of each drawing of the document.
+/// Source file and text of each diagram in the document.
 fn shown_drawings(document: &str) -> Vec<(String, String)> {
     let parts = document.split("<!-- drawing: ").skip(1);
     parts
@@ -288,7 +288,7 @@ fn shown_drawings(document: &str) -> Vec<(String, String)> {
         .collect()
 }
 
-/// The document with the drawings that the code has now, where it shows a drawing of that file.
+/// Returns the document with its diagrams replaced by the current ones from the source files.
 fn redrawn(document: &str, drawings_of: &dyn Fn(&str) -> Vec<String>) -> String {
     let mut shown: BTreeMap<String, usize> = BTreeMap::new();
     let mut out = document.to_owned();
@@ -310,7 +310,7 @@ struct Constant {
     file: String,
 }
 
-/// Rows of tables whose first three cells are a constant's name, its value, and a file.
+/// Finds the table rows whose first three cells are a constant's name, value and file.
 fn constants(document: &str) -> Vec<Constant> {
     let cell = |text: &str| text.trim().trim_matches('`').to_owned();
     let rows = document.lines().filter_map(|line| {
@@ -349,7 +349,7 @@ fn value_of(name: &str, file: &str, read: &dyn Fn(&str) -> String) -> Option<Val
     })
 }
 
-/// Integers in any base, byte strings, `+ - * / <<`, parentheses, casts, and other constants.
+/// Evaluates a constant expression: integers, byte strings, `+ - * / <<`, parentheses, casts and other constants.
 fn evaluate(text: &str, lookup: &dyn Fn(&str) -> Option<Value>) -> Option<Value> {
     let text = text.trim();
     if let Some(bytes) = text.trim_start_matches('*').strip_prefix("b\"") {
@@ -360,7 +360,7 @@ fn evaluate(text: &str, lookup: &dyn Fn(&str) -> Option<Value>) -> Option<Value>
     words.is_empty().then_some(Value::Number(value))
 }
 
-/// In reverse, so that the next one is popped.
+/// Splits an expression into tokens, in reverse order so that `pop` yields the next one.
 fn words(text: &str) -> Vec<String> {
     let mut out = Vec::new();
     let mut rest = text;
@@ -381,7 +381,7 @@ fn words(text: &str) -> Vec<String> {
     out
 }
 
-/// Shifts bind weaker than sums in Rust; nothing here mixes them without parentheses.
+/// Parses sums and shifts. Shifts bind weaker than sums in Rust, but no constant mixes them without parentheses.
 fn sum(words: &mut Vec<String>, lookup: &dyn Fn(&str) -> Option<Value>) -> Option<i128> {
     let mut value = product(words, lookup)?;
     loop {
@@ -458,7 +458,7 @@ fn links(document: &str) -> Vec<(String, String)> {
     out
 }
 
-/// The helpers, on texts of which the outcome is plain.
+/// Tests of the helper functions above, on small inputs with known results.
 mod planted {
     use super::*;
 

@@ -1,7 +1,6 @@
-//! Conversations between members of a Raft cluster, as text. Each file of `raft/testdata` opens
-//! with prose that says what it shows; then come commands (`> ...`, see `raft/script.rs`) and under
-//! each what happens. `UPDATE=1` rewrites what happens; a change of it is then to be read like a
-//! change of code.
+//! Data-driven tests of Raft. Each file in `raft/testdata` starts with a description, followed by commands (`> ...`,
+//! see `raft/script.rs`) and the expected trace of each. `UPDATE=1` rewrites the traces; review the diff like a code
+//! change.
 
 #[path = "raft/cluster.rs"]
 mod cluster;
@@ -51,7 +50,7 @@ fn members_talk_as_the_texts_say() {
     assert!(never.is_empty(), "turns that no text takes: {never:?}");
 }
 
-/// The first line that differs, with what stands before it.
+/// Shows the first line that differs, with the lines before it as context.
 fn difference(name: &str, expected: &str, found: &str) -> String {
     let mut expected = expected.lines();
     let mut before = Vec::new();

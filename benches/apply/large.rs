@@ -1,4 +1,5 @@
-//! How long a single entry takes that touches very many keys. It is applied as a whole, and nobody is served meanwhile.
+//! Measures the time to apply one entry that touches very many keys. The entry is applied atomically, and no other
+//! request is served meanwhile.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use crate::cpu::cpu_time;
 const KEYS: u64 = 1_000_000;
 const LEASED: u64 = 200_000;
 const LEASE: i64 = 7;
-/// Runs of each case: the median and the longest are printed.
+/// Runs per case. The median and the maximum are printed.
 const ROUNDS: usize = 5;
 
 pub fn measure() {
@@ -47,7 +48,8 @@ pub fn measure() {
     }
 }
 
-/// Writes the keys, with the lease unless it is 0, and a checkpoint: most keys of a real server are on the disk, too.
+/// Writes the keys, attached to `lease` unless it is 0. Ends with a checkpoint, because most keys of a real server are
+/// on disk too.
 fn fill(bed: &mut Bed, keys: u64, lease: i64) {
     if lease != 0 {
         let grant = LeaseGrantRequest { id: lease, ttl: 100_000 };

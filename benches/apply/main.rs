@@ -1,6 +1,7 @@
-//! Committed entries into the state, without disk and network: puts and transactions, and what a single entry can cost
-//! that touches very many keys.
-//! `cargo bench --bench apply`; `-- large` for the latter only.
+//! Benchmarks applying committed entries, without disk or network: puts, transactions, and single entries that touch
+//! very many keys.
+//!
+//! Run `cargo bench --bench apply`. Add `-- large` to run only the large entries.
 
 #[path = "../common/cpu.rs"]
 mod cpu;
@@ -25,7 +26,7 @@ use ringd::store::{self, MemoryDisk};
 
 const KEYS: u64 = 100_000;
 const VALUE_BYTES: usize = 256;
-/// Entries that become one transaction of the store, as under load.
+/// Entries per store transaction, typical of a server under load.
 const BATCH: u64 = 100;
 
 struct Bed {
@@ -70,7 +71,7 @@ impl Bed {
 
     fn commit(&mut self) {
         self.applier.commit().expect("a sound store");
-        // As the server does, so that the dirty pages do not grow for ever.
+        // Checkpoint as the server does, to keep the dirty pages bounded.
         if self.applier.store.dirty_bytes() > 64 << 20 {
             self.disk.checkpoint(&mut self.applier.store);
         }

@@ -1,4 +1,4 @@
-//! How long this thread has been running. Where others use the processors, too, this says more than the clock.
+//! CPU time of the current thread. On a shared machine it is more reliable than wall-clock time.
 
 use std::time::Duration;
 

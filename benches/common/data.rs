@@ -1,4 +1,4 @@
-//! Keys and values as Kubernetes has them, the same in every run.
+//! Deterministic keys and values that resemble those of Kubernetes.
 
 /// Splitmix64: a bijection, so that different numbers stay different.
 pub fn mix(number: u64) -> u64 {
@@ -33,7 +33,7 @@ const APPS: [&str; 8] = [
     "web-frontend",
 ];
 
-/// `/registry/pods/<namespace>/<name>`, of about 50 bytes; numbers in order are keys in disorder.
+/// Returns a key `/registry/pods/<namespace>/<name>` of about 50 bytes. Consecutive numbers give scattered keys.
 pub fn key(number: u64) -> Vec<u8> {
     let h = mix(number);
     let app = APPS[(h % 8) as usize];
@@ -42,7 +42,7 @@ pub fn key(number: u64) -> Vec<u8> {
         .into_bytes()
 }
 
-/// Bytes that do not compress.
+/// Returns an incompressible value of `bytes` bytes.
 pub fn value(number: u64, bytes: usize) -> Vec<u8> {
     (0..bytes.div_ceil(8) as u64)
         .flat_map(|word| mix(number ^ word << 40).to_le_bytes())

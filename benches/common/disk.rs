@@ -1,4 +1,4 @@
-//! A store on a real disk, as the server drives it, but with a thread for what goes on beside.
+//! A store on a real disk, driven as the server drives it, but with a background thread for the I/O.
 
 use std::fs::{File, OpenOptions};
 use std::os::fd::AsRawFd;
@@ -8,14 +8,14 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 
 use ringd::store::{Map, Op, OpId, Options, Store, initial_image};
 
-/// Dirty pages that begin a checkpoint: half of what the server takes where pages are written again and again
-/// (`src/node/checkpoint.rs`), so that there are several within the seconds of a sample.
+/// Dirty bytes that trigger a checkpoint. This is half the server's threshold for frequently rewritten pages
+/// (`src/node/checkpoint.rs`), so that a sample of a few seconds includes several checkpoints.
 const DIRTY_BYTES: u64 = 64 << 20;
-/// Dirty pages at most: what the server takes in before it makes its clients wait.
+/// Maximum of dirty bytes: the point at which the server makes its clients wait.
 const DIRTY_BYTES_MAX: u64 = 4 * DIRTY_BYTES;
 const MAP_BYTES: u64 = 64 << 30;
 
-/// A store on the disk, whose operations a thread beside carries out.
+/// A store on disk whose I/O runs on a background thread.
 pub struct Disk {
     pub store: Store,
     beside: Sender<(OpId, Op)>,
@@ -47,7 +47,8 @@ impl Disk {
         Disk { store, beside, done }
     }
 
-    /// What the server does once a turn: hears what is done, begins a checkpoint if one is due, starts what can be.
+    /// Does the work of one event-loop iteration: collects completed I/O, begins a checkpoint if due, and starts new
+    /// I/O.
     pub fn turn(&mut self) {
         while let Ok(id) = self.done.try_recv() {
             self.store.op_done(id);
@@ -65,7 +66,7 @@ impl Disk {
         }
     }
 
-    /// Waits until everything is durable in the store as well.
+    /// Waits until all committed data is durable in the store.
     pub fn settle(&mut self) {
         while self.store.begin_checkpoint() || self.store.checkpoint_running() {
             self.start();
@@ -89,7 +90,7 @@ impl Disk {
 fn carry_out(file: &File, op: Op) {
     match op {
         Op::Grow { len } => {
-            // SAFETY: a call on an open file; nothing is handed over but numbers.
+            // SAFETY: the file is open, and the call takes only integers.
             let failed = unsafe { libc::fallocate(file.as_raw_fd(), 0, 0, len as i64) };
             assert!(failed == 0, "no space for {len} bytes");
             file.sync_data().expect("a sync");

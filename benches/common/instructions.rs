@@ -1,6 +1,6 @@
-//! Instructions of this thread in user mode, where the kernel counts them (`perf_event_open(2)`).
+//! Counts the user-mode instructions of the current thread with `perf_event_open(2)`, where available.
 //!
-//! On a machine that is shared, time says little and the number of instructions much.
+//! On a shared machine, instruction counts are far more stable than timings.
 
 use std::fs::File;
 use std::io::Read;
@@ -30,7 +30,7 @@ struct Attributes {
 pub struct Instructions(File);
 
 impl Instructions {
-    /// None where the kernel or the machine does not count.
+    /// Opens the counter. Returns `None` if the kernel or the hardware does not support it.
     pub fn open() -> Option<Instructions> {
         let attributes = Attributes {
             kind: TYPE_HARDWARE,
@@ -43,7 +43,7 @@ impl Instructions {
         // thread, any CPU, no group, no flags.
         let fd = unsafe { libc::syscall(libc::SYS_perf_event_open, &attributes, 0, -1, -1, 0) };
         let fd = i32::try_from(fd).ok().filter(|fd| *fd >= 0)?;
-        // SAFETY: the kernel has just given out this descriptor, and nobody else has it.
+        // SAFETY: the kernel has just returned this descriptor, so nothing else owns it.
         Some(Instructions(unsafe { File::from_raw_fd(fd) }))
     }
 
@@ -54,8 +54,8 @@ impl Instructions {
     }
 }
 
-/// Prints how many instructions `work` takes for each of the `operations` that one call of it does: the least of some
-/// runs, since nothing makes it less.
+/// Prints the instructions per operation, where one call of `work` does `operations` operations. Takes the minimum of
+/// five runs, because noise can only add instructions.
 pub fn report(name: &str, operations: u64, mut work: impl FnMut()) {
     let mut counter = Instructions::open();
     let mut least = None;

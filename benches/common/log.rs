@@ -1,5 +1,5 @@
-//! The log on a real disk, as the server drives it: batches by `O_DIRECT | O_DSYNC` while others collect, segments made
-//! ahead of their use by a thread beside, out of those that have gone if there are any.
+//! The write-ahead log on a real disk, driven as the server drives it. One batch is written with `O_DIRECT | O_DSYNC`
+//! while the next one accumulates. A background thread preallocates segments and recycles released ones.
 
 use std::fs::{File, OpenOptions};
 use std::os::fd::AsRawFd;
@@ -9,7 +9,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 
 use wal::{AlignedBuf, Op, OpId, Options, SegmentId, Writer};
 
-/// Zeros written at once.
+/// Bytes of zeros per write when a file is preallocated.
 const ZEROS: usize = 256 << 10;
 
 pub struct Log {
@@ -45,19 +45,19 @@ impl Log {
         self.writer.append(1, index, parts);
     }
 
-    /// Records below are not needed any more.
+    /// Releases the records below `index`, so that their segments can be recycled.
     pub fn release(&mut self, index: u64) {
         self.writer.release(index);
     }
 
-    /// Writes what was appended; returns when it is durable, and how many bytes that were.
+    /// Writes the appended records and waits until they are durable. Returns the bytes written.
     pub fn write(&mut self) -> usize {
         let bytes = self.begin_write();
         self.finish_write();
         bytes
     }
 
-    /// Begins to write what was appended; how many bytes that are.
+    /// Starts writing the appended records. Returns the size of the write in bytes.
     pub fn begin_write(&mut self) -> usize {
         assert!(self.in_flight.is_none(), "one write at a time");
         loop {
@@ -85,7 +85,7 @@ impl Log {
         }
     }
 
-    /// Returns when the write that was begun is durable.
+    /// Waits until the write in flight is durable.
     pub fn finish_write(&mut self) {
         let Some((id, data)) = self.in_flight.take() else { return };
         assert_eq!(self.aio.wait(), data.len() as i64, "a write of the log");
@@ -101,7 +101,7 @@ impl Log {
     }
 }
 
-/// A write that the kernel carries out while we go on.
+/// A Linux AIO context for one asynchronous write at a time.
 pub struct Aio {
     context: u64,
 }
@@ -139,13 +139,13 @@ impl Aio {
 
     pub fn new() -> Aio {
         let mut context = 0u64;
-        // SAFETY: the call writes a number to where it is told.
+        // SAFETY: the call only writes the context ID to `context`.
         let failed = unsafe { libc::syscall(libc::SYS_io_setup, 1, &raw mut context) };
         assert!(failed == 0, "no asynchronous I/O: {}", std::io::Error::last_os_error());
         Aio { context }
     }
 
-    /// `data` stays as it is until `wait` has returned.
+    /// Submits a write. `data` must stay alive and unchanged until `wait` returns.
     pub fn write(&mut self, file: i32, offset: u64, data: &[u8]) {
         let mut iocb = Iocb {
             opcode: Aio::PWRITE,
@@ -156,16 +156,16 @@ impl Aio {
             ..Default::default()
         };
         let list = [&raw mut iocb];
-        // SAFETY: the kernel copies the block; its buffer lives until `wait`, as is asked for.
+        // SAFETY: the kernel copies the control block. The caller keeps the buffer alive until `wait`.
         let begun = unsafe { libc::syscall(libc::SYS_io_submit, self.context, 1, list.as_ptr()) };
         assert!(begun == 1, "a write of the log: {}", std::io::Error::last_os_error());
     }
 
-    /// Bytes written, or an error.
+    /// Waits for the write. Returns the bytes written, or a negative error number.
     pub fn wait(&mut self) -> i64 {
         let mut event = Event::default();
         let none: *mut libc::timespec = std::ptr::null_mut();
-        // SAFETY: the kernel writes one event to where it is told.
+        // SAFETY: the kernel writes at most one event, to `event`.
         let done = unsafe {
             libc::syscall(libc::SYS_io_getevents, self.context, 1, 1, &raw mut event, none)
         };
@@ -176,12 +176,12 @@ impl Aio {
 
 impl Drop for Aio {
     fn drop(&mut self) {
-        // SAFETY: the context is ours; the call waits for what is in flight.
+        // SAFETY: `self` owns the context, and the call waits for any write in flight.
         unsafe { libc::syscall(libc::SYS_io_destroy, self.context) };
     }
 }
 
-/// A file whose writes go past the page cache and are durable when they return.
+/// Opens a file for writes that bypass the page cache and are durable when they complete.
 pub fn direct(path: &Path) -> File {
     OpenOptions::new()
         .write(true)
@@ -190,11 +190,11 @@ pub fn direct(path: &Path) -> File {
         .expect("a file system that takes O_DIRECT")
 }
 
-/// A file of zeros that are on the disk, so that writes into it change no metadata; made as `src/shell/disk/segments.rs` makes
-/// a segment.
+/// Creates a file filled with zeros, so that later writes change no metadata. `src/shell/disk/segments.rs` creates
+/// segments the same way.
 pub fn zeroed(path: &Path, bytes: u64) {
     let file = File::create(path).expect("a new file");
-    // SAFETY: a call on an open file; nothing is handed over but numbers.
+    // SAFETY: the file is open, and the call takes only integers.
     let failed = unsafe { libc::fallocate(file.as_raw_fd(), 0, 0, bytes as i64) };
     assert!(failed == 0, "no space for {bytes} bytes");
     let past_the_cache =

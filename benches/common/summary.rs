@@ -1,4 +1,4 @@
-//! What criterion does not print: how the ones compare, by the medians of the samples that it took.
+//! Compares engines by the medians of criterion's samples, which criterion itself does not do.
 
 use std::cell::RefCell;
 use std::time::Duration;
@@ -7,11 +7,11 @@ use criterion::{Criterion, SamplingMode, Throughput};
 
 pub const SAMPLES: usize = 10;
 
-/// One kind of work, done by one engine.
+/// Samples of one workload on one engine.
 struct Row {
     work: String,
     engine: &'static str,
-    /// Seconds of each round.
+    /// Seconds per round, one value for each sample.
     samples: Vec<f64>,
 }
 
@@ -21,7 +21,7 @@ pub struct Summary {
 }
 
 impl Summary {
-    /// Lets criterion measure `rounds`, which does that many rounds of a work and says how long they took.
+    /// Benchmarks `rounds` with criterion. The closure runs the given number of rounds and returns the elapsed time.
     pub fn measure(
         &self,
         criterion: &mut Criterion,
@@ -41,14 +41,14 @@ impl Summary {
             });
         });
         group.finish();
-        // Those before were for warming up.
+        // Drop the warm-up samples.
         let samples = samples.split_off(samples.len().saturating_sub(SAMPLES));
         if !samples.is_empty() {
             self.rows.borrow_mut().push(Row { work: work.to_owned(), engine, samples });
         }
     }
 
-    /// Prints every work with the median of each engine, and how many times as long as the first one the others took.
+    /// Prints, for each workload, every engine's median time and its ratio to the first engine's.
     pub fn print(&self) {
         let rows = self.rows.borrow();
         if rows.is_empty() {

@@ -1,5 +1,5 @@
-//! The members that are loaded, one or a cluster. Each has its own data directory, ports and log, is ended
-//! through its own child handle and by nothing else, and leaves nothing behind.
+//! The servers under test: one member or a cluster. Each member has its own data directory, ports and log file. It is
+//! stopped only through its child handle, and its files are removed afterwards.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -17,16 +17,16 @@ const START_PATIENCE: Duration = Duration::from_secs(30);
 const STOP_PATIENCE: Duration = Duration::from_secs(20);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// What a deployment is made of.
+/// Configuration of a deployment.
 pub struct Plan<'a> {
     pub binary: &'a Path,
     pub args: &'a [&'a str],
     pub members: usize,
-    /// With TLS.
+    /// Certificate files, if clients connect with TLS.
     pub tls: Option<&'a tls::Files>,
-    /// The only CPU that the server may use.
+    /// CPU to pin the server to.
     pub cpu: Option<usize>,
-    /// On a real disk: everything is below it.
+    /// Parent directory of all data. It must be on a real disk.
     pub folder: &'a Path,
 }
 
@@ -41,7 +41,7 @@ struct Member {
 }
 
 impl Deployment {
-    /// Returns when every member serves.
+    /// Starts all members and waits until they are ready.
     pub fn start(plan: &Plan<'_>) -> Result<Deployment, String> {
         let ports: Vec<_> = (0..plan.members).map(|_| free_ports()).collect();
         let named =
@@ -57,7 +57,7 @@ impl Deployment {
         Ok(Deployment { members })
     }
 
-    /// For `--endpoints`.
+    /// The client URLs, formatted for `--endpoints`.
     pub fn endpoints(&self) -> String {
         let addresses: Vec<_> = self.members.iter().map(|m| m.client.clone()).collect();
         addresses.join(",")
@@ -71,7 +71,7 @@ impl Deployment {
         self.members.iter().map(|member| process::heap_bytes(member.child.id())).sum()
     }
 
-    /// Of the first member.
+    /// Starts sampling the heap size of the first member.
     pub fn watch_heap(&self) -> process::HeapWatch {
         process::HeapWatch::start(self.members[0].child.id())
     }
@@ -82,7 +82,7 @@ impl Deployment {
 }
 
 impl Member {
-    /// Returns at once.
+    /// Spawns the member without waiting for it to be ready.
     fn start(
         plan: &Plan<'_>,
         name: &str,
@@ -124,7 +124,7 @@ impl Member {
         Ok(Member { child, client, home })
     }
 
-    /// Until it serves.
+    /// Waits until the member is ready to serve clients.
     fn wait(&mut self) -> Result<(), String> {
         let started = Instant::now();
         loop {

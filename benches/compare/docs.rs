@@ -1,8 +1,8 @@
-//! `--docs`: measures what the documentation shows, and writes its tables.
+//! `--docs`: runs the benchmarks that the documentation shows, and rewrites its tables.
 //!
-//! The results stand in `docs/BENCHMARKS.md` between two marks, and some of them in README.md. They have sections with a
-//! title each; `--docs NAME` measures one of them again and leaves the others as they are. With `--quick` both pages stay
-//! unchanged, and the tables are only in the folder of the report.
+//! The results go between two markers in `docs/BENCHMARKS.md`, and a selection goes into README.md. `--docs NAME`
+//! measures one section again and keeps the others. With `--quick` both pages stay unchanged, and the tables are
+//! written only to the report folder.
 
 use std::fmt::Write;
 use std::fs;
@@ -21,7 +21,7 @@ const END: &str = "<!-- end of results -->";
 struct Row {
     shape: &'static str,
     label: &'static str,
-    /// Whether it tells how much a server can do, and not how it does what it is given.
+    /// Whether the row measures maximum throughput, as opposed to behaviour at a fixed rate.
     is_throughput: bool,
     is_in_readme: bool,
 }
@@ -117,7 +117,7 @@ struct Part {
     name: &'static str,
     title: &'static str,
     command: &'static str,
-    /// The output is shown from the first line with this text on.
+    /// The section shows the command's output from the first line that contains this text.
     start: &'static str,
 }
 
@@ -180,7 +180,7 @@ pub fn names() -> impl Iterator<Item = &'static str> {
     COMPARED.iter().map(|(name, ..)| *name).chain(PARTS.iter().map(|part| part.name))
 }
 
-/// Measures the sections with these names; all of them if none is given.
+/// Measures the named sections, or all sections if `wanted` is empty.
 pub fn update(options: &Options, wanted: &[String]) -> Result<(), String> {
     let is_wanted = |name: &str| wanted.is_empty() || wanted.iter().any(|of| of == name);
     let mut sections = Vec::new();
@@ -210,7 +210,7 @@ pub fn update(options: &Options, wanted: &[String]) -> Result<(), String> {
     Ok(())
 }
 
-/// The results with new sections: each takes the place of the one with the same title, or comes last.
+/// Merges new sections into the results. Each replaces the section with the same title, or is appended.
 fn merge(old: &str, new: &[(&str, String)]) -> String {
     let old = format!("\n{}", old.trim());
     let mut sections: Vec<(&str, &str)> =
@@ -225,7 +225,7 @@ fn merge(old: &str, new: &[(&str, String)]) -> String {
     sections.collect::<Vec<_>>().join("\n")
 }
 
-/// Compares both servers. Returns the table of README.md, and the section.
+/// Compares the two servers. Returns the table for README.md and the text of the section.
 fn compare(options: &Options, name: &str, sets: &[Set]) -> Result<(String, String), String> {
     let [first, second] = options.subjects().map(|subject| subject.name.replace('-', " "));
     let mut throughput = format!(
@@ -270,13 +270,13 @@ fn compare(options: &Options, name: &str, sets: &[Set]) -> Result<(String, Strin
     Ok((short, text))
 }
 
-/// By which command, at which commit and on which machine something was measured.
+/// Describes the command, commit and machine of a measurement.
 fn origin(command: &str) -> String {
     let cpus = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let model = cpus.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let commit = output("git", &["describe", "--always", "--exclude=*"]);
-    // The pages with the results change from section to section.
+    // Ignore Markdown files, which this program changes as it writes each section.
     let changed = output("git", &["status", "--porcelain", "--", ":!*.md"]).unwrap_or_default();
     format!(
         "`{command}`,\ncommit `{}`{}, {} cores of {}, Linux {}",
@@ -320,13 +320,13 @@ fn cost_row(label: &str, comparison: &Comparison<'_>) -> String {
     out
 }
 
-/// Runs a command, and shows the end of its output.
+/// Runs a section's command and formats the relevant part of its output as Markdown.
 fn measure(part: &Part) -> Result<String, String> {
     let Part { title, command, start, .. } = part;
     eprintln!("{title}: {command}");
     let text = output("sh", &["-c", command])?;
     let lines = text.lines().skip_while(|line| !line.contains(start));
-    // A test's name may stand before what it prints, and its result behind that.
+    // The test harness may print the test's name before the output, and its result after it.
     let lines = lines.map(|line| line.split_once(" ... ").map_or(line, |(_, printed)| printed));
     let lines = lines.take_while(|line| *line != "ok" && !line.starts_with("The report is "));
     let lines: Vec<_> = lines.map(str::to_owned).collect();
@@ -339,7 +339,7 @@ fn measure(part: &Part) -> Result<String, String> {
     Ok(format!("{}:\n\n{open}{}{close}\n", origin(command), text.trim()))
 }
 
-/// Moves remarks that stand between the rows of a table to a list at the end. Markdown would take them for rows.
+/// Moves remarks between table rows to a list at the end, because Markdown would treat them as rows.
 fn with_whole_tables(lines: Vec<String>) -> Vec<String> {
     let (mut kept, mut remarks) = (Vec::<String>::new(), vec![String::new()]);
     for line in lines {
@@ -378,7 +378,7 @@ fn output(program: &str, args: &[&str]) -> Result<String, String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Changes the text between the marks of a page.
+/// Replaces the text between the markers of a page.
 fn replace((page, start): (&str, &str), new: impl Fn(&str) -> String) -> Result<(), String> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(page);
     let old = fs::read_to_string(&path).map_err(|error| format!("{page}: {error}"))?;

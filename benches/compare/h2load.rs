@@ -1,7 +1,7 @@
-//! Writes made by `h2load`, the load generator of nghttp2: a second opinion beside `ringd bench`.
+//! Generates puts with `h2load`, nghttp2's load generator, as an independent check of `ringd bench`.
 //!
-//! It sends the same encoded `PutRequest` all the time. It does not know gRPC, so the number of versions of the key shows
-//! afterwards whether the server did what was asked.
+//! `h2load` repeats one encoded `PutRequest`. It does not understand gRPC statuses, so the key's version is checked
+//! afterwards to confirm that the puts succeeded.
 
 use std::fs;
 use std::path::Path;
@@ -20,7 +20,8 @@ pub fn is_there() -> bool {
     Command::new(PROGRAM).arg("--version").output().is_ok_and(|output| output.status.success())
 }
 
-/// Runs it with these options, with its files in `folder`. `generator` is a ringd that counts the versions.
+/// Runs `h2load` with the options `words`, keeping its files in `folder`. `generator` is the ringd binary that reads
+/// the key's version afterwards.
 pub fn run(
     words: &[String],
     endpoint: &str,
@@ -69,12 +70,12 @@ pub fn run(
     })
 }
 
-/// The last number that stands before `unit`.
+/// Parses the number that directly precedes `unit` in `text`.
 fn number_before(text: &str, unit: &str) -> Option<f64> {
     text.split_once(unit)?.0.rsplit([' ', ',']).next()?.parse().ok()
 }
 
-/// Each line of the log has a time, a status, and the latency in microseconds.
+/// Reads the latencies from `h2load`'s log. Each line has a time, a status and a latency in microseconds.
 fn latency(log: &Path) -> Result<Latency, String> {
     let text = fs::read_to_string(log).map_err(|error| format!("{}: {error}", log.display()))?;
     let mut histogram_ns = Histogram::<u64>::new(3).expect("three digits");
@@ -86,7 +87,7 @@ fn latency(log: &Path) -> Result<Latency, String> {
     Ok(Latency::of(&histogram_ns))
 }
 
-/// How often the key has been written.
+/// Returns the key's version, which is the number of times it was written.
 fn versions(generator: &str, endpoint: &str) -> Result<u64, String> {
     let args = ["ctl", "--endpoints", endpoint, "get", KEY, "--write-out=json"];
     let output = Command::new(generator).args(args).output();

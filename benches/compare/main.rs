@@ -1,16 +1,16 @@
-//! Two servers beside each other: `cargo bench --bench compare`, or `-- --only put-10x20 --pairs 3`.
-//! With `--tls` all connections have TLS, and certificates on both sides.
+//! Compares two servers: `cargo bench --bench compare`, optionally with `-- --only put-10x20 --pairs 3`. With `--tls`,
+//! all connections use mutual TLS.
 //!
-//! For each shape both are started in turn, each on fresh data with its defaults, and loaded by the same
-//! `ringd bench`; A B A B, so that what else the machine does meets both. What counts is the median of
-//! the ratios of the pairs. Everything goes to `target/compare/`: `index.md`, plots, and each run's JSON.
+//! For each shape (workload), the servers run alternately (A B A B), so that other load on the machine affects both.
+//! Each run starts with fresh data and default flags, and uses the same `ringd bench`. The result is the median ratio
+//! over the pairs. Output goes to `target/compare/`: `index.md`, plots, and the JSON of each run.
 //!
-//! `--members 3` makes each a cluster of three on this machine, with targets of its own. `--runtimes` compares ringd on
-//! io_uring with ringd on epoll, and `--threads` two threads with one.
+//! `--members 3` runs each server as a local three-member cluster, which has separate targets. `--runtimes` compares
+//! ringd on io_uring with ringd on epoll, and `--threads` compares two threads with one.
 //!
-//! `--docs` measures what the documentation shows, and writes its tables; `--docs log start` measures two sections.
+//! `--docs` rewrites the tables in the documentation. `--docs log start` measures only those two sections.
 //!
-//! Nothing here fails when a target is not met: it says so.
+//! A missed target is reported, but does not fail the run.
 
 mod deployment;
 mod docs;

@@ -1,4 +1,4 @@
-//! What the kernel says about a process and a folder.
+//! Measures the CPU time and memory of a process, and the disk usage of a folder.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 const SAMPLE_EVERY: Duration = Duration::from_millis(20);
 
-/// CPU time that a process has used, in seconds, to a hundredth.
+/// CPU time that a process has used, in seconds, with a resolution of 10 ms.
 pub fn cpu_seconds(pid: u32) -> f64 {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     // The name, in parentheses, may hold spaces. User and system time are fields 14 and 15.
@@ -21,7 +21,7 @@ pub fn cpu_seconds(pid: u32) -> f64 {
     ticks.sum::<f64>() / ticks_per_second
 }
 
-/// Anonymous memory that is resident: heap and stacks, and no mapped file.
+/// Resident anonymous memory of a process: heap and stacks, without mapped files.
 pub fn heap_bytes(pid: u32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let line = status.lines().find(|line| line.starts_with("RssAnon:")).unwrap_or("");
@@ -29,7 +29,7 @@ pub fn heap_bytes(pid: u32) -> u64 {
     kib.unwrap_or(0) << 10
 }
 
-/// Blocks of all files below a folder. Both servers preallocate segments of their logs.
+/// Bytes allocated on disk for all files under a folder. This includes the log segments that both servers preallocate.
 pub fn disk_bytes(folder: &Path) -> u64 {
     let Ok(entries) = fs::read_dir(folder) else { return 0 };
     let sizes = entries.flatten().map(|entry| match entry.metadata() {
@@ -40,7 +40,7 @@ pub fn disk_bytes(folder: &Path) -> u64 {
     sizes.sum()
 }
 
-/// Looks at the heap of a process until it is asked for the highest that it has seen.
+/// Samples the heap size of a process in the background and records the peak.
 pub struct HeapWatch {
     peak: Arc<AtomicU64>,
     is_over: Arc<AtomicBool>,

@@ -1,4 +1,4 @@
-//! What is shown: a table for each shape, ratios pair by pair, and whether the targets are met.
+//! Formats the comparison: a table per shape, the ratio of each pair of runs, and whether the targets are met.
 
 use std::fmt::Write;
 
@@ -8,13 +8,13 @@ use crate::options::Options;
 use crate::run::Measured;
 use crate::shapes::{Metric, Shape, Target};
 
-/// Above this share of a core the generator may be what limits a run.
+/// If the load generator uses more than this share of a core, it may be the bottleneck.
 const GENERATOR_BUSY: f64 = 0.9;
 
 pub struct Comparison<'a> {
     pub shape: &'a Shape,
     pub names: [&'static str; 2],
-    /// Of ringd, and of etcd if it takes part; pair by pair.
+    /// The runs of ringd and, if it takes part, those of etcd. Runs at the same index form a pair.
     pub runs: Vec<Vec<Measured>>,
 }
 
@@ -23,13 +23,13 @@ impl Comparison<'_> {
         median(self.runs[subject].iter().map(|run| run.figure(metric)).collect())
     }
 
-    /// ringd's figure by etcd's, pair by pair.
+    /// ringd's value divided by etcd's, for each pair of runs.
     pub fn ratios(&self, metric: Metric) -> Vec<f64> {
         let [ringd, etcd] = &self.runs[..] else { return Vec::new() };
         ringd.iter().zip(etcd).map(|(a, b)| a.figure(metric) / b.figure(metric)).collect()
     }
 
-    /// The median of these.
+    /// The median ratio over all pairs of runs.
     pub fn ratio(&self, metric: Metric) -> f64 {
         median(self.ratios(metric))
     }
@@ -62,7 +62,7 @@ const COLUMNS: [(Metric, &str); 7] = [
     (Metric::Disk, "disk MiB"),
 ];
 
-/// In Markdown, which reads well on a terminal.
+/// Formats a comparison as Markdown that is also readable in a terminal.
 pub fn text(comparison: &Comparison<'_>) -> String {
     let shape = comparison.shape;
     let mut out = format!("### {}\n\n{}", shape.name, shape.what);
@@ -106,7 +106,7 @@ pub fn text(comparison: &Comparison<'_>) -> String {
     out
 }
 
-/// What is wanted, what there is, and whether that is enough.
+/// Checks a target. Returns its description, the measured value, and whether it is met.
 fn judge(comparison: &Comparison<'_>, target: Target) -> (String, String, bool) {
     let ratio = |metric| comparison.ratio(metric);
     let name = |metric: Metric| match metric {
@@ -162,7 +162,7 @@ pub fn show(metric: Metric, figure: f64) -> String {
     }
 }
 
-/// Three of them.
+/// Formats a number with about three significant digits.
 pub fn digits(figure: f64) -> String {
     let decimals = if figure >= 100.0 {
         0
@@ -176,7 +176,7 @@ pub fn digits(figure: f64) -> String {
     format!("{figure:.decimals$}")
 }
 
-/// The distributions of both, from the pair with the median throughput of ringd.
+/// Plots the latency distributions of both servers, each from its run closest to ringd's median throughput.
 pub fn plot(comparison: &Comparison<'_>) -> Option<String> {
     let throughput = comparison.median(0, Metric::Throughput);
     let by_distance = |run: &&Measured| (run.throughput - throughput).abs().to_bits();

@@ -1,4 +1,4 @@
-//! Runs the pairs and measures.
+//! Runs the pairs of benchmarks and collects their measurements.
 
 use std::fs;
 use std::process::{Child, Command, Stdio};
@@ -13,10 +13,10 @@ use crate::report::{self, Comparison};
 use crate::shapes::{Metric, QUICK, Shape, Subjects};
 use crate::tls;
 
-/// No single run of the generator takes longer, the filling of a million keys included.
+/// Timeout for one run of the load generator, including a prefill of a million keys.
 const RUN_PATIENCE: Duration = Duration::from_secs(180);
 const LOOK_EVERY: Duration = Duration::from_millis(10);
-/// After which the heap before the load is looked at, and the disk after it.
+/// Pause before measuring the heap (before the load) and the disk usage (after the load).
 const SETTLE: Duration = Duration::from_millis(500);
 
 /// One run of one server.
@@ -121,7 +121,7 @@ fn measure(
     std::thread::sleep(SETTLE);
     let counted = shape.of.and_then(|name| report.operation(name));
     let requests: u64 = report.operations.iter().map(|operation| operation.count).sum();
-    // The warm-up costs CPU time, too: requests of the whole run are not known, but its share is.
+    // The CPU time includes the warm-up, whose requests are not counted, so scale it to the measured period.
     let seconds = report.elapsed_seconds;
     let share = seconds / (seconds + warmup_seconds(&shape.load, options.quick));
     if report.failed > 0 {
@@ -151,7 +151,7 @@ fn warmup_seconds(load: &[&str], is_quick: bool) -> f64 {
     }
 }
 
-/// One run of a generator: the built ringd, or `h2load` where the first word says so.
+/// Runs the load generator once: `h2load` if that is the first word, otherwise `ringd bench`.
 fn bench(
     options: &Options,
     shape: &Shape,
@@ -208,7 +208,7 @@ fn ends_well(mut child: Child) -> Result<bool, String> {
     }
 }
 
-/// All but the first; the first if there is no other.
+/// CPU list for the load generator: all CPUs except the first, or the first on a single-CPU machine.
 fn other_cpus() -> String {
     let count = std::thread::available_parallelism().map_or(1, usize::from);
     if count < 2 { "0".to_owned() } else { format!("1-{}", count - 1) }

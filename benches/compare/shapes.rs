@@ -1,32 +1,33 @@
-//! What is compared, and what ringd is to reach.
+//! The workloads to compare, and ringd's performance target for each.
 
 use crate::h2load;
 
-/// A figure of a run. Where it is a ratio, it is ringd's divided by etcd's.
+/// A quantity measured in a run. Ratios are ringd's value divided by etcd's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Metric {
-    /// Per second: requests, or what [`Shape::of`] names.
+    /// Requests per second, or operations per second of the kind in [`Shape::of`].
     Throughput,
     P50,
     P99,
     P999,
-    /// CPU time of the server for each request, microseconds.
+    /// Server CPU time per request, in microseconds.
     Cpu,
-    /// Highest anonymous resident memory, octets.
+    /// Peak resident anonymous memory, in bytes.
     Heap,
-    /// What the heap grew by for each watcher, octets.
+    /// Heap growth per watcher, in bytes.
     HeapPerWatcher,
-    /// Octets on the disk at the end.
+    /// Disk usage at the end of the run, in bytes.
     Disk,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub enum Target {
-    /// ringd's figure is at least this many times etcd's.
+    /// ringd's value must be at least this multiple of etcd's.
     AtLeastTimes(Metric, f64),
-    /// ringd's figure is at most this part of etcd's.
+    /// ringd's value must be at most this fraction of etcd's.
     AtMostTimes(Metric, f64),
-    /// Throughput as above; where the generator is the limit, CPU time at most this part instead.
+    /// The throughput ratio must reach `at_least`. If the load generator is the bottleneck, a CPU ratio of at most
+    /// `cpu_at_most` also passes.
     ThroughputOrCpu {
         at_least: f64,
         cpu_at_most: f64,
@@ -39,7 +40,7 @@ pub enum Target {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subjects {
     Both,
-    /// Targets that name no other server.
+    /// Only ringd runs, because the targets are absolute values.
     RingdAlone,
 }
 
@@ -48,19 +49,19 @@ pub struct Shape {
     pub what: &'static str,
     pub subjects: Subjects,
     pub server_args: &'static [&'static str],
-    /// The server has the first CPU for itself, the generator the others.
+    /// Whether the server is pinned to the first CPU and the load generator to the others.
     pub is_pinned: bool,
-    /// `ringd bench` before anything is measured.
+    /// Arguments of the `ringd bench` run that prepares the server and is not measured.
     pub prepare: Vec<&'static str>,
-    /// `ringd bench` that is measured. If the first word is `h2load`, that program is used instead.
+    /// Arguments of the measured `ringd bench` run. If the first word is `h2load`, that program runs instead.
     pub load: Vec<&'static str>,
-    /// The operation whose throughput and latencies count; all requests without one.
+    /// The operation whose throughput and latency are reported. `None` means all requests.
     pub of: Option<&'static str>,
     pub watchers: Option<u64>,
     pub targets: Vec<Target>,
 }
 
-/// What `--quick` puts in the place of these words.
+/// Argument substitutions for `--quick`: shorter durations and fewer keys.
 pub const QUICK: [(&str, &str); 7] = [
     ("-D6", "-D1"),
     ("6s", "500ms"),
@@ -75,8 +76,8 @@ fn words(line: &'static str) -> Vec<&'static str> {
     line.split_whitespace().collect()
 }
 
-/// The same for clusters: what pins a server to one core is about one member, and what is a target of
-/// one member is none of several that share the machine.
+/// The shapes for clusters. They omit the single-core shapes and have their own targets, because the members share one
+/// machine.
 pub fn of_clusters(tls: bool) -> Vec<Shape> {
     let targets = |name: &str| match name {
         "put-10x20" | "put-100x10" => vec![
@@ -89,7 +90,7 @@ pub fn of_clusters(tls: bool) -> Vec<Shape> {
     both.map(|shape| Shape { targets: targets(shape.name), ..shape }).collect()
 }
 
-/// With TLS the cryptography is the same for both, and other targets hold for puts.
+/// The shapes for a single member. With TLS the put targets are lower, because encryption costs both servers the same.
 pub fn all(tls: bool) -> Vec<Shape> {
     use Metric::{Cpu, Heap, HeapPerWatcher, P50, P99, Throughput};
     use Target::{AtLeast, AtLeastTimes, AtMost, AtMostTimes, ThroughputOrCpu};

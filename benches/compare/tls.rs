@@ -1,4 +1,4 @@
-//! Certificates for both servers and for the generator: one authority, which vouches for all of them.
+//! Certificates for both servers and the load generator, all issued by one CA.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -31,7 +31,7 @@ impl Files {
         Ok(Files { folder })
     }
 
-    /// For a server.
+    /// TLS flags for a server.
     pub fn server_args(&self) -> Vec<String> {
         let mut args = self.flags(&[
             ("cert-file", "server.pem"),
@@ -42,7 +42,7 @@ impl Files {
         args
     }
 
-    /// For the generator.
+    /// TLS flags for the load generator.
     pub fn client_args(&self) -> Vec<String> {
         self.flags(&[("cacert", "ca.pem"), ("cert", "client.pem"), ("key", "client-key.pem")])
     }

@@ -1,7 +1,7 @@
-//! What keys with a history take: on the disk, on the heap, and in time to open again.
-//! `cargo bench --bench footprint -- space` and `-- heap`.
+//! Measures the disk space, heap size and reopen time of an MVCC store. Run `cargo bench --bench footprint -- space` or
+//! `-- heap`.
 //!
-//! The data lie below `target/`, or in the directory that `RINGD_BENCH_DIR` names: `heap` takes some 4 GiB there.
+//! The data goes under `target/`, or in `RINGD_BENCH_DIR` if that is set. `heap` needs about 4 GiB there.
 
 #[path = "../common/data.rs"]
 mod data;
@@ -18,7 +18,7 @@ use ringd::store::{DefragState, PackPosition, Tree};
 use data::{Random, key, value};
 use disk::Disk;
 
-/// Measures below a directory of its own.
+/// A measurement, which gets its own directory for its data.
 type Measurement = fn(&Path);
 
 const MEASUREMENTS: [(&str, Measurement); 2] = [("space", space), ("heap", heap)];
@@ -36,7 +36,7 @@ fn main() {
     }
 }
 
-/// A store with keys in it.
+/// An MVCC store on disk.
 struct Bed {
     disk: Disk,
     mvcc: Mvcc,
@@ -63,8 +63,8 @@ impl Bed {
     }
 }
 
-/// A million pods with values of 1 KiB in an order at random, a fifth of them changed once more; then history is given
-/// up, leaves are packed and the file is cut.
+/// Writes a million pods with 1 KiB values in random order and updates a fifth of them. Then reports the size after
+/// compaction, after packing the leaves and after defragmentation.
 fn space(dir: &Path) {
     const KEYS: u64 = 1_000_000;
     const VALUE_BYTES: usize = 1024;
@@ -102,7 +102,7 @@ fn space(dir: &Path) {
             DefragState::Waiting { .. } => bed.disk.settle(),
         }
     }
-    // The end of the file is free after the first of them, and cut off after the second.
+    // The first checkpoint frees the end of the file, and the second truncates it.
     for _ in 0..2 {
         bed.end_turn();
         bed.disk.settle();
@@ -130,7 +130,7 @@ fn report(bed: &Bed, when: &str, raw: u64) {
     );
 }
 
-/// Ten million small keys: what stays on the heap, and how long it takes to have them again.
+/// Writes ten million small keys, then reports the heap size and the time to reopen the store.
 fn heap(dir: &Path) {
     const KEYS: u64 = 10_000_000;
     let path = dir.join("store");
@@ -170,7 +170,7 @@ fn heap(dir: &Path) {
     println!("  anonymous memory {} MiB", status("RssAnon") >> 10);
 }
 
-/// KiB, from `/proc/self/status`.
+/// Reads a field of `/proc/self/status`, in KiB.
 fn status(name: &str) -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").expect("its own status");
     let line = status.lines().find(|line| line.starts_with(name)).expect("a line of that name");

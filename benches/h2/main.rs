@@ -15,7 +15,7 @@ use ringd::grpc;
 use ringd::h2::hpack::Decoder;
 use ringd::h2::{Connection, Event, Limits, PREFACE, encode_block};
 
-/// Calls in one read of a socket, as of a client with so many in flight.
+/// Calls per socket read, as from a client with this many in flight.
 const CALLS: usize = 32;
 const REQUEST_BYTES: usize = 270;
 const REPLY_BYTES: usize = 30;
@@ -28,7 +28,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// The fields of a Go client, each put into the dynamic table.
+/// The first header block of a Go client, which adds each field to the dynamic table.
 fn first_block() -> Vec<u8> {
     let mut block = vec![0x83, 0x86];
     let fields: [(&[u8], &[u8]); 5] = [
@@ -48,14 +48,14 @@ fn first_block() -> Vec<u8> {
     block
 }
 
-/// The same from the table.
+/// The same headers as `first_block`, as references to the dynamic table.
 const NEXT_BLOCK: [u8; 7] = [0x83, 0x86, 0xc2, 0xc1, 0xc0, 0xbf, 0xbe];
 
-/// A client's side of a connection, which sends the same calls again and again.
+/// A server connection, and the client input that is fed to it repeatedly.
 struct Exchange {
     connection: Connection,
     input: Vec<u8>,
-    /// Where in `input` the stream identifiers stand.
+    /// Offsets of the stream IDs in `input`.
     places: Vec<usize>,
     next_stream: u32,
     headers: Vec<u8>,
@@ -96,7 +96,7 @@ impl Exchange {
         self.next_stream > 1 << 30
     }
 
-    /// [`CALLS`] calls: in, answered, out.
+    /// Receives [`CALLS`] requests and responds to them. Returns the bytes of output.
     fn run(&mut self) -> usize {
         for pair in self.places.chunks(2) {
             for place in pair {

@@ -1,5 +1,5 @@
-//! Data that is larger than memory: random reads and writes in a memory cgroup, after a start with an empty page cache.
-//! Needs root. `RINGD_COLD_KEYS` and `RINGD_COLD_MEMORY_MIB` change the sizes.
+//! Benchmarks a data set that is larger than memory: random reads and writes in a memory cgroup, starting with an empty
+//! page cache. Needs root. `RINGD_COLD_KEYS` and `RINGD_COLD_MEMORY_MIB` change the sizes.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -16,7 +16,7 @@ use crate::server::{Kind, Server};
 const KEYS: u64 = 1_650_000;
 const MEMORY_MIB: u64 = 2_048;
 
-/// A control group with a limit for memory.
+/// A cgroup with a memory limit.
 struct Group(PathBuf);
 
 impl Group {
@@ -92,14 +92,14 @@ pub fn measure() {
     );
 }
 
-/// In MB/s, from the request to the last byte. The client stores nothing, so that it does not use the disk itself.
+/// Backup speed in MB/s, from the request to the last byte. The client discards the data, so it adds no disk load.
 fn backup_rate(server: &Server) -> f64 {
     let begun = Instant::now();
     let bytes = drain(server.client, "/etcdserverpb.Maintenance/Snapshot", &[]);
     bytes as f64 / 1e6 / begun.elapsed().as_secs_f64()
 }
 
-/// How fast the disk reads a file in order, in MB/s.
+/// Sequential read speed of the disk for this file, in MB/s.
 fn read_rate(path: &Path) -> io::Result<f64> {
     evict(path)?;
     let (mut file, mut buffer, mut bytes) = (File::open(path)?, vec![0; 1 << 20], 0);

@@ -1,11 +1,11 @@
-//! The heap of a server: what is resident and of no file, and the most that it ever was.
+//! Measures a server's heap (resident anonymous memory) and its peak.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Often enough for what lives for some milliseconds.
+/// Sampling period. Short enough to catch allocations that live for a few milliseconds.
 const PERIOD: Duration = Duration::from_millis(1);
 
 pub fn mib(pid: u32) -> u64 {
@@ -18,7 +18,7 @@ fn kib(pid: u32) -> Option<u64> {
     line.split_whitespace().nth(1)?.parse().ok()
 }
 
-/// Looks at a process until it is asked, or the process is gone.
+/// Samples the heap of a process until the peak is read or the process exits.
 pub struct Peak {
     most_kib: Arc<AtomicU64>,
     asked: Arc<AtomicBool>,

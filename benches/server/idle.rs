@@ -1,4 +1,4 @@
-//! What a server costs that has nothing to do: alone, and with clients that are connected and watch.
+//! Measures the CPU and memory use of an idle server, without clients and with idle watchers.
 
 use std::time::{Duration, Instant};
 

@@ -1,8 +1,7 @@
-//! Figures of a whole server, for the documents: `cargo bench --bench server -- open-time`, `-- idle`, `-- steady`,
+//! Whole-server measurements for the documentation: `cargo bench --bench server -- open-time`, `-- idle`, `-- steady`,
 //! `-- sizes`, `-- stalls`, `-- cold`.
 //!
-//! They depend on the machine, so nothing here is asserted. `RINGD_BIN` names another binary to measure, a real etcd
-//! for example.
+//! The results depend on the machine, so nothing is asserted. `RINGD_BIN` selects another binary, such as etcd.
 
 #[allow(dead_code)]
 #[path = "../../tests/wire/client.rs"]
@@ -54,7 +53,7 @@ fn block_on<F: Future>(future: F) -> F::Output {
         .block_on(future)
 }
 
-/// Makes these puts in transactions of 100, up to 16 at a time.
+/// Sends the puts in transactions of 100, with up to 16 transactions in flight.
 async fn put_all(client: &client::Client, puts: impl Iterator<Item = pb::PutRequest>) {
     let op = |put| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) };
     let mut ops = puts.map(op);
@@ -78,7 +77,7 @@ async fn put_all(client: &client::Client, puts: impl Iterator<Item = pb::PutRequ
     }
 }
 
-/// Makes a call and throws its answer away, so that the client needs little memory and time. Returns the bytes received.
+/// Makes a call and discards the response, so that the client needs little memory and CPU. Returns the bytes received.
 fn drain(address: std::net::SocketAddr, path: &str, message: &[u8]) -> u64 {
     use ringd::client::{Connection, Event, Method, Outcome, Want};
     use std::io::{Read, Write};

@@ -1,5 +1,5 @@
-//! What the machine itself does to latencies, measured beside a server: how late a thread is that wanted to sleep for a
-//! millisecond, and how long a synced write of a block into a file of its own takes.
+//! Measures the machine's own latency noise while a server runs: how late a 1 ms sleep wakes up, and how long a synced
+//! 4 KiB write to a separate file takes.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -19,7 +19,7 @@ pub struct Noise {
 }
 
 impl Noise {
-    /// Begins to listen; the file lies in `dir`.
+    /// Starts sampling. The file for the writes is created in `dir`.
     pub fn begin(dir: &Path) -> Noise {
         let stop = Arc::new(AtomicBool::new(false));
         let file = File::create(dir.join("noise")).expect("a file");
@@ -42,7 +42,7 @@ impl Noise {
         Noise { stop, sleeper, writer }
     }
 
-    /// The 99th percentiles of sleeps and of writes, in milliseconds.
+    /// Stops sampling. Returns the 99th percentiles of the wake-up delay and the write time, in milliseconds.
     pub fn end(self) -> [f64; 2] {
         self.stop.store(true, Ordering::Relaxed);
         [self.sleeper, self.writer].map(|thread| {

@@ -1,6 +1,6 @@
-//! How long a start takes and how much heap, with few keys and with many: after SIGKILL amid a load, with the tail of the
-//! log to be replayed, and with next to none of it, after SIGTERM and after SIGKILL. `RINGD_OPEN_KEYS` measures another
-//! number of keys alone.
+//! Measures start-up time and heap size for several numbers of keys. It covers SIGKILL under load, which leaves a log
+//! tail to replay, and SIGTERM and SIGKILL with almost nothing to replay. `RINGD_OPEN_KEYS` selects a single number of
+//! keys.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -19,9 +19,9 @@ const VALUE_BYTES: usize = 100;
 const KEYS_PER_TXN: usize = 100;
 const TXNS_AT_ONCE: usize = 32;
 const STARTS: usize = 7;
-/// Keys that are put until the SIGKILL: each time another part of a checkpoint.
+/// Keys to put before each SIGKILL. The numbers differ so that each kill hits another phase of a checkpoint.
 const KEYS_UNTIL_KILL: [usize; 5] = [200_000, 270_000, 340_000, 410_000, 480_000];
-/// After it is ready a server is watched for so long: until a checkpoint has written what replay has left.
+/// How long to sample the heap after the server is ready. Long enough for a checkpoint to write the replayed data.
 const WATCHED: Duration = Duration::from_secs(12);
 
 pub fn measure() {
@@ -51,7 +51,7 @@ pub fn measure() {
     }
 }
 
-/// Time until ready, peak of the heap, and what the log says of the recovery.
+/// Result of one start: time until ready, peak heap in MiB, and the logged recovery time and record count.
 type Start = (Duration, u64, [String; 2]);
 
 fn report(server: &mut Server, keys: usize, after: &str, end: impl Fn(&mut Server)) {
@@ -91,7 +91,7 @@ fn number_after(line: &str, name: &str) -> String {
     after.chars().take_while(char::is_ascii_digit).collect()
 }
 
-/// Defragmentation begins by making everything durable, so nothing older is to be replayed.
+/// Forces a checkpoint by defragmenting, which first makes everything durable. No older entry then needs replay.
 async fn checkpoint(server: &Server) {
     let client = Client::connect(server.client).await;
     let defragment = pb::DefragmentRequest {};
@@ -119,7 +119,7 @@ async fn fill(server: &Server, keys: usize) {
     }
 }
 
-/// Kills the server while new keys are put, when so many are in. How many may be.
+/// Puts new keys and kills the server once `keys` of them are acknowledged. Returns the number of keys sent.
 fn kill_amid_load(server: &mut Server, first: usize, keys: usize) -> usize {
     let address = server.client;
     let acknowledged = Arc::new(AtomicUsize::new(0));

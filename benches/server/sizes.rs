@@ -1,4 +1,4 @@
-//! The bytes that an entry takes in the database, for values of many sizes. Beside a real etcd, where there is one.
+//! Measures the database bytes per entry for many value sizes. Also measures etcd, if it is available.
 
 use ringd::proto::etcdserverpb as pb;
 

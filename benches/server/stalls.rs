@@ -1,8 +1,8 @@
-//! How long a single large request keeps other clients waiting: the longest delay of a small write that is made all the
-//! time, while another client makes one large request after the other. Beside a real etcd, where there is one.
+//! Measures how long one large request delays other clients. One client sends small writes continuously and records the
+//! longest latency, while another sends the large requests. Also measures etcd, if it is available.
 //!
-//! `RINGD_STALLS_KEYS` changes the number of keys; the lease has a fifth of them. `RINGD_STALLS_RUNS` changes the number of
-//! runs, each with a new server, of which the medians are printed.
+//! `RINGD_STALLS_KEYS` sets the number of keys; the lease gets a fifth as many. `RINGD_STALLS_RUNS` sets the number of
+//! runs, each on a new server. The medians are printed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,13 +20,13 @@ const RUNS: u64 = 3;
 const VALUE_BYTES: usize = 32;
 const LARGE_VALUES: u64 = 60;
 const LARGE_VALUE_BYTES: usize = 1_000_000;
-/// Ranges of the transaction, each over all large values: 480 MB.
+/// Number of ranges in the transaction. Each reads all large values, for a total of 480 MB.
 const RANGES: usize = 8;
 const LEASE: i64 = 77;
 const QUOTA: &str = "--quota-backend-bytes=17179869184";
-/// For how long small writes are made before the large request, and after it.
+/// How long the small writes run before and after the large request.
 const MARGIN: Duration = Duration::from_millis(500);
-/// After this time ringd has written the keys to its store, which otherwise would be counted for one of the requests.
+/// Time to wait for ringd's checkpoint of the prefill, whose cost would otherwise be attributed to a request.
 const CHECKPOINT: Duration = Duration::from_secs(12);
 
 type Request = (&'static str, &'static str, Vec<u8>);
@@ -65,7 +65,7 @@ fn median(mut times: Vec<Duration>) -> Duration {
     times.get(times.len() / 2).copied().unwrap_or_default()
 }
 
-/// The large requests. The deletion is last, as the list reads the same keys.
+/// The large requests. The deletion comes last, because the list reads the same keys.
 fn requests() -> Vec<Request> {
     let range = |prefix: &str| pb::RangeRequest {
         key: format!("{prefix}/").into(),
@@ -95,7 +95,7 @@ fn requests() -> Vec<Request> {
     ]
 }
 
-/// Makes a request while another thread writes. Returns the longest time of a write, and the time of the request.
+/// Sends a request while another thread writes. Returns the longest write latency and the duration of the request.
 fn beside(server: &Server, path: &str, message: Vec<u8>) -> (Duration, Duration) {
     let is_over = Arc::new(AtomicBool::new(false));
     let (address, ends) = (server.client, Arc::clone(&is_over));
@@ -128,7 +128,7 @@ async fn fill(server: &Server, keys: u64) {
         client.call("/etcdserverpb.Lease/LeaseGrant", &grant).await.message();
     for (prefix, count, lease) in [("key", keys, 0), ("leased", keys / 5, LEASE)] {
         let puts = (0..count).map(|key| {
-            // Sorted by value, the keys have another order.
+            // Scramble the values, so that sorting by value reorders the keys.
             let value = format!("{:0>VALUE_BYTES$x}", key.wrapping_mul(0x9e37_79b9_7f4a_7c15));
             put(format!("{prefix}/{key:010}"), value.into_bytes(), lease)
         });

@@ -1,7 +1,7 @@
-//! What puts feel of the work in the background: a steady load at a fixed rate, first alone, then beside a compaction
-//! every ten seconds and the defragmentation that follows; and how small the file is when the load is over.
+//! Measures how background work affects put latency. A fixed-rate load runs first alone, then with a compaction every
+//! ten seconds and the defragmentation that follows it. Also reports how far the file shrinks after the load.
 //!
-//! `RINGD_STEADY_KEYS`, `RINGD_STEADY_RATE` (puts a second) and `RINGD_STEADY_SECONDS` (of each half) change the load.
+//! `RINGD_STEADY_KEYS`, `RINGD_STEADY_RATE` (puts per second) and `RINGD_STEADY_SECONDS` (per phase) change the load.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -76,15 +76,15 @@ pub fn measure() {
 }
 
 struct Measured {
-    /// Sorted, in milliseconds.
+    /// Put latencies in milliseconds, sorted.
     latencies: Vec<f64>,
-    /// Of all turns of the loop, a share.
+    /// Share of event-loop iterations that took at most 1 ms.
     quick_turns: f64,
     stalls: f64,
     longest_turn: f64,
     slow_syncs: f64,
     major_faults: f64,
-    /// See `noise.rs`.
+    /// The machine's own latency noise, from `Noise::end`.
     noise: [f64; 2],
 }
 
@@ -108,7 +108,7 @@ impl Measured {
     }
 }
 
-/// Puts at a fixed rate. A latency counts from when the put was due, not from when it was sent.
+/// Sends puts at a fixed rate. Latency is measured from the time a put was due, not from the time it was sent.
 async fn load(
     server: &Server,
     keys: u64,
@@ -202,7 +202,7 @@ async fn fill(server: &Server, keys: u64, random: &mut Random) {
     put_all(&client, (0..keys).map(|key| put(key, random))).await;
 }
 
-/// Returns when everything is durable in the store.
+/// Waits until the store has no dirty pages.
 async fn quiet(server: &Server) {
     while value(&metrics(server.client), "ringd_store_dirty_bytes") > 0.0 {
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -230,7 +230,7 @@ fn metrics(addr: SocketAddr) -> String {
     text
 }
 
-/// The value of a metric, 0 if there is none of the name.
+/// The value of a metric, or 0 if it is absent.
 fn value(text: &str, name: &str) -> f64 {
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     line.and_then(|value| value.trim().parse().ok()).unwrap_or(0.0)

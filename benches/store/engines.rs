@@ -1,4 +1,4 @@
-//! The stores that are compared, behind one face. Each does the work in the way that suits it best.
+//! A common interface for the stores that are compared. Each implementation uses its store in the most efficient way.
 
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::path::Path;
@@ -13,21 +13,21 @@ pub trait Engine {
     const NAME: &'static str;
 
     fn create(dir: &Path) -> Self;
-    /// Puts; returns when they are durable.
+    /// Writes the pairs and returns once they are durable.
     fn put(&mut self, pairs: &[Pair]);
-    /// Puts of any number, durable together.
+    /// Bulk-loads any number of pairs and makes them durable at the end.
     fn load(&mut self, pairs: &mut dyn Iterator<Item = Pair>);
-    /// Ends what goes on beside.
+    /// Waits for background work to finish.
     fn settle(&mut self) {}
-    /// Reads values, all of one state; returns something that depends on each.
+    /// Reads the keys from one read view. Returns a sum that depends on every value, so no read is optimised away.
     fn get(&self, keys: &[Vec<u8>]) -> u64;
-    /// Reads `limit` keys and values from `from` on.
+    /// Reads `limit` keys and values, starting at `from`.
     fn scan(&self, from: &[u8], limit: usize) -> u64;
     /// Number of keys in `[from, to)`.
     fn count(&self, from: &[u8], to: &[u8]) -> u64;
 }
 
-/// A few bytes of an entry: enough for it to be fetched from memory.
+/// Reads a few bytes of an entry, enough to force it to be loaded from memory.
 #[inline]
 pub fn touch(key: &[u8], value: &[u8]) -> u64 {
     key.len() as u64 + u64::from(value[0]) + u64::from(value[value.len() - 1])
@@ -47,7 +47,7 @@ impl Engine for Lmdb {
         std::fs::create_dir(dir).expect("a directory of its own");
         // SAFETY: the directory is new, and no other process opens it.
         let env = unsafe { heed::EnvOpenOptions::new().map_size(MAP_BYTES).open(dir) };
-        // A tree borrows its environment: that lives on, and the few of a run are let be.
+        // The database handle borrows the environment, so leak it. A run creates only a few.
         let env: &heed::Env = Box::leak(Box::new(env.expect("an environment")));
         let txn = env.write_txn().expect("a transaction");
         let tree = env.create_databases_and_commit(txn, |opener, txn| {

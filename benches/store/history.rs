@@ -1,4 +1,4 @@
-//! Keys with a history, on the same store: what a client's put, get and count cost without the disk in their way.
+//! Benchmarks the MVCC layer on top of the store: the cost of a client's put, get and count, without waiting for disk.
 
 use std::cell::RefCell;
 use std::hint::black_box;
@@ -94,7 +94,7 @@ pub fn measure(criterion: &mut Criterion, summary: &Summary, dir: &Path) {
     });
 }
 
-/// Keys that the last so many revisions have made: all of them, as long as there were only the puts of the load.
+/// Number of keys created by the last `ago` revisions: one each after the initial load, and none once updates follow.
 fn loaded_since(bed: &Bed, ago: i64) -> i64 {
     if bed.mvcc.current_revision() == KEYS as i64 + 1 { ago } else { 0 }
 }

@@ -1,8 +1,8 @@
-//! The store beside LMDB and redb, the same work in the same run: `cargo bench --bench store`. A filter picks some of it,
-//! `cargo bench --bench store -- get/ringd`.
+//! Runs the same workloads on ringd's store, LMDB and redb: `cargo bench --bench store`. A filter selects some of them,
+//! for example `cargo bench --bench store -- get/ringd`.
 //!
-//! The data lie below `target/`, or in the directory that `RINGD_BENCH_DIR` names: it should be on a disk, and not in
-//! memory. Each engine is filled with the same million keys and values in the same order.
+//! The data goes under `target/`, or in `RINGD_BENCH_DIR` if that is set. It should be on a disk, not in memory. Each
+//! engine is filled with the same million keys and values in the same order.
 
 #[path = "../common/data.rs"]
 mod data;
@@ -34,7 +34,7 @@ const KEYS: u64 = 1_000_000;
 const VALUE_BYTES: usize = 256;
 const BATCH: usize = 100;
 const SCAN: usize = 1_000;
-/// Keys of a bulk load: few enough to be repeated.
+/// Keys per bulk load. Few enough that the load can be repeated.
 const LOAD: u64 = 100_000;
 
 fn main() {
@@ -63,7 +63,7 @@ fn main() {
     summary.print();
 }
 
-/// An engine, filled when it is needed first.
+/// An engine that is filled on first use.
 struct Filled<E> {
     dir: PathBuf,
     engine: RefCell<Option<E>>,
@@ -86,14 +86,14 @@ impl<E: Engine> Filled<E> {
         work(engine)
     }
 
-    /// An empty directory for a load of its own.
+    /// Returns a fresh directory path for one bulk load.
     fn next_dir(&self) -> PathBuf {
         self.loads.set(self.loads.get() + 1);
         self.dir.join(format!("{}-{}", E::NAME, self.loads.get()))
     }
 }
 
-/// Values at random, in an order that no cache knows; a thousand to a read transaction.
+/// Benchmarks random point reads, 1,000 per read transaction.
 fn get<E: Engine>(criterion: &mut Criterion, summary: &Summary, filled: &Filled<E>) {
     const READS: usize = 1_000;
     let mut random = Random::new(1);
@@ -107,7 +107,7 @@ fn get<E: Engine>(criterion: &mut Criterion, summary: &Summary, filled: &Filled<
     });
 }
 
-/// A thousand keys and values from a place at random on.
+/// Benchmarks scans of 1,000 entries from a random start key.
 fn scan<E: Engine>(criterion: &mut Criterion, summary: &Summary, filled: &Filled<E>) {
     let mut random = Random::new(2);
     summary.measure(criterion, "scan of 1,000", E::NAME, SCAN as u64, |rounds| {
@@ -116,7 +116,7 @@ fn scan<E: Engine>(criterion: &mut Criterion, summary: &Summary, filled: &Filled
     });
 }
 
-/// How many keys a namespace has: one of two hundred.
+/// Benchmarks counting the keys of one namespace out of 200.
 fn count<E: Engine>(criterion: &mut Criterion, summary: &Summary, filled: &Filled<E>) {
     let mut random = Random::new(3);
     summary.measure(criterion, "count of 5,000", E::NAME, 1, |rounds| {
@@ -133,7 +133,7 @@ fn count<E: Engine>(criterion: &mut Criterion, summary: &Summary, filled: &Fille
     });
 }
 
-/// How many keys there are, by a range that has them all.
+/// Benchmarks counting all keys with a single range.
 fn count_all<E: Engine>(criterion: &mut Criterion, summary: &Summary, filled: &Filled<E>) {
     summary.measure(criterion, "count of 1,000,000", E::NAME, 1, |rounds| {
         filled.with(|engine| timed(|| (0..rounds).map(|_| engine.count(b"/", b"0")).sum::<u64>()))
@@ -149,7 +149,7 @@ fn batch(random: &mut Random) -> Vec<Pair> {
         .collect()
 }
 
-/// A hundred keys at random get another value, durably. What goes on beside is waited for at the end of each sample.
+/// Benchmarks durable batches of 100 random updates. Each sample ends by waiting for background work.
 fn put<E: Engine>(criterion: &mut Criterion, summary: &Summary, filled: &Filled<E>) {
     let mut random = Random::new(4);
     summary.measure(criterion, "durable batch of 100 puts", E::NAME, BATCH as u64, |rounds| {
@@ -163,7 +163,7 @@ fn put<E: Engine>(criterion: &mut Criterion, summary: &Summary, filled: &Filled<
     });
 }
 
-/// Nine hundred reads, and a durable batch of a hundred puts.
+/// Benchmarks 900 reads followed by a durable batch of 100 puts.
 fn mixed<E: Engine>(criterion: &mut Criterion, summary: &Summary, filled: &Filled<E>) {
     let mut random = Random::new(5);
     summary.measure(criterion, "900 gets, 100 puts", E::NAME, 1_000, |rounds| {
@@ -185,7 +185,7 @@ fn mixed<E: Engine>(criterion: &mut Criterion, summary: &Summary, filled: &Fille
     });
 }
 
-/// A new store is filled, in an order at random, durable at the end.
+/// Benchmarks filling a new store in random key order and making it durable.
 fn load<E: Engine>(criterion: &mut Criterion, summary: &Summary, filled: &Filled<E>) {
     let pairs: Vec<_> = (0..LOAD).map(|n| (key(n), value(n, VALUE_BYTES))).collect();
     summary.measure(criterion, "bulk load of 100,000", E::NAME, LOAD, |rounds| {

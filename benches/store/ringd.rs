@@ -1,4 +1,5 @@
-//! ringd's store as the server drives it: a batch is durable in the log, then applied, and checkpoints go on beside.
+//! ringd's store, driven as the server drives it: a batch becomes durable in the log and is then applied, while
+//! checkpoints run in the background.
 
 use std::path::Path;
 

@@ -1,10 +1,10 @@
-//! The log against the disk it is on: `cargo bench --bench wal`.
+//! Compares the write-ahead log with the raw speed of its disk: `cargo bench --bench wal`.
 //!
-//! First, by criterion, what the log costs without a disk. Then batches of 1 to 1,000 records, in turns with bare writes
-//! of the same size, `O_DIRECT | O_DSYNC` and by the same calls as the log's, into a file of zeros: what this disk can do at
-//! all. Segments are made, let go and used again meanwhile, as in a server.
+//! First, criterion measures the log's cost without a disk. Then batches of 1 to 1,000 records alternate with raw
+//! writes of the same size to a zero-filled file. The raw writes use `O_DIRECT | O_DSYNC` and the same system calls as
+//! the log, so they show the disk's limit. Segments are created, released and recycled as in a server.
 //!
-//! The files lie below `target/`, or in the directory that `RINGD_BENCH_DIR` names: it should be on a disk.
+//! The files go under `target/`, or in `RINGD_BENCH_DIR` if that is set. They should be on a disk.
 
 #[allow(dead_code)]
 #[path = "../common/log.rs"]
@@ -24,11 +24,11 @@ use wal::{Op, Options, Recovered, Writer};
 use log::Log;
 use summary::{SAMPLES, Summary, median, seconds};
 
-/// A put of 256 bytes under a key of 60, in its envelope.
+/// A record the size of an encoded put with a 60-byte key and a 256-byte value.
 const RECORD: [u8; 340] = [b'r'; 340];
 const BATCHES: [usize; 4] = [1, 10, 100, 1_000];
 
-/// How long log and disk are measured in one turn, and how many turns.
+/// Duration and number of the time slices in which the log and the raw disk are measured alternately.
 const SLICE: Duration = Duration::from_millis(250);
 const SLICES: usize = 15;
 const DISK_FILE_BYTES: u64 = 64 << 20;
@@ -58,7 +58,7 @@ fn main() {
     }
 }
 
-/// Records into a batch, the batch sealed, its write reported as done.
+/// Benchmarks appending and sealing a batch. Its write is reported as done without any I/O.
 fn without_disk(criterion: &mut Criterion, summary: &Summary, records: usize) {
     let mut writer = Writer::new(Options::default(), Recovered::default());
     let mut index = 0;
@@ -84,7 +84,7 @@ fn without_disk(criterion: &mut Criterion, summary: &Summary, records: usize) {
 
 struct Slice {
     per_second: f64,
-    /// Of all threads: user and system.
+    /// User and system CPU seconds per call, over all threads.
     cpu: [f64; 2],
 }
 
@@ -107,7 +107,7 @@ fn with_disk(dir: &Path, records: usize) {
     std::fs::create_dir(&dir).expect("a directory of its own");
     let mut log = Log::create(&dir);
     let mut index = 0;
-    // As in the server: records collect while the batch before is written.
+    // As in the server, records accumulate while the previous batch is being written.
     let mut batch = |log: &mut Log| {
         for _ in 0..records {
             index += 1;
@@ -142,7 +142,7 @@ fn with_disk(dir: &Path, records: usize) {
     std::fs::remove_dir_all(dir).expect("the directory");
 }
 
-/// Writes of one size, one behind the other, and again from the start.
+/// Writes fixed-size blocks sequentially to a raw file, wrapping around at its end.
 struct BareDisk {
     file: File,
     memory: Vec<u8>,
@@ -171,7 +171,7 @@ impl BareDisk {
     }
 }
 
-/// Seconds that this process has spent: user and system.
+/// User and system CPU time of this process, in seconds.
 fn cpu() -> [f64; 2] {
     // SAFETY: `rusage` is plain data, for which zeros are valid; the call fills it in.
     let usage = unsafe {

@@ -1,4 +1,4 @@
-//! The watch hub: events x watchers, and what a watcher costs that waits. `cargo bench --bench watch`.
+//! Benchmarks the watch hub: event fan-out, and the cost of idle watchers. Run `cargo bench --bench watch`.
 
 #[path = "../common/cpu.rs"]
 mod cpu;
@@ -17,14 +17,14 @@ use ringd::mvcc::watch::{KeyRange, LongEvents, NewWatcher, Recipient, Sink, Watc
 use ringd::proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use ringd::store::{self, MemoryDisk, Store};
 
-/// Revisions that one turn hands to the watchers.
+/// Revisions delivered to the watchers per iteration.
 const EVENTS: u64 = 10;
 const IDLE: usize = 100_000;
-/// Keys that are deleted at one revision, and watchers of a single one of them.
+/// For `stalls`: the number of keys deleted in one revision, and the number of single-key watchers.
 const DELETED: usize = 1_000_000;
 const LATE: usize = 20_000;
 
-/// Streams that take everything.
+/// A sink that is always ready and counts the bytes of the events.
 #[derive(Default)]
 struct Counting {
     bytes: usize,
@@ -111,8 +111,8 @@ impl Bed {
     }
 }
 
-/// Many watchers get the events of a revision with a million deletions: first watchers that are up to date, then those
-/// that catch up. Prints the time that all calls of the hub have taken of the processor, and the longest one.
+/// Delivers a revision with a million deletions, first to synced watchers and then to unsynced watchers. Prints the
+/// total CPU time of the hub's calls and the longest call.
 fn stalls() {
     for is_late in [false, true] {
         let mut bed = Bed::new();
@@ -166,7 +166,7 @@ fn prefix() -> KeyRange {
 }
 
 fn main() {
-    // `cargo bench --bench watch -- stalls`: only these.
+    // `cargo bench --bench watch -- stalls` runs only that benchmark.
     if std::env::args().any(|arg| arg == "stalls") {
         return stalls();
     }
@@ -202,7 +202,7 @@ fn main() {
     stalls();
 }
 
-/// Resident memory that is no file.
+/// Resident anonymous memory of this process.
 fn heap_bytes() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").expect("procfs");
     let line = status.lines().find(|line| line.starts_with("RssAnon:")).expect("RssAnon");

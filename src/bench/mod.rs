@@ -1,16 +1,16 @@
-//! The load generator behind `ringd bench`, but for its sockets and its clock (`shell::commands::bench`).
+//! The load generator behind `ringd bench`. Its sockets and clock are in `shell::commands::bench`.
 //!
-//! A folder or file is one concern: `options` is the command line, `work` what is asked of the server, `schedule`
-//! when, `stats` what came of it, `engine` all of these together, and `report` how it is shown.
+//! `options` parses the command line, `work` builds the requests, `schedule` decides when to send them, `stats` records
+//! the results, `engine` drives all of these, and `report` formats the results.
 //!
 //! Invariants:
-//! - The same options and seed ask the same requests in the same order of slots.
-//! - In the open loop a latency counts from the moment at which the request was to be sent, whether a
-//!   slot was free then or not: a server that stalls is charged for all requests of the stall.
-//! - What a server sends is never trusted: it can end a connection, never the program.
+//! - The same options and seed produce the same requests, given the same order of slots.
+//! - In the open loop, latency is measured from the time a request was due, even if no slot was free then. A server
+//!   stall therefore shows in every request that was due during the stall.
+//! - Server input is never trusted: it can end a connection, but never the program.
 //!
-//! It deliberately knows neither sockets nor clocks (times are nanoseconds that it is given), nor which
-//! server it loads.
+//! This module has no sockets or clocks (the caller passes the time in nanoseconds), and does not know which server
+//! implementation it is testing.
 
 mod engine;
 mod limits;

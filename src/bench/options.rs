@@ -16,7 +16,7 @@ use crate::config::{Address, read_duration};
 
 const DURATION_DEFAULT_NS: u64 = 10_000_000_000;
 const WATCHES: &str = "Watches, leases, kubernetes";
-/// Of the shape `watch`, whose closed loop would only show how much is queued.
+/// Default rate of the `watch` shape. A closed loop would only measure how many events are queued.
 const WATCH_RATE_DEFAULT: f64 = 100.0;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -44,11 +44,11 @@ impl Shape {
     }
 }
 
-/// What was asked for.
+/// Result of parsing the command line.
 #[derive(Debug)]
 pub enum Asked {
     Run(Box<Options>),
-    /// Print this and end well.
+    /// Print this help text and exit successfully.
     Help(String),
 }
 
@@ -237,7 +237,7 @@ pub struct Options {
     /// The parsed `endpoints`.
     #[arg(skip)]
     pub places: Vec<Endpoint>,
-    /// Of the user, once it has authenticated.
+    /// Auth token, set once the user has authenticated.
     #[arg(skip)]
     pub token: Option<String>,
 }
@@ -255,7 +255,7 @@ impl Options {
         self.keys.unwrap_or(if self.prefill > 0 { self.prefill } else { KEYS_DEFAULT })
     }
 
-    /// A transaction can write each key once.
+    /// Puts per transaction. The default is capped by the number of keys: a transaction may write a key only once.
     pub fn ops(&self) -> u64 {
         const OPS_DEFAULT: u64 = 4;
         self.ops.unwrap_or(OPS_DEFAULT.min(self.keys()))
@@ -351,7 +351,7 @@ impl Options {
     }
 }
 
-/// Where to connect to. Certificates make an endpoint without a scheme one with TLS, as for etcdctl.
+/// Parses `--endpoints`. As in etcdctl, an endpoint without a scheme uses TLS if certificates are given.
 fn places(options: &Options) -> Result<Vec<Endpoint>, String> {
     let prefers_tls = options.cacert.is_some() || options.cert.is_some();
     let place = |text: &String| {
@@ -367,7 +367,7 @@ fn nanoseconds(text: &str) -> Result<u64, String> {
     u64::try_from(ns).map_err(|_| "must not be negative".to_owned())
 }
 
-/// `args` are those behind `bench`. The error is one line.
+/// Parses the arguments that follow `bench`. An error is a single line.
 pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Asked, String> {
     let args = [OsString::from("ringd bench")].into_iter().chain(args);
     let mut options = match Options::try_parse_from(args) {
@@ -382,7 +382,7 @@ pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Asked, String> 
     Ok(Asked::Run(Box::new(options)))
 }
 
-/// The complaint without the usage that follows it.
+/// Reduces a clap error to one line, without the usage text.
 fn one_line(text: &str) -> String {
     let complaint = text.split("\n\nUsage").next().unwrap_or(text);
     let complaint = complaint.split("\n\nFor more information").next().unwrap_or(complaint);

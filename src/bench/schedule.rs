@@ -1,18 +1,18 @@
-//! When requests are sent, and which of them count.
+//! Decides when requests are sent and which of them are measured.
 //!
-//! *Closed loop*: whoever has an answer asks again. *Open loop*: request n is due at n / rate,
-//! whatever has become of those before; its latency counts from then. So a server that stands still
-//! for a second at 1,000 requests/s is charged with 1,000 latencies, half of them above 500 ms,
-//! and not with the one request of each connection that it happened to hold.
+//! *Closed loop*: a slot sends its next request as soon as it gets a response. *Open loop*: request n is due at n /
+//! rate, regardless of earlier requests, and its latency is measured from that time. A server that stalls for one
+//! second at 1,000 requests/s therefore yields 1,000 slow samples, half of them above 500 ms, not just one per request
+//! in flight.
 //!
-//! Knows no requests: only numbers and times (nanoseconds).
+//! This module handles only counts and times (in nanoseconds), not the requests themselves.
 
-/// How a load ends.
+/// The condition that ends the load phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Until {
-    /// This long after the warm-up.
+    /// Stop this many nanoseconds after the warm-up.
     Duration(u64),
-    /// This many requests after the warm-up.
+    /// Stop after this many requests, not counting the warm-up.
     Total(u64),
 }
 
@@ -20,7 +20,7 @@ pub enum Until {
 pub struct Schedule {
     rate_per_second: Option<f64>,
     start_ns: u64,
-    /// What is due before is not measured.
+    /// End of the warm-up. Requests that are due earlier are not measured.
     measured_from_ns: u64,
     until: Until,
     issued: u64,
@@ -30,7 +30,7 @@ pub struct Schedule {
 /// A request to be sent now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Due {
-    /// From when its latency counts.
+    /// Time from which the request's latency is measured.
     pub start_ns: u64,
     pub is_measured: bool,
 }
@@ -57,7 +57,7 @@ impl Schedule {
         self.measured_from_ns
     }
 
-    /// Takes the next request, if it is due and a slot is free, which the caller knows.
+    /// Takes the next request if it is due. The caller must have a free slot for it.
     #[inline]
     pub fn take(&mut self, now_ns: u64) -> Option<Due> {
         let start_ns = self.next_start_ns(now_ns);
@@ -70,17 +70,17 @@ impl Schedule {
         Some(Due { start_ns, is_measured })
     }
 
-    /// Nothing is due any more, now or later. In the open loop that includes what is late.
+    /// Whether all requests have been taken. In the open loop this includes overdue requests.
     pub fn is_over(&self, now_ns: u64) -> bool {
         self.ends_before(self.next_start_ns(now_ns))
     }
 
-    /// When the next request is due; `None` in the closed loop, where it is a matter of slots.
+    /// Time at which the next request is due. `None` in the closed loop, which sends whenever a slot is free.
     pub fn next_due_ns(&self) -> Option<u64> {
         self.rate_per_second.map(|_| self.next_start_ns(0))
     }
 
-    /// When a load with a duration ends.
+    /// End time of the load, if it is limited by a duration.
     pub fn end_ns(&self) -> Option<u64> {
         match self.until {
             Until::Duration(duration_ns) => Some(self.measured_from_ns + duration_ns),
@@ -88,7 +88,7 @@ impl Schedule {
         }
     }
 
-    /// Requests of the open loop that should have been sent by now (or by the end) and were not.
+    /// Number of open-loop requests that are overdue and have not been sent.
     pub fn late(&self, now_ns: u64) -> u64 {
         let Some(rate) = self.rate_per_second else { return 0 };
         let until_ns = self.end_ns().map_or(now_ns, |end_ns| end_ns.min(now_ns));
@@ -140,7 +140,7 @@ mod tests {
         assert_eq!(schedule.take(5 * MS), Some(Due { start_ns: 5 * MS, is_measured: false }));
         assert_eq!(schedule.take(5 * MS), None);
         assert_eq!(schedule.next_due_ns(), Some(6 * MS));
-        // Nobody had a slot until now: all of it is late, and counts from when it was due.
+        // No slot was free until now: all requests are overdue, and each is measured from its due time.
         assert_eq!(schedule.late(30 * MS), 5);
         let starts: Vec<_> = std::iter::from_fn(|| schedule.take(30 * MS)).collect();
         let expected = [(6, false), (7, true), (8, true), (9, true), (10, true)];

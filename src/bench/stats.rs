@@ -1,4 +1,4 @@
-//! What came of the requests: a histogram for each operation, errors by code, and a timeline.
+//! Statistics of a run: a latency histogram per operation, error counts by code, and a timeline.
 //!
 //! Memory does not grow with the number of requests.
 
@@ -12,16 +12,16 @@ const NS_PER_SECOND: u64 = 1_000_000_000;
 
 #[derive(Debug)]
 pub struct Stats {
-    /// When what is measured began.
+    /// Start of the measurement, after the warm-up.
     pub start_ns: u64,
-    /// When the last of it ended.
+    /// Time at which the last measured request ended.
     pub last_ns: u64,
     pub operations: Vec<Tally>,
     pub errors: Vec<ErrorCount>,
     pub timeline: Vec<Second>,
 }
 
-/// One kind of operation.
+/// Latencies of one kind of operation.
 #[derive(Debug)]
 pub struct Tally {
     pub name: &'static str,
@@ -32,11 +32,11 @@ pub struct Tally {
 pub struct ErrorCount {
     pub code: String,
     pub count: u64,
-    /// The text of the first one.
+    /// Message of the first error with this code.
     pub example: String,
 }
 
-/// What ended within one second of the run.
+/// Totals of the requests that ended within one second of the run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Second {
     pub done: u64,
@@ -56,7 +56,7 @@ impl Stats {
         }
     }
 
-    /// `operation` by its place in the list that [`Stats::new`] was given.
+    /// Records a success. `operation` is an index into the list passed to [`Stats::new`].
     #[inline]
     pub fn done(&mut self, operation: usize, start_ns: u64, now_ns: u64) {
         let latency_ns = now_ns.saturating_sub(start_ns);
@@ -102,11 +102,11 @@ impl Stats {
         self.errors.iter().map(|error| error.count).sum()
     }
 
-    /// All operations but those of `except` in one histogram.
+    /// Merges the histograms of all operations, leaving out the one named `except`.
     pub fn merged(&self, except: Option<&str>) -> Histogram<u64> {
         let mut all = histogram();
         for tally in self.operations.iter().filter(|tally| Some(tally.name) != except) {
-            // Same bounds: nothing can be lost.
+            // Cannot fail: all histograms have the same bounds.
             let _ = all.add(&tally.latency_ns);
         }
         all
@@ -128,7 +128,7 @@ pub fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, LATENCY_NS_MAX, LATENCY_DIGITS).expect("bounds that are in order")
 }
 
-/// Code and text of what was no success.
+/// Returns the error code and message to report for an outcome.
 pub fn describe(outcome: &Outcome) -> (String, String) {
     match outcome {
         Outcome::Ok => ("OK".to_owned(), String::new()),

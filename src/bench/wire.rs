@@ -1,8 +1,8 @@
-//! Protobuf by hand, as far as the messages of a load need it: written into a buffer that is there
-//! already, read without building what is not looked at.
+//! Minimal hand-written protobuf for the benchmark's messages. It encodes into an existing buffer and decodes only the
+//! fields that the caller needs.
 //!
-//! A generated type would cost an allocation for each key, value and event of each request; the
-//! generator must be cheaper than what it loads.
+//! Generated types would allocate for every key, value and event. The load generator must be cheaper than the server
+//! that it measures.
 
 const VARINT: u8 = 0;
 const FIXED64: u8 = 1;
@@ -18,13 +18,13 @@ pub fn varint(mut value: u64, out: &mut Vec<u8>) {
     out.push(value as u8);
 }
 
-/// A field of fewer than 16, as all are here but one, takes one octet for its tag.
+/// Writes a field's tag. Field numbers below 16 take one byte.
 #[inline]
 fn tag(field: u32, kind: u8, out: &mut Vec<u8>) {
     varint(u64::from(field << 3 | u32::from(kind)), out);
 }
 
-/// Nothing for the default value, as proto3 has it.
+/// Writes an integer field. Zero is omitted, as in proto3.
 #[inline]
 pub fn number(field: u32, value: i64, out: &mut Vec<u8>) {
     if value != 0 {
@@ -33,7 +33,7 @@ pub fn number(field: u32, value: i64, out: &mut Vec<u8>) {
     }
 }
 
-/// Present even when it is the default, as the members of a `oneof` are.
+/// Writes an integer member of a `oneof`, which must be present even if it is zero.
 #[inline]
 pub fn member(field: u32, value: i64, out: &mut Vec<u8>) {
     tag(field, VARINT, out);
@@ -45,7 +45,7 @@ pub fn flag(field: u32, value: bool, out: &mut Vec<u8>) {
     number(field, i64::from(value), out);
 }
 
-/// Nothing for empty bytes.
+/// Writes a bytes field. An empty value is omitted.
 #[inline]
 pub fn bytes(field: u32, value: &[u8], out: &mut Vec<u8>) {
     if !value.is_empty() {
@@ -55,7 +55,7 @@ pub fn bytes(field: u32, value: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// A field whose content `write` appends; present even when that is nothing.
+/// Writes a length-delimited field whose content `write` appends. The field is present even if it is empty.
 #[inline]
 pub fn nested(field: u32, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     tag(field, LENGTH_DELIMITED, out);
@@ -63,7 +63,7 @@ pub fn nested(field: u32, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     out.push(0);
     write(out);
     let mut length = (out.len() - start - 1) as u64;
-    // The room for a length below 128 is there; a longer one moves what has been written.
+    // One byte is reserved, enough for a length below 128. A longer length shifts the content.
     let mut at = start;
     while length >= 0x80 {
         out[at] = length as u8 | 0x80;
@@ -78,20 +78,20 @@ pub fn nested(field: u32, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
 pub enum Value<'a> {
     Number(u64),
     Bytes(&'a [u8]),
-    /// Fixed 32 and 64 bits, which none of the messages has.
+    /// A fixed 32-bit or 64-bit value. The benchmark's messages have none.
     Other,
 }
 
-/// Not a message.
+/// Error: the bytes are not a valid protobuf message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Malformed;
 
-/// The fields of a message, in their order.
+/// Reads the fields of a message in wire order.
 #[derive(Clone, Copy, Debug)]
 pub struct Fields<'a>(pub &'a [u8]);
 
 impl<'a> Fields<'a> {
-    /// `None` at the end of the message.
+    /// Returns the next field's number and value, or `None` at the end of the message.
     #[inline]
     pub fn next(&mut self) -> Result<Option<(u32, Value<'a>)>, Malformed> {
         if self.0.is_empty() {
@@ -111,7 +111,7 @@ impl<'a> Fields<'a> {
         Ok(Some(((tag >> 3) as u32, value)))
     }
 
-    /// The last value of a number, 0 without one.
+    /// Returns the last value of an integer field, or 0 if the field is absent.
     pub fn number(mut self, field: u32) -> Result<i64, Malformed> {
         let mut found = 0;
         while let Some((number, value)) = self.next()? {
@@ -122,7 +122,7 @@ impl<'a> Fields<'a> {
         Ok(found)
     }
 
-    /// The last value of a field of bytes, empty without one.
+    /// Returns the last value of a bytes field, or an empty slice if the field is absent.
     pub fn bytes(mut self, field: u32) -> Result<&'a [u8], Malformed> {
         let mut found: &[u8] = &[];
         while let Some((number, value)) = self.next()? {
@@ -175,8 +175,8 @@ mod tests {
                     flag(4, true, out);
                 });
             });
-            // RequestOp { request_put } lies within TxnRequest.success, which is field 2; field 1
-            // is a comparison, so only the inner message is looked at here.
+            // In a real TxnRequest the RequestOp would be field 2 (`success`), not field 1 (`compare`), so only the
+            // inner message is decoded here.
             let inner = Fields(&out).bytes(1).unwrap();
             let op = pb::RequestOp::decode(inner).unwrap();
             let Some(pb::request_op::Request::RequestPut(put)) = op.request else { panic!() };

@@ -1,19 +1,19 @@
-//! The places that `--endpoints` names.
+//! Parses the server addresses of `--endpoints`.
 
 use crate::config::Address;
 
-/// `host:port`, `http://host:port`, `https://host:port`, `unix:///path`, `unixs:///path`.
+/// A server address: `host:port`, `http://host:port`, `https://host:port`, `unix:///path` or `unixs:///path`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
-    /// As it was given.
+    /// The endpoint as the user wrote it.
     pub text: String,
     pub address: Address,
     pub is_tls: bool,
 }
 
 impl Endpoint {
-    /// Without a scheme an endpoint is spoken to by TLS if `prefers_tls`, as etcd's clients do if they were given
-    /// certificates.
+    /// Parses an endpoint. One without a scheme uses TLS if `prefers_tls` is set, as etcd's clients do when they are
+    /// given certificates.
     pub fn parse(text: &str, prefers_tls: bool) -> Result<Endpoint, String> {
         let text = text.trim();
         let form = || format!("endpoint {text:?} does not have the form HOST:PORT");
@@ -55,7 +55,7 @@ impl Endpoint {
         }
     }
 
-    /// For the field `:authority` of requests.
+    /// Value of the `:authority` header for requests to this endpoint.
     pub fn authority(&self) -> String {
         match &self.address {
             Address::Tcp { host, port } if host.contains(':') => format!("[{host}]:{port}"),

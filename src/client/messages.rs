@@ -1,33 +1,33 @@
-//! Cuts the data of a response into messages, without copying those that lie in one frame.
+//! Splits response data into gRPC messages. A message that lies within one frame is not copied.
 
 use crate::grpc::PREFIX_LEN;
 
-/// What the caller needs of the messages of a stream.
+/// Whether the caller needs the content of a stream's messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Want {
     Message,
-    /// Only that they came: nothing is gathered, however long they are.
+    /// Report only that a message arrived. Its content is not buffered, whatever its size.
     Nothing,
 }
 
-/// Why a message is not gathered.
+/// Reason for rejecting a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unreadable {
     Compressed,
-    /// Its octets are more than the caller takes.
+    /// The message has this many bytes, which exceeds the caller's limit.
     TooLong(usize),
 }
 
 #[derive(Debug, Default)]
 pub struct Messages {
-    /// A prefix or a message of which only a part has come.
+    /// Buffer for a partially received length prefix or message.
     gathered: Vec<u8>,
-    /// Octets of the message in progress that have not come; none between messages.
+    /// Bytes still missing from the current message. `None` between messages.
     missing: Option<usize>,
 }
 
 impl Messages {
-    /// Hands out what is complete, in order.
+    /// Consumes `data` and calls `emit` for each complete message, in order.
     #[inline]
     pub fn push(
         &mut self,
@@ -69,7 +69,7 @@ impl Messages {
         }
     }
 
-    /// Whether the data ended where a message ended.
+    /// Whether the data so far ends at a message boundary.
     pub fn is_between(&self) -> bool {
         self.missing.is_none() && self.gathered.is_empty()
     }

@@ -1,6 +1,6 @@
-//! The RPCs of etcd that are called.
+//! The etcd RPCs that the client can call.
 
-/// Each with its path, in one list, so that none is without.
+/// Defines `Method` and its paths from a single list, so that every method has a path.
 macro_rules! methods {
     ($($name:ident => $path:literal,)*) => {
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,7 +73,7 @@ methods! {
 }
 
 impl Method {
-    /// It changes nothing, so it can be sent again when it is not known what became of it.
+    /// Whether the RPC is read-only, and so can be retried safely when its outcome is unknown.
     pub fn only_reads(self) -> bool {
         use Method::*;
         matches!(

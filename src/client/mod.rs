@@ -1,17 +1,17 @@
-//! The client side of HTTP/2 (RFC 9113) and gRPC, for `ringd ctl`, `ringd bench` and discovery: bytes go in, events
-//! and bytes come out. Its sockets are in `shell::client`.
+//! Sans-I/O client for HTTP/2 (RFC 9113) and gRPC, used by `ringd ctl`, `ringd bench` and discovery. It consumes bytes
+//! and produces events and bytes. Its sockets are in `shell::client`.
 //!
-//! Many requests wait in `output` for one send, one read may hold many frames; a message that lies in
-//! one frame is handed on as a slice of what was read.
+//! Requests accumulate in `output` so that one write can send many, and one read may contain many frames. A message
+//! that lies within one frame is passed on as a slice of the input.
 //!
 //! Invariants:
 //! - Each stream that was opened ends with exactly one [`Event::End`], unless it is cancelled or the connection is
 //!   dropped.
-//! - Never more DATA is in the output than the windows of stream and connection allow.
-//! - No bytes of a server panic or grow memory beyond the limits: it gets an error, and the
-//!   connection is to be closed.
+//! - DATA in the output never exceeds the flow-control windows of the stream and the connection.
+//! - No server input causes a panic or grows memory beyond the limits. Bad input returns an error, and the caller must
+//!   close the connection.
 //!
-//! It judges a server only as far as it has to in order to go on; it is no test of conformance.
+//! The client validates the server only as far as it needs to. It is not a conformance test.
 
 mod endpoint;
 mod limits;
@@ -47,13 +47,13 @@ const SETTINGS_ENABLE_PUSH: u16 = 2;
 const SETTINGS_MAX_CONCURRENT_STREAMS: u16 = 3;
 const SETTINGS_INITIAL_WINDOW_SIZE: u16 = 4;
 const STREAM_ID_MAX: u32 = (1 << 31) - 1;
-/// A buffer of output that has grown beyond this is given back when it is empty.
+/// An output buffer that has grown beyond this size is freed once it is empty.
 const OUTPUT_BYTES_KEPT: usize = 1 << 20;
 
-/// What the server did. `token` is the number that the caller gave the stream.
+/// An event on a stream. `token` is the identifier that the caller chose when opening the stream.
 #[derive(Debug)]
 pub enum Event<'a> {
-    /// A message, empty if the stream wants nothing of it.
+    /// A response message. Empty if the stream was opened with `Want::Nothing`.
     Message {
         token: u32,
         message: &'a [u8],
@@ -68,20 +68,20 @@ pub enum Event<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     Ok,
-    /// Any other `grpc-status`, and its message.
+    /// A non-zero `grpc-status` and its message.
     Status(u32, String),
-    /// Not an answer of gRPC.
+    /// The HTTP status was not 200, so this is not a gRPC response.
     Http(u16),
     Reset(ErrorCode),
-    /// The server was going away and has not looked at it.
+    /// The server sent GOAWAY and did not process the request.
     Refused,
-    /// Compressed, cut short, or no message of the type expected.
+    /// The response was compressed, truncated, or not a message of the expected type.
     Malformed,
-    /// A message of so many octets, which are more than the connection takes.
+    /// A response message had this many bytes, which exceeds the connection's limit.
     TooLong(usize),
 }
 
-/// Why a connection is of no use any more.
+/// A fatal connection error, with its reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Broken(pub &'static str);
 
@@ -97,16 +97,16 @@ struct Stream {
     token: u32,
     want: Want,
     messages: Messages,
-    /// What may still be sent.
+    /// Flow-control window: the bytes that may still be sent on this stream.
     send_window: i64,
-    /// Received and not yet given back.
+    /// Bytes received since the last WINDOW_UPDATE for this stream.
     uncredited: u32,
     http_status: u16,
     is_request_ended: bool,
     unreadable: Option<Unreadable>,
 }
 
-/// A part of a request that the windows have held back.
+/// Request data that is blocked by flow control.
 #[derive(Debug)]
 struct Waiting {
     stream: u32,
@@ -115,7 +115,7 @@ struct Waiting {
     end_stream: bool,
 }
 
-/// HEADERS without END_HEADERS.
+/// A header block that still awaits CONTINUATION frames.
 #[derive(Debug)]
 struct OpenBlock {
     stream: u32,
@@ -127,7 +127,7 @@ struct OpenBlock {
 pub struct Connection {
     output: Vec<u8>,
     sent: usize,
-    /// The beginning of a frame whose end has not come.
+    /// Buffer for a partially received frame.
     partial: Vec<u8>,
     streams: Slab<Stream>,
     by_id: FxHashMap<u32, usize>,
@@ -147,7 +147,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// The preface is in the output.
+    /// Creates a connection with the client preface already queued in its output.
     pub fn new(authority: &str) -> Connection {
         let mut output = PREFACE.to_vec();
         let entries =
@@ -183,17 +183,17 @@ impl Connection {
         }
     }
 
-    /// The server's settings are known: streams can be opened.
+    /// Whether the server's SETTINGS have arrived, so that streams can be opened.
     pub fn is_ready(&self) -> bool {
         self.is_ready
     }
 
-    /// How many streams the server takes at a time.
+    /// The server's limit on concurrent streams.
     pub fn concurrent_max(&self) -> usize {
         self.concurrent_max as usize
     }
 
-    /// No stream can be opened any more. The connection is to be replaced once it is idle.
+    /// Whether no more streams can be opened. The caller should replace the connection once it is idle.
     pub fn is_ending(&self) -> bool {
         self.is_going_away || self.next_id > STREAM_ID_MAX
     }
@@ -206,7 +206,7 @@ impl Connection {
         self.bytes_received
     }
 
-    /// What is to be sent; [`Connection::sent`] says how much of it was.
+    /// Bytes waiting to be written. Call [`Connection::sent`] with the number of bytes actually written.
     pub fn output(&self) -> &[u8] {
         self.output.get(self.sent..).unwrap_or_default()
     }
@@ -222,15 +222,14 @@ impl Connection {
         }
     }
 
-    /// A call with its only message. Not to be called before the connection is ready, or when it is
-    /// ending.
+    /// Starts a call with a single request message. The connection must be ready and not ending.
     pub fn open(&mut self, method: Method, message: &[u8], want: Want, token: u32) {
         let key = self.open_stream(method, want, token);
         self.send(key, message, true);
     }
 
-    /// A call that goes on. `token` names it in events; the name that is returned is for
-    /// [`Connection::send`], until the stream has ended.
+    /// Starts a streaming call, which `token` identifies in events. Returns the key for [`Connection::send`], valid
+    /// until the stream ends.
     pub fn open_stream(&mut self, method: Method, want: Want, token: u32) -> usize {
         let id = self.next_id;
         self.next_id = id.saturating_add(2);
@@ -256,21 +255,22 @@ impl Connection {
         header.write(&mut self.output);
         self.request_heads.write(method, &mut self.output);
         let length = self.output.len() - start - HEADER_LEN;
+        // The block's length is known only now, so patch it into the frame header.
         self.output[start..start + 3].copy_from_slice(&(length as u32).to_be_bytes()[1..]);
         key
     }
 
-    /// From now on requests are those of the user who got this token.
+    /// Sends this auth token with all later requests.
     pub fn set_token(&mut self, token: String) {
         self.request_heads.set_token(token);
     }
 
-    /// From now on requests are refused by a member that knows no leader.
+    /// Sends `hasleader` with all later requests, so that a member without a leader rejects them.
     pub fn require_leader(&mut self) {
         self.request_heads.require_leader();
     }
 
-    /// From now on requests tell the server to give up after this time.
+    /// Sets the `grpc-timeout` of all later requests.
     pub fn set_timeout_ms(&mut self, timeout_ms: Option<u32>) {
         self.request_heads.set_timeout_ms(timeout_ms);
     }
@@ -282,22 +282,23 @@ impl Connection {
         self.end(id, Outcome::Reset(ErrorCode::CANCEL), &mut |_| {});
     }
 
-    /// The longest message that is taken.
+    /// Sets the size limit for response messages.
     pub fn set_message_bytes_max(&mut self, bytes: usize) {
         self.message_bytes_max = bytes;
     }
 
-    /// Asks for a sign of life.
+    /// Sends a PING to check that the server is alive.
     pub fn ping(&mut self) {
         frame::write_ping([0; 8], false, &mut self.output);
     }
 
-    /// One more message of an open call.
+    /// Sends a message on an open stream.
     pub fn send(&mut self, key: usize, message: &[u8], end_stream: bool) {
         let Some(stream) = self.streams.get_mut(key) else { return };
         stream.is_request_ended = end_stream;
         let length = PREFIX_LEN + message.len();
         let fits = length as i64 <= self.send_window.min(stream.send_window);
+        // Fast path: write a single frame directly, unless blocked data must go first.
         if self.waiting.is_empty() && fits && length <= FRAME_BYTES_MAX {
             stream.send_window -= length as i64;
             self.send_window -= length as i64;
@@ -313,7 +314,7 @@ impl Connection {
         self.send_waiting();
     }
 
-    /// Takes what was read. After an error the connection is to be dropped.
+    /// Processes bytes read from the socket. After an error the caller must drop the connection.
     pub fn receive(
         &mut self,
         mut input: &[u8],
@@ -381,7 +382,7 @@ impl Connection {
                 Ok(())
             }
             Kind::PushPromise => Err(Broken("a push, which was not allowed")),
-            // Acknowledgements; PRIORITY means nothing; unknown frames are to be ignored.
+            // Ignore acknowledgements, PRIORITY and unknown frame types.
             _ => Ok(()),
         }
     }
@@ -392,7 +393,7 @@ impl Connection {
         payload: &[u8],
         on_event: &mut impl FnMut(Event<'_>),
     ) -> Result<(), Broken> {
-        // Padding counts for the windows as well.
+        // Padding also counts against the flow-control windows.
         self.uncredited += payload.len() as u32;
         if self.uncredited >= CONNECTION_WINDOW_BYTES >> WINDOW_CREDIT_SHIFT {
             frame::write_window_update(StreamId(0), self.uncredited, &mut self.output);
@@ -419,7 +420,7 @@ impl Connection {
             stream.unreadable = pushed.err();
         }
         if is_end {
-            // gRPC ends with trailers.
+            // A gRPC response must end with trailers, not with DATA.
             self.end(id, Outcome::Malformed, on_event);
         }
         Ok(())
@@ -470,7 +471,7 @@ impl Connection {
         block: &[u8],
         on_event: &mut impl FnMut(Event<'_>),
     ) -> Result<(), Broken> {
-        // Decoded for the sake of the table even when the stream is no more.
+        // Decode even if the stream is gone, to keep the HPACK dynamic table in sync.
         let decoded = self.response_heads.decode(block);
         let head = decoded.map_err(|_| Broken("a header block that cannot be decoded"))?;
         let Some(stream) = self.by_id.get(&id).and_then(|&key| self.streams.get_mut(key)) else {
@@ -504,6 +505,7 @@ impl Connection {
                     return Err(Broken("a window above 2^31 - 1"));
                 }
                 SETTINGS_INITIAL_WINDOW_SIZE => {
+                    // A new initial size also adjusts the windows of open streams (RFC 9113, 6.9.2).
                     let change = i64::from(value) - self.initial_send_window;
                     self.initial_send_window = i64::from(value);
                     for (_, stream) in &mut self.streams {
@@ -543,7 +545,7 @@ impl Connection {
         }
     }
 
-    /// Sends what the windows allow. A stream whose own window is closed holds up no other.
+    /// Sends as much blocked data as flow control allows. A stream with an exhausted window does not block the others.
     fn send_waiting(&mut self) {
         let mut blocked = 0;
         while blocked < self.waiting.len() && self.send_window > 0 {
@@ -581,7 +583,7 @@ impl Connection {
         let is_reset = matches!(outcome, Outcome::Reset(_) | Outcome::Refused);
         let is_sent = stream.is_request_ended && self.waiting.iter().all(|w| w.stream != id);
         if !is_sent && !is_reset {
-            // An answer before the request has ended: the rest of it is not wanted.
+            // The server responded before the request was complete, so cancel the rest of the request.
             frame::write_rst_stream(StreamId(id), ErrorCode::CANCEL, &mut self.output);
         }
         self.waiting.retain(|waiting| waiting.stream != id);
@@ -602,7 +604,7 @@ fn outcome(stream: &Stream, trailers: &ResponseHead) -> Outcome {
     }
 }
 
-/// Moves octets from `input` until `partial` has `length`; false when they do not suffice.
+/// Moves bytes from `input` until `partial` holds `length` bytes. Returns false if `input` runs out first.
 fn complete(partial: &mut Vec<u8>, length: usize, input: &mut &[u8]) -> bool {
     let missing = length.saturating_sub(partial.len()).min(input.len());
     let (part, rest) = input.split_at(missing);
@@ -611,12 +613,12 @@ fn complete(partial: &mut Vec<u8>, length: usize, input: &mut &[u8]) -> bool {
     partial.len() >= length
 }
 
-/// Of a whole frame whose header is there; of the header alone when it is not.
+/// Length of the frame that starts `octets`, including its header. If the header is incomplete, returns `HEADER_LEN`.
 fn frame_len(octets: &[u8]) -> Result<usize, Broken> {
     match FrameHeader::parse(octets) {
         None => Ok(HEADER_LEN),
         Some(header) if header.length <= FRAME_BYTES_MAX => Ok(HEADER_LEN + header.length),
-        // What HTTP/1.1 answers looks like that.
+        // An HTTP/1.1 response parses as an oversized frame.
         Some(_) => Err(Broken("a frame that is too long, or not HTTP/2 at all")),
     }
 }

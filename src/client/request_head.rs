@@ -1,27 +1,26 @@
-//! The header blocks of requests: as a gRPC client that indexes what repeats, so that a server decodes
-//! from this client neither more nor less than from its usual ones.
+//! Encodes request headers. Like common gRPC clients, it uses the HPACK dynamic table for repeated fields, so that the
+//! server has the same decoding work as with its usual clients.
 //!
-//! The first request of a method enters its path into the dynamic table, the first of all enters the
-//! other fields; from then on a block is seven octets. Nothing is ever evicted: all entries together
-//! are smaller than the table.
+//! The first request for each method adds its path to the dynamic table, and the very first request adds the other
+//! fields. After that a header block takes seven bytes. Nothing is evicted, because all entries together fit in the
+//! table.
 
 use super::Method;
 use crate::h2::hpack::{self, CAPACITY_MAX, ENTRY_OVERHEAD};
 
-/// How many methods there are.
 const METHODS: usize = Method::ALL.len();
 
-/// Octets of an indexed field: static entries 3 and 6 (RFC 7541, appendix A).
+/// Indexed fields for static table entries 3 and 6 (RFC 7541, appendix A).
 const METHOD_POST: u8 = 0x83;
 const SCHEME_HTTP: u8 = 0x86;
-/// "Literal with incremental indexing", its name at this index of the static table.
+/// First byte of a "literal with incremental indexing" whose name comes from the static table.
 const LITERAL_AUTHORITY: u8 = 0x41;
 const LITERAL_PATH: u8 = 0x44;
 const LITERAL_CONTENT_TYPE: u8 = 0x5f;
 const LITERAL_USER_AGENT: u8 = 0x7a;
 const LITERAL_NEW_NAME: u8 = 0x40;
 const FIRST_DYNAMIC_INDEX: usize = 62;
-/// Fields that all requests have beside method, scheme and path.
+/// Number of fields that every request has besides method, scheme and path.
 const COMMON: usize = 4;
 
 const USER_AGENT: &str = concat!("ringd/", env!("CARGO_PKG_VERSION"));
@@ -29,15 +28,15 @@ const USER_AGENT: &str = concat!("ringd/", env!("CARGO_PKG_VERSION"));
 #[derive(Debug)]
 pub struct RequestHeads {
     authority: String,
-    /// Of a user who has authenticated.
+    /// Auth token of the authenticated user.
     token: Option<String>,
     requires_leader: bool,
     timeout_ms: Option<u32>,
-    /// Entries so far; the common ones are 0 to 3.
+    /// Number of entries added to the dynamic table so far.
     entries: usize,
-    /// Which entry the path of a method is.
+    /// Dynamic table entry of each method's path, once it has been added.
     paths: [Option<usize>; METHODS],
-    /// False when the server has a table of less than the default size: then nothing is indexed.
+    /// Whether the dynamic table is used. False if the server's table is smaller than the default size.
     indexes: bool,
     owes_table_update: bool,
 }
@@ -59,7 +58,7 @@ impl RequestHeads {
         }
     }
 
-    /// The server has said how large its table is.
+    /// Applies the server's SETTINGS_HEADER_TABLE_SIZE.
     pub fn set_table_bytes(&mut self, bytes: usize) {
         if bytes < CAPACITY_MAX && self.indexes {
             self.indexes = false;
@@ -67,7 +66,7 @@ impl RequestHeads {
         }
     }
 
-    /// From now on requests are those of a user.
+    /// Sends this auth token with all later requests.
     pub fn set_token(&mut self, token: String) {
         self.token = Some(token);
     }
@@ -150,7 +149,7 @@ impl RequestHeads {
 
 const _: () = assert!(FIRST_DYNAMIC_INDEX + METHODS + COMMON < 127);
 
-/// A string without Huffman coding. Lengths up to 126 take one octet.
+/// Encodes an HPACK string without Huffman coding. A length up to 126 takes one byte.
 fn text(value: &str, block: &mut Vec<u8>) {
     if value.len() < 127 {
         block.push(value.len() as u8);
@@ -204,7 +203,7 @@ mod tests {
             let mut heads = RequestHeads::new(authority);
             heads.set_table_bytes(table_bytes);
             let mut decoder = Decoder::default();
-            // A step that has no divisor in common with their number: all of them, in a strange order, again and again.
+            // The step is coprime to the number of methods, so this visits all of them repeatedly in scrambled order.
             for step in (0..200).map(|at| at * 17) {
                 let method = Method::ALL[step % Method::ALL.len()];
                 let mut block = Vec::new();

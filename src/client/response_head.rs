@@ -1,4 +1,4 @@
-//! What matters of a block of response headers or trailers, from a cache where the block repeats.
+//! Decodes the relevant fields of response headers and trailers, with a cache for repeated header blocks.
 
 use std::sync::Arc;
 
@@ -24,8 +24,7 @@ pub struct ResponseHeads {
 
 #[derive(Debug)]
 struct Cached {
-    /// Of the decoder's table, when the block was decoded: the same octets mean the same for as long as
-    /// it stays.
+    /// Generation of the HPACK dynamic table when the block was decoded. The entry is valid until the table changes.
     generation: u64,
     block: Box<[u8]>,
     head: Arc<ResponseHead>,
@@ -54,6 +53,7 @@ impl ResponseHeads {
             }
         })?;
         let head = Arc::new(head);
+        // A block that changed the dynamic table must be decoded every time, so it is not cached.
         if self.decoder.generation() == generation && head.message.is_empty() {
             let cached = Cached { generation, block: block.into(), head: Arc::clone(&head) };
             let stale = self.cached.iter().position(|old| old.generation != generation);

@@ -1,4 +1,4 @@
-//! The client against the server side of the repository, and against frames by hand.
+//! Tests of the client against ringd's HTTP/2 server and against hand-built frames.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::h2::{self, Limits};
 
-/// A server that answers every whole request with what `answer` makes of its data.
+/// A server that echoes the body of each complete request.
 struct Echo {
     connection: h2::Connection,
     bodies: FxHashMap<u32, Vec<u8>>,
@@ -52,7 +52,7 @@ enum Seen {
     End(u32, Outcome),
 }
 
-/// Bytes go to and fro until nobody has any; those for the client come in pieces of `step`.
+/// Exchanges bytes until neither side has output left. The client receives them in chunks of `step` bytes.
 fn exchange(client: &mut Connection, server: &mut Echo, step: usize) -> Vec<Seen> {
     let mut seen = Vec::new();
     loop {
@@ -118,7 +118,7 @@ fn frame_of(kind: Kind, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Ready, and with one call on stream 1.
+/// Returns a ready connection with one call open on stream 1.
 fn started() -> Connection {
     let mut client = Connection::new("localhost");
     receive(&mut client, &frame_of(Kind::Settings, 0, 0, &[])).unwrap();

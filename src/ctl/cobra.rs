@@ -1,5 +1,6 @@
-//! Command lines as cobra reads them, by clap: `--prefix=true`, values that begin with a dash, options that are given
-//! twice or before their command, abbreviated commands. Complaints are cobra's, and so is their exit code.
+//! Makes clap accept the syntax of cobra, the parser of etcdctl: `--prefix=true`, values that begin with a dash,
+//! options that are repeated or precede their command, and abbreviated commands. Error messages and exit codes match
+//! cobra's.
 
 use std::ffi::OsString;
 
@@ -13,18 +14,18 @@ use super::failure::Failure;
 #[derive(Debug)]
 pub enum Read {
     Matches(ArgMatches),
-    /// Help that was asked for.
+    /// The help text that the user requested.
     Help(String),
 }
 
-/// `name` is how the program was called, `args` what follows.
+/// Parses `args` as cobra would. `name` is the name under which the program was invoked.
 pub fn read(name: &str, command: Command, args: Vec<OsString>) -> Result<Read, Failure> {
     let command = adapt(command);
     let args = prepare(&command, args)?;
     matches(name, &command, &args)
 }
 
-/// Reads arguments that are [prepared](prepare) with a command that is [adapted](adapt).
+/// Parses arguments from [`prepare`] with a command from [`adapt`].
 pub fn matches(name: &str, command: &Command, args: &[OsString]) -> Result<Read, Failure> {
     let all = [OsString::from(name)].into_iter().chain(args.iter().cloned());
     match command.clone().try_get_matches_from(all) {
@@ -33,7 +34,7 @@ pub fn matches(name: &str, command: &Command, args: &[OsString]) -> Result<Read,
     }
 }
 
-/// What holds for all commands and their options.
+/// Configures a command and its subcommands like cobra: options may be repeated, and values may begin with a dash.
 pub fn adapt(command: Command) -> Command {
     let command = command.args_override_self(true).mut_args(|arg| {
         let has_no_default = arg.get_default_values().iter().all(|value| value.is_empty());
@@ -47,8 +48,8 @@ pub fn adapt(command: Command) -> Command {
     names.into_iter().fold(command, |command, name| command.mut_subcommand(name, adapt))
 }
 
-/// Moves the names of the commands to the front. Turns `--flag=true` into `--flag` and drops `--flag=false`, for switches
-/// that clap takes without a value.
+/// Rewrites arguments for clap. Moves the subcommand names to the front. For boolean flags, turns `--flag=true` into
+/// `--flag` and drops `--flag=false`.
 pub fn prepare(command: &Command, args: Vec<OsString>) -> Result<Vec<OsString>, Failure> {
     let (path, args) = split_commands(command, args);
     let mut out: Vec<OsString> = path.iter().map(|command| command.get_name().into()).collect();
@@ -81,7 +82,7 @@ pub fn prepare(command: &Command, args: Vec<OsString>) -> Result<Vec<OsString>, 
     Ok(out)
 }
 
-/// Separates the commands that `args` name below `root` from all other arguments, which keep their order.
+/// Splits `args` into the subcommands that they name and all other arguments, which keep their order.
 pub(crate) fn split_commands(
     root: &Command,
     args: Vec<OsString>,
@@ -93,7 +94,7 @@ pub(crate) fn split_commands(
         let named = |arg: &OsString| below(command, arg.to_str()?);
         if !arg.as_encoded_bytes().starts_with(b"-") {
             let Some(next) = named(&arg) else {
-                // The mistake is this word, and not an option before it that another command may have.
+                // Put the unknown word first, so that clap reports it and not an earlier option of some other command.
                 rest.insert(0, arg);
                 break;
             };
@@ -101,7 +102,8 @@ pub(crate) fn split_commands(
             command = next;
             continue;
         }
-        // cobra takes the next word for the value of any unknown option, but this may be a switch of a later command.
+        // cobra treats the word after an unknown option as its value, but the option may be a boolean flag of a
+        // subcommand that comes later.
         let later = match args.peek() {
             Some(next) if next.as_encoded_bytes().starts_with(b"-") => Some(command),
             next => next.and_then(named),
@@ -126,7 +128,7 @@ pub(crate) fn takes_next(path: &[&Command], arg: &OsString) -> bool {
     is_bare && find_option(path, arg).is_none_or(needs_value)
 }
 
-/// Whether a command, or one below it, has `arg` as a switch.
+/// Whether `arg` is a flag without a value in `command` or in any of its subcommands.
 fn is_switch_in(command: &Command, arg: &OsString) -> bool {
     !takes_next(&[command], arg) || command.get_subcommands().any(|sub| is_switch_in(sub, arg))
 }
@@ -139,7 +141,7 @@ fn find_option<'a>(path: &[&'a Command], arg: &OsString) -> Option<&'a Arg> {
     })
 }
 
-/// The command of this name, which may be abbreviated, below another.
+/// Finds a subcommand by its name or by an unambiguous prefix.
 fn below<'a>(command: &'a Command, name: &str) -> Option<&'a Command> {
     let mut found = command.get_subcommands().filter(|sub| sub.get_name().starts_with(name));
     let exact = command.find_subcommand(name);
@@ -151,7 +153,7 @@ fn has_switch(command: &Command, name: &str) -> bool {
     args.any(|arg| matches!(arg.get_action(), ArgAction::SetTrue))
 }
 
-/// Help that was asked for, or a complaint in cobra's words with exit code 1.
+/// Converts a clap error to the requested help text, or to cobra's error message with exit code 1.
 fn explain(name: &str, command: &Command, error: &clap::Error) -> Result<String, Failure> {
     let context = |kind| match error.get(kind) {
         Some(ContextValue::String(text)) => text.clone(),
@@ -178,7 +180,7 @@ fn explain(name: &str, command: &Command, error: &clap::Error) -> Result<String,
             short if short.starts_with('-') => {
                 format!("unknown shorthand flag: '{}' in {short}", &short[1..])
             }
-            // Where etcdctl complains of these, it is with this code.
+            // etcdctl reports extra arguments with this exit code, not with 1.
             other => return Err(Failure::arguments(format!("unexpected argument {other:?}"))),
         },
         ErrorKind::MissingRequiredArgument => {
@@ -211,7 +213,7 @@ fn explain(name: &str, command: &Command, error: &clap::Error) -> Result<String,
     Err(Failure::error(complaint).with_hint(hint))
 }
 
-/// Completions for a shell that clap knows; nothing for another.
+/// Generates the completion script for `shell`. It is empty if clap does not support that shell.
 pub fn completion(shell: &str, mut command: Command, name: &str) -> String {
     let mut out = Vec::new();
     if let Ok(shell) = shell.parse::<Shell>() {

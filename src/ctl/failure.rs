@@ -1,26 +1,26 @@
-//! How a command ends that does not succeed.
+//! Errors and exit codes of `ringd ctl`.
 
 use std::fmt;
 
-/// Something failed.
+/// General error.
 pub const EXIT_ERROR: u8 = 1;
-/// No connection, or a server that does not let this user in.
+/// The connection failed, or the server rejected the user's credentials.
 pub const EXIT_CONNECTION: u8 = 2;
-/// Input of `txn`, `watch` or `check` that cannot be used.
+/// Invalid input for `txn`, `watch` or `check`.
 pub const EXIT_INPUT: u8 = 3;
-/// A value of an option that does not exist.
+/// Unsupported value for an option.
 pub const EXIT_FEATURE: u8 = 4;
-/// Interrupted before the end: a watch by its server, a snapshot by anything.
+/// The server ended a watch, or `snapshot save` was interrupted for any reason.
 pub const EXIT_INTERRUPTED: u8 = 5;
-/// Arguments that do not make a command.
+/// Invalid command-line arguments.
 pub const EXIT_ARGUMENTS: u8 = 128;
 
-/// The exit code is etcdctl's, and so is the text as far as scripts may read it.
+/// The error of a failed command. The exit code matches etcdctl's, and so does any text that scripts may parse.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     pub code: u8,
     pub text: String,
-    /// The next step, in one line.
+    /// A one-line suggestion of what to try next.
     pub hint: Option<String>,
 }
 
@@ -51,7 +51,7 @@ impl Failure {
     }
 }
 
-/// What is written to the standard error.
+/// Formats the error as it is written to standard error.
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Error: {}", self.text)?;

@@ -1,6 +1,6 @@
-//! The next step after an error that a server has reported.
+//! Hints that tell the user what to try after a server error.
 
-/// One line, if there is something to say. `text` is the error as it is shown.
+/// Returns a one-line hint for the error message `text`, if one is known.
 pub fn after(text: &str) -> Option<&'static str> {
     HINTS.iter().find(|(part, _)| text.contains(part)).map(|(_, hint)| *hint)
 }

@@ -1,14 +1,14 @@
-//! `ringd ctl`, which is etcdctl for ringd and etcd: what its command line means and what its answers look like.
+//! `ringd ctl`, an etcdctl replacement for ringd and etcd: command-line parsing and output formatting.
 //!
 //! ```text
-//! args/       commands and options, and the requests that they are; cobra.rs: how they are read
-//! txn.rs      the lines of a transaction
-//! print/      answers in the formats of --write-out
-//! failure.rs  exit codes; hint.rs: the next step after an error
-//! quote.rs, number.rs  strings, numbers and durations as Go has them
+//! args/       commands, options and the requests built from them; cobra.rs: cobra-compatible parsing
+//! txn.rs      parser for the input of `txn`
+//! print/      responses in the formats of --write-out
+//! failure.rs  exit codes; hint.rs: what to try after an error
+//! quote.rs, number.rs  strings, numbers and durations in Go's syntax
 //! ```
 //!
-//! The commands are carried out by `shell::commands::ctl`. This layer knows neither sockets nor files nor clocks.
+//! `shell::commands::ctl` executes the commands. This layer uses no sockets, files or clocks.
 
 pub mod args;
 pub mod cobra;

@@ -1,13 +1,13 @@
-//! Numbers and durations as Go reads and writes them, with the complaints that etcdctl shows.
+//! Parses and formats numbers and durations as Go does, with the same error messages as etcdctl.
 
 use std::time::Duration;
 
-/// A whole number in this base.
+/// Parses a signed integer like Go's `strconv.ParseInt`.
 pub fn integer(text: &str, radix: u32) -> Result<i64, String> {
     i64::from_str_radix(text, radix).map_err(|error| complaint("ParseInt", text, error.kind()))
 }
 
-/// The same without a sign: ids of members.
+/// Parses an unsigned integer, such as a member ID, like Go's `strconv.ParseUint`.
 pub fn unsigned(text: &str, radix: u32) -> Result<u64, String> {
     let signed = text.starts_with(['+', '-']);
     let number = u64::from_str_radix(if signed { "" } else { text }, radix);
@@ -24,7 +24,7 @@ fn complaint(function: &str, text: &str, kind: &std::num::IntErrorKind) -> Strin
     format!("strconv.{function}: parsing {text:?}: {why}")
 }
 
-/// A duration as Go prints it: `1.234567ms`, `2m3.5s`.
+/// Formats a duration as Go does: `1.234567ms`, `2m3.5s`.
 pub fn duration(duration: Duration) -> String {
     let ns = duration.as_nanos();
     let part = |unit: u128| {

@@ -1,6 +1,6 @@
-//! Quoted strings as Go writes and reads them, and lines of input that are cut into arguments.
+//! Quotes and unquotes strings as Go does, and splits input lines into arguments.
 
-/// `%q` of bytes: printable characters as they are, all else as escapes.
+/// Quotes bytes like Go's `%q`: printable characters are kept, and everything else is escaped.
 pub fn quote(bytes: &[u8]) -> String {
     let mut out = String::from("\"");
     for chunk in bytes.utf8_chunks() {
@@ -34,12 +34,13 @@ pub fn quote(bytes: &[u8]) -> String {
 }
 
 fn is_printable(char: char) -> bool {
-    // Within a string the standard library escapes what cannot be printed, but no combining characters.
+    // `escape_debug` escapes unprintable characters, and also a combining character at the start of a string. The
+    // leading `a` prevents the latter.
     let after_another = String::from_iter(['a', char]);
     char == '\'' || after_another.escape_debug().skip(1).eq([char])
 }
 
-/// A quoted string at the start of `text`, and what follows it.
+/// Parses the quoted string at the start of `text`. Returns its content and the remaining text.
 pub fn unquote(text: &str) -> Option<(Vec<u8>, &str)> {
     if let Some(raw) = text.strip_prefix('`') {
         let (inner, rest) = raw.split_once('`')?;
@@ -59,7 +60,7 @@ pub fn unquote(text: &str) -> Option<(Vec<u8>, &str)> {
     }
 }
 
-/// What follows a backslash.
+/// Decodes the escape sequence after a backslash into `out`. Returns the remaining text.
 fn escape<'a>(text: &'a str, out: &mut Vec<u8>) -> Option<&'a str> {
     let kind = *text.as_bytes().first()?;
     let simple = match kind {
@@ -94,8 +95,8 @@ fn escape<'a>(text: &'a str, out: &mut Vec<u8>) -> Option<&'a str> {
     text.get(1..)
 }
 
-/// The arguments of a line of `txn` or of an interactive `watch`: words, and strings in double or single quotes. Beyond
-/// etcdctl, a quoted string may stand within a word: `--prefix="a b"`.
+/// Splits an input line of `txn` or interactive `watch` into words and single- or double-quoted strings. Unlike in
+/// etcdctl, a quoted string may be part of a word: `--prefix="a b"`.
 pub fn arguments(line: &str) -> Result<Vec<Vec<u8>>, String> {
     let mut out = Vec::new();
     let mut rest = line.trim_start();

@@ -1,4 +1,4 @@
-//! The lines of `txn`: conditions, and what to do.
+//! Parses the input lines of `txn`: comparisons and operations.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -13,7 +13,7 @@ use crate::proto::etcdserverpb as pb;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
 
-/// `value("KEY") = "TEXT"`, and the like. The error names the line.
+/// Parses a comparison such as `value("KEY") = "TEXT"`. The error message includes the line.
 pub fn compare(line: &str) -> Result<pb::Compare, Failure> {
     let malformed = || {
         Failure::input(format!("malformed comparison: {line}"))
@@ -67,7 +67,7 @@ enum Line {
     Del(Del),
 }
 
-/// A request of a transaction, and a warning that is to be shown before.
+/// Parses an operation line. Returns the request, and any warning to show before the transaction is sent.
 pub fn operation(line: &str) -> Result<(pb::RequestOp, Option<String>), Failure> {
     let invalid = || {
         Failure::input(format!("invalid txn request: {line}"))
@@ -81,7 +81,7 @@ pub fn operation(line: &str) -> Result<(pb::RequestOp, Option<String>), Failure>
     let mut warning = None;
     let request = match read.map_err(|_| invalid())? {
         Line::Get(get) => Request::RequestRange(get.request()?),
-        // The standard input has the transaction itself.
+        // Standard input holds the transaction, so the value cannot be read from it.
         Line::Put(put) => Request::RequestPut(put.request(|| None)?),
         Line::Del(del) => {
             warning = del.warning();

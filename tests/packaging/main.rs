@@ -1,4 +1,4 @@
-//! What people install, as far as seconds are enough to check it. The scripts beside this file do the rest.
+//! Quick checks of the packages that users install. The scripts in this folder do the slower checks.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use serde_json::Value;
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
-/// What the cargo that runs this test prints.
+/// Runs the cargo that is running this test, and returns its standard output.
 fn cargo(args: &[&str]) -> String {
     let mut command = Command::new(env!("CARGO"));
     let output = command.args(args).current_dir(ROOT).output().expect("cargo runs");
@@ -18,8 +18,8 @@ fn cargo(args: &[&str]) -> String {
     String::from_utf8(output.stdout).expect("text")
 }
 
-/// `cargo install --git URL` looks for programs in all packages of the repository, and asks which one is meant if there
-/// are several.
+/// `cargo install --git URL` searches all packages of the repository for binaries, and makes the user choose if several
+/// packages have one.
 #[test]
 fn only_one_package_has_programs() {
     let metadata = cargo(&["metadata", "--no-deps", "--offline", "--format-version=1"]);
@@ -34,7 +34,7 @@ fn only_one_package_has_programs() {
     assert_eq!(named, ["ringd"]);
 }
 
-/// The names of the files in a package that cargo made.
+/// Lists the files in a `.crate` archive.
 fn files(package: &Path) -> Vec<PathBuf> {
     let file = File::open(package).unwrap_or_else(|error| panic!("{}: {error}", package.display()));
     let mut archive = tar::Archive::new(GzDecoder::new(file));
@@ -42,7 +42,7 @@ fn files(package: &Path) -> Vec<PathBuf> {
     entries.map(|entry| entry.expect("an entry").path().expect("a path").into_owned()).collect()
 }
 
-/// Without building them again: `cargo package` alone does that as well.
+/// Uses `--no-verify` to skip building the packages, which a plain `cargo package` would do.
 #[test]
 fn packages_can_be_made_and_have_what_a_build_needs() {
     let target = tempfile::TempDir::new().expect("a temporary directory");

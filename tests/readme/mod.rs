@@ -1,7 +1,7 @@
-//! The commands of the README, run by a shell in the order in which they stand there, in a directory and on ports of their own.
+//! Runs the README's commands in order in a shell, in a temporary directory and on free ports.
 //!
-//! Two kinds of commands are not run: `cargo build`, whose result is the binary that this test was built with, and
-//! `cargo test`, which runs this test.
+//! Two commands are stubbed: `cargo build` links the binary that was built for this test, and `cargo test` does
+//! nothing, because it would run this test again.
 
 use std::fs;
 use std::io;
@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 use crate::ports::free_ports;
 use crate::read;
 
-/// A guard against a hang; the commands take some seconds.
+/// Timeout against hangs. The commands take a few seconds.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// What stands before the commands. `cargo` puts the binary where a build would.
+/// Shell prelude for the commands. Its `cargo` stub puts the binary where a build would.
 const BEFORE: &str = r#"
 set -euo pipefail
 cargo() {
@@ -35,13 +35,13 @@ ready() {
 }
 "#;
 
-/// The commands of all blocks that are marked as such.
+/// Returns the contents of all `sh` code blocks.
 pub fn commands(document: &str) -> Vec<&str> {
     let blocks = document.split("\n```sh\n").skip(1);
     blocks.filter_map(|rest| rest.split_once("```")).map(|(commands, _)| commands).collect()
 }
 
-/// The blocks as one script, which waits for each server that it starts in the background.
+/// Joins the blocks into one script, which waits until each server that it starts in the background is ready.
 fn script(blocks: &[&str], directory: &str, client: &str) -> String {
     let mut script = BEFORE.to_owned();
     for line in blocks.iter().flat_map(|block| block.lines()) {
@@ -51,7 +51,7 @@ fn script(blocks: &[&str], directory: &str, client: &str) -> String {
     script
 }
 
-/// A shell and all that it has started, which end with this.
+/// A shell process. Dropping it kills the shell's whole process group.
 struct Shell(Child);
 
 impl Shell {
@@ -70,7 +70,7 @@ impl Shell {
 impl Drop for Shell {
     fn drop(&mut self) {
         let group = libc::pid_t::try_from(self.0.id()).expect("a process id");
-        // SAFETY: plain system call. The shell was started as the head of this group.
+        // SAFETY: plain system call. The shell was started as the leader of this process group.
         unsafe { libc::kill(-group, libc::SIGKILL) };
         let _ = self.0.wait();
     }

@@ -1,17 +1,16 @@
-//! The whole run as one state machine: connections, phases, slots, and what is recorded.
+//! State machine of a benchmark run: connections, phases, request slots and statistics.
 //!
 //! ```text
 //! connect -> prepare -> set up -> load -> drain -> done
 //! ```
 //!
-//! *Connect* waits for all connections; *prepare* fills the key space; *set up* opens the streams that
-//! stay open; *load* sends what the schedule says; *drain* waits for what is in flight.
+//! *Connect* waits for all connections. *Prepare* fills the key space. *Set up* opens the long-lived streams. *Load*
+//! sends requests according to the schedule. *Drain* waits for the requests in flight.
 //!
-//! A slot is one request in flight on one connection. Slots without one wait in a queue, the longest
-//! waiting first, so that an open loop spreads over all connections.
+//! A slot holds at most one request in flight, on one connection. Free slots wait in a FIFO queue, so that an open loop
+//! spreads its requests over all connections.
 //!
-//! Errors before the load end the run; errors of the load are counted, and a connection that was
-//! lost is made again.
+//! An error before the load phase ends the run. Errors during the load are counted, and lost connections are reopened.
 
 #[cfg(test)]
 mod tests;
@@ -28,17 +27,17 @@ use super::schedule::Schedule;
 use super::stats::{Stats, describe};
 use super::work::{self, Draw, Reaction, Request, Via, Work};
 
-/// Place of a connection.
+/// Index of a connection.
 pub type LinkId = usize;
 
-/// gRPC's code.
+/// The gRPC status code NOT_FOUND.
 const NOT_FOUND: u32 = 5;
-/// Tokens from here on are those of long streams, below those of slots.
+/// Stream tokens at or above this value identify long-lived streams. Smaller tokens identify slots.
 const LONG_STREAMS: u32 = 1 << 31;
 
 #[derive(Debug)]
 enum Link {
-    /// To be dialled, not before this time.
+    /// Disconnected. The next connection attempt is due at `retry_at_ns`.
     Down {
         retry_at_ns: u64,
     },
@@ -67,11 +66,11 @@ struct InFlight {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LongStreamState {
     Closed,
-    /// By its name in its connection.
+    /// Open, with the stream's key in its `Connection`.
     Open(usize),
 }
 
-/// Everything but the connections, which hand their events to it.
+/// The engine's state without the connections, so that a borrowed connection can pass events to it.
 struct Core {
     options: Options,
     work: Box<dyn Work>,
@@ -79,11 +78,11 @@ struct Core {
     phase: Phase,
     slots: Vec<Option<InFlight>>,
     in_flight: usize,
-    /// When a request ended during the drain, until the next turn.
+    /// Time of the latest response in the drain phase. Cleared once it has extended the drain deadline.
     drained_ns: Option<u64>,
     free: VecDeque<usize>,
     long: Vec<LongStreamState>,
-    /// Messages for long streams.
+    /// Messages waiting to be sent on long-lived streams, each with the index of its stream.
     outbox: Vec<(usize, Vec<u8>)>,
     failure: Option<String>,
 }
@@ -91,12 +90,12 @@ struct Core {
 pub struct Engine {
     core: Core,
     links: Vec<Link>,
-    /// When each was dialled last.
+    /// Time of the latest connection attempt, per connection.
     dialled_ns: Vec<u64>,
     schedule: Schedule,
     random: Random,
     message: Vec<u8>,
-    /// Connections that have something to send.
+    /// Connections that may have output to send.
     dirty: Vec<LinkId>,
     started_ns: u64,
     drain_until_ns: u64,
@@ -144,13 +143,14 @@ impl Engine {
         }
     }
 
-    /// Host and port that a connection is made to.
+    /// Host and port of the server for connection `link`. Connections are assigned to endpoints round-robin.
     fn address(&self, link: LinkId) -> String {
         let places = &self.core.options.places;
         places[link % places.len()].authority()
     }
 
-    /// A connection to be dialled now; [`Engine::connected`] or [`Engine::lost`] is to follow.
+    /// Returns a connection that is due to be dialled. The caller must then call [`Engine::connected`] or
+    /// [`Engine::lost`].
     pub fn wants_connection(&mut self, now_ns: u64) -> Option<LinkId> {
         if matches!(self.core.phase, Phase::Drain | Phase::Done) {
             return None;
@@ -172,7 +172,7 @@ impl Engine {
         self.dirty.push(link);
     }
 
-    /// The connection could not be made, or has ended. The socket is to be closed.
+    /// Records that a connection attempt failed or that the connection ended. The caller must close the socket.
     pub fn lost(&mut self, link: LinkId, why: &str, now_ns: u64) {
         if let Link::Up(connection) = &self.links[link] {
             self.bytes_received += connection.bytes_received();
@@ -181,7 +181,7 @@ impl Engine {
         let address = self.address(link);
         let core = &mut self.core;
         match core.phase {
-            // At the start a server may still be about to listen.
+            // The server may still be starting, so keep retrying.
             Phase::Connect if now_ns < self.started_ns + CONNECT_PATIENCE_NS => {}
             Phase::Connect | Phase::Prepare | Phase::SetUp => {
                 core.fail(format!("no connection to {address}: {why}"));
@@ -192,13 +192,13 @@ impl Engine {
         core.release_link(link, why, now_ns);
     }
 
-    /// Takes what was read. The error says why the connection is to be closed; what [`Engine::lost`] does
-    /// has happened by then.
+    /// Processes bytes read from a connection. On an error the caller must close the socket; the engine has already
+    /// marked the connection as down, so [`Engine::lost`] need not be called.
     pub fn receive(&mut self, link: LinkId, input: &[u8], now_ns: u64) -> Result<(), String> {
         let Link::Up(connection) = &mut self.links[link] else { return Ok(()) };
         let was_ready = connection.is_ready();
         let core = &mut self.core;
-        // Its one request, of a connection that is for one.
+        // With `--reconnect`, a connection carries one request. Note whether that request is in flight.
         let only = core.options.reconnect.then(|| core.slots[link].is_some());
         let received = connection.receive(input, &mut |event| core.event(event, now_ns));
         if let Err(broken) = received {
@@ -208,6 +208,7 @@ impl Engine {
         if !was_ready && connection.is_ready() {
             let streams = core.options.streams;
             let used = core.work.streams().iter().filter(|long| long.connection == link).count();
+            // Long-lived streams count against the server's stream limit too.
             let room = connection.concurrent_max().saturating_sub(used).max(1);
             core.free.extend(link * streams..link * streams + streams.min(room));
         }
@@ -227,7 +228,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Carries out what is due by the clock, and enters the next phase if this one is over.
+    /// Runs timers, sends the requests that are due, and advances to the next phase if the current one is over.
     pub fn turn(&mut self, now_ns: u64) {
         loop {
             let before = self.core.phase;
@@ -247,7 +248,7 @@ impl Engine {
         self.flush_outbox();
     }
 
-    /// When [`Engine::turn`] is to be called, even if nothing arrives.
+    /// Deadline for the next call of [`Engine::turn`], even if no data arrives.
     pub fn next_deadline_ns(&self) -> Option<u64> {
         let core = &self.core;
         let is_loading = matches!(core.phase, Phase::Load | Phase::Drain);
@@ -292,7 +293,7 @@ impl Engine {
         }
     }
 
-    /// Ends the load early; what is in flight is still waited for.
+    /// Ends the load early. Requests in flight are still awaited.
     pub fn stop(&mut self) {
         self.is_stopped = true;
         if matches!(self.core.phase, Phase::Connect | Phase::Prepare | Phase::SetUp) {
@@ -300,7 +301,7 @@ impl Engine {
         }
     }
 
-    /// The run is over. An error is why it never came to its load.
+    /// Returns `None` until the run is over. An error means that the run failed before the load phase.
     pub fn outcome(&self) -> Option<Result<(), &str>> {
         match (&self.core.failure, self.core.phase) {
             (Some(failure), _) => Some(Err(failure)),
@@ -318,8 +319,7 @@ impl Engine {
         Report::new(&self.core.options, &self.core.stats, self.unsent, self.lost, bytes)
     }
 
-    /// For the line of progress: what the run is at, requests that are done, failed, and the latency of
-    /// all so far.
+    /// Data for the progress line: the phase, the numbers of completed and failed requests, and the latency so far.
     pub fn progress(&self) -> (&'static str, u64, u64, Latency) {
         let stats = &self.core.stats;
         let phase = match self.core.phase {
@@ -337,7 +337,7 @@ impl Engine {
         if self.core.phase == Phase::Connect && now_ns >= self.started_ns + CONNECT_PATIENCE_NS {
             let is_silent = |link: &Link| matches!(link, Link::Up(_)) && !is_ready(link);
             if let Some(silent) = self.links.iter().position(is_silent) {
-                // It listens, and waits for something else: the beginning of a TLS handshake, most likely.
+                // The server accepted the connection but sent no SETTINGS. Most likely it expects a TLS handshake.
                 let address = self.address(silent);
                 let why = "does not speak HTTP/2 without TLS; https:// in front asks for TLS";
                 self.core.fail(format!("{address} {why}"));
@@ -346,7 +346,7 @@ impl Engine {
         let core = &mut self.core;
         match core.phase {
             Phase::Connect if self.links.iter().all(is_ready) => core.phase = Phase::Prepare,
-            // `fill` goes on to the set-up when there is nothing left to prepare.
+            // `fill` advances to the set-up phase when the prefill is done.
             Phase::Connect | Phase::Prepare => {}
             Phase::SetUp => {
                 self.open_streams();
@@ -383,20 +383,20 @@ impl Engine {
         self.schedule = Schedule::new(options.rate(), now_ns, options.warmup, options.until());
         self.core.stats.start_ns = self.schedule.measured_from_ns();
         self.core.phase = Phase::Load;
-        // An open loop that lags behind at its end is given the time to catch up, and no more.
+        // An open loop that is behind schedule at the end gets only this long to catch up.
         if let Some(end_ns) = self.schedule.end_ns() {
             self.drain_until_ns = end_ns + DRAIN_PATIENCE_NS;
         }
     }
 
-    /// Gives the free slots what is to be asked now.
+    /// Starts the requests that are due, as long as there are free slots.
     fn fill(&mut self, now_ns: u64) {
         let core = &mut self.core;
         while let Some(&slot) = core.free.front() {
             let link = slot / core.options.streams;
             let connection = match &mut self.links[link] {
                 Link::Up(connection) if !connection.is_ending() => connection,
-                // The slot comes back with the next connection.
+                // The slot is queued again when the connection is reopened.
                 _ => {
                     core.free.pop_front();
                     continue;
@@ -542,7 +542,7 @@ impl Core {
         }
     }
 
-    /// The slots of a connection that is no more: what they waited for has failed.
+    /// Releases the slots and streams of a lost connection, and counts its requests in flight as failed.
     fn release_link(&mut self, link: LinkId, why: &str, now_ns: u64) {
         let streams = self.options.streams;
         let slots = link * streams..(link + 1) * streams;
@@ -564,7 +564,7 @@ impl Core {
         }
     }
 
-    /// What has not been answered when patience ends.
+    /// Counts unanswered requests and undelivered events as errors when the drain phase ends.
     fn give_up(&mut self, now_ns: u64) {
         let waiting = self.slots.iter().flatten().filter(|in_flight| in_flight.is_measured);
         let count = waiting.count() as u64;

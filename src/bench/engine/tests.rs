@@ -1,4 +1,4 @@
-//! The engine against servers of the test's making, in a time of the test's making.
+//! Tests of the engine against in-memory servers and a simulated clock.
 
 use bytes::Bytes;
 
@@ -8,7 +8,7 @@ use crate::h2::{self, Limits, StreamId};
 
 const MS: u64 = 1_000_000;
 
-/// One connection's end at the server: it holds requests until it is told to answer.
+/// The server side of one connection. It holds requests until the test tells it to respond.
 struct Peer {
     connection: h2::Connection,
     held: Vec<StreamId>,
@@ -52,7 +52,7 @@ impl World {
         World { engine: Engine::new(*options, 0), peers, now_ns: 0 }
     }
 
-    /// Dials, and moves bytes until nobody has any.
+    /// Opens connections, then exchanges bytes until neither side has output left.
     fn turn(&mut self) {
         while let Some(link) = self.engine.wants_connection(self.now_ns) {
             self.peers[link] = Some(Peer::new());
@@ -89,7 +89,7 @@ impl World {
         }
     }
 
-    /// Milliseconds in which the server answers each request a millisecond after it came, or not.
+    /// Runs for `ms` milliseconds. If `answers` is set, the server responds to each request after 1 ms.
     fn run(&mut self, ms: u64, answers: bool) {
         for _ in 0..ms {
             self.turn();
@@ -279,7 +279,7 @@ fn with_reconnect_each_request_has_a_connection_of_its_own_which_counts() {
     for _ in 0..200 {
         while let Some(link) = world.engine.wants_connection(world.now_ns) {
             dialled += 1;
-            // To make it takes a while.
+            // Connecting takes 5 ms.
             world.now_ns += 5 * MS;
             world.peers[link] = Some(Peer::new());
             world.engine.connected(link);
@@ -291,6 +291,6 @@ fn with_reconnect_each_request_has_a_connection_of_its_own_which_counts() {
     let report = world.report();
     assert_eq!((report.requests, report.failed, report.connections_lost), (30, 0, 0));
     assert!(dialled >= 30, "{dialled} connections");
-    // But for the first of each, which were made before the load.
+    // The latency includes connecting, except for the first connections, which were opened before the load.
     assert!(report.latency.p50 >= 5_000.0, "{:?}", report.latency);
 }

@@ -1,6 +1,6 @@
 //! The result of a run: one structure, which is written as JSON, as a table and as a plot.
 //!
-//! Latencies are microseconds, throughput is per second, sizes are octets.
+//! Latencies are in microseconds, throughput is per second, and sizes are in bytes.
 
 mod plot;
 mod table;
@@ -14,7 +14,7 @@ use super::work::DELIVERY;
 pub use plot::{Curve, plot};
 pub use table::table;
 
-/// Points of a distribution between two powers of ten of what lies above: enough for a smooth curve.
+/// Points of the distribution for each halving of the distance to quantile 1. Enough for a smooth curve.
 const QUANTILES_PER_HALVING: u32 = 4;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -23,30 +23,30 @@ pub struct Report {
     pub endpoints: Vec<String>,
     pub connections: usize,
     pub streams: usize,
-    /// Requests per second that were asked for; none in the closed loop.
+    /// Target rate in requests per second. `None` in the closed loop.
     pub rate: Option<f64>,
     pub keys: u64,
     pub key_bytes: usize,
     pub value_bytes: usize,
     pub prefill: u64,
     pub seed: u64,
-    /// From the end of the warm-up to the last answer.
+    /// Time from the end of the warm-up to the last response.
     pub elapsed_seconds: f64,
-    /// Requests that were answered as they should be.
+    /// Number of successful requests.
     pub requests: u64,
     pub failed: u64,
-    /// Requests of the open loop for which no slot came free in time.
+    /// Open-loop requests that were never sent because no slot became free in time.
     pub unsent: u64,
     pub connections_lost: u64,
     pub throughput: f64,
-    /// Of all requests.
+    /// Latency over all requests.
     pub latency: Latency,
     pub operations: Vec<Operation>,
     pub errors: Vec<ErrorReport>,
     pub timeline: Vec<SecondReport>,
     pub bytes_sent: u64,
     pub bytes_received: u64,
-    /// CPU time of the generator itself, from its start to its end.
+    /// CPU time that the load generator itself used during the whole run.
     pub generator_cpu_seconds: f64,
     pub generator_seconds: f64,
 }
@@ -57,7 +57,7 @@ pub struct Operation {
     pub count: u64,
     pub throughput: f64,
     pub latency: Latency,
-    /// Quantile, and the latency that it does not exceed.
+    /// Pairs of a quantile and the latency at that quantile.
     pub distribution: Vec<(f64, f64)>,
 }
 
@@ -187,7 +187,7 @@ impl Report {
         self.operations.iter().find(|operation| operation.name == name)
     }
 
-    /// For [`plot`].
+    /// The latency distribution of each operation, as input for [`plot`].
     pub fn curves(&self) -> Vec<Curve> {
         let curve = |operation: &Operation| Curve {
             name: operation.name.clone(),

@@ -1,12 +1,12 @@
-//! Distributions of latencies as SVG: the quantile to the right, each mark a tenth of what is left of
-//! the former; the latency upwards, both logarithmic.
+//! Plots latency distributions as SVG. The x axis shows quantiles (90 %, 99 %, 99.9 %, ...) and the y axis shows
+//! latency. Both are logarithmic.
 
 use plotters::prelude::*;
 
 use super::table::time;
 
 const SIZE: (u32, u32) = (900, 520);
-/// The right end: what lies beyond is shown there.
+/// Right end of the x axis, in nines (99.999 %). Higher quantiles are drawn at this position.
 const NINES_MAX: f64 = 5.0;
 const COLOURS: [RGBColor; 8] = [
     RGBColor(31, 119, 180),
@@ -26,14 +26,14 @@ pub struct Curve {
     pub points: Vec<(f64, f64)>,
 }
 
-/// The text of an SVG file.
+/// Returns the plot as an SVG document.
 pub fn plot(title: &str, curves: &[Curve]) -> Result<String, String> {
     let mut svg = String::new();
     draw(title, curves, &mut svg).map_err(|error| error.to_string())?;
     Ok(svg)
 }
 
-/// 0.9 is 1, 0.99 is 2.
+/// Converts a quantile to its number of nines: 0.9 gives 1, and 0.99 gives 2.
 fn nines(quantile: f64) -> f64 {
     (-(1.0 - quantile).log10()).clamp(0.0, NINES_MAX)
 }

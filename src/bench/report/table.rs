@@ -1,4 +1,4 @@
-//! The result for a terminal.
+//! Formats the report as a table for the terminal.
 
 use std::fmt::Write;
 
@@ -75,7 +75,7 @@ fn row(out: &mut String, width: usize, name: &str, count: u64, throughput: f64, 
     out.push('\n');
 }
 
-/// Microseconds with a unit that suits them.
+/// Formats microseconds with a suitable unit.
 pub fn time(us: f64) -> String {
     match us {
         _ if us < 1_000.0 => format!("{us:.1} us"),

@@ -1,4 +1,4 @@
-//! Keys and values of a load, and the puts that fill the key space before it.
+//! Generates keys and values, and the puts that fill the key space before the load.
 
 use super::super::limits::{PREFILL_BYTES_PER_TXN, PREFILL_KEYS_PER_TXN};
 use super::super::options::Options;
@@ -7,8 +7,8 @@ use super::super::wire;
 use super::{Draw, Request, Via};
 use crate::client::{Method, Want};
 
-/// Values are cut out of a pool at a random place: as hard to compress as random octets, and as cheap
-/// as a copy.
+/// Bytes by which the value pool exceeds one value. Values are slices of the pool at random offsets, so they are
+/// incompressible but cost only a copy.
 const POOL_EXTRA_BYTES: usize = 64 << 10;
 
 /// Keys are a prefix and a number of fixed width.
@@ -32,7 +32,7 @@ impl KeySpace {
         }
     }
 
-    /// The number of the next key to be used.
+    /// Picks the number of the next key, sequentially or at random.
     #[inline]
     pub fn draw(&mut self, random: &mut Random) -> u64 {
         if !self.is_sequential {
@@ -57,7 +57,7 @@ impl KeySpace {
         &self.prefix
     }
 
-    /// The first key behind all of them (etcd's range end of a prefix).
+    /// The range end that covers all keys with the prefix.
     pub fn end(&self) -> Vec<u8> {
         prefix_end(&self.prefix)
     }
@@ -75,7 +75,7 @@ pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     vec![0]
 }
 
-/// With leading zeros.
+/// Appends `number` in decimal, padded with leading zeros to `digits`.
 #[inline]
 pub fn decimal(mut number: u64, digits: usize, out: &mut Vec<u8>) {
     let start = out.len();
@@ -112,14 +112,14 @@ impl Values {
     }
 }
 
-/// A `PutRequest`: key 1, value 2.
+/// Encodes a `PutRequest`. Field numbers: key 1, value 2.
 #[inline]
 pub fn put(key: &[u8], value: &[u8], out: &mut Vec<u8>) {
     wire::bytes(1, key, out);
     wire::bytes(2, value, out);
 }
 
-/// Puts all keys of a range of numbers, in order, many in a transaction.
+/// Fills the key space in key order, with many puts per transaction.
 #[derive(Clone, Debug)]
 pub struct Prefill {
     next: u64,
@@ -133,7 +133,7 @@ impl Prefill {
         Prefill { next: 0, end: count, per_txn: (fit as u64).clamp(1, PREFILL_KEYS_PER_TXN) }
     }
 
-    /// The tag is the number of the first key.
+    /// Builds the next transaction, or returns `None` when done. The request's tag is the number of its first key.
     pub fn next(
         &mut self,
         draw: Draw<'_>,
@@ -160,7 +160,7 @@ impl Prefill {
     }
 }
 
-/// `TxnRequest.success` 2 of `RequestOp.request_put` 2.
+/// Appends a put to a `TxnRequest`. Field numbers: `TxnRequest.success` 2, `RequestOp.request_put` 2.
 pub fn put_op(key: &[u8], value: &[u8], out: &mut Vec<u8>) {
     wire::nested(2, out, |out| wire::nested(2, out, |out| put(key, value, out)));
 }

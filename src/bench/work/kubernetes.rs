@@ -1,13 +1,13 @@
-//! What a Kubernetes API server asks of its etcd (`storage/etcd3` of k8s.io/apiserver).
+//! Imitates the requests that a Kubernetes API server sends to etcd (`storage/etcd3` in k8s.io/apiserver).
 //!
-//! It never puts and never deletes by themselves. An update is a transaction: if the key still has the
-//! revision that was read, put, else read it; so is a deletion, and a creation if there is no such
-//! key. Lists come in pages, all at the revision of the first. Watches of a whole resource have
-//! `prev_kv` and `progress_notify`, and ask for the progress ten times a second, as they do while a
-//! consistent read is served from the watch cache.
+//! The API server sends no plain puts or deletes. An update is a transaction: if the key's mod revision is unchanged,
+//! put it, otherwise read it. A deletion works the same way, and a creation requires that the key does not exist. Lists
+//! are paginated, with all pages at the revision of the first. Watches cover a whole resource and set `prev_kv` and
+//! `progress_notify`. They request progress ten times per second, as the API server does while it serves a consistent
+//! read from its watch cache.
 //!
-//! Invariant: no object is changed by two requests at a time, so a guard that does not hold means that
-//! the outcome of an earlier change was not heard of. Then the answer says what the object is.
+//! Invariant: at most one request changes an object at a time. A failed compare therefore means that the response to an
+//! earlier change was lost. The response then contains the object's current state.
 
 use super::super::options::Options;
 use super::super::random::Random;
@@ -18,8 +18,8 @@ use super::watch::{create_request, read_response, stamp};
 use super::{DELIVERY, Draw, LongStream, Reaction, Request, SlotId, Via, Work};
 use crate::client::{Method, Want};
 
-/// Per hundred requests: renewals of node leases are most of what a cluster at rest writes; of the
-/// changes of pods nine of ten are updates, as in etcd's own robustness tests.
+/// Request mix in percent. Node lease renewals make up most writes of an idle cluster. Most pod changes are updates, as
+/// in etcd's robustness tests.
 const MIX: [(Kind, u64); 7] = [
     (Kind::LeaseUpdate, 40),
     (Kind::PodUpdate, 25),
@@ -41,14 +41,14 @@ const OPERATIONS: [&str; 8] = [
 ];
 const DELIVERED: usize = 7;
 
-/// A `coordination/v1.Lease` in protobuf, with its metadata.
+/// Size of a `coordination/v1.Lease` in protobuf, including its metadata.
 const LEASE_BYTES: usize = 400;
-/// No more than one of this many pods is missing at a time.
+/// At most one in this many pods is deleted at any time.
 const PODS_PER_MISSING: usize = 10;
-/// Objects in use that are passed over before something else is asked.
+/// Attempts to pick an existing, idle object before falling back to a read.
 const TRIES: usize = 8;
 const PROGRESS_INTERVAL_NS: u64 = 100_000_000;
-/// `WatchRequest.progress_request` 3, which is empty.
+/// An encoded `WatchRequest` with an empty `progress_request` (field 3).
 const PROGRESS_REQUEST: [u8; 2] = [0x1a, 0];
 const NUMBER_DIGITS: usize = 8;
 
@@ -65,7 +65,7 @@ enum Kind {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Object {
-    /// Of its last change; 0 when it is not there.
+    /// The object's mod revision, or 0 if it does not exist.
     revision: i64,
     is_busy: bool,
 }
@@ -76,24 +76,24 @@ struct Resource {
     objects: Vec<Object>,
     prefill: Prefill,
     values: Values,
-    /// Changes that were answered, each of which is an event for every watcher.
+    /// Number of acknowledged changes. Each one produces an event for every watcher.
     changes: u64,
 }
 
-/// Where the list of a slot goes on.
+/// Position of the next page in a slot's paginated list.
 #[derive(Clone, Debug, Default)]
 struct Page {
     revision: i64,
-    /// Empty for the first page.
+    /// First key of the next page. Empty for the first page.
     from: Vec<u8>,
 }
 
-/// What is in flight in a slot.
+/// The write that a slot has in flight.
 #[derive(Clone, Copy, Debug, Default)]
 struct Change {
     resource: usize,
     object: usize,
-    /// Set by the answer: what the object's revision is now.
+    /// The object's current mod revision, taken from the response.
     revision: Option<i64>,
     is_done: bool,
 }
@@ -132,7 +132,7 @@ impl Resource {
         decimal(number as u64, NUMBER_DIGITS, out);
     }
 
-    /// One that is there and not in use.
+    /// Picks a random object that exists and has no write in flight.
     fn draw(&self, random: &mut Random) -> Option<usize> {
         (0..TRIES).map(|_| random.below(self.objects.len() as u64) as usize).find(|&object| {
             let Object { revision, is_busy } = self.objects[object];
@@ -177,7 +177,7 @@ impl Kubernetes {
         Kind::Get
     }
 
-    /// What is to be changed, if there is something that can be.
+    /// Picks the kind of change, the resource and the object. Returns `None` if it finds no idle object.
     fn draw_change(&mut self, kind: Kind, random: &mut Random) -> Option<(Kind, usize, usize)> {
         let pods = self.resources[PODS].objects.len();
         let kind = match kind {
@@ -197,8 +197,8 @@ impl Kubernetes {
         Some((kind, resource, self.resources[resource].draw(random)?))
     }
 
-    /// `TxnRequest`: compare 1, success 2, failure 3. `Compare`: target 2 (MOD is 2), key 3,
-    /// mod_revision 6. `RequestOp`: range 1, put 2, delete_range 3.
+    /// Encodes a conditional write. Field numbers: `TxnRequest`: compare 1, success 2, failure 3. `Compare`: target 2
+    /// (MOD is 2), key 3, mod_revision 6. `RequestOp`: range 1, put 2, delete_range 3.
     fn change(
         &mut self,
         slot: SlotId,
@@ -230,7 +230,8 @@ impl Kubernetes {
         request(Method::Txn, kind, Want::Message)
     }
 
-    /// `RangeRequest`: key 1, range_end 2, limit 3, revision 4, count_only 9.
+    /// Encodes a get, list or count. Field numbers of `RangeRequest`: key 1, range_end 2, limit 3, revision 4,
+    /// count_only 9.
     fn read(&mut self, slot: SlotId, kind: Kind, draw: Draw<'_>) -> Request {
         let (pods, out) = (&self.resources[PODS], draw.message);
         match kind {
@@ -260,8 +261,9 @@ impl Kubernetes {
         }
     }
 
-    /// `TxnResponse`: header 1, succeeded 2, responses 3; `ResponseHeader`: revision 3;
-    /// `ResponseOp`: response_range 1; `RangeResponse`: kvs 2; `KeyValue`: mod_revision 3.
+    /// Handles the response to a write. Field numbers: `TxnResponse`: header 1, succeeded 2, responses 3;
+    /// `ResponseHeader`: revision 3; `ResponseOp`: response_range 1; `RangeResponse`: kvs 2; `KeyValue`: mod_revision
+    /// 3.
     fn changed(&mut self, slot: SlotId, kind: Kind, message: &[u8]) -> Result<(), Malformed> {
         let revision = Fields(Fields(message).bytes(1)?).number(3)?;
         let change = &mut self.changes[slot];
@@ -275,7 +277,8 @@ impl Kubernetes {
         Ok(())
     }
 
-    /// `RangeResponse`: header 1, kvs 2, count 4. There is more when more were counted than came.
+    /// Handles one page of a list. Another page follows if `count` exceeds the number of keys returned. Field numbers
+    /// of `RangeResponse`: header 1, kvs 2, count 4.
     fn listed(&mut self, slot: SlotId, message: &[u8]) -> Result<(), Malformed> {
         let mut fields = Fields(message);
         let (mut revision, mut count, mut came) = (0, 0, 0);
@@ -310,7 +313,7 @@ fn request(method: Method, kind: Kind, want: Want) -> Request {
     Request { via: Via::Unary(method), operation: kind as usize, want, tag: kind as u64 }
 }
 
-/// Tags above those of kinds are those of the prefill: this, the resource, and the first number.
+/// Tag bit that marks a prefill request. The other bits hold the resource and the number of the first key.
 const PREFILL: u64 = 1 << 62;
 const PREFILL_PODS: u64 = 1 << 61;
 

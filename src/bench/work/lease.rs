@@ -1,6 +1,6 @@
-//! The life of leases: granted, kept alive a number of times, revoked; a lease for each slot.
+//! The lease workload: each slot grants a lease, renews it several times and revokes it.
 //!
-//! Keep-alives go over a stream of the slot's own, as messages of it; the other two are calls.
+//! Each slot has its own stream for keep-alives. Grant and revoke are unary calls.
 
 use super::super::options::Options;
 use super::super::stats::Stats;
@@ -8,7 +8,7 @@ use super::super::wire::{self, Fields, Malformed};
 use super::{Draw, LongStream, Reaction, Request, SlotId, Via, Work};
 use crate::client::{Method, Want};
 
-/// Long enough never to end within a run, short enough for what an interrupted run leaves behind.
+/// Long enough not to expire during a run, and short enough to clean up after an interrupted run.
 const TTL_SECONDS: i64 = 300;
 
 const GRANT: usize = 0;
@@ -17,7 +17,7 @@ const REVOKE: usize = 2;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Lease {
-    /// 0 without one.
+    /// Lease ID, or 0 if the slot has no lease.
     id: i64,
     kept_alive: u64,
 }
@@ -51,7 +51,7 @@ impl Work for Leases {
         None
     }
 
-    /// `LeaseGrantRequest`: TTL 1; `LeaseKeepAliveRequest` and `LeaseRevokeRequest`: ID 1.
+    /// Encodes the slot's next request. Field 1 is the TTL in a grant, and the ID in a keep-alive or revoke.
     fn next(&mut self, slot: SlotId, draw: Draw<'_>) -> Request {
         let lease = &mut self.leases[slot];
         let (via, operation, number) = match lease.id {
@@ -64,7 +64,7 @@ impl Work for Leases {
         Request { via, operation, want, tag: operation as u64 }
     }
 
-    /// `LeaseGrantResponse`: ID 2.
+    /// Stores the ID (field 2) of a `LeaseGrantResponse`.
     fn answer(&mut self, slot: SlotId, tag: u64, message: &[u8]) -> Result<(), Malformed> {
         if tag == GRANT as u64 {
             let id = Fields(message).number(2)?;
@@ -88,7 +88,7 @@ impl Work for Leases {
         &self.streams
     }
 
-    /// `LeaseKeepAliveResponse`: ID 2, TTL 3, which is 0 for a lease that is no more.
+    /// Checks a `LeaseKeepAliveResponse` (ID 2, TTL 3). A TTL of 0 means that the lease no longer exists.
     fn stream_message(
         &mut self,
         stream: usize,

@@ -1,7 +1,7 @@
-//! What is asked of the server: one file for each family of shapes.
+//! The workloads, with one file for each family of shapes.
 //!
-//! A work writes requests and learns from answers; it knows neither connections nor when its requests
-//! are sent.
+//! A workload encodes requests and updates its state from the responses. It knows nothing about connections or
+//! scheduling.
 
 mod keys;
 mod kubernetes;
@@ -16,83 +16,83 @@ use super::wire::Malformed;
 use crate::client::{Method, Want};
 pub use watch::STAMP_BYTES;
 
-/// The operation that is no request: an event on its way from a put to a watcher.
+/// Name of the operation that measures the time from a put until a watcher receives its event. It is not a request.
 pub const DELIVERY: &str = "delivery";
 
-/// A slot asks, and then waits for the answer. Its number also says on which connection it is.
+/// Index of a slot, which has one request in flight at a time. The index also determines the slot's connection.
 pub type SlotId = usize;
 
-/// What a work has to write a request.
+/// The inputs and the output buffer for encoding one request.
 pub struct Draw<'a> {
     pub random: &'a mut Random,
-    /// From when the latency of the request counts.
+    /// Time from which the request's latency is measured.
     pub start_ns: u64,
-    /// Empty; becomes the message.
+    /// Empty buffer that receives the encoded message.
     pub message: &'a mut Vec<u8>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Request {
     pub via: Via,
-    /// Place in [`Work::operations`].
+    /// Index into [`Work::operations`].
     pub operation: usize,
     pub want: Want,
-    /// Comes back with the answer.
+    /// Opaque value that is passed back to the workload with the response.
     pub tag: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Via {
-    /// A call of its own.
+    /// Send the request as a unary call.
     Unary(Method),
-    /// The next message of a stream that is open: its place in [`Work::streams`].
+    /// Send the request on an open stream, given by its index in [`Work::streams`].
     Stream(usize),
 }
 
-/// A call that stays open for the whole run.
+/// A streaming call that stays open for the whole run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LongStream {
     pub method: Method,
     pub connection: usize,
 }
 
-/// What a message on a long stream leads to.
+/// The engine's action after a message on a long-lived stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reaction {
     Nothing,
-    /// It is the answer that this slot waits for.
+    /// Complete this slot's request successfully.
     Answers(SlotId),
-    /// It is, and says that what was asked could not be done.
+    /// Complete this slot's request as failed.
     Fails(SlotId),
-    /// This is sent on the same stream.
+    /// Send this message on the same stream.
     Send(Vec<u8>),
 }
 
 pub trait Work {
-    /// Names of what is measured.
+    /// Names of the measured operations.
     fn operations(&self) -> &'static [&'static str];
 
-    /// The next request before the load, none when there is no more to prepare. All of them must
-    /// succeed.
+    /// Builds the next prefill request, or returns `None` when the prefill is done. A failed prefill request ends the
+    /// run.
     fn prepare(&mut self, draw: Draw<'_>) -> Option<Request>;
 
-    /// The next request of this slot.
+    /// Builds the slot's next request.
     fn next(&mut self, slot: SlotId, draw: Draw<'_>) -> Request;
 
-    /// A message of the answer, if the request wanted it.
+    /// Handles a response message, if the request asked for it with `Want::Message`.
     fn answer(&mut self, _slot: SlotId, _tag: u64, _message: &[u8]) -> Result<(), Malformed> {
         Ok(())
     }
 
-    /// The request has ended; nothing is in flight for it any more.
+    /// Called when the slot's request has ended, successfully or not.
     fn finished(&mut self, _slot: SlotId, _tag: u64, _is_ok: bool) {}
 
-    /// To be opened when everything is prepared, and again when they were lost.
+    /// The long-lived streams. The engine opens them after the prefill and reopens them if they are lost.
     fn streams(&self) -> &[LongStream] {
         &[]
     }
 
-    /// The first message of such a stream, if it has one to begin with.
+    /// Writes the first message of a newly opened stream. Returns false if there is none.
     fn open_stream(&mut self, _stream: usize, _message: &mut Vec<u8>) -> bool {
         false
     }
@@ -107,12 +107,12 @@ pub trait Work {
         Ok(Reaction::Nothing)
     }
 
-    /// All streams stand, and the load can begin.
+    /// Whether all streams are established, so that the load can begin.
     fn is_set_up(&self) -> bool {
         true
     }
 
-    /// A message for a stream that is due by the clock, and the stream's place.
+    /// If a periodic message is due, writes it and returns the index of its stream.
     fn timer(&mut self, _now_ns: u64, _message: &mut Vec<u8>) -> Option<usize> {
         None
     }
@@ -121,12 +121,12 @@ pub trait Work {
         None
     }
 
-    /// Nothing is requested: what was set up is only held.
+    /// Whether the workload sends no requests and only keeps its streams open.
     fn is_passive(&self) -> bool {
         false
     }
 
-    /// Events that are still to arrive.
+    /// Number of watch events that are expected but have not arrived.
     fn missing(&self) -> u64 {
         0
     }

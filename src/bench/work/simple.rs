@@ -1,4 +1,4 @@
-//! Requests of one kind over a key space: puts, reads, transactions, and reads mixed with puts.
+//! Simple workloads over a key space: puts, reads, transactions, and reads mixed with puts.
 
 use super::super::options::Options;
 use super::super::wire;
@@ -6,12 +6,12 @@ use super::keys::{self, KeySpace, Prefill, Values};
 use super::{Draw, Request, SlotId, Via, Work};
 use crate::client::{Method, Want};
 
-/// What all of them have.
+/// Keys, values and prefill state that these workloads have in common.
 pub struct Space {
     pub keys: KeySpace,
     pub values: Values,
     prefill: Prefill,
-    /// The key that was drawn last.
+    /// The most recently picked key.
     pub key: Vec<u8>,
 }
 
@@ -72,11 +72,11 @@ impl Work for Put {
     }
 }
 
-/// What a read reads.
+/// The scope of a range request.
 #[derive(Clone, Copy)]
 enum Extent {
     Key,
-    /// From a key on; 0 for all keys.
+    /// List up to this many keys from a start key. 0 lists all keys.
     List(u64),
     Count,
 }
@@ -119,7 +119,7 @@ impl Work for Range {
         self.space.prepare(draw)
     }
 
-    /// `RangeRequest`: key 1, range_end 2, limit 3, serializable 7, keys_only 8, count_only 9.
+    /// Encodes a `RangeRequest`: key 1, range_end 2, limit 3, serializable 7, keys_only 8, count_only 9.
     fn next(&mut self, _: SlotId, mut draw: Draw<'_>) -> Request {
         match self.extent {
             Extent::List(0) | Extent::Count => self.space.set_key(0),
@@ -162,7 +162,7 @@ impl Work for Txn {
         self.space.prepare(draw)
     }
 
-    /// Keys that follow one another, since a transaction may put none twice.
+    /// Encodes a transaction that puts consecutive keys, because it must not put a key twice.
     fn next(&mut self, _: SlotId, mut draw: Draw<'_>) -> Request {
         let mut number = self.space.draw_key(&mut draw);
         for _ in 0..self.ops {

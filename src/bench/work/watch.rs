@@ -1,7 +1,6 @@
-//! Fan-out: watchers of one prefix, puts below it, and how long each event is on its way.
+//! The watch workload: many watchers on one prefix, puts under that prefix, and the delivery latency of each event.
 //!
-//! A value begins with the moment at which its put was to begin, by the clock of the run; so whoever
-//! gets the event knows how old it is.
+//! Each value begins with the time at which its put was due, so the receiver of an event can compute its latency.
 
 use super::super::options::Options;
 use super::super::stats::Stats;
@@ -10,7 +9,7 @@ use super::simple::Space;
 use super::{DELIVERY, Draw, LongStream, Reaction, Request, SlotId, Via, Work};
 use crate::client::{Method, Want};
 
-/// Octets of a value that hold when its put began.
+/// Size of the timestamp at the start of a value.
 pub const STAMP_BYTES: usize = 8;
 
 const PUT: usize = 0;
@@ -28,7 +27,7 @@ pub struct Watch {
     delivered: u64,
 }
 
-/// The watchers of one stream, which are created one after the other.
+/// Counts the watchers of one stream, which are created one at a time.
 #[derive(Clone, Copy, Debug, Default)]
 struct Progress {
     wanted: u64,
@@ -66,7 +65,7 @@ impl Watch {
     }
 }
 
-/// `WatchRequest.create_request` 1: key 1, range_end 2, progress_notify 4, prev_kv 6.
+/// Encodes a `WatchRequest.create_request` (field 1): key 1, range_end 2, progress_notify 4, prev_kv 6.
 pub fn create_request(
     (key, range_end): (&[u8], &[u8]),
     has_prev_kv: bool,
@@ -81,7 +80,7 @@ pub fn create_request(
     });
 }
 
-/// A value with its stamp in front.
+/// Fills `value` with `random`, then overwrites its first bytes with the timestamp.
 #[inline]
 pub fn stamp(value: &mut Vec<u8>, start_ns: u64, random: &[u8]) {
     value.clear();
@@ -91,7 +90,7 @@ pub fn stamp(value: &mut Vec<u8>, start_ns: u64, random: &[u8]) {
     }
 }
 
-/// What a `WatchResponse` says.
+/// Summary of a `WatchResponse`.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Told {
     pub is_created: bool,
@@ -99,10 +98,10 @@ pub struct Told {
     pub events: u64,
 }
 
-/// Reads a response, and records each event that carries a stamp of what is measured.
+/// Parses a response, and records the latency of each event whose timestamp lies in the measured period.
 ///
-/// `WatchResponse`: created 3, canceled 4, cancel_reason 6, events 11; `Event`: kv 2; `KeyValue`:
-/// value 5.
+/// Field numbers: `WatchResponse`: created 3, canceled 4, cancel_reason 6, events 11; `Event`: kv 2; `KeyValue`: value
+/// 5.
 pub fn read_response(
     message: &[u8],
     operation: usize,

@@ -152,7 +152,7 @@ pub struct Revoke {
 }
 
 impl Grant {
-    /// Role, kind of permission, key and end.
+    /// Validates the arguments. Returns the role, permission type, key and range end.
     pub fn check(&self) -> Result<(String, Type, Bytes, Bytes), Failure> {
         let [role, kind, keys @ ..] = &self.args[..] else { return Err(too_few()) };
         if keys.is_empty() {
@@ -177,7 +177,7 @@ fn too_few() -> Failure {
 }
 
 impl Revoke {
-    /// Role, key as it was given, key and end.
+    /// Validates the arguments. Returns the role, the key as typed, and the key and range end to send.
     pub fn check(&self) -> Result<(String, Bytes, Bytes, Bytes), Failure> {
         let (role, keys) = match &self.args[..] {
             [role, keys @ ..] if !keys.is_empty() => (role, keys),
@@ -201,7 +201,7 @@ impl RoleAndKey {
         }
         let key = bytes(&keys[0]);
         if key.is_empty() {
-            // With an end that is a zero, this is every key.
+            // The key `\0` with the range end `\0` covers all keys.
             let end = if self.prefix || self.from_key { none.clone() } else { Bytes::new() };
             return Ok((none, end));
         }

@@ -88,7 +88,7 @@ pub struct MemberAdd {
 }
 
 impl MemberAdd {
-    /// Name and peer URLs.
+    /// Validates the arguments. Returns the member's name and peer URLs.
     pub fn check(&self) -> Result<(&str, Vec<String>), Failure> {
         let name = match &self.args[..] {
             [] => return Err(Failure::arguments("member name not provided")),
@@ -186,7 +186,7 @@ pub enum Snapshot {
     },
 }
 
-/// The target version.
+/// Returns the target version of a downgrade, which must be the only argument.
 pub fn target_version(args: &[String]) -> Result<&str, Failure> {
     match args {
         [] => Err(Failure::arguments("TARGET_VERSION not provided")),
@@ -196,7 +196,7 @@ pub fn target_version(args: &[String]) -> Result<&str, Failure> {
     }
 }
 
-/// The only argument, the id of a member.
+/// Parses the only argument as a hexadecimal member ID.
 pub fn member_id(args: &[String]) -> Result<u64, Failure> {
     let [id] = args else { return Err(Failure::arguments("member ID is not provided")) };
     number::unsigned(id, 16).map_err(|why| {

@@ -1,4 +1,4 @@
-//! Options that all commands have, from the command line and the environment.
+//! Global options, read from the command line and the environment.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -10,13 +10,13 @@ use crate::client::Endpoint;
 use crate::config::read_duration;
 use crate::ctl::failure::Failure;
 
-/// `--command-timeout`, where it is not given.
+/// Default for `--command-timeout`.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 const ENV_PREFIX: &str = "ETCDCTL_";
-/// Variables that are no options: the API of old releases, and the keys of `watch`.
+/// Known variables that are not global options, such as the API version of old releases and the keys for `watch`.
 const ENV_OTHERS: [&str; 4] =
     ["ETCDCTL_API", "ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END", ENV_CLUSTER];
-/// `--cluster` of `endpoint`, which is no option of all commands.
+/// Variable for `endpoint --cluster`, which is not a global option.
 pub const ENV_CLUSTER: &str = "ETCDCTL_CLUSTER";
 
 #[derive(Clone, Debug, Args)]
@@ -137,12 +137,12 @@ pub struct Global {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Password {
     Given(String, String),
-    /// The user's name; the password is to be asked for.
+    /// Only the user name was given, so the command must prompt for the password.
     Ask(String),
 }
 
 impl Password {
-    /// None if no user is named.
+    /// Interprets `--user` and `--password`. Returns `None` if no user is given.
     pub fn of(user: &str, password: &str) -> Option<Password> {
         if user.is_empty() {
             return None;
@@ -160,7 +160,7 @@ impl Global {
         self.command_timeout.unwrap_or(COMMAND_TIMEOUT)
     }
 
-    /// Endpoints without a scheme use TLS.
+    /// Whether endpoints without a scheme use TLS.
     pub fn prefers_tls(&self) -> bool {
         let has_files = self.cacert.is_some() || self.cert.is_some() || self.key.is_some();
         has_files || !self.insecure_transport
@@ -192,7 +192,7 @@ impl Global {
     }
 }
 
-/// Options from `env`, written as arguments, and warnings about variables that are none.
+/// Converts `ETCDCTL_*` variables to command-line arguments. Also returns warnings about unknown or invalid variables.
 pub fn from_environment(
     command: &Command,
     matches: &ArgMatches,
@@ -239,7 +239,7 @@ pub fn from_environment(
     Ok((args, warnings))
 }
 
-/// As Go reads it.
+/// Parses a boolean like Go's `strconv.ParseBool`.
 pub fn boolean(text: &str) -> Result<bool, String> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),

@@ -1,4 +1,4 @@
-//! Commands for keys, as requests.
+//! Key-value commands and their conversion to requests.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -100,7 +100,7 @@ impl Get {
             "VERSION" => SortTarget::Version,
             _ => return Err(Failure::feature(format!("bad sort target {}", self.sort_by))),
         };
-        // Keys come in ascending order by themselves.
+        // Ascending key order is the default, so the server need not sort.
         let order = match (target, order) {
             (SortTarget::Key, SortOrder::Ascend) => SortOrder::None,
             (_, order) => order,
@@ -156,7 +156,7 @@ pub struct Put {
 }
 
 impl Put {
-    /// `input` reads the standard input, if it has to give the value.
+    /// Builds the request. `input` reads the value from standard input if the command line has none.
     pub fn request(
         &self,
         input: impl FnOnce() -> Option<Vec<u8>>,
@@ -223,7 +223,7 @@ impl Del {
         Ok(pb::DeleteRangeRequest { key, range_end, prev_kv: self.prev_kv })
     }
 
-    /// For a range that may be a mistake: somebody meant two keys.
+    /// Returns a warning for `del A B` without `--range`, because the user may have meant two keys, not a range.
     pub fn warning(&self) -> Option<String> {
         let [from, to] = &self.args[..] else { return None };
         (!self.range).then(|| {
@@ -282,13 +282,13 @@ pub struct Watch {
     /// Read lines from the standard input: watch [OPTIONS] KEY [RANGE_END], and progress
     #[arg(long, short)]
     pub interactive: bool,
-    /// The line ends with two dashes, and no command after them.
+    /// Whether the command line ends with `--` and no command after it.
     #[arg(skip)]
     pub ends_with_separator: bool,
 }
 
 impl Watch {
-    /// `env` has the key and the end of the range from the environment.
+    /// Builds the request. `env` holds the key and range end from the environment variables.
     pub fn request(&self, env: &[OsString]) -> Result<pb::WatchCreateRequest, Failure> {
         let bad = |why: &str| Failure::arguments(format!("bad number of arguments{why}"));
         if self.ends_with_separator {
@@ -343,7 +343,7 @@ pub fn bytes(text: &OsString) -> Bytes {
     text.clone().into_vec().into()
 }
 
-/// Whether `--consistency` allows what only the asked member knows.
+/// Whether `--consistency` asks for a serializable read, as opposed to a linearizable one.
 pub fn is_serializable(consistency: &str) -> Result<bool, Failure> {
     match consistency {
         "s" => Ok(true),
@@ -363,13 +363,13 @@ fn range(
         Some(_) if prefix || from_key => Err(Failure::arguments(NO_RANGE_END)),
         Some(end) => Ok((key, bytes(end))),
         None if !prefix && !from_key => Ok((key, Bytes::new())),
-        // The end that is none is a zero.
+        // The range end `\0` means that there is no upper bound.
         None if from_key && !key.is_empty() => Ok((key, Bytes::from_static(b"\0"))),
         None => Ok(prefix_range(&key)),
     }
 }
 
-/// All keys that begin with `prefix`, as key and end of a range.
+/// Returns the key and range end that cover all keys with `prefix`.
 pub fn prefix_range(prefix: &[u8]) -> (Bytes, Bytes) {
     match prefix {
         [] => (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")),

@@ -1,6 +1,6 @@
-//! The command line of `ringd ctl`: etcdctl's commands and options, read by clap.
+//! The command line of `ringd ctl`: etcdctl's commands and options, parsed with clap.
 //!
-//! Where cobra and clap differ, `crate::ctl::cobra` makes clap read what cobra reads.
+//! Where clap differs from cobra (etcdctl's parser), `crate::ctl::cobra` makes it behave like cobra.
 
 mod auth;
 mod cluster;
@@ -130,13 +130,13 @@ const GROUPS: [(&str, &[&str]); 5] = [
 /// Result of parsing a command line.
 #[derive(Debug)]
 pub enum Parsed {
-    /// With warnings about the environment.
+    /// Run the command. The strings are warnings about environment variables.
     Run(Box<Arguments>, Vec<String>),
-    /// Text for the standard output.
+    /// Print this text to standard output.
     Print(String),
 }
 
-/// `name` is how the program was called, `env` the environment.
+/// Parses a command line. `name` is the name under which the program was invoked, and `env` is the environment.
 pub fn parse(
     name: &'static str,
     args: Vec<OsString>,
@@ -172,7 +172,7 @@ pub fn parse(
     Ok(Parsed::Run(Box::new(arguments), warnings))
 }
 
-/// The words behind `watch` in a line of the interactive mode.
+/// Parses the words that follow `watch` on an input line in interactive mode.
 pub fn read_watch(words: Vec<OsString>) -> Result<Watch, Failure> {
     let ends_with_separator = words.last().is_some_and(|last| last == "--");
     let line = [OsString::from("watch")].into_iter().chain(words).collect();
@@ -185,7 +185,7 @@ pub fn read_watch(words: Vec<OsString>) -> Result<Watch, Failure> {
     }
 }
 
-/// The whole command, for parsing and for completions.
+/// Builds the clap command tree, for parsing and for shell completions.
 pub fn command(name: &'static str) -> Command {
     let command = cobra::adapt(Arguments::command()).name(name).bin_name(name);
     let overview = overview(name, &command);
@@ -227,13 +227,13 @@ fn options(name: &'static str) -> String {
     format!("Options that can be given to any command:\n\n{list}")
 }
 
-/// Completions for one of [`SHELLS`].
+/// Generates the completion script for one of [`SHELLS`].
 pub fn completion(name: &'static str, shell: &str) -> String {
-    // Options that all commands have are hidden from help, and are completed all the same.
+    // Global options are hidden from the help, but must still be completed.
     cobra::completion(shell, command(name).mut_args(|arg| arg.hide(false)), name)
 }
 
-/// Whether there is a command of this name, for tests of completeness.
+/// Whether the subcommand at `path` exists. Tests use it to check that no etcdctl command is missing.
 pub fn has_command(path: &[&str]) -> bool {
     let root = command("etcdctl");
     let found =

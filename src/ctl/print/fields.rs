@@ -1,5 +1,5 @@
-//! `--write-out=fields`: one field a line. etcdctl does not know it for users, downgrades, changed members, the status of
-//! auth and new leaders.
+//! `--write-out=fields`: one field per line. As in etcdctl, this format is not supported for `user get`, `user list`,
+//! downgrades, membership changes, `auth status` and `move-leader`.
 
 use super::{Answer, Health, alarm_name, line};
 use crate::ctl::quote::quote;
@@ -13,7 +13,7 @@ pub struct Fields<'a> {
 }
 
 impl Fields<'_> {
-    /// False if the answer is not known in this format.
+    /// Prints the response. Returns false if this format does not support it.
     pub fn answer(&mut self, answer: &Answer<'_>) -> bool {
         match answer {
             Answer::Get(response) => self.get(response),
@@ -59,7 +59,7 @@ impl Fields<'_> {
             Answer::RoleGet(_, response) => {
                 self.header(answer.header());
                 for permission in &response.perm {
-                    // With the second space that etcdctl has here.
+                    // etcdctl prints two spaces here.
                     line(
                         self.out,
                         format_args!("\"PermType\" :  {}", permission.perm_type().as_str_name()),
@@ -107,7 +107,7 @@ impl Fields<'_> {
         self.field(name, quote(value.as_ref()));
     }
 
-    /// The id of a member or a cluster.
+    /// Prints a member ID or cluster ID.
     fn id(&mut self, name: &str, id: u64) {
         if self.hex { self.field(name, format_args!("{id:x}")) } else { self.field(name, id) }
     }
@@ -126,7 +126,7 @@ impl Fields<'_> {
         self.field("RaftTerm", header.raft_term);
     }
 
-    /// `before`: what the names of the fields begin with.
+    /// Prints a key-value pair. `before` is the prefix of the field names.
     fn kv(&mut self, before: &str, kv: &mvccpb::KeyValue) {
         self.text(&format!("{before}Key"), &kv.key);
         self.field(&format!("{before}CreateRevision"), kv.create_revision);

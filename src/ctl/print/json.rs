@@ -1,5 +1,5 @@
-//! `--write-out=json`: the response as Go's `encoding/json` writes its struct. That is not the JSON of the gateway: numbers
-//! and enums are numbers, and names have the spelling of the struct.
+//! `--write-out=json`: the response as Go's `encoding/json` writes its struct. Unlike in the gateway's JSON, integers
+//! and enums are JSON numbers, and field names are spelled as in the struct.
 
 use super::Answer;
 use crate::gateway::{Escape, string};
@@ -11,7 +11,8 @@ use base64::engine::general_purpose::STANDARD;
 use std::fmt::Display;
 use std::io::Write;
 
-/// `hex`: the ids of members and clusters as strings, which etcdctl does for answers about members only.
+/// Prints the response as JSON. With `hex`, member and cluster IDs are hexadecimal strings, but as in etcdctl only in
+/// responses of `member` commands.
 pub fn answer(answer: &Answer<'_>, hex: bool, out: &mut Vec<u8>) {
     match answer {
         Answer::EndpointHealth(endpoints) => list_or_null(endpoints, out, |json, health| {
@@ -38,7 +39,7 @@ pub fn answer(answer: &Answer<'_>, hex: bool, out: &mut Vec<u8>) {
 fn response(json: &mut Json<'_>, answer: &Answer<'_>, hex: bool) {
     match answer {
         Answer::Watch(response) => return watch(json, response),
-        // In these the fields of the header are beside the others.
+        // Lease responses have the header's fields inline, not in a nested object.
         Answer::LeaseGrant(response) => {
             header(json, answer.header());
             json.always("ID", response.id);
@@ -260,7 +261,7 @@ fn hash_kv(json: &mut Json<'_>, response: &pb::HashKvResponse) {
     json.number("hash_revision", response.hash_revision);
 }
 
-/// A Go slice that was never made is `null`.
+/// Writes a list, or `null` if it is empty, as Go does for a nil slice.
 fn list_or_null<T>(items: &[T], out: &mut Vec<u8>, fields: impl Fn(&mut Json<'_>, &T)) {
     if items.is_empty() { out.extend_from_slice(b"null") } else { list(items, out, fields) }
 }
@@ -276,19 +277,19 @@ fn list<T>(items: &[T], out: &mut Vec<u8>, fields: impl Fn(&mut Json<'_>, &T)) {
     out.push(b']');
 }
 
-/// In quotes.
+/// Encodes bytes as a quoted base64 string.
 fn base64(bytes: &[u8]) -> String {
     format!("\"{}\"", STANDARD.encode(bytes))
 }
 
-/// In quotes.
+/// Encodes text as a quoted JSON string.
 fn escaped(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     string(text, Escape::Html, &mut out);
     out
 }
 
-/// An object that is being written. Methods leave out what is zero or empty, except for those called `always`.
+/// Writer for a JSON object. Its methods omit zero and empty values, except the `always*` methods.
 struct Json<'a> {
     out: &'a mut Vec<u8>,
     is_empty: bool,
@@ -310,7 +311,7 @@ impl Json<'_> {
 
     fn always(&mut self, name: &str, value: impl Display) {
         self.name(name);
-        // A vector takes everything.
+        // Writing to a `Vec` cannot fail.
         let _ = write!(self.out, "{value}");
     }
 

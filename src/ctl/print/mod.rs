@@ -1,8 +1,7 @@
-//! Answers as text, in the formats of `--write-out`. Every byte is the same as in etcdctl 3.7.5, except where
-//! `protobuf.rs` says otherwise.
+//! Formats responses for `--write-out`. The output matches etcdctl 3.7.5 byte for byte, except as noted in
+//! `protobuf.rs`.
 //!
-//! Pure functions: a [`Printer`] is given an answer and the buffers that it adds to. It deliberately knows neither
-//! exit codes nor where the text goes.
+//! There is no I/O here: a [`Printer`] appends to buffers that the caller provides, and knows nothing about exit codes.
 //!
 //! ```text
 //! simple.rs fields.rs json.rs table.rs protobuf.rs    one format each
@@ -31,7 +30,7 @@ pub enum Format {
     Protobuf,
 }
 
-/// Everything that a command has to show. The other values beside a response are what was asked for.
+/// The result of a command, ready to print. Values next to a response are arguments of the request.
 #[derive(Clone, Copy, Debug)]
 pub enum Answer<'a> {
     Get(&'a pb::RangeResponse),
@@ -43,7 +42,7 @@ pub enum Answer<'a> {
     LeaseGrant(&'a pb::LeaseGrantResponse),
     LeaseRevoke(i64, &'a pb::LeaseRevokeResponse),
     LeaseKeepAlive(&'a pb::LeaseKeepAliveResponse),
-    /// With the keys of the lease or without.
+    /// The flag says whether to print the lease's keys.
     LeaseTimeToLive(&'a pb::LeaseTimeToLiveResponse, bool),
     LeaseList(&'a pb::LeaseLeasesResponse),
 
@@ -54,10 +53,10 @@ pub enum Answer<'a> {
     MemberList(&'a pb::MemberListResponse),
 
     EndpointHealth(&'a [Health]),
-    /// Each with its endpoint.
+    /// Pairs of an endpoint and its status.
     EndpointStatus(&'a [(String, pb::StatusResponse)]),
     EndpointHashKv(&'a [(String, pb::HashKvResponse)]),
-    /// The former leader and the new one.
+    /// IDs of the old leader and the new leader.
     MoveLeader(u64, u64, &'a pb::MoveLeaderResponse),
     Alarm(&'a pb::AlarmResponse),
     DowngradeValidate(&'a pb::DowngradeResponse),
@@ -69,14 +68,14 @@ pub enum Answer<'a> {
     RoleDelete(&'a str, &'a pb::AuthRoleDeleteResponse),
     RoleList(&'a pb::AuthRoleListResponse),
     RoleGrantPermission(&'a str, &'a pb::AuthRoleGrantPermissionResponse),
-    /// Role, key, end of the range.
+    /// Role, key and range end.
     RoleRevokePermission(&'a str, &'a [u8], &'a [u8], &'a pb::AuthRoleRevokePermissionResponse),
 
     UserAdd(&'a str, &'a pb::AuthUserAddResponse),
     UserGet(&'a str, &'a pb::AuthUserGetResponse),
     UserList(&'a pb::AuthUserListResponse),
     UserChangePassword(&'a pb::AuthUserChangePasswordResponse),
-    /// User and role.
+    /// User name and role name.
     UserGrantRole(&'a str, &'a str, &'a pb::AuthUserGrantRoleResponse),
     UserRevokeRole(&'a str, &'a str, &'a pb::AuthUserRevokeRoleResponse),
     UserDelete(&'a str, &'a pb::AuthUserDeleteResponse),
@@ -90,30 +89,30 @@ pub struct Health {
     pub is_healthy: bool,
     /// How long the request took, as Go writes a duration; empty if there was no connection.
     pub took: String,
-    /// Empty if there was none.
+    /// Error message, or empty on success.
     pub error: String,
 }
 
-/// What an answer becomes.
+/// The output of a command.
 #[derive(Debug, Default)]
 pub struct Text {
-    /// For the standard output.
+    /// Bytes for standard output.
     pub out: Vec<u8>,
-    /// For the standard error.
+    /// Bytes for standard error.
     pub err: Vec<u8>,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub struct Printer {
     pub format: Format,
-    /// `--hex`
+    /// Whether `--hex` is set.
     pub hex: bool,
-    /// `get --print-value-only`
+    /// Whether `get --print-value-only` is set.
     pub value_only: bool,
 }
 
 impl Printer {
-    /// None if there is no such format.
+    /// Returns `None` if `write_out` is not a known format.
     pub fn new(write_out: &str, hex: bool) -> Option<Printer> {
         let format = match write_out {
             "simple" => Format::Simple,
@@ -126,7 +125,7 @@ impl Printer {
         Some(Printer { format, hex, value_only: false })
     }
 
-    /// Adds the answer to `text`. The error is the complaint that the format does not have this answer.
+    /// Appends the formatted response to `text`. Fails if the format does not support this kind of response.
     pub fn print(&self, answer: &Answer<'_>, text: &mut Text) -> Result<(), String> {
         let Printer { format, hex, value_only } = *self;
         let (is_known, name) = match format {
@@ -147,7 +146,7 @@ impl Printer {
 }
 
 impl<'a> Answer<'a> {
-    /// The header of the response. Answers about endpoints have one for each.
+    /// The response header. `None` for `endpoint` commands, which have one header per endpoint.
     fn header(&self) -> Option<&'a pb::ResponseHeader> {
         let header = match self {
             Answer::Get(response) => &response.header,
@@ -193,11 +192,11 @@ impl<'a> Answer<'a> {
 }
 
 fn line(out: &mut Vec<u8>, text: impl std::fmt::Display) {
-    // A vector takes everything.
+    // Writing to a `Vec` cannot fail.
     let _ = writeln!(out, "{text}");
 }
 
-/// The name of an alarm.
+/// The name of an alarm type, or its number if the type is unknown.
 fn alarm_name(alarm: i32) -> String {
     pb::AlarmType::try_from(alarm)
         .map_or_else(|_| alarm.to_string(), |known| known.as_str_name().to_owned())

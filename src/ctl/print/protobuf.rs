@@ -1,13 +1,13 @@
 //! `--write-out=protobuf`: the response as the server sent it.
 //!
-//! etcdctl writes no more than the header of most answers about leases, and these are the same here. It revokes a lease
-//! and then fails, because its printer does not know that response; here the response is written.
+//! For most lease responses etcdctl writes only the header, and so does this module. One difference: etcdctl fails
+//! after revoking a lease, because its printer does not know that response. This module writes the response.
 
 use super::Answer;
 use crate::proto::etcdserverpb as pb;
 use prost::Message;
 
-/// False if the answer is not one message.
+/// Writes the encoded response. Returns false for `endpoint` commands, whose result is not a single message.
 pub fn answer(answer: &Answer<'_>, out: &mut Vec<u8>) -> bool {
     let bytes = match answer {
         Answer::Get(response) => response.encode_to_vec(),
@@ -52,7 +52,7 @@ pub fn answer(answer: &Answer<'_>, out: &mut Vec<u8>) -> bool {
     true
 }
 
-/// Without the numbers of the watcher and the reason of its end, which etcdctl leaves out.
+/// Clears the fields that etcdctl omits: the watch ID, the cancel reason and the fragment flag.
 fn watch(response: &pb::WatchResponse) -> pb::WatchResponse {
     pb::WatchResponse {
         watch_id: 0,

@@ -1,4 +1,4 @@
-//! The columns of answers that are one line for each member or endpoint. `simple` joins them with commas.
+//! Columns of the outputs that have one row per member or endpoint. The `simple` format joins them with commas.
 
 use super::Health;
 use crate::proto::etcdserverpb as pb;
@@ -70,11 +70,11 @@ pub fn status((endpoint, status): &(String, pb::StatusResponse)) -> [String; 16]
 
 fn percentage_not_in_use(status: &pb::StatusResponse) -> i128 {
     let (all, in_use) = (i128::from(status.db_size), i128::from(status.db_size_in_use));
-    // A server that has not said its size yet.
+    // The server may not have reported its size yet.
     if all == 0 { 0 } else { 100 - in_use * 100 / all }
 }
 
-/// A size in decimal units: `20 kB`, `1.1 GB`.
+/// Formats a size in decimal units: `20 kB`, `1.1 GB`.
 pub fn size(bytes: u64) -> String {
     if bytes < 10 {
         return format!("{bytes} B");

@@ -1,11 +1,11 @@
-//! `--write-out=simple`: for people, and for scripts that take keys and values as they are.
+//! `--write-out=simple`: the default format, for people and for scripts that need raw keys and values.
 
 use super::{Answer, Health, Text, alarm_name, line, rows};
 use crate::proto::authpb::{Permission, permission::Type};
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::{etcdserverpb as pb, mvccpb};
 
-/// What the range of a permission ends with if it has no end.
+/// Range end of a permission that has no upper bound.
 const OPEN_END: &[u8] = b"\0";
 
 pub struct Simple<'a> {
@@ -61,7 +61,7 @@ impl Simple<'_> {
         self.line(cells.join(", "));
     }
 
-    /// Bytes as they are, or each as `\x61`.
+    /// Prints a line of raw bytes. With `--hex`, prints each byte as an escape such as `\x61`.
     fn bytes(&mut self, bytes: &[u8]) {
         if self.hex {
             let escaped = bytes.iter().map(|byte| format!("\\x{byte:02x}"));
@@ -136,7 +136,7 @@ impl Simple<'_> {
         }
     }
 
-    /// A message as Go's protobuf shows it: without fields that are zero, and with two spaces between the others.
+    /// Prints an alarm in Go's protobuf text format: zero fields are omitted, and two spaces separate the others.
     fn alarm(&mut self, alarm: &pb::AlarmMember) {
         let member = (alarm.member_id != 0).then(|| format!("memberID:{}", alarm.member_id));
         let kind = (alarm.alarm != 0).then(|| format!("alarm:{}", alarm_name(alarm.alarm)));
@@ -195,13 +195,13 @@ impl Simple<'_> {
         self.line(format_args!(" is revoked from role {role}"));
     }
 
-    /// Parts of a line.
+    /// Appends bytes to the current line.
     fn add(&mut self, parts: &[&[u8]]) {
         parts.iter().for_each(|part| self.text.out.extend_from_slice(part));
     }
 }
 
-/// The line of a command that has done what it was told to.
+/// Returns the confirmation message of a successful command.
 fn done(answer: &Answer<'_>) -> String {
     let cluster = answer.header().map_or(0, |header| header.cluster_id);
     let downgrade = |what: &str, response: &pb::DowngradeResponse| {
@@ -249,7 +249,7 @@ fn done(answer: &Answer<'_>) -> String {
     }
 }
 
-/// Whether a range has exactly the keys that begin with its first one.
+/// Whether the range contains exactly the keys that have `key` as a prefix.
 fn is_prefix_range(key: &[u8], end: &[u8]) -> bool {
     let highest = key.iter().rev().take_while(|byte| **byte == u8::MAX).count();
     match key[..key.len() - highest].split_last() {

@@ -1,9 +1,9 @@
-//! `--write-out=table`: boxes of lines, as wide as their widest cells.
+//! `--write-out=table`: tables with box-drawing borders. Each column is as wide as its widest cell.
 
 use super::{Answer, rows};
 use unicode_width::UnicodeWidthStr;
 
-/// False if the answer cannot be a table.
+/// Prints the response as a table. Returns false if this format does not support it.
 pub fn answer(answer: &Answer<'_>, out: &mut Vec<u8>) -> bool {
     let text = match answer {
         Answer::MemberList(response) => table(rows::MEMBER, &response.members, rows::member),
@@ -16,7 +16,7 @@ pub fn answer(answer: &Answer<'_>, out: &mut Vec<u8>) -> bool {
     true
 }
 
-/// One row for each item, below titles that are centred. Cells are aligned to the right.
+/// Renders a table with one row per item. Titles are centred and cells are right-aligned.
 pub fn table<T, const N: usize>(
     titles: [&str; N],
     items: &[T],
@@ -44,7 +44,7 @@ pub fn table<T, const N: usize>(
     }
     for row in &rows {
         for (cell, width) in row.iter().zip(widths) {
-            // Not by `format!`, which counts characters and not the columns that they take.
+            // Pad by hand: `format!` counts characters, not terminal columns.
             text.push_str(&format!("│ {}{cell} ", " ".repeat(width - cell.width())));
         }
         text.push_str("│\n");

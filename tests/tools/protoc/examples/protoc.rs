@@ -1,4 +1,4 @@
-//! Called as `protoc`, by `run` beside this crate.
+//! A stand-in for `protoc`, started by the `run` script of this crate.
 
 fn main() -> std::process::ExitCode {
     protoc::run(std::env::args().skip(1))

@@ -1,7 +1,7 @@
 //! The part of `protoc` that `prost-build` calls: compiles `.proto` files into one file descriptor set.
 //!
-//! The crate `etcd-client` runs `protoc` in its build script and finds it by `PROTOC`, which `.cargo/config.toml`
-//! points at `run` beside this crate. Knows no other output than a descriptor set, and refuses what it does not know.
+//! The `etcd-client` crate runs `protoc` in its build script and finds it through `PROTOC`, which `.cargo/config.toml`
+//! sets to this crate's `run` script. The only output is a descriptor set, and unknown options are rejected.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -32,7 +32,7 @@ pub fn run(args: impl Iterator<Item = String>) -> ExitCode {
     }
 }
 
-/// `None` when only the version is asked for.
+/// Parses the arguments. Returns `None` for `--version`.
 fn parse(mut args: impl Iterator<Item = String>) -> Result<Option<Args>, String> {
     let mut parsed = Args::default();
     while let Some(arg) = args.next() {

@@ -1,33 +1,33 @@
-//! What becomes of operations: when they are done, when they fail, when the power goes.
+//! The effects of disk operations when they complete, fail or are interrupted by a power loss.
 
 use super::{Disk, File, Op, SECTOR};
 
-/// What becomes of what was not durable when the power goes.
+/// Which unsynced data a power loss destroys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// None of it happened.
+    /// All unsynced operations are lost.
     All,
-    /// All of it happened, what nobody has heard of included.
+    /// Nothing is lost, not even operations whose completion was never reported.
     None,
-    /// Each operation happened as a whole or not at all.
+    /// Each operation is either fully applied or lost.
     Whole,
-    /// Each sector of each write is there or not.
+    /// Each sector of each write is kept or lost independently.
     Sectors,
-    /// As `Sectors`, and some are half old: more than what is assumed of a disk.
+    /// Like `Sectors`, but some sectors are only partly written. This is worse than the disk model assumes.
     Torn,
-    /// As `Sectors`, but the first sector of each write is lost.
+    /// Like `Sectors`, but the first sector of each write is always lost.
     Head,
-    /// All but exactly one sector of each write.
+    /// Exactly one sector of each write is lost.
     OneSector,
-    /// The sectors of each write whose bits are set.
+    /// Sector n of each write is kept if bit n is set.
     Exactly(u64),
 }
 
 impl Loss {
-    /// What is tried where nothing is said about it.
+    /// The kinds of loss that tests use by default.
     pub const USUAL: [Loss; 5] = [Loss::All, Loss::None, Loss::Whole, Loss::Sectors, Loss::Torn];
 
-    /// Whether an operation that is no write has happened.
+    /// Decides whether an operation other than a write survives.
     fn happens(self, below: &mut dyn FnMut(u64) -> u64) -> bool {
         match self {
             Loss::All => false,
@@ -36,7 +36,7 @@ impl Loss {
         }
     }
 
-    /// Writes what has arrived of `data`.
+    /// Copies the surviving sectors of `data` to `place`.
     fn write(self, place: &mut [u8], data: &[u8], below: &mut dyn FnMut(u64) -> u64) {
         let one = below(data.len().div_ceil(SECTOR) as u64) as usize;
         let whole = self == Loss::None || (self == Loss::Whole && below(2) == 0);
@@ -67,7 +67,7 @@ impl Loss {
 }
 
 impl Disk {
-    /// An operation is done, as it should be.
+    /// Applies an operation that completed successfully.
     pub(super) fn happen(&mut self, op: &Op) {
         if let Op::Create { file, bytes } = op {
             let content = match self.spare(*bytes) {
@@ -117,19 +117,19 @@ impl Disk {
         }
     }
 
-    /// An operation has failed: what of it has happened nobody knows.
+    /// Applies a random part of a failed operation.
     pub(super) fn happen_in_part(&mut self, op: &Op, below: &mut dyn FnMut(u64) -> u64) {
         match op {
             Op::Write { file, offset, data, .. } => {
                 let file = self.files.get_mut(file).expect("the file is there");
                 let at = *offset as usize;
                 Loss::Sectors.write(&mut file.durable[at..at + data.len()], data, below);
-                // The cache may show all of it, whatever is on the disk.
+                // The page cache may show the whole write, whatever reached the disk.
                 file.show(*offset, data);
             }
             Op::Sync { file } => {
                 let file = self.files.get_mut(file).expect("the file is there");
-                // The kernel takes the pages for clean: no later sync writes what this one has not.
+                // The kernel marks the pages clean, so no later sync writes what this one missed.
                 for (offset, data) in std::mem::take(&mut file.unsynced) {
                     let at = offset as usize;
                     Loss::Sectors.write(&mut file.durable[at..at + data.len()], &data, below);
@@ -140,7 +140,7 @@ impl Disk {
         }
     }
 
-    /// The power goes, and comes back.
+    /// Simulates a power loss and reboot.
     pub fn crash(&mut self, loss: Loss, below: &mut dyn FnMut(u64) -> u64) {
         for outstanding in std::mem::take(&mut self.outstanding) {
             match outstanding.op {
@@ -168,7 +168,7 @@ impl Disk {
         }
         for file in self.files.values_mut() {
             let mut writes = std::mem::take(&mut file.unsynced);
-            // Without a sync between them no order is promised.
+            // The disk may reorder writes that no sync separates.
             for index in (1..writes.len()).rev() {
                 writes.swap(index, below(index as u64 + 1) as usize);
             }
@@ -184,9 +184,8 @@ impl Disk {
         }
     }
 
-    /// The process ends, the system goes on: what it had started happens or not, what was done is
-    /// synced by the one that comes after it and reads past the cache, so that what a failed sync
-    /// has lost is gone.
+    /// Simulates a process restart without a power loss. Outstanding operations may or may not take effect. The new
+    /// process syncs the completed ones and bypasses the page cache, so data lost by a failed sync disappears.
     pub fn restart(&mut self, below: &mut dyn FnMut(u64) -> u64) {
         for outstanding in std::mem::take(&mut self.outstanding) {
             self.happen_in_part(&outstanding.op, below);

@@ -1,19 +1,17 @@
-//! The simulated disk of all tests: of the log, of the store, of a member with both, of clusters.
+//! The simulated disk for the tests of the log, the store, single members and clusters.
 //!
-//! It knows files of bytes, by number. What it is told to do is *started*, and *completed* when the
-//! test says so, in any order; a write shows in what the process reads from its start on, in parts.
-//! At a [`Disk::crash`] the power goes: what was not synced is lost, kept, torn or reordered, as
-//! [`Loss`] says. At a [`Disk::restart`] only the process ends. The N-th operation can be made to
-//! [fail](Disk::fail), or to meet a [full disk](Disk::fill), once or for ever; bits can be
-//! [flipped](Disk::flip).
+//! Files are byte arrays identified by number. An operation is first *started*, and later *completed* by the test, in
+//! any order. Parts of a write become visible to reads as soon as it starts. [`Disk::crash`] simulates a power loss:
+//! unsynced data is lost, kept, torn or reordered according to [`Loss`]. [`Disk::restart`] ends only the process. The
+//! N-th operation can be made to [fail](Disk::fail) or to hit a [full disk](Disk::fill), once or permanently, and bits
+//! can be [flipped](Disk::flip).
 //!
-//! What it takes for granted is the list "Assumptions about the disk" in `docs/FORMAT.md`. It
-//! deliberately does not know what the bytes mean, and holds no random numbers of its own: `below`,
-//! which gives a number below its argument, is the test's.
+//! The model follows "Assumptions about the disk" in `docs/FORMAT.md`. It does not interpret file contents. It has no
+//! random generator: the test passes `below`, which returns a random number less than its argument.
 //!
-//! It has teeth: a write beyond the end of its file, two unfinished writes to the same bytes, and a
-//! sync, growth or cut beside an unfinished operation on the same file are panics, since a program
-//! that does any of these counts on an order that no disk promises.
+//! The disk panics if a program relies on an order that real disks do not guarantee: a write beyond the end of a file,
+//! two outstanding writes to the same bytes, or a sync, grow or truncate while another operation on that file is
+//! outstanding.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -24,28 +22,28 @@ pub use happen::Loss;
 
 pub const SECTOR: usize = 512;
 
-/// The caller's number of a file.
+/// Identifies a file. The caller chooses the number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FileId(pub u64);
 
-/// The caller's name of an operation.
+/// Identifies an operation. The caller chooses the number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token(pub u64);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// A file of zeros, or one of [`Disk::spares_max`] that was removed before and has this length.
-    /// There as a whole and durably when it is done; before, there or not.
+    /// Creates a zero-filled file, or recycles a removed file of this length (see [`Disk::spares_max`]). Atomic, and
+    /// durable once completed.
     Create { file: FileId, bytes: u64 },
-    /// Durable when it is done; before, done or not.
+    /// Removes a file. Atomic, and durable once completed.
     Remove { file: FileId },
-    /// `durable`: as with O_DSYNC, when it is done; else after the next sync.
+    /// Writes data. It is durable on completion if `durable` is set (like O_DSYNC), otherwise after the next sync.
     Write { file: FileId, offset: u64, data: Vec<u8>, durable: bool },
-    /// Makes the writes and cuts that are done durable.
+    /// Makes all completed writes and truncations durable.
     Sync { file: FileId },
-    /// Zeros at the end; durable when it is done.
+    /// Extends the file with zeros. Durable once completed.
     Grow { file: FileId, bytes: u64 },
-    /// Durable after the next sync.
+    /// Shortens the file. Durable after the next sync.
     Truncate { file: FileId, bytes: u64 },
 }
 
@@ -72,38 +70,38 @@ pub enum Outcome {
     Done,
     /// A `Create` or `Grow` found the disk full; nothing has changed.
     NoSpace,
-    /// Something else was wrong; it happened in part, or not at all, or as a whole. After a sync
-    /// that failed, what it should have made durable may show and never be.
+    /// An I/O error. The operation took effect fully, partly or not at all. After a failed sync, data may stay readable
+    /// and yet never become durable.
     Failed,
 }
 
 /// Which operations a fault hits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fault {
-    /// Operations are counted from 1 as they are started.
+    /// Number of the first operation to hit. Operations are numbered from 1 in the order in which they start.
     pub at: u64,
     pub for_ever: bool,
 }
 
 impl Fault {
-    /// `already`: it has hit before.
+    /// Whether the fault hits operation `nth`. `already` says whether it has hit an earlier one.
     fn hits(&self, nth: u64, already: bool) -> bool {
         nth >= self.at && (self.for_ever || !already)
     }
 }
 
-/// Sees each change of what the process reads of a file: offset, bytes.
+/// Callback that receives the offset and bytes of every change to a file's readable content.
 pub type Mirror = Rc<dyn Fn(u64, &[u8])>;
 
 #[derive(Clone, Default)]
 struct File {
-    /// What the process reads.
+    /// The content that reads return, as from the page cache.
     seen: Vec<u8>,
-    /// What a crash certainly leaves.
+    /// The content that is sure to survive a crash.
     durable: Vec<u8>,
-    /// Writes done and not synced, oldest first.
+    /// Writes that are completed but not synced, oldest first.
     unsynced: Vec<(u64, Vec<u8>)>,
-    /// A cut done and not synced.
+    /// New length from a truncation that is completed but not synced.
     cut: Option<u64>,
     mirror: Option<Mirror>,
 }
@@ -144,16 +142,16 @@ impl Clone for Outstanding {
     }
 }
 
-/// Cloning it gives the same disk once more; a mirror then sees the changes of both.
+/// A simulated disk. A clone shares the original's mirrors, which then see the changes of both disks.
 #[derive(Clone, Default)]
 pub struct Disk {
     files: BTreeMap<FileId, File>,
     outstanding: Vec<Outstanding>,
     started: u64,
     completed: u64,
-    /// Bytes for all files together, if they are limited.
+    /// Capacity in bytes for all files together. `None` means unlimited.
     pub space: Option<u64>,
-    /// So many files that are removed are kept, with what is in them, for files to be created.
+    /// Number of removed files that are kept, with their content, for `Create` to recycle.
     pub spares_max: usize,
     spares: Vec<Vec<u8>>,
     recycled: u64,
@@ -164,17 +162,17 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// A file that is there, durably, with this content.
+    /// Adds a durable file with this content.
     pub fn insert(&mut self, file: FileId, content: Vec<u8>) {
         self.files.insert(file, File::of(content));
     }
 
-    /// Takes a file away, durably.
+    /// Removes a file durably and returns its durable content.
     pub fn take(&mut self, file: FileId) -> Option<Vec<u8>> {
         self.files.remove(&file).map(|file| file.durable)
     }
 
-    /// From now on `mirror` is told what the process would read from the file; first all of it.
+    /// Passes the file's readable content to `mirror`, and from then on every change to it.
     pub fn mirror(&mut self, file: FileId, mirror: Mirror) {
         let file = self.files.get_mut(&file).expect("the file is there");
         mirror(0, &file.seen);
@@ -189,17 +187,17 @@ impl Disk {
         self.files.contains_key(&file)
     }
 
-    /// What the process reads.
+    /// The file's content as the process reads it, including unsynced writes.
     pub fn read(&self, file: FileId) -> &[u8] {
         &self.files[&file].seen
     }
 
-    /// What a crash now would certainly leave.
+    /// The file's content that is sure to survive a crash now.
     pub fn durable(&self, file: FileId) -> &[u8] {
         &self.files[&file].durable
     }
 
-    /// Changes a file behind everybody's back.
+    /// Modifies a file's durable content directly, to simulate corruption.
     pub fn spoil(&mut self, file: FileId, spoil: impl FnOnce(&mut Vec<u8>)) {
         let file = self.files.get_mut(&file).expect("the file is there");
         spoil(&mut file.durable);
@@ -218,34 +216,32 @@ impl Disk {
         file.show(bit / 8, &[seen]);
     }
 
-    /// Files that were created out of ones that had been removed.
+    /// Number of files that were created by recycling a removed file.
     pub fn recycled(&self) -> u64 {
         self.recycled
     }
 
-    /// Operations of all kinds started so far.
+    /// Number of operations started so far.
     pub fn started(&self) -> u64 {
         self.started
     }
 
-    /// Operations started plus operations completed: after each of them a crash finds something
-    /// else.
+    /// Number of operation starts plus completions. Each one is a distinct crash point.
     pub fn events(&self) -> u64 {
         self.started + self.completed
     }
 
-    /// The operations `fault` says fail.
+    /// Makes the operations selected by `fault` fail with an I/O error.
     pub fn fail(&mut self, fault: Option<Fault>) {
         (self.failure, self.failures) = (fault, 0);
     }
 
-    /// The creations and growths `fault` says meet a full disk.
+    /// Makes the `Create` and `Grow` operations selected by `fault` fail with a full disk.
     pub fn fill(&mut self, fault: Option<Fault>) {
         (self.shortage, self.shortages) = (fault, 0);
     }
 
-    /// Operations that have failed since [`Disk::fail`], and that met a full disk since
-    /// [`Disk::fill`].
+    /// Numbers of I/O errors since [`Disk::fail`] and of full-disk errors since [`Disk::fill`].
     pub fn faults(&self) -> (u64, u64) {
         (self.failures, self.shortages)
     }
@@ -283,7 +279,7 @@ impl Disk {
                 let file = self.files.get_mut(file).expect("the file is there");
                 let len = file.seen.len() as u64;
                 assert!(*bytes < len, "a cut that makes the file longer");
-                // What is read there from here on is not what was there.
+                // Overwrite the truncated range, so that a later read of it returns garbage.
                 file.show(*bytes, &vec![0xee; (len - bytes) as usize]);
             }
             Op::Create { .. } | Op::Remove { .. } | Op::Sync { .. } | Op::Grow { .. } => {
@@ -293,7 +289,7 @@ impl Disk {
         self.outstanding.push(Outstanding { token, nth: self.started, op });
     }
 
-    /// Ends one of the outstanding operations.
+    /// Completes the outstanding operation at index `nth`.
     pub fn complete(
         &mut self,
         nth: usize,

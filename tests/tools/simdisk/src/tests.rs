@@ -152,7 +152,7 @@ fn the_nth_operation_fails_once_or_for_ever() {
     }
 }
 
-/// fsyncgate: the cache shows what is not on the disk, and a second sync says that all is well.
+/// fsyncgate: the page cache shows data that is not on disk, and a second sync reports success.
 #[test]
 fn what_a_failed_sync_has_lost_shows_until_the_process_ends() {
     let mut lost = 0;
