@@ -1,4 +1,4 @@
-//! Backups: exported from a running member, and imported into the empty store of another one.
+//! Simulated backups: exported from a running member and imported into an empty store.
 
 use ringd::apply::export::{self, Export, Item};
 use ringd::apply::import::{self, Becomes, Import};
@@ -9,9 +9,9 @@ use crate::member::{LEASE_TTL_MIN_S, Member};
 use crate::random::Digest;
 
 pub struct Backup {
-    /// The last entry that it contains.
+    /// Log index of the last entry that the backup contains.
     pub index: u64,
-    /// Bucket, key and value.
+    /// The backup's content, as (bucket, key, value).
     entries: Vec<(&'static str, Vec<u8>, Vec<u8>)>,
     digest: Digest,
 }
@@ -21,7 +21,7 @@ impl Backup {
         let versions =
             export::Versions { cluster: applier.cluster_version.clone(), downgrade: None };
         let mut export = Export::begin(applier, versions);
-        // The first walk leaves values out.
+        // Skip the export's first pass, which omits the values.
         export.rewind();
         let (mut bucket, mut entries, mut digest) = ("", Vec::new(), Digest::EMPTY);
         let mut visit = |item: Item<'_>| match item {

@@ -1,4 +1,5 @@
-//! What members that are behind need of disks: the file of a state that arrives, and old entries out of the leader's log.
+//! Disk I/O for catching up lagging members: the file of an incoming snapshot, and reads of old entries from the
+//! leader's log.
 
 use ringd::node::SnapshotOp;
 use ringd::store::{self, Store};
@@ -8,7 +9,8 @@ use crate::member::Input;
 use crate::world::{Event, STALL_LOOK_US, World};
 
 impl World {
-    /// Entries that another member needs and this one has no longer in memory. To read them takes no time here.
+    /// Reads log entries that a lagging member needs and that are no longer in memory. The read takes no simulated
+    /// time.
     pub fn read_log(&mut self, id: u64) {
         let Some(member) = self.members.get(&id) else { return };
         let Some(process) = member.process.as_ref() else { return };
@@ -52,7 +54,7 @@ impl World {
         self.input(id, Input::Snapshot(op, full));
     }
 
-    /// The process hears that an operation on the file of an arriving state is done.
+    /// Tells the node that an operation on the incoming snapshot's file has completed.
     pub fn snapshot_answer(&mut self, id: u64, op: SnapshotOp, full: bool) {
         let now_us = self.now_us;
         let Some(member) = self.members.get_mut(&id) else { return };

@@ -1,7 +1,7 @@
-//! The calls of clients: their bytes travel to a member's server and back, and each answer is checked.
+//! Client calls: carries their bytes to a member's server and back, and checks each response.
 //!
-//! Every call must end. A client that loses its patience cancels the call, disconnects, or leaves the call open to see
-//! its end. Then it goes to another member, and often tries the same write again.
+//! Every call must end. A client that times out cancels the call, disconnects, or leaves the call open to see how it
+//! ends. It then moves to another member, and often retries the same write.
 
 use std::collections::BTreeMap;
 
@@ -21,20 +21,20 @@ use crate::trace::What;
 use crate::truth::Check;
 use crate::world::{Event, World};
 
-/// A call has ended after this time, unless its member stood still or its client reads slowly.
+/// Every call must end within this time, unless its member was paused or its client reads slowly.
 pub const ANSWER_US: u64 = REQUEST_TIMEOUT_MS * 1_000 + 2_000_000;
-/// A socket takes so many writes of so many bytes before its client has read one.
+/// A socket buffers up to `UNREAD_MAX` writes of up to `WRITE_BYTES` each until the client reads one.
 const UNREAD_MAX: usize = 2;
 const WRITE_BYTES: usize = 256 << 10;
 
-/// Names a connection of a client to a member.
+/// Identifies a connection from a client to a member.
 pub type Conn = u64;
 
-/// Something on its way from a client to a server.
+/// A network event that travels from a client to a server.
 pub enum Sent {
     Connect,
     Bytes(Bytes, Option<Signal>),
-    /// The client has read a piece.
+    /// The client has read one write, which frees space in the socket's buffer.
     Read,
     Close,
 }
@@ -44,11 +44,11 @@ pub struct Line {
     member: u64,
     session: Session,
     open: BTreeMap<OpId, InFlight>,
-    /// When the last bytes arrive at the server, and at the client.
+    /// Arrival times of the last bytes sent to the server and to the client. They keep each direction in order.
     arrival_us: [u64; 2],
 }
 
-/// A server's end of a connection.
+/// The server's end of a client connection.
 pub struct Served {
     id: ConnId,
     unread: usize,
@@ -101,7 +101,7 @@ impl World {
         }
     }
 
-    /// Gives input to the server, or to a front, whose report then carries the signal.
+    /// Feeds input to the server, or to an I/O worker, which then forwards the signal with its next batch of events.
     fn feed_endpoint(
         &mut self,
         id: u64,
@@ -122,7 +122,7 @@ impl World {
         }
     }
 
-    /// Sends the output of the connections that are named as dirty, and of those whose sockets were full.
+    /// Sends the output of dirty connections, and of connections whose sockets were full.
     pub fn speak(&mut self, id: u64) {
         let process = self.process(id);
         let (mut dirty, mut outputs) = (Vec::new(), Vec::new());
@@ -151,7 +151,7 @@ impl World {
         outputs.into_iter().for_each(|(conn, output)| self.say(conn, output));
     }
 
-    /// `None` closes the connection.
+    /// Schedules the delivery of bytes to the client. `None` closes the connection.
     fn say(&mut self, conn: Conn, bytes: Option<Vec<u8>>) {
         let link_us = self.link_us();
         let Some(line) = self.lines.get_mut(&conn) else { return };
@@ -194,7 +194,7 @@ impl World {
         let mut ids = self.member_ids();
         ids.retain(|id| Some(*id) != self.shunned && !self.members[id].is_apart);
         if self.clients_stop {
-            // The watches must be completed now, and a learner serves none.
+            // All watches must catch up now, and a learner serves no watches.
             ids.retain(|id| self.truth.model.members.get(id) != Some(&true));
         }
         self.last_conn += 1;
@@ -225,7 +225,7 @@ impl World {
         }
     }
 
-    /// The client will use another connection. Mostly it lets the calls of this one end.
+    /// Moves the client to another connection. Usually the old one stays open until its calls have ended.
     pub fn move_on(&mut self, number: u64) {
         let client = self.client(number);
         let cancels = client.random.one_in(4);
@@ -250,7 +250,7 @@ impl World {
         }
     }
 
-    /// Plans the client's next request, instead of one that was planned before.
+    /// Schedules the client's next request, replacing any that is already scheduled.
     pub fn think(&mut self, number: u64, least_us: u64) {
         let now_us = self.now_us;
         let client = self.client(number);
@@ -303,7 +303,7 @@ impl World {
         self.flush(conn);
     }
 
-    /// Sends the request that the client has just made, if it is connected. It does not wait for the answer.
+    /// Sends the request that the client has just built, if it is connected. The client does not wait for the response.
     pub fn send_aside(&mut self, number: u64, ask: Ask) {
         let client = self.client(number);
         let (Some(call), Some(conn)) = (client.in_flight.take(), client.conn) else { return };
@@ -338,7 +338,7 @@ impl World {
         self.move_on(number);
     }
 
-    /// Finds a call that is open for too long. With `is_at_rest`, every open call is.
+    /// Fails if a call has been open for too long. With `is_at_rest`, any open call is a failure.
     pub fn find_open_call(&self, is_at_rest: bool) -> Check {
         for line in self.lines.values() {
             let mut open = line.open.values();
@@ -354,7 +354,7 @@ impl World {
         Ok(())
     }
 
-    /// Bytes that were sent at `sent_us` reach a client. `None`: the connection is gone.
+    /// Delivers bytes that the server sent at `sent_us` to a client. `None` means that the connection has closed.
     pub fn hear(&mut self, conn: Conn, bytes: Option<Vec<u8>>, sent_us: u64) {
         let Some(line) = self.lines.get_mut(&conn) else { return };
         let (number, member) = (line.client, line.member);
@@ -370,7 +370,7 @@ impl World {
         self.heard_bytes += bytes.len();
         let process = self.members.get_mut(&member).and_then(|it| it.process.as_mut());
         match process.and_then(|it| it.served.get_mut(&conn)) {
-            // The server notices nothing of a socket that is not full.
+            // The server needs no wake-up unless the socket was full.
             Some(served) if !served.is_stalled => served.unread -= 1,
             _ => self.send_to_member(conn, Sent::Read),
         }

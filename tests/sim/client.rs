@@ -1,5 +1,5 @@
-//! A client: mostly one request at a time, and watches beside it. Requests are made from what the
-//! protocol allows, not from what the server is known to do.
+//! A simulated client. It usually has one request in flight, plus some watches. Requests are generated from what the
+//! protocol allows, not from what the server is known to handle.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -29,43 +29,43 @@ use crate::session::Ask;
 use crate::truth::{Check, Truth};
 use crate::watching::{Wanted, Watch};
 
-/// A request without an answer.
+/// A request that awaits its response.
 #[derive(Debug)]
 pub struct InFlight {
     pub op: OpId,
     pub sent_us: u64,
-    /// The lease that is granted or renewed: id, and seconds if granted.
+    /// For a lease grant, the lease ID and the TTL in seconds.
     pub grants: Option<(i64, i64)>,
     pub renews: Option<i64>,
-    /// The ID that the server gave to a write.
+    /// The proposal ID that the server assigned to a write.
     pub proposal: Option<u64>,
     pub step: Option<Step>,
-    /// It may wait for room before its request timeout begins.
+    /// Whether this is a large write, which may wait for capacity at the server before its request timeout starts.
     pub is_large: bool,
 }
 
 impl InFlight {
-    /// Whether it waits for other clients, without a limit.
+    /// Whether the call waits for a lock or an election, which has no time limit.
     pub fn waits_for_lock(&self) -> bool {
         matches!(self.step, Some(Step::Acquire(_)))
     }
 }
 
 pub enum Role {
-    /// It uses keys, leases and watches.
+    /// Sends key-value, lease and watch requests.
     General,
-    /// It only wants to know whether the cluster takes writes, and soon.
+    /// Sends only puts, at a high rate, to detect when the cluster accepts writes again.
     Probe,
     Contender(Contender),
-    /// With the last leader that it has observed.
+    /// Observes the election. Holds the last leader that it has seen.
     Observer(Option<KeyValue>),
 }
 
-/// A watch on the present connection.
+/// A watch on the client's current connection.
 pub struct Watching {
     pub id: i64,
     pub watch: Watch,
-    /// The revision that was asked for on this connection.
+    /// The start revision requested on this connection.
     pub start: i64,
     pub is_created: bool,
     pub is_wanted: bool,
@@ -100,19 +100,19 @@ pub struct Client {
     pub number: u64,
     pub random: Random,
     pub conn: Option<Conn>,
-    /// The request that `next` has just made.
+    /// The request that `next` has just built.
     pub in_flight: Option<InFlight>,
     pub awaited: Option<OpId>,
     pub wakes_us: u64,
-    /// The member that the next connection avoids.
+    /// The member that the next connection should avoid.
     pub failed_at: Option<u64>,
-    /// The last write, if the client has waited for its answer in vain so far.
+    /// The last write, while it has no definite outcome. The client may retry it.
     unanswered: Option<(OpId, Method, Vec<u8>)>,
     pub watches: Vec<Watching>,
     next_watch: i64,
     leases: Vec<i64>,
     ops: u64,
-    /// Requests with large answers, which begin at `Odds::large_from_us`.
+    /// Pending requests with large responses. The client starts sending them at `Odds::large_from_us`.
     large: VecDeque<Request>,
     pub is_slow: bool,
     pub role: Role,
@@ -120,18 +120,18 @@ pub struct Client {
     pub patience_us: u64,
 }
 
-/// How long a client that probes thinks and waits: both far below an election timeout.
+/// Think time and timeout of the probe client. Both are well below an election timeout.
 const PROBE_THINK_US: u64 = 50_000;
 const PROBE_PATIENCE_US: u64 = 500_000;
 
-/// How long contenders hold a lock and pause, and how long they wait for it, on average.
+/// Mean times to choose from: for holding a lock and pausing, and for waiting to acquire it.
 const CONTENDER_THINK_US: [u64; 2] = [100_000, 400_000];
 const LOCK_PATIENCE_US: [u64; 3] = [50_000, 500_000, 3_000_000];
 
-/// A lease ID begins with the number of the client that has made it up.
+/// The bits of a lease ID from this position up hold the number of the client that chose the ID.
 const LEASE_CLIENT_SHIFT: u32 = 20;
 
-/// Watches of one client at the same time.
+/// Maximum number of concurrent watches per client.
 const WATCHES_MAX: usize = 3;
 
 impl Client {
@@ -174,7 +174,7 @@ impl Client {
         client
     }
 
-    /// One that does nothing but put, one put after the other.
+    /// Creates a probe client, which only sends puts, one after another.
     pub fn probe(number: u64, random: Random, odds: &Odds) -> Client {
         Client {
             role: Role::Probe,
@@ -185,7 +185,7 @@ impl Client {
         }
     }
 
-    /// Forgets all that refers to the data of the cluster.
+    /// Drops all client state that refers to the cluster's data, after that data was replaced.
     pub fn restart(&mut self) {
         self.watches.clear();
         match &mut self.role {
@@ -197,12 +197,12 @@ impl Client {
         }
     }
 
-    /// How long this client waits before it reads.
+    /// Delay before this client reads a response. It is non-zero only for slow watchers.
     pub fn reading_us(&mut self) -> u64 {
         if self.is_slow && !self.watches.is_empty() { self.random.around(300_000) } else { 0 }
     }
 
-    /// A new connection: the watches go on where they were.
+    /// Returns the requests that resume the client's watches and Observe stream on a new connection.
     pub fn resume(&mut self) -> Vec<Ask> {
         self.watches.retain(|watching| watching.is_wanted);
         let mut asks =
@@ -217,7 +217,7 @@ impl Client {
         asks
     }
 
-    /// Checks a response on the stream of watches.
+    /// Checks a response on the watch stream.
     pub fn watched(&mut self, response: &WatchResponse, model: &Model) -> Check {
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         if response.watch_id == -1 && !response.created {
@@ -242,7 +242,7 @@ impl Client {
         Ok(())
     }
 
-    /// How long the client waits for its next call, and the deadline that it tells the server.
+    /// Returns the client's timeout for its next call, and the `grpc-timeout` to send with it, if any.
     pub fn limits(&mut self, odds: &Odds, is_healed: bool) -> (u64, Option<u32>) {
         if is_healed {
             return (self.patience_us, None);
@@ -256,7 +256,7 @@ impl Client {
             }
             false => self.patience_us,
         };
-        // The server may reach the deadline first, or the client.
+        // Either the server or the client may time out first.
         let timeout_us = self.random.between(patience_us / 2, patience_us * 5 / 4);
         let timeout_ms = (timeout_us / 1_000 + 1) as u32;
         (patience_us, self.random.permille(odds.deadlines).then_some(timeout_ms))
@@ -266,7 +266,7 @@ impl Client {
         self.unanswered.take_if(|(last, ..)| *last == op);
     }
 
-    /// The next thing to ask for.
+    /// Generates the client's next request.
     pub fn next(&mut self, odds: &Odds, truth: &Truth, conduct: Conduct, now_us: u64) -> Ask {
         let unique = self.fresh_lease();
         let call = match &mut self.role {
@@ -497,7 +497,7 @@ impl Client {
         }
     }
 
-    /// A guarded update more often than not. No key is put twice, or put and deleted.
+    /// Generates a transaction, usually with comparisons. It modifies no key twice.
     fn transact(&mut self, odds: &Odds, truth: &Truth, now_us: u64) -> Ask {
         let request = self.txn(odds, truth, 1, &mut BTreeSet::new());
         self.ask(Request::RequestTxn(request), now_us)
@@ -546,12 +546,12 @@ impl Client {
     fn grant(&mut self, odds: &Odds, truth: &Truth, now_us: u64) -> Ask {
         let ttl = self.random.between(1, 6) as i64;
         let fresh = self.fresh_lease();
-        // The abandoned lease of a contender must expire.
+        // Never reuse a contender's lease ID, because its abandoned lease must expire.
         let is_general = |id: &i64| *id as u64 >> LEASE_CLIENT_SHIFT <= odds.clients;
         let taken = truth.model.leases.keys().next().copied().filter(is_general);
         let id = match self.random.below(10) {
             0 => taken,
-            // This lease may have ended, or be about to.
+            // This lease may have expired, or be about to expire.
             1 | 2 => self.leases.first().copied(),
             _ => None,
         };

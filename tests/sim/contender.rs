@@ -1,5 +1,5 @@
-//! Clients of the Lock and Election services. A contender keeps one lease alive, and uses it again when it retries at
-//! another member. An observer asks who leads.
+//! Clients of the Lock and Election services. A contender keeps one lease alive, and reuses it when it retries on
+//! another member. An observer asks for the current leader.
 
 use bytes::Bytes;
 use prost::Message;
@@ -12,19 +12,20 @@ use ringd::proto::v3lockpb::{LockRequest, UnlockRequest};
 
 use crate::random::Random;
 
-/// The keys below these names sort before all keys of other clients, which therefore never delete them.
+/// Names of the lock and the election. Their keys sort before all keys of other clients, which therefore never delete
+/// them.
 pub const LOCK: &str = "a";
 pub const ELECTION: &str = "e";
 
 /// A contender renews its lease at this interval.
 pub const KEEP_ALIVE_US: u64 = 1_000_000;
 
-/// A call of a contender or an observer.
+/// The kind of call that a contender or an observer has in flight.
 #[derive(Clone, Debug)]
 pub enum Step {
     Grant(i64),
     Revoke,
-    /// Lock or Campaign. The revision of the key is not known yet.
+    /// Lock or Campaign. The key's create revision is not known yet.
     Acquire(LeaderKey),
     Proclaim(LeaderKey, Bytes),
     /// Unlock or Resign.
@@ -35,20 +36,20 @@ pub enum Step {
 /// How contenders behave in a phase of the run.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Conduct {
-    /// They sometimes abandon or revoke their leases.
+    /// Contenders sometimes abandon or revoke their leases.
     Careless,
     Careful,
-    /// A leader neither resigns nor changes its value.
+    /// The election's leader neither resigns nor changes its value.
     Staying,
 }
 
 pub struct Contender {
     name: &'static str,
     pub lease: Option<i64>,
-    /// The key from a successful answer, until its release is confirmed.
+    /// The acquired key, kept until its release is confirmed.
     key: Option<LeaderKey>,
     is_releasing: bool,
-    /// When it last got the lock.
+    /// Time at which the contender last acquired the lock.
     pub acquired_us: u64,
 }
 
@@ -57,7 +58,7 @@ impl Contender {
         Contender { name, lease: None, key: None, is_releasing: false, acquired_us: 0 }
     }
 
-    /// The next call. No other call gets the same `unique`.
+    /// Generates the next call. `unique` must be different for every call.
     pub fn next(&mut self, conduct: Conduct, unique: i64, random: &mut Random) -> Call {
         if conduct == Conduct::Careless
             && let Some(id) = self.lease.filter(|_| random.one_in(30))

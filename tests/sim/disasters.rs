@@ -1,9 +1,10 @@
-//! Lost disks and restores, after which members with the same IDs may belong to two histories.
+//! Disasters: lost disks and restores from backup. Afterwards, members with the same IDs may belong to two different
+//! histories.
 //!
-//! At most one history has a majority. That one is `World::truth`, and clients use only its members. The other members
-//! are *apart*, and are checked against their own history. So all usual checks show that no member applies an entry or a
-//! snapshot of the other history, or follows its leader. At the end, members that are apart must still run and have
-//! their data, and exactly the members of different histories must refuse each other.
+//! At most one history has a quorum. It is `World::truth`, and clients use only its members. The other members form the
+//! *minority* and are checked against their own history. The usual checks therefore prove that no member applies an
+//! entry or a snapshot from the other history, or follows its leader. At the end, minority members must still be
+//! running with their data, and two members must reject each other exactly if their histories differ.
 
 use crate::backup::Backup;
 use crate::laws::Laws;
@@ -13,14 +14,14 @@ use crate::world::{Event, World};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Disaster {
-    /// A founding member starts for the first time when the others may be working.
+    /// A founding member starts late, when the others may already be serving.
     LateFounder,
-    /// A majority loses its disks while the others are down, and founds the cluster again.
+    /// A majority loses its disks while the other members are down, and bootstraps the cluster again.
     LostDisks,
     /// All members stop. Some are restored from a backup, and the others start empty.
     PartialRestore,
     FullRestore,
-    /// Members are restored one after the other while the others run. The operator may give up half way.
+    /// Members are restored one by one while the others run. The operator may stop halfway.
     RollingRestore,
 }
 
@@ -33,7 +34,7 @@ impl Disaster {
         Disaster::RollingRestore,
     ];
 
-    /// The name of its counter.
+    /// Name of this disaster's counter in the report.
     pub fn name(self) -> &'static str {
         match self {
             Disaster::LateFounder => "founders that started late",
@@ -45,13 +46,13 @@ impl Disaster {
     }
 }
 
-/// The steps of a disaster. A step that cannot be taken yet is tried again.
+/// The steps of a disaster. A step that is not possible yet is retried.
 #[derive(Clone, Copy)]
 pub enum Stage {
     LoseDisks,
-    /// Waits until the new history has its ID. Before that, empty members may join the old one.
+    /// Waits until the new history has its ID. Until then, empty members could join the old history.
     AwaitHistory,
-    /// The members that were kept down start.
+    /// Starts the members that were kept down.
     Return,
     Backup,
     Restore,
@@ -60,7 +61,7 @@ pub enum Stage {
 
 const RETRY_US: u64 = 20_000;
 
-/// The history without a majority.
+/// The checker state of the history that has no quorum.
 pub struct Minority {
     pub truth: Truth,
     pub laws: Laws,
@@ -91,7 +92,7 @@ impl World {
             Some(Disaster::LostDisks) => Stage::LoseDisks,
             Some(_) => Stage::Backup,
         };
-        // The first seconds matter most: the history gets its ID then.
+        // Favour the first seconds, in which the history gets its ID.
         let latest_us = self.disasters.pick(&[2_500_000, self.odds.faulty_us * 2 / 3]);
         let at_us = self.disasters.below(latest_us + 1);
         self.plan(at_us, 0, Event::Disaster(stage));
@@ -156,7 +157,8 @@ impl World {
         Truth::new(self.odds.members, LEASE_TTL_MIN_S)
     }
 
-    /// False if there is no history yet, or if it is open whether the survivors are bound to it.
+    /// Wipes the disks of a majority. Returns false and wipes nothing if the history has no ID yet, or if it is unclear
+    /// whether the survivors are bound to that history.
     fn lose_disks(&mut self) -> bool {
         let Some(id_index) = self.truth.history_id_index else { return false };
         let ids = self.shuffled_members();
@@ -189,7 +191,7 @@ impl World {
         true
     }
 
-    /// Stops a member, and returns the commit index that it finds on its disks.
+    /// Stops a member, and returns the commit index that it recovers from its disks.
     fn crash_and_read_commit(&mut self, id: u64) -> u64 {
         self.stop(id);
         self.start(id);
@@ -257,7 +259,7 @@ impl World {
         self.count(Disaster::RollingRestore.name());
     }
 
-    /// Returns whether the operator goes on.
+    /// Restores the next member. Returns whether the operator continues with another.
     fn restore_next(&mut self) -> bool {
         let mut ids = self.shuffled_members();
         let restored = &self.restore.as_ref().expect("a backup was made").restored;
@@ -269,7 +271,7 @@ impl World {
         ids.len() > 1 && !self.disasters.one_in(4)
     }
 
-    /// The other history has the majority now. Clients begin anew, as after any loss of data.
+    /// Switches to the other history, which now has the quorum. Clients start over, as after any data loss.
     fn swap_histories(&mut self) {
         let claims = self.check_claims();
         self.demand(claims);
@@ -283,7 +285,7 @@ impl World {
         self.check_leases();
     }
 
-    /// A member, and the records of its history.
+    /// Returns a member together with the checker state of its history.
     pub fn history_of(&mut self, id: u64) -> Option<(&mut Member, &mut Truth, &mut Laws)> {
         let member = self.members.get_mut(&id)?;
         Some(match self.minority.as_mut().filter(|_| member.is_apart) {
@@ -292,9 +294,10 @@ impl World {
         })
     }
 
-    /// Checks that members of one history do not refuse each other. At rest, those of different histories must.
+    /// Checks that members of the same history never reject each other. In a quiescent cluster, also checks that
+    /// members of different histories do.
     pub fn check_refusals(&self, is_at_rest: bool) -> Check {
-        // A member learns only from the next connection that another one has been restored.
+        // A member learns that a peer was restored only from their next connection.
         let may_be_outdated = !is_at_rest && self.odds.disaster == Some(Disaster::RollingRestore);
         for (id, member) in self.members.iter().filter(|(_, member)| !member.may_stay_behind) {
             let Some(process) = &member.process else { continue };
@@ -311,7 +314,7 @@ impl World {
         Ok(())
     }
 
-    /// Checks at rest that members that are apart have kept their data, and do not serve.
+    /// Checks that, in a quiescent cluster, minority members have kept their data and have no leader.
     pub fn check_minority(&mut self) -> Check {
         for id in self.member_ids() {
             let Some((member, truth, _)) = self.history_of(id).filter(|it| it.0.is_apart) else {

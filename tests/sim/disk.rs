@@ -1,9 +1,7 @@
-//! The disks of a member: operations are done late, and what was not synced is lost, kept or torn
-//! when the process or the power ends.
+//! A member's simulated disks. Operations complete after a delay. In a crash, unsynced data is lost, kept or torn.
 //!
-//! The log's disk writes one batch at a time and syncs with it. The store's disk has several
-//! writes out and remembers nothing before a sync; what is written shows in the map at once, in
-//! parts.
+//! The log's disk writes one batch at a time, and each write includes its sync. The store's disk has several writes in
+//! flight, and none is durable before a sync. Parts of a write may show in the memory map as soon as it starts.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,7 +17,7 @@ use crate::random::Random;
 const SECTOR: usize = 512;
 const SPARES_MAX: usize = 2;
 
-/// What an operation has come to.
+/// The result of a disk operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Done {
     Done,
@@ -29,10 +27,10 @@ pub enum Done {
 #[derive(Default)]
 pub struct LogDisk {
     files: BTreeMap<SegmentId, Vec<u8>>,
-    /// Files of segments that have gone, for those to come.
+    /// Files of removed segments, kept for reuse.
     spares: Vec<Vec<u8>>,
     in_flight: Vec<(wal::OpId, wal::Op)>,
-    /// No file can be made.
+    /// Whether the disk is full, so that creating a file fails.
     pub is_full: bool,
 }
 
@@ -59,18 +57,18 @@ impl LogDisk {
         Done::Done
     }
 
-    /// The operation does nothing, and says nothing of it.
+    /// Silently drops an operation in flight.
     pub fn lose(&mut self, id: wal::OpId) {
         self.in_flight.retain(|(other, _)| *other != id);
     }
 
-    /// What is wanted of a segment, while the log is in use.
+    /// Reads part of a segment while the log is in use.
     pub fn read_part(&self, read: LogRead) -> Option<Bytes> {
         let part = self.files.get(&read.segment)?.get(read.offset as usize..)?;
         Some(Bytes::copy_from_slice(&part[..read.bytes.min(part.len())]))
     }
 
-    /// Of what is in flight, anything may have happened.
+    /// Simulates a crash: each operation in flight takes effect fully, partly or not at all.
     pub fn crash(&mut self, random: &mut Random) {
         for (_, op) in std::mem::take(&mut self.in_flight) {
             match random.below(4) {
@@ -85,7 +83,7 @@ impl LogDisk {
         }
     }
 
-    /// `happens` is asked for each sector of a write, once for any other operation.
+    /// Applies an operation. `happens` decides for each sector of a write, or once for any other operation.
     fn apply(&mut self, op: wal::Op, mut happens: impl FnMut(u64) -> bool) {
         match op {
             wal::Op::Create { segment, bytes } if happens(0) => {
@@ -132,24 +130,24 @@ impl SegmentSource for LogDisk {
     }
 }
 
-/// Addresses for a store to grow into. Only what is touched costs memory.
+/// Address space reserved for the store to grow into. Only touched pages use memory.
 const RESERVE_BYTES: u64 = 256 << 20;
 
-/// Bytes behind a cut that are made unreadable, so that reading them shows.
+/// Bytes after a truncation point that are overwritten with garbage, so that a read of them is detected.
 const SCRIBBLED_BYTES: u64 = 64 << 10;
 
 pub struct StoreDisk {
     memory: Arc<Memory>,
-    /// Length as the running process sees it.
+    /// File length as the running process sees it.
     len: u64,
-    /// What a crash certainly leaves.
+    /// The content that is sure to survive a crash.
     durable: Vec<u8>,
-    /// Writes done, not synced.
+    /// Writes that are completed but not synced.
     unsynced: Vec<(u64, Vec<u8>)>,
-    /// A cut done, not synced.
+    /// New length from a truncation that is completed but not synced.
     cut: Option<u64>,
     in_flight: Vec<(store::OpId, store::Op)>,
-    /// The file cannot grow.
+    /// Whether the disk is full, so that growing the file fails.
     pub is_full: bool,
 }
 
@@ -167,7 +165,7 @@ impl StoreDisk {
         }
     }
 
-    /// A map of the file as it is after a crash, and its length.
+    /// Maps the file's durable content, as after a crash. Returns the map and the file's length.
     pub fn map(&mut self) -> (Map, u64) {
         let (map, memory) = Map::memory(RESERVE_BYTES);
         memory.write(0, &self.durable);
@@ -184,7 +182,7 @@ impl StoreDisk {
         self.memory.set_cached(bytes.start..bytes.end.min(self.len), is_cached);
     }
 
-    /// Begins an operation. A write may show in the map from here on, in parts.
+    /// Starts an operation. Parts of a write may show in the map from now on.
     pub fn start(&mut self, id: store::OpId, op: store::Op, random: &mut Random) {
         match &op {
             store::Op::Write { offset, data } => {
@@ -244,12 +242,12 @@ impl StoreDisk {
         Done::Done
     }
 
-    /// The operation does nothing, and says nothing of it.
+    /// Silently drops an operation in flight.
     pub fn lose(&mut self, id: store::OpId) {
         self.in_flight.retain(|(other, _)| *other != id);
     }
 
-    /// Leaves what is certain, and of the rest anything.
+    /// Simulates a crash: keeps the durable data, and a random part of the unsynced data.
     pub fn crash(&mut self, random: &mut Random) {
         let mut writes = std::mem::take(&mut self.unsynced);
         for (_, op) in std::mem::take(&mut self.in_flight) {

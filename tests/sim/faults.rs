@@ -1,4 +1,4 @@
-//! The faults of a run: each kind that the seed gives a weight, at times that it draws.
+//! Fault injection. The seed determines the weight of each kind of fault and the times at which faults occur.
 
 use ringd::membership::{self, Change};
 use ringd::node::PeerMessage;
@@ -27,7 +27,7 @@ impl World {
         ids[self.nemesis.index(ids.len())]
     }
 
-    /// The leader half of the time, since that is where most hangs on it.
+    /// Picks the member for a fault. Half of the time this is the leader, whose failure matters most.
     fn victim(&mut self) -> u64 {
         match self.laws.last_leader() {
             Some((_, leader)) if self.nemesis.one_in(2) => leader,
@@ -80,9 +80,9 @@ impl World {
                 self.restart_proxy(down_us)
             }
             Fault::Outsider if !alone => {
-                // A follower is as good as the leader: its log then falls behind while its term is ahead.
+                // A follower serves as well as the leader: its log then falls behind while its term is ahead.
                 let id = self.any_member();
-                // When it no longer holds to its leader.
+                // Wait until the member no longer trusts its leader, or it would ignore the vote request.
                 self.plan(self.now_us + OUTSIDER_US, id, Event::Outsider);
                 self.cut_off(id)
             }
@@ -130,7 +130,7 @@ impl World {
         };
         let is_change = matches!(fault, Fault::Add | Fault::Promote | Fault::Remove);
         if done && is_change && self.nemesis.one_in(2) {
-            // Some members have applied the change by then, and others have not heard of it.
+            // By then some members have applied the change, and others have not received it.
             let at_us = self.now_us + self.nemesis.around(STRIKE_US);
             self.plan(at_us, 0, Event::Strike);
         }
@@ -204,7 +204,7 @@ impl World {
         done
     }
 
-    /// What a cluster does about candidates that do not ask first, as members of other versions would not.
+    /// Sends a member a vote request without a pre-vote, as a member of another version might.
     pub fn ask_as_outsider(&mut self, id: u64) {
         let process = self.members.get(&id).and_then(|member| member.process.as_ref());
         let Some(process) = process.filter(|_| !self.is_healed) else { return };
@@ -231,7 +231,7 @@ impl World {
         done
     }
 
-    /// A running member that takes a change of the members.
+    /// Proposes a membership change on a random member. Returns false if that member is down or rejects it.
     fn propose_change(&mut self, change: Change) -> bool {
         let at = self.victim();
         let Some(process) = self.members.get_mut(&at).and_then(|m| m.process.as_mut()) else {
@@ -272,7 +272,7 @@ impl World {
         let Some((&id, _)) = members.find(|(_, is_learner)| **is_learner) else { return false };
         let done = self.propose_change(Change::Promote(id));
         if done && self.nemesis.one_in(2) {
-            // It does not hear that it is a voter before it is asked for its vote.
+            // Isolate the learner, so that it is asked for its vote before it learns that it is a voter.
             let mut links = Vec::new();
             for other in self.member_ids().into_iter().filter(|other| *other != id) {
                 links.extend([(id, other), (other, id)]);
@@ -290,15 +290,15 @@ impl World {
     }
 }
 
-/// How long a proxy that restarts refuses connections.
+/// Mean time for which a restarting proxy refuses connections.
 pub const PROXY_DOWN_US: u64 = 150_000;
 
-/// How long after a change of the members the leader crashes, if it does.
+/// Mean delay between a membership change and the leader crash that may follow it.
 const STRIKE_US: u64 = 40_000;
 
-/// A candidate that is no member, and how long after a member was cut off it comes there.
+/// ID of a candidate that is not a member, and the delay between isolating a member and that candidate's vote request.
 const OUTSIDER: NodeId = NodeId(u64::MAX);
 const OUTSIDER_US: u64 = 2 * ELECTION_MS * 1_000;
 
-/// Members at the same time, at most.
+/// Limit on the number of members that exist at the same time.
 const MEMBERS_MAX: usize = 8;

@@ -1,10 +1,10 @@
-//! Members that detect the end of a leader must not elect more often on unstable links than members that only wait.
+//! On flapping links, fast detection of a dead leader must not cause more elections than timeouts alone do.
 
 use crate::random::{Concern, Random};
 use crate::runs::quiet;
 
-/// The elections in an hour. Every few seconds the connections of one member break, and `has_walls` decides what follows:
-/// a firewall refuses it at one other member, or its packets are lost.
+/// Counts the elections in one simulated hour. Every few seconds, links of one member fail. With `has_walls` a firewall
+/// refuses its connections to one peer; otherwise its packets are lost.
 fn elections(detects_ends: bool, has_walls: bool) -> u64 {
     let mut world = quiet(2, 1_000);
     world.odds.detects_ends = detects_ends;

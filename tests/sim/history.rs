@@ -1,10 +1,11 @@
-//! Linearizability of what clients saw. Every answer belongs to an index of the log: a write to its entry, and a read to
-//! the first state in which the model gives the same answer. Real time says where that index has to lie: not before any
-//! state that somebody had seen when the request was sent, and not after what is committed by now. Requests
-//! without an answer may have been carried out, once, or not.
+//! Checks that the responses that clients saw are linearizable.
 //!
-//! That is all of it, transactions over many keys included: the indexes are one order of all
-//! operations, in which each has the effect and the answer that it has when alone.
+//! Each response is assigned a log index: a write gets the index of its entry, and a read gets the first index at which
+//! the model gives the same response. That index must not precede any state that a client had seen when the request was
+//! sent, and must already be committed. A request without a response may have been executed once or not at all.
+//!
+//! This is sufficient even for multi-key transactions: the indexes form a total order in which each operation has the
+//! same effect and response as if it ran alone.
 
 use prost::Message;
 use ringd::proto::etcdserverpb::{
@@ -16,7 +17,7 @@ use rustc_hash::FxHashMap;
 use crate::model::{At, Refused};
 use crate::truth::{Answer, Check, FOUNDING, Truth};
 
-/// Names a request of a client.
+/// Identifies a client request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId(pub u64);
 
@@ -26,24 +27,24 @@ pub enum Read {
     Txn(TxnRequest),
 }
 
-/// What a client is told of a request.
+/// The result that a client received for a request.
 #[derive(Clone, Debug)]
 pub enum Told {
     /// The outcome of proposal `id`.
     Applied { id: u64, result: Result<(i64, Vec<u8>), Refused> },
-    /// What a member read, with the message it answers with.
+    /// The result of a read: the revision and the encoded response.
     Read(Result<(i64, Vec<u8>), Refused>),
 }
 
 struct Pending {
-    /// The greatest index that anybody had seen when this was sent.
+    /// The highest log index that any client had seen when this request was sent.
     floor: u64,
     read: Option<(Read, bool)>,
 }
 
 #[derive(Default)]
 pub struct History {
-    /// The greatest index that an answer spoke of.
+    /// The highest log index that any response has reflected so far.
     floor: u64,
     pending: FxHashMap<OpId, Pending>,
     pub writes: u64,
@@ -53,7 +54,7 @@ pub struct History {
 }
 
 impl History {
-    /// Begins the checks of another history.
+    /// Resets the checker after a disaster has replaced the cluster's history.
     pub fn restart(&mut self) {
         self.floor = 0;
     }
@@ -66,22 +67,22 @@ impl History {
         self.pending.insert(op, Pending { floor: self.floor, read: Some((read, serializable)) });
     }
 
-    /// The client does not know and will not learn what has become of it.
+    /// Records that the client will never learn the outcome of this request.
     pub fn gave_up(&mut self, op: OpId) {
         self.unknown += u64::from(self.pending.remove(&op).is_some());
     }
 
-    /// The server says that it has done nothing, and will not.
+    /// Records that the server rejected the request, so it must never take effect.
     pub fn refused(&mut self, op: OpId) {
         self.pending.remove(&op);
     }
 
-    /// Ends a call whose answer is checked elsewhere. Returns the index that had been seen when it was sent.
+    /// Ends a call whose response is checked elsewhere. Returns the highest index that had been seen when it was sent.
     pub fn finish(&mut self, op: OpId) -> u64 {
         self.pending.remove(&op).expect("a call ends once").floor
     }
 
-    /// The same for a call that has made proposal `id`. Returns the index of its entry.
+    /// Like `finish`, for a call that made proposal `id`. Returns the index of its entry.
     pub fn finish_write(&mut self, op: OpId, id: u64, truth: &Truth) -> Result<u64, String> {
         let floor = self.finish(op);
         self.place_write(floor, id, truth)
@@ -174,7 +175,7 @@ fn show(got: &Result<(i64, Vec<u8>), Refused>, wanted: &Result<Answer, Refused>)
     }
 }
 
-/// The first index from `floor` on at which the model gives this answer to a read.
+/// Finds the first index at or after `floor` at which the model gives this response to the read.
 fn place_read(
     floor: u64,
     read: &Read,
@@ -189,7 +190,8 @@ fn place_read(
         .take_while(|(_, at)| revision.is_none_or(|revision| at.current == revision))
         .collect();
     match got {
-        // Only a compaction can bring this error about, unless the comparisons of a transaction do.
+        // For a plain range, this error depends only on the compaction revision. In a transaction, the comparisons
+        // matter too.
         Err(Refused::Compacted) if matches!(read, Read::Range(_)) => {
             states.dedup_by_key(|(_, at)| at.compact)
         }
@@ -226,7 +228,7 @@ mod tests {
     use crate::truth::tests::{normal, put};
     use ringd::proto::mvccpb::KeyValue;
 
-    /// `k` is `a` at index 2 and revision 2, and `b` at index 3 and revision 3.
+    /// A history in which `k` is `a` at index 2 (revision 2) and `b` at index 3 (revision 3).
     fn truth() -> Truth {
         let mut truth = Truth::new(1, 2);
         for (index, id, value) in [(2, 1, "a"), (3, 2, "b")] {

@@ -1,6 +1,6 @@
-//! A series of requests whose answers exceed 1 MiB, so that the server makes them in slices.
+//! A series of requests whose responses exceed 1 MiB, so that the server streams them in chunks.
 //!
-//! The keys sort before those of other requests and are deleted at the end, so only few answers contain them.
+//! The keys sort before those of other requests and are deleted at the end, so few other responses contain them.
 
 use std::collections::VecDeque;
 
@@ -12,11 +12,11 @@ use ringd::proto::etcdserverpb::{
 
 use crate::random::Random;
 
-/// Answers above this size count as large.
+/// Responses above this size count as large.
 pub const LARGE_BYTES: usize = 1 << 20;
 
 pub const VALUE_BYTES: usize = 250_000;
-/// The deletion of the higher number of values exceeds the 4 MiB from which a watch response is made in slices.
+/// Numbers of values to choose from. Deleting 18 values exceeds the 4 MiB above which a watch response is streamed.
 const VALUES: [usize; 3] = [5, 6, 18];
 const READS: usize = 6;
 
@@ -37,7 +37,7 @@ pub fn requests(random: &mut Random) -> VecDeque<Request> {
     requests
 }
 
-/// A range: alone, in a read-only transaction, or before a write.
+/// Generates a range request: on its own, in a read-only transaction, or in a transaction before a put.
 fn read(random: &mut Random) -> Request {
     let range = Request::RequestRange(RangeRequest {
         key: FIRST_KEY,

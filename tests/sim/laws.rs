@@ -1,5 +1,5 @@
-//! What must hold after every step of every member: the properties of figure 3 of the Raft paper,
-//! and that nothing is said before it is durable.
+//! Raft invariants, checked after every step of every member: the properties in figure 3 of the Raft paper, and that no
+//! vote or acknowledgement is sent before it is durable.
 
 use ringd::node::PeerMessage;
 use ringd::raft::{Body, LogIndex, Message, Raft, Term};
@@ -10,14 +10,14 @@ use crate::truth::{Check, Truth};
 
 #[derive(Default)]
 pub struct Laws {
-    /// Election Safety.
+    /// The leader of each term, for Election Safety.
     leaders: FxHashMap<u64, u64>,
     votes: FxHashMap<(u64, u64), u64>,
-    /// Leader Append-Only: term, and index and term of the last entry when last seen.
+    /// For Leader Append-Only: each leader's term, and the index and term of its last entry at the previous check.
     leader_ends: FxHashMap<u64, (u64, u64, u64)>,
-    /// The commit index of each running member when last seen.
+    /// Each running member's commit index at the previous check.
     commits: FxHashMap<u64, u64>,
-    /// In which term an index was committed: that of the leader that did it, which is the first to say so.
+    /// The term in which each index was committed. The committing leader is the first member to report it.
     committed_in: FxHashMap<u64, u64>,
     pub elections: u64,
 }
@@ -28,19 +28,19 @@ impl Laws {
         self.commits.remove(&member);
     }
 
-    /// The greatest term that had a leader, and who that was.
+    /// The highest term that had a leader, and that leader's ID.
     pub fn last_leader(&self) -> Option<(u64, u64)> {
         self.leaders.iter().max().map(|(term, leader)| (*term, *leader))
     }
 
-    /// `member` has just taken a step.
+    /// Checks the invariants after `member` has taken a step.
     pub fn after_step(&mut self, member: u64, raft: &Raft, truth: &mut Truth) -> Check {
         if let Some(complaint) = raft.complaint() {
             return Err(format!("member {member}: {complaint}: {:?}", raft.status()));
         }
         let commit = raft.commit_index().0;
         let seen = *self.commits.entry(member).or_insert_with(|| {
-            // What it knew when it stopped is known here, if it was ever said.
+            // Commits that the member reported before it stopped are already recorded.
             raft.start_index().0
         });
         if commit < seen && seen > raft.start_index().0 {
@@ -49,7 +49,7 @@ impl Laws {
         for index in seen + 1..=commit {
             self.committed_in.entry(index).or_insert(raft.term().0);
             let term = raft.term_at(LogIndex(index)).map(|Term(term)| term);
-            // Compacted, or told by a snapshot: others have said it, or will.
+            // The entry is compacted or covered by a snapshot. Other members report its commit.
             let Some(term) = term else { continue };
             truth.commit(index, term).map_err(|error| format!("member {member}: {error}"))?;
         }
@@ -91,8 +91,8 @@ impl Laws {
                 Ok(())
             }
             _ => {
-                // Newly elected: everything committed in earlier terms is in its log. An entry of an earlier term that
-                // was committed in a later one need not be: the votes may be older than that.
+                // A new leader must have every entry that was committed in an earlier term. It may lack an old entry
+                // that was committed in a later term, because its votes may predate that commit.
                 for index in raft.start_index().0.max(1)..=truth.committed() {
                     let Some(committed) = truth.term_of(index) else { continue };
                     if *self.committed_in.get(&index).unwrap_or(&committed) >= term {
@@ -112,7 +112,7 @@ impl Laws {
         }
     }
 
-    /// A message leaves a member whose disk holds `log`.
+    /// Checks that an outgoing vote or acknowledgement is already durable in `log`, the sender's log.
     pub fn sent(&mut self, message: &PeerMessage, log: &Shadow, raft: &Raft) -> Check {
         let PeerMessage::Raft(message) = message else { return Ok(()) };
         let Message { from, to, term, body } = message;
@@ -212,7 +212,7 @@ mod tests {
         assert!(laws.sent(&message(request), &shadow((5, 1)), &raft).is_err());
     }
 
-    /// A leader of a cluster of its own.
+    /// Returns the leader of a single-member cluster.
     fn leader(id: u64) -> Raft {
         let mut raft = raft(id, &[id]);
         raft.campaign();
@@ -241,7 +241,7 @@ mod tests {
         truth.commit(2, 1).unwrap();
         let incomplete = laws.after_step(1, &leader(1), &mut truth);
         assert!(incomplete.is_err(), "its log has another entry at 2");
-        // Its votes were given before the entry of the earlier term was committed in a later one.
+        // This leader won its votes before the old entry was committed in a later term.
         let late = leader(1);
         let mut laws = Laws::default();
         laws.committed_in.insert(2, late.term().0);

@@ -1,20 +1,20 @@
-//! The cluster never revokes a lease before its time is over.
+//! Checks that no lease expires before its TTL has passed.
 //!
-//! The time is judged as a client must judge it: from the moment at which it sent the grant or the last successful
-//! renewal, on a clock that runs as fast as any member's may. An ID can be granted again after its lease has ended, so
-//! each committed grant counts as a lease of its own.
+//! The TTL is measured as a client must measure it: from the time it sent the grant or the last successful renewal,
+//! allowing for the fastest member clock. An ID can be granted again after its lease has ended, so each committed grant
+//! counts as a separate lease.
 use rustc_hash::FxHashMap;
 
 use crate::truth::{Check, LeaseChange};
 
-/// Members' clocks show whole milliseconds.
+/// Tolerance for the millisecond resolution of the members' clocks.
 const CLOCK_STEP_US: u64 = 1_100;
 
 struct Lease {
-    /// The proposal that granted it.
+    /// ID of the proposal that granted the lease.
     proposal: u64,
     ttl_s: i64,
-    /// It must not expire before this time.
+    /// The lease must not expire before this time.
     alive_until_us: u64,
     end: Option<End>,
 }
@@ -27,7 +27,7 @@ struct End {
 }
 
 impl Lease {
-    /// Whether it has expired before `until_us`.
+    /// Whether the lease expired before `until_us`. A revocation by a client does not count.
     fn expired_before(&self, until_us: u64) -> bool {
         self.end.is_some_and(|end| !end.by_client && end.at_us < until_us)
     }
@@ -45,9 +45,9 @@ impl Lease {
 }
 
 pub struct Leases {
-    /// The leases that each ID has named, oldest first.
+    /// All leases that have had each ID, oldest first.
     leases: FxHashMap<i64, Vec<Lease>>,
-    /// By how many millionths a member's clock may run fast.
+    /// How much too fast a member's clock may run, in parts per million.
     skew_ppm: u64,
     pub expired: u64,
     pub renewed: u64,
@@ -59,18 +59,18 @@ impl Leases {
         Leases { leases: FxHashMap::default(), skew_ppm, expired: 0, renewed: 0, granted_again: 0 }
     }
 
-    /// Begins the checks of another history.
+    /// Resets the checker after a disaster has replaced the cluster's history.
     pub fn restart(&mut self) {
         self.leases.clear();
     }
 
-    /// The shortest that a member's clock may take for so many seconds.
+    /// The shortest simulated time in which a member's clock can advance by `ttl_s` seconds.
     fn least_us(&self, ttl_s: i64) -> u64 {
         let least_us = ttl_s as u64 * 1_000_000 * 1_000_000 / (1_000_000 + self.skew_ppm);
         least_us - CLOCK_STEP_US
     }
 
-    /// A grant or a revocation is committed at `now_us`.
+    /// Records a grant or revocation that was committed at `now_us`.
     pub fn committed(&mut self, change: LeaseChange, by_client: bool, now_us: u64) -> Check {
         let LeaseChange { id, proposal, granted_s } = change;
         let leases = self.leases.entry(id).or_default();
@@ -85,7 +85,7 @@ impl Leases {
         lease.check(id)
     }
 
-    /// A client asked at `sent_us`, and hears that its proposal was granted.
+    /// Records a successful response to a grant that the client sent at `sent_us`.
     pub fn granted(&mut self, id: i64, proposal: u64, ttl_s: i64, sent_us: u64) -> Check {
         let alive_until_us = sent_us + self.least_us(ttl_s);
         let mut leases = self.leases.get_mut(&id).into_iter().flatten();
@@ -95,10 +95,10 @@ impl Leases {
         lease.check(id)
     }
 
-    /// A client asked at `sent_us`, and hears that the lease has `ttl_s` seconds again.
+    /// Records a successful response to a renewal for `ttl_s` seconds that the client sent at `sent_us`.
     ///
-    /// The answer may refer to any lease with this ID and time to live that existed during the call. One of them must
-    /// last for that long, unless a client revokes it.
+    /// The response may refer to any lease with this ID and TTL that existed during the call. One of these leases must
+    /// last for the whole TTL, unless a client revokes it.
     pub fn renewed(&mut self, id: i64, ttl_s: i64, sent_us: u64) -> Check {
         let alive_until_us = sent_us + self.least_us(ttl_s);
         self.renewed += 1;

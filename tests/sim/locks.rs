@@ -1,9 +1,9 @@
-//! The checks of locks and elections, against the committed history.
+//! Checks locks and elections against the committed history.
 //!
-//! - A call that succeeds has the oldest key below its name, unless that key has been deleted.
-//! - Only an Unlock, a Resign or the end of its lease deletes such a key. So nobody else can have the lock before.
-//! - Leader and Observe name only keys that have led, and never go back in time.
-//! - When the faults have ended, each contender gets its lock, and each observer learns who leads.
+//! - A successful Lock or Campaign owns the oldest key under its name, unless its key has been deleted since.
+//! - Only Unlock, Resign or the end of the lease deletes such a key, so no other client can get the lock earlier.
+//! - Leader and Observe return only keys that have been the leader, and never go back in time.
+//! - After the faults have ended, every contender gets its lock and every observer learns the leader.
 
 use bytes::Bytes;
 use prost::Message;
@@ -17,22 +17,22 @@ use crate::model::{Model, Refused};
 use crate::truth::{Check, Truth};
 use crate::world::{Event, World};
 
-/// The time for all contenders to get their locks: a timeout of a call, the expiry of abandoned leases, and a few
-/// rounds of the queue.
+/// Time limit for all contenders to get their locks. It allows for one call timeout, the expiry of abandoned leases,
+/// and a few rounds of the queue.
 const ALL_ACQUIRE_US: u64 = 40_000_000;
-/// The time for observers to learn of a leader that stays, which may have to wait for a lease to expire, too.
+/// Time limit for all observers to learn the final leader, which may first have to wait for a lease to expire.
 const ALL_OBSERVE_US: u64 = 20_000_000;
 
-/// The key of a successful call, and the revision of its answer.
+/// The key that a successful call acquired, and the revision of its response.
 pub struct Claim {
     key: Bytes,
     revision: i64,
 }
 
-/// The revision and the rest of an answer.
+/// A response as its revision and its encoded fields after the header, or an error.
 type Answer = Result<(i64, Vec<u8>), Refused>;
 
-/// The oldest key below a name.
+/// Returns the holder of a lock or election at `revision`: the oldest key under `name`.
 fn holder(model: &Model, name: &[u8], revision: i64) -> Option<KeyValue> {
     let (start, end) = (Bytes::from([name, b"/"].concat()), [name, b"0"].concat());
     model.keys_at(&start, &end, revision).min_by_key(|kv| kv.create_revision).cloned()
@@ -46,12 +46,13 @@ fn decode<M: Message + Default>(body: &[u8]) -> Result<M, String> {
     M::decode(body).map_err(|error| error.to_string())
 }
 
-/// The key as of a revision, if it is still the one that was created for `own`.
+/// Returns `own`'s key at `revision`, unless it has been deleted or recreated.
 fn own_key<'m>(model: &'m Model, own: &LeaderKey, revision: i64) -> Option<&'m KeyValue> {
     model.key_at(&own.key, revision).filter(|kv| kv.create_revision == own.rev)
 }
 
-/// Checks a successful Lock or Campaign whose first proposal has led to `proposed`. Returns the key with its revision.
+/// Checks a successful Lock or Campaign. `proposed` is the revision after its first proposal. Returns the key with its
+/// create revision.
 fn check_acquired(
     model: &Model,
     own: &LeaderKey,
@@ -77,7 +78,7 @@ fn check_acquired(
     }
 }
 
-/// Checks an answer of Leader to a call that was sent when `floor` had been seen.
+/// Checks a response to Leader. `floor` is the highest index that had been seen when the call was sent.
 fn check_leader(truth: &Truth, floor: u64, answer: &Answer) -> Check {
     let model = &truth.model;
     let mut possible = truth.at(floor).current..=model.current;
@@ -111,7 +112,8 @@ impl World {
         }
     }
 
-    /// Checks the answer to a call of a contender or an observer. `is_awaited` is false if the client has moved on.
+    /// Checks the response to a contender's or observer's call. `is_awaited` is false if the client no longer waits for
+    /// it.
     pub fn step_answered(
         &mut self,
         number: u64,
@@ -183,7 +185,7 @@ impl World {
         self.check_claims()
     }
 
-    /// Finds out who has deleted the keys of successful calls.
+    /// Checks that acquired keys were deleted only by a client request or by the end of their lease.
     pub fn check_claims(&mut self) -> Check {
         let truth = &self.truth;
         let deletion = |claim: &Claim| truth.model.first_deletion(&claim.key, claim.revision);
@@ -200,7 +202,7 @@ impl World {
         Ok(())
     }
 
-    /// Checks a message of Observe.
+    /// Checks a message on an Observe stream.
     pub fn observed(&mut self, number: u64, response: LeaderResponse) -> Check {
         self.count("leaders of elections observed");
         let model = &self.truth.model;
@@ -222,7 +224,8 @@ impl World {
         Ok(())
     }
 
-    /// Contenders no longer give up their calls now, so a waiter that nobody wakes is found.
+    /// Checks that every contender gets its lock and every observer sees the leader. Contenders no longer time out at
+    /// this point, so a lost wake-up is detected.
     pub fn expect_locks(&mut self, healed_us: u64) {
         self.run_until_passed(ALL_ACQUIRE_US, |world| {
             world.clients.iter().try_for_each(|client| match &client.role {

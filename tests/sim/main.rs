@@ -1,9 +1,11 @@
-//! Whole clusters of the server and the transport that run in production, in one thread and in virtual time. A seed
-//! decides everything. Clients and members exchange bytes.
+//! Deterministic simulation of whole clusters. It runs the production server and transport on one thread in virtual
+//! time, and a seed determines everything. Clients and members exchange real bytes.
 //!
-//! `cargo test --test sim` runs some seeds; `SIM_SEED=17 cargo test --release --test sim one_seed
-//! -- --nocapture` replays one; `SIM_MINUTES=600 cargo test --release --test sim for_hours --
-//! --nocapture` goes on for so long with seeds that nobody has tried. `docs/TESTING.md` has more settings.
+//! - `cargo test --test sim` runs a fixed set of seeds.
+//! - `SIM_SEED=17 cargo test --release --test sim one_seed -- --nocapture` replays one seed.
+//! - `SIM_MINUTES=600 cargo test --release --test sim for_hours -- --nocapture` runs further seeds for that long.
+//!
+//! `docs/TESTING.md` lists more settings.
 
 mod backup;
 mod behind;
@@ -40,6 +42,6 @@ mod truth;
 mod watching;
 mod world;
 
-/// Simulated members allocate all the time, and this allocator is faster than that of the C library.
+/// The simulation allocates constantly, and mimalloc is faster than the C library's allocator.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

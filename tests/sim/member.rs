@@ -1,4 +1,5 @@
-//! One member: disks that outlive it, a clock, and, while it runs, the server and the transport of production.
+//! A simulated member: its disks and clock, which survive restarts, and a process with the production server and
+//! transport.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -25,14 +26,14 @@ use crate::truth::{Check, Truth};
 
 pub const HEARTBEAT_MS: u64 = 100;
 pub const ELECTION_MS: u64 = 1_000;
-/// etcd's for these times.
+/// etcd's request timeout and minimum lease TTL for the heartbeat and election settings above.
 pub const REQUEST_TIMEOUT_MS: u64 = 7_000;
 pub const LEASE_TTL_MIN_S: i64 = 2;
 const CLUSTER: u64 = 0xc1;
 
-/// What has reached a process and waits for its turn.
+/// An input that waits in a process's inbox for the next event-loop iteration.
 pub enum Input {
-    /// From a stranger.
+    /// A peer message from a non-member, injected without a connection.
     Message(NodeId, Box<PeerMessage>),
     Peer(SocketId, Packet),
     Client(Conn, Sent),
@@ -42,7 +43,7 @@ pub enum Input {
     LogFull(wal::OpId),
     StoreDone(store::OpId),
     StoreFull(store::OpId),
-    /// Done, or met a full disk.
+    /// A completed operation on the incoming snapshot's file. The flag is true if the disk was full.
     Snapshot(SnapshotOp, bool),
 }
 
@@ -52,23 +53,23 @@ pub struct Process {
     pub transport: Transport,
     pub sockets: BTreeMap<End, SocketId>,
     pub served: BTreeMap<Conn, Served>,
-    /// The server was ready once. Before that no client can connect.
+    /// Whether the server has become ready. Clients cannot connect before that.
     pub is_open: bool,
-    /// The state has just come from another member.
+    /// Whether a snapshot has been installed since the last comparison with the model.
     pub is_state_replaced: bool,
     pub inbox: VecDeque<Input>,
-    /// The write of the log that waits for the one in flight.
+    /// A log write that is queued behind the one in flight.
     pub write_ahead: Option<(wal::OpId, wal::Op)>,
-    /// The turn that is planned.
+    /// Time of the next scheduled event-loop iteration.
     pub turn_at_us: Option<u64>,
     pub paused_until_us: u64,
-    /// The state was last compared with the model here.
+    /// Applied index at the last comparison with the model.
     checked: u64,
     revision: i64,
     digest: Digest,
 }
 
-/// Time as a member sees it: it began somewhere, and runs a little too fast or too slow.
+/// A member's clock. It has an arbitrary offset and runs slightly fast or slow.
 #[derive(Clone, Copy)]
 pub struct Clock {
     offset_us: u64,
@@ -80,7 +81,7 @@ impl Clock {
         self.offset_us / 1_000 + now_us / 1_000 * self.rate_ppm / 1_000_000
     }
 
-    /// The earliest moment at which the member's clock shows `ms`.
+    /// The earliest simulated time at which the member's clock shows `ms`.
     pub fn when(&self, ms: u64) -> u64 {
         let own_ms = ms.saturating_sub(self.offset_us / 1_000);
         (own_ms.saturating_mul(1_000_000)).div_ceil(self.rate_ppm).saturating_mul(1_000)
@@ -92,32 +93,33 @@ pub struct Member {
     pub incarnation: u64,
     pub log_disk: LogDisk,
     pub store_disk: StoreDisk,
-    /// The file of a state that arrives from another member.
+    /// The store file of an incoming snapshot.
     pub incoming: Option<StoreDisk>,
     pub shadow: Shadow,
     pub process: Option<Process>,
-    /// The metrics of the last process. No check reads them, and new ones cost more than the rest of a start.
+    /// Metrics of the previous process, kept for reuse. No check reads them, and creating them costs more than the rest
+    /// of a start.
     metrics: Option<Metrics>,
     pub clock: Clock,
     pub stalled_until_us: u64,
-    /// The next operation of a disk fails.
+    /// If set, the member's next disk operation fails.
     pub fails_next: bool,
-    /// It crashes before the next sync of its store is done.
+    /// If set, the member crashes during the next sync of its store.
     pub crashes_in_sync: bool,
-    /// Nothing starts it.
+    /// If set, the member is not restarted.
     pub is_kept_down: bool,
-    /// It belongs to the history without a majority.
+    /// Whether the member belongs to the history without a quorum.
     pub is_apart: bool,
-    /// Its log has uncommitted entries of another history, which may keep it from joining.
+    /// Whether the member's log has uncommitted entries from another history, which may prevent it from joining.
     pub may_stay_behind: bool,
-    /// The highest commit index that it has found on its disks.
+    /// The highest commit index that the member has recovered from its disks.
     pub kept_index: u64,
     pub random: Random,
-    /// The highest level that the member's release supports.
+    /// The highest cluster level that the member's release supports.
     pub level_max: u16,
     releases: Random,
     odds: Odds,
-    /// Voters of the cluster when it was founded; for a member that joins, hints.
+    /// Whether the member joins an existing cluster. If so, the list of founders is only a hint.
     joins: bool,
 }
 
@@ -156,7 +158,7 @@ impl Member {
         }
     }
 
-    /// From what is on the disks to a running process.
+    /// Starts a process: recovers from the disks and compares the recovered state with the model.
     pub fn start(&mut self, now_us: u64, truth: &Truth) -> Check {
         let wrong = |what: &dyn std::fmt::Display| Err(format!("member {}: {what}", self.id));
         self.incarnation += 1;
@@ -267,7 +269,7 @@ impl Member {
         Cluster::restore(CLUSTER, (1..=self.odds.members).map(member))
     }
 
-    /// Whether it must have the state of the majority when the cluster is at rest.
+    /// Whether the member must have the majority's state once the cluster is quiescent.
     pub fn must_catch_up(&self) -> bool {
         let reports_conflict = |it: &Process| it.server.node().other_histories().next().is_some();
         let has_excuse =
@@ -275,14 +277,14 @@ impl Member {
         !self.is_apart && !has_excuse
     }
 
-    /// Gives a stopped member new disks.
+    /// Replaces the disks of a stopped member with empty ones.
     pub fn wipe(&mut self) {
         let store_id = self.random.next();
         self.store_disk = StoreDisk::new(store::initial_image(&store::Options { store_id }));
         (self.log_disk, self.shadow, self.kept_index) = Default::default();
     }
 
-    /// The process ends at once, and with it the power if `random` says so.
+    /// Kills the process. `random` decides how much unsynced data is lost, as in a power failure.
     pub fn stop(&mut self, random: &mut Random) {
         self.metrics = self.process.take().map(|process| process.server.into_metrics());
         self.incoming = None;
@@ -317,10 +319,10 @@ fn serve(node: Node, metrics: Option<Metrics>, now_ms: u64) -> Server {
 }
 
 impl Process {
-    /// Compares what changed since the last time with the model.
+    /// Compares the changes applied since the last call with the model.
     pub fn compare(&mut self, truth: &Truth) -> Check {
         let index = self.server.node().applier.applied_index();
-        // A compaction may have removed changes in the turn that made them.
+        // A compaction may have removed changes in the same iteration that applied them.
         let is_compacted = self.server.node().applier.mvcc.compact_revision() > self.revision;
         if std::mem::take(&mut self.is_state_replaced) || is_compacted {
             self.compare_all(truth)?;
@@ -373,11 +375,11 @@ impl Process {
         Summary::new(at, leases, alarms, members, applier.level)
     }
 
-    /// Compares every key at the newest and at the oldest revision that can be read.
+    /// Compares all keys with the model, at the newest and at the oldest readable revision.
     pub fn compare_all(&mut self, truth: &Truth) -> Check {
         let index = self.server.node().applier.applied_index();
         if index == 0 {
-            // It joins, and has nothing yet.
+            // The member is joining and has no state yet.
             return Ok(());
         }
         let Some(wanted) = truth.summary(index) else {

@@ -1,5 +1,5 @@
-//! What a cluster must do, said as simply as possible: the committed entries applied one after the
-//! other to maps that keep everything. Structured as etcd's documents say it, not as ours is.
+//! The reference model of the state machine, kept as simple as possible. It applies committed entries in order to maps
+//! that keep all versions. It follows etcd's documentation, not the structure of ringd.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,11 +24,11 @@ pub struct Change {
     pub main: i64,
     pub sub: u32,
     pub delete: bool,
-    /// Of a deletion, only the key.
+    /// For a deletion, only the key is set.
     pub kv: KeyValue,
 }
 
-/// Why a request changed nothing and got no answer.
+/// An error response to a request that changed nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refused {
     Compacted,
@@ -49,7 +49,7 @@ pub enum Refused {
     SessionExpired,
 }
 
-/// A change of the members.
+/// A membership change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberChange {
     Add { id: u64, is_learner: bool },
@@ -67,7 +67,7 @@ impl MemberChange {
     }
 }
 
-/// The state as of which a read is answered.
+/// The current revision and compaction revision at which a read is evaluated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct At {
     pub current: i64,
@@ -78,7 +78,7 @@ pub struct At {
 struct Version {
     main: i64,
     sub: u32,
-    /// None of a deletion.
+    /// `None` for a deletion.
     kv: Option<KeyValue>,
 }
 
@@ -87,19 +87,19 @@ pub struct Model {
     changes: Vec<Change>,
     pub current: i64,
     pub compact: i64,
-    /// Id and time to live in seconds.
+    /// TTL in seconds, by lease ID.
     pub leases: BTreeMap<i64, i64>,
     pub lease_ttl_min_s: i64,
-    /// Id, and whether it is a learner.
+    /// For each member ID, whether the member is a learner.
     pub members: BTreeMap<u64, bool>,
     pub removed: BTreeSet<u64>,
-    /// Member and alarm.
+    /// Active alarms, as pairs of member ID and alarm type.
     pub alarms: BTreeSet<(u64, i32)>,
-    /// The cluster's level, which decides what entries do.
+    /// The cluster level, which determines how entries are applied.
     pub level: u16,
-    /// Over all changes up to each revision, beginning with revision 1.
+    /// Digest of all changes up to each revision, indexed by revision.
     digests: Vec<Digest>,
-    /// Number and bytes of all changes up to each revision.
+    /// Number and total size of all changes up to each revision.
     sizes: Vec<(usize, usize)>,
 }
 
@@ -115,8 +115,7 @@ pub fn in_interval(key: &[u8], start: &[u8], range_end: &[u8]) -> bool {
     }
 }
 
-/// Takes one change into the digest of all. `kv` is the encoded `mvccpb.KeyValue`, of a deletion
-/// the key.
+/// Adds one change to a running digest. `kv` is the encoded `mvccpb.KeyValue`, or the key for a deletion.
 pub fn digest_change(before: Digest, main: i64, sub: u32, delete: bool, kv: &[u8]) -> Digest {
     before.word(main as u64).word(u64::from(sub) << 1 | u64::from(delete)).bytes(kv)
 }
@@ -133,7 +132,7 @@ impl Model {
             members: (1..=voters).map(|id| (id, false)).collect(),
             removed: BTreeSet::new(),
             alarms: BTreeSet::new(),
-            // A member that founds a cluster alone has nobody to ask which level it supports.
+            // A sole founder need not ask peers which level they support, so it starts at its own.
             level: if voters == 1 { version::LEVEL } else { 1 },
             digests: vec![Digest::EMPTY; 2],
             sizes: vec![(0, 0); 2],
@@ -152,7 +151,7 @@ impl Model {
         self.sizes[revision as usize]
     }
 
-    /// All changes from revision `from` on, in their order.
+    /// All changes from revision `from` on, in order.
     pub fn changes_from(&self, from: i64) -> &[Change] {
         let at = self.changes.partition_point(|change| change.main < from);
         &self.changes[at..]
@@ -169,7 +168,7 @@ impl Model {
         later.iter().find(|version| version.kv.is_none()).map(|version| version.main)
     }
 
-    /// The keys of an interval that exist at a revision.
+    /// The keys in a range that exist at revision `main`.
     pub fn keys_at<'a>(
         &'a self,
         key: &'a Bytes,
@@ -181,7 +180,7 @@ impl Model {
         inside.filter_map(move |(_, versions)| version_at(versions, main)?.kv.as_ref())
     }
 
-    /// What an event of a change shows as the value before; none where it is compacted.
+    /// The `prev_kv` of a change's watch event. `None` if the previous revision is compacted.
     pub fn prev_kv(&self, change: &Change, compact: i64) -> Option<&KeyValue> {
         if change.main - 1 < compact {
             return None;
@@ -198,7 +197,7 @@ impl Model {
         }
     }
 
-    /// A range as of an earlier state, or the present one.
+    /// Evaluates a range request against the current or an earlier state.
     pub fn range(&self, request: &RangeRequest, at: At) -> Result<RangeResponse, Refused> {
         let main = self.resolve(request.revision, at)?;
         let all = self.keys_at(&request.key, &request.range_end, main);
@@ -231,7 +230,7 @@ impl Model {
         Ok((response, txn.end()))
     }
 
-    /// A transaction that only reads, as of an earlier state.
+    /// Evaluates a read-only transaction against the current or an earlier state.
     pub fn read_txn(&self, request: &TxnRequest, at: At) -> Result<TxnResponse, Refused> {
         let succeeded = request.compare.iter().all(|compare| self.holds(compare, at));
         let ops = if succeeded { &request.success } else { &request.failure };
@@ -322,7 +321,7 @@ impl Model {
         Ok(())
     }
 
-    /// The branches that will run, in the order in which they are met.
+    /// Evaluates the comparisons of a transaction and its nested ones, and appends the chosen branches to `path`.
     fn decide(&self, request: &TxnRequest, at: At, path: &mut Vec<bool>) {
         let succeeded = request.compare.iter().all(|compare| self.holds(compare, at));
         path.push(succeeded);
@@ -385,7 +384,7 @@ fn compares(compare: &Compare, target: CompareTarget, kv: &KeyValue) -> bool {
     }
 }
 
-/// Orders, filters and cuts what a range has found.
+/// Builds a range response: filters, sorts and limits the keys in the range.
 fn answer(request: &RangeRequest, all: Vec<KeyValue>, current: i64) -> RangeResponse {
     let count = all.len() as i64;
     let mut response = RangeResponse { header: header(current), count, ..Default::default() };
@@ -424,7 +423,7 @@ fn answer(request: &RangeRequest, all: Vec<KeyValue>, current: i64) -> RangeResp
         };
         if order == SortOrder::Descend { ordering.reverse() } else { ordering }
     };
-    // Stable, so that equal ones keep the order of keys.
+    // The sort is stable, so ties stay in key order.
     kvs.sort_by(by);
     if request.limit > 0 && kvs.len() as i64 > request.limit {
         kvs.truncate(request.limit as usize);
@@ -582,8 +581,8 @@ impl<'m> Txn<'m> {
     }
 }
 
-/// Bounds, leases and alarms: what two members that applied the same have in common, beside the
-/// changes of keys.
+/// The state apart from the keys that must match on members with the same applied index: revisions, leases, alarms,
+/// membership and level.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Summary {
     pub at: At,
@@ -594,7 +593,7 @@ pub struct Summary {
 }
 
 impl Summary {
-    /// `leases`, `alarms` and `members` in rising order.
+    /// `leases`, `alarms` and `members` must be in ascending order.
     pub fn new(
         at: At,
         leases: impl IntoIterator<Item = i64>,

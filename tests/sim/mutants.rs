@@ -1,8 +1,8 @@
-//! Known bugs, turned on one at a time: a simulator that does not find them proves nothing.
+//! Mutation test of the simulator: it enables known bugs one at a time, and the simulator must detect each.
 //!
 //! `cargo test --release --features mutants --test sim mutants -- --nocapture`
 //!
-//! `SIM_MUTANTS` selects some of them by their names, separated by commas.
+//! `SIM_MUTANTS` selects mutants by name, separated by commas.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
@@ -11,10 +11,10 @@ use ringd::mutants::{Mutant, set};
 
 use crate::runs::run_quietly;
 
-/// What a bug may cost until it is found, on one core.
+/// Time limit for detecting one mutant, on one core.
 const PATIENCE: Duration = Duration::from_secs(600);
 
-/// Seeds until the first that fails, if one does in time.
+/// Runs seeds until one fails or the time is up. Returns the number of seeds, the elapsed time and the failure.
 fn hunt(mutant: Mutant) -> (u64, Duration, Option<String>) {
     let started = Instant::now();
     let mut seeds = 0;

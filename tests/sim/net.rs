@@ -1,7 +1,8 @@
-//! TCP between members, and the sockets of their transports.
+//! Simulated TCP between members, and the sockets of their transports.
 //!
-//! A connection delivers its bytes in order, in pieces of any size, late or not at all. A cut link loses packets, and the
-//! sender repeats them after growing pauses. A host without a process refuses connections, unless it is silent.
+//! A connection delivers its bytes in order, in chunks of any size, possibly late or never. A cut link drops packets,
+//! and the sender retransmits them with exponential backoff. A host without a process refuses connections, unless the
+//! whole host is down.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -17,12 +18,12 @@ use crate::trace::{self, What};
 use crate::truth::Check;
 use crate::world::{Event, World};
 
-/// The shortest and the longest pause before a packet is sent again.
+/// Minimum and maximum retransmission timeout.
 const RESEND_US: (u64, u64) = (200_000, 3_200_000);
-/// Bytes that a member sends at once.
+/// Maximum bytes that a member sends in one write.
 const SEND_BYTES: usize = 64 << 10;
 
-/// One end of a connection. The numbers of both ends differ in the lowest bit.
+/// Identifies one end of a connection. The IDs of the two ends differ only in the lowest bit.
 pub type SocketId = u64;
 
 pub enum Packet {
@@ -37,13 +38,13 @@ struct Socket {
     host: u64,
     remote: u64,
     is_open: bool,
-    /// The transport's name for it, once that knows it.
+    /// The transport's handle for this socket, once the transport knows about it.
     end: Option<End>,
-    /// Until the other side has answered.
+    /// The pending dial, until the other side accepts or refuses it.
     dial: Option<Dial>,
-    /// One of the two processes is of the first release.
+    /// Whether either process runs the first release.
     is_older: bool,
-    /// Packets on their way here, with their arrival times. An event is planned for the first one.
+    /// Packets in transit to this socket, with their arrival times. Only the first has a scheduled event.
     coming: VecDeque<(u64, Packet)>,
     resend_us: u64,
 }
@@ -52,15 +53,15 @@ struct Socket {
 pub struct Net {
     sockets: FxHashMap<SocketId, Socket>,
     next: SocketId,
-    /// Directions that lose all packets.
+    /// Directed links (from, to) that drop all packets.
     pub cut: BTreeSet<(u64, u64)>,
-    /// Directions in which a firewall refuses new connections.
+    /// Directed links on which a firewall refuses new connections.
     pub walled: BTreeSet<(u64, u64)>,
-    /// Until then all connections are refused.
+    /// All new connections are refused until this time.
     proxy_down_until_us: u64,
-    /// Hosts that are down.
+    /// Hosts that are down and do not respond to any packet.
     pub silent: BTreeSet<u64>,
-    /// Time and delay of the last packet in each direction. Packets of one moment travel together.
+    /// Send time and delay of the last packet on each directed link. Packets sent at the same time get the same delay.
     delays: FxHashMap<(u64, u64), (u64, u64)>,
 }
 
@@ -162,17 +163,17 @@ impl World {
         ids
     }
 
-    /// The process of a member has ended.
+    /// Closes all sockets of a member whose process has ended.
     pub fn close_sockets(&mut self, host: u64) {
         self.sockets_where(|socket| socket.host == host).into_iter().for_each(|id| self.close(id));
     }
 
-    /// All connections between two members break, and what is on its way is lost. Returns whether there was one.
+    /// Resets all connections between two members and drops their packets in transit. Returns whether there were any.
     pub fn reset(&mut self, one: u64, other: u64) -> bool {
         self.reset_where(|it| [(one, other), (other, one)].contains(&(it.host, it.remote)))
     }
 
-    /// The same for all members, and new connections are refused for `down_us`.
+    /// Resets all peer connections, and refuses new ones for `down_us`.
     pub fn restart_proxy(&mut self, down_us: u64) -> bool {
         self.net.proxy_down_until_us = self.now_us + down_us;
         self.reset_where(|_| true)
@@ -187,7 +188,7 @@ impl World {
         !ids.is_empty()
     }
 
-    // The part that the shell plays in production.
+    // The socket handling that the shell does in production.
 
     pub fn receive_packet(&mut self, id: u64, socket_id: SocketId, packet: Packet) {
         let Some(socket) = self.net.sockets.get_mut(&socket_id).filter(|it| it.is_open) else {
@@ -217,7 +218,8 @@ impl World {
         self.carry_out_effects(id, is_older);
     }
 
-    /// `is_older`: the messages have come by the protocol of the first release.
+    /// Executes the transport's pending effects. `is_older` means that the messages arrived over the first release's
+    /// protocol.
     fn carry_out_effects(&mut self, id: u64, is_older: bool) {
         while let Some(effect) = self.process(id).transport.next_effect() {
             match effect {
@@ -263,7 +265,8 @@ impl World {
         self.carry_out_effects(id, false);
     }
 
-    /// Messages are lost here as in a full queue. Some are doubled, which nodes promise to bear.
+    /// Sends a member's peer messages. Some are dropped, as by a full queue, and some are duplicated, which nodes must
+    /// tolerate.
     pub fn send_messages(&mut self, id: u64) {
         let (loss, repeat) =
             if self.is_healed { (0, 0) } else { (self.odds.loss, self.odds.repeat) };
@@ -309,7 +312,7 @@ impl World {
         laws.sent(message, &member.shadow, process.server.node().raft())
     }
 
-    /// Some writes arrive in two reads.
+    /// Randomly splits some writes into two chunks, which arrive in separate reads.
     pub fn pieces(&mut self, bytes: Vec<u8>) -> impl Iterator<Item = Bytes> + use<> {
         let mut first = Bytes::from(bytes);
         let is_split = first.len() > 1 && self.network.permille(self.odds.splits);

@@ -1,47 +1,46 @@
-//! What a seed draws for its run: sizes, probabilities and tempers, each of them 0 often enough
-//! that the others get their chance alone.
+//! The parameters that a seed chooses for its run: sizes, probabilities and client behaviour. Each probability is often
+//! zero, so that the other features are also tested in isolation.
 
 use crate::disasters::Disaster;
 use crate::random::{Concern, Random};
 use ringd::node::{REPLAY_DIRTY_BYTES, SNAPSHOT_DIRTY_BYTES};
 
-/// What can go wrong on purpose. A new kind belongs into `ALL`, and the compiler then asks for it
-/// wherever faults are done.
+/// The kinds of injected faults. Add a new kind to `ALL`; the compiler then points out every `match` that needs it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Fault {
     Crash,
     CrashAll,
-    /// The process stands still and time goes on.
+    /// The process is suspended while time goes on.
     Pause,
-    /// A minority stands still and is cut off. When it goes on, it still believes in its leader.
+    /// A minority is suspended and partitioned off. When it resumes, it still believes in its old leader.
     Freeze,
-    /// The members fall into two halves.
+    /// The network is partitioned into two groups.
     Split,
-    /// One direction of one link.
+    /// One direction of one link drops all packets.
     OneWay,
-    /// One link.
+    /// Both directions of one link drop all packets.
     Link,
-    /// The connections between two members break.
+    /// The connections between two members are reset.
     Reset,
-    /// The same, and a firewall refuses new ones for a while.
+    /// Like `Reset`, and then a firewall refuses new connections for a while.
     Wall,
-    /// One member from all others.
+    /// One member is partitioned from all others.
     Isolate,
-    /// A disk does nothing for a while.
+    /// A member's disks complete no operation for a while.
     DiskStall,
-    /// The next operation of a disk fails, and the process ends.
+    /// The next disk operation fails, which ends the process.
     DiskError,
     DiskFull,
-    /// The kernel takes all pages of the store out of memory.
+    /// The kernel evicts all pages of the store from the page cache.
     Evict,
     Transfer,
-    /// A new member, as a learner or as a voter.
+    /// A member is added, as a learner or as a voter.
     Add,
     Promote,
     Remove,
     Defragment,
-    /// One member is cut off from all others, and a candidate that it does not know asks it for its vote, two terms ahead
-    /// and without a pre-vote: its term rises, and theirs does not.
+    /// One member is isolated and then gets a vote request from an unknown candidate, two terms ahead and without a
+    /// pre-vote. Its term rises above that of the other members.
     Outsider,
     /// A proxy in front of all members closes their connections, and refuses new ones for a moment.
     ProxyRestart,
@@ -79,16 +78,16 @@ impl Fault {
 #[derive(Clone, Debug)]
 pub struct Odds {
     pub members: u64,
-    /// Length of the phase with faults.
+    /// Duration of the phase in which faults are injected.
     pub faulty_us: u64,
 
-    // The network, in thousandths and microseconds.
+    // Network. Probabilities are in thousandths.
     pub loss: u64,
     pub repeat: u64,
     pub splits: u64,
     pub delay_us: (u64, u64),
     pub late: u64,
-    /// Members can tell a refused connection from other failures, which the first release cannot.
+    /// Whether members detect a dead peer from a refused connection, which the first release cannot do.
     pub detects_ends: bool,
 
     // Disks.
@@ -106,12 +105,12 @@ pub struct Odds {
 
     // Processes.
     pub turn_us: u64,
-    /// `--ringd-threads`, and the longest way of a batch from one thread to another.
+    /// The value of `--ringd-threads`. `mail_us` is the maximum delay of a batch between two threads.
     pub threads: usize,
     pub mail_us: u64,
     pub skew_ppm: u64,
 
-    // Faults: mean time between two, and the weight of each kind.
+    // Faults: the mean time between faults, and the weight of each kind.
     pub fault_every_us: u64,
     pub fault_weights: Vec<u64>,
     pub down_us: u64,
@@ -125,41 +124,42 @@ pub struct Odds {
     pub patience_us: u64,
     pub keys: u64,
     pub long_values: u64,
-    /// Weights of kinds of requests, in the order of `client::Kind`.
+    /// Weight of each kind of request, in the order of the `match` in `Client::next_general`.
     pub requests: [u64; 10],
     pub slow_watchers: u64,
-    /// Of a thousand requests, so many are not waited for.
+    /// Share of requests, in thousandths, that the client does not wait for before it sends the next.
     pub overlaps: u64,
-    /// So many are given up after about the time of a normal answer, and so many have a `grpc-timeout`.
+    /// Shares of requests, in thousandths: `hasty` ones time out after about a normal response time, and `deadlines`
+    /// ones carry a `grpc-timeout`.
     pub hasty: u64,
     pub deadlines: u64,
-    /// Of a thousand writes that were given up, so many are sent again.
+    /// Share of writes with an unknown outcome that the client retries, in thousandths.
     pub retries: u64,
-    /// More clients: those that contend for one lock, those that run for one election, and those that observe it.
+    /// Numbers of additional clients that contend for the lock, campaign in the election, and observe the election.
     pub lockers: u64,
     pub candidates: u64,
     pub observers: u64,
-    /// When the first client begins its requests with large answers, if it has any.
+    /// Time at which the first client starts its requests with large responses, if it has any.
     pub large_from_us: Option<u64>,
 
-    /// Dirty pages that replay of the log leaves unwritten. Not so few that a slow disk has a member replay for longer
-    /// than it may be without a write after healing.
+    /// Dirty bytes that log replay may leave unwritten. The values are large enough that replay on a slow disk ends
+    /// within the time allowed for the first write after healing.
     pub replay_dirty_bytes: u64,
-    /// Dirty bytes of a state that arrives, at which it is written back. Not so few that a piece waits for each write:
-    /// what is not taken comes again two heartbeats later.
+    /// Dirty bytes at which an incoming snapshot is flushed. The values are large enough that chunks need not wait for
+    /// each write, because a chunk that is not accepted is resent only two heartbeats later.
     pub snapshot_dirty_bytes: u64,
-    /// Writes of the log are held back for those who were just answered, as by a real clock.
+    /// Whether the commit delay is on: a log write waits for new requests from clients that just got a response.
     pub holds_writes: bool,
-    /// Writes of the log are handed out ahead, as for the log's thread.
+    /// Whether the next log write is queued while one is in flight, as it is for the log's thread in production.
     pub writes_ahead: bool,
 
-    /// How many of a thousand founding members begin with the first release. Each restart may upgrade them.
+    /// Share of founding members, in thousandths, that start with the first release. Each restart may upgrade them.
     pub older: u64,
     /// Interval at which the leader records the remaining time of leases. `None` if it never does.
     pub lease_checkpoint_ms: Option<u64>,
-    /// A member's clock jumps at each start, forwards or backwards.
+    /// Whether a member's clock jumps forwards or backwards at each start.
     pub clocks_jump: bool,
-    /// Members that are behind get entries out of the log's files. If not, another state.
+    /// Whether lagging members can catch up from the leader's log files. If not, they get a snapshot.
     pub reads_log: bool,
 }
 
@@ -167,7 +167,7 @@ fn maybe(random: &mut Random, most: u64) -> u64 {
     if random.one_in(3) { 0 } else { random.below(most + 1) }
 }
 
-/// The longest run with many clients.
+/// Only runs whose fault phase is at most this long may have many clients.
 const MANY_CLIENTS_US: u64 = 15_000_000;
 
 impl Odds {
@@ -180,7 +180,7 @@ impl Odds {
         let mut fault_weights: Vec<u64> =
             Fault::ALL.iter().map(|fault| maybe(random, fault.weight_max())).collect();
         if members == 2 {
-            // Only here does every election need the member whose term an outsider has raised.
+            // Only with two members does every election need the member whose term an outsider has raised.
             fault_weights[Fault::Outsider as usize] *= 4;
         }
         if fault_weights.iter().all(|weight| *weight == 0) {
@@ -250,8 +250,8 @@ impl Odds {
             writes_ahead: releases.one_in(2),
             reads_log: !seed.is_multiple_of(4),
         };
-        // A disk that writes one record at a time has no time for so many; and in a long run they make a state that is
-        // longer on its way than the cluster has to come to rest.
+        // A disk that writes one record at a time cannot keep up with many clients. In a long run, they would also
+        // build a snapshot that takes longer to transfer than the cluster is given to converge.
         if odds.batch_bytes > 1 && faulty_us <= MANY_CLIENTS_US && random.one_in(4) {
             odds.clients = 12;
         }
@@ -268,10 +268,10 @@ impl Odds {
             return;
         }
         if disaster != Disaster::FullRestore {
-            // With an odd number, one of two histories always has a majority.
+            // With an odd number of members, one of the two histories always has a majority.
             self.members = random.pick(&[3, 3, 3, 5]);
         }
-        // The first release cannot tell histories apart, and a new founding repeats the first list of members.
+        // The first release cannot tell histories apart, and a new bootstrap reuses the original member list.
         self.older = 0;
         for (fault, weight) in Fault::ALL.iter().zip(&mut self.fault_weights) {
             match fault {
@@ -283,7 +283,7 @@ impl Odds {
     }
 }
 
-/// How many members, as often as they stand here.
+/// Cluster sizes to choose from. Repeated sizes are more likely.
 const SIZES: [u64; 11] = [1, 1, 2, 3, 3, 3, 3, 3, 4, 5, 7];
 
 impl Fault {

@@ -1,11 +1,11 @@
-//! The proposals that members make for calls of clients.
+//! Tracks the proposals that members make for client calls.
 //!
-//! Once a member has processed the end of a call, it never sends or appends the proposal again. A call ends by a
-//! cancellation, a deadline, a disconnect or an answer. An attempt that was on its way before may still be committed,
-//! and so may one that leaves in the same turn.
+//! Invariant: once a member has processed the end of a call, it never forwards or appends the call's proposal again. A
+//! call ends with a cancellation, a deadline, a disconnect or a response. An attempt that was already in flight may
+//! still be committed, and so may one sent in the same event-loop iteration.
 //!
-//! Most writes are proposed when their last byte arrives. A large one may wait for room first; its proposal is then
-//! recognised by the bytes of its request.
+//! Most writes are proposed when their last byte arrives. A large write may first wait for capacity, and its proposal
+//! is then recognised by the bytes of its request.
 
 use std::collections::BTreeMap;
 
@@ -19,10 +19,10 @@ use crate::history::OpId;
 use crate::truth::Check;
 use crate::world::World;
 
-/// The effect of a connection's input on its calls.
+/// Tells the checker what a chunk of client input means for the connection's calls.
 #[derive(Clone, Copy, Debug)]
 pub enum Signal {
-    /// The request of a write is complete.
+    /// The last byte of a write request has arrived.
     Write(OpId, Fingerprint),
     Cancel(OpId),
     Close,
@@ -37,7 +37,7 @@ impl Fingerprint {
         Fingerprint(request.len(), crc32c::crc32c(request))
     }
 
-    /// An entry ends with its request.
+    /// Whether `entry` holds this request. The request forms the last bytes of an entry.
     fn is_in(self, entry: &[u8]) -> bool {
         entry
             .len()
@@ -46,10 +46,10 @@ impl Fingerprint {
     }
 }
 
-/// Shorter requests never wait.
+/// Requests below this size never wait for capacity.
 const WAITING_BYTES_MIN: usize = 1_000;
 
-/// A large write that has arrived and has no proposal yet.
+/// A large write that has arrived but has not been proposed yet.
 struct Waiting {
     member: u64,
     conn: Conn,
@@ -79,15 +79,15 @@ impl Proposal {
 #[derive(Default)]
 pub struct Proposals {
     by_id: FxHashMap<u64, Proposal>,
-    /// The proposals of calls that are open at their members.
+    /// Proposal IDs of the calls that are still open on their members.
     open: BTreeMap<(Conn, OpId), u64>,
     waiting: Vec<Waiting>,
-    /// Term and index of the last entry that was seen in the log of each leader.
+    /// Term and index of the last entry seen in each leader's log.
     appended: BTreeMap<u64, (u64, u64)>,
 }
 
 impl Proposals {
-    /// False for the proposals that members make on their own.
+    /// Whether a client call caused this proposal. False for proposals that members make on their own.
     pub fn is_of_client(&self, id: u64) -> bool {
         self.by_id.contains_key(&id)
     }
@@ -97,7 +97,7 @@ impl Proposals {
         assert_eq!(self.open.insert((conn, op), id), None, "a call is proposed twice");
     }
 
-    /// The member had processed the end of the call by `at_us`.
+    /// Records that the member had processed the end of the call by `at_us`.
     pub fn ended(&mut self, conn: Conn, op: OpId, at_us: u64) -> Check {
         for write in self.waiting.iter_mut().filter(|it| (it.conn, it.op) == (conn, op)) {
             write.ended_us.get_or_insert(at_us);
@@ -115,14 +115,14 @@ impl Proposals {
         ops.into_iter().try_for_each(|op| self.ended(conn, op, now_us))
     }
 
-    /// The member that made the proposal sends it to a leader, or appends it.
+    /// Records that the proposing member forwarded the proposal to a leader or appended it.
     pub fn attempted(&mut self, id: u64, now_us: u64) -> Check {
         let Some(proposal) = self.by_id.get_mut(&id) else { return Ok(()) };
         proposal.last_attempt_us = now_us;
         proposal.check(id)
     }
 
-    /// Finds the member's own proposals among the entries that it has appended since its last turn.
+    /// Records an attempt for each of its own proposals that a leader has appended since its last iteration.
     pub fn after_turn(&mut self, member: u64, raft: &Raft, now_us: u64) -> Check {
         if !raft.is_leader() {
             return Ok(());
@@ -146,11 +146,11 @@ impl Proposals {
     }
 }
 
-/// The ID of a proposal begins with 16 bits of its member's ID.
+/// The top 16 bits of a proposal ID come from the member's ID.
 const MEMBER_SHIFT: u32 = 48;
 
 impl World {
-    /// Finds the call of a proposal that a member has made for a write that had to wait.
+    /// Matches a new proposal to the call of a large write that had to wait.
     pub fn recognise_proposal(&mut self, member: u64, id: u64, entry: &[u8]) {
         let proposals = &mut self.proposals;
         if entry.len() < WAITING_BYTES_MIN || proposals.is_of_client(id) {
@@ -159,7 +159,7 @@ impl World {
         let served = &self.members[&member].process.as_ref().expect("it has a turn").served;
         let writes = proposals.waiting.iter().enumerate();
         let equal = writes.filter(|(_, it)| it.member == member && it.request.is_in(entry));
-        // A client may have sent the request twice. Open calls are served in their order.
+        // A client may have sent the request twice. Open calls are served in order of arrival.
         let found =
             equal.min_by_key(|(_, it)| it.ended_us.is_some() || !served.contains_key(&it.conn));
         let Some((at, _)) = found else { return };
@@ -171,7 +171,7 @@ impl World {
         self.note_proposal(conn, op, id);
     }
 
-    /// The same for the entries that a leader has appended.
+    /// Runs `recognise_proposal` on the member's own unapplied entries.
     pub fn recognise_appended(&mut self, member: u64) {
         if self.proposals.waiting.is_empty() {
             return;
@@ -186,8 +186,8 @@ impl World {
         }
     }
 
-    /// Gives the server input with one signal at most. Clients never see the ID of a proposal, but the checks need it
-    /// to find the entry.
+    /// Feeds the server input that carries at most one signal, and records the ID of any resulting proposal. Clients
+    /// never see that ID, but the checks need it to find the entry.
     pub fn feed_server(
         &mut self,
         id: u64,

@@ -1,4 +1,4 @@
-//! A proxy that restarts must not look like a leader that has crashed, and the other way round.
+//! Members must not mistake a proxy restart for a leader crash, or a leader crash for a proxy restart.
 
 use crate::faults::PROXY_DOWN_US;
 use crate::odds::Odds;
@@ -6,10 +6,10 @@ use crate::random::{Concern, Random};
 use crate::runs::quiet_odds;
 use crate::world::World;
 
-/// The longest time from the crash of a leader to the election of the next one.
+/// Time limit from the crash of a leader to the election of the next one.
 const FAILOVER_US: u64 = 100_000;
 
-/// A cluster on a fast network, whose clients write and read all the time.
+/// Starts a cluster on a fast network, with clients that write and read continuously.
 fn busy(seed: u64, members: u64) -> World {
     let odds = Odds {
         members,
@@ -18,7 +18,7 @@ fn busy(seed: u64, members: u64) -> World {
         mail_us: 200,
         clients: 6,
         think_us: 50_000,
-        // Only the server ends a call.
+        // Clients never time out, so only the server ends a call.
         patience_us: 60_000_000,
         slow_watchers: 0,
         requests: [10, 0, 0, 5, 0, 1, 0, 2, 0, 0],
@@ -78,7 +78,7 @@ fn a_crashed_leader_is_replaced_fast_just_after_a_follower_has_restarted() {
         let (term, leader) = world.laws.last_leader().expect("a leader");
         let follower = world.member_ids().into_iter().find(|id| *id != leader).expect("a follower");
         world.stop(follower);
-        // The pauses between attempts to dial it grow meanwhile.
+        // Meanwhile the backoff for dialling the follower grows.
         world.run_until(world.now_us + 3_000_000 + crash * 80_000);
         world.start(follower);
         world.run_until(world.now_us + 150_000);

@@ -1,4 +1,4 @@
-//! What a number of runs has come to: counts of all that must not be 0, or they prove nothing.
+//! Totals over many runs. Each kind of event must have occurred, or the runs prove nothing about it.
 
 use std::collections::BTreeMap;
 
@@ -8,15 +8,18 @@ use crate::disasters::Disaster;
 use crate::odds::Fault;
 use crate::world::World;
 
-/// Turns that correct members of this kind do not take: a joint configuration is nothing that a
-/// client of etcd can ask for, and a leader sends the state only to members of the configuration
-/// that it sends along. Raft's own simulator and its texts take them.
+/// Raft coverage marks that correct ringd members never reach. The etcd API cannot request a joint configuration, and a
+/// leader sends a snapshot only to members of the snapshot's configuration. Raft's own simulator and data-driven tests
+/// cover both.
 const OUT_OF_REACH: [Mark; 2] = [Mark::JointLeft, Mark::SnapshotWithoutUs];
 
-/// Too rare for few seeds: a vote that is out of date before it is durable;
-/// a state that arrives while there is no leader, on a disk that stalls; a new voter whose
-/// vote is needed before it knows that it is one; and transfers that fail or come too late, since most members that are
-/// behind need none. Raft's own tests take the last three in each run.
+/// Marks that are too rare to require in a short run:
+/// - a vote that becomes outdated before it is durable;
+/// - a snapshot that arrives on a stalled disk while there is no leader;
+/// - a new voter whose vote is needed before it learns of its promotion;
+/// - snapshot transfers that fail or come too late, since most lagging members need no snapshot.
+///
+/// Raft's own tests reach the last three marks in every run.
 const RARE: [Mark; 6] = [
     Mark::HeldMessageDropped,
     Mark::CampaignWithUnappliedChange,
@@ -64,7 +67,7 @@ impl Report {
         }
     }
 
-    /// A run in which nothing happens proves nothing.
+    /// Asserts that the runs covered every kind of event, fault and Raft branch. `is_long` also requires the rare ones.
     pub fn expect_alive(&self, is_long: bool) {
         let per_seed = [("writes answered", 20), ("reads answered", 10), ("events watched", 10)];
         for (what, least) in per_seed {

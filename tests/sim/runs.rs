@@ -1,4 +1,4 @@
-//! The runs: which seeds, how long, and what has to come of them.
+//! The simulator's entry points: which seeds run, for how long, and what they must cover.
 
 use std::str::FromStr;
 use std::time::Instant;
@@ -7,20 +7,20 @@ use crate::odds::Odds;
 use crate::report::Report;
 use crate::world::World;
 
-/// Seeds of an ordinary test run, and of one that has to have met everything.
+/// Number of seeds in a normal test run, and the number from which coverage is required.
 const SEEDS: u64 = 200;
 const SEEDS_FOR_ALL: u64 = 200;
-/// And of a long one that has to have met what is rare as well: once in 10,876 of these seeds.
+/// Number of seeds from which a long run must also cover the rare marks. The rarest occurred once in 10,876 seeds.
 const SEEDS_FOR_LONG: u64 = 50_000;
 
-/// Seeds from here on are those of long runs.
+/// First seed of the long runs.
 const LONG: u64 = 1_000_000;
-/// The distance between the first seeds of two processes of a long run.
+/// Distance between the first seeds of parallel processes in a long run.
 const SEEDS_PER_PART: u64 = 100_000_000;
 
 const DAY_US: f64 = 86_400e6;
 
-/// How long a seed's phase with faults is.
+/// Duration of a seed's fault phase.
 fn faulty_us(seed: u64) -> u64 {
     if seed < LONG { 15_000_000 } else { 60_000_000 }
 }
@@ -30,7 +30,7 @@ fn setting<T: FromStr>(name: &str) -> Option<T> {
     Some(value.parse().unwrap_or_else(|_| panic!("{name}={value} is not a valid number")))
 }
 
-/// Tells how to come back to a seed that fails, and what happened last.
+/// Guard that, on a panic, prints the last events and the command to replay the seed.
 struct Replay<'a>(&'a World);
 
 impl Drop for Replay<'_> {
@@ -45,7 +45,7 @@ impl Drop for Replay<'_> {
     }
 }
 
-/// Runs a world, and says so when it fails.
+/// Owns a world, and prints its replay information if the run panics.
 struct Running(World);
 
 impl Drop for Running {
@@ -61,7 +61,7 @@ fn run(seed: u64) -> World {
     std::mem::replace(world, World::new(seed, Odds::of(seed, 0)))
 }
 
-/// For those who expect it to fail.
+/// Runs a seed without printing a trace on failure, for callers that expect it to fail.
 #[cfg(feature = "mutants")]
 pub fn run_quietly(seed: u64) {
     World::new(seed, Odds::of(seed, faulty_us(seed))).run();
@@ -91,14 +91,15 @@ fn no_seed_breaks_a_promise() {
     }
 }
 
-/// In this seed, the log of a full disk removed thousands of old segments before it created a new one.
+/// Regression test. With this seed, the log on a full disk removed thousands of old segments before it created a new
+/// one.
 #[test]
 fn writes_go_on_while_many_segments_are_removed() {
     run(301_006_872);
 }
 
-/// A quiet cluster of three, whose clients ask for something every few seconds: the log that stays
-/// in memory is looked at after each step.
+/// Returns a fault-free cluster of three whose clients send a request every few seconds. The load is low because the
+/// in-memory log is checked after every step.
 pub fn quiet(seed: u64, snapshot_count: u64) -> World {
     World::new(seed, quiet_odds(snapshot_count))
 }
@@ -132,7 +133,7 @@ pub fn quiet_odds(snapshot_count: u64) -> Odds {
 
 #[test]
 fn a_member_that_was_cut_off_for_an_hour_comes_back_unnoticed() {
-    // With the log that it missed, and with the state in its place.
+    // The member catches up from the log in the first run, and from a snapshot in the second.
     for snapshot_count in [100_000, 30] {
         let mut world = quiet(1, snapshot_count);
         world.run_until(5_000_000);

@@ -1,4 +1,4 @@
-//! A client's side of one connection: requests become gRPC calls on HTTP/2, and bytes of the server become answers.
+//! The client side of one connection: encodes requests as gRPC calls over HTTP/2, and decodes the responses.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -17,7 +17,7 @@ use crate::history::{OpId, Read};
 use crate::model::Refused;
 use crate::proposals::{Fingerprint, Signal};
 
-/// Tokens of the streams. The token of a unary call is its stream ID, which is odd.
+/// Tokens of the streaming calls. They are even, and the token of a unary call is its stream ID, which is odd.
 const WATCHES: u32 = 0;
 const RENEWALS: u32 = 2;
 const OBSERVE: u32 = 4;
@@ -26,7 +26,7 @@ const OBSERVE: u32 = 4;
 pub enum Ask {
     /// A write, or any call of the Lock and Election services.
     Write(OpId, Method, Vec<u8>),
-    /// With `true` it is serializable.
+    /// A read. The flag is true if it is serializable.
     Read(OpId, Read, bool),
     Renew(OpId, i64),
     Watch(RequestUnion),
@@ -35,38 +35,39 @@ pub enum Ask {
 
 #[derive(Debug)]
 pub enum Say {
-    /// The revision and the rest of an answer, or an error that the model can predict.
+    /// A response (its revision and the fields after the header), or an error that the model can predict.
     Told(OpId, Result<(i64, Vec<u8>), Refused>),
-    /// Nothing was done, and nothing will be.
+    /// The server rejected the request, which will never take effect.
     Refused(OpId),
-    /// It may have been done.
+    /// The call failed, but the request may have taken effect.
     Unknown(OpId),
     Renewed(OpId, LeaseKeepAliveResponse),
     Watched(WatchResponse),
     Observed(LeaderResponse),
-    /// A learner serves no watches, and Observe also ends without a leader.
+    /// The watch or Observe stream has ended. A learner serves no watches, and Observe also ends when there is no
+    /// leader.
     WatchesEnded,
 }
 
 /// An open unary call.
 struct Call {
     op: OpId,
-    /// The connection's name for its stream.
+    /// Key of the call's stream in the `Connection`.
     key: usize,
-    /// The answer, until the status has come.
+    /// The response message, kept until the trailers arrive.
     answer: Option<Vec<u8>>,
 }
 
 pub struct Session {
     h2: Connection,
-    /// Requests wait for the server's settings.
+    /// Requests that wait for the server's SETTINGS, each with its timeout.
     unsent: VecDeque<(Ask, Option<u32>)>,
     calls: BTreeMap<u32, Call>,
     next_stream_id: u32,
-    /// The connection's names for the streams, by their tokens.
+    /// `Connection` keys of the open streaming calls, by token.
     streams: BTreeMap<u32, usize>,
     renewals: VecDeque<OpId>,
-    /// The signal for the frame that ends or resets each of these streams.
+    /// By stream ID, the signal to attach to the frame that ends or resets the stream.
     signals: BTreeMap<u32, Signal>,
 }
 
@@ -83,12 +84,12 @@ impl Session {
         }
     }
 
-    /// `timeout_ms` becomes the `grpc-timeout` of a unary call.
+    /// Queues a request. For a unary call, `timeout_ms` becomes its `grpc-timeout`.
     pub fn ask(&mut self, ask: Ask, timeout_ms: Option<u32>) {
         self.unsent.push_back((ask, timeout_ms));
     }
 
-    /// Bytes for the server. They end with the first frame that has a signal.
+    /// Takes the next bytes for the server, up to and including the first frame that has a signal.
     pub fn next_output(&mut self) -> Option<(Vec<u8>, Option<Signal>)> {
         if self.h2.is_ready()
             && let Some((ask, timeout_ms)) = self.unsent.pop_front()
@@ -96,7 +97,7 @@ impl Session {
             self.encode(ask, timeout_ms);
         }
         let output = self.h2.output();
-        // The preface is no frame.
+        // The connection preface is not a frame, so send it without parsing.
         let (mut len, mut signal) = (if self.h2.is_ready() { 0 } else { output.len() }, None);
         while signal.is_none()
             && let Some(header) = FrameHeader::parse(&output[len..])
@@ -154,7 +155,7 @@ impl Session {
         self.h2.send(key, &message.encode_to_vec(), false);
     }
 
-    /// Resets the stream of a unary call. False if the call has no stream of its own, or none yet.
+    /// Resets the stream of a unary call. Returns false if the call is not unary or has not been sent yet.
     pub fn cancel(&mut self, op: OpId) -> bool {
         let Some((token, call)) = self.calls.extract_if(.., |_, call| call.op == op).next() else {
             return false;
@@ -208,7 +209,7 @@ fn decode<M: Message + Default>(message: &[u8]) -> M {
     M::decode(message).expect("the server sends valid messages")
 }
 
-/// The revision in the header of an answer, and the fields behind the header.
+/// Splits a response into the revision from its header and the encoded fields after the header.
 fn split(mut answer: Vec<u8>) -> (i64, Vec<u8>) {
     let head: CompactionResponse = decode(&answer);
     let rest = answer.split_off(head.encoded_len());
@@ -224,7 +225,8 @@ fn text_of(outcome: &Outcome) -> &str {
     }
 }
 
-/// A member ends an answer that it makes in slices when it receives a snapshot. Reads get a code that clients retry.
+/// Whether the server aborted a streamed response, as it does when it receives a snapshot. Reads then get a code that
+/// clients retry.
 fn is_broken_off(outcome: &Outcome) -> bool {
     matches!(*outcome, Outcome::Reset(ErrorCode::INTERNAL_ERROR | ErrorCode::REFUSED_STREAM))
 }
@@ -234,7 +236,7 @@ fn failure(op: OpId, outcome: &Outcome) -> Say {
         return Say::Unknown(op);
     }
     if *outcome == Outcome::Reset(ErrorCode::CANCEL) {
-        // The server has reached the deadline of the call.
+        // The call's deadline expired on the server.
         return Say::Unknown(op);
     }
     let refused = match text_of(outcome) {

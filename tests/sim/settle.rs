@@ -1,6 +1,8 @@
-//! The end of a run: everything heals, and then everything has to be in order. A leader and a
-//! write within ten election timeouts; all members in one state; watchers with all events; leases
-//! expired; and after a crash of everybody at once nothing that was acknowledged is lost.
+//! The end of a run: all faults heal, and the cluster must recover.
+//!
+//! - A leader is elected and a write succeeds within ten election timeouts.
+//! - All members reach the same state, watchers receive all events, and leases expire.
+//! - After a simultaneous crash of all members, no acknowledged write is lost.
 
 use crate::client::Client;
 use crate::contender::Conduct;
@@ -9,28 +11,27 @@ use crate::random::{Concern, Random};
 use crate::truth::Check;
 use crate::world::{Event, World};
 
-/// What "soon" means once everything works: 10 election timeouts.
+/// Time limit for the first successful write after healing: ten election timeouts.
 const SOON_US: u64 = 10 * ELECTION_MS * 1_000;
 
-/// For how long nothing may reach a watcher that has not got everything: far longer than one that reads slowly takes
-/// for a batch.
+/// How long a watcher that is behind may go without receiving data. Far longer than a slow reader needs for a batch.
 const READS_US: u64 = 10_000_000;
 
-/// The longest time to live that clients ask for, and as long again for a new leader.
+/// Time for all leases to expire: the longest TTL that clients request, doubled because a new leader restarts it.
 const LEASES_END_US: u64 = 2 * 6_000_000;
 
 impl World {
-    /// A whole run. Returns the simulated time.
+    /// Runs the whole simulation: faults, healing and the final checks. Returns the simulated time.
     pub fn run(&mut self) -> u64 {
         self.run_until(self.odds.faulty_us);
         self.heal();
         let healed_us = self.now_us;
-        // The others may be about anything, and wait for what was lost.
+        // Add a probe, because the other clients may be busy or waiting for lost responses.
         let number = self.clients.len() as u64 + 1;
         let random = Random::of(self.seed, Concern::Clients, number);
         self.clients.push(Client::probe(number, random, &self.odds));
         self.expect_progress("after healing");
-        // Longer than any client waits, so that what was begun before ends.
+        // Give the requests from before the healing time to end.
         self.run_until(self.now_us + 2_000_000);
         self.retire_removed();
         self.expect_locks(healed_us);
@@ -49,7 +50,8 @@ impl World {
         self.now_us
     }
 
-    /// A removed member may know nobody who could tell it so. One that is not a member yet may still become one.
+    /// Stops removed members, which may have no peer left to tell them of their removal. Other non-members keep
+    /// running, because they may still join.
     fn retire_removed(&mut self) {
         for id in self.member_ids() {
             if self.truth.model.removed.contains(&id) {
@@ -58,7 +60,7 @@ impl World {
         }
     }
 
-    /// Goes on until the check passes, which it must within `limit_us`.
+    /// Runs until `check` passes. Fails if that takes longer than `limit_us`.
     pub fn run_until_passed(&mut self, limit_us: u64, check: impl Fn(&World) -> Check) {
         let deadline_us = self.now_us + limit_us;
         while check(self).is_err() && self.now_us < deadline_us {
@@ -88,8 +90,8 @@ impl World {
             }
             self.plan(now_us, id, Event::Start);
         }
-        // Disks and network become ordinary ones.
-        // A log that writes one record at a time needs a fast disk to do more than clients ask for.
+        // Restore normal disk and network latencies. A log that writes one record at a time needs a fast disk to keep
+        // up with the clients.
         let write_us_max = if self.odds.batch_bytes == 1 { 4_000 } else { 20_000 };
         self.odds.log_write_us.1 = self.odds.log_write_us.1.min(write_us_max);
         self.odds.log_write_us.0 = self.odds.log_write_us.0.min(self.odds.log_write_us.1);
@@ -114,8 +116,7 @@ impl World {
         );
     }
 
-    /// Who is no member, or never became one, is not waited for. By now nobody is on the way to
-    /// become one.
+    /// Stops all processes that were removed or never joined. By now no join is in progress.
     fn retire_strangers(&mut self) {
         for id in self.member_ids() {
             if !self.truth.model.members.contains_key(&id) {
@@ -124,10 +125,10 @@ impl World {
         }
     }
 
-    /// Who reads slowly may still be reading. As long as it gets on, that is no fault of a member.
+    /// Waits for slow clients for as long as they keep receiving data. Their slowness is not a member's fault.
     fn wait_for_readers(&mut self) {
         let mut before = 0;
-        // A few bytes are only reports of progress.
+        // A few bytes do not count: they may be only progress notifications.
         while self.find_waiting_watcher().and(self.find_open_call(true)).is_err()
             && self.heard_bytes > before
         {
@@ -136,8 +137,8 @@ impl World {
         }
     }
 
-    /// With the smallest log segments and one append in flight, a member reads only two old entries per round trip. It
-    /// gets more time as long as it applies some in each election timeout.
+    /// Waits for lagging followers as long as they make progress in each election timeout. With the smallest log
+    /// segments and one append in flight, a follower gets only two old entries per round trip.
     fn wait_for_followers(&mut self) {
         let lag = |world: &World| -> u64 {
             let members = world.members.values().filter(|member| member.must_catch_up());
@@ -152,7 +153,7 @@ impl World {
         }
     }
 
-    /// Some watcher that has not got everything.
+    /// Fails if any watcher is still missing events.
     fn find_waiting_watcher(&self) -> Check {
         for client in &self.clients {
             for watching in client.watches.iter().filter(|watching| watching.is_wanted) {
@@ -164,7 +165,8 @@ impl World {
         Ok(())
     }
 
-    /// Nothing is going on any more: all is as it must be.
+    /// Checks the quiescent cluster: members agree with the model, leases have expired, and no watcher or call is
+    /// waiting.
     fn expect_rest(&mut self) {
         self.wait_for_followers();
         self.wait_for_readers();

@@ -1,5 +1,5 @@
-//! What a member's log holds, read from the operations that go to its disk: as it was written, and
-//! as a crash would leave it. What a member says to others is held against the latter.
+//! A shadow copy of a member's log, rebuilt from its disk writes. It tracks both what was written and what would
+//! survive a crash. The member's outgoing messages are checked against the latter.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,14 +8,14 @@ use ringd::node::{ENTRY, HARD_STATE, SNAPSHOT};
 
 use crate::truth::Logged;
 
-/// One record that matters here.
+/// A log record that the checks need.
 #[derive(Clone, Debug)]
 pub enum Record {
     HardState {
         term: u64,
         vote: u64,
     },
-    /// All before it is void.
+    /// A snapshot record, which invalidates all earlier entries.
     Snapshot {
         index: u64,
         term: u64,
@@ -29,7 +29,7 @@ pub enum Record {
 }
 
 impl Record {
-    /// `docs/FORMAT.md` has the layouts.
+    /// Decodes a record with the layouts in `docs/FORMAT.md`. Returns `None` for other kinds.
     pub fn decode(kind: u8, index: u64, data: Bytes) -> Option<Record> {
         let word = |at: usize| {
             data.get(at..at + 8).map(|word| u64::from_le_bytes(word.try_into().expect("eight")))
@@ -47,7 +47,7 @@ impl Record {
         }
     }
 
-    /// The records of one write of the log; none of one that clears what was torn.
+    /// Decodes the records of one log write. A write that only clears a torn tail has none.
     pub fn of_write(segment: wal::SegmentId, offset: u64, data: &[u8]) -> Vec<Record> {
         let at = wal::Position { segment, offset };
         match wal::read_batch(at, wal::BatchSeq::NONE, data) {
@@ -62,17 +62,17 @@ impl Record {
     }
 }
 
-/// One view of the log.
+/// The log's content, either as written or as durable.
 #[derive(Clone, Default)]
 pub struct View {
     /// Term and vote.
     pub hard_state: (u64, u64),
-    /// Terms of entries, by index.
+    /// The term of each entry, by index.
     pub terms: BTreeMap<u64, u64>,
 }
 
-/// Entries that are remembered behind the newest: more than any run has, as a store without a checkpoint
-/// needs all of them.
+/// Number of most recent entries to remember. It exceeds the length of any run, because a store without a checkpoint
+/// needs all entries.
 const KEPT: u64 = 1 << 17;
 
 impl View {
@@ -101,7 +101,7 @@ pub struct Shadow {
 }
 
 impl Shadow {
-    /// A member starts, and this is what it finds.
+    /// Resets the shadow to the records and the applied position that a starting member has recovered.
     pub fn restart(&mut self, records: &[Record], applied: (u64, u64)) {
         self.writes.clear();
         self.durable = View::default();
@@ -113,14 +113,14 @@ impl Shadow {
             None => terms.first_key_value().is_some_and(|(first, _)| *first == index + 1),
         };
         if !goes_on {
-            // All of it is older, or of a history that was given up.
+            // All entries are older than the applied position, or belong to an abandoned branch of the log.
             terms.clear();
         }
         terms.insert(index, term);
         self.written = self.durable.clone();
     }
 
-    /// A write begins. Gives each entry with its place, as it has to be known to `Truth`.
+    /// Records the start of a write. Returns its entries with their index and term, for `Truth::logged`.
     pub fn write(&mut self, op: wal::OpId, records: Vec<Record>) -> Vec<(u64, u64, Logged)> {
         let mut logged = Vec::new();
         for record in &records {
@@ -144,8 +144,7 @@ impl Shadow {
         }
     }
 
-    /// Whether the entry at this place would survive a crash. What is older than what is
-    /// remembered does.
+    /// Whether the entry with this index and term would survive a crash. Entries older than the remembered ones do.
     pub fn holds(&self, index: u64, term: u64) -> bool {
         match self.durable.terms.first_key_value() {
             Some((first, _)) if index < *first => true,

@@ -1,4 +1,5 @@
-//! A map for small numbers as keys. Each step of the simulator looks its member up many times.
+//! A map from small integers to values, backed by a vector. It is fast, because every step looks up a member many
+//! times.
 
 use std::ops::Index;
 
@@ -30,7 +31,7 @@ impl<T> Table<T> {
         self.values().count()
     }
 
-    /// In the order of the keys, like all iterators of the table.
+    /// Iterates in key order, like all iterators of the table.
     pub fn iter(&self) -> impl Iterator<Item = (&u64, &T)> {
         self.slots.iter().flatten().map(|(key, value)| (key, value))
     }

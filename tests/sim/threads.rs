@@ -1,4 +1,4 @@
-//! The other threads of a member. Their batches keep their order, and each is on its way for a random time.
+//! The simulated I/O workers of a member. Batches between threads stay in order, and each has a random delay.
 
 use ringd::rpc::{Endpoint, Errand, Front, Orders, Reports, Server};
 
@@ -9,7 +9,7 @@ use crate::world::{Event, World};
 
 pub struct Thread {
     pub front: Front,
-    /// When the last batch arrives at the server, and at the front.
+    /// Arrival times of the last batch sent to the server and of the last one sent to this I/O worker.
     arrival_us: [u64; 2],
 }
 
@@ -20,14 +20,14 @@ impl Thread {
 }
 
 pub enum Mail {
-    /// A front's reports, and what they mean for the calls of a connection.
+    /// Events from an I/O worker, with the signal that they carry for a connection's calls.
     Reports(usize, Reports, Option<(Conn, Signal)>),
     Orders(usize, Orders),
     Errand(Errand),
 }
 
 impl Process {
-    /// The front that serves a connection, if there are any.
+    /// The I/O worker that serves a connection. `None` if the member has no I/O workers.
     pub fn thread_of(&self, conn: Conn) -> Option<usize> {
         (conn as usize).checked_rem(self.threads.len())
     }
@@ -82,7 +82,8 @@ impl World {
         }
     }
 
-    /// Call this when the sockets have taken their output.
+    /// Exchanges batches with the I/O workers and dispatches read jobs. Call it after the sockets have taken their
+    /// output.
     pub fn turn_threads(&mut self, id: u64) {
         let now_ms = self.own_ms(id);
         for thread in 0..self.process(id).threads.len() {

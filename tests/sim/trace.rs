@@ -1,5 +1,5 @@
-//! What happened, twice: as a hash that two runs of a seed must share, and the last events in
-//! words for whoever has to find out why a seed fails.
+//! The trace of a run: a hash of all events, which must be equal for two runs of a seed, and the most recent events for
+//! debugging a failed seed.
 
 use std::collections::VecDeque;
 
@@ -9,7 +9,7 @@ use ringd::raft::Body;
 use crate::odds::Fault;
 use crate::random::Digest;
 
-/// Events that are kept: of all kinds, and of those that are few and tell the story.
+/// Number of recent events to keep: of all kinds, and of landmarks (client traffic, faults, starts and stops).
 const KEPT: usize = 200;
 const LANDMARKS: usize = 60;
 
@@ -35,7 +35,7 @@ impl What {
     }
 }
 
-/// When, at which member, what.
+/// A trace entry: the time, the member ID and what happened.
 type Event = (u64, u64, What);
 
 pub struct Trace {
@@ -50,7 +50,7 @@ impl Trace {
         Trace { hash: Digest::EMPTY, events: 0, kept: VecDeque::new(), landmarks: VecDeque::new() }
     }
 
-    /// Something happened at a member.
+    /// Records an event on a member.
     pub fn note(&mut self, now_us: u64, member: u64, what: What) {
         self.events += 1;
         let hash = self.hash.word(now_us).word(member);

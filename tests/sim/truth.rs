@@ -1,8 +1,8 @@
-//! What the cluster has agreed upon: the committed entries in their order, and the model's answer
-//! to each of them. Everything that clients, watchers and members say is held against this.
+//! The committed history: all committed entries in order, and the model's result for each. Clients, watchers and
+//! members are all checked against it.
 //!
-//! Entries are learned from what members write into their logs, commits from Raft's commit index.
-//! So nothing has to be told by the code under test but what it tells everybody.
+//! Entries come from the members' log writes, and commits from Raft's commit index. The code under test therefore needs
+//! no special hooks.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,22 +19,22 @@ use rustc_hash::FxHashMap;
 use crate::model::{At, MemberChange, Model, Refused, Summary};
 use crate::random::Digest;
 
-/// A complaint of a check.
+/// The result of a check. An error describes the violation.
 pub type Check = Result<(), String>;
 
 pub const NORMAL: u8 = 0;
 
-/// An entry as a member wrote it.
+/// An entry as a member wrote it to its log.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Logged {
     pub kind: u8,
     pub data: Bytes,
-    /// The term of the entry before it.
+    /// The term of the preceding entry.
     pub prev_term: u64,
 }
 
 impl Logged {
-    /// Whether the first release does not know this kind of entry.
+    /// Whether this kind of entry is unknown to the first release.
     pub fn is_newer(&self) -> bool {
         let request = |entry| envelope::unwrap(entry).map(|unwrapped| unwrapped.request);
         let is_newer = |request| matches!(request, Request::Level(_) | Request::LeaseCheckpoint(_));
@@ -42,7 +42,7 @@ impl Logged {
     }
 }
 
-/// The answer of the model to an entry.
+/// The model's response to an entry.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Answer {
     Put(PutResponse),
@@ -55,19 +55,19 @@ pub enum Answer {
 #[derive(Clone, Debug)]
 pub struct Applied {
     pub term: u64,
-    /// 0 for entries without a request.
+    /// The proposal ID, or 0 for an entry without a request.
     pub proposal: u64,
     pub ends_lease: bool,
     pub summary: Summary,
     pub result: Result<Answer, Refused>,
 }
 
-/// A committed grant or revocation.
+/// A committed lease grant or revocation.
 #[derive(Clone, Copy)]
 pub struct LeaseChange {
     pub id: i64,
     pub proposal: u64,
-    /// The time to live. `None` for a revocation.
+    /// The granted TTL in seconds. `None` for a revocation.
     pub granted_s: Option<i64>,
 }
 
@@ -75,18 +75,18 @@ pub struct Truth {
     pub model: Model,
     founded: Summary,
     entries: FxHashMap<(u64, u64), Logged>,
-    /// Of the entries from the second on: the founding of the cluster is the first.
+    /// Results of the entries from index 2 on. Index 1 is the cluster's bootstrap.
     applied: Vec<Applied>,
     by_id: FxHashMap<u64, u64>,
-    /// Committed, but nobody was seen to write it yet.
+    /// Index and term of entries that are committed, but that no member has been seen to write yet.
     waiting: BTreeMap<u64, u64>,
-    /// Grants and revocations that the check of leases has yet to see, oldest first.
+    /// Grants and revocations that the lease checker has not processed yet, oldest first.
     pub lease_changes: VecDeque<LeaseChange>,
-    /// The entry that gives the history its ID.
+    /// Index of the entry that gives the history its ID.
     pub history_id_index: Option<u64>,
 }
 
-/// The index of the entry that no log holds.
+/// Index of the implicit bootstrap entry, which is in no log.
 pub const FOUNDING: u64 = 1;
 
 impl Truth {
@@ -112,13 +112,14 @@ impl Truth {
         }
     }
 
-    /// The history that begins with a backup of this one at `index`. `empty` is this history at its founding.
+    /// Builds the history that starts from a backup of this one at `index`. `empty` is this history just after
+    /// bootstrap.
     pub fn restored(&self, index: u64, mut empty: Truth) -> Truth {
         for index in FOUNDING + 1..=index {
             let term = self.term_of(index).expect("it is committed");
             empty.apply(index, term, &self.entries[&(index, term)]).expect("it was applied before");
         }
-        // A backup has no level.
+        // A backup does not record the cluster level.
         empty.model.level = 1;
         Truth::founded_with(empty.model)
     }
@@ -139,7 +140,7 @@ impl Truth {
         }
     }
 
-    /// What every member has after it has applied `index`.
+    /// The state that every member must have after applying `index`.
     pub fn summary(&self, index: u64) -> Option<Summary> {
         match index {
             FOUNDING => Some(self.founded.clone()),
@@ -147,7 +148,7 @@ impl Truth {
         }
     }
 
-    /// The revisions after a committed index.
+    /// The current revision and compaction revision after a committed index.
     pub fn at(&self, index: u64) -> At {
         self.applied(index).map_or(self.founded.at, |applied| applied.summary.at)
     }
@@ -162,8 +163,8 @@ impl Truth {
         self.by_id.get(&id).copied()
     }
 
-    /// A member writes an entry into its log. Log Matching: index and term decide the content, and
-    /// the term of the entry before.
+    /// Records an entry that a member writes to its log. Checks Log Matching: index and term determine the entry's
+    /// content and the term of the preceding entry.
     pub fn logged(&mut self, index: u64, term: u64, entry: Logged) -> Check {
         match self.entries.get(&(index, term)) {
             Some(known) if *known == entry => Ok(()),
@@ -177,7 +178,7 @@ impl Truth {
         }
     }
 
-    /// A member says that the entry at `index` is committed, and is that of `term`.
+    /// Records that a member considers the entry with this index and term committed.
     pub fn commit(&mut self, index: u64, term: u64) -> Check {
         let known = self.term_of(index).or_else(|| self.waiting.get(&index).copied());
         match known {
@@ -193,8 +194,8 @@ impl Truth {
         }
     }
 
-    /// What is before a committed entry is committed with it. Who has become the only voter forgets its
-    /// log in the turn in which it commits, and says no more than where that ends.
+    /// Marks an entry and all its predecessors as committed. A member that has become the sole voter compacts its log
+    /// in the same iteration in which it commits, and so reports only its last entry.
     fn wait_for(&mut self, mut index: u64, mut term: u64) {
         while index > self.committed() && self.waiting.insert(index, term).is_none() {
             let Some(logged) = self.entries.get(&(index, term)) else { break };
@@ -328,7 +329,7 @@ impl Truth {
         }
     }
 
-    /// What raised alarms forbid.
+    /// Rejects the request if an active alarm forbids it.
     fn admit(&self, request: &Request) -> Result<(), Refused> {
         let raised =
             |kind: AlarmType| self.model.alarms.iter().any(|(_, alarm)| *alarm == kind as i32);
@@ -349,7 +350,7 @@ impl Truth {
         Ok(())
     }
 
-    /// A digest of the whole of it.
+    /// A digest of the whole history, for comparing two runs.
     pub fn digest(&self) -> Digest {
         let revision = self.model.current;
         self.model.digest_at(revision).word(self.committed()).word(self.entries.len() as u64)

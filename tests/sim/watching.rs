@@ -1,12 +1,12 @@
-//! etcd's guarantees for watches, each held against the history of committed changes:
+//! Checks etcd's watch guarantees against the history of committed changes:
 //!
 //! - *Ordered, Unique, Reliable*: the events are exactly the next changes of the watched keys.
-//! - *Atomic*: a response ends between revisions.
-//! - *Bookmarkable*: no revision that is told is ahead of an event that was not. This includes the header of a
+//! - *Atomic*: a response never ends in the middle of a revision.
+//! - *Bookmarkable*: a reported revision implies that all events up to it were delivered. This includes the header of a
 //!   response with events, unless the watcher may be catching up over several responses.
-//! - *Resumable*: a watch from any revision that is not compacted sees all from there on.
-//! - Filters leave out what they name and nothing else; `prev_kv` is the value one revision
-//!   earlier; an event says rightly whether it creates its key.
+//! - *Resumable*: a watch from any revision that is not compacted sees all events from that revision on.
+//! - Filters drop exactly the event types that they name. `prev_kv` is the value one revision earlier. An event shows
+//!   correctly whether it creates its key.
 
 use bytes::Bytes;
 use ringd::proto::mvccpb::{Event, KeyValue, event::EventType};
@@ -14,14 +14,15 @@ use ringd::proto::mvccpb::{Event, KeyValue, event::EventType};
 use crate::model::{Change, Model, in_interval};
 use crate::truth::Check;
 
-/// From this distance on, another thread reads for a watcher, while new revisions are added.
+/// If a watcher is at least this many revisions behind, another thread runs its catch-up scan while new revisions
+/// arrive.
 const FAR_REVISIONS: i64 = 32;
-/// One step of a catch-up scan covers a history that is shorter than this. Its 2 MiB hold each value up to three times:
+/// One step of a catch-up scan covers any history below these limits. Its 2 MiB must hold each value up to three times:
 /// in events with and without `prev_kv`, and as the `prev_kv` of the next change.
 const SCAN_CHANGES: usize = 1_000;
 const SCAN_BYTES: usize = 512 << 10;
 
-/// What a client asks for.
+/// The key range and options of a watch.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Wanted {
     pub key: Bytes,
@@ -38,11 +39,11 @@ impl Wanted {
     }
 }
 
-/// One watch as its client sees it, over all members that it was resumed on.
+/// One watch as its client sees it, across all members on which it was resumed.
 #[derive(Clone, Debug)]
 pub struct Watch {
     pub wanted: Wanted,
-    /// The first revision that was not delivered; 0 until the watch is created.
+    /// The first revision that has not been delivered. For a watch without a start revision, 0 until it is created.
     pub next: i64,
     pub events: u64,
 }
@@ -52,14 +53,14 @@ impl Watch {
         Watch { wanted, next: start, events: 0 }
     }
 
-    /// The watch is there, as of `revision`.
+    /// Records that the server created the watch at `revision`.
     pub fn created(&mut self, revision: i64) {
         if self.next == 0 {
             self.next = revision + 1;
         }
     }
 
-    /// Events arrive, with the revision `told` in their header.
+    /// Checks a response with events. `told` is the revision in its header.
     pub fn events(&mut self, events: &[Event], told: i64, model: &Model) -> Check {
         let mut expected =
             model.changes_from(self.next).iter().filter(|change| self.wanted.wants(change));
@@ -88,8 +89,8 @@ impl Watch {
         }
     }
 
-    /// Whether the server may need several responses to reach `told`. As in etcd, each of them has that revision in its
-    /// header. The limit of a response can also be used up by other watchers that catch up in the same scan.
+    /// Whether the server may need several responses to reach `told`. As in etcd, each has that revision in its header.
+    /// Other watchers in the same catch-up scan can also use up a response's size limit.
     fn may_get_partial_response(&self, told: i64, model: &Model) -> bool {
         let (changes, bytes) = model.size_at(told);
         told - self.next >= FAR_REVISIONS || changes >= SCAN_CHANGES || bytes >= SCAN_BYTES
@@ -124,7 +125,7 @@ impl Watch {
         }
     }
 
-    /// The client is told that it has everything up to `revision`.
+    /// Checks a progress notification: all events up to `revision` must have been delivered.
     pub fn progress(&mut self, revision: i64, model: &Model) -> Check {
         if revision > model.current {
             return Err(format!("progress up to {revision}, which is not committed; {self:?}"));
@@ -146,7 +147,7 @@ impl Watch {
         Ok(())
     }
 
-    /// The watch ended, since what it wanted next is compacted.
+    /// Checks a cancellation due to compaction: the watch's next revision must really be compacted.
     pub fn compacted(&mut self, compact: i64, model: &Model) -> Check {
         if self.next >= compact {
             return Err(format!(
@@ -157,12 +158,12 @@ impl Watch {
         if compact > model.compact {
             return Err(format!("ended by a compaction at {compact} that is not committed"));
         }
-        // The client begins again at the bound, as it should.
+        // The client resumes at the compaction revision, as it should.
         self.next = compact;
         Ok(())
     }
 
-    /// Nothing more will come.
+    /// Checks that the watch has received all committed events.
     pub fn is_complete(&self, model: &Model) -> Check {
         let mut rest = model.changes_from(self.next).iter();
         match rest.find(|change| self.next > 0 && self.wanted.wants(change)) {
@@ -182,7 +183,7 @@ mod tests {
         PutRequest { key: key.into(), value: value.into(), ..Default::default() }
     }
 
-    /// Revision 2 puts `a`, 3 puts `a` and `b`, 4 deletes `a`, 5 puts `c`.
+    /// A model in which revision 2 puts `a`, 3 puts `a` and `b`, 4 deletes `a`, and 5 puts `c`.
     fn model() -> Model {
         let mut model = Model::new(1, 2);
         model.put(&put_op("a", "1")).unwrap();

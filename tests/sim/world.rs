@@ -1,8 +1,8 @@
-//! The world of one seed: virtual time, members, network, clients, in one thread.
+//! The simulated world of one seed: virtual time, members, network and clients, all on one thread.
 //!
-//! A queue of events by time. An input wakes the member that it is for; the member's turn, a
-//! little later, takes all inputs that have come, as the reactor's does. After each step of a
-//! member the laws are checked, after each batch that it applies its state.
+//! Events are processed from a queue in time order. An input wakes its member. Shortly afterwards the member runs an
+//! event-loop iteration (a *turn*) that takes all pending inputs, as the production reactor does. Raft's invariants are
+//! checked after each step of a member, and its state after each applied batch.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -32,7 +32,7 @@ use crate::threads::Mail;
 use crate::trace::{Trace, What};
 use crate::truth::{Check, Truth};
 
-/// How often an operation of a disk that stalls looks whether it may end.
+/// Interval at which an operation on a stalled disk checks whether the stall has ended.
 pub const STALL_LOOK_US: u64 = 100_000;
 
 pub enum Event {
@@ -44,22 +44,22 @@ pub enum Event {
     Mail(u64, Mail),
     Arrive(SocketId),
     Sent(Conn, Sent),
-    /// With the time at which the server sent it.
+    /// Bytes from a server reach a client (`None` closes the connection). Includes the time at which they were sent.
     Said(Conn, Option<Vec<u8>>, u64),
-    /// Looks for calls that should have ended.
+    /// Runs the periodic checks, such as for calls that should have ended.
     Audit,
     Start,
-    /// Of a client, not of a member.
+    /// A client's think time is over, and it sends its next request.
     Wake,
     Patience(OpId),
     /// A contender renews its lease.
     KeepAlive,
     Fault,
-    /// Whoever leads crashes.
+    /// The current leader crashes.
     Strike,
-    /// The learner that was added becomes a voter.
+    /// A learner is promoted to a voter.
     Promote,
-    /// A candidate that nobody knows asks the member for its vote.
+    /// An unknown candidate asks the member for its vote.
     Outsider,
     Heal(Vec<(u64, u64)>),
     DiskHasRoom,
@@ -70,7 +70,7 @@ struct Planned {
     at_us: u64,
     number: u64,
     whose: u64,
-    /// Apart, since the plan is moved about in its heap.
+    /// Boxed, so that the heap moves only small entries.
     event: Box<Event>,
 }
 
@@ -106,7 +106,7 @@ pub struct World {
     pub last_conn: Conn,
     pub heard_bytes: usize,
     pub net: Net,
-    /// To whom no client connects.
+    /// A member to which no client connects.
     pub shunned: Option<u64>,
     pub truth: Truth,
     pub history: History,
@@ -120,17 +120,17 @@ pub struct World {
     pub trace: Trace,
     pub counts: FxHashMap<&'static str, u64>,
     pub faults: BTreeMap<Fault, u64>,
-    /// How often Raft took each of its rare turns.
+    /// How often Raft reached each of its coverage marks.
     pub marks: Vec<u64>,
     pub network: Random,
     pub nemesis: Random,
     pub crashes: Random,
     pub turns: Random,
     pub disasters: Random,
-    /// Faults have ended.
+    /// Whether the fault phase has ended.
     pub is_healed: bool,
     pub clients_stop: bool,
-    /// Writes that were sent after this moment and answered.
+    /// Successful writes that were sent at or after this time are counted in `new_writes`.
     pub wrote_since_us: Option<u64>,
     pub new_writes: u64,
     pub refused_proposals: Vec<u64>,
@@ -223,7 +223,7 @@ impl World {
         self.plan.push(Reverse(Planned { at_us, number, whose, event: Box::new(event) }));
     }
 
-    /// A check has failed.
+    /// Panics with the seed and the simulated time if a check has failed.
     pub fn demand(&self, check: Check) {
         if let Err(complaint) = check {
             panic!("seed {}, at {:.3} s: {complaint}", self.seed, self.now_us as f64 / 1e6);
@@ -333,7 +333,7 @@ impl World {
         }
     }
 
-    /// Something has changed for a member that it cannot know of.
+    /// Schedules an event-loop iteration for a member whose state was changed from outside, without an input.
     pub fn wake_member(&mut self, id: u64) {
         self.plan_turn(id, self.now_us);
     }
@@ -349,7 +349,7 @@ impl World {
         }
     }
 
-    /// Something has come for a member.
+    /// Queues an input for a member and schedules its next event-loop iteration.
     pub fn input(&mut self, id: u64, input: Input) {
         let busy_us = match self.odds.turn_us {
             0 => 0,
@@ -378,7 +378,7 @@ impl World {
         self.turn(id);
     }
 
-    /// The same steps as in a turn of the shell.
+    /// Runs one event-loop iteration of a member, with the same steps as the production shell.
     fn turn(&mut self, id: u64) {
         let (now_us, now_ms) = (self.now_us, self.own_ms(id));
         let log_us = if self.odds.holds_writes { now_us } else { u64::MAX };
@@ -408,7 +408,7 @@ impl World {
         let process = self.process(id);
         process.server.turn(now_ms).expect("a sound store");
         process.is_open = process.is_open || process.server.is_ready();
-        // Reading a window takes no time here.
+        // The scrubber's read takes no simulated time.
         if process.server.take_scrub_window().is_some() {
             process.server.scrub(now_ms);
         }
@@ -436,7 +436,8 @@ impl World {
         self.end_if_asked(id);
     }
 
-    /// What was answered is on its way; the next write of the log may wait for those who ask again.
+    /// Applies the commit delay: after responses are sent, the next log write may wait for those clients' next
+    /// requests.
     fn hold_write(&mut self, id: u64) {
         if !self.odds.holds_writes {
             return;
@@ -450,7 +451,7 @@ impl World {
         }
     }
 
-    /// A member that was removed ends, and does not come back.
+    /// Retires a member that stops because it was removed. Any other reason to stop fails the run.
     fn end_if_asked(&mut self, id: u64) {
         let Some(process) = self.members.get(&id).and_then(|m| m.process.as_ref()) else { return };
         match process.server.stop_reason() {
@@ -473,7 +474,7 @@ impl World {
         self.members.remove(&id);
     }
 
-    /// No proposal that was refused is in the log.
+    /// Asserts that no rejected proposal was committed.
     pub fn expect_no_ghosts(&self) {
         for id in &self.refused_proposals {
             let found = self.truth.index_of(*id);
@@ -509,7 +510,7 @@ impl World {
         self.demand(check);
     }
 
-    /// Checks the grants and revocations that were committed since the last call.
+    /// Checks the lease grants and revocations that were committed since the last call.
     pub fn check_leases(&mut self) {
         while let Some(change) = self.truth.lease_changes.pop_front() {
             let by_client = self.proposals.is_of_client(change.proposal);
