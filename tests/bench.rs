@@ -41,7 +41,7 @@ fn count(report: &Report, operation: &str) -> u64 {
 }
 
 #[test]
-fn every_shape_is_answered_without_an_error() {
+fn every_bench_shape_runs_without_errors() {
     for kind in kinds() {
         let server = Server::start(kind, &[]);
         let report = loaded(&server, "put", &["--total", "500", "--value-size", "20000"]);
@@ -88,7 +88,7 @@ fn every_shape_is_answered_without_an_error() {
 }
 
 #[test]
-fn a_connection_for_each_request_is_made_and_counts() {
+fn bench_with_reconnect_completes_all_requests_over_tls() {
     let folder = tempfile::TempDir::new().unwrap();
     let mut authority = Authority::new("bench");
     let issued = authority.issue(&Order::new("server", &["127.0.0.1"]));
@@ -114,7 +114,7 @@ fn a_connection_for_each_request_is_made_and_counts() {
 }
 
 #[test]
-fn the_same_seed_asks_the_same() {
+fn same_seed_sends_the_same_request_mix() {
     let server = Server::start(Kind::Ringd, &[]);
     let run = || {
         let report = loaded(&server, "mixed", &["-n", "400", "--seed", "9"]);
@@ -124,7 +124,7 @@ fn the_same_seed_asks_the_same() {
 }
 
 #[test]
-fn results_are_written_where_they_are_wanted() {
+fn bench_writes_the_table_and_the_json_and_svg_files() {
     let server = Server::start(Kind::Ringd, &[]);
     let folder = tempfile::TempDir::new().unwrap();
     let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
@@ -141,7 +141,7 @@ fn results_are_written_where_they_are_wanted() {
 }
 
 #[test]
-fn what_cannot_be_done_is_one_line_and_an_exit_code() {
+fn bench_errors_print_one_line_and_set_the_exit_code() {
     let cases: [(&[&str], i32, &str); 3] = [
         (&["put", "--rat", "5"], 2, "--rat"),
         (&["nothing"], 2, "nothing"),
@@ -157,7 +157,7 @@ fn what_cannot_be_done_is_one_line_and_an_exit_code() {
 }
 
 #[test]
-fn a_load_of_which_nothing_succeeds_shows_its_errors_and_fails() {
+fn bench_shows_errors_and_fails_if_no_request_succeeds() {
     let server = Server::start(Kind::Ringd, &["--max-request-bytes=1000"]);
     let endpoint = server.endpoint();
     let output = bench(&["put", "--endpoints", &endpoint, "-n", "20", "--value-size", "5000"]);

@@ -16,7 +16,7 @@ fn ringd(args: &[&str], env: &[(&str, &str)]) -> Output {
 type Case<'a> = (&'a [&'a str], &'a [(&'a str, &'a str)], &'a str);
 
 #[test]
-fn bad_flags_are_one_line_and_exit_code_two() {
+fn bad_flags_print_one_line_and_exit_with_2() {
     let cases: &[Case<'_>] = &[
         (
             &["grpc-proxy", "start"],
@@ -56,7 +56,7 @@ fn bad_flags_are_one_line_and_exit_code_two() {
 }
 
 #[test]
-fn the_version_is_four_lines_as_etcds() {
+fn version_prints_the_same_four_lines_as_etcd() {
     let output = ringd(&["--version"], &[("ETCD_NAME", "not looked at")]);
     assert_eq!(output.status.code(), Some(0));
     let text = String::from_utf8(output.stdout).unwrap();
@@ -76,7 +76,7 @@ fn help_goes_to_stdout() {
 }
 
 #[test]
-fn completions_are_taken_by_their_shells_where_these_are() {
+fn completion_scripts_pass_shell_syntax_checks() {
     for (shell, args) in [("bash", &["-n"][..]), ("zsh", &["-n"]), ("fish", &["--no-execute"])] {
         let output = ringd(&["completion", shell], &[]);
         assert_eq!(output.status.code(), Some(0));

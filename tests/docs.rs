@@ -68,7 +68,7 @@ fn read(file: &str) -> String {
 }
 
 #[test]
-fn the_format_document_shows_exactly_the_drawings_of_the_code() {
+fn format_document_diagrams_match_the_code() {
     let mut document = read("docs/FORMAT.md");
     if std::env::var_os("UPDATE").is_some() {
         document = redrawn(&document, &|file| drawings(&read(file)));
@@ -99,7 +99,7 @@ fn the_format_document_shows_exactly_the_drawings_of_the_code() {
 }
 
 #[test]
-fn the_format_document_has_the_figures_of_the_code() {
+fn format_document_constants_match_the_code() {
     let rows = constants(&read("docs/FORMAT.md"));
     assert!(rows.len() > 5, "only {} constants in docs/FORMAT.md", rows.len());
     let mut faults = Vec::new();
@@ -114,7 +114,7 @@ fn the_format_document_has_the_figures_of_the_code() {
 }
 
 #[test]
-fn the_configuration_page_is_that_of_the_flags() {
+fn configuration_page_matches_the_flags() {
     let expected = ringd::config::reference();
     if std::env::var_os("UPDATE").is_some() {
         fs::write(root().join("docs/CONFIGURATION.md"), &expected).unwrap();
@@ -124,7 +124,7 @@ fn the_configuration_page_is_that_of_the_flags() {
 }
 
 #[test]
-fn every_test_that_a_guarantee_names_is_there() {
+fn every_test_named_by_a_guarantee_exists() {
     let mut functions = BTreeSet::new();
     for folder in ["src", "tests", "wal"] {
         functions_below(&root().join(folder), &mut functions);
@@ -164,7 +164,7 @@ fn functions_below(folder: &Path, functions: &mut BTreeSet<String>) {
 }
 
 #[test]
-fn the_clients_page_shows_the_programs_that_are_tested() {
+fn clients_page_matches_the_tested_examples() {
     const PAGE: &str = "docs/CLIENTS.md";
     let mut document = read(PAGE);
     let files: Vec<_> = shown_files(&document).into_iter().map(|(file, _)| file).collect();
@@ -201,7 +201,7 @@ fn shown_files(document: &str) -> Vec<(String, String)> {
 }
 
 #[test]
-fn the_readme_has_some_of_the_results_of_the_performance_page() {
+fn readme_results_match_the_benchmarks_page() {
     let (readme, page) = (read("README.md"), read("docs/BENCHMARKS.md"));
     let (_, rest) =
         readme.split_once("<!-- results in short -->").expect("the start of the results");
@@ -214,7 +214,7 @@ fn the_readme_has_some_of_the_results_of_the_performance_page() {
 }
 
 #[test]
-fn pages_are_short_enough_to_be_read() {
+fn documentation_pages_stay_within_the_size_limit() {
     for document in documents().iter().filter(|name| !REFERENCES.contains(&name.as_str())) {
         let bytes = read(document).len();
         assert!(bytes <= PAGE_BYTES_MAX, "{document} has {bytes} bytes, above {PAGE_BYTES_MAX}");
@@ -222,7 +222,7 @@ fn pages_are_short_enough_to_be_read() {
 }
 
 #[test]
-fn every_link_of_the_documents_leads_somewhere() {
+fn documents_have_no_broken_links() {
     let mut faults = Vec::new();
     for document in documents() {
         let folder = root().join(&document).parent().unwrap().to_path_buf();
@@ -252,7 +252,7 @@ fn anchors(page: &str) -> impl Iterator<Item = String> {
 }
 
 #[test]
-fn what_runs_before_a_change_goes_in_is_the_test_command_of_the_readme() {
+fn ci_runs_the_test_command_from_the_readme() {
     let document = read("README.md");
     let (_, section) = document.split_once("## Test it\n").expect("the section on tests");
     let command = *readme::commands(section).first().expect("a command");
@@ -463,7 +463,7 @@ mod planted {
     use super::*;
 
     #[test]
-    fn constants_are_computed_as_rust_does() {
+    fn constant_expressions_evaluate_as_in_rust() {
         let lookup = |name: &str| (name == "PAGE").then_some(Value::Number(8192));
         for (text, value) in [
             ("4096", 4096),
@@ -484,7 +484,7 @@ mod planted {
     }
 
     #[test]
-    fn a_changed_figure_or_a_lost_constant_is_noticed() {
+    fn changed_or_missing_constant_is_detected() {
         let files: BTreeMap<&str, &str> = BTreeMap::from([
             ("a.rs", "/// Doc.\npub const A: usize = 2 * B;\nconst C: [u8; 2] = *b\"xy\";"),
             ("wal/src/limits.rs", "pub(crate) const B: u64 = 1 << 4;"),
@@ -498,7 +498,7 @@ mod planted {
     }
 
     #[test]
-    fn tables_drawings_and_links_are_found() {
+    fn tables_diagrams_and_links_are_parsed_from_markdown() {
         let document = "| `A_B` | `b\"x\"` | `a.rs` | why |\n| A | b | c |\n|---|---|---|\n\
             see [`t`](../a.rs) and [b](c.md#d)\n<!-- drawing: a.rs -->\n```text\n one\n  two\n```\n";
         let row = Constant { name: "A_B".into(), value: "b\"x\"".into(), file: "a.rs".into() };

@@ -25,7 +25,7 @@ fn testdata() -> Vec<PathBuf> {
 }
 
 #[test]
-fn members_talk_as_the_texts_say() {
+fn raft_scenarios_match_their_recorded_traces() {
     let update = std::env::var_os("UPDATE").is_some();
     let files = testdata();
     assert!(files.len() > 20, "the test data is missing");

@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn defaults_are_a_load_that_can_be_run_as_it_is() {
+    fn default_options_give_a_runnable_load() {
         let put = options("put");
         assert_eq!((put.shape, put.connections, put.streams), (Shape::Put, 10, 20));
         assert_eq!((put.until(), put.warmup), (Until::Duration(DURATION_DEFAULT_NS), 0));
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn certificates_ask_for_tls() {
+    fn cacert_enables_tls_unless_the_scheme_is_http() {
         let is_tls = |line| options(line).places[0].is_tls;
         assert!(
             is_tls("put --endpoints a:1 --cacert ca.pem") && is_tls("put --endpoints https://a:1")
@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn every_mistake_is_one_line() {
+    fn invalid_options_give_one_line_errors() {
         let lines = [
             ("", "SHAPE"),
             ("pat", "pat"),
@@ -469,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn help_names_every_shape_in_its_groups() {
+    fn help_lists_all_shapes_and_option_groups() {
         let Ok(Asked::Help(help)) = asked("--help") else { panic!() };
         let shapes = ["put", "range", "txn", "mixed", "watch", "lease", "kubernetes"];
         for word in shapes.into_iter().chain(["Server:", "Load:", "Keys:", "Result:"]) {

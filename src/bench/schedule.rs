@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_loop_is_due_at_its_rate_and_never_forgets() {
+    fn open_loop_keeps_its_rate_and_sends_overdue_requests() {
         let mut schedule = Schedule::new(Some(1_000.0), 5 * MS, 2 * MS, Until::Duration(4 * MS));
         assert_eq!(schedule.take(4 * MS), None);
         assert_eq!(schedule.take(5 * MS), Some(Due { start_ns: 5 * MS, is_measured: false }));
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_total_counts_only_what_is_measured() {
+    fn total_excludes_warm_up_requests() {
         let mut schedule = Schedule::new(Some(1_000.0), 0, 2 * MS, Until::Total(3));
         let taken: Vec<_> = std::iter::from_fn(|| schedule.take(60 * MS)).collect();
         assert_eq!(taken.len(), 5);

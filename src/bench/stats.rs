@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_are_counted_by_code_with_the_first_text() {
+    fn errors_are_counted_by_code_and_keep_the_first_message() {
         let mut stats = Stats::new(&[]);
         stats.failed_with(1, &Outcome::Status(8, "too many".to_owned()));
         stats.failed_with(2, &Outcome::Status(8, "too large".to_owned()));
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn the_timeline_shows_in_which_second_something_ended() {
+    fn timeline_counts_requests_in_the_second_they_end() {
         let mut stats = Stats::new(&["get"]);
         stats.start_ns = 10 * NS_PER_SECOND;
         stats.done(0, 10 * NS_PER_SECOND, 10 * NS_PER_SECOND + 7);

@@ -163,7 +163,7 @@ mod tests {
     use crate::proto::etcdserverpb as pb;
 
     #[test]
-    fn what_is_written_by_hand_is_what_prost_reads() {
+    fn prost_decodes_hand_encoded_messages() {
         for length in [0usize, 1, 119, 120, 127, 128, 16_383, 16_384, 70_000] {
             let value = vec![7u8; length];
             let mut out = Vec::new();
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn what_prost_writes_is_read_field_by_field() {
+    fn field_reader_decodes_prost_messages() {
         let response = pb::WatchResponse {
             watch_id: 300,
             created: true,
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn no_message_that_is_cut_or_changed_panics() {
+    fn truncated_or_corrupt_messages_do_not_panic() {
         let whole = pb::PutResponse {
             header: Some(pb::ResponseHeader { revision: 1 << 40, ..Default::default() }),
             prev_kv: Some(crate::proto::mvccpb::KeyValue {

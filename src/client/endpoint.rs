@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_are_read_as_etcds_clients_read_them() {
+    fn endpoints_parse_as_in_etcd_clients() {
         let table = [
             ("127.0.0.1:2379", false, "127.0.0.1", "127.0.0.1:2379"),
             (" https://a.example:1/ ", true, "a.example", "a.example:1"),
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn certificates_decide_where_no_scheme_does() {
+    fn certificates_enable_tls_for_endpoints_without_a_scheme() {
         let is_tls = |text| Endpoint::parse(text, true).unwrap().is_tls;
         assert!(is_tls("a:1") && is_tls("unix:///a") && !is_tls("http://a:1"));
     }

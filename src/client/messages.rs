@@ -106,7 +106,7 @@ mod tests {
     use crate::grpc::encode_prefix;
 
     #[test]
-    fn messages_come_whole_however_the_data_is_cut() {
+    fn messages_are_reassembled_for_any_chunk_size() {
         let messages: [&[u8]; 5] = [b"", b"a", b"hello world", b"", &[7; 300]];
         let wire: Vec<u8> =
             messages.iter().flat_map(|m| [&encode_prefix(m.len())[..], m].concat()).collect();
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_compressed_or_promises_too_much_is_refused() {
+    fn compressed_or_oversized_messages_are_rejected() {
         let push = |wire: &[u8], want| Messages::default().push(wire, want, 64, &mut |_| {});
         assert_eq!(push(&[1, 0, 0, 0, 0], Want::Message), Err(Unreadable::Compressed));
         assert_eq!(push(&[0, 0, 0, 0, 65], Want::Message), Err(Unreadable::TooLong(65)));

@@ -101,7 +101,7 @@ mod tests {
     use crate::proto::schema::METHODS;
 
     #[test]
-    fn every_path_is_one_of_the_schemas() {
+    fn every_method_path_exists_in_the_schema() {
         for method in Method::ALL {
             assert!(METHODS.iter().any(|known| known.path == method.path()), "{method:?}");
         }

@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn every_block_means_its_method_in_whatever_order_they_come() {
+    fn request_headers_decode_correctly_in_any_method_order() {
         for (authority, table_bytes) in
             [("127.0.0.1:2379", 4096), ("127.0.0.1:2379", 0), (&"a".repeat(200), 4096)]
         {
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_users_token_is_in_every_block() {
+    fn auth_token_is_sent_with_every_request() {
         let mut heads = RequestHeads::new("localhost:2379");
         let mut decoder = Decoder::default();
         for token in [None, Some("abc.7"), Some("abc.7")] {
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_that_repeats_is_seven_octets() {
+    fn repeated_request_headers_take_seven_bytes() {
         let mut heads = RequestHeads::new("localhost:2379");
         let mut first = Vec::new();
         heads.write(Method::Txn, &mut first);

@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_is_not_taken_from_the_cache_when_its_indices_mean_something_else() {
+    fn dynamic_table_change_invalidates_cached_headers() {
         let mut heads = ResponseHeads::default();
         // Literals that enter the table: grpc-status 0, then 14; 0xbe is the newest entry.
         let enter = |digits: &[u8]| {
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn more_blocks_than_the_cache_holds_stay_right() {
+    fn headers_decode_correctly_when_the_cache_overflows() {
         let mut heads = ResponseHeads::default();
         for round in 0..3 {
             for status in 0..20u32 {

@@ -76,7 +76,7 @@ fn exchange(client: &mut Connection, server: &mut Echo, step: usize) -> Vec<Seen
 }
 
 #[test]
-fn calls_of_all_sizes_come_back_through_windows_of_all_sizes() {
+fn calls_round_trip_for_any_message_and_window_size() {
     for (window, step) in [(65_535u32, 100_000), (65_535, 1), (1 << 20, 7), (100, 1_000)] {
         let limits = Limits { stream_window_bytes: window, ..Limits::default() };
         let (mut client, mut server) = (Connection::new("localhost"), Echo::new(limits));
@@ -100,7 +100,7 @@ fn calls_of_all_sizes_come_back_through_windows_of_all_sizes() {
 }
 
 #[test]
-fn windows_that_the_client_opened_are_opened_again() {
+fn client_replenishes_its_receive_windows() {
     let (mut client, mut server) = (Connection::new("a"), Echo::new(Limits::default()));
     exchange(&mut client, &mut server, 1 << 20);
     let size = 1 << 20;
@@ -144,7 +144,7 @@ fn headers(fields: &[(&[u8], &[u8])], flags: u8) -> Vec<u8> {
 }
 
 #[test]
-fn every_way_in_which_a_call_can_end_is_told_apart() {
+fn each_way_of_ending_a_call_gives_the_right_outcome() {
     let ok: &[(&[u8], &[u8])] = &[(b":status", b"200")];
     let status = |code: u32, text: &str| Outcome::Status(code, text.to_owned());
     let only = |fields: &[(&[u8], &[u8])]| headers(fields, flags::END_STREAM);
@@ -193,7 +193,7 @@ fn every_way_in_which_a_call_can_end_is_told_apart() {
 }
 
 #[test]
-fn a_server_that_goes_away_finishes_what_it_has_begun() {
+fn accepted_calls_complete_after_goaway() {
     let mut client = started();
     let mut last = vec![0, 0, 0, 1];
     last.extend([0; 4]);
@@ -223,7 +223,7 @@ fn pings_and_settings_are_acknowledged_and_acknowledgements_are_not() {
 }
 
 #[test]
-fn a_ping_goes_out_and_is_answered() {
+fn client_ping_is_acknowledged() {
     let mut client = Connection::new("localhost");
     let mut server = Echo::new(Limits::default());
     exchange(&mut client, &mut server, 100_000);
@@ -235,7 +235,7 @@ fn a_ping_goes_out_and_is_answered() {
 }
 
 #[test]
-fn a_header_block_in_pieces_is_one_block() {
+fn continuation_frames_are_joined_into_one_header_block() {
     let fields: &[(&[u8], &[u8])] = &[(b":status", b"200"), (b"grpc-status", b"5")];
     let block = h2::encode_block(fields);
     let (first, second) = block.split_at(3);
@@ -252,7 +252,7 @@ fn a_header_block_in_pieces_is_one_block() {
 }
 
 #[test]
-fn what_is_no_http2_is_said_so() {
+fn non_http2_server_causes_an_error() {
     for input in [&b"HTTP/1.1 400 Bad Request\r\n\r\n"[..], b"\x15\x03\x01\x00\x02\x02\x46 alert"] {
         let mut client = Connection::new("localhost");
         assert!(receive(&mut client, input).is_err(), "{input:?}");
@@ -277,7 +277,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 5_000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn noise_never_panics(
+    fn corrupt_frames_never_panic(
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
         step in 1usize..40,
     ) {

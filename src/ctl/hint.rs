@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn known_errors_have_a_next_step() {
+    fn known_errors_have_a_hint() {
         assert!(after("etcdserver: user name is empty").unwrap().contains("--user"));
         assert!(after("a:1: connection refused").unwrap().contains("--endpoints"));
         assert_eq!(after("etcdserver: something else"), None);

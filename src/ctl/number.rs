@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_look_as_in_go() {
+    fn durations_are_formatted_as_in_go() {
         let table = [
             (0, "0s"),
             (1, "1ns"),
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_numbers_are_named_with_the_reason() {
+    fn invalid_numbers_give_go_error_messages() {
         assert_eq!(integer("ff", 16), Ok(255));
         assert_eq!(unsigned("8e9e05c52164694d", 16), Ok(0x8e9e_05c5_2164_694d));
         let invalid = "strconv.ParseInt: parsing \"zz\": invalid syntax".to_owned();

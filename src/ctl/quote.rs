@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quoting_and_back_is_nothing() {
+    fn quote_and_unquote_round_trip() {
         let table: [(&[u8], &str); 6] = [
             (b"plain", "\"plain\""),
             (b"a\"b\\c'", "\"a\\\"b\\\\c'\""),
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_cut_into_arguments() {
+    fn line_is_split_into_arguments() {
         let cut = |line: &str| -> Vec<String> {
             let words = arguments(line).unwrap();
             words.into_iter().map(|word| String::from_utf8(word).unwrap()).collect()

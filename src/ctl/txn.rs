@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn conditions_are_read() {
+    fn txn_comparisons_are_parsed() {
         let read = |line| compare(line).unwrap();
         let modified = read(r#"mod("key1") > "0""#);
         assert_eq!(modified.key, "key1");
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_the_commands() {
+    fn txn_operations_parse_like_get_put_and_del() {
         let read = |line| operation(line).unwrap().0.request.unwrap();
         let Request::RequestPut(put) = read(r#"put key1 "some value" --lease=a"#) else { panic!() };
         assert_eq!(

@@ -21,7 +21,7 @@ fn cargo(args: &[&str]) -> String {
 /// `cargo install --git URL` searches all packages of the repository for binaries, and makes the user choose if several
 /// packages have one.
 #[test]
-fn only_one_package_has_programs() {
+fn only_one_package_has_binaries() {
     let metadata = cargo(&["metadata", "--no-deps", "--offline", "--format-version=1"]);
     let metadata: Value = serde_json::from_str(&metadata).expect("JSON");
     let has_program = |package: &&Value| {
@@ -44,7 +44,7 @@ fn files(package: &Path) -> Vec<PathBuf> {
 
 /// Uses `--no-verify` to skip building the packages, which a plain `cargo package` would do.
 #[test]
-fn packages_can_be_made_and_have_what_a_build_needs() {
+fn cargo_package_includes_the_files_needed_to_build() {
     let target = tempfile::TempDir::new().expect("a temporary directory");
     let dir = target.path().to_str().expect("a path in UTF-8");
     cargo(&["package", "--no-verify", "--allow-dirty", "--offline", "--target-dir", dir]);

@@ -33,7 +33,7 @@ fn elections(detects_ends: bool, has_walls: bool) -> u64 {
 }
 
 #[test]
-fn an_hour_of_flapping_links_causes_no_more_elections_than_without_detection() {
+fn dead_leader_detection_adds_no_elections_on_flapping_links() {
     for has_walls in [false, true] {
         let [with, without] = [true, false].map(|detects| elections(detects, has_walls));
         println!("firewalls: {has_walls}; {with} elections with detection, {without} without");

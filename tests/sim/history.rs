@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_history_in_order_passes() {
+    fn checker_accepts_a_linearizable_history() {
         let (truth, mut history) = (truth(), History::default());
         history.wrote(OpId(1));
         history.wrote(OpId(2));
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_of_what_was_true_before_it_was_sent_is_found() {
+    fn checker_detects_a_stale_read() {
         let (truth, mut history) = (truth(), History::default());
         history.wrote(OpId(1));
         history.told(OpId(1), &applied(2, 3), &truth).unwrap();
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_that_began_before_a_write_ended_may_see_either_state() {
+    fn read_concurrent_with_a_write_may_see_either_state() {
         let (truth, mut history) = (truth(), History::default());
         history.asked(OpId(2), ask(0), false);
         history.asked(OpId(3), ask(0), false);
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn two_reads_that_go_back_in_time_are_found() {
+    fn checker_detects_non_monotonic_reads() {
         let (truth, mut history) = (truth(), History::default());
         history.asked(OpId(1), ask(0), false);
         history.told(OpId(1), &read(3, get("b", 3)), &truth).unwrap();
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_content_at_the_right_place_is_found() {
+    fn checker_detects_wrong_read_results() {
         let (truth, mut history) = (truth(), History::default());
         for (told, what) in [
             (read(3, get("a", 2)), "an old value"),
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_to_what_is_not_committed_is_found() {
+    fn checker_detects_an_acknowledged_uncommitted_write() {
         let (truth, mut history) = (truth(), History::default());
         history.wrote(OpId(1));
         let lost = history.told(OpId(1), &applied(7, 3), &truth);
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_was_overtaken_by_an_earlier_answer_is_found() {
+    fn checker_detects_writes_committed_out_of_real_time_order() {
         let (truth, mut history) = (truth(), History::default());
         history.wrote(OpId(1));
         history.told(OpId(1), &applied(2, 3), &truth).unwrap();
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_answer_to_a_write_is_found() {
+    fn checker_detects_a_wrong_write_response() {
         let (truth, mut history) = (truth(), History::default());
         let with_prev = PutResponse { header: None, prev_kv: Some(KeyValue::default()) };
         for result in

@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_durable_may_be_said() {
+    fn checker_accepts_votes_and_acks_sent_after_sync() {
         let (mut laws, raft) = (Laws::default(), raft(1, &[1, 2]));
         let committed = position(1, 1);
         let request = Body::VoteRequest { last: position(1, 1), committed, transfer: false };
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_durable_may_not_be_said() {
+    fn checker_detects_votes_and_acks_sent_before_sync() {
         let (mut laws, raft) = (Laws::default(), raft(1, &[1, 2]));
         let committed = position(1, 1);
         let granted = Body::VoteResponse { granted: true, committed };
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn two_votes_in_one_term_are_found() {
+    fn checker_detects_two_votes_in_one_term() {
         let (mut laws, raft) = (Laws::default(), raft(1, &[1, 2, 3]));
         let committed = position(1, 1);
         let granted = Body::VoteResponse { granted: true, committed };
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn two_leaders_of_one_term_are_found() {
+    fn checker_detects_two_leaders_in_one_term() {
         let (mut laws, mut truth) = (Laws::default(), Truth::new(1, 2));
         laws.after_step(1, &leader(1), &mut truth).unwrap();
         let second = laws.after_step(2, &leader(2), &mut truth);
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_without_a_committed_entry_is_found() {
+    fn checker_detects_a_leader_missing_a_committed_entry() {
         let (mut laws, mut truth) = (Laws::default(), Truth::new(1, 2));
         let logged = crate::truth::tests::normal(Default::default(), 1);
         truth.logged(2, 1, logged).unwrap();
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_drops_an_entry_is_found() {
+    fn checker_detects_a_leader_that_truncates_its_log() {
         let (mut laws, mut truth) = (Laws::default(), Truth::new(1, 2));
         laws.leader_ends.insert(1, (2, 9, 2));
         let shorter = laws.after_step(1, &leader(1), &mut truth);

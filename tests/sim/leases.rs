@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expiry_in_time_passes_and_an_early_one_is_found() {
+    fn checker_detects_early_lease_expiry() {
         let mut leases = Leases::new(0);
         grant(&mut leases, 5, 10 * S);
         let early = end(&mut leases, false, 15 * S - CLOCK_STEP_US - 1);
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_that_was_answered_although_the_lease_is_gone_is_found() {
+    fn checker_detects_expiry_despite_a_successful_renewal() {
         let mut leases = Leases::new(0);
         grant(&mut leases, 5, 0);
         end(&mut leases, false, 6 * S).unwrap();
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_runs_fast_may_take_less() {
+    fn checker_allows_for_clock_skew_in_lease_expiry() {
         let mut leases = Leases::new(100_000);
         grant(&mut leases, 11, 0);
         assert!(end(&mut leases, false, 10 * S - CLOCK_STEP_US - 1).is_err());
@@ -171,14 +171,14 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_for_another_time_is_found() {
+    fn checker_detects_a_renewal_with_the_wrong_ttl() {
         let mut leases = Leases::new(0);
         grant(&mut leases, 5, 0);
         assert!(leases.renewed(1, 4, 0).is_err());
     }
 
     #[test]
-    fn an_id_that_is_granted_again_is_another_lease() {
+    fn regranted_lease_id_counts_as_a_new_lease() {
         let mut leases = Leases::new(0);
         grant(&mut leases, 5, 0);
         end(&mut leases, false, 6 * S).unwrap();
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_answer_to_a_grant_refers_to_its_own_lease() {
+    fn late_grant_response_is_checked_against_its_own_lease() {
         let mut leases = Leases::new(0);
         let first = LeaseChange { id: 1, proposal: 7, granted_s: Some(5) };
         leases.committed(first, true, S).unwrap();

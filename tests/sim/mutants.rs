@@ -33,7 +33,7 @@ fn hunt(mutant: Mutant) -> (u64, Duration, Option<String>) {
 }
 
 #[test]
-fn mutants_are_found() {
+fn mutants_are_detected_by_the_simulator() {
     std::panic::set_hook(Box::new(|_| {}));
     let mut missed = Vec::new();
     let only = std::env::var("SIM_MUTANTS").ok();

@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn an_attempt_after_the_end_of_its_call_is_found() {
+    fn checker_detects_a_proposal_retried_after_its_call_ended() {
         let mut proposals = two_calls();
         proposals.closed(1, 100).unwrap();
         proposals.attempted(7, 100).unwrap();
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn an_attempt_is_found_if_the_client_hears_of_the_end_later() {
+    fn checker_detects_a_late_retry_once_the_response_arrives() {
         let mut proposals = two_calls();
         proposals.attempted(7, 101).unwrap();
         assert!(proposals.ended(1, OpId(1), 100).unwrap_err().contains("repeats"));

@@ -68,7 +68,7 @@ pub fn run_quietly(seed: u64) {
 }
 
 #[test]
-fn a_seed_gives_the_same_run_each_time() {
+fn same_seed_gives_the_same_run() {
     for seed in [3, 11] {
         let [first, second] = [run(seed), run(seed)];
         assert_eq!(first.trace.hash, second.trace.hash, "seed {seed}");
@@ -79,7 +79,7 @@ fn a_seed_gives_the_same_run_each_time() {
 }
 
 #[test]
-fn no_seed_breaks_a_promise() {
+fn all_invariants_hold_under_random_faults() {
     let started = Instant::now();
     let mut report = Report::default();
     for seed in 0..setting("SIM_SEEDS").unwrap_or(SEEDS) {
@@ -94,7 +94,7 @@ fn no_seed_breaks_a_promise() {
 /// Regression test. With this seed, the log on a full disk removed thousands of old segments before it created a new
 /// one.
 #[test]
-fn writes_go_on_while_many_segments_are_removed() {
+fn writes_continue_while_many_log_segments_are_removed() {
     run(301_006_872);
 }
 
@@ -132,7 +132,7 @@ pub fn quiet_odds(snapshot_count: u64) -> Odds {
 }
 
 #[test]
-fn a_member_that_was_cut_off_for_an_hour_comes_back_unnoticed() {
+fn member_partitioned_for_an_hour_rejoins_without_disruption() {
     // The member catches up from the log in the first run, and from a snapshot in the second.
     for snapshot_count in [100_000, 30] {
         let mut world = quiet(1, snapshot_count);

@@ -383,7 +383,7 @@ pub mod tests {
     }
 
     #[test]
-    fn two_contents_of_one_position_are_found() {
+    fn checker_detects_a_log_matching_violation() {
         let mut truth = Truth::new(1, 2);
         truth.logged(2, 1, normal(put(1, "k", "a"), 1)).unwrap();
         truth.logged(2, 1, normal(put(1, "k", "a"), 1)).unwrap();
@@ -392,7 +392,7 @@ pub mod tests {
     }
 
     #[test]
-    fn two_commits_of_one_index_are_found() {
+    fn checker_detects_two_entries_committed_at_one_index() {
         let mut truth = Truth::new(1, 2);
         truth.commit(2, 3).unwrap();
         assert!(truth.commit(2, 4).unwrap_err().contains("State Machine Safety"));
@@ -402,7 +402,7 @@ pub mod tests {
     }
 
     #[test]
-    fn what_is_before_a_committed_entry_is_committed() {
+    fn committing_an_entry_commits_its_predecessors() {
         let mut truth = Truth::new(1, 2);
         for index in 2..=4 {
             truth.logged(index, 1, normal(put(index, "k", "a"), 1)).unwrap();
@@ -412,7 +412,7 @@ pub mod tests {
     }
 
     #[test]
-    fn an_entry_that_does_not_follow_what_is_committed_is_found() {
+    fn checker_detects_a_commit_with_the_wrong_previous_term() {
         let mut truth = Truth::new(1, 2);
         truth.logged(2, 3, normal(Bytes::new(), 1)).unwrap();
         truth.commit(2, 3).unwrap();
@@ -421,7 +421,7 @@ pub mod tests {
     }
 
     #[test]
-    fn a_proposal_that_is_committed_twice_is_found() {
+    fn checker_detects_a_proposal_committed_twice() {
         let mut truth = Truth::new(1, 2);
         truth.logged(2, 1, normal(put(9, "k", "a"), 1)).unwrap();
         truth.logged(3, 1, normal(put(9, "k", "a"), 1)).unwrap();
@@ -430,7 +430,7 @@ pub mod tests {
     }
 
     #[test]
-    fn entries_are_applied_in_their_order_whenever_they_become_known() {
+    fn entries_reported_out_of_order_are_applied_in_log_order() {
         let mut truth = Truth::new(1, 2);
         truth.commit(3, 1).unwrap();
         truth.logged(3, 1, normal(put(2, "k", "b"), 1)).unwrap();

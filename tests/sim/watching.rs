@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_in_order_passes() {
+    fn checker_accepts_complete_and_ordered_events() {
         let model = model();
         for prev_kv in [false, true] {
             let mut watch = Watch::new(all(prev_kv), 2);
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_out_repeated_or_out_of_order_is_found() {
+    fn checker_detects_missing_duplicate_or_reordered_events() {
         let model = model();
         for which in [&[1, 2][..], &[0, 3], &[0, 0], &[0, 2, 1], &[0, 1, 2, 4]] {
             let mut watch = Watch::new(all(false), 2);
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn half_a_revision_is_found() {
+    fn checker_detects_a_response_that_splits_a_revision() {
         let model = model();
         let mut watch = Watch::new(all(false), 2);
         let half = watch.events(&events(&model, &[0, 1]), 3, &model);
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_revision_told_ahead_of_its_events_is_found() {
+    fn checker_detects_progress_ahead_of_undelivered_events() {
         let model = model();
         let mut watch = Watch::new(all(false), 2);
         assert!(watch.progress(2, &model).unwrap_err().contains("Bookmarkable"));
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_may_be_ahead_for_a_watcher_that_is_far_behind() {
+    fn header_revision_may_be_ahead_of_a_lagging_watcher() {
         let mut model = model();
         (0..FAR_REVISIONS).for_each(|_| _ = model.put(&put_op("c", "2")));
         let mut watch = Watch::new(all(false), 2);
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_that_let_through_or_swallow_are_found() {
+    fn checker_detects_wrongly_filtered_events() {
         let model = model();
         let wanted = Wanted { no_delete: true, ..all(false) };
         let mut watch = Watch::new(wanted.clone(), 4);
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_or_missing_value_before_is_found() {
+    fn checker_detects_a_wrong_or_missing_prev_kv() {
         let model = model();
         let mut watch = Watch::new(all(true), 4);
         assert!(watch.events(&events(&model, &[3]), 4, &model).unwrap_err().contains("missing"));
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_before_that_is_compacted_may_be_missing() {
+    fn compacted_prev_kv_may_be_missing() {
         let mut model = model();
         model.compact(4).unwrap();
         let mut watch = Watch::new(all(true), 4);
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_creation_that_says_it_is_none_is_found() {
+    fn checker_detects_a_wrong_create_revision() {
         let model = model();
         let mut watch = Watch::new(all(false), 5);
         let mut wrong = event(&model, 4, false);
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_by_compaction_that_was_not_needed_is_found() {
+    fn checker_detects_a_spurious_compaction_cancel() {
         let mut model = model();
         assert!(Watch::new(all(false), 2).compacted(4, &model).is_err());
         model.compact(4).unwrap();

@@ -108,7 +108,7 @@ impl World {
 }
 
 #[test]
-fn a_stall_of_the_server_is_charged_to_every_request_that_was_due() {
+fn open_loop_latency_includes_server_stalls() {
     let mut open = World::new("put -c 2 -s 4 --rate 1000 -d 1s");
     let mut closed = World::new("put -c 2 -s 4 -d 1s");
     for world in [&mut open, &mut closed] {
@@ -147,7 +147,7 @@ fn a_closed_loop_keeps_every_slot_busy_and_counts_after_the_warm_up() {
 }
 
 #[test]
-fn a_total_is_neither_more_nor_less() {
+fn total_option_measures_exactly_that_many_requests() {
     for line in ["put -n 37 -c 2 -s 5", "put -n 37 -c 2 -s 5 --rate 2000 -w 3ms"] {
         let mut world = World::new(line);
         world.run(60, true);
@@ -167,7 +167,7 @@ fn the_key_space_is_filled_before_anything_is_measured() {
 }
 
 #[test]
-fn a_prefill_that_fails_ends_the_run_and_says_why() {
+fn failed_prefill_ends_the_run_with_its_error() {
     let mut world = World::new("range --prefill 10");
     world.turn();
     world.answer(b"8");
@@ -178,7 +178,7 @@ fn a_prefill_that_fails_ends_the_run_and_says_why() {
 }
 
 #[test]
-fn errors_are_counted_and_do_not_enter_the_latencies() {
+fn errors_are_counted_but_excluded_from_latencies() {
     let mut world = World::new("put -n 6 -c 1 -s 2");
     world.turn();
     world.answer(b"14");
@@ -190,7 +190,7 @@ fn errors_are_counted_and_do_not_enter_the_latencies() {
 }
 
 #[test]
-fn a_lost_connection_fails_what_it_held_and_is_made_again() {
+fn lost_connection_fails_its_requests_and_reconnects() {
     let mut world = World::new("put -d 400ms -c 2 -s 3");
     world.turn();
     world.engine.lost(1, "reset by peer", world.now_ns);
@@ -206,7 +206,7 @@ fn a_lost_connection_fails_what_it_held_and_is_made_again() {
 }
 
 #[test]
-fn a_server_that_goes_away_is_left_when_it_has_answered() {
+fn goaway_reconnects_after_pending_responses_arrive() {
     let mut world = World::new("put -d 400ms -c 1 -s 3");
     world.turn();
     let peer = world.peers[0].as_mut().unwrap();
@@ -223,7 +223,7 @@ fn a_server_that_goes_away_is_left_when_it_has_answered() {
 }
 
 #[test]
-fn what_is_never_answered_is_an_error_when_patience_ends() {
+fn unanswered_requests_fail_at_the_drain_timeout() {
     let mut world = World::new("put -d 10ms -c 1 -s 2");
     world.run(20, false);
     assert_eq!(world.engine.outcome(), None);
@@ -235,7 +235,7 @@ fn what_is_never_answered_is_an_error_when_patience_ends() {
 }
 
 #[test]
-fn the_drain_goes_on_while_responses_arrive() {
+fn each_response_extends_the_drain_timeout() {
     let mut world = World::new("put -n 3 -c 3 -s 1");
     world.run(2, false);
     for link in 0..3 {
@@ -248,7 +248,7 @@ fn the_drain_goes_on_while_responses_arrive() {
 }
 
 #[test]
-fn an_open_loop_that_cannot_keep_up_says_how_much_it_did_not_send() {
+fn overloaded_open_loop_reports_unsent_requests() {
     let mut world = World::new("put --rate 1000 -d 100ms -c 1 -s 2");
     world.run(150, false);
     world.now_ns += 2 * DRAIN_PATIENCE_NS;
@@ -260,7 +260,7 @@ fn an_open_loop_that_cannot_keep_up_says_how_much_it_did_not_send() {
 }
 
 #[test]
-fn a_run_that_is_stopped_shows_what_it_has() {
+fn stopped_run_reports_partial_results() {
     let mut world = World::new("put -c 1 -s 2");
     world.run(10, true);
     world.engine.stop();
@@ -273,7 +273,7 @@ fn a_run_that_is_stopped_shows_what_it_has() {
 }
 
 #[test]
-fn with_reconnect_each_request_has_a_connection_of_its_own_which_counts() {
+fn reconnect_option_dials_per_request_and_measures_the_dial() {
     let mut world = World::new("put -c 3 -s 1 -n 30 --reconnect");
     let mut dialled = 0;
     for _ in 0..200 {

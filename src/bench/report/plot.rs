@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plot_is_svg_with_its_words_as_text() {
+    fn plot_is_svg_with_text_labels() {
         let points = (0..40).map(|n| (1.0 - 0.7f64.powi(n), 100.0 * 1.2f64.powi(n))).collect();
         let curves = [Curve { name: "put".to_owned(), points }];
         let svg = plot("the title", &curves).unwrap();
@@ -99,13 +99,13 @@ mod tests {
     }
 
     #[test]
-    fn nothing_to_draw_is_no_error() {
+    fn empty_plot_succeeds() {
         plot("empty", &[]).unwrap();
         plot("one", &[Curve { name: "x".to_owned(), points: vec![(0.0, 0.0)] }]).unwrap();
     }
 
     #[test]
-    fn marks_are_the_quantiles_that_people_speak_of() {
+    fn axis_labels_are_the_usual_percentiles() {
         let marks: Vec<_> = (0..5).map(|mark| percent(f64::from(mark))).collect();
         assert_eq!(marks, ["0%", "90%", "99%", "99.9%", "99.99%"]);
         assert!((nines(0.999) - 3.0).abs() < 1e-9);

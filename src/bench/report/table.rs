@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_and_sizes_have_the_unit_that_suits_them() {
+    fn times_and_sizes_are_formatted_with_suitable_units() {
         let times = [(0.4, "0.4 us"), (999.0, "999.0 us"), (1_500.0, "1.50 ms"), (2e6, "2.00 s")];
         for (us, shown) in times {
             assert_eq!(time(us), shown);

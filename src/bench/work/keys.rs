@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefill_puts_every_key_once_in_requests_that_etcd_takes() {
+    fn prefill_puts_every_key_once_within_etcd_request_limits() {
         for (count, value_bytes, txns) in [(0u64, 10, 0), (1, 10, 1), (250, 10, 3), (7, 1 << 20, 7)]
         {
             let values = Values::new(value_bytes, 1);

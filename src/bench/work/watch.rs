@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn events_are_counted_and_those_of_the_measured_time_recorded() {
+    fn warm_up_events_are_counted_but_not_timed() {
         let mut stats = Stats::new(&["put", DELIVERY]);
         stats.start_ns = 1_000;
         let stamped = |start_ns| {
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cancelled_watch_says_why() {
+    fn cancelled_watch_reports_its_reason() {
         let mut stats = Stats::new(&["put", DELIVERY]);
         let response = pb::WatchResponse {
             canceled: true,
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_is_created_as_etcd_reads_it() {
+    fn watch_create_request_matches_the_etcd_schema() {
         let mut message = Vec::new();
         create_request((b"a", b"b"), true, true, &mut message);
         let request = pb::WatchRequest::decode(&message[..]).unwrap();

@@ -19,12 +19,12 @@ fn get(line: &str) -> Get {
 }
 
 #[test]
-fn the_command_is_well_formed() {
+fn clap_definition_is_valid() {
     command("etcdctl").debug_assert();
 }
 
 #[test]
-fn every_command_of_etcdctl_is_there() {
+fn every_etcdctl_command_exists() {
     let commands = "get put del txn watch compaction defrag move-leader lock elect make-mirror completion options \
         version lease/grant lease/revoke lease/keep-alive lease/list lease/timetolive member/add member/remove \
         member/update member/list member/promote endpoint/health endpoint/status endpoint/hashkv alarm/disarm \
@@ -37,7 +37,7 @@ fn every_command_of_etcdctl_is_there() {
 }
 
 #[test]
-fn options_are_read_as_cobra_reads_them() {
+fn options_parse_as_in_cobra() {
     assert!(get("get a --prefix=true").prefix);
     assert!(!get("get --prefix a --prefix=false").prefix);
     assert_eq!(get("get a --limit -1 --limit=5").limit, 5);
@@ -54,7 +54,7 @@ fn options_are_read_as_cobra_reads_them() {
 }
 
 #[test]
-fn the_environment_has_the_same_options() {
+fn environment_variables_set_global_options() {
     let env = [("ETCDCTL_ENDPOINTS", "a:1,b:2"), ("ETCDCTL_HEX", "true"), ("ETCDCTL_API", "3")];
     let Ok(Parsed::Run(arguments, warnings)) = read("get a", &env) else { panic!() };
     assert_eq!((arguments.global.endpoints.len(), arguments.global.hex), (2, true));
@@ -74,7 +74,7 @@ fn the_environment_has_the_same_options() {
 }
 
 #[test]
-fn complaints_are_cobras_and_end_with_1() {
+fn usage_errors_match_cobra_and_exit_with_1() {
     let table = [
         ("nonsense", "unknown command \"nonsense\" for \"etcdctl\""),
         ("get --nonsense", "unknown flag: --nonsense"),
@@ -91,7 +91,7 @@ fn complaints_are_cobras_and_end_with_1() {
 }
 
 #[test]
-fn help_is_no_mistake() {
+fn help_requests_print_help_without_an_error() {
     for line in ["", "--help", "help", "member", "get --help", "help lease grant", "options"] {
         let Ok(Parsed::Print(text)) = read(line, &[]) else { panic!("{line}") };
         assert!(text.len() > 50, "{line}: {text}");
@@ -101,7 +101,7 @@ fn help_is_no_mistake() {
 }
 
 #[test]
-fn ranges_of_keys() {
+fn get_builds_key_ranges_and_rejects_bad_options() {
     let range = |line: &str| {
         let request = get(line).request().unwrap();
         (request.key.to_vec(), request.range_end.to_vec())
@@ -121,7 +121,7 @@ fn ranges_of_keys() {
 }
 
 #[test]
-fn a_watch_takes_keys_from_the_line_or_the_environment_and_a_command() {
+fn watch_parses_keys_from_args_or_env_and_an_exec_command() {
     let watch = |line: &str| match asked(line).command {
         Asked::Watch(watch) => watch,
         other => panic!("{other:?}"),
@@ -139,7 +139,7 @@ fn a_watch_takes_keys_from_the_line_or_the_environment_and_a_command() {
 }
 
 #[test]
-fn permissions_cover_ranges() {
+fn grant_permission_with_prefix_covers_the_range() {
     let Asked::Role(Role::GrantPermission(grant)) =
         asked("role grant-permission r readwrite a --prefix").command
     else {

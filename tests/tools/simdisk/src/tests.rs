@@ -61,7 +61,7 @@ fn write(sector: u64, content: &[u8], durable: bool) -> Op {
 }
 
 #[test]
-fn what_was_synced_survives_and_what_was_not_is_as_the_loss_says() {
+fn crash_keeps_synced_data_and_applies_the_loss_to_the_rest() {
     for (loss, expected) in [
         (Loss::All, [1, 0, 0, 0]),
         (Loss::None, [1, 2, 3, 4]),
@@ -78,7 +78,7 @@ fn what_was_synced_survives_and_what_was_not_is_as_the_loss_says() {
 }
 
 #[test]
-fn every_subset_of_sectors_and_every_order_comes_up() {
+fn crashes_produce_every_sector_subset_and_write_order() {
     let mut seen = std::collections::BTreeSet::new();
     for seed in 0..200 {
         let mut bed = Bed::new();
@@ -93,7 +93,7 @@ fn every_subset_of_sectors_and_every_order_comes_up() {
 }
 
 #[test]
-fn a_durable_write_is_durable_when_it_is_done_and_not_before() {
+fn dsync_write_becomes_durable_only_on_completion() {
     let mut bed = Bed::new();
     bed.start(write(0, &[7], true));
     assert_eq!(bed.disk.durable(A)[0], 0);
@@ -103,7 +103,7 @@ fn a_durable_write_is_durable_when_it_is_done_and_not_before() {
 }
 
 #[test]
-fn files_come_and_go_and_have_room_or_not() {
+fn file_operations_respect_capacity_and_crash_rules() {
     let mut bed = Bed::new();
     bed.disk.space = Some(10 * SECTOR as u64);
     let grow = |sectors: u64| Op::Grow { file: A, bytes: sectors * SECTOR as u64 };
@@ -121,7 +121,7 @@ fn files_come_and_go_and_have_room_or_not() {
 }
 
 #[test]
-fn a_file_that_was_removed_comes_back_with_what_was_in_it() {
+fn recycled_file_keeps_its_old_content() {
     let mut bed = Bed::new();
     bed.disk.spares_max = 1;
     bed.run(write(1, &[7], true));
@@ -154,7 +154,7 @@ fn the_nth_operation_fails_once_or_for_ever() {
 
 /// fsyncgate: the page cache shows data that is not on disk, and a second sync reports success.
 #[test]
-fn what_a_failed_sync_has_lost_shows_until_the_process_ends() {
+fn data_lost_by_a_failed_sync_stays_readable_until_restart() {
     let mut lost = 0;
     for seed in 0..50 {
         let mut bed = Bed::new();
@@ -172,7 +172,7 @@ fn what_a_failed_sync_has_lost_shows_until_the_process_ends() {
 }
 
 #[test]
-fn a_mirror_sees_what_the_process_would_read() {
+fn mirror_tracks_the_readable_file_content() {
     let mirror = Rc::new(std::cell::RefCell::new(vec![0xff; 8 * SECTOR]));
     let mut bed = Bed::new();
     let target = mirror.clone();
@@ -190,7 +190,7 @@ fn a_mirror_sees_what_the_process_would_read() {
 }
 
 #[test]
-fn what_counts_on_an_order_that_is_not_promised_is_a_panic() {
+fn conflicting_concurrent_operations_panic() {
     let bad: [(Op, Op); 3] = [
         (write(0, &[1, 1], true), write(1, &[2], true)),
         (write(0, &[1], false), Op::Sync { file: A }),
