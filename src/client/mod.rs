@@ -17,8 +17,8 @@ mod endpoint;
 mod limits;
 mod messages;
 mod method;
-mod request_head;
-mod response_head;
+mod request_headers;
+mod response_headers;
 #[cfg(test)]
 mod tests;
 
@@ -39,8 +39,8 @@ use limits::{
 pub use messages::Want;
 use messages::{Messages, Unreadable};
 pub use method::Method;
-use request_head::RequestHeads;
-use response_head::{ResponseHead, ResponseHeads};
+use request_headers::RequestHeads;
+use response_headers::{ResponseHead, ResponseHeads};
 
 const SETTINGS_HEADER_TABLE_SIZE: u16 = 1;
 const SETTINGS_ENABLE_PUSH: u16 = 2;
