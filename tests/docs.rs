@@ -459,7 +459,7 @@ fn links(document: &str) -> Vec<(String, String)> {
 }
 
 /// Tests of the helper functions above, on small inputs with known results.
-mod planted {
+mod helper_tests {
     use super::*;
 
     #[test]

@@ -47,7 +47,7 @@ fn raft_scenarios_match_their_recorded_traces() {
     }
     assert!(differing.is_empty(), "{}\nUPDATE=1 rewrites", differing.join("\n"));
     let never: Vec<&Mark> = Mark::ALL.iter().filter(|mark| !marks.contains(mark)).collect();
-    assert!(never.is_empty(), "turns that no text takes: {never:?}");
+    assert!(never.is_empty(), "coverage marks that no scenario reaches: {never:?}");
 }
 
 /// Shows the first line that differs, with the lines before it as context.

@@ -13,9 +13,9 @@ use crate::ports::free_ports;
 use crate::{process, tls};
 
 const READY: &str = "ready to serve client requests";
-const START_PATIENCE: Duration = Duration::from_secs(30);
-const STOP_PATIENCE: Duration = Duration::from_secs(20);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Configuration of a deployment.
 pub struct Plan<'a> {
@@ -133,11 +133,11 @@ impl Member {
                 return Ok(());
             }
             let has_ended = !matches!(self.child.try_wait(), Ok(None));
-            if has_ended || started.elapsed() > START_PATIENCE {
+            if has_ended || started.elapsed() > START_TIMEOUT {
                 let last: Vec<_> = said.lines().rev().take(3).collect();
                 return Err(format!("a member does not start: {}", last.join(" / ")));
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -154,11 +154,11 @@ impl Drop for Member {
         // SAFETY: plain call; the child has not been waited for, so the pid is its own.
         unsafe { libc::kill(self.child.id() as libc::pid_t, libc::SIGTERM) };
         let asked = Instant::now();
-        while asked.elapsed() < STOP_PATIENCE {
+        while asked.elapsed() < STOP_TIMEOUT {
             if !matches!(self.child.try_wait(), Ok(None)) {
                 return;
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
         let _ = self.child.kill();
         let _ = self.child.wait();

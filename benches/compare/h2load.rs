@@ -16,7 +16,7 @@ const PROGRAM: &str = "h2load";
 const KEY: &str = "bench/h2load";
 const VALUE_BYTES: usize = 256;
 
-pub fn is_there() -> bool {
+pub fn is_installed() -> bool {
     Command::new(PROGRAM).arg("--version").output().is_ok_and(|output| output.status.success())
 }
 

@@ -14,8 +14,8 @@ use crate::shapes::{Metric, QUICK, Shape, Subjects};
 use crate::tls;
 
 /// Timeout for one run of the load generator, including a prefill of a million keys.
-const RUN_PATIENCE: Duration = Duration::from_secs(180);
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const RUN_TIMEOUT: Duration = Duration::from_secs(180);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Pause before measuring the heap (before the load) and the disk usage (after the load).
 const SETTLE: Duration = Duration::from_millis(500);
 
@@ -185,7 +185,7 @@ fn bench(
         .stdin(Stdio::null())
         .stdout(Stdio::null());
     let child = command.spawn().map_err(|error| format!("ringd bench: {error}"))?;
-    if !ends_well(child)? {
+    if !wait_for_success(child)? {
         return Err(format!("ringd bench {} failed", words.join(" ")));
     }
     let text = fs::read_to_string(&json).map_err(|error| format!("{}: {error}", json.display()))?;
@@ -193,16 +193,16 @@ fn bench(
     serde_json::from_str(&text).map_err(|error| format!("the generator's result: {error}"))
 }
 
-fn ends_well(mut child: Child) -> Result<bool, String> {
+fn wait_for_success(mut child: Child) -> Result<bool, String> {
     let started = Instant::now();
     loop {
         match child.try_wait() {
             Ok(Some(status)) => return Ok(status.success()),
-            Ok(None) if started.elapsed() < RUN_PATIENCE => std::thread::sleep(LOOK_EVERY),
+            Ok(None) if started.elapsed() < RUN_TIMEOUT => std::thread::sleep(POLL_INTERVAL),
             _ => {
                 let _ = child.kill();
                 let _ = child.wait();
-                return Err(format!("ringd bench has not ended in {} s", RUN_PATIENCE.as_secs()));
+                return Err(format!("ringd bench has not ended in {} s", RUN_TIMEOUT.as_secs()));
             }
         }
     }

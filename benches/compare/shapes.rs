@@ -218,7 +218,7 @@ pub fn all(tls: bool) -> Vec<Shape> {
             vec![AtLeast(Throughput, 200_000.0)],
         ),
     ];
-    if !tls && h2load::is_there() {
+    if !tls && h2load::is_installed() {
         shapes.extend([
             shape(
                 "h2load-10x20",

@@ -21,10 +21,10 @@ pub(super) const PREFILL_BYTES_PER_TXN: usize = 512 << 10;
 /// Delay before a failed or lost connection is retried.
 pub(super) const RECONNECT_PAUSE_NS: u64 = 100_000_000;
 /// Timeout for establishing all connections at the start of a run.
-pub(super) const CONNECT_PATIENCE_NS: u64 = 10_000_000_000;
+pub(super) const CONNECT_TIMEOUT_NS: u64 = 10_000_000_000;
 /// Timeout for the last requests of a run, measured from the latest response. It also limits how long an open loop that
 /// is behind schedule may catch up.
-pub(super) const DRAIN_PATIENCE_NS: u64 = 10_000_000_000;
+pub(super) const DRAIN_TIMEOUT_NS: u64 = 10_000_000_000;
 
 /// Histograms reach from a nanosecond to an hour, with three significant digits.
 pub(super) const LATENCY_NS_MAX: u64 = 3_600_000_000_000;

@@ -16,7 +16,7 @@ pub(super) const CONCURRENT_STREAMS_DEFAULT: u32 = 100;
 /// Maximum size of a response header block, both encoded and decoded.
 pub(super) const HEADER_BYTES_MAX: usize = 64 << 10;
 /// Number of decoded header blocks in the cache. Servers typically repeat two or three.
-pub(super) const HEADS_CACHED: usize = 8;
+pub(super) const HEADER_BLOCKS_CACHED: usize = 8;
 /// Default size limit of a response message. A longer message fails its call. To list millions of keys, raise it with
 /// [`Connection::set_message_bytes_max`](super::Connection::set_message_bytes_max).
 pub(super) const MESSAGE_BYTES_MAX: usize = 64 << 20;

@@ -21,7 +21,7 @@ pub enum Unreadable {
 #[derive(Debug, Default)]
 pub struct Messages {
     /// Buffer for a partially received length prefix or message.
-    gathered: Vec<u8>,
+    buffered: Vec<u8>,
     /// Bytes still missing from the current message. `None` between messages.
     missing: Option<usize>,
 }
@@ -51,7 +51,7 @@ impl Messages {
             data = rest;
             if part.len() < missing {
                 if want == Want::Message {
-                    self.gathered.extend_from_slice(part);
+                    self.buffered.extend_from_slice(part);
                 }
                 self.missing = Some(missing - part.len());
                 return Ok(());
@@ -59,36 +59,36 @@ impl Messages {
             self.missing = None;
             if want == Want::Nothing {
                 emit(&[]);
-            } else if self.gathered.is_empty() {
+            } else if self.buffered.is_empty() {
                 emit(part);
             } else {
-                self.gathered.extend_from_slice(part);
-                emit(&self.gathered);
-                self.gathered.clear();
+                self.buffered.extend_from_slice(part);
+                emit(&self.buffered);
+                self.buffered.clear();
             }
         }
     }
 
     /// Whether the data so far ends at a message boundary.
-    pub fn is_between(&self) -> bool {
-        self.missing.is_none() && self.gathered.is_empty()
+    pub fn is_at_boundary(&self) -> bool {
+        self.missing.is_none() && self.buffered.is_empty()
     }
 
     #[inline]
     fn prefix(&mut self, data: &mut &[u8]) -> Result<Option<usize>, Unreadable> {
         let prefix = match data.split_first_chunk::<PREFIX_LEN>() {
-            Some((prefix, rest)) if self.gathered.is_empty() => {
+            Some((prefix, rest)) if self.buffered.is_empty() => {
                 *data = rest;
                 *prefix
             }
             _ => {
-                let part = (PREFIX_LEN - self.gathered.len()).min(data.len());
-                self.gathered.extend_from_slice(&data[..part]);
+                let part = (PREFIX_LEN - self.buffered.len()).min(data.len());
+                self.buffered.extend_from_slice(&data[..part]);
                 *data = &data[part..];
-                let Some(prefix) = self.gathered.first_chunk::<PREFIX_LEN>().copied() else {
+                let Some(prefix) = self.buffered.first_chunk::<PREFIX_LEN>().copied() else {
                     return Ok(None);
                 };
-                self.gathered.clear();
+                self.buffered.clear();
                 prefix
             }
         };
@@ -112,13 +112,13 @@ mod tests {
             messages.iter().flat_map(|m| [&encode_prefix(m.len())[..], m].concat()).collect();
         for step in 1..=wire.len() {
             for want in [Want::Message, Want::Nothing] {
-                let mut cutter = Messages::default();
+                let mut splitter = Messages::default();
                 let mut found: Vec<Vec<u8>> = Vec::new();
                 for part in wire.chunks(step) {
                     let mut keep = |message: &[u8]| found.push(message.to_vec());
-                    cutter.push(part, want, 300, &mut keep).unwrap();
+                    splitter.push(part, want, 300, &mut keep).unwrap();
                 }
-                assert!(cutter.is_between());
+                assert!(splitter.is_at_boundary());
                 assert_eq!(found.len(), messages.len());
                 assert!(want == Want::Nothing || found == messages, "cut every {step}");
             }

@@ -39,8 +39,8 @@ use limits::{
 pub use messages::Want;
 use messages::{Messages, Unreadable};
 pub use method::Method;
-use request_headers::RequestHeads;
-use response_headers::{ResponseHead, ResponseHeads};
+use request_headers::RequestHeaderEncoder;
+use response_headers::{ResponseHeaderDecoder, ResponseHeaders};
 
 const SETTINGS_HEADER_TABLE_SIZE: u16 = 1;
 const SETTINGS_ENABLE_PUSH: u16 = 2;
@@ -137,8 +137,8 @@ pub struct Connection {
     initial_send_window: i64,
     concurrent_max: u32,
     waiting: VecDeque<Waiting>,
-    request_heads: RequestHeads,
-    response_heads: ResponseHeads,
+    header_encoder: RequestHeaderEncoder,
+    header_decoder: ResponseHeaderDecoder,
     open_block: Option<OpenBlock>,
     is_ready: bool,
     is_going_away: bool,
@@ -173,8 +173,8 @@ impl Connection {
             initial_send_window: i64::from(WINDOW_BYTES_DEFAULT),
             concurrent_max: CONCURRENT_STREAMS_DEFAULT,
             waiting: VecDeque::new(),
-            request_heads: RequestHeads::new(authority),
-            response_heads: ResponseHeads::default(),
+            header_encoder: RequestHeaderEncoder::new(authority),
+            header_decoder: ResponseHeaderDecoder::default(),
             open_block: None,
             is_ready: false,
             is_going_away: false,
@@ -253,7 +253,7 @@ impl Connection {
             stream: StreamId(id),
         };
         header.write(&mut self.output);
-        self.request_heads.write(method, &mut self.output);
+        self.header_encoder.write(method, &mut self.output);
         let length = self.output.len() - start - HEADER_LEN;
         // The block's length is known only now, so patch it into the frame header.
         self.output[start..start + 3].copy_from_slice(&(length as u32).to_be_bytes()[1..]);
@@ -262,17 +262,17 @@ impl Connection {
 
     /// Sends this auth token with all later requests.
     pub fn set_token(&mut self, token: String) {
-        self.request_heads.set_token(token);
+        self.header_encoder.set_token(token);
     }
 
     /// Sends `hasleader` with all later requests, so that a member without a leader rejects them.
     pub fn require_leader(&mut self) {
-        self.request_heads.require_leader();
+        self.header_encoder.require_leader();
     }
 
     /// Sets the `grpc-timeout` of all later requests.
     pub fn set_timeout_ms(&mut self, timeout_ms: Option<u32>) {
-        self.request_heads.set_timeout_ms(timeout_ms);
+        self.header_encoder.set_timeout_ms(timeout_ms);
     }
 
     /// Cancels an open call. Its stream ends without an event.
@@ -472,7 +472,7 @@ impl Connection {
         on_event: &mut impl FnMut(Event<'_>),
     ) -> Result<(), Broken> {
         // Decode even if the stream is gone, to keep the HPACK dynamic table in sync.
-        let decoded = self.response_heads.decode(block);
+        let decoded = self.header_decoder.decode(block);
         let head = decoded.map_err(|_| Broken("a header block that cannot be decoded"))?;
         let Some(stream) = self.by_id.get(&id).and_then(|&key| self.streams.get_mut(key)) else {
             return Ok(());
@@ -499,7 +499,7 @@ impl Connection {
         for &[i1, i0, v3, v2, v1, v0] in entries {
             let value = u32::from_be_bytes([v3, v2, v1, v0]);
             match u16::from_be_bytes([i1, i0]) {
-                SETTINGS_HEADER_TABLE_SIZE => self.request_heads.set_table_bytes(value as usize),
+                SETTINGS_HEADER_TABLE_SIZE => self.header_encoder.set_table_bytes(value as usize),
                 SETTINGS_MAX_CONCURRENT_STREAMS => self.concurrent_max = value,
                 SETTINGS_INITIAL_WINDOW_SIZE if value > STREAM_ID_MAX => {
                     return Err(Broken("a window above 2^31 - 1"));
@@ -591,12 +591,12 @@ impl Connection {
     }
 }
 
-fn outcome(stream: &Stream, trailers: &ResponseHead) -> Outcome {
+fn outcome(stream: &Stream, trailers: &ResponseHeaders) -> Outcome {
     match trailers.grpc_status {
         _ if stream.http_status != 200 => Outcome::Http(stream.http_status),
         Some(0) => match stream.unreadable {
             Some(Unreadable::TooLong(bytes)) => Outcome::TooLong(bytes),
-            None if stream.messages.is_between() => Outcome::Ok,
+            None if stream.messages.is_at_boundary() => Outcome::Ok,
             _ => Outcome::Malformed,
         },
         Some(code) => Outcome::Status(code, trailers.message.clone()),

@@ -26,7 +26,7 @@ const COMMON: usize = 4;
 const USER_AGENT: &str = concat!("ringd/", env!("CARGO_PKG_VERSION"));
 
 #[derive(Debug)]
-pub struct RequestHeads {
+pub struct RequestHeaderEncoder {
     authority: String,
     /// Auth token of the authenticated user.
     token: Option<String>,
@@ -38,15 +38,15 @@ pub struct RequestHeads {
     paths: [Option<usize>; METHODS],
     /// Whether the dynamic table is used. False if the server's table is smaller than the default size.
     indexes: bool,
-    owes_table_update: bool,
+    needs_table_update: bool,
 }
 
-impl RequestHeads {
-    pub fn new(authority: &str) -> RequestHeads {
+impl RequestHeaderEncoder {
+    pub fn new(authority: &str) -> RequestHeaderEncoder {
         let entry = |method: &Method| method.path().len() + 5 + ENTRY_OVERHEAD;
         let size: usize = Method::ALL.iter().map(entry).sum();
         let common = authority.len() + USER_AGENT.len() + 64 + COMMON * ENTRY_OVERHEAD;
-        RequestHeads {
+        RequestHeaderEncoder {
             authority: authority.to_owned(),
             token: None,
             requires_leader: false,
@@ -54,7 +54,7 @@ impl RequestHeads {
             entries: 0,
             paths: [None; METHODS],
             indexes: size + common <= CAPACITY_MAX,
-            owes_table_update: false,
+            needs_table_update: false,
         }
     }
 
@@ -62,7 +62,7 @@ impl RequestHeads {
     pub fn set_table_bytes(&mut self, bytes: usize) {
         if bytes < CAPACITY_MAX && self.indexes {
             self.indexes = false;
-            self.owes_table_update = true;
+            self.needs_table_update = true;
         }
     }
 
@@ -95,7 +95,7 @@ impl RequestHeads {
 
     fn write_common(&mut self, method: Method, block: &mut Vec<u8>) {
         if !self.indexes {
-            if std::mem::take(&mut self.owes_table_update) {
+            if std::mem::take(&mut self.needs_table_update) {
                 block.push(hpack::NO_DYNAMIC_TABLE);
             }
             block.extend([METHOD_POST, SCHEME_HTTP]);
@@ -200,14 +200,14 @@ mod tests {
         for (authority, table_bytes) in
             [("127.0.0.1:2379", 4096), ("127.0.0.1:2379", 0), (&"a".repeat(200), 4096)]
         {
-            let mut heads = RequestHeads::new(authority);
-            heads.set_table_bytes(table_bytes);
+            let mut encoder = RequestHeaderEncoder::new(authority);
+            encoder.set_table_bytes(table_bytes);
             let mut decoder = Decoder::default();
             // The step is coprime to the number of methods, so this visits all of them repeatedly in scrambled order.
             for step in (0..200).map(|at| at * 17) {
                 let method = Method::ALL[step % Method::ALL.len()];
                 let mut block = Vec::new();
-                heads.write(method, &mut block);
+                encoder.write(method, &mut block);
                 let mut fields = decode(&mut decoder, &block);
                 assert!(fields.iter().take(4).all(|(name, _)| name.starts_with(':')));
                 fields.sort();
@@ -218,12 +218,12 @@ mod tests {
 
     #[test]
     fn auth_token_is_sent_with_every_request() {
-        let mut heads = RequestHeads::new("localhost:2379");
+        let mut encoder = RequestHeaderEncoder::new("localhost:2379");
         let mut decoder = Decoder::default();
         for token in [None, Some("abc.7"), Some("abc.7")] {
-            token.into_iter().for_each(|token| heads.set_token(token.to_owned()));
+            token.into_iter().for_each(|token| encoder.set_token(token.to_owned()));
             let mut block = Vec::new();
-            heads.write(Method::Put, &mut block);
+            encoder.write(Method::Put, &mut block);
             let fields = decode(&mut decoder, &block);
             let found = fields.iter().find(|(name, _)| name == "token");
             assert_eq!(found.map(|(_, value)| value.as_str()), token);
@@ -232,11 +232,11 @@ mod tests {
 
     #[test]
     fn repeated_request_headers_take_seven_bytes() {
-        let mut heads = RequestHeads::new("localhost:2379");
+        let mut encoder = RequestHeaderEncoder::new("localhost:2379");
         let mut first = Vec::new();
-        heads.write(Method::Txn, &mut first);
+        encoder.write(Method::Txn, &mut first);
         let mut second = Vec::new();
-        heads.write(Method::Txn, &mut second);
+        encoder.write(Method::Txn, &mut second);
         assert_eq!(second.len(), 7);
         assert!(first.len() > 60);
     }

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use super::limits::{HEADER_BYTES_MAX, HEADS_CACHED};
+use super::limits::{HEADER_BLOCKS_CACHED, HEADER_BYTES_MAX};
 use crate::grpc;
 use crate::h2::hpack::{DecodeError, Decoder};
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct ResponseHead {
+pub struct ResponseHeaders {
     /// `:status`; 0 in trailers.
     pub http_status: u16,
     pub grpc_status: Option<u32>,
@@ -16,7 +16,7 @@ pub struct ResponseHead {
 }
 
 #[derive(Debug, Default)]
-pub struct ResponseHeads {
+pub struct ResponseHeaderDecoder {
     decoder: Decoder,
     cached: Vec<Cached>,
     next: usize,
@@ -27,46 +27,46 @@ struct Cached {
     /// Generation of the HPACK dynamic table when the block was decoded. The entry is valid until the table changes.
     generation: u64,
     block: Box<[u8]>,
-    head: Arc<ResponseHead>,
+    headers: Arc<ResponseHeaders>,
 }
 
-impl ResponseHeads {
-    pub fn decode(&mut self, block: &[u8]) -> Result<Arc<ResponseHead>, DecodeError> {
+impl ResponseHeaderDecoder {
+    pub fn decode(&mut self, block: &[u8]) -> Result<Arc<ResponseHeaders>, DecodeError> {
         let generation = self.decoder.generation();
         let known = self
             .cached
             .iter()
             .find(|cached| cached.generation == generation && *cached.block == *block);
         if let Some(cached) = known {
-            return Ok(Arc::clone(&cached.head));
+            return Ok(Arc::clone(&cached.headers));
         }
-        let mut head = ResponseHead::default();
+        let mut headers = ResponseHeaders::default();
         self.decoder.decode(block, HEADER_BYTES_MAX, &mut |decoded| {
             let field = decoded.field();
             match &field.name[..] {
-                b":status" => head.http_status = number(&field.value).unwrap_or(0) as u16,
+                b":status" => headers.http_status = number(&field.value).unwrap_or(0) as u16,
                 b"grpc-status" => {
-                    head.grpc_status = Some(number(&field.value).unwrap_or(u32::MAX));
+                    headers.grpc_status = Some(number(&field.value).unwrap_or(u32::MAX));
                 }
-                b"grpc-message" => head.message = grpc::decode_message(&field.value),
+                b"grpc-message" => headers.message = grpc::decode_message(&field.value),
                 _ => {}
             }
         })?;
-        let head = Arc::new(head);
+        let headers = Arc::new(headers);
         // A block that changed the dynamic table must be decoded every time, so it is not cached.
-        if self.decoder.generation() == generation && head.message.is_empty() {
-            let cached = Cached { generation, block: block.into(), head: Arc::clone(&head) };
+        if self.decoder.generation() == generation && headers.message.is_empty() {
+            let cached = Cached { generation, block: block.into(), headers: Arc::clone(&headers) };
             let stale = self.cached.iter().position(|old| old.generation != generation);
             match stale {
                 Some(place) => self.cached[place] = cached,
-                None if self.cached.len() < HEADS_CACHED => self.cached.push(cached),
+                None if self.cached.len() < HEADER_BLOCKS_CACHED => self.cached.push(cached),
                 None => {
-                    self.cached[self.next % HEADS_CACHED] = cached;
+                    self.cached[self.next % HEADER_BLOCKS_CACHED] = cached;
                     self.next += 1;
                 }
             }
         }
-        Ok(head)
+        Ok(headers)
     }
 }
 
@@ -81,23 +81,23 @@ mod tests {
 
     #[test]
     fn status_and_message_are_found_with_and_without_the_cache() {
-        let mut heads = ResponseHeads::default();
+        let mut decoder = ResponseHeaderDecoder::default();
         let first = encode_block(&[(b":status", b"200"), (b"content-type", b"application/grpc")]);
         let fine = encode_block(&[(b"grpc-status", b"0"), (b"grpc-message", b"")]);
         let wrong = encode_block(&[(b"grpc-status", b"11"), (b"grpc-message", b"a%20b")]);
         for _ in 0..3 {
-            let head = heads.decode(&first).unwrap();
-            assert_eq!((head.http_status, head.grpc_status), (200, None));
-            assert_eq!(heads.decode(&fine).unwrap().grpc_status, Some(0));
-            let head = heads.decode(&wrong).unwrap();
-            assert_eq!((head.grpc_status, &head.message[..]), (Some(11), "a b"));
+            let headers = decoder.decode(&first).unwrap();
+            assert_eq!((headers.http_status, headers.grpc_status), (200, None));
+            assert_eq!(decoder.decode(&fine).unwrap().grpc_status, Some(0));
+            let headers = decoder.decode(&wrong).unwrap();
+            assert_eq!((headers.grpc_status, &headers.message[..]), (Some(11), "a b"));
         }
-        assert_eq!(heads.cached.len(), 2);
+        assert_eq!(decoder.cached.len(), 2);
     }
 
     #[test]
     fn dynamic_table_change_invalidates_cached_headers() {
-        let mut heads = ResponseHeads::default();
+        let mut decoder = ResponseHeaderDecoder::default();
         // Literals that enter the table: grpc-status 0, then 14; 0xbe is the newest entry.
         let enter = |digits: &[u8]| {
             let mut block = vec![0x40, 11];
@@ -106,25 +106,25 @@ mod tests {
             block.extend(digits);
             block
         };
-        assert_eq!(heads.decode(&enter(b"0")).unwrap().grpc_status, Some(0));
-        assert_eq!(heads.decode(&[0xbe]).unwrap().grpc_status, Some(0));
-        assert_eq!(heads.decode(&[0xbe]).unwrap().grpc_status, Some(0));
-        assert_eq!(heads.decode(&enter(b"14")).unwrap().grpc_status, Some(14));
-        assert_eq!(heads.decode(&[0xbe]).unwrap().grpc_status, Some(14));
-        assert_eq!(heads.decode(&[0xbf]).unwrap().grpc_status, Some(0));
+        assert_eq!(decoder.decode(&enter(b"0")).unwrap().grpc_status, Some(0));
+        assert_eq!(decoder.decode(&[0xbe]).unwrap().grpc_status, Some(0));
+        assert_eq!(decoder.decode(&[0xbe]).unwrap().grpc_status, Some(0));
+        assert_eq!(decoder.decode(&enter(b"14")).unwrap().grpc_status, Some(14));
+        assert_eq!(decoder.decode(&[0xbe]).unwrap().grpc_status, Some(14));
+        assert_eq!(decoder.decode(&[0xbf]).unwrap().grpc_status, Some(0));
     }
 
     #[test]
     fn headers_decode_correctly_when_the_cache_overflows() {
-        let mut heads = ResponseHeads::default();
+        let mut decoder = ResponseHeaderDecoder::default();
         for round in 0..3 {
             for status in 0..20u32 {
                 let digits = status.to_string();
                 let block = encode_block(&[(b"grpc-status", digits.as_bytes())]);
-                let head = heads.decode(&block).unwrap();
-                assert_eq!(head.grpc_status, Some(status), "round {round}");
+                let headers = decoder.decode(&block).unwrap();
+                assert_eq!(headers.grpc_status, Some(status), "round {round}");
             }
         }
-        assert_eq!(heads.cached.len(), HEADS_CACHED);
+        assert_eq!(decoder.cached.len(), HEADER_BLOCKS_CACHED);
     }
 }

@@ -13,7 +13,7 @@ use crate::ports::free_ports;
 use crate::read;
 
 /// Timeout against hangs. The commands take a few seconds.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Shell prelude for the commands. Its `cargo` stub puts the binary where a build would.
 const BEFORE: &str = r#"
@@ -57,7 +57,7 @@ struct Shell(Child);
 impl Shell {
     fn wait(&mut self) -> io::Result<Option<ExitStatus>> {
         let started = Instant::now();
-        while started.elapsed() < PATIENCE {
+        while started.elapsed() < TIMEOUT {
             if let Some(status) = self.0.try_wait()? {
                 return Ok(Some(status));
             }

@@ -11,18 +11,18 @@ use ringd::proto::etcdserverpb::{LeaseKeepAliveResponse, WatchResponse};
 use ringd::rpc::{ConnId, Endpoint, ListenerKind};
 
 use crate::client::{Client, InFlight, Role};
-use crate::history::{OpId, Told};
+use crate::history::{Completion, OpId};
 use crate::large::LARGE_BYTES;
 use crate::member::{Input, LEASE_TTL_MIN_S, REQUEST_TIMEOUT_MS};
 use crate::model::Refused;
 use crate::proposals::Signal;
-use crate::session::{Ask, Say, Session};
+use crate::session::{Ask, Reply, Session};
 use crate::trace::What;
 use crate::truth::Check;
 use crate::world::{Event, World};
 
 /// Every call must end within this time, unless its member was paused or its client reads slowly.
-pub const ANSWER_US: u64 = REQUEST_TIMEOUT_MS * 1_000 + 2_000_000;
+pub const RESPONSE_TIMEOUT_US: u64 = REQUEST_TIMEOUT_MS * 1_000 + 2_000_000;
 /// A socket buffers up to `UNREAD_MAX` writes of up to `WRITE_BYTES` each until the client reads one.
 const UNREAD_MAX: usize = 2;
 const WRITE_BYTES: usize = 256 << 10;
@@ -39,7 +39,7 @@ pub enum Sent {
     Close,
 }
 
-pub struct Line {
+pub struct ClientConn {
     client: u64,
     member: u64,
     session: Session,
@@ -49,7 +49,7 @@ pub struct Line {
 }
 
 /// The server's end of a client connection.
-pub struct Served {
+pub struct ServerConn {
     id: ConnId,
     unread: usize,
     /// The socket was full, and the server may have more to send.
@@ -71,7 +71,7 @@ impl World {
     pub fn reach_member(&mut self, id: u64, conn: Conn, sent: Sent) {
         match self.members.get(&id).and_then(|member| member.process.as_ref()) {
             Some(process) if process.is_open => self.input(id, Input::Client(conn, sent)),
-            _ => self.say(conn, None),
+            _ => self.send_to_client(conn, None),
         }
     }
 
@@ -85,16 +85,16 @@ impl World {
                     .endpoint(thread)
                     .connect(ListenerKind::Client, now_ms)
                     .expect("few connections");
-                process.served.insert(conn, Served { id, unread: 0, is_stalled: false });
+                process.served.insert(conn, ServerConn { id, unread: 0, is_stalled: false });
             }
-            (_, None) => self.say(conn, None),
+            (_, None) => self.send_to_client(conn, None),
             (Sent::Read, Some(served)) => served.unread -= 1,
-            (Sent::Close, Some(&mut Served { id: served, .. })) => {
+            (Sent::Close, Some(&mut ServerConn { id: served, .. })) => {
                 process.served.remove(&conn);
                 let signal = Some((conn, Signal::Close));
                 self.feed_endpoint(id, thread, signal, |endpoint| endpoint.disconnect(served));
             }
-            (Sent::Bytes(bytes, signal), Some(&mut Served { id: served, .. })) => {
+            (Sent::Bytes(bytes, signal), Some(&mut ServerConn { id: served, .. })) => {
                 let signal = signal.map(|signal| (conn, signal));
                 self.feed_endpoint(id, thread, signal, |it| it.receive(served, bytes, now_ms));
             }
@@ -123,7 +123,7 @@ impl World {
     }
 
     /// Sends the output of dirty connections, and of connections whose sockets were full.
-    pub fn speak(&mut self, id: u64) {
+    pub fn send_client_output(&mut self, id: u64) {
         let process = self.process(id);
         let (mut dirty, mut outputs) = (Vec::new(), Vec::new());
         let mut ids = Vec::new();
@@ -148,11 +148,11 @@ impl World {
             }
         }
         process.served = all;
-        outputs.into_iter().for_each(|(conn, output)| self.say(conn, output));
+        outputs.into_iter().for_each(|(conn, output)| self.send_to_client(conn, output));
     }
 
     /// Schedules the delivery of bytes to the client. `None` closes the connection.
-    fn say(&mut self, conn: Conn, bytes: Option<Vec<u8>>) {
+    fn send_to_client(&mut self, conn: Conn, bytes: Option<Vec<u8>>) {
         let link_us = self.link_us();
         let Some(line) = self.lines.get_mut(&conn) else { return };
         let reading_us = self.clients[line.client as usize - 1].reading_us();
@@ -161,10 +161,10 @@ impl World {
         self.plan(at_us, 0, Event::Said(conn, bytes, self.now_us));
     }
 
-    pub fn break_lines(&mut self, member: u64) {
+    pub fn close_client_conns(&mut self, member: u64) {
         let broken = self.lines.iter().filter(|(_, line)| line.member == member);
         for conn in broken.map(|(conn, _)| *conn).collect::<Vec<Conn>>() {
-            self.say(conn, None);
+            self.send_to_client(conn, None);
         }
     }
 
@@ -182,17 +182,17 @@ impl World {
         while let Some(line) = self.lines.get_mut(&conn)
             && let Some((output, signal)) = line.session.next_output()
         {
-            let mut pieces = self.pieces(output).peekable();
-            while let Some(piece) = pieces.next() {
-                let signal = signal.filter(|_| pieces.peek().is_none());
-                self.send_to_member(conn, Sent::Bytes(piece, signal));
+            let mut chunks = self.split_into_chunks(output).peekable();
+            while let Some(chunk) = chunks.next() {
+                let signal = signal.filter(|_| chunks.peek().is_none());
+                self.send_to_member(conn, Sent::Bytes(chunk, signal));
             }
         }
     }
 
     fn connect(&mut self, number: u64) -> Conn {
         let mut ids = self.member_ids();
-        ids.retain(|id| Some(*id) != self.shunned && !self.members[id].is_apart);
+        ids.retain(|id| Some(*id) != self.avoided_by_clients && !self.members[id].is_in_minority);
         if self.clients_stop {
             // All watches must catch up now, and a learner serves no watches.
             ids.retain(|id| self.truth.model.members.get(id) != Some(&true));
@@ -210,8 +210,13 @@ impl World {
             self.count("watches resumed");
             session.ask(ask, None);
         }
-        let line =
-            Line { client: number, member, session, open: BTreeMap::new(), arrival_us: [0; 2] };
+        let line = ClientConn {
+            client: number,
+            member,
+            session,
+            open: BTreeMap::new(),
+            arrival_us: [0; 2],
+        };
         self.lines.insert(conn, line);
         self.send_to_member(conn, Sent::Connect);
         self.flush(conn);
@@ -231,7 +236,7 @@ impl World {
         let cancels = client.random.one_in(4);
         client.awaited = None;
         if let Some(conn) = client.conn.take() {
-            let Line { member, open, .. } = &self.lines[&conn];
+            let ClientConn { member, open, .. } = &self.lines[&conn];
             self.clients[number as usize - 1].failed_at = Some(*member);
             if cancels || open.is_empty() {
                 self.hang_up(conn);
@@ -278,7 +283,7 @@ impl World {
             }
             Ask::Renew(..) | Ask::Watch(_) | Ask::Observe => {}
         }
-        let (patience_us, timeout_ms) = client.limits(&self.odds, self.is_healed);
+        let (client_timeout_us, timeout_ms) = client.limits(&self.odds, self.is_healed);
         let is_large =
             matches!(&ask, Ask::Write(.., bytes) if bytes.len() >= crate::large::VALUE_BYTES);
         line.session.ask(ask, timeout_ms);
@@ -297,14 +302,16 @@ impl World {
             line.open.insert(call.op, call);
         }
         match client.awaited {
-            Some(op) => self.plan(self.now_us + patience_us, number, Event::Patience(op)),
+            Some(op) => {
+                self.plan(self.now_us + client_timeout_us, number, Event::ClientTimeout(op))
+            }
             None => self.think(number, 1),
         }
         self.flush(conn);
     }
 
     /// Sends the request that the client has just built, if it is connected. The client does not wait for the response.
-    pub fn send_aside(&mut self, number: u64, ask: Ask) {
+    pub fn send_without_waiting(&mut self, number: u64, ask: Ask) {
         let client = self.client(number);
         let (Some(call), Some(conn)) = (client.in_flight.take(), client.conn) else { return };
         let line = self.lines.get_mut(&conn).expect("it is connected");
@@ -313,7 +320,7 @@ impl World {
         self.flush(conn);
     }
 
-    pub fn lose_patience(&mut self, number: u64, op: OpId) {
+    pub fn client_times_out(&mut self, number: u64, op: OpId) {
         let client = self.client(number);
         if client.awaited != Some(op) {
             return;
@@ -338,16 +345,17 @@ impl World {
         self.move_on(number);
     }
 
-    /// Fails if a call has been open for too long. With `is_at_rest`, any open call is a failure.
-    pub fn find_open_call(&self, is_at_rest: bool) -> Check {
+    /// Fails if a call has been open for too long. With `is_quiescent`, any open call is a failure.
+    pub fn find_open_call(&self, is_quiescent: bool) -> Check {
         for line in self.lines.values() {
             let mut open = line.open.values();
-            let Some(call) = open.find(|it| is_at_rest || !it.waits_for_lock()) else { continue };
+            let Some(call) = open.find(|it| is_quiescent || !it.waits_for_lock()) else { continue };
             let process = self.members.get(&line.member).and_then(|it| it.process.as_ref());
             let since_us = process.map_or(self.now_us, |it| it.paused_until_us.max(call.sent_us));
             let is_slow = self.clients[line.client as usize - 1].is_slow;
             let wait_us = if call.is_large { REQUEST_TIMEOUT_MS * 1_000 } else { 0 };
-            if is_at_rest || (since_us + wait_us + ANSWER_US < self.now_us && !is_slow) {
+            if is_quiescent || (since_us + wait_us + RESPONSE_TIMEOUT_US < self.now_us && !is_slow)
+            {
                 return Err(format!("member {} never answers {call:?}", line.member));
             }
         }
@@ -355,7 +363,7 @@ impl World {
     }
 
     /// Delivers bytes that the server sent at `sent_us` to a client. `None` means that the connection has closed.
-    pub fn hear(&mut self, conn: Conn, bytes: Option<Vec<u8>>, sent_us: u64) {
+    pub fn client_receives(&mut self, conn: Conn, bytes: Option<Vec<u8>>, sent_us: u64) {
         let Some(line) = self.lines.get_mut(&conn) else { return };
         let (number, member) = (line.client, line.member);
         let Some(bytes) = bytes else {
@@ -365,16 +373,16 @@ impl World {
             }
             return self.hang_up(conn);
         };
-        let said = line.session.receive(&bytes);
+        let replies = line.session.receive(&bytes);
         self.trace.note(self.now_us, member, What::Said { client: number, bytes: bytes.len() });
-        self.heard_bytes += bytes.len();
+        self.received_bytes += bytes.len();
         let process = self.members.get_mut(&member).and_then(|it| it.process.as_mut());
         match process.and_then(|it| it.served.get_mut(&conn)) {
             // The server needs no wake-up unless the socket was full.
             Some(served) if !served.is_stalled => served.unread -= 1,
             _ => self.send_to_member(conn, Sent::Read),
         }
-        said.into_iter().for_each(|say| self.understand(number, conn, say, sent_us));
+        replies.into_iter().for_each(|reply| self.handle_reply(number, conn, reply, sent_us));
         self.flush(conn);
         let is_idle = self.lines.get(&conn).is_some_and(|line| line.open.is_empty());
         if is_idle && self.client(number).conn != Some(conn) {
@@ -382,37 +390,40 @@ impl World {
         }
     }
 
-    fn understand(&mut self, number: u64, conn: Conn, say: Say, sent_us: u64) {
+    fn handle_reply(&mut self, number: u64, conn: Conn, reply: Reply, sent_us: u64) {
         let is_current = self.client(number).conn == Some(conn);
-        let op = match say {
-            Say::Watched(response) if is_current => return self.watched(number, &response),
-            Say::Observed(response) if is_current => {
+        let op = match reply {
+            Reply::Watched(response) if is_current => return self.watched(number, &response),
+            Reply::Observed(response) if is_current => {
                 let check = self.observed(number, response);
                 return self.demand(check);
             }
-            Say::WatchesEnded if is_current => return self.move_on(number),
-            Say::Watched(_) | Say::Observed(_) | Say::WatchesEnded => return,
-            Say::Told(op, _) | Say::Refused(op) | Say::Unknown(op) | Say::Renewed(op, _) => op,
+            Reply::WatchesEnded if is_current => return self.move_on(number),
+            Reply::Watched(_) | Reply::Observed(_) | Reply::WatchesEnded => return,
+            Reply::Completion(op, _)
+            | Reply::Refused(op)
+            | Reply::Unknown(op)
+            | Reply::Renewed(op, _) => op,
         };
         let Some(line) = self.lines.get_mut(&conn) else { return };
         let call = line.open.remove(&op).expect("a call ends once");
         let check = self.proposals.ended(conn, op, sent_us);
         self.demand(check);
-        if !matches!(say, Say::Refused(_) | Say::Unknown(_)) {
+        if !matches!(reply, Reply::Refused(_) | Reply::Unknown(_)) {
             self.client(number).do_not_retry(op);
         }
         let is_awaited = self.client(number).awaited.take_if(|it| *it == op).is_some();
         if is_awaited {
             self.think(number, 1);
         }
-        match say {
-            Say::Told(_, result) if call.step.is_some() => {
-                let check = self.step_answered(number, &call, result, is_awaited);
+        match reply {
+            Reply::Completion(_, result) if call.step.is_some() => {
+                let check = self.check_step_response(number, &call, result, is_awaited);
                 return self.demand(check);
             }
-            Say::Told(_, result) => return self.told(&call, result),
-            Say::Renewed(_, response) => return self.renewed(number, &call, &response),
-            Say::Refused(_) => {
+            Reply::Completion(_, result) => return self.completed(&call, result),
+            Reply::Renewed(_, response) => return self.renewed(number, &call, &response),
+            Reply::Refused(_) => {
                 self.history.refused(op);
                 self.refused_proposals.extend(call.proposal);
                 self.count("requests refused");
@@ -427,16 +438,16 @@ impl World {
         }
     }
 
-    pub fn told(&mut self, call: &InFlight, result: Result<(i64, Vec<u8>), Refused>) {
+    pub fn completed(&mut self, call: &InFlight, result: Result<(i64, Vec<u8>), Refused>) {
         if result.as_ref().is_ok_and(|(_, body)| body.len() > LARGE_BYTES) {
             self.count("answers above 1 MiB");
         }
         let is_written = result.is_ok() && call.proposal.is_some();
-        let told = match call.proposal {
-            Some(id) => Told::Applied { id, result },
-            None => Told::Read(result),
+        let completion = match call.proposal {
+            Some(id) => Completion::Applied { id, result },
+            None => Completion::Read(result),
         };
-        let check = self.history.told(call.op, &told, &self.truth);
+        let check = self.history.completed(call.op, &completion, &self.truth);
         self.demand(check);
         if !is_written {
             return;

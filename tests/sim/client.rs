@@ -27,7 +27,7 @@ use crate::odds::Odds;
 use crate::random::Random;
 use crate::session::Ask;
 use crate::truth::{Check, Truth};
-use crate::watching::{Wanted, Watch};
+use crate::watching::{Watch, WatchSpec};
 
 /// A request that awaits its response.
 #[derive(Debug)]
@@ -73,7 +73,7 @@ pub struct Watching {
 
 impl Watching {
     fn request(&self) -> Ask {
-        let Wanted { key, range_end, no_put, no_delete, prev_kv } = self.watch.wanted.clone();
+        let WatchSpec { key, range_end, no_put, no_delete, prev_kv } = self.watch.wanted.clone();
         let filters =
             [no_put.then_some(FilterType::Noput), no_delete.then_some(FilterType::Nodelete)];
         Ask::Watch(RequestUnion::CreateRequest(WatchCreateRequest {
@@ -117,16 +117,16 @@ pub struct Client {
     pub is_slow: bool,
     pub role: Role,
     pub think_us: u64,
-    pub patience_us: u64,
+    pub client_timeout_us: u64,
 }
 
 /// Think time and timeout of the probe client. Both are well below an election timeout.
 const PROBE_THINK_US: u64 = 50_000;
-const PROBE_PATIENCE_US: u64 = 500_000;
+const PROBE_TIMEOUT_US: u64 = 500_000;
 
 /// Mean times to choose from: for holding a lock and pausing, and for waiting to acquire it.
 const CONTENDER_THINK_US: [u64; 2] = [100_000, 400_000];
-const LOCK_PATIENCE_US: [u64; 3] = [50_000, 500_000, 3_000_000];
+const LOCK_TIMEOUT_US: [u64; 3] = [50_000, 500_000, 3_000_000];
 
 /// The bits of a lease ID from this position up hold the number of the client that chose the ID.
 const LEASE_CLIENT_SHIFT: u32 = 20;
@@ -153,7 +153,7 @@ impl Client {
             is_slow: false,
             role: Role::General,
             think_us: odds.think_us,
-            patience_us: odds.patience_us,
+            client_timeout_us: odds.client_timeout_us,
         };
         if number == 1 && odds.large_from_us.is_some() {
             client.large = large::requests(&mut client.random);
@@ -180,7 +180,7 @@ impl Client {
             role: Role::Probe,
             is_slow: false,
             think_us: PROBE_THINK_US,
-            patience_us: PROBE_PATIENCE_US,
+            client_timeout_us: PROBE_TIMEOUT_US,
             ..Client::new(number, random, odds)
         }
     }
@@ -245,21 +245,21 @@ impl Client {
     /// Returns the client's timeout for its next call, and the `grpc-timeout` to send with it, if any.
     pub fn limits(&mut self, odds: &Odds, is_healed: bool) -> (u64, Option<u32>) {
         if is_healed {
-            return (self.patience_us, None);
+            return (self.client_timeout_us, None);
         }
         let is_hasty = self.random.permille(odds.hasty);
-        let patience_us = match is_hasty {
+        let client_timeout_us = match is_hasty {
             true => self.random.around(4 * odds.delay_us.1 + odds.log_write_us.1),
             false if self.in_flight.as_ref().is_some_and(InFlight::waits_for_lock) => {
-                let mean_us = self.random.pick(&LOCK_PATIENCE_US);
+                let mean_us = self.random.pick(&LOCK_TIMEOUT_US);
                 self.random.around(mean_us)
             }
-            false => self.patience_us,
+            false => self.client_timeout_us,
         };
         // Either the server or the client may time out first.
-        let timeout_us = self.random.between(patience_us / 2, patience_us * 5 / 4);
+        let timeout_us = self.random.between(client_timeout_us / 2, client_timeout_us * 5 / 4);
         let timeout_ms = (timeout_us / 1_000 + 1) as u32;
-        (patience_us, self.random.permille(odds.deadlines).then_some(timeout_ms))
+        (client_timeout_us, self.random.permille(odds.deadlines).then_some(timeout_ms))
     }
 
     pub fn do_not_retry(&mut self, op: OpId) {
@@ -611,7 +611,7 @@ impl Client {
             1 => (Bytes::from_static(b"k"), Bytes::from_static(b"l")),
             _ => (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")),
         };
-        let wanted = Wanted {
+        let wanted = WatchSpec {
             key,
             range_end,
             no_put: self.random.one_in(6),

@@ -178,14 +178,15 @@ impl World {
         }
         for (id, commit) in survivors.iter().zip(commits) {
             let member = self.member(*id);
-            (member.is_kept_down, member.is_apart, member.kept_index) = (true, are_bound, commit);
+            (member.is_kept_down, member.is_in_minority, member.kept_index) =
+                (true, are_bound, commit);
         }
         self.minority = Some(Minority::new(self.empty_history()));
         self.swap_histories();
         self.count(Disaster::LostDisks.name());
         if !are_bound {
             self.member(survivors[0]).may_stay_behind = true;
-            self.shunned = Some(survivors[0]);
+            self.avoided_by_clients = Some(survivors[0]);
             self.count("survivors that knew of no commit");
         }
         true
@@ -222,7 +223,7 @@ impl World {
         restored.push(id);
         let has_majority = restored.len() > self.members.len() / 2;
         for member in self.members.values_mut() {
-            member.is_apart = restored.contains(&member.id) != has_majority;
+            member.is_in_minority = restored.contains(&member.id) != has_majority;
         }
         self.start_soon(id);
         has_majority
@@ -288,7 +289,7 @@ impl World {
     /// Returns a member together with the checker state of its history.
     pub fn history_of(&mut self, id: u64) -> Option<(&mut Member, &mut Truth, &mut Laws)> {
         let member = self.members.get_mut(&id)?;
-        Some(match self.minority.as_mut().filter(|_| member.is_apart) {
+        Some(match self.minority.as_mut().filter(|_| member.is_in_minority) {
             Some(Minority { truth, laws }) => (member, truth, laws),
             None => (member, &mut self.truth, &mut self.laws),
         })
@@ -296,16 +297,17 @@ impl World {
 
     /// Checks that members of the same history never reject each other. In a quiescent cluster, also checks that
     /// members of different histories do.
-    pub fn check_refusals(&self, is_at_rest: bool) -> Check {
+    pub fn check_refusals(&self, is_quiescent: bool) -> Check {
         // A member learns that a peer was restored only from their next connection.
-        let may_be_outdated = !is_at_rest && self.odds.disaster == Some(Disaster::RollingRestore);
+        let may_be_outdated = !is_quiescent && self.odds.disaster == Some(Disaster::RollingRestore);
         for (id, member) in self.members.iter().filter(|(_, member)| !member.may_stay_behind) {
             let Some(process) = &member.process else { continue };
-            let others = self.members.values().filter(|other| other.is_apart != member.is_apart);
+            let others =
+                self.members.values().filter(|other| other.is_in_minority != member.is_in_minority);
             let expected: Vec<u64> = others.map(|other| other.id).collect();
             let refused: Vec<_> = process.server.node().other_histories().collect();
             let is_wrong = refused.iter().any(|(other, _)| !expected.contains(&other.0));
-            if (is_wrong && !may_be_outdated) || (is_at_rest && refused.len() != expected.len()) {
+            if (is_wrong && !may_be_outdated) || (is_quiescent && refused.len() != expected.len()) {
                 return Err(format!(
                     "member {id} refuses {refused:?}, and {expected:?} are of another history"
                 ));
@@ -317,7 +319,8 @@ impl World {
     /// Checks that, in a quiescent cluster, minority members have kept their data and have no leader.
     pub fn check_minority(&mut self) -> Check {
         for id in self.member_ids() {
-            let Some((member, truth, _)) = self.history_of(id).filter(|it| it.0.is_apart) else {
+            let Some((member, truth, _)) = self.history_of(id).filter(|it| it.0.is_in_minority)
+            else {
                 continue;
             };
             let process = member.process.as_mut().expect("everybody runs");
@@ -328,7 +331,7 @@ impl World {
                 return Err(format!("member {id} has lost its entry {}", member.kept_index));
             }
             if let Some(leader) = node.raft().leader() {
-                return Err(format!("member {id} is apart, and has the leader {leader}"));
+                return Err(format!("member {id} is in the minority, but has the leader {leader}"));
             }
             self.count("members that stayed apart");
         }

@@ -65,11 +65,11 @@ impl World {
                 };
                 self.cut_where(is_it)
             }
-            Fault::Reset | Fault::Wall => {
+            Fault::Reset | Fault::Firewall => {
                 let other = self.any_member();
-                if fault == Fault::Wall {
+                if fault == Fault::Firewall {
                     let links = vec![(id, other), (other, id)];
-                    self.net.walled.extend(&links);
+                    self.net.firewalled.extend(&links);
                     let until_us = self.now_us + self.nemesis.around(self.odds.cut_us);
                     self.plan(until_us, 0, Event::Heal(links));
                 }
@@ -108,7 +108,7 @@ impl World {
                 let Some(member) = self.members.get_mut(&id) else { return };
                 member.log_disk.is_full = true;
                 member.store_disk.is_full = true;
-                self.plan(until_us, id, Event::DiskHasRoom);
+                self.plan(until_us, id, Event::DiskHasSpace);
                 true
             }
             Fault::Evict => {
@@ -131,8 +131,8 @@ impl World {
         let is_change = matches!(fault, Fault::Add | Fault::Promote | Fault::Remove);
         if done && is_change && self.nemesis.one_in(2) {
             // By then some members have applied the change, and others have not received it.
-            let at_us = self.now_us + self.nemesis.around(STRIKE_US);
-            self.plan(at_us, 0, Event::Strike);
+            let at_us = self.now_us + self.nemesis.around(LEADER_CRASH_US);
+            self.plan(at_us, 0, Event::CrashLeader);
         }
         if done {
             self.trace.note(self.now_us, id, What::Fault(fault));
@@ -140,7 +140,7 @@ impl World {
         }
     }
 
-    pub fn strike(&mut self) {
+    pub fn crash_leader(&mut self) {
         if let Some((_, leader)) = self.laws.last_leader().filter(|_| !self.is_healed) {
             self.crash(leader);
         }
@@ -278,8 +278,8 @@ impl World {
                 links.extend([(id, other), (other, id)]);
             }
             self.net.cut.extend(links.iter().copied());
-            let at_us = self.now_us + self.nemesis.around(2 * STRIKE_US);
-            self.plan(at_us, 0, Event::Strike);
+            let at_us = self.now_us + self.nemesis.around(2 * LEADER_CRASH_US);
+            self.plan(at_us, 0, Event::CrashLeader);
             self.plan(at_us + 1, 0, Event::Heal(links));
         }
         done
@@ -294,7 +294,7 @@ impl World {
 pub const PROXY_DOWN_US: u64 = 150_000;
 
 /// Mean delay between a membership change and the leader crash that may follow it.
-const STRIKE_US: u64 = 40_000;
+const LEADER_CRASH_US: u64 = 40_000;
 
 /// ID of a candidate that is not a member, and the delay between isolating a member and that candidate's vote request.
 const OUTSIDER: NodeId = NodeId(u64::MAX);

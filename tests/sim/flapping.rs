@@ -3,9 +3,9 @@
 use crate::random::{Concern, Random};
 use crate::runs::quiet;
 
-/// Counts the elections in one simulated hour. Every few seconds, links of one member fail. With `has_walls` a firewall
+/// Counts the elections in one simulated hour. Every few seconds, links of one member fail. With `has_firewalls` a firewall
 /// refuses its connections to one peer; otherwise its packets are lost.
-fn elections(detects_ends: bool, has_walls: bool) -> u64 {
+fn elections(detects_ends: bool, has_firewalls: bool) -> u64 {
     let mut world = quiet(2, 1_000);
     world.odds.detects_ends = detects_ends;
     let mut random = Random::of(2, Concern::Faults, 1);
@@ -14,30 +14,30 @@ fn elections(detects_ends: bool, has_walls: bool) -> u64 {
     while world.now_us < 3_605_000_000 {
         let one = random.between(1, 3);
         let others = [one % 3 + 1, (one + 1) % 3 + 1];
-        for other in &others[..if has_walls { 1 } else { 1 + random.index(2) }] {
-            if has_walls || random.one_in(2) {
+        for other in &others[..if has_firewalls { 1 } else { 1 + random.index(2) }] {
+            if has_firewalls || random.one_in(2) {
                 world.reset(one, *other);
                 world.run_until(world.now_us + 3_000);
             }
-            let links = if has_walls { &mut world.net.walled } else { &mut world.net.cut };
+            let links = if has_firewalls { &mut world.net.firewalled } else { &mut world.net.cut };
             links.extend([(one, *other), (*other, one)]);
         }
         world.run_until(world.now_us + random.below(2_500_000));
         world.net.cut.clear();
-        world.net.walled.clear();
+        world.net.firewalled.clear();
         world.run_until(world.now_us + random.between(1_000_000, 3_000_000));
     }
     let detected = world.counts.get("ends of leaders detected").copied().unwrap_or(0);
-    assert_eq!(detected > 0, detects_ends && has_walls, "{detected} ends were detected");
+    assert_eq!(detected > 0, detects_ends && has_firewalls, "{detected} ends were detected");
     world.laws.elections - before
 }
 
 #[test]
 fn dead_leader_detection_adds_no_elections_on_flapping_links() {
-    for has_walls in [false, true] {
-        let [with, without] = [true, false].map(|detects| elections(detects, has_walls));
-        println!("firewalls: {has_walls}; {with} elections with detection, {without} without");
+    for has_firewalls in [false, true] {
+        let [with, without] = [true, false].map(|detects| elections(detects, has_firewalls));
+        println!("firewalls: {has_firewalls}; {with} elections with detection, {without} without");
         assert!(with <= without);
-        assert!(has_walls || without > 0, "the links are too good");
+        assert!(has_firewalls || without > 0, "the links are too good");
     }
 }

@@ -29,7 +29,7 @@ pub enum Read {
 
 /// The result that a client received for a request.
 #[derive(Clone, Debug)]
-pub enum Told {
+pub enum Completion {
     /// The outcome of proposal `id`.
     Applied { id: u64, result: Result<(i64, Vec<u8>), Refused> },
     /// The result of a read: the revision and the encoded response.
@@ -85,10 +85,10 @@ impl History {
     /// Like `finish`, for a call that made proposal `id`. Returns the index of its entry.
     pub fn finish_write(&mut self, op: OpId, id: u64, truth: &Truth) -> Result<u64, String> {
         let floor = self.finish(op);
-        self.place_write(floor, id, truth)
+        self.linearize_write(floor, id, truth)
     }
 
-    fn place_write(&mut self, floor: u64, id: u64, truth: &Truth) -> Result<u64, String> {
+    fn linearize_write(&mut self, floor: u64, id: u64, truth: &Truth) -> Result<u64, String> {
         let applied = truth.index_of(id);
         let applied =
             applied.ok_or_else(|| format!("proposal {id:x} was answered, and is not committed"))?;
@@ -102,16 +102,17 @@ impl History {
         Ok(applied)
     }
 
-    pub fn told(&mut self, op: OpId, told: &Told, truth: &Truth) -> Check {
+    pub fn completed(&mut self, op: OpId, completion: &Completion, truth: &Truth) -> Check {
         let Some(Pending { floor, read }) = self.pending.remove(&op) else { return Ok(()) };
-        match (told, read) {
-            (Told::Applied { id, result }, None) => {
-                let applied = self.place_write(floor, *id, truth)?;
+        match (completion, read) {
+            (Completion::Applied { id, result }, None) => {
+                let applied = self.linearize_write(floor, *id, truth)?;
                 self.refused += u64::from(result.is_err());
-                answers_alike(applied, result, truth)
+                check_write_result(applied, result, truth)
             }
-            (Told::Read(result), Some((read, serializable))) => {
-                let index = place_read(if serializable { 0 } else { floor }, &read, result, truth)?;
+            (Completion::Read(result), Some((read, serializable))) => {
+                let index =
+                    linearize_read(if serializable { 0 } else { floor }, &read, result, truth)?;
                 self.reads += 1;
                 self.refused += u64::from(result.is_err());
                 if !serializable {
@@ -119,12 +120,12 @@ impl History {
                 }
                 Ok(())
             }
-            (told, read) => Err(format!("{told:?} is no answer to {read:?}")),
+            (completion, read) => Err(format!("{completion:?} is no answer to {read:?}")),
         }
     }
 }
 
-fn answers_alike(index: u64, got: &Result<(i64, Vec<u8>), Refused>, truth: &Truth) -> Check {
+fn check_write_result(index: u64, got: &Result<(i64, Vec<u8>), Refused>, truth: &Truth) -> Check {
     let applied = truth.applied(index).expect("it has an index");
     let revision = applied.summary.at.current;
     let same = match (got, &applied.result) {
@@ -176,7 +177,7 @@ fn show(got: &Result<(i64, Vec<u8>), Refused>, wanted: &Result<Answer, Refused>)
 }
 
 /// Finds the first index at or after `floor` at which the model gives this response to the read.
-fn place_read(
+fn linearize_read(
     floor: u64,
     read: &Read,
     got: &Result<(i64, Vec<u8>), Refused>,
@@ -198,10 +199,10 @@ fn place_read(
         _ => states.dedup_by_key(|(_, at)| *at),
     }
     let placed = match read {
-        Read::Range(request) => first_alike(&states, body, |at| {
+        Read::Range(request) => first_matching(&states, body, |at| {
             truth.model.range(request, at).map(|it| RangeResponse { header: None, ..it })
         }),
-        Read::Txn(request) => first_alike(&states, body, |at| truth.model.read_txn(request, at)),
+        Read::Txn(request) => first_matching(&states, body, |at| truth.model.read_txn(request, at)),
     };
     placed.map_err(|why| {
         format!(
@@ -210,7 +211,7 @@ fn place_read(
     })
 }
 
-fn first_alike<M: Message + Default + PartialEq + std::fmt::Debug>(
+fn first_matching<M: Message + Default + PartialEq + std::fmt::Debug>(
     states: &[(u64, At)],
     body: Result<&[u8], Refused>,
     model: impl Fn(At) -> Result<M, Refused>,
@@ -254,12 +255,12 @@ mod tests {
         Read::Range(RangeRequest { key: "k".into(), revision, ..Default::default() })
     }
 
-    fn applied(id: u64, revision: i64) -> Told {
-        Told::Applied { id, result: Ok((revision, Vec::new())) }
+    fn applied(id: u64, revision: i64) -> Completion {
+        Completion::Applied { id, result: Ok((revision, Vec::new())) }
     }
 
-    fn read(revision: i64, body: Vec<u8>) -> Told {
-        Told::Read(Ok((revision, body)))
+    fn read(revision: i64, body: Vec<u8>) -> Completion {
+        Completion::Read(Ok((revision, body)))
     }
 
     #[test]
@@ -267,14 +268,14 @@ mod tests {
         let (truth, mut history) = (truth(), History::default());
         history.wrote(OpId(1));
         history.wrote(OpId(2));
-        history.told(OpId(2), &applied(2, 3), &truth).unwrap();
-        history.told(OpId(1), &applied(1, 2), &truth).unwrap();
+        history.completed(OpId(2), &applied(2, 3), &truth).unwrap();
+        history.completed(OpId(1), &applied(1, 2), &truth).unwrap();
         history.asked(OpId(3), ask(0), false);
-        history.told(OpId(3), &read(3, get("b", 3)), &truth).unwrap();
+        history.completed(OpId(3), &read(3, get("b", 3)), &truth).unwrap();
         history.asked(OpId(4), ask(2), false);
-        history.told(OpId(4), &read(3, get("a", 2)), &truth).unwrap();
+        history.completed(OpId(4), &read(3, get("a", 2)), &truth).unwrap();
         history.asked(OpId(5), ask(0), true);
-        history.told(OpId(5), &read(2, get("a", 2)), &truth).unwrap();
+        history.completed(OpId(5), &read(2, get("a", 2)), &truth).unwrap();
         assert_eq!((history.writes, history.reads), (2, 3));
     }
 
@@ -282,9 +283,9 @@ mod tests {
     fn checker_detects_a_stale_read() {
         let (truth, mut history) = (truth(), History::default());
         history.wrote(OpId(1));
-        history.told(OpId(1), &applied(2, 3), &truth).unwrap();
+        history.completed(OpId(1), &applied(2, 3), &truth).unwrap();
         history.asked(OpId(2), ask(0), false);
-        let stale = history.told(OpId(2), &read(2, get("a", 2)), &truth);
+        let stale = history.completed(OpId(2), &read(2, get("a", 2)), &truth);
         assert!(stale.unwrap_err().contains("not linearizable"));
     }
 
@@ -294,33 +295,33 @@ mod tests {
         history.asked(OpId(2), ask(0), false);
         history.asked(OpId(3), ask(0), false);
         history.wrote(OpId(1));
-        history.told(OpId(1), &applied(2, 3), &truth).unwrap();
-        history.told(OpId(2), &read(2, get("a", 2)), &truth).unwrap();
-        history.told(OpId(3), &read(3, get("b", 3)), &truth).unwrap();
+        history.completed(OpId(1), &applied(2, 3), &truth).unwrap();
+        history.completed(OpId(2), &read(2, get("a", 2)), &truth).unwrap();
+        history.completed(OpId(3), &read(3, get("b", 3)), &truth).unwrap();
     }
 
     #[test]
     fn checker_detects_non_monotonic_reads() {
         let (truth, mut history) = (truth(), History::default());
         history.asked(OpId(1), ask(0), false);
-        history.told(OpId(1), &read(3, get("b", 3)), &truth).unwrap();
+        history.completed(OpId(1), &read(3, get("b", 3)), &truth).unwrap();
         history.asked(OpId(2), ask(0), false);
-        let back = history.told(OpId(2), &read(2, get("a", 2)), &truth);
+        let back = history.completed(OpId(2), &read(2, get("a", 2)), &truth);
         assert!(back.unwrap_err().contains("not linearizable"));
     }
 
     #[test]
     fn checker_detects_wrong_read_results() {
         let (truth, mut history) = (truth(), History::default());
-        for (told, what) in [
+        for (completion, what) in [
             (read(3, get("a", 2)), "an old value"),
             (read(2, get("b", 3)), "a wrong revision"),
             (read(3, Vec::new()), "nothing"),
             (read(4, get("b", 3)), "a state that is not committed"),
-            (Told::Read(Err(Refused::Compacted)), "an error"),
+            (Completion::Read(Err(Refused::Compacted)), "an error"),
         ] {
             history.asked(OpId(1), ask(0), false);
-            assert!(history.told(OpId(1), &told, &truth).is_err(), "{what}");
+            assert!(history.completed(OpId(1), &completion, &truth).is_err(), "{what}");
         }
     }
 
@@ -328,7 +329,7 @@ mod tests {
     fn checker_detects_an_acknowledged_uncommitted_write() {
         let (truth, mut history) = (truth(), History::default());
         history.wrote(OpId(1));
-        let lost = history.told(OpId(1), &applied(7, 3), &truth);
+        let lost = history.completed(OpId(1), &applied(7, 3), &truth);
         assert!(lost.unwrap_err().contains("not committed"));
     }
 
@@ -336,9 +337,9 @@ mod tests {
     fn checker_detects_writes_committed_out_of_real_time_order() {
         let (truth, mut history) = (truth(), History::default());
         history.wrote(OpId(1));
-        history.told(OpId(1), &applied(2, 3), &truth).unwrap();
+        history.completed(OpId(1), &applied(2, 3), &truth).unwrap();
         history.wrote(OpId(2));
-        let early = history.told(OpId(2), &applied(1, 2), &truth);
+        let early = history.completed(OpId(2), &applied(1, 2), &truth);
         assert!(early.unwrap_err().contains("not linearizable"));
     }
 
@@ -350,8 +351,8 @@ mod tests {
             [Ok((2, Vec::new())), Ok((3, with_prev.encode_to_vec())), Err(Refused::LeaseNotFound)]
         {
             history.wrote(OpId(1));
-            let told = Told::Applied { id: 2, result };
-            assert!(history.told(OpId(1), &told, &truth).is_err(), "{told:?}");
+            let completion = Completion::Applied { id: 2, result };
+            assert!(history.completed(OpId(1), &completion, &truth).is_err(), "{completion:?}");
             history = History::default();
         }
     }

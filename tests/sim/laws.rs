@@ -120,7 +120,9 @@ impl Laws {
         let voted_for = match body {
             Body::VoteRequest { last, .. } => {
                 if !log.holds(last.index.0, last.term.0) {
-                    return Err(format!("a candidate boasts of a log it may lose: {message:?}"));
+                    return Err(format!(
+                        "a vote request names an entry that is not durable: {message:?}"
+                    ));
                 }
                 from.0
             }

@@ -108,13 +108,13 @@ impl World {
         {
             let now_us = self.now_us;
             let ask = self.client(number).renew_lease(lease, now_us);
-            self.send_aside(number, ask);
+            self.send_without_waiting(number, ask);
         }
     }
 
     /// Checks the response to a contender's or observer's call. `is_awaited` is false if the client no longer waits for
     /// it.
-    pub fn step_answered(
+    pub fn check_step_response(
         &mut self,
         number: u64,
         call: &InFlight,
@@ -127,7 +127,7 @@ impl World {
                 if let (Step::Grant(id), Ok(_), true) = (step, &answer, is_awaited) {
                     self.contender(number).lease = Some(*id);
                 }
-                self.told(call, answer);
+                self.completed(call, answer);
                 return Ok(());
             }
             Step::Leader => {
@@ -209,12 +209,12 @@ impl World {
         let Role::Observer(last) = &mut self.clients[number as usize - 1].role else {
             panic!("client {number} is no observer");
         };
-        let told = response.header.as_ref().map_or(0, |header| header.revision);
+        let header_revision = response.header.as_ref().map_or(0, |header| header.revision);
         let age = |kv: &KeyValue| (kv.create_revision, kv.mod_revision);
         let is_right = response.kv.as_ref().is_some_and(|kv| {
             let has_led = |revision| leader(model, revision).as_ref() == Some(kv);
-            (kv.mod_revision..=model.current).contains(&told)
-                && (has_led(kv.mod_revision) || has_led(told))
+            (kv.mod_revision..=model.current).contains(&header_revision)
+                && (has_led(kv.mod_revision) || has_led(header_revision))
                 && last.as_ref().is_none_or(|last| age(last) <= age(kv))
         });
         if !is_right {

@@ -14,7 +14,7 @@ use ringd::rpc::{self, Metrics, Server};
 use ringd::store::{self, Store};
 use ringd::version;
 
-use crate::calls::{Conn, Sent, Served};
+use crate::calls::{Conn, Sent, ServerConn};
 use crate::disk::{LogDisk, StoreDisk};
 use crate::model::{At, Summary, digest_change};
 use crate::net::{Packet, SocketId};
@@ -52,7 +52,7 @@ pub struct Process {
     pub threads: Vec<Thread>,
     pub transport: Transport,
     pub sockets: BTreeMap<End, SocketId>,
-    pub served: BTreeMap<Conn, Served>,
+    pub served: BTreeMap<Conn, ServerConn>,
     /// Whether the server has become ready. Clients cannot connect before that.
     pub is_open: bool,
     /// Whether a snapshot has been installed since the last comparison with the model.
@@ -109,7 +109,7 @@ pub struct Member {
     /// If set, the member is not restarted.
     pub is_kept_down: bool,
     /// Whether the member belongs to the history without a quorum.
-    pub is_apart: bool,
+    pub is_in_minority: bool,
     /// Whether the member's log has uncommitted entries from another history, which may prevent it from joining.
     pub may_stay_behind: bool,
     /// The highest commit index that the member has recovered from its disks.
@@ -149,7 +149,7 @@ impl Member {
             fails_next: false,
             crashes_in_sync: false,
             is_kept_down: false,
-            is_apart: false,
+            is_in_minority: false,
             may_stay_behind: false,
             kept_index: 0,
             random: Random::of(seed, Concern::Disks, id),
@@ -274,7 +274,7 @@ impl Member {
         let reports_conflict = |it: &Process| it.server.node().other_histories().next().is_some();
         let has_excuse =
             self.may_stay_behind && self.process.as_ref().is_some_and(reports_conflict);
-        !self.is_apart && !has_excuse
+        !self.is_in_minority && !has_excuse
     }
 
     /// Replaces the disks of a stopped member with empty ones.

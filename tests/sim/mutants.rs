@@ -12,13 +12,13 @@ use ringd::mutants::{Mutant, set};
 use crate::runs::run_quietly;
 
 /// Time limit for detecting one mutant, on one core.
-const PATIENCE: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Runs seeds until one fails or the time is up. Returns the number of seeds, the elapsed time and the failure.
 fn hunt(mutant: Mutant) -> (u64, Duration, Option<String>) {
     let started = Instant::now();
     let mut seeds = 0;
-    while started.elapsed() < PATIENCE {
+    while started.elapsed() < TIMEOUT {
         set(Some(mutant));
         let result = catch_unwind(AssertUnwindSafe(|| run_quietly(seeds)));
         set(None);
@@ -50,5 +50,5 @@ fn mutants_are_detected_by_the_simulator() {
         }
     }
     drop(std::panic::take_hook());
-    assert!(missed.is_empty(), "bugs that nobody finds: {missed:?}");
+    assert!(missed.is_empty(), "mutants that were not detected: {missed:?}");
 }

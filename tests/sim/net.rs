@@ -56,7 +56,7 @@ pub struct Net {
     /// Directed links (from, to) that drop all packets.
     pub cut: BTreeSet<(u64, u64)>,
     /// Directed links on which a firewall refuses new connections.
-    pub walled: BTreeSet<(u64, u64)>,
+    pub firewalled: BTreeSet<(u64, u64)>,
     /// All new connections are refused until this time.
     proxy_down_until_us: u64,
     /// Hosts that are down and do not respond to any packet.
@@ -131,7 +131,7 @@ impl World {
     fn accept(&mut self, id: SocketId, from: u64, to: u64) {
         let member = self.members.get(&to).filter(|member| member.process.is_some());
         let is_refused =
-            self.net.walled.contains(&(from, to)) || self.now_us < self.net.proxy_down_until_us;
+            self.net.firewalled.contains(&(from, to)) || self.now_us < self.net.proxy_down_until_us;
         let Some(member) = member.filter(|_| !is_refused) else {
             return self.transmit(id, Packet::Refused);
         };
@@ -294,8 +294,8 @@ impl World {
                 if output.is_empty() {
                     break;
                 }
-                for piece in self.pieces(output) {
-                    self.transmit(socket, Packet::Bytes(piece));
+                for chunk in self.split_into_chunks(output) {
+                    self.transmit(socket, Packet::Bytes(chunk));
                 }
             }
         }
@@ -313,7 +313,7 @@ impl World {
     }
 
     /// Randomly splits some writes into two chunks, which arrive in separate reads.
-    pub fn pieces(&mut self, bytes: Vec<u8>) -> impl Iterator<Item = Bytes> + use<> {
+    pub fn split_into_chunks(&mut self, bytes: Vec<u8>) -> impl Iterator<Item = Bytes> + use<> {
         let mut first = Bytes::from(bytes);
         let is_split = first.len() > 1 && self.network.permille(self.odds.splits);
         let second = is_split.then(|| first.split_off(1 + self.network.index(first.len() - 1)));

@@ -23,7 +23,7 @@ pub enum Fault {
     /// The connections between two members are reset.
     Reset,
     /// Like `Reset`, and then a firewall refuses new connections for a while.
-    Wall,
+    Firewall,
     /// One member is partitioned from all others.
     Isolate,
     /// A member's disks complete no operation for a while.
@@ -58,7 +58,7 @@ impl Fault {
         Fault::OneWay,
         Fault::Link,
         Fault::Reset,
-        Fault::Wall,
+        Fault::Firewall,
         Fault::Isolate,
         Fault::DiskStall,
         Fault::DiskError,
@@ -121,7 +121,7 @@ pub struct Odds {
     // Clients.
     pub clients: u64,
     pub think_us: u64,
-    pub patience_us: u64,
+    pub client_timeout_us: u64,
     pub keys: u64,
     pub long_values: u64,
     /// Weight of each kind of request, in the order of the `match` in `Client::next_general`.
@@ -226,7 +226,7 @@ impl Odds {
             disaster: None,
             clients: random.between(1, 5),
             think_us: random.pick(&[5_000, 50_000, 200_000, 400_000]),
-            patience_us: random.pick(&[500_000, 2_000_000, 7_000_000]),
+            client_timeout_us: random.pick(&[500_000, 2_000_000, 7_000_000]),
             keys: random.pick(&[1, 3, 8, 24]),
             long_values: maybe(random, 100),
             requests,
@@ -293,7 +293,7 @@ impl Fault {
             Fault::CrashAll => 2,
             Fault::Pause | Fault::Freeze => 8,
             Fault::Split | Fault::Isolate => 8,
-            Fault::OneWay | Fault::Link | Fault::Reset | Fault::Wall => 6,
+            Fault::OneWay | Fault::Link | Fault::Reset | Fault::Firewall => 6,
             Fault::DiskStall | Fault::Evict => 4,
             Fault::DiskError => 4,
             Fault::DiskFull => 2,

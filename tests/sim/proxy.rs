@@ -19,7 +19,7 @@ fn busy(seed: u64, members: u64) -> World {
         clients: 6,
         think_us: 50_000,
         // Clients never time out, so only the server ends a call.
-        patience_us: 60_000_000,
+        client_timeout_us: 60_000_000,
         slow_watchers: 0,
         requests: [10, 0, 0, 5, 0, 1, 0, 2, 0, 0],
         older: 0,

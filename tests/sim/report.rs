@@ -68,7 +68,7 @@ impl Report {
     }
 
     /// Asserts that the runs covered every kind of event, fault and Raft branch. `is_long` also requires the rare ones.
-    pub fn expect_alive(&self, is_long: bool) {
+    pub fn expect_coverage(&self, is_long: bool) {
         let per_seed = [("writes answered", 20), ("reads answered", 10), ("events watched", 10)];
         for (what, least) in per_seed {
             assert!(self.count(what) > least * self.seeds, "too few {what}");
@@ -119,7 +119,7 @@ impl Report {
             .filter(|(mark, _)| is_long || !RARE.contains(mark))
             .map(|(mark, _)| mark)
             .collect();
-        assert!(never.is_empty(), "turns of Raft that were never taken: {never:?}");
+        assert!(never.is_empty(), "Raft coverage marks that were never reached: {never:?}");
     }
 
     fn count(&self, what: &str) -> u64 {

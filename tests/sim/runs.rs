@@ -87,7 +87,7 @@ fn all_invariants_hold_under_random_faults() {
     }
     report.print(started.elapsed());
     if report.seeds >= SEEDS_FOR_ALL {
-        report.expect_alive(false);
+        report.expect_coverage(false);
     }
 }
 
@@ -119,7 +119,7 @@ pub fn quiet_odds(snapshot_count: u64) -> Odds {
         fault_every_us: u64::MAX / 100,
         clients: 3,
         think_us: 8_000_000,
-        patience_us: 7_000_000,
+        client_timeout_us: 7_000_000,
         hasty: 0,
         deadlines: 0,
         lockers: 0,
@@ -139,7 +139,7 @@ fn member_partitioned_for_an_hour_rejoins_without_disruption() {
         world.run_until(5_000_000);
         let (term, leader) = world.laws.last_leader().expect("a leader");
         let lost = world.member_ids().into_iter().find(|id| *id != leader).expect("three members");
-        world.shunned = Some(lost);
+        world.avoided_by_clients = Some(lost);
         for number in 1..=3 {
             world.move_on(number);
         }
@@ -204,6 +204,6 @@ fn for_hours() {
     }
     report.print(started.elapsed());
     if report.seeds >= SEEDS_FOR_LONG {
-        report.expect_alive(true);
+        report.expect_coverage(true);
     }
 }

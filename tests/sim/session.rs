@@ -34,9 +34,9 @@ pub enum Ask {
 }
 
 #[derive(Debug)]
-pub enum Say {
+pub enum Reply {
     /// A response (its revision and the fields after the header), or an error that the model can predict.
-    Told(OpId, Result<(i64, Vec<u8>), Refused>),
+    Completion(OpId, Result<(i64, Vec<u8>), Refused>),
     /// The server rejected the request, which will never take effect.
     Refused(OpId),
     /// The call failed, but the request may have taken effect.
@@ -165,43 +165,47 @@ impl Session {
         true
     }
 
-    pub fn receive(&mut self, bytes: &[u8]) -> Vec<Say> {
-        let mut said = Vec::new();
+    pub fn receive(&mut self, bytes: &[u8]) -> Vec<Reply> {
+        let mut replies = Vec::new();
         let received = self.h2.receive(bytes, &mut |event| match event {
-            Event::Message { token: WATCHES, message } => said.push(Say::Watched(decode(message))),
-            Event::Message { token: OBSERVE, message } => said.push(Say::Observed(decode(message))),
-            Event::End { token: OBSERVE, .. } => said.push(Say::WatchesEnded),
+            Event::Message { token: WATCHES, message } => {
+                replies.push(Reply::Watched(decode(message)))
+            }
+            Event::Message { token: OBSERVE, message } => {
+                replies.push(Reply::Observed(decode(message)))
+            }
+            Event::End { token: OBSERVE, .. } => replies.push(Reply::WatchesEnded),
             Event::Message { token: RENEWALS, message } => {
                 let op = self.renewals.pop_front().expect("each renewal is answered once");
-                said.push(Say::Renewed(op, decode(message)));
+                replies.push(Reply::Renewed(op, decode(message)));
             }
             Event::Message { token, message } => {
                 let Call { answer, .. } = self.calls.get_mut(&token).expect("an open call");
                 assert_eq!(answer.replace(message.to_vec()), None, "two answers to one call");
             }
             Event::End { token: WATCHES, outcome } => {
-                if !is_broken_off(&outcome) {
+                if !is_aborted(&outcome) {
                     assert_eq!(text_of(&outcome), FOR_LEARNER, "the stream of watches ends");
                 }
                 self.streams.remove(&WATCHES);
-                said.push(Say::WatchesEnded);
+                replies.push(Reply::WatchesEnded);
             }
             Event::End { token: RENEWALS, outcome } => {
                 self.streams.remove(&RENEWALS);
-                said.extend(self.renewals.drain(..).map(|op| failure(op, &outcome)));
+                replies.extend(self.renewals.drain(..).map(|op| failure(op, &outcome)));
             }
             Event::End { token, outcome } => {
                 self.signals.remove(&token);
-                said.push(match self.calls.remove(&token).expect("an open call") {
+                replies.push(match self.calls.remove(&token).expect("an open call") {
                     Call { op, answer: Some(answer), .. } if outcome == Outcome::Ok => {
-                        Say::Told(op, Ok(split(answer)))
+                        Reply::Completion(op, Ok(split(answer)))
                     }
                     Call { op, .. } => failure(op, &outcome),
                 });
             }
         });
         received.expect("the server speaks HTTP/2");
-        said
+        replies
     }
 }
 
@@ -227,17 +231,17 @@ fn text_of(outcome: &Outcome) -> &str {
 
 /// Whether the server aborted a streamed response, as it does when it receives a snapshot. Reads then get a code that
 /// clients retry.
-fn is_broken_off(outcome: &Outcome) -> bool {
+fn is_aborted(outcome: &Outcome) -> bool {
     matches!(*outcome, Outcome::Reset(ErrorCode::INTERNAL_ERROR | ErrorCode::REFUSED_STREAM))
 }
 
-fn failure(op: OpId, outcome: &Outcome) -> Say {
-    if is_broken_off(outcome) {
-        return Say::Unknown(op);
+fn failure(op: OpId, outcome: &Outcome) -> Reply {
+    if is_aborted(outcome) {
+        return Reply::Unknown(op);
     }
     if *outcome == Outcome::Reset(ErrorCode::CANCEL) {
         // The call's deadline expired on the server.
-        return Say::Unknown(op);
+        return Reply::Unknown(op);
     }
     let refused = match text_of(outcome) {
         "requested lease not found" => Refused::LeaseNotFound,
@@ -250,10 +254,10 @@ fn failure(op: OpId, outcome: &Outcome) -> Say {
         "mvcc: database space exceeded" => Refused::NoSpace,
         "mvcc: required revision has been compacted" => Refused::Compacted,
         "mvcc: required revision is a future revision" => Refused::FutureRevision,
-        FOR_LEARNER | "too many requests" => return Say::Refused(op),
-        "no leader" | "leader changed" | "context deadline exceeded" => return Say::Unknown(op),
-        text if text.starts_with("request timed out") => return Say::Unknown(op),
+        FOR_LEARNER | "too many requests" => return Reply::Refused(op),
+        "no leader" | "leader changed" | "context deadline exceeded" => return Reply::Unknown(op),
+        text if text.starts_with("request timed out") => return Reply::Unknown(op),
         text => panic!("no client of this simulator can get this error: {text}"),
     };
-    Say::Told(op, Err(refused))
+    Reply::Completion(op, Err(refused))
 }

@@ -12,7 +12,7 @@ use crate::truth::Check;
 use crate::world::{Event, World};
 
 /// Time limit for the first successful write after healing: ten election timeouts.
-const SOON_US: u64 = 10 * ELECTION_MS * 1_000;
+const RECOVERY_US: u64 = 10 * ELECTION_MS * 1_000;
 
 /// How long a watcher that is behind may go without receiving data. Far longer than a slow reader needs for a batch.
 const READS_US: u64 = 10_000_000;
@@ -36,14 +36,14 @@ impl World {
         self.retire_removed();
         self.expect_locks(healed_us);
         self.clients_stop = true;
-        self.run_until(self.now_us + self.odds.patience_us + LEASES_END_US);
-        self.expect_rest();
+        self.run_until(self.now_us + self.odds.client_timeout_us + LEASES_END_US);
+        self.expect_converged();
         self.crash_everybody();
         self.clients_stop = false;
         self.expect_progress("after a crash of all members");
         self.clients_stop = true;
-        self.run_until(self.now_us + self.odds.patience_us + LEASES_END_US);
-        self.expect_rest();
+        self.run_until(self.now_us + self.odds.client_timeout_us + LEASES_END_US);
+        self.expect_converged();
         for id in self.member_ids() {
             self.collect_marks(id);
         }
@@ -74,7 +74,7 @@ impl World {
         self.is_healed = true;
         self.conduct = Conduct::Careful;
         self.net.cut.clear();
-        self.net.walled.clear();
+        self.net.firewalled.clear();
         for id in self.member_ids() {
             let now_us = self.now_us;
             let member = self.members.get_mut(&id).expect("a member");
@@ -104,7 +104,7 @@ impl World {
         for number in 1..=self.clients.len() as u64 {
             self.think(number, 1);
         }
-        let deadline_us = self.now_us + SOON_US;
+        let deadline_us = self.now_us + RECOVERY_US;
         while self.new_writes == 0 && self.now_us < deadline_us {
             self.run_until(self.now_us + 10_000);
         }
@@ -117,7 +117,7 @@ impl World {
     }
 
     /// Stops all processes that were removed or never joined. By now no join is in progress.
-    fn retire_strangers(&mut self) {
+    fn retire_non_members(&mut self) {
         for id in self.member_ids() {
             if !self.truth.model.members.contains_key(&id) {
                 self.retire(id);
@@ -130,9 +130,9 @@ impl World {
         let mut before = 0;
         // A few bytes do not count: they may be only progress notifications.
         while self.find_waiting_watcher().and(self.find_open_call(true)).is_err()
-            && self.heard_bytes > before
+            && self.received_bytes > before
         {
-            before = self.heard_bytes + 4_096;
+            before = self.received_bytes + 4_096;
             self.run_until(self.now_us + READS_US);
         }
     }
@@ -167,13 +167,18 @@ impl World {
 
     /// Checks the quiescent cluster: members agree with the model, leases have expired, and no watcher or call is
     /// waiting.
-    fn expect_rest(&mut self) {
+    fn expect_converged(&mut self) {
         self.wait_for_followers();
         self.wait_for_readers();
-        self.retire_strangers();
-        self.expect_no_ghosts();
+        self.retire_non_members();
+        self.expect_rejected_not_committed();
         let wanted: Vec<u64> = self.truth.model.members.keys().copied().collect();
-        assert_eq!(self.member_ids(), wanted, "seed {}: who is a member", self.seed);
+        assert_eq!(
+            self.member_ids(),
+            wanted,
+            "seed {}: running members differ from the membership",
+            self.seed
+        );
         let committed = self.truth.committed();
         let minority = self.check_minority();
         self.demand(minority.and(self.check_refusals(true)));

@@ -88,7 +88,7 @@ impl Trace {
         };
         eprintln!("the last {} of {} events:", self.kept.len(), self.events);
         self.kept.iter().for_each(print);
-        eprintln!("what clients asked and heard, and what was done to members, at last:");
+        eprintln!("the last client requests, responses and faults:");
         self.landmarks.iter().for_each(print);
     }
 }

@@ -24,7 +24,7 @@ const SCAN_BYTES: usize = 512 << 10;
 
 /// The key range and options of a watch.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Wanted {
+pub struct WatchSpec {
     pub key: Bytes,
     pub range_end: Bytes,
     pub no_put: bool,
@@ -32,7 +32,7 @@ pub struct Wanted {
     pub prev_kv: bool,
 }
 
-impl Wanted {
+impl WatchSpec {
     fn wants(&self, change: &Change) -> bool {
         let filtered = if change.delete { self.no_delete } else { self.no_put };
         !filtered && in_interval(&change.kv.key, &self.key, &self.range_end)
@@ -42,14 +42,14 @@ impl Wanted {
 /// One watch as its client sees it, across all members on which it was resumed.
 #[derive(Clone, Debug)]
 pub struct Watch {
-    pub wanted: Wanted,
+    pub wanted: WatchSpec,
     /// The first revision that has not been delivered. For a watch without a start revision, 0 until it is created.
     pub next: i64,
     pub events: u64,
 }
 
 impl Watch {
-    pub fn new(wanted: Wanted, start: i64) -> Watch {
+    pub fn new(wanted: WatchSpec, start: i64) -> Watch {
         Watch { wanted, next: start, events: 0 }
     }
 
@@ -60,8 +60,8 @@ impl Watch {
         }
     }
 
-    /// Checks a response with events. `told` is the revision in its header.
-    pub fn events(&mut self, events: &[Event], told: i64, model: &Model) -> Check {
+    /// Checks a response with events. `header_revision` is the revision in its header.
+    pub fn events(&mut self, events: &[Event], header_revision: i64, model: &Model) -> Check {
         let mut expected =
             model.changes_from(self.next).iter().filter(|change| self.wanted.wants(change));
         let mut last = self.next - 1;
@@ -77,23 +77,27 @@ impl Watch {
         if let Some(change) = expected.next().filter(|change| change.main == last) {
             return Err(format!("not Atomic: {change:?} is left out at the end of its revision"));
         }
-        if !(last..=model.current).contains(&told) {
-            return Err(format!("events up to revision {last} have {told} in their header"));
+        if !(last..=model.current).contains(&header_revision) {
+            return Err(format!(
+                "events up to revision {last} have {header_revision} in their header"
+            ));
         }
-        let may_be_partial = self.may_get_partial_response(told, model);
+        let may_be_partial = self.may_get_partial_response(header_revision, model);
         self.events += events.len() as u64;
         self.next = last + 1;
-        match self.progress(told, model) {
+        match self.progress(header_revision, model) {
             Err(_) if may_be_partial => Ok(()),
             progress => progress,
         }
     }
 
-    /// Whether the server may need several responses to reach `told`. As in etcd, each has that revision in its header.
+    /// Whether the server may need several responses to reach `header_revision`. As in etcd, each has that revision in its header.
     /// Other watchers in the same catch-up scan can also use up a response's size limit.
-    fn may_get_partial_response(&self, told: i64, model: &Model) -> bool {
-        let (changes, bytes) = model.size_at(told);
-        told - self.next >= FAR_REVISIONS || changes >= SCAN_CHANGES || bytes >= SCAN_BYTES
+    fn may_get_partial_response(&self, header_revision: i64, model: &Model) -> bool {
+        let (changes, bytes) = model.size_at(header_revision);
+        header_revision - self.next >= FAR_REVISIONS
+            || changes >= SCAN_CHANGES
+            || bytes >= SCAN_BYTES
     }
 
     fn is_event_of(&self, event: &Event, change: &Change, model: &Model) -> Check {
@@ -106,11 +110,11 @@ impl Watch {
             false => change.kv.clone(),
         };
         if event.r#type != kind as i32 || event.kv.as_ref() != Some(&kv) {
-            return wrong("another event than the next one (Ordered, Unique, Reliable)");
+            return wrong("not the next expected event (Ordered, Unique, Reliable)");
         }
         let before = model.key_at(&change.kv.key, change.main - 1);
         if !change.delete && before.is_none() != (kv.create_revision == kv.mod_revision) {
-            return wrong("a creation that is none, or the other way round");
+            return wrong("create_revision disagrees with whether the key existed");
         }
         match &event.prev_kv {
             Some(_) if !self.wanted.prev_kv => wrong("prev_kv that nobody asked for"),
@@ -137,7 +141,7 @@ impl Watch {
             .find(|change| self.wanted.wants(change));
         if let Some(change) = missed {
             return Err(format!(
-                "not Bookmarkable, or not Reliable: told that it has all up to {revision}, {self:?} never got \
+                "not Bookmarkable, or not Reliable: progress reported up to {revision}, but {self:?} never got \
                  {change:?}"
             ));
         }
@@ -205,8 +209,8 @@ mod tests {
         Event { r#type: kind as i32, kv: Some(kv), prev_kv }
     }
 
-    fn all(prev_kv: bool) -> Wanted {
-        Wanted { key: "a".into(), range_end: "\0".into(), prev_kv, ..Default::default() }
+    fn all(prev_kv: bool) -> WatchSpec {
+        WatchSpec { key: "a".into(), range_end: "\0".into(), prev_kv, ..Default::default() }
     }
 
     fn events(model: &Model, which: &[usize]) -> Vec<Event> {
@@ -272,16 +276,16 @@ mod tests {
     #[test]
     fn checker_detects_wrongly_filtered_events() {
         let model = model();
-        let wanted = Wanted { no_delete: true, ..all(false) };
+        let wanted = WatchSpec { no_delete: true, ..all(false) };
         let mut watch = Watch::new(wanted.clone(), 4);
         assert!(watch.events(&events(&model, &[3]), 4, &model).is_err());
         let mut watch = Watch::new(wanted, 4);
         watch.events(&events(&model, &[4]), 5, &model).unwrap();
-        let wanted = Wanted { no_put: true, ..all(false) };
+        let wanted = WatchSpec { no_put: true, ..all(false) };
         let mut watch = Watch::new(wanted, 2);
         watch.events(&events(&model, &[3]), 4, &model).unwrap();
         watch.is_complete(&model).unwrap();
-        let mut watch = Watch::new(Wanted { key: "b".into(), ..Default::default() }, 2);
+        let mut watch = Watch::new(WatchSpec { key: "b".into(), ..Default::default() }, 2);
         assert!(watch.is_complete(&model).is_err());
         watch.events(&events(&model, &[2]), 3, &model).unwrap();
         watch.is_complete(&model).unwrap();

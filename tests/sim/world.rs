@@ -12,7 +12,7 @@ use ringd::node::{PageLoad, SnapshotOp, StopReason};
 use ringd::store;
 use rustc_hash::FxHashMap;
 
-use crate::calls::{Conn, Line, Sent};
+use crate::calls::{ClientConn, Conn, Sent};
 use crate::client::{Client, Role};
 use crate::contender::Conduct;
 use crate::disasters::{Minority, Restore, Stage};
@@ -51,18 +51,18 @@ pub enum Event {
     Start,
     /// A client's think time is over, and it sends its next request.
     Wake,
-    Patience(OpId),
+    ClientTimeout(OpId),
     /// A contender renews its lease.
     KeepAlive,
     Fault,
     /// The current leader crashes.
-    Strike,
+    CrashLeader,
     /// A learner is promoted to a voter.
     Promote,
     /// An unknown candidate asks the member for its vote.
     Outsider,
     Heal(Vec<(u64, u64)>),
-    DiskHasRoom,
+    DiskHasSpace,
     Disaster(Stage),
 }
 
@@ -102,12 +102,12 @@ pub struct World {
     planned: u64,
     pub members: Table<Member>,
     pub clients: Vec<Client>,
-    pub lines: BTreeMap<Conn, Line>,
+    pub lines: BTreeMap<Conn, ClientConn>,
     pub last_conn: Conn,
-    pub heard_bytes: usize,
+    pub received_bytes: usize,
     pub net: Net,
     /// A member to which no client connects.
-    pub shunned: Option<u64>,
+    pub avoided_by_clients: Option<u64>,
     pub truth: Truth,
     pub history: History,
     pub laws: Laws,
@@ -153,9 +153,9 @@ impl World {
             clients,
             lines: BTreeMap::new(),
             last_conn: 0,
-            heard_bytes: 0,
+            received_bytes: 0,
             net: Net::default(),
-            shunned: None,
+            avoided_by_clients: None,
             truth: Truth::new(odds.members, LEASE_TTL_MIN_S),
             history: History::default(),
             laws: Laws::default(),
@@ -254,7 +254,7 @@ impl World {
             Event::Mail(incarnation, mail) => self.mail_arrives(whose, incarnation, mail),
             Event::Arrive(socket) => self.arrive(socket),
             Event::Sent(conn, sent) => self.reach_member(whose, conn, sent),
-            Event::Said(conn, bytes, sent_us) => self.hear(conn, bytes, sent_us),
+            Event::Said(conn, bytes, sent_us) => self.client_receives(conn, bytes, sent_us),
             Event::Audit => {
                 let claims = self.check_claims();
                 self.demand(claims.and(self.find_open_call(false)).and(self.check_refusals(false)));
@@ -262,21 +262,21 @@ impl World {
             }
             Event::Start => self.start(whose),
             Event::Wake => self.wake(whose),
-            Event::Patience(op) => self.lose_patience(whose, op),
+            Event::ClientTimeout(op) => self.client_times_out(whose, op),
             Event::KeepAlive => self.keep_alive(whose),
             Event::Fault => self.next_fault(),
             Event::Disaster(stage) => self.continue_disaster(stage),
-            Event::Strike => self.strike(),
+            Event::CrashLeader => self.crash_leader(),
             Event::Promote => self.inflict(Fault::Promote),
             Event::Outsider => self.ask_as_outsider(whose),
             Event::Heal(links) => {
                 self.trace.note(self.now_us, 0, What::Heal);
                 for link in links {
                     self.net.cut.remove(&link);
-                    self.net.walled.remove(&link);
+                    self.net.firewalled.remove(&link);
                 }
             }
-            Event::DiskHasRoom => {
+            Event::DiskHasSpace => {
                 if let Some(member) = self.members.get_mut(&whose) {
                     member.log_disk.is_full = false;
                     member.store_disk.is_full = false;
@@ -322,7 +322,7 @@ impl World {
         self.history_of(id).into_iter().for_each(|(_, _, laws)| laws.stopped(id));
         self.trace.note(self.now_us, id, What::Stop);
         self.close_sockets(id);
-        self.break_lines(id);
+        self.close_client_conns(id);
     }
 
     pub fn collect_marks(&mut self, id: u64) {
@@ -429,7 +429,7 @@ impl World {
         }
         self.start_disk_ops(id);
         self.check_state(id);
-        self.speak(id);
+        self.send_client_output(id);
         self.turn_threads(id);
         self.hold_write(id);
         self.plan_next_turn(id);
@@ -475,7 +475,7 @@ impl World {
     }
 
     /// Asserts that no rejected proposal was committed.
-    pub fn expect_no_ghosts(&self) {
+    pub fn expect_rejected_not_committed(&self) {
         for id in &self.refused_proposals {
             let found = self.truth.index_of(*id);
             assert_eq!(found, None, "seed {}: {id:x} was refused, and is committed", self.seed);

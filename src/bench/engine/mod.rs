@@ -19,13 +19,13 @@ use std::collections::VecDeque;
 
 use crate::client::{Connection, Event, Outcome, Want};
 
-use super::limits::{CONNECT_PATIENCE_NS, DRAIN_PATIENCE_NS, RECONNECT_PAUSE_NS};
+use super::limits::{CONNECT_TIMEOUT_NS, DRAIN_TIMEOUT_NS, RECONNECT_PAUSE_NS};
 use super::options::Options;
 use super::random::Random;
 use super::report::{Latency, Report};
 use super::schedule::Schedule;
 use super::stats::{Stats, describe};
-use super::work::{self, Draw, Reaction, Request, Via, Work};
+use super::work::{self, Reaction, Request, RequestContext, Via, Workload};
 
 /// Index of a connection.
 pub type LinkId = usize;
@@ -71,9 +71,9 @@ enum LongStreamState {
 }
 
 /// The engine's state without the connections, so that a borrowed connection can pass events to it.
-struct Core {
+struct RunState {
     options: Options,
-    work: Box<dyn Work>,
+    work: Box<dyn Workload>,
     stats: Stats,
     phase: Phase,
     slots: Vec<Option<InFlight>>,
@@ -88,7 +88,7 @@ struct Core {
 }
 
 pub struct Engine {
-    core: Core,
+    core: RunState,
     links: Vec<Link>,
     /// Time of the latest connection attempt, per connection.
     dialled_ns: Vec<u64>,
@@ -112,7 +112,7 @@ impl Engine {
         let dialled_ns = vec![now_ns; options.connections];
         let links = (0..options.connections).map(|_| Link::Down { retry_at_ns: now_ns }).collect();
         let schedule = Schedule::new(None, now_ns, 0, options.until());
-        let core = Core {
+        let core = RunState {
             stats: Stats::new(work.operations()),
             phase: Phase::Connect,
             slots: vec![None; options.slots()],
@@ -182,7 +182,7 @@ impl Engine {
         let core = &mut self.core;
         match core.phase {
             // The server may still be starting, so keep retrying.
-            Phase::Connect if now_ns < self.started_ns + CONNECT_PATIENCE_NS => {}
+            Phase::Connect if now_ns < self.started_ns + CONNECT_TIMEOUT_NS => {}
             Phase::Connect | Phase::Prepare | Phase::SetUp => {
                 core.fail(format!("no connection to {address}: {why}"));
             }
@@ -209,8 +209,8 @@ impl Engine {
             let streams = core.options.streams;
             let used = core.work.streams().iter().filter(|long| long.connection == link).count();
             // Long-lived streams count against the server's stream limit too.
-            let room = connection.concurrent_max().saturating_sub(used).max(1);
-            core.free.extend(link * streams..link * streams + streams.min(room));
+            let capacity = connection.concurrent_max().saturating_sub(used).max(1);
+            core.free.extend(link * streams..link * streams + streams.min(capacity));
         }
         if only == Some(true) && core.slots[link].is_none() && core.phase == Phase::Load {
             self.bytes_received += connection.bytes_received();
@@ -334,7 +334,7 @@ impl Engine {
 
     fn advance(&mut self, now_ns: u64) {
         let is_ready = |link: &Link| matches!(link, Link::Up(c) if c.is_ready());
-        if self.core.phase == Phase::Connect && now_ns >= self.started_ns + CONNECT_PATIENCE_NS {
+        if self.core.phase == Phase::Connect && now_ns >= self.started_ns + CONNECT_TIMEOUT_NS {
             let is_silent = |link: &Link| matches!(link, Link::Up(_)) && !is_ready(link);
             if let Some(silent) = self.links.iter().position(is_silent) {
                 // The server accepted the connection but sent no SETTINGS. Most likely it expects a TLS handshake.
@@ -360,13 +360,13 @@ impl Engine {
                     let is_passive = core.work.is_passive();
                     self.unsent = if is_passive { 0 } else { self.schedule.late(now_ns) };
                     core.phase = Phase::Drain;
-                    self.drain_until_ns = self.drain_until_ns.min(now_ns + DRAIN_PATIENCE_NS);
+                    self.drain_until_ns = self.drain_until_ns.min(now_ns + DRAIN_TIMEOUT_NS);
                 }
             }
             Phase::Drain => {
                 // Flow control can spread the last requests over a long time.
                 if let Some(at_ns) = core.drained_ns.take() {
-                    self.drain_until_ns = at_ns + DRAIN_PATIENCE_NS;
+                    self.drain_until_ns = at_ns + DRAIN_TIMEOUT_NS;
                 }
                 let is_drained = core.in_flight == 0 && core.work.missing() == 0;
                 if is_drained || now_ns >= self.drain_until_ns {
@@ -385,7 +385,7 @@ impl Engine {
         self.core.phase = Phase::Load;
         // An open loop that is behind schedule at the end gets only this long to catch up.
         if let Some(end_ns) = self.schedule.end_ns() {
-            self.drain_until_ns = end_ns + DRAIN_PATIENCE_NS;
+            self.drain_until_ns = end_ns + DRAIN_TIMEOUT_NS;
         }
     }
 
@@ -415,7 +415,8 @@ impl Engine {
                 _ => return,
             };
             self.message.clear();
-            let draw = Draw { random: &mut self.random, start_ns, message: &mut self.message };
+            let draw =
+                RequestContext { random: &mut self.random, start_ns, message: &mut self.message };
             let request = match core.phase {
                 Phase::Prepare => match core.work.prepare(draw) {
                     Some(request) => request,
@@ -477,7 +478,7 @@ impl Engine {
     }
 }
 
-impl Core {
+impl RunState {
     fn fail(&mut self, why: String) {
         self.failure.get_or_insert(why);
     }
@@ -492,10 +493,10 @@ impl Core {
             }
             Event::Message { token, message } => {
                 let stream = (token & !LONG_STREAMS) as usize;
-                let Core { work, stats, .. } = self;
+                let RunState { work, stats, .. } = self;
                 match work.stream_message(stream, message, now_ns, stats) {
                     Ok(Reaction::Nothing) => {}
-                    Ok(Reaction::Answers(slot)) => self.finish(slot, Outcome::Ok, now_ns),
+                    Ok(Reaction::Completes(slot)) => self.finish(slot, Outcome::Ok, now_ns),
                     Ok(Reaction::Fails(slot)) => {
                         let text = "the server says that it is not there".to_owned();
                         self.finish(slot, Outcome::Status(NOT_FOUND, text), now_ns);

@@ -227,7 +227,7 @@ fn unanswered_requests_fail_at_the_drain_timeout() {
     let mut world = World::new("put -d 10ms -c 1 -s 2");
     world.run(20, false);
     assert_eq!(world.engine.outcome(), None);
-    world.now_ns += DRAIN_PATIENCE_NS;
+    world.now_ns += DRAIN_TIMEOUT_NS;
     world.turn();
     let report = world.report();
     assert_eq!((report.requests, report.failed), (0, 2));
@@ -239,7 +239,7 @@ fn each_response_extends_the_drain_timeout() {
     let mut world = World::new("put -n 3 -c 3 -s 1");
     world.run(2, false);
     for link in 0..3 {
-        world.now_ns += DRAIN_PATIENCE_NS * 3 / 4;
+        world.now_ns += DRAIN_TIMEOUT_NS * 3 / 4;
         world.peers[link].as_mut().unwrap().answer(b"0");
         world.turn();
     }
@@ -251,9 +251,9 @@ fn each_response_extends_the_drain_timeout() {
 fn overloaded_open_loop_reports_unsent_requests() {
     let mut world = World::new("put --rate 1000 -d 100ms -c 1 -s 2");
     world.run(150, false);
-    world.now_ns += 2 * DRAIN_PATIENCE_NS;
+    world.now_ns += 2 * DRAIN_TIMEOUT_NS;
     world.turn();
-    world.now_ns += 2 * DRAIN_PATIENCE_NS;
+    world.now_ns += 2 * DRAIN_TIMEOUT_NS;
     world.turn();
     let report = world.report();
     assert_eq!((report.requests, report.failed, report.unsent), (0, 2, 98));

@@ -4,7 +4,7 @@ use super::super::limits::{PREFILL_BYTES_PER_TXN, PREFILL_KEYS_PER_TXN};
 use super::super::options::Options;
 use super::super::random::Random;
 use super::super::wire;
-use super::{Draw, Request, Via};
+use super::{Request, RequestContext, Via};
 use crate::client::{Method, Want};
 
 /// Bytes by which the value pool exceeds one value. Values are slices of the pool at random offsets, so they are
@@ -136,7 +136,7 @@ impl Prefill {
     /// Builds the next transaction, or returns `None` when done. The request's tag is the number of its first key.
     pub fn next(
         &mut self,
-        draw: Draw<'_>,
+        draw: RequestContext<'_>,
         values: &Values,
         write_key: impl Fn(u64, &mut Vec<u8>),
     ) -> Option<Request> {
@@ -202,7 +202,8 @@ mod tests {
             for nth in 0.. {
                 let mut message = Vec::new();
                 let mut random = Random::new(nth);
-                let draw = Draw { random: &mut random, start_ns: 0, message: &mut message };
+                let draw =
+                    RequestContext { random: &mut random, start_ns: 0, message: &mut message };
                 if prefill.next(draw, &values, |number, out| decimal(number, 4, out)).is_none() {
                     assert_eq!(nth, txns);
                     break;

@@ -15,7 +15,7 @@ use super::super::stats::Stats;
 use super::super::wire::{self, Fields, Malformed, Value};
 use super::keys::{Prefill, Values, decimal, prefix_end, put};
 use super::watch::{create_request, read_response, stamp};
-use super::{DELIVERY, Draw, LongStream, Reaction, Request, SlotId, Via, Work};
+use super::{DELIVERY, LongStream, Reaction, Request, RequestContext, SlotId, Via, Workload};
 use crate::client::{Method, Want};
 
 /// Request mix in percent. Node lease renewals make up most writes of an idle cluster. Most pod changes are updates, as
@@ -205,7 +205,7 @@ impl Kubernetes {
         kind: Kind,
         resource: usize,
         object: usize,
-        draw: Draw<'_>,
+        draw: RequestContext<'_>,
     ) -> Request {
         self.changes[slot] = Change { resource, object, revision: None, is_done: false };
         let of = &mut self.resources[resource];
@@ -232,7 +232,7 @@ impl Kubernetes {
 
     /// Encodes a get, list or count. Field numbers of `RangeRequest`: key 1, range_end 2, limit 3, revision 4,
     /// count_only 9.
-    fn read(&mut self, slot: SlotId, kind: Kind, draw: Draw<'_>) -> Request {
+    fn read(&mut self, slot: SlotId, kind: Kind, draw: RequestContext<'_>) -> Request {
         let (pods, out) = (&self.resources[PODS], draw.message);
         match kind {
             Kind::List => {
@@ -281,13 +281,13 @@ impl Kubernetes {
     /// of `RangeResponse`: header 1, kvs 2, count 4.
     fn listed(&mut self, slot: SlotId, message: &[u8]) -> Result<(), Malformed> {
         let mut fields = Fields(message);
-        let (mut revision, mut count, mut came) = (0, 0, 0);
+        let (mut revision, mut count, mut received) = (0, 0, 0);
         let mut last: &[u8] = &[];
         while let Some(field) = fields.next()? {
             match field {
                 (1, Value::Bytes(header)) => revision = Fields(header).number(3)?,
                 (2, Value::Bytes(kv)) => {
-                    came += 1;
+                    received += 1;
                     last = kv;
                 }
                 (4, Value::Number(number)) => count = number,
@@ -295,7 +295,7 @@ impl Kubernetes {
             }
         }
         let page = &mut self.pages[slot];
-        if came == 0 || came >= count {
+        if received == 0 || received >= count {
             *page = Page::default();
             return Ok(());
         }
@@ -317,16 +317,19 @@ fn request(method: Method, kind: Kind, want: Want) -> Request {
 const PREFILL: u64 = 1 << 62;
 const PREFILL_PODS: u64 = 1 << 61;
 
-impl Work for Kubernetes {
+impl Workload for Kubernetes {
     fn operations(&self) -> &'static [&'static str] {
         &OPERATIONS
     }
 
-    fn prepare(&mut self, draw: Draw<'_>) -> Option<Request> {
+    fn prepare(&mut self, draw: RequestContext<'_>) -> Option<Request> {
         for (resource, mark) in self.resources.iter_mut().zip([0, PREFILL_PODS]) {
             let prefix = resource.prefix.clone();
-            let draw =
-                Draw { random: draw.random, start_ns: draw.start_ns, message: &mut *draw.message };
+            let draw = RequestContext {
+                random: draw.random,
+                start_ns: draw.start_ns,
+                message: &mut *draw.message,
+            };
             let request = resource.prefill.next(draw, &resource.values, |number, out| {
                 out.extend_from_slice(&prefix);
                 decimal(number, NUMBER_DIGITS, out);
@@ -339,7 +342,7 @@ impl Work for Kubernetes {
         None
     }
 
-    fn next(&mut self, slot: SlotId, draw: Draw<'_>) -> Request {
+    fn next(&mut self, slot: SlotId, draw: RequestContext<'_>) -> Request {
         let kind = Self::draw_kind(draw.random);
         if matches!(kind, Kind::Get | Kind::List | Kind::Count) {
             return self.read(slot, kind, draw);
@@ -406,10 +409,10 @@ impl Work for Kubernetes {
         now_ns: u64,
         stats: &mut Stats,
     ) -> Result<Reaction, Malformed> {
-        let told = read_response(message, DELIVERED, now_ns, stats)?;
-        self.delivered += told.events;
-        self.created[stream] |= told.is_created;
-        if let Some(reason) = told.cancelled {
+        let summary = read_response(message, DELIVERED, now_ns, stats)?;
+        self.delivered += summary.events;
+        self.created[stream] |= summary.is_created;
+        if let Some(reason) = summary.cancelled {
             stats.failed(now_ns, "watch canceled", &reason);
         }
         Ok(Reaction::Nothing)

@@ -5,7 +5,7 @@
 use super::super::options::Options;
 use super::super::stats::Stats;
 use super::super::wire::{self, Fields, Malformed};
-use super::{Draw, LongStream, Reaction, Request, SlotId, Via, Work};
+use super::{LongStream, Reaction, Request, RequestContext, SlotId, Via, Workload};
 use crate::client::{Method, Want};
 
 /// Long enough not to expire during a run, and short enough to clean up after an interrupted run.
@@ -42,17 +42,17 @@ impl Leases {
     }
 }
 
-impl Work for Leases {
+impl Workload for Leases {
     fn operations(&self) -> &'static [&'static str] {
         &["grant", "keepalive", "revoke"]
     }
 
-    fn prepare(&mut self, _: Draw<'_>) -> Option<Request> {
+    fn prepare(&mut self, _: RequestContext<'_>) -> Option<Request> {
         None
     }
 
     /// Encodes the slot's next request. Field 1 is the TTL in a grant, and the ID in a keep-alive or revoke.
-    fn next(&mut self, slot: SlotId, draw: Draw<'_>) -> Request {
+    fn next(&mut self, slot: SlotId, draw: RequestContext<'_>) -> Request {
         let lease = &mut self.leases[slot];
         let (via, operation, number) = match lease.id {
             0 => (Via::Unary(Method::LeaseGrant), GRANT, TTL_SECONDS),
@@ -98,6 +98,6 @@ impl Work for Leases {
     ) -> Result<Reaction, Malformed> {
         let is_alive =
             Fields(message).number(2)? == self.leases[stream].id && Fields(message).number(3)? > 0;
-        if is_alive { Ok(Reaction::Answers(stream)) } else { Ok(Reaction::Fails(stream)) }
+        if is_alive { Ok(Reaction::Completes(stream)) } else { Ok(Reaction::Fails(stream)) }
     }
 }

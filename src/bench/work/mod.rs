@@ -23,7 +23,7 @@ pub const DELIVERY: &str = "delivery";
 pub type SlotId = usize;
 
 /// The inputs and the output buffer for encoding one request.
-pub struct Draw<'a> {
+pub struct RequestContext<'a> {
     pub random: &'a mut Random,
     /// Time from which the request's latency is measured.
     pub start_ns: u64,
@@ -34,7 +34,7 @@ pub struct Draw<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Request {
     pub via: Via,
-    /// Index into [`Work::operations`].
+    /// Index into [`Workload::operations`].
     pub operation: usize,
     pub want: Want,
     /// Opaque value that is passed back to the workload with the response.
@@ -45,7 +45,7 @@ pub struct Request {
 pub enum Via {
     /// Send the request as a unary call.
     Unary(Method),
-    /// Send the request on an open stream, given by its index in [`Work::streams`].
+    /// Send the request on an open stream, given by its index in [`Workload::streams`].
     Stream(usize),
 }
 
@@ -61,23 +61,23 @@ pub struct LongStream {
 pub enum Reaction {
     Nothing,
     /// Complete this slot's request successfully.
-    Answers(SlotId),
+    Completes(SlotId),
     /// Complete this slot's request as failed.
     Fails(SlotId),
     /// Send this message on the same stream.
     Send(Vec<u8>),
 }
 
-pub trait Work {
+pub trait Workload {
     /// Names of the measured operations.
     fn operations(&self) -> &'static [&'static str];
 
     /// Builds the next prefill request, or returns `None` when the prefill is done. A failed prefill request ends the
     /// run.
-    fn prepare(&mut self, draw: Draw<'_>) -> Option<Request>;
+    fn prepare(&mut self, draw: RequestContext<'_>) -> Option<Request>;
 
     /// Builds the slot's next request.
-    fn next(&mut self, slot: SlotId, draw: Draw<'_>) -> Request;
+    fn next(&mut self, slot: SlotId, draw: RequestContext<'_>) -> Request;
 
     /// Handles a response message, if the request asked for it with `Want::Message`.
     fn answer(&mut self, _slot: SlotId, _tag: u64, _message: &[u8]) -> Result<(), Malformed> {
@@ -132,7 +132,7 @@ pub trait Work {
     }
 }
 
-pub fn of(options: &Options) -> Box<dyn Work> {
+pub fn of(options: &Options) -> Box<dyn Workload> {
     match options.shape {
         Shape::Put => Box::new(simple::Put::new(options)),
         Shape::Range => Box::new(simple::Range::new(options)),

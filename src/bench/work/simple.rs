@@ -3,11 +3,11 @@
 use super::super::options::Options;
 use super::super::wire;
 use super::keys::{self, KeySpace, Prefill, Values};
-use super::{Draw, Request, SlotId, Via, Work};
+use super::{Request, RequestContext, SlotId, Via, Workload};
 use crate::client::{Method, Want};
 
 /// Keys, values and prefill state that these workloads have in common.
-pub struct Space {
+pub struct KeyValues {
     pub keys: KeySpace,
     pub values: Values,
     prefill: Prefill,
@@ -15,9 +15,9 @@ pub struct Space {
     pub key: Vec<u8>,
 }
 
-impl Space {
-    pub fn new(options: &Options) -> Space {
-        Space {
+impl KeyValues {
+    pub fn new(options: &Options) -> KeyValues {
+        KeyValues {
             keys: KeySpace::new(options),
             values: Values::new(options.value_size, options.seed),
             prefill: Prefill::new(options.prefill, options.key_size, options.value_size),
@@ -25,13 +25,13 @@ impl Space {
         }
     }
 
-    pub fn prepare(&mut self, draw: Draw<'_>) -> Option<Request> {
+    pub fn prepare(&mut self, draw: RequestContext<'_>) -> Option<Request> {
         let keys = &self.keys;
         self.prefill.next(draw, &self.values, |number, out| keys.write(number, out))
     }
 
     #[inline]
-    pub fn draw_key(&mut self, draw: &mut Draw<'_>) -> u64 {
+    pub fn draw_key(&mut self, draw: &mut RequestContext<'_>) -> u64 {
         let number = self.keys.draw(draw.random);
         self.set_key(number);
         number
@@ -47,24 +47,24 @@ fn unary(method: Method, operation: usize) -> Request {
     Request { via: Via::Unary(method), operation, want: Want::Nothing, tag: 0 }
 }
 
-pub struct Put(Space);
+pub struct Put(KeyValues);
 
 impl Put {
     pub fn new(options: &Options) -> Put {
-        Put(Space::new(options))
+        Put(KeyValues::new(options))
     }
 }
 
-impl Work for Put {
+impl Workload for Put {
     fn operations(&self) -> &'static [&'static str] {
         &["put"]
     }
 
-    fn prepare(&mut self, draw: Draw<'_>) -> Option<Request> {
+    fn prepare(&mut self, draw: RequestContext<'_>) -> Option<Request> {
         self.0.prepare(draw)
     }
 
-    fn next(&mut self, _: SlotId, mut draw: Draw<'_>) -> Request {
+    fn next(&mut self, _: SlotId, mut draw: RequestContext<'_>) -> Request {
         let Put(space) = self;
         space.draw_key(&mut draw);
         keys::put(&space.key, space.values.draw(draw.random), draw.message);
@@ -82,7 +82,7 @@ enum Extent {
 }
 
 pub struct Range {
-    space: Space,
+    space: KeyValues,
     extent: Extent,
     is_serializable: bool,
     is_keys_only: bool,
@@ -97,7 +97,7 @@ impl Range {
             None => Extent::Key,
         };
         Range {
-            space: Space::new(options),
+            space: KeyValues::new(options),
             extent,
             is_serializable: options.serializable,
             is_keys_only: options.keys_only,
@@ -106,7 +106,7 @@ impl Range {
     }
 }
 
-impl Work for Range {
+impl Workload for Range {
     fn operations(&self) -> &'static [&'static str] {
         match self.extent {
             Extent::Key => &["get"],
@@ -115,12 +115,12 @@ impl Work for Range {
         }
     }
 
-    fn prepare(&mut self, draw: Draw<'_>) -> Option<Request> {
+    fn prepare(&mut self, draw: RequestContext<'_>) -> Option<Request> {
         self.space.prepare(draw)
     }
 
     /// Encodes a `RangeRequest`: key 1, range_end 2, limit 3, serializable 7, keys_only 8, count_only 9.
-    fn next(&mut self, _: SlotId, mut draw: Draw<'_>) -> Request {
+    fn next(&mut self, _: SlotId, mut draw: RequestContext<'_>) -> Request {
         match self.extent {
             Extent::List(0) | Extent::Count => self.space.set_key(0),
             Extent::Key | Extent::List(_) => {
@@ -143,27 +143,27 @@ impl Work for Range {
 }
 
 pub struct Txn {
-    space: Space,
+    space: KeyValues,
     ops: u64,
 }
 
 impl Txn {
     pub fn new(options: &Options) -> Txn {
-        Txn { space: Space::new(options), ops: options.ops() }
+        Txn { space: KeyValues::new(options), ops: options.ops() }
     }
 }
 
-impl Work for Txn {
+impl Workload for Txn {
     fn operations(&self) -> &'static [&'static str] {
         &["txn"]
     }
 
-    fn prepare(&mut self, draw: Draw<'_>) -> Option<Request> {
+    fn prepare(&mut self, draw: RequestContext<'_>) -> Option<Request> {
         self.space.prepare(draw)
     }
 
     /// Encodes a transaction that puts consecutive keys, because it must not put a key twice.
-    fn next(&mut self, _: SlotId, mut draw: Draw<'_>) -> Request {
+    fn next(&mut self, _: SlotId, mut draw: RequestContext<'_>) -> Request {
         let mut number = self.space.draw_key(&mut draw);
         for _ in 0..self.ops {
             self.space.set_key(number);
@@ -175,7 +175,7 @@ impl Work for Txn {
 }
 
 pub struct Mixed {
-    space: Space,
+    space: KeyValues,
     read_percent: u64,
     is_serializable: bool,
 }
@@ -183,23 +183,23 @@ pub struct Mixed {
 impl Mixed {
     pub fn new(options: &Options) -> Mixed {
         Mixed {
-            space: Space::new(options),
+            space: KeyValues::new(options),
             read_percent: options.read_percent,
             is_serializable: options.serializable,
         }
     }
 }
 
-impl Work for Mixed {
+impl Workload for Mixed {
     fn operations(&self) -> &'static [&'static str] {
         &["get", "put"]
     }
 
-    fn prepare(&mut self, draw: Draw<'_>) -> Option<Request> {
+    fn prepare(&mut self, draw: RequestContext<'_>) -> Option<Request> {
         self.space.prepare(draw)
     }
 
-    fn next(&mut self, _: SlotId, mut draw: Draw<'_>) -> Request {
+    fn next(&mut self, _: SlotId, mut draw: RequestContext<'_>) -> Request {
         let is_read = draw.random.below(100) < self.read_percent;
         self.space.draw_key(&mut draw);
         if is_read {

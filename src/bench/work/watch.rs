@@ -5,8 +5,8 @@
 use super::super::options::Options;
 use super::super::stats::Stats;
 use super::super::wire::{self, Fields, Malformed, Value};
-use super::simple::Space;
-use super::{DELIVERY, Draw, LongStream, Reaction, Request, SlotId, Via, Work};
+use super::simple::KeyValues;
+use super::{DELIVERY, LongStream, Reaction, Request, RequestContext, SlotId, Via, Workload};
 use crate::client::{Method, Want};
 
 /// Size of the timestamp at the start of a value.
@@ -16,7 +16,7 @@ const PUT: usize = 0;
 const DELIVERED: usize = 1;
 
 pub struct Watch {
-    space: Space,
+    space: KeyValues,
     streams: Vec<LongStream>,
     progress: Vec<Progress>,
     has_prev_kv: bool,
@@ -40,7 +40,7 @@ impl Watch {
         let streams = options.watch_streams() as u64;
         let share = |stream: u64| watchers / streams + u64::from(stream < watchers % streams);
         Watch {
-            space: Space::new(options),
+            space: KeyValues::new(options),
             streams: (0..streams as usize)
                 .map(|stream| LongStream {
                     method: Method::Watch,
@@ -92,7 +92,7 @@ pub fn stamp(value: &mut Vec<u8>, start_ns: u64, random: &[u8]) {
 
 /// Summary of a `WatchResponse`.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Told {
+pub struct WatchSummary {
     pub is_created: bool,
     pub cancelled: Option<String>,
     pub events: u64,
@@ -107,18 +107,18 @@ pub fn read_response(
     operation: usize,
     now_ns: u64,
     stats: &mut Stats,
-) -> Result<Told, Malformed> {
-    let mut told = Told::default();
+) -> Result<WatchSummary, Malformed> {
+    let mut summary = WatchSummary::default();
     let mut is_cancelled = false;
     let mut reason: &[u8] = &[];
     let mut fields = Fields(message);
     while let Some(field) = fields.next()? {
         match field {
-            (3, Value::Number(created)) => told.is_created = created != 0,
+            (3, Value::Number(created)) => summary.is_created = created != 0,
             (4, Value::Number(cancelled)) => is_cancelled = cancelled != 0,
             (6, Value::Bytes(text)) => reason = text,
             (11, Value::Bytes(event)) => {
-                told.events += 1;
+                summary.events += 1;
                 let value = Fields(Fields(event).bytes(2)?).bytes(5)?;
                 if let Some(stamp) = value.first_chunk::<STAMP_BYTES>() {
                     let start_ns = u64::from_le_bytes(*stamp);
@@ -131,21 +131,21 @@ pub fn read_response(
         }
     }
     if is_cancelled {
-        told.cancelled = Some(String::from_utf8_lossy(reason).into_owned());
+        summary.cancelled = Some(String::from_utf8_lossy(reason).into_owned());
     }
-    Ok(told)
+    Ok(summary)
 }
 
-impl Work for Watch {
+impl Workload for Watch {
     fn operations(&self) -> &'static [&'static str] {
         &["put", DELIVERY]
     }
 
-    fn prepare(&mut self, draw: Draw<'_>) -> Option<Request> {
+    fn prepare(&mut self, draw: RequestContext<'_>) -> Option<Request> {
         self.space.prepare(draw)
     }
 
-    fn next(&mut self, _: SlotId, mut draw: Draw<'_>) -> Request {
+    fn next(&mut self, _: SlotId, mut draw: RequestContext<'_>) -> Request {
         self.space.draw_key(&mut draw);
         stamp(&mut self.value, draw.start_ns, self.space.values.draw(draw.random));
         super::keys::put(&self.space.key, &self.value, draw.message);
@@ -173,11 +173,11 @@ impl Work for Watch {
         now_ns: u64,
         stats: &mut Stats,
     ) -> Result<Reaction, Malformed> {
-        let told = read_response(message, DELIVERED, now_ns, stats)?;
-        self.delivered += told.events;
-        if let Some(reason) = told.cancelled {
+        let summary = read_response(message, DELIVERED, now_ns, stats)?;
+        self.delivered += summary.events;
+        if let Some(reason) = summary.cancelled {
             stats.failed(now_ns, "watch canceled", &reason);
-        } else if told.is_created {
+        } else if summary.is_created {
             let progress = &mut self.progress[stream];
             progress.created += 1;
             if progress.created < progress.wanted {
@@ -232,8 +232,8 @@ mod tests {
             events: vec![event(&stamped(999)), event(&stamped(1_500)), event(b""), event(b"short")],
             ..Default::default()
         };
-        let told = read_response(&response.encode_to_vec(), 1, 2_000, &mut stats).unwrap();
-        assert_eq!(told, Told { events: 4, ..Told::default() });
+        let summary = read_response(&response.encode_to_vec(), 1, 2_000, &mut stats).unwrap();
+        assert_eq!(summary, WatchSummary { events: 4, ..WatchSummary::default() });
         let latency_ns = &stats.operations[1].latency_ns;
         assert_eq!((latency_ns.len(), latency_ns.max()), (1, 500));
     }
@@ -246,8 +246,8 @@ mod tests {
             cancel_reason: "compacted".to_owned(),
             ..Default::default()
         };
-        let told = read_response(&response.encode_to_vec(), 1, 0, &mut stats).unwrap();
-        assert_eq!(told.cancelled.as_deref(), Some("compacted"));
+        let summary = read_response(&response.encode_to_vec(), 1, 0, &mut stats).unwrap();
+        assert_eq!(summary.cancelled.as_deref(), Some("compacted"));
     }
 
     #[test]

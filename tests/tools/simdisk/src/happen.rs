@@ -104,7 +104,7 @@ impl Disk {
             Op::Grow { bytes, .. } => {
                 file.settle();
                 let len = file.seen.len();
-                assert!(*bytes > len as u64, "a growth that makes the file shorter");
+                assert!(*bytes > len as u64, "growing must lengthen the file");
                 file.durable.resize(*bytes as usize, 0);
                 file.seen.resize(*bytes as usize, 0);
                 file.show(len as u64, &vec![0; *bytes as usize - len]);

@@ -278,7 +278,7 @@ impl Disk {
                 assert_eq!(beside.count(), 0, "{op:?} beside another operation");
                 let file = self.files.get_mut(file).expect("the file is there");
                 let len = file.seen.len() as u64;
-                assert!(*bytes < len, "a cut that makes the file longer");
+                assert!(*bytes < len, "a truncation must shorten the file");
                 // Overwrite the truncated range, so that a later read of it returns garbage.
                 file.show(*bytes, &vec![0xee; (len - bytes) as usize]);
             }
