@@ -360,7 +360,8 @@ fn with_whole_tables(lines: Vec<String>) -> Vec<String> {
 fn output(program: &str, args: &[&str]) -> Result<String, String> {
     let failed = |why: String| format!("{program} {}: {why}", args.join(" "));
     let mut command = Command::new(program);
-    // Cargo has set these for this program. Build scripts depend on them, so another cargo would build everything again.
+    // Cargo set these variables for this program. Build scripts depend on them, so a nested cargo would rebuild
+    // everything.
     for (name, _) in std::env::vars_os() {
         let is_ours = |start: &&str| name.to_string_lossy().starts_with(start);
         if ["CARGO_PKG_", "CARGO_MANIFEST_", "OUT_DIR"].iter().any(is_ours) {

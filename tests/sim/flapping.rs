@@ -3,8 +3,8 @@
 use crate::random::{Concern, Random};
 use crate::runs::quiet;
 
-/// Counts the elections in one simulated hour. Every few seconds, links of one member fail. With `has_firewalls` a firewall
-/// refuses its connections to one peer; otherwise its packets are lost.
+/// Counts the elections in one simulated hour. Every few seconds, links of one member fail. With `has_firewalls` a
+/// firewall refuses its connections to one peer; otherwise its packets are lost.
 fn elections(detects_ends: bool, has_firewalls: bool) -> u64 {
     let mut world = quiet(2, 1_000);
     world.odds.detects_ends = detects_ends;

@@ -181,8 +181,8 @@ fn one_seed() {
     report.print(started.elapsed());
 }
 
-/// Ends after `SIM_MINUTES` of real time or `SIM_DAYS` of simulated time, whichever comes first. Processes with different
-/// values of `SIM_PART` try different seeds.
+/// Runs seeds until `SIM_MINUTES` of real time or `SIM_DAYS` of simulated time have passed, whichever comes first.
+/// Processes with different values of `SIM_PART` run different seeds.
 #[test]
 fn for_hours() {
     let (minutes, days) = (setting::<f64>("SIM_MINUTES"), setting::<f64>("SIM_DAYS"));

@@ -91,8 +91,8 @@ impl Watch {
         }
     }
 
-    /// Whether the server may need several responses to reach `header_revision`. As in etcd, each has that revision in its header.
-    /// Other watchers in the same catch-up scan can also use up a response's size limit.
+    /// Whether the server may need several responses to reach `header_revision`. As in etcd, each has that revision in
+    /// its header. Other watchers in the same catch-up scan can also use up a response's size limit.
     fn may_get_partial_response(&self, header_revision: i64, model: &Model) -> bool {
         let (changes, bytes) = model.size_at(header_revision);
         header_revision - self.next >= FAR_REVISIONS
