@@ -1,8 +1,8 @@
-//! Which keys a request touches, and how: the one walk over requests that all checks of permissions use.
+//! Lists the keys and leases that a request reads or writes. All permission checks use this one traversal.
 //!
-//! It is recursive by construction: a transaction touches what its compares, both its branches, and the
-//! transactions in them touch. The matches name every field's case, so that a new kind of operation does not compile
-//! until it is said here what it touches.
+//! The traversal is recursive: a transaction accesses the keys of its compares, of both branches, and of nested
+//! transactions. The matches are exhaustive, so a new kind of operation does not compile until its accesses are listed
+//! here.
 
 use std::collections::BTreeSet;
 
@@ -11,19 +11,20 @@ use crate::proto::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op,
 };
 
-/// What a request needs.
+/// A permission that a request requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need<'r> {
-    /// A right on a range, written as requests write it.
+    /// Read or write permission on a key range. `range_end` has the same meaning as in a `RangeRequest`.
     Keys { right: Right, key: &'r [u8], range_end: &'r [u8] },
-    /// A right on all keys of a lease.
+    /// Read or write permission on all keys attached to a lease.
     Lease { right: Right, lease: i64 },
 }
 
-/// Hands every need of a request to `visit`, and ends with the first error.
+/// Callback that receives each permission that a request requires. The traversal stops at the first error.
 pub type Visit<'r, 'v, E> = &'v mut dyn FnMut(Need<'r>) -> Result<(), E>;
 
-/// Each lease only once: all its keys are looked at for it, and one request can name it in every operation.
+/// Wraps `visit` to skip duplicate lease checks. Each check scans all keys of the lease, and one request can name the
+/// same lease in every operation.
 pub fn once_per_lease<'r, E>(
     mut visit: impl FnMut(Need<'r>) -> Result<(), E>,
 ) -> impl FnMut(Need<'r>) -> Result<(), E> {
@@ -41,7 +42,7 @@ pub fn range<'r, E>(request: &'r RangeRequest, visit: Visit<'r, '_, E>) -> Resul
 pub fn put<'r, E>(request: &'r PutRequest, visit: Visit<'r, '_, E>) -> Result<(), E> {
     visit(Need::Keys { right: Right::Write, key: &request.key, range_end: b"" })?;
     if request.lease != 0 {
-        // Whoever attaches a key can have the others of the lease removed, by letting it expire.
+        // A client that attaches a key could delete the other keys of the lease by letting it expire.
         visit(Need::Lease { right: Right::Write, lease: request.lease })?;
     }
     if request.prev_kv {
@@ -62,11 +63,11 @@ pub fn delete_range<'r, E>(
     Ok(())
 }
 
-/// The parts of a transaction that are checked. Only entries of older etcd members leave some out.
+/// Selects which parts of a transaction are checked. Parts are skipped only for entries from older etcd members.
 #[derive(Clone, Copy)]
 pub(crate) struct Depth {
     pub nested: bool,
-    /// The lease and the `prev_kv` of a put.
+    /// Whether the `lease` and `prev_kv` fields of a put are checked.
     pub put_options: bool,
 }
 
@@ -109,7 +110,7 @@ pub fn lease_keep_alive<E>(lease: i64, visit: Visit<'_, '_, E>) -> Result<(), E>
     visit(Need::Lease { right: Right::Write, lease })
 }
 
-/// The names of keys are told only to whoever may read them.
+/// Listing the keys of a lease requires read permission on them. Asking only for the TTL requires none.
 pub fn lease_time_to_live<E>(lease: i64, keys: bool, visit: Visit<'_, '_, E>) -> Result<(), E> {
     if keys { visit(Need::Lease { right: Right::Read, lease }) } else { Ok(()) }
 }

@@ -1,4 +1,4 @@
-//! What each request does to users, roles and permissions.
+//! Applies auth requests to users, roles and permissions.
 
 use base64::Engine;
 use base64::alphabet::STANDARD;
@@ -17,14 +17,14 @@ use crate::proto::authpb;
 use crate::proto::authpb::permission::Type;
 use crate::proto::etcdserverpb::*;
 
-/// Go's decoder does not look at the bits behind the end.
+/// Base64 that ignores trailing bits, like Go's decoder.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &STANDARD,
     GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
 );
 
 impl Auth {
-    /// Whether somebody may make a request. [`Auth::apply`] does not ask.
+    /// Checks that `who` may make this request. [`Auth::apply`] does not check permissions itself.
     pub fn admit(&self, who: &Identity, request: &Request) -> Result<(), AuthError> {
         match request {
             Request::Enable(_)
@@ -48,12 +48,12 @@ impl Auth {
                 Err(_) if self.has_role(&who.user, &request.role) => Ok(()),
                 result => result,
             },
-            // Who asks for these has no token yet, or gives nothing away.
+            // A client that authenticates has no token yet, and the status reveals nothing secret.
             Request::Authenticate(_) | Request::Status(_) => Ok(()),
         }
     }
 
-    /// Carries out a request of the entry at `index`. The answer's fields behind its header, encoded.
+    /// Applies the request from the log entry at `index`. Returns the encoded response without its header.
     pub fn apply(
         &mut self,
         request: &Request,
@@ -132,14 +132,14 @@ impl Auth {
         index: u64,
         now_ms: u64,
     ) -> Result<Vec<u8>, AuthError> {
-        // Whoever proposed it has seen the password, which is why it is not here.
+        // The proposing member has already checked the password, so the entry does not contain it.
         match self.password_of(&request.name) {
             Ok(_) => {}
             Err(AuthError::NoPasswordUser) => return Err(AuthError::Failed),
             Err(error) => return Err(error),
         }
         if request.simple_token.is_empty() {
-            // Tokens of another kind are made by the member that was asked.
+            // JWTs are signed by the member that received the request.
             return Ok(Vec::new());
         }
         let token = format!("{}.{index}", request.simple_token);
@@ -312,8 +312,7 @@ impl Auth {
         }
         let role = self.roles.get_mut(&request.name).ok_or(AuthError::RoleNotFound)?;
         let granted = &mut role.key_permission;
-        // As in etcd: only the first of those that begin with this key is looked at, so that one range may stand
-        // here twice.
+        // As in etcd, only the first permission with this start key is compared, so the same range can be listed twice.
         let at = granted.partition_point(|permission| permission.key < given.key);
         match granted.get_mut(at) {
             Some(same) if same.key == given.key && same.range_end == given.range_end => {
@@ -348,7 +347,7 @@ impl Auth {
         Ok(())
     }
 
-    /// Users who have a role.
+    /// Returns the names of the users who have `role`.
     fn holders(&self, role: &str) -> Vec<String> {
         let holders = self.users.iter().filter(|(_, user)| user.has_role(role));
         holders.map(|(name, _)| name.clone()).collect()
@@ -368,7 +367,7 @@ impl Auth {
         self.holders(name).iter().for_each(|user| self.refresh(user));
     }
 
-    /// A change is whole.
+    /// Completes a change by incrementing the auth revision and queueing it for storage.
     fn commit(&mut self) {
         self.revision += 1;
         let value = Some(self.revision.to_be_bytes().to_vec());
@@ -380,7 +379,8 @@ fn check_name(name: &str) -> Result<(), AuthError> {
     if name.len() > NAME_BYTES_MAX { Err(AuthError::NameTooLong) } else { Ok(()) }
 }
 
-/// The hash of the password in the entry at `index`. etcd up to 3.4 has logged the password itself.
+/// Returns the password hash to store for the entry at `index`. Entries from etcd 3.4 and older contain the plain
+/// password, which is hashed here.
 fn hash_in(user: &str, plain: &str, encoded: &str, index: u64) -> Result<Bytes, AuthError> {
     if plain.is_empty() || !encoded.is_empty() {
         return hashed(encoded);
@@ -391,13 +391,13 @@ fn hash_in(user: &str, plain: &str, encoded: &str, index: u64) -> Result<Bytes, 
     Ok(password::hash(plain, password::COST_DEFAULT, *salt).into())
 }
 
-/// What a member that was asked has made of a password. Line breaks count for nothing, as in Go.
+/// Decodes the base64 password hash that the proposing member computed. Line breaks are ignored, as in Go.
 fn hashed(text: &str) -> Result<Bytes, AuthError> {
     let text: String = text.chars().filter(|c| !matches!(c, '\r' | '\n')).collect();
     BASE64.decode(text).map(Bytes::from).map_err(|_| AuthError::NoPasswordUser)
 }
 
-/// The form in which the hash of a password stands in a request.
+/// Encodes a password hash for the `hashed_password` field of a request.
 pub fn encode_hash(hash: &str) -> String {
     BASE64.encode(hash)
 }

@@ -1,6 +1,6 @@
-//! Why a request was refused, with etcd's texts.
+//! Auth errors, with etcd's error texts.
 
-/// The client's errors. Nothing was changed.
+/// The reason why an auth request was rejected. A rejected request changes nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AuthError {
     #[error("auth: root user does not exist")]
@@ -41,7 +41,7 @@ pub enum AuthError {
     InvalidManagement,
     #[error("auth: token signing attempted with verify-only key")]
     VerifyOnly,
-    /// etcd knows no bound of names but that of its store, which ends the process.
+    /// The name exceeds `NAME_BYTES_MAX`. etcd has no such error: it crashes when a name exceeds its store's key limit.
     #[error("auth: name is too long")]
     NameTooLong,
 }

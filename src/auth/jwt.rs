@@ -1,8 +1,8 @@
-//! JSON Web Tokens: signed with a key of the operator's, they say who somebody is, as of which revision, and until
-//! when (RFC 7519; the algorithms are those of RFC 7518 and RFC 8037).
+//! JSON Web Tokens (RFC 7519; algorithms from RFC 7518 and RFC 8037). A token is signed with the operator's key and
+//! carries a user name, an auth revision and an expiry time.
 //!
-//! A token is taken only if it names the algorithm that is configured. Which kind of key an algorithm takes is
-//! settled when keys are read, so that a public key is never used as a shared secret.
+//! A token is accepted only if it names the configured algorithm. The key type is fixed by that algorithm when the keys
+//! are loaded, so a public key is never used as a shared secret.
 
 use std::collections::HashMap;
 
@@ -25,10 +25,10 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
         .with_decode_allow_trailing_bits(true),
 );
 
-/// Tokens whose signature need not be looked at again. Chosen: some megabytes.
+/// Capacity of the cache of verified tokens. Chosen to use a few megabytes.
 const VERIFIED_MAX: usize = 4_096;
 
-/// Why keys cannot be used, for the operator.
+/// The reason why the configured JWT keys are unusable, reported to the operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
     #[error("invalid auth signature method")]
@@ -43,12 +43,12 @@ pub enum KeyError {
     Public,
 }
 
-/// A method, as it is written in options and in tokens.
+/// A signing algorithm, named as in the `sign-method` option and a token's `alg` header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Method {
     name: &'static str,
     family: Family,
-    /// Bits of the hash.
+    /// Size of the hash, in bits.
     bits: u16,
 }
 
@@ -91,11 +91,11 @@ enum Verifying {
     P521(Box<p521::ecdsa::VerifyingKey>),
 }
 
-/// A key, and what is done with it.
+/// Signs and verifies tokens with the configured algorithm and keys.
 pub struct Jwt {
     method: Method,
     ttl_s: u64,
-    /// None where only a public key was given: tokens come from elsewhere.
+    /// `None` if only a public key was configured. Tokens are then issued elsewhere.
     signing: Option<Signing>,
     verifying: Verifying,
 }
@@ -107,7 +107,7 @@ impl std::fmt::Debug for Jwt {
 }
 
 impl Jwt {
-    /// `public` and `private` are files in PEM; for HMAC the private one is the secret as it is.
+    /// Loads the keys. `public` and `private` are the contents of PEM files; for HMAC, `private` is the raw secret.
     pub fn new(
         method: &str,
         public: Option<&[u8]>,
@@ -138,12 +138,12 @@ impl Jwt {
         Ok(Jwt { method, ttl_s, signing, verifying })
     }
 
-    /// Whether it can make tokens.
+    /// Whether a private key is configured, so that tokens can be issued.
     pub fn can_sign(&self) -> bool {
         self.signing.is_some()
     }
 
-    /// A token for somebody. None if it cannot be made.
+    /// Issues a token for `who`. Returns `None` if there is no private key or signing fails.
     pub fn sign(&self, who: &Identity, unix_s: u64) -> Option<String> {
         let head = json!({ "alg": self.method.name, "typ": "JWT" });
         let claims = json!({
@@ -157,7 +157,7 @@ impl Jwt {
         Some(format!("{signed}.{}", BASE64.encode(signature)))
     }
 
-    /// Whose token it is, and when it ends, in milliseconds since 1970; none if it is not good.
+    /// Returns the token's identity and its expiry in Unix milliseconds, or `None` if the token is invalid.
     pub fn verify(&self, token: &str, unix_ms: u64) -> Option<(Identity, u64)> {
         let (signed, signature) = token.rsplit_once('.')?;
         let (head, claims) = signed.split_once('.')?;
@@ -172,7 +172,7 @@ impl Jwt {
             return None;
         }
         let claims = object(claims)?;
-        // Seconds, maybe with fractions.
+        // Time claims are in seconds and may be fractional.
         let time_ms = |name: &str| match claims.get(name) {
             None | Some(Value::Null) => Some(None),
             Some(value) => Some(Some((value.as_f64()? * 1000.0) as u64)),
@@ -266,7 +266,7 @@ impl Method {
                 (Family::Ed25519, _) => &algorithms::ED25519,
                 (Family::Hmac, _) => return Err(KeyError::Public),
             };
-        // A point of another curve has another length.
+        // Reject a key for another curve, which shows in its length.
         let lengths: &[usize] = match (self.family, self.bits) {
             (Family::Ecdsa, 256) => &[65],
             (Family::Ecdsa, _) => &[97],
@@ -281,7 +281,7 @@ impl Method {
 }
 
 impl Signing {
-    /// In the form in which it stands in files.
+    /// Returns the public key in the encoding that key files use, so that the two can be compared.
     fn public_key(&self) -> Vec<u8> {
         match self {
             Signing::Hmac(_) => Vec::new(),
@@ -325,7 +325,7 @@ impl Verifying {
     }
 }
 
-/// The key in a file: that of its own, or that of a certificate.
+/// Extracts the public key from a PEM file that holds a public key or a certificate.
 fn public_key(file: &[u8]) -> Option<Vec<u8>> {
     let der::Block { label, bytes } = der::pem(file)?;
     match label.as_str() {
@@ -335,15 +335,15 @@ fn public_key(file: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// Tokens that were found good, so that each is looked into once.
+/// Cache of verified tokens, so that each signature is checked only once.
 #[derive(Default)]
 pub struct Verified {
-    /// Clients choose tokens, so the hash is keyed. Its order is never looked at.
+    /// Uses a keyed hash because clients choose the tokens. Nothing depends on the iteration order.
     by_token: HashMap<String, (Identity, u64)>,
 }
 
 impl Verified {
-    /// Whose token it is, if it is good.
+    /// Returns the token's identity if the token is valid and has not expired.
     pub fn identify(&mut self, jwt: &Jwt, token: &str, unix_ms: u64) -> Option<Identity> {
         if let Some((who, ends_ms)) = self.by_token.get(token) {
             return (unix_ms < *ends_ms).then(|| who.clone());

@@ -1,19 +1,19 @@
-//! Who may do what: users, roles, permissions on ranges of keys, and the tokens that stand for users.
+//! Authentication and authorization: users, roles, permissions on key ranges, and tokens.
 //!
-//! All of it but the tokens is replicated state. It changes by [`Auth::apply`] alone, one request at a time, and
-//! what changed comes out as records ([`Auth::take_records`]), which the caller persists in the transaction of
-//! the entry. Tokens live in memory: each member learns of a new one from the same entry, and a restart
-//! forgets them, as in etcd.
+//! Everything except tokens is replicated state. Only [`Auth::apply`] changes it, one request at a time. The caller
+//! collects the changes with [`Auth::take_records`] and persists them in the same transaction as the log entry. Tokens
+//! are kept in memory: every member learns of a new token from the same entry and loses it on restart, as in etcd.
 //!
 //! Invariants
 //! * The revision grows by one with each change of users, roles or permissions, and with disabling; it is the
 //!   same on all members at the same applied index.
-//! * What is not permitted is denied: while enabled, no user, an unknown one or an old revision permits nothing.
+//! * Access is denied by default: while auth is enabled, an empty user, an unknown user or an old revision has no
+//!   permissions.
 //! * While enabled, user `root` exists and has role `root`.
 //! * A request that fails changes nothing.
 //!
-//! It deliberately does not know how records are stored, how passwords are hashed ([`password`] says what is to be
-//! computed, elsewhere), nor the clock: time is an argument.
+//! This module does not store records, run password hashes ([`password`] describes jobs for another thread), or read
+//! the clock: time is an argument.
 
 pub mod access;
 mod change;
@@ -44,17 +44,17 @@ use permissions::Permissions;
 /// The user and the role that may do everything.
 pub const ROOT: &str = "root";
 
-/// The revision of a state in which nothing was ever changed.
+/// The auth revision before the first change.
 const FIRST_REVISION: u64 = 1;
 
-/// Who asks, as of which revision. The default is nobody.
+/// The user making a request, and the auth revision at which they were authenticated. The default is anonymous.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
     pub user: String,
     pub revision: u64,
 }
 
-/// A record that was written, or removed. The names are those under which `Auth::load` takes them.
+/// A change to persist: a put, or a delete if `value` is `None`. `Auth::load` reads the same keys back.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Record {
     pub key: Vec<u8>,
@@ -66,7 +66,7 @@ pub const REVISION: &[u8] = b"revision";
 pub const USER: &[u8] = b"user/";
 pub const ROLE: &[u8] = b"role/";
 
-/// A record that makes no sense.
+/// Error for a stored auth record that is corrupt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Damaged;
 
@@ -108,7 +108,7 @@ impl Default for Auth {
 }
 
 impl Auth {
-    /// Takes a record as it was written. To be followed by [`Auth::loaded`].
+    /// Loads one persisted record. Call [`Auth::loaded`] after the last one.
     pub fn load(&mut self, key: &[u8], value: &[u8]) -> Result<(), Damaged> {
         if key == ENABLED {
             self.is_enabled = value == [1];
@@ -133,8 +133,8 @@ impl Auth {
         names.iter().for_each(|name| self.refresh(name));
     }
 
-    /// Goes on with the tokens of the state that this one takes the place of, but for those of users who have gone
-    /// in between, or have another password.
+    /// Takes over the tokens of `former`, the state that this one replaces. Drops the tokens of users who have since
+    /// been deleted or changed their password.
     pub fn take_tokens(&mut self, former: Auth) {
         self.tokens = former.tokens;
         for (name, then) in &former.users {
@@ -154,17 +154,17 @@ impl Auth {
         self.revision
     }
 
-    /// Records that were written since this was last asked.
+    /// Returns the records changed since the last call, for the caller to persist.
     pub fn take_records(&mut self) -> Vec<Record> {
         std::mem::take(&mut self.records)
     }
 
-    /// On whose behalf the cluster acts by itself; none while disabled.
+    /// Returns the root identity, which the cluster uses for its internal requests. `None` while auth is disabled.
     pub fn root(&self) -> Option<Identity> {
         self.is_enabled.then(|| Identity { user: ROOT.to_owned(), revision: self.revision })
     }
 
-    /// Whether somebody may do everything.
+    /// Checks that `who` has the root role. Always succeeds while auth is disabled.
     pub fn require_admin(&self, who: &Identity) -> Result<(), AuthError> {
         if !self.is_enabled {
             return Ok(());
@@ -179,8 +179,8 @@ impl Auth {
         }
     }
 
-    /// Whether somebody has a right on the keys of a range, which is written as requests write it: no end is
-    /// one key, an end of one zero byte is none.
+    /// Checks that `who` has `right` on a key range. As in requests, an empty `range_end` means the single key, and
+    /// `\0` means all keys from `key` on.
     pub fn permits(
         &self,
         who: &Identity,
@@ -196,8 +196,8 @@ impl Auth {
         }
     }
 
-    /// Up to where somebody has a right on all keys from `key` on; `None` means to the end of all keys. Fails if there
-    /// is no right on `key`.
+    /// Returns the end of the contiguous range starting at `key` on which `who` has `right`; `None` means unbounded.
+    /// Fails if `who` lacks the right on `key` itself.
     pub fn permitted_until(
         &self,
         who: &Identity,
@@ -208,7 +208,7 @@ impl Auth {
         permissions.permitted_until(right, key).ok_or(AuthError::PermissionDenied)
     }
 
-    /// `None`: everything is permitted.
+    /// Returns the permissions of `who`, or `None` if everything is permitted (root role, or auth disabled).
     fn permissions_of(&self, who: &Identity) -> Result<Option<&Permissions>, AuthError> {
         if !self.is_enabled {
             return Ok(None);
@@ -226,8 +226,7 @@ impl Auth {
         }
     }
 
-    /// What has to be known to tell whether a password is a user's: the hash, and the revision as of which it
-    /// is that.
+    /// Returns the user's password hash and the current auth revision, for checking a password.
     pub fn password_of(&self, name: &str) -> Result<(Bytes, u64), AuthError> {
         if !self.is_enabled {
             return Err(AuthError::NotEnabled);
@@ -243,7 +242,7 @@ impl Auth {
         self.users.get(user).is_some_and(|user| user.has_role(role))
     }
 
-    /// Brings what a user may do up to date with the roles.
+    /// Recomputes a user's cached permissions from their roles.
     fn refresh(&mut self, name: &str) {
         let Some(user) = self.users.get_mut(name) else { return };
         let roles = user.stored.roles.iter().filter_map(|role| self.roles.get(role));

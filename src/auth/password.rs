@@ -1,5 +1,5 @@
-//! What is computed of passwords. It takes long on purpose, so it is computed on another thread: the core hands out
-//! an [`Op`], whoever drives it carries it out by [`Op::run`] and brings back what it came to.
+//! Password hashing and token signing jobs. bcrypt is slow by design, so it runs on another thread: the state machine
+//! emits an [`Op`], and its driver calls [`Op::run`] and passes back the result.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use zeroize::Zeroize;
 use super::Identity;
 use super::jwt::Jwt;
 
-/// bcrypt's bounds of the cost, and what stands in for one outside of them: etcd's default.
+/// The bcrypt cost must be within `COST_MIN..=COST_MAX`; any other is replaced by `COST_DEFAULT`, etcd's default.
 pub const COST_MIN: u32 = 4;
 pub const COST_MAX: u32 = 31;
 pub const COST_DEFAULT: u32 = 10;
@@ -18,7 +18,7 @@ pub const COST_DEFAULT: u32 = 10;
 /// The longest password that can be hashed, in bytes.
 pub const PASSWORD_BYTES_MAX: usize = 72;
 
-/// A password. It is not shown, and overwritten when it goes.
+/// A password that is hidden in debug output and zeroed on drop.
 pub struct Secret(String);
 
 impl Secret {
@@ -53,7 +53,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Random bytes that an operation needs, from a source that nobody can foresee.
+/// Cryptographically secure random bytes for an [`Op`]: the bcrypt salt and the letters of a simple token.
 pub type Entropy = [u8; 80];
 
 const TOKEN_LETTERS: &[u8] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
@@ -69,7 +69,7 @@ pub enum Op {
         password: Secret,
         hash: Bytes,
     },
-    /// A token for somebody who has shown the right one.
+    /// Signs a JWT for a user whose password has been verified.
     Sign {
         jwt: Arc<Jwt>,
         who: Identity,
@@ -80,14 +80,14 @@ pub enum Op {
 #[derive(Debug, PartialEq, Eq)]
 pub enum Done {
     Hashed(String),
-    /// The password is the right one: the letters of a token that may be made for it.
+    /// The password is correct. Carries the random letters for a new simple token.
     Matches(String),
     Differs,
-    /// None if the key does not sign.
+    /// The signed JWT, or `None` if the key cannot sign.
     Signed(Option<String>),
 }
 
-/// A bcrypt hash in the version that etcd writes.
+/// Computes a bcrypt hash in the `$2a$` format, which etcd uses.
 pub(super) fn hash(password: &str, cost: u32, salt: [u8; 16]) -> String {
     let hashed = bcrypt::hash_with_salt(password, cost.clamp(COST_MIN, COST_MAX), salt);
     hashed.expect("the cost is allowed").format_for_version(bcrypt::Version::TwoA)
@@ -103,7 +103,7 @@ impl Op {
                 let hash = std::str::from_utf8(&hash).unwrap_or_default();
                 match bcrypt::verify(&password.0, hash) {
                     Ok(true) => Done::Matches(token_prefix(letters)),
-                    // A hash that is none fits no password.
+                    // A malformed hash matches no password.
                     Ok(false) | Err(_) => Done::Differs,
                 }
             }

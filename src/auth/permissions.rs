@@ -1,7 +1,7 @@
-//! Ranges of keys, and what they are made into for quick questions.
+//! A user's permissions, merged into sorted key intervals for fast lookup.
 //!
-//! A permission is on one key (no end), on `[key, end)`, or on all keys from `key` on (the end is one zero byte).
-//! The permissions of all roles of a user are united: what two of them cover together is covered.
+//! A permission covers one key (empty end), `[key, end)`, or all keys from `key` on (the end is one zero byte). A user
+//! has the union of the permissions of all their roles, so a range may be covered by several together.
 
 use bytes::Bytes;
 
@@ -32,7 +32,7 @@ impl Permissions {
                 }
                 Ok(Type::Read) => read.push(interval),
                 Ok(Type::Write) => write.push(interval),
-                // A kind that is not known permits nothing.
+                // An unknown permission type grants nothing.
                 Err(_) => {}
             }
         }
@@ -53,7 +53,8 @@ impl Permissions {
 }
 
 impl Permissions {
-    /// Up to where there is a right on all keys from `key` on: `Some(None)` means to the end of all keys.
+    /// Returns the end of the permitted interval that contains `key`: `Some(None)` if it is unbounded, and `None` if
+    /// `key` is not permitted.
     pub fn permitted_until(&self, right: Right, key: &[u8]) -> Option<Option<&[u8]>> {
         let intervals = match right {
             Right::Read => &self.read,
@@ -64,12 +65,12 @@ impl Permissions {
     }
 }
 
-/// Whether a range can be given permission on.
+/// Whether `key` and `range_end` form a valid range for a permission.
 pub fn is_valid(key: &[u8], range_end: &[u8]) -> bool {
     !key.is_empty() && (range_end.is_empty() || key < range_end || range_end == b"\0")
 }
 
-/// From here on, and up to there or to the end of all keys.
+/// A key range: inclusive start and exclusive end. An end of `None` means unbounded.
 type Interval = (Bytes, Option<Bytes>);
 
 fn interval(permission: &Permission) -> Interval {
@@ -81,7 +82,7 @@ fn interval(permission: &Permission) -> Interval {
     (permission.key.clone(), end)
 }
 
-/// Rising, with gaps between them.
+/// Sorted intervals that neither overlap nor touch.
 #[derive(Default)]
 struct Intervals(Vec<Interval>);
 
@@ -110,8 +111,7 @@ impl Intervals {
         Intervals(merged)
     }
 
-    /// Whether `start` and everything up to `end` is in one of them. Of a range that holds no key, only `start`
-    /// counts.
+    /// Whether one interval covers all of `[start, end)`. For an empty range, only `start` is checked.
     fn contain(&self, start: &[u8], end: Option<&[u8]>) -> bool {
         match (self.around(start), end) {
             (None, _) | (Some((_, Some(_))), None) => false,
@@ -120,7 +120,7 @@ impl Intervals {
         }
     }
 
-    /// The interval that a key is in.
+    /// Returns the interval that contains `key`.
     fn around(&self, key: &[u8]) -> Option<&Interval> {
         let behind = self.0.partition_point(|(from, _)| from.as_ref() <= key);
         let interval = self.0.get(behind.checked_sub(1)?)?;

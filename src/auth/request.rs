@@ -1,4 +1,4 @@
-//! The requests that are replicated, as they stand in etcd's `InternalRaftRequest`.
+//! The auth requests that go through Raft, with their field numbers in etcd's `InternalRaftRequest`.
 
 use bytes::Bytes;
 use prost::{DecodeError, Message};
@@ -12,7 +12,7 @@ macro_rules! requests {
         #[repr(u32)]
         pub enum Kind { $($name = $field),* }
 
-        /// A request.
+        /// A decoded auth request.
         #[derive(Clone, Debug, PartialEq)]
         pub enum Request { $($name($message)),* }
 
@@ -21,7 +21,7 @@ macro_rules! requests {
         }
 
         impl Request {
-            /// The request in a field; none if the field is none of these.
+            /// Decodes the request in field number `field`. Returns `None` if that field is not an auth request.
             pub fn decode(field: u32, bytes: Bytes) -> Result<Option<Request>, DecodeError> {
                 Ok(Some(match field {
                     $($field => Request::$name($message::decode(bytes)?),)*

@@ -1,4 +1,4 @@
-//! What requests do, and who may make them.
+//! Tests of auth requests: their effects and their permission checks.
 
 use prost::Message;
 
@@ -7,7 +7,7 @@ use crate::proto::authpb::UserAddOptions;
 use crate::proto::authpb::permission::Type;
 use crate::proto::etcdserverpb as pb;
 
-/// State of users as a member has it: it persists what is to be persisted.
+/// The auth state of one member, with a map that stands in for its store.
 #[derive(Default)]
 struct Bed {
     auth: Auth,
@@ -36,7 +36,7 @@ impl Bed {
         }
     }
 
-    /// The state as a restart finds it.
+    /// Loads a new state from the persisted records, as a restart does.
     fn reopened(&self) -> Auth {
         let mut auth = Auth::default();
         for (key, value) in &self.records {
@@ -50,7 +50,7 @@ impl Bed {
         Identity { user: user.to_owned(), revision: self.auth.revision() }
     }
 
-    /// Root, alice with read and write on [a, c) by way of role r; enabled.
+    /// Auth is enabled, with users root and alice. Alice may read and write `[a, c)` through role r.
     fn enabled() -> Bed {
         let mut bed = Bed::default();
         bed.do_all([
@@ -152,7 +152,7 @@ fn each_change_moves_the_revision_by_one_and_a_failure_not_at_all() {
         (enable(), Err(AuthError::RootRoleNotExist)),
         (grant_role("root", "r"), Err(AuthError::RoleNotFound)),
         (grant_role("nobody", "root"), Err(AuthError::UserNotFound)),
-        // The role need not be there.
+        // The root role can be granted without having been created.
         (grant_role("root", "root"), Ok(1)),
         (grant_role("root", "root"), Ok(0)),
         (enable(), Ok(0)),
@@ -242,7 +242,7 @@ fn nobody_strangers_and_old_revisions_are_refused_each_in_its_way() {
     bed.do_all([add_role("another")]);
     assert_eq!(read(&bed, &alice), Err(AuthError::OldRevision));
     assert_eq!(read(&bed, &root), Err(AuthError::OldRevision));
-    // etcd asks administrators for no revision.
+    // etcd does not check the auth revision of admin requests.
     assert_eq!(bed.auth.require_admin(&root), Ok(()));
     let admin = |who: &Identity| bed.auth.require_admin(who);
     assert_eq!(admin(&Identity::default()), Err(AuthError::UserEmpty));

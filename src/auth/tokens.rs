@@ -1,10 +1,10 @@
-//! Simple tokens: sixteen letters, a point, and the index of the entry that made them.
+//! Simple tokens: sixteen random letters, a dot, and the index of the log entry that created the token.
 //!
-//! An etcd member names the index before that one. With etcd members in the cluster, this one does the same. A token is
-//! always found by either index, so it stays valid when the last etcd member has left.
+//! etcd puts the preceding index into its tokens, and so does ringd while the cluster has etcd members. Lookup always
+//! accepts either index, so a token stays valid after the last etcd member has left.
 //!
-//! Every member learns of a token when it applies its entry, and forgets it when it was not used for its time
-//! to live, by that member's own clock. They are not persisted.
+//! Every member learns of a token by applying its entry, and drops it once it has been unused for its TTL, measured on
+//! that member's clock. Tokens are not persisted.
 
 use std::collections::HashMap;
 
@@ -21,9 +21,9 @@ struct Token {
 pub struct Tokens {
     ttl_ms: u64,
     is_enabled: bool,
-    /// There are etcd members.
+    /// Whether new tokens carry the index before their entry's, as etcd's do. Set while the cluster has etcd members.
     pub names_index_before: bool,
-    /// Clients choose what is looked up, so the hash is keyed. Its order is never looked at.
+    /// Uses a keyed hash because clients choose the lookup keys. Nothing depends on the iteration order.
     by_text: HashMap<String, Token>,
     sweep_ms: u64,
 }
@@ -40,7 +40,7 @@ impl Default for Tokens {
     }
 }
 
-/// The index of the entry that made a token, if it has the form of one.
+/// Parses the log index from a token. Returns `None` if the token is malformed.
 fn applied_at(token: &str) -> Option<u64> {
     let (_, index) = token.split_once('.')?;
     let digits = !index.is_empty() && index.bytes().all(|byte| byte.is_ascii_digit());
@@ -48,7 +48,7 @@ fn applied_at(token: &str) -> Option<u64> {
 }
 
 impl Tokens {
-    /// 0 stands for etcd's default.
+    /// Sets the token TTL. 0 selects etcd's default.
     pub fn set_ttl_ms(&mut self, ttl_ms: u64) {
         self.ttl_ms = if ttl_ms == 0 { TOKEN_TTL_MS } else { ttl_ms };
     }
@@ -87,15 +87,16 @@ impl Tokens {
         self.by_text.retain(|_, token| token.user != user);
     }
 
-    /// The index that must be applied before a token can be called unknown.
+    /// Returns the log index that this member must have applied before it may reject `token` as unknown.
     pub fn known_at(&self, token: &str) -> Option<u64> {
         let may_be_next = self.names_index_before && !self.by_text.contains_key(token);
         applied_at(token)?.checked_add(may_be_next.into())
     }
 
-    /// Whose token it is. It lives for its full time again.
+    /// Returns the token's user and restarts the token's TTL.
     pub fn user_of(&mut self, token: &str, now_ms: u64) -> Option<&str> {
         self.sweep(now_ms);
+        // An etcd-style token carries the index before the one under which it is stored.
         let of_next = |token: &str| {
             let (letters, _) = token.split_once('.')?;
             Some(format!("{letters}.{}", applied_at(token)?.checked_add(1)?))
@@ -191,7 +192,7 @@ mod tests {
     fn there_are_never_too_many() {
         let mut tokens = tokens();
         for n in 0..TOKENS_MAX as u64 + 5 {
-            // One after the other, so that it is clear which goes first; all within one sweep.
+            // The last tokens expire later, which fixes the eviction order. No sweep runs in between.
             tokens.assign("a", &format!("t.{n}"), 1 + n / TOKENS_MAX as u64);
         }
         assert_eq!(tokens.len(), TOKENS_MAX);

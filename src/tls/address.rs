@@ -1,18 +1,18 @@
-//! Does the certificate of a member fit the address that it comes from? etcd asks this of whoever dials its peer port:
-//! one of the addresses in the certificate, or a name in it that belongs to the address, forwards or backwards.
-//! A certificate without any names fits everywhere.
+//! Checks that a peer's certificate matches its source IP address, as etcd does on its peer port. The certificate must
+//! list that address, or a DNS name that matches it by forward or reverse lookup. A certificate without any names
+//! matches every address.
 
 use core::net::IpAddr;
 
 use super::Certificate;
 
-/// What the resolver says.
+/// Reverse and forward DNS lookups.
 pub trait Resolver {
     fn names_of(&mut self, address: IpAddr) -> Result<Vec<String>, String>;
     fn addresses_of(&mut self, name: &str) -> Result<Vec<IpAddr>, String>;
 }
 
-/// The error names the address and the names that it does not fit.
+/// Checks that `certificate` is valid for `address`. The error lists the address and the certificate's names.
 pub fn fits_address(
     certificate: &Certificate,
     address: IpAddr,
@@ -38,7 +38,7 @@ pub fn fits_address(
     ))
 }
 
-/// An error of a lookup counts only if no other lookup says yes.
+/// Whether `address` matches one of `dns_names`. A failed lookup is an error only if no other lookup matches.
 fn is_one_of(
     dns_names: &[String],
     address: IpAddr,
@@ -74,7 +74,7 @@ fn is_one_of(
 mod tests {
     use super::*;
 
-    /// Pairs of name and address; a name that begins with `?` cannot be looked up.
+    /// A fake resolver over pairs of host name and address.
     struct Hosts(&'static [(&'static str, &'static str)]);
 
     impl Resolver for Hosts {

@@ -1,4 +1,4 @@
-//! An authority that issues certificates, for tests and benches.
+//! A certificate authority for tests and benchmarks.
 
 use core::net::IpAddr;
 
@@ -12,13 +12,13 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use x509_parser::asn1_rs::{Any, FromDer};
 
-/// Its certificates hold until the year 2100, but for those that are to have expired.
+/// A test CA. Its certificates are valid until 2100, unless an expired one is requested.
 pub struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     issued: u64,
 }
 
-/// As PEM.
+/// An issued certificate and its private key, both PEM-encoded.
 #[derive(Clone, Debug)]
 pub struct Issued {
     pub certificate: String,
@@ -26,14 +26,14 @@ pub struct Issued {
     pub serial: u64,
 }
 
-/// What a certificate is to say. It is for both directions.
+/// The contents of a certificate to issue. Every certificate is valid for both client and server authentication.
 #[derive(Clone, Copy, Debug)]
 pub struct Order<'a> {
     pub common_name: &'a str,
-    /// Names of hosts, or addresses.
+    /// Subject alternative names: host names or IP addresses.
     pub names: &'a [&'a str],
     pub has_expired: bool,
-    /// It says `CA:TRUE`.
+    /// Whether the certificate has `CA:TRUE`.
     pub is_authority: bool,
 }
 
@@ -50,7 +50,7 @@ impl Authority {
         Authority { issuer, issued: 0 }
     }
 
-    /// An issuer whose certificate is signed by this one. `may_sign`: whether that certificate says `CA:TRUE`.
+    /// Creates an intermediate CA signed by this one. Its certificate has `CA:TRUE` only if `may_sign` is set.
     pub fn subordinate(&self, name: &str, may_sign: bool) -> Authority {
         let mut params = params(name);
         if !may_sign {
@@ -89,7 +89,7 @@ impl Authority {
         Issued { certificate: certificate.pem(), key: key.serialize_pem(), serial: self.issued }
     }
 
-    /// The same as X.509 version 1, as `openssl x509 -req` makes it: without extensions.
+    /// Issues an X.509 version 1 certificate, which has no extensions, as `openssl x509 -req` does.
     pub fn issue_version_1(&mut self, order: &Order<'_>) -> Issued {
         let issued = self.issue(order);
         let der = CertificateDer::from_pem_slice(issued.certificate.as_bytes()).expect("PEM");
@@ -113,7 +113,7 @@ impl Authority {
         Issued { certificate, ..issued }
     }
 
-    /// A revocation list, as DER and as PEM.
+    /// Returns a revocation list for `serials`, as DER and as PEM.
     pub fn revoke(&self, serials: &[u64]) -> (Vec<u8>, String) {
         let revoked = serials.iter().map(|serial| RevokedCertParams {
             serial_number: SerialNumber::from(*serial),
@@ -134,7 +134,7 @@ impl Authority {
     }
 }
 
-/// A DER element: tag, length and content.
+/// Encodes a DER element: tag, length and content.
 fn element(tag: u8, content: &[u8]) -> Vec<u8> {
     let len = u16::try_from(content.len()).expect("a short one").to_be_bytes();
     let head = match len {

@@ -1,21 +1,21 @@
-//! What a certificate says about itself.
+//! Extracts names, serial number and expiry from an X.509 certificate.
 
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 
-/// The parts of a certificate that somebody asks for.
+/// The certificate fields that ringd uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
-    /// The subject's last common name, as Go takes it; empty if there is none.
+    /// The subject's common name; the last one if there are several, as in Go. Empty if there is none.
     pub common_name: String,
     /// Subject alternative names.
     pub dns_names: Vec<String>,
     pub ip_addresses: Vec<IpAddr>,
-    /// Without leading zeros.
+    /// The serial number, big-endian, without leading zeros.
     pub serial: Vec<u8>,
-    /// Seconds since 1970.
+    /// Expiry time, in Unix seconds.
     pub not_after_s: i64,
 }
 
@@ -45,7 +45,7 @@ impl Certificate {
         })
     }
 
-    /// For messages: `a, b, 10.0.0.1`.
+    /// Formats the subject alternative names for messages: `a, b, 10.0.0.1`.
     pub fn names(&self) -> String {
         let addresses = self.ip_addresses.iter().map(ToString::to_string);
         let names: Vec<String> = self.dns_names.iter().cloned().chain(addresses).collect();
@@ -64,7 +64,7 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
     <[u8; 16]>::try_from(bytes).ok().map(|bytes| Ipv6Addr::from(bytes).into())
 }
 
-/// A number's bytes, whichever way its encoding has filled them up.
+/// Strips leading zero bytes from a big-endian number, so that padding does not affect comparisons.
 pub fn without_zeros(bytes: &[u8]) -> &[u8] {
     let zeros = bytes.iter().take_while(|byte| **byte == 0).count();
     bytes.get(zeros..).unwrap_or_default()

@@ -1,8 +1,8 @@
-//! Certificates that webpki refuses for their form alone, and Go does not: X.509 version 1, which is what a plain
-//! `openssl x509 -req` makes, and those that say `CA:TRUE` and are used by a client or a member.
+//! Chain verification for two kinds of certificate that Go accepts but webpki rejects: X.509 version 1, which a plain
+//! `openssl x509 -req` produces, and leaf certificates with `CA:TRUE`.
 //!
-//! webpki verifies all others. For these two the path to a trusted one is found here, by the same rules: each is signed
-//! by the next, holds now, and is for this purpose, and whoever signs may do so.
+//! webpki verifies all other certificates. This module builds the path to a trusted root by the same rules: each
+//! certificate must be signed by the next, be currently valid and allow the intended use, and each issuer must be a CA.
 
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{
@@ -22,12 +22,12 @@ use x509_parser::x509::{AlgorithmIdentifier, X509Version};
 
 use super::verify::Refusal;
 
-/// How many may stand between a certificate and a trusted one.
+/// Maximum number of intermediate certificates between a leaf and a trusted root.
 const INTERMEDIATES_MAX: usize = 6;
-/// Signatures that are verified at most for one certificate, however many others were sent with it.
+/// Maximum number of signature checks for one leaf, however many certificates the peer sent.
 const SIGNATURES_MAX: usize = 10;
 
-/// What a certificate is used for.
+/// Whether a certificate authenticates a client or a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
     Client,
@@ -41,7 +41,7 @@ fn read<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, Error> {
     }
 }
 
-/// Whether a certificate is verified here and not by webpki.
+/// Whether the certificate is version 1 or has `CA:TRUE`, so that this module verifies it instead of webpki.
 pub fn is_special(der: &CertificateDer<'_>) -> bool {
     is_version_1(der) || read(der).is_ok_and(|certificate| is_ca(&certificate))
 }
@@ -54,7 +54,7 @@ fn is_ca(certificate: &X509Certificate<'_>) -> bool {
     certificate.basic_constraints().is_ok_and(|found| found.is_some_and(|found| found.value.ca))
 }
 
-/// Whether `end_entity` leads to one of the roots.
+/// Verifies that `end_entity` chains to one of `roots`, using `others` as intermediates.
 pub fn verify(
     end_entity: &CertificateDer<'_>,
     others: &[CertificateDer<'_>],
@@ -80,7 +80,7 @@ pub fn verify(
     }
 }
 
-/// Whether a certificate holds now, and for this purpose.
+/// Checks a certificate's validity period, and that its extended key usage allows `purpose`.
 pub fn holds(
     certificate: &X509Certificate<'_>,
     now: UnixTime,
@@ -104,7 +104,7 @@ pub fn holds(
     if is_for_it { Ok(()) } else { Err(Refusal::Purpose.into()) }
 }
 
-/// Whether all critical extensions of a certificate are known here.
+/// Whether this module knows all critical extensions of the certificate.
 fn is_understood(certificate: &X509Certificate<'_>) -> bool {
     let is_known = |extension: &ParsedExtension<'_>| {
         matches!(
@@ -121,7 +121,7 @@ fn is_understood(certificate: &X509Certificate<'_>) -> bool {
     extensions.all(|extension| !extension.critical || is_known(extension.parsed_extension()))
 }
 
-/// Whether the holder of the certificate has signed the handshake's messages, in TLS 1.2.
+/// Verifies a TLS 1.2 handshake signature, also for certificates that webpki cannot parse.
 pub fn verify_signed_12(
     message: &[u8],
     der: &CertificateDer<'_>,
@@ -144,7 +144,7 @@ pub fn verify_signed_12(
     }
 }
 
-/// The same in TLS 1.3.
+/// Verifies a TLS 1.3 handshake signature, also for certificates that webpki cannot parse.
 pub fn verify_signed_13(
     message: &[u8],
     der: &CertificateDer<'_>,
@@ -165,17 +165,18 @@ struct Search<'a> {
     algorithms: &'a WebPkiSupportedAlgorithms,
     now: UnixTime,
     purpose: Purpose,
-    /// The certificate in question has names, to which the name constraints of an authority could apply.
+    /// Whether the leaf has subject alternative names, to which a CA's name constraints could apply.
     names_hosts: bool,
-    /// Signatures that may still be verified.
+    /// Remaining budget of signature checks.
     left: usize,
 }
 
 impl Search<'_> {
-    /// `below`: how many stand between this one and the certificate in question.
+    /// Whether `certificate` chains to a trusted root. `below` counts the intermediates already on the path.
     fn leads_to_root(&mut self, certificate: &X509Certificate<'_>, below: usize) -> bool {
         let issuer = certificate.issuer().as_raw();
         for root in &self.roots.roots {
+            // Name constraints are not evaluated here, so a root that has any cannot vouch for a leaf with names.
             let is_limited = root.name_constraints.is_some() && self.names_hosts;
             if !is_limited && content(issuer) == Some(root.subject.as_ref()) {
                 let key = Key::of_root(root);
@@ -200,7 +201,7 @@ impl Search<'_> {
         false
     }
 
-    /// Whether this is an authority, for a path with so many authorities below it.
+    /// Whether `authority` is a valid CA for a path that has `below` intermediates under it.
     fn may_sign(&self, authority: &X509Certificate<'_>, below: usize) -> bool {
         let constraints = authority.basic_constraints().ok().flatten();
         let is_authority = constraints.is_some_and(|found| {
@@ -237,7 +238,7 @@ impl Search<'_> {
     }
 }
 
-/// A public key as the algorithms want it.
+/// A public key in the form that rustls's signature algorithms expect.
 struct Key {
     algorithm: Vec<u8>,
     bits: Vec<u8>,
@@ -270,9 +271,9 @@ fn content(der: &[u8]) -> Option<&[u8]> {
     Any::from_der(der).ok().map(|(_, any)| any.data)
 }
 
-/// The content of an algorithm's identifier, byte for byte as it was.
+/// Re-encodes an `AlgorithmIdentifier` without its outer SEQUENCE header, for comparison with rustls's identifiers.
 fn identifier(algorithm: &AlgorithmIdentifier<'_>) -> Option<Vec<u8>> {
-    /// From this length on DER writes lengths in another form. No algorithm that is known here has such an element.
+    /// DER encodes lengths from this value up in the long form, which no supported algorithm needs.
     const SHORT: usize = 0x80;
     let mut out = Vec::new();
     let mut element = |tag: u8, data: &[u8]| {

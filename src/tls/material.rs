@@ -1,4 +1,5 @@
-//! From the contents of files to what new connections are made with. All of it or nothing: the files are one set.
+//! Builds rustls server and client configurations from the contents of certificate, key, CA and CRL files. If any of
+//! the files is invalid, the whole set is rejected.
 
 use std::sync::Arc;
 
@@ -15,51 +16,51 @@ use super::revoked::{self, Revoked};
 use super::verify::{Clients, Demands, Servers, Trusted};
 use super::{Certificate, Policy, pem};
 
-/// A file: its name, for messages, and what is in it.
+/// A file's contents, and its path for error messages.
 #[derive(Clone, Debug)]
 pub struct Content {
     pub path: String,
     pub bytes: Vec<u8>,
 }
 
-/// A certificate with those that vouch for it, and its key.
+/// A certificate chain and its private key.
 #[derive(Clone, Debug)]
 pub struct Pair {
     pub certificate: Content,
     pub key: Content,
 }
 
-/// The set of files of one kind of connection.
+/// The TLS files for one kind of connection (client or peer).
 #[derive(Clone, Debug, Default)]
 pub struct Contents {
     pub certificate: Option<Pair>,
-    /// For dialling, if it is not the same.
+    /// A separate certificate for outgoing connections. If `None`, `certificate` is used.
     pub client_certificate: Option<Pair>,
     pub trusted: Option<Content>,
     pub revoked: Option<Content>,
-    /// Who is trusted without a file of trusted ones.
+    /// The root certificates to trust if no CA file is configured.
     pub system_roots: Vec<CertificateDer<'static>>,
 }
 
-/// What is asked of the other end.
+/// Requirements on the remote side of a connection.
 #[derive(Clone, Debug, Default)]
 pub struct Rules {
     pub client_cert_auth: bool,
     pub allowed_cns: Vec<String>,
     pub allowed_hostnames: Vec<String>,
-    /// The certificates are made by each member for itself: nobody can be verified.
+    /// Members generate their own certificates (auto-TLS), so server certificates cannot be verified.
     pub is_self_signed: bool,
-    /// Protocols offered, best first.
+    /// ALPN protocols to offer, in order of preference.
     pub protocols: Vec<&'static [u8]>,
 }
 
-/// What new connections are made with.
+/// The rustls configurations for new connections.
 #[derive(Clone, Debug)]
 pub struct Material {
-    /// None without a certificate.
+    /// `None` if no certificate is configured.
     pub server: Option<Arc<ServerConfig>>,
     pub client: Arc<ClientConfig>,
-    /// Which file, by its name here, and the end of what ends first in it, in seconds since 1970.
+    /// For each certificate file, the earliest expiry among its certificates, in Unix seconds.
     pub ends: Vec<(Role, i64)>,
 }
 
@@ -71,7 +72,7 @@ pub enum Role {
 }
 
 impl Material {
-    /// The error is one line that names the file.
+    /// Builds the configurations. The error is a single line that names the faulty file.
     pub fn new(contents: &Contents, rules: &Rules, policy: &Policy) -> Result<Material, String> {
         let provider = policy.provider();
         let mut ends = Vec::new();
@@ -102,6 +103,7 @@ impl Material {
             allowed_hostnames: rules.allowed_hostnames.clone(),
             revoked,
         };
+        // As in etcd, a CA file alone makes client certificates mandatory.
         let asks_clients = contents.trusted.is_some() || rules.client_cert_auth;
         let verifier: Arc<dyn ClientCertVerifier> = if asks_clients {
             let clients = Clients::new(trusted.clone(), demands.clone(), &provider);
@@ -122,6 +124,7 @@ impl Material {
                     .map_err(|error| error.to_string())?
                     .with_client_cert_verifier(verifier);
                 let mut config = builder.with_cert_resolver(shown(pair, read, &provider)?);
+                // Disable session resumption, so that every connection is verified under the current rules.
                 config.session_storage = Arc::new(NoServerSessionStorage {});
                 config.send_tls13_tickets = 0;
                 config.alpn_protocols = rules.protocols.iter().map(|name| name.to_vec()).collect();
@@ -141,6 +144,7 @@ impl Material {
         let takes_any = rules.is_self_signed;
         let servers = Servers::new(trusted, takes_any, demands, &provider)?;
         let client = client(&provider, policy, Arc::new(servers), dialling, rules)?;
+        // Keep only the earliest expiry of each file.
         ends.sort();
         ends.dedup_by_key(|(role, _)| *role);
         Ok(Material { server, client, ends })
@@ -186,7 +190,7 @@ fn read_certificates(file: &Content) -> Result<Vec<CertificateDer<'static>>, Str
     };
     let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     let certificates = read.map_err(|error| blamed(&error))?;
-    // A block that was begun and not ended is none, and that is no error of the reader's.
+    // The PEM reader can skip an unterminated block without an error, so count the BEGIN lines.
     let begun = String::from_utf8_lossy(&text).matches("-----BEGIN CERTIFICATE").count();
     if begun > certificates.len() {
         return Err(blamed(&"its last certificate is incomplete"));
@@ -209,7 +213,8 @@ fn read_pair(pair: &Pair) -> Result<Read, String> {
     Ok((chain, key))
 }
 
-/// The certificate chain and key for handshakes. rustls has this check of the pair as well, but refuses version 1.
+/// Checks that the key matches the certificate, and returns the pair for use in handshakes. rustls has the same check,
+/// but its check rejects X.509 version 1.
 fn shown(
     pair: &Pair,
     (chain, key): &Read,
@@ -220,7 +225,7 @@ fn shown(
     let own = chain.first().and_then(|der| parse_x509_certificate(der).ok());
     let is_its_key = match (&own, key.public_key()) {
         (Some((_, own)), Some(public)) => own.public_key().raw == public.as_ref(),
-        // The key does not tell its public part, so nothing can be compared.
+        // The private key does not expose its public key, so there is nothing to compare.
         (_, None) => true,
         (None, _) => false,
     };

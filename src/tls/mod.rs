@@ -1,27 +1,27 @@
-//! TLS as etcd 3.7 has it, without files and sockets: which versions and cipher suites, whose certificate is
-//! taken, when files that have changed are taken, and the session that turns bytes into bytes.
+//! TLS compatible with etcd 3.7, without file or socket I/O: protocol versions and cipher suites, certificate
+//! verification, reloading of changed files, and the session that encrypts and decrypts a connection.
 //!
 //! ```text
-//! policy.rs       versions and cipher suites, by the names that the flags have
-//! certificate.rs  what a certificate says: names, common name, serial number, until when
-//! revoked.rs      the serial numbers of a revocation list
-//! verify.rs       is this certificate taken? chain, revocation, allowed names
-//! chain.rs        the chain of certificates in forms that webpki does not take
-//! p521.rs         the curve P-521, which some clients insist on
-//! pem.rs          what may be wrong with a PEM file
-//! address.rs      does a member's certificate fit the address that it comes from?
-//! material.rs     contents of files in, configurations of both directions out
-//! reload.rs       files have changed: read them now, or are they still being written?
+//! policy.rs       protocol versions and cipher suites, named as in the flags
+//! certificate.rs  certificate fields: names, common name, serial number, expiry
+//! revoked.rs      serial numbers from certificate revocation lists
+//! verify.rs       certificate verification: chain, revocation, allowed names
+//! chain.rs        chain verification for certificates that webpki rejects
+//! p521.rs         the P-521 curve, which some clients require
+//! pem.rs          cleanup and diagnosis of malformed PEM files
+//! address.rs      checks a peer's certificate against its source address
+//! material.rs     builds server and client configurations from file contents
+//! reload.rs       decides when changed files are stable enough to reload
 //! self_signed.rs  certificates for --auto-tls and --peer-auto-tls
-//! authority.rs    issues certificates, for tests and benches
-//! session.rs      one connection: bytes of the socket in, plaintext out, and back
+//! authority.rs    issues certificates, for tests and benchmarks
+//! session.rs      one connection: ciphertext to plaintext and back
 //! ```
 //!
-//! Invariants: what a configuration was made of was whole: one unreadable, torn or unmatched file, and there is none.
-//! Nothing is resumed: each connection is verified by the rules that hold when it is made. Bytes of the other end end
-//! a session, never the process.
+//! Invariants: a configuration is built only from a complete, valid set of files; one unreadable, truncated or
+//! mismatched file rejects the set. Sessions are never resumed, so each connection is verified under the rules in force
+//! when it opens. Bad input from the remote side ends the session, never the process.
 //!
-//! rustls reads the wall clock by itself, for the validity of certificates alone, and ring draws its own randomness.
+//! rustls reads the wall clock itself, only to check certificate validity, and ring draws its own randomness.
 
 mod address;
 #[doc(hidden)]

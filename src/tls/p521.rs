@@ -1,5 +1,5 @@
-//! The curve P-521, which `ring` does not have: to agree on a key with clients that offer nothing else, and to verify
-//! certificates and signatures of keys on it.
+//! The P-521 curve, which `ring` lacks. It is needed for key exchange with clients that offer no other curve, and to
+//! verify signatures made with P-521 keys.
 
 use std::sync::OnceLock;
 
@@ -19,12 +19,12 @@ use rustls::pki_types::{
 use rustls::{Error, NamedGroup, PeerMisbehaved, SignatureScheme};
 use sha2::{Digest, Sha256, Sha384, Sha512};
 
-/// Bytes of a coordinate.
+/// Size of one coordinate of a point.
 const FIELD_BYTES: usize = 66;
-/// How a point begins that is not compressed; TLS has no others.
+/// First byte of an uncompressed point, the only form that TLS allows.
 const UNCOMPRESSED: u8 = 4;
 
-/// The group `secp521r1`.
+/// The `secp521r1` key exchange group.
 #[derive(Debug)]
 pub struct Group;
 
@@ -69,7 +69,7 @@ impl ActiveKeyExchange for Exchange {
     }
 }
 
-/// Signatures of keys on the curve, with one of the usual hashes.
+/// Verifies ECDSA P-521 signatures with one hash function.
 #[derive(Debug)]
 struct Signed {
     id: AlgorithmIdentifier,
@@ -92,7 +92,7 @@ impl SignatureVerificationAlgorithm for Signed {
     ) -> Result<(), InvalidSignature> {
         let key = VerifyingKey::from_sec1_bytes(key).map_err(|_| InvalidSignature)?;
         let signature = Signature::from_der(signature).map_err(|_| InvalidSignature)?;
-        // A hash is a number, shorter than a coordinate; the library takes no short ones.
+        // The `p521` crate rejects short hashes. Padding with leading zeros keeps the numeric value.
         let hash = (self.hash)(message);
         let mut number = [0; FIELD_BYTES];
         let start = FIELD_BYTES.saturating_sub(hash.len());
@@ -109,16 +109,16 @@ impl SignatureVerificationAlgorithm for Signed {
     }
 }
 
-/// What is verified: all of `known`, and keys on this curve.
+/// Returns the signature algorithms in `known`, extended with those for P-521 keys.
 pub fn with_signatures(known: WebPkiSupportedAlgorithms) -> WebPkiSupportedAlgorithms {
     type Algorithms = Vec<&'static dyn SignatureVerificationAlgorithm>;
-    /// rustls needs them to be `static`, so they are leaked, and made only once.
+    /// rustls needs `'static` lists, so they are built once and leaked.
     static ALL: OnceLock<WebPkiSupportedAlgorithms> = OnceLock::new();
     *ALL.get_or_init(|| {
         let own: [&dyn SignatureVerificationAlgorithm; 3] =
             [&WITH_SHA256, &WITH_SHA384, &WITH_SHA512];
         let all: Algorithms = known.all.iter().copied().chain(own).collect();
-        // TLS 1.2 names the hash alone, and TLS 1.3 looks at the first of each list only.
+        // In TLS 1.2 a scheme fixes only the hash, not the curve. TLS 1.3 uses only the first algorithm of each list.
         let besides = |scheme| match scheme {
             SignatureScheme::ECDSA_NISTP256_SHA256 => Some(&WITH_SHA256),
             SignatureScheme::ECDSA_NISTP384_SHA384 => Some(&WITH_SHA384),
@@ -142,7 +142,7 @@ pub fn with_signatures(known: WebPkiSupportedAlgorithms) -> WebPkiSupportedAlgor
 mod tests {
     use super::*;
 
-    // Made with openssl: the key of one end, the public key of the other, and what `pkeyutl -derive` says of both.
+    // Generated with openssl: our key pair, the peer's public key, and the shared secret from `pkeyutl -derive`.
     const OWN: &str = "01e8ce94cd6da450b38b5aa145829cad83f20ffa05970550d03b8a2675451adaf35e759ee083b517db57fdf3\
         8c0f7ddd84d8d51f0c60b310bd6d2267003d43fb6347";
     const OWN_PUBLIC: &str = "04003e32a523d008e3b267b2c18ea717cc569c659fd48a7078cb5ad8c135be180debabc5b9a39feab511da98\
@@ -155,7 +155,7 @@ mod tests {
         b9";
     const SHARED: &str = "010cfc5f8cbc5b2778a165a1fcda35e7b1a9753b87e0024a7b8963e1d01c8250b897fdc163d06be5d8ba7ea1\
         8019471f4880aa15025ba62058a593c7a1e2eeb93187";
-    /// `dgst -sha256 -sign` and so on, by the first key.
+    /// The message that was signed with the key `OWN`, using `openssl dgst -sign` with each hash.
     const MESSAGE: &[u8] = b"signed by openssl";
     const SIGNED: [(&Signed, &str); 3] = [
         (

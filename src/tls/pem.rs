@@ -1,9 +1,9 @@
-//! PEM files as they come from editors, shells and environment variables: harmless flaws are accepted, and an error
-//! names the cause.
+//! Handles PEM files mangled by editors, shells and environment variables: harmless flaws are removed, and other flaws
+//! get an error that names the cause.
 
 use std::borrow::Cow;
 
-/// Some editors put it at the start of a file. After `cat` of two files it is in the middle.
+/// Some editors start a file with a byte-order mark. Concatenating files leaves one in the middle.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 const BEGIN: &[u8] = b"-----BEGIN ";
 
@@ -11,7 +11,7 @@ fn at(text: &[u8], part: &[u8]) -> Option<usize> {
     text.windows(part.len()).position(|window| window == part)
 }
 
-/// The text without byte-order marks.
+/// Removes all byte-order marks from `text`.
 pub fn clean(mut text: &[u8]) -> Cow<'_, [u8]> {
     if at(text, BYTE_ORDER_MARK).is_none() {
         return Cow::Borrowed(text);
@@ -26,7 +26,7 @@ pub fn clean(mut text: &[u8]) -> Cow<'_, [u8]> {
     Cow::Owned(cleaned)
 }
 
-/// Why a file cannot be read, if it is for one of the usual reasons.
+/// Explains why a PEM file is unreadable, if it shows one of the common mistakes.
 pub fn blame(text: &[u8]) -> Option<&'static str> {
     let has = |part: &[u8]| at(text, part).is_some();
     if text.starts_with(b"\xff\xfe") || text.starts_with(b"\xfe\xff") {
@@ -47,7 +47,7 @@ pub fn blame(text: &[u8]) -> Option<&'static str> {
     None
 }
 
-/// The same for a file with a private key.
+/// Explains why a private key file is unreadable: it is encrypted, or shows one of the common mistakes.
 pub fn blame_key(text: &[u8]) -> Option<&'static str> {
     let has = |part: &[u8]| at(text, part).is_some();
     if has(b"-----BEGIN ENCRYPTED PRIVATE KEY-----") || has(b"Proc-Type: 4,ENCRYPTED") {

@@ -1,4 +1,4 @@
-//! Versions and cipher suites, by the names that Go gives them, since those are what the flags take.
+//! TLS versions and cipher suites. They have Go's names, because the flags take those.
 
 use std::sync::Arc;
 
@@ -7,14 +7,14 @@ use rustls::{CipherSuite, SupportedCipherSuite, SupportedProtocolVersion};
 
 use super::p521;
 
-/// TLS 1.0 and 1.1 are taken by nobody here.
+/// A supported TLS version. TLS 1.0 and 1.1 are not supported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Version {
     Tls12,
     Tls13,
 }
 
-/// Empty is the default of that end. The error is the rule, in etcd's words.
+/// Parses a TLS version flag; an empty value gives `default`. The error has etcd's text.
 pub fn read_version(text: &str, default: Version) -> Result<Version, String> {
     match text {
         "" => Ok(default),
@@ -24,7 +24,7 @@ pub fn read_version(text: &str, default: Version) -> Result<Version, String> {
     }
 }
 
-/// The suites of TLS 1.2 that are spoken here, best first.
+/// The supported TLS 1.2 cipher suites, in order of preference.
 const SUITES: [(&str, CipherSuite); 6] = [
     (
         "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256",
@@ -46,11 +46,11 @@ const SUITES: [(&str, CipherSuite); 6] = [
     ),
 ];
 
-/// Names that Go knows besides, of suites of TLS 1.3, which no flag chooses among.
+/// The TLS 1.3 cipher suites. The flag accepts these names but ignores them: as in Go, they are not configurable.
 const SUITES_13: [&str; 3] =
     ["TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256"];
 
-/// Names that Go knows and nobody should: without forward secrecy, or with CBC, RC4 or 3DES.
+/// Cipher suites that Go knows but ringd does not support: they lack forward secrecy, or use CBC, RC4 or 3DES.
 const SUITES_OLD: [&str; 15] = [
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA",
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256",
@@ -69,15 +69,15 @@ const SUITES_OLD: [&str; 15] = [
     "TLS_RSA_WITH_AES_256_GCM_SHA384",
 ];
 
-/// See [`SUITES_OLD`].
+/// One more unsupported cipher suite, treated like [`SUITES_OLD`].
 const SUITE_OLDEST: &str = "TLS_RSA_WITH_RC4_128_SHA";
 
-/// What both ends of all connections keep to.
+/// The TLS versions and cipher suites allowed on all connections, incoming and outgoing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Policy {
     pub min: Version,
     pub max: Version,
-    /// Of TLS 1.2, in the order of preference; all of them if empty.
+    /// The TLS 1.2 cipher suites, in order of preference. Empty allows all supported suites.
     pub suites: Vec<CipherSuite>,
 }
 
@@ -87,7 +87,7 @@ impl Default for Policy {
     }
 }
 
-/// Why versions and suites do not go together.
+/// An invalid choice of TLS versions or cipher suites.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PolicyError {
     #[error("unexpected TLS cipher suite {0:?}")]
@@ -100,11 +100,12 @@ pub enum PolicyError {
     SuitesWithout12,
 }
 
-/// The suites that are spoken of those named, and the names of those that are not.
+/// Parses a comma-separated list of cipher suites. Returns the supported suites, and the names of unsupported ones.
 pub fn read_suites(names: &str) -> Result<(Vec<CipherSuite>, Vec<String>), PolicyError> {
     let (mut spoken, mut unspoken) = (Vec::new(), Vec::new());
     let names: Vec<&str> = names.split(',').filter(|name| !name.is_empty()).collect();
     for &name in &names {
+        // Go also accepts the ChaCha20 suites without their `_SHA256` suffix.
         let by_name = |(known, _): &&(&str, CipherSuite)| {
             *known == name
                 || known.strip_suffix("_SHA256") == Some(name) && name.ends_with("POLY1305")
@@ -150,7 +151,7 @@ impl Policy {
 
     pub fn provider(&self) -> Arc<CryptoProvider> {
         let mut provider = ring::default_provider();
-        // Last, for clients that offer no other group.
+        // P-521 goes last, so only clients that offer no other group use it.
         provider.kx_groups.push(&p521::Group);
         let signatures = provider.signature_verification_algorithms;
         provider.signature_verification_algorithms = p521::with_signatures(signatures);

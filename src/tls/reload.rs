@@ -1,29 +1,29 @@
-//! Files that have changed: when to read them again.
+//! Decides when to reload changed TLS files.
 //!
-//! They are looked at again and again, and read when two looks in a row show the same change: a set that is still being
-//! written is not read. What was read and could not be used is not read again until it has changed once more.
+//! The files are polled, and reloaded when two consecutive polls show the same change, so that files still being
+//! written are not read. A set of files that failed to load is not read again until it changes.
 
-/// By what a file is seen to have changed. None: it is not there.
+/// File metadata that is compared to detect a change. `None` if the file is missing.
 pub type Stamp = Option<(u64, u64, i128)>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     Wait,
-    /// To be followed by [`Reload::took`] or [`Reload::refused`].
+    /// Read the files now, then call [`Reload::took`] on success or [`Reload::refused`] on failure.
     Read,
 }
 
 #[derive(Debug)]
 pub struct Reload {
-    /// Of the set in use.
+    /// Stamps of the files currently in use.
     taken: Vec<Stamp>,
     seen: Vec<Stamp>,
-    /// Of a set that could not be used.
+    /// Stamps of the last set of files that failed to load.
     refused: Option<Vec<Stamp>>,
 }
 
 impl Reload {
-    /// `taken` was looked at before the set in use was read.
+    /// `taken` holds the stamps from just before the files in use were read.
     pub fn new(taken: Vec<Stamp>) -> Reload {
         Reload { seen: taken.clone(), taken, refused: None }
     }
@@ -35,8 +35,8 @@ impl Reload {
         if is_quiet && is_new { Step::Read } else { Step::Wait }
     }
 
-    /// The set is in use. `after`: as the files looked when they had been read; if they had changed meanwhile, they are
-    /// read once more.
+    /// Records a successful reload. `after` holds the stamps from just after reading; if the files changed during the
+    /// read, they will be read again.
     pub fn took(&mut self, after: Vec<Stamp>) {
         self.taken = self.seen.clone();
         self.seen = after;

@@ -1,5 +1,5 @@
-//! Revocation lists, as etcd takes them: whose serial number is on the list is refused, whoever has issued the list.
-//! etcd reads DER alone; PEM is taken as well, and more than one list in it.
+//! Certificate revocation lists. As in etcd, a certificate is rejected if its serial number is listed, regardless of
+//! who issued the list. etcd reads only DER; ringd also accepts PEM, with any number of lists in one file.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use x509_parser::parse_x509_crl;
 use super::certificate::without_zeros;
 use super::pem;
 
-/// Serial numbers, without leading zeros.
+/// Serial numbers of revoked certificates, without leading zeros.
 pub type Revoked = BTreeSet<Vec<u8>>;
 
 pub fn read(bytes: &[u8]) -> Result<Revoked, String> {

@@ -1,4 +1,4 @@
-//! Certificates that a member makes for itself: they hide what is said from who only listens, and prove nothing.
+//! Self-signed certificates for auto-TLS. They protect against passive eavesdropping but do not authenticate anyone.
 
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
@@ -6,16 +6,16 @@ use rcgen::{
 };
 use time::{Duration, OffsetDateTime};
 
-/// As PEM.
+/// A self-signed certificate and its private key, both PEM-encoded.
 #[derive(Clone, Debug)]
 pub struct SelfSigned {
     pub certificate: String,
     pub key: String,
-    /// Seconds since 1970.
+    /// Expiry time, in Unix seconds.
     pub not_after_s: i64,
 }
 
-/// A certificate for these hosts that holds from now on for so many years of 365 days, as etcd counts them.
+/// Generates a certificate for `hosts`, valid from `now_s` for `years` years. As in etcd, a year is 365 days.
 pub fn self_signed(hosts: &[String], years: u32, now_s: i64) -> Result<SelfSigned, String> {
     let text = |error: &dyn std::fmt::Display| format!("cannot generate a certificate: {error}");
     let mut params = CertificateParams::new(hosts.to_vec()).map_err(|error| text(&error))?;

@@ -1,4 +1,4 @@
-//! One TLS connection, of either end: bytes in, bytes out.
+//! One TLS connection, client or server side, without I/O: the caller passes bytes in and takes bytes out.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -25,7 +25,7 @@ impl Session {
         ServerConnection::new(config).map(|connection| Session::new(connection.into()))
     }
 
-    /// `host`: whom the certificate of the other end has to be for.
+    /// Starts a client session. The server's certificate must be valid for `host`.
     pub fn dial(config: Arc<ClientConfig>, host: &str) -> Result<Session, Error> {
         let name = ServerName::try_from(host.to_owned())
             .map_err(|_| Error::General(format!("{host:?} is not a host name")))?;
@@ -33,20 +33,20 @@ impl Session {
     }
 
     fn new(mut connection: Connection) -> Session {
-        // What is written is bounded by who writes.
+        // The callers limit how much they write.
         connection.set_buffer_limit(None);
         Session { connection, has_ended: false }
     }
 
-    /// Takes some of what the socket gave, a record or a part of one. To be called until `bytes` is empty, and
-    /// [`read`](Session::read) until it gives nothing, in turns. After an error, what [`take_output`] gives is still
-    /// to be sent: it tells the other end why.
+    /// Consumes some ciphertext from the front of `bytes`: a record or part of one. Call it until `bytes` is empty, and
+    /// drain [`read`](Session::read) after each call. After an error, still send the bytes from [`take_output`]: they
+    /// hold the alert that tells the remote side why.
     ///
     /// [`take_output`]: Session::take_output
     pub fn feed(&mut self, bytes: &mut &[u8]) -> Result<(), Error> {
         let taken = self.connection.read_tls(bytes);
         if taken.map_err(|error| Error::General(error.to_string()))? == 0 {
-            // What comes after the end is nothing.
+            // Discard any bytes that follow the end of the session.
             *bytes = &[];
         }
         let state = self.connection.process_new_packets()?;
@@ -54,13 +54,13 @@ impl Session {
         Ok(())
     }
 
-    /// Plaintext that has arrived, as far as it goes into `window`.
+    /// Copies decrypted data into `window`. Returns the number of bytes, 0 if none are available.
     pub fn read(&mut self, window: &mut [u8]) -> usize {
-        // "Nothing now" is an error there.
+        // rustls reports "no data yet" as an error.
         self.connection.reader().read(window).unwrap_or(0)
     }
 
-    /// Puts what is to be sent in the place of `plaintext`. Not before the handshake is done.
+    /// Replaces `plaintext` with the ciphertext to send. Panics if the handshake is not complete.
     pub fn seal(&mut self, plaintext: &mut Vec<u8>) -> Result<(), Error> {
         assert!(!self.connection.is_handshaking(), "nothing is said before it is known to whom");
         let written = self.connection.writer().write_all(plaintext);
@@ -70,17 +70,17 @@ impl Session {
         Ok(())
     }
 
-    /// Adds what the session itself has to say.
+    /// Appends pending TLS output, such as handshake messages and alerts, to `out`.
     pub fn take_output(&mut self, out: &mut Vec<u8>) {
         while self.connection.wants_write() {
-            // A vector takes all it is given.
+            // Writing to a `Vec` is not expected to fail.
             if self.connection.write_tls(out).is_err() {
                 return;
             }
         }
     }
 
-    /// The last word. Nothing is sealed after it.
+    /// Queues the `close_notify` alert. Do not call `seal` afterwards.
     pub fn close(&mut self) {
         self.connection.send_close_notify();
     }
@@ -89,18 +89,18 @@ impl Session {
         self.connection.is_handshaking()
     }
 
-    /// The other end has said that it has said everything.
+    /// Whether the remote side has sent `close_notify`.
     pub fn has_ended(&self) -> bool {
         self.has_ended
     }
 
-    /// Of the other end, if it has shown one. It is verified when the handshake is done.
+    /// Returns the remote side's certificate, if it presented one. It is verified once the handshake is complete.
     pub fn certificate(&self) -> Option<Certificate> {
         let certificates = self.connection.peer_certificates()?;
         Certificate::read(certificates.first()?).ok()
     }
 
-    /// The name by which the other end has asked for us.
+    /// Returns the server name that the client requested (SNI), or an empty string.
     pub fn server_name(&self) -> &str {
         match &self.connection {
             Connection::Server(connection) => connection.server_name().unwrap_or_default(),
@@ -109,7 +109,7 @@ impl Session {
     }
 }
 
-/// A stream that waits, of the end that dials: for who has no loop.
+/// Wraps `socket` in a blocking TLS client stream, for callers without an event loop.
 pub fn dial<S: Read + Write>(
     config: Arc<ClientConfig>,
     host: &str,
@@ -121,7 +121,7 @@ pub fn dial<S: Read + Write>(
     Ok(StreamOwned::new(connection, socket))
 }
 
-/// An error of a session in one line.
+/// Formats a TLS error as a single line.
 pub fn describe(error: &Error) -> String {
     match error {
         Error::InvalidCertificate(CertificateError::Other(other)) => {

@@ -1,4 +1,4 @@
-//! Both ends of sessions, without a socket between them.
+//! Tests that connect a client and a server session in memory, without sockets.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ pub(super) fn pair(issued: &Issued) -> Pair {
     }
 }
 
-/// One end's files: a certificate, if any, and whom it trusts.
+/// Builds the TLS files for one side from an optional certificate and an optional trusted CA.
 pub(super) fn files(own: Option<&Issued>, trusted: Option<&Authority>) -> Contents {
     Contents {
         certificate: own.map(pair),
@@ -51,7 +51,7 @@ pub(super) fn shake(server: &Material, client: &Material, host: &str) -> Outcome
     Outcome { server, client }
 }
 
-/// Hands what one end has to say to the other.
+/// Delivers the pending output of `from` to `to`.
 fn pass(from: &mut Result<Session, String>, to: &mut Result<Session, String>) {
     let mut bytes = Vec::new();
     if let Ok(from) = from {
@@ -96,7 +96,7 @@ fn plaintext_goes_through_in_both_directions_whatever_its_size() {
             from.seal(&mut wire).unwrap();
             assert!(size == 0 || wire != said);
             let (mut heard, mut window) = (Vec::new(), [0; 4096]);
-            // In pieces, as a socket gives them.
+            // Deliver the ciphertext in chunks, as a socket would.
             for piece in wire.chunks(5_000) {
                 let mut rest = piece;
                 while !rest.is_empty() {
@@ -254,7 +254,7 @@ fn certificates_that_members_make_for_themselves_are_taken_and_hide_what_is_said
 #[test]
 fn a_certificate_that_is_trusted_by_itself_is_taken_for_what_it_is_for() {
     let hosts = ["localhost".to_owned()];
-    // From now on by the wall clock, since that is what it is held against.
+    // The validity period must include the present, because rustls checks it against the wall clock.
     let made = self_signed(&hosts, 100, 1_600_000_000).unwrap();
     let own = Issued { certificate: made.certificate, key: made.key, serial: 0 };
     let trusting = Contents {
@@ -266,7 +266,7 @@ fn a_certificate_that_is_trusted_by_itself_is_taken_for_what_it_is_for() {
     assert!(outcome.client.is_ok(), "{:?}", outcome.client.err());
     let elsewhere = client_error(shake(&server, &plain(&trusting), "other.example"));
     assert!(elsewhere.contains("other.example"), "{elsewhere}");
-    // It is for servers, and no client's.
+    // The certificate is valid only for servers, so it is rejected as a client certificate.
     let both = Contents { certificate: Some(pair(&own)), ..trusting };
     let error = server_error(shake(&plain(&both), &plain(&both), "localhost"));
     assert_eq!(error, "it is not valid for this purpose");
@@ -304,7 +304,7 @@ fn whatever_arrives_is_an_error_and_never_a_panic() {
             if let Ok(from) = &mut from {
                 from.take_output(&mut bytes);
             }
-            // One byte of the flight is another one, or the flight ends early.
+            // Flip one bit of the handshake flight, or truncate the flight.
             if !bytes.is_empty() {
                 let at = random() % bytes.len();
                 if random() % 3 == 0 {
@@ -347,7 +347,7 @@ fn a_set_that_is_not_whole_is_refused_with_the_name_of_the_file() {
     let key = with_pair(&own.certificate, "");
     assert!(key.starts_with("key.pem: contains no readable private key"), "{key}");
 
-    // A file of two authorities, of which the second is still being written.
+    // A file with two CA certificates, the second only half written.
     let torn = format!("{}{half}", authority.certificate());
     let trusted = |bytes: &str| {
         error(&Contents { trusted: Some(content("ca.pem", bytes)), ..Contents::default() })
@@ -370,7 +370,7 @@ fn a_stream_that_waits_speaks_the_same() {
     let mut sent = Vec::new();
     let socket = (std::io::empty(), &mut sent);
     let mut stream = dial(config, "localhost", Halves(socket.0, socket.1)).unwrap();
-    // Nobody answers.
+    // The write fails because no server responds.
     stream.write_all(b"hello").unwrap_err();
     drop(stream);
     let server = plain(&files(Some(&own), None)).server.unwrap();

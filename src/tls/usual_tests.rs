@@ -1,4 +1,4 @@
-//! Certificates, files and clients that are common in practice.
+//! Compatibility tests for certificates, files and clients that are common in practice.
 
 use std::sync::Arc;
 
@@ -81,7 +81,7 @@ fn the_way_to_a_trusted_certificate_leads_over_authorities_alone() {
             let chain = [&issued.certificate, &below.certificate(), &between.certificate()];
             let chain = Issued { certificate: chain.map(String::as_str).concat(), ..issued };
             let server = plain(&files(Some(&chain), Some(&root)));
-            // The server's own certificate is not what is looked at here.
+            // Skip verification of the server: this test is about the client's chain.
             let client = Contents { trusted: None, ..files(Some(&chain), None) };
             let rules = Rules { is_self_signed: true, ..Rules::default() };
             let client = material(&client, &rules, &Policy::default());

@@ -1,7 +1,7 @@
-//! Whose certificate is taken: the rules of both directions in one place, for every listener and every dial.
+//! Verifies client and server certificates, for all incoming and outgoing connections.
 //!
-//! The chain is verified by webpki. Two things are taken that webpki would not, as Go's library does: a certificate
-//! that is itself in the file of trusted ones, and the forms that `chain.rs` knows.
+//! webpki verifies the chain. Like Go, ringd also accepts two cases that webpki rejects: a certificate that is itself
+//! listed in the CA file, and the kinds of certificate that `chain.rs` handles.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ use super::Certificate;
 use super::chain::{self, Purpose};
 use super::revoked::Revoked;
 
-/// Why a certificate that is well signed is not taken.
+/// A reason to reject a certificate, other than a bad signature.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     #[error("transport: certificate serial {0} revoked")]
@@ -52,7 +52,7 @@ impl From<Refusal> for Error {
     }
 }
 
-/// What holds beyond the chain.
+/// Checks on top of chain verification: allowed names and revocation.
 #[derive(Clone, Debug, Default)]
 pub struct Demands {
     pub allowed_cns: Vec<String>,
@@ -95,14 +95,14 @@ impl Demands {
     }
 }
 
-/// Whether a certificate that is trusted by itself holds now, and for this purpose.
+/// Checks the validity period and key usage of a certificate that is itself listed in the CA file.
 fn holds(der: &CertificateDer<'_>, now: UnixTime, purpose: Purpose) -> Result<(), Error> {
     let (_, parsed) =
         parse_x509_certificate(der).map_err(|error| Refusal::Unreadable(error.to_string()))?;
     chain::holds(&parsed, now, purpose)
 }
 
-/// Whether a server's certificate is for this host.
+/// Checks that a server's certificate is valid for `host`.
 fn is_for_host(der: &CertificateDer<'_>, host: &ServerName<'_>) -> Result<(), Error> {
     if chain::is_version_1(der) {
         return Err(Refusal::NamesNoHost.into());
@@ -110,14 +110,14 @@ fn is_for_host(der: &CertificateDer<'_>, host: &ServerName<'_>) -> Result<(), Er
     verify_server_name(&ParsedCertificate::try_from(der)?, host)
 }
 
-/// Who is trusted: as authorities, and each certificate by itself.
+/// The trusted certificates. Each is trusted both as a CA and directly as a leaf.
 #[derive(Clone, Debug)]
 pub struct Trusted {
     pub roots: Arc<RootCertStore>,
     pub certificates: Arc<Vec<CertificateDer<'static>>>,
 }
 
-/// For those who dial us.
+/// Verifies client certificates on incoming connections.
 #[derive(Debug)]
 pub struct Clients {
     chain: Arc<dyn ClientCertVerifier>,
@@ -187,7 +187,7 @@ impl ClientCertVerifier for Clients {
     }
 }
 
-/// For those whom we dial.
+/// Verifies server certificates on outgoing connections.
 #[derive(Debug)]
 pub struct Servers {
     chain: Chain,
@@ -196,11 +196,11 @@ pub struct Servers {
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-/// By whom a server has to be vouched for.
+/// How a server's certificate chain is verified.
 #[derive(Debug)]
 enum Chain {
     Verified(Arc<WebPkiServerVerifier>),
-    /// With certificates that members have made for themselves: by nobody. They hide what is said, and prove nothing.
+    /// Accept any certificate. Used with auto-TLS, whose self-signed certificates encrypt but do not authenticate.
     AnyServer,
     Nobody,
 }

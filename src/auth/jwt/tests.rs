@@ -1,4 +1,4 @@
-//! Tokens of every method, and what makes them no good.
+//! Tests of JWT signing and verification with every algorithm, and of invalid tokens and keys.
 
 use super::*;
 
@@ -22,7 +22,7 @@ const P521_PUBLIC: &[u8] = key!("p521-public.pem");
 const ED25519: &[u8] = key!("ed25519.pem");
 const ED25519_PUBLIC: &[u8] = key!("ed25519-public.pem");
 
-/// The keys of a method: private and public.
+/// Returns the private and public test keys for a signing algorithm.
 fn keys(method: &str) -> (&'static [u8], Option<&'static [u8]>) {
     match method {
         "ES256" => (P256, Some(P256_PUBLIC)),
@@ -67,7 +67,7 @@ fn a_token_that_was_touched_is_no_good() {
             let mut touched = token.clone().into_bytes();
             touched[at] = if touched[at] == b'A' { b'B' } else { b'A' };
             let touched = String::from_utf8(touched).unwrap();
-            // The last bits of a part may mean nothing.
+            // The last base64 character of a part may have unused bits, so a change there can be harmless.
             if let Some((found, _)) = jwt.verify(&touched, NOW_MS) {
                 assert_eq!(found, who(), "{} at {at}", method.name);
             }
@@ -81,7 +81,7 @@ fn a_token_that_was_touched_is_no_good() {
 #[test]
 fn a_token_of_another_method_is_no_good() {
     let rsa = Jwt::new("RS256", Some(RSA_PUBLIC), None, 60).unwrap();
-    // The public key is known to all: as a shared secret it would prove nothing.
+    // Anyone can know the public key, so an HMAC made with it proves nothing.
     let forged = Jwt::new("HS256", None, Some(RSA_PUBLIC), 60).unwrap();
     let token = forged.sign(&who(), NOW_S).unwrap();
     assert_eq!(rsa.verify(&token, NOW_MS), None);
