@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lease_is_looked_at_once_however_often_a_request_names_it() {
+    fn repeated_lease_is_checked_only_once() {
         let put = |lease| {
             let put = PutRequest { key: b"k".to_vec().into(), lease, ..Default::default() };
             RequestOp { request: Some(request_op::Request::RequestPut(put)) }

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_hashed_is_found_to_match_and_nothing_else() {
+    fn hash_matches_only_the_original_password() {
         let Done::Hashed(hash) = Op::Hash { password: secret("pass"), cost: 4 }.run(&[7; 80])
         else {
             panic!("a hash was asked for")
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn hashes_of_go_are_understood() {
+    fn verifies_bcrypt_hash_from_go() {
         // golang.org/x/crypto/bcrypt's own vector.
         let hash = "$2a$10$XajjQvNhvvRt5GSeFk1xFeyqRrsxkhBkUiQeg0dt.wU1qD4aFDcga";
         let password = secret("allmine");
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn the_letters_of_a_token_are_sixteen_and_depend_on_the_entropy() {
+    fn token_prefix_is_sixteen_random_letters() {
         let of = |byte: u8| token_prefix(&[byte; 64]);
         assert_eq!(of(1).len(), 16);
         assert!(of(200).bytes().all(|letter| letter.is_ascii_alphabetic()));

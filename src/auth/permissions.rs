@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn permissions_that_touch_are_one_range() {
+    fn adjacent_permissions_merge_into_one_range() {
         let granted = [
             permission(Type::Read, "c", "e"),
             permission(Type::Readwrite, "a", "c"),
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn only_ranges_that_hold_keys_can_be_granted() {
+    fn only_non_empty_ranges_can_be_granted() {
         assert!(is_valid(b"a", b"") && is_valid(b"a", b"b") && is_valid(b"b", b"\0"));
         assert!(is_valid(b"\0", b"\0"));
         assert!(!is_valid(b"", b"") && !is_valid(b"", b"\0"));

@@ -141,7 +141,7 @@ fn authenticate(name: &str, prefix: &str) -> Request {
 }
 
 #[test]
-fn each_change_moves_the_revision_by_one_and_a_failure_not_at_all() {
+fn auth_revision_increments_only_on_successful_changes() {
     let mut bed = Bed::default();
     assert_eq!(bed.auth.revision(), 1);
     let steps = [
@@ -204,7 +204,7 @@ fn each_change_moves_the_revision_by_one_and_a_failure_not_at_all() {
 }
 
 #[test]
-fn rights_follow_the_roles_at_once_and_after_a_restart() {
+fn role_changes_apply_immediately_and_survive_restart() {
     let mut bed = Bed::enabled();
     let may = |bed: &Bed, right, key: &str| {
         let who = bed.who("alice");
@@ -231,7 +231,7 @@ fn rights_follow_the_roles_at_once_and_after_a_restart() {
 }
 
 #[test]
-fn nobody_strangers_and_old_revisions_are_refused_each_in_its_way() {
+fn anonymous_user_unknown_user_and_old_revision_get_distinct_errors() {
     let mut bed = Bed::enabled();
     let read = |bed: &Bed, who: &Identity| bed.auth.permits(who, Right::Read, b"a", b"");
     assert_eq!(read(&bed, &Identity::default()), Err(AuthError::UserEmpty));
@@ -254,7 +254,7 @@ fn nobody_strangers_and_old_revisions_are_refused_each_in_its_way() {
 }
 
 #[test]
-fn a_user_may_look_at_himself_and_at_his_roles() {
+fn non_admin_can_get_only_own_user_and_roles() {
     let bed = Bed::enabled();
     let get_user = |name: &str| Request::UserGet(pb::AuthUserGetRequest { name: name.to_owned() });
     let get_role = |role: &str| Request::RoleGet(pb::AuthRoleGetRequest { role: role.to_owned() });
@@ -274,7 +274,7 @@ fn a_user_may_look_at_himself_and_at_his_roles() {
 }
 
 #[test]
-fn role_root_has_everything_even_where_it_was_never_made() {
+fn root_role_reports_full_access_without_any_grant() {
     let mut bed = Bed::enabled();
     let get = || Request::RoleGet(pb::AuthRoleGetRequest { role: ROOT.to_owned() });
     assert_eq!(bed.apply(get()), Err(AuthError::RoleNotFound));
@@ -289,7 +289,7 @@ fn role_root_has_everything_even_where_it_was_never_made() {
 }
 
 #[test]
-fn tokens_are_made_of_their_entry_and_go_with_the_password() {
+fn token_carries_log_index_and_is_revoked_by_password_change() {
     let mut bed = Bed::enabled();
     let log_in = |bed: &mut Bed, name: &str| {
         let body = bed.apply(authenticate(name, name)).unwrap();
@@ -313,7 +313,7 @@ fn tokens_are_made_of_their_entry_and_go_with_the_password() {
 }
 
 #[test]
-fn tokens_go_on_in_another_state_with_their_user_and_password() {
+fn tokens_survive_snapshot_install_unless_user_or_password_changed() {
     let others = vec![add_user("bob", false), change_password("root", "")];
     let changes = [others, vec![change_password("alice", "")], vec![delete_user("alice")]];
     for (stays, changes) in [true, false, false].into_iter().zip(changes) {
@@ -335,7 +335,7 @@ fn tokens_go_on_in_another_state_with_their_user_and_password() {
 }
 
 #[test]
-fn only_users_with_a_password_can_show_one() {
+fn user_without_password_cannot_authenticate() {
     let mut bed = Bed::enabled();
     bed.do_all([add_user("silent", true)]);
     assert_eq!(bed.auth.password_of("silent"), Err(AuthError::NoPasswordUser));
@@ -348,7 +348,7 @@ fn only_users_with_a_password_can_show_one() {
 }
 
 #[test]
-fn records_that_make_no_sense_are_damage() {
+fn corrupt_auth_records_fail_to_load() {
     for (key, value) in [
         (&b"revision"[..], &b"short"[..]),
         (b"user/a", b"\xff"),

@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_found_by_the_index_that_an_etcd_member_names() {
+    fn token_is_also_found_by_the_preceding_index_that_etcd_uses() {
         let mut tokens = tokens();
         tokens.assign("a", "letters.9201", 0);
         for (token, user) in [
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn among_etcd_members_an_unknown_token_may_come_with_the_next_entry() {
+    fn unknown_token_waits_for_one_more_entry_in_mixed_cluster() {
         let mut tokens = tokens();
         tokens.assign("a", "known.7", 0);
         assert_eq!(tokens.known_at("other.7"), Some(7));
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_lives_as_long_as_it_is_used() {
+    fn using_a_token_extends_its_ttl() {
         let mut tokens = tokens();
         tokens.assign("a", "t.1", 0);
         for now_ms in [4_999, 9_998] {
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_go_with_their_user_and_all_of_them_when_disabled() {
+    fn deleting_user_or_disabling_auth_drops_tokens() {
         let mut tokens = tokens();
         for (user, token) in [("a", "t.1"), ("b", "u.2"), ("a", "t.3")] {
             tokens.assign(user, token, 0);
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn there_are_never_too_many() {
+    fn token_count_is_capped() {
         let mut tokens = tokens();
         for n in 0..TOKENS_MAX as u64 + 5 {
             // The last tokens expire later, which fixes the eviction order. No sweep runs in between.
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn the_index_of_a_token_is_what_stands_behind_the_point() {
+    fn token_index_is_parsed_after_the_dot() {
         assert_eq!(applied_at("abcdefghijklmnop.17"), Some(17));
         for token in ["", "abc", "abc.", "abc.x", "abc.+1", "a.1.2", "abc.99999999999999999999"] {
             assert_eq!(applied_at(token), None, "{token:?}");

@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_fits_by_itself_by_a_name_of_it_or_by_a_name_that_leads_to_it() {
+    fn address_matches_by_ip_reverse_dns_or_forward_dns() {
         let mut hosts = Hosts(&[("a.example", "10.0.0.1"), ("b.example", "10.0.0.2")]);
         let mut fits = |dns: &[&str], ips: &[&str], from: &str| {
             fits_address(&certificate(dns, ips), from.parse().unwrap(), &mut hosts).is_ok()
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_refused_is_told_by_which_names() {
+    fn address_mismatch_error_lists_certificate_names() {
         let mut hosts = Hosts(&[("a.example", "10.0.0.1")]);
         let mut error = |dns: &[&str], ips: &[&str]| {
             fits_address(&certificate(dns, ips), "10.0.0.7".parse().unwrap(), &mut hosts)

@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn both_ends_agree_on_what_openssl_agrees_on() {
+    fn shared_secret_matches_openssl() {
         let exchange = || {
             let secret = SecretKey::from_slice(&bytes(OWN)).unwrap();
             Box::new(Exchange { secret, public: Vec::new() })

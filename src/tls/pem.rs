@@ -63,14 +63,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marks_are_gone_wherever_they_were() {
+    fn byte_order_marks_are_removed_at_any_position() {
         assert!(matches!(clean(b"-----BEGIN X"), Cow::Borrowed(_)));
         assert_eq!(clean(b"\xef\xbb\xbfa\n\xef\xbb\xbfb").as_ref(), b"a\nb");
         assert_eq!(clean(b"a\xef\xbb\xbf").as_ref(), b"a");
     }
 
     #[test]
-    fn what_went_wrong_is_named() {
+    fn common_pem_mistakes_are_diagnosed() {
         for (text, said) in [
             (&b"\xff\xfe-\0-\0"[..], "UTF-16"),
             (b"-----BEGIN CERTIFICATE-----\\nMII\\n-----END CERTIFICATE-----\\n", "two characters"),

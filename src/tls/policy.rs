@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_are_the_two_that_etcd_names() {
+    fn only_tls_1_2_and_1_3_are_accepted() {
         assert_eq!(read_version("", Version::Tls13), Ok(Version::Tls13));
         assert_eq!(read_version("TLS1.2", Version::Tls13), Ok(Version::Tls12));
         for old in ["TLS1.0", "TLS1.1", "tls1.2", "1.3"] {
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn suites_have_gos_names_and_old_ones_are_left_out() {
+    fn cipher_suites_parse_by_go_name_and_weak_ones_are_dropped() {
         let named = "TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384,TLS_RSA_WITH_AES_128_CBC_SHA,\
                      TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305,TLS_AES_128_GCM_SHA256";
         let (spoken, unspoken) = read_suites(named).unwrap();
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_and_suites_must_go_together() {
+    fn policy_rejects_conflicting_versions_and_suites() {
         let suites = vec![CipherSuite::TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384];
         assert_eq!(
             Policy::new(Version::Tls13, Version::Tls12, Vec::new()).unwrap_err().to_string(),

@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_read_once_when_it_is_over() {
+    fn changed_files_reload_once_they_are_stable() {
         let mut reload = Reload::new(at(1));
         assert_eq!(reload.look(at(1)), Step::Wait);
         assert_eq!(reload.look(at(2)), Step::Wait, "it may still be going on");
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_while_the_files_are_read_is_read_again() {
+    fn change_during_reload_triggers_another_reload() {
         let mut reload = Reload::new(at(1));
         reload.look(at(2));
         assert_eq!(reload.look(at(2)), Step::Read);
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_that_cannot_be_used_is_refused_once_and_the_next_change_is_a_new_chance() {
+    fn failed_reload_is_retried_only_after_next_change() {
         let mut reload = Reload::new(at(1));
         reload.look(at(2));
         assert_eq!(reload.look(at(2)), Step::Read);

@@ -80,7 +80,7 @@ pub(super) fn client_error(outcome: Outcome) -> String {
 }
 
 #[test]
-fn plaintext_goes_through_in_both_directions_whatever_its_size() {
+fn data_of_any_size_round_trips_in_both_directions() {
     let mut authority = Authority::new("ca");
     let own = authority.issue(&Order::new("server", &["localhost"]));
     let server = plain(&files(Some(&own), None));
@@ -121,7 +121,7 @@ fn plaintext_goes_through_in_both_directions_whatever_its_size() {
 }
 
 #[test]
-fn who_trusts_an_authority_takes_no_client_without_its_certificate() {
+fn server_with_ca_requires_client_certificate_from_that_ca() {
     let mut authority = Authority::new("ca");
     let own = authority.issue(&Order::new("server", &["127.0.0.1"]));
     let server = plain(&files(Some(&own), Some(&authority)));
@@ -142,7 +142,7 @@ fn who_trusts_an_authority_takes_no_client_without_its_certificate() {
 }
 
 #[test]
-fn a_certificate_that_has_expired_is_refused_by_either_end() {
+fn expired_certificate_is_rejected_by_client_and_server() {
     let mut authority = Authority::new("ca");
     let own = authority.issue(&Order::new("own", &["localhost"]));
     let old = authority.issue(&Order { has_expired: true, ..Order::new("old", &["localhost"]) });
@@ -155,7 +155,7 @@ fn a_certificate_that_has_expired_is_refused_by_either_end() {
 }
 
 #[test]
-fn a_server_that_is_somebody_else_is_refused_by_name() {
+fn client_rejects_server_with_wrong_host_name() {
     let mut authority = Authority::new("ca");
     let own = authority.issue(&Order::new("server", &["a.example", "10.0.0.1"]));
     let server = plain(&files(Some(&own), None));
@@ -191,7 +191,7 @@ fn revoked_certificates_are_refused_in_both_directions() {
 }
 
 #[test]
-fn only_allowed_common_names_and_hosts_come_in() {
+fn only_allowed_common_names_and_hosts_are_accepted() {
     let mut authority = Authority::new("ca");
     let own = authority.issue(&Order::new("server", &["localhost"]));
     let client = authority.issue(&Order::new("alice", &["*.clients.example", "10.0.0.5"]));
@@ -219,7 +219,7 @@ fn only_allowed_common_names_and_hosts_come_in() {
 }
 
 #[test]
-fn versions_are_kept_to_by_both_ends() {
+fn tls_version_limits_apply_to_client_and_server() {
     let mut authority = Authority::new("ca");
     let own = authority.issue(&Order::new("server", &["localhost"]));
     let contents = files(Some(&own), Some(&authority));
@@ -238,7 +238,7 @@ fn versions_are_kept_to_by_both_ends() {
 }
 
 #[test]
-fn certificates_that_members_make_for_themselves_are_taken_and_hide_what_is_said() {
+fn auto_tls_members_accept_self_signed_certificates() {
     let made = self_signed(&["127.0.0.1".to_owned()], 1, 1_700_000_000).unwrap();
     assert_eq!(made.not_after_s, 1_700_000_000 + 365 * 86_400);
     let now_s = 1_790_000_000;
@@ -252,7 +252,7 @@ fn certificates_that_members_make_for_themselves_are_taken_and_hide_what_is_said
 }
 
 #[test]
-fn a_certificate_that_is_trusted_by_itself_is_taken_for_what_it_is_for() {
+fn directly_trusted_certificate_is_checked_for_host_and_key_usage() {
     let hosts = ["localhost".to_owned()];
     // The validity period must include the present, because rustls checks it against the wall clock.
     let made = self_signed(&hosts, 100, 1_600_000_000).unwrap();
@@ -273,7 +273,7 @@ fn a_certificate_that_is_trusted_by_itself_is_taken_for_what_it_is_for() {
 }
 
 #[test]
-fn plaintext_on_a_tls_port_is_told_from_broken_tls() {
+fn plaintext_on_tls_port_gets_a_specific_error() {
     let mut authority = Authority::new("ca");
     let own = authority.issue(&Order::new("server", &["localhost"]));
     let server = plain(&files(Some(&own), None)).server.unwrap();
@@ -286,7 +286,7 @@ fn plaintext_on_a_tls_port_is_told_from_broken_tls() {
 }
 
 #[test]
-fn whatever_arrives_is_an_error_and_never_a_panic() {
+fn corrupt_handshake_never_panics() {
     let mut authority = Authority::new("ca");
     let own = authority.issue(&Order::new("server", &["localhost"]));
     let contents = files(Some(&own), Some(&authority));
@@ -320,7 +320,7 @@ fn whatever_arrives_is_an_error_and_never_a_panic() {
 }
 
 #[test]
-fn a_set_that_is_not_whole_is_refused_with_the_name_of_the_file() {
+fn invalid_tls_file_is_rejected_with_its_path() {
     let mut authority = Authority::new("ca");
     let (own, other) =
         (authority.issue(&Order::new("a", &[])), authority.issue(&Order::new("b", &[])));
@@ -363,7 +363,7 @@ fn a_set_that_is_not_whole_is_refused_with_the_name_of_the_file() {
 }
 
 #[test]
-fn a_stream_that_waits_speaks_the_same() {
+fn blocking_client_sends_valid_client_hello() {
     let mut authority = Authority::new("ca");
     let own = authority.issue(&Order::new("server", &["localhost"]));
     let config = plain(&files(None, Some(&authority))).client;

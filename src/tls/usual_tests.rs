@@ -15,7 +15,7 @@ fn of_version(contents: &Contents, version: Version) -> Material {
 }
 
 #[test]
-fn clients_may_have_certificates_of_version_1() {
+fn x509_v1_client_certificate_is_accepted() {
     let mut authority = Authority::new("ca");
     let own = authority.issue(&Order::new("server", &["localhost"]));
     let old = authority.issue_version_1(&Order::new("alice", &[]));
@@ -43,7 +43,7 @@ fn clients_may_have_certificates_of_version_1() {
 }
 
 #[test]
-fn a_server_with_a_certificate_of_version_1_is_told_what_it_lacks() {
+fn x509_v1_server_certificate_error_mentions_subject_alt_name() {
     let mut authority = Authority::new("ca");
     let old = authority.issue_version_1(&Order::new("localhost", &[]));
     let server = plain(&files(Some(&old), None));
@@ -52,7 +52,7 @@ fn a_server_with_a_certificate_of_version_1_is_told_what_it_lacks() {
 }
 
 #[test]
-fn members_and_clients_may_have_certificates_of_authorities() {
+fn leaf_certificate_with_ca_true_is_accepted() {
     let mut authority = Authority::new("ca");
     let order = Order { is_authority: true, ..Order::new("m1", &["m1.example"]) };
     let own = authority.issue(&order);
@@ -71,7 +71,7 @@ fn members_and_clients_may_have_certificates_of_authorities() {
 }
 
 #[test]
-fn the_way_to_a_trusted_certificate_leads_over_authorities_alone() {
+fn chain_through_non_ca_intermediate_is_rejected() {
     let root = Authority::new("root");
     for (may_sign, is_taken) in [(true, true), (false, false)] {
         let between = root.subordinate("between", may_sign);
@@ -91,7 +91,7 @@ fn the_way_to_a_trusted_certificate_leads_over_authorities_alone() {
 }
 
 #[test]
-fn a_client_that_offers_only_p_521_comes_in() {
+fn client_offering_only_p521_can_connect() {
     let mut authority = Authority::new("ca");
     let own = authority.issue(&Order::new("server", &["localhost"]));
     let contents = files(Some(&own), Some(&authority));
@@ -124,7 +124,7 @@ fn a_client_that_offers_only_p_521_comes_in() {
 }
 
 #[test]
-fn files_may_have_byte_order_marks_and_others_are_told_what_is_wrong() {
+fn byte_order_marks_are_accepted_and_other_pem_flaws_explained() {
     let mut authority = Authority::new("ca");
     let own = authority.issue(&Order::new("server", &["localhost"]));
     let marked = |text: &str| format!("\u{feff}{text}");

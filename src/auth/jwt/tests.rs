@@ -42,7 +42,7 @@ const NOW_S: u64 = 1_700_000_000;
 const NOW_MS: u64 = NOW_S * 1000;
 
 #[test]
-fn a_token_of_every_method_is_good_until_it_ends() {
+fn token_is_valid_until_expiry_for_every_algorithm() {
     for method in METHODS {
         let (private, public) = keys(method.name);
         let jwt = Jwt::new(method.name, public, Some(private), 60).unwrap();
@@ -58,7 +58,7 @@ fn a_token_of_every_method_is_good_until_it_ends() {
 }
 
 #[test]
-fn a_token_that_was_touched_is_no_good() {
+fn tampered_token_is_rejected() {
     for method in METHODS {
         let (private, public) = keys(method.name);
         let jwt = Jwt::new(method.name, public, Some(private), 60).unwrap();
@@ -79,7 +79,7 @@ fn a_token_that_was_touched_is_no_good() {
 }
 
 #[test]
-fn a_token_of_another_method_is_no_good() {
+fn token_with_another_algorithm_is_rejected() {
     let rsa = Jwt::new("RS256", Some(RSA_PUBLIC), None, 60).unwrap();
     // Anyone can know the public key, so an HMAC made with it proves nothing.
     let forged = Jwt::new("HS256", None, Some(RSA_PUBLIC), 60).unwrap();
@@ -95,7 +95,7 @@ fn a_token_of_another_method_is_no_good() {
 }
 
 #[test]
-fn what_a_token_has_to_say_is_who_and_as_of_when() {
+fn token_requires_username_revision_and_valid_times() {
     let jwt = Jwt::new("HS256", None, Some(b"a secret"), 60).unwrap();
     let verify = |claims: &str| {
         let signed = format!("{}.{}", BASE64.encode(r#"{"alg":"HS256"}"#), BASE64.encode(claims));
@@ -120,7 +120,7 @@ fn what_a_token_has_to_say_is_who_and_as_of_when() {
 }
 
 #[test]
-fn keys_that_cannot_be_used_are_told_apart() {
+fn unusable_keys_give_specific_errors() {
     let new = |method, public, private| Jwt::new(method, public, private, 60).err();
     assert_eq!(new("RS257", None, Some(RSA)), Some(KeyError::Method));
     assert_eq!(new("none", None, Some(RSA)), Some(KeyError::Method));
@@ -142,7 +142,7 @@ fn keys_that_cannot_be_used_are_told_apart() {
 }
 
 #[test]
-fn a_token_that_was_found_good_still_ends() {
+fn cached_token_still_expires() {
     let jwt = Jwt::new("EdDSA", None, Some(ED25519), 60).unwrap();
     let token = jwt.sign(&who(), NOW_S).unwrap();
     let mut verified = Verified::default();
@@ -159,7 +159,7 @@ fn a_token_that_was_found_good_still_ends() {
 }
 
 #[test]
-fn bytes_that_are_no_key_do_no_harm() {
+fn truncated_key_files_do_not_panic() {
     for file in [RSA, RSA_CERTIFICATE, P256, P521_PUBLIC, ED25519] {
         let der::Block { bytes, .. } = der::pem(file).unwrap();
         for len in 0..bytes.len() {
