@@ -9,13 +9,13 @@ use crate::proto::etcdserverpb as pb;
 
 /// The auth state of one member, with a map that stands in for its store.
 #[derive(Default)]
-struct Bed {
+struct Fixture {
     auth: Auth,
     records: BTreeMap<Vec<u8>, Vec<u8>>,
     index: u64,
 }
 
-impl Bed {
+impl Fixture {
     fn apply(&mut self, request: Request) -> Result<Vec<u8>, AuthError> {
         self.index += 1;
         let result = self.auth.apply(&request, self.index, self.index);
@@ -51,9 +51,9 @@ impl Bed {
     }
 
     /// Auth is enabled, with users root and alice. Alice may read and write `[a, c)` through role r.
-    fn enabled() -> Bed {
-        let mut bed = Bed::default();
-        bed.do_all([
+    fn enabled() -> Fixture {
+        let mut fixture = Fixture::default();
+        fixture.do_all([
             add_user("root", false),
             grant_role("root", "root"),
             add_user("alice", false),
@@ -62,7 +62,7 @@ impl Bed {
             grant_role("alice", "r"),
             enable(),
         ]);
-        bed
+        fixture
     }
 }
 
@@ -142,8 +142,8 @@ fn authenticate(name: &str, prefix: &str) -> Request {
 
 #[test]
 fn auth_revision_increments_only_on_successful_changes() {
-    let mut bed = Bed::default();
-    assert_eq!(bed.auth.revision(), 1);
+    let mut fixture = Fixture::default();
+    assert_eq!(fixture.auth.revision(), 1);
     let steps = [
         (enable(), Err(AuthError::RootUserNotExist)),
         (add_user("", true), Err(AuthError::UserEmpty)),
@@ -188,16 +188,16 @@ fn auth_revision_increments_only_on_successful_changes() {
         (delete_user("root"), Ok(1)),
     ];
     for (request, expected) in steps {
-        let (before, shown) = (bed.auth.revision(), format!("{request:?}"));
-        let result = bed.apply(request).map(|_| bed.auth.revision() - before);
+        let (before, shown) = (fixture.auth.revision(), format!("{request:?}"));
+        let result = fixture.apply(request).map(|_| fixture.auth.revision() - before);
         assert_eq!(result, expected, "{shown}");
         if expected.is_err() {
-            assert_eq!(bed.auth.revision(), before, "{shown}");
+            assert_eq!(fixture.auth.revision(), before, "{shown}");
         }
-        let reopened = bed.reopened();
-        assert_eq!(reopened.revision(), bed.auth.revision(), "{shown}");
-        assert_eq!(reopened.is_enabled(), bed.auth.is_enabled(), "{shown}");
-        let (users, roles) = (bed.auth.users.values(), bed.auth.roles.values());
+        let reopened = fixture.reopened();
+        assert_eq!(reopened.revision(), fixture.auth.revision(), "{shown}");
+        assert_eq!(reopened.is_enabled(), fixture.auth.is_enabled(), "{shown}");
+        let (users, roles) = (fixture.auth.users.values(), fixture.auth.roles.values());
         assert!(reopened.users.values().map(|user| &user.stored).eq(users.map(|u| &u.stored)));
         assert!(reopened.roles.values().eq(roles), "{shown}");
     }
@@ -205,61 +205,61 @@ fn auth_revision_increments_only_on_successful_changes() {
 
 #[test]
 fn role_changes_apply_immediately_and_survive_restart() {
-    let mut bed = Bed::enabled();
-    let may = |bed: &Bed, right, key: &str| {
-        let who = bed.who("alice");
-        let result = bed.auth.permits(&who, right, key.as_bytes(), b"");
-        assert_eq!(bed.reopened().permits(&who, right, key.as_bytes(), b""), result);
+    let mut fixture = Fixture::enabled();
+    let may = |fixture: &Fixture, right, key: &str| {
+        let who = fixture.who("alice");
+        let result = fixture.auth.permits(&who, right, key.as_bytes(), b"");
+        assert_eq!(fixture.reopened().permits(&who, right, key.as_bytes(), b""), result);
         result.is_ok()
     };
-    assert!(may(&bed, Right::Read, "b") && may(&bed, Right::Write, "b"));
-    bed.do_all([revoke_permission("r", "a", "c")]);
-    assert!(!may(&bed, Right::Read, "b"));
-    bed.do_all([grant_permission("r", Type::Read, "b", "")]);
-    assert!(may(&bed, Right::Read, "b") && !may(&bed, Right::Write, "b"));
-    bed.do_all([grant_permission("r", Type::Write, "b", "")]);
-    assert!(!may(&bed, Right::Read, "b") && may(&bed, Right::Write, "b"), "it was changed");
-    bed.do_all([revoke_role("alice", "r")]);
-    assert!(!may(&bed, Right::Write, "b"));
-    bed.do_all([grant_role("alice", "r")]);
-    assert!(may(&bed, Right::Write, "b"));
-    bed.do_all([delete_role("r"), add_role("r")]);
-    assert!(!may(&bed, Right::Write, "b"), "a role of the same name is another one");
-    bed.do_all([grant_role("alice", "root")]);
-    assert!(may(&bed, Right::Write, "anything"));
-    assert_eq!(bed.auth.require_admin(&bed.who("alice")), Ok(()));
+    assert!(may(&fixture, Right::Read, "b") && may(&fixture, Right::Write, "b"));
+    fixture.do_all([revoke_permission("r", "a", "c")]);
+    assert!(!may(&fixture, Right::Read, "b"));
+    fixture.do_all([grant_permission("r", Type::Read, "b", "")]);
+    assert!(may(&fixture, Right::Read, "b") && !may(&fixture, Right::Write, "b"));
+    fixture.do_all([grant_permission("r", Type::Write, "b", "")]);
+    assert!(!may(&fixture, Right::Read, "b") && may(&fixture, Right::Write, "b"), "it was changed");
+    fixture.do_all([revoke_role("alice", "r")]);
+    assert!(!may(&fixture, Right::Write, "b"));
+    fixture.do_all([grant_role("alice", "r")]);
+    assert!(may(&fixture, Right::Write, "b"));
+    fixture.do_all([delete_role("r"), add_role("r")]);
+    assert!(!may(&fixture, Right::Write, "b"), "a role of the same name is another one");
+    fixture.do_all([grant_role("alice", "root")]);
+    assert!(may(&fixture, Right::Write, "anything"));
+    assert_eq!(fixture.auth.require_admin(&fixture.who("alice")), Ok(()));
 }
 
 #[test]
 fn anonymous_user_unknown_user_and_old_revision_get_distinct_errors() {
-    let mut bed = Bed::enabled();
-    let read = |bed: &Bed, who: &Identity| bed.auth.permits(who, Right::Read, b"a", b"");
-    assert_eq!(read(&bed, &Identity::default()), Err(AuthError::UserEmpty));
-    assert_eq!(read(&bed, &bed.who("stranger")), Err(AuthError::PermissionDenied));
-    assert_eq!(read(&bed, &bed.who("")), Err(AuthError::PermissionDenied));
-    assert_eq!(read(&bed, &bed.who("alice")), Ok(()));
-    let (alice, root) = (bed.who("alice"), bed.who("root"));
-    bed.do_all([add_role("another")]);
-    assert_eq!(read(&bed, &alice), Err(AuthError::OldRevision));
-    assert_eq!(read(&bed, &root), Err(AuthError::OldRevision));
+    let mut fixture = Fixture::enabled();
+    let read = |fixture: &Fixture, who: &Identity| fixture.auth.permits(who, Right::Read, b"a", b"");
+    assert_eq!(read(&fixture, &Identity::default()), Err(AuthError::UserEmpty));
+    assert_eq!(read(&fixture, &fixture.who("stranger")), Err(AuthError::PermissionDenied));
+    assert_eq!(read(&fixture, &fixture.who("")), Err(AuthError::PermissionDenied));
+    assert_eq!(read(&fixture, &fixture.who("alice")), Ok(()));
+    let (alice, root) = (fixture.who("alice"), fixture.who("root"));
+    fixture.do_all([add_role("another")]);
+    assert_eq!(read(&fixture, &alice), Err(AuthError::OldRevision));
+    assert_eq!(read(&fixture, &root), Err(AuthError::OldRevision));
     // etcd does not check the auth revision of admin requests.
-    assert_eq!(bed.auth.require_admin(&root), Ok(()));
-    let admin = |who: &Identity| bed.auth.require_admin(who);
+    assert_eq!(fixture.auth.require_admin(&root), Ok(()));
+    let admin = |who: &Identity| fixture.auth.require_admin(who);
     assert_eq!(admin(&Identity::default()), Err(AuthError::UserEmpty));
-    assert_eq!(admin(&bed.who("stranger")), Err(AuthError::UserNotFound));
+    assert_eq!(admin(&fixture.who("stranger")), Err(AuthError::UserNotFound));
     assert_eq!(admin(&alice), Err(AuthError::PermissionDenied));
-    bed.do_all([disable()]);
-    assert_eq!(read(&bed, &Identity::default()), Ok(()));
-    assert_eq!(bed.auth.require_admin(&Identity::default()), Ok(()));
+    fixture.do_all([disable()]);
+    assert_eq!(read(&fixture, &Identity::default()), Ok(()));
+    assert_eq!(fixture.auth.require_admin(&Identity::default()), Ok(()));
 }
 
 #[test]
 fn non_admin_can_get_only_own_user_and_roles() {
-    let bed = Bed::enabled();
+    let fixture = Fixture::enabled();
     let get_user = |name: &str| Request::UserGet(pb::AuthUserGetRequest { name: name.to_owned() });
     let get_role = |role: &str| Request::RoleGet(pb::AuthRoleGetRequest { role: role.to_owned() });
-    let alice = bed.who("alice");
-    let admit = |request| bed.auth.admit(&alice, &request);
+    let alice = fixture.who("alice");
+    let admit = |request| fixture.auth.admit(&alice, &request);
     assert_eq!(admit(get_user("alice")), Ok(()));
     assert_eq!(admit(get_user("root")), Err(AuthError::PermissionDenied));
     assert_eq!(admit(get_role("r")), Ok(()));
@@ -267,19 +267,19 @@ fn non_admin_can_get_only_own_user_and_roles() {
     for kind in Kind::ALL {
         let request = Request::decode(*kind as u32, Bytes::new()).unwrap().unwrap();
         let open = matches!(kind, Kind::Authenticate | Kind::Status);
-        assert_eq!(bed.auth.admit(&alice, &request).is_ok(), open, "{kind:?}");
-        assert_eq!(bed.auth.admit(&bed.who("root"), &request), Ok(()), "{kind:?}");
+        assert_eq!(fixture.auth.admit(&alice, &request).is_ok(), open, "{kind:?}");
+        assert_eq!(fixture.auth.admit(&fixture.who("root"), &request), Ok(()), "{kind:?}");
         assert_eq!(request.kind(), *kind);
     }
 }
 
 #[test]
 fn root_role_reports_full_access_without_any_grant() {
-    let mut bed = Bed::enabled();
+    let mut fixture = Fixture::enabled();
     let get = || Request::RoleGet(pb::AuthRoleGetRequest { role: ROOT.to_owned() });
-    assert_eq!(bed.apply(get()), Err(AuthError::RoleNotFound));
-    bed.do_all([add_role(ROOT)]);
-    let role = pb::AuthRoleGetResponse::decode(bed.apply(get()).unwrap().as_slice()).unwrap();
+    assert_eq!(fixture.apply(get()), Err(AuthError::RoleNotFound));
+    fixture.do_all([add_role(ROOT)]);
+    let role = pb::AuthRoleGetResponse::decode(fixture.apply(get()).unwrap().as_slice()).unwrap();
     let everything = authpb::Permission {
         perm_type: Type::Readwrite as i32,
         key: Bytes::new(),
@@ -290,26 +290,26 @@ fn root_role_reports_full_access_without_any_grant() {
 
 #[test]
 fn token_carries_log_index_and_is_revoked_by_password_change() {
-    let mut bed = Bed::enabled();
-    let log_in = |bed: &mut Bed, name: &str| {
-        let body = bed.apply(authenticate(name, name)).unwrap();
+    let mut fixture = Fixture::enabled();
+    let log_in = |fixture: &mut Fixture, name: &str| {
+        let body = fixture.apply(authenticate(name, name)).unwrap();
         pb::AuthenticateResponse::decode(body.as_slice()).unwrap().token
     };
-    let token = log_in(&mut bed, "alice");
-    assert_eq!(token, format!("alice.{}", bed.index));
-    assert_eq!(bed.auth.tokens.user_of(&token, 1), Some("alice"));
+    let token = log_in(&mut fixture, "alice");
+    assert_eq!(token, format!("alice.{}", fixture.index));
+    assert_eq!(fixture.auth.tokens.user_of(&token, 1), Some("alice"));
     // Changes of roles leave tokens alone, as in etcd.
-    bed.do_all([revoke_role("alice", "r")]);
-    assert_eq!(bed.auth.tokens.user_of(&token, 1), Some("alice"));
-    bed.do_all([change_password("alice", "")]);
-    assert_eq!(bed.auth.tokens.user_of(&token, 1), None);
-    let (token, roots) = (log_in(&mut bed, "alice"), log_in(&mut bed, "root"));
-    bed.do_all([delete_user("alice")]);
-    assert_eq!(bed.auth.tokens.user_of(&token, 1), None);
-    assert_eq!(bed.auth.tokens.user_of(&roots, 1), Some("root"));
-    bed.do_all([disable()]);
-    assert_eq!(bed.auth.tokens.user_of(&roots, 1), None);
-    assert_eq!(bed.apply(authenticate("root", "prefix")), Err(AuthError::NotEnabled));
+    fixture.do_all([revoke_role("alice", "r")]);
+    assert_eq!(fixture.auth.tokens.user_of(&token, 1), Some("alice"));
+    fixture.do_all([change_password("alice", "")]);
+    assert_eq!(fixture.auth.tokens.user_of(&token, 1), None);
+    let (token, roots) = (log_in(&mut fixture, "alice"), log_in(&mut fixture, "root"));
+    fixture.do_all([delete_user("alice")]);
+    assert_eq!(fixture.auth.tokens.user_of(&token, 1), None);
+    assert_eq!(fixture.auth.tokens.user_of(&roots, 1), Some("root"));
+    fixture.do_all([disable()]);
+    assert_eq!(fixture.auth.tokens.user_of(&roots, 1), None);
+    assert_eq!(fixture.apply(authenticate("root", "prefix")), Err(AuthError::NotEnabled));
 }
 
 #[test]
@@ -317,34 +317,34 @@ fn tokens_survive_snapshot_install_unless_user_or_password_changed() {
     let others = vec![add_user("bob", false), change_password("root", "")];
     let changes = [others, vec![change_password("alice", "")], vec![delete_user("alice")]];
     for (stays, changes) in [true, false, false].into_iter().zip(changes) {
-        let mut bed = Bed::enabled();
-        bed.apply(authenticate("alice", "prefix")).unwrap();
-        let token = format!("prefix.{}", bed.index);
-        let reopened = bed.reopened();
-        let former = std::mem::replace(&mut bed.auth, reopened);
-        bed.do_all(changes);
-        let mut arrived = bed.reopened();
+        let mut fixture = Fixture::enabled();
+        fixture.apply(authenticate("alice", "prefix")).unwrap();
+        let token = format!("prefix.{}", fixture.index);
+        let reopened = fixture.reopened();
+        let former = std::mem::replace(&mut fixture.auth, reopened);
+        fixture.do_all(changes);
+        let mut arrived = fixture.reopened();
         arrived.take_tokens(former);
         let expected = stays.then_some("alice");
         assert_eq!(arrived.tokens.user_of(&token, 1), expected);
-        bed.auth = arrived;
-        bed.apply(authenticate("root", "new")).unwrap();
-        let token = format!("new.{}", bed.index);
-        assert_eq!(bed.auth.tokens.user_of(&token, 1), Some("root"), "new ones are taken");
+        fixture.auth = arrived;
+        fixture.apply(authenticate("root", "new")).unwrap();
+        let token = format!("new.{}", fixture.index);
+        assert_eq!(fixture.auth.tokens.user_of(&token, 1), Some("root"), "new tokens are accepted");
     }
 }
 
 #[test]
 fn user_without_password_cannot_authenticate() {
-    let mut bed = Bed::enabled();
-    bed.do_all([add_user("silent", true)]);
-    assert_eq!(bed.auth.password_of("silent"), Err(AuthError::NoPasswordUser));
-    assert_eq!(bed.auth.password_of("nobody"), Err(AuthError::Failed));
-    let expected = (Bytes::from_static(b"hash"), bed.auth.revision());
-    assert_eq!(bed.auth.password_of("alice"), Ok(expected));
-    assert_eq!(bed.apply(authenticate("silent", "prefix")), Err(AuthError::Failed));
-    bed.do_all([disable()]);
-    assert_eq!(bed.auth.password_of("alice"), Err(AuthError::NotEnabled));
+    let mut fixture = Fixture::enabled();
+    fixture.do_all([add_user("silent", true)]);
+    assert_eq!(fixture.auth.password_of("silent"), Err(AuthError::NoPasswordUser));
+    assert_eq!(fixture.auth.password_of("nobody"), Err(AuthError::Failed));
+    let expected = (Bytes::from_static(b"hash"), fixture.auth.revision());
+    assert_eq!(fixture.auth.password_of("alice"), Ok(expected));
+    assert_eq!(fixture.apply(authenticate("silent", "prefix")), Err(AuthError::Failed));
+    fixture.do_all([disable()]);
+    assert_eq!(fixture.auth.password_of("alice"), Err(AuthError::NotEnabled));
 }
 
 #[test]

@@ -109,10 +109,10 @@ mod tests {
         let mut fits = |dns: &[&str], ips: &[&str], from: &str| {
             fits_address(&certificate(dns, ips), from.parse().unwrap(), &mut hosts).is_ok()
         };
-        assert!(fits(&[], &[], "10.9.9.9"), "without names it fits everywhere");
+        assert!(fits(&[], &[], "10.9.9.9"), "a certificate without names matches every address");
         assert!(fits(&[], &["10.0.0.1"], "10.0.0.1"));
         assert!(fits(&["a.example"], &[], "10.0.0.1"));
-        assert!(fits(&["*.example"], &[], "10.0.0.1"), "backwards");
+        assert!(fits(&["*.example"], &[], "10.0.0.1"), "by reverse lookup");
         assert!(
             fits(&["b.example"], &["10.0.0.1"], "10.0.0.2"),
             "an address of one, a name of the other"
@@ -123,7 +123,7 @@ mod tests {
         assert!(!fits(&["*.a.example"], &[], "10.0.0.1"));
         assert!(
             !fits(&["*.example"], &[], "10.9.9.9"),
-            "nothing leads from a wildcard to an address"
+            "a wildcard has no forward lookup"
         );
     }
 

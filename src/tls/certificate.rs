@@ -40,7 +40,7 @@ impl Certificate {
             common_name: common_name.to_owned(),
             dns_names,
             ip_addresses,
-            serial: without_zeros(parsed.raw_serial()).to_vec(),
+            serial: strip_leading_zeros(parsed.raw_serial()).to_vec(),
             not_after_s: parsed.validity().not_after.timestamp(),
         })
     }
@@ -65,7 +65,7 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
 }
 
 /// Strips leading zero bytes from a big-endian number, so that padding does not affect comparisons.
-pub fn without_zeros(bytes: &[u8]) -> &[u8] {
+pub fn strip_leading_zeros(bytes: &[u8]) -> &[u8] {
     let zeros = bytes.iter().take_while(|byte| **byte == 0).count();
     bytes.get(zeros..).unwrap_or_default()
 }

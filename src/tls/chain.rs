@@ -20,7 +20,7 @@ use x509_parser::extensions::ParsedExtension;
 use x509_parser::parse_x509_certificate;
 use x509_parser::x509::{AlgorithmIdentifier, X509Version};
 
-use super::verify::Refusal;
+use super::verify::Rejection;
 
 /// Maximum number of intermediate certificates between a leaf and a trusted root.
 const INTERMEDIATES_MAX: usize = 6;
@@ -42,7 +42,7 @@ fn read<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, Error> {
 }
 
 /// Whether the certificate is version 1 or has `CA:TRUE`, so that this module verifies it instead of webpki.
-pub fn is_special(der: &CertificateDer<'_>) -> bool {
+pub fn needs_custom_verification(der: &CertificateDer<'_>) -> bool {
     is_version_1(der) || read(der).is_ok_and(|certificate| is_ca(&certificate))
 }
 
@@ -64,8 +64,8 @@ pub fn verify(
     purpose: Purpose,
 ) -> Result<(), Error> {
     let leaf = read(end_entity)?;
-    holds(&leaf, now, purpose)?;
-    if !is_understood(&leaf) {
+    check_validity(&leaf, now, purpose)?;
+    if !knows_critical_extensions(&leaf) {
         return Err(CertificateError::UnhandledCriticalExtension.into());
     }
     // A certificate that cannot be read cannot be part of the path.
@@ -81,7 +81,7 @@ pub fn verify(
 }
 
 /// Checks a certificate's validity period, and that its extended key usage allows `purpose`.
-pub fn holds(
+pub fn check_validity(
     certificate: &X509Certificate<'_>,
     now: UnixTime,
     purpose: Purpose,
@@ -101,11 +101,11 @@ pub fn holds(
                 Purpose::Server => usage.value.server_auth,
             }
     });
-    if is_for_it { Ok(()) } else { Err(Refusal::Purpose.into()) }
+    if is_for_it { Ok(()) } else { Err(Rejection::Purpose.into()) }
 }
 
 /// Whether this module knows all critical extensions of the certificate.
-fn is_understood(certificate: &X509Certificate<'_>) -> bool {
+fn knows_critical_extensions(certificate: &X509Certificate<'_>) -> bool {
     let is_known = |extension: &ParsedExtension<'_>| {
         matches!(
             extension,
@@ -122,7 +122,7 @@ fn is_understood(certificate: &X509Certificate<'_>) -> bool {
 }
 
 /// Verifies a TLS 1.2 handshake signature, also for certificates that webpki cannot parse.
-pub fn verify_signed_12(
+pub fn verify_handshake_tls12(
     message: &[u8],
     der: &CertificateDer<'_>,
     signed: &DigitallySignedStruct,
@@ -145,7 +145,7 @@ pub fn verify_signed_12(
 }
 
 /// Verifies a TLS 1.3 handshake signature, also for certificates that webpki cannot parse.
-pub fn verify_signed_13(
+pub fn verify_handshake_tls13(
     message: &[u8],
     der: &CertificateDer<'_>,
     signed: &DigitallySignedStruct,
@@ -216,8 +216,8 @@ impl Search<'_> {
         is_authority
             && signs
             && !is_limited
-            && is_understood(authority)
-            && holds(authority, self.now, self.purpose).is_ok()
+            && knows_critical_extensions(authority)
+            && check_validity(authority, self.now, self.purpose).is_ok()
     }
 
     fn is_signed(&mut self, certificate: &X509Certificate<'_>, key: &Key) -> bool {

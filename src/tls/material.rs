@@ -13,7 +13,7 @@ use rustls::{InconsistentKeys, RootCertStore, crypto::CryptoProvider};
 use x509_parser::parse_x509_certificate;
 
 use super::revoked::{self, Revoked};
-use super::verify::{Clients, Demands, Servers, Trusted};
+use super::verify::{ClientVerifier, Restrictions, ServerVerifier, Trusted};
 use super::{Certificate, Policy, pem};
 
 /// A file's contents, and its path for error messages.
@@ -98,7 +98,7 @@ impl Material {
             Some(file) => revoked::read(&file.bytes).map_err(|error| in_file(file, &error))?,
             None => Revoked::new(),
         };
-        let demands = Demands {
+        let restrictions = Restrictions {
             allowed_cns: rules.allowed_cns.clone(),
             allowed_hostnames: rules.allowed_hostnames.clone(),
             revoked,
@@ -106,7 +106,7 @@ impl Material {
         // As in etcd, a CA file alone makes client certificates mandatory.
         let asks_clients = contents.trusted.is_some() || rules.client_cert_auth;
         let verifier: Arc<dyn ClientCertVerifier> = if asks_clients {
-            let clients = Clients::new(trusted.clone(), demands.clone(), &provider);
+            let clients = ClientVerifier::new(trusted.clone(), restrictions.clone(), &provider);
             Arc::new(clients.map_err(|error| format!("client certificates: {error}"))?)
         } else {
             WebPkiClientVerifier::no_client_auth()
@@ -123,7 +123,7 @@ impl Material {
                     .with_protocol_versions(&policy.versions())
                     .map_err(|error| error.to_string())?
                     .with_client_cert_verifier(verifier);
-                let mut config = builder.with_cert_resolver(shown(pair, read, &provider)?);
+                let mut config = builder.with_cert_resolver(certified_key(pair, read, &provider)?);
                 // Disable session resumption, so that every connection is verified under the current rules.
                 config.session_storage = Arc::new(NoServerSessionStorage {});
                 config.send_tls13_tickets = 0;
@@ -141,8 +141,8 @@ impl Material {
             }
             None => own,
         };
-        let takes_any = rules.is_self_signed;
-        let servers = Servers::new(trusted, takes_any, demands, &provider)?;
+        let accepts_any = rules.is_self_signed;
+        let servers = ServerVerifier::new(trusted, accepts_any, restrictions, &provider)?;
         let client = client(&provider, policy, Arc::new(servers), dialling, rules)?;
         // Keep only the earliest expiry of each file.
         ends.sort();
@@ -156,7 +156,7 @@ type Read = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 fn client(
     provider: &Arc<CryptoProvider>,
     policy: &Policy,
-    servers: Arc<Servers>,
+    servers: Arc<ServerVerifier>,
     own: Option<(&Pair, Read)>,
     rules: &Rules,
 ) -> Result<Arc<ClientConfig>, String> {
@@ -166,7 +166,7 @@ fn client(
         .dangerous()
         .with_custom_certificate_verifier(servers);
     let mut config = match own {
-        Some((pair, read)) => builder.with_client_cert_resolver(shown(pair, &read, provider)?),
+        Some((pair, read)) => builder.with_client_cert_resolver(certified_key(pair, &read, provider)?),
         None => builder.with_no_client_auth(),
     };
     config.resumption = Resumption::disabled();
@@ -184,19 +184,19 @@ fn trusted(file: &Content, certificates: Vec<CertificateDer<'static>>) -> Result
 
 fn read_certificates(file: &Content) -> Result<Vec<CertificateDer<'static>>, String> {
     let text = pem::clean(&file.bytes);
-    let blamed = |error: &dyn std::fmt::Display| match pem::blame(&text) {
+    let diagnosed = |error: &dyn std::fmt::Display| match pem::diagnose(&text) {
         Some(reason) => in_file(file, &reason),
         None => in_file(file, error),
     };
     let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
-    let certificates = read.map_err(|error| blamed(&error))?;
+    let certificates = read.map_err(|error| diagnosed(&error))?;
     // The PEM reader can skip an unterminated block without an error, so count the BEGIN lines.
     let begun = String::from_utf8_lossy(&text).matches("-----BEGIN CERTIFICATE").count();
     if begun > certificates.len() {
-        return Err(blamed(&"its last certificate is incomplete"));
+        return Err(diagnosed(&"its last certificate is incomplete"));
     }
     if certificates.is_empty() {
-        return Err(blamed(&"contains no certificate"));
+        return Err(diagnosed(&"contains no certificate"));
     }
     Ok(certificates)
 }
@@ -204,7 +204,7 @@ fn read_certificates(file: &Content) -> Result<Vec<CertificateDer<'static>>, Str
 fn read_pair(pair: &Pair) -> Result<Read, String> {
     let chain = read_certificates(&pair.certificate)?;
     let text = pem::clean(&pair.key.bytes);
-    if let Some(reason) = pem::blame_key(&text) {
+    if let Some(reason) = pem::diagnose_key(&text) {
         return Err(in_file(&pair.key, &reason));
     }
     let key = PrivateKeyDer::from_pem_slice(&text).map_err(|error| {
@@ -215,7 +215,7 @@ fn read_pair(pair: &Pair) -> Result<Read, String> {
 
 /// Checks that the key matches the certificate, and returns the pair for use in handshakes. rustls has the same check,
 /// but its check rejects X.509 version 1.
-fn shown(
+fn certified_key(
     pair: &Pair,
     (chain, key): &Read,
     provider: &CryptoProvider,

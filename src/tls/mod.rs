@@ -39,7 +39,7 @@ mod session;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]
-mod usual_tests;
+mod compat_tests;
 mod verify;
 
 pub use address::{Resolver, fits_address};

@@ -27,7 +27,7 @@ pub fn clean(mut text: &[u8]) -> Cow<'_, [u8]> {
 }
 
 /// Explains why a PEM file is unreadable, if it shows one of the common mistakes.
-pub fn blame(text: &[u8]) -> Option<&'static str> {
+pub fn diagnose(text: &[u8]) -> Option<&'static str> {
     let has = |part: &[u8]| at(text, part).is_some();
     if text.starts_with(b"\xff\xfe") || text.starts_with(b"\xfe\xff") {
         return Some("is UTF-16; it must be plain text (ASCII or UTF-8)");
@@ -48,14 +48,14 @@ pub fn blame(text: &[u8]) -> Option<&'static str> {
 }
 
 /// Explains why a private key file is unreadable: it is encrypted, or shows one of the common mistakes.
-pub fn blame_key(text: &[u8]) -> Option<&'static str> {
+pub fn diagnose_key(text: &[u8]) -> Option<&'static str> {
     let has = |part: &[u8]| at(text, part).is_some();
     if has(b"-----BEGIN ENCRYPTED PRIVATE KEY-----") || has(b"Proc-Type: 4,ENCRYPTED") {
         return Some(
             "the private key is encrypted; decrypt it with: openssl pkey -in KEY -out NEW-KEY",
         );
     }
-    blame(text)
+    diagnose(text)
 }
 
 #[cfg(test)]
@@ -78,13 +78,13 @@ mod tests {
             (b"-----BEGIN ENCRYPTED PRIVATE KEY-----\nMII\n", "is encrypted"),
             (b"-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\n", "is encrypted"),
         ] {
-            let blamed = blame_key(text).unwrap_or_default();
-            assert!(blamed.contains(said), "{said}: {blamed}");
+            let diagnosed = diagnose_key(text).unwrap_or_default();
+            assert!(diagnosed.contains(said), "{said}: {diagnosed}");
         }
         assert_eq!(
-            blame_key(b"-----BEGIN PRIVATE KEY-----\nMII\n-----END PRIVATE KEY-----\n"),
+            diagnose_key(b"-----BEGIN PRIVATE KEY-----\nMII\n-----END PRIVATE KEY-----\n"),
             None
         );
-        assert_eq!(blame(b"nothing\\n"), None);
+        assert_eq!(diagnose(b"nothing\\n"), None);
     }
 }

@@ -102,7 +102,7 @@ pub enum PolicyError {
 
 /// Parses a comma-separated list of cipher suites. Returns the supported suites, and the names of unsupported ones.
 pub fn read_suites(names: &str) -> Result<(Vec<CipherSuite>, Vec<String>), PolicyError> {
-    let (mut spoken, mut unspoken) = (Vec::new(), Vec::new());
+    let (mut supported, mut unsupported) = (Vec::new(), Vec::new());
     let names: Vec<&str> = names.split(',').filter(|name| !name.is_empty()).collect();
     for &name in &names {
         // Go also accepts the ChaCha20 suites without their `_SHA256` suffix.
@@ -111,18 +111,18 @@ pub fn read_suites(names: &str) -> Result<(Vec<CipherSuite>, Vec<String>), Polic
                 || known.strip_suffix("_SHA256") == Some(name) && name.ends_with("POLY1305")
         };
         if let Some((_, suite)) = SUITES.iter().find(by_name) {
-            spoken.push(*suite);
+            supported.push(*suite);
         } else if SUITES_OLD.contains(&name) || name == SUITE_OLDEST {
-            unspoken.push(name.to_owned());
+            unsupported.push(name.to_owned());
         } else if !SUITES_13.contains(&name) {
             return Err(PolicyError::UnknownSuite(name.to_owned()));
         }
     }
-    if spoken.is_empty() && !unspoken.is_empty() {
+    if supported.is_empty() && !unsupported.is_empty() {
         let all: Vec<_> = SUITES.iter().map(|(name, _)| *name).collect();
-        return Err(PolicyError::NoSuite(unspoken.join(","), all.join(",")));
+        return Err(PolicyError::NoSuite(unsupported.join(","), all.join(",")));
     }
-    Ok((spoken, unspoken))
+    Ok((supported, unsupported))
 }
 
 impl Version {
@@ -194,15 +194,15 @@ mod tests {
     fn cipher_suites_parse_by_go_name_and_weak_ones_are_dropped() {
         let named = "TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384,TLS_RSA_WITH_AES_128_CBC_SHA,\
                      TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305,TLS_AES_128_GCM_SHA256";
-        let (spoken, unspoken) = read_suites(named).unwrap();
+        let (supported, unsupported) = read_suites(named).unwrap();
         assert_eq!(
-            spoken,
+            supported,
             [
                 CipherSuite::TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384,
                 CipherSuite::TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256
             ]
         );
-        assert_eq!(unspoken, ["TLS_RSA_WITH_AES_128_CBC_SHA"]);
+        assert_eq!(unsupported, ["TLS_RSA_WITH_AES_128_CBC_SHA"]);
         let unknown = read_suites("TLS_NONSENSE").unwrap_err();
         assert_eq!(unknown.to_string(), "unexpected TLS cipher suite \"TLS_NONSENSE\"");
         let none = read_suites("TLS_RSA_WITH_RC4_128_SHA").unwrap_err().to_string();

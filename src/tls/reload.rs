@@ -60,8 +60,8 @@ mod tests {
     fn changed_files_reload_once_they_are_stable() {
         let mut reload = Reload::new(at(1));
         assert_eq!(reload.look(at(1)), Step::Wait);
-        assert_eq!(reload.look(at(2)), Step::Wait, "it may still be going on");
-        assert_eq!(reload.look(at(3)), Step::Wait, "it does");
+        assert_eq!(reload.look(at(2)), Step::Wait, "the files may still be changing");
+        assert_eq!(reload.look(at(3)), Step::Wait, "the files changed again");
         assert_eq!(reload.look(at(3)), Step::Read);
         reload.took(at(3));
         assert_eq!(reload.look(at(3)), Step::Wait);
@@ -87,6 +87,6 @@ mod tests {
         assert_eq!(reload.look(at(4)), Step::Read);
         reload.took(at(4));
         assert_eq!(reload.look(at(1)), Step::Wait);
-        assert_eq!(reload.look(at(1)), Step::Read, "what was used once is a change now");
+        assert_eq!(reload.look(at(1)), Step::Read, "reverting to older files is a change too");
     }
 }

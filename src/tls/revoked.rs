@@ -7,7 +7,7 @@ use rustls::pki_types::CertificateRevocationListDer;
 use rustls::pki_types::pem::PemObject;
 use x509_parser::parse_x509_crl;
 
-use super::certificate::without_zeros;
+use super::certificate::strip_leading_zeros;
 use super::pem;
 
 /// Serial numbers of revoked certificates, without leading zeros.
@@ -38,6 +38,6 @@ fn read_one(der: &[u8], revoked: &mut Revoked) -> Result<(), String> {
         return Err("not a revocation list: there are bytes after its end".to_owned());
     }
     let serials = list.iter_revoked_certificates();
-    revoked.extend(serials.map(|entry| without_zeros(entry.raw_serial()).to_vec()));
+    revoked.extend(serials.map(|entry| strip_leading_zeros(entry.raw_serial()).to_vec()));
     Ok(())
 }

@@ -12,7 +12,7 @@ use rustls::{
 };
 
 use super::Certificate;
-use super::verify::Refusal;
+use super::verify::Rejection;
 
 #[derive(Debug)]
 pub struct Session {
@@ -62,7 +62,7 @@ impl Session {
 
     /// Replaces `plaintext` with the ciphertext to send. Panics if the handshake is not complete.
     pub fn seal(&mut self, plaintext: &mut Vec<u8>) -> Result<(), Error> {
-        assert!(!self.connection.is_handshaking(), "nothing is said before it is known to whom");
+        assert!(!self.connection.is_handshaking(), "no data is sent before the handshake is complete");
         let written = self.connection.writer().write_all(plaintext);
         written.map_err(|error| Error::General(error.to_string()))?;
         plaintext.clear();
@@ -125,8 +125,8 @@ pub fn dial<S: Read + Write>(
 pub fn describe(error: &Error) -> String {
     match error {
         Error::InvalidCertificate(CertificateError::Other(other)) => {
-            match other.0.downcast_ref::<Refusal>() {
-                Some(refusal) => refusal.to_string(),
+            match other.0.downcast_ref::<Rejection>() {
+                Some(rejection) => rejection.to_string(),
                 None => format!("invalid certificate: {}", other.0),
             }
         }

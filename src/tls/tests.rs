@@ -40,7 +40,7 @@ pub(super) struct Outcome {
     pub(super) client: Result<Session, String>,
 }
 
-pub(super) fn shake(server: &Material, client: &Material, host: &str) -> Outcome {
+pub(super) fn handshake(server: &Material, client: &Material, host: &str) -> Outcome {
     let config = server.server.clone().expect("a server with a certificate");
     let mut server = Ok(Session::accept(config).unwrap());
     let mut client = Ok(Session::dial(client.client.clone(), host).unwrap());
@@ -85,7 +85,7 @@ fn data_of_any_size_round_trips_in_both_directions() {
     let own = authority.issue(&Order::new("server", &["localhost"]));
     let server = plain(&files(Some(&own), None));
     let client = plain(&files(None, Some(&authority)));
-    let Outcome { server, client } = shake(&server, &client, "localhost");
+    let Outcome { server, client } = handshake(&server, &client, "localhost");
     let (mut server, mut client) = (server.unwrap(), client.unwrap());
     for size in [0, 1, 300, 16_384, 16_385, 300_000] {
         let said: Vec<u8> = (0..size).map(|n| n as u8).collect();
@@ -97,8 +97,8 @@ fn data_of_any_size_round_trips_in_both_directions() {
             assert!(size == 0 || wire != said);
             let (mut heard, mut window) = (Vec::new(), [0; 4096]);
             // Deliver the ciphertext in chunks, as a socket would.
-            for piece in wire.chunks(5_000) {
-                let mut rest = piece;
+            for chunk in wire.chunks(5_000) {
+                let mut rest = chunk;
                 while !rest.is_empty() {
                     to_end.feed(&mut rest).unwrap();
                     loop {
@@ -126,19 +126,19 @@ fn server_with_ca_requires_client_certificate_from_that_ca() {
     let own = authority.issue(&Order::new("server", &["127.0.0.1"]));
     let server = plain(&files(Some(&own), Some(&authority)));
 
-    let with = shake(&server, &plain(&files(Some(&own), Some(&authority))), "127.0.0.1");
+    let with = handshake(&server, &plain(&files(Some(&own), Some(&authority))), "127.0.0.1");
     let certificate = with.server.unwrap().certificate().unwrap();
     assert_eq!(certificate.common_name, "server");
     assert_eq!(certificate.names(), "127.0.0.1");
 
-    let without = shake(&server, &plain(&files(None, Some(&authority))), "127.0.0.1");
+    let without = handshake(&server, &plain(&files(None, Some(&authority))), "127.0.0.1");
     assert_eq!(server_error(without), "tls: client didn't provide a certificate");
 
     let mut other = Authority::new("other");
-    let foreign = other.issue(&Order::new("server", &["127.0.0.1"]));
-    let with_foreign =
-        shake(&server, &plain(&files(Some(&foreign), Some(&authority))), "127.0.0.1");
-    assert!(server_error(with_foreign).ends_with("signed by unknown authority"));
+    let untrusted = other.issue(&Order::new("server", &["127.0.0.1"]));
+    let with_untrusted =
+        handshake(&server, &plain(&files(Some(&untrusted), Some(&authority))), "127.0.0.1");
+    assert!(server_error(with_untrusted).ends_with("signed by unknown authority"));
 }
 
 #[test]
@@ -148,9 +148,9 @@ fn expired_certificate_is_rejected_by_client_and_server() {
     let old = authority.issue(&Order { has_expired: true, ..Order::new("old", &["localhost"]) });
     let good = plain(&files(Some(&own), Some(&authority)));
     let bad = plain(&files(Some(&old), Some(&authority)));
-    let error = server_error(shake(&good, &bad, "localhost"));
+    let error = server_error(handshake(&good, &bad, "localhost"));
     assert!(error.contains("expired"), "{error}");
-    let error = client_error(shake(&bad, &good, "localhost"));
+    let error = client_error(handshake(&bad, &good, "localhost"));
     assert!(error.contains("expired"), "{error}");
 }
 
@@ -160,11 +160,11 @@ fn client_rejects_server_with_wrong_host_name() {
     let own = authority.issue(&Order::new("server", &["a.example", "10.0.0.1"]));
     let server = plain(&files(Some(&own), None));
     let client = plain(&files(None, Some(&authority)));
-    let error = client_error(shake(&server, &client, "b.example"));
+    let error = client_error(handshake(&server, &client, "b.example"));
     assert!(error.contains("b.example") && error.contains("a.example"), "{error}");
-    assert!(shake(&server, &client, "10.0.0.1").client.is_ok());
+    assert!(handshake(&server, &client, "10.0.0.1").client.is_ok());
     let nobody = plain(&Contents::default());
-    let error = client_error(shake(&server, &nobody, "a.example"));
+    let error = client_error(handshake(&server, &nobody, "a.example"));
     assert!(error.contains("no trusted certificate"), "{error}");
 }
 
@@ -182,10 +182,10 @@ fn revoked_certificates_are_refused_in_both_directions() {
         };
         let without = |own| plain(&files(Some(own), Some(&authority)));
         let strict = plain(&with_list(&good));
-        assert!(shake(&strict, &without(&good), "localhost").server.is_ok());
-        let error = server_error(shake(&strict, &without(&bad), "localhost"));
+        assert!(handshake(&strict, &without(&good), "localhost").server.is_ok());
+        let error = server_error(handshake(&strict, &without(&bad), "localhost"));
         assert_eq!(error, "transport: certificate serial 02 revoked");
-        let error = client_error(shake(&without(&bad), &strict, "localhost"));
+        let error = client_error(handshake(&without(&bad), &strict, "localhost"));
         assert_eq!(error, "transport: certificate serial 02 revoked");
     }
 }
@@ -200,8 +200,8 @@ fn only_allowed_common_names_and_hosts_are_accepted() {
     let server =
         |rules: &Rules| material(&files(Some(&own), Some(&authority)), rules, &Policy::default());
     let by_name = |names: &[&str]| server(&Rules { allowed_cns: list(names), ..Rules::default() });
-    assert!(shake(&by_name(&["bob", "alice"]), &client, "localhost").server.is_ok());
-    let error = server_error(shake(&by_name(&["bob"]), &client, "localhost"));
+    assert!(handshake(&by_name(&["bob", "alice"]), &client, "localhost").server.is_ok());
+    let error = server_error(handshake(&by_name(&["bob"]), &client, "localhost"));
     assert!(
         error.contains("its common name \"alice\" is not among the allowed ones (bob)"),
         "{error}"
@@ -210,10 +210,10 @@ fn only_allowed_common_names_and_hosts_are_accepted() {
     let by_host =
         |names: &[&str]| server(&Rules { allowed_hostnames: list(names), ..Rules::default() });
     for allowed in ["a.clients.example", "10.0.0.5"] {
-        assert!(shake(&by_host(&["x.example", allowed]), &client, "localhost").server.is_ok());
+        assert!(handshake(&by_host(&["x.example", allowed]), &client, "localhost").server.is_ok());
     }
     for other in ["clients.example", "a.b.clients.example", "10.0.0.6"] {
-        let error = server_error(shake(&by_host(&[other]), &client, "localhost"));
+        let error = server_error(handshake(&by_host(&[other]), &client, "localhost"));
         assert!(error.contains("*.clients.example, 10.0.0.5") && error.contains(other), "{error}");
     }
 }
@@ -230,10 +230,10 @@ fn tls_version_limits_apply_to_client_and_server() {
     let (old, new) = (of(Version::Tls12, Version::Tls12), of(Version::Tls13, Version::Tls13));
     let both = of(Version::Tls12, Version::Tls13);
     for (server, client) in [(&old, &both), (&both, &old), (&new, &both), (&both, &new)] {
-        let outcome = shake(server, client, "localhost");
+        let outcome = handshake(server, client, "localhost");
         assert!(outcome.server.is_ok() && outcome.client.is_ok());
     }
-    let error = server_error(shake(&new, &old, "localhost"));
+    let error = server_error(handshake(&new, &old, "localhost"));
     assert!(error.to_lowercase().contains("version"), "{error}");
 }
 
@@ -247,7 +247,7 @@ fn auto_tls_members_accept_self_signed_certificates() {
     let rules = Rules { is_self_signed: true, ..Rules::default() };
     let member = material(&files(Some(&own), None), &rules, &Policy::default());
     assert_eq!(member.ends, [(Role::Certificate, made.not_after_s)]);
-    let outcome = shake(&member, &member, "10.0.0.1");
+    let outcome = handshake(&member, &member, "10.0.0.1");
     assert!(outcome.server.is_ok() && outcome.client.is_ok());
 }
 
@@ -262,13 +262,13 @@ fn directly_trusted_certificate_is_checked_for_host_and_key_usage() {
         ..Contents::default()
     };
     let server = plain(&files(Some(&own), None));
-    let outcome = shake(&server, &plain(&trusting), "localhost");
+    let outcome = handshake(&server, &plain(&trusting), "localhost");
     assert!(outcome.client.is_ok(), "{:?}", outcome.client.err());
-    let elsewhere = client_error(shake(&server, &plain(&trusting), "other.example"));
+    let elsewhere = client_error(handshake(&server, &plain(&trusting), "other.example"));
     assert!(elsewhere.contains("other.example"), "{elsewhere}");
     // The certificate is valid only for servers, so it is rejected as a client certificate.
     let both = Contents { certificate: Some(pair(&own)), ..trusting };
-    let error = server_error(shake(&plain(&both), &plain(&both), "localhost"));
+    let error = server_error(handshake(&plain(&both), &plain(&both), "localhost"));
     assert_eq!(error, "it is not valid for this purpose");
 }
 

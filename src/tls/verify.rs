@@ -23,7 +23,7 @@ use super::revoked::Revoked;
 
 /// A reason to reject a certificate, other than a bad signature.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum Rejection {
     #[error("transport: certificate serial {0} revoked")]
     Revoked(String),
     #[error(
@@ -46,38 +46,38 @@ pub enum Refusal {
     Unreadable(String),
 }
 
-impl From<Refusal> for Error {
-    fn from(refusal: Refusal) -> Error {
-        CertificateError::Other(OtherError(Arc::new(refusal))).into()
+impl From<Rejection> for Error {
+    fn from(rejection: Rejection) -> Error {
+        CertificateError::Other(OtherError(Arc::new(rejection))).into()
     }
 }
 
 /// Checks on top of chain verification: allowed names and revocation.
 #[derive(Clone, Debug, Default)]
-pub struct Demands {
+pub struct Restrictions {
     pub allowed_cns: Vec<String>,
     pub allowed_hostnames: Vec<String>,
     pub revoked: Revoked,
 }
 
-impl Demands {
+impl Restrictions {
     fn check(
         &self,
         end_entity: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
     ) -> Result<(), Error> {
-        let certificate = Certificate::read(end_entity).map_err(Refusal::Unreadable)?;
+        let certificate = Certificate::read(end_entity).map_err(Rejection::Unreadable)?;
         if !self.revoked.is_empty() {
             for der in std::iter::once(end_entity).chain(others) {
-                let sent = Certificate::read(der).map_err(Refusal::Unreadable)?;
+                let sent = Certificate::read(der).map_err(Rejection::Unreadable)?;
                 if self.revoked.contains(&sent.serial) {
-                    return Err(Refusal::Revoked(sent.serial_hex()).into());
+                    return Err(Rejection::Revoked(sent.serial_hex()).into());
                 }
             }
         }
         if !self.allowed_cns.is_empty() && !self.allowed_cns.contains(&certificate.common_name) {
             let allowed = self.allowed_cns.join(", ");
-            return Err(Refusal::CommonName(certificate.common_name, allowed).into());
+            return Err(Rejection::CommonName(certificate.common_name, allowed).into());
         }
         if !self.allowed_hostnames.is_empty() {
             // A certificate that webpki cannot read has no names.
@@ -88,7 +88,7 @@ impl Demands {
             };
             if !self.allowed_hostnames.iter().any(fits) {
                 let allowed = self.allowed_hostnames.join(", ");
-                return Err(Refusal::Hostname(certificate.names(), allowed).into());
+                return Err(Rejection::Hostname(certificate.names(), allowed).into());
             }
         }
         Ok(())
@@ -96,16 +96,16 @@ impl Demands {
 }
 
 /// Checks the validity period and key usage of a certificate that is itself listed in the CA file.
-fn holds(der: &CertificateDer<'_>, now: UnixTime, purpose: Purpose) -> Result<(), Error> {
+fn check_validity(der: &CertificateDer<'_>, now: UnixTime, purpose: Purpose) -> Result<(), Error> {
     let (_, parsed) =
-        parse_x509_certificate(der).map_err(|error| Refusal::Unreadable(error.to_string()))?;
-    chain::holds(&parsed, now, purpose)
+        parse_x509_certificate(der).map_err(|error| Rejection::Unreadable(error.to_string()))?;
+    chain::check_validity(&parsed, now, purpose)
 }
 
 /// Checks that a server's certificate is valid for `host`.
 fn is_for_host(der: &CertificateDer<'_>, host: &ServerName<'_>) -> Result<(), Error> {
     if chain::is_version_1(der) {
-        return Err(Refusal::NamesNoHost.into());
+        return Err(Rejection::NamesNoHost.into());
     }
     verify_server_name(&ParsedCertificate::try_from(der)?, host)
 }
@@ -119,29 +119,29 @@ pub struct Trusted {
 
 /// Verifies client certificates on incoming connections.
 #[derive(Debug)]
-pub struct Clients {
+pub struct ClientVerifier {
     chain: Arc<dyn ClientCertVerifier>,
     trusted: Trusted,
-    demands: Demands,
+    restrictions: Restrictions,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl Clients {
+impl ClientVerifier {
     pub fn new(
         trusted: Trusted,
-        demands: Demands,
+        restrictions: Restrictions,
         provider: &Arc<CryptoProvider>,
-    ) -> Result<Clients, String> {
+    ) -> Result<ClientVerifier, String> {
         let chain =
             WebPkiClientVerifier::builder_with_provider(trusted.roots.clone(), provider.clone())
                 .build()
                 .map_err(|error| error.to_string())?;
         let algorithms = provider.signature_verification_algorithms;
-        Ok(Clients { chain, trusted, demands, algorithms })
+        Ok(ClientVerifier { chain, trusted, restrictions, algorithms })
     }
 }
 
-impl ClientCertVerifier for Clients {
+impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.chain.root_hint_subjects()
     }
@@ -153,14 +153,14 @@ impl ClientCertVerifier for Clients {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         if self.trusted.certificates.contains(end_entity) {
-            holds(end_entity, now, Purpose::Client)?;
-        } else if chain::is_special(end_entity) {
+            check_validity(end_entity, now, Purpose::Client)?;
+        } else if chain::needs_custom_verification(end_entity) {
             let (roots, purpose) = (&self.trusted.roots, Purpose::Client);
             chain::verify(end_entity, intermediates, roots, &self.algorithms, now, purpose)?;
         } else {
             self.chain.verify_client_cert(end_entity, intermediates, now)?;
         }
-        self.demands.check(end_entity, intermediates)?;
+        self.restrictions.check(end_entity, intermediates)?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -170,7 +170,7 @@ impl ClientCertVerifier for Clients {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        chain::verify_signed_12(message, cert, dss, &self.algorithms)
+        chain::verify_handshake_tls12(message, cert, dss, &self.algorithms)
     }
 
     fn verify_tls13_signature(
@@ -179,7 +179,7 @@ impl ClientCertVerifier for Clients {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        chain::verify_signed_13(message, cert, dss, &self.algorithms)
+        chain::verify_handshake_tls13(message, cert, dss, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -189,10 +189,10 @@ impl ClientCertVerifier for Clients {
 
 /// Verifies server certificates on outgoing connections.
 #[derive(Debug)]
-pub struct Servers {
+pub struct ServerVerifier {
     chain: Chain,
     trusted: Trusted,
-    demands: Demands,
+    restrictions: Restrictions,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -205,14 +205,14 @@ enum Chain {
     Nobody,
 }
 
-impl Servers {
+impl ServerVerifier {
     pub fn new(
         trusted: Trusted,
-        takes_any: bool,
-        demands: Demands,
+        accepts_any: bool,
+        restrictions: Restrictions,
         provider: &Arc<CryptoProvider>,
-    ) -> Result<Servers, String> {
-        let chain = if takes_any {
+    ) -> Result<ServerVerifier, String> {
+        let chain = if accepts_any {
             Chain::AnyServer
         } else if trusted.roots.is_empty() {
             Chain::Nobody
@@ -222,11 +222,11 @@ impl Servers {
             Chain::Verified(verifier.build().map_err(|error| error.to_string())?)
         };
         let algorithms = provider.signature_verification_algorithms;
-        Ok(Servers { chain, trusted, demands, algorithms })
+        Ok(ServerVerifier { chain, trusted, restrictions, algorithms })
     }
 }
 
-impl ServerCertVerifier for Servers {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -238,10 +238,10 @@ impl ServerCertVerifier for Servers {
         match &self.chain {
             Chain::AnyServer => {}
             _ if self.trusted.certificates.contains(end_entity) => {
-                holds(end_entity, now, Purpose::Server)?;
+                check_validity(end_entity, now, Purpose::Server)?;
                 is_for_host(end_entity, server_name)?;
             }
-            Chain::Verified(_) if chain::is_special(end_entity) => {
+            Chain::Verified(_) if chain::needs_custom_verification(end_entity) => {
                 let (roots, purpose) = (&self.trusted.roots, Purpose::Server);
                 chain::verify(end_entity, intermediates, roots, &self.algorithms, now, purpose)?;
                 is_for_host(end_entity, server_name)?;
@@ -255,9 +255,9 @@ impl ServerCertVerifier for Servers {
                     now,
                 )?;
             }
-            Chain::Nobody => return Err(Refusal::NobodyTrusted.into()),
+            Chain::Nobody => return Err(Rejection::NobodyTrusted.into()),
         }
-        self.demands.check(end_entity, intermediates)?;
+        self.restrictions.check(end_entity, intermediates)?;
         Ok(ServerCertVerified::assertion())
     }
 
@@ -267,7 +267,7 @@ impl ServerCertVerifier for Servers {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        chain::verify_signed_12(message, cert, dss, &self.algorithms)
+        chain::verify_handshake_tls12(message, cert, dss, &self.algorithms)
     }
 
     fn verify_tls13_signature(
@@ -276,7 +276,7 @@ impl ServerCertVerifier for Servers {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        chain::verify_signed_13(message, cert, dss, &self.algorithms)
+        chain::verify_handshake_tls13(message, cert, dss, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

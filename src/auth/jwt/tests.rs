@@ -103,7 +103,7 @@ fn token_requires_username_revision_and_valid_times() {
         jwt.verify(&format!("{signed}.{}", BASE64.encode(signature)), NOW_MS)
     };
     let good = r#"{"username":"alice","revision":7}"#;
-    assert_eq!(verify(good), Some((who(), u64::MAX)), "without an end it does not end");
+    assert_eq!(verify(good), Some((who(), u64::MAX)), "a token without exp never expires");
     for bad in [
         r#"{"username":"alice"}"#,
         r#"{"revision":7}"#,

@@ -6,7 +6,7 @@ use rustls::crypto::CryptoProvider;
 use rustls::{ClientConfig, NamedGroup, RootCertStore};
 
 use super::authority::{Authority, Issued, Order};
-use super::tests::{client_error, content, files, material, pair, plain, server_error, shake};
+use super::tests::{client_error, content, files, material, pair, plain, server_error, handshake};
 use super::*;
 
 fn of_version(contents: &Contents, version: Version) -> Material {
@@ -21,24 +21,24 @@ fn x509_v1_client_certificate_is_accepted() {
     let old = authority.issue_version_1(&Order::new("alice", &[]));
     let expired =
         authority.issue_version_1(&Order { has_expired: true, ..Order::new("late", &[]) });
-    let foreign = Authority::new("ca").issue_version_1(&Order::new("alice", &[]));
+    let untrusted = Authority::new("ca").issue_version_1(&Order::new("alice", &[]));
     for version in [Version::Tls12, Version::Tls13] {
         let server = of_version(&files(Some(&own), Some(&authority)), version);
-        let shake = |client: &Issued| {
+        let handshake = |client: &Issued| {
             let client = of_version(&files(Some(client), Some(&authority)), version);
-            shake(&server, &client, "localhost")
+            handshake(&server, &client, "localhost")
         };
-        let session = shake(&old).server.unwrap();
+        let session = handshake(&old).server.unwrap();
         assert_eq!(session.certificate().unwrap().common_name, "alice");
-        let error = server_error(shake(&expired));
+        let error = server_error(handshake(&expired));
         assert!(error.to_lowercase().contains("expired"), "{error}");
-        assert!(server_error(shake(&foreign)).ends_with("signed by unknown authority"));
+        assert!(server_error(handshake(&untrusted)).ends_with("signed by unknown authority"));
     }
     // Without a subjectAltName it has none of the allowed host names.
     let rules = Rules { allowed_hostnames: vec!["alice".to_owned()], ..Rules::default() };
     let server = material(&files(Some(&own), Some(&authority)), &rules, &Policy::default());
     let client = plain(&files(Some(&old), Some(&authority)));
-    let error = server_error(shake(&server, &client, "localhost"));
+    let error = server_error(handshake(&server, &client, "localhost"));
     assert!(error.contains("none of the allowed names (alice)"), "{error}");
 }
 
@@ -47,7 +47,7 @@ fn x509_v1_server_certificate_error_mentions_subject_alt_name() {
     let mut authority = Authority::new("ca");
     let old = authority.issue_version_1(&Order::new("localhost", &[]));
     let server = plain(&files(Some(&old), None));
-    let error = client_error(shake(&server, &plain(&files(None, Some(&authority))), "localhost"));
+    let error = client_error(handshake(&server, &plain(&files(None, Some(&authority))), "localhost"));
     assert!(error.contains("subjectAltName"), "{error}");
 }
 
@@ -57,17 +57,17 @@ fn leaf_certificate_with_ca_true_is_accepted() {
     let order = Order { is_authority: true, ..Order::new("m1", &["m1.example"]) };
     let own = authority.issue(&order);
     let member = plain(&files(Some(&own), Some(&authority)));
-    let outcome = shake(&member, &member, "m1.example");
+    let outcome = handshake(&member, &member, "m1.example");
     assert!(outcome.client.is_ok(), "{:?}", outcome.client.err());
     assert!(outcome.server.is_ok(), "{:?}", outcome.server.err());
-    let error = client_error(shake(&member, &member, "m2.example"));
+    let error = client_error(handshake(&member, &member, "m2.example"));
     assert!(error.contains("m2.example"), "{error}");
     let expired = authority.issue(&Order { has_expired: true, ..order });
     let expired = plain(&files(Some(&expired), Some(&authority)));
-    let error = client_error(shake(&expired, &member, "m1.example"));
+    let error = client_error(handshake(&expired, &member, "m1.example"));
     assert!(error.to_lowercase().contains("expired"), "{error}");
-    let foreign = plain(&files(Some(&Authority::new("ca").issue(&order)), Some(&authority)));
-    assert!(server_error(shake(&member, &foreign, "m1.example")).ends_with("unknown authority"));
+    let untrusted = plain(&files(Some(&Authority::new("ca").issue(&order)), Some(&authority)));
+    assert!(server_error(handshake(&member, &untrusted, "m1.example")).ends_with("unknown authority"));
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn chain_through_non_ca_intermediate_is_rejected() {
             let client = Contents { trusted: None, ..files(Some(&chain), None) };
             let rules = Rules { is_self_signed: true, ..Rules::default() };
             let client = material(&client, &rules, &Policy::default());
-            assert_eq!(shake(&server, &client, "localhost").server.is_ok(), is_taken);
+            assert_eq!(handshake(&server, &client, "localhost").server.is_ok(), is_taken);
         }
     }
 }
@@ -101,13 +101,13 @@ fn client_offering_only_p521_can_connect() {
         let mut provider = CryptoProvider::clone(&policy.provider());
         provider.kx_groups.retain(|group| group.name() == NamedGroup::secp521r1);
         let client = plain(&contents);
-        let verifier = verify::Servers::new(
+        let verifier = verify::ServerVerifier::new(
             verify::Trusted {
                 roots: Arc::new(RootCertStore::empty()),
                 certificates: Arc::default(),
             },
             true,
-            verify::Demands::default(),
+            verify::Restrictions::default(),
             &policy.provider(),
         );
         let config = ClientConfig::builder_with_provider(Arc::new(provider))
@@ -117,7 +117,7 @@ fn client_offering_only_p521_can_connect() {
             .with_custom_certificate_verifier(Arc::new(verifier.unwrap()))
             .with_client_cert_resolver(client.client.client_auth_cert_resolver.clone());
         let client = Material { server: None, client: Arc::new(config), ends: Vec::new() };
-        let outcome = shake(&server, &client, "localhost");
+        let outcome = handshake(&server, &client, "localhost");
         assert!(outcome.server.is_ok(), "{:?}", outcome.server.err());
         assert!(outcome.client.is_ok(), "{:?}", outcome.client.err());
     }
@@ -144,7 +144,7 @@ fn byte_order_marks_are_accepted_and_other_pem_flaws_explained() {
         )
     };
     let member = plain(&contents);
-    assert!(shake(&member, &member, "localhost").server.is_ok());
+    assert!(handshake(&member, &member, "localhost").server.is_ok());
 
     let error = |certificate: &str, key: &str| {
         let own = Issued { certificate: certificate.to_owned(), key: key.to_owned(), serial: 0 };
