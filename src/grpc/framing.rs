@@ -1,4 +1,4 @@
-//! Length-prefixed messages: one octet for "compressed", four for the length, the message.
+//! gRPC's length-prefixed messages: a one-byte compressed flag, a four-byte length, then the message.
 //!
 //! ```text
 //! +----------------+----------------------+---------------- - -
@@ -15,9 +15,9 @@ use super::status::{Code, Status};
 
 pub const PREFIX_LEN: usize = 5;
 
-/// The prefix of an uncompressed message.
+/// Encodes the prefix of an uncompressed message.
 ///
-/// A message has at most 2^32 - 1 octets; replies are bounded far below that.
+/// The length must fit in 32 bits; responses are limited to far less.
 #[inline]
 pub fn encode_prefix(message_len: usize) -> [u8; PREFIX_LEN] {
     let [a, b, c, d] = (message_len as u32).to_be_bytes();
@@ -30,35 +30,35 @@ pub fn is_one_message(data: &[u8]) -> bool {
         .is_some_and(|(prefix, message)| *prefix == encode_prefix(message.len()))
 }
 
-/// Cuts the data of a stream into messages.
+/// Splits the DATA of one stream into gRPC messages.
 ///
-/// A message that lies in one piece of data is a slice of it. One that does not is gathered in a
-/// buffer that grows with what has really come, never with what the prefix promises.
+/// A message that lies within one chunk of input is returned as a slice of that chunk. Otherwise it is assembled in a
+/// buffer that grows with the bytes received, so a large length in the prefix alone allocates nothing.
 #[derive(Debug)]
 pub struct Decoder {
     max_message_bytes: usize,
-    /// Data not looked at yet.
+    /// Input that has not been parsed yet.
     rest: Bytes,
-    /// What `rest` takes up, once it is no slice of an input any more.
+    /// Capacity of `rest` once it has its own allocation; 0 while it is a slice of the input.
     room: usize,
-    /// A prefix or a message of which only this much has come.
+    /// The bytes received so far of an incomplete prefix or message.
     gathered: Vec<u8>,
-    /// The message being gathered; none while its prefix is.
+    /// The prefix of the current message, or `None` until a complete prefix has arrived.
     message: Option<Announced>,
-    /// Messages may be compressed.
+    /// Whether gzip-compressed messages are accepted.
     takes_gzip: bool,
-    /// What `count_buffered` found last.
+    /// The result of the last call to `count_buffered`.
     counted: usize,
 }
 
-/// Octets kept for messages that are not complete, now and when they were counted before.
+/// The bytes buffered for incomplete messages, at the previous count and now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Counted {
     pub before: usize,
     pub now: usize,
 }
 
-/// What a prefix says of its message.
+/// A parsed message prefix.
 #[derive(Debug, Clone, Copy)]
 struct Announced {
     len: usize,
@@ -78,13 +78,13 @@ impl Decoder {
         }
     }
 
-    /// For a stream whose `grpc-encoding` is gzip: each of its messages may be compressed, or not. The bound
-    /// holds for a message before and after.
+    /// Creates a decoder for a stream with `grpc-encoding: gzip`, where each message may or may not be compressed. The
+    /// size limit applies both before and after decompression.
     pub fn with_gzip(max_message_bytes: usize) -> Decoder {
         Decoder { takes_gzip: true, ..Decoder::new(max_message_bytes) }
     }
 
-    /// Takes the next piece of data; [`Decoder::next_message`] until there is none should follow, or else
+    /// Adds the next chunk of data. Afterwards, either call [`Decoder::next_message`] until it returns `None`, or call
     /// [`Decoder::set_aside`].
     #[inline]
     pub fn push(&mut self, data: Bytes) {
@@ -93,7 +93,7 @@ impl Decoder {
             self.room = 0;
             return;
         }
-        // Copied at most once: what is joined here is held by nobody else.
+        // This copies at most once: the joined buffer is not shared, so later pushes extend it in place.
         let rest = std::mem::take(&mut self.rest);
         let mut joined = rest.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
         joined.extend_from_slice(&data);
@@ -101,7 +101,7 @@ impl Decoder {
         self.rest = joined.freeze();
     }
 
-    /// The data is not looked at for now. It is copied once: a slice keeps all of the input that it is a part of.
+    /// Postpones parsing of the pending data. Copies it once, because a slice would keep the whole input buffer alive.
     pub fn set_aside(&mut self) {
         if self.room == 0 && !self.rest.is_empty() {
             self.rest = Bytes::copy_from_slice(&self.rest);
@@ -109,7 +109,7 @@ impl Decoder {
         }
     }
 
-    /// The next complete message. After an error the stream is to be ended with that status.
+    /// Returns the next complete message, if any. On an error, the caller must end the stream with that status.
     #[inline]
     pub fn next_message(&mut self) -> Result<Option<Bytes>, Status> {
         if self.message.is_none() {
@@ -136,29 +136,29 @@ impl Decoder {
         Ok(Some(message))
     }
 
-    /// A prefix has come and its message has not; at the end of a stream grpc-go calls this "unexpected EOF", and
-    /// half a prefix "EOF", as nothing at all.
+    /// Whether a complete prefix has arrived but not its whole message. If a stream ends in this state, grpc-go reports
+    /// "unexpected EOF"; after a partial prefix or no data at all it reports "EOF".
     pub fn is_within_message(&self) -> bool {
         self.message.is_some()
     }
 
-    /// The length of the message that is being gathered, once its prefix has come.
+    /// The length of the incomplete current message, once its prefix has arrived.
     pub(crate) fn announced_bytes(&self) -> Option<usize> {
         self.message.map(|message| message.len)
     }
 
-    /// No part of a message is left.
+    /// Whether the decoder holds no part of any message.
     pub fn is_between_messages(&self) -> bool {
         self.message.is_none() && self.gathered.is_empty() && self.rest.is_empty()
     }
 
-    /// Octets kept for messages that are not complete.
+    /// Memory used for buffered input, in bytes.
     pub fn buffered_bytes(&self) -> usize {
         let rest = if self.rest.is_empty() { 0 } else { self.room.max(self.rest.len()) };
         self.gathered.capacity() + rest
     }
 
-    /// Counts them, for whoever keeps the sum over many streams.
+    /// Returns the previous and the current `buffered_bytes`, so that the caller can keep a total over many streams.
     #[inline]
     pub fn count_buffered(&mut self) -> Counted {
         let now = self.buffered_bytes();
@@ -175,7 +175,7 @@ impl Decoder {
         {
             self.rest.advance(PREFIX_LEN);
             if self.rest.is_empty() {
-                // Even an empty slice keeps its input.
+                // Even an empty slice would keep the input buffer alive.
                 self.rest = Bytes::new();
             }
             return Some(prefix);
@@ -210,14 +210,14 @@ impl Decoder {
         }
     }
 
-    /// Moves what there is into the buffer, until that holds `len` octets.
+    /// Moves available input into the reassembly buffer, until the buffer holds `len` bytes.
     fn gather(&mut self, len: usize) {
         let missing = len.saturating_sub(self.gathered.len());
         let part = missing.min(self.rest.len());
         if part == 0 {
             return;
         }
-        // Once half has come, the rest is room well spent.
+        // Reserve the full length only after half has arrived, so that a false length costs little memory.
         if (self.gathered.len() + part) * 2 >= len {
             self.gathered.reserve_exact(missing);
         }
@@ -230,13 +230,13 @@ impl Decoder {
     }
 }
 
-/// At most one octet more than allowed is made, so that a small message cannot become a huge one.
+/// Decompresses a gzip message. Stops one byte past `max_bytes`, which defeats decompression bombs.
 #[cold]
 fn decompress(message: &[u8], max_bytes: usize) -> Result<Bytes, Status> {
     let mut plain = Vec::new();
     let mut reader = GzDecoder::new(message).take(max_bytes as u64 + 1);
     if let Err(error) = reader.read_to_end(&mut plain) {
-        // The text behind the colon is that of the library.
+        // Only the text before the last colon is grpc-go's; the rest comes from flate2.
         let text = format!("grpc: failed to read decompressed data: {error}");
         return Err(Status::new(Code::Internal, text));
     }

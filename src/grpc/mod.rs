@@ -1,7 +1,7 @@
-//! gRPC over HTTP/2, without the HTTP/2: message framing, status, deadlines.
+//! The gRPC layer on top of HTTP/2: message framing, status codes and timeouts.
 //!
-//! Texts and codes are those of grpc-go, which etcd's clients see. It deliberately does not know
-//! streams, header encoding, or services.
+//! Error texts and codes match grpc-go's, which etcd's clients expect. This module knows nothing about streams, header
+//! encoding or services.
 
 mod framing;
 mod status;

@@ -1,9 +1,9 @@
-//! Status codes, and `grpc-message` as it stands in trailers.
+//! gRPC status codes, and the percent-encoding of the `grpc-message` trailer.
 
 use std::borrow::Cow;
 use std::fmt;
 
-/// The codes of gRPC, named as grpc-go prints them.
+/// The gRPC status codes, named as grpc-go prints them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Code {
@@ -103,12 +103,12 @@ impl Status {
         Status { code, message: message.into() }
     }
 
-    /// For a call that ends without a message, or in the middle of one (`cut`).
+    /// The status for a request that ends without a message, or in the middle of one if `cut` is set.
     pub fn end_of_request(cut: bool) -> Status {
         Status::new(Code::Unknown, if cut { "unexpected EOF" } else { "EOF" })
     }
 
-    /// For a value of `grpc-encoding` other than `identity` and `gzip`.
+    /// The status for a `grpc-encoding` other than `identity` and `gzip`.
     pub fn unknown_encoding(encoding: &[u8]) -> Status {
         let encoding = quote(encoding);
         Status::new(
@@ -117,7 +117,7 @@ impl Status {
         )
     }
 
-    /// A request whose content type is not gRPC's; grpc-go answers it with HTTP status 415, too.
+    /// The status for a request whose content type is not gRPC. grpc-go sends it together with HTTP status 415.
     pub fn unknown_content_type(kind: &[u8]) -> Status {
         let kind = quote(kind);
         Status::new(Code::InvalidArgument, format!("invalid gRPC request content-type {kind}"))
@@ -155,7 +155,7 @@ pub fn encode_message(message: &str) -> Cow<'_, str> {
     Cow::Owned(encoded)
 }
 
-/// The reverse; what is not an encoding stands for itself, as the specification demands.
+/// Decodes a percent-encoded `grpc-message`. Invalid escapes are kept literally, as the specification requires.
 pub fn decode_message(encoded: &[u8]) -> String {
     let mut message = Vec::with_capacity(encoded.len());
     let mut rest = encoded;
@@ -179,7 +179,7 @@ fn hex(digit: u8) -> Option<u8> {
     char::from(digit).to_digit(16).map(|value| value as u8)
 }
 
-/// A string as Go's `%q` prints it.
+/// Quotes a string like Go's `%q`.
 pub(super) fn quote(text: &[u8]) -> String {
     let mut quoted = String::with_capacity(text.len() + 2);
     quoted.push('"');

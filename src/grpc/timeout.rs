@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::status::{Code, Status, quote};
 
-/// Why a timeout is not one, in the words of grpc-go.
+/// The error for a malformed `grpc-timeout`, with grpc-go's text.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InvalidTimeout(String);
 

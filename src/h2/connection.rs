@@ -1,4 +1,4 @@
-//! A connection as the layers above see it.
+//! The interface of an HTTP/2 connection: input, events, timeouts and shutdown.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,44 +20,43 @@ use super::send::Output;
 use super::settings::{self, PeerSettings};
 use super::streams::Streams;
 
-/// What a client did. Streams are named by it until their `Reset`, or until both sides have ended
-/// them; after that, calls with the name do nothing.
+/// Something that the client did on a stream. A stream ID is valid until its `Reset` event or until both sides have
+/// ended the stream; after that, calls with the ID do nothing.
 #[derive(Debug)]
 pub enum Event {
-    /// A request. `end_stream`: it has no data.
+    /// The headers of a new request. `end_stream` is set if the request has no body.
     Headers { stream: StreamId, head: Arc<RequestHead>, end_stream: bool },
-    /// A part of the data of a request, wherever possible a slice of the input. Whoever keeps it
-    /// keeps all of that input.
+    /// A chunk of a request body. It is usually a slice of the input buffer, so holding it keeps that whole buffer
+    /// alive.
     Data { stream: StreamId, data: Bytes, end_stream: bool },
     /// The request ended with trailers, which are dropped.
     Trailers { stream: StreamId },
-    /// The client reset the stream, or did something for which this end had to. Nothing can be sent
-    /// on it any more.
+    /// The stream was reset, by the client or by the server after a stream error. Nothing more can be sent on it.
     Reset { stream: StreamId, code: ErrorCode },
 }
 
-/// Where a connection stands.
+/// The lifecycle state of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// The magic octets of the client's preface; this many have come.
+    /// Reading the client's connection preface; holds the number of bytes received so far.
     Preface(usize),
-    /// The SETTINGS frame that must follow them.
+    /// Waiting for the SETTINGS frame that must follow the preface.
     FirstSettings,
     Running,
-    /// After a connection error; the rest of the output is dropped at `linger_until_ms`.
+    /// A connection error occurred. Any unsent output is dropped at `linger_until_ms`.
     Dead(Fatal),
 }
 
 #[derive(Debug)]
 pub struct Connection {
     pub(super) limits: Limits,
-    /// Streams begin with a small window: see `pacing`.
+    /// Whether streams start with a small receive window; see the `pacing` module.
     pub(super) is_paced: bool,
     pub(super) phase: Phase,
     pub(super) now_ms: u64,
-    /// When the connection first heard of the time.
+    /// The first timestamp passed to this connection. Handshake timeouts count from it.
     started_ms: Option<u64>,
-    /// The beginning of a frame whose end has not come.
+    /// The bytes received so far of an incomplete frame.
     pub(super) partial: Vec<u8>,
     pub(super) open_block: Option<OpenBlock>,
     pub(super) decoder: Decoder,
@@ -68,25 +67,25 @@ pub struct Connection {
     pub(super) highest_stream: StreamId,
     pub(super) events: VecDeque<Event>,
     pub(super) output: Output,
-    /// DATA in the queues of all streams.
+    /// Total bytes of DATA queued on all streams.
     pub(super) queued_bytes: usize,
     pub(super) send_window: SendWindow,
     pub(super) receive_window: ReceiveWindow,
     pub(super) peer: PeerSettings,
     pub(super) is_settings_acked: bool,
-    /// The client still expects to hear that the dynamic table is not used.
+    /// Whether the next header block must start with an HPACK table size update, because the client lowered its limit.
     pub(super) owes_table_update: bool,
     pub(super) floods: Floods,
     pub(super) pings: PingPolicy,
     pub(super) keepalive: Keepalive,
-    /// The highest stream that is still served, once a GOAWAY has been sent.
+    /// The last stream ID in the GOAWAY that was sent, if any. Higher streams are not served.
     pub(super) last_served: Option<StreamId>,
     linger_until_ms: u64,
 }
 
 impl Connection {
-    /// The server's preface is in the output at once. Time starts with the first call that names
-    /// it; until then [`Connection::next_timeout`] is 0.
+    /// Creates a connection and queues the server's preface. Timers start with the first call that passes a time; until
+    /// then [`Connection::next_timeout`] returns 0.
     pub fn new(limits: Limits) -> Connection {
         let mut output = Output::default();
         output.control(|out| settings::write_preface(&limits, out));
@@ -121,8 +120,8 @@ impl Connection {
         }
     }
 
-    /// Takes what was read. On an error the events before it are still there; GOAWAY is in the
-    /// output, to be flushed before closing. Later input is ignored.
+    /// Processes bytes read from the socket. After an error, earlier events can still be polled, and the output holds a
+    /// GOAWAY to flush before closing. Further input is ignored.
     pub fn receive(&mut self, input: Bytes, now_ms: u64) -> Result<(), Fatal> {
         if let Phase::Dead(_) = self.phase {
             return Ok(());
@@ -140,7 +139,7 @@ impl Connection {
         event
     }
 
-    /// Carries out what is due: keepalive, handshake, settings, the end of a lingering close.
+    /// Handles expired timers: keepalive, handshake, SETTINGS acknowledgement, and the linger time after an error.
     pub fn timeout(&mut self, now_ms: u64) {
         self.hear_time(now_ms);
         if let Phase::Dead(_) = self.phase {
@@ -167,6 +166,7 @@ impl Connection {
             Due::Gone => {
                 let reason = "keepalive ping not answered in time";
                 self.die(Fatal { code: ErrorCode::NO_ERROR, reason });
+                // The client is unreachable, so do not wait to flush the GOAWAY.
                 self.output.clear();
             }
         }
@@ -183,8 +183,8 @@ impl Connection {
         Some(self.keepalive.deadline_ms(&self.limits).min(handshake_ms).min(settings_ms))
     }
 
-    /// Announces that no further streams are served. With NO_ERROR the open ones are finished, then
-    /// the connection is closed; with any other code it ends here.
+    /// Sends GOAWAY, so that no new streams are served. With NO_ERROR the connection closes after its open streams
+    /// finish; any other code ends it immediately.
     pub fn go_away(&mut self, code: ErrorCode, debug: &[u8]) {
         if let Phase::Dead(_) = self.phase {
             return;
@@ -199,7 +199,7 @@ impl Connection {
         }
     }
 
-    /// Nothing will come out any more: the socket can be closed.
+    /// Whether the connection is finished and all output has been taken, so that the socket can be closed.
     pub fn is_closed(&self) -> bool {
         let is_over = match self.phase {
             Phase::Dead(_) => true,
@@ -208,20 +208,20 @@ impl Connection {
         is_over && self.output.is_empty()
     }
 
-    /// False while the client is to be left waiting: it does not read what it asked for. This is
-    /// the only reason not to read from it; in particular DATA that is queued because windows are
-    /// closed is none, since the frames that open them have to be read.
+    /// Whether to keep reading from the socket. False only while the client is not reading its responses. DATA that is
+    /// blocked by flow control does not count, because the WINDOW_UPDATE frames that unblock it must be read.
     pub fn wants_input(&self) -> bool {
         self.output.control_bytes() <= self.limits.control_queue_bytes_pause
             && self.output.len() <= self.limits.output_bytes_pause
     }
 
-    /// Replaces the application's note on a stream, and returns the one before. A note ends with its stream.
+    /// Replaces the byte that the application stores with a stream, and returns the old value. It is dropped with the
+    /// stream.
     pub fn swap_memo(&mut self, stream: StreamId, memo: Option<u8>) -> Option<u8> {
         std::mem::replace(&mut self.streams.get_mut(stream)?.memo, memo)
     }
 
-    /// Streams that are not closed.
+    /// The number of streams that are not closed.
     pub fn stream_count(&self) -> usize {
         self.streams.len()
     }

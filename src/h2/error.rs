@@ -1,11 +1,10 @@
-//! Error codes and the two kinds of error of RFC 9113, 5.4.
+//! HTTP/2 error codes, and stream and connection errors (RFC 9113, 5.4).
 
 use std::fmt;
 
 use super::StreamId;
 
-/// An error code as it stands in RST_STREAM and GOAWAY frames (RFC 9113, 7). Unknown ones are kept
-/// as they are.
+/// The error code in a RST_STREAM or GOAWAY frame (RFC 9113, 7). Unknown codes are preserved.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ErrorCode(pub u32);
 
@@ -25,7 +24,7 @@ impl ErrorCode {
     pub const INADEQUATE_SECURITY: ErrorCode = ErrorCode(0xc);
     pub const HTTP_1_1_REQUIRED: ErrorCode = ErrorCode(0xd);
 
-    /// The name of the RFC, where there is one.
+    /// Returns the code's name in the RFC, or `None` for an unknown code.
     pub fn name(self) -> Option<&'static str> {
         const NAMES: [&str; 14] = [
             "NO_ERROR",
@@ -62,11 +61,11 @@ impl fmt::Display for ErrorCode {
     }
 }
 
-/// The connection is over: a GOAWAY with this code is in the output. Flush and close.
+/// A connection error. A GOAWAY with this code is already in the output: flush it and close the socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fatal {
     pub code: ErrorCode,
-    /// What the peer did, for the log; sent as debug data as well.
+    /// A description of the error, which is logged and sent as the GOAWAY's debug data.
     pub reason: &'static str,
 }
 
@@ -78,12 +77,12 @@ impl fmt::Display for Fatal {
 
 impl std::error::Error for Fatal {}
 
-/// What a frame can have done wrong.
+/// A protocol error caused by a received frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Violation {
-    /// RFC 9113, 5.4.2: the stream is reset, the connection goes on.
+    /// A stream error (RFC 9113, 5.4.2): the stream is reset and the connection stays open.
     Stream(StreamId, ErrorCode),
-    /// RFC 9113, 5.4.1.
+    /// A connection error (RFC 9113, 5.4.1).
     Connection(Fatal),
 }
 

@@ -1,6 +1,6 @@
-//! One header field and what it may be in a request (RFC 9113, 8.2 and 8.3).
+//! A header field, and its validation for requests (RFC 9113, 8.2 and 8.3).
 //!
-//! A field is judged once, when it is made; fields of the dynamic table carry the verdict along.
+//! A field is classified once, on creation. Entries of the dynamic table keep their class, so reuse needs no check.
 
 use bytes::Bytes;
 
@@ -20,13 +20,13 @@ pub enum Class {
     ContentLength,
     Host,
     Regular,
-    /// Makes any request malformed: characters that are not allowed, fields of HTTP/1.1
-    /// connections, pseudo-header fields that requests do not have.
+    /// A field that makes any request malformed: it has forbidden characters, is specific to HTTP/1.1 connections, or
+    /// is a pseudo-header that requests may not have.
     Malformed,
 }
 
 impl Field {
-    /// Copies both into one allocation.
+    /// Creates a field, copying name and value into a single allocation.
     pub fn new(name: &[u8], value: &[u8]) -> Field {
         let mut both = Vec::with_capacity(name.len() + value.len());
         both.extend_from_slice(name);
@@ -66,8 +66,8 @@ impl Class {
     }
 }
 
-/// RFC 9113, 8.2.1: visible ASCII without upper case; no colon, since those pseudo-header fields
-/// that exist have been recognised before.
+/// Whether `name` is visible ASCII without upper case (RFC 9113, 8.2.1). Colons are rejected, because the caller has
+/// already matched the valid pseudo-headers.
 const fn is_valid_name(name: &[u8]) -> bool {
     let mut i = 0;
     while i < name.len() {
@@ -79,8 +79,8 @@ const fn is_valid_name(name: &[u8]) -> bool {
     !name.is_empty()
 }
 
-/// RFC 9113, 8.2.1: no NUL, CR, LF. The RFC forbids white space around a value as well, but clients send what their
-/// callers give them, and Go servers accept it.
+/// Whether `value` is free of NUL, CR and LF (RFC 9113, 8.2.1). The RFC also forbids leading and trailing whitespace,
+/// but clients send it if their callers do, and Go servers accept it.
 const fn is_valid_value(value: &[u8]) -> bool {
     let mut i = 0;
     while i < value.len() {

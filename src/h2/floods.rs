@@ -1,8 +1,8 @@
-//! Budgets for what costs the peer little and this end more: each a bucket that leaks.
+//! Leaky-bucket rate limits for frames that are cheap for the client to send but costly for the server.
 
 use super::limits::Rate;
 
-/// Thousandths of an event, so that a slow leak over a short time is not lost.
+/// Bucket levels are in thousandths of an event, so that a slow leak over a few milliseconds is not rounded to zero.
 const SCALE: u64 = 1_000;
 
 #[derive(Debug, Default, Clone, Copy)]
@@ -12,7 +12,7 @@ pub(super) struct Bucket {
 }
 
 impl Bucket {
-    /// Counts one event; false when that is one too many.
+    /// Counts one event. Returns false if it exceeds the rate limit.
     pub fn admit(&mut self, rate: Rate, now_ms: u64) -> bool {
         let elapsed_ms = now_ms.saturating_sub(self.at_ms);
         let leaked = elapsed_ms.saturating_mul(u64::from(rate.per_second));

@@ -6,7 +6,7 @@ use super::limits::WINDOW_BYTES_MAX;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FlowError;
 
-/// What this end may still send. Negative when the peer lowered its initial window meanwhile.
+/// The number of bytes that the server may still send. It can go negative if the peer lowers its initial window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SendWindow(i64);
 
@@ -20,12 +20,12 @@ impl SendWindow {
         usize::try_from(self.0).unwrap_or(0)
     }
 
-    /// WINDOW_UPDATE.
+    /// Applies a WINDOW_UPDATE.
     pub fn grow(&mut self, increment: u32) -> Result<(), FlowError> {
         self.shift(i64::from(increment))
     }
 
-    /// A change of SETTINGS_INITIAL_WINDOW_SIZE (RFC 9113, 6.9.2).
+    /// Applies a change of SETTINGS_INITIAL_WINDOW_SIZE (RFC 9113, 6.9.2).
     pub fn shift(&mut self, difference: i64) -> Result<(), FlowError> {
         let shifted = self.0 + difference;
         if shifted > i64::from(WINDOW_BYTES_MAX) {
@@ -35,15 +35,15 @@ impl SendWindow {
         Ok(())
     }
 
-    /// The caller sends no more than is available.
+    /// Subtracts sent bytes. The caller must not send more than `available`.
     #[inline]
     pub fn take(&mut self, sent: usize) {
         self.0 -= sent as i64;
     }
 }
 
-/// What the peer may still send, and what it has sent that has been consumed but not yet been given
-/// back to it. `open + owed + held by the application == size` at all times.
+/// The receive side of flow control. `open` is how many bytes the peer may still send; `owed` is how many were consumed
+/// but not yet returned in a WINDOW_UPDATE. Invariant: `open + owed + bytes held by the application == size`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReceiveWindow {
     open: u32,
@@ -62,7 +62,7 @@ impl ReceiveWindow {
         Ok(())
     }
 
-    /// Gives bytes back; the increment to announce when half the window has gathered.
+    /// Marks bytes as consumed. Returns the increment for a WINDOW_UPDATE once half the window has been consumed.
     #[inline]
     pub fn consume(&mut self, bytes: u32) -> Option<u32> {
         self.owed += bytes;

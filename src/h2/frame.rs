@@ -1,4 +1,4 @@
-//! Frames: layout, and what each kind demands of its own form (RFC 9113, 4 and 6).
+//! Parsing, validation and encoding of HTTP/2 frames (RFC 9113, 4 and 6).
 //!
 //! ```text
 //! +-----------------------------------------------+
@@ -89,7 +89,7 @@ pub struct FrameHeader {
 }
 
 impl FrameHeader {
-    /// None when there are fewer than nine octets.
+    /// Parses a frame header. Returns `None` if fewer than nine bytes are available.
     #[inline]
     pub fn parse(octets: &[u8]) -> Option<FrameHeader> {
         let &[l2, l1, l0, kind, flags, s3, s2, s1, s0, ..] = octets else { return None };
@@ -119,11 +119,11 @@ impl FrameHeader {
 pub struct HeadersParts {
     /// The field block fragment within the payload.
     pub fragment: Range<usize>,
-    /// The deprecated priority fields name the stream itself.
+    /// Whether the deprecated priority fields make the stream depend on itself, which is an error.
     pub depends_on_itself: bool,
 }
 
-/// Where the data lies within the payload of a DATA frame.
+/// Validates a DATA frame and returns the range of its payload without padding.
 #[inline]
 pub(super) fn data(header: &FrameHeader, payload: &[u8]) -> Result<Range<usize>, Violation> {
     on_stream(header)?;
@@ -146,7 +146,7 @@ pub(super) fn headers(header: &FrameHeader, payload: &[u8]) -> Result<HeadersPar
     Ok(HeadersParts { fragment, depends_on_itself })
 }
 
-/// PRIORITY is deprecated and means nothing, but its form is still checked (RFC 9113, 6.3).
+/// Validates a PRIORITY frame. It is deprecated and ignored, but must still be well formed (RFC 9113, 6.3).
 pub(super) fn priority(header: &FrameHeader, payload: &[u8]) -> Result<(), Violation> {
     on_stream(header)?;
     let &[d3, d2, d1, d0, _weight] = payload else {
@@ -179,7 +179,7 @@ pub(super) fn go_away(header: &FrameHeader, payload: &[u8]) -> Result<(), Violat
     Ok(())
 }
 
-/// The increment, 0 included: what that means depends on the stream.
+/// Parses the increment of a WINDOW_UPDATE. The caller rejects 0, as a stream or a connection error.
 #[inline]
 pub(super) fn window_update(payload: &[u8]) -> Result<u32, Violation> {
     match payload.try_into() {
@@ -241,8 +241,7 @@ pub fn write_window_update(stream: StreamId, increment: u32, out: &mut Vec<u8>) 
     out.extend_from_slice(&increment.to_be_bytes());
 }
 
-/// HEADERS, and CONTINUATION frames where the block is longer than a frame may be. `prefix` comes
-/// before the block.
+/// Writes `prefix` and `block` as a HEADERS frame, followed by CONTINUATION frames if they do not fit in one frame.
 pub fn write_headers(
     stream: StreamId,
     prefix: &[u8],

@@ -1,18 +1,17 @@
-//! What is to be sent, without a copy of what is large: octets of a buffer, and between them octets that
-//! stay where they are.
+//! An output buffer for vectored writes: small writes are copied, and large chunks are referenced without copying.
 
 use bytes::{Buf, Bytes};
 use std::io::IoSlice;
 
-/// Where output goes.
+/// A destination for a connection's output.
 pub trait Sink {
     fn len(&self) -> usize;
     fn is_empty(&self) -> bool {
         self.len() == 0
     }
-    /// What is appended here comes behind all there is.
+    /// Returns a buffer to write to. Bytes appended to it follow all earlier output.
     fn buffer(&mut self) -> &mut Vec<u8>;
-    /// Appends octets that may be kept and need not be copied.
+    /// Appends a chunk, which the sink may keep by reference instead of copying it.
     fn share(&mut self, octets: Bytes);
 }
 
@@ -33,7 +32,7 @@ impl Sink for Vec<u8> {
 #[derive(Debug, Default)]
 pub struct Gathered {
     buffer: Vec<u8>,
-    /// Shared octets, each with where in `buffer` it is to stand.
+    /// The chunks kept by reference, each with the offset in `buffer` at which it belongs.
     shared: Vec<(usize, Bytes)>,
     shared_bytes: usize,
 }
@@ -54,19 +53,19 @@ impl Sink for Gathered {
 }
 
 impl Gathered {
-    /// Keeps its memory.
+    /// Discards the output but keeps the allocated capacity.
     pub fn clear(&mut self) {
         self.buffer.clear();
         self.shared.clear();
         self.shared_bytes = 0;
     }
 
-    /// All in one piece, if nothing is shared.
+    /// Returns the output as one slice, or `None` if it includes shared chunks.
     pub fn as_slice(&self) -> Option<&[u8]> {
         self.shared.is_empty().then_some(&self.buffer)
     }
 
-    /// All in one piece, to be changed.
+    /// Copies any shared chunks into one contiguous buffer, and returns that buffer for modification.
     pub fn flatten(&mut self) -> &mut Vec<u8> {
         if !self.shared.is_empty() {
             self.buffer = self.rest(0);
@@ -76,14 +75,14 @@ impl Gathered {
         &mut self.buffer
     }
 
-    /// A copy of all behind the first `from` octets.
+    /// Returns a copy of the output from offset `from` on.
     pub fn rest(&self, from: usize) -> Vec<u8> {
         let mut rest = Vec::with_capacity(self.len().saturating_sub(from));
         self.slices(from).for_each(|slice| rest.extend_from_slice(slice));
         rest
     }
 
-    /// All behind the first `from` octets, in order, to be sent with one call.
+    /// Appends the output from offset `from` on to `out`, as slices for one vectored write.
     pub fn io_slices<'a>(&'a self, from: usize, out: &mut impl Extend<IoSlice<'a>>) {
         out.extend(self.slices(from).map(IoSlice::new));
     }

@@ -1,4 +1,4 @@
-//! The head of a request, made from the fields of one block (RFC 9113, 8.3).
+//! The headers of a request, built and validated from one header block (RFC 9113, 8.3).
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -9,10 +9,10 @@ use smallvec::SmallVec;
 
 use super::field::{Class, Field};
 
-/// Method, path and fields of a request.
+/// The method, path and other headers of a request.
 ///
-/// What a client repeats with each request is in [`CommonHead`], to which this dereferences; the
-/// fields that differ from one to the next are beside it.
+/// Headers that a client repeats in every request are in a shared [`CommonHead`], to which this type dereferences. Only
+/// the headers that vary between requests are stored here.
 #[derive(Debug)]
 pub struct RequestHead {
     common: Arc<CommonHead>,
@@ -21,18 +21,18 @@ pub struct RequestHead {
 
 pub(super) type OwnFields = SmallVec<[(Bytes, Bytes); 1]>;
 
-/// The part of a head that many requests share.
+/// The headers that many requests of a connection share.
 #[derive(Debug)]
 pub struct CommonHead {
     pub method: Bytes,
     /// Empty for CONNECT only.
     pub path: Bytes,
     pub scheme: Bytes,
-    /// `:authority`, or else `host`; may be empty.
+    /// The value of `:authority`, or of `host` if that is missing. May be empty.
     pub authority: Bytes,
     pub content_length: Option<u64>,
-    /// For the layer above: what it found out about method and path, to find it again with the
-    /// next request that has them from here. Not about other fields, which may differ.
+    /// A cache for the layer above, to reuse its routing result for later requests that share these headers. The value
+    /// must depend only on method and path, because other headers may differ.
     pub memo: OnceLock<usize>,
     fields: Vec<(Bytes, Bytes)>,
 }
@@ -46,23 +46,22 @@ impl RequestHead {
         &self.common
     }
 
-    /// The first value of this name.
+    /// Returns the first value of the header `name`.
     pub fn get(&self, name: &[u8]) -> Option<&Bytes> {
         self.fields().find(|field| field.0 == name).map(|field| &field.1)
     }
 
-    /// All values of this name.
+    /// Returns all values of the header `name`.
     pub fn get_all<'a>(&'a self, name: &'a [u8]) -> impl Iterator<Item = &'a Bytes> {
         self.fields().filter(move |field| field.0 == name).map(|field| &field.1)
     }
 
-    /// All fields that are not pseudo-header fields, names in lower case. Fields of one name need not
-    /// be in the order of the block.
+    /// Iterates over all headers except pseudo-headers; names are lower case. Repeated headers may be out of order.
     pub fn fields(&self) -> impl Iterator<Item = &(Bytes, Bytes)> {
         self.common.fields.iter().chain(&self.own)
     }
 
-    /// Upper bound of the memory that the head keeps, in bytes.
+    /// An upper bound on the memory that these headers use, in bytes.
     pub fn bytes(&self) -> usize {
         let of_field =
             |(name, value): &(Bytes, Bytes)| name.len() + value.len() + size_of::<(Bytes, Bytes)>();
@@ -78,11 +77,11 @@ impl Deref for RequestHead {
     }
 }
 
-/// RFC 9113, 8.1.1.
+/// The error for a malformed request (RFC 9113, 8.1.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Malformed;
 
-/// Takes the fields of a block in their order.
+/// Builds a [`RequestHead`] from the fields of a header block, pushed in order.
 #[derive(Debug, Default)]
 pub(super) struct HeadBuilder {
     method: Option<Bytes>,
@@ -128,6 +127,7 @@ impl HeadBuilder {
 
     fn pseudo(&mut self, value: Bytes, slot: fn(&mut HeadBuilder) -> &mut Option<Bytes>) {
         let is_second = slot(self).replace(value).is_some();
+        // A pseudo-header must be unique and precede all regular headers.
         self.is_malformed |= is_second || self.has_others;
         self.has_pseudo = true;
     }
@@ -155,7 +155,7 @@ impl HeadBuilder {
         Ok(RequestHead { common: Arc::new(common), own: self.own })
     }
 
-    /// Trailers must be well formed; nothing in them is used.
+    /// Checks that the fields are valid as trailers. Their values are not used.
     pub fn check_trailers(self) -> Result<(), Malformed> {
         if self.is_malformed || self.has_pseudo { Err(Malformed) } else { Ok(()) }
     }

@@ -1,14 +1,13 @@
-//! Heads are mostly the same from one request of a client to the next; two caches make use of it.
+//! Two caches of decoded request headers, which exploit that a client's headers change little between requests.
 //!
-//! *Whole blocks*: the same octets, while the dynamic table is the same, are the same head. That is
-//! every request of a client that sends nothing new.
+//! *Whole blocks*: identical bytes decode to identical headers as long as the HPACK dynamic table is unchanged. This
+//! covers every request of a client that sends no new header values.
 //!
-//! *Patterns*: many clients send a deadline with each request, which is a new literal, enters the
-//! table, and moves all indices. But the entries the block refers to are the same entries. So a
-//! pattern is the sequence of entries by their identity, with gaps for literals; a block that fits
-//! shares the [`CommonHead`] and has only the literals of its own.
+//! *Patterns*: many clients send a new `grpc-timeout` with each request. That literal enters the dynamic table and
+//! shifts all indices, but the block still refers to the same entries. A pattern is therefore a sequence of stable
+//! entry IDs, with gaps for literals. A block that matches shares the [`CommonHead`] and stores only its literals.
 //!
-//! Both keep what has come twice, so that what never repeats costs little and drives nothing out.
+//! Both caches admit an item only when it is seen for the second time, so one-off headers are cheap and evict nothing.
 
 use std::collections::VecDeque;
 use std::hash::{BuildHasher, Hash};
@@ -40,18 +39,18 @@ struct CachedBlock {
     head: Arc<RequestHead>,
 }
 
-/// A field of a block by its identity; none for a literal.
+/// One field of a header block, with the ID of its HPACK table entry, or `None` for a literal.
 type Place = (Option<FieldId>, Field);
 
 #[derive(Debug)]
 struct Pattern {
-    /// What is in a gap is from the block the pattern was made of, and means nothing.
+    /// The fields in order. A gap (a literal) holds a leftover value from the original block, which is ignored.
     places: Box<[Place]>,
     common: Arc<CommonHead>,
 }
 
 impl HeadCache {
-    /// The head of this block, if it is known and the table is as it was then.
+    /// Returns the cached headers for `block`, if it was decoded under the same table generation.
     #[inline]
     pub fn find(&self, generation: u64, block: &[u8]) -> Option<Arc<RequestHead>> {
         self.blocks
@@ -60,7 +59,7 @@ impl HeadCache {
             .map(|cached| Arc::clone(&cached.head))
     }
 
-    /// Offers a head whose block has been decoded without change of the table.
+    /// Offers decoded headers for caching. Decoding `block` must not have changed the dynamic table.
     pub fn offer(&mut self, generation: u64, block: &[u8], head: &Arc<RequestHead>) {
         if block.len() > HEAD_BLOCK_BYTES_CACHED_MAX || !self.met_once.has_met((generation, block))
         {
@@ -73,7 +72,7 @@ impl HeadCache {
         }
     }
 
-    /// Takes the fields of a block that is not known as a whole.
+    /// Starts matching a block against the patterns, field by field, after `find` has missed.
     pub fn fields(&mut self) -> BlockFields<'_> {
         BlockFields {
             cache: self,
@@ -82,7 +81,8 @@ impl HeadCache {
         }
     }
 
-    /// A pattern that begins with the first `len` places of another, and goes on as asked.
+    /// Finds a pattern that shares its first `len` slots with pattern `begins_like`, and whose rest satisfies
+    /// `goes_on`.
     fn find_pattern(
         &self,
         begins_like: usize,
@@ -99,20 +99,20 @@ impl HeadCache {
     }
 }
 
-/// The fields of one block on their way to a head.
+/// Collects the decoded fields of one block, and matches them against the cached patterns.
 #[derive(Debug)]
 pub(super) struct BlockFields<'c> {
     cache: &'c mut HeadCache,
     progress: Progress,
-    /// Literals that stand in gaps of the pattern, in their order.
+    /// The literals that fill the gaps of the matched pattern, in order.
     own: OwnFields,
 }
 
 #[derive(Debug)]
 enum Progress {
-    /// The fields are the first `len` places of this pattern.
+    /// The fields so far match the first `len` slots of this pattern.
     Fits { pattern: usize, len: usize },
-    /// No pattern has them.
+    /// No pattern matches, so the fields are collected here.
     New(Vec<Place>),
 }
 
@@ -184,7 +184,7 @@ impl BlockFields<'_> {
         Ok(head)
     }
 
-    /// The fields so far as what they are, since no pattern has what comes next.
+    /// Stops matching because no pattern fits, and rebuilds the list of the fields seen so far.
     #[cold]
     fn leave_pattern(&mut self) {
         let Progress::Fits { pattern, len } = self.progress else { return };
@@ -202,12 +202,12 @@ impl BlockFields<'_> {
     }
 }
 
-/// Hashes of what has been met once, newest first.
+/// Hashes of recently seen items, newest first.
 #[derive(Debug, Default)]
 struct MetOnce(VecDeque<u64>);
 
 impl MetOnce {
-    /// False the first time.
+    /// Records `what`, and returns whether it was seen before.
     fn has_met(&mut self, what: impl Hash) -> bool {
         let hash = FxBuildHasher.hash_one(what);
         if self.0.contains(&hash) {
@@ -219,7 +219,7 @@ impl MetOnce {
     }
 }
 
-/// Adds to a list that has a bound; beyond it the oldest makes room.
+/// Adds `item` to a list of at most `len_max` items. A full list overwrites its oldest item.
 fn keep<T>(list: &mut Vec<T>, next: &mut usize, len_max: usize, item: T) {
     if list.len() < len_max {
         return list.push(item);

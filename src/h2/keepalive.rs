@@ -1,12 +1,11 @@
-//! Who may ping how often, and when a silent peer is given up; both as grpc-go does it, since
-//! clients are tuned to that.
+//! Limits how often a client may ping, and detects dead clients. Both follow grpc-go, which clients are tuned for.
 
 use super::limits::Limits;
 
-/// Judges the client's pings.
+/// Enforces the minimum interval between client pings. A ping that comes too early counts as a strike.
 ///
-/// A client that measures the bandwidth-delay product pings whenever it receives data. Those pings
-/// are no offence: after each HEADERS or DATA frame sent, one ping is free and clears the strikes.
+/// A client that measures the bandwidth-delay product pings whenever it receives data. To allow that, the first ping
+/// after the server has sent HEADERS or DATA is always accepted and resets the strikes.
 #[derive(Debug, Default)]
 pub(super) struct PingPolicy {
     last_ping_ms: Option<u64>,
@@ -15,13 +14,13 @@ pub(super) struct PingPolicy {
 }
 
 impl PingPolicy {
-    /// HEADERS or DATA have been sent.
+    /// Records that HEADERS or DATA were sent, so that the next ping is always accepted.
     #[inline]
     pub fn forgive(&mut self) {
         self.is_forgiving = true;
     }
 
-    /// False when this ping is one too many.
+    /// Counts a client ping. Returns false if the client has exceeded the allowed strikes.
     pub fn admit(&mut self, limits: &Limits, has_streams: bool, now_ms: u64) -> bool {
         if limits.ping_min_interval_ms == 0 {
             return true;
@@ -43,7 +42,7 @@ impl PingPolicy {
     }
 }
 
-/// Decides when the client is pinged and when it counts as gone.
+/// Decides when to ping an idle client, and when to consider it dead.
 #[derive(Debug, Default)]
 pub(super) struct Keepalive {
     last_read_ms: u64,
@@ -54,7 +53,7 @@ pub(super) struct Keepalive {
 pub(super) enum Due {
     Nothing,
     Ping,
-    /// No byte since the ping.
+    /// The keepalive timeout has passed without any input since the ping.
     Gone,
 }
 

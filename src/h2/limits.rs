@@ -1,66 +1,66 @@
-//! Every limit of the layer, with its origin.
+//! The limits of the HTTP/2 layer, each with its origin.
 
 /// The limits of a connection. The defaults are those of etcd's gRPC server where it has one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// SETTINGS_MAX_CONCURRENT_STREAMS. etcd has 2^32 - 1; no client depends on the figure, and a
-    /// finite one bounds memory.
+    /// SETTINGS_MAX_CONCURRENT_STREAMS. etcd allows 2^32 - 1; no client depends on that, and a lower limit bounds
+    /// memory.
     pub concurrent_streams_max: u32,
-    /// SETTINGS_INITIAL_WINDOW_SIZE: what a client may send on a stream ahead of its consumption. The server's
-    /// connections announce less, and give a stream this window when there is room for its request.
+    /// SETTINGS_INITIAL_WINDOW_SIZE: how many unconsumed bytes a client may send on one stream. Paced connections
+    /// announce less, and grant this window once the server has memory for the stream's request.
     pub stream_window_bytes: u32,
-    /// The same for the connection as a whole.
+    /// The receive window of the whole connection.
     pub connection_window_bytes: u32,
     /// SETTINGS_MAX_HEADER_LIST_SIZE, advertised and enforced. Go's HTTP server, which serves etcd's TLS ports, has the
-    /// same limit. grpc-go, which serves etcd without TLS, accepts 16 MiB, but decoding so much would hold up other
-    /// clients. A request above the limit is reset with FRAME_SIZE_ERROR, as in grpc-go; its connection goes on.
+    /// same limit. grpc-go, which serves etcd without TLS, accepts 16 MiB, but decoding that much would delay other
+    /// clients. A larger request is reset with FRAME_SIZE_ERROR, as in grpc-go; its connection stays open.
     pub header_list_bytes_max: usize,
-    /// An encoded block above this ends the connection, and so does a list above four times the
-    /// size that is accepted, as in the h2 crate.
+    /// Maximum size of an encoded header block; a larger one ends the connection. So does a decoded list of over four
+    /// times `header_list_bytes_max`, as in the h2 crate.
     pub header_block_bytes_max: usize,
-    /// CONTINUATION frames of one block. The h2 crate: block / frame * 1.25.
+    /// Maximum number of CONTINUATION frames per header block. The h2 crate's formula: block size / frame size * 1.25.
     pub continuation_frames_max: u32,
-    /// RST_STREAM frames for requests that have had no reply yet (rapid reset, CVE-2023-44487).
-    /// The h2 crate: 20 at a time. Here a request costs little to begin, and a client whose
-    /// deadlines all pass at once, under the load of others, is no attacker.
+    /// Rate limit for client resets of streams that have no response yet (rapid reset, CVE-2023-44487). The h2 crate
+    /// allows 20 at a time. This limit is higher because starting a request is cheap here, and under load an honest
+    /// client's deadlines can all expire at once.
     pub peer_resets: Rate,
-    /// Streams this end resets for errors of the peer (CVE-2025-8671). The h2 crate: 1,024 in the
-    /// life of a connection; here the count leaks, since connections live for months.
+    /// Rate limit for streams that the server resets because of client errors (CVE-2025-8671). The h2 crate allows
+    /// 1,024 per connection; here it is a rate, because connections live for months.
     pub own_resets: Rate,
-    /// SETTINGS frames, each of which wants an acknowledgement (CVE-2019-9515).
+    /// Rate limit for SETTINGS frames, each of which needs an acknowledgement (CVE-2019-9515).
     pub settings: Rate,
-    /// DATA frames without data that do not end a stream (CVE-2019-9518). The h2 crate: 100.
+    /// Rate limit for empty DATA frames that do not end a stream (CVE-2019-9518). The h2 crate allows 100.
     pub empty_data: Rate,
-    /// Replies to control frames not yet taken, about 1,000 frames. Go's net/http2: 10,000 frames.
+    /// Maximum bytes of unsent responses to control frames, about 1,000 frames. Go's net/http2 allows 10,000 frames.
     pub control_queue_bytes_max: usize,
-    /// Above this `wants_input` is false. 100 frames, as grpc-go 1.82.1.
+    /// Reading pauses (`wants_input` is false) above this many bytes of unsent control frames: 100 frames, as in
+    /// grpc-go 1.82.1.
     pub control_queue_bytes_pause: usize,
-    /// Above this much output that only waits for being taken, `wants_input` is false. DATA that
-    /// waits for the client's windows does not count: what opens them has to be read.
+    /// Reading pauses (`wants_input` is false) above this many bytes of output that is ready to send. DATA blocked by
+    /// flow control does not count, because the frames that unblock it must be read.
     pub output_bytes_pause: usize,
     /// etcd's `--grpc-keepalive-min-time`. 0: clients may ping as often as they like.
     pub ping_min_interval_ms: u64,
-    /// grpc-go: pings without a stream are a strike unless two hours apart.
+    /// Minimum interval between client pings while no stream is open: two hours, as in grpc-go.
     pub ping_idle_interval_ms: u64,
-    /// etcd: false.
+    /// Whether clients may ping at the normal rate while no stream is open. False in etcd.
     pub ping_without_stream: bool,
-    /// grpc-go: this many strikes are forgiven, the next one is `too_many_pings`.
+    /// How many early pings are tolerated; the next ends the connection with `too_many_pings`. As in grpc-go.
     pub ping_strikes_max: u32,
-    /// etcd's `--grpc-keepalive-interval`: after this long without a byte from the client it is
-    /// pinged.
+    /// etcd's `--grpc-keepalive-interval`: the client is pinged after this long without any input.
     pub keepalive_interval_ms: u64,
-    /// etcd's `--grpc-keepalive-timeout`: and after this long without an answer it is gone.
+    /// etcd's `--grpc-keepalive-timeout`: the connection is closed if no input arrives this long after a ping.
     pub keepalive_timeout_ms: u64,
-    /// Preface and SETTINGS of the client must have come by then, and later each header block
-    /// within this time. The TLS handshake has the same limit.
+    /// Timeout for the client's preface and first SETTINGS, and later for completing each header block. The TLS
+    /// handshake has the same timeout.
     pub handshake_timeout_ms: u64,
-    /// The client must acknowledge the settings by then.
+    /// Timeout for the client to acknowledge the server's SETTINGS.
     pub settings_timeout_ms: u64,
-    /// How long a peer may take to read the last words (GOAWAY) before they are dropped.
+    /// How long the client has to read the final GOAWAY after a connection error, before the output is dropped.
     pub linger_timeout_ms: u64,
 }
 
-/// A bucket that leaks: `burst` events at once, `per_second` on the average.
+/// A leaky-bucket rate limit: up to `burst` events at once, and `per_second` on average.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rate {
     pub burst: u32,
@@ -99,39 +99,40 @@ impl Default for Limits {
 /// SETTINGS_MAX_FRAME_SIZE of both directions: the RFC's minimum and default. Larger frames would
 /// only let one stream hold up the others for longer.
 pub(crate) const FRAME_BYTES_MAX: usize = 16_384;
-/// The window of the RFC before any SETTINGS or WINDOW_UPDATE.
+/// The RFC's initial flow-control window, before any SETTINGS or WINDOW_UPDATE.
 pub(super) const WINDOW_BYTES_DEFAULT: u32 = 65_535;
-/// The initial window of the streams of a paced connection: the RFC's default, with which grpc-go's server begins, too.
+/// The initial stream window of a paced connection. It is the RFC's default, which grpc-go's server also starts with.
 pub(super) const PACED_WINDOW_BYTES: u32 = WINDOW_BYTES_DEFAULT;
-/// The same while many requests wait. Chosen: ten thousand waiting requests take 40 MiB.
+/// The initial stream window of a paced connection while many requests are waiting. Chosen so that ten thousand waiting
+/// requests use 40 MiB.
 pub(crate) const PACED_WINDOW_NARROW_BYTES: u32 = 4 << 10;
 /// A connection is paced only if the full window of a stream is at least this many times its initial one.
 pub(super) const PACED_WINDOW_SHARE_MIN: u32 = 4;
 /// The largest window (RFC 9113, 6.9.1).
 pub(super) const WINDOW_BYTES_MAX: u32 = (1 << 31) - 1;
-/// DATA up to this size is copied into the output at once; larger is kept and waits.
+/// DATA up to this size is copied straight into the output buffer. Larger DATA is queued without copying.
 pub(super) const COPY_BYTES_MAX: usize = 4_096;
-/// Parts of queued DATA below this are copied into what is sent: a piece more for the kernel to gather
-/// costs about as much.
+/// Queued chunks smaller than this are copied instead of shared: an extra slice in a vectored write costs about as much
+/// as the copy.
 pub(super) const SHARED_BYTES_MIN: usize = 2_048;
-/// When this little room is left in what is taken, DATA waits for the next time instead of being
-/// cut into crumbs.
+/// If less than this is left of a `take_output` budget, queued DATA waits for the next call instead of going out as a
+/// tiny frame.
 pub(super) const CRUMB_BYTES: usize = 1_024;
-/// DATA is copied at once only while the output is shorter than this.
+/// DATA is copied straight into the output buffer only while that buffer is shorter than this.
 pub(super) const OUTPUT_BYTES_SOFT_MAX: usize = 64 << 10;
-/// Buffers that have grown beyond this are given back when they are empty.
+/// Buffers that have grown beyond this size are freed when they become empty.
 pub(super) const BUFFER_BYTES_KEPT: usize = 64 << 10;
-/// An event queue that has grown beyond this is given back when it is empty.
+/// An event queue that has grown beyond this capacity is freed when it becomes empty.
 pub(super) const EVENTS_KEPT: usize = 1_024;
-/// Streams reset by this end whose late frames are still let pass in silence. The h2 crate: 50.
+/// How many streams reset by the server are remembered, so that their late frames are ignored. The h2 crate keeps 50.
 pub(super) const RESET_STREAMS_REMEMBERED: usize = 64;
-/// Streams closed otherwise that get the exact error of the RFC for late frames.
+/// How many otherwise closed streams are remembered, so that their late frames get the exact error of the RFC.
 pub(super) const CLOSED_STREAMS_REMEMBERED: usize = 16;
-/// Header blocks kept decoded.
+/// Number of decoded header blocks cached per connection.
 pub(super) const HEADS_CACHED: usize = 16;
-/// Patterns of header blocks kept.
+/// Number of header patterns cached per connection.
 pub(super) const HEAD_PATTERNS_CACHED: usize = 16;
-/// Blocks longer than this are not kept.
+/// Header blocks longer than this are not cached.
 pub(super) const HEAD_BLOCK_BYTES_CACHED_MAX: usize = 1_024;
-/// Heads whose fields take more than this make no pattern.
+/// Header lists larger than this are not cached as a pattern.
 pub(super) const HEAD_PATTERN_BYTES_MAX: usize = 16 << 10;

@@ -1,14 +1,13 @@
 //! The server side of HTTP/2 (RFC 9113) as a state machine: bytes and the time go in, events and
 //! bytes come out.
 //!
-//! A folder is a layer, a file a frame or a concept of the RFC. `connection` is what the outside
-//! sees; `receive` takes frames apart and judges them, `send` puts them together under flow control.
+//! Each file covers one frame type or concept of the RFC. `connection` is the interface; `receive` parses and validates
+//! frames; `send` builds frames under flow control.
 //!
 //! Invariants:
-//! - No bytes from a peer make it panic or grow without bound: every queue and every rate has its
-//!   figure in [`Limits`].
-//! - After a [`Fatal`] error nothing changes any more but the output, which ends with a GOAWAY.
-//! - Never more DATA leaves than the windows of stream and connection allow.
+//! - No input can cause a panic or unbounded growth: every queue and every rate is bounded in [`Limits`].
+//! - After a [`Fatal`] error only the output changes, and it ends with a GOAWAY.
+//! - The DATA sent never exceeds the stream's or the connection's flow-control window.
 //!
 //! It deliberately does not know sockets, clocks, TLS, gRPC, or the meaning of any header field.
 
@@ -44,6 +43,6 @@ pub(crate) use limits::{FRAME_BYTES_MAX, PACED_WINDOW_NARROW_BYTES};
 pub use limits::{Limits, Rate};
 pub use send::Payload;
 
-/// Odd for the streams of a client; 0 is the connection itself. Never used twice.
+/// An HTTP/2 stream ID. Client streams are odd, and 0 means the connection. IDs are never reused on a connection.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct StreamId(pub u32);

@@ -1,7 +1,7 @@
 //! Lets the application decide when a client may send a large request.
 //!
-//! A paced connection announces a small initial window. A stream gets its full window only from
-//! [`Connection::open_window`]. The window of the connection is always given back, so a waiting stream blocks no other
+//! A paced connection announces a small initial stream window. A stream gets its full window only from
+//! [`Connection::open_window`]. The connection window is always replenished, so a waiting stream blocks no other
 //! stream, and resets and pings are always read.
 //!
 //! Only the full window is enforced: data that was sent before the client saw a smaller one is no error.
@@ -14,9 +14,9 @@ use super::stream::State;
 use super::{StreamId, frame, settings};
 
 impl Connection {
-    /// Creates a paced connection. Limits whose stream window is small anyway give an ordinary one.
+    /// Creates a paced connection, or an ordinary one if the stream window in `limits` is already small.
     pub(crate) fn paced(limits: Limits) -> Connection {
-        // A window is given back when half of it is used. The small one must not reach that point.
+        // A WINDOW_UPDATE is sent when half of the full window is used. The small window must stay below that.
         if limits.stream_window_bytes < PACED_WINDOW_SHARE_MIN * PACED_WINDOW_BYTES {
             return Connection::new(limits);
         }
@@ -36,7 +36,7 @@ impl Connection {
         }
     }
 
-    /// Makes the initial window of all streams even smaller, or restores it (RFC 9113, 6.9.2).
+    /// Shrinks the initial window of all streams further, or restores it (RFC 9113, 6.9.2).
     pub(crate) fn narrow_windows(&mut self, is_narrow: bool) {
         if self.is_paced && !matches!(self.phase, Phase::Dead(_)) {
             let bytes = if is_narrow { PACED_WINDOW_NARROW_BYTES } else { PACED_WINDOW_BYTES };

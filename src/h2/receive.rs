@@ -1,7 +1,6 @@
-//! The receiving half: input into frames, frames into events.
+//! The receiving side of a connection: parses input into frames, and turns frames into events.
 //!
-//! Frames are handled where they lie. Only one that is torn across two inputs is copied, and only
-//! once.
+//! Frames are processed in place in the input buffer. Only a frame that is split across reads is copied, once.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -18,7 +17,7 @@ use super::limits::{CLOSED_STREAMS_REMEMBERED, FRAME_BYTES_MAX, Limits, RESET_ST
 use super::settings;
 use super::stream::{Signal, Stream};
 
-/// A field block whose END_HEADERS has not come.
+/// An incomplete header block, waiting for the CONTINUATION frame with END_HEADERS.
 #[derive(Debug)]
 pub(super) struct OpenBlock {
     stream: StreamId,
@@ -29,33 +28,33 @@ pub(super) struct OpenBlock {
     pub since_ms: u64,
 }
 
-/// Why a stream is no longer there.
+/// How a stream was closed, which decides how late frames on it are treated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Closed {
-    /// Reset by this end: the client may not know yet, so its frames are let pass.
+    /// Reset by the server. The client may not know yet, so its frames are ignored.
     ResetHere,
     /// Reset by the client, which must not send on it any more.
     ResetByPeer,
     /// Both sides have ended it.
     Ended,
-    /// Closed too long ago to tell how. A client with many calls under way sends the end of a request long after
-    /// its reply, so frames on such a stream are no violation.
+    /// Closed too long ago to know how. A client with many concurrent calls can send the end of a request long after
+    /// the response, so frames on such a stream are ignored.
     Forgotten,
-    /// Never opened: the client has gone on to a higher identifier.
+    /// Never opened: the client has since used a higher stream ID.
     Skipped,
 }
 
-/// The last streams that were closed; one ring for each way, so that a busy connection does not drive out the
-/// few that were reset.
+/// Recently closed streams. Each way of closing has its own ring buffer, so that on a busy connection the normally
+/// ended streams do not evict the few that were reset.
 #[derive(Debug, Default)]
 pub(super) struct ClosedStreams {
     reset_here: Ring<RESET_STREAMS_REMEMBERED>,
     reset_by_peer: Ring<CLOSED_STREAMS_REMEMBERED>,
     ended: Ring<CLOSED_STREAMS_REMEMBERED>,
-    /// The highest stream that has left a ring.
+    /// The highest stream ID evicted from any of the ring buffers.
     forgotten: StreamId,
-    /// Streams that this end has closed before their requests had ended, minus the ends that came later. The client may
-    /// still send one END_STREAM for each.
+    /// The number of late END_STREAM flags still expected: one for each stream that the server closed before its
+    /// request had ended.
     unfinished: u64,
 }
 
@@ -66,7 +65,7 @@ struct Ring<const LEN: usize> {
 }
 
 impl<const LEN: usize> Ring<LEN> {
-    /// Adds a stream. Returns the one that it replaces, or 0 while the ring is not full.
+    /// Adds a stream ID. Returns the ID that it evicts, or 0 if the ring buffer was not full.
     #[inline]
     fn push(&mut self, id: StreamId) -> StreamId {
         let oldest = match self.ids.get_mut(self.next) {
@@ -95,8 +94,7 @@ impl ClosedStreams {
         self.forgotten = self.forgotten.max(self.ended.push(id));
     }
 
-    /// Counts a late END_STREAM on a stream that this end has closed. False if there have been more of them than such
-    /// streams.
+    /// Counts a late END_STREAM on a stream that the server closed. Returns false if no more were expected.
     fn finish_late(&mut self) -> bool {
         let is_expected = self.unfinished > 0;
         self.unfinished = self.unfinished.saturating_sub(1);
@@ -135,7 +133,7 @@ impl Connection {
         Ok(())
     }
 
-    /// How much of the input belongs to the magic octets of the preface.
+    /// Checks the input against the rest of the connection preface. Returns the number of bytes consumed.
     fn take_preface(&mut self, input: &[u8]) -> Result<usize, Fatal> {
         let Phase::Preface(seen) = self.phase else { return Ok(0) };
         let expected = &PREFACE[seen..];
@@ -151,7 +149,7 @@ impl Connection {
         Ok(len)
     }
 
-    /// Completes the frame the former input ended in; how much of this input that took.
+    /// Continues the frame that the previous input left incomplete. Returns the number of bytes consumed from `input`.
     fn complete_partial(&mut self, input: &[u8], at: usize) -> Result<usize, Fatal> {
         if self.partial.is_empty() {
             return Ok(0);
@@ -173,7 +171,7 @@ impl Connection {
         Ok(taken)
     }
 
-    /// Judges a frame; a violation of a stream ends there, one of the connection is the result.
+    /// Processes one frame. A stream error is handled here by resetting the stream; a connection error is returned.
     #[inline]
     fn take_frame(
         &mut self,
@@ -246,6 +244,7 @@ impl Connection {
         }
         let id = header.stream;
         let Some(stream) = self.streams.get_mut(id) else {
+            // DATA on a closed stream still counts against the connection window, so return those bytes.
             self.give_back_connection(flow_bytes);
             return self.on_closed_stream(id, "DATA on a closed stream");
         };
@@ -268,6 +267,7 @@ impl Connection {
         };
         stream.state = state;
         let data_bytes = within.len() as u32;
+        // A held stream withholds the window for its data, but padding is returned at once.
         let (back, held) = match stream.is_held {
             true => (flow_bytes - data_bytes, data_bytes),
             false => (flow_bytes, 0),
@@ -336,7 +336,8 @@ impl Connection {
         }
     }
 
-    /// A complete field block. It is decoded whatever becomes of it, for the sake of the table.
+    /// Processes a complete header block. Even a block that is rejected must be decoded, to keep the HPACK table in
+    /// sync.
     #[inline]
     fn on_block(
         &mut self,
@@ -350,6 +351,7 @@ impl Connection {
         }
         let head = self.decode_request(id, block)?;
         self.highest_stream = id;
+        // After GOAWAY, new streams are ignored.
         if self.last_served.is_some() {
             return Ok(());
         }
@@ -372,7 +374,7 @@ impl Connection {
         Ok(())
     }
 
-    /// The outer error is of the connection, the inner one of the stream.
+    /// Decodes the headers of a request. The outer `Err` is a connection error, the inner one a stream error.
     #[inline]
     fn decode_request(
         &mut self,
@@ -451,7 +453,7 @@ impl Connection {
         if increment == 0 {
             return Err(Violation::Stream(id, ErrorCode::PROTOCOL_ERROR));
         }
-        // A closed stream is nothing special: the two may have crossed.
+        // Ignore a closed stream: the client may have sent the update before it saw the stream close.
         let Some(stream) = self.streams.get_mut(id) else { return Ok(()) };
         if stream.send_window.grow(increment).is_err() {
             return Err(Violation::Stream(id, ErrorCode::FLOW_CONTROL_ERROR));
@@ -531,13 +533,13 @@ impl Connection {
         Ok(())
     }
 
-    /// Whether the stream is above the last one that this end's GOAWAY names. The client may have opened it before it
+    /// Whether `id` is above the last stream ID in the server's GOAWAY. The client may have opened the stream before it
     /// read that frame.
     fn is_beyond_go_away(&self, id: StreamId) -> bool {
         self.last_served.is_some_and(|last| id > last)
     }
 
-    /// DATA or HEADERS on a stream that is no more (RFC 9113, 5.1, "closed").
+    /// Handles DATA or HEADERS on a closed stream (RFC 9113, 5.1, "closed").
     fn on_closed_stream(&mut self, id: StreamId, what: &'static str) -> Result<(), Violation> {
         match self.closed_streams.find(id) {
             _ if self.is_beyond_go_away(id) => Ok(()),
@@ -549,7 +551,8 @@ impl Connection {
         }
     }
 
-    /// RFC 9113, 5.4.2. Counted: a peer can provoke resets as cheaply as it can send them.
+    /// Resets a stream after a stream error (RFC 9113, 5.4.2). Rate-limited, because a client can provoke resets as
+    /// cheaply as it can send them.
     #[cold]
     fn reset_for_violation(&mut self, id: StreamId, code: ErrorCode) -> Result<(), Fatal> {
         if self.drop_stream(id).is_some() {
@@ -576,7 +579,7 @@ impl Connection {
     }
 }
 
-/// Decodes a block; true when the list is longer than is tolerated.
+/// Decodes a header block. Returns true if the header list exceeds its size limit.
 fn decode(
     decoder: &mut Decoder,
     limits: &Limits,
@@ -593,7 +596,7 @@ fn decode(
     }
 }
 
-/// False when the data does not match content-length (RFC 9113, 8.1.1).
+/// Counts received body bytes. Returns false if they contradict `content-length` (RFC 9113, 8.1.1).
 #[inline]
 fn count_content(stream: &mut Stream, data_bytes: usize, end_stream: bool) -> bool {
     let Some(left) = stream.content_left else { return true };

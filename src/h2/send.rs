@@ -1,8 +1,8 @@
-//! The sending half: replies into frames, under flow control.
+//! The sending side of a connection: turns responses into frames, under flow control.
 //!
-//! Headers and small DATA that the windows allow go straight into one output buffer. Other DATA
-//! waits in the queue of its stream, uncopied, and is cut into frames when output is taken, where it stays
-//! uncopied if whoever sends can gather; streams take turns, one frame each.
+//! Headers, and small DATA that fits the windows, go straight into one output buffer. Other DATA waits uncopied in its
+//! stream's queue and is split into frames when the output is taken; a sink that supports vectored writes avoids the
+//! copy even then. Streams are served round-robin, one frame each.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -21,7 +21,7 @@ use super::limits::{
 };
 use super::stream::{Ending, Signal, State, Stream};
 
-/// Data to be sent: copied when it is small and can go at once, kept otherwise.
+/// Data to send. It is copied if it is small and can be sent immediately, and otherwise queued as `Bytes`.
 pub trait Payload {
     fn as_slice(&self) -> &[u8];
     fn into_bytes(self) -> Bytes;
@@ -42,7 +42,7 @@ impl Payload for Vec<u8> {
         self
     }
 
-    /// What waits, waits in exactly as much memory as it needs.
+    /// Drops spare capacity, so that queued data uses no more memory than its length.
     fn into_bytes(self) -> Bytes {
         Bytes::from(self.into_boxed_slice())
     }
@@ -68,12 +68,12 @@ impl Payload for Cow<'_, [u8]> {
     }
 }
 
-/// Frames that wait for nothing but being taken.
+/// Encoded frames that are ready to be written to the socket.
 #[derive(Debug, Default)]
 pub(super) struct Output {
     buffer: Vec<u8>,
     taken: usize,
-    /// How many octets of control frames are in `buffer` at most.
+    /// An upper bound on the bytes of control frames in `buffer`.
     control_bytes: usize,
 }
 
@@ -94,12 +94,12 @@ impl Output {
         *self = Output::default();
     }
 
-    /// The buffer for frames that this end sends by its own decision.
+    /// Returns the buffer, for frames that do not count against the control frame limit.
     pub fn buffer(&mut self) -> &mut Vec<u8> {
         &mut self.buffer
     }
 
-    /// Appends a frame the peer provoked, which counts against the limit for those.
+    /// Appends a frame sent in reaction to the client, and counts it against the control frame limit.
     pub fn control(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         let before = self.buffer.len();
         write(&mut self.buffer);
@@ -122,8 +122,7 @@ impl Output {
 }
 
 impl Connection {
-    /// Sends a header block, the reply's or, with `end_stream`, its trailers, which wait for queued
-    /// DATA.
+    /// Sends response headers, or trailers if `end_stream` is set. Trailers are sent after any queued DATA.
     pub fn send_headers(&mut self, stream: StreamId, block: &[u8], end_stream: bool) {
         let Some(sender) = self.sender(stream) else { return };
         if sender.queued_bytes > 0 {
@@ -169,7 +168,7 @@ impl Connection {
         }
     }
 
-    /// A whole unary reply: headers, data, trailers.
+    /// Sends a complete unary response: headers, data and trailers.
     pub fn respond(
         &mut self,
         stream: StreamId,
@@ -184,7 +183,7 @@ impl Connection {
         }
     }
 
-    /// The usual case of [`Connection::respond`]: everything fits. False when it does not.
+    /// The fast path of [`Connection::respond`], for a response that can be sent immediately. Returns false otherwise.
     #[inline]
     fn respond_at_once(
         &mut self,
@@ -219,7 +218,7 @@ impl Connection {
         true
     }
 
-    /// Ends a stream at once; what was queued for it is dropped.
+    /// Resets a stream with RST_STREAM, and drops its queued data.
     pub fn reset(&mut self, stream: StreamId, code: ErrorCode) {
         if self.drop_stream(stream).is_some() {
             self.closed_streams.reset_here(stream);
@@ -227,14 +226,14 @@ impl Connection {
         }
     }
 
-    /// Does not give the windows of this stream back from now on, so that the client has to stop.
+    /// Applies backpressure: stops sending window updates for this stream's data, so that the client has to pause.
     pub fn hold(&mut self, stream: StreamId) {
         if let Some(stream) = self.streams.get_mut(stream) {
             stream.is_held = true;
         }
     }
 
-    /// Gives back what was held.
+    /// Undoes `hold`, and returns the withheld bytes to the flow-control windows.
     pub fn release(&mut self, id: StreamId) {
         let Some(stream) = self.streams.get_mut(id) else { return };
         stream.is_held = false;
@@ -246,24 +245,24 @@ impl Connection {
         self.give_back_connection(held);
     }
 
-    /// DATA of this stream that waits for its windows or for being taken.
+    /// Bytes of DATA queued on this stream, waiting for flow control or for `take_output`.
     pub fn queued(&self, stream: StreamId) -> usize {
         self.streams.get(stream).map_or(0, |stream| stream.queued_bytes)
     }
 
-    /// All output not taken yet.
+    /// Total bytes of pending output, including the DATA queued on all streams.
     pub fn queued_total(&self) -> usize {
         self.queued_bytes + self.output.len()
     }
 
-    /// Something can be taken now.
+    /// Whether `take_output` would produce any bytes now.
     pub fn wants_output(&self) -> bool {
         let has_data = self.streams.has_ready() && self.send_window.available() > 0;
         !self.output.is_empty() || has_data
     }
 
-    /// Appends at most `max` octets to `out`; a `max` below ten is taken for ten, the shortest
-    /// frame with data.
+    /// Appends at most `max` bytes of output to `out`. A `max` below 10, the size of the smallest frame with data, is
+    /// raised to 10.
     pub fn take_output(&mut self, max: usize, out: &mut impl Sink) {
         let start = out.len();
         let end = start.saturating_add(max.max(HEADER_LEN + 1));
@@ -274,12 +273,12 @@ impl Connection {
             if room <= HEADER_LEN || is_crumb || !self.write_queued(room - HEADER_LEN, out) {
                 break;
             }
-            // Trailers may have followed.
+            // If that frame drained its stream, the trailers are now in the output buffer.
             self.output.take(end - out.len(), out);
         }
     }
 
-    /// The stream, if something may still be given to it.
+    /// Returns the stream if it is open and its response has not been ended.
     #[inline]
     fn sender(&mut self, id: StreamId) -> Option<&mut Stream> {
         self.streams.get_mut(id).filter(|stream| !stream.has_ended())
@@ -312,14 +311,14 @@ impl Connection {
         }
     }
 
-    /// Writes one DATA frame of the stream whose turn it is; false when none may be sent.
+    /// Writes one DATA frame for the next stream in round-robin order. Returns false if nothing can be sent.
     fn write_queued(&mut self, payload_max: usize, out: &mut impl Sink) -> bool {
         let connection_window = self.send_window.available();
         let frame_bytes_max = self.peer.frame_bytes_max.min(FRAME_BYTES_MAX);
         let Some(stream) = self.streams.front_ready() else { return false };
         let window = stream.send_window.available();
         if window == 0 {
-            // Closed by a change of settings after it became ready.
+            // A SETTINGS frame closed the window after the stream became ready.
             self.streams.pop_ready();
             return true;
         }
@@ -365,8 +364,8 @@ impl Connection {
         true
     }
 
-    /// END_STREAM has been sent. A client that is still sending is told to stop, as RFC 9113, 8.1
-    /// allows and grpc-go does, so that a stream never outlives its reply.
+    /// Closes a stream after END_STREAM was sent. If the client is still sending, the stream is reset with NO_ERROR, as
+    /// RFC 9113, 8.1 allows and grpc-go does, so that a stream never outlives its response.
     fn finish(&mut self, id: StreamId, state: State) {
         self.drop_stream(id);
         if state == State::Closed {
@@ -377,7 +376,7 @@ impl Connection {
         }
     }
 
-    /// Forgets a stream with all that was queued or held for it.
+    /// Removes a stream, drops its queued data, and returns its withheld bytes to the connection window.
     pub(super) fn drop_stream(&mut self, id: StreamId) -> Option<Stream> {
         let stream = self.streams.remove(id)?;
         self.queued_bytes -= stream.queued_bytes;
@@ -387,7 +386,7 @@ impl Connection {
         Some(stream)
     }
 
-    /// SETTINGS_INITIAL_WINDOW_SIZE has changed (RFC 9113, 6.9.2).
+    /// Adjusts the send window of every stream after SETTINGS_INITIAL_WINDOW_SIZE has changed (RFC 9113, 6.9.2).
     pub(super) fn shift_send_windows(&mut self, difference: i64) -> Result<(), Violation> {
         let mut opened = Vec::new();
         for stream in self.streams.iter_mut() {
@@ -408,7 +407,7 @@ impl Connection {
     }
 }
 
-/// Moves `len` octets from the head of a queue.
+/// Moves `len` bytes from the front of `queue` to `out`.
 fn move_out(queue: &mut VecDeque<Bytes>, mut len: usize, out: &mut impl Sink) {
     while len > 0 {
         let Some(chunk) = queue.front_mut() else { return };

@@ -14,12 +14,12 @@ const MAX_HEADER_LIST_SIZE: u16 = 0x6;
 
 const ENTRY_LEN: usize = 6;
 
-/// What the peer has told so far, as far as it matters to a server that neither pushes nor indexes.
+/// The client's settings that matter to a server without push or a dynamic HPACK table for encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct PeerSettings {
     pub initial_window_bytes: u32,
     pub frame_bytes_max: usize,
-    /// The smallest table size named so far.
+    /// The smallest SETTINGS_HEADER_TABLE_SIZE received so far.
     pub header_table_bytes_min: u32,
 }
 
@@ -34,7 +34,7 @@ impl Default for PeerSettings {
 }
 
 impl PeerSettings {
-    /// Applies the entries of a frame in their order.
+    /// Applies the entries of a SETTINGS frame in order.
     pub fn apply(&mut self, payload: &[u8]) -> Result<(), Violation> {
         for entry in payload.as_chunks::<ENTRY_LEN>().0 {
             let [i1, i0, v3, v2, v1, v0] = *entry;
@@ -66,7 +66,7 @@ impl PeerSettings {
     }
 }
 
-/// True for an acknowledgement. The form of the frame is right when this returns.
+/// Validates the format of a SETTINGS frame. Returns true if it is an acknowledgement.
 pub(super) fn check(header: &FrameHeader, payload: &[u8]) -> Result<bool, Violation> {
     frame::on_connection(header)?;
     let is_ack = header.has(flags::ACK);
@@ -79,7 +79,7 @@ pub(super) fn check(header: &FrameHeader, payload: &[u8]) -> Result<bool, Violat
     Ok(is_ack)
 }
 
-/// The server's connection preface, and the WINDOW_UPDATE that opens the connection's window.
+/// Writes the server's connection preface, and the WINDOW_UPDATE that enlarges the connection window.
 pub(super) fn write_preface(limits: &Limits, out: &mut Vec<u8>) {
     let entries = [
         (MAX_CONCURRENT_STREAMS, limits.concurrent_streams_max),
@@ -98,7 +98,7 @@ pub(super) fn write_preface(limits: &Limits, out: &mut Vec<u8>) {
     }
 }
 
-/// Changes SETTINGS_INITIAL_WINDOW_SIZE.
+/// Writes a SETTINGS frame that changes SETTINGS_INITIAL_WINDOW_SIZE.
 pub(super) fn write_initial_window(bytes: u32, out: &mut Vec<u8>) {
     FrameHeader { length: ENTRY_LEN, kind: Kind::Settings, flags: 0, stream: StreamId(0) }
         .write(out);

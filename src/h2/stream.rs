@@ -1,4 +1,4 @@
-//! One stream: the state machine of RFC 9113, 5.1, and what hangs on a stream.
+//! One stream: the state machine of RFC 9113, 5.1, and the per-stream data.
 //!
 //! ```text
 //!                              +--------+
@@ -31,8 +31,7 @@
 //!                              +--------+
 //! ```
 //!
-//! A server that does not push never sees the reserved states; they are here so that the drawing
-//! and the enum agree.
+//! A server without push never enters the reserved states. They are included so that the enum matches the diagram.
 
 use std::collections::VecDeque;
 
@@ -52,7 +51,7 @@ pub enum State {
     Closed,
 }
 
-/// The edge labels of the drawing. `Headers` and `Data` become ES when they carry END_STREAM.
+/// The frames that cause transitions in the RFC's state diagram. `Headers` and `Data` with END_STREAM are its "ES".
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Signal {
     Headers,
@@ -61,7 +60,7 @@ pub enum Signal {
     Reset,
 }
 
-/// The drawing has no such edge.
+/// The error for a transition that the stream state diagram does not allow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NoEdge;
 
@@ -109,7 +108,7 @@ pub(super) enum Ending {
     Open,
     /// The last DATA frame carries END_STREAM.
     WithData,
-    /// This encoded block follows the data.
+    /// Trailers follow the data; holds their encoded header block.
     WithTrailers(Box<[u8]>),
 }
 
@@ -117,25 +116,25 @@ pub(super) enum Ending {
 pub(super) struct Stream {
     pub id: StreamId,
     pub state: State,
-    /// HEADERS have been sent.
+    /// Whether the response headers have been sent.
     pub has_replied: bool,
-    /// The application does not want more at the moment.
+    /// Whether the application has paused this stream with `hold`, which withholds window updates.
     pub is_held: bool,
-    /// On a paced connection: the application has opened the window.
+    /// On a paced connection, whether the application has granted this stream its full window.
     pub has_full_window: bool,
-    /// A note of the application.
+    /// A byte that the application stores with the stream; see `Connection::swap_memo`.
     pub memo: Option<u8>,
     pub ending: Ending,
-    /// What content-length still promises.
+    /// Body bytes still expected according to `content-length`, if that header was sent.
     pub content_left: Option<u64>,
     pub send_window: SendWindow,
     pub receive_window: ReceiveWindow,
-    /// Received while held, not yet given back to either window.
+    /// Bytes received while paused, not yet returned to the stream and connection windows.
     pub held_bytes: u32,
-    /// DATA not yet sent; `queued_bytes` is the sum.
+    /// DATA not yet sent. `queued_bytes` is its total length.
     pub queue: VecDeque<Bytes>,
     pub queued_bytes: usize,
-    /// Links of the list of streams with something to send, see `streams`.
+    /// This stream's neighbours in the ready list, if it is in that list; see `streams`.
     pub links: Option<Links>,
 }
 
@@ -165,7 +164,7 @@ impl Stream {
         }
     }
 
-    /// Nothing more may be given to it for sending.
+    /// Whether the application has ended the response, so that no more data may be queued.
     pub fn has_ended(&self) -> bool {
         self.ending != Ending::Open
     }
@@ -185,7 +184,8 @@ mod tests {
         State::Closed,
     ];
 
-    /// The edges of the drawing, one letter for each state: i, l, r, o, L, R, c; `-` is no edge.
+    /// The transitions of the RFC's diagram. States are letters, in the order of `STATES`; `!` is END_STREAM, and `-`
+    /// is an invalid transition.
     const EDGES: &str = "
         signal        i l r o L R c
         recv-headers  o - L o L - -

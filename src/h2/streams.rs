@@ -1,8 +1,7 @@
-//! The streams of a connection: found by identifier, and those with something to send in the order
-//! in which they take their turns.
+//! The streams of a connection, indexed by ID, and the ready list: a round-robin queue of streams with data to send.
 //!
-//! Invariants: a stream is in the list of the ready at most once; a stream leaves the list when it
-//! leaves the connection, so neither outgrows the number of open streams.
+//! Invariants: a stream is in the ready list at most once, and is unlinked when it is removed from the connection. The
+//! list therefore never outgrows the number of open streams.
 
 use rustc_hash::FxHashMap;
 use slab::Slab;
@@ -79,7 +78,7 @@ impl Streams {
         self.slab.iter_mut().map(|(_, stream)| stream)
     }
 
-    /// The stream whose turn it is.
+    /// Returns the first stream in the ready list.
     pub fn front_ready(&mut self) -> Option<&mut Stream> {
         self.slab.get_mut(self.first_ready as usize)
     }
@@ -88,7 +87,7 @@ impl Streams {
         self.first_ready != NONE
     }
 
-    /// Puts a stream at the end of the list, unless it is in it.
+    /// Appends a stream to the ready list, unless it is already in it.
     pub fn make_ready(&mut self, id: StreamId) {
         let Some(key) = self.key(id) else { return };
         let last = self.last_ready;
@@ -104,12 +103,12 @@ impl Streams {
         self.last_ready = key;
     }
 
-    /// Takes the front stream off the list.
+    /// Removes the first stream from the ready list.
     pub fn pop_ready(&mut self) {
         self.unready(self.first_ready);
     }
 
-    /// The front stream has had its turn and goes to the end.
+    /// Moves the first stream of the ready list to its end.
     pub fn rotate_ready(&mut self) {
         if self.first_ready == self.last_ready {
             return;

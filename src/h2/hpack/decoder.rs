@@ -1,6 +1,6 @@
-//! Header blocks into fields (RFC 7541, 3 and 6).
+//! Decodes HPACK header blocks into fields (RFC 7541, 3 and 6).
 //!
-//! Any error here leaves the two tables of a connection different for ever, so all of them end the
+//! A decoding error leaves the client's and the server's dynamic tables out of sync, so every error ends the
 //! connection.
 
 use std::ops::Range;
@@ -9,27 +9,27 @@ use super::huffman;
 use super::table::{ENTRY_OVERHEAD, FieldId, Table};
 use crate::h2::field::Field;
 
-/// A scratch buffer that has grown beyond this is given back after the block.
+/// A scratch buffer larger than this is freed after the block.
 const SCRATCH_BYTES_KEPT: usize = 4_096;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DecodeError {
     /// The block ends inside a field.
     Truncated,
-    /// An integer above 2^32 - 1, or one drawn out with needless zero octets.
+    /// An integer is above 2^32 - 1, or is padded with too many zero bytes.
     IntegerOverflow,
     /// Index 0, or one beyond the dynamic table.
     InvalidIndex,
     InvalidHuffman,
     /// A table size update after the first field of the block.
     MisplacedSizeUpdate,
-    /// A table size above the one allowed.
+    /// A table size update exceeds the allowed maximum.
     SizeUpdateTooLarge,
-    /// The list is so much longer than allowed that decoding it to the end is not worth it.
+    /// The header list is over four times the size limit, so decoding was abandoned.
     ListTooLong,
 }
 
-/// A field as the block has it.
+/// A decoded field, and whether the block encoded it as an index or a literal.
 #[derive(Debug)]
 pub enum Decoded<'t> {
     /// An entry of the table.
@@ -37,21 +37,21 @@ pub enum Decoded<'t> {
     Literal(Field),
 }
 
-/// What a block amounted to.
+/// Totals for a decoded block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Summary {
-    /// Size of the list by RFC 9113, 6.5.2: names, values, and 32 octets for each field.
+    /// Size of the header list as RFC 9113, 6.5.2 defines it: names, values, and 32 bytes per field.
     pub list_bytes: usize,
 }
 
 #[derive(Debug, Default)]
 pub struct Decoder {
     table: Table,
-    /// Where Huffman strings of one literal are decoded to; name first.
+    /// Holds the Huffman-decoded name and value of the current literal, name first.
     scratch: Vec<u8>,
 }
 
-/// A string of the block: plain octets of it, or a part of the scratch buffer.
+/// A decoded string: either a slice of the block, or a range of the scratch buffer if it was Huffman-coded.
 enum Text<'a> {
     Plain(&'a [u8]),
     Scratch(Range<usize>),
@@ -67,9 +67,9 @@ impl Decoder {
         &self.table
     }
 
-    /// Decodes a whole block. Fields are emitted until their list size passes `list_bytes_max`;
-    /// the rest is decoded for the sake of the table, and the summary tells the excess. From four
-    /// times that size on it is an error.
+    /// Decodes a whole block, calling `emit` for each field until the list size exceeds `list_bytes_max`. The remaining
+    /// fields are decoded only to keep the dynamic table in sync, and the summary reports the full size. A list of over
+    /// four times the limit is an error.
     pub fn decode(
         &mut self,
         mut block: &[u8],
@@ -95,8 +95,7 @@ impl Decoder {
                 }
                 continue;
             } else {
-                // 0000: without indexing, 0001: never indexed. This end forwards nothing, so the
-                // two mean the same.
+                // 0000: without indexing, 0001: never indexed. The difference matters only to proxies.
                 Some(self.literal(&mut block, 4)?)
             };
             size_update_allowed = false;
@@ -148,7 +147,7 @@ impl Text<'_> {
     }
 }
 
-/// RFC 7541, 5.1. The caller has seen that the block is not empty.
+/// Decodes a prefixed integer (RFC 7541, 5.1) and advances `block` past it.
 #[inline]
 fn integer(block: &mut &[u8], prefix_bits: u32) -> Result<usize, DecodeError> {
     let (&first, mut rest) = block.split_first().ok_or(DecodeError::Truncated)?;
@@ -159,7 +158,7 @@ fn integer(block: &mut &[u8], prefix_bits: u32) -> Result<usize, DecodeError> {
         loop {
             let (&byte, tail) = rest.split_first().ok_or(DecodeError::Truncated)?;
             rest = tail;
-            // Five octets carry 35 bits: all of a u32, and no way to spin on zeroes.
+            // Five bytes carry 35 bits, enough for any u32. The limit also stops an endless run of zeros.
             if shift > 28 {
                 return Err(DecodeError::IntegerOverflow);
             }
@@ -174,7 +173,7 @@ fn integer(block: &mut &[u8], prefix_bits: u32) -> Result<usize, DecodeError> {
     u32::try_from(value).map(|value| value as usize).map_err(|_| DecodeError::IntegerOverflow)
 }
 
-/// RFC 7541, 5.2.
+/// Decodes a string literal (RFC 7541, 5.2) and advances `block` past it.
 fn string<'a>(block: &mut &'a [u8], scratch: &mut Vec<u8>) -> Result<Text<'a>, DecodeError> {
     let is_huffman = block.first().is_some_and(|first| first & 0x80 != 0);
     let length = integer(block, 7)?;
@@ -198,7 +197,7 @@ impl Decoded<'_> {
 }
 
 impl Field {
-    /// Size in a table and in a header list (RFC 7541, 4.1).
+    /// The size that this field counts for in the dynamic table and in a header list (RFC 7541, 4.1).
     pub fn size_bytes(&self) -> usize {
         self.name.len() + self.value.len() + ENTRY_OVERHEAD
     }

@@ -1,7 +1,7 @@
-//! Fields into header blocks that leave the dynamic table alone.
+//! Encodes HPACK header blocks without using the dynamic table.
 //!
-//! Such a block means the same on every connection and at any time, so replies are encoded once and
-//! copied. What it costs on the wire is little: the blocks of gRPC replies are a few dozen octets.
+//! Such a block is valid on any connection at any time, so response headers are encoded once and then copied. The cost
+//! on the wire is small: the header blocks of a gRPC response are a few dozen bytes.
 
 use super::{huffman, static_table};
 

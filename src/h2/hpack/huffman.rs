@@ -23,7 +23,7 @@ const LENGTHS: [u8; 257] = [
 
 const EOS: u16 = 256;
 const LONGEST: u32 = 30;
-/// Codes up to this length are decoded by one look into `SHORT`.
+/// Codes up to this length are decoded with one lookup in `Tables::short`.
 const SHORT_BITS: u32 = 9;
 
 struct Tables {
@@ -31,14 +31,14 @@ struct Tables {
     codes: [u32; 257],
     /// Symbols ordered by (length, symbol).
     sorted: [u16; 257],
-    /// Place in `sorted` of the first symbol of each length.
+    /// Index in `sorted` of the first symbol of each code length.
     offset: [u16; 31],
     /// First code of each length, aligned to the least significant bit.
     first: [u32; 31],
     /// One above the last code of each length, aligned to 30 bits. Lengths without codes repeat
     /// the bound of the length before.
     bound: [u32; 31],
-    /// `symbol << 8 | length` by the next nine bits; 0 where the code is longer.
+    /// `symbol << 8 | length`, indexed by the next nine input bits; 0 if the code is longer.
     short: [u16; 1 << SHORT_BITS],
 }
 
@@ -85,7 +85,7 @@ const fn build() -> Tables {
 
 static TABLES: Tables = build();
 
-/// The string holds EOS, or does not end with up to seven ones (RFC 7541, 5.2).
+/// The string contains EOS, or its padding is not up to seven 1 bits (RFC 7541, 5.2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InvalidHuffman;
 
@@ -104,7 +104,7 @@ pub fn decode(mut source: &[u8], out: &mut Vec<u8>) -> Result<(), InvalidHuffman
         }
         let (symbol, length) = next_symbol(bits);
         if length > count {
-            // Only at the end of the source: what is left is a part of EOS, or wrong.
+            // The input is exhausted. The remaining bits must be padding, which is a prefix of EOS.
             let padding_is_ones = count < 8 && (bits | (u64::MAX >> count)) == u64::MAX;
             return if padding_is_ones { Ok(()) } else { Err(InvalidHuffman) };
         }

@@ -1,7 +1,7 @@
 //! HPACK: header compression for HTTP/2 (RFC 7541).
 //!
-//! The decoder keeps the dynamic table the RFC demands. The encoder uses none, so that an encoded
-//! block is a constant.
+//! The decoder maintains the dynamic table, as the RFC requires. The encoder does not use one, so an encoded block can
+//! be reused on any connection.
 
 mod decoder;
 mod encoder;

@@ -1,6 +1,6 @@
 //! The static table of RFC 7541, appendix A.
 
-/// Name and value of the entries; index 1 of the RFC is place 0 here.
+/// Name and value of each entry. The RFC's index 1 is at array position 0.
 pub static ENTRIES: [(&[u8], &[u8]); 61] = [
     (b":authority", b""),
     (b":method", b"GET"),
@@ -65,7 +65,7 @@ pub static ENTRIES: [(&[u8], &[u8]); 61] = [
     (b"www-authenticate", b""),
 ];
 
-/// Place of the first entry with this name, and of the entry with this name and value.
+/// Returns the positions of the first entry with this name, and of the entry with this name and value.
 pub fn find(name: &[u8], value: &[u8]) -> (Option<usize>, Option<usize>) {
     let same_name = ENTRIES.iter().position(|entry| entry.0 == name);
     let same = same_name.and_then(|first| {

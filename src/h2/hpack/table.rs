@@ -1,9 +1,8 @@
 //! The table of header fields of one direction: the static entries, then the dynamic ones, newest
 //! first (RFC 7541, 2.3).
 //!
-//! Invariants: `size_bytes <= capacity_bytes <= 4096`; `generation` changes whenever an index may
-//! mean something else than before, so a decoded block that only read the table stays true for as
-//! long as the generation does.
+//! Invariants: `size_bytes <= capacity_bytes <= 4096`. `generation` changes whenever an index may refer to a different
+//! field, so the decoding of a block that did not modify the table stays valid for the whole generation.
 
 use std::collections::VecDeque;
 use std::sync::LazyLock;
@@ -13,9 +12,9 @@ use bytes::Bytes;
 use super::static_table;
 use crate::h2::field::{Class, Field};
 
-/// What an entry costs beside its name and value (RFC 7541, 4.1).
+/// The size that an entry counts for in addition to its name and value (RFC 7541, 4.1).
 pub const ENTRY_OVERHEAD: usize = 32;
-/// The table size both sides start with, and the only one this server ever allows.
+/// The initial size of the dynamic table, and the largest that this server allows.
 pub const CAPACITY_MAX: usize = 4096;
 
 const STATIC_LEN: usize = static_table::ENTRIES.len();
@@ -28,8 +27,8 @@ static STATIC_FIELDS: LazyLock<[Field; STATIC_LEN]> = LazyLock::new(|| {
     })
 });
 
-/// Names an entry for the life of the connection: unlike its index it never changes, and it is never
-/// given to another. Not 0.
+/// A stable ID of a table entry. Unlike the entry's index it never changes, and it is never reused on a connection.
+/// Never 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct FieldId(pub u64);
 
@@ -39,7 +38,7 @@ pub struct Table {
     size_bytes: usize,
     capacity_bytes: usize,
     generation: u64,
-    /// Dynamic entries there have ever been.
+    /// Total number of dynamic entries ever inserted.
     inserted: u64,
 }
 
@@ -68,7 +67,7 @@ impl Table {
         self.capacity_bytes
     }
 
-    /// The field at an index of the RFC: 1 to 61 static, from 62 on dynamic.
+    /// Returns the field at an HPACK index: 1 to 61 are static, 62 and up are dynamic.
     #[inline]
     pub fn get(&self, index: usize) -> Option<(FieldId, &Field)> {
         let place = index.checked_sub(1)?;
@@ -92,7 +91,7 @@ impl Table {
         }
     }
 
-    /// False when the peer asks for more than was allowed.
+    /// Applies a table size update. Returns false if the size exceeds `CAPACITY_MAX`.
     pub fn set_capacity(&mut self, capacity_bytes: usize) -> bool {
         if capacity_bytes > CAPACITY_MAX {
             return false;

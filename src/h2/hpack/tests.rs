@@ -1,5 +1,4 @@
-//! The examples of the RFC, blocks that must be refused, and a model encoder that uses everything
-//! the format has.
+//! HPACK tests: the RFC's examples, malformed blocks, and a model encoder that uses every feature of the format.
 
 use std::collections::VecDeque;
 
@@ -29,7 +28,7 @@ fn unhex(digits: &str) -> Vec<u8> {
         .collect()
 }
 
-/// A table size update.
+/// Encodes a dynamic table size update.
 fn size_update(capacity_bytes: usize) -> Vec<u8> {
     let mut block = Vec::new();
     prefixed(capacity_bytes, 5, 0x20, &mut block);
@@ -138,7 +137,7 @@ struct Choice {
     with_huffman: bool,
 }
 
-/// Dynamic entries, newest first, and their bound.
+/// The model encoder's dynamic table: its entries, newest first, and its capacity.
 struct Model {
     entries: Vec<Pair>,
     capacity_bytes: usize,
@@ -284,7 +283,7 @@ fn huffman_strings_survive_a_round_trip_and_random_ones_do_no_harm() {
             let mut plain = Vec::new();
             prop_assert_eq!(huffman::decode(&coded, &mut plain), Ok(()));
             prop_assert_eq!(&plain, &octets);
-            // Whatever decodes at all encodes to itself.
+            // Any input that decodes successfully must re-encode to the same bytes.
             let mut decoded = Vec::new();
             if huffman::decode(&octets, &mut decoded).is_ok() {
                 let mut again = Vec::new();

@@ -1,10 +1,10 @@
-//! Whole exchanges: however the input is cut, the same comes of it; what is sent arrives.
+//! Tests of complete exchanges: results do not depend on how the input is split, and sent data arrives intact.
 
 use std::sync::Arc;
 
 use super::*;
 
-/// One of everything a client may do.
+/// Builds client input that uses every kind of frame a client may send.
 fn conversation() -> Vec<u8> {
     let block = request_block();
     let (first, rest) = block.split_at(10);
@@ -34,8 +34,8 @@ fn conversation() -> Vec<u8> {
     .concat()
 }
 
-/// Events of a server that answers each request with its data, and its output stream by stream:
-/// between streams the order depends on what came in together.
+/// Feeds `parts` to an echo server, and returns its events and output frames. The frames are sorted by stream, because
+/// the order across streams depends on how the input was split.
 fn outcome<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> (Vec<String>, Vec<Frame>) {
     let mut connection = Connection::new(Limits::default());
     let mut trace = Vec::new();
@@ -100,7 +100,7 @@ fn head_of(connection: &mut Connection, stream: u32, block: &[u8]) -> Arc<Reques
 #[test]
 fn heads_whose_blocks_repeat_are_shared() {
     let mut connection = started(Limits::default(), &[]);
-    // As clients do: indexed by the first request, referred to by the others.
+    // Like real clients: the first request adds fields to the dynamic table, and later ones refer to them.
     let first = [&[0x83, 0x86, 0x84, 0x40][..], b"\x01a\x01b", &[0x40], b"\x01c\x01d"].concat();
     let repeated = [0x83, 0x86, 0x84, 0xbf, 0xbe];
     let heads = [
@@ -145,7 +145,7 @@ fn heads_that_differ_in_a_deadline_share_the_rest() {
     }
     let is_shared = |pair: &[Arc<RequestHead>]| std::ptr::eq::<CommonHead>(&**pair[0], &**pair[1]);
     let shared = heads.windows(2).filter(|pair| is_shared(pair)).count();
-    // Only where entries have been driven out and come anew is there something new.
+    // Sharing breaks only when entries are evicted from the dynamic table and inserted again.
     assert!(shared > 450, "{shared} of 500 shared");
 }
 
@@ -204,7 +204,7 @@ fn patterns_never_mix_up_heads() {
     }
 }
 
-/// A literal without indexing.
+/// Encodes a field as a literal without indexing.
 fn literal(name: &str, value: &str) -> Vec<u8> {
     ModelEncoder::default().encode_with(&[(name, value)], |_| 2)
 }
@@ -232,7 +232,7 @@ fn a_gap_in_a_pattern_is_for_regular_fields_only() {
     assert_eq!(head.content_length, Some(0));
     let head = head_of(&mut connection, 17, &[&begin[..], &literal("host", "h")].concat());
     assert_eq!(head.authority, "h");
-    // A literal that matters makes no pattern.
+    // A block with a literal pseudo-header is never cached as a pattern.
     let begin = [0x83, 0x86];
     for (stream, path) in [(19, "/1"), (21, "/2"), (23, "/3")] {
         let block = [&begin[..], &literal(":path", path)].concat();

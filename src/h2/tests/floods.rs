@@ -1,9 +1,9 @@
-//! What costs a client little must not cost the server much: each flood ends with a GOAWAY
-//! ENHANCE_YOUR_CALM, in bounded memory, and honest use of the same frames does not.
+//! Tests of flood protection. Each flood must end with GOAWAY ENHANCE_YOUR_CALM in bounded memory, while legitimate use
+//! of the same frames must not.
 
 use super::*;
 
-/// Rounds of input until the connection ends; the error, the rounds, the most octets kept.
+/// Sends rounds of input until the connection fails. Returns the error, the number of rounds and the peak memory use.
 fn flood(
     connection: &mut Connection,
     rounds: u32,
@@ -20,7 +20,7 @@ fn flood(
     (None, rounds, kept_max)
 }
 
-/// What a peer makes the connection keep.
+/// Estimates the memory that the client has made the connection hold.
 fn kept_bytes(connection: &Connection) -> usize {
     connection.queued_total() + connection.partial.capacity() + connection.stream_count() * 512
 }
@@ -144,8 +144,8 @@ fn a_list_above_what_is_taken_is_an_error_of_the_stream() {
     }
 }
 
-/// Clients of the h2 crate send the end of a request in a frame of its own, which comes long after the reply when many
-/// calls are under way.
+/// Clients built on the h2 crate send END_STREAM in a separate frame. With many concurrent calls it can arrive long
+/// after the response.
 #[test]
 fn late_frames_on_streams_that_this_end_has_closed_are_ignored() {
     let mut connection = started(Limits::default(), &[]);

@@ -1,11 +1,11 @@
-//! Flow control from both sides, against the simplest possible model of it.
+//! Tests of flow control in both directions, against a minimal model.
 
 use std::collections::{HashMap, VecDeque};
 
 use super::*;
 
-/// What a client knows of its windows and of the replies. Settings count from their acknowledgement
-/// on, since data sent before it may still be under way.
+/// A model client that tracks its windows and the responses. New settings take effect when they are acknowledged,
+/// because earlier data may still be in flight.
 struct Client {
     pending: VecDeque<i64>,
     initial: i64,
@@ -66,7 +66,7 @@ fn run(seed: u64) {
         let is_last = step == steps;
         match numbers.below(8) {
             _ if is_last => {
-                // Everything is let through and every reply ended.
+                // Open all windows wide and end every response.
                 client.connection += 1 << 26;
                 let mut input = window_update(0, 1 << 26);
                 for (&stream, window) in &mut client.streams {
@@ -228,7 +228,7 @@ fn data_beyond_the_window_of_the_connection_ends_it() {
     assert_eq!(fatal.code, ErrorCode::FLOW_CONTROL_ERROR);
 }
 
-/// Fills a held stream until its window is shut; the updates sent meanwhile.
+/// Fills the window of a paused stream. Returns the frames that the server sent meanwhile.
 fn fill_held(connection: &mut Connection, stream: u32) -> Vec<Frame> {
     connection.receive(Bytes::from(request(stream, 0)), 0).unwrap();
     connection.hold(StreamId(stream));

@@ -1,6 +1,6 @@
-//! Random input, from noise to frames that are almost right, into a server that answers at random.
+//! Fuzz tests: input ranging from random bytes to almost valid frames, sent to a server that responds at random.
 //!
-//! Whatever comes in: no panic, bounded memory, and output a strict client would accept.
+//! No input may cause a panic, unbounded memory use, or output that a strict client would reject.
 
 use std::collections::HashMap;
 
@@ -49,7 +49,7 @@ fn noise(numbers: &mut Numbers, len: u64) -> Vec<u8> {
     (0..len).map(|_| numbers.next() as u8).collect()
 }
 
-/// A frame that may be anything, as far as its kind allows.
+/// Generates a frame with random type, flags, stream ID and payload, which is usually invalid.
 fn wild_frame(numbers: &mut Numbers, newest: u32) -> Vec<u8> {
     let stream = *numbers.pick(&[0, 1, 2, newest, newest + 1, newest + 2, u32::MAX >> 1]);
     let flags = *numbers.pick(&[0, ES, EH, ES | EH, flags::PADDED, flags::PRIORITY | EH, 0xff]);
@@ -63,7 +63,7 @@ fn wild_frame(numbers: &mut Numbers, newest: u32) -> Vec<u8> {
     }
 }
 
-/// A frame that is right, but for one in 150.
+/// Generates a well-formed frame, except that one in 150 is arbitrary.
 fn any_frame(numbers: &mut Numbers, newest: &mut u32) -> Vec<u8> {
     if numbers.below(150) == 0 {
         return wild_frame(numbers, *newest);
@@ -104,7 +104,7 @@ fn any_frame(numbers: &mut Numbers, newest: &mut u32) -> Vec<u8> {
     }
 }
 
-/// Answers events at random, like a server that has gone mad but keeps to the interface.
+/// Responds to events with a random sequence of valid API calls.
 fn answer(connection: &mut Connection, numbers: &mut Numbers, open: &mut Vec<StreamId>) {
     let block = encode_block(&[(b":status", b"200"), (b"x", &[b'x'; 50])]);
     while let Some(event) = connection.poll_event() {

@@ -1,4 +1,4 @@
-//! A client to drive the server side with, and the tests of whole connections.
+//! Helpers that act as an HTTP/2 client, for the tests of whole connections.
 
 mod exchange;
 mod floods;
@@ -58,7 +58,7 @@ fn request(stream: u32, flags: u8) -> Vec<u8> {
     frame(Kind::Headers, EH | flags, stream, &request_block())
 }
 
-/// Preface, SETTINGS, and the acknowledgement of the server's.
+/// The client's preface, its SETTINGS, and its acknowledgement of the server's SETTINGS.
 fn client_preface(entries: &[(u16, u32)]) -> Vec<u8> {
     [&PREFACE[..], &settings(entries), &frame(Kind::Settings, ACK, 0, &[])].concat()
 }
@@ -86,7 +86,7 @@ fn output(connection: &mut Connection) -> Vec<Frame> {
     parse(&out)
 }
 
-/// A connection whose prefaces have been exchanged, with nothing left in its output.
+/// Returns a connection that has completed the preface exchange and has no pending output.
 fn started(limits: Limits, entries: &[(u16, u32)]) -> Connection {
     let mut connection = Connection::new(limits);
     connection.receive(Bytes::from(client_preface(entries)), 0).unwrap();
@@ -95,7 +95,7 @@ fn started(limits: Limits, entries: &[(u16, u32)]) -> Connection {
     connection
 }
 
-/// Encodes like the clients do: everything goes into the dynamic table.
+/// An HPACK encoder that, like real clients, puts every field into the dynamic table.
 #[derive(Default)]
 struct ModelEncoder {
     dynamic: Vec<(String, String)>,
@@ -110,7 +110,7 @@ impl ModelEncoder {
         self.encode_with(fields, |choices| numbers.below(choices))
     }
 
-    /// 0: by index if there is one; 1: as a literal for the table; 2: as a literal.
+    /// `choose` picks each field's encoding: 0 indexed if possible, 1 literal with indexing, 2 literal without.
     fn encode_with(
         &mut self,
         fields: &[(&str, &str)],

@@ -1,7 +1,7 @@
-//! Scripts of frames and what must come of them, see `script.txt`.
+//! Runs the scripted test cases in `script.txt`.
 //!
-//! A case is a sentence, the commands, and the trace after the line of dashes. The trace of a
-//! failing case is printed whole, to be judged and pasted.
+//! Each case has a title, commands, and after a line of dashes the expected trace. A failing case prints its actual
+//! trace in full, to be reviewed and pasted into the file.
 
 use super::*;
 
@@ -162,8 +162,8 @@ fn flag(name: &str) -> u8 {
     }
 }
 
-/// Hex digits, `u32:N`, `zeroes:N`, `preface`, `request`, `-name` to leave a field of the request
-/// out, `name=value` for a field.
+/// Builds a payload from script words: hex digits, `u32:N`, `zeroes:N`, `preface`, `request`, or `name=value` for a
+/// header field.
 fn payload(words: &[&str]) -> Vec<u8> {
     let mut out = Vec::new();
     for word in words {

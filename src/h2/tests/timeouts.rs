@@ -1,8 +1,8 @@
-//! What happens when nothing happens.
+//! Tests of the handshake, settings, keepalive and linger timeouts.
 
 use super::*;
 
-/// Runs the clock from deadline to deadline; what came out at which time, until it is closed.
+/// Advances the clock from deadline to deadline until the connection closes. Returns the frames sent at each time.
 fn run_out(connection: &mut Connection, until_ms: u64) -> Vec<(u64, Vec<Kind>)> {
     let mut trace = Vec::new();
     while let Some(at_ms) = connection.next_timeout().filter(|&at_ms| at_ms <= until_ms) {
