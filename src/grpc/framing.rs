@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_compressed_message_is_what_it_was_and_never_larger_than_allowed() {
+    fn gzip_message_round_trips_and_size_limit_applies_after_decompression() {
         let one = |plain: &[u8], max| {
             let packed = gzip(plain);
             let prefix = encode_prefix(packed.len());
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_that_wait_are_joined_without_copying_them_again() {
+    fn buffered_chunks_are_joined_in_linear_time() {
         let mut decoder = Decoder::new(1 << 20);
         let wire = framed(&[&[7; 200_000]]);
         for octet in wire.iter() {
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_come_out_whole_however_the_data_is_cut() {
+    fn messages_decode_for_any_chunk_boundaries() {
         let messages: [&[u8]; 5] = [b"", b"a", b"hello world", b"", &[7; 300]];
         let wire = framed(&messages);
         for first in 0..=wire.len() {
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn octet_by_octet_is_no_different() {
+    fn messages_decode_when_fed_byte_by_byte() {
         let messages: [&[u8]; 3] = [b"abc", b"", b"defgh"];
         let mut decoder = Decoder::new(10);
         let mut found = Vec::new();
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_in_one_piece_is_a_slice_of_the_data() {
+    fn message_within_one_chunk_is_not_copied() {
         let wire = Bytes::from(framed(&[b"hello", b"world"]));
         let mut decoder = Decoder::new(10);
         decoder.push(wire.clone());
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_prefixes_get_the_texts_of_grpc_go() {
+    fn invalid_message_prefix_gets_grpc_go_error_text() {
         let cases: [([u8; 5], Code, &str); 4] = [
             (
                 [0, 0, 0, 4, 1],
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_keeps_nothing_of_the_input_and_is_counted() {
+    fn set_aside_releases_input_buffer_and_counts_the_copy() {
         let input = Bytes::from(vec![0; 1_000]);
         let mut decoder = Decoder::new(1_000);
         decoder.push(input.slice(..5));
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_alone_keeps_nothing_of_the_input() {
+    fn consumed_prefix_does_not_retain_input_buffer() {
         let input = Bytes::from(framed(&[b"hello"]));
         let mut decoder = Decoder::new(10);
         decoder.push(input.slice(..PREFIX_LEN));
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn a_promised_length_reserves_nothing() {
+    fn large_length_prefix_does_not_preallocate() {
         let mut decoder = Decoder::new(1 << 30);
         decoder.push(Bytes::copy_from_slice(&[0, 0x20, 0, 0, 0, 1, 2, 3]));
         assert_eq!(decoder.next_message(), Ok(None));

@@ -213,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_have_the_numbers_of_grpc() {
+    fn status_code_numbers_match_grpc() {
         for (number, code) in Code::ALL.into_iter().enumerate() {
             assert_eq!(code as usize, number);
             assert_eq!(code.digits(), number.to_string());
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_an_encoding_is_left_alone() {
+    fn invalid_percent_escapes_are_kept_literally() {
         let cases = [("%", "%"), ("%4", "%4"), ("%zz", "%zz"), ("%+1", "%+1"), ("%41%4", "A%4")];
         for (encoded, plain) in cases {
             assert_eq!(decode_message(encoded.as_bytes()), plain);

@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn anything_else_is_refused_in_the_words_of_grpc_go() {
+    fn malformed_timeout_gets_grpc_go_error_text() {
         let cases = [
             ("", "transport: timeout string is too short: \"\""),
             ("S", "transport: timeout string is too short: \"S\""),

@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_are_classed_as_the_rfc_demands() {
+    fn header_fields_are_classified_per_rfc_9113() {
         let cases: [(&[u8], &[u8], Class); 22] = [
             (b":method", b"POST", Class::Method),
             (b":scheme", b"http", Class::Scheme),

@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bucket_admits_its_burst_and_then_its_rate() {
+    fn leaky_bucket_allows_burst_then_steady_rate() {
         let rate = Rate { burst: 3, per_second: 2 };
         let mut bucket = Bucket::default();
         let admitted: Vec<_> = [0, 0, 0, 0, 400, 500, 1_500, 1_500, 1_500, 60_000]

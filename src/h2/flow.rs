@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_send_window_may_become_negative_but_not_pass_two_gibibytes() {
+    fn send_window_can_go_negative_but_not_exceed_2_gib() {
         let mut window = SendWindow::new(65_535);
         window.take(60_000);
         window.shift(-65_535).unwrap();
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_receive_window_is_given_back_in_halves() {
+    fn window_update_is_due_after_half_the_window_is_consumed() {
         let mut window = ReceiveWindow::new(100);
         window.receive(60).unwrap();
         assert_eq!(window.consume(49), None);

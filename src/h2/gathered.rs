@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_shared_stands_where_it_was_put() {
+    fn shared_chunks_keep_their_order_in_the_output() {
         let mut gathered = Gathered::default();
         let mut flat: Vec<u8> = Vec::new();
         for piece in [&b"a"[..], b"", b"bcd", b"ef"] {

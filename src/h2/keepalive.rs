@@ -94,14 +94,14 @@ mod tests {
     }
 
     #[test]
-    fn the_third_strike_is_too_many() {
+    fn third_early_ping_is_rejected() {
         assert_eq!(admitted(true, &[0, 1, 2, 3]), [true, true, true, false]);
         assert_eq!(admitted(true, &[0, 5_000, 10_000, 15_000, 20_000]), [true; 5]);
         assert_eq!(admitted(false, &[0, 5_000, 10_000, 15_000]), [true, true, true, false]);
     }
 
     #[test]
-    fn a_ping_after_data_clears_the_strikes() {
+    fn ping_after_sent_data_resets_early_ping_count() {
         let mut policy = PingPolicy::default();
         let limits = Limits::default();
         for round in 0..100 {
@@ -114,14 +114,14 @@ mod tests {
     }
 
     #[test]
-    fn where_no_interval_is_asked_for_any_number_of_pings_is_admitted() {
+    fn zero_ping_interval_allows_unlimited_pings() {
         let limits = Limits { ping_min_interval_ms: 0, ..Limits::default() };
         let mut policy = PingPolicy::default();
         assert!((0..1_000).all(|_| policy.admit(&limits, false, 0)));
     }
 
     #[test]
-    fn a_silent_peer_is_pinged_and_then_given_up() {
+    fn silent_client_is_pinged_then_times_out() {
         let limits = Limits::default();
         let two_hours_ms = limits.keepalive_interval_ms;
         let mut keepalive = Keepalive::default();

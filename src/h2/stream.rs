@@ -203,7 +203,7 @@ mod tests {
     ";
 
     #[test]
-    fn the_state_machine_has_exactly_the_edges_of_the_drawing() {
+    fn stream_state_transitions_match_rfc_diagram() {
         for line in EDGES.trim().lines().skip(1) {
             let mut words = line.split_whitespace();
             let label = words.next().unwrap();

@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn some_codes_are_those_of_the_appendix() {
+    fn huffman_codes_match_rfc_7541_samples() {
         let cases = [
             (0usize, 0x1ff8),
             (1, 0x7fffd8),

@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn static_entries_have_the_indices_of_the_appendix() {
+    fn static_table_indices_match_rfc_7541() {
         let cases = [
             (1, ":authority", ""),
             (2, ":method", "GET"),
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_entries_leave_first_and_the_newest_has_index_62() {
+    fn dynamic_table_evicts_oldest_and_newest_has_index_62() {
         let mut table = Table::default();
         assert!(table.set_capacity(3 * (ENTRY_OVERHEAD + 2)));
         for name in ["a", "b", "c", "d"] {
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_capacity_above_the_allowed_one_is_refused() {
+    fn table_size_above_maximum_is_rejected() {
         let mut table = Table::default();
         assert!(!table.set_capacity(CAPACITY_MAX + 1));
         assert!(table.set_capacity(0));

@@ -36,7 +36,7 @@ fn size_update(capacity_bytes: usize) -> Vec<u8> {
 }
 
 #[test]
-fn the_examples_of_appendix_c_decode_as_printed() {
+fn rfc_7541_examples_decode_correctly() {
     let mut decoder = Decoder::default();
     let mut fields = VecDeque::new();
     let mut checked = 0;
@@ -96,7 +96,7 @@ fn malformed_blocks_are_refused_with_their_reason() {
 }
 
 #[test]
-fn a_list_that_is_too_long_is_cut_and_one_far_too_long_is_refused() {
+fn oversized_header_list_is_truncated_and_huge_one_rejected() {
     let mut block = Vec::new();
     for _ in 0..10 {
         encode_field(b"name", b"value", &mut block);
@@ -111,7 +111,7 @@ fn a_list_that_is_too_long_is_cut_and_one_far_too_long_is_refused() {
 }
 
 #[test]
-fn the_encoder_leaves_the_dynamic_table_alone() {
+fn encoder_does_not_use_dynamic_table() {
     let block = encode_block(&[
         (b":status", b"200"),
         (b":status", b"418"),
@@ -227,7 +227,7 @@ fn any_choice() -> impl Strategy<Value = Choice> {
 }
 
 #[test]
-fn what_a_model_encoder_writes_is_what_the_decoder_reads() {
+fn decoder_reads_all_encodings_of_model_encoder() {
     let block = (proptest::option::of(0..=CAPACITY_MAX), vec(any_choice(), 0..12));
     let connection = vec(block, 1..8);
     TestRunner::deterministic()
@@ -261,7 +261,7 @@ fn what_a_model_encoder_writes_is_what_the_decoder_reads() {
 }
 
 #[test]
-fn what_the_encoder_writes_is_what_the_decoder_reads() {
+fn encoded_header_block_round_trips() {
     let pair = (vec(any::<u8>(), 0..60), vec(any::<u8>(), 0..300));
     TestRunner::deterministic()
         .run(&vec(pair, 0..20), |pairs| {
@@ -275,7 +275,7 @@ fn what_the_encoder_writes_is_what_the_decoder_reads() {
 }
 
 #[test]
-fn huffman_strings_survive_a_round_trip_and_random_ones_do_no_harm() {
+fn huffman_round_trips_and_random_input_does_not_panic() {
     TestRunner::deterministic()
         .run(&vec(any::<u8>(), 0..300), |octets| {
             let mut coded = Vec::new();

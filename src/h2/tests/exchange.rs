@@ -64,7 +64,7 @@ fn outcome<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> (Vec<String>, Vec<F
 }
 
 #[test]
-fn however_the_input_is_cut_the_same_comes_of_it() {
+fn events_and_output_do_not_depend_on_input_chunking() {
     let octets = conversation();
     let whole = outcome([&octets[..]]);
     assert_eq!((whole.0.len(), whole.1.len()), (12, 17), "{whole:#?}");
@@ -78,7 +78,7 @@ fn however_the_input_is_cut_the_same_comes_of_it() {
 }
 
 #[test]
-fn data_that_is_whole_in_the_input_is_not_copied() {
+fn data_frame_within_one_read_is_not_copied() {
     let mut connection = started(Limits::default(), &[]);
     let head = request(1, 0);
     let data_at = head.len() + HEADER_LEN;
@@ -98,7 +98,7 @@ fn head_of(connection: &mut Connection, stream: u32, block: &[u8]) -> Arc<Reques
 }
 
 #[test]
-fn heads_whose_blocks_repeat_are_shared() {
+fn repeated_header_block_is_served_from_cache() {
     let mut connection = started(Limits::default(), &[]);
     // Like real clients: the first request adds fields to the dynamic table, and later ones refer to them.
     let first = [&[0x83, 0x86, 0x84, 0x40][..], b"\x01a\x01b", &[0x40], b"\x01c\x01d"].concat();
@@ -119,7 +119,7 @@ fn heads_whose_blocks_repeat_are_shared() {
 }
 
 #[test]
-fn heads_that_differ_in_a_deadline_share_the_rest() {
+fn requests_differing_only_in_timeout_share_cached_headers() {
     let mut connection = started(Limits::default(), &[]);
     let mut encoder = ModelEncoder::default();
     let mut heads = Vec::new();
@@ -150,7 +150,7 @@ fn heads_that_differ_in_a_deadline_share_the_rest() {
 }
 
 #[test]
-fn patterns_never_mix_up_heads() {
+fn header_cache_returns_correct_headers_for_random_requests() {
     let names = [":authority", "a", "b", "c", "d", "host", "content-length", "te"];
     for seed in 0..100 {
         let mut numbers = Numbers(seed);
@@ -210,7 +210,7 @@ fn literal(name: &str, value: &str) -> Vec<u8> {
 }
 
 #[test]
-fn a_gap_in_a_pattern_is_for_regular_fields_only() {
+fn header_cache_does_not_bypass_validation_of_literals() {
     let begin = [0x83, 0x86, 0x84];
     let refused = |connection: &mut Connection, stream, block: Vec<u8>| {
         let headers = frame(Kind::Headers, EH | ES, stream, &block);
@@ -242,7 +242,7 @@ fn a_gap_in_a_pattern_is_for_regular_fields_only() {
 }
 
 #[test]
-fn the_same_octets_are_another_head_when_the_table_has_changed() {
+fn dynamic_table_change_invalidates_cached_header_block() {
     let mut connection = started(Limits::default(), &[]);
     let insert = |value| [&[0x83, 0x86, 0x84, 0x40][..], b"\x01a\x01", &[value]].concat();
     let repeated = [0x83, 0x86, 0x84, 0xbe];
@@ -259,7 +259,7 @@ fn the_same_octets_are_another_head_when_the_table_has_changed() {
 }
 
 #[test]
-fn many_kinds_of_heads_drive_each_other_out_and_stay_right() {
+fn header_cache_stays_correct_under_eviction() {
     let mut connection = started(Limits::default(), &[]);
     let mut numbers = Numbers(4);
     for round in 0..2_000 {
@@ -277,7 +277,7 @@ fn many_kinds_of_heads_drive_each_other_out_and_stay_right() {
 }
 
 #[test]
-fn a_head_has_its_fields_in_order_and_host_stands_in_for_authority() {
+fn headers_keep_order_and_authority_falls_back_to_host() {
     let mut connection = started(Limits::default(), &[]);
     let block = encode_block(&[
         (b":method", b"POST"),
@@ -300,7 +300,7 @@ fn a_head_has_its_fields_in_order_and_host_stands_in_for_authority() {
 }
 
 #[test]
-fn output_taken_in_any_pieces_is_the_same_stream() {
+fn responses_arrive_intact_for_any_output_chunk_size() {
     let reply: Vec<u8> = (0..100_000u32).map(|i| (i % 251) as u8).collect();
     let block = encode_block(&[(b":status", b"200")]);
     let run = |max: usize| {
@@ -335,7 +335,7 @@ fn output_taken_in_any_pieces_is_the_same_stream() {
 }
 
 #[test]
-fn streams_take_turns() {
+fn data_frames_are_sent_round_robin_across_streams() {
     let mut connection = started(Limits::default(), &[(0x4, 1 << 20)]);
     let input = [window_update(0, 1 << 20), request(1, ES), request(3, ES), request(5, ES)];
     connection.receive(Bytes::from(input.concat()), 0).unwrap();
@@ -360,7 +360,7 @@ fn streams_take_turns() {
 }
 
 #[test]
-fn a_long_block_is_sent_with_continuations() {
+fn long_header_block_is_sent_with_continuation_frames() {
     let mut connection = started(Limits::default(), &[(0x1, 0)]);
     connection.receive(Bytes::from(request(1, ES)), 0).unwrap();
     let block = encode_block(&[(b":status", b"200"), (b"x", &[0xff; 40_000])]);

@@ -46,7 +46,7 @@ fn rapid_reset_ends_the_connection() {
 }
 
 #[test]
-fn resets_of_streams_that_have_been_replied_to_are_no_flood() {
+fn resets_after_response_headers_are_not_rate_limited() {
     let mut connection = started(Limits::default(), &[]);
     let block = encode_block(&[(b":status", b"200")]);
     for round in 0..10_000 {
@@ -60,7 +60,7 @@ fn resets_of_streams_that_have_been_replied_to_are_no_flood() {
 }
 
 #[test]
-fn resets_at_a_moderate_rate_are_no_flood() {
+fn resets_at_a_moderate_rate_are_allowed() {
     let mut connection = started(Limits::default(), &[]);
     for round in 0..10_000 {
         let input = [request(2 * round + 1, ES), cancel(2 * round + 1)].concat();
@@ -70,7 +70,7 @@ fn resets_at_a_moderate_rate_are_no_flood() {
 }
 
 #[test]
-fn provoked_resets_of_every_kind_end_the_connection() {
+fn flood_of_stream_errors_ends_the_connection() {
     let provocations: [fn(u32) -> Vec<u8>; 6] = [
         |stream| [request(stream, 0), window_update(stream, 0)].concat(),
         |stream| [request(stream, 0), window_update(stream, u32::MAX >> 1)].concat(),
@@ -87,7 +87,7 @@ fn provoked_resets_of_every_kind_end_the_connection() {
 }
 
 #[test]
-fn streams_beyond_the_limit_are_refused_and_then_it_ends() {
+fn excess_streams_are_refused_until_the_connection_is_closed() {
     let limits = Limits { concurrent_streams_max: 10, ..Limits::default() };
     let mut connection = started(limits, &[]);
     let outcome = flood(&mut connection, 10_000, |round| request(2 * round + 1, ES));
@@ -98,7 +98,7 @@ fn streams_beyond_the_limit_are_refused_and_then_it_ends() {
 }
 
 #[test]
-fn continuations_without_end_are_cut_off() {
+fn continuation_flood_ends_the_connection() {
     let mut connection = started(Limits::default(), &[]);
     connection.receive(Bytes::from(frame(Kind::Headers, ES, 1, &[])), 0).unwrap();
     let outcome = flood(&mut connection, 1_000, |_| frame(Kind::Continuation, 0, 1, &[]));
@@ -106,7 +106,7 @@ fn continuations_without_end_are_cut_off() {
 }
 
 #[test]
-fn a_field_block_without_end_is_cut_off() {
+fn endless_header_block_ends_the_connection() {
     let mut connection = started(Limits::default(), &[]);
     let part = [0x82; 16_384];
     connection.receive(Bytes::from(frame(Kind::Headers, ES, 1, &part)), 0).unwrap();
@@ -115,7 +115,7 @@ fn a_field_block_without_end_is_cut_off() {
 }
 
 #[test]
-fn a_small_block_with_a_huge_list_is_cut_off() {
+fn hpack_bomb_ends_the_connection() {
     let mut connection = started(Limits::default(), &[]);
     let insert = [&[0x40][..], b"\x01a\x7f\x81\x1e", &[b'v'; 4_064 - 96]].concat();
     let bomb = [&insert[..], &[0xbe; 1_100]].concat();
@@ -124,7 +124,7 @@ fn a_small_block_with_a_huge_list_is_cut_off() {
 }
 
 #[test]
-fn a_list_above_what_is_taken_is_an_error_of_the_stream() {
+fn oversized_header_list_is_a_stream_error() {
     let mut connection = started(Limits::default(), &[]);
     for (stream, value_len, is_served) in
         [(1, 900_000, true), (3, 1 << 20, false), (5, 4_000_000, false), (7, 1, true)]
@@ -147,7 +147,7 @@ fn a_list_above_what_is_taken_is_an_error_of_the_stream() {
 /// Clients built on the h2 crate send END_STREAM in a separate frame. With many concurrent calls it can arrive long
 /// after the response.
 #[test]
-fn late_frames_on_streams_that_this_end_has_closed_are_ignored() {
+fn late_frames_on_streams_closed_by_the_server_are_ignored() {
     let mut connection = started(Limits::default(), &[]);
     let block = encode_block(&[(b":status", b"200")]);
     for round in 0..20 {
@@ -172,7 +172,7 @@ fn late_frames_on_streams_that_this_end_has_closed_are_ignored() {
 }
 
 #[test]
-fn ends_of_more_streams_than_there_were_are_a_flood() {
+fn flood_of_end_stream_on_closed_stream_ends_the_connection() {
     let mut connection = started(Limits::default(), &[]);
     let block = encode_block(&[(b":status", b"200")]);
     for n in 0..500 {
@@ -186,7 +186,7 @@ fn ends_of_more_streams_than_there_were_are_a_flood() {
 }
 
 #[test]
-fn a_stream_that_was_skipped_is_not_opened_later() {
+fn skipped_stream_id_cannot_be_opened_later() {
     let mut connection = started(Limits::default(), &[]);
     connection.receive(Bytes::from(request(5, ES)), 0).unwrap();
     let fatal = connection.receive(Bytes::from(request(3, ES)), 0).unwrap_err();
@@ -194,7 +194,7 @@ fn a_stream_that_was_skipped_is_not_opened_later() {
 }
 
 #[test]
-fn pings_without_pause_end_the_connection() {
+fn ping_flood_ends_the_connection() {
     let mut connection = started(Limits::default(), &[]);
     let outcome = flood(&mut connection, 10_000, |_| frame(Kind::Ping, 0, 0, &[0; 8]));
     assert_eq!(outcome.0.unwrap().reason, "too_many_pings");
@@ -202,7 +202,7 @@ fn pings_without_pause_end_the_connection() {
 }
 
 #[test]
-fn pings_that_measure_bandwidth_are_no_flood() {
+fn bandwidth_estimation_pings_are_allowed() {
     let mut connection = started(Limits::default(), &[]);
     connection.receive(Bytes::from(request(1, ES)), 0).unwrap();
     connection.send_headers(StreamId(1), &encode_block(&[(b":status", b"200")]), false);
@@ -215,14 +215,14 @@ fn pings_that_measure_bandwidth_are_no_flood() {
 }
 
 #[test]
-fn settings_without_pause_end_the_connection() {
+fn settings_flood_ends_the_connection() {
     let mut connection = started(Limits::default(), &[]);
     let outcome = flood(&mut connection, 10_000, |round| settings(&[(0x4, round)]));
     assert_calmed(outcome, 99, 1_000);
 }
 
 #[test]
-fn empty_data_without_pause_ends_the_connection() {
+fn empty_data_flood_ends_the_connection() {
     let mut connection = started(Limits::default(), &[]);
     connection.receive(Bytes::from(request(1, 0)), 0).unwrap();
     let outcome = flood(&mut connection, 10_000, |_| frame(Kind::Data, 0, 1, &[]));
@@ -230,7 +230,7 @@ fn empty_data_without_pause_ends_the_connection() {
 }
 
 #[test]
-fn padding_alone_is_empty_data() {
+fn padding_only_data_frames_count_as_empty_data_flood() {
     let mut connection = started(Limits::default(), &[]);
     connection.receive(Bytes::from(request(1, 0)), 0).unwrap();
     let padding = [&[255][..], &[0; 255]].concat();
@@ -239,7 +239,7 @@ fn padding_alone_is_empty_data() {
 }
 
 #[test]
-fn replies_to_control_frames_that_nobody_reads_are_bounded() {
+fn unread_settings_acks_are_bounded() {
     let limits = Limits { settings: Rate { burst: u32::MAX, per_second: 0 }, ..Limits::default() };
     let mut connection = started(limits, &[]);
     let outcome = flood(&mut connection, 10_000, |_| settings(&[]));
@@ -248,7 +248,7 @@ fn replies_to_control_frames_that_nobody_reads_are_bounded() {
 }
 
 #[test]
-fn replies_to_control_frames_that_are_read_are_no_flood() {
+fn settings_acks_that_the_client_reads_do_not_hit_the_queue_limit() {
     let limits = Limits { settings: Rate { burst: u32::MAX, per_second: 0 }, ..Limits::default() };
     let mut connection = started(limits, &[]);
     for _ in 0..10_000 {
@@ -260,7 +260,7 @@ fn replies_to_control_frames_that_are_read_are_no_flood() {
 }
 
 #[test]
-fn a_client_that_does_not_read_is_left_waiting() {
+fn input_pauses_while_client_does_not_read_responses() {
     let mut connection = started(Limits::default(), &[]);
     let block = encode_block(&[(b":status", b"200"), (b"x", &[b'x'; 1_000])]);
     let mut stream = 1;
@@ -276,7 +276,7 @@ fn a_client_that_does_not_read_is_left_waiting() {
 }
 
 #[test]
-fn a_window_of_zero_keeps_the_data_countable_and_the_connection_open_for_the_window() {
+fn zero_window_queues_data_and_keeps_reading_input() {
     let mut connection = started(Limits::default(), &[(0x4, 0)]);
     let reply = Bytes::from(vec![0; 100_000]);
     for stream in [1, 3, 5] {
@@ -298,7 +298,7 @@ fn a_window_of_zero_keeps_the_data_countable_and_the_connection_open_for_the_win
 }
 
 #[test]
-fn buffers_that_have_grown_are_given_back() {
+fn grown_buffers_are_freed_after_a_burst() {
     let mut connection = started(Limits::default(), &[(0x4, 1 << 30)]);
     let count = 5_000;
     let requests: Vec<u8> = (0..count).flat_map(|i| request(2 * i + 1, ES)).collect();
@@ -314,7 +314,7 @@ fn buffers_that_have_grown_are_given_back() {
 }
 
 #[test]
-fn an_idle_connection_is_small() {
+fn idle_connection_uses_little_memory() {
     let mut connection = started(Limits::default(), &[]);
     connection.receive(Bytes::from(request(1, ES)), 0).unwrap();
     let block = encode_block(&[(b":status", b"200")]);

@@ -153,14 +153,14 @@ fn run(seed: u64) {
 }
 
 #[test]
-fn never_more_goes_out_than_the_windows_allow_and_all_of_it_in_the_end() {
+fn sending_respects_windows_and_eventually_delivers_all_data() {
     for seed in 0..200 {
         run(seed);
     }
 }
 
 #[test]
-fn a_client_that_keeps_to_its_windows_is_never_stopped() {
+fn client_that_respects_flow_control_never_stalls() {
     let mut connection = started(Limits::default(), &[]);
     connection.receive(Bytes::from([request(1, 0), request(3, 0)].concat()), 0).unwrap();
     let mut windows = HashMap::from([(0, 16i64 << 20), (1, 1 << 20), (3, 1 << 20)]);
@@ -194,7 +194,7 @@ fn a_client_that_keeps_to_its_windows_is_never_stopped() {
 }
 
 #[test]
-fn a_stream_that_has_ended_gets_no_more_window() {
+fn no_window_update_after_end_stream() {
     let limits = Limits { stream_window_bytes: 100, ..Limits::default() };
     let mut connection = started(limits, &[]);
     let input = [request(1, 0), frame(Kind::Data, ES, 1, &[0; 100])].concat();
@@ -203,7 +203,7 @@ fn a_stream_that_has_ended_gets_no_more_window() {
 }
 
 #[test]
-fn data_beyond_the_window_of_a_stream_is_an_error_of_the_stream() {
+fn exceeding_stream_window_is_a_stream_error() {
     let limits = Limits { stream_window_bytes: 10, ..Limits::default() };
     let mut connection = started(limits, &[]);
     let input = [request(1, 0), frame(Kind::Data, 0, 1, &[0; 11])].concat();
@@ -215,7 +215,7 @@ fn data_beyond_the_window_of_a_stream_is_an_error_of_the_stream() {
 }
 
 #[test]
-fn data_beyond_the_window_of_the_connection_ends_it() {
+fn exceeding_connection_window_is_a_connection_error() {
     let limits = Limits { connection_window_bytes: 0, ..Limits::default() };
     let mut connection = started(limits, &[]);
     connection.receive(Bytes::from(request(1, 0)), 0).unwrap();
@@ -241,7 +241,7 @@ fn fill_held(connection: &mut Connection, stream: u32) -> Vec<Frame> {
 }
 
 #[test]
-fn a_held_stream_is_not_given_window_until_it_is_released() {
+fn paused_stream_gets_no_window_update_until_released() {
     let mut connection = started(Limits::default(), &[]);
     assert_eq!(fill_held(&mut connection, 1), []);
     connection.release(StreamId(1));
@@ -251,7 +251,7 @@ fn a_held_stream_is_not_given_window_until_it_is_released() {
 }
 
 #[test]
-fn what_a_held_stream_had_goes_back_to_the_connection_when_it_ends() {
+fn closing_paused_stream_returns_its_bytes_to_connection_window() {
     let mut connection = started(Limits::default(), &[]);
     for stream in [1, 3, 5, 7, 9, 11, 13, 15] {
         assert_eq!(fill_held(&mut connection, stream), []);

@@ -201,14 +201,14 @@ fn run(seed: u64, mut input: impl FnMut(&mut Numbers, &mut u32) -> Vec<u8>) -> u
 }
 
 #[test]
-fn noise_does_no_harm() {
+fn random_bytes_are_handled_safely() {
     for seed in 0..500 {
         run(seed, |numbers, _| noise(numbers, 200));
     }
 }
 
 #[test]
-fn frames_of_noise_do_no_harm() {
+fn random_frames_are_handled_safely() {
     for seed in 0..500 {
         run(seed, |numbers, _| {
             let kind = Kind::Unknown(numbers.below(11) as u8);
@@ -219,13 +219,13 @@ fn frames_of_noise_do_no_harm() {
 }
 
 #[test]
-fn frames_that_are_almost_right_do_no_harm_and_go_far() {
+fn mostly_valid_frames_are_handled_safely_on_long_connections() {
     let steps: usize = (0..300).map(|seed| run(seed, any_frame)).sum();
     assert!(steps > 300 * 20, "connections end after {} steps", steps / 300);
 }
 
 #[test]
-fn any_preface_does_no_harm() {
+fn corrupt_preface_does_not_panic() {
     for seed in 0..500 {
         let mut numbers = Numbers(seed);
         let mut octets = client_preface(&[(0x4, 7)]);

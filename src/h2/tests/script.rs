@@ -187,7 +187,7 @@ fn payload(words: &[&str]) -> Vec<u8> {
 }
 
 #[test]
-fn every_script_leaves_its_trace() {
+fn scripted_frame_sequences_produce_expected_traces() {
     let mut failures = String::new();
     let cases = SCRIPT.split("\n\n").filter(|case| !case.trim_start().starts_with('#'));
     for case in cases {

@@ -17,7 +17,7 @@ fn run_out(connection: &mut Connection, until_ms: u64) -> Vec<(u64, Vec<Kind>)> 
 }
 
 #[test]
-fn a_client_that_says_nothing_is_let_go() {
+fn silent_client_hits_handshake_timeout() {
     let mut connection = Connection::new(Limits::default());
     let trace = run_out(&mut connection, u64::MAX);
     let expected = [(0, vec![Kind::Settings, Kind::WindowUpdate]), (10_000, vec![Kind::GoAway])];
@@ -26,7 +26,7 @@ fn a_client_that_says_nothing_is_let_go() {
 }
 
 #[test]
-fn a_client_that_does_not_finish_its_preface_is_let_go() {
+fn incomplete_preface_hits_handshake_timeout() {
     let mut connection = Connection::new(Limits::default());
     for (at_ms, octet) in PREFACE.iter().enumerate() {
         connection.receive(Bytes::copy_from_slice(&[*octet]), at_ms as u64).unwrap();
@@ -36,7 +36,7 @@ fn a_client_that_does_not_finish_its_preface_is_let_go() {
 }
 
 #[test]
-fn a_client_that_does_not_acknowledge_the_settings_is_let_go() {
+fn unacknowledged_settings_time_out() {
     let mut connection = Connection::new(Limits::default());
     connection.receive(Bytes::from([&PREFACE[..], &settings(&[])].concat()), 5).unwrap();
     output(&mut connection);
@@ -44,7 +44,7 @@ fn a_client_that_does_not_acknowledge_the_settings_is_let_go() {
 }
 
 #[test]
-fn a_field_block_must_be_finished_in_time() {
+fn incomplete_header_block_times_out() {
     let mut connection = started(Limits::default(), &[]);
     connection.receive(Bytes::from(frame(Kind::Headers, ES, 1, &[0x83])), 700).unwrap();
     connection.receive(Bytes::from(frame(Kind::Continuation, 0, 1, &[0x86])), 9_000).unwrap();
@@ -52,7 +52,7 @@ fn a_field_block_must_be_finished_in_time() {
 }
 
 #[test]
-fn an_idle_client_is_pinged_and_one_that_answers_stays() {
+fn idle_client_is_pinged_and_kept_while_it_responds() {
     let two_hours_ms = 2 * 60 * 60 * 1_000;
     let mut connection = started(Limits::default(), &[]);
     assert_eq!(connection.next_timeout(), Some(two_hours_ms));
@@ -66,7 +66,7 @@ fn an_idle_client_is_pinged_and_one_that_answers_stays() {
 }
 
 #[test]
-fn a_timeout_before_its_time_does_nothing() {
+fn timeout_call_before_deadline_does_nothing() {
     let mut connection = started(Limits::default(), &[]);
     connection.timeout(1);
     connection.timeout(7_199_999);
@@ -75,7 +75,7 @@ fn a_timeout_before_its_time_does_nothing() {
 }
 
 #[test]
-fn last_words_nobody_reads_are_dropped_in_the_end() {
+fn unread_goaway_is_dropped_after_linger_timeout() {
     let mut connection = started(Limits::default(), &[]);
     connection.receive(Bytes::from(request(1, ES)), 50).unwrap();
     connection.send_headers(StreamId(1), &encode_block(&[(b":status", b"200")]), false);
@@ -90,7 +90,7 @@ fn last_words_nobody_reads_are_dropped_in_the_end() {
 }
 
 #[test]
-fn after_an_error_nothing_counts_any_more() {
+fn input_and_sends_are_ignored_after_connection_error() {
     let mut connection = started(Limits::default(), &[]);
     connection.receive(Bytes::from(request(1, 0)), 0).unwrap();
     connection.go_away(ErrorCode::INTERNAL_ERROR, b"going down");
