@@ -40,13 +40,13 @@ pub struct Decoder {
     /// Input that has not been parsed yet.
     rest: Bytes,
     /// Capacity of `rest` once it has its own allocation; 0 while it is a slice of the input.
-    room: usize,
+    rest_capacity: usize,
     /// The bytes received so far of an incomplete prefix or message.
-    gathered: Vec<u8>,
+    partial: Vec<u8>,
     /// The prefix of the current message, or `None` until a complete prefix has arrived.
-    message: Option<Announced>,
+    message: Option<Prefix>,
     /// Whether gzip-compressed messages are accepted.
-    takes_gzip: bool,
+    accepts_gzip: bool,
     /// The result of the last call to `count_buffered`.
     counted: usize,
 }
@@ -60,7 +60,7 @@ pub struct Counted {
 
 /// A parsed message prefix.
 #[derive(Debug, Clone, Copy)]
-struct Announced {
+struct Prefix {
     len: usize,
     is_compressed: bool,
 }
@@ -70,10 +70,10 @@ impl Decoder {
         Decoder {
             max_message_bytes,
             rest: Bytes::new(),
-            room: 0,
-            gathered: Vec::new(),
+            rest_capacity: 0,
+            partial: Vec::new(),
             message: None,
-            takes_gzip: false,
+            accepts_gzip: false,
             counted: 0,
         }
     }
@@ -81,7 +81,7 @@ impl Decoder {
     /// Creates a decoder for a stream with `grpc-encoding: gzip`, where each message may or may not be compressed. The
     /// size limit applies both before and after decompression.
     pub fn with_gzip(max_message_bytes: usize) -> Decoder {
-        Decoder { takes_gzip: true, ..Decoder::new(max_message_bytes) }
+        Decoder { accepts_gzip: true, ..Decoder::new(max_message_bytes) }
     }
 
     /// Adds the next chunk of data. Afterwards, either call [`Decoder::next_message`] until it returns `None`, or call
@@ -90,22 +90,22 @@ impl Decoder {
     pub fn push(&mut self, data: Bytes) {
         if self.rest.is_empty() {
             self.rest = data;
-            self.room = 0;
+            self.rest_capacity = 0;
             return;
         }
         // This copies at most once: the joined buffer is not shared, so later pushes extend it in place.
         let rest = std::mem::take(&mut self.rest);
         let mut joined = rest.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
         joined.extend_from_slice(&data);
-        self.room = joined.capacity();
+        self.rest_capacity = joined.capacity();
         self.rest = joined.freeze();
     }
 
     /// Postpones parsing of the pending data. Copies it once, because a slice would keep the whole input buffer alive.
     pub fn set_aside(&mut self) {
-        if self.room == 0 && !self.rest.is_empty() {
+        if self.rest_capacity == 0 && !self.rest.is_empty() {
             self.rest = Bytes::copy_from_slice(&self.rest);
-            self.room = self.rest.len();
+            self.rest_capacity = self.rest.len();
         }
     }
 
@@ -116,18 +116,18 @@ impl Decoder {
             let Some(prefix) = self.take_prefix() else { return Ok(None) };
             self.message = Some(self.check_prefix(prefix)?);
         }
-        let Some(Announced { len, is_compressed }) = self.message else { return Ok(None) };
-        let message = if self.gathered.is_empty() && self.rest.len() >= len {
+        let Some(Prefix { len, is_compressed }) = self.message else { return Ok(None) };
+        let message = if self.partial.is_empty() && self.rest.len() >= len {
             match self.rest.len() == len {
                 true => std::mem::take(&mut self.rest),
                 false => self.rest.split_to(len),
             }
         } else {
-            self.gather(len);
-            if self.gathered.len() < len {
+            self.fill_partial(len);
+            if self.partial.len() < len {
                 return Ok(None);
             }
-            Bytes::from(std::mem::take(&mut self.gathered))
+            Bytes::from(std::mem::take(&mut self.partial))
         };
         self.message = None;
         if is_compressed {
@@ -149,13 +149,13 @@ impl Decoder {
 
     /// Whether the decoder holds no part of any message.
     pub fn is_between_messages(&self) -> bool {
-        self.message.is_none() && self.gathered.is_empty() && self.rest.is_empty()
+        self.message.is_none() && self.partial.is_empty() && self.rest.is_empty()
     }
 
     /// Memory used for buffered input, in bytes.
     pub fn buffered_bytes(&self) -> usize {
-        let rest = if self.rest.is_empty() { 0 } else { self.room.max(self.rest.len()) };
-        self.gathered.capacity() + rest
+        let rest = if self.rest.is_empty() { 0 } else { self.rest_capacity.max(self.rest.len()) };
+        self.partial.capacity() + rest
     }
 
     /// Returns the previous and the current `buffered_bytes`, so that the caller can keep a total over many streams.
@@ -170,7 +170,7 @@ impl Decoder {
     }
 
     fn take_prefix(&mut self) -> Option<[u8; PREFIX_LEN]> {
-        if self.gathered.is_empty()
+        if self.partial.is_empty()
             && let Some(&prefix) = self.rest.first_chunk::<PREFIX_LEN>()
         {
             self.rest.advance(PREFIX_LEN);
@@ -180,13 +180,13 @@ impl Decoder {
             }
             return Some(prefix);
         }
-        self.gather(PREFIX_LEN);
-        let prefix = *self.gathered.first_chunk::<PREFIX_LEN>()?;
-        self.gathered.clear();
+        self.fill_partial(PREFIX_LEN);
+        let prefix = *self.partial.first_chunk::<PREFIX_LEN>()?;
+        self.partial.clear();
         Some(prefix)
     }
 
-    fn check_prefix(&self, prefix: [u8; PREFIX_LEN]) -> Result<Announced, Status> {
+    fn check_prefix(&self, prefix: [u8; PREFIX_LEN]) -> Result<Prefix, Status> {
         let [format, a, b, c, d] = prefix;
         let message_len = u32::from_be_bytes([a, b, c, d]) as usize;
         if message_len > self.max_message_bytes {
@@ -197,8 +197,8 @@ impl Decoder {
             ));
         }
         match format {
-            0 => Ok(Announced { len: message_len, is_compressed: false }),
-            1 if self.takes_gzip => Ok(Announced { len: message_len, is_compressed: true }),
+            0 => Ok(Prefix { len: message_len, is_compressed: false }),
+            1 if self.accepts_gzip => Ok(Prefix { len: message_len, is_compressed: true }),
             1 => Err(Status::new(
                 Code::Internal,
                 "grpc: compressed flag set with identity or empty encoding",
@@ -211,17 +211,17 @@ impl Decoder {
     }
 
     /// Moves available input into the reassembly buffer, until the buffer holds `len` bytes.
-    fn gather(&mut self, len: usize) {
-        let missing = len.saturating_sub(self.gathered.len());
+    fn fill_partial(&mut self, len: usize) {
+        let missing = len.saturating_sub(self.partial.len());
         let part = missing.min(self.rest.len());
         if part == 0 {
             return;
         }
         // Reserve the full length only after half has arrived, so that a false length costs little memory.
-        if (self.gathered.len() + part) * 2 >= len {
-            self.gathered.reserve_exact(missing);
+        if (self.partial.len() + part) * 2 >= len {
+            self.partial.reserve_exact(missing);
         }
-        self.gathered.extend_from_slice(&self.rest[..part]);
+        self.partial.extend_from_slice(&self.rest[..part]);
         if part == self.rest.len() {
             self.rest = Bytes::new();
         } else {

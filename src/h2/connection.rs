@@ -126,8 +126,8 @@ impl Connection {
         if let Phase::Dead(_) = self.phase {
             return Ok(());
         }
-        self.hear_time(now_ms);
-        self.keepalive.heard(now_ms);
+        self.update_clock(now_ms);
+        self.keepalive.on_input(now_ms);
         self.take_input(input).inspect_err(|&fatal| self.die(fatal))
     }
 
@@ -141,7 +141,7 @@ impl Connection {
 
     /// Handles expired timers: keepalive, handshake, SETTINGS acknowledgement, and the linger time after an error.
     pub fn timeout(&mut self, now_ms: u64) {
-        self.hear_time(now_ms);
+        self.update_clock(now_ms);
         if let Phase::Dead(_) = self.phase {
             if now_ms >= self.linger_until_ms {
                 self.output.clear();
@@ -226,11 +226,11 @@ impl Connection {
         self.streams.len()
     }
 
-    fn hear_time(&mut self, now_ms: u64) {
+    fn update_clock(&mut self, now_ms: u64) {
         self.now_ms = now_ms;
         if self.started_ms.is_none() {
             self.started_ms = Some(now_ms);
-            self.keepalive.heard(now_ms);
+            self.keepalive.on_input(now_ms);
         }
     }
 

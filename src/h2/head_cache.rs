@@ -29,7 +29,7 @@ pub(super) struct HeadCache {
     next_block: usize,
     patterns: Vec<Pattern>,
     next_pattern: usize,
-    met_once: MetOnce,
+    seen: SeenHashes,
 }
 
 #[derive(Debug)]
@@ -40,12 +40,12 @@ struct CachedBlock {
 }
 
 /// One field of a header block, with the ID of its HPACK table entry, or `None` for a literal.
-type Place = (Option<FieldId>, Field);
+type Slot = (Option<FieldId>, Field);
 
 #[derive(Debug)]
 struct Pattern {
     /// The fields in order. A gap (a literal) holds a leftover value from the original block, which is ignored.
-    places: Box<[Place]>,
+    slots: Box<[Slot]>,
     common: Arc<CommonHead>,
 }
 
@@ -61,7 +61,7 @@ impl HeadCache {
 
     /// Offers decoded headers for caching. Decoding `block` must not have changed the dynamic table.
     pub fn offer(&mut self, generation: u64, block: &[u8], head: &Arc<RequestHead>) {
-        if block.len() > HEAD_BLOCK_BYTES_CACHED_MAX || !self.met_once.has_met((generation, block))
+        if block.len() > HEAD_BLOCK_BYTES_CACHED_MAX || !self.seen.check_and_insert((generation, block))
         {
             return;
         }
@@ -87,12 +87,12 @@ impl HeadCache {
         &self,
         begins_like: usize,
         len: usize,
-        goes_on: impl Fn(&[Place]) -> bool,
+        goes_on: impl Fn(&[Slot]) -> bool,
     ) -> Option<usize> {
-        let begin = self.patterns.get(begins_like).and_then(|pattern| pattern.places.get(..len))?;
-        let id = |place: &Place| place.0;
+        let begin = self.patterns.get(begins_like).and_then(|pattern| pattern.slots.get(..len))?;
+        let id = |slot: &Slot| slot.0;
         self.patterns.iter().position(|pattern| {
-            pattern.places.split_at_checked(len).is_some_and(|(other_begin, rest)| {
+            pattern.slots.split_at_checked(len).is_some_and(|(other_begin, rest)| {
                 goes_on(rest) && other_begin.iter().map(id).eq(begin.iter().map(id))
             })
         })
@@ -113,7 +113,7 @@ enum Progress {
     /// The fields so far match the first `len` slots of this pattern.
     Fits { pattern: usize, len: usize },
     /// No pattern matches, so the fields are collected here.
-    New(Vec<Place>),
+    New(Vec<Slot>),
 }
 
 impl BlockFields<'_> {
@@ -125,8 +125,8 @@ impl BlockFields<'_> {
                 Decoded::Literal(_) => None,
             };
             let may_fit = id.is_some() || decoded.field().class == Class::Regular;
-            let fits = |rest: &[Place]| may_fit && rest.first().is_some_and(|place| place.0 == id);
-            let rest = self.cache.patterns.get(pattern).and_then(|p| p.places.get(len..));
+            let fits = |rest: &[Slot]| may_fit && rest.first().is_some_and(|slot| slot.0 == id);
+            let rest = self.cache.patterns.get(pattern).and_then(|p| p.slots.get(len..));
             let pattern = match rest {
                 Some(rest) if fits(rest) => Some(pattern),
                 _ => self.cache.find_pattern(pattern, len, fits),
@@ -142,8 +142,8 @@ impl BlockFields<'_> {
                 None => self.leave_pattern(),
             }
         }
-        if let Progress::New(places) = &mut self.progress {
-            places.push(match decoded {
+        if let Progress::New(slots) = &mut self.progress {
+            slots.push(match decoded {
                 Decoded::Indexed(id, field) => (Some(id), field.clone()),
                 Decoded::Literal(field) => (None, field),
             });
@@ -152,32 +152,32 @@ impl BlockFields<'_> {
 
     pub fn into_request(mut self) -> Result<RequestHead, Malformed> {
         if let Progress::Fits { pattern, len } = self.progress {
-            let is_whole = |pattern: &&Pattern| pattern.places.len() == len;
+            let is_whole = |pattern: &&Pattern| pattern.slots.len() == len;
             let cache = &*self.cache;
             let found = cache.patterns.get(pattern).filter(is_whole).or_else(|| {
-                cache.patterns.get(cache.find_pattern(pattern, len, <[Place]>::is_empty)?)
+                cache.patterns.get(cache.find_pattern(pattern, len, <[Slot]>::is_empty)?)
             });
             if let Some(pattern) = found {
                 return Ok(RequestHead::new(Arc::clone(&pattern.common), self.own));
             }
             self.leave_pattern();
         }
-        let Progress::New(places) = self.progress else { return Err(Malformed) };
-        let is_own = |(id, field): &Place| id.is_none() && field.class == Class::Regular;
-        let ids: SmallVec<[_; 16]> = places.iter().map(|(id, _)| *id).collect();
-        let field_bytes: usize = places.iter().map(|(_, field)| field.size_bytes()).sum();
+        let Progress::New(slots) = self.progress else { return Err(Malformed) };
+        let is_own = |(id, field): &Slot| id.is_none() && field.class == Class::Regular;
+        let ids: SmallVec<[_; 16]> = slots.iter().map(|(id, _)| *id).collect();
+        let field_bytes: usize = slots.iter().map(|(_, field)| field.size_bytes()).sum();
         let makes_pattern = field_bytes <= HEAD_PATTERN_BYTES_MAX
-            && places.iter().all(|place| place.0.is_some() || is_own(place))
-            && self.cache.met_once.has_met(&ids);
-        let kept = makes_pattern.then(|| places.clone().into_boxed_slice());
+            && slots.iter().all(|slot| slot.0.is_some() || is_own(slot))
+            && self.cache.seen.check_and_insert(&ids);
+        let kept = makes_pattern.then(|| slots.clone().into_boxed_slice());
         let mut builder = HeadBuilder::default();
-        for place in places {
-            let is_own = is_own(&place);
-            builder.push(place.1, is_own);
+        for slot in slots {
+            let is_own = is_own(&slot);
+            builder.push(slot.1, is_own);
         }
         let head = builder.into_request()?;
-        if let Some(places) = kept {
-            let pattern = Pattern { places, common: Arc::clone(head.common()) };
+        if let Some(slots) = kept {
+            let pattern = Pattern { slots, common: Arc::clone(head.common()) };
             let HeadCache { patterns, next_pattern, .. } = self.cache;
             keep(patterns, next_pattern, HEAD_PATTERNS_CACHED, pattern);
         }
@@ -188,27 +188,27 @@ impl BlockFields<'_> {
     #[cold]
     fn leave_pattern(&mut self) {
         let Progress::Fits { pattern, len } = self.progress else { return };
-        let begin = self.cache.patterns.get(pattern).and_then(|pattern| pattern.places.get(..len));
+        let begin = self.cache.patterns.get(pattern).and_then(|pattern| pattern.slots.get(..len));
         let mut own = std::mem::take(&mut self.own).into_iter();
-        let mut places: Vec<Place> = Vec::with_capacity(len + 8);
+        let mut slots: Vec<Slot> = Vec::with_capacity(len + 8);
         for (id, field) in begin.unwrap_or_default() {
             let literal = if id.is_none() { own.next() } else { None };
-            places.push(match literal {
+            slots.push(match literal {
                 Some((name, value)) => (None, Field { name, value, class: Class::Regular }),
                 None => (*id, field.clone()),
             });
         }
-        self.progress = Progress::New(places);
+        self.progress = Progress::New(slots);
     }
 }
 
 /// Hashes of recently seen items, newest first.
 #[derive(Debug, Default)]
-struct MetOnce(VecDeque<u64>);
+struct SeenHashes(VecDeque<u64>);
 
-impl MetOnce {
+impl SeenHashes {
     /// Records `what`, and returns whether it was seen before.
-    fn has_met(&mut self, what: impl Hash) -> bool {
+    fn check_and_insert(&mut self, what: impl Hash) -> bool {
         let hash = FxBuildHasher.hash_one(what);
         if self.0.contains(&hash) {
             return true;

@@ -10,14 +10,14 @@ use super::limits::Limits;
 pub(super) struct PingPolicy {
     last_ping_ms: Option<u64>,
     strikes: u32,
-    is_forgiving: bool,
+    is_next_ping_free: bool,
 }
 
 impl PingPolicy {
     /// Records that HEADERS or DATA were sent, so that the next ping is always accepted.
     #[inline]
-    pub fn forgive(&mut self) {
-        self.is_forgiving = true;
+    pub fn on_response_sent(&mut self) {
+        self.is_next_ping_free = true;
     }
 
     /// Counts a client ping. Returns false if the client has exceeded the allowed strikes.
@@ -26,7 +26,7 @@ impl PingPolicy {
             return true;
         }
         let last_ping_ms = self.last_ping_ms.replace(now_ms);
-        if std::mem::take(&mut self.is_forgiving) {
+        if std::mem::take(&mut self.is_next_ping_free) {
             self.strikes = 0;
             return true;
         }
@@ -59,7 +59,7 @@ pub(super) enum Due {
 
 impl Keepalive {
     #[inline]
-    pub fn heard(&mut self, now_ms: u64) {
+    pub fn on_input(&mut self, now_ms: u64) {
         self.last_read_ms = now_ms;
         self.ping_sent_ms = None;
     }
@@ -105,7 +105,7 @@ mod tests {
         let mut policy = PingPolicy::default();
         let limits = Limits::default();
         for round in 0..100 {
-            policy.forgive();
+            policy.on_response_sent();
             assert!(policy.admit(&limits, true, round), "the free ping of round {round}");
             assert!(policy.admit(&limits, true, round), "first strike of round {round}");
             assert!(policy.admit(&limits, true, round), "second strike of round {round}");
@@ -125,13 +125,13 @@ mod tests {
         let limits = Limits::default();
         let two_hours_ms = limits.keepalive_interval_ms;
         let mut keepalive = Keepalive::default();
-        keepalive.heard(7);
+        keepalive.on_input(7);
         assert_eq!(keepalive.due(&limits, 6 + two_hours_ms), Due::Nothing);
         assert_eq!(keepalive.due(&limits, 7 + two_hours_ms), Due::Ping);
         assert_eq!(keepalive.due(&limits, 8 + two_hours_ms), Due::Nothing);
         assert_eq!(keepalive.deadline_ms(&limits), 7 + two_hours_ms + 20_000);
         assert_eq!(keepalive.due(&limits, 7 + two_hours_ms + 20_000), Due::Gone);
-        keepalive.heard(8 + two_hours_ms);
+        keepalive.on_input(8 + two_hours_ms);
         assert_eq!(keepalive.due(&limits, 9 + two_hours_ms), Due::Nothing);
     }
 }

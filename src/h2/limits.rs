@@ -117,7 +117,7 @@ pub(super) const COPY_BYTES_MAX: usize = 4_096;
 pub(super) const SHARED_BYTES_MIN: usize = 2_048;
 /// If less than this is left of a `take_output` budget, queued DATA waits for the next call instead of going out as a
 /// tiny frame.
-pub(super) const CRUMB_BYTES: usize = 1_024;
+pub(super) const OUTPUT_SPACE_BYTES_MIN: usize = 1_024;
 /// DATA is copied straight into the output buffer only while that buffer is shorter than this.
 pub(super) const OUTPUT_BYTES_SOFT_MAX: usize = 64 << 10;
 /// Buffers that have grown beyond this size are freed when they become empty.

@@ -245,7 +245,7 @@ impl Connection {
         let id = header.stream;
         let Some(stream) = self.streams.get_mut(id) else {
             // DATA on a closed stream still counts against the connection window, so return those bytes.
-            self.give_back_connection(flow_bytes);
+            self.replenish_connection_window(flow_bytes);
             return self.on_closed_stream(id, "DATA on a closed stream");
         };
         let verdict = match stream.state.receive(Signal::Data, end_stream) {
@@ -261,7 +261,7 @@ impl Connection {
         let state = match verdict {
             Ok(state) => state,
             Err(code) => {
-                self.give_back_connection(flow_bytes);
+                self.replenish_connection_window(flow_bytes);
                 return Err(Violation::Stream(id, code));
             }
         };
@@ -276,7 +276,7 @@ impl Connection {
         if !end_stream && let Some(increment) = stream.receive_window.consume(back) {
             self.output.control(|out| frame::write_window_update(id, increment, out));
         }
-        self.give_back_connection(back);
+        self.replenish_connection_window(back);
         if !within.is_empty() || end_stream {
             let data = input.slice(payload.start + within.start..payload.start + within.end);
             self.events.push_back(Event::Data { stream: id, data, end_stream });
@@ -285,7 +285,7 @@ impl Connection {
     }
 
     #[inline]
-    pub(super) fn give_back_connection(&mut self, bytes: u32) {
+    pub(super) fn replenish_connection_window(&mut self, bytes: u32) {
         if let Some(increment) = self.receive_window.consume(bytes) {
             self.output.control(|out| frame::write_window_update(StreamId(0), increment, out));
         }

@@ -13,10 +13,10 @@ use super::StreamId;
 use super::connection::{Connection, Phase};
 use super::error::{ErrorCode, Violation};
 use super::frame::{self, FrameHeader, HEADER_LEN, Kind, flags};
-use super::gathered::Sink;
+use super::vectored::Sink;
 use super::hpack::NO_DYNAMIC_TABLE;
 use super::limits::{
-    BUFFER_BYTES_KEPT, COPY_BYTES_MAX, CRUMB_BYTES, FRAME_BYTES_MAX, OUTPUT_BYTES_SOFT_MAX,
+    BUFFER_BYTES_KEPT, COPY_BYTES_MAX, OUTPUT_SPACE_BYTES_MIN, FRAME_BYTES_MAX, OUTPUT_BYTES_SOFT_MAX,
     SHARED_BYTES_MIN,
 };
 use super::stream::{Ending, Signal, State, Stream};
@@ -142,7 +142,7 @@ impl Connection {
 
     /// Sends data, or queues it while the windows are closed.
     pub fn send_data(&mut self, stream: StreamId, data: impl Payload, end_stream: bool) {
-        let has_room = self.output.len() < OUTPUT_BYTES_SOFT_MAX;
+        let has_capacity = self.output.len() < OUTPUT_BYTES_SOFT_MAX;
         let connection_window = self.send_window.available();
         let Some(sender) = self.sender(stream) else { return };
         let octets = data.as_slice();
@@ -151,7 +151,7 @@ impl Connection {
             return;
         }
         let fits = len <= sender.send_window.available().min(connection_window);
-        if sender.queued_bytes > 0 || !fits || len > COPY_BYTES_MAX || !(has_room || len == 0) {
+        if sender.queued_bytes > 0 || !fits || len > COPY_BYTES_MAX || !(has_capacity || len == 0) {
             return self.queue_data(stream, data.into_bytes(), end_stream);
         }
         let Ok(state) = sender.state.send(Signal::Data, end_stream) else { return };
@@ -162,7 +162,7 @@ impl Connection {
         let out = &mut self.output.buffer;
         FrameHeader { length: len, kind: Kind::Data, flags: end, stream }.write(out);
         out.extend_from_slice(octets);
-        self.pings.forgive();
+        self.pings.on_response_sent();
         if end_stream {
             self.finish(stream, state);
         }
@@ -194,11 +194,11 @@ impl Connection {
     ) -> bool {
         let len = data.len();
         let allowed = COPY_BYTES_MAX.min(self.send_window.available());
-        let has_room = self.output.len() < OUTPUT_BYTES_SOFT_MAX && len <= allowed;
+        let has_capacity = self.output.len() < OUTPUT_BYTES_SOFT_MAX && len <= allowed;
         let block_bytes_max = self.peer.frame_bytes_max;
         let are_plain =
             headers.len().max(trailers.len()) <= block_bytes_max && !self.owes_table_update;
-        if !has_room || !are_plain {
+        if !has_capacity || !are_plain {
             return false;
         }
         let Some(sender) = self.sender(stream) else { return true };
@@ -213,7 +213,7 @@ impl Connection {
         FrameHeader { length: len, kind: Kind::Data, flags: 0, stream }.write(out);
         out.extend_from_slice(data);
         frame::write_headers(stream, &[], trailers, true, block_bytes_max, out);
-        self.pings.forgive();
+        self.pings.on_response_sent();
         self.finish(stream, state);
         true
     }
@@ -242,7 +242,7 @@ impl Connection {
         if may_send_more && let Some(increment) = stream.receive_window.consume(held) {
             self.output.control(|out| frame::write_window_update(id, increment, out));
         }
-        self.give_back_connection(held);
+        self.replenish_connection_window(held);
     }
 
     /// Bytes of DATA queued on this stream, waiting for flow control or for `take_output`.
@@ -268,9 +268,9 @@ impl Connection {
         let end = start.saturating_add(max.max(HEADER_LEN + 1));
         self.output.take(end - start, out);
         while self.output.is_empty() {
-            let room = end - out.len();
-            let is_crumb = out.len() > start && room < CRUMB_BYTES;
-            if room <= HEADER_LEN || is_crumb || !self.write_queued(room - HEADER_LEN, out) {
+            let space = end - out.len();
+            let is_nearly_full = out.len() > start && space < OUTPUT_SPACE_BYTES_MIN;
+            if space <= HEADER_LEN || is_nearly_full || !self.write_queued(space - HEADER_LEN, out) {
                 break;
             }
             // If that frame drained its stream, the trailers are now in the output buffer.
@@ -292,7 +292,7 @@ impl Connection {
         let frame_bytes_max = self.peer.frame_bytes_max;
         let out = &mut self.output.buffer;
         frame::write_headers(stream, prefix, block, end_stream, frame_bytes_max, out);
-        self.pings.forgive();
+        self.pings.on_response_sent();
     }
 
     fn queue_data(&mut self, id: StreamId, data: Bytes, end_stream: bool) {
@@ -338,7 +338,7 @@ impl Connection {
         let flags = if end_stream { flags::END_STREAM } else { 0 };
         FrameHeader { length: len, kind: Kind::Data, flags, stream: id }.write(out.buffer());
         move_out(&mut stream.queue, len, out);
-        self.pings.forgive();
+        self.pings.on_response_sent();
         if !is_drained {
             match is_blocked {
                 true => self.streams.pop_ready(),
@@ -381,7 +381,7 @@ impl Connection {
         let stream = self.streams.remove(id)?;
         self.queued_bytes -= stream.queued_bytes;
         if stream.held_bytes > 0 && !matches!(self.phase, Phase::Dead(_)) {
-            self.give_back_connection(stream.held_bytes);
+            self.replenish_connection_window(stream.held_bytes);
         }
         Some(stream)
     }

@@ -20,9 +20,9 @@ pub fn encode_block(fields: &[(&[u8], &[u8])]) -> Vec<u8> {
 /// Appends one field to a block.
 pub fn encode_field(name: &[u8], value: &[u8], block: &mut Vec<u8>) {
     match static_table::find(name, value) {
-        (_, Some(place)) => integer(place + 1, 7, 0x80, block),
-        (Some(place), None) => {
-            integer(place + 1, 4, 0x00, block);
+        (_, Some(position)) => integer(position + 1, 7, 0x80, block),
+        (Some(position), None) => {
+            integer(position + 1, 4, 0x00, block);
             string(value, block);
         }
         (None, None) => {

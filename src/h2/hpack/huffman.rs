@@ -130,8 +130,8 @@ fn next_symbol(bits: u64) -> (u16, u32) {
         length += 1;
     }
     let code = window >> (LONGEST - length);
-    let place = TABLES.offset[length as usize] as u32 + (code - TABLES.first[length as usize]);
-    (TABLES.sorted.get(place as usize).copied().unwrap_or(EOS), length)
+    let position = TABLES.offset[length as usize] as u32 + (code - TABLES.first[length as usize]);
+    (TABLES.sorted.get(position as usize).copied().unwrap_or(EOS), length)
 }
 
 /// Length in bytes of the encoded string.

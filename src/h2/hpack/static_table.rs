@@ -70,8 +70,8 @@ pub fn find(name: &[u8], value: &[u8]) -> (Option<usize>, Option<usize>) {
     let same_name = ENTRIES.iter().position(|entry| entry.0 == name);
     let same = same_name.and_then(|first| {
         (first..ENTRIES.len())
-            .take_while(|&place| ENTRIES[place].0 == name)
-            .find(|&place| ENTRIES[place].1 == value)
+            .take_while(|&position| ENTRIES[position].0 == name)
+            .find(|&position| ENTRIES[position].1 == value)
     });
     (same_name, same)
 }

@@ -70,11 +70,11 @@ impl Table {
     /// Returns the field at an HPACK index: 1 to 61 are static, 62 and up are dynamic.
     #[inline]
     pub fn get(&self, index: usize) -> Option<(FieldId, &Field)> {
-        let place = index.checked_sub(1)?;
-        if let Some(field) = STATIC_FIELDS.get(place) {
+        let position = index.checked_sub(1)?;
+        if let Some(field) = STATIC_FIELDS.get(position) {
             return Some((FieldId(index as u64), field));
         }
-        let age = place - STATIC_LEN;
+        let age = position - STATIC_LEN;
         let field = self.dynamic.get(age)?;
         Some((FieldId(STATIC_LEN as u64 + self.inserted - age as u64), field))
     }

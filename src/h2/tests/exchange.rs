@@ -73,7 +73,7 @@ fn events_and_output_do_not_depend_on_input_chunking() {
         assert!(outcome([left, right]) == whole, "cut at {at}");
     }
     for len in [1, 2, 3, 5, 8, 9, 10, 64] {
-        assert!(outcome(octets.chunks(len)) == whole, "in pieces of {len}");
+        assert!(outcome(octets.chunks(len)) == whole, "in chunks of {len}");
     }
 }
 

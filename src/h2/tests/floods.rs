@@ -25,7 +25,7 @@ fn kept_bytes(connection: &Connection) -> usize {
     connection.queued_total() + connection.partial.capacity() + connection.stream_count() * 512
 }
 
-fn assert_calmed(outcome: (Option<Fatal>, u32, usize), rounds: u32, kept_max: usize) {
+fn assert_enhance_your_calm(outcome: (Option<Fatal>, u32, usize), rounds: u32, kept_max: usize) {
     let (fatal, ended_after, kept) = outcome;
     assert_eq!(fatal.map(|fatal| fatal.code), Some(ErrorCode::ENHANCE_YOUR_CALM), "{fatal:?}");
     assert_eq!(ended_after, rounds);
@@ -42,7 +42,7 @@ fn rapid_reset_ends_the_connection() {
     let outcome = flood(&mut connection, 10_000, |round| {
         [request(2 * round + 1, ES), cancel(2 * round + 1)].concat()
     });
-    assert_calmed(outcome, 4_096, 1_000);
+    assert_enhance_your_calm(outcome, 4_096, 1_000);
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn flood_of_stream_errors_ends_the_connection() {
     for provocation in provocations {
         let mut connection = started(Limits::default(), &[]);
         let outcome = flood(&mut connection, 10_000, |round| provocation(2 * round + 1));
-        assert_calmed(outcome, 1_024, 14_400);
+        assert_enhance_your_calm(outcome, 1_024, 14_400);
     }
 }
 
@@ -91,7 +91,7 @@ fn excess_streams_are_refused_until_the_connection_is_closed() {
     let limits = Limits { concurrent_streams_max: 10, ..Limits::default() };
     let mut connection = started(limits, &[]);
     let outcome = flood(&mut connection, 10_000, |round| request(2 * round + 1, ES));
-    assert_calmed(outcome, 1_034, 20_000);
+    assert_enhance_your_calm(outcome, 1_034, 20_000);
     let frames = output(&mut connection);
     let refused = ErrorCode::REFUSED_STREAM.0.to_be_bytes();
     assert!(frames[..1_024].iter().all(|frame| frame.payload == refused));
@@ -102,7 +102,7 @@ fn continuation_flood_ends_the_connection() {
     let mut connection = started(Limits::default(), &[]);
     connection.receive(Bytes::from(frame(Kind::Headers, ES, 1, &[])), 0).unwrap();
     let outcome = flood(&mut connection, 1_000, |_| frame(Kind::Continuation, 0, 1, &[]));
-    assert_calmed(outcome, 320, 100);
+    assert_enhance_your_calm(outcome, 320, 100);
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn endless_header_block_ends_the_connection() {
     let part = [0x82; 16_384];
     connection.receive(Bytes::from(frame(Kind::Headers, ES, 1, &part)), 0).unwrap();
     let outcome = flood(&mut connection, 1_000, |_| frame(Kind::Continuation, 0, 1, &part));
-    assert_calmed(outcome, 255, 100_000);
+    assert_enhance_your_calm(outcome, 255, 100_000);
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn late_frames_on_streams_closed_by_the_server_are_ignored() {
             [end, window_update(*stream, 5), cancel(*stream)].concat()
         });
         connection.receive(Bytes::from(late.collect::<Vec<_>>()), 0).unwrap();
-        assert_eq!(output(&mut connection), [], "nothing is said to them");
+        assert_eq!(output(&mut connection), [], "late frames get no response");
         events(&mut connection);
     }
     let trailers = frame(Kind::Headers, ES | EH, 1, &encode_block(&[(b"a", b"1")]));
@@ -182,7 +182,7 @@ fn flood_of_end_stream_on_closed_stream_ends_the_connection() {
         events(&mut connection);
     }
     let outcome = flood(&mut connection, 10_000, |_| frame(Kind::Data, ES, 1, &[]));
-    assert_calmed(outcome, 600, 1_000);
+    assert_enhance_your_calm(outcome, 600, 1_000);
 }
 
 #[test]
@@ -198,7 +198,7 @@ fn ping_flood_ends_the_connection() {
     let mut connection = started(Limits::default(), &[]);
     let outcome = flood(&mut connection, 10_000, |_| frame(Kind::Ping, 0, 0, &[0; 8]));
     assert_eq!(outcome.0.unwrap().reason, "too_many_pings");
-    assert_calmed(outcome, 3, 100);
+    assert_enhance_your_calm(outcome, 3, 100);
 }
 
 #[test]
@@ -218,7 +218,7 @@ fn bandwidth_estimation_pings_are_allowed() {
 fn settings_flood_ends_the_connection() {
     let mut connection = started(Limits::default(), &[]);
     let outcome = flood(&mut connection, 10_000, |round| settings(&[(0x4, round)]));
-    assert_calmed(outcome, 99, 1_000);
+    assert_enhance_your_calm(outcome, 99, 1_000);
 }
 
 #[test]
@@ -226,7 +226,7 @@ fn empty_data_flood_ends_the_connection() {
     let mut connection = started(Limits::default(), &[]);
     connection.receive(Bytes::from(request(1, 0)), 0).unwrap();
     let outcome = flood(&mut connection, 10_000, |_| frame(Kind::Data, 0, 1, &[]));
-    assert_calmed(outcome, 100, 1_000);
+    assert_enhance_your_calm(outcome, 100, 1_000);
 }
 
 #[test]
@@ -235,7 +235,7 @@ fn padding_only_data_frames_count_as_empty_data_flood() {
     connection.receive(Bytes::from(request(1, 0)), 0).unwrap();
     let padding = [&[255][..], &[0; 255]].concat();
     let outcome = flood(&mut connection, 10_000, |_| frame(Kind::Data, flags::PADDED, 1, &padding));
-    assert_calmed(outcome, 100, 1_000);
+    assert_enhance_your_calm(outcome, 100, 1_000);
 }
 
 #[test]
@@ -243,7 +243,7 @@ fn unread_settings_acks_are_bounded() {
     let limits = Limits { settings: Rate { burst: u32::MAX, per_second: 0 }, ..Limits::default() };
     let mut connection = started(limits, &[]);
     let outcome = flood(&mut connection, 10_000, |_| settings(&[]));
-    assert_calmed(outcome, 16_384 / 9, 16_400);
+    assert_enhance_your_calm(outcome, 16_384 / 9, 16_400);
     assert!(!connection.wants_input());
 }
 

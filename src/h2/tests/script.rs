@@ -203,5 +203,5 @@ fn scripted_frame_sequences_produce_expected_traces() {
         }
         assert!(!sentence.is_empty());
     }
-    assert!(failures.is_empty(), "these have another trace:\n\n{failures}");
+    assert!(failures.is_empty(), "these cases produced a different trace:\n\n{failures}");
 }

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Advances the clock from deadline to deadline until the connection closes. Returns the frames sent at each time.
-fn run_out(connection: &mut Connection, until_ms: u64) -> Vec<(u64, Vec<Kind>)> {
+fn run_timers(connection: &mut Connection, until_ms: u64) -> Vec<(u64, Vec<Kind>)> {
     let mut trace = Vec::new();
     while let Some(at_ms) = connection.next_timeout().filter(|&at_ms| at_ms <= until_ms) {
         connection.timeout(at_ms);
@@ -19,7 +19,7 @@ fn run_out(connection: &mut Connection, until_ms: u64) -> Vec<(u64, Vec<Kind>)> 
 #[test]
 fn silent_client_hits_handshake_timeout() {
     let mut connection = Connection::new(Limits::default());
-    let trace = run_out(&mut connection, u64::MAX);
+    let trace = run_timers(&mut connection, u64::MAX);
     let expected = [(0, vec![Kind::Settings, Kind::WindowUpdate]), (10_000, vec![Kind::GoAway])];
     assert_eq!(trace, expected);
     assert!(connection.is_closed());
@@ -31,7 +31,7 @@ fn incomplete_preface_hits_handshake_timeout() {
     for (at_ms, octet) in PREFACE.iter().enumerate() {
         connection.receive(Bytes::copy_from_slice(&[*octet]), at_ms as u64).unwrap();
     }
-    let trace = run_out(&mut connection, u64::MAX);
+    let trace = run_timers(&mut connection, u64::MAX);
     assert_eq!(trace, [(10_000, vec![Kind::Settings, Kind::WindowUpdate, Kind::GoAway])]);
 }
 
@@ -40,7 +40,7 @@ fn unacknowledged_settings_time_out() {
     let mut connection = Connection::new(Limits::default());
     connection.receive(Bytes::from([&PREFACE[..], &settings(&[])].concat()), 5).unwrap();
     output(&mut connection);
-    assert_eq!(run_out(&mut connection, u64::MAX), [(60_005, vec![Kind::GoAway])]);
+    assert_eq!(run_timers(&mut connection, u64::MAX), [(60_005, vec![Kind::GoAway])]);
 }
 
 #[test]
@@ -48,7 +48,7 @@ fn incomplete_header_block_times_out() {
     let mut connection = started(Limits::default(), &[]);
     connection.receive(Bytes::from(frame(Kind::Headers, ES, 1, &[0x83])), 700).unwrap();
     connection.receive(Bytes::from(frame(Kind::Continuation, 0, 1, &[0x86])), 9_000).unwrap();
-    assert_eq!(run_out(&mut connection, u64::MAX), [(10_700, vec![Kind::GoAway])]);
+    assert_eq!(run_timers(&mut connection, u64::MAX), [(10_700, vec![Kind::GoAway])]);
 }
 
 #[test]
@@ -56,11 +56,11 @@ fn idle_client_is_pinged_and_kept_while_it_responds() {
     let two_hours_ms = 2 * 60 * 60 * 1_000;
     let mut connection = started(Limits::default(), &[]);
     assert_eq!(connection.next_timeout(), Some(two_hours_ms));
-    assert_eq!(run_out(&mut connection, two_hours_ms), [(two_hours_ms, vec![Kind::Ping])]);
+    assert_eq!(run_timers(&mut connection, two_hours_ms), [(two_hours_ms, vec![Kind::Ping])]);
     let ack = frame(Kind::Ping, ACK, 0, &[0; 8]);
     connection.receive(Bytes::from(ack), two_hours_ms + 19_999).unwrap();
     let next_ms = 2 * two_hours_ms + 19_999;
-    let trace = run_out(&mut connection, u64::MAX);
+    let trace = run_timers(&mut connection, u64::MAX);
     assert_eq!(trace, [(next_ms, vec![Kind::Ping]), (next_ms + 20_000, vec![])]);
     assert!(connection.is_closed());
 }

@@ -91,15 +91,15 @@ impl Gathered {
         let mut at = 0;
         let ends = self.shared.iter().map(|(end, octets)| (*end, octets.chunk()));
         let ends = ends.chain(std::iter::once((self.buffer.len(), &[][..])));
-        let pieces = ends.flat_map(move |(end, octets)| {
+        let chunks = ends.flat_map(move |(end, octets)| {
             let own = &self.buffer[at..end];
             at = end;
             [own, octets]
         });
-        pieces.filter_map(move |piece| {
-            let skipped = from.min(piece.len());
+        chunks.filter_map(move |chunk| {
+            let skipped = from.min(chunk.len());
             from -= skipped;
-            Some(&piece[skipped..]).filter(|piece| !piece.is_empty())
+            Some(&chunk[skipped..]).filter(|chunk| !chunk.is_empty())
         })
     }
 }
@@ -112,11 +112,11 @@ mod tests {
     fn shared_chunks_keep_their_order_in_the_output() {
         let mut gathered = Gathered::default();
         let mut flat: Vec<u8> = Vec::new();
-        for piece in [&b"a"[..], b"", b"bcd", b"ef"] {
+        for chunk in [&b"a"[..], b"", b"bcd", b"ef"] {
             for sink in [&mut gathered as &mut dyn Sink, &mut flat] {
-                sink.share(Bytes::copy_from_slice(piece));
+                sink.share(Bytes::copy_from_slice(chunk));
                 sink.buffer().extend_from_slice(b"-");
-                sink.share(Bytes::copy_from_slice(piece));
+                sink.share(Bytes::copy_from_slice(chunk));
             }
             assert_eq!(gathered.len(), flat.len());
         }
