@@ -1,6 +1,5 @@
-//! Turns the schemas of `src/proto` into Rust types and into tables of messages, enums and methods (`schema.rs`,
-//! for the JSON gateway), and keeps the compiled schemas themselves, file by file (`files.rs`, for reflection), so that
-//! nothing but Rust is needed to build.
+//! Compiles the schemas in `src/proto` without protoc. It generates the Rust types, tables of messages, enums and
+//! methods for the JSON gateway (`schema.rs`), and the encoded file descriptors for gRPC reflection (`files.rs`).
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -15,8 +14,7 @@ use prost_types::{
 
 const ROOT: &str = "src/proto";
 
-/// Every schema of the folder; the imports between them are followed anyway, and naming all of
-/// them keeps a schema that nobody imports from being left out.
+/// All schema files. Imports are followed anyway, but a full list also covers files that nothing imports.
 const SCHEMAS: &[&str] = &[
     "authpb.proto",
     "etcdserverpb/auth.proto",
@@ -38,14 +36,14 @@ const SCHEMAS: &[&str] = &[
     "versionpb.proto",
 ];
 
-/// Names that the usual snake_case rule would mangle (`peer_ur_ls`): schema name, Rust name.
-/// Only the Rust side sees the second one; the embedded descriptors keep etcd's.
+/// Fields whose automatic snake_case name would be mangled (`peer_ur_ls`), as (schema name, Rust name). The embedded
+/// descriptors keep etcd's names.
 const RUST_NAMES: &[(&str, &str)] = &[("peerURLs", "peer_urls"), ("clientURLs", "client_urls")];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=build.rs");
     println!("cargo::rerun-if-changed={ROOT}");
-    // `src/shell/runtime/uring.rs` stands between glommio and the kernel where rings are made.
+    // Route glommio's io_uring setup call through the wrapper in `src/shell/runtime/uring.rs`.
     println!("cargo::rustc-link-arg=-Wl,--wrap=__sys_io_uring_setup");
 
     let mut compiler = protox::Compiler::new([ROOT])?;
@@ -70,15 +68,14 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// A `FileDescriptorSet` whose files stay as they are: decoded and encoded again they would lose what this program
-/// does not know of them.
+/// A `FileDescriptorSet` whose files stay encoded, because decoding and re-encoding them would drop unknown fields.
 #[derive(Clone, PartialEq, prost::Message)]
 struct EncodedFiles {
     #[prost(bytes = "vec", repeated, tag = "1")]
     file: Vec<Vec<u8>>,
 }
 
-/// The source of the table that `src/proto/files.rs` includes.
+/// Generates the Rust source of the table that `src/proto/files.rs` includes.
 fn files(encoded: &EncodedFiles) -> Result<String, Box<dyn Error>> {
     let mut out = String::from("pub static FILES: &[File] = &[\n");
     for bytes in &encoded.file {
@@ -130,7 +127,7 @@ fn add_symbols(symbols: &mut Vec<String>, name: &str, message: &DescriptorProto)
     symbols.push(name.to_owned());
 }
 
-/// The values of an enum are named beside it and not within it.
+/// Adds the symbols of an enum. In protobuf, its values belong to the enclosing scope, not to the enum.
 fn add_enum_symbols(symbols: &mut Vec<String>, name: &str, one: &EnumDescriptorProto) {
     let beside = name.rsplit_once('.').map_or(String::new(), |(before, _)| format!("{before}."));
     symbols.extend(one.value.iter().map(|value| format!("{beside}{}", value.name())));
@@ -142,7 +139,7 @@ fn add_enum_symbols(symbols: &mut Vec<String>, name: &str, one: &EnumDescriptorP
 struct Schema<'a> {
     messages: Vec<(String, &'a DescriptorProto)>,
     enums: Vec<(String, &'a EnumDescriptorProto)>,
-    /// Full names with the dot in front, as types are named; places in the lists above.
+    /// Maps each fully qualified type name, with its leading dot, to its index in `messages` or `enums`.
     places: BTreeMap<String, usize>,
     methods: Vec<(String, &'a prost_types::MethodDescriptorProto)>,
 }
@@ -151,7 +148,7 @@ impl<'a> Schema<'a> {
     fn of(files: &'a FileDescriptorSet) -> Self {
         let mut schema = Self::default();
         for file in &files.file {
-            // The imports of descriptors describe schemas, not messages.
+            // Skip the imported `google.*` descriptor types, which are not part of the API.
             if file.package().starts_with("google.") {
                 continue;
             }
@@ -184,7 +181,7 @@ impl<'a> Schema<'a> {
         Ok(*self.places.get(name).ok_or_else(|| format!("{name} is in no schema"))?)
     }
 
-    /// The source of the tables that `src/proto/schema.rs` includes.
+    /// Generates the Rust source of the tables that `src/proto/schema.rs` includes.
     fn tables(&self) -> Result<String, Box<dyn Error>> {
         let mut out = String::from("pub static MESSAGES: &[Message] = &[\n");
         for (name, message) in &self.messages {

@@ -1,4 +1,4 @@
-//! Arguments in, exit code out. Everything else is in the library.
+//! The `ringd` binary: dispatches to a subcommand or runs the server. All logic is in the library.
 
 use ringd::config::{self, Command, Config, UsageError};
 use ringd::{shell, version};
@@ -6,13 +6,14 @@ use std::ffi::OsStr;
 use std::path::Path;
 use std::process::ExitCode;
 
-/// A command line that cannot be understood.
+/// The exit code for an invalid command line or configuration.
 const EXIT_USAGE: u8 = 2;
 
 fn main() -> ExitCode {
     let mut args = std::env::args_os();
     let called = args.next().unwrap_or_default();
     let mut args = args.peekable();
+    // When invoked through a link named `etcdctl` or `etcdutl`, act as that tool.
     match Path::new(&called).file_name().and_then(OsStr::to_str) {
         Some("etcdctl") => return shell::commands::ctl::run("etcdctl", args),
         Some("etcdutl") => return shell::commands::utl::run(args),

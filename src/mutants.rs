@@ -1,63 +1,63 @@
-//! Known bugs, to be turned on one at a time: what shows that the tests can find bugs at all.
+//! Deliberate bugs that can be enabled one at a time, to prove that the tests detect them (mutation testing).
 //!
-//! Each is one line at the place it mutates: `if mutants::is_on(Mutant::...)`. Every such line is compiled to nothing,
-//! except in unit tests and with the feature `mutants`. There, a thread has at most one bug: the one
-//! [`set`] on it, or the one that the environment variable `RINGD_MUTANT` names. The log's are in
-//! `wal::mutants`, by the same rules.
+//! Each bug is a check at the code that it breaks: `if mutants::is_on(Mutant::...)`. These checks compile to nothing
+//! except in unit tests and with the feature `mutants`. There, a thread has at most one bug enabled: the one passed to
+//! [`set`], or the one named by the environment variable `RINGD_MUTANT`. The write-ahead log has its own in
+//! `wal::mutants`, with the same rules.
 //!
-//! A leaf: it knows the names of bugs and nothing about what they do.
+//! This module has no dependencies: it only names the bugs.
 
-/// A bug, named by what goes wrong.
+/// A deliberate bug for mutation testing, named after the fault that it injects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutant {
-    /// Pages that the last durable checkpoint reaches are handed out again.
+    /// Pages reachable from the last durable checkpoint are reallocated.
     ReuseDurablePages,
-    /// Pages that the checkpoint in flight reaches are handed out again.
+    /// Pages reachable from the checkpoint in progress are reallocated.
     ReuseCheckpointPages,
-    /// The meta is written before the pages it names are synced.
+    /// The meta page is written before the pages that it references are synced.
     MetaBeforePages,
-    /// Pages are written beyond the end of the file, which has not been made longer.
+    /// Pages are written past the end of the file without growing it first.
     WriteWithoutGrowth,
-    /// A page is changed in place, by a move as by any other write, although a reader or the
-    /// checkpoint in flight holds it.
+    /// A page is modified in place, by a write or a page move, while a reader or the checkpoint in progress still uses
+    /// it.
     ChangePinnedPages,
-    /// The applied index is saved apart from what was applied, a commit later.
+    /// The applied index is saved one commit later than the data that it covers.
     IndexInItsOwnCommit,
-    /// The log is cut behind what is in memory, not behind what is durable.
+    /// The log is truncated up to the applied index in memory, instead of the durable checkpoint.
     LogCutBehindMemory,
-    /// An operation of the disk that failed is taken for done. It is in what stands in for the shell in
-    /// the tests of `node`, as the shell itself does not run on a simulated disk.
+    /// A failed disk operation is treated as successful. This bug is in the test driver of `node`, because the real
+    /// shell does not run on a simulated disk.
     FailedIsDone,
-    /// A compaction takes the deletion at exactly its revision along.
+    /// A compaction also removes a tombstone at exactly the compaction revision.
     CompactionTakesTombstone,
-    /// What Raft wants persisted is called durable before it is written.
+    /// Raft is told that its entries and hard state are durable before they are written.
     DurableBeforeWritten,
-    /// A vote, or a request for one, leaves before it is durable.
+    /// A vote or vote request is sent before the hard state is durable.
     VoteBeforeDurable,
-    /// A leader answers reads before it knows what was committed before its term.
+    /// A new leader serves reads before it knows the commit index of earlier terms.
     ReadBeforeOwnCommit,
-    /// A read is confirmed by answers to heartbeats that were sent before it was asked for.
+    /// A linearizable read is confirmed by responses to heartbeats that were sent before the read arrived.
     ReadJoinsOldRound,
-    /// Who asks for a pre-vote in an old term gets no answer.
+    /// A pre-vote request with an old term gets no response.
     LowerTermPreVoteIgnored,
-    /// Progress is told although some watchers of the stream have not caught up.
+    /// A progress notification is sent while some watchers of the stream are still unsynced.
     ProgressBeforeEvents,
-    /// A watch from a future revision on gets what comes before it, too.
+    /// A watch that starts at a future revision also receives earlier events.
     FutureWatchGetsAll,
-    /// An observer of an election keeps the slot of a watcher that has gone, and whoever ends such a watcher ends the
-    /// one that has got its place.
+    /// An election observer keeps the slot of a cancelled watcher, and cancelling that stale slot removes the new
+    /// watcher that has reused it.
     CancelTakesSuccessor,
-    /// A read whose question to the leader was lost is forgotten.
+    /// A read is never retried after its ReadIndex request to the leader was lost.
     ReadNeverEnds,
-    /// An answer goes to the oldest waiting call of its connection.
+    /// A response is sent on the connection's oldest pending call instead of its own.
     AnswerOnWrongStream,
-    /// A keep-alive is dropped if an earlier one of its stream still waits.
+    /// A lease keep-alive is dropped if an earlier one on the same stream is still pending.
     KeepAliveLost,
-    /// A lost proposal is sent again after its call was cancelled or has timed out.
+    /// A lost proposal is retried after its call was cancelled or has timed out.
     AbandonedWriteRepeated,
     /// The cleanup after a cancelled Lock or Campaign deletes the key although a later call has taken it over.
     CleanupUndoesAcquisition,
-    /// Members of different histories accept each other's messages.
+    /// Members whose logs come from different cluster histories accept each other's messages.
     HistoriesMix,
 }
 

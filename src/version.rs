@@ -1,42 +1,43 @@
-//! The version that this server claims to be, in one place.
+//! The etcd version that this server reports, and ringd's own versions and feature levels.
 //!
-//! Clients decide by it: the Kubernetes apiserver wants a semver of at least 3.4.31 outside
-//! 3.5.0-3.5.12, test frameworks pick flag names by it, and `RangeStream` begins with 3.7.
+//! Clients depend on the reported version: the Kubernetes apiserver requires at least 3.4.31 and not 3.5.0-3.5.12, test
+//! frameworks choose flag names by it, and `RangeStream` requires 3.7.
 
-/// etcd's version, in `--version`, `/version` and `Status`.
+/// The etcd version reported by `--version`, `/version` and `Status`.
 pub const VERSION: &str = "3.7.5";
 
-/// The version the cluster as a whole speaks: `major.minor.0`. It is what `Status.storage_version` says, too; the data
-/// format itself is ringd's own.
+/// The reported cluster version, `major.minor.0`. `Status.storage_version` reports it too, although the data format is
+/// ringd's own.
 pub const CLUSTER_VERSION: &str = "3.7.0";
 
-/// The oldest cluster version whose members a member can be with, as it tells etcd members. etcd's.
+/// The oldest cluster version that this member claims to support when talking to etcd members. Same value as in etcd.
 pub const MIN_CLUSTER_VERSION: &str = "3.0.0";
 
 /// ringd's own version.
 pub const RINGD_VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// All levels that a cluster can have, each with the first release that supports it. The level is part of the state
-/// and decides what entries do. All members must apply an entry alike, so a release may change its effect only from a
-/// new level on. Level 1 is the behaviour of commit 0a01d17.
+/// All cluster feature levels, each with the first ringd release that supports it. The level is replicated state and
+/// determines how entries are applied. All members must apply an entry identically, so a release may change an entry's
+/// effect only under a new level. Level 1 is the behaviour of commit 0a01d17.
 pub const LEVELS: &[(u16, &str)] = &[(1, "0.1.0"), (2, "0.2.0")];
 
-/// The highest level that this release supports.
+/// The highest cluster feature level that this release supports.
 pub const LEVEL: u16 = LEVELS[LEVELS.len() - 1].0;
 
-/// The level from which on checkpoints of leases have an effect.
+/// The first cluster feature level at which lease checkpoints take effect.
 pub const LEASE_CHECKPOINTS: u16 = 2;
 
-/// From this level on no member can return to the first release, so values may be stored in pieces.
+/// The first cluster feature level at which values may be stored in chunks, as no member can return to the first
+/// release.
 pub const PIECES: u16 = 2;
 
-/// Major and minor number of an etcd version.
+/// Parses the major and minor number of an etcd version.
 pub fn minor_of(version: &str) -> Option<(u16, u16)> {
     let mut numbers = version.split('.');
     Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
 }
 
-/// The oldest etcd that can be a member beside ringd.
+/// The oldest etcd version that can be in the same cluster as ringd.
 pub(crate) const OLDEST_ETCD: (u16, u16) = (3, 5);
 
 /// Whether a cluster of this version is one of etcd 3.5 or older, which has no storage version.
@@ -44,25 +45,25 @@ pub(crate) fn is_before_3_6(cluster_version: &str) -> bool {
     minor_of(cluster_version).is_some_and(|version| version < (3, 6))
 }
 
-/// The first release that supports a level.
+/// Returns the first ringd release that supports a cluster feature level.
 pub fn release_of(level: u16) -> Option<&'static str> {
     LEVELS.iter().find(|(known, _)| *known == level).map(|(_, release)| *release)
 }
 
-/// The oldest version of the peer protocol that a cluster of this level speaks. A release that knows only older
+/// The oldest peer protocol version allowed in a cluster at this feature level. A release that knows only older
 /// versions does not support the level either.
 pub fn peer_protocol_min(level: u16) -> u16 {
     if level < 2 { 1 } else { 2 }
 }
 
-/// The cluster is at a level that this release does not support.
+/// The error for a cluster whose feature level is too new for this release.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the cluster needs ringd {release} or later; this is ringd {RINGD_VERSION}")]
 pub struct TooOld {
     pub release: String,
 }
 
-/// What `--version` prints: etcd's four lines, since programs read them.
+/// The output of `--version`. It has etcd's four lines, because other programs parse them.
 pub fn text() -> String {
     format!(
         "etcd Version: {VERSION}\nGit SHA: ringd {RINGD_VERSION}\nGo Version: none (ringd is written in Rust)\nGo OS/Arch: {}/{}\n",

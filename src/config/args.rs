@@ -1,5 +1,5 @@
-//! From arguments and environment to one value per flag, as Go's `flag` package and etcd's
-//! environment rules read them.
+//! Resolves command-line arguments and environment variables to one value per flag, following Go's `flag` package and
+//! etcd's rules for the environment.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -8,14 +8,14 @@ use super::flags::{self, Effect, FLAGS, Spelling};
 use super::value::{Kind, Value};
 use super::{UsageError, err};
 
-/// Where a value comes from, which is how messages name it.
+/// Where a flag's value came from, so that errors and warnings can name it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Source {
     Default,
-    /// The name as it was written, without dashes.
+    /// The command line; holds the flag name as written, without dashes.
     Flag(String),
     Env(String),
-    /// The key, and the file.
+    /// A configuration file; holds the key and the file name, formatted for messages.
     File(String),
 }
 
@@ -26,26 +26,26 @@ struct Given {
     value: Value,
 }
 
-/// One value for each flag of the table.
+/// The resolved value of every flag in `FLAGS`.
 pub struct Settings {
     given: Vec<Given>,
-    /// Feature gates that are set by their former flags, with the source of each value.
+    /// Feature gates set through their old standalone flags, with the source of each value.
     former_gates: BTreeMap<&'static str, (Source, bool)>,
     pub warnings: Vec<String>,
-    /// They come from a file.
+    /// Whether the settings come from a configuration file.
     pub is_file: bool,
 }
 
-/// What the arguments alone say; the environment is only looked at for `Run`.
+/// The action that the command line requests. Flags are read from the environment only for `Run`.
 pub enum Asked {
     Run(Settings),
-    /// All settings are in this file.
+    /// Read all settings from the configuration file at this path.
     File(String),
     Version,
     Help,
 }
 
-/// The environment variables that begin with `ETCD_` and are no flags, which etcd knows as well.
+/// `ETCD_*` environment variables that are not flags but that etcd knows, so they cause no warning.
 const OTHER_VARIABLES: &[&str] = &["ETCD_UNSUPPORTED_ARCH", "ETCD_VERSION"];
 
 pub fn read(
@@ -95,12 +95,12 @@ impl Settings {
         })
     }
 
-    /// False if help was asked for.
+    /// Parses the command-line arguments. Returns false if help was requested.
     fn read_args(&mut self, args: Vec<String>) -> Result<bool, UsageError> {
         let mut args = args.into_iter();
         while let Some(arg) = args.next() {
             let body = match arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')) {
-                // What follows "--" is no flag, and etcd takes nothing else.
+                // "--" ends the flags, and etcd accepts no positional arguments.
                 Some("") if arg == "--" => match args.next() {
                     Some(rest) => return Err(err(format!("{rest:?} is not a valid flag"))),
                     None => break,
@@ -147,7 +147,7 @@ impl Settings {
             .into_iter()
             .filter(|(name, _)| name.to_str().is_some_and(|name| name.starts_with("ETCD_")))
             .collect();
-        // The same messages in the same order, whatever the order of the environment.
+        // Sort, so that warnings and errors do not depend on the order of the environment.
         env.sort();
         for (name, text) in env {
             let name = name.to_string_lossy().into_owned();
@@ -205,7 +205,7 @@ impl Settings {
         Ok(())
     }
 
-    /// Warns of flags without effect and refuses those that must not be ignored.
+    /// Adds a warning for each flag that was set but has no effect.
     pub fn check_effects(&mut self) -> Result<(), UsageError> {
         let given: Vec<_> = FLAGS
             .iter()
@@ -279,7 +279,7 @@ impl Settings {
         }
     }
 
-    /// The error that the value of this flag breaks `rule`.
+    /// Builds the error for a value of flag `name` that violates `rule`.
     pub fn invalid(&self, name: &str, rule: &str) -> UsageError {
         match self.get(name) {
             Some(Given { source: Source::Default, text, .. }) => {

@@ -1,4 +1,4 @@
-//! Completion for shells and the manual page, made from the table of flags as `--help` is.
+//! Generates shell completions and the manual page from the flag table.
 
 use std::fmt::Write;
 
@@ -23,7 +23,7 @@ const SUBCOMMANDS: &[(&str, &str)] = &[
     ("man", "Print the manual page"),
 ];
 
-/// Flags that do something, and what.
+/// Iterates over the flags that have an effect, with their group and help text.
 fn obeyed() -> impl Iterator<Item = (&'static Flag, Group, &'static str)> {
     FLAGS.iter().filter_map(|flag| match flag.effect {
         Effect::Obeyed(group, help) => Some((flag, group, help)),
@@ -31,7 +31,7 @@ fn obeyed() -> impl Iterator<Item = (&'static Flag, Group, &'static str)> {
     })
 }
 
-/// The script for a shell. `described` are the commands whose arguments are completed too.
+/// Generates the completion script for `shell`. It also completes the arguments of the subcommands in `described`.
 pub fn completion(shell: &str, described: Vec<Command>) -> Result<String, UsageError> {
     let Some(known) = shell.parse::<Shell>().ok().filter(|_| SHELLS.contains(&shell)) else {
         return Err(err(format!("completion for {shell:?}: must be one of {}", SHELLS.join(", "))));
@@ -103,7 +103,7 @@ pub fn man() -> String {
     out
 }
 
-/// Text in which nothing is a request or an escape.
+/// Escapes `text` so that roff treats none of it as a command or escape sequence.
 fn roff(text: &str) -> String {
     let text = text.replace('\\', "\\e").replace('-', "\\-");
     if text.starts_with(['.', '\'']) { format!("\\&{text}") } else { text }

@@ -1,8 +1,8 @@
-//! A configuration file: YAML, whose keys are the names of flags.
+//! Reads the YAML configuration file, whose keys are flag names.
 //!
-//! As in etcd: who names a file with `--config-file` or `ETCD_CONFIG_FILE` has everything in it, all other flags and
-//! variables are ignored; durations are whole numbers of nanoseconds; the settings of TLS are in two maps; the letter
-//! case of keys does not matter; unknown keys are ignored.
+//! The rules are etcd's. With `--config-file` or `ETCD_CONFIG_FILE`, all other flags and variables are ignored. Numeric
+//! durations are in nanoseconds, TLS settings are in two nested maps, keys are case-insensitive, and unknown keys are
+//! ignored.
 
 use super::args::{Settings, Source};
 use super::flags;
@@ -10,7 +10,7 @@ use super::value::Kind;
 use super::yaml::{self, Node};
 use super::{UsageError, err};
 
-/// Key of a map, after those of the maps that it is in; key in it; flag.
+/// Settings in nested maps, as (space-separated path of the map, key in that map, equivalent flag).
 pub const NESTED: &[(&str, &str, &str)] = &[
     ("client-transport-security", "cert-file", "cert-file"),
     ("client-transport-security", "key-file", "key-file"),
@@ -60,10 +60,10 @@ pub const NESTED: &[(&str, &str, &str)] = &[
     ("socket-options", "reuse-address", "socket-reuse-address"),
 ];
 
-/// The settings of a file. Its name is for messages.
+/// Parses the text of a configuration file. `name` is used in errors and warnings.
 pub fn read(name: &str, text: &str) -> Result<Settings, UsageError> {
     let document = yaml::read(text).map_err(|error| {
-        // One line, wherever the message had its own.
+        // Usage errors must fit on one line.
         err(format!("{name}: {}", error.replace('\n', " ")))
     })?;
     let mut settings = Settings::defaults()?;
@@ -89,7 +89,7 @@ pub fn read(name: &str, text: &str) -> Result<Settings, UsageError> {
     Ok(settings)
 }
 
-/// The entries of a map, whose own keys are `map`.
+/// Applies the entries of the nested map at the space-separated path `map`.
 fn nested(
     settings: &mut Settings,
     name: &str,
@@ -117,7 +117,7 @@ fn nested(
     Ok(())
 }
 
-/// Whether the map `inner` is `known`, or has it somewhere inside.
+/// Whether the map path `inner` equals `known` or is one of its ancestors.
 fn is_map_of(known: &str, inner: &str) -> bool {
     let (start, rest) = known.split_at_checked(inner.len()).unwrap_or_default();
     start.eq_ignore_ascii_case(inner)
@@ -149,7 +149,7 @@ fn set(
     }
 }
 
-/// The value as it would stand on the command line; none within if there is none.
+/// Converts a YAML value to its command-line form. Returns `Some(None)` for null, and `None` if it cannot be converted.
 fn text_of(kind: Kind, value: &Node) -> Option<Option<String>> {
     let of_number = |number: &str| match kind {
         Kind::Duration if !number.contains('.') => format!("{number}ns"),
@@ -175,7 +175,7 @@ fn text_of(kind: Kind, value: &Node) -> Option<Option<String>> {
     })
 }
 
-/// `true` or `false` for the words that YAML 1.1 has for them, as Go's libraries read it; other text as it is.
+/// Normalizes YAML 1.1 booleans such as `yes` and `off`, which Go's libraries accept. Other text is returned unchanged.
 fn switch(text: &str) -> &str {
     match text.to_ascii_lowercase().as_str() {
         "true" | "yes" | "on" | "y" => "true",
@@ -184,7 +184,7 @@ fn switch(text: &str) -> &str {
     }
 }
 
-/// The number without its underscores, as in `8_589_934_592`. `None` if it has none.
+/// Removes the underscores from a number like `8_589_934_592`. Returns `None` for any other text.
 fn grouped(text: &str) -> Option<String> {
     let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
     let is_number = digits.starts_with(|c: char| c.is_ascii_digit())

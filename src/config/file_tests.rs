@@ -8,7 +8,7 @@ fn config(text: &str) -> Config {
     Config::from_file(Path::new("a.yaml"), text).unwrap_or_else(|error| panic!("{text}: {error}"))
 }
 
-/// The keys and values of the sample that etcd ships.
+/// The keys and values of etcd's sample configuration file.
 const SAMPLE: &str = "\
 name: 'default'
 data-dir:
@@ -71,7 +71,7 @@ fn switches_may_have_any_word_for_yes_and_no() {
         let c = config(&format!("enable-pprof: {yes}\nstrict-reconfig-check: {no}"));
         assert!(c.enable_pprof && !c.strict_reconfig_check, "{yes} {no}");
     }
-    // In a text such a word is itself.
+    // For a string flag, the word is not converted to a boolean.
     assert_eq!(config("name: yes").name, "yes");
 }
 

@@ -1,9 +1,9 @@
-//! The table of all flags: those that ringd obeys, and those of etcd 3.7 that it knows.
+//! The table of all flags: those that ringd implements, and those of etcd 3.7 that it accepts without effect.
 
 use super::gates;
 use super::value::Kind;
 
-/// One flag. The environment variable and the help text follow from it.
+/// The definition of one flag. Its environment variable and `--help` entry are derived from it.
 pub struct Flag {
     pub name: &'static str,
     pub kind: Kind,
@@ -12,14 +12,13 @@ pub struct Flag {
     pub effect: Effect,
 }
 
-/// What giving the flag does.
+/// Whether ringd implements a flag or ignores it.
 pub enum Effect {
-    /// Obeyed; shown by `--help` in this group, with this text.
+    /// The flag is implemented. `--help` lists it in this group, with this text.
     Obeyed(Group, &'static str),
-    /// Taken and, unless it has its default, answered with a warning. Nothing that the flag asks
-    /// for could be missed: the reason says why.
+    /// The flag is accepted but has no effect, for the given reason. A non-default value causes a warning.
     None(&'static str),
-    /// Known to etcd and without effect there as well.
+    /// An obsolete flag that etcd also accepts and ignores.
     Legacy,
 }
 
@@ -683,7 +682,7 @@ pub const FLAGS: &[Flag] = {
             Other,
             "Comma-separated name=true pairs. Effective: InitialCorruptCheck, LeaseCheckpoint, LeaseCheckpointPersist and SetMemberLocalAddr. etcd's other gates are accepted.",
         ),
-        // Without effect here.
+        // Without effect in ringd.
         without("backend-batch-interval", Duration, "0", OWN_STORE),
         without("backend-batch-limit", Int, "0", OWN_STORE),
         without("backend-bbolt-freelist-type", Text, "", OWN_STORE),
@@ -730,7 +729,7 @@ pub const FLAGS: &[Flag] = {
         without("raft-read-timeout", Duration, "5s", OWN_LINKS),
         without("raft-write-timeout", Duration, "5s", OWN_LINKS),
         without("socket-reuse-address", Bool, "false", "ringd always reuses addresses"),
-        // Without effect anywhere.
+        // Without effect in both etcd and ringd.
         legacy("cluster-active-size"),
         legacy("cluster-remove-delay"),
         legacy("cluster-sync-interval"),
@@ -748,7 +747,7 @@ pub const FLAGS: &[Flag] = {
     ]
 };
 
-/// The flag of that name, and whether the name is an old spelling of it.
+/// Looks up a flag by name. Returns its index in `FLAGS`, and whether the name is current or an old spelling.
 pub fn find(name: &str) -> Option<(usize, Spelling)> {
     let position = |name: &str| FLAGS.iter().position(|f| f.name == name);
     if let Some(at) = position(name) {
@@ -763,13 +762,13 @@ pub fn find(name: &str) -> Option<(usize, Spelling)> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Spelling {
     Today,
-    /// `experimental-` in front of today's name.
+    /// The current name with the prefix `experimental-`.
     Experimental,
-    /// The former flag of this feature gate.
+    /// An old standalone flag that this feature gate has replaced.
     Gate(&'static str),
 }
 
-/// `ETCD_` and the flag in capitals with underscores.
+/// Returns a flag's environment variable: `ETCD_` and the name in upper case with underscores.
 pub fn env_name(flag: &str) -> String {
     format!("ETCD_{}", flag.to_ascii_uppercase().replace('-', "_"))
 }

@@ -1,7 +1,7 @@
 //! Feature gates: etcd's switches for features that are being introduced or removed.
 //!
-//! As in etcd: `AllAlpha` and `AllBeta` set those gates of their stage that are not named themselves. The flags that
-//! older versions had for these features set the gates.
+//! As in etcd, `AllAlpha` and `AllBeta` set every gate of their stage that is not set explicitly. The flags that older
+//! etcd versions had for these features also set the gates.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +11,14 @@ use super::{UsageError, value};
 const FLAG: &str = "feature-gates";
 const PERSIST: &str = "LeaseCheckpointPersist";
 
-/// Whether each gate that ringd obeys is open.
+/// The state of the feature gates that ringd implements.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Gates {
-    /// Compare the data with the other members' before anybody is served.
+    /// At startup, compare this member's data with the other members' before serving clients.
     pub initial_corrupt_check: bool,
-    /// Dial other members from the address that is advertised to them.
+    /// Use the advertised peer address as the source address of connections to other members.
     pub set_member_local_addr: bool,
-    /// The leader regularly sends the remaining time of leases to the others. They always store it, so the gate
+    /// The leader periodically replicates the remaining TTLs of leases. Members always persist them, so the gate
     /// `LeaseCheckpointPersist` adds nothing.
     pub lease_checkpoint: bool,
 }
@@ -33,9 +33,9 @@ struct Gate {
     name: &'static str,
     stage: Stage,
     default: bool,
-    /// Its flag up to etcd 3.6; empty if it had none.
+    /// The flag that controlled this feature up to etcd 3.6; empty if there was none.
     former_flag: &'static str,
-    /// Its field in [`Gates`]. `None` if the gate has no effect.
+    /// Accessor for the gate's field in [`Gates`]. `None` if the gate has no effect.
     field: Option<fn(&mut Gates) -> &mut bool>,
 }
 
@@ -77,7 +77,7 @@ const GATES: &[Gate] = &[
 
 const STAGES: [(&str, Stage); 2] = [("AllAlpha", Stage::Alpha), ("AllBeta", Stage::Beta)];
 
-/// The gate that a flag of older versions stands for.
+/// Returns the feature gate that replaced an old flag.
 pub fn of_former_flag(flag: &str) -> Option<&'static str> {
     GATES.iter().find(|gate| gate.former_flag == flag && !flag.is_empty()).map(|gate| gate.name)
 }

@@ -1,4 +1,4 @@
-//! The text of `--help`, made from the table of flags.
+//! Generates the `--help` text from the flag table.
 
 use std::fmt::Write;
 

@@ -1,15 +1,13 @@
-//! What a process is told: arguments and environment in, a [`Command`] or one line of complaint out.
+//! Parses command-line arguments and environment variables into a [`Command`], or a one-line usage error.
 //!
-//! Spelling, defaults and rules are etcd 3.7's, so that its command lines, charts and unit files
-//! work as they are: `--flag value`, `--flag=value`, `-flag value`, `-flag=value`, `ETCD_FLAG`; the
-//! command line wins. The flags that etcd has and ringd has not are either without effect, which is
-//! said in a warning, or refused ([`flags`] has the table).
+//! Names, defaults and rules match etcd 3.7, so existing command lines, charts and unit files work unchanged: `--flag
+//! value`, `--flag=value`, `-flag value`, `-flag=value`, `ETCD_FLAG`; the command line wins. Flags that ringd does not
+//! implement are either ignored with a warning or rejected; see the table in [`flags`].
 //!
-//! Invariant: a `Config` has been checked; whoever gets one does not check again. What only matters
-//! when a member starts for the first time is checked by [`Config::bootstrap_members`], because
-//! etcd ignores these flags on every later start.
+//! Invariant: a `Config` is already validated. The exception is the settings for a member's first start, which
+//! [`Config::bootstrap_members`] checks, because etcd ignores them on every later start.
 //!
-//! Knows nothing of files, sockets, clocks or names that would have to be looked up.
+//! This module does not access files, sockets, clocks or DNS.
 
 mod args;
 mod complete;
@@ -41,38 +39,39 @@ pub use url::{Address, Scheme, Url};
 pub use value::read_duration;
 pub use yaml::decode;
 
-/// etcd: `maxElectionMs`.
+/// The largest allowed election timeout; etcd's `maxElectionMs`.
 const ELECTION_TIMEOUT_MAX_MS: u64 = 50_000;
-/// etcd: an election timeout below five heartbeats elects for no reason.
+/// The election timeout must be at least this many heartbeat intervals, as in etcd, to avoid spurious elections.
 const HEARTBEATS_IN_ELECTION_TIMEOUT_MIN: u64 = 5;
-/// etcd: `DefaultQuotaBytes`, what 0 stands for.
+/// The quota used when `--quota-backend-bytes` is 0; etcd's `DefaultQuotaBytes`.
 const QUOTA_DEFAULT_BYTES: i64 = 2 * 1024 * 1024 * 1024;
-/// etcd: `minWatchProgressInterval`; smaller ones are raised to it.
+/// Shorter progress notification intervals are raised to this; etcd's `minWatchProgressInterval`.
 const WATCH_PROGRESS_NOTIFY_MIN_MS: u64 = 100;
-/// etcd: `DefaultSnapshotCount`, what 0 stands for.
+/// The value used when `--snapshot-count` is 0; etcd's `DefaultSnapshotCount`.
 const SNAPSHOT_COUNT_DEFAULT: u64 = 10_000;
-/// Ours: half of what a record of the log can hold, so that what surrounds a request has room.
-/// etcd has no limit here.
+/// Upper bound of `--max-request-bytes`: half the maximum size of a log record, which leaves space for the request's
+/// envelope. etcd has no such limit.
 const REQUEST_MAX_BYTES: u64 = 512 * 1024 * 1024;
-/// etcd: `recommendedMaxRequestBytes`; larger requests hold everybody else up.
+/// A larger `--max-request-bytes` causes a warning, as large requests delay all others; etcd's
+/// `recommendedMaxRequestBytes`.
 const REQUEST_RECOMMENDED_BYTES: u64 = 10 * 1024 * 1024;
 
-/// Ours: a file that is idle to nine tenths is the most that anybody can want.
+/// Upper bound of `--ringd-defrag-threshold-percent`. Waiting until more than 90 % of the file is unused is pointless.
 const DEFRAG_THRESHOLD_MAX_PERCENT: u64 = 90;
-/// Far more than the thread that owns the state can keep busy.
+/// Upper bound of `--ringd-threads`: far more threads than the one that owns the state can keep busy.
 const THREADS_MAX: u64 = 64;
-/// etcd's.
+/// The default lifetime of a JWT, as in etcd.
 const JWT_TTL_DEFAULT: &str = "5m";
-/// What bcrypt can take, and etcd's default.
+/// The range of costs that bcrypt accepts, and etcd's default cost.
 const BCRYPT_COST_MIN: u32 = 4;
 const BCRYPT_COST_MAX: u32 = 31;
 const BCRYPT_COST_DEFAULT: u32 = 10;
 
-/// What the process was asked to do.
+/// The action that the command line requests.
 #[derive(Debug)]
 pub enum Command {
     Run(Box<Config>),
-    /// The configuration is in a file, which has to be read: see [`Config::from_file`].
+    /// The caller must read this configuration file and pass its text to [`Config::from_file`].
     ReadFile(PathBuf),
     /// Print [`version::text`](crate::version::text) and exit with 0.
     Version,
@@ -80,7 +79,7 @@ pub enum Command {
     Help,
 }
 
-/// One line that names the flag, the value and the rule. The process ends with exit code 2.
+/// A one-line error that names the flag, its value and the violated rule. The process exits with code 2.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UsageError(String);
 
@@ -96,18 +95,18 @@ fn err(line: String) -> UsageError {
     UsageError(line)
 }
 
-/// A checked configuration.
+/// The validated configuration of a member.
 #[derive(Clone, Debug)]
 pub struct Config {
     pub name: String,
     pub data_dir: PathBuf,
-    /// The directory of the log, if it is not in the data directory.
+    /// The directory of the write-ahead log, if it is not in the data directory.
     pub wal_dir: Option<PathBuf>,
 
-    /// At least one, each with an address that can be listened on.
+    /// The URLs to serve clients on. Never empty, and each has an address that can be bound.
     pub listen_client_urls: Vec<Url>,
     pub advertise_client_urls: Vec<Url>,
-    /// With any of these, the client URLs are for gRPC alone.
+    /// URLs for HTTP only. If there are any, `listen_client_urls` serve only gRPC.
     pub listen_client_http_urls: Vec<Url>,
     pub listen_metrics_urls: Vec<Url>,
     pub listen_peer_urls: Vec<Url>,
@@ -115,7 +114,7 @@ pub struct Config {
     pub initial_advertise_peer_urls: Vec<Url>,
     /// `name=url,name=url,…`, read by [`Config::bootstrap_members`].
     pub initial_cluster: String,
-    /// The domain whose SRV records are to be read for `initial_cluster`.
+    /// The discovery service that supplies the initial members instead of `initial_cluster`, if configured.
     pub discovery: Option<Discovery>,
     pub discovery_srv: Option<String>,
     pub discovery_srv_name: String,
@@ -124,7 +123,7 @@ pub struct Config {
 
     pub client_security: Security,
     pub peer_security: Security,
-    /// Of all connections with TLS.
+    /// The TLS versions and cipher suites for all client and peer connections.
     pub tls: tls::Policy,
     pub self_signed_cert_years: u32,
     pub tls_handshake_timeout_ms: u64,
@@ -134,35 +133,35 @@ pub struct Config {
     pub snapshot_count: u64,
     pub snapshot_catchup_entries: u64,
     pub strict_reconfig_check: bool,
-    /// The other members are lost for ever: this one is to go on without them.
+    /// Restart as a single-member cluster, after the other members have been lost permanently.
     pub force_new_cluster: bool,
     pub max_learners: usize,
     pub gates: Gates,
-    /// How often members compare their histories, if it was said.
+    /// The interval at which members compare their data for corruption, if configured.
     pub corrupt_check_ms: Option<u64>,
     pub watch_progress_notify_interval_ms: u64,
     pub keepalive: Keepalive,
     pub enable_grpc_gateway: bool,
     pub enable_pprof: bool,
-    /// Distributions of how long calls take, by method.
+    /// Whether `/metrics` includes histograms of call durations per method.
     pub extensive_metrics: bool,
-    /// Requests, and entries, that take longer are logged.
+    /// Requests that take longer than this are logged; `warning_apply_ms` does the same for applying an entry.
     pub warning_request_ms: u64,
     pub warning_apply_ms: u64,
-    /// Origins of pages that may use answers, and names by which plain HTTP may be asked; none are all.
+    /// The allowed CORS origins; `host_whitelist` has the host names allowed for plain HTTP. An empty list allows all.
     pub cors: Vec<String>,
     pub host_whitelist: Vec<String>,
 
-    /// As `Status` shows it: never 0, negative for no limit. See [`Config::quota_bytes`].
+    /// The quota as `Status` reports it: never 0, and negative for no limit. See [`Config::quota_bytes`].
     pub quota_backend_bytes: i64,
     pub max_txn_ops: usize,
-    /// Size of one encoded request; gRPC messages may be 512 KiB larger.
+    /// Maximum size of an encoded request. gRPC messages may be 512 KiB larger.
     pub max_request_bytes: usize,
     pub max_concurrent_streams: u32,
     pub auto_compaction: AutoCompaction,
-    /// Take over the data of an etcd member that is in the data directory.
+    /// If the data directory holds an etcd member's data, convert and adopt it at startup.
     pub adopt_etcd_data: bool,
-    /// Idle share of the store's file that starts a defragmentation; 0 for none.
+    /// Percentage of unused space in the store's file that triggers a defragmentation; 0 disables that.
     pub defrag_threshold_percent: u32,
 
     pub auth_token: AuthToken,
@@ -171,11 +170,11 @@ pub struct Config {
 
     pub log: Log,
     pub io: Io,
-    /// At least 1.
+    /// The number of threads that serve requests; at least 1.
     pub threads: usize,
     pub unsafe_no_fsync: bool,
 
-    /// What was given and has no effect, one line each, to be logged.
+    /// Warnings to log at startup, one line each, for example about flags without effect.
     pub warnings: Vec<String>,
 }
 
@@ -188,31 +187,31 @@ pub enum ClusterState {
 /// The kind of event loop (`--ringd-io`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Io {
-    /// io_uring where it may be used, and epoll elsewhere.
+    /// Use io_uring if the system allows it, and epoll otherwise.
     Auto,
     Uring,
     Epoll,
 }
 
-/// What tokens are (`--auth-token`).
+/// The type of auth tokens (`--auth-token`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AuthToken {
-    /// None are made, and none are taken.
+    /// No tokens are issued or accepted.
     None,
     Simple,
     Jwt {
         method: String,
-        /// Files in PEM.
+        /// Paths of the PEM key files.
         public_key: Option<PathBuf>,
         private_key: Option<PathBuf>,
         ttl_s: u64,
     },
 }
 
-/// The etcd at which the members of a new cluster find each other.
+/// Settings for the discovery service: an etcd cluster through which the members of a new cluster find each other.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Discovery {
-    /// With or without `http://` or `https://`.
+    /// The service's endpoints, with or without `http://` or `https://`.
     pub endpoints: Vec<String>,
     pub token: String,
     pub dial_timeout_ms: u64,
@@ -224,15 +223,15 @@ pub struct Discovery {
     pub cert: Option<PathBuf>,
     pub key: Option<PathBuf>,
     pub cacert: Option<PathBuf>,
-    /// Empty if there is none.
+    /// The user name at the service; empty if no authentication is used.
     pub user: String,
     pub password: String,
 }
 
-/// HTTP/2 pings, as gRPC servers do them. 0 is never.
+/// The gRPC keepalive settings, which control HTTP/2 pings. 0 disables a setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Keepalive {
-    /// Clients that ping more often are sent away.
+    /// Minimum interval between client pings. Clients that ping more often are disconnected.
     pub min_time_ms: u64,
     pub interval_ms: u64,
     pub timeout_ms: u64,
@@ -241,11 +240,11 @@ pub struct Keepalive {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AutoCompaction {
     Off,
-    /// Revisions older than this go.
+    /// Compact revisions that are older than the retention period.
     Periodic {
         retention_ms: u64,
     },
-    /// This many revisions stay.
+    /// Keep this many of the latest revisions.
     Revision {
         retention: i64,
     },
@@ -256,21 +255,21 @@ pub struct Log {
     pub level: LogLevel,
     pub format: LogFormat,
     pub rotation: Option<LogRotation>,
-    /// At least one.
+    /// Where log lines are written. Never empty.
     pub outputs: Vec<LogOutput>,
 }
 
-/// When a log file is put aside and a new one begun, and what becomes of the old ones.
+/// Log rotation settings: when to start a new log file, and how long to keep the old ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
 #[serde(default)]
 pub struct LogRotation {
-    /// Megabytes.
+    /// The file size in megabytes at which the log is rotated.
     pub maxsize: u64,
-    /// Days; 0 for ever.
+    /// How many days old files are kept; 0 keeps them forever.
     pub maxage: u64,
-    /// How many are kept; 0 for all.
+    /// How many old files are kept; 0 keeps all.
     pub maxbackups: usize,
-    /// Names are always in UTC here.
+    /// Ignored: the timestamps in file names are always UTC.
     pub localtime: bool,
     pub compress: bool,
 }
@@ -281,7 +280,7 @@ impl Default for LogRotation {
     }
 }
 
-/// In rising severity.
+/// Log levels, in order of increasing severity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LogLevel {
     Debug,
@@ -305,12 +304,12 @@ pub enum LogOutput {
     File(PathBuf),
 }
 
-/// Completions for a shell: bash, zsh or fish.
+/// Generates the completion script for a shell: bash, zsh or fish.
 pub fn completion(shell: &str) -> Result<String, UsageError> {
     completion_with(shell, Vec::new())
 }
 
-/// The same, and for the arguments of these commands.
+/// Like [`completion`], but the script also completes the arguments of the subcommands in `commands`.
 pub(crate) fn completion_with(
     shell: &str,
     commands: Vec<clap::Command>,
@@ -323,7 +322,7 @@ pub fn man() -> String {
     complete::man()
 }
 
-/// The page `docs/CONFIGURATION.md`.
+/// Generates the text of `docs/CONFIGURATION.md`.
 pub fn reference() -> String {
     reference::text()
 }
@@ -334,7 +333,7 @@ pub fn help() -> String {
 }
 
 impl Config {
-    /// `args` without the program's name; `env` may hold variables of all kinds.
+    /// Parses a command line. `args` excludes the program name; `env` may include unrelated variables.
     pub fn parse(
         args: impl IntoIterator<Item = impl Into<OsString>>,
         env: impl IntoIterator<Item = (impl Into<OsString>, impl Into<OsString>)>,
@@ -349,7 +348,7 @@ impl Config {
         }
     }
 
-    /// The configuration in a file: its path, which messages name, and its text.
+    /// Parses the text of a configuration file. `path` is used only in errors and warnings.
     pub fn from_file(path: &Path, text: &str) -> Result<Config, UsageError> {
         file::read(&path.to_string_lossy(), text).and_then(Self::build)
     }
@@ -497,13 +496,13 @@ impl Config {
         })
     }
 
-    /// Above this many bytes in use, writes are refused.
+    /// The storage quota: writes are rejected once more bytes are in use. `None` means no limit.
     pub fn quota_bytes(&self) -> Option<u64> {
         u64::try_from(self.quota_backend_bytes).ok()
     }
 
-    /// The members of a cluster that starts for the first time: name and sorted peer URLs of each,
-    /// this member among them. To be called only when there is no data yet.
+    /// Validates and returns the initial cluster: the name and sorted peer URLs of each member, including this one.
+    /// Call it only on a member's first start, when it has no data.
     pub fn bootstrap_members(&self) -> Result<Vec<(String, Vec<String>)>, UsageError> {
         let cluster = read_initial_cluster(&self.initial_cluster)?;
         let Some((_, ours)) = cluster.iter().find(|(name, _)| *name == self.name) else {
@@ -513,7 +512,7 @@ impl Config {
             )));
         };
         if self.initial_cluster_state == ClusterState::New {
-            // A member that joins was announced with the URLs by which it is to be found.
+            // Skipped for a joining member, whose URLs were already registered when it was added.
             self.check_advertised(ours)?;
         }
         let mut all: Vec<_> = cluster.iter().flat_map(|(_, urls)| urls).collect();
@@ -527,8 +526,8 @@ impl Config {
         Ok(cluster.into_iter().map(|(name, urls)| (name, texts(urls))).collect())
     }
 
-    /// Replaces a default advertised URL where this member listens on all addresses: by `host`, the machine's address,
-    /// and the port of the first listen URL. Returns whether a URL has changed.
+    /// If this member listens on all interfaces, replaces its default advertised URLs with `host`, the machine's
+    /// address, and the port of the first listen URL. Returns whether a URL changed.
     pub fn advertise_host(&mut self, host: IpAddr) -> bool {
         let instead_of = |default: &str, listen: &[Url], advertised: &[Url]| {
             let Address::Tcp { host: listens_on, port } = &listen.first()?.address else {
@@ -547,8 +546,7 @@ impl Config {
         );
         let default = "http://localhost:2380";
         let peers = instead_of(default, &self.listen_peer_urls, &self.initial_advertise_peer_urls);
-        // If the initial cluster has this member under the default URL, that URL stays, unless the member is alone in
-        // it.
+        // Keep the default URL if the initial cluster lists this member under it, unless it is the only member.
         let known = format!("{}={default}", self.name);
         let peers = peers.filter(|url| {
             if self.initial_cluster == known {
@@ -562,7 +560,7 @@ impl Config {
         has_changed
     }
 
-    /// What the cluster is told about this member and what this member tells others must agree.
+    /// Checks that this member's URLs in `--initial-cluster` match `--initial-advertise-peer-urls`.
     fn check_advertised(&self, in_cluster: &[Url]) -> Result<(), UsageError> {
         let advertised = &self.initial_advertise_peer_urls;
         let missing = |from: &[Url], of: &[Url]| -> Vec<String> {
@@ -594,13 +592,13 @@ impl Config {
     }
 }
 
-/// What stands between commas.
+/// Splits a comma-separated list, trimming the items and dropping empty ones.
 fn list(text: &str) -> Vec<String> {
     let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
     items.map(str::to_owned).collect()
 }
 
-/// Origins are URLs with a port; a star is all.
+/// Parses `--cors`. Each origin is a URL with a port, or `*` for all.
 fn origins(s: &Settings) -> Result<Vec<String>, UsageError> {
     let origins = list(s.text("cors"));
     for origin in origins.iter().filter(|origin| *origin != "*") {
@@ -656,7 +654,8 @@ fn duration_ms(s: &Settings, flag: &str) -> Result<u64, UsageError> {
     Ok(value::ns_to_ms(ns))
 }
 
-/// A plain number means hours or revisions, depending on the mode. All else is a duration in both modes, as in etcd.
+/// Parses the auto-compaction flags. A plain number means hours or revisions, depending on the mode. Any other value is
+/// parsed as a duration in both modes, as in etcd.
 fn auto_compaction(s: &Settings, warnings: &mut Vec<String>) -> Result<AutoCompaction, UsageError> {
     const FLAG: &str = "auto-compaction-retention";
     const HOUR_NS: i64 = 3_600_000_000_000;
@@ -737,7 +736,7 @@ fn log_rotation(s: &Settings, outputs: &[LogOutput]) -> Result<Option<LogRotatio
         s.invalid(FLAG, &format!("is not a valid rotation configuration: {error}"))
     })?;
     match rotation.maxsize {
-        // As zap's writer has it.
+        // 0 selects the default size, as in etcd's log writer.
         0 => Ok(Some(LogRotation { maxsize: LogRotation::default().maxsize, ..rotation })),
         _ => Ok(Some(rotation)),
     }
@@ -749,7 +748,7 @@ fn log_outputs(s: &Settings) -> Result<Vec<LogOutput>, UsageError> {
         names.push("default");
     }
     if names.contains(&"/dev/null") {
-        // As in etcd: with this among them, the others are silent, too.
+        // As in etcd, `/dev/null` silences all other outputs too.
         return Ok(vec![LogOutput::File(PathBuf::from("/dev/null"))]);
     }
     if names.len() > 1 && names.contains(&"default") {
@@ -769,7 +768,7 @@ fn log_outputs(s: &Settings) -> Result<Vec<LogOutput>, UsageError> {
     Ok(outputs)
 }
 
-/// `simple`, or `jwt` and its options, as etcd takes them.
+/// Parses `--auth-token` in etcd's syntax: `simple`, or `jwt` followed by its options.
 fn auth_token(s: &Settings, warnings: &mut Vec<String>) -> Result<AuthToken, UsageError> {
     const FLAG: &str = "auth-token";
     const KNOWN: [&str; 4] = ["sign-method", "pub-key", "priv-key", "ttl"];
@@ -806,7 +805,7 @@ fn auth_token(s: &Settings, warnings: &mut Vec<String>) -> Result<AuthToken, Usa
     })
 }
 
-/// etcd's rule: a cost that cannot be is that of the default.
+/// Reads `--bcrypt-cost`. As in etcd, a cost out of range falls back to the default.
 fn bcrypt_cost(s: &Settings, warnings: &mut Vec<String>) -> u32 {
     match u32::try_from(s.uint("bcrypt-cost")) {
         Ok(cost) if (BCRYPT_COST_MIN..=BCRYPT_COST_MAX).contains(&cost) => cost,
@@ -821,7 +820,7 @@ fn bcrypt_cost(s: &Settings, warnings: &mut Vec<String>) -> u32 {
     }
 }
 
-/// Of these at most one says who the members are.
+/// Returns the `--discovery-srv` domain, after checking that at most one way to find the initial members is set.
 fn discovery_srv(s: &Settings) -> Result<Option<String>, UsageError> {
     let flags = ["initial-cluster", "discovery-srv", "discovery-endpoints"];
     let given = |flag: &&str| s.is_set(flag) && !s.text(flag).is_empty();
@@ -883,8 +882,8 @@ fn discovery(s: &Settings, warnings: &mut Vec<String>) -> Result<Option<Discover
     }))
 }
 
-/// etcd's rule: a name given alone makes a cluster of its own; without a name, or with another
-/// peer URL, nothing is guessed.
+/// Returns `--initial-cluster`. As in etcd, if only a custom `--name` is set, the default is a cluster of this member
+/// alone. Without a custom name the default is kept, even if the peer URL differs.
 fn initial_cluster(s: &Settings, name: &str, advertised: &[Url]) -> String {
     const FLAG: &str = "initial-cluster";
     if s.is_set(FLAG) || name == "default" {
@@ -895,7 +894,7 @@ fn initial_cluster(s: &Settings, name: &str, advertised: &[Url]) -> String {
     pairs.join(",")
 }
 
-/// Names in the order of their first mention, URLs sorted.
+/// Parses `--initial-cluster` into members, in order of first appearance, each with its sorted URLs.
 fn read_initial_cluster(text: &str) -> Result<Vec<(String, Vec<Url>)>, UsageError> {
     let mut cluster: Vec<(String, Vec<Url>)> = Vec::new();
     for pair in text.split(',').filter(|pair| !pair.is_empty()) {

@@ -1,4 +1,4 @@
-//! `docs/CONFIGURATION.md`, made from the table of flags. `tests/docs.rs` compares the two.
+//! Generates `docs/CONFIGURATION.md` from the flag table. `tests/docs.rs` checks that the file is up to date.
 
 use std::fmt::Write;
 
@@ -47,7 +47,7 @@ These settings are in maps of their own:
 |---|---|---|
 ";
 
-/// The whole page.
+/// Generates the complete Markdown page.
 pub fn text() -> String {
     let mut out = HEAD.to_owned();
     for (group, title) in Group::ALL {
@@ -81,7 +81,7 @@ pub fn text() -> String {
     out
 }
 
-/// The default, and the other values if there are few.
+/// Formats a flag's default value, followed by the alternatives if the flag has a fixed set of values.
 fn default(flag: &Flag) -> String {
     match flag.kind {
         Kind::OneOf(names) | Kind::Words(names) => {
@@ -94,7 +94,7 @@ fn default(flag: &Flag) -> String {
     }
 }
 
-/// A help text as Markdown: flags as code, and nothing that could be taken for a tag.
+/// Converts a help text to Markdown: flags become code spans, and `<` is escaped.
 fn prose(text: &str) -> String {
     let mut out = String::new();
     let mut rest = text;

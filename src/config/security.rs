@@ -1,4 +1,4 @@
-//! The flags of TLS: files, and rules for them. The files are read elsewhere.
+//! Parses and validates the TLS flags. The certificate files themselves are read elsewhere.
 
 use std::path::PathBuf;
 
@@ -6,24 +6,24 @@ use super::args::Settings;
 use super::{Url, UsageError, err};
 use crate::tls::{Policy, Version, read_suites, read_version};
 
-/// Of one kind of connection: with clients, or between members.
+/// The TLS settings for one kind of connection: client or peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Security {
-    /// Certificate and key, for who dials us; and for dialling, if there is no other.
+    /// Paths of the certificate and key for incoming connections; also for outgoing ones without `client_certificate`.
     pub certificate: Option<(PathBuf, PathBuf)>,
     pub client_certificate: Option<(PathBuf, PathBuf)>,
     pub trusted_ca_file: Option<PathBuf>,
     pub crl_file: Option<PathBuf>,
     pub client_cert_auth: bool,
-    /// A certificate is made when there is none.
+    /// Whether to generate a self-signed certificate (auto-TLS). Only set if no certificate is configured.
     pub auto: bool,
     pub allowed_cns: Vec<String>,
     pub allowed_hostnames: Vec<String>,
-    /// Whoever dials us may come from an address that its certificate does not name.
+    /// Accept incoming connections from an address that the remote side's certificate does not name.
     pub skip_client_san_verification: bool,
 }
 
-/// What each flag is called for one kind of connection.
+/// The names of the TLS flags for one kind of connection: client or peer.
 struct Names {
     cert_file: &'static str,
     key_file: &'static str,
@@ -36,7 +36,7 @@ struct Names {
     allowed_cn: &'static str,
     allowed_hostname: &'static str,
     skip_san: Option<&'static str>,
-    /// For messages.
+    /// "client" or "peer", for use in errors and warnings.
     who: &'static str,
 }
 
@@ -49,7 +49,7 @@ const CLIENT: Names = Names {
     crl_file: "client-crl-file",
     client_cert_auth: "client-cert-auth",
     auto: "auto-tls",
-    // etcd has it in a file alone, without a flag.
+    // etcd has no flag for this, only a key in the configuration file.
     allowed_cn: "ringd-client-cert-allowed-cn",
     allowed_hostname: "client-cert-allowed-hostname",
     skip_san: None,
@@ -87,7 +87,7 @@ pub fn peer(
     read(s, &PEER, urls, warnings)
 }
 
-/// `urls`: where is listened.
+/// Reads and validates the TLS flags in `names`. `urls` are the listen URLs that they apply to.
 fn read(
     s: &Settings,
     names: &Names,

@@ -1,4 +1,4 @@
-//! Every rule of the command line, as tables: what is given, and what comes of it.
+//! Table-driven tests of flag parsing and validation.
 
 use super::*;
 
@@ -162,9 +162,9 @@ fn version_and_help_are_commands_of_their_own() {
     for args in [&["--help"][..], &["-h"], &["-help"], &["--name", "x", "--help", "--nope"]] {
         assert!(matches!(parse(args), Ok(Command::Help)), "{args:?}");
     }
-    // As in etcd, where the arguments are read first.
+    // As in etcd, all arguments are parsed before `--version` takes effect.
     assert_eq!(complaint(&["--version", "--nope"]), "flag provided but not defined: -nope");
-    // The environment cannot ask for the version, and is not looked at when it is asked for.
+    // `ETCD_VERSION` does not act as `--version`, and `--version` ignores the environment.
     let env = [("ETCD_VERSION", "true"), ("ETCD_HEARTBEAT_INTERVAL", "x")];
     assert!(matches!(parse_env(&["--version"], &env), Ok(Command::Version)));
     assert!(matches!(parse_env(&[], &env[..1]), Ok(Command::Run(_))));
@@ -470,7 +470,7 @@ fn retention_is_a_time_or_a_number_of_revisions() {
         ("periodic", "100ms", periodic(100)),
         ("revision", "0", AutoCompaction::Off),
         ("revision", "1000", AutoCompaction::Revision { retention: 1000 }),
-        // What etcd takes as well, whatever it is good for.
+        // Odd values that etcd also accepts.
         ("periodic", "", AutoCompaction::Off),
         ("periodic", "-1h", AutoCompaction::Off),
         ("periodic", "9223372036854775807", periodic(9_223_372_036_855)),
@@ -707,7 +707,7 @@ fn feature_gates_are_fields_of_the_configuration() {
     }
     let alone = run(gates("LeaseCheckpointPersist=true"));
     assert_eq!(alone.warnings, ["--feature-gates LeaseCheckpointPersist=true has no effect"]);
-    // The gate wins over the flag that it once was.
+    // The feature gate overrides the old flag that it replaced.
     let both =
         ["--experimental-initial-corrupt-check", "--feature-gates=InitialCorruptCheck=false"];
     assert!(!config(&both).gates.initial_corrupt_check);
@@ -821,7 +821,7 @@ fn the_initial_cluster_must_hold_this_member_as_it_advertises_itself() {
     let members = config(&["--initial-cluster", three]).bootstrap_members().unwrap();
     let names: Vec<_> = members.iter().map(|(name, urls)| (name.as_str(), urls.len())).collect();
     assert_eq!(names, [("b", 1), ("default", 1), ("a", 2)]);
-    // One who joins was announced with its URLs; what it advertises at its first start is moot.
+    // A joining member's URLs were registered when it was added, so its advertised URLs are not checked.
     let joins = config(&[
         "--initial-cluster-state=existing",
         "--initial-cluster=default=http://10.0.0.1:2380,b=http://b:1",
@@ -937,7 +937,7 @@ fn what_is_wrong_in_a_file_is_named_in_one_line() {
                 let line = error.to_string();
                 assert!(line.starts_with(start) && !line.contains('\n'), "{text}: {line}");
             }
-            // A map where none belongs has keys that nobody knows.
+            // A map in place of a value only causes a warning about its unknown keys.
             Ok(config) => assert!(start.is_empty() && config.warnings.len() == 2, "{text}"),
         }
     }

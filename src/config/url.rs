@@ -1,9 +1,9 @@
-//! The URLs that flags take: where to listen, and what to tell others.
+//! The listen and advertise URLs that flags accept.
 
 use core::net::IpAddr;
 use std::fmt;
 
-/// `http://host:port`, `https://host:port`, `unix:/path`, `unixs:/path`, and nothing after it.
+/// A URL of the form `http://host:port`, `https://host:port`, `unix:/path` or `unixs:/path`, with nothing after it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Url {
     text: String,
@@ -21,14 +21,14 @@ pub enum Scheme {
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Address {
-    /// The host is without the brackets of an IPv6 address, and may be empty or a name.
+    /// A TCP address. `host` is a name, an IP address (IPv6 without brackets), or empty.
     Tcp { host: String, port: u16 },
-    /// The path of a socket. etcd takes `unix://name:1` as the path `name:1`.
+    /// The path of a Unix socket. As in etcd, `unix://name:1` means the path `name:1`.
     Unix { path: String },
 }
 
 impl Url {
-    /// The error is the rule that `text` breaks, in etcd's words, with the text.
+    /// Parses a URL. The error names the violated rule in etcd's wording, and includes `text`.
     pub fn parse(text: &str) -> Result<Self, String> {
         let text = text.trim();
         let scheme = || format!("URL scheme must be http, https, unix, or unixs: {text}");
@@ -70,7 +70,7 @@ impl Url {
         })
     }
 
-    /// As it was given, but for the case of the scheme. What members tell each other.
+    /// The URL as given, with the scheme in lower case. Members exchange URLs in this form.
     pub fn as_str(&self) -> &str {
         &self.text
     }
@@ -87,7 +87,8 @@ impl Url {
         }
     }
 
-    /// To listen somewhere, an address is needed and not a name that has to be looked up.
+    /// Checks that the URL can be listened on: the host must be an IP address or `localhost`, so that no lookup is
+    /// needed.
     pub fn check_bind(&self) -> Result<(), String> {
         match &self.address {
             Address::Tcp { host, .. } if host != "localhost" && host.parse::<IpAddr>().is_err() => {
@@ -97,7 +98,7 @@ impl Url {
         }
     }
 
-    /// To be found by others, a host is needed.
+    /// Checks that the URL can be advertised: the host must not be empty.
     pub fn check_host(&self) -> Result<(), String> {
         match &self.address {
             Address::Tcp { host, .. } if host.is_empty() => {
@@ -107,8 +108,8 @@ impl Url {
         }
     }
 
-    /// The URL with the one name of which we know the address without asking anybody replaced by
-    /// it, so that `localhost` and `127.0.0.1` can be compared.
+    /// Returns the URL with `localhost` replaced by `127.0.0.1`, so that the two compare equal. No other name is
+    /// resolved.
     pub fn resolved(&self) -> Self {
         match &self.address {
             Address::Tcp { host, port } if host == "localhost" => {

@@ -1,28 +1,28 @@
-//! Flag values: their kinds and their syntax, which is that of Go's `flag` and `time` packages.
+//! The types of flag values, parsed with the syntax of Go's `flag` and `time` packages.
 
 use std::time::Duration;
 
 use super::url::Url;
 
-/// What a flag takes.
+/// The type of a flag's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Present or absent, or `=true`, `=false`; never takes the next argument.
+    /// A boolean, given as the bare flag or with `=true` or `=false`. It never consumes the next argument.
     Bool,
     Uint,
     Int,
-    /// At most 32 bits.
+    /// An unsigned integer of at most 32 bits.
     Uint32,
     Duration,
     Text,
-    /// URLs with commas between them, or nothing.
+    /// A comma-separated list of URLs, possibly empty.
     Urls,
     OneOf(&'static [&'static str]),
-    /// Any text; these are the words that have a meaning.
+    /// Any text is accepted, but only the listed words have a meaning.
     Words(&'static [&'static str]),
 }
 
-/// A value that was read. Two values are the same if the flag means the same with both.
+/// A parsed flag value. Different spellings of the same value compare equal.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value {
     Bool(bool),
@@ -35,7 +35,7 @@ pub enum Value {
 }
 
 impl Kind {
-    /// Reads `text`; the error is the rule that it breaks.
+    /// Parses `text` as a value of this type. The error describes the violated rule.
     pub fn read(self, text: &str) -> Result<Value, String> {
         match self {
             Kind::Bool => read_bool(text).map(Value::Bool),
@@ -82,8 +82,8 @@ fn sign(text: &str) -> (bool, &str) {
     }
 }
 
-/// A number in any base that Go reads by itself: `0x`, `0o`, `0b`, or a leading 0 for octal, with
-/// single underscores between digits of a number that has such a prefix.
+/// Parses an unsigned integer in Go's syntax: decimal, `0x`, `0o`, `0b`, or a leading 0 for octal. Single underscores
+/// between digits are allowed only with such a prefix.
 fn digits(text: &str) -> Option<u128> {
     let lower = text.to_ascii_lowercase();
     let (radix, body) = match lower.get(..2) {
@@ -103,7 +103,7 @@ fn digits(text: &str) -> Option<u128> {
     u128::from_str_radix(&body.replace('_', ""), radix).ok()
 }
 
-/// Nanoseconds of a Go duration such as `1h30m`, `1.5s`, `-10ms`, `0`.
+/// Parses a Go duration such as `1h30m`, `1.5s`, `-10ms` or `0` into nanoseconds.
 pub fn read_duration(text: &str) -> Result<i64, String> {
     const RULE: &str = "must be a duration such as 100ms, 10s or 1h30m";
     let (negative, mut rest) = sign(text);
@@ -145,13 +145,13 @@ fn unit_ns(unit: &str) -> Option<i128> {
     })
 }
 
-/// `number` with at most one point, times `unit_ns`, without what lies below a nanosecond.
+/// Multiplies the decimal `number` by `unit_ns`, truncating fractions of a nanosecond.
 fn nanoseconds(number: &str, unit_ns: i128) -> Option<i128> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     if (whole.is_empty() && fraction.is_empty()) || fraction.contains('.') {
         return None;
     }
-    // 18 digits are more than a nanosecond of an hour can show.
+    // Digits after the 18th are worth less than a nanosecond, even if the unit is hours.
     let fraction = fraction.get(..18).unwrap_or(fraction);
     let part = |s: &str| if s.is_empty() { Some(0) } else { s.parse::<i128>().ok() };
     let scale = 10i128.checked_pow(u32::try_from(fraction.len()).ok()?)?;
@@ -169,12 +169,12 @@ fn read_urls(text: &str) -> Result<Vec<Url>, String> {
     Ok(urls)
 }
 
-/// Milliseconds of a duration in nanoseconds, rounded up, so that a duration above zero stays so.
+/// Converts nanoseconds to milliseconds, rounding up so that a positive duration never becomes zero.
 pub fn ns_to_ms(ns: i64) -> u64 {
     u64::try_from(ns).unwrap_or(0).div_ceil(1_000_000)
 }
 
-/// For messages: the duration as Go would write a whole number of milliseconds.
+/// Formats a number of milliseconds as a duration, such as `100ms`, for messages.
 pub fn show_ms(ms: u64) -> String {
     format!("{:?}", Duration::from_millis(ms))
 }

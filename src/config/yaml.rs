@@ -1,6 +1,6 @@
-//! YAML as people write it and Go's libraries read it, for configuration files.
+//! A YAML reader for configuration files that is as lenient as Go's libraries.
 //!
-//! Accepted beyond YAML 1.2: merge keys (`<<`), duplicate keys (the last one counts), UTF-16, and more documents after
+//! Beyond YAML 1.2 it accepts merge keys (`<<`), duplicate keys (the last one wins), UTF-16, and extra documents after
 //! the first, which are ignored.
 
 use std::fmt;
@@ -10,28 +10,28 @@ use serde::de::{Error, Visitor};
 
 const MERGE: &str = "<<";
 
-/// A node of a document.
+/// A parsed YAML value.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Node {
     Null,
-    /// Text with or without quotes, and `true` and `false`.
+    /// A quoted or unquoted string, or the boolean `true` or `false`.
     Text(String),
-    /// A number, as Rust writes it; a whole one has no point and no exponent.
+    /// A number in Rust's `Display` format. An integer has no decimal point and no exponent.
     Number(String),
     List(Vec<Node>),
-    /// In the order of the file. Each key once.
+    /// Map entries in file order, with unique keys.
     Map(Vec<(String, Node)>),
 }
 
-/// The content of a file.
+/// The first YAML document of a file.
 #[derive(Debug)]
 pub struct Document {
     pub root: Node,
-    /// There are more documents in the file.
+    /// Whether the file has further documents, which are ignored.
     pub is_first_of_many: bool,
 }
 
-/// The first document of a text; an empty one is [`Node::Null`].
+/// Parses the first document in `text`. An empty document gives [`Node::Null`].
 pub fn read(text: &str) -> Result<Document, String> {
     let mut documents = serde_norway::Deserializer::from_str(text);
     let root = match documents.next() {
@@ -41,7 +41,7 @@ pub fn read(text: &str) -> Result<Document, String> {
     Ok(Document { root, is_first_of_many: documents.next().is_some() })
 }
 
-/// The text of a file: UTF-8, or UTF-16 with its byte-order mark, as some editors write.
+/// Decodes a file's bytes as UTF-8, or as UTF-16 if they start with its byte-order mark, as some editors write.
 pub fn decode(bytes: &[u8]) -> Result<String, String> {
     let wide = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let (pairs, rest) = bytes.as_chunks::<2>();
@@ -102,7 +102,7 @@ impl<'de> Visitor<'de> for OfNode {
         Ok(Node::Number(value.to_string()))
     }
 
-    /// `8e9` becomes `8000000000`: Rust writes no exponents by itself.
+    /// `8e9` becomes `8000000000`, because Rust's `Display` never uses an exponent.
     fn visit_f64<E>(self, value: f64) -> Result<Node, E> {
         Ok(if value.is_finite() {
             Node::Number(value.to_string())
@@ -155,7 +155,7 @@ fn put(entries: &mut Vec<(String, Node)>, key: String, value: Node) {
     entries.push((key, value));
 }
 
-/// Adds what `<<` names: a map, or a list of maps. Of entries with the same key the first one counts.
+/// Applies a merge key (`<<`), whose value is a map or a list of maps. For duplicate keys, the first entry wins.
 fn merge(merged: &mut Vec<(String, Node)>, value: Node) -> Result<(), &'static str> {
     match value {
         Node::Map(entries) => {

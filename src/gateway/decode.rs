@@ -1,4 +1,4 @@
-//! JSON to protobuf, as Go's `protojson` reads it with `DiscardUnknown`, and with its words for what is wrong.
+//! Converts JSON to protobuf like Go's `protojson` with `DiscardUnknown`, with the same error texts.
 
 use base64::Engine;
 use base64::alphabet;
@@ -8,10 +8,10 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 use super::token::{Kind as TokenKind, Token, Tokens, integer, number_len};
 use crate::proto::schema::{ENUMS, Field, Kind, MESSAGES};
 
-/// Messages within messages: as deep as those are read that come in protobuf (prost's bound).
+/// Maximum nesting depth of messages; the same limit that prost applies to protobuf input.
 const DEPTH_MAX: usize = 100;
 
-/// The message of a type that a well-formed JSON value stands for.
+/// Converts a well-formed JSON value to the protobuf encoding of the message type `MESSAGES[of]`.
 pub fn message(of: usize, json: &[u8]) -> Result<Vec<u8>, String> {
     let mut out = Vec::with_capacity(json.len());
     let mut decoder = Decoder { tokens: Tokens::new(json), depth: 0 };
@@ -102,6 +102,7 @@ impl Decoder<'_> {
         let token = self.tokens.next()?;
         match scalar(field.kind, &token) {
             Some(Scalar::Varint(value)) => {
+                // proto3 omits zero values, except in repeated fields and oneofs.
                 if value != 0 || field.repeated || field.oneof.is_some() {
                     encode_key(field.number, WireType::Varint, out);
                     encode_varint(value, out);
@@ -130,7 +131,7 @@ impl Decoder<'_> {
 enum Scalar {
     Varint(u64),
     Bytes(Vec<u8>),
-    /// The name of no value of an enum: dropped, as a field of no name is.
+    /// An unknown enum value name. It is dropped, like an unknown field.
     Unknown,
 }
 
@@ -158,7 +159,7 @@ fn scalar(kind: Kind, token: &Token<'_>) -> Option<Scalar> {
     }
 }
 
-/// A number, or a string that holds one.
+/// Parses an integer from a JSON number, or from a string that contains one.
 fn number(token: &Token<'_>) -> Option<i128> {
     match &token.kind {
         TokenKind::Number => integer(token.raw),
@@ -170,7 +171,7 @@ fn number(token: &Token<'_>) -> Option<i128> {
     }
 }
 
-/// Either alphabet, with padding or without; what is no alphabet's is refused.
+/// Decodes standard or URL-safe base64, with or without padding.
 fn base64(text: &str) -> Option<Vec<u8>> {
     let alphabet = if text.contains(['-', '_']) { alphabet::URL_SAFE } else { alphabet::STANDARD };
     let padding = match text.len() % 4 {

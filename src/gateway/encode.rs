@@ -1,4 +1,4 @@
-//! Protobuf to JSON, as Go's `protojson` writes it with the names of the schema and without what is zero.
+//! Converts protobuf to JSON like Go's `protojson`, using the schema's field names and omitting zero values.
 
 use std::fmt::Write;
 
@@ -9,22 +9,23 @@ use prost::encoding::{WireType, decode_key, decode_varint};
 
 use crate::proto::schema::{ENUMS, Field, Kind, MESSAGES};
 
-/// Bytes that are no message of their type. They come from this process, so it is an error of its own.
+/// The bytes are not a valid message of the expected type. The server encoded them itself, so this is an internal
+/// error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Malformed;
 
-/// How strings are written.
+/// Which characters are escaped in JSON strings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Escape {
     Plain,
-    /// So that a browser takes none of them for markup: what Go's `encoding/json` does to messages of a stream.
+    /// Also escape characters that a browser could take for markup, as Go's `encoding/json` does in streamed responses.
     Html,
 }
 
-/// Appends the JSON of a message.
+/// Converts `bytes`, an encoded message of the type `MESSAGES[of]`, to JSON and appends it to `out`.
 pub fn message(of: usize, bytes: &[u8], escape: Escape, out: &mut String) -> Result<(), Malformed> {
     let message = MESSAGES.get(of).ok_or(Malformed)?;
-    // In the order of the schema; stable, so that lists keep theirs.
+    // Sort into schema order. The sort is stable, so repeated fields keep their order.
     let mut found = fields(message.fields, bytes)?;
     found.sort_by_key(|(place, _)| *place);
     out.push('{');
@@ -35,6 +36,7 @@ pub fn message(of: usize, bytes: &[u8], escape: Escape, out: &mut String) -> Res
         let (values, others) = rest.split_at(same);
         rest = others;
         let field = &message.fields[*place];
+        // If a singular field occurs more than once, the last value wins.
         let shown = if field.repeated { values } else { &values[values.len() - 1..] };
         if !field.repeated && field.oneof.is_none() && shown[0].1.is_zero() {
             continue;
@@ -68,7 +70,7 @@ enum Value<'a> {
 }
 
 impl Value<'_> {
-    /// Messages are there or not; what else is zero is not shown.
+    /// Whether this is a zero value, which is omitted from the JSON. A nested message is never omitted, even if empty.
     fn is_zero(&self) -> bool {
         match self {
             Value::Varint(value) => *value == 0,
@@ -78,7 +80,7 @@ impl Value<'_> {
     }
 }
 
-/// The fields that the schema knows, by their places in it.
+/// Decodes the fields of a message, each with its index in `known`. Unknown fields are skipped.
 fn fields<'a>(known: &[Field], mut bytes: &'a [u8]) -> Result<Vec<(usize, Value<'a>)>, Malformed> {
     let mut found = Vec::new();
     while bytes.has_remaining() {
@@ -113,7 +115,7 @@ fn fields<'a>(known: &[Field], mut bytes: &'a [u8]) -> Result<Vec<(usize, Value<
     Ok(found)
 }
 
-/// Numbers of a list in one field.
+/// Decodes a packed repeated field of varints.
 fn packed<'a>(
     place: usize,
     mut bytes: &'a [u8],
@@ -165,7 +167,7 @@ fn value(
     Ok(())
 }
 
-/// Appends a string in quotes.
+/// Appends `text` as a quoted and escaped JSON string.
 pub fn string(text: &str, escape: Escape, out: &mut String) {
     out.push('"');
     for c in text.chars() {

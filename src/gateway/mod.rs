@@ -1,6 +1,5 @@
-//! The JSON gateway as far as it is about text: paths, and JSON in the place of protobuf, as grpc-gateway and
-//! Go's `protojson` have it with etcd's options. What a request does is not known here: a request of the
-//! gateway becomes an ordinary call (`src/rpc/gateway.rs`).
+//! The text handling of the JSON gateway: URL paths, and conversion between JSON and protobuf, matching grpc-gateway
+//! and Go's `protojson` with etcd's options. `src/rpc/gateway.rs` then runs the request as an ordinary call.
 
 mod decode;
 mod encode;
@@ -17,12 +16,12 @@ pub use encode::{Escape, Malformed, string};
 pub use paths::{Route, route};
 use scan::Values;
 
-/// The body of a request on its way to messages.
+/// Incrementally converts the JSON body of an HTTP request into protobuf request messages.
 #[derive(Debug)]
 pub struct Requests {
     method: &'static Method,
     values: Values,
-    /// A method that takes one message takes the first and ignores what follows.
+    /// Set once a single-request method has its message. The rest of the body is then ignored.
     is_done: bool,
     ended: bool,
 }
@@ -43,12 +42,13 @@ impl Requests {
         self.ended = true;
     }
 
-    /// Bytes that wait for the end of their message.
+    /// The number of body bytes buffered for an incomplete message.
     pub fn buffered_bytes(&self) -> usize {
         self.values.len()
     }
 
-    /// The next message, encoded in protobuf. No body at all is the empty message, unless it is a stream's.
+    /// Returns the next request, encoded as protobuf. An empty body counts as one empty message, unless the method
+    /// takes a stream of requests.
     pub fn next_message(&mut self) -> Result<Option<Vec<u8>>, String> {
         if self.is_done {
             return Ok(None);
@@ -67,21 +67,21 @@ impl Requests {
     }
 }
 
-/// The body of the answer of a unary call.
+/// Converts the protobuf response of a unary call to its JSON body.
 pub fn answer(method: &Method, message: &[u8]) -> Result<String, Malformed> {
     let mut out = String::with_capacity(message.len() * 2);
     encode::message(method.response, message, Escape::Plain, &mut out)?;
     Ok(out)
 }
 
-/// The body of the answer of a call that failed.
+/// Returns the JSON body for a failed call.
 pub fn failure(code: u8, message: &str) -> String {
     let mut out = String::new();
     status(code, message, Escape::Plain, &mut out);
     out
 }
 
-/// One line of a stream.
+/// Converts one message of a streamed response to a line of JSON.
 pub fn streamed(method: &Method, message: &[u8]) -> Result<String, Malformed> {
     let mut out = String::with_capacity(message.len() * 2);
     out.push_str("{\"result\":");
@@ -90,7 +90,7 @@ pub fn streamed(method: &Method, message: &[u8]) -> Result<String, Malformed> {
     Ok(out)
 }
 
-/// The last line of a stream that failed.
+/// Returns the final JSON line of a streamed response that failed.
 pub fn streamed_failure(code: u8, message: &str) -> String {
     let mut out = String::from("{\"error\":");
     status(code, message, Escape::Html, &mut out);
@@ -111,7 +111,7 @@ fn status(code: u8, message: &str, escape: Escape, out: &mut String) {
     out.push('}');
 }
 
-/// The HTTP status of a gRPC code.
+/// Maps a gRPC status code to its HTTP status.
 pub fn http_status(code: u8) -> u16 {
     match code {
         0 => 200,

@@ -1,8 +1,8 @@
-//! Request paths, handled as by Go's `http.ServeMux`: a path that is not in its shortest form is redirected to that
-//! form, and percent escapes are decoded.
+//! Normalizes request paths like Go's `http.ServeMux`: a non-canonical path is redirected to its canonical form, and
+//! percent escapes are decoded.
 
-/// The target of the redirect, if the path of a request has empty segments or dot segments, or is `/v3` without its
-/// last slash. The query is kept.
+/// Returns the redirect target if the path has empty or dot segments, or is `/v3` without a trailing slash. The query
+/// string is kept.
 pub fn moved(target: &str) -> Option<String> {
     let (path, query) = target.split_at(target.find('?').unwrap_or(target.len()));
     if !path.starts_with('/') {
@@ -12,7 +12,7 @@ pub fn moved(target: &str) -> Option<String> {
     (clean != path).then(|| clean + query)
 }
 
-/// Go's `path.Clean`, except that a slash at the end stays.
+/// Like Go's `path.Clean`, but keeps a trailing slash.
 fn clean(path: &str) -> String {
     let mut segments = Vec::new();
     for segment in path.split('/') {
@@ -33,8 +33,9 @@ fn clean(path: &str) -> String {
     clean
 }
 
-/// A path with its escapes decoded; `None` if one is malformed. The first segment decides which handler answers, and an
-/// escaped slash does not end it: a path with a slash escaped there has no handler, and is returned unchanged.
+/// Decodes the percent escapes in a path; `None` if one is malformed. The first segment selects the handler, and an
+/// escaped slash does not end a segment. A path with one in its first segment is returned unchanged, so that it matches
+/// no handler.
 pub fn unescaped(path: &str) -> Option<String> {
     if !path.contains('%') {
         return Some(path.to_owned());

@@ -1,8 +1,8 @@
-//! Where each method is found: etcd's paths, all of them for POST.
+//! Maps etcd's gateway URL paths to gRPC methods. All of them take POST requests.
 
 use crate::proto::schema::{METHODS, Method};
 
-/// Path below `/v3/`, service, method.
+/// The gateway's routes, as (path below `/v3/`, gRPC service, method).
 const PATHS: &[(&str, &str, &str)] = &[
     ("kv/range", "etcdserverpb.KV", "Range"),
     ("kv/put", "etcdserverpb.KV", "Put"),
@@ -57,10 +57,10 @@ const PATHS: &[(&str, &str, &str)] = &[
     ("election/resign", "v3electionpb.Election", "Resign"),
 ];
 
-/// What the gateway does with a path.
+/// The result of looking up a URL path in the gateway's routes.
 #[derive(Clone, Copy, Debug)]
 pub enum Route {
-    /// It is not the gateway's.
+    /// The path is outside `/v3/` and `/v3beta/`, so the gateway does not handle it.
     Elsewhere,
     /// The gateway has no such path.
     Unknown,

@@ -1,14 +1,14 @@
-//! Cuts a stream of bytes into JSON values, as Go's `encoding/json` does, with its words for what is wrong.
+//! Splits a byte stream into JSON values like Go's `encoding/json`, with the same error texts.
 //!
-//! Invariant: what comes out is well-formed but for what strings hold (UTF-8, surrogates), and no deeper
-//! than [`DEPTH_MAX`].
+//! Invariant: every value returned is well-formed and nested at most [`DEPTH_MAX`] deep. Only the contents of strings
+//! (UTF-8, surrogate pairs) are not checked here.
 
 use bytes::{Bytes, BytesMut};
 
 /// Go's `maxNestingDepth`.
 const DEPTH_MAX: usize = 10_000;
 
-/// What the next byte may be.
+/// The scanner's state, which determines the bytes that may come next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     BeginValue,
@@ -18,7 +18,7 @@ enum State {
     EndValue,
     InString,
     Escape,
-    /// So many hexadecimal digits follow.
+    /// Inside a `\u` escape, with this many hexadecimal digits left.
     EscapeHex(u8),
     Minus,
     Zero,
@@ -28,11 +28,11 @@ enum State {
     Exponent,
     ExponentSign,
     ExponentDigits,
-    /// The place in a word, of which it is told what is left.
+    /// Inside `true`, `false` or `null`; holds the whole literal and its remaining letters.
     Word(&'static str, &'static str),
 }
 
-/// What encloses the place where the scanner is.
+/// The kind of JSON container that the scanner is inside.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Within {
     ObjectKey,
@@ -44,11 +44,11 @@ enum Step {
     Goes,
     /// The value has ended with this byte.
     Ends,
-    /// The value, a number, had ended before this byte.
+    /// The value was a number that ended before this byte.
     Ended,
 }
 
-/// A stream of values, and how far the next one was looked at.
+/// Buffers input and splits it into complete JSON values. Scanning resumes where it stopped.
 #[derive(Debug)]
 pub struct Values {
     input: BytesMut,
@@ -75,17 +75,17 @@ impl Values {
         self.input.extend_from_slice(data);
     }
 
-    /// No more will come.
+    /// Marks the end of the input.
     pub fn end(&mut self) {
         self.ended = true;
     }
 
-    /// Bytes that wait for the end of their value.
+    /// The number of buffered bytes not yet returned as a value.
     pub fn len(&self) -> usize {
         self.input.len()
     }
 
-    /// The next value that is there, with the white space before it. An error is for good.
+    /// Returns the next complete value, including its leading whitespace. Errors are permanent.
     pub fn next_value(&mut self) -> Result<Option<Bytes>, String> {
         while let Some(&byte) = self.input.get(self.scanned) {
             match self.step(byte)? {
@@ -105,7 +105,7 @@ impl Values {
             self.scanned = 0;
             return Ok(None);
         }
-        // The end ends a number as a space would.
+        // End of input terminates a number, as a space would.
         match self.step(b' ') {
             Ok(Step::Ended | Step::Ends) => Ok(Some(self.take())),
             _ => Err("unexpected EOF".to_owned()),
@@ -233,7 +233,7 @@ impl Values {
         Ok(state)
     }
 
-    /// A byte behind a value.
+    /// Handles the byte that follows a complete value.
     fn end_value(&mut self, c: u8) -> Result<Step, String> {
         let Some(within) = self.within.last_mut() else { return Ok(Step::Ended) };
         if is_space(c) {
@@ -272,7 +272,7 @@ pub fn is_space(c: u8) -> bool {
     matches!(c, b' ' | b'\t' | b'\r' | b'\n')
 }
 
-/// The byte as Go quotes the character of that number.
+/// Formats Go's "invalid character" error, quoting the byte as Go does.
 fn invalid(c: u8, context: &str) -> String {
     let shown = match c {
         b'\'' => r"\'".to_owned(),
@@ -295,7 +295,7 @@ fn invalid(c: u8, context: &str) -> String {
 mod tests {
     use super::*;
 
-    /// The values of a text, and what it ends with; the same whether it comes at once or in bytes.
+    /// Returns the values in `text` and the error, if any. Checks that feeding it byte by byte gives the same result.
     fn values(text: &str) -> (Vec<String>, Option<String>) {
         let cut = |pieces: &[&[u8]]| {
             let mut values = Values::default();

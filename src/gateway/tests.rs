@@ -1,4 +1,4 @@
-//! Messages there and back. The texts of errors are those that a real etcd 3.7.1 gave.
+//! Tests of conversion between JSON and protobuf. The expected error texts were recorded from etcd 3.7.1.
 
 use prost::Message;
 
@@ -176,7 +176,7 @@ fn members_keep_the_capitals_of_their_urls() {
     );
 }
 
-/// What was written is read back as it was: for every type of message, with every field set.
+/// Every message type, with every field set, must survive conversion to JSON and back.
 #[test]
 fn every_message_of_the_schemas_goes_there_and_back() {
     for (place, described) in MESSAGES.iter().enumerate() {
@@ -194,7 +194,7 @@ fn every_message_of_the_schemas_goes_there_and_back() {
     }
 }
 
-/// A message with all fields that can be set together.
+/// Encodes a sample message with every field set, but only one field of each oneof.
 fn sample(place: usize, seed: u64, depth: u32) -> Vec<u8> {
     use prost::encoding::{WireType, encode_key, encode_varint};
     let mut out = Vec::new();
@@ -233,7 +233,7 @@ fn sample(place: usize, seed: u64, depth: u32) -> Vec<u8> {
     out
 }
 
-/// Neither direction panics, whatever it is given.
+/// Random input must not cause a panic in either direction of the conversion.
 #[test]
 fn no_bytes_make_it_panic() {
     let mut state = 0x1234_5678_9abc_def0_u64;

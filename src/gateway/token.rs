@@ -1,10 +1,10 @@
-//! The tokens of one well-formed JSON value, with their places.
+//! Splits one well-formed JSON value into tokens, with their positions for error messages.
 
 use std::borrow::Cow;
 
 use super::scan::is_space;
 
-/// A token, as it stands in the text.
+/// A JSON token, with its byte offset and source text.
 #[derive(Clone, Debug)]
 pub struct Token<'a> {
     pub at: usize,
@@ -26,14 +26,14 @@ pub enum Kind<'a> {
 }
 
 impl Token<'_> {
-    /// For messages.
+    /// The token's source text, for error messages.
     pub fn raw(&self) -> Cow<'_, str> {
         String::from_utf8_lossy(self.raw)
     }
 }
 
-/// Reads the tokens of a value that [`Values`](super::scan::Values) has cut out. Commas and colons need no
-/// look: they are where they have to be.
+/// Tokenizes a value returned by [`Values`](super::scan::Values). Commas and colons are skipped, because the scanner
+/// has already validated the syntax.
 pub struct Tokens<'a> {
     text: &'a [u8],
     at: usize,
@@ -44,8 +44,8 @@ impl<'a> Tokens<'a> {
         Tokens { text, at: 0 }
     }
 
-    /// An error of the value, at a place, in the form of Go's `protojson`. Other implementations are free to
-    /// put a no-break space behind the colon, and etcd's builds draw which.
+    /// Formats an error at byte offset `at` like Go's `protojson`. Depending on the build, etcd has a no-break space
+    /// after `proto:`; ringd always uses a plain space.
     pub fn error(&self, at: usize, what: &str) -> String {
         format!("proto: {}: {what}", self.place(at))
     }
@@ -93,7 +93,7 @@ impl<'a> Tokens<'a> {
         Ok(Token { at, raw, kind })
     }
 
-    /// Goes over a value, whatever it holds.
+    /// Skips the next value, including everything nested in it.
     pub fn skip(&mut self) -> Result<(), String> {
         let mut depth = 0_usize;
         loop {
@@ -109,7 +109,7 @@ impl<'a> Tokens<'a> {
         }
     }
 
-    /// Length and content of the string at the start of `rest`.
+    /// Parses the string at the start of `rest`. Returns its length in the source and its unescaped content.
     fn string(&self, rest: &'a [u8]) -> Result<(usize, Kind<'a>), String> {
         let mut end = 1;
         let mut has_escapes = false;
@@ -139,7 +139,8 @@ impl<'a> Tokens<'a> {
     }
 }
 
-/// The content of a string whose escapes are well-formed; the error is the one that is half a surrogate pair.
+/// Resolves the escapes in a string that the scanner has validated. Fails on an unpaired surrogate, with the bad
+/// escape.
 fn unescape(mut text: &str) -> Result<String, &str> {
     let mut out = String::with_capacity(text.len());
     while let Some(at) = text.find('\\') {
@@ -181,7 +182,7 @@ fn unescape(mut text: &str) -> Result<String, &str> {
     Ok(out)
 }
 
-/// Length of the number at the start of a text; 0 if there is none, or if something sticks to it.
+/// Returns the length of the JSON number at the start of `text`; 0 if there is none, or if it runs on, as in `1x`.
 pub fn number_len(text: &[u8]) -> usize {
     let digits = |from: usize| text[from..].iter().take_while(|c| c.is_ascii_digit()).count();
     let mut len = usize::from(text.first() == Some(&b'-'));
@@ -201,7 +202,7 @@ pub fn number_len(text: &[u8]) -> usize {
     if text.get(len).is_some_and(sticks) { 0 } else { len }
 }
 
-/// The whole number that a text stands for: `12`, `1.5e1`, `120e-1`.
+/// Parses a JSON number whose value is an integer, such as `12`, `1.5e1` or `120e-1`.
 pub fn integer(text: &[u8]) -> Option<i128> {
     let text = std::str::from_utf8(text).ok()?;
     let (negative, text) = text.strip_prefix('-').map_or((false, text), |rest| (true, rest));
@@ -210,13 +211,13 @@ pub fn integer(text: &[u8]) -> Option<i128> {
     let exponent: i64 = exponent.parse().ok()?;
     let digits = format!("{whole}{}", fraction.trim_end_matches('0'));
     let digits = digits.trim_start_matches('0');
-    // What the digits are to be multiplied by, as a power of ten.
+    // The value is `digits` times ten to the power of `scale`.
     let scale = exponent - fraction.trim_end_matches('0').len() as i64;
     if digits.is_empty() {
         return Some(0);
     }
     let digits = if scale >= 0 {
-        // Nothing longer fits into 64 bits.
+        // More than 20 digits cannot fit in 64 bits.
         let zeros = usize::try_from(scale).ok().filter(|zeros| digits.len() + zeros <= 20)?;
         format!("{digits}{}", "0".repeat(zeros))
     } else {

@@ -1,15 +1,15 @@
-//! The compiled schemas, file by file, with etcd's spelling of every name. `build.rs` fills the table.
+//! The compiled schema files for gRPC reflection, with etcd's spelling of every name. `build.rs` generates the table.
 
 #[derive(Debug)]
 pub struct File {
     pub name: &'static str,
-    /// Names of files.
+    /// The names of the schema files that this one imports.
     pub imports: &'static [&'static str],
-    /// Everything in it that has a name, with its package.
+    /// The fully qualified names of everything that this file defines.
     pub symbols: &'static [&'static str],
-    /// The message that is extended, and the number of the field.
+    /// The extensions that this file defines, as (extended message, field number).
     pub extensions: &'static [(&'static str, i32)],
-    /// A `google.protobuf.FileDescriptorProto`.
+    /// The file as an encoded `google.protobuf.FileDescriptorProto`.
     pub encoded: &'static [u8],
 }
 

@@ -1,26 +1,26 @@
 //! etcd's messages (3.7.1) as Rust types.
 //!
-//! The schemas beside this file are compiled by `build.rs`. Names, numbers and packages are
-//! etcd's, `bytes` fields are [`bytes::Bytes`], so that decoding from a `Bytes` copies no key and
-//! no value. Only two names differ on the Rust side: `peer_urls` and `client_urls`.
+//! `build.rs` compiles the schemas in this folder. Names, field numbers and packages match etcd's, except that two
+//! fields are renamed in Rust: `peer_urls` and `client_urls`. `bytes` fields are [`bytes::Bytes`], so decoding from a
+//! `Bytes` copies no keys or values.
 //!
-//! Invariant: what these types encode, etcd decodes, and the other way round; the field numbers of
-//! the messages that go to disk or over the wire are pinned by the tests of this module.
+//! Invariant: these types are wire-compatible with etcd in both directions. This module's tests pin the field numbers
+//! of all messages that are stored or sent.
 //!
-//! Knows nothing of gRPC, of validation, or of what a request means.
+//! This module knows nothing about gRPC, validation, or the meaning of requests.
 
 mod txn;
 
 pub use txn::{Malformed, TXN_DEPTH_MAX, decode_txn};
 
-/// Keys, transactions, watches, leases, members, maintenance, auth, and the log entry's data
+/// Messages of the KV, Watch, Lease, Cluster, Maintenance and Auth services, and the payload of log entries
 /// ([`InternalRaftRequest`](etcdserverpb::InternalRaftRequest)).
 #[allow(clippy::all)]
 pub mod etcdserverpb {
     include!(concat!(env!("OUT_DIR"), "/etcdserverpb.rs"));
 }
 
-/// Stored keys and events.
+/// Key-value records and watch events.
 #[allow(clippy::all)]
 pub mod mvccpb {
     include!(concat!(env!("OUT_DIR"), "/mvccpb.rs"));
@@ -32,7 +32,7 @@ pub mod authpb {
     include!(concat!(env!("OUT_DIR"), "/authpb.rs"));
 }
 
-/// Membership changes as log entries carry them.
+/// Membership changes as stored in log entries.
 #[allow(clippy::all)]
 pub mod membershippb {
     include!(concat!(env!("OUT_DIR"), "/membershippb.rs"));
@@ -44,25 +44,25 @@ pub mod leasepb {
     include!(concat!(env!("OUT_DIR"), "/leasepb.rs"));
 }
 
-/// Locks.
+/// Messages of the Lock service.
 #[allow(clippy::all)]
 pub mod v3lockpb {
     include!(concat!(env!("OUT_DIR"), "/v3lockpb.rs"));
 }
 
-/// Elections among clients.
+/// Messages of the Election service.
 #[allow(clippy::all)]
 pub mod v3electionpb {
     include!(concat!(env!("OUT_DIR"), "/v3electionpb.rs"));
 }
 
-/// `grpc.health.v1`.
+/// Messages of the gRPC health service, `grpc.health.v1`.
 #[allow(clippy::all)]
 pub mod health {
     include!(concat!(env!("OUT_DIR"), "/grpc.health.v1.rs"));
 }
 
-/// `grpc.reflection.v1`; `v1alpha` is the same on the wire.
+/// Messages of `grpc.reflection.v1`. `v1alpha` has the same wire format.
 #[allow(clippy::all)]
 pub mod reflection {
     include!(concat!(env!("OUT_DIR"), "/grpc.reflection.v1.rs"));

@@ -1,10 +1,10 @@
-//! The schemas as tables, for whoever handles messages of all types alike. `build.rs` fills them.
+//! The protobuf schemas as tables, for code that handles all message types generically. `build.rs` generates them.
 
 #[derive(Debug)]
 pub struct Message {
-    /// With its package.
+    /// The fully qualified name, including the package.
     pub name: &'static str,
-    /// In the order of the schema.
+    /// The fields in declaration order.
     pub fields: &'static [Field],
 }
 
@@ -12,15 +12,15 @@ pub struct Message {
 pub struct Field {
     pub number: u32,
     pub name: &'static str,
-    /// In lower camel case, but for names that the schema has in capitals.
+    /// The field's JSON name: lower camel case, except that names capitalized in the schema stay so.
     pub json_name: &'static str,
     pub kind: Kind,
     pub repeated: bool,
-    /// The group of which one field at most is set, and is sent even if it is zero.
+    /// The name of the `oneof` that contains this field, if any. Such a field is encoded even if it is zero.
     pub oneof: Option<&'static str>,
 }
 
-/// What a field holds. Enums and messages are named by their places in the tables.
+/// The type of a field. `Enum` and `Message` hold an index into `ENUMS` and `MESSAGES`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Bool,
@@ -42,9 +42,9 @@ pub struct Enum {
 
 #[derive(Debug)]
 pub struct Method {
-    /// As in gRPC: `/package.Service/Name`.
+    /// The gRPC path: `/package.Service/Name`.
     pub path: &'static str,
-    /// Places in [`MESSAGES`].
+    /// The request type as an index into [`MESSAGES`]; likewise `response`.
     pub request: usize,
     pub response: usize,
     pub client_streams: bool,

@@ -1,4 +1,4 @@
-//! The wire, pinned: the whole schema against a table, and some messages byte by byte.
+//! Pins the wire format: the whole schema against the table in `wire.txt`, and some messages byte by byte.
 
 use bytes::Bytes;
 use prost::Message;
@@ -316,7 +316,7 @@ fn truncated_and_unknown_input_is_an_error_or_skipped_but_never_a_panic() {
     assert!(pb::TxnRequest::decode(nested(200)).is_err());
 }
 
-/// Transactions within each other.
+/// Encodes `depth` transactions, each nested in the previous one.
 fn nested(depth: usize) -> Bytes {
     let mut bytes = Vec::new();
     for _ in 1..depth {
@@ -351,7 +351,7 @@ fn transactions_are_decoded_as_prost_decodes_them() {
     };
     let mut decoded = [0; 2];
     for _ in 0..20_000 {
-        // Fields that are almost right, some within others.
+        // Generate mostly valid fields, some of them nested.
         let mut bytes: Vec<u8> = Vec::new();
         for _ in 0..random(9) {
             let field = match random(12) {

@@ -1,5 +1,5 @@
-//! Transactions, the one message that holds others of its own kind, decoded level by level: prost's bound
-//! on nesting ends at fifty transactions, and etcd takes as many as `--max-txn-ops` (by default 128).
+//! A custom decoder for `TxnRequest`, the only recursive message. prost's recursion limit allows just fifty nested
+//! transactions, but etcd accepts as many as `--max-txn-ops` (128 by default).
 
 use bytes::{Buf, Bytes};
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
@@ -10,11 +10,11 @@ use super::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 
-/// Transactions within each other, the outermost counted in. Chosen: more than etcd's default bound lets through, and a
-/// small part of a thread's stack.
+/// Maximum nesting depth of transactions, including the outermost. Chosen to exceed etcd's default limit while using
+/// only a small part of a thread's stack.
 pub const TXN_DEPTH_MAX: usize = 160;
 
-/// Bytes that are no transaction, or one that is nested too deep.
+/// The bytes are not a valid `TxnRequest`, or are nested too deeply.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Malformed;
 
@@ -44,7 +44,8 @@ fn merge_txn(txn: &mut TxnRequest, mut rest: Bytes, depth: usize) -> Result<(), 
     Ok(())
 }
 
-/// What is given twice is merged, and of two kinds the last one counts.
+/// Decodes a `RequestOp` by protobuf's oneof rules: repeats of one variant are merged, and a different variant replaces
+/// it.
 fn decode_op(mut rest: Bytes, depth: usize) -> Result<RequestOp, Malformed> {
     let mut request = None;
     while rest.has_remaining() {
@@ -69,7 +70,7 @@ fn decode_op(mut rest: Bytes, depth: usize) -> Result<RequestOp, Malformed> {
     Ok(RequestOp { request })
 }
 
-/// The next field if it is one of those up to `known`, all of which are messages.
+/// Reads the next field. Fields numbered up to `known` are nested messages and are returned; others are skipped.
 fn take_field(rest: &mut Bytes, known: u32) -> Result<Option<(u32, Bytes)>, Malformed> {
     let (field, wire_type) = decode_key(rest)?;
     if field > known {
