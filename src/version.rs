@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_version_text_has_the_four_lines_that_programs_read() {
+    fn version_output_has_the_same_four_lines_as_etcd() {
         let text = text();
         let heads: Vec<_> = text.lines().map(|l| l.split(": ").next().unwrap_or("")).collect();
         assert_eq!(heads, ["etcd Version", "Git SHA", "Go Version", "Go OS/Arch"]);
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn levels_rise_one_by_one_and_so_do_their_releases() {
+    fn feature_levels_are_consecutive_with_increasing_releases() {
         let numbers = |release: &str| -> Vec<u32> {
             release.split('.').map(|number| number.parse().unwrap()).collect()
         };
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_version_is_the_minor_version_of_the_claimed_one() {
+    fn cluster_version_is_server_version_with_patch_zero() {
         let minor = VERSION.rsplit_once('.').map(|(minor, _)| format!("{minor}.0"));
         assert_eq!(minor.as_deref(), Some(CLUSTER_VERSION));
     }

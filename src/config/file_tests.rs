@@ -53,7 +53,7 @@ tls-max-version: 'TLS1.3'
 ";
 
 #[test]
-fn the_sample_of_etcd_is_taken_as_it_is() {
+fn etcd_sample_config_file_is_accepted() {
     let c = config(SAMPLE);
     assert_eq!(
         (c.name.as_str(), c.enable_pprof, c.strict_reconfig_check),
@@ -66,7 +66,7 @@ fn the_sample_of_etcd_is_taken_as_it_is() {
 }
 
 #[test]
-fn switches_may_have_any_word_for_yes_and_no() {
+fn booleans_accept_yaml_1_1_spellings() {
     for (yes, no) in [("yes", "no"), ("On", "Off"), ("TRUE", "False"), ("y", "N"), ("\"1\"", "0")] {
         let c = config(&format!("enable-pprof: {yes}\nstrict-reconfig-check: {no}"));
         assert!(c.enable_pprof && !c.strict_reconfig_check, "{yes} {no}");
@@ -76,7 +76,7 @@ fn switches_may_have_any_word_for_yes_and_no() {
 }
 
 #[test]
-fn numbers_may_be_grouped_or_have_an_exponent() {
+fn numbers_may_have_underscores_or_an_exponent() {
     for number in ["8_589_934_592", "8589934592", "8.589934592e9", "0x200000000", "'8589934592'"] {
         let c = config(&format!("quota-backend-bytes: {number}"));
         assert_eq!(c.quota_backend_bytes, 8 << 30, "{number}");
@@ -88,7 +88,7 @@ fn numbers_may_be_grouped_or_have_an_exponent() {
 }
 
 #[test]
-fn keys_have_any_letter_case_and_the_last_of_the_same_counts() {
+fn keys_are_case_insensitive_and_last_duplicate_wins() {
     let text = "Name: a\nDATA-DIR: d\nname: b\n\
                 Client-Transport-Security: {Auto-TLS: true}\n\
                 Discovery-Config: {Token: t, Client: {EndPoints: [a:1]}}\n";
@@ -100,7 +100,7 @@ fn keys_have_any_letter_case_and_the_last_of_the_same_counts() {
 }
 
 #[test]
-fn merge_keys_and_a_second_document_are_taken() {
+fn merge_keys_work_and_second_document_is_ignored() {
     let text = "x-common: &common {enable-pprof: true, name: common}\n<<: *common\nname: m1\n\
                 ---\nname: other\n";
     let c = config(text);

@@ -33,7 +33,7 @@ fn texts(urls: &[Url]) -> Vec<&str> {
 }
 
 #[test]
-fn without_flags_everything_has_etcds_default() {
+fn defaults_match_etcd() {
     let c = config(&[]);
     assert_eq!(c.name, "default");
     assert_eq!(c.data_dir, PathBuf::from("default.etcd"));
@@ -68,7 +68,7 @@ fn without_flags_everything_has_etcds_default() {
 }
 
 #[test]
-fn io_is_chosen_by_flag_variable_and_file() {
+fn io_backend_can_be_set_by_flag_env_or_file() {
     assert_eq!(config(&["--ringd-io=epoll"]).io, Io::Epoll);
     assert_eq!(run(parse_env(&[], &[("ETCD_RINGD_IO", "uring")])).io, Io::Uring);
     assert_eq!(from_file("ringd-io: epoll").unwrap().io, Io::Epoll);
@@ -76,7 +76,7 @@ fn io_is_chosen_by_flag_variable_and_file() {
 }
 
 #[test]
-fn there_is_one_thread_unless_more_are_wanted() {
+fn thread_count_defaults_to_one_and_is_bounded() {
     assert_eq!((config(&[]).threads, config(&["--ringd-threads=3"]).threads), (1, 3));
     assert_eq!(from_file("ringd-threads: 2").unwrap().threads, 2);
     for flag in ["--ringd-threads=0", "--ringd-threads=65"] {
@@ -101,7 +101,7 @@ fn a_flag_may_be_spelled_in_four_ways() {
 }
 
 #[test]
-fn a_boolean_never_takes_the_next_argument() {
+fn boolean_flag_does_not_consume_next_argument() {
     for (args, on) in [
         (&["--unsafe-no-fsync"][..], true),
         (&["-unsafe-no-fsync=true"], true),
@@ -115,7 +115,7 @@ fn a_boolean_never_takes_the_next_argument() {
 }
 
 #[test]
-fn what_is_no_flag_is_named_in_one_line() {
+fn invalid_arguments_give_one_line_errors() {
     let cases: &[(&[&str], &str)] = &[
         (&["--nope"], "flag provided but not defined: -nope"),
         (&["-nope=1"], "flag provided but not defined: -nope"),
@@ -155,7 +155,7 @@ fn what_is_no_flag_is_named_in_one_line() {
 }
 
 #[test]
-fn version_and_help_are_commands_of_their_own() {
+fn version_and_help_flags_do_not_start_the_server() {
     for args in [&["--version"][..], &["-version"], &["--version=true", "--name", "x"]] {
         assert!(matches!(parse(args), Ok(Command::Version)), "{args:?}");
     }
@@ -186,7 +186,7 @@ fn help_names_every_flag_once() {
 }
 
 #[test]
-fn the_environment_gives_what_the_command_line_does_not() {
+fn environment_applies_unless_command_line_overrides_it() {
     let env = [("ETCD_NAME", "from-env"), ("ETCD_ELECTION_TIMEOUT", "2000"), ("HOME", "/")];
     let c = run(parse_env(&["--name=from-flag"], &env));
     assert_eq!((c.name.as_str(), c.election_timeout_ms), ("from-flag", 2000));
@@ -198,13 +198,13 @@ fn the_environment_gives_what_the_command_line_does_not() {
 }
 
 #[test]
-fn a_bad_variable_is_named_as_a_variable() {
+fn error_for_bad_environment_variable_names_the_variable() {
     let error = parse_env(&[], &[("ETCD_ELECTION_TIMEOUT", "x")]).unwrap_err().to_string();
     assert!(error.starts_with("invalid value \"x\" for ETCD_ELECTION_TIMEOUT: "), "{error}");
 }
 
 #[test]
-fn unknown_variables_are_warned_of_if_they_look_like_etcds() {
+fn unknown_etcd_environment_variables_cause_warnings() {
     let env = [
         ("ETCD_NOPE", "1"),
         ("ETCD_name", "1"),
@@ -226,7 +226,7 @@ fn text_that_is_not_utf8_is_refused() {
 }
 
 #[test]
-fn where_to_listen_must_be_an_address() {
+fn invalid_listen_urls_are_rejected() {
     let with = |flag: &str, url: &str| {
         complaint(&[&format!("--{flag}={url}"), "--advertise-client-urls=http://a:1"])
     };
@@ -247,7 +247,7 @@ fn where_to_listen_must_be_an_address() {
 }
 
 #[test]
-fn urls_with_tls_need_a_certificate_or_one_that_is_made() {
+fn tls_urls_require_a_certificate_or_auto_tls() {
     let advertised = "--advertise-client-urls=https://a:1";
     for url in ["https://1.2.3.4:1", "unixs:/a"] {
         for (flag, kind, names) in [
@@ -272,7 +272,7 @@ fn urls_with_tls_need_a_certificate_or_one_that_is_made() {
 }
 
 #[test]
-fn flags_of_tls_are_read_with_etcds_rules() {
+fn tls_flags_follow_etcd_rules() {
     let c = config(&[
         "--peer-cert-file=c",
         "--peer-key-file=k",
@@ -321,7 +321,7 @@ fn flags_of_tls_are_read_with_etcds_rules() {
 }
 
 #[test]
-fn flags_of_tls_that_make_no_sense_are_refused() {
+fn invalid_tls_flag_combinations_are_rejected() {
     let both = "must both be present or both absent";
     for (args, line) in [
         (
@@ -367,7 +367,7 @@ fn flags_of_tls_that_make_no_sense_are_refused() {
 }
 
 #[test]
-fn several_urls_are_sorted_and_taken_once() {
+fn listen_urls_are_sorted_and_deduplicated() {
     let c = config(&[
         "--listen-client-urls=http://127.0.0.1:3,http://0.0.0.0:2,unix:/tmp/s,http://127.0.0.1:3",
         "--advertise-client-urls=https://etcd.example.com:2379",
@@ -378,7 +378,7 @@ fn several_urls_are_sorted_and_taken_once() {
 }
 
 #[test]
-fn who_listens_elsewhere_must_say_where_clients_find_it() {
+fn listen_client_urls_requires_advertise_client_urls() {
     let line = "--advertise-client-urls is required when --listen-client-urls is set explicitly"
         .to_owned();
     assert_eq!(complaint(&["--listen-client-urls=http://127.0.0.1:1"]), line);
@@ -389,7 +389,7 @@ fn who_listens_elsewhere_must_say_where_clients_find_it() {
 }
 
 #[test]
-fn what_is_advertised_needs_a_host() {
+fn advertised_urls_require_a_host() {
     for flag in ["advertise-client-urls", "initial-advertise-peer-urls"] {
         assert_eq!(
             complaint(&[&format!("--{flag}=http://:1")]),
@@ -401,7 +401,7 @@ fn what_is_advertised_needs_a_host() {
 }
 
 #[test]
-fn elections_need_time_for_five_heartbeats_and_at_most_fifty_seconds() {
+fn election_timeout_must_be_between_five_heartbeats_and_50_seconds() {
     let timing = |heartbeat: &str, election: &str| {
         parse(&["--heartbeat-interval", heartbeat, "--election-timeout", election])
     };
@@ -433,7 +433,7 @@ fn elections_need_time_for_five_heartbeats_and_at_most_fifty_seconds() {
 }
 
 #[test]
-fn a_quota_of_zero_is_two_gibibytes_and_a_negative_one_is_none() {
+fn zero_quota_means_2_gib_and_negative_means_unlimited() {
     for (flag, shown, limit) in [
         ("0", 2_147_483_648, Some(2_147_483_648)),
         ("1000", 1000, Some(1000)),
@@ -446,7 +446,7 @@ fn a_quota_of_zero_is_two_gibibytes_and_a_negative_one_is_none() {
 }
 
 #[test]
-fn metrics_are_basic_unless_they_are_extensive() {
+fn unknown_metrics_level_falls_back_to_basic() {
     for (level, is_extensive, warnings) in
         [("basic", false, 0), ("", false, 0), ("extensive", true, 0), ("all", false, 1)]
     {
@@ -456,7 +456,7 @@ fn metrics_are_basic_unless_they_are_extensive() {
 }
 
 #[test]
-fn retention_is_a_time_or_a_number_of_revisions() {
+fn auto_compaction_retention_is_a_duration_or_revision_count() {
     let with = |mode: &str, retention: &str| {
         parse(&["--auto-compaction-mode", mode, "--auto-compaction-retention", retention])
     };
@@ -494,7 +494,7 @@ fn retention_is_a_time_or_a_number_of_revisions() {
 }
 
 #[test]
-fn progress_intervals_below_the_least_are_raised_with_a_warning() {
+fn short_watch_progress_interval_is_raised_with_a_warning() {
     for (given, ms, warned) in
         [("1m", 60_000, false), ("100ms", 100, false), ("99ms", 100, true), ("0", 100, true)]
     {
@@ -505,7 +505,7 @@ fn progress_intervals_below_the_least_are_raised_with_a_warning() {
 }
 
 #[test]
-fn a_request_must_fit_into_the_log_and_large_ones_are_warned_of() {
+fn max_request_bytes_warns_above_10_mib_and_fails_above_512_mib() {
     let with = |bytes: &str| config(&["--max-request-bytes", bytes]);
     assert_eq!(with("10485760").warnings, Vec::<String>::new());
     let warned = "--max-request-bytes 10485761 is above the recommended 10485760: large requests hold up all others";
@@ -524,7 +524,7 @@ fn a_snapshot_count_of_zero_is_the_default() {
 }
 
 #[test]
-fn the_data_directory_follows_the_name() {
+fn default_data_dir_is_derived_from_member_name() {
     assert_eq!(config(&["--name=m1"]).data_dir, PathBuf::from("m1.etcd"));
     let c = config(&["--name=m1", "--data-dir=/var/lib/etcd", "--wal-dir=/fast/wal"]);
     assert_eq!(c.data_dir, PathBuf::from("/var/lib/etcd"));
@@ -532,7 +532,7 @@ fn the_data_directory_follows_the_name() {
 }
 
 #[test]
-fn logs_go_where_and_how_they_are_told() {
+fn log_level_format_and_outputs_are_parsed() {
     for (name, level) in [
         ("debug", LogLevel::Debug),
         ("info", LogLevel::Info),
@@ -576,7 +576,7 @@ fn logs_go_where_and_how_they_are_told() {
 }
 
 #[test]
-fn a_cluster_is_found_in_one_way_only() {
+fn discovery_flags_are_parsed_and_exclude_other_bootstrap_flags() {
     let discovery = ["--discovery-token=t", "--discovery-endpoints=b:1, a:2,b:1"];
     let c = config(&discovery);
     let found = c.discovery.unwrap();
@@ -610,7 +610,7 @@ fn a_cluster_is_found_in_one_way_only() {
 }
 
 #[test]
-fn discovery_stands_in_maps_of_a_file() {
+fn discovery_settings_are_read_from_nested_yaml_maps() {
     let text = "discovery-config:
   token: t
   client:
@@ -629,7 +629,7 @@ fn discovery_stands_in_maps_of_a_file() {
 }
 
 #[test]
-fn flags_without_effect_are_taken_with_one_warning_each() {
+fn flags_without_effect_are_accepted_with_one_warning_each() {
     for flag in flags::FLAGS.iter().filter(|f| matches!(f.effect, flags::Effect::None(_))) {
         let value = match flag.kind {
             value::Kind::Bool if flag.default == "true" => "false",
@@ -656,7 +656,7 @@ fn flags_that_etcd_itself_ignores_are_ignored() {
 }
 
 #[test]
-fn spellings_of_older_versions_are_understood() {
+fn old_experimental_flag_names_are_accepted() {
     let c = config(&["--experimental-watch-progress-notify-interval=30s"]);
     assert_eq!(c.watch_progress_notify_interval_ms, 30_000);
     assert_eq!(
@@ -685,7 +685,7 @@ fn spellings_of_older_versions_are_understood() {
 }
 
 #[test]
-fn feature_gates_are_fields_of_the_configuration() {
+fn feature_gates_set_their_config_fields() {
     let gates = |text: &str| parse(&["--feature-gates", text]);
     let open = |text: &str| {
         let c = run(gates(text));
@@ -714,7 +714,7 @@ fn feature_gates_are_fields_of_the_configuration() {
 }
 
 #[test]
-fn feature_gates_without_effect_are_known() {
+fn unimplemented_feature_gates_are_accepted_and_unknown_ones_rejected() {
     let gates = |text: &str| parse(&["--feature-gates", text]);
     assert_eq!(run(gates("FastLeaseKeepAlive=true, AllBeta=false")).warnings, Vec::<String>::new());
     assert_eq!(
@@ -734,7 +734,7 @@ fn feature_gates_without_effect_are_known() {
 }
 
 #[test]
-fn a_name_alone_makes_a_cluster_of_its_own() {
+fn name_without_initial_cluster_gives_single_member_cluster() {
     let c = config(&["--name=m1", "--initial-advertise-peer-urls=http://b:2,http://a:1"]);
     assert_eq!(c.initial_cluster, "m1=http://a:1,m1=http://b:2");
     let urls = vec!["http://a:1".to_owned(), "http://b:2".to_owned()];
@@ -744,7 +744,7 @@ fn a_name_alone_makes_a_cluster_of_its_own() {
 }
 
 #[test]
-fn who_listens_on_all_addresses_advertises_the_machines() {
+fn wildcard_listener_advertises_the_host_address() {
     let advertised = |args: &[&str], host: &str| {
         let mut c = config(args);
         let has_changed = c.advertise_host(host.parse().unwrap());
@@ -784,7 +784,7 @@ fn who_listens_on_all_addresses_advertises_the_machines() {
 }
 
 #[test]
-fn the_initial_cluster_must_hold_this_member_as_it_advertises_itself() {
+fn initial_cluster_must_list_this_member_with_its_advertised_urls() {
     let bootstrap = |args: &[&str]| config(args).bootstrap_members().unwrap_err().to_string();
     let cases: &[(&[&str], &str)] = &[
         (
@@ -830,7 +830,7 @@ fn the_initial_cluster_must_hold_this_member_as_it_advertises_itself() {
 }
 
 #[test]
-fn what_a_cluster_is_told_about_itself_is_obeyed() {
+fn cluster_tuning_flags_are_parsed() {
     let c = config(&[]);
     assert_eq!((c.snapshot_catchup_entries, c.max_learners), (5_000, 1));
     assert_eq!((c.strict_reconfig_check, c.corrupt_check_ms), (true, None));
@@ -852,7 +852,7 @@ fn from_file(text: &str) -> Result<Config, UsageError> {
 }
 
 #[test]
-fn a_file_has_all_of_the_configuration() {
+fn config_file_replaces_all_flags_and_environment() {
     for asked in [
         parse(&["--config-file", "a.yaml", "--name", "ignored"]),
         parse_env(&[], &[("ETCD_CONFIG_FILE", "a.yaml"), ("ETCD_NAME", "ignored")]),
@@ -885,7 +885,7 @@ fn a_file_has_all_of_the_configuration() {
 }
 
 #[test]
-fn whose_certificates_a_file_allows_is_obeyed_for_clients_as_for_members() {
+fn config_file_sets_allowed_certificate_names_for_clients_and_peers() {
     let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
     let file = |of: &str, rule: &str| {
         let text = format!("{of}-transport-security:\n  client-cert-auth: true\n  {rule}\n");
@@ -916,14 +916,14 @@ fn whose_certificates_a_file_allows_is_obeyed_for_clients_as_for_members() {
 }
 
 #[test]
-fn a_map_in_a_file_that_nobody_knows_is_named_itself() {
+fn warning_for_unknown_yaml_map_names_the_map_not_its_keys() {
     let c = from_file("discovery-config: {cli: {endpoints: a}}").unwrap();
     let named = |key: &str| c.warnings.iter().any(|line| line.contains(key));
     assert!(named("\"discovery-config: cli\"") && !named("endpoints"), "{:?}", c.warnings);
 }
 
 #[test]
-fn what_is_wrong_in_a_file_is_named_in_one_line() {
+fn config_file_errors_fit_on_one_line() {
     let cases = [
         ("name: [", "a.yaml: "),
         ("- name", "a.yaml: must be a map of flags to values"),
@@ -944,7 +944,7 @@ fn what_is_wrong_in_a_file_is_named_in_one_line() {
 }
 
 #[test]
-fn what_is_shipped_for_operators_is_understood() {
+fn shipped_deployment_files_are_valid() {
     let c = from_file(include_str!("../../docs/deploy/ringd.yaml")).unwrap();
     assert_eq!(c.warnings.len(), 1, "{:?}", c.warnings);
     c.bootstrap_members().unwrap();
@@ -968,7 +968,7 @@ fn what_is_shipped_for_operators_is_understood() {
 }
 
 #[test]
-fn completions_and_the_manual_name_every_flag_that_is_obeyed() {
+fn completions_and_man_page_list_every_implemented_flag() {
     let texts = [completion("bash"), completion("zsh"), completion("fish"), Ok(man())];
     for text in texts.map(Result::unwrap) {
         for flag in flags::FLAGS {
@@ -982,7 +982,7 @@ fn completions_and_the_manual_name_every_flag_that_is_obeyed() {
 }
 
 #[test]
-fn a_log_is_rotated_if_it_is_one_file() {
+fn log_rotation_requires_a_single_file_output() {
     let c = config(&["--enable-log-rotation", "--log-outputs=/tmp/a.log"]);
     assert_eq!(c.log.rotation, Some(LogRotation::default()));
     let rules = r#"--log-rotation-config-json={"maxsize":5,"maxbackups":2,"compress":true}"#;

@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urls_that_etcd_takes_are_taken() {
+    fn urls_valid_in_etcd_are_accepted() {
         let cases = [
             ("http://localhost:2379", Scheme::Http, "localhost", 2379),
             ("https://10.0.0.1:2379", Scheme::Https, "10.0.0.1", 2379),
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_that_etcd_refuses_are_refused_in_its_words() {
+    fn invalid_urls_get_etcd_error_texts() {
         let cases = [
             ("", "URL scheme must be http, https, unix, or unixs: "),
             ("localhost:2379", "URL scheme must be http, https, unix, or unixs: localhost:2379"),
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn listening_needs_an_address_and_advertising_needs_a_host() {
+    fn listen_url_needs_an_ip_and_advertise_url_needs_a_host() {
         let bind = |s: &str| Url::parse(s).unwrap().check_bind();
         for good in ["http://localhost:1", "http://127.0.0.1:1", "http://[::]:1", "unix:/a"] {
             assert_eq!(bind(good), Ok(()), "{good}");
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn localhost_and_its_address_are_the_same_place() {
+    fn localhost_url_equals_loopback_url() {
         let url = |s: &str| Url::parse(s).unwrap().resolved();
         assert_eq!(url("http://localhost:1"), url("http://127.0.0.1:1"));
         assert_ne!(url("http://localhost:1"), url("http://127.0.0.1:2"));

@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn booleans_are_the_ones_of_go() {
+    fn booleans_parse_like_go() {
         for yes in ["1", "t", "T", "true", "TRUE", "True"] {
             assert_eq!(Kind::Bool.read(yes), Ok(Value::Bool(true)), "{yes}");
         }
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_may_be_written_in_every_base_that_go_reads() {
+    fn integers_accept_go_base_prefixes() {
         let good = [
             ("0", 0),
             ("42", 42),
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn signed_numbers_reach_both_ends() {
+    fn signed_integers_cover_the_i64_range() {
         for (text, n) in [("-1", -1), ("+7", 7), ("-9223372036854775808", i64::MIN)] {
             assert_eq!(Kind::Int.read(text), Ok(Value::Int(n)), "{text}");
         }
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_the_ones_of_go() {
+    fn durations_parse_like_go() {
         let good = [
             ("0", 0),
             ("5s", 5_000_000_000),

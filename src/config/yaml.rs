@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_keep_their_value_and_lose_their_shape() {
+    fn yaml_numbers_are_normalized_to_decimal() {
         for (text, shown) in [
             ("a: 8e9", "8000000000"),
             ("a: 1.5", "1.5"),
@@ -205,12 +205,12 @@ mod tests {
     }
 
     #[test]
-    fn of_keys_that_stand_there_twice_the_last_one_counts() {
+    fn last_duplicate_yaml_key_wins() {
         assert_eq!(root("a: x\nb: y\na: z"), map(&[("b", "y"), ("a", "z")]));
     }
 
     #[test]
-    fn merged_maps_fill_in_what_a_map_does_not_say_itself() {
+    fn merge_keys_supply_only_missing_entries() {
         let text = "x: &x {a: x, b: x}\ny: &y {b: y, c: y}\n";
         let merged = |rest: &str| match root(&format!("{text}{rest}")) {
             Node::Map(mut entries) => entries.pop().unwrap().1,
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn text_may_have_any_of_the_usual_encodings() {
+    fn config_file_may_be_utf8_or_utf16() {
         let text = "name: ü\r\n";
         let wide = |mark: [u8; 2], bytes: fn(u16) -> [u8; 2]| {
             mark.into_iter().chain(text.encode_utf16().flat_map(bytes)).collect::<Vec<u8>>()

@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_that_are_not_in_their_shortest_form_are_sent_on() {
+    fn non_canonical_paths_are_redirected() {
         let cases = [
             ("/health", None),
             ("/", None),
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn escapes_mean_what_they_stand_for() {
+    fn percent_escapes_in_paths_are_decoded() {
         let cases = [
             ("/health", Some("/health")),
             ("/%68ealth", Some("/health")),

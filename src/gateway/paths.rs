@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_path_leads_to_a_method_of_the_schemas() {
+    fn every_gateway_path_routes_to_a_grpc_method() {
         for (path, service, name) in PATHS {
             for prefix in ["/v3/", "/v3beta/"] {
                 let Route::Method(method) = route(&format!("{prefix}{path}")) else {

@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_is_cut_into_its_values() {
+    fn byte_stream_is_split_into_json_values() {
         let strings = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect();
         let cases: &[(&str, &[&str])] = &[
             ("", &[]),
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said_in_gos_words() {
+    fn json_syntax_errors_match_go() {
         let cases = [
             ("x", "invalid character 'x' looking for beginning of value"),
             ("{\"a\":", "unexpected EOF"),

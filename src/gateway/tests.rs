@@ -25,7 +25,7 @@ fn request(path: &str, json: &str) -> Result<Vec<u8>, String> {
 }
 
 #[test]
-fn requests_are_read_whatever_the_spelling() {
+fn requests_accept_all_protojson_spellings() {
     let expected = PutRequest {
         key: "foo".into(),
         value: "\u{3ff}\u{3ff}".into(),
@@ -51,7 +51,7 @@ fn requests_are_read_whatever_the_spelling() {
 }
 
 #[test]
-fn what_is_one_of_several_is_sent_even_if_it_is_zero() {
+fn oneof_field_is_encoded_even_if_zero() {
     let json = r#"{"compare":[{"key":"YQ==","version":"0","target":"VERSION"}],
         "success":[{"request_range":{"key":"YQ=="}},{}]}"#;
     let message = request("/v3/kv/txn", json).unwrap();
@@ -67,7 +67,7 @@ fn what_is_one_of_several_is_sent_even_if_it_is_zero() {
 }
 
 #[test]
-fn what_is_wrong_with_a_request_is_said_as_protojson_says_it() {
+fn request_errors_match_protojson() {
     let cases = [
         (r#"{"key":"%%%"}"#, r#"proto: (line 1:8): invalid value for bytes field key: "%%%""#),
         (r#"{"key":"a"}"#, r#"proto: (line 1:8): invalid value for bytes field key: "a""#),
@@ -102,7 +102,7 @@ fn what_is_wrong_with_a_request_is_said_as_protojson_says_it() {
 }
 
 #[test]
-fn a_stream_of_requests_is_one_message_a_value() {
+fn request_stream_yields_one_message_per_json_value() {
     let mut requests = Requests::new(method("/v3/lease/keepalive"));
     requests.push(br#"{"ID":1}{"I"#);
     assert_eq!(requests.next_message().unwrap(), Some(vec![8, 1]));
@@ -114,7 +114,7 @@ fn a_stream_of_requests_is_one_message_a_value() {
 }
 
 #[test]
-fn answers_have_the_names_of_the_schema_in_its_order_and_no_zeros() {
+fn json_responses_use_schema_names_and_order_and_omit_zeros() {
     let header =
         Some(ResponseHeader { cluster_id: 1, member_id: u64::MAX, revision: 2, raft_term: 0 });
     let kv = KeyValue {
@@ -162,7 +162,7 @@ fn answers_have_the_names_of_the_schema_in_its_order_and_no_zeros() {
 }
 
 #[test]
-fn members_keep_the_capitals_of_their_urls() {
+fn member_json_field_names_keep_their_capitals() {
     let member = crate::proto::etcdserverpb::Member {
         id: 1,
         peer_urls: vec!["http://a:1".into(), "http://b:2".into()],
@@ -178,7 +178,7 @@ fn members_keep_the_capitals_of_their_urls() {
 
 /// Every message type, with every field set, must survive conversion to JSON and back.
 #[test]
-fn every_message_of_the_schemas_goes_there_and_back() {
+fn every_message_type_round_trips_through_json() {
     for (place, described) in MESSAGES.iter().enumerate() {
         for seed in 0..4 {
             let bytes = sample(place, seed, 0);
@@ -235,7 +235,7 @@ fn sample(place: usize, seed: u64, depth: u32) -> Vec<u8> {
 
 /// Random input must not cause a panic in either direction of the conversion.
 #[test]
-fn no_bytes_make_it_panic() {
+fn json_conversion_never_panics_on_random_input() {
     let mut state = 0x1234_5678_9abc_def0_u64;
     let mut random = move |below: usize| {
         state ^= state << 13;

@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn strings_lose_their_escapes() {
+    fn json_string_escapes_are_decoded() {
         let content = |text: &str| match Tokens::new(text.as_bytes()).next() {
             Ok(Token { kind: Kind::String(content), .. }) => Ok(content.into_owned()),
             other => Err(format!("{other:?}")),

@@ -164,7 +164,7 @@ fn every_message_enum_and_method_has_the_names_and_numbers_of_etcd() {
 }
 
 #[test]
-fn both_names_of_reflection_are_one_service() {
+fn reflection_v1_and_v1alpha_have_the_same_schema() {
     let lines = |package: &str| {
         let file = schemas().find(|file| file.package == package).unwrap();
         let mut lines = Vec::new();
@@ -211,7 +211,7 @@ fn a_put_decodes_from_hand_made_bytes_and_encodes_to_them() {
 }
 
 #[test]
-fn keys_and_values_are_slices_of_the_buffer_they_came_in() {
+fn decoding_does_not_copy_keys_and_values() {
     let buffer = Bytes::from_static(b"\x0a\x03foo\x12\x03bar");
     let put = pb::PutRequest::decode(buffer.clone()).unwrap();
     assert!(buffer.as_ptr_range().contains(&put.key.as_ptr()));
@@ -219,7 +219,7 @@ fn keys_and_values_are_slices_of_the_buffer_they_came_in() {
 }
 
 #[test]
-fn a_negative_number_takes_ten_bytes_as_in_every_int64() {
+fn negative_int64_encodes_as_ten_byte_varint() {
     let request = pb::CompactionRequest { revision: -1, physical: false };
     let expected: &[u8] = b"\x08\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01";
     assert_eq!(request.encode_to_vec(), expected);
@@ -227,7 +227,7 @@ fn a_negative_number_takes_ten_bytes_as_in_every_int64() {
 }
 
 #[test]
-fn a_log_entry_holds_the_clients_bytes_under_the_tag_of_the_request() {
+fn internal_raft_request_embeds_put_request_as_field_4() {
     // ID 5; put (4) { key "k" }; header (100) { ID 9 }.
     let bytes: &[u8] = b"\x08\x05\x22\x03\x0a\x01k\xa2\x06\x02\x08\x09";
     let entry = pb::InternalRaftRequest::decode(bytes).unwrap();
@@ -238,7 +238,7 @@ fn a_log_entry_holds_the_clients_bytes_under_the_tag_of_the_request() {
 }
 
 #[test]
-fn the_high_numbers_of_a_log_entry_are_etcds() {
+fn internal_raft_request_high_field_numbers_match_etcd() {
     // downgrade_version_test = 9900 { ver "3" }; authenticate = 1012 {}.
     let bytes: &[u8] = b"\xa2\x3f\x00\xe2\xea\x04\x03\x0a\x013";
     let entry = pb::InternalRaftRequest::decode(bytes).unwrap();
@@ -248,7 +248,7 @@ fn the_high_numbers_of_a_log_entry_are_etcds() {
 }
 
 #[test]
-fn a_comparison_keeps_a_target_that_is_zero() {
+fn compare_encodes_a_zero_target_value() {
     // A oneof is written even with its default: "version == 0" differs from "no version given".
     let compare = pb::Compare {
         key: Bytes::from_static(b"k"),
@@ -280,7 +280,7 @@ fn a_nested_transaction_survives_a_round_trip() {
 }
 
 #[test]
-fn a_watch_response_writes_its_events_under_eleven() {
+fn watch_response_encodes_events_as_field_11() {
     let event = mvccpb::Event {
         r#type: mvccpb::event::EventType::Delete.into(),
         kv: Some(mvccpb::KeyValue {
@@ -295,7 +295,7 @@ fn a_watch_response_writes_its_events_under_eleven() {
 }
 
 #[test]
-fn members_write_their_urls_under_three_and_four() {
+fn member_encodes_urls_as_fields_3_and_4() {
     let member = pb::Member {
         id: 1,
         name: "n".into(),
@@ -327,7 +327,7 @@ fn nested(depth: usize) -> Bytes {
 }
 
 #[test]
-fn transactions_are_decoded_as_deep_as_etcds_bound_lets_them_be_and_no_deeper() {
+fn nested_transactions_decode_up_to_the_depth_limit() {
     for (depth, expected) in
         [(1, true), (128, true), (TXN_DEPTH_MAX, true), (TXN_DEPTH_MAX + 1, false)]
     {
@@ -341,7 +341,7 @@ fn transactions_are_decoded_as_deep_as_etcds_bound_lets_them_be_and_no_deeper() 
 }
 
 #[test]
-fn transactions_are_decoded_as_prost_decodes_them() {
+fn txn_decoder_agrees_with_prost() {
     let mut seed = 7;
     let mut random = |below: u64| {
         seed ^= seed << 13;
