@@ -140,7 +140,7 @@ struct Schema<'a> {
     messages: Vec<(String, &'a DescriptorProto)>,
     enums: Vec<(String, &'a EnumDescriptorProto)>,
     /// Maps each fully qualified type name, with its leading dot, to its index in `messages` or `enums`.
-    places: BTreeMap<String, usize>,
+    indices: BTreeMap<String, usize>,
     methods: Vec<(String, &'a prost_types::MethodDescriptorProto)>,
 }
 
@@ -167,18 +167,18 @@ impl<'a> Schema<'a> {
         let name = format!("{within}.{}", message.name());
         message.enum_type.iter().for_each(|one| self.add_enum(&name, one));
         message.nested_type.iter().for_each(|one| self.add_message(&name, one));
-        self.places.insert(format!(".{name}"), self.messages.len());
+        self.indices.insert(format!(".{name}"), self.messages.len());
         self.messages.push((name, message));
     }
 
     fn add_enum(&mut self, within: &str, one: &'a EnumDescriptorProto) {
         let name = format!("{within}.{}", one.name());
-        self.places.insert(format!(".{name}"), self.enums.len());
+        self.indices.insert(format!(".{name}"), self.enums.len());
         self.enums.push((name, one));
     }
 
-    fn place(&self, name: &str) -> Result<usize, Box<dyn Error>> {
-        Ok(*self.places.get(name).ok_or_else(|| format!("{name} is in no schema"))?)
+    fn index_of(&self, name: &str) -> Result<usize, Box<dyn Error>> {
+        Ok(*self.indices.get(name).ok_or_else(|| format!("{name} is in no schema"))?)
     }
 
     /// Generates the Rust source of the tables that `src/proto/schema.rs` includes.
@@ -204,8 +204,8 @@ impl<'a> Schema<'a> {
             writeln!(
                 out,
                 "Method {{ path: {path:?}, request: {}, response: {}, client_streams: {}, server_streams: {} }},",
-                self.place(method.input_type())?,
-                self.place(method.output_type())?,
+                self.index_of(method.input_type())?,
+                self.index_of(method.output_type())?,
                 method.client_streaming(),
                 method.server_streaming(),
             )?;
@@ -227,8 +227,8 @@ impl<'a> Schema<'a> {
             Type::Uint64 => "Uint64".to_owned(),
             Type::String => "String".to_owned(),
             Type::Bytes => "Bytes".to_owned(),
-            Type::Enum => format!("Enum({})", self.place(field.type_name())?),
-            Type::Message => format!("Message({})", self.place(field.type_name())?),
+            Type::Enum => format!("Enum({})", self.index_of(field.type_name())?),
+            Type::Message => format!("Message({})", self.index_of(field.type_name())?),
             other => return Err(format!("{}: fields cannot be {other:?}", field.name()).into()),
         };
         let oneof = match field.oneof_index {

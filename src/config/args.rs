@@ -37,7 +37,7 @@ pub struct Settings {
 }
 
 /// The action that the command line requests. Flags are read from the environment only for `Run`.
-pub enum Asked {
+pub enum Action {
     Run(Settings),
     /// Read all settings from the configuration file at this path.
     File(String),
@@ -51,17 +51,17 @@ const OTHER_VARIABLES: &[&str] = &["ETCD_UNSUPPORTED_ARCH", "ETCD_VERSION"];
 pub fn read(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
-) -> Result<Asked, UsageError> {
+) -> Result<Action, UsageError> {
     let mut settings = Settings::defaults()?;
     let args = args
         .into_iter()
         .map(|arg| arg.into_string().map_err(|arg| err(format!("argument {arg:?} is not UTF-8"))))
         .collect::<Result<Vec<_>, _>>()?;
     if !settings.read_args(args)? {
-        return Ok(Asked::Help);
+        return Ok(Action::Help);
     }
     if settings.bool("version") {
-        return Ok(Asked::Version);
+        return Ok(Action::Version);
     }
     let env: Vec<_> = env.into_iter().collect();
     let named = env.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE");
@@ -71,11 +71,11 @@ pub fn read(
         path => path.to_owned(),
     };
     if !path.is_empty() {
-        return Ok(Asked::File(path));
+        return Ok(Action::File(path));
     }
     settings.read_env(env)?;
     settings.check_effects()?;
-    Ok(Asked::Run(settings))
+    Ok(Action::Run(settings))
 }
 
 impl Settings {
@@ -184,16 +184,16 @@ impl Settings {
     ) -> Result<(), UsageError> {
         let value = spelling.kind(at).read(&text).map_err(|rule| invalid(&source, &text, &rule))?;
         match spelling {
-            Spelling::Today => {}
+            Spelling::Current => {}
             Spelling::Experimental => self.warnings.push(format!(
                 "{} is the old name of --{}",
-                shown(&source),
+                source_name(&source),
                 FLAGS.get(at).map_or("", |f| f.name)
             )),
             Spelling::Gate(gate) => {
                 self.warnings.push(format!(
                     "{} is the old name of --feature-gates {gate}={text}",
-                    shown(&source)
+                    source_name(&source)
                 ));
                 self.former_gates.insert(gate, (source, value == Value::Bool(true)));
                 return Ok(());
@@ -212,13 +212,13 @@ impl Settings {
             .zip(&self.given)
             .filter(|(_, given)| given.source != Source::Default)
             .map(|(flag, given)| {
-                (flag, shown(&given.source), given.text.clone(), given.value.clone())
+                (flag, source_name(&given.source), given.text.clone(), given.value.clone())
             })
             .collect();
         for (flag, name, text, value) in given {
             let changed = flag.kind.read(flag.default).as_ref() != Ok(&value);
             match flag.effect {
-                Effect::Obeyed(..) => {}
+                Effect::Supported(..) => {}
                 Effect::None(why) if changed => {
                     self.warnings.push(format!("{name} {text:?} has no effect: {why}"));
                 }
@@ -301,7 +301,7 @@ impl Spelling {
     }
 }
 
-fn shown(source: &Source) -> String {
+fn source_name(source: &Source) -> String {
     match source {
         Source::Default => "the default".to_owned(),
         Source::Flag(name) => format!("--{name}"),

@@ -24,9 +24,9 @@ const SUBCOMMANDS: &[(&str, &str)] = &[
 ];
 
 /// Iterates over the flags that have an effect, with their group and help text.
-fn obeyed() -> impl Iterator<Item = (&'static Flag, Group, &'static str)> {
+fn supported() -> impl Iterator<Item = (&'static Flag, Group, &'static str)> {
     FLAGS.iter().filter_map(|flag| match flag.effect {
-        Effect::Obeyed(group, help) => Some((flag, group, help)),
+        Effect::Supported(group, help) => Some((flag, group, help)),
         _ => None,
     })
 }
@@ -36,7 +36,7 @@ pub fn completion(shell: &str, described: Vec<Command>) -> Result<String, UsageE
     let Some(known) = shell.parse::<Shell>().ok().filter(|_| SHELLS.contains(&shell)) else {
         return Err(err(format!("completion for {shell:?}: must be one of {}", SHELLS.join(", "))));
     };
-    let flags = obeyed().map(|(flag, _, help)| {
+    let flags = supported().map(|(flag, _, help)| {
         let arg = Arg::new(flag.name).long(flag.name).help(help);
         match flag.kind {
             Kind::Bool => arg.action(ArgAction::SetTrue),
@@ -85,7 +85,7 @@ pub fn man() -> String {
     out.push_str(".SH OPTIONS\n");
     for (group, title) in Group::ALL {
         let _ = writeln!(out, ".SS {title}");
-        for (flag, _, help) in obeyed().filter(|(_, of, _)| *of == group) {
+        for (flag, _, help) in supported().filter(|(_, of, _)| *of == group) {
             let default = if flag.default.is_empty() { "\"\"" } else { flag.default };
             let _ = writeln!(
                 out,

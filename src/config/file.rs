@@ -159,8 +159,8 @@ fn text_of(kind: Kind, value: &Node) -> Option<Option<String>> {
         Node::Null => None,
         Node::Number(number) => Some(of_number(number)),
         Node::Text(text) => Some(match kind {
-            Kind::Bool => switch(text).to_owned(),
-            Kind::Int | Kind::Uint | Kind::Uint32 | Kind::Duration => match grouped(text) {
+            Kind::Bool => normalize_bool(text).to_owned(),
+            Kind::Int | Kind::Uint | Kind::Uint32 | Kind::Duration => match strip_underscores(text) {
                 Some(number) => of_number(&number),
                 None => text.clone(),
             },
@@ -176,7 +176,7 @@ fn text_of(kind: Kind, value: &Node) -> Option<Option<String>> {
 }
 
 /// Normalizes YAML 1.1 booleans such as `yes` and `off`, which Go's libraries accept. Other text is returned unchanged.
-fn switch(text: &str) -> &str {
+fn normalize_bool(text: &str) -> &str {
     match text.to_ascii_lowercase().as_str() {
         "true" | "yes" | "on" | "y" => "true",
         "false" | "no" | "off" | "n" => "false",
@@ -185,7 +185,7 @@ fn switch(text: &str) -> &str {
 }
 
 /// Removes the underscores from a number like `8_589_934_592`. Returns `None` for any other text.
-fn grouped(text: &str) -> Option<String> {
+fn strip_underscores(text: &str) -> Option<String> {
     let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
     let is_number = digits.starts_with(|c: char| c.is_ascii_digit())
         && digits.chars().all(|c| c.is_ascii_digit() || c == '_');

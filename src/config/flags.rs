@@ -15,7 +15,7 @@ pub struct Flag {
 /// Whether ringd implements a flag or ignores it.
 pub enum Effect {
     /// The flag is implemented. `--help` lists it in this group, with this text.
-    Obeyed(Group, &'static str),
+    Supported(Group, &'static str),
     /// The flag is accepted but has no effect, for the given reason. A non-default value causes a warning.
     None(&'static str),
     /// An obsolete flag that etcd also accepts and ignores.
@@ -55,17 +55,17 @@ impl Group {
     ];
 }
 
-const fn obeyed(
+const fn supported(
     name: &'static str,
     kind: Kind,
     default: &'static str,
     group: Group,
     help: &'static str,
 ) -> Flag {
-    Flag { name, kind, default, effect: Effect::Obeyed(group, help) }
+    Flag { name, kind, default, effect: Effect::Supported(group, help) }
 }
 
-const fn without(name: &'static str, kind: Kind, default: &'static str, why: &'static str) -> Flag {
+const fn ignored(name: &'static str, kind: Kind, default: &'static str, why: &'static str) -> Flag {
     Flag { name, kind, default, effect: Effect::None(why) }
 }
 
@@ -73,7 +73,7 @@ const fn legacy(name: &'static str) -> Flag {
     Flag { name, kind: Kind::Text, default: "", effect: Effect::Legacy }
 }
 
-const OWN_LINKS: &str = "connections between members have their own timeouts";
+const OWN_PEER_TIMEOUTS: &str = "connections between members have their own timeouts";
 const OWN_STORE: &str = "it tunes etcd's storage engine; ringd has its own";
 const NO_TRACING: &str = "ringd does not export traces";
 
@@ -81,601 +81,601 @@ pub const FLAGS: &[Flag] = {
     use Group::*;
     use Kind::*;
     &[
-        obeyed("name", Text, "default", Member, "Name of this member, for people."),
-        obeyed(
+        supported("name", Text, "default", Member, "Name of this member, for people."),
+        supported(
             "data-dir",
             Text,
             "",
             Member,
             "Data directory. If empty: <name>.etcd in the working directory.",
         ),
-        obeyed(
+        supported(
             "wal-dir",
             Text,
             "",
             Member,
             "Separate directory for the write-ahead log. If empty, the log is in the data directory.",
         ),
-        obeyed(
+        supported(
             "ringd-adopt-etcd-data",
             Bool,
             "false",
             Member,
             "If the data directory holds the data of an etcd member, take it over first, like `ringd adopt`.",
         ),
-        obeyed(
+        supported(
             "listen-client-urls",
             Urls,
             "http://localhost:2379",
             Listening,
             "Comma-separated URLs on which clients are served, by gRPC and HTTP. The host must be an IP address or localhost; unix:/path also works.",
         ),
-        obeyed(
+        supported(
             "advertise-client-urls",
             Urls,
             "http://localhost:2379",
             Listening,
             "Comma-separated client URLs that are announced to clients and members. Required if --listen-client-urls is set.",
         ),
-        obeyed(
+        supported(
             "listen-client-http-urls",
             Urls,
             "",
             Listening,
             "Comma-separated URLs for HTTP only. If set, --listen-client-urls serves gRPC only.",
         ),
-        obeyed(
+        supported(
             "listen-metrics-urls",
             Urls,
             "",
             Listening,
             "Comma-separated additional URLs that answer /metrics, /health, /livez and /readyz.",
         ),
-        obeyed(
+        supported(
             "listen-peer-urls",
             Urls,
             "http://localhost:2380",
             Listening,
             "Comma-separated URLs on which other members connect. The host must be an IP address or localhost; unix:/path also works.",
         ),
-        obeyed(
+        supported(
             "cert-file",
             Text,
             "",
             Tls,
             "Server certificate for client connections (PEM), followed by its intermediate certificates.",
         ),
-        obeyed("key-file", Text, "", Tls, "Private key of --cert-file (PEM)."),
-        obeyed(
+        supported("key-file", Text, "", Tls, "Private key of --cert-file (PEM)."),
+        supported(
             "trusted-ca-file",
             Text,
             "",
             Tls,
             "CA file. If set, clients must present a certificate that one of these authorities has signed.",
         ),
-        obeyed(
+        supported(
             "client-cert-auth",
             Bool,
             "false",
             Tls,
             "Require a certificate from clients. With authentication enabled, its common name is the user name.",
         ),
-        obeyed(
+        supported(
             "client-crl-file",
             Text,
             "",
             Tls,
             "Revocation list. Clients with a revoked certificate are refused.",
         ),
-        obeyed(
+        supported(
             "client-cert-allowed-hostname",
             Text,
             "",
             Tls,
             "Comma-separated host names. If set, a client certificate must contain one of them.",
         ),
-        obeyed(
+        supported(
             "ringd-client-cert-allowed-cn",
             Text,
             "",
             Tls,
             "Comma-separated common names. If set, a client certificate must have one of them.",
         ),
-        obeyed(
+        supported(
             "client-cert-file",
             Text,
             "",
             Tls,
             "Accepted for compatibility; the file must be readable. ringd does not connect to its own client URLs.",
         ),
-        obeyed("client-key-file", Text, "", Tls, "Private key of --client-cert-file."),
-        obeyed(
+        supported("client-key-file", Text, "", Tls, "Private key of --client-cert-file."),
+        supported(
             "auto-tls",
             Bool,
             "false",
             Tls,
             "Create a self-signed certificate for client connections in the data directory.",
         ),
-        obeyed(
+        supported(
             "peer-cert-file",
             Text,
             "",
             Tls,
             "Certificate for connections between members (PEM), used as server and as client.",
         ),
-        obeyed("peer-key-file", Text, "", Tls, "Private key of --peer-cert-file (PEM)."),
-        obeyed(
+        supported("peer-key-file", Text, "", Tls, "Private key of --peer-cert-file (PEM)."),
+        supported(
             "peer-trusted-ca-file",
             Text,
             "",
             Tls,
             "CA file. If set, other members must present a certificate that one of these authorities has signed.",
         ),
-        obeyed(
+        supported(
             "peer-client-cert-auth",
             Bool,
             "false",
             Tls,
             "Require a certificate from other members.",
         ),
-        obeyed(
+        supported(
             "peer-crl-file",
             Text,
             "",
             Tls,
             "Revocation list. Members with a revoked certificate are refused, whichever side connects.",
         ),
-        obeyed(
+        supported(
             "peer-cert-allowed-cn",
             Text,
             "",
             Tls,
             "Comma-separated common names. If set, a member's certificate must have one of them.",
         ),
-        obeyed(
+        supported(
             "peer-cert-allowed-hostname",
             Text,
             "",
             Tls,
             "Comma-separated host names. If set, a member's certificate must contain one of them.",
         ),
-        obeyed(
+        supported(
             "peer-client-cert-file",
             Text,
             "",
             Tls,
             "Certificate for connecting to other members, if it is not --peer-cert-file.",
         ),
-        obeyed("peer-client-key-file", Text, "", Tls, "Private key of --peer-client-cert-file."),
-        obeyed(
+        supported("peer-client-key-file", Text, "", Tls, "Private key of --peer-client-cert-file."),
+        supported(
             "peer-skip-client-san-verification",
             Bool,
             "false",
             Tls,
             "Accept members that connect from an address that their certificate does not name.",
         ),
-        obeyed(
+        supported(
             "peer-auto-tls",
             Bool,
             "false",
             Tls,
             "Create a self-signed certificate for connections between members in the data directory.",
         ),
-        obeyed(
+        supported(
             "self-signed-cert-validity",
             Uint,
             "1",
             Tls,
             "Validity in years of certificates created by --auto-tls and --peer-auto-tls.",
         ),
-        obeyed(
+        supported(
             "ringd-tls-handshake-timeout",
             Duration,
             "10s",
             Tls,
             "Time limit for the TLS handshake of a new connection.",
         ),
-        obeyed("tls-min-version", Text, "TLS1.2", Tls, "Lowest TLS version: TLS1.2 or TLS1.3."),
-        obeyed(
+        supported("tls-min-version", Text, "TLS1.2", Tls, "Lowest TLS version: TLS1.2 or TLS1.3."),
+        supported(
             "tls-max-version",
             Text,
             "",
             Tls,
             "Highest TLS version: TLS1.2 or TLS1.3. If empty, the newest.",
         ),
-        obeyed(
+        supported(
             "cipher-suites",
             Text,
             "",
             Tls,
             "Comma-separated cipher suites for TLS 1.2, with Go's names. If empty, all safe ones.",
         ),
-        obeyed(
+        supported(
             "initial-advertise-peer-urls",
             Urls,
             "http://localhost:2380",
             Cluster,
             "Comma-separated URLs at which other members reach this one. The member ID is computed from them.",
         ),
-        obeyed(
+        supported(
             "initial-cluster",
             Text,
             "default=http://localhost:2380",
             Cluster,
             "All initial members as comma-separated name=URL pairs. If only --name is set: this member alone.",
         ),
-        obeyed(
+        supported(
             "initial-cluster-state",
             OneOf(&["new", "existing"]),
             "new",
             Cluster,
             "new: create the cluster. existing: join a running cluster.",
         ),
-        obeyed(
+        supported(
             "initial-cluster-token",
             Text,
             "etcd-cluster",
             Cluster,
             "Distinguishes clusters that use the same URLs.",
         ),
-        obeyed(
+        supported(
             "force-new-cluster",
             Bool,
             "false",
             Unsafe,
             "Start from the data directory as the only member. Use it only if the majority of the cluster is lost for ever.",
         ),
-        obeyed(
+        supported(
             "discovery-srv",
             Text,
             "",
             Cluster,
             "Domain whose SRV records list all initial members. Replaces --initial-cluster.",
         ),
-        obeyed(
+        supported(
             "discovery-srv-name",
             Text,
             "",
             Cluster,
             "Suffix of the service name in these records: _etcd-server-<name>.",
         ),
-        obeyed(
+        supported(
             "discovery-token",
             Text,
             "",
             Discovery,
             "Name of the new cluster at the discovery service. No other cluster may have used it.",
         ),
-        obeyed(
+        supported(
             "discovery-endpoints",
             Text,
             "",
             Discovery,
             "Comma-separated endpoints of an etcd or ringd at which the initial members find each other. Replaces --initial-cluster.",
         ),
-        obeyed(
+        supported(
             "discovery-dial-timeout",
             Duration,
             "2s",
             Discovery,
             "Time limit for connecting to the discovery service.",
         ),
-        obeyed(
+        supported(
             "discovery-request-timeout",
             Duration,
             "5s",
             Discovery,
             "Time limit for a request to the discovery service.",
         ),
-        obeyed(
+        supported(
             "discovery-keepalive-time",
             Duration,
             "2s",
             Discovery,
             "Idle time after which the discovery service is pinged, at least 10s.",
         ),
-        obeyed(
+        supported(
             "discovery-keepalive-timeout",
             Duration,
             "6s",
             Discovery,
             "Time limit for the answer to such a ping. After that the connection is closed.",
         ),
-        obeyed(
+        supported(
             "discovery-insecure-transport",
             Bool,
             "true",
             Discovery,
             "Do not use TLS for discovery endpoints without http:// or https://.",
         ),
-        obeyed(
+        supported(
             "discovery-insecure-skip-tls-verify",
             Bool,
             "false",
             Discovery,
             "Accept any certificate from the discovery service.",
         ),
-        obeyed(
+        supported(
             "discovery-cert",
             Text,
             "",
             Discovery,
             "Client certificate for the discovery service (PEM).",
         ),
-        obeyed("discovery-key", Text, "", Discovery, "Private key of --discovery-cert (PEM)."),
-        obeyed(
+        supported("discovery-key", Text, "", Discovery, "Private key of --discovery-cert (PEM)."),
+        supported(
             "discovery-cacert",
             Text,
             "",
             Discovery,
             "CA file for the certificate of the discovery service.",
         ),
-        obeyed(
+        supported(
             "discovery-user",
             Text,
             "",
             Discovery,
             "User name at the discovery service, or name:password.",
         ),
-        obeyed("discovery-password", Text, "", Discovery, "Password of --discovery-user."),
-        obeyed(
+        supported("discovery-password", Text, "", Discovery, "Password of --discovery-user."),
+        supported(
             "discovery-fallback",
             OneOf(&["exit", "proxy"]),
             "exit",
             Discovery,
             "What to do if discovery fails. Only exit is supported.",
         ),
-        obeyed(
+        supported(
             "strict-reconfig-check",
             Bool,
             "true",
             Cluster,
             "Refuse membership changes that could cost the cluster its majority.",
         ),
-        obeyed("max-learners", Int, "1", Cluster, "Maximum number of learners in the cluster."),
-        obeyed(
+        supported("max-learners", Int, "1", Cluster, "Maximum number of learners in the cluster."),
+        supported(
             "heartbeat-interval",
             Uint,
             "100",
             Timing,
             "Milliseconds between heartbeats of the leader.",
         ),
-        obeyed(
+        supported(
             "election-timeout",
             Uint,
             "1000",
             Timing,
             "Milliseconds without a leader before an election starts. At least five heartbeat intervals, at most 50000.",
         ),
-        obeyed(
+        supported(
             "snapshot-count",
             Uint,
             "10000",
             Timing,
             "Number of log entries that the leader keeps in memory for slow members. A member that is further behind may need the whole state.",
         ),
-        obeyed(
+        supported(
             "snapshot-catchup-entries",
             Uint,
             "5000",
             Timing,
             "Number of further entries that it keeps for members that are a little behind.",
         ),
-        obeyed(
+        supported(
             "corrupt-check-time",
             Duration,
             "0",
             Timing,
             "Interval at which the members compare their data. 0 means every hour.",
         ),
-        obeyed(
+        supported(
             "watch-progress-notify-interval",
             Duration,
             "10m",
             Timing,
             "Interval of progress notifications for idle watchers that asked for them, at least 100ms.",
         ),
-        obeyed(
+        supported(
             "grpc-keepalive-min-time",
             Duration,
             "5s",
             Timing,
             "Minimum interval between pings from a client. Clients that ping more often are disconnected.",
         ),
-        obeyed(
+        supported(
             "grpc-keepalive-interval",
             Duration,
             "2h",
             Timing,
             "Idle time after which a client is pinged. 0 means never.",
         ),
-        obeyed(
+        supported(
             "grpc-keepalive-timeout",
             Duration,
             "20s",
             Timing,
             "Time limit for the answer to such a ping. After that the connection is closed.",
         ),
-        obeyed(
+        supported(
             "quota-backend-bytes",
             Int,
             "0",
             Limits,
             "Maximum size of the data in bytes; beyond it, writes are refused. 0 means 2 GiB, a negative value no limit.",
         ),
-        obeyed(
+        supported(
             "socket-reuse-port",
             Bool,
             "false",
             Listening,
             "Allow other processes to listen on the same addresses (SO_REUSEPORT).",
         ),
-        obeyed(
+        supported(
             "cors",
             Text,
             "*",
             Listening,
             "Comma-separated origins of web pages that may read answers of the HTTP and JSON interfaces.",
         ),
-        obeyed(
+        supported(
             "host-whitelist",
             Text,
             "*",
             Listening,
             "Comma-separated host names that HTTP requests without TLS may use, against DNS rebinding.",
         ),
-        obeyed(
+        supported(
             "metrics",
             Words(&["basic", "extensive"]),
             "basic",
             Other,
             "extensive adds histograms of call durations to /metrics.",
         ),
-        obeyed(
+        supported(
             "auth-token",
             Text,
             "simple",
             Auth,
             "Type of authentication tokens: simple, or jwt with comma-separated options sign-method=, priv-key=, pub-key= and ttl=.",
         ),
-        obeyed(
+        supported(
             "auth-token-ttl",
             Uint,
             "300",
             Auth,
             "Seconds after which an unused simple token expires.",
         ),
-        obeyed(
+        supported(
             "bcrypt-cost",
             Uint,
             "10",
             Auth,
             "Cost of a password hash, from 4 to 31. Each step doubles the time of a login.",
         ),
-        obeyed(
+        supported(
             "max-txn-ops",
             Uint,
             "128",
             Limits,
             "Maximum number of operations in a transaction.",
         ),
-        obeyed(
+        supported(
             "max-request-bytes",
             Uint,
             "1572864",
             Limits,
             "Maximum size of a request in bytes, at most 512 MiB. Above 10 MiB, requests delay each other noticeably.",
         ),
-        obeyed(
+        supported(
             "max-concurrent-streams",
             Uint32,
             "4294967295",
             Limits,
             "Maximum number of concurrent requests on a connection.",
         ),
-        obeyed(
+        supported(
             "auto-compaction-mode",
             OneOf(&["periodic", "revision"]),
             "periodic",
             Compaction,
             "Whether --auto-compaction-retention is a period or a number of revisions.",
         ),
-        obeyed(
+        supported(
             "auto-compaction-retention",
             Text,
             "0",
             Compaction,
             "History to keep: a duration (a plain number means hours), or a number of revisions. 0 keeps everything.",
         ),
-        obeyed(
+        supported(
             "ringd-defrag-threshold-percent",
             Uint,
             "10",
             Compaction,
             "Percentage of unused space in the store's file that starts a defragmentation. 0 means only on request.",
         ),
-        obeyed(
+        supported(
             "log-level",
             Text,
             "info",
             Logging,
             "Lowest level that is logged: debug, info, warn, error, panic or fatal.",
         ),
-        obeyed("log-format", OneOf(&["json", "console"]), "json", Logging, "Format of log lines."),
-        obeyed(
+        supported("log-format", OneOf(&["json", "console"]), "json", Logging, "Format of log lines."),
+        supported(
             "log-outputs",
             Text,
             "default",
             Logging,
             "Comma-separated outputs: stderr, stdout or file paths. default means stderr.",
         ),
-        obeyed("logger", Text, "zap", Logging, "Only zap, the line format of etcd."),
-        obeyed(
+        supported("logger", Text, "zap", Logging, "Only zap, the line format of etcd."),
+        supported(
             "enable-log-rotation",
             Bool,
             "false",
             Logging,
             "Rotate the log file as --log-rotation-config-json says. --log-outputs must be a single file.",
         ),
-        obeyed(
+        supported(
             "log-rotation-config-json",
             Text,
             "{\"maxsize\": 100, \"maxage\": 0, \"maxbackups\": 0, \"localtime\": false, \"compress\": false}",
             Logging,
             "Rotation: size in megabytes, days and number of old files to keep (0: no limit), and whether they are compressed.",
         ),
-        obeyed(
+        supported(
             "warning-apply-duration",
             Duration,
             "100ms",
             Logging,
             "Log entries that take longer than this to apply.",
         ),
-        obeyed(
+        supported(
             "warning-unary-request-duration",
             Duration,
             "300ms",
             Logging,
             "Log requests that take longer than this.",
         ),
-        obeyed(
+        supported(
             "unsafe-no-fsync",
             Bool,
             "false",
             Unsafe,
             "Acknowledge writes before they are on disk. A power failure or a crash of the machine loses them.",
         ),
-        obeyed(
+        supported(
             "config-file",
             Text,
             "",
             Other,
             "YAML file with the complete configuration. All other flags and environment variables are then ignored.",
         ),
-        obeyed(
+        supported(
             "ringd-io",
             OneOf(&["auto", "uring", "epoll"]),
             "auto",
             Other,
             "How sockets and files are accessed. auto is io_uring if the system allows it, and epoll if not.",
         ),
-        obeyed(
+        supported(
             "ringd-threads",
             Uint,
             "1",
             Other,
             "Threads that serve requests, 1 to 64. One owns the data; any others take over the client connections and large reads.",
         ),
-        obeyed("version", Bool, "false", Other, "Print the version and exit."),
-        obeyed("enable-grpc-gateway", Bool, "true", Other, "Serve the JSON interface below /v3/."),
-        obeyed(
+        supported("version", Bool, "false", Other, "Print the version and exit."),
+        supported("enable-grpc-gateway", Bool, "true", Other, "Serve the JSON interface below /v3/."),
+        supported(
             "enable-pprof",
             Bool,
             "false",
             Other,
             "Serve /debug/pprof/: the command line, and hints for profiling.",
         ),
-        obeyed(
+        supported(
             "feature-gates",
             Text,
             "",
@@ -683,52 +683,52 @@ pub const FLAGS: &[Flag] = {
             "Comma-separated name=true pairs. Effective: InitialCorruptCheck, LeaseCheckpoint, LeaseCheckpointPersist and SetMemberLocalAddr. etcd's other gates are accepted.",
         ),
         // Without effect in ringd.
-        without("backend-batch-interval", Duration, "0", OWN_STORE),
-        without("backend-batch-limit", Int, "0", OWN_STORE),
-        without("backend-bbolt-freelist-type", Text, "", OWN_STORE),
-        without(
+        ignored("backend-batch-interval", Duration, "0", OWN_STORE),
+        ignored("backend-batch-limit", Int, "0", OWN_STORE),
+        ignored("backend-bbolt-freelist-type", Text, "", OWN_STORE),
+        ignored(
             "bootstrap-defrag-threshold-megabytes",
             Uint,
             "0",
             "ringd defragments the store while it runs",
         ),
-        without(
+        ignored(
             "compact-hash-check-time",
             Duration,
             "1m",
             "the members compare their data every --corrupt-check-time",
         ),
-        without("compaction-batch-limit", Int, "0", "compaction runs in short, timed steps"),
-        without(
+        ignored("compaction-batch-limit", Int, "0", "compaction runs in short, timed steps"),
+        ignored(
             "compaction-sleep-interval",
             Duration,
             "0",
             "compaction runs in short, timed steps",
         ),
-        without("distributed-tracing-address", Text, "localhost:4317", NO_TRACING),
-        without("distributed-tracing-instance-id", Text, "", NO_TRACING),
-        without("distributed-tracing-sampling-rate", Int, "0", NO_TRACING),
-        without("distributed-tracing-service-name", Text, "etcd", NO_TRACING),
-        without(
+        ignored("distributed-tracing-address", Text, "localhost:4317", NO_TRACING),
+        ignored("distributed-tracing-instance-id", Text, "", NO_TRACING),
+        ignored("distributed-tracing-sampling-rate", Int, "0", NO_TRACING),
+        ignored("distributed-tracing-service-name", Text, "etcd", NO_TRACING),
+        ignored(
             "downgrade-check-time",
             Duration,
             "5s",
             "a downgrade of ringd stays enabled until it is cancelled",
         ),
-        without("enable-distributed-tracing", Bool, "false", NO_TRACING),
-        without(
+        ignored("enable-distributed-tracing", Bool, "false", NO_TRACING),
+        ignored(
             "initial-election-tick-advance",
             Bool,
             "true",
             "a new member waits for a leader as long as any other",
         ),
-        without("max-snapshots", Uint, "5", OWN_STORE),
-        without("max-wals", Uint, "5", "log files are removed as soon as they are not needed"),
-        without("memory-mlock", Bool, "false", "the kernel decides which pages stay in memory"),
-        without("pre-vote", Bool, "true", "ringd always uses pre-vote"),
-        without("raft-read-timeout", Duration, "5s", OWN_LINKS),
-        without("raft-write-timeout", Duration, "5s", OWN_LINKS),
-        without("socket-reuse-address", Bool, "false", "ringd always reuses addresses"),
+        ignored("max-snapshots", Uint, "5", OWN_STORE),
+        ignored("max-wals", Uint, "5", "log files are removed as soon as they are not needed"),
+        ignored("memory-mlock", Bool, "false", "the kernel decides which pages stay in memory"),
+        ignored("pre-vote", Bool, "true", "ringd always uses pre-vote"),
+        ignored("raft-read-timeout", Duration, "5s", OWN_PEER_TIMEOUTS),
+        ignored("raft-write-timeout", Duration, "5s", OWN_PEER_TIMEOUTS),
+        ignored("socket-reuse-address", Bool, "false", "ringd always reuses addresses"),
         // Without effect in both etcd and ringd.
         legacy("cluster-active-size"),
         legacy("cluster-remove-delay"),
@@ -751,7 +751,7 @@ pub const FLAGS: &[Flag] = {
 pub fn find(name: &str) -> Option<(usize, Spelling)> {
     let position = |name: &str| FLAGS.iter().position(|f| f.name == name);
     if let Some(at) = position(name) {
-        return Some((at, Spelling::Today));
+        return Some((at, Spelling::Current));
     }
     if let Some(gate) = gates::of_former_flag(name) {
         return position("feature-gates").map(|at| (at, Spelling::Gate(gate)));
@@ -761,7 +761,7 @@ pub fn find(name: &str) -> Option<(usize, Spelling)> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Spelling {
-    Today,
+    Current,
     /// The current name with the prefix `experimental-`.
     Experimental,
     /// An old standalone flag that this feature gate has replaced.

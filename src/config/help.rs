@@ -30,7 +30,7 @@ pub fn text() -> String {
     for (group, title) in Group::ALL {
         let _ = writeln!(out, "\n{title}:");
         for flag in FLAGS {
-            if let Effect::Obeyed(of, help) = flag.effect
+            if let Effect::Supported(of, help) = flag.effect
                 && of == group
             {
                 entry(&mut out, flag, help);

@@ -32,7 +32,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use crate::tls;
-use args::{Asked, Settings};
+use args::{Action, Settings};
 pub use gates::Gates;
 pub use security::Security;
 pub use url::{Address, Scheme, Url};
@@ -341,10 +341,10 @@ impl Config {
         let args = args.into_iter().map(Into::into);
         let env = env.into_iter().map(|(name, value)| (name.into(), value.into()));
         match args::read(args, env)? {
-            Asked::Help => Ok(Command::Help),
-            Asked::Version => Ok(Command::Version),
-            Asked::File(path) => Ok(Command::ReadFile(path.into())),
-            Asked::Run(settings) => Self::build(settings).map(|c| Command::Run(Box::new(c))),
+            Action::Help => Ok(Command::Help),
+            Action::Version => Ok(Command::Version),
+            Action::File(path) => Ok(Command::ReadFile(path.into())),
+            Action::Run(settings) => Self::build(settings).map(|c| Command::Run(Box::new(c))),
         }
     }
 
@@ -364,8 +364,8 @@ impl Config {
         if listen_client_urls.is_empty() {
             return Err(s.invalid("listen-client-urls", "must name at least one URL"));
         }
-        let is_silent = s.is_set("listen-client-urls") && !s.is_set("advertise-client-urls");
-        if is_silent && !s.is_file {
+        let lacks_advertise_urls = s.is_set("listen-client-urls") && !s.is_set("advertise-client-urls");
+        if lacks_advertise_urls && !s.is_file {
             return Err(err(
                 "--advertise-client-urls is required when --listen-client-urls is set \
                             explicitly"

@@ -53,7 +53,7 @@ pub fn text() -> String {
     for (group, title) in Group::ALL {
         let _ = write!(out, "\n## {title}\n\n| flag | default | meaning |\n|---|---|---|\n");
         for flag in FLAGS {
-            if let Effect::Obeyed(of, help) = flag.effect
+            if let Effect::Supported(of, help) = flag.effect
                 && of == group
             {
                 let _ =

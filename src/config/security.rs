@@ -167,13 +167,13 @@ pub fn policy(s: &Settings, warnings: &mut Vec<String>) -> Result<Policy, UsageE
     let min = version("tls-min-version", Version::Tls12)?;
     let max = version("tls-max-version", Version::Tls13)?;
     let suites = read_suites(s.text("cipher-suites"));
-    let (spoken, unspoken) =
+    let (supported, unsupported) =
         suites.map_err(|error| s.invalid("cipher-suites", &error.to_string()))?;
-    if !unspoken.is_empty() {
+    if !unsupported.is_empty() {
         warnings
-            .push(format!("--cipher-suites: {} are not safe and are ignored", unspoken.join(",")));
+            .push(format!("--cipher-suites: {} are not safe and are ignored", unsupported.join(",")));
     }
-    Policy::new(min, max, spoken).map_err(|error| err(error.to_string()))
+    Policy::new(min, max, supported).map_err(|error| err(error.to_string()))
 }
 
 fn path(s: &Settings, flag: &str) -> Option<PathBuf> {

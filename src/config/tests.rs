@@ -21,10 +21,10 @@ fn config(args: &[&str]) -> Config {
     run(parse(args))
 }
 
-fn complaint(args: &[&str]) -> String {
+fn error_for(args: &[&str]) -> String {
     match parse(args) {
         Err(error) => error.to_string(),
-        Ok(command) => panic!("{args:?} was taken: {command:?}"),
+        Ok(command) => panic!("{args:?} was accepted: {command:?}"),
     }
 }
 
@@ -72,7 +72,7 @@ fn io_backend_can_be_set_by_flag_env_or_file() {
     assert_eq!(config(&["--ringd-io=epoll"]).io, Io::Epoll);
     assert_eq!(run(parse_env(&[], &[("ETCD_RINGD_IO", "uring")])).io, Io::Uring);
     assert_eq!(from_file("ringd-io: epoll").unwrap().io, Io::Epoll);
-    assert!(complaint(&["--ringd-io=kqueue"]).contains("must be one of auto, uring, epoll"));
+    assert!(error_for(&["--ringd-io=kqueue"]).contains("must be one of auto, uring, epoll"));
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn thread_count_defaults_to_one_and_is_bounded() {
     assert_eq!((config(&[]).threads, config(&["--ringd-threads=3"]).threads), (1, 3));
     assert_eq!(from_file("ringd-threads: 2").unwrap().threads, 2);
     for flag in ["--ringd-threads=0", "--ringd-threads=65"] {
-        assert!(complaint(&[flag]).contains("must be between 1 and 64"));
+        assert!(error_for(&[flag]).contains("must be between 1 and 64"));
     }
 }
 
@@ -111,7 +111,7 @@ fn boolean_flag_does_not_consume_next_argument() {
     ] {
         assert_eq!(config(args).unsafe_no_fsync, on, "{args:?}");
     }
-    assert_eq!(complaint(&["--unsafe-no-fsync", "false"]), "\"false\" is not a valid flag");
+    assert_eq!(error_for(&["--unsafe-no-fsync", "false"]), "\"false\" is not a valid flag");
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn invalid_arguments_give_one_line_errors() {
         ),
     ];
     for (args, expected) in cases {
-        assert_eq!(complaint(args), *expected, "{args:?}");
+        assert_eq!(error_for(args), *expected, "{args:?}");
     }
     assert_eq!(config(&["--"]).name, "default");
 }
@@ -163,7 +163,7 @@ fn version_and_help_flags_do_not_start_the_server() {
         assert!(matches!(parse(args), Ok(Command::Help)), "{args:?}");
     }
     // As in etcd, all arguments are parsed before `--version` takes effect.
-    assert_eq!(complaint(&["--version", "--nope"]), "flag provided but not defined: -nope");
+    assert_eq!(error_for(&["--version", "--nope"]), "flag provided but not defined: -nope");
     // `ETCD_VERSION` does not act as `--version`, and `--version` ignores the environment.
     let env = [("ETCD_VERSION", "true"), ("ETCD_HEARTBEAT_INTERVAL", "x")];
     assert!(matches!(parse_env(&["--version"], &env), Ok(Command::Version)));
@@ -179,8 +179,8 @@ fn help_names_every_flag_once() {
         let entries = entries.lines().filter(|line| line.starts_with(&entry)).count();
         let listed = lists.split_whitespace().filter(|word| *word == flag.name).count();
         assert_eq!(entries + listed, 1, "--{}", flag.name);
-        let obeyed = matches!(flag.effect, flags::Effect::Obeyed(..));
-        assert_eq!(entries == 1, obeyed, "--{}", flag.name);
+        let is_supported = matches!(flag.effect, flags::Effect::Supported(..));
+        assert_eq!(entries == 1, is_supported, "--{}", flag.name);
     }
     assert!(help.lines().all(|line| line.len() <= 160));
 }
@@ -228,7 +228,7 @@ fn text_that_is_not_utf8_is_refused() {
 #[test]
 fn invalid_listen_urls_are_rejected() {
     let with = |flag: &str, url: &str| {
-        complaint(&[&format!("--{flag}={url}"), "--advertise-client-urls=http://a:1"])
+        error_for(&[&format!("--{flag}={url}"), "--advertise-client-urls=http://a:1"])
     };
     for flag in ["listen-client-urls", "listen-peer-urls", "listen-metrics-urls"] {
         for (url, rule) in [
@@ -255,7 +255,7 @@ fn tls_urls_require_a_certificate_or_auto_tls() {
             ("listen-metrics-urls", "client", "--cert-file, --key-file"),
             ("listen-peer-urls", "peer", "--peer-cert-file, --peer-key-file"),
         ] {
-            let line = complaint(&[&format!("--{flag}={url}"), advertised]);
+            let line = error_for(&[&format!("--{flag}={url}"), advertised]);
             let rule = format!(
                 "TLS key/cert ({names}) must be provided for {kind} url {url} with HTTPS scheme"
             );
@@ -362,7 +362,7 @@ fn invalid_tls_flag_combinations_are_rejected() {
             "invalid value \"X\" for flag -cipher-suites: unexpected TLS cipher suite \"X\"",
         ),
     ] {
-        assert_eq!(complaint(args), line);
+        assert_eq!(error_for(args), line);
     }
 }
 
@@ -381,7 +381,7 @@ fn listen_urls_are_sorted_and_deduplicated() {
 fn listen_client_urls_requires_advertise_client_urls() {
     let line = "--advertise-client-urls is required when --listen-client-urls is set explicitly"
         .to_owned();
-    assert_eq!(complaint(&["--listen-client-urls=http://127.0.0.1:1"]), line);
+    assert_eq!(error_for(&["--listen-client-urls=http://127.0.0.1:1"]), line);
     let env = [("ETCD_LISTEN_CLIENT_URLS", "http://127.0.0.1:1")];
     assert_eq!(parse_env(&[], &env).unwrap_err().to_string(), line);
     let both = [env[0], ("ETCD_ADVERTISE_CLIENT_URLS", "http://127.0.0.1:1")];
@@ -392,7 +392,7 @@ fn listen_client_urls_requires_advertise_client_urls() {
 fn advertised_urls_require_a_host() {
     for flag in ["advertise-client-urls", "initial-advertise-peer-urls"] {
         assert_eq!(
-            complaint(&[&format!("--{flag}=http://:1")]),
+            error_for(&[&format!("--{flag}=http://:1")]),
             format!(
                 "invalid value \"http://:1\" for flag -{flag}: unexpected empty host (http://:1)"
             )
@@ -512,7 +512,7 @@ fn max_request_bytes_warns_above_10_mib_and_fails_above_512_mib() {
     assert_eq!(with("10485761").warnings, [warned]);
     assert_eq!(with("536870912").max_request_bytes, 536_870_912);
     assert_eq!(
-        complaint(&["--max-request-bytes=536870913"]),
+        error_for(&["--max-request-bytes=536870913"]),
         "invalid value \"536870913\" for flag -max-request-bytes: must be at most 536870912 (512 MiB), to fit into the log"
     );
 }
@@ -571,7 +571,7 @@ fn log_level_format_and_outputs_are_parsed() {
         ),
         (["--logger", "capnslog"], "unknown logger option \"capnslog\" for --logger"),
     ] {
-        assert_eq!(complaint(&args), expected);
+        assert_eq!(error_for(&args), expected);
     }
 }
 
@@ -594,17 +594,17 @@ fn discovery_flags_are_parsed_and_exclude_other_bootstrap_flags() {
 
     let several = "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \
                    \"discovery-endpoints\", or \"discovery-srv\"";
-    assert_eq!(complaint(&with(&["--initial-cluster=default=http://a:1"])), several);
-    assert_eq!(complaint(&with(&["--discovery-srv=example"])), several);
+    assert_eq!(error_for(&with(&["--initial-cluster=default=http://a:1"])), several);
+    assert_eq!(error_for(&with(&["--discovery-srv=example"])), several);
     let both = "both --discovery-token and --discovery-endpoints must be set";
-    assert_eq!(complaint(&["--discovery-token=t"]), both);
-    assert_eq!(complaint(&["--discovery-endpoints=a:1"]), both);
+    assert_eq!(error_for(&["--discovery-token=t"]), both);
+    assert_eq!(error_for(&["--discovery-endpoints=a:1"]), both);
     assert_eq!(
-        complaint(&["--discovery-token=t", "--discovery-endpoints=a:1,"]),
+        error_for(&["--discovery-token=t", "--discovery-endpoints=a:1,"]),
         "--discovery-endpoints must not contain empty endpoints"
     );
     assert_eq!(
-        complaint(&["--discovery-fallback=proxy"]),
+        error_for(&["--discovery-fallback=proxy"]),
         "v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\""
     );
 }
@@ -972,7 +972,7 @@ fn completions_and_man_page_list_every_implemented_flag() {
     let texts = [completion("bash"), completion("zsh"), completion("fish"), Ok(man())];
     for text in texts.map(Result::unwrap) {
         for flag in flags::FLAGS {
-            if let flags::Effect::Obeyed(..) = flag.effect {
+            if let flags::Effect::Supported(..) = flag.effect {
                 let name = flag.name.replace('-', "\\-");
                 assert!(text.contains(flag.name) || text.contains(&name), "{}: {text}", flag.name);
             }
@@ -989,9 +989,9 @@ fn log_rotation_requires_a_single_file_output() {
     let c = config(&["--enable-log-rotation", "--log-outputs=/tmp/a.log", rules]);
     let rotation = c.log.rotation.unwrap();
     assert_eq!((rotation.maxsize, rotation.maxbackups, rotation.compress), (5, 2, true));
-    assert!(complaint(&["--enable-log-rotation"]).contains("needs --log-outputs to name one file"));
+    assert!(error_for(&["--enable-log-rotation"]).contains("needs --log-outputs to name one file"));
     let bad = "--log-rotation-config-json={";
-    let line = complaint(&["--enable-log-rotation", "--log-outputs=/tmp/a.log", bad]);
+    let line = error_for(&["--enable-log-rotation", "--log-outputs=/tmp/a.log", bad]);
     assert!(line.contains("not a valid rotation configuration"), "{line}");
     assert_eq!(config(&["--log-outputs=/tmp/a.log"]).log.rotation, None);
 }

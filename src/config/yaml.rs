@@ -61,13 +61,13 @@ pub fn decode(bytes: &[u8]) -> Result<String, String> {
 
 impl<'de> Deserialize<'de> for Node {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Node, D::Error> {
-        deserializer.deserialize_any(OfNode)
+        deserializer.deserialize_any(NodeVisitor)
     }
 }
 
-struct OfNode;
+struct NodeVisitor;
 
-impl<'de> Visitor<'de> for OfNode {
+impl<'de> Visitor<'de> for NodeVisitor {
     type Value = Node;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -27,15 +27,15 @@ pub fn message(of: usize, bytes: &[u8], escape: Escape, out: &mut String) -> Res
     let message = MESSAGES.get(of).ok_or(Malformed)?;
     // Sort into schema order. The sort is stable, so repeated fields keep their order.
     let mut found = fields(message.fields, bytes)?;
-    found.sort_by_key(|(place, _)| *place);
+    found.sort_by_key(|(index, _)| *index);
     out.push('{');
     let mut first = true;
     let mut rest = found.as_slice();
-    while let Some((place, _)) = rest.first() {
-        let same = rest.iter().take_while(|(other, _)| other == place).count();
+    while let Some((index, _)) = rest.first() {
+        let same = rest.iter().take_while(|(other, _)| other == index).count();
         let (values, others) = rest.split_at(same);
         rest = others;
-        let field = &message.fields[*place];
+        let field = &message.fields[*index];
         // If a singular field occurs more than once, the last value wins.
         let shown = if field.repeated { values } else { &values[values.len() - 1..] };
         if !field.repeated && field.oneof.is_none() && shown[0].1.is_zero() {
@@ -85,22 +85,22 @@ fn fields<'a>(known: &[Field], mut bytes: &'a [u8]) -> Result<Vec<(usize, Value<
     let mut found = Vec::new();
     while bytes.has_remaining() {
         let (number, wire) = decode_key(&mut bytes).map_err(|_| Malformed)?;
-        let place = known.iter().position(|field| field.number == number);
+        let index = known.iter().position(|field| field.number == number);
         match wire {
             WireType::Varint => {
                 let value = decode_varint(&mut bytes).map_err(|_| Malformed)?;
-                found.extend(place.map(|place| (place, Value::Varint(value))));
+                found.extend(index.map(|index| (index, Value::Varint(value))));
             }
             WireType::LengthDelimited => {
                 let len = decode_varint(&mut bytes).map_err(|_| Malformed)?;
                 let len = usize::try_from(len).map_err(|_| Malformed)?;
                 let (value, rest) = bytes.split_at_checked(len).ok_or(Malformed)?;
                 bytes = rest;
-                let Some(place) = place else { continue };
-                match known[place].kind {
-                    Kind::Message(_) => found.push((place, Value::Message(value))),
-                    Kind::String | Kind::Bytes => found.push((place, Value::Bytes(value))),
-                    _ => packed(place, value, &mut found)?,
+                let Some(index) = index else { continue };
+                match known[index].kind {
+                    Kind::Message(_) => found.push((index, Value::Message(value))),
+                    Kind::String | Kind::Bytes => found.push((index, Value::Bytes(value))),
+                    _ => packed(index, value, &mut found)?,
                 }
             }
             WireType::ThirtyTwoBit => {
@@ -117,13 +117,13 @@ fn fields<'a>(known: &[Field], mut bytes: &'a [u8]) -> Result<Vec<(usize, Value<
 
 /// Decodes a packed repeated field of varints.
 fn packed<'a>(
-    place: usize,
+    index: usize,
     mut bytes: &'a [u8],
     found: &mut Vec<(usize, Value<'a>)>,
 ) -> Result<(), Malformed> {
     while bytes.has_remaining() {
         let value = decode_varint(&mut bytes).map_err(|_| Malformed)?;
-        found.push((place, Value::Varint(value)));
+        found.push((index, Value::Varint(value)));
     }
     Ok(())
 }

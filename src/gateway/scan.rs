@@ -41,7 +41,7 @@ enum Within {
 }
 
 enum Step {
-    Goes,
+    Continue,
     /// The value has ended with this byte.
     Ends,
     /// The value was a number that ended before this byte.
@@ -89,7 +89,7 @@ impl Values {
     pub fn next_value(&mut self) -> Result<Option<Bytes>, String> {
         while let Some(&byte) = self.input.get(self.scanned) {
             match self.step(byte)? {
-                Step::Goes => self.scanned += 1,
+                Step::Continue => self.scanned += 1,
                 Step::Ends => {
                     self.scanned += 1;
                     return Ok(Some(self.take()));
@@ -204,7 +204,7 @@ impl Values {
                 }
             }
         };
-        Ok(Step::Goes)
+        Ok(Step::Continue)
     }
 
     fn innermost(&mut self, within: Within) {
@@ -238,27 +238,27 @@ impl Values {
         let Some(within) = self.within.last_mut() else { return Ok(Step::Ended) };
         if is_space(c) {
             self.state = State::EndValue;
-            return Ok(Step::Goes);
+            return Ok(Step::Continue);
         }
         let context = match (*within, c) {
             (Within::ObjectKey, b':') => {
                 *within = Within::ObjectValue;
                 self.state = State::BeginValue;
-                return Ok(Step::Goes);
+                return Ok(Step::Continue);
             }
             (Within::ObjectValue, b',') => {
                 *within = Within::ObjectKey;
                 self.state = State::BeginString;
-                return Ok(Step::Goes);
+                return Ok(Step::Continue);
             }
             (Within::Array, b',') => {
                 self.state = State::BeginValue;
-                return Ok(Step::Goes);
+                return Ok(Step::Continue);
             }
             (Within::ObjectValue, b'}') | (Within::Array, b']') => {
                 self.within.pop();
                 self.state = State::EndValue;
-                return Ok(if self.within.is_empty() { Step::Ends } else { Step::Goes });
+                return Ok(if self.within.is_empty() { Step::Ends } else { Step::Continue });
             }
             (Within::ObjectKey, _) => "after object key",
             (Within::ObjectValue, _) => "after object key:value pair",
@@ -297,12 +297,12 @@ mod tests {
 
     /// Returns the values in `text` and the error, if any. Checks that feeding it byte by byte gives the same result.
     fn values(text: &str) -> (Vec<String>, Option<String>) {
-        let cut = |pieces: &[&[u8]]| {
+        let cut = |chunks: &[&[u8]]| {
             let mut values = Values::default();
             let mut found = Vec::new();
-            for (at, piece) in pieces.iter().enumerate() {
-                values.push(piece);
-                if at + 1 == pieces.len() {
+            for (at, chunk) in chunks.iter().enumerate() {
+                values.push(chunk);
+                if at + 1 == chunks.len() {
                     values.end();
                 }
                 loop {

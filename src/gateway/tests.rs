@@ -179,15 +179,15 @@ fn member_json_field_names_keep_their_capitals() {
 /// Every message type, with every field set, must survive conversion to JSON and back.
 #[test]
 fn every_message_type_round_trips_through_json() {
-    for (place, described) in MESSAGES.iter().enumerate() {
+    for (index, described) in MESSAGES.iter().enumerate() {
         for seed in 0..4 {
-            let bytes = sample(place, seed, 0);
+            let bytes = sample(index, seed, 0);
             let mut json = String::new();
-            encode::message(place, &bytes, Escape::Plain, &mut json).unwrap();
-            let back = decode::message(place, json.as_bytes());
+            encode::message(index, &bytes, Escape::Plain, &mut json).unwrap();
+            let back = decode::message(index, json.as_bytes());
             let back = back.unwrap_or_else(|error| panic!("{}: {error}: {json}", described.name));
             let mut again = String::new();
-            encode::message(place, &back, Escape::Plain, &mut again).unwrap();
+            encode::message(index, &back, Escape::Plain, &mut again).unwrap();
             assert_eq!(json, again, "{}", described.name);
             assert_eq!(back, bytes, "{}: {json}", described.name);
         }
@@ -195,11 +195,11 @@ fn every_message_type_round_trips_through_json() {
 }
 
 /// Encodes a sample message with every field set, but only one field of each oneof.
-fn sample(place: usize, seed: u64, depth: u32) -> Vec<u8> {
+fn sample(index: usize, seed: u64, depth: u32) -> Vec<u8> {
     use prost::encoding::{WireType, encode_key, encode_varint};
     let mut out = Vec::new();
     let mut groups = Vec::new();
-    for field in MESSAGES[place].fields {
+    for field in MESSAGES[index].fields {
         if field.oneof.is_some_and(|group| groups.contains(&group)) {
             continue;
         }
@@ -293,14 +293,14 @@ fn json_conversion_never_panics_on_random_input() {
             requests.end();
             while let Ok(Some(_)) = requests.next_message() {}
         }
-        let place = random(MESSAGES.len());
-        let mut bytes = sample(place, 1, 2);
+        let index = random(MESSAGES.len());
+        let mut bytes = sample(index, 1, 2);
         for _ in 0..random(4) {
             if !bytes.is_empty() {
                 let at = random(bytes.len());
                 bytes[at] = random(256) as u8;
             }
         }
-        let _ = encode::message(place, &bytes, Escape::Html, &mut String::new());
+        let _ = encode::message(index, &bytes, Escape::Html, &mut String::new());
     }
 }

@@ -47,18 +47,18 @@ impl<'a> Tokens<'a> {
     /// Formats an error at byte offset `at` like Go's `protojson`. Depending on the build, etcd has a no-break space
     /// after `proto:`; ringd always uses a plain space.
     pub fn error(&self, at: usize, what: &str) -> String {
-        format!("proto: {}: {what}", self.place(at))
+        format!("proto: {}: {what}", self.position(at))
     }
 
     pub fn syntax_error(&self, at: usize, what: &str) -> String {
-        format!("proto: syntax error {}: {what}", self.place(at))
+        format!("proto: syntax error {}: {what}", self.position(at))
     }
 
     pub fn unexpected(&self, token: &Token<'_>) -> String {
         self.syntax_error(token.at, &format!("unexpected token {}", token.raw()))
     }
 
-    fn place(&self, at: usize) -> String {
+    fn position(&self, at: usize) -> String {
         let before = self.text.get(..at).unwrap_or(self.text);
         let line = before.iter().filter(|byte| **byte == b'\n').count() + 1;
         let start = before.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
