@@ -1,117 +1,85 @@
-//! As much of PEM and DER as it takes to find the keys in the files that openssl writes: RFC 7468, RFC 5208 (PKCS#8),
-//! RFC 5915 (EC keys), RFC 5280 (public keys, and certificates around them).
+//! Extracts the keys from the PEM files that openssl writes: PKCS#8 (RFC 5208), EC private keys (RFC 5915), and public
+//! keys and certificates (RFC 5280).
+//!
+//! The crates `pem` and `asn1-rs` do the parsing; this module only picks the field that holds the key. Typed parsers
+//! would also validate fields that are not needed here, and so reject usable files: `sec1`, for example, rejects the
+//! output of `openssl ecparam -param_enc explicit`.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use x509_parser::asn1_rs::{Any, Class, DerParser, FromDer, SequenceIterator, Tag};
 
-/// One block of a PEM file: its label, and what it holds.
+/// A decoded PEM block.
 pub struct Block {
     pub label: String,
     pub bytes: Vec<u8>,
 }
 
-/// The first block of a PEM file.
+/// Decodes the first block of a PEM file. Blocks with headers, such as legacy encrypted keys, are rejected.
 pub fn pem(text: &[u8]) -> Option<Block> {
     let text = std::str::from_utf8(text).ok()?;
-    let (_, rest) = text.split_once("-----BEGIN ")?;
-    let (label, rest) = rest.split_once("-----")?;
-    let (body, _) = rest.split_once(&format!("-----END {label}-----"))?;
-    // Old files say on lines before an empty one how they are encrypted; these are not taken.
-    let packed: String = body.chars().filter(|c| !c.is_ascii_whitespace()).collect();
-    Some(Block { label: label.to_owned(), bytes: STANDARD.decode(packed).ok()? })
+    // The `pem` crate misses a BEGIN line that directly follows a dash.
+    let text = text.get(text.find("-----BEGIN ")?..)?;
+    // It also takes everything before a blank line for headers. Joining the lines allows stray blank lines, and makes
+    // real headers fail as invalid base64.
+    let block = pem::parse(text.replace('\n', " ")).ok()?;
+    Some(Block { label: block.tag().to_owned(), bytes: block.into_contents() })
 }
 
-pub const SEQUENCE: u8 = 0x30;
-pub const INTEGER: u8 = 0x02;
-pub const BIT_STRING: u8 = 0x03;
-pub const OCTET_STRING: u8 = 0x04;
-const CONTEXT_0: u8 = 0xa0;
-const CONTEXT_1: u8 = 0xa1;
-
-/// Values that stand one behind the other.
-#[derive(Clone, Copy)]
-pub struct Reader<'a>(&'a [u8]);
-
-impl<'a> Reader<'a> {
-    pub fn new(bytes: &'a [u8]) -> Reader<'a> {
-        Reader(bytes)
-    }
-
-    fn next(&mut self) -> Option<(u8, &'a [u8])> {
-        let (tag, rest) = self.0.split_first()?;
-        let (first, mut rest) = rest.split_first()?;
-        let mut len = usize::from(*first);
-        if len >= 0x80 {
-            let octets = len & 0x7f;
-            if octets == 0 || octets > 4 {
-                return None;
-            }
-            len = 0;
-            for octet in rest.get(..octets)? {
-                len = len << 8 | usize::from(*octet);
-            }
-            rest = rest.get(octets..)?;
-        }
-        let value = rest.get(..len)?;
-        self.0 = rest.get(len..)?;
-        Some((*tag, value))
-    }
-
-    /// The next value, if it has the tag.
-    pub fn value(&mut self, tag: u8) -> Option<&'a [u8]> {
-        let mut ahead = *self;
-        let (found, value) = ahead.next()?;
-        if found != tag {
-            return None;
-        }
-        *self = ahead;
-        Some(value)
-    }
-
-    pub fn sequence(&mut self) -> Option<Reader<'a>> {
-        self.value(SEQUENCE).map(Reader)
-    }
-
-    fn bits(&mut self) -> Option<&'a [u8]> {
-        self.value(BIT_STRING)?.strip_prefix(&[0])
-    }
-}
-
-/// The key in a `SubjectPublicKeyInfo`: an RSA public key, a point, or 32 bytes.
+/// Returns the key in a `SubjectPublicKeyInfo`: an RSA public key, an EC point, or the 32 bytes of an Ed25519 key.
 pub fn public_key(der: &[u8]) -> Option<&[u8]> {
-    let mut info = Reader::new(der).sequence()?;
-    info.sequence()?;
-    info.bits()
+    subject_public_key(&parse(der)?)
 }
 
-/// The key of a certificate, in the same form.
+/// Returns a certificate's public key, in the same form as [`public_key`].
 pub fn key_of_certificate(der: &[u8]) -> Option<&[u8]> {
-    let mut signed = Reader::new(der).sequence()?.sequence()?;
-    signed.value(CONTEXT_0);
-    signed.value(INTEGER)?;
-    // Signature, issuer, validity, subject.
-    for _ in 0..4 {
-        signed.sequence()?;
-    }
-    let mut info = signed.sequence()?;
-    info.sequence()?;
-    info.bits()
+    let to_be_signed = fields(&parse(der)?)?.next()?;
+    // Skip the optional version, then serial number, signature algorithm, issuer, validity and subject.
+    let info = fields(&to_be_signed)?.skip_while(|field| is_tagged(field, 0)).nth(5)?;
+    subject_public_key(&info)
 }
 
-/// What PKCS#8 holds: the key in the form of its kind.
+/// Returns the algorithm-specific private key inside a PKCS#8 `PrivateKeyInfo`.
 pub fn pkcs8_key(der: &[u8]) -> Option<&[u8]> {
-    let mut info = Reader::new(der).sequence()?;
-    info.value(INTEGER)?;
-    info.sequence()?;
-    info.value(OCTET_STRING)
+    // Skip version and algorithm.
+    content(&fields(&parse(der)?)?.nth(2)?, Tag::OctetString)
 }
 
-/// The private number of an EC key, and its point if it is there.
+/// Returns the private scalar of an `ECPrivateKey`, and its public point if present.
 pub fn ec_key(der: &[u8]) -> Option<(&[u8], Option<&[u8]>)> {
-    let mut key = Reader::new(der).sequence()?;
-    key.value(INTEGER)?;
-    let private = key.value(OCTET_STRING)?;
-    key.value(CONTEXT_0);
-    let point = key.value(CONTEXT_1).and_then(|inner| Reader(inner).bits());
-    Some((private, point))
+    let mut fields = fields(&parse(der)?)?;
+    // Skip the version.
+    let private = content(&fields.nth(1)?, Tag::OctetString)?;
+    let point = fields.find(|field| is_tagged(field, 1));
+    Some((private, point.and_then(|point| bit_string(&parse(point.data)?))))
+}
+
+fn subject_public_key<'a>(info: &Any<'a>) -> Option<&'a [u8]> {
+    let mut fields = fields(info)?;
+    let _algorithm = content(&fields.next()?, Tag::Sequence)?;
+    bit_string(&fields.next()?)
+}
+
+/// Parses the first DER element and ignores any bytes after it.
+fn parse(der: &[u8]) -> Option<Any<'_>> {
+    Any::from_der(der).ok().map(|(_, element)| element)
+}
+
+/// Iterates over the fields of a SEQUENCE, up to the first malformed one.
+fn fields<'a>(sequence: &Any<'a>) -> Option<impl Iterator<Item = Any<'a>> + use<'a>> {
+    let fields = SequenceIterator::<Any<'a>, DerParser>::new(content(sequence, Tag::Sequence)?);
+    Some(fields.map_while(Result::ok))
+}
+
+/// Returns the content of `element` if it has the ASN.1 type `tag`.
+fn content<'a>(element: &Any<'a>, tag: Tag) -> Option<&'a [u8]> {
+    (element.class() == Class::Universal && element.tag() == tag).then_some(element.data)
+}
+
+/// Returns the bytes of a BIT STRING. Its first byte counts the unused bits, and a key has none.
+fn bit_string<'a>(element: &Any<'a>) -> Option<&'a [u8]> {
+    content(element, Tag::BitString)?.strip_prefix(&[0])
+}
+
+/// Whether `field` is the optional field with the context-specific tag `[number]`.
+fn is_tagged(field: &Any<'_>, number: u32) -> bool {
+    field.class() == Class::ContextSpecific && field.tag() == Tag(number)
 }

@@ -2,7 +2,7 @@
 
 use core::net::IpAddr;
 
-use base64::Engine;
+use pem::{EncodeConfig, LineEnding, Pem};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer,
     DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, KeyIdMethod, KeyPair,
@@ -10,7 +10,7 @@ use rcgen::{
 };
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use x509_parser::asn1_rs::{Any, FromDer};
+use x509_parser::asn1_rs::{Any, FromDer, Tag, ToDer};
 
 /// A test CA. Its certificates are valid until 2100, unless an expired one is requested.
 pub struct Authority {
@@ -99,17 +99,13 @@ impl Authority {
         // Only the version and the extensions have context-specific tags.
         let all = elements(content(to_be_signed)).into_iter();
         let kept: Vec<u8> = all.filter(|element| element[0] < 0x80).flatten().copied().collect();
-        let to_be_signed = element(0x30, &kept);
+        let to_be_signed = element(Tag::Sequence, &kept);
         let mut signature = self.issuer.key().sign(&to_be_signed).expect("a signature");
         signature.insert(0, 0);
-        let parts = [&to_be_signed, algorithm, &element(3, &signature)].concat();
-        let text = base64::engine::general_purpose::STANDARD.encode(element(0x30, &parts));
-        let lines: Vec<&str> =
-            text.as_bytes().chunks(64).map(|line| str::from_utf8(line).expect("ASCII")).collect();
-        let certificate = format!(
-            "-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n",
-            lines.join("\n")
-        );
+        let parts = [&to_be_signed, algorithm, &element(Tag::BitString, &signature)].concat();
+        let block = Pem::new("CERTIFICATE", element(Tag::Sequence, &parts));
+        let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
+        let certificate = pem::encode_config(&block, config);
         Issued { certificate, ..issued }
     }
 
@@ -135,14 +131,8 @@ impl Authority {
 }
 
 /// Encodes a DER element: tag, length and content.
-fn element(tag: u8, content: &[u8]) -> Vec<u8> {
-    let len = u16::try_from(content.len()).expect("a short one").to_be_bytes();
-    let head = match len {
-        [0, low @ 0..0x80] => vec![tag, low],
-        [0, low] => vec![tag, 0x81, low],
-        [high, low] => vec![tag, 0x82, high, low],
-    };
-    [&head, content].concat()
+fn element(tag: Tag, content: &[u8]) -> Vec<u8> {
+    Any::from_tag_and_data(tag, content).to_der_vec().expect("DER")
 }
 
 fn content(element: &[u8]) -> &[u8] {

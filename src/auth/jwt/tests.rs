@@ -170,3 +170,18 @@ fn truncated_key_files_do_not_panic() {
         assert!(der::pem(&file[..file.len() / 2]).is_none());
     }
 }
+
+#[test]
+fn key_files_may_have_stray_whitespace_and_surrounding_text() {
+    let text = std::str::from_utf8(P256).unwrap();
+    for file in [
+        text.replace('\n', "\r\n"),
+        text.replace('\n', "\n\n"),
+        text.replace('\n', "\n  "),
+        text.replace('\n', ""),
+        format!("a comment\n-{text}more text"),
+    ] {
+        let loaded = Jwt::new("ES256", Some(P256_PUBLIC), Some(file.as_bytes()), 60);
+        assert_eq!(loaded.err(), None, "{file}");
+    }
+}
