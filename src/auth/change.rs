@@ -162,7 +162,12 @@ impl Auth {
         let options = request.options.unwrap_or_default();
         let password = match options.no_password {
             true => Bytes::new(),
-            false => password_hash_of_entry(&request.name, &request.password, &request.hashed_password, index)?,
+            false => password_hash_of_entry(
+                &request.name,
+                &request.password,
+                &request.hashed_password,
+                index,
+            )?,
         };
         let name = request.name.clone();
         let stored = authpb::User {
@@ -200,7 +205,12 @@ impl Auth {
         let user = self.users.get_mut(&request.name).ok_or(AuthError::UserNotFound)?;
         user.stored.password = match user.has_no_password() {
             true => Bytes::new(),
-            false => password_hash_of_entry(&request.name, &request.password, &request.hashed_password, index)?,
+            false => password_hash_of_entry(
+                &request.name,
+                &request.password,
+                &request.hashed_password,
+                index,
+            )?,
         };
         self.save_user(&request.name);
         self.tokens.drop_user(&request.name);
@@ -381,7 +391,12 @@ fn check_name(name: &str) -> Result<(), AuthError> {
 
 /// Returns the password hash to store for the entry at `index`. Entries from etcd 3.4 and older contain the plain
 /// password, which is hashed here.
-fn password_hash_of_entry(user: &str, plain: &str, encoded: &str, index: u64) -> Result<Bytes, AuthError> {
+fn password_hash_of_entry(
+    user: &str,
+    plain: &str,
+    encoded: &str,
+    index: u64,
+) -> Result<Bytes, AuthError> {
     if plain.is_empty() || !encoded.is_empty() {
         return hashed(encoded);
     }

@@ -233,7 +233,8 @@ fn role_changes_apply_immediately_and_survive_restart() {
 #[test]
 fn anonymous_user_unknown_user_and_old_revision_get_distinct_errors() {
     let mut fixture = Fixture::enabled();
-    let read = |fixture: &Fixture, who: &Identity| fixture.auth.permits(who, Right::Read, b"a", b"");
+    let read =
+        |fixture: &Fixture, who: &Identity| fixture.auth.permits(who, Right::Read, b"a", b"");
     assert_eq!(read(&fixture, &Identity::default()), Err(AuthError::UserEmpty));
     assert_eq!(read(&fixture, &fixture.who("stranger")), Err(AuthError::PermissionDenied));
     assert_eq!(read(&fixture, &fixture.who("")), Err(AuthError::PermissionDenied));

@@ -160,7 +160,8 @@ fn text_of(kind: Kind, value: &Node) -> Option<Option<String>> {
         Node::Number(number) => Some(of_number(number)),
         Node::Text(text) => Some(match kind {
             Kind::Bool => normalize_bool(text).to_owned(),
-            Kind::Int | Kind::Uint | Kind::Uint32 | Kind::Duration => match strip_underscores(text) {
+            Kind::Int | Kind::Uint | Kind::Uint32 | Kind::Duration => match strip_underscores(text)
+            {
                 Some(number) => of_number(&number),
                 None => text.clone(),
             },

@@ -601,7 +601,13 @@ pub const FLAGS: &[Flag] = {
             Logging,
             "Lowest level that is logged: debug, info, warn, error, panic or fatal.",
         ),
-        supported("log-format", OneOf(&["json", "console"]), "json", Logging, "Format of log lines."),
+        supported(
+            "log-format",
+            OneOf(&["json", "console"]),
+            "json",
+            Logging,
+            "Format of log lines.",
+        ),
         supported(
             "log-outputs",
             Text,
@@ -667,7 +673,13 @@ pub const FLAGS: &[Flag] = {
             "Threads that serve requests, 1 to 64. One owns the data; any others take over the client connections and large reads.",
         ),
         supported("version", Bool, "false", Other, "Print the version and exit."),
-        supported("enable-grpc-gateway", Bool, "true", Other, "Serve the JSON interface below /v3/."),
+        supported(
+            "enable-grpc-gateway",
+            Bool,
+            "true",
+            Other,
+            "Serve the JSON interface below /v3/.",
+        ),
         supported(
             "enable-pprof",
             Bool,

@@ -364,7 +364,8 @@ impl Config {
         if listen_client_urls.is_empty() {
             return Err(s.invalid("listen-client-urls", "must name at least one URL"));
         }
-        let lacks_advertise_urls = s.is_set("listen-client-urls") && !s.is_set("advertise-client-urls");
+        let lacks_advertise_urls =
+            s.is_set("listen-client-urls") && !s.is_set("advertise-client-urls");
         if lacks_advertise_urls && !s.is_file {
             return Err(err(
                 "--advertise-client-urls is required when --listen-client-urls is set \

@@ -170,8 +170,10 @@ pub fn policy(s: &Settings, warnings: &mut Vec<String>) -> Result<Policy, UsageE
     let (supported, unsupported) =
         suites.map_err(|error| s.invalid("cipher-suites", &error.to_string()))?;
     if !unsupported.is_empty() {
-        warnings
-            .push(format!("--cipher-suites: {} are not safe and are ignored", unsupported.join(",")));
+        warnings.push(format!(
+            "--cipher-suites: {} are not safe and are ignored",
+            unsupported.join(",")
+        ));
     }
     Policy::new(min, max, supported).map_err(|error| err(error.to_string()))
 }

@@ -61,7 +61,8 @@ impl HeadCache {
 
     /// Offers decoded headers for caching. Decoding `block` must not have changed the dynamic table.
     pub fn offer(&mut self, generation: u64, block: &[u8], head: &Arc<RequestHead>) {
-        if block.len() > HEAD_BLOCK_BYTES_CACHED_MAX || !self.seen.check_and_insert((generation, block))
+        if block.len() > HEAD_BLOCK_BYTES_CACHED_MAX
+            || !self.seen.check_and_insert((generation, block))
         {
             return;
         }

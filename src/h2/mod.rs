@@ -17,7 +17,6 @@ mod field;
 mod floods;
 mod flow;
 pub mod frame;
-mod vectored;
 mod head;
 mod head_cache;
 mod keepalive;
@@ -29,6 +28,7 @@ mod settings;
 mod streams;
 #[cfg(test)]
 mod tests;
+mod vectored;
 
 pub mod hpack;
 pub mod stream;
@@ -36,12 +36,12 @@ pub mod stream;
 pub use connection::{Connection, Event};
 pub use error::{ErrorCode, Fatal};
 pub use frame::PREFACE;
-pub use vectored::{Gathered, Sink};
 pub use head::{CommonHead, RequestHead};
 pub use hpack::{encode_block, encode_field};
 pub(crate) use limits::{FRAME_BYTES_MAX, PACED_WINDOW_NARROW_BYTES};
 pub use limits::{Limits, Rate};
 pub use send::Payload;
+pub use vectored::{Gathered, Sink};
 
 /// An HTTP/2 stream ID. Client streams are odd, and 0 means the connection. IDs are never reused on a connection.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]

@@ -13,13 +13,13 @@ use super::StreamId;
 use super::connection::{Connection, Phase};
 use super::error::{ErrorCode, Violation};
 use super::frame::{self, FrameHeader, HEADER_LEN, Kind, flags};
-use super::vectored::Sink;
 use super::hpack::NO_DYNAMIC_TABLE;
 use super::limits::{
-    BUFFER_BYTES_KEPT, COPY_BYTES_MAX, OUTPUT_SPACE_BYTES_MIN, FRAME_BYTES_MAX, OUTPUT_BYTES_SOFT_MAX,
-    SHARED_BYTES_MIN,
+    BUFFER_BYTES_KEPT, COPY_BYTES_MAX, FRAME_BYTES_MAX, OUTPUT_BYTES_SOFT_MAX,
+    OUTPUT_SPACE_BYTES_MIN, SHARED_BYTES_MIN,
 };
 use super::stream::{Ending, Signal, State, Stream};
+use super::vectored::Sink;
 
 /// Data to send. It is copied if it is small and can be sent immediately, and otherwise queued as `Bytes`.
 pub trait Payload {
@@ -270,7 +270,8 @@ impl Connection {
         while self.output.is_empty() {
             let space = end - out.len();
             let is_nearly_full = out.len() > start && space < OUTPUT_SPACE_BYTES_MIN;
-            if space <= HEADER_LEN || is_nearly_full || !self.write_queued(space - HEADER_LEN, out) {
+            if space <= HEADER_LEN || is_nearly_full || !self.write_queued(space - HEADER_LEN, out)
+            {
                 break;
             }
             // If that frame drained its stream, the trailers are now in the output buffer.

@@ -121,10 +121,7 @@ mod tests {
         assert!(!fits(&[], &["10.0.0.1"], "10.0.0.2"));
         assert!(!fits(&["a.example"], &[], "10.0.0.2"));
         assert!(!fits(&["*.a.example"], &[], "10.0.0.1"));
-        assert!(
-            !fits(&["*.example"], &[], "10.9.9.9"),
-            "a wildcard has no forward lookup"
-        );
+        assert!(!fits(&["*.example"], &[], "10.9.9.9"), "a wildcard has no forward lookup");
     }
 
     #[test]

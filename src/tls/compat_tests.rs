@@ -6,7 +6,7 @@ use rustls::crypto::CryptoProvider;
 use rustls::{ClientConfig, NamedGroup, RootCertStore};
 
 use super::authority::{Authority, Issued, Order};
-use super::tests::{client_error, content, files, material, pair, plain, server_error, handshake};
+use super::tests::{client_error, content, files, handshake, material, pair, plain, server_error};
 use super::*;
 
 fn of_version(contents: &Contents, version: Version) -> Material {
@@ -47,7 +47,8 @@ fn x509_v1_server_certificate_error_mentions_subject_alt_name() {
     let mut authority = Authority::new("ca");
     let old = authority.issue_version_1(&Order::new("localhost", &[]));
     let server = plain(&files(Some(&old), None));
-    let error = client_error(handshake(&server, &plain(&files(None, Some(&authority))), "localhost"));
+    let error =
+        client_error(handshake(&server, &plain(&files(None, Some(&authority))), "localhost"));
     assert!(error.contains("subjectAltName"), "{error}");
 }
 
@@ -67,7 +68,9 @@ fn leaf_certificate_with_ca_true_is_accepted() {
     let error = client_error(handshake(&expired, &member, "m1.example"));
     assert!(error.to_lowercase().contains("expired"), "{error}");
     let untrusted = plain(&files(Some(&Authority::new("ca").issue(&order)), Some(&authority)));
-    assert!(server_error(handshake(&member, &untrusted, "m1.example")).ends_with("unknown authority"));
+    assert!(
+        server_error(handshake(&member, &untrusted, "m1.example")).ends_with("unknown authority")
+    );
 }
 
 #[test]

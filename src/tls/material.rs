@@ -166,7 +166,9 @@ fn client(
         .dangerous()
         .with_custom_certificate_verifier(servers);
     let mut config = match own {
-        Some((pair, read)) => builder.with_client_cert_resolver(certified_key(pair, &read, provider)?),
+        Some((pair, read)) => {
+            builder.with_client_cert_resolver(certified_key(pair, &read, provider)?)
+        }
         None => builder.with_no_client_auth(),
     };
     config.resumption = Resumption::disabled();

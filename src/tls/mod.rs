@@ -28,6 +28,8 @@ mod address;
 pub mod authority;
 mod certificate;
 mod chain;
+#[cfg(test)]
+mod compat_tests;
 mod material;
 mod p521;
 mod pem;
@@ -38,8 +40,6 @@ mod self_signed;
 mod session;
 #[cfg(test)]
 mod tests;
-#[cfg(test)]
-mod compat_tests;
 mod verify;
 
 pub use address::{Resolver, fits_address};

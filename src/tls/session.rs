@@ -62,7 +62,10 @@ impl Session {
 
     /// Replaces `plaintext` with the ciphertext to send. Panics if the handshake is not complete.
     pub fn seal(&mut self, plaintext: &mut Vec<u8>) -> Result<(), Error> {
-        assert!(!self.connection.is_handshaking(), "no data is sent before the handshake is complete");
+        assert!(
+            !self.connection.is_handshaking(),
+            "no data is sent before the handshake is complete"
+        );
         let written = self.connection.writer().write_all(plaintext);
         written.map_err(|error| Error::General(error.to_string()))?;
         plaintext.clear();

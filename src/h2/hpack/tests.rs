@@ -147,7 +147,10 @@ impl Model {
     fn find(&self, matches: impl Fn(&[u8], &[u8]) -> bool) -> Option<usize> {
         let fixed = static_table::ENTRIES.iter().map(|(name, value)| (*name, *value));
         let dynamic = self.entries.iter().map(|(name, value)| (&name[..], &value[..]));
-        fixed.chain(dynamic).position(|(name, value)| matches(name, value)).map(|position| position + 1)
+        fixed
+            .chain(dynamic)
+            .position(|(name, value)| matches(name, value))
+            .map(|position| position + 1)
     }
 
     fn evict(&mut self) {
