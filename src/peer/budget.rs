@@ -13,9 +13,9 @@ use crate::raft::NodeId;
 /// The sender on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Sender {
-    /// The leader. Its log can have entries above this member's `--max-request-bytes`.
+    /// The leader. Its log can contain entries larger than this member's `--max-request-bytes`.
     Leader,
-    /// Another member of the cluster, on one of its lanes.
+    /// Another member of the cluster.
     Member,
     Unknown,
 }
@@ -26,7 +26,7 @@ pub(super) struct Receiving {
     pub end: End,
     pub bytes: usize,
     pub sender: Sender,
-    /// Many connections can have this sender: it is named in a request, not in a handshake.
+    /// The sender was named in an HTTP request, not in a handshake, so many connections can claim the same sender.
     pub is_request: bool,
     pub is_etcd: bool,
 }
@@ -56,13 +56,14 @@ pub(super) fn receiving(
 
 #[derive(Default)]
 pub(super) struct Budget {
-    /// For each connection: the bytes that were last seen, and the number of the check that first saw its message.
+    /// For each connection: the size of its incomplete message at the last check, and the number of the check that
+    /// first saw that message.
     seen: BTreeMap<End, (usize, u64)>,
     checks: u64,
 }
 
 impl Budget {
-    /// Returns the connections that have to be closed. Those with the oldest message go first.
+    /// Returns the connections to close in order to stay within the budget, oldest incomplete message first.
     pub fn check(&mut self, mut all: Vec<Receiving>, request_bytes_max: usize) -> Vec<End> {
         self.checks += 1;
         let since = |it: &Receiving| match self.seen.get(&it.end) {

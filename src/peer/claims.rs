@@ -1,5 +1,6 @@
-//! The history claims on one connection (`node::history`). The own claim is sent ahead of all messages, and again
-//! whenever it changes. It does not pass the queue, which may drop messages.
+//! The history claims on one connection. A claim states which cluster history a member belongs to (`node::history`).
+//! The local claim is sent before any message, and again whenever it changes. It bypasses the send queue, which may
+//! drop messages.
 
 use super::codec;
 use crate::node::{Claim, PeerMessage};
@@ -8,7 +9,7 @@ use crate::node::{Claim, PeerMessage};
 pub(super) struct Claims {
     own: Option<Claim>,
     sent: Option<Claim>,
-    /// The last claim of the other side. Earlier releases and etcd send none.
+    /// The peer's latest claim. Older ringd releases and etcd send none.
     pub theirs: Claim,
 }
 
@@ -17,7 +18,7 @@ impl Claims {
         self.own = Some(claim);
     }
 
-    /// A new connection begins.
+    /// Resets the state for a new connection, so that the local claim is sent again.
     pub fn reset(&mut self) {
         *self = Claims { own: self.own, ..Claims::default() };
     }
@@ -26,7 +27,7 @@ impl Claims {
         self.own != self.sent
     }
 
-    /// Appends the own claim if it is new and `version` of the protocol has claims.
+    /// Appends the local claim to `out` if it is unsent and the protocol `version` supports claims.
     pub fn take_output(&mut self, version: u16, out: &mut Vec<u8>) {
         if let Some(claim) = self.own.filter(|_| self.has_output()) {
             codec::encode(&PeerMessage::History(claim), version, out);

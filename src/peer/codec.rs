@@ -1,9 +1,9 @@
-//! What members say to each other, in bytes.
+//! The wire format of peer messages.
 //!
 //! ```text
 //! kind  body
 //!    1  hello         see hello.rs, as are 2 to 7
-//!   16  Raft          term u64 | form u8 | what the form has:
+//!   16  Raft          term u64 | form u8 | fields of that form:
 //!                       0 PreVoteRequest     last position | committed position
 //!                       1 PreVoteResponse    granted u8 | committed position
 //!                       2 VoteRequest        last position | committed position | transfer u8
@@ -37,9 +37,9 @@
 //!   31  Supports      level u16                  from version 2 on
 //!   32  Window        transfer u64 | bytes u64   from version 2 on
 //!   33  History       history | knows the receiver u8 | has lost its data u8              from version 3 on
-//!   34  Checksum      behind index u64 | up to index u64                                  from version 3 on
-//!   35  ChecksumIs    behind index u64 | up to index u64 | sum u32 | revision u32 |
-//!                     base index u64 | sum behind the base u32 | history                  from version 3 on
+//!   34  Checksum      after index u64 | up to index u64                                   from version 3 on
+//!   35  ChecksumIs    after index u64 | up to index u64 | sum u32 | revision u32 |
+//!                     base index u64 | sum after the base u32 | history                   from version 3 on
 //!
 //! history       form u8: 0 unknown, 1 founding, 2 bound | origin u64 | candidate or id u64
 //! position      index u64 | term u64
@@ -47,11 +47,11 @@
 //! kind u8       of an entry: 0 Normal, 1 ConfChange
 //! ```
 //!
-//! What is not marked exists from version 1 on. A kind or field that is new belongs to a new version (see [`since`]), and
-//! what an older version has never changes.
+//! Unmarked kinds exist since version 1. A new kind or field requires a new version (see [`since`]); the format of an
+//! older version never changes.
 //!
-//! Sender and receiver of a message of Raft are those of the connection. Entries follow `prev`
-//! without a gap, so their indexes are not sent. Data is a slice of what was received.
+//! The sender and receiver of a Raft message are not encoded: they are the two ends of the connection. Entries follow
+//! `prev` without a gap, so their indexes are not encoded either. Decoded payloads are slices of the received buffer.
 
 use bytes::{Buf, BufMut, Bytes};
 
@@ -85,7 +85,7 @@ const HISTORY: u8 = 33;
 const CHECKSUM: u8 = 34;
 const CHECKSUM_IS: u8 = 35;
 
-/// From which version on a kind exists.
+/// The first protocol version that supports this message kind.
 fn since(kind: u8) -> Option<u16> {
     match kind {
         RAFT..=GONE => Some(1),
@@ -95,19 +95,19 @@ fn since(kind: u8) -> Option<u16> {
     }
 }
 
-/// Whether a version has a kind of message.
+/// Whether the protocol `version` supports this message kind.
 pub fn has(version: u16, kind: u8) -> bool {
     since(kind).is_some_and(|since| since <= version)
 }
 
-/// Appends a frame, if the version has its kind.
+/// Appends a frame, unless the protocol `version` does not support its kind.
 fn put(out: &mut Vec<u8>, version: u16, kind: u8, write: impl FnOnce(&mut Vec<u8>)) {
     if has(version, kind) {
         frame::put(out, kind, write);
     }
 }
 
-/// About what a message takes on the wire, for the bounds of queues.
+/// The approximate wire size of a message, used to limit send queues.
 pub fn size_bytes(message: &PeerMessage) -> usize {
     let data = match message {
         PeerMessage::Raft(Message { body: Body::Append { entries, .. }, .. }) => {
@@ -120,8 +120,8 @@ pub fn size_bytes(message: &PeerMessage) -> usize {
     frame::HEAD_BYTES + 64 + data
 }
 
-/// Appends the frame of a message. One that `version` does not have is left out: who speaks that version could do nothing
-/// with it.
+/// Appends the frame of a message to `out`. Skips a message that the protocol `version` does not support, because the
+/// peer could not use it.
 pub fn encode(message: &PeerMessage, version: u16, out: &mut Vec<u8>) {
     use SnapshotMessage::{Complete, Offer, Over, Piece, Received, Window};
     match message {
@@ -226,7 +226,7 @@ pub fn encode(message: &PeerMessage, version: u16, out: &mut Vec<u8>) {
             });
         }
         PeerMessage::Gone => put(out, version, GONE, |_| {}),
-        // Only said within a process, or to etcd members.
+        // These messages are only used within the process or with etcd members.
         PeerMessage::IsEtcd { .. }
         | PeerMessage::EtcdOmits(_)
         | PeerMessage::Promote { .. }
@@ -372,7 +372,7 @@ fn entry_kind(kind: EntryKind) -> u8 {
     }
 }
 
-/// The message of a frame, on a connection of `version` from `from` to `to`.
+/// Decodes a frame received on a connection from `from` to `to` that uses the protocol `version`.
 pub fn decode(
     from: NodeId,
     to: NodeId,
@@ -527,13 +527,13 @@ fn raft_body(body: &mut Bytes) -> Option<Body> {
 }
 
 fn entries(prev: LogIndex, body: &mut Bytes) -> Option<Vec<Entry>> {
-    /// Term, kind and length: what an entry takes at least.
+    /// The minimum encoded size of an entry: term, kind and length.
     const ENTRY_BYTES_MIN: usize = 13;
     let count = body.try_get_u32_le().ok()? as usize;
     if count > ENTRIES_MAX || count > body.len() / ENTRY_BYTES_MIN {
         return None;
     }
-    // The last index must be one.
+    // The index of the last entry must not overflow.
     prev.0.checked_add(count as u64)?;
     let mut entries = Vec::with_capacity(count);
     let mut index = prev;

@@ -1,14 +1,14 @@
-//! Frames: the pieces that a stream between members is made of.
+//! The framing of ringd's peer protocol.
 //!
 //! ```text
-//! stream     magic "ringd-p\n" (8 bytes), from the one who dials | frames
-//!            the one who is dialled answers with frames alone
+//! stream     magic "ringd-p\n" (8 bytes), sent by the dialling side | frames
+//!            the accepting side sends frames only
 //! frame      length of the body u32 | kind u8 | 0 u8 x 3 |
-//!            crc32c of the 8 bytes before u32 | crc32c of the body u32 | body
+//!            crc32c of the preceding 8 bytes u32 | crc32c of the body u32 | body
 //! ```
 //!
-//! All integers are little-endian. The head has a checksum of its own, so that a damaged length is
-//! never waited for.
+//! All integers are little-endian. The header has its own checksum, so the receiver never waits for a body whose length
+//! is corrupt.
 
 use bytes::Bytes;
 
@@ -18,14 +18,14 @@ use super::limits::{FRAME_BYTES_MAX, GREETING_BYTES_MAX};
 pub const MAGIC: [u8; 8] = *b"ringd-p\n";
 pub const HEAD_BYTES: usize = 16;
 
-/// One frame as it was found.
+/// A received frame whose checksums have been verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
     pub kind: u8,
     pub body: Bytes,
 }
 
-/// Appends a frame of `kind` whose body `write` makes.
+/// Appends a frame of `kind` to `out`. `write` appends the body.
 pub fn put(out: &mut Vec<u8>, kind: u8, write: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.extend_from_slice(&[0; HEAD_BYTES]);
@@ -69,20 +69,20 @@ impl Head {
     }
 }
 
-/// Finds frames in bytes that arrive in any pieces. A frame that lies whole in one piece is a slice
-/// of it; only one that does not is gathered.
+/// Decodes frames from input that arrives in arbitrary chunks. A frame within one chunk is returned as a slice; only a
+/// frame that spans chunks is copied.
 #[derive(Debug)]
 pub struct Frames {
     magic_due: bool,
     length_max: usize,
-    /// The piece that is being read.
+    /// The unread part of the current chunk.
     input: Bytes,
-    /// The beginning of a frame, or of the magic, that went on beyond the last piece.
+    /// The start of a frame, or of the magic, that continues in the next chunk.
     gathered: Vec<u8>,
 }
 
 impl Frames {
-    /// The stream of one who dials begins with the magic.
+    /// A decoder for bytes from the dialling side, which start with the magic.
     pub fn of_dialler() -> Frames {
         Frames {
             magic_due: true,
@@ -96,17 +96,17 @@ impl Frames {
         Frames { magic_due: false, ..Frames::of_dialler() }
     }
 
-    /// The other end is a member now; its frames may be long.
+    /// Raises the frame size limit. Called once the peer is known to be a member.
     pub fn trust(&mut self) {
         self.length_max = FRAME_BYTES_MAX;
     }
 
-    /// The memory that the incomplete frame takes.
+    /// Bytes buffered for the incomplete frame.
     pub fn receiving_bytes(&self) -> usize {
         self.gathered.len()
     }
 
-    /// Hands in what has arrived. To be followed by `next` until it gives none.
+    /// Supplies received bytes. Call `next` afterwards until it returns `None`.
     pub fn feed(&mut self, piece: Bytes) {
         assert!(self.input.is_empty(), "the last piece was not read to its end");
         self.input = piece;
@@ -116,7 +116,7 @@ impl Frames {
     pub fn next(&mut self) -> Result<Option<Frame>, PeerError> {
         if self.magic_due {
             let Some(magic) = self.take(MAGIC.len()) else {
-                // What can never become the magic is not waited for.
+                // Fail early if the bytes so far are not a prefix of the magic.
                 let begun = MAGIC.starts_with(&self.gathered);
                 return if begun { Ok(None) } else { Err(PeerError::NotRingd) };
             };
@@ -145,20 +145,20 @@ impl Frames {
         Head::read(&self.gathered, self.length_max).map(Some)
     }
 
-    /// The next `count` bytes, or none of them while they are not all there.
+    /// Returns the next `count` bytes, or `None` until all of them have arrived.
     fn take(&mut self, count: usize) -> Option<Bytes> {
         if self.gathered.is_empty() && self.input.len() >= count {
             return Some(self.input.split_to(count));
         }
         self.gather(count);
-        // The buffer goes with the frame. Spare capacity that stayed here would keep all of it alive.
+        // Give the whole buffer away: keeping its spare capacity here would keep the entire allocation alive.
         (self.gathered.len() == count).then(|| std::mem::take(&mut self.gathered).into())
     }
 
-    /// Moves bytes of the piece to those that are gathered, until they are `count`.
+    /// Moves input into the buffer until the buffer holds `count` bytes or the input is exhausted.
     fn gather(&mut self, count: usize) {
         let missing = count.saturating_sub(self.gathered.len()).min(self.input.len());
-        // Entries keep their buffer for long, so it gets its exact size once half has come.
+        // Entries keep their buffer for a long time, so allocate the exact size once half of the frame has arrived.
         if missing > 0 && count > HEAD_BYTES && (self.gathered.len() + missing) * 2 >= count {
             self.gathered.reserve_exact(count - self.gathered.len());
         }

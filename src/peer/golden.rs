@@ -1,7 +1,7 @@
-//! The bytes of the peer protocol, held against files: `golden/VERSION.txt` has one line for each kind and form.
+//! Golden-file tests of the peer protocol. `golden/VERSION.txt` has one line for each message kind and form.
 //!
-//! The file of a version that was released never changes: who changes what a member says needs a new version. `UPDATE=1`
-//! writes the file of the newest version, which may change until it is released.
+//! The file of a released version never changes: any change to the wire format needs a new version. `UPDATE=1` rewrites
+//! the file of the newest version, which may change until it is released.
 
 use super::frame::Frames;
 use super::hello::{self, Hello, Query, Refusal, Roster, VERSION, VERSION_MIN};
@@ -178,7 +178,7 @@ fn file(version: u16) -> PathBuf {
     folder.join(format!("{version}.txt"))
 }
 
-/// The lines of a version's file: what it is, and its bytes.
+/// Reads the golden file of a protocol version as a map from message name to bytes.
 pub fn golden(version: u16) -> BTreeMap<String, Vec<u8>> {
     let text = std::fs::read_to_string(file(version)).expect("each version has a file");
     let byte = |hex: &[u8]| {
@@ -198,7 +198,7 @@ fn made(version: u16) -> Vec<(&'static str, Vec<u8>)> {
         codec::encode(&message, version, &mut bytes);
         (name, bytes)
     });
-    // A version leaves out what it does not have.
+    // Messages that the version does not support encode to nothing.
     greetings(version).into_iter().chain(messages).filter(|(_, bytes)| !bytes.is_empty()).collect()
 }
 

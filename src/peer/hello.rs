@@ -1,13 +1,12 @@
-//! Who is there: the first frame of a connection, its answers, and the list of members for one who
-//! joins.
+//! The handshake (a connection's first frame and its responses), and the member list query used by a joining member.
 //!
 //! ```text
 //! kind  body
 //!    1  hello     version u16 | lane u8: 0 urgent, 1 data, 2 bulk | cluster u64 |
 //!                 from u64 | to u64
 //!    2  welcome   version u16
-//!    3  refused   version u16 | reason u8 | what the other end is u64
-//!                 reason 0 its version is another; 1 its cluster is; 2 its member is;
+//!    3  refused   version u16 | reason u8 | the refusing side's own value u64
+//!                 reason 0 version mismatch; 1 cluster ID mismatch; 2 member ID mismatch;
 //!                 3 the sender was removed from the cluster
 //!    4  ping      any u64
 //!    5  pong      the u64 of the ping
@@ -16,12 +15,12 @@
 //!                 count x (length u32 | member as stored, JSON)
 //! ```
 //!
-//! A hello is answered by 2 or 3, a query by 7. An id that is refused is said to the other end, so
-//! that both logs tell what is wrong.
+//! The response to a hello is 2 or 3, and to a query 7. A refusal carries the refusing side's ID, so that the logs on
+//! both sides show the mismatch.
 //!
-//! The version comes first in all of them. Two members use the newest version that both have: the one who dials
-//! greets with its newest; one who does not have that refuses with its own newest, and is greeted again with it. All
-//! that follows on the connection is of the version that was welcome.
+//! Every handshake frame starts with the version. Two members use the newest version that both support: the dialling
+//! side offers its newest; a peer that does not support it refuses with its own newest, and the dialling side retries
+//! with that. The rest of the connection uses the accepted version.
 
 use std::fmt;
 
@@ -35,16 +34,16 @@ use crate::membership::{Cluster, Member};
 use crate::node::Class;
 use crate::raft::NodeId;
 
-/// Newest version of the peer protocol that is spoken here.
+/// The newest peer protocol version that this build supports.
 pub const VERSION: u16 = 3;
 
-/// Oldest version that is spoken here: that of the first release.
+/// The oldest supported peer protocol version, used by the first release.
 pub const VERSION_MIN: u16 = 1;
 
-/// From this version on the one who was dialled says messages on the connection, too.
+/// The first version in which the accepting side can also send messages on a connection.
 pub const BOTH_WAYS: u16 = 2;
 
-/// From this version on members tell their histories and compare checksums.
+/// The first version in which members exchange history claims and compare checksums.
 pub const HISTORIES: u16 = 3;
 
 pub const HELLO: u8 = 1;
@@ -55,29 +54,29 @@ pub const PONG: u8 = 5;
 pub const QUERY: u8 = 6;
 pub const MEMBERS: u8 = 7;
 
-/// A member of a cluster.
+/// Identifies a member: its cluster ID and member ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
     pub cluster: u64,
     pub member: NodeId,
 }
 
-/// What the one who is dialled knows of the cluster.
+/// The cluster state that the accepting side needs to check handshakes and respond to requests.
 #[derive(Clone, Copy, Debug)]
 pub struct Roster<'a> {
     pub own: NodeId,
     pub cluster: &'a Cluster,
-    /// Whether who was removed can be told so (`Node::settled_removal`).
+    /// Whether removed members may be told that they were removed (`Node::settled_removal`).
     pub is_removal_settled: bool,
-    /// Who speaks only an older version is refused: it could not follow the cluster.
+    /// The minimum protocol version. Older peers are refused because they could not follow the cluster.
     pub minimum: u16,
     pub told: Told<'a>,
 }
 
-/// The first thing a member says on a connection.
+/// The handshake request: the first frame that the dialling member sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hello {
-    /// In which the connection is to go on.
+    /// The protocol version proposed for the connection.
     pub version: u16,
     pub cluster: u64,
     pub from: NodeId,
@@ -85,7 +84,7 @@ pub struct Hello {
     pub lane: Class,
 }
 
-/// Why a hello was not welcome. The numbers are what the one is who refuses.
+/// Why a handshake was refused. Each variant carries the refusing side's own version or ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
     Version(u16),
@@ -126,7 +125,7 @@ impl Hello {
         });
     }
 
-    /// The greeting, or why it cannot be taken: an unknown version says other things behind it.
+    /// Decodes a handshake. An unknown version gives a `Refusal`, because its other fields may have another layout.
     pub fn decode(frame: Frame) -> Result<Result<Hello, Refusal>, PeerError> {
         let malformed = PeerError::Malformed { kind: frame.kind };
         let mut body = frame.body;
@@ -139,8 +138,8 @@ impl Hello {
         }
     }
 
-    /// Whether one who knows `roster` may take it. A sender that is not known may have been added
-    /// a moment ago, of which we have not heard yet.
+    /// Checks the handshake against the cluster state. An unknown sender is accepted, because it may have been added by
+    /// a change that this member has not seen yet.
     pub fn judge(&self, roster: Roster<'_>) -> Result<(), Refusal> {
         if self.version < roster.minimum {
             return Err(Refusal::Version(VERSION));
@@ -172,12 +171,13 @@ fn hello(version: u16, body: &mut Bytes) -> Option<Hello> {
     sound.then_some(Hello { version, cluster, from, to, lane })
 }
 
-/// `version` is that of the hello.
+/// Appends the frame that accepts a handshake. `version` is the one the handshake proposed.
 pub fn put_welcome(version: u16, out: &mut Vec<u8>) {
     frame::put(out, WELCOME, |out| out.put_u16_le(version));
 }
 
-/// `version` is that of the hello, unless just that is refused.
+/// Appends the frame that refuses a handshake. It echoes `version`, except that a version mismatch carries the local
+/// version.
 pub fn put_refused(version: u16, refusal: Refusal, out: &mut Vec<u8>) {
     let (reason, what) = match refusal {
         Refusal::Version(version) => (0, version.into()),
@@ -193,7 +193,7 @@ pub fn put_refused(version: u16, refusal: Refusal, out: &mut Vec<u8>) {
     });
 }
 
-/// The answer to a hello or query of `version`.
+/// Decodes the response to a handshake or query that was sent with `version`.
 pub fn read_answer(version: u16, frame: Frame) -> Result<(), PeerError> {
     let malformed = PeerError::Malformed { kind: frame.kind };
     let mut body = frame.body;
@@ -218,7 +218,7 @@ pub fn put_word(kind: u8, word: u64, out: &mut Vec<u8>) {
     frame::put(out, kind, |out| out.put_u64_le(word));
 }
 
-/// The word of a ping or pong.
+/// Decodes the `u64` payload of a ping or pong.
 pub fn read_word(frame: Frame) -> Result<u64, PeerError> {
     let malformed = PeerError::Malformed { kind: frame.kind };
     let mut body = frame.body;
@@ -228,26 +228,26 @@ pub fn read_word(frame: Frame) -> Result<u64, PeerError> {
     }
 }
 
-/// Asks whoever is there which cluster it belongs to.
+/// Asks a peer for its cluster ID and member list.
 #[derive(Debug)]
 pub struct Query {
     version: u16,
     frames: frame::Frames,
-    /// The question as an etcd member understands it.
+    /// Set when the query uses etcd's HTTP protocol.
     of_etcd: Option<MembersQuery>,
 }
 
-/// The answer to a query.
+/// The response to a [`Query`]: the cluster ID and the member list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listing {
     pub cluster: u64,
-    /// The member that answered. 0: an etcd member, which does not say so.
+    /// The ID of the responding member. 0 for an etcd member, which does not report its ID.
     pub member: NodeId,
     pub members: Vec<Member>,
 }
 
 impl Query {
-    /// The query in the newest version, and the bytes to send.
+    /// Creates a query in the newest protocol version. Also returns the bytes to send.
     pub fn new() -> (Query, Vec<u8>) {
         Query::of_version(VERSION)
     }
@@ -258,7 +258,7 @@ impl Query {
         (Query { version, frames: frame::Frames::of_dialled(), of_etcd: None }, out)
     }
 
-    /// What to ask on a new connection after this error: the same in the version that the other end has.
+    /// After a protocol or version mismatch, returns the query to retry on a new connection in the peer's protocol.
     pub fn again(&self, error: &PeerError) -> Option<(Query, Vec<u8>)> {
         if *error == PeerError::Etcd && self.of_etcd.is_none() {
             let (query, _) = Query::new();
@@ -268,7 +268,7 @@ impl Query {
         error.older_version(self.version, VERSION_MIN).map(Query::of_version)
     }
 
-    /// Takes bytes of the answer; gives it when it is whole.
+    /// Processes response bytes. Returns the listing once it is complete.
     pub fn receive(&mut self, piece: Bytes) -> Result<Option<Listing>, PeerError> {
         if let Some(of_etcd) = &mut self.of_etcd {
             let found = of_etcd.receive(piece).map_err(|_| PeerError::Etcd)?;
@@ -290,8 +290,8 @@ impl Query {
     }
 }
 
-/// The version of a query, if it is spoken here. Whoever asks is told, however old it is: it learns why it cannot belong
-/// to the cluster when it greets.
+/// Returns the protocol version of a query, if supported. The cluster's minimum version is not enforced here: a peer
+/// that is too old learns that in its handshake.
 pub fn read_query(frame: Frame) -> Result<u16, Refusal> {
     let mut body = frame.body;
     match (body.try_get_u16_le(), body.is_empty()) {

@@ -1,7 +1,7 @@
-//! One connection from a member: greeting, messages, pongs; or from one who asks for the members.
+//! An inbound peer connection. It handles the handshake, messages and pings, or a member list query.
 //!
-//! It is also the way back to a member that cannot be dialled, or whose address is not known yet. An etcd member is known
-//! by its first bytes; messages for it go on the streams that it has dialled.
+//! It also carries messages back to a member that cannot be dialled, or whose address is not known yet. An etcd member
+//! is recognised by its first bytes; messages to it go on the streams that it has opened.
 
 use bytes::Bytes;
 
@@ -19,12 +19,12 @@ use crate::raft::{NodeId, SnapshotMeta};
 #[derive(Debug)]
 pub struct Inbound {
     frames: Frames,
-    /// With an etcd member.
+    /// Set if the peer is an etcd member.
     etcd: Option<Box<Served>>,
     stage: Stage,
-    /// Answers, which come before what is in the queue.
+    /// Handshake responses, pongs and HTTP responses. They are sent before queued messages.
     output: Vec<u8>,
-    /// Messages for the one who dialled.
+    /// Messages to send to the peer.
     queue: Queue,
     pub(super) claims: Claims,
     has_sent: bool,
@@ -33,34 +33,34 @@ pub struct Inbound {
 
 #[derive(Clone, Copy, Debug)]
 enum Stage {
-    /// Nothing has been said yet.
+    /// No handshake has been received yet.
     Silent,
     Greeted(Hello),
-    /// The last word is in `output`.
+    /// The connection closes once `output` is sent.
     Over,
 }
 
-/// What came of some bytes.
+/// An event decoded from the bytes of an inbound connection.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Arrived {
     Greeting(Hello),
-    /// A greeting that was answered with a refusal; the connection ends after that.
+    /// A handshake that was refused. The connection closes afterwards.
     Refused(Hello, Refusal),
     Message(PeerMessage),
-    /// An etcd member asks the node something, in the name of `etcd::ASKER`.
+    /// A request from an etcd member, to be passed to the node with the sender `etcd::ASKER`.
     Question(PeerMessage),
-    /// The next bytes of the state of an etcd member, for a file.
+    /// The next chunk of a snapshot from an etcd member, to be written to a file.
     Piece(Bytes),
-    /// All of it has come. The node is to be told what it stands for, and `Inbound::conclude` what came of it.
+    /// The snapshot is complete. Pass its metadata to the node, and the node's result to `Inbound::conclude`.
     State(StateOf),
 }
 
-/// What a file with the state of an etcd member stands for.
+/// The metadata of a snapshot received from an etcd member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StateOf {
     pub from: NodeId,
     pub meta: SnapshotMeta,
-    /// The members, which files of etcd up to 3.5 do not have.
+    /// The cluster's members, which the database files of etcd up to 3.5 do not contain.
     pub cluster: Cluster,
 }
 
@@ -78,7 +78,7 @@ impl Inbound {
         }
     }
 
-    /// Who greeted.
+    /// The peer's handshake, if it was accepted.
     pub fn greeting(&self) -> Option<Hello> {
         match self.stage {
             Stage::Greeted(hello) => Some(hello),
@@ -92,7 +92,7 @@ impl Inbound {
         self.greeting().map(|greeting| greeting.from).or(of_etcd)
     }
 
-    /// The bytes of the incomplete message, who says to send it, and whether it is a request in etcd's protocol.
+    /// Returns the size of the incomplete message, its claimed sender, and whether it is a request in etcd's protocol.
     pub(super) fn receiving(&self) -> (usize, Option<NodeId>, bool) {
         match self.etcd.as_ref().map(|etcd| etcd.receiving()) {
             Some((bytes, from)) => (bytes, from, true),
@@ -100,7 +100,7 @@ impl Inbound {
         }
     }
 
-    /// Takes bytes and appends what came of them to `into`. An error ends the connection.
+    /// Decodes received bytes and appends the events to `into`. After an error the connection must be closed.
     pub fn receive(
         &mut self,
         piece: Bytes,
@@ -123,7 +123,7 @@ impl Inbound {
         }
         match self.stage {
             Stage::Over => return Ok(()),
-            // A greeting has a moment in all, however it comes.
+            // The timeout covers the whole handshake, so partial input does not extend it.
             Stage::Silent => {}
             Stage::Greeted(_) => self.heard_us = now_us,
         }
@@ -135,7 +135,7 @@ impl Inbound {
                     self.heard_us = now_us;
                 }
                 Stage::Greeted(hello) => match frame.kind {
-                    // Who does not read gets no more answers.
+                    // Stop responding to a peer that does not read its pongs.
                     hello::PING if self.output.len() > PONGS_BYTES_MAX => {}
                     hello::PING => {
                         hello::put_word(hello::PONG, hello::read_word(frame)?, &mut self.output);
@@ -194,30 +194,30 @@ impl Inbound {
         self.stage = Stage::Over;
     }
 
-    /// The handshake of a ringd member.
+    /// The accepted handshake, if the peer is a ringd member.
     pub(super) fn ringd_greeting(&self) -> Option<Hello> {
         self.greeting().filter(|_| self.etcd.is_none())
     }
 
-    /// Whether messages of `class` for `to` may go back on this connection.
+    /// Whether this connection can carry messages of `class` back to the member `to`.
     pub fn leads_to(&self, to: NodeId, class: Class) -> bool {
         self.greeting().is_some_and(|greeting| {
             (greeting.from, greeting.lane) == (to, class) && greeting.version >= BOTH_WAYS
         })
     }
 
-    /// Puts a message into the queue, and says how many were dropped for it.
+    /// Queues a message. Returns the number of messages dropped because the queue was full.
     pub fn send(&mut self, message: PeerMessage) -> u64 {
         self.has_sent = true;
         self.queue.push(message)
     }
 
-    /// Whether the end of this connection may have cost a message.
+    /// Whether any message was queued here, so that closing the connection may have lost one.
     pub fn has_sent(&self) -> bool {
         self.has_sent
     }
 
-    /// Appends frames, until they are more than `max` bytes. A frame is never cut.
+    /// Appends whole frames to `out`, stopping once at least `max` bytes have been added.
     pub fn take_output(&mut self, max: usize, out: &mut Vec<u8>) {
         let before = out.len();
         out.append(&mut self.output);
@@ -238,21 +238,21 @@ impl Inbound {
         !self.output.is_empty() || !self.queue.is_empty() || self.claims.has_output()
     }
 
-    /// What an etcd member is told without a message from there or for it.
+    /// For an etcd peer, sends stream heartbeats and responds to requests that have completed or timed out.
     pub fn tick_etcd(&mut self, now_us: u64, cluster: &Cluster) {
         if let Some(etcd) = &mut self.etcd {
             etcd.tick(now_us, cluster, &mut self.output);
         }
     }
 
-    /// Answers a question of an etcd member.
+    /// Passes on the node's response to a pending request from an etcd member.
     pub fn hear(&mut self, message: &PeerMessage, keys_of: etcd::KeysOf<'_>) {
         if let Some(etcd) = &mut self.etcd {
             etcd.hear(message, keys_of, &mut self.output);
         }
     }
 
-    /// Answers an etcd member that has sent its state. False: it is not waiting for that.
+    /// Responds to an etcd member's snapshot upload. Returns false if no upload is waiting for a response.
     pub fn conclude(&mut self, is_taken: bool) -> bool {
         let output = &mut self.output;
         self.etcd.as_mut().is_some_and(|etcd| etcd.conclude(is_taken, output))
@@ -263,10 +263,10 @@ impl Inbound {
         matches!(self.stage, Stage::Over) || self.etcd.as_ref().is_some_and(|etcd| etcd.is_over())
     }
 
-    /// An error ends the connection: who greeted pings.
+    /// Checks for an idle timeout; a live peer sends pings. After an error the connection must be closed.
     pub fn tick(&self, now_us: u64) -> Result<(), PeerError> {
         let max_ms = match self.stage {
-            // The member that dialled a stream only listens.
+            // An etcd member only receives on a stream that it has opened.
             Stage::Greeted(_) if self.etcd.is_some() => return Ok(()),
             Stage::Silent if self.etcd.is_some() => {
                 self.etcd.as_ref().map_or(GREETING_TIMEOUT_MS, |etcd| etcd.patience_ms())

@@ -1,4 +1,4 @@
-//! One connection to a member, again and again: back-off, greeting, pings, and what waits for it.
+//! An outbound peer connection across reconnects: backoff, handshake, pings and the send queue.
 //!
 //! ```text
 //! Idle --retry--> Connecting --connected--> Greeting --welcome--> Up
@@ -21,7 +21,7 @@ use crate::node::PeerMessage;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// To be dialled at this time.
+    /// Not connected. The next connection attempt is due at `retry_us`.
     Idle {
         retry_us: u64,
     },
@@ -36,7 +36,7 @@ pub enum State {
     },
 }
 
-/// What a lane has done so far.
+/// Traffic counters of an outbound peer connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
     pub sent_bytes: u64,
@@ -48,19 +48,19 @@ pub struct Counters {
 pub struct Lane {
     hello: Hello,
     state: State,
-    /// Pause before the next attempt.
+    /// Backoff before the next connection attempt.
     retry_ms: u64,
-    /// The last connection was given up on purpose.
+    /// The last connection was closed deliberately, in order to reconnect.
     is_redialled: bool,
     frames: Frames,
-    /// With an etcd member.
+    /// Set if the peer is an etcd member.
     etcd: Option<Dialled>,
     pub ends: Ends,
     queue: Queue,
     pub(super) claims: Claims,
-    /// Greeting and pings, which come before what is in the queue.
+    /// Handshake and ping frames. They are sent before queued messages.
     control: Vec<u8>,
-    /// What an etcd member says to requests.
+    /// Messages for the node, left over from requests on a failed connection to an etcd member.
     said: Vec<PeerMessage>,
     heard_us: u64,
     ping_due_us: u64,
@@ -87,7 +87,7 @@ impl Lane {
         }
     }
 
-    /// The bytes of the incomplete message.
+    /// Bytes buffered for the incomplete message.
     pub(super) fn receiving_bytes(&self) -> usize {
         self.etcd.as_ref().map_or(self.frames.receiving_bytes(), Dialled::receiving_bytes)
     }
@@ -96,7 +96,7 @@ impl Lane {
         self.state
     }
 
-    /// Whether the other end may be dialled now; the lane then waits for `connected` or `failed`.
+    /// Returns true if a connection attempt is due. The caller must then dial, and call `connected` or `failed`.
     pub fn dial(&mut self, now_us: u64) -> bool {
         let due = matches!(self.state, State::Idle { retry_us } if retry_us <= now_us);
         let due = due && self.has_purpose();
@@ -106,7 +106,7 @@ impl Lane {
         due
     }
 
-    /// Tries at once what would be tried later.
+    /// Resets the backoff, so that the next connection attempt is due immediately.
     pub fn hasten(&mut self, now_us: u64) {
         self.retry_ms = RETRY_MIN_MS;
         if let State::Idle { retry_us } = &mut self.state {
@@ -114,21 +114,22 @@ impl Lane {
         }
     }
 
-    /// The other end has refused the version of the greeting, and speaks this one. What waits goes on waiting. Whatever
-    /// else ends a connection, the next greeting is of the newest version again: the other end may have been upgraded.
+    /// Reconnects with the older `version` that the peer named in its refusal. Queued messages are kept. After any
+    /// other disconnect, the handshake offers the newest version again, because the peer may have been upgraded.
     pub fn greet_again(&mut self, version: u16, now_us: u64) {
         self.hello.version = version;
         self.state = State::Idle { retry_us: now_us };
         self.control.clear();
     }
 
-    /// Gives up a working connection for a new one to the same address. Queued messages stay.
+    /// Replaces a working connection with a new one to the same address. Queued messages are kept.
     pub(super) fn dial_again(&mut self, now_us: u64) {
         self.greet_again(self.hello.version, now_us);
         self.is_redialled = true;
     }
 
-    /// The other end is an etcd member. The next greeting is etcd's; after that it may be another one again.
+    /// Reconnects with etcd's protocol, because the peer is an etcd member. This lasts for one connection, since a
+    /// ringd member may replace the peer.
     pub fn greet_as_etcd(&mut self, now_us: u64) {
         self.etcd = Some(Dialled::new(self.hello.lane));
         self.state = State::Idle { retry_us: now_us };
@@ -136,12 +137,14 @@ impl Lane {
         self.counters.dropped += self.queue.clear();
     }
 
-    /// Whether there is something that a connection would be good for: an etcd member is not always asked something.
+    /// Whether a connection is needed. The request connection to an etcd member is opened only when requests are
+    /// queued.
     fn has_purpose(&self) -> bool {
         self.etcd.as_ref().is_none_or(|etcd| etcd.is_stream() || !self.queue.is_empty())
     }
 
-    /// Whether messages can be sent at once. What an etcd member was dialled for only brings some.
+    /// Whether messages can be sent immediately. False for etcd peers, whose streams only carry messages to this
+    /// member.
     pub fn takes_messages(&self) -> bool {
         matches!(self.state, State::Up { .. }) && self.etcd.is_none()
     }
@@ -150,12 +153,12 @@ impl Lane {
         self.etcd.is_some()
     }
 
-    /// Major and minor version of the etcd member that has answered the request for a stream.
+    /// The etcd peer's major and minor version, once it has responded to a stream request.
     pub fn etcd_release(&self) -> Option<(u16, u16)> {
         self.etcd.as_ref()?.release
     }
 
-    /// Moves what an etcd member has said to requests to `into`.
+    /// Moves the messages derived from an etcd peer's HTTP responses to `into`.
     pub fn drain_said(&mut self, into: &mut Vec<PeerMessage>) {
         if let Some(etcd) = &mut self.etcd {
             etcd.asks.drain_to(into);
@@ -163,7 +166,7 @@ impl Lane {
         into.append(&mut self.said);
     }
 
-    /// In which the other end is greeted, and then spoken to.
+    /// The protocol version offered in the handshake and then used on the connection.
     pub fn version(&self) -> u16 {
         self.hello.version
     }
@@ -175,14 +178,14 @@ impl Lane {
         self.control.clear();
         match &mut self.etcd {
             Some(etcd) if etcd.is_stream() => etcd.ask(&self.hello, &mut self.control),
-            // Requests need no greeting.
+            // A connection for HTTP requests needs no handshake.
             Some(_) => self.state = State::Up { since_us: now_us },
             None => self.hello.encode(&mut self.control),
         }
     }
 
-    /// The connection could not be made, or is over. What waited is lost, and whoever needs it says
-    /// it again.
+    /// Handles a failed connection attempt or a closed connection. Drops the queued messages; their senders retry as
+    /// needed.
     pub fn failed(&mut self, now_us: u64) {
         if matches!(self.state, State::Up { .. }) {
             self.retry_ms = RETRY_MIN_MS;
@@ -199,7 +202,8 @@ impl Lane {
         }
     }
 
-    /// Bytes of the other end, whose messages go to `into`. Gives the time that a ping took, in microseconds.
+    /// Decodes received bytes and appends the messages to `into`. If a pong arrived, returns the round-trip time in
+    /// microseconds.
     pub fn receive(
         &mut self,
         piece: Bytes,
@@ -222,7 +226,7 @@ impl Lane {
         let mut round_trip_us = None;
         loop {
             let greeting = matches!(self.state, State::Greeting { .. });
-            // Whoever cannot answer a greeting is something else.
+            // A peer whose handshake response is not a valid frame is not a ringd member.
             let next = self.frames.next();
             let next = if greeting { next.map_err(|_| PeerError::NotRingd)? } else { next? };
             let Some(frame) = next else { return Ok(round_trip_us) };
@@ -243,13 +247,13 @@ impl Lane {
         }
     }
 
-    /// The other end takes what the socket did not take at first. That is a sign of life: a ping waits behind a long
-    /// frame, and so does the answer to it.
+    /// Records that a blocked write made progress. This counts as a sign of life, because a ping, and so its pong, can
+    /// be delayed behind a long frame.
     pub fn progressed(&mut self, now_us: u64) {
         self.heard_us = now_us;
     }
 
-    /// Whether it is to be dialled only to greet again.
+    /// Whether a deliberate reconnect is pending, as opposed to a retry after a failure.
     pub fn greets_again(&self) -> bool {
         let is_other = self.hello.version != VERSION || self.etcd.is_some() || self.is_redialled;
         matches!(self.state, State::Idle { .. }) && is_other
@@ -272,7 +276,7 @@ impl Lane {
             || (self.takes_messages() && self.claims.has_output())
     }
 
-    /// Appends frames, until they are more than `max` bytes. A frame is never cut.
+    /// Appends whole frames to `out`, stopping once at least `max` bytes have been added.
     pub fn take_output(&mut self, max: usize, out: &mut Vec<u8>) {
         let before = out.len();
         out.append(&mut self.control);
@@ -295,7 +299,7 @@ impl Lane {
         self.counters.sent_bytes += (out.len() - before) as u64;
     }
 
-    /// Pings when it is time. An error ends the connection.
+    /// Sends a ping when one is due, and checks for timeouts. After an error the connection must be closed.
     pub fn tick(&mut self, now_us: u64) -> Result<(), PeerError> {
         let silent = |since_us: u64, max_ms: u64| {
             let silent_ms = now_us.saturating_sub(since_us) / 1000;
@@ -325,7 +329,7 @@ impl Lane {
         Ok(())
     }
 
-    /// When `dial` or `tick` has something to do.
+    /// The next time at which `dial` or `tick` must be called.
     pub fn next_deadline_us(&self) -> u64 {
         match self.state {
             State::Idle { .. } if !self.has_purpose() => u64::MAX,
@@ -336,7 +340,7 @@ impl Lane {
             State::Up { .. } if self.etcd.as_ref().is_some_and(Dialled::is_stream) => {
                 self.heard_us + etcd::limits::SILENCE_MS * 1000
             }
-            // While it is asked something, time is looked at in each turn.
+            // The timeout of a pending request is checked in every event-loop iteration.
             State::Up { .. } if self.etcd.is_some() => u64::MAX,
             State::Up { .. } => self.ping_due_us.min(self.heard_us + PING_TIMEOUT_MS * 1000),
         }

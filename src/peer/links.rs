@@ -1,4 +1,4 @@
-//! All lanes to all other members.
+//! The outbound connections to all other members.
 
 use std::collections::BTreeMap;
 
@@ -13,8 +13,8 @@ use crate::raft::NodeId;
 
 const LANES: [Class; 3] = [Class::Urgent, Class::Data, Class::Bulk];
 
-/// One connection of one lane. Each attempt to connect has a number of its own, so that what
-/// happens late to an old socket is told apart.
+/// Identifies an outbound connection. Each connection attempt gets a new number, so that late events from an old socket
+/// can be ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LaneId {
     pub member: NodeId,
@@ -22,16 +22,17 @@ pub struct LaneId {
     pub attempt: u64,
 }
 
-/// A connection to be made.
+/// A request to open a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dial {
     pub id: LaneId,
     pub url: String,
-    /// Which address of the URL's name is meant: another one with each number.
+    /// Selects one of the addresses that the URL's host name resolves to. Successive numbers select different
+    /// addresses.
     pub choice: u64,
 }
 
-/// What is worth a line in the log.
+/// A change of connection state, to be logged and reported to the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     Active {
@@ -57,9 +58,9 @@ pub enum Event {
 struct Link {
     urls: Vec<String>,
     lanes: [(Lane, u64); 3],
-    /// Which address each lane tries.
+    /// The address selector (`Dial::choice`) of each connection.
     choices: [u64; 3],
-    /// The URL at which the member has answered last.
+    /// The URL of the last successful connection to the member.
     reached: Option<String>,
     /// When the connection for urgent messages last broke.
     lost_us: u64,
@@ -73,7 +74,7 @@ pub struct Links {
     events: Vec<Event>,
     /// Connections that are to be closed.
     closing: Vec<LaneId>,
-    /// The oldest version that will do.
+    /// The minimum acceptable protocol version.
     minimum: u16,
 }
 
@@ -89,7 +90,7 @@ impl Links {
         }
     }
 
-    /// Ends connections of versions older than `minimum`, and makes no more of them.
+    /// Closes connections that use a protocol version older than `minimum`, and stops opening such connections.
     pub fn set_minimum(&mut self, minimum: u16, now_us: u64) {
         if self.minimum == minimum {
             return;
@@ -111,7 +112,7 @@ impl Links {
         }
     }
 
-    /// The other members and their addresses, whenever they change.
+    /// Sets the other members and their peer URLs. Call it whenever they change.
     pub fn set_members<'a>(
         &mut self,
         members: impl IntoIterator<Item = (NodeId, &'a [String])>,
@@ -143,7 +144,7 @@ impl Links {
         }
     }
 
-    /// The addresses of this member. To be told after `set_members`.
+    /// Sets this member's peer URLs. Call it after `set_members`.
     pub fn set_own_urls(&mut self, urls: &[String]) {
         for link in self.links.values_mut() {
             link.lanes[Class::Bulk as usize].0.ends.own_urls = urls.join(",");
@@ -182,7 +183,7 @@ impl Links {
         self.links.get(&to).map_or(0, |link| link.lost_us)
     }
 
-    /// Ends the pause between attempts to reach a member.
+    /// Skips the backoff before the next connection attempt to a member.
     pub(super) fn hasten(&mut self, member: NodeId, class: Class, now_us: u64) {
         if let Some(link) = self.links.get_mut(&member) {
             link.lanes[class as usize].0.hasten(now_us);
@@ -204,13 +205,13 @@ impl Links {
         }
     }
 
-    /// The version of the protocol that is spoken with a member, if it is connected and not of etcd.
+    /// The protocol version in use with a member, if it is a connected ringd member.
     pub(super) fn version(&self, to: NodeId) -> Option<u16> {
         let (lane, _) = &self.links.get(&to)?.lanes[Class::Urgent as usize];
         lane.takes_messages().then(|| lane.version())
     }
 
-    /// On which lane a message for a member goes. An etcd member has one for requests.
+    /// Selects the connection for a message. For an etcd member, HTTP requests use the bulk connection.
     pub fn lane_of(&self, to: NodeId, message: &PeerMessage) -> Class {
         let is_request = matches!(
             message,
@@ -224,13 +225,13 @@ impl Links {
         let is_etcd = |class| link.lanes[class as usize].0.is_of_etcd();
         match message {
             _ if is_request && is_etcd(Class::Bulk) => Class::Bulk,
-            // etcd keeps the other stream for appends.
+            // etcd reserves the other stream for appends.
             PeerMessage::Propose { .. } if LANES.into_iter().any(is_etcd) => Class::Urgent,
             _ => message.class(),
         }
     }
 
-    /// What etcd members have said to requests.
+    /// Takes the messages derived from the HTTP responses of etcd members.
     pub fn take_said(&mut self) -> Vec<(NodeId, PeerMessage)> {
         let (mut all, mut said) = (Vec::new(), Vec::new());
         for (&member, link) in &mut self.links {
@@ -240,15 +241,15 @@ impl Links {
         all
     }
 
-    /// Counts messages to a member that were dropped elsewhere.
+    /// Adds messages that were dropped on an inbound connection to the member's drop counter.
     pub fn dropped(&mut self, to: NodeId, class: Class, count: u64) {
         if let Some(link) = self.links.get_mut(&to) {
             link.lanes[class as usize].0.counters.dropped += count;
         }
     }
 
-    /// Puts a message into its lane; for an etcd member, that is the one for requests. A message for a member that is not
-    /// known is dropped.
+    /// Queues a message on the connection for its class, or on the request connection if the peer is an etcd member.
+    /// Drops messages to unknown members.
     pub fn send(&mut self, to: NodeId, message: PeerMessage) {
         if let Some(link) = self.links.get_mut(&to) {
             let is_etcd = link.lanes[Class::Bulk as usize].0.is_of_etcd();
@@ -257,7 +258,7 @@ impl Links {
         }
     }
 
-    /// Moves time: who is to be dialled goes to `dials`.
+    /// Sends pings, checks timeouts, and appends the connection attempts that are due to `dials`.
     pub fn tick(&mut self, now_us: u64, dials: &mut Vec<Dial>) {
         let mut failed = Vec::new();
         for (&member, link) in &mut self.links {
@@ -273,7 +274,7 @@ impl Links {
                 }
                 self.attempts += 1;
                 *attempt = self.attempts;
-                // Each attempt tries the next address; only who has answered there is greeted again there.
+                // Each attempt tries the next address, except that a deliberate reconnect uses the same one.
                 let choice = &mut link.choices[class as usize];
                 if !again {
                     *choice = self.attempts;
@@ -294,7 +295,7 @@ impl Links {
         lanes.map(|(lane, _)| lane.next_deadline_us()).min().unwrap_or(u64::MAX)
     }
 
-    /// The lanes that are up.
+    /// The established connections.
     pub(super) fn lanes_up(&self) -> impl Iterator<Item = (LaneId, &Lane)> {
         let all = self.links.iter().flat_map(|(member, link)| {
             LANES.into_iter().map(move |class| {
@@ -310,7 +311,7 @@ impl Links {
         (*attempt == id.attempt).then_some(lane)
     }
 
-    /// The other end has accepted. False: nobody wants this connection any more.
+    /// Records that the TCP connection is established. Returns false if it is no longer needed.
     pub fn connected(&mut self, id: LaneId, now_us: u64) -> bool {
         let Some(lane) = self.lane(id) else { return false };
         let wanted = matches!(lane.state(), State::Connecting { .. });
@@ -320,14 +321,14 @@ impl Links {
         wanted
     }
 
-    /// The other end takes a part of what had to wait for it.
+    /// Records that a blocked write on this connection made progress.
     pub fn progressed(&mut self, id: LaneId, now_us: u64) {
         if let Some(lane) = self.lane(id) {
             lane.progressed(now_us);
         }
     }
 
-    /// The connection is over, or was never made.
+    /// Handles a closed connection or a failed connection attempt.
     pub fn failed(&mut self, id: LaneId, reason: &str, now_us: u64) {
         let Some(lane) = self.lane(id) else { return };
         let was = lane.state();
@@ -337,7 +338,7 @@ impl Links {
         let is_for_requests = lane.is_of_etcd() && id.lane == Class::Bulk;
         lane.failed(now_us);
         if is_for_requests {
-            // An etcd member ends a connection without requests. Whoever has asked hears of it.
+            // etcd closes idle request connections, so there is nothing to log. A pending request fails by itself.
             return;
         }
         let LaneId { member, lane, .. } = id;
@@ -356,8 +357,8 @@ impl Links {
         }
     }
 
-    /// The host of a member has refused a connection. Returns whether that may be the end of its process: this member
-    /// was connected at the same address before, and has no connection there any more.
+    /// Handles "connection refused" from a member's host. Returns whether the member's process may have exited: the
+    /// same URL was reachable before, and no connection to the member is left.
     pub fn refused(&mut self, dial: &Dial, now_us: u64) -> bool {
         self.failed(dial.id, "connection refused", now_us);
         self.links.get(&dial.id.member).is_some_and(|link| {
@@ -366,8 +367,8 @@ impl Links {
         })
     }
 
-    /// Bytes of the other end, whose messages go to `into`. Gives the round trip of a ping, in microseconds. After an
-    /// error the connection is to be closed.
+    /// Decodes received bytes and appends the messages to `into`. If a pong arrived, returns the round-trip time in
+    /// microseconds. After an error the connection must be closed.
     pub fn receive(
         &mut self,
         id: LaneId,
@@ -418,7 +419,7 @@ impl Links {
                 if let PeerError::Refused(Refusal::Cluster(theirs)) = error
                     && self.links.get(&id.member).is_some_and(|link| link.complain_us <= now_us)
                 {
-                    // etcd's line, which scripts wait for.
+                    // Same text as etcd's log line, because scripts wait for it.
                     tracing::warn!(
                         remote_peer_id = format!("{:x}", id.member.0),
                         remote_peer_cluster_id = format!("{theirs:x}"),
@@ -432,7 +433,7 @@ impl Links {
         received
     }
 
-    /// A ringd member has replaced an etcd member: lanes that still speak etcd's protocol are dialled again.
+    /// Closes the connections that still use etcd's protocol, after a ringd member has replaced an etcd member.
     fn forget_etcd(&mut self, member: NodeId, now_us: u64) {
         let Some(link) = self.links.get_mut(&member) else { return };
         for ((lane, attempt), class) in link.lanes.iter_mut().zip(LANES) {
@@ -443,7 +444,7 @@ impl Links {
         }
     }
 
-    /// Lanes with something to send, the urgent ones first.
+    /// Appends the connections that have output to `into`, urgent ones first.
     pub fn with_output(&self, into: &mut Vec<LaneId>) {
         for lane in LANES {
             for (&member, link) in &self.links {
@@ -469,7 +470,7 @@ impl Links {
         self.closing.drain(..)
     }
 
-    /// Each member, since when its urgent lane is up, and what was sent to it.
+    /// For each member: its ID, since when its urgent connection has been up, and its traffic counters.
     pub fn members(&self) -> impl Iterator<Item = (NodeId, Option<u64>, Counters)> + '_ {
         self.links.iter().map(|(&id, link)| {
             let since = match link.lanes[0].0.state() {

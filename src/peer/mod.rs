@@ -1,37 +1,37 @@
-//! How members talk: the bytes of what they say, and one link to each other member.
+//! The peer transport: the wire protocol, and the connections to the other members.
 //!
-//! A member dials every other one and sends on the connections that it has dialled. On them it receives the answer to
-//! the greeting, pongs and, from version 2 on, messages of a member that has no connection of its own to this one,
-//! because it cannot dial it or does not know its address yet. There are three connections to each member, one for
-//! each [`Class`](crate::node::Class): a *lane*. So an urgent message waits for nothing: not for entries
-//! in the same queue, not for a megabyte that a socket's buffer already holds, and not for the
-//! retransmission of a packet of another lane. One connection with frames cut into pieces would
-//! keep the order of what has not been given to the kernel, and nothing else. The price is four
-//! more sockets to each member.
+//! A member dials every other member and sends on these outbound connections. It receives handshake responses and pongs
+//! on them. From version 2 on it also receives messages there from a peer that cannot dial this member or does not know
+//! its address yet.
+//!
+//! There are three connections to each member, one per [`Class`](crate::node::Class); the code calls each a *lane*. An
+//! urgent message therefore never waits behind queued entries, a megabyte in a socket buffer, or another connection's
+//! retransmitted packet. Multiplexing one connection could only prioritise data that has not reached the kernel yet.
+//! The cost is four more sockets per member.
 //!
 //! ```text
-//! limits.rs  every bound
-//! budget.rs  the memory of incomplete messages on all connections
-//! frame.rs   frames: head, checksums, and finding them again in what arrives
-//! codec.rs   what members say, in bytes
-//! hello.rs   who is there: greeting, its answers, the list of members
-//! claims.rs  to which history each end of a connection belongs
-//! queue.rs   what waits to be sent
-//! lane.rs    one connection to a member: back-off, greeting, pings
-//! inbound.rs one connection from a member
-//! links.rs   all lanes to all members
-//! probe.rs   whether a leader that refuses connections has ended
-//! transport.rs the lanes and the accepted connections together
-//! etcd/      the protocol of etcd members, which is spoken with those who do not know this one
-//! golden/    the bytes of each version of the protocol, held by tests
+//! limits.rs    all limits
+//! budget.rs    the memory budget for incomplete messages on all connections
+//! frame.rs     framing: header, checksums and reassembly
+//! codec.rs     the wire format of messages
+//! hello.rs     the handshake and the member list query
+//! claims.rs    which cluster history each end of a connection belongs to
+//! queue.rs     the send queue
+//! lane.rs      one outbound connection: backoff, handshake, pings
+//! inbound.rs   one inbound connection
+//! links.rs     the outbound connections to all members
+//! probe.rs     detects whether a leader that refuses connections has exited
+//! transport.rs outbound and inbound connections together
+//! etcd/        etcd's peer protocol, used with etcd members
+//! golden/      the bytes of each protocol version, checked by tests
 //! ```
 //!
-//! Invariants: bytes from the network never panic, and cost no more memory than has arrived; a
-//! message reaches the node only from a connection that was greeted by a member of this cluster.
-//! Messages of one class arrive in the order in which they were sent, or not at all. There is one exception: the
-//! first messages on a new connection from here may overtake earlier ones on a connection from there.
+//! Invariants: network input never causes a panic, and memory is allocated only for bytes that have arrived. A message
+//! reaches the node only after a handshake with a member of this cluster. Messages of one class arrive in order or not
+//! at all, with one exception: the first messages on a new outbound connection may overtake earlier ones that were sent
+//! on an inbound connection.
 //!
-//! Knows no sockets, names or clocks: what is to be dialled is handed out, the time is an argument.
+//! This module uses no sockets, DNS or clocks: the caller does the dialling and passes in the time.
 
 mod budget;
 mod claims;
@@ -59,7 +59,7 @@ pub use lane::{Counters, Lane, State};
 pub use links::{Dial, Event, LaneId, Links};
 pub use transport::{Effect, End, Measure, Transport};
 
-/// What makes a connection useless. One line each, to be logged.
+/// An error that closes a peer connection. Each message is one line, for the log.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
     #[error("the other side does not use ringd's peer protocol")]
@@ -74,7 +74,7 @@ pub enum PeerError {
     Refused(Refusal),
     #[error("no message for {0} ms")]
     Silent(u64),
-    /// It is to be dialled again and spoken to as etcd does.
+    /// The caller must reconnect with etcd's protocol.
     #[error("the other end is an etcd member")]
     Etcd,
     #[error("an etcd member has answered with HTTP status {0}")]
@@ -84,8 +84,8 @@ pub enum PeerError {
 }
 
 impl PeerError {
-    /// The version in which to greet again after this answer to a greeting of `greeted`; `minimum` is the oldest that
-    /// will do. It is older each time, so this ends.
+    /// The version to retry with after a handshake was refused because of its version, if that is at least `minimum`.
+    /// Each retry uses an older version, so the retries terminate.
     fn older_version(&self, greeted: u16, minimum: u16) -> Option<u16> {
         match self {
             PeerError::Refused(Refusal::Version(theirs)) => {

@@ -1,9 +1,9 @@
-//! Tells a leader whose process has ended from a path that is interrupted.
+//! Distinguishes a leader whose process has exited from an interrupted network path.
 //!
-//! Both close the leader's connections and refuse new ones. A proxy that restarts, or a firewall that reloads, also
-//! affects the paths to the other voters. So the leader counts as ended only if a majority of the voters is unaffected:
-//! this member has stayed connected to them since before it lost the leader, and they accept a new connection now. The
-//! probe uses the connection for snapshots, which is idle between followers.
+//! In both cases the leader's connections close and new ones are refused. But a restarting proxy or a reloading
+//! firewall also affects the paths to the other voters. So the leader counts as exited only if a quorum of voters is
+//! unaffected: this member has stayed connected to them since before it lost the leader, and they accept a new
+//! connection now. The probe redials the snapshot connection, which is idle between followers.
 
 use super::Links;
 use super::lane::State;
@@ -24,7 +24,8 @@ pub(super) enum Verdict {
 }
 
 impl Probe {
-    /// Begins after the host of `leader` has refused a connection.
+    /// Starts a probe after the leader's host has refused a connection. Returns `None` if too few voters are
+    /// unaffected.
     pub fn begin(links: &mut Links, node: &Node, leader: NodeId, now_us: u64) -> Option<Probe> {
         let lost_us = links.lost_us(leader);
         let is_unaffected = |id: &NodeId| {

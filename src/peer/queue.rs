@@ -1,4 +1,4 @@
-//! What waits to be sent in one lane: first in, first out, bounded in number and bytes.
+//! The send queue of one peer connection: FIFO, limited in messages and bytes.
 
 use std::collections::VecDeque;
 
@@ -18,12 +18,13 @@ impl Queue {
         Queue { class, messages: VecDeque::new(), bytes: 0 }
     }
 
-    /// Returns how many messages were dropped to stay within the bounds: of urgent ones the
-    /// oldest, which are the least worth; of others the new one, since what stands before it makes
-    /// sense without it, and not the other way round.
+    /// Queues a message and returns how many messages were dropped to stay within the limits. An urgent queue drops its
+    /// oldest messages, which matter least. Other queues drop the new message, because later messages depend on earlier
+    /// ones.
     pub fn push(&mut self, message: PeerMessage) -> u64 {
         let mut size = codec::size_bytes(&message);
-        // With a high `--max-request-bytes`, one entry can fill the queue. One such message does not count.
+        // With a high `--max-request-bytes`, one entry can fill the queue, so one such message is exempt from the
+        // limit.
         if size > QUEUE_BYTES_MAX - FORWARDED_BYTES_MAX && self.messages.iter().all(|it| it.1 > 0) {
             size = 0;
         }
@@ -55,7 +56,7 @@ impl Queue {
         self.messages.is_empty()
     }
 
-    /// Drops everything, and says how much it was.
+    /// Drops all messages and returns their number.
     pub fn clear(&mut self) -> u64 {
         self.bytes = 0;
         std::mem::take(&mut self.messages).len() as u64

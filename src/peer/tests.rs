@@ -199,7 +199,7 @@ fn hello(lane: Class) -> Hello {
     Hello { version: VERSION, cluster: 77, from: FROM, to: TO, lane }
 }
 
-/// Hands `stream` over in pieces of `piece` bytes; all that came of it, or the first error.
+/// Feeds `stream` to an inbound connection in chunks of the given size. Returns all events, or the first error.
 fn receive_all(stream: &[u8], piece: usize) -> Result<Vec<Arrived>, PeerError> {
     let cluster = cluster();
     let roster = Roster {
@@ -245,7 +245,7 @@ fn one_of_each() -> Vec<PeerMessage> {
         let message = message().new_tree(&mut runner).unwrap().current();
         let mut bytes = Vec::new();
         codec::encode(&message, VERSION, &mut bytes);
-        // The kind, and the form of a message of Raft, which stands behind the term.
+        // The frame kind and, for a Raft message, the form byte that follows the term.
         let form = if bytes[4] == 16 { bytes[frame::HEAD_BYTES + 8] } else { 0 };
         kinds.insert((bytes[4], form), message);
     }
@@ -261,7 +261,7 @@ fn a_cut_stream_is_waited_for_and_a_cut_body_is_refused() {
             let arrived = receive_all(&stream[..cut], 64).unwrap();
             assert!(!arrived.contains(&Arrived::Message(message.clone())), "{message:?}");
         }
-        // With lengths and checksums that fit, only the fields themselves can tell.
+        // With valid lengths and checksums, only the field decoder can detect the truncation.
         let mut whole = Vec::new();
         codec::encode(&message, VERSION, &mut whole);
         let body = &whole[frame::HEAD_BYTES..];
@@ -294,7 +294,7 @@ fn every_flipped_bit_of_a_stream_is_found() {
     assert_eq!(before.len(), 33);
 }
 
-/// What a checksum lets through: bytes that somebody made on purpose.
+/// Covers deliberately crafted bodies, which a checksum does not catch.
 #[test]
 fn bodies_of_any_bytes_never_panic_and_what_they_mean_survives_another_trip() {
     let kinds = prop_oneof![3 => 16..33u8, 1 => any::<u8>()];
@@ -426,7 +426,7 @@ fn whoever_does_not_belong_here_is_told_why() {
             lane.receive(answer.into(), 0, &mut Vec::new()),
             Err(PeerError::Refused(refusal))
         );
-        // Nothing more is heard from it.
+        // Further input from the refused peer is ignored.
         let mut more = Vec::new();
         codec::encode(
             &PeerMessage::Snapshot(SnapshotMessage::Over { transfer: 1 }),
@@ -514,7 +514,7 @@ fn proposal(id: u64, length: usize) -> PeerMessage {
     PeerMessage::Propose { id, attempt: 0, term: Term(1), kind, entry }
 }
 
-/// Links of member 1 to member 2, with all lanes up.
+/// Creates member 1's links to member 2, with all three connections established.
 fn connected(now_us: u64) -> (Links, Vec<LaneId>) {
     let mut links = Links::new(Identity { cluster: 77, member: FROM });
     let urls = ["http://a:1".to_owned(), "http://b:1".to_owned()];
@@ -586,12 +586,12 @@ fn a_full_queue_keeps_the_newest_urgent_and_the_oldest_of_the_rest_and_counts() 
     links.take_output(ids[1], usize::MAX, &mut out);
     assert_eq!(frames(out).len(), fits);
     assert_eq!(links.members().next().unwrap().2.dropped, 10 + 20);
-    // One message is always taken.
+    // An empty queue accepts a message of any size.
     links.send(TO, proposal(1, QUEUE_BYTES_MAX + 1));
     let mut out = Vec::new();
     links.take_output(ids[1], 1, &mut out);
     assert_eq!(frames(out).len(), 1);
-    // It displaces no other message.
+    // An oversized message does not displace other messages.
     for (id, bytes) in [(1, 10), (2, QUEUE_BYTES_MAX + 1), (3, 10)] {
         links.send(TO, proposal(id, bytes));
     }
@@ -614,7 +614,7 @@ fn a_lane_that_cannot_be_made_is_tried_again_ever_more_slowly_at_the_next_addres
         for dial in dials {
             tried.insert(dial.url.clone());
             links.failed(dial.id, "connection refused", now);
-            // Nothing is kept for who is away.
+            // Messages to a disconnected member are dropped.
             links.send(TO, heartbeat(1));
         }
         pauses.push((links.next_deadline_us() - now) / MS);
@@ -707,7 +707,7 @@ fn pings_measure_and_silence_ends_a_connection() {
     inbound.receive(stream.into(), roster, 0, &mut Vec::new()).unwrap();
     let mut answer = Vec::new();
     inbound.take_output(usize::MAX, &mut answer);
-    // The welcome has been heard already.
+    // Skip the welcome frame, which was already received.
     let mut pong = Bytes::from(answer);
     pong.advance(frame::HEAD_BYTES + 2);
     assert_eq!(links.receive(ids[0], pong, 1_234, &mut Vec::new()), Ok(Some(1_234)));
@@ -720,7 +720,7 @@ fn pings_measure_and_silence_ends_a_connection() {
     assert_eq!(links.drain_closing().collect::<Vec<_>>(), ids[..1]);
     assert_eq!(links.members().next().unwrap().1, None);
     assert!(matches!(links.drain_events().last(), Some(Event::Inactive { .. })));
-    // What still happens to the old sockets is nobody's business.
+    // Late events from the old sockets are ignored.
     links.tick(silent + 100 * MS, &mut dials);
     assert_eq!(dials.len(), 3);
     links.failed(ids[0], "reset", silent + 100 * MS);
@@ -777,7 +777,7 @@ fn a_lane_goes_through_its_states() {
     assert_eq!(lane.counters.dropped, 1);
 }
 
-/// Who dialled and who was dialled, with what each has heard after all is sent.
+/// Sends messages from the accepting side to the dialling side. Returns the accepting side and the received messages.
 fn exchange(version: u16, said: &[PeerMessage]) -> (Inbound, Vec<PeerMessage>) {
     let cluster = cluster();
     let roster = Roster {
@@ -808,13 +808,13 @@ fn exchange(version: u16, said: &[PeerMessage]) -> (Inbound, Vec<PeerMessage>) {
 
 #[test]
 fn who_was_dialled_says_messages_on_the_connection_too() {
-    // Longer than what one who is no member may say.
+    // Larger than the frame limit for non-members.
     let long = proposal(1, GREETING_BYTES_MAX + 1);
     let said = [proposal(2, 10), long, proposal(3, 0)];
     let (inbound, heard) = exchange(VERSION, &said);
     assert_eq!(heard, said);
     assert!(inbound.has_sent() && inbound.leads_to(FROM, Class::Data));
     assert!(!inbound.leads_to(FROM, Class::Urgent) && !inbound.leads_to(TO, Class::Data));
-    // The first release hangs up on whoever does so.
+    // The first release closes the connection if the accepting side sends messages.
     assert!(!exchange(1, &[]).0.leads_to(FROM, Class::Data));
 }

@@ -1,5 +1,5 @@
-//! All connections of a member with others, dialled and accepted: which one carries a message, which ones end, and what
-//! the node learns about them. The shell and the simulator add only sockets.
+//! All peer connections of a member, outbound and inbound. Routes messages, closes connections, and reports their state
+//! to the node. The shell and the simulator add only the sockets.
 //!
 //! After each call, the caller carries out the [`Effect`]s.
 
@@ -17,7 +17,7 @@ use super::{PeerError, Refusal, Roster, StateOf};
 use crate::node::{Claim, Class, History, Node, PeerMessage, SnapshotMessage};
 use crate::raft::{LogIndex, NodeId};
 
-/// Names this member's end of a connection.
+/// Identifies one of this member's peer connections, outbound or inbound.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum End {
     Dialled(LaneId),
@@ -25,7 +25,7 @@ pub enum End {
 }
 
 pub enum Effect {
-    /// The result goes to `connected`, `refused` or `lost`.
+    /// Open a connection, and report the result with `connected`, `refused` or `lost`.
     Dial(Dial),
     /// Close the socket at once.
     Close(End),
@@ -33,14 +33,14 @@ pub enum Effect {
     Finish(End),
     /// Give this message to the node.
     Message(NodeId, PeerMessage),
-    /// A part of an etcd member's state has arrived on an accepted connection.
+    /// A chunk of a snapshot from an etcd member has arrived on the inbound connection with this number.
     Piece(u64, Bytes),
-    /// That state is complete.
+    /// The snapshot from an etcd member on this inbound connection is complete.
     State(u64, StateOf),
     Measured(NodeId, Measure),
 }
 
-/// A fact about another member, for the metrics.
+/// A measurement about a peer, for the metrics.
 pub enum Measure {
     ReceivedBytes(usize),
     SentBytes(usize),
@@ -59,17 +59,17 @@ pub struct Transport {
     budget: Budget,
     last_number: u64,
     effects: VecDeque<Effect>,
-    /// No line about strangers is logged before this time.
+    /// Rate limit: the earliest time at which the next rejected connection may be logged.
     complain_us: u64,
     /// When the next refusal of a peer may be logged.
     refusal_log_us: u64,
-    /// The last removal after which the connections of removed members were closed.
+    /// The index of the last member removal for which connections have been closed.
     ended_after: LogIndex,
-    /// The oldest version of the protocol that will do.
+    /// The minimum acceptable protocol version.
     minimum: u16,
-    /// Under way while it is open whether the leader has ended.
+    /// Set while checking whether the leader's process has exited.
     probe: Option<Probe>,
-    /// The history in the claims that the connections have.
+    /// The local history at the time when the connections' claims were last updated.
     claimed: History,
 }
 
@@ -95,13 +95,13 @@ impl Transport {
         self.effects.pop_front()
     }
 
-    /// When `tick` has to be called at the latest.
+    /// The latest time at which `tick` must be called.
     pub fn next_deadline_ms(&self) -> u64 {
         let deadline_us = self.links.next_deadline_us();
         if deadline_us == u64::MAX { u64::MAX } else { deadline_us.div_ceil(1000) }
     }
 
-    /// The members or their addresses have changed.
+    /// Updates the connections after the members or their peer URLs have changed.
     pub fn set_members(&mut self, node: &Node, now_us: u64) {
         let cluster = &node.applier.cluster;
         cluster.removed().for_each(|id| self.measure(NodeId(id), Measure::IsEtcd(None)));
@@ -111,8 +111,8 @@ impl Transport {
         }
     }
 
-    /// Dials, pings, and closes connections that are silent or no longer allowed. Returns whether the node has learnt
-    /// something, and so needs another turn.
+    /// Dials, pings, and closes connections that timed out or are no longer allowed. Returns whether the node was told
+    /// something and so needs another event-loop iteration.
     pub fn tick(&mut self, node: &mut Node, now_us: u64) -> bool {
         self.renew_claims(node);
         let minimum = node.minimum_peer_version();
@@ -126,7 +126,7 @@ impl Transport {
             inbound.tick_etcd(now_us, &node.applier.cluster);
         }
         self.close_where(node, |_, _, inbound| inbound.tick(now_us).is_err());
-        // Such members dial again, and are told the reason then.
+        // These members will reconnect, and the refused handshake then tells them the reason.
         if std::mem::replace(&mut self.minimum, minimum) != minimum {
             self.close_greeted(node, |_, _, greeting| greeting.version < minimum);
         }
@@ -148,7 +148,7 @@ impl Transport {
         }
     }
 
-    /// Returns whether the leader was found to have ended.
+    /// Evaluates the running probe. Returns whether it found that the leader's process has exited.
     fn judge_probe(&mut self, node: &mut Node, now_us: u64) -> bool {
         let Some(probe) = &mut self.probe else { return false };
         let (leader, verdict) = (probe.leader, probe.judge(&self.links, node));
@@ -167,7 +167,8 @@ impl Transport {
         self.accepted.values().any(|it| it.sender() == Some(member))
     }
 
-    /// Passes on the answers of etcd members, and the failures of requests to them. To be called after sending.
+    /// Passes the responses of etcd members, and the failures of requests to them, on to the node. Call it after
+    /// sending.
     pub fn collect_answers(&mut self, node: &Node) {
         for (from, message) in self.links.take_said() {
             self.take(node, from, message);
@@ -176,7 +177,7 @@ impl Transport {
 
     // Sending.
 
-    /// Queues a message. If no connection from here to the member is up, it goes on one that the member has dialled.
+    /// Queues a message. If the outbound connection to the member is down, uses an inbound connection from that member.
     pub fn send(&mut self, node: &Node, to: NodeId, message: PeerMessage) {
         if to == etcd::ASKER {
             let number = etcd::connection_of(&message);
@@ -188,7 +189,7 @@ impl Transport {
         if self.conclude(&message) {
             return;
         }
-        // No message may leave under a claim that is older than the message.
+        // Update the history claims first: a message must never be sent under an outdated claim.
         if self.claimed != node.history() {
             self.renew_claims(node);
         }
@@ -201,7 +202,7 @@ impl Transport {
         self.links.send(to, message);
     }
 
-    /// Answers the connection on which an etcd member has sent its state, if the message is for one.
+    /// If the message ends a snapshot transfer from an etcd member, sends the HTTP response and returns true.
     fn conclude(&mut self, message: &PeerMessage) -> bool {
         let (transfer, is_taken) = match message {
             PeerMessage::Snapshot(SnapshotMessage::Complete { transfer }) => (transfer, true),
@@ -211,7 +212,7 @@ impl Transport {
         self.accepted.get_mut(transfer).is_some_and(|inbound| inbound.conclude(is_taken))
     }
 
-    /// The connections for which `take_output` has something to do, the urgent ones first.
+    /// The connections that need a call to `take_output`, urgent ones first.
     pub fn with_output(&self) -> Vec<End> {
         let mut lanes = Vec::new();
         self.links.with_output(&mut lanes);
@@ -220,7 +221,7 @@ impl Transport {
         lanes.into_iter().map(End::Dialled).chain(accepted).collect()
     }
 
-    /// Fills the empty `out` with about `max` bytes. To be called until it stays empty.
+    /// Fills the empty `out` with about `max` bytes to send. Call it until `out` stays empty.
     pub fn take_output(&mut self, end: End, max: usize, out: &mut Vec<u8>) {
         let to = match end {
             End::Dialled(id) => {
@@ -242,16 +243,16 @@ impl Transport {
         }
     }
 
-    /// The socket has taken a part of what had to wait for it.
+    /// Records that a blocked write on this connection made progress.
     pub fn progressed(&mut self, end: End, now_us: u64) {
         if let End::Dialled(id) = end {
             self.links.progressed(id, now_us);
         }
     }
 
-    // Connections that begin and end.
+    // Opening and closing connections.
 
-    /// Somebody has dialled. `None` if there are too many connections.
+    /// Registers an inbound connection. Returns `None` if there are too many.
     pub fn accept(&mut self, now_us: u64) -> Option<End> {
         (self.accepted.len() < INBOUND_MAX).then(|| {
             self.last_number += 1;
@@ -260,12 +261,12 @@ impl Transport {
         })
     }
 
-    /// The other side has accepted. False: the connection is no longer wanted.
+    /// Records that an outbound TCP connection is established. Returns false if it is no longer needed.
     pub fn connected(&mut self, id: LaneId, now_us: u64) -> bool {
         self.links.connected(id, now_us)
     }
 
-    /// The host of a member has refused a connection.
+    /// Handles "connection refused" from a member's host. If that member is the leader, probes whether it has exited.
     pub fn refused(&mut self, node: &mut Node, dial: &Dial, now_us: u64) {
         let member = dial.id.member;
         let may_have_ended = self.links.refused(dial, now_us) && !self.has_dialled(member);
@@ -274,7 +275,7 @@ impl Transport {
         }
     }
 
-    /// A connection has failed, or could not be made.
+    /// Handles a failed connection or connection attempt.
     pub fn lost(&mut self, node: &mut Node, end: End, reason: &str, now_us: u64) {
         match end {
             End::Dialled(id) => {
@@ -311,7 +312,8 @@ impl Transport {
 
     // Receiving.
 
-    /// Bytes have arrived. `hint` explains the error if they turn out to be a stranger's. `wall_ms` is the time since 1970.
+    /// Processes received bytes. If they are invalid and the sender is unknown, `hint` is logged instead of the error.
+    /// `wall_ms` is the Unix time.
     pub fn receive(
         &mut self,
         node: &mut Node,
@@ -394,14 +396,15 @@ impl Transport {
                 Arrived::Piece(piece) => self.effects.push_back(Effect::Piece(number, piece)),
                 Arrived::State(state) => self.effects.push_back(Effect::State(number, state)),
                 Arrived::Greeting(new) => {
-                    // The member's earlier connection is over, even if its end was not noticed.
+                    // The new connection replaces the member's earlier one, which may have died unnoticed.
                     self.close_greeted(node, |_, other, older| {
                         other != number && (older.from, older.lane) == (new.from, new.lane)
                     });
                     self.note_connection(node, new.from);
                     if let Some(greeting) = ringd {
                         node.note_release(greeting.from, greeting.version < HISTORIES);
-                        // The member runs again. It is no witness for a probe before it is dialled from here.
+                        // The member is running again. Dial it now: a probe can only use members with an outbound
+                        // connection.
                         self.links.hasten(greeting.from, greeting.lane, now_us);
                         self.renew_claims(node);
                     }
@@ -410,7 +413,7 @@ impl Transport {
                     }
                 }
                 Arrived::Refused(greeting, refusal) => {
-                    // Then the sender is out of date, and nothing is wrong with this member's data.
+                    // In this case the sender's member list is stale, and this member's data is fine.
                     let is_stale = matches!(refusal, Refusal::Member(_))
                         && (!knows(node, greeting.from)
                             || node.applier.cluster.is_removed(greeting.to.0));
@@ -435,7 +438,8 @@ impl Transport {
         received
     }
 
-    /// Passes a message on unless it comes from another history. `claim` is the last one on its connection.
+    /// Passes a message to the node unless the sender belongs to another cluster history. `claim` is the sender's
+    /// latest claim on this connection.
     fn take_admitted(
         &mut self,
         node: &mut Node,
@@ -469,7 +473,7 @@ impl Transport {
         self.effects.push_back(Effect::Measured(member, measure));
     }
 
-    /// A member counts as connected while urgent messages can be sent to it, on whichever connection.
+    /// Updates the metric for a member, which counts as connected while any connection can carry urgent messages to it.
     fn note_connection(&mut self, node: &Node, member: NodeId) {
         let is_connected = self.links.is_up(member, Class::Urgent)
             || self.accepted.values().any(|it| it.leads_to(member, Class::Urgent));
@@ -478,7 +482,7 @@ impl Transport {
         }
     }
 
-    /// Logs why a connection was closed, but not too often.
+    /// Logs why a connection was closed, with a rate limit.
     pub fn complain(&mut self, node: &Node, from: Option<NodeId>, error: &str, now_us: u64) {
         if let Some(from) = from.filter(|from| knows(node, *from)) {
             self.measure(from, Measure::ReceiveFailed);
@@ -494,7 +498,7 @@ impl Transport {
         }
     }
 
-    /// Tells the log and the node what became of the links. Returns whether there was anything to tell.
+    /// Logs connection events and reports them to the node. Returns whether there were any.
     fn report(&mut self, node: &mut Node) -> bool {
         let events: Vec<Event> = self.links.drain_events().collect();
         if events.is_empty() {
@@ -555,7 +559,7 @@ impl Transport {
     }
 }
 
-/// Logs etcd's line for a refused peer. Scripts tell by it that this member's data is not that of the expected member.
+/// Logs etcd's line for a refused peer. Scripts use it to detect that this member's data belongs to a different member.
 fn log_refusal(own: NodeId, hello: &Hello, refusal: Refusal) {
     match refusal {
         Refusal::Member(_) => tracing::warn!(
@@ -599,7 +603,7 @@ fn roster(node: &Node, connection: u64, wall_ms: u64) -> Roster<'_> {
     }
 }
 
-/// Whether it is a member. Strangers can name any ID, and each ID would get its own metrics.
+/// Whether `id` is a cluster member. Guards the metrics: an unknown peer can claim any ID, and each would add a series.
 fn knows(node: &Node, id: NodeId) -> bool {
     node.applier.cluster.member(id.0).is_some()
 }

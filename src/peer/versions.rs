@@ -1,4 +1,4 @@
-//! Members of different releases: a version 1 end that is made of that version's golden bytes, against ours.
+//! Tests of version negotiation, against a version 1 peer simulated from that version's golden bytes.
 
 use super::frame::{self, Frames};
 use super::golden::{FROM, TO, cluster, golden, messages};
@@ -15,7 +15,7 @@ fn roster(cluster: &Cluster, minimum: u16) -> Roster<'_> {
     Roster { own: TO, cluster, is_removal_settled: true, minimum, told: etcd::Told::default() }
 }
 
-/// What the first release answers to the first bytes of a connection.
+/// The first release's response to the first bytes of a connection.
 fn released_answer(stream: &[u8]) -> Vec<u8> {
     let golden = golden(1);
     let version = u16::from_le_bytes([stream[24], stream[25]]);
@@ -84,13 +84,13 @@ fn a_released_member_is_greeted_again_in_its_version_at_the_same_address() {
     }
     let events: Vec<_> = links.drain_events().collect();
     assert!(events.iter().all(|event| matches!(event, Event::Active { .. })), "{events:?}");
-    // What it could not read is not sent; what waited for the second greeting is.
+    // Messages that version 1 does not support are skipped. Messages queued before the second handshake are sent.
     links.send(TO, PeerMessage::Supports { level: 1 });
     links.send(TO, heartbeat(2));
     assert_eq!(kinds(output(&mut links, again[0].id)), [16, 16]);
     assert_eq!(links.members().next().unwrap().2.dropped, 0);
 
-    // It comes back as a newer release.
+    // The peer restarts with a newer release.
     links.failed(again[0].id, "the other side closed the connection", 0);
     let upgraded = dialled(&mut links, RETRY_MIN_MS * 1000);
     let greeting = output(&mut links, upgraded[0].id);
@@ -125,7 +125,7 @@ fn a_released_member_that_dials_is_answered_in_its_version() {
 
 #[test]
 fn the_members_are_told_across_releases() {
-    // We ask a released member.
+    // This release queries a version 1 member.
     let (mut query, request) = Query::new();
     let error = query.receive(released_answer(&request).into()).unwrap_err();
     let (mut query, request) = query.again(&error).expect("it is asked again");
@@ -133,7 +133,7 @@ fn the_members_are_told_across_releases() {
     let listing = query.receive(released_answer(&request).into()).unwrap().expect("all of it");
     assert_eq!((listing.cluster, listing.member, listing.members.len()), (0x77, TO, 2));
     assert!(query.again(&error).is_none(), "there is nothing older");
-    // A released member asks us, whatever the cluster needs of who greets.
+    // A version 1 member queries this release. The cluster's minimum version does not apply to queries.
     let cluster = cluster();
     let mut inbound = Inbound::new(0);
     let request = golden(1)["query"].clone();
@@ -145,7 +145,7 @@ fn the_members_are_told_across_releases() {
 
 #[test]
 fn a_release_that_is_too_old_for_the_cluster_is_refused_on_both_sides() {
-    // It dials.
+    // The old release dials this member.
     let cluster = cluster();
     let mut inbound = Inbound::new(0);
     let mut arrived = Vec::new();
@@ -160,7 +160,7 @@ fn a_release_that_is_too_old_for_the_cluster_is_refused_on_both_sides() {
     assert!(inbound.is_over());
     assert_eq!(answer, golden(VERSION)["refused-version"], "which tells it our version");
 
-    // It is dialled: neither greeted again nor kept.
+    // This member dials the old release: no retry with the old version, and existing connections are closed.
     let urls = ["http://a:1".to_owned()];
     let mut links = links(&urls);
     let first = dialled(&mut links, 0);

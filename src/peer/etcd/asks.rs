@@ -1,9 +1,9 @@
-//! Requests to an etcd member, one after the other on one connection: the leader is asked about leases and promotions,
-//! any member for a hash of its history, and one that is behind is sent the state.
-//! A member that does not know this one yet asks it for no stream, and gets Raft's messages as requests, too.
+//! HTTP requests to an etcd member, sent one at a time on one connection: lease and promotion requests to the leader,
+//! HashKV requests to any member, and snapshots to a lagging member. An etcd member that does not know this member yet
+//! opens no stream to it, so Raft messages are then sent as requests too.
 //!
-//! Messages of the node go in, and messages of the other member come out, as if it had sent them. A question that is
-//! not answered is asked again by the node.
+//! Takes `PeerMessage`s from the node, and turns the HTTP responses into the `PeerMessage`s that a ringd peer would
+//! have sent. The node retries requests that get no response.
 
 use std::fmt::Write as _;
 
@@ -23,10 +23,10 @@ use crate::node::{PeerMessage, Refusal, SnapshotMessage};
 use crate::peer::{Hello, PeerError};
 use crate::version::{MIN_CLUSTER_VERSION, VERSION};
 
-/// A header field that marks our requests. They reach a ringd member that has just replaced an etcd member.
+/// A header that marks requests sent by ringd. A ringd member that has just replaced an etcd member may receive them.
 pub const OF_RINGD: &str = "X-Ringd";
 
-/// What is asked and not answered.
+/// The request that is waiting for its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Open {
     Renewal {
@@ -46,7 +46,7 @@ enum Open {
         attempt: u64,
     },
     Message,
-    /// `sent` of `length` bytes are on their way.
+    /// A snapshot upload, of which `sent` of `length` bytes have been written.
     State {
         transfer: u64,
         sent: u64,
@@ -57,29 +57,29 @@ enum Open {
 #[derive(Debug, Default)]
 pub struct Asks {
     open: Option<Open>,
-    /// Since when nothing has moved, as seen by `tick`.
+    /// The time at which `tick` first ran after the request last made progress.
     since_us: Option<u64>,
     heads: Heads,
-    /// Status and body of the answer that is being read.
+    /// Status and body of the response being read.
     answer: Option<(u16, Body)>,
     content: BytesMut,
-    /// What the other member says.
+    /// Messages for the node, derived from the peer's responses.
     said: Vec<PeerMessage>,
     report_us: u64,
-    /// The state that is being sent is of no use any more, and the request cannot be ended otherwise.
+    /// The snapshot being uploaded is obsolete. Closing the connection is the only way to abort the request.
     is_spoilt: bool,
 }
 
-/// The context of a request, besides its message.
+/// Information about both ends of the connection that is needed to build a request.
 #[derive(Clone, Debug, Default)]
 pub struct Ends {
-    /// The peer URLs of this member, with commas. A member that does not know this one sends its answers there.
+    /// This member's peer URLs, comma-separated. A peer that does not know this member sends its Raft responses there.
     pub own_urls: String,
-    /// Major and minor version of the other member, when it has told them.
+    /// The peer's major and minor version, once it has reported them.
     pub release: Option<(u16, u16)>,
 }
 
-/// A hash of the history, as JSON.
+/// The JSON body of a HashKV response.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct HashKv {
@@ -88,7 +88,7 @@ struct HashKv {
 }
 
 impl Asks {
-    /// Whether the next message may be put.
+    /// Whether `put` can accept another message now.
     pub fn takes_more(&self) -> bool {
         match self.open {
             None => true,
@@ -97,17 +97,17 @@ impl Asks {
         }
     }
 
-    /// Moves what the other member says to `into`.
+    /// Moves the messages derived from the peer's responses to `into`.
     pub fn drain_to(&mut self, into: &mut Vec<PeerMessage>) {
         into.append(&mut self.said);
     }
 
-    /// Appends the request for a message. One that is out of place is left out.
+    /// Appends the HTTP request for a message to `out`. During a snapshot upload, all but the next chunk is ignored.
     pub fn put(&mut self, hello: &Hello, ends: &Ends, message: &PeerMessage, out: &mut Vec<u8>) {
         use SnapshotMessage::{OfferDatabase, Piece, Received};
         if let Some(Open::State { transfer, sent, .. }) = &mut self.open {
             match message {
-                // It may come twice.
+                // The offset check skips duplicate chunks.
                 PeerMessage::Snapshot(Piece { transfer: of, offset, data })
                     if (*of, *offset) == (*transfer, *sent) =>
                 {
@@ -202,7 +202,7 @@ impl Asks {
         }
     }
 
-    /// Takes bytes of the other end. An error ends the connection.
+    /// Processes bytes received from the peer. After an error the connection must be closed.
     pub fn receive(&mut self, piece: Bytes) -> Result<(), PeerError> {
         let mut input = piece;
         while !input.is_empty() {
@@ -236,7 +236,7 @@ impl Asks {
     fn conclude(&mut self, open: Open, status: u16, content: Bytes) {
         let lease_state = |content| match status {
             200 => LeaseState::decode(content).ok(),
-            // There is no such lease, which is final.
+            // The lease does not exist. This result is final.
             404 => Some(LeaseState { ttl: -1, granted: -1, ..LeaseState::default() }),
             _ => None,
         };
@@ -254,17 +254,17 @@ impl Asks {
                 let found = serde_json::from_slice::<HashKv>(&content).ok();
                 found.filter(|_| status == 200).map(|found| PeerMessage::HashKvIs {
                     context,
-                    // etcd 3.5 does not repeat it.
+                    // etcd 3.5 does not echo the revision, so use the requested one.
                     revision,
                     compact_revision: found.compact_revision,
                     hash: found.hash,
-                    // etcd has no hash of users. No revision is 0, so nothing is compared.
+                    // etcd does not hash users. No real auth revision is 0, so the node skips that comparison.
                     auth_revision: 0,
                     users_hash: 0,
                 })
             }
             Open::Message => None,
-            // The node sees a success when it applies the entry.
+            // The node learns of success when it applies the entry.
             Open::Promotion { .. } if status == 200 => None,
             Open::Promotion { id, attempt } => {
                 let refusal = match status {
@@ -286,7 +286,7 @@ impl Asks {
         self.said.extend(message);
     }
 
-    /// The connection is over.
+    /// Resets the state after the connection has closed, and reports an unfinished snapshot transfer as aborted.
     pub fn fail(&mut self) {
         if let Some(Open::State { transfer, .. }) = self.open {
             self.said.push(PeerMessage::Snapshot(SnapshotMessage::Over { transfer }));
@@ -295,7 +295,7 @@ impl Asks {
         *self = Asks { said, ..Asks::default() };
     }
 
-    /// An error ends the connection.
+    /// Checks the pending request for a timeout. After an error the connection must be closed.
     pub fn tick(&mut self, now_us: u64) -> Result<(), PeerError> {
         let Some(open) = self.open else { return Ok(()) };
         let since_us = *self.since_us.get_or_insert(now_us);
@@ -308,7 +308,7 @@ impl Asks {
             && sent == length
             && self.report_us <= now_us
         {
-            // The other member writes to its disk.
+            // The peer is writing the snapshot to disk. Tell the node that the transfer is still alive.
             self.report_us = now_us + REPORT_MS * 1000;
             let waits = SnapshotMessage::Received { transfer, offset: sent };
             self.said.push(PeerMessage::Snapshot(waits));
@@ -317,7 +317,7 @@ impl Asks {
     }
 }
 
-/// Appends the head of a request. Of the further `fields`, those without a value that HTTP allows are left out.
+/// Appends the request line and headers. Skips extra `fields` whose value is empty or not allowed in HTTP.
 pub fn put_request(
     hello: &Hello,
     method: &str,

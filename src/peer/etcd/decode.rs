@@ -1,4 +1,4 @@
-//! Decodes a Raft message of etcd with limited memory.
+//! Decodes etcd's Raft messages with bounded memory.
 //!
 //! An empty entry takes two bytes on the wire and 56 in memory. So repeated fields are counted before anything is
 //! allocated for them.
@@ -33,7 +33,7 @@ pub fn raft_message(bytes: Bytes) -> Result<RaftMessage, Malformed> {
     RaftMessage::decode(bytes).map_err(|_| Malformed)
 }
 
-/// Visits the fields of a protobuf message: the number of each, and all that follows its key.
+/// Calls `visit` for each field of a protobuf message, with the field number and the raw bytes after the key.
 fn each_field(
     mut rest: &[u8],
     mut visit: impl FnMut(u32, &[u8]) -> Result<(), Malformed>,
@@ -65,7 +65,7 @@ mod tests {
         };
         assert!(raft_message(with_voters(64).into()).is_ok());
         assert!(raft_message(with_voters(SNAPSHOT_METADATA_BYTES_MAX).into()).is_err());
-        // Protobuf merges a field that is there more than once.
+        // Protobuf merges repeated occurrences of a message field.
         let part = with_voters(SNAPSHOT_METADATA_BYTES_MAX / 4);
         assert!(raft_message(part.repeat(3).into()).is_err());
     }

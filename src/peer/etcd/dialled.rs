@@ -1,4 +1,5 @@
-//! A connection to an etcd member: a stream, on which only the other end speaks, or one for requests.
+//! An outbound connection to an etcd member: either a stream on which the peer sends Raft messages, or a connection for
+//! HTTP requests.
 
 use bytes::Bytes;
 
@@ -12,13 +13,13 @@ use crate::peer::{Hello, PeerError, Refusal};
 
 #[derive(Debug)]
 pub struct Dialled {
-    /// None: it is for requests.
+    /// `None` if the connection is used for requests.
     stream: Option<Stream>,
     pub asks: Asks,
-    /// Major and minor version of the other end. It tells them even when it refuses a stream.
+    /// The peer's major and minor version. etcd reports them even when it rejects a stream.
     pub release: Option<(u16, u16)>,
     heads: Heads,
-    /// From when the other end has agreed.
+    /// Set once the peer has accepted the stream.
     open: Option<(Body, Reader)>,
 }
 
@@ -32,7 +33,7 @@ impl Dialled {
         self.stream.is_some()
     }
 
-    /// The request on a new connection.
+    /// Appends the HTTP request that opens the stream on a new connection.
     pub fn ask(&mut self, hello: &Hello, out: &mut Vec<u8>) {
         let Some(stream) = self.stream else { return };
         *self = Dialled::new(stream.class());
@@ -43,12 +44,12 @@ impl Dialled {
         self.open.is_some()
     }
 
-    /// The memory that the incomplete message takes.
+    /// Bytes buffered for the incomplete message.
     pub(crate) fn receiving_bytes(&self) -> usize {
         self.open.as_ref().map_or(0, |(_, reader)| reader.receiving_bytes())
     }
 
-    /// Takes bytes of the other end and appends what they say to `into`. An error ends the connection.
+    /// Decodes received bytes and appends the messages to `into`. After an error the connection must be closed.
     pub fn receive(
         &mut self,
         hello: &Hello,

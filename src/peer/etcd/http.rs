@@ -1,14 +1,14 @@
-//! Heads and bodies of HTTP/1.1, as far as etcd's members use them.
+//! The subset of HTTP/1.1 header and body parsing that etcd's peer protocol needs.
 
 use bytes::{Bytes, BytesMut};
 
 use super::limits::{CHUNK_LINE_BYTES_MAX, FIELDS_MAX, HEAD_BYTES_MAX};
 
-/// Bytes that are not HTTP/1.1, or are more than is taken.
+/// The input is not valid HTTP/1.1, or exceeds a size limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Malformed;
 
-/// The head of a request.
+/// The method, path and headers of an HTTP request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
     pub method: String,
@@ -16,7 +16,7 @@ pub struct Request {
     pub fields: Fields,
 }
 
-/// The head of an answer.
+/// The status and headers of an HTTP response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
     pub status: u16,
@@ -38,20 +38,20 @@ impl Fields {
         found.map(|(_, value)| value.trim())
     }
 
-    /// An id, which etcd writes in hexadecimal.
+    /// Parses a header as a member or cluster ID, which etcd writes in hexadecimal.
     pub fn id(&self, name: &str) -> Option<u64> {
         u64::from_str_radix(self.get(name)?, 16).ok()
     }
 }
 
-/// Collects a head that may arrive in pieces.
+/// Buffers HTTP headers, which may arrive in several chunks, until they are complete.
 #[derive(Debug, Default)]
 pub struct Heads {
     gathered: BytesMut,
 }
 
 impl Heads {
-    /// The next request. What follows it goes back to `input`.
+    /// Parses the next request's headers, or returns `None` if they are incomplete. Later bytes stay in `input`.
     pub fn request(&mut self, input: &mut Bytes) -> Result<Option<Request>, Malformed> {
         self.next(input, |bytes| {
             let mut fields = [httparse::EMPTY_HEADER; FIELDS_MAX];
@@ -64,7 +64,7 @@ impl Heads {
         })
     }
 
-    /// The next answer.
+    /// Parses the next response's headers, or returns `None` if they are incomplete. Later bytes stay in `input`.
     pub fn answer(&mut self, input: &mut Bytes) -> Result<Option<Answer>, Malformed> {
         self.next(input, |bytes| {
             let mut fields = [httparse::EMPTY_HEADER; FIELDS_MAX];
@@ -86,7 +86,7 @@ impl Heads {
         self.gathered.extend_from_slice(&input[..room]);
         match parse(&self.gathered)? {
             Some((head, length)) => {
-                // The head ends in this piece: before, it was not whole.
+                // The headers were incomplete before, so they must end in this chunk.
                 let of_input = length.checked_sub(before).ok_or(Malformed)?;
                 *input = input.split_off(of_input);
                 self.gathered.clear();
@@ -101,13 +101,13 @@ impl Heads {
     }
 }
 
-/// Where a body ends, and how far it was read.
+/// Reader for an HTTP body: tracks how the body is delimited and how much is left.
 #[derive(Debug)]
 pub enum Body {
-    /// So many bytes follow.
+    /// The number of bytes left of a body with `Content-Length`.
     Length(u64),
     Chunks(Chunks),
-    /// All until the connection ends.
+    /// The body extends until the connection closes.
     Endless,
 }
 
@@ -119,17 +119,17 @@ pub struct Chunks {
 
 #[derive(Debug, PartialEq, Eq)]
 enum At {
-    /// In the line with the length of a chunk.
+    /// Reading the line with the chunk size.
     Length,
     Data(u64),
-    /// In the line end behind a chunk.
+    /// Reading the line ending after a chunk's data.
     DataEnd,
     Trailer,
     End,
 }
 
 impl Body {
-    /// The body behind a head with these fields.
+    /// Creates the body reader that these headers call for.
     pub fn of(fields: &Fields, is_answer: bool) -> Result<Body, Malformed> {
         if let Some(coding) = fields.get("Transfer-Encoding") {
             let is_known = coding.eq_ignore_ascii_case("chunked");
@@ -151,7 +151,7 @@ impl Body {
         }
     }
 
-    /// The next piece of content. None: the input is used up, or the body is over.
+    /// Returns the next chunk of content, or `None` if the input is exhausted or the body has ended.
     pub fn next(&mut self, input: &mut Bytes) -> Result<Option<Bytes>, Malformed> {
         let some = |piece: Bytes| (!piece.is_empty()).then_some(piece);
         match self {
@@ -196,7 +196,7 @@ impl Chunks {
         Ok(None)
     }
 
-    /// Whether a whole line, without its end, is in `line`.
+    /// Moves input into `self.line`. Returns true once it holds a complete line, without the line ending.
     fn take_line(&mut self, input: &mut Bytes) -> Result<bool, Malformed> {
         let end = input.iter().position(|byte| *byte == b'\n');
         let piece = input.split_to(end.map_or(input.len(), |end| end + 1));
@@ -213,7 +213,7 @@ impl Chunks {
     }
 }
 
-/// The length at the beginning of a chunk; extensions may follow it.
+/// Parses the size line of an HTTP chunk, ignoring chunk extensions.
 fn length_of(line: &[u8]) -> Result<u64, Malformed> {
     let digits = line.split(|byte| *byte == b';').next().unwrap_or_default().trim_ascii();
     let digits = std::str::from_utf8(digits).map_err(|_| Malformed)?;

@@ -1,24 +1,25 @@
-//! etcd's protocol between members, for clusters in which some members are etcd's.
+//! etcd's peer protocol, for clusters with both etcd and ringd members.
 //!
-//! etcd speaks HTTP/1.1. Each member asks every other one for two streams, on which it receives, and sends single
-//! messages and snapshots with POST. ringd's own protocol is tried first: an etcd member answers it with an HTTP error,
-//! and is then spoken to as described here. A member that dials is known by its first bytes.
+//! etcd uses HTTP/1.1. Each member opens two streams to every other member and receives on them. It sends single
+//! messages and snapshots with POST. ringd tries its own protocol first; an etcd member responds with an HTTP error,
+//! and ringd then falls back to this protocol. On inbound connections, the first bytes identify the protocol.
 //!
 //! ```text
-//! limits.rs     every bound
-//! http.rs       heads and bodies of HTTP/1.1
-//! pieces.rs     finds fields again in what arrives in pieces
+//! limits.rs     all limits
+//! http.rs       HTTP/1.1 headers and bodies
+//! chunks.rs     reassembles fields that are split across reads
 //! stream.rs     the frames of both streams
-//! translate.rs  etcd's messages as ringd's, and back
-//! dialled.rs    a stream that this member has asked for
-//! asks.rs       requests to an etcd member: about leases, for hashes, with the state
-//! served.rs     a connection that an etcd member has dialled
-//! questions.rs  what only the node can answer: leases, hashes, promotions
-//! pages.rs      what an etcd member asks for: members, versions
+//! translate.rs  converts between etcd's and ringd's messages
+//! dialled.rs    an outbound connection to an etcd member
+//! client.rs     requests to an etcd member: leases, hashes, snapshots
+//! served.rs     an inbound connection from an etcd member
+//! requests.rs   requests that need the node: leases, hashes, promotions
+//! pages.rs      simple GET endpoints: members, versions
 //! ```
 //!
-//! Invariants: bytes from the network never panic, and cost no more memory than has arrived. Nothing here knows Raft's
-//! rules: the node is told what a member is, and takes care of what etcd does differently (`src/node/foreign.rs`).
+//! Invariants: network input never causes a panic, and memory is allocated only for bytes that have arrived. This
+//! module knows no Raft rules: it tells the node which peers are etcd members, and the node handles etcd's differences
+//! (`src/node/foreign.rs`).
 
 mod asks;
 mod decode;
@@ -40,12 +41,12 @@ pub use pages::{MembersQuery, Told};
 pub use questions::{ASKER, KeysOf, connection_of};
 pub use served::Served;
 
-/// Whether a connection that begins so is made by a client of HTTP/1.1.
+/// Whether a connection's first bytes are the start of an HTTP/1.1 request.
 pub fn is_request(first: &[u8]) -> bool {
     [&b"GET "[..], b"POST ", b"HEAD ", b"PUT "].iter().any(|method| first.starts_with(method))
 }
 
-/// Whether these are the first bytes of an answer of HTTP/1.1.
+/// Whether a connection's first bytes are the start of an HTTP/1.1 response.
 pub fn is_answer(first: &[u8]) -> bool {
     first.starts_with(b"HTTP/1.")
 }

@@ -1,4 +1,4 @@
-//! What etcd members ask for with a simple request: who belongs to the cluster, and which versions are spoken.
+//! The simple GET endpoints that etcd members use, such as the member list and the versions.
 
 use bytes::{Bytes, BytesMut};
 
@@ -8,25 +8,25 @@ use crate::membership::{Cluster, Member};
 use crate::peer::Roster;
 use crate::version::VERSION;
 
-/// What only etcd members are told.
+/// Local state that is needed only for responses to etcd members.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Told<'a> {
     /// Empty if it is not known yet.
     pub cluster_version: &'a str,
     pub is_downgrading: bool,
     pub has_leader: bool,
-    /// Whether this member leads.
+    /// Whether this member is the leader.
     pub leads: bool,
-    /// The newest revision, and the one up to which the history is compacted.
+    /// The current revision and the compaction revision.
     pub revision: i64,
     pub compacted: i64,
-    /// The number of the connection on which it is told.
+    /// The number of the connection on which the request arrived.
     pub connection: u64,
     /// Milliseconds since 1970.
     pub wall_ms: u64,
 }
 
-/// An answer: status, type of the content, and the content.
+/// An HTTP response: status, content type and body.
 pub type Page = (u16, &'static str, Vec<u8>);
 
 const JSON: &str = "application/json";
@@ -43,7 +43,7 @@ pub fn members(cluster: &Cluster) -> Page {
     (200, JSON, format!("[{}]\n", records.join(",")).into_bytes())
 }
 
-/// The page at a path that is asked for with GET.
+/// Returns the response to a GET request for `path`.
 pub fn page(path: &str, roster: Roster<'_>) -> Page {
     let Told { cluster_version, is_downgrading, has_leader, wall_ms, .. } = roster.told;
     let json = |content: String| (200, JSON, content.into_bytes());
@@ -72,7 +72,7 @@ fn date_of(wall_ms: u64) -> String {
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{ms:03}Z")
 }
 
-/// Asks an etcd member who belongs to its cluster.
+/// Fetches the member list from an etcd member.
 #[derive(Debug, Default)]
 pub struct MembersQuery {
     heads: Heads,
@@ -84,7 +84,7 @@ impl MembersQuery {
     pub const REQUEST: &'static [u8] =
         b"GET /members HTTP/1.1\r\nHost: member\r\nConnection: close\r\n\r\n";
 
-    /// Takes bytes of the answer. Gives the cluster's id and its members when all of it is there.
+    /// Processes response bytes. Returns the cluster ID and the members once the response is complete.
     pub fn receive(&mut self, piece: Bytes) -> Result<Option<(u64, Vec<Member>)>, Malformed> {
         let mut input = piece;
         if self.body.is_none() {
@@ -102,7 +102,7 @@ impl MembersQuery {
             }
             self.content.extend_from_slice(&piece);
         }
-        // Where nothing says how long it is, it is as long as it takes to be a list.
+        // Without a declared length, the body is complete once it ends like a JSON list.
         let is_list =
             matches!(body, Body::Endless) && self.content.trim_ascii_end().ends_with(b"]");
         if !body.is_over() && !is_list {

@@ -1,8 +1,8 @@
-//! What an etcd member asks this one and only the node can answer: about leases and for a promotion, if it leads, and for
-//! a hash of its history. The question goes to the node as a message of member 0. Its context is the number of the
-//! connection, and above that the number of the request on it.
+//! Requests from etcd members that need the node: lease requests and promotions (on the leader), and HashKV. Each
+//! request goes to the node as a message from member 0. The message's context holds the connection number in its low
+//! bits and the connection's request number in its high bits.
 //!
-//! Statuses decide what etcd does: 404 says for ever that a lease is gone; after anything else it asks again.
+//! etcd acts on the HTTP status: 404 means that a lease is permanently gone; after any other error etcd retries.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -17,21 +17,21 @@ use crate::node::{PeerMessage, Refusal, change_entry};
 use crate::peer::Roster;
 use crate::raft::{EntryKind, NodeId, Term};
 
-/// In whose name questions are asked.
+/// The placeholder sender ID under which requests from etcd members are passed to the node.
 pub const ASKER: NodeId = NodeId(0);
 
-/// Bits of a context that name the connection.
+/// The number of low bits of a context that hold the connection number.
 const CONNECTION_BITS: u32 = 40;
 
-/// Finds the keys of a lease. `None` if the store is damaged.
+/// Looks up the keys attached to a lease. Returns `None` if the store is corrupt.
 pub type KeysOf<'a> = &'a dyn Fn(i64) -> Option<Vec<Vec<u8>>>;
 
-/// A question without an answer.
+/// A peer request that is waiting for the node's response.
 #[derive(Debug)]
 pub struct Question {
     kind: Kind,
     context: u64,
-    /// As seen by `tick`.
+    /// The time at which `tick` first saw this request.
     since_us: Option<u64>,
 }
 
@@ -49,7 +49,8 @@ struct HashRequest {
     revision: i64,
 }
 
-/// The question in a request, with what the node is to be asked; or the answer, if that is known.
+/// Parses a request into a message for the node, or into `Err` with an immediate response. Returns `None` if the path
+/// is not handled by this module.
 pub fn read(
     request: &Request,
     number: u64,
@@ -118,7 +119,7 @@ fn promotion(id: u64, cluster: &Cluster, context: u64) -> Result<PeerMessage, Pa
     Ok(PeerMessage::Propose { id: context, attempt: 1, term: Term(0), kind, entry })
 }
 
-/// The connection that a message for [`ASKER`] is for.
+/// The number of the connection that a message addressed to [`ASKER`] belongs to.
 pub fn connection_of(message: &PeerMessage) -> Option<u64> {
     context_of(message).map(|context| context % (1 << CONNECTION_BITS))
 }
@@ -134,7 +135,7 @@ fn context_of(message: &PeerMessage) -> Option<u64> {
 }
 
 impl Question {
-    /// The answer, if `message` is one.
+    /// Builds the HTTP response, if `message` is the node's response to this request.
     pub fn answer(&self, message: &PeerMessage, keys_of: KeysOf<'_>) -> Option<Page> {
         if context_of(message) != Some(self.context) {
             return None;
@@ -182,7 +183,7 @@ impl Question {
         }
     }
 
-    /// The answer to a question that shows in the members, or is not answered any more.
+    /// Returns the HTTP response once a promotion is visible in the member list, or once the request has timed out.
     pub fn tick(&mut self, now_us: u64, cluster: &Cluster) -> Option<Page> {
         if let Kind::Promotion { id } = self.kind
             && cluster.member(id).is_some_and(|member| !member.is_learner)

@@ -1,6 +1,6 @@
-//! A connection that an etcd member has dialled: for a stream on which it wants to receive, or for requests.
+//! An inbound connection from an etcd member: either a stream on which that member receives, or HTTP requests.
 //!
-//! Statuses and texts are etcd's, since its members decide by them what to do.
+//! Status codes and texts match etcd's, because etcd members act on them.
 
 use std::fmt::Write as _;
 
@@ -31,18 +31,18 @@ use crate::version::{MIN_CLUSTER_VERSION, VERSION, minor_of};
 pub struct Served {
     heads: Heads,
     stage: Stage,
-    /// Requests that were read to their end.
+    /// The number of fully read requests.
     requests: u64,
-    /// The other end wants the connection closed after the present request.
+    /// The current request has `Connection: close`.
     is_last: bool,
     /// The sender of the last message.
     pub sender: Option<NodeId>,
-    /// The sender that the present request names.
+    /// The sender named in the current request's headers.
     requester: Option<NodeId>,
     cluster: u64,
-    /// Major and minor version of the other end of a stream.
+    /// The major and minor version of the peer that opened the stream.
     release: (u16, u16),
-    /// When the other end of a stream is to hear something at the latest.
+    /// When the next stream heartbeat is due.
     heartbeat_us: u64,
 }
 
@@ -58,22 +58,23 @@ enum Stage {
         bytes_max: usize,
     },
     Stream(Stream),
-    /// The state of the other member arrives. What it stands for comes first.
+    /// Receiving a snapshot: first a Raft message with the metadata, then the data.
     State {
         body: Body,
         head: BytesMut,
         of: Option<Box<StateOf>>,
     },
-    /// The node says what becomes of the state.
+    /// Waiting for the node to accept or reject the snapshot.
     Judged,
-    /// The node is asked something.
+    /// Waiting for the node's response to a request.
     Asked(Question),
-    /// The last word is said.
+    /// The connection closes once its output is sent.
     Over,
 }
 
 impl Served {
-    /// Takes bytes of the other end. Answers go to `out`, and what they say to `into`. An error ends the connection.
+    /// Processes received bytes. Appends HTTP responses to `out` and received events to `into`. After an error the
+    /// connection must be closed.
     pub fn receive(
         &mut self,
         piece: Bytes,
@@ -90,7 +91,7 @@ impl Served {
                     let request = self.heads.request(&mut input).map_err(malformed)?;
                     let Some(request) = request else { return Ok(()) };
                     if request.fields.get(OF_RINGD).is_some() {
-                        // The sender begins again, with our own protocol.
+                        // The sender is a ringd member. Closing makes it reconnect with ringd's protocol.
                         self.stage = Stage::Over;
                         return Ok(());
                     }
@@ -173,13 +174,13 @@ impl Served {
                         into.push(Arrived::Piece(piece));
                     }
                 }
-                // The other end has nothing to say there.
+                // No input is expected in these stages.
                 Stage::Stream(_) | Stage::Judged | Stage::Asked(_) | Stage::Over => return Ok(()),
             }
         }
     }
 
-    /// The memory that the incomplete request takes, and the sender that it names.
+    /// The bytes buffered for the incomplete request, and the sender named in its headers.
     pub(crate) fn receiving(&self) -> (usize, Option<NodeId>) {
         match &self.stage {
             Stage::Body { content, .. } => (content.len(), self.requester),
@@ -188,7 +189,7 @@ impl Served {
         }
     }
 
-    /// The stream that this has become.
+    /// The kind of stream, if the peer has opened one on this connection.
     pub fn stream(&self) -> Option<Stream> {
         match self.stage {
             Stage::Stream(stream) => Some(stream),
@@ -206,12 +207,12 @@ impl Served {
         matches!(self.stage, Stage::Over) || (self.is_last && matches!(self.stage, Stage::Idle))
     }
 
-    /// How long the other end may be silent.
+    /// The idle timeout in the current stage.
     pub fn patience_ms(&self) -> u64 {
         if matches!(self.stage, Stage::Judged) { ANSWER_MS } else { IDLE_MS }
     }
 
-    /// Answers who has sent its state. False: nobody waits for that.
+    /// Responds to a snapshot upload. Returns false if no upload is waiting for a response.
     pub fn conclude(&mut self, is_taken: bool, out: &mut Vec<u8>) -> bool {
         if !matches!(self.stage, Stage::Judged) {
             return false;
@@ -225,7 +226,7 @@ impl Served {
         true
     }
 
-    /// Answers a question, if `message` is what the node says to it.
+    /// Responds to the pending request, if `message` is the node's response to it.
     pub fn hear(&mut self, message: &PeerMessage, keys_of: KeysOf<'_>, out: &mut Vec<u8>) {
         if let Stage::Asked(question) = &self.stage
             && let Some(page) = question.answer(message, keys_of)
@@ -235,7 +236,7 @@ impl Served {
         }
     }
 
-    /// Appends a message for the other end of a stream. One that etcd has no word for is left out.
+    /// Appends a message to the stream. Skips messages that have no etcd equivalent.
     pub fn put(&self, hello: &Hello, message: &PeerMessage, out: &mut Vec<u8>) {
         if let Some(stream) = self.stream()
             && let Some(message) = translate::send(hello.to, hello.from, self.release, message)
@@ -244,7 +245,8 @@ impl Served {
         }
     }
 
-    /// Keeps the other end from giving up a stream on which there is nothing to say, or a question.
+    /// Sends a heartbeat on a stream when one is due, and responds to a pending request that has completed or timed
+    /// out.
     pub fn tick(&mut self, now_us: u64, cluster: &Cluster, out: &mut Vec<u8>) {
         if let Stage::Asked(question) = &mut self.stage
             && let Some(page) = question.tick(now_us, cluster)
@@ -322,7 +324,7 @@ impl Served {
         }
     }
 
-    /// A message that came by itself.
+    /// Handles a single Raft message sent with `POST /raft`.
     fn take(
         &mut self,
         request: &Request,
@@ -333,9 +335,9 @@ impl Served {
         let release = check(&request.fields, roster)?;
         let unreadable = || pages::text(400, "error unmarshalling raft message");
         let message = decode::raft_message(content).map_err(|_| unreadable())?;
-        // A message that is passed on still names its first sender, which may be a ringd member.
+        // A forwarded message still names its original sender, which may be a ringd member.
         let from = NodeId(request.fields.id("X-Server-From").unwrap_or(message.from));
-        // Not 403: an etcd member that hears it ends for ever.
+        // Not 403: an etcd member that receives 403 shuts down permanently.
         if message.to != roster.own.0 || from == NodeId(0) || from == roster.own {
             return Err(pages::text(412, "to field mismatch"));
         }
@@ -350,7 +352,8 @@ impl Served {
     }
 }
 
-/// What a state stands for, from the message before it; none while that is not whole. The rest of `piece` is content.
+/// Parses the snapshot metadata from the Raft message at the start of the body. Returns `None` while that message is
+/// incomplete. The bytes left in the input are snapshot data.
 fn state_of(head: &mut BytesMut, piece: &mut Bytes, own: NodeId) -> Result<Option<StateOf>, Page> {
     let unreadable = || pages::text(400, "failed to decode raft message");
     let mut gather = |length: usize, head: &mut BytesMut| {
@@ -390,7 +393,7 @@ fn state_of(head: &mut BytesMut, piece: &mut Bytes, own: NodeId) -> Result<Optio
     Ok(Some(StateOf { from, meta, cluster: known.cluster }))
 }
 
-/// Makes the checks that etcd makes of each stream and message. Returns the release of the sender.
+/// Checks version and cluster ID headers, as etcd does for each stream and message. Returns the sender's version.
 fn check(fields: &Fields, roster: Roster<'_>) -> Result<(u16, u16), Page> {
     let incompatible = || pages::text(412, "incompatible version");
     let release = release(fields).ok_or_else(incompatible)?;
@@ -411,7 +414,7 @@ pub fn release(fields: &Fields) -> Option<(u16, u16)> {
     minor_of(fields.get("X-Server-Version")?)
 }
 
-/// Tells the node about the etcd member that has sent these fields.
+/// The messages that tell the node the version and quirks of the etcd member that sent these headers.
 pub(super) fn introduce(
     release: (u16, u16),
     fields: &Fields,
@@ -445,7 +448,7 @@ fn put_page((status, kind, content): Page, cluster: u64, out: &mut Vec<u8>) {
     out.extend_from_slice(&content);
 }
 
-/// Text that is appended to bytes, which cannot fail.
+/// Adapts a byte vector to `fmt::Write`. Writing cannot fail.
 struct Text<'a>(&'a mut Vec<u8>);
 
 impl std::fmt::Write for Text<'_> {

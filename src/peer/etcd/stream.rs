@@ -1,15 +1,15 @@
-//! The frames of the two streams. Integers are big-endian.
+//! The frame formats of etcd's two peer streams. Integers are big-endian.
 //!
 //! ```text
-//! message  length u64 | message, again and again
+//! message  length u64 | message, repeated
 //! msgapp   type u8, then
-//!            0  nothing: a heartbeat of the link
+//!            0  no payload: a link heartbeat
 //!            1  count u64 | count x (length u64 | entry) | commit u64:
-//!               an append that goes on where the last one ended
+//!               an append that continues where the previous one ended
 //!            2  length u64 | message: an append
 //! ```
 //!
-//! On the first one, a heartbeat without sender and receiver stands for one of the link.
+//! On the message stream, a Raft heartbeat without sender and receiver is a link heartbeat.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -20,15 +20,15 @@ use super::pieces::Pieces;
 use crate::etcd::messages::{Entry, RaftMessage, kind};
 use crate::node::Class;
 
-/// Bytes that no etcd member sends.
+/// The input is not valid in etcd's peer protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Malformed;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stream {
-    /// All but appends.
+    /// Carries all messages except appends.
     Message,
-    /// Appends.
+    /// Carries appends.
     MsgApp,
 }
 
@@ -37,7 +37,7 @@ const ENTRIES: u8 = 1;
 const WHOLE: u8 = 2;
 
 impl Stream {
-    /// The one for messages of a class. Snapshots have none.
+    /// The stream that carries messages of this class. Snapshots use no stream.
     pub fn of(class: Class) -> Option<Stream> {
         match class {
             Class::Urgent => Some(Stream::Message),
@@ -68,7 +68,7 @@ impl Stream {
         message.encode(out).expect("a vector grows");
     }
 
-    /// Says that the link is alive.
+    /// Appends a link heartbeat, which keeps the stream from timing out.
     pub fn put_heartbeat(self, out: &mut Vec<u8>) {
         match self {
             Stream::Message => {
@@ -79,7 +79,7 @@ impl Stream {
     }
 }
 
-/// What is read next.
+/// The field that the reader expects next.
 #[derive(Debug)]
 enum Next {
     Kind,
@@ -91,7 +91,7 @@ enum Next {
     Commit,
 }
 
-/// Reads one stream.
+/// Decodes the Raft messages of one stream.
 #[derive(Debug)]
 pub struct Reader {
     stream: Stream,
@@ -99,7 +99,7 @@ pub struct Reader {
     next: Next,
     entries: Vec<Entry>,
     entry_bytes: usize,
-    /// Term and last index of the append before.
+    /// Term and last index of the previous append.
     term: u64,
     index: u64,
 }
@@ -117,7 +117,7 @@ impl Reader {
         }
     }
 
-    /// How a frame begins.
+    /// The first field of each frame on this stream.
     fn first(stream: Stream) -> Next {
         match stream {
             Stream::Message => Next::Length,
@@ -125,12 +125,12 @@ impl Reader {
         }
     }
 
-    /// The memory that the incomplete message takes.
+    /// Bytes buffered for the incomplete message.
     pub fn receiving_bytes(&self) -> usize {
         self.pieces.gathered_bytes() + self.entry_bytes + self.entries.len() * size_of::<Entry>()
     }
 
-    /// Hands in what has arrived. To be followed by `next` until it gives none.
+    /// Supplies received bytes. Call `next` afterwards until it returns `None`.
     pub fn feed(&mut self, piece: Bytes) {
         self.pieces.feed(piece);
     }
@@ -145,7 +145,7 @@ impl Reader {
         }
     }
 
-    /// Reads one field. None: it has not arrived. A message comes with its last field.
+    /// Reads one field. Returns `None` if the field has not arrived, and `Some(Some(_))` if it completes a message.
     fn step(&mut self) -> Result<Option<Option<RaftMessage>>, Malformed> {
         self.next = match self.next {
             Next::Kind => {

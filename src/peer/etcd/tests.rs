@@ -1,4 +1,4 @@
-//! etcd's bytes, what becomes of them, and what is answered. Where etcd's own bytes are quoted, they were seen on live
+//! Tests of etcd's peer protocol: decoding, translation and responses. Literal etcd bytes were captured from live
 //! members.
 
 use bytes::Bytes;
@@ -60,9 +60,9 @@ fn change(index: u64) -> Entry {
     Entry { kind: EntryKind::ConfChange, data, ..normal(index) }
 }
 
-/// All that has a word in both protocols.
+/// One Raft message of each kind that exists in both protocols.
 fn said() -> Vec<Said> {
-    // Votes of etcd do not say what is committed.
+    // etcd's vote messages carry no commit position.
     let (last, committed) = (at(8, 3), LogPosition::default());
     vec![
         Said::PreVoteRequest { last, committed },
@@ -171,13 +171,13 @@ fn appends_that_go_on_where_the_last_one_ended_are_complete() {
     }
 }
 
-/// What etcd 3.7 and 3.6 send for the same.
+/// The expected bytes are those that etcd 3.7 and 3.6 send.
 #[test]
 fn a_heartbeat_of_the_link_has_the_bytes_of_etcd_and_never_reaches_raft() {
     let mut out = Vec::new();
     Stream::Message.put_heartbeat(&mut out);
     assert_eq!(out, [0, 0, 0, 0, 0, 0, 0, 2, 8, 8]);
-    // 3.6 writes fields that are 0, and a snapshot without content.
+    // etcd 3.6 also writes zero-valued fields and an empty snapshot.
     let old = [8, 8, 16, 0, 24, 0, 32, 0, 40, 0, 48, 0, 64, 0, 74, 8, 18, 6, 10, 0, 16, 0, 24, 0];
     out.extend_from_slice(&(old.len() as u64).to_be_bytes());
     out.extend_from_slice(&old);
@@ -192,7 +192,7 @@ fn announced_lengths_are_bounded_and_cost_no_memory() {
     assert_eq!(read(Stream::MsgApp, &[&[1][..], &long].concat(), 9), Err(Malformed));
     assert_eq!(read(Stream::MsgApp, &[3], 1), Err(Malformed));
     assert_eq!(read(Stream::Message, &(MESSAGE_BYTES_MAX as u64).to_be_bytes(), 8), Ok(vec![]));
-    // Contexts of other lengths would end a leader.
+    // A context of any other length would crash a leader.
     let odd = RaftMessage {
         kind: kind::HEARTBEAT,
         from: FROM.0,
@@ -217,7 +217,7 @@ fn head(path: &str, change: (&str, &str)) -> Vec<u8> {
     format!("{path} HTTP/1.1\r\nHost: m:2380\r\n{fields}\r\n").into_bytes()
 }
 
-/// What is answered, and what arrives.
+/// Serves a request. Returns the response text and the received events.
 fn ask(request: &[u8]) -> (String, Vec<Arrived>) {
     let cluster = cluster();
     let (mut served, mut out, mut into) = (Served::default(), Vec::new(), Vec::new());
@@ -483,7 +483,7 @@ fn questions() -> Vec<PeerMessage> {
     ]
 }
 
-/// A connection that waits for an answer, and its request as an etcd member would send it.
+/// Returns a connection with a pending request for `message`, and that request as an etcd member would send it.
 fn request_of(message: &PeerMessage) -> (Dialled, Vec<u8>) {
     let hello = Hello { version: VERSION, cluster: CLUSTER, from: FROM, to: TO, lane: Class::Bulk };
     let ends = Ends { own_urls: "http://a:1".to_owned(), release: Some((3, 7)) };
@@ -502,7 +502,7 @@ fn a_question_without_an_answer_does_not_block_the_next_ones_for_long() {
     assert!(dialled.asks.tick(10_000_000).is_err());
 }
 
-/// Changed, cut and random bytes. `RINGD_FUZZ_ROUNDS` says how many.
+/// Fuzzes with mutated, truncated and random input. `RINGD_FUZZ_ROUNDS` sets the number of rounds.
 #[test]
 fn no_bytes_cause_a_panic() {
     let rounds = std::env::var("RINGD_FUZZ_ROUNDS").ok().and_then(|text| text.parse().ok());

@@ -1,12 +1,12 @@
-//! etcd's messages as ringd's, and back.
+//! Converts between etcd's and ringd's Raft messages.
 //!
-//! What etcd has no word for, and what the other side makes of that:
+//! Differences in etcd's protocol, and how they are handled:
 //!
-//! - A proposal and a question for a read index have no term. Here they get term 0, for which the node puts its own.
-//! - A proposal is never refused: it is lost in silence.
-//! - Votes do not tell what is committed.
-//! - The context of a read is one word, which leaders up to 3.6 also put into their heartbeats. ringd sends the sum of
-//!   its incarnation and its context; the node subtracts the incarnation from the answer.
+//! - Proposals and ReadIndex requests have no term. They get term 0, which the node replaces with its own term.
+//! - A proposal is never rejected: it is dropped silently.
+//! - Vote messages carry no commit position.
+//! - A read's context is one `u64`, which leaders up to 3.6 also put into their heartbeats. ringd sends the sum of its
+//!   incarnation and its context; the node subtracts the incarnation from the response.
 
 use bytes::Bytes;
 
@@ -16,13 +16,14 @@ use crate::etcd::messages::{self, RaftMessage, kind};
 use crate::node::PeerMessage;
 use crate::raft::{Body, Entry, LogIndex, LogPosition, Message, NodeId, Term};
 
-/// Context of a vote that the leader has asked for.
+/// The context of a vote request that is part of a leadership transfer.
 const TRANSFER: &[u8] = b"CampaignTransfer";
 
-/// Takes the place of the incarnation in what etcd members say about reads.
+/// The placeholder incarnation in ReadIndex messages from etcd members.
 const OF_ETCD: u64 = 0;
 
-/// Appends what `message` of the member `from` says to `into`. Kinds that ringd does not need are passed over.
+/// Converts an etcd message from member `from` and appends the result to `into`. Ignores kinds that ringd does not
+/// need.
 pub fn receive(
     from: NodeId,
     to: NodeId,
@@ -62,7 +63,7 @@ pub fn receive(
         kind::HEARTBEAT => Body::Heartbeat { commit: LogIndex(commit), round: round_of(&context)? },
         kind::HEARTBEAT_RESPONSE => Body::HeartbeatResponse { round: round_of(&context)? },
         kind::TIMEOUT_NOW => Body::TimeoutNow,
-        // A former leader passes questions on. The member that asked will ask again.
+        // A former leader forwards ReadIndex requests. Drop them: the original sender will retry.
         kind::READ_INDEX if message.from != from.0 => return Ok(()),
         kind::READ_INDEX => {
             Body::ReadIndex { incarnation: OF_ETCD, context: question_of(&message.entries)? }
@@ -78,7 +79,7 @@ pub fn receive(
     Ok(())
 }
 
-/// A context of a heartbeat: none while no read waits.
+/// Decodes a heartbeat's context as a round number. The context is empty (round 0) while no read is pending.
 fn round_of(context: &[u8]) -> Result<u64, Malformed> {
     match context {
         [] => Ok(0),
@@ -100,7 +101,7 @@ fn question(incarnation: u64, context: u64) -> Vec<messages::Entry> {
     vec![messages::Entry { data, ..Default::default() }]
 }
 
-/// The same for an etcd member with this major and minor version. None: etcd has no word for it.
+/// Converts a message for an etcd member with this major and minor version. Returns `None` if etcd has no equivalent.
 pub fn send(
     from: NodeId,
     to: NodeId,
@@ -175,7 +176,7 @@ pub fn send(
             entries: question(*incarnation, *context),
             ..empty
         },
-        // The state travels by itself.
+        // Snapshots are sent in a separate HTTP request.
         Body::Snapshot { .. } => return None,
     })
 }
