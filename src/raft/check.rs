@@ -1,10 +1,10 @@
-//! The expensive invariants of one member. For tests and the simulator, after every step.
+//! Expensive invariant checks for one member. Tests and the simulator run them after every step.
 
 use super::Raft;
 use super::types::{LogIndex, Role};
 
 impl Raft {
-    /// What is wrong inside, if anything.
+    /// Describes the first broken internal invariant, if any.
     pub fn complaint(&self) -> Option<&'static str> {
         let last = self.log.last().index;
         if let Some(complaint) = self.log.complaint() {

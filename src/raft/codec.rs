@@ -1,6 +1,5 @@
-//! The byte form of what this module puts into entries and what its caller keeps of it:
-//! configuration changes and configurations. Entries with them are on disks and on the wire, so the
-//! first byte is a version.
+//! The binary encoding of configuration changes (stored in entries) and configurations (stored by the caller). Both are
+//! written to disk and sent to peers, so the first byte is a format version.
 //!
 //! ```text
 //! ConfChange     version 1 | transition u8 | steps u8 | steps x (kind u8, id u64 LE) |

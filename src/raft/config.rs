@@ -1,47 +1,45 @@
-//! The settings of a member, and all limits of this module with their origin.
+//! A member's Raft settings, and all limits of this module with their origin.
 
 use super::types::NodeId;
 
 #[derive(Clone, Debug)]
 pub struct Config {
     pub id: NodeId,
-    /// Ticks without a leader after which a follower campaigns, at least; the real timeout of each
-    /// wait lies in `election_ticks..2 * election_ticks`. Also the interval of CheckQuorum and the
-    /// patience of a leadership transfer.
+    /// The minimum election timeout, in ticks. Each actual timeout is drawn from `election_ticks..2 * election_ticks`.
+    /// Also the CheckQuorum interval and the timeout of a leadership transfer.
     pub election_ticks: u32,
     /// Ticks between two heartbeats of a leader.
     pub heartbeat_ticks: u32,
-    /// Makes the randomized timeouts, with id and incarnation. The same seed and inputs give the
-    /// same outputs.
+    /// Seeds the randomized timeouts, together with `id` and `incarnation`. The same seed and inputs give the same
+    /// outputs.
     pub seed: u64,
-    /// Differs at each start of the process, so that answers to reads of an earlier life are told
-    /// apart.
+    /// Must differ at each process start, so that ReadIndex responses meant for an earlier run can be ignored.
     pub incarnation: u64,
-    /// Hand out committed entries before they are durable here (they are durable on a quorum). A
-    /// caller whose durable state gets ahead of its own log by this has to start with a log that
-    /// begins at that state, as after a snapshot: the log's own end is of no use any more.
+    /// Return committed entries for applying before they are durable locally (they are durable on a quorum). If the
+    /// caller's durable state gets ahead of its log this way, it must restart with a log that begins at that state, as
+    /// after a snapshot, and discard the old log.
     pub apply_unpersisted: bool,
-    /// Bytes of entries in one `Append`. A single entry may be larger.
+    /// Maximum bytes of entries in one `Append`. A single entry may be larger.
     pub append_bytes_max: usize,
-    /// `Append`s on the way to one follower.
+    /// Maximum number of in-flight `Append`s per follower.
     pub inflight_appends_max: usize,
-    /// Bytes of entries on the way to one follower. One `Append` is always allowed.
+    /// Maximum bytes of in-flight entries per follower. One `Append` is always allowed.
     pub inflight_bytes_max: usize,
-    /// Bytes of entries not yet committed, above which a leader refuses proposals. One entry is
-    /// always allowed.
+    /// The leader rejects proposals that would raise its uncommitted entries above this many bytes. One entry is always
+    /// allowed.
     pub uncommitted_bytes_max: usize,
-    /// Bytes of committed entries in one `Ready`. A single entry may be larger.
+    /// Maximum bytes of committed entries in one `Ready`. A single entry may be larger.
     pub committed_bytes_max: usize,
-    /// Bytes of log in memory up to which `compact` spares what a follower needs after the snapshot
-    /// it is being sent.
+    /// While the in-memory log is at most this many bytes, `compact` keeps the entries that a follower will need after
+    /// the snapshot it is receiving.
     pub log_bytes_max: usize,
-    /// Reads waiting for an answer.
+    /// Maximum number of pending ReadIndex requests.
     pub reads_max: usize,
 }
 
 impl Config {
-    /// Defaults for member `id`; times are etcd's (heartbeat 100 ms, election 1000 ms) at a tick of
-    /// 100 ms.
+    /// The default settings for member `id`. With a 100 ms tick, the timeouts equal etcd's (heartbeat 100 ms, election
+    /// 1000 ms).
     pub fn new(id: NodeId) -> Config {
         Config {
             id,
@@ -80,22 +78,18 @@ pub mod limits {
     /// etcd's `maxSizePerMsg` is 1 MiB: one message keeps a 1 Gbit/s link busy for 8 ms, below a
     /// heartbeat interval.
     pub const APPEND_BYTES_MAX: usize = 1 << 20;
-    /// A window of 256 messages covers 100 ms of round trip at one message each 0.4 ms. etcd's is
-    /// 512.
+    /// 256 in-flight messages cover a 100 ms round trip at one message every 0.4 ms. etcd allows 512.
     pub const INFLIGHT_APPENDS_MAX: usize = 256;
-    /// 16 MiB covers 1 Gbit/s times 128 ms, and bounds what a follower that does not answer costs
-    /// in its buffers.
+    /// 16 MiB covers a 128 ms round trip at 1 Gbit/s, and limits the buffer memory spent on an unresponsive follower.
     pub const INFLIGHT_BYTES_MAX: usize = 16 << 20;
-    /// Some seconds of a disk at its slowest; beyond, clients do better to hear an error than to
-    /// wait.
+    /// A few seconds of writes on a very slow disk. Beyond that, an error serves clients better than waiting.
     pub const UNCOMMITTED_BYTES_MAX: usize = 64 << 20;
-    /// One turn of applying: about a millisecond of small entries. One entry of etcd's default
-    /// `max-request-bytes` (1.5 MiB) still passes by itself.
+    /// Applying this many bytes of small entries takes about a millisecond. An entry of etcd's default
+    /// `max-request-bytes` (1.5 MiB) is still returned, on its own.
     pub const COMMITTED_BYTES_MAX: usize = 1 << 20;
-    /// Above the uncommitted bytes, so that a follower being sent a snapshot can be spared a second
-    /// one.
+    /// Larger than [`UNCOMMITTED_BYTES_MAX`], so that a follower receiving a snapshot does not need a second one.
     pub const LOG_BYTES_MAX: usize = 256 << 20;
-    /// Far above the requests a member takes in one round trip; only a member without a quorum gets
-    /// here.
+    /// Far more than the requests a member receives in one round trip. Only a member without a quorum reaches this
+    /// limit.
     pub const READS_MAX: usize = 65_536;
 }

@@ -1,9 +1,8 @@
-//! Configurations and the changes between them (thesis, chapter 4).
+//! Cluster configurations and membership changes (thesis, chapter 4).
 //!
-//! Invariants of a [`Configuration`]: `learners` shares nothing with either half of the voters;
-//! `learners_next` lies inside `outgoing` and outside `voters`; without an `outgoing` half there
-//! are no `learners_next` and there is nothing to leave. Deliberately pure: a configuration and a
-//! change give a configuration or an error, the same on every member.
+//! Invariants of a [`Configuration`]: `learners` is disjoint from both `voters` and `outgoing`; `learners_next` is a
+//! subset of `outgoing` and disjoint from `voters`; if `outgoing` is empty, so is `learners_next`, and `auto_leave` is
+//! false. This module is deliberately pure: applying a change gives the same result on every member.
 
 use smallvec::SmallVec;
 
@@ -12,11 +11,11 @@ use bytes::Bytes;
 use super::error::ConfChangeError;
 use super::types::NodeId;
 
-/// Members of a configuration at most: bounds what an encoded one can make us allocate. etcd
-/// recommends 7 voters.
+/// Maximum number of members in a configuration. Limits the memory that decoding one can allocate. etcd recommends 7
+/// voters.
 pub const MEMBERS_MAX: usize = 64;
 
-/// Member ids in rising order, none twice.
+/// A sorted set of member IDs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct NodeSet(SmallVec<[NodeId; 4]>);
 
@@ -69,15 +68,15 @@ impl FromIterator<NodeId> for NodeSet {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Configuration {
-    /// Those who vote. In a joint configuration this is the new half.
+    /// The voting members. In a joint configuration, the voters of the new configuration.
     pub voters: NodeSet,
-    /// The old half of a joint configuration; empty otherwise.
+    /// In a joint configuration, the voters of the old configuration; otherwise empty.
     pub outgoing: NodeSet,
-    /// Those who get the log and have no vote.
+    /// Members that receive the log but do not vote.
     pub learners: NodeSet,
-    /// Voters of the old half that become learners when the joint configuration is left.
+    /// Outgoing voters that become learners when the joint configuration is left.
     pub learners_next: NodeSet,
-    /// The leader leaves the joint configuration by itself.
+    /// Whether the leader leaves the joint configuration automatically.
     pub auto_leave: bool,
 }
 
@@ -90,12 +89,12 @@ impl Configuration {
         !self.outgoing.is_empty()
     }
 
-    /// In a joint configuration the voters of both halves count.
+    /// Whether `id` votes. In a joint configuration, both old and new voters do.
     pub fn is_voter(&self, id: NodeId) -> bool {
         self.voters.contains(id) || self.outgoing.contains(id)
     }
 
-    /// Learners of now, not those to come.
+    /// Whether `id` is a learner now. Does not include `learners_next`.
     pub fn is_learner(&self, id: NodeId) -> bool {
         self.learners.contains(id)
     }
@@ -104,12 +103,12 @@ impl Configuration {
         self.is_voter(id) || self.is_learner(id)
     }
 
-    /// All members, each once.
+    /// All voters and learners.
     pub fn members(&self) -> NodeSet {
         self.voters.iter().chain(self.outgoing.iter()).chain(self.learners.iter()).collect()
     }
 
-    /// The voters of both halves, each once.
+    /// The union of `voters` and `outgoing`.
     pub fn all_voters(&self) -> NodeSet {
         self.voters.iter().chain(self.outgoing.iter()).collect()
     }
@@ -123,7 +122,7 @@ impl Configuration {
         [&self.voters, &self.outgoing]
     }
 
-    /// Which invariant is broken, if any.
+    /// Describes the first broken invariant, if any.
     pub fn complaint(&self) -> Option<&'static str> {
         let zero = NodeId(0);
         if [&self.voters, &self.outgoing, &self.learners].iter().any(|set| set.contains(zero)) {
@@ -147,7 +146,7 @@ impl Configuration {
         }
     }
 
-    /// The configuration after `change`. Members that a change removes need not be there.
+    /// Returns the configuration that results from `change`. Removing an unknown member is not an error.
     pub fn changed(&self, change: &ConfChange) -> Result<Configuration, ConfChangeError> {
         if self.is_joint() {
             return if change.is_leave() {
@@ -195,7 +194,7 @@ impl Configuration {
             + self.voters.iter().filter(|&id| !after.voters.contains(id)).count();
         if moved > 1 || change.transition != Transition::Auto {
             after.outgoing = self.voters.clone();
-            // A voter on its way to learner keeps its vote in the old half until that half is gone.
+            // A demoted voter keeps its vote in the old half until the joint configuration is left.
             after.learners_next =
                 after.learners.iter().filter(|&id| self.voters.contains(id)).collect();
             after.learners =
@@ -217,9 +216,9 @@ impl Configuration {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChangeStep {
-    /// A new voter, or a learner promoted.
+    /// Adds a voter, or promotes a learner.
     AddVoter(NodeId),
-    /// A new learner, or a voter demoted.
+    /// Adds a learner, or demotes a voter.
     AddLearner(NodeId),
     Remove(NodeId),
 }
@@ -234,17 +233,17 @@ impl ChangeStep {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Transition {
-    /// Directly when at most one voter comes or goes (thesis, section 4.1), by a joint
-    /// configuration that the leader leaves by itself otherwise.
+    /// Change directly if at most one voter is added or removed (thesis, section 4.1). Otherwise use a joint
+    /// configuration that the leader leaves automatically.
     #[default]
     Auto,
-    /// By a joint configuration that the leader leaves by itself.
+    /// Use a joint configuration that the leader leaves automatically.
     JointImplicit,
-    /// By a joint configuration that stays until a [`ConfChange::leave`] is proposed.
+    /// Use a joint configuration that stays until a [`ConfChange::leave`] is proposed.
     JointExplicit,
 }
 
-/// A change as it stands in the log. `context` belongs to the application.
+/// A configuration change, as stored in a log entry. `context` is opaque data of the application.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConfChange {
     pub steps: SmallVec<[ChangeStep; 2]>,
@@ -257,7 +256,7 @@ impl ConfChange {
         ConfChange { steps: SmallVec::from_slice(&[step]), ..ConfChange::default() }
     }
 
-    /// Ends a joint configuration.
+    /// The change that leaves a joint configuration.
     pub fn leave() -> ConfChange {
         ConfChange::default()
     }
@@ -284,7 +283,7 @@ mod tests {
         joint_vote_result(configuration.halves(), vote) == VoteResult::Won
     }
 
-    /// Whether any quorum of one and any quorum of the other have a member in common.
+    /// Whether every quorum of `one` intersects every quorum of `other`.
     fn overlap(one: &Configuration, other: &Configuration) -> bool {
         let all = (1 << MEMBERS) - 1;
         (0..=all).all(|mask| !is_quorum(one, mask) || !is_quorum(other, all & !mask))
@@ -356,7 +355,7 @@ mod tests {
         assert!(simple > 1000 && joint > 1000 && refused > 1000);
     }
 
-    /// In the end every member that was named is what it was to become.
+    /// Checks that each member named in the change ends up with the requested role.
     fn check_effect(change: &ConfChange, after: &Configuration) {
         for step in &change.steps {
             let is = (after.is_voter(step.id()), after.is_learner(step.id()));

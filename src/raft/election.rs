@@ -1,10 +1,9 @@
 //! Elections (paper, section 5.2), with PreVote (thesis, section 9.6) and CheckQuorum (thesis,
 //! section 6.2).
 //!
-//! A member votes once in a term, and a vote is out only when it is durable: both the answers to
-//! others and the candidate's vote for itself. A candidate's requests wait for the disk as well.
-//! They claim a log and a term; a candidate that forgot either in a crash could win with votes that
-//! were given to a longer log, or vote again in the same term.
+//! A member votes once per term, and a vote counts only once it is durable. This holds for vote responses and for the
+//! candidate's own vote. Vote requests also wait for the disk, because they claim a log and a term: a candidate that
+//! lost either in a crash could win with votes given to a longer log, or vote twice in one term.
 
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -18,20 +17,20 @@ use super::ready::Held;
 use super::status::Mark;
 use super::types::{EntryKind, LogPosition, NodeId, Role, Term};
 
-/// Paper, section 5.2: randomized, so that split votes are rare.
+/// A randomized election timeout in ticks, which makes split votes rare (paper, section 5.2).
 pub(super) fn random_timeout(random: &mut Random, election_ticks: u32) -> u32 {
     election_ticks + random.below(u64::from(election_ticks)) as u32
 }
 
 impl Raft {
-    /// Campaigns at once, or as soon as this member may (see `is_promotable`), unless a leader is
-    /// heard from before. For the only voter at its start, and for a member that wants to lead.
+    /// Starts an election now, or as soon as this member is allowed to (see `is_promotable`), unless it hears from a
+    /// leader first. Used by a sole voter at startup, and by a member that wants to become leader.
     pub fn campaign(&mut self) {
         self.is_campaign_wanted = true;
         self.campaign_if_wanted();
     }
 
-    /// The leader is known to have ended: this follower helps to elect another one without waiting.
+    /// Forgets a leader that is known to be down, so that this follower grants votes without waiting for a timeout.
     pub fn forget_leader(&mut self) {
         if self.role == Role::Follower {
             self.leader = None;
@@ -39,8 +38,8 @@ impl Raft {
         }
     }
 
-    /// Campaigns to succeed the leader of `ended`, unless that would disturb an election which may still succeed. The
-    /// election timeout keeps running.
+    /// Campaigns to replace the failed leader of term `ended`, unless that would disturb an election that may still
+    /// succeed. Does not reset the election timer.
     pub fn campaign_after(&mut self, ended: Term) {
         let may_succeed = match self.role {
             Role::Follower => self.term > ended && self.vote.is_some_and(|id| id != self.config.id),
@@ -55,7 +54,7 @@ impl Raft {
         }
     }
 
-    /// A number from the sequence that keeps the campaigns of members apart.
+    /// A random number below `bound`, from the generator that randomizes election timeouts.
     pub fn random_below(&mut self, bound: u64) -> u64 {
         self.random.below(bound)
     }
@@ -66,8 +65,8 @@ impl Raft {
         }
     }
 
-    /// A member with a committed change of the configuration that it has not applied must not
-    /// campaign: it would count the votes of a configuration that may be two changes old.
+    /// Whether this member may campaign. It must not while a committed configuration change is unapplied, because it
+    /// would count votes against a configuration that may be two changes old.
     fn is_promotable(&self) -> bool {
         self.configuration.is_voter(self.config.id)
             && self.log.is_start_persisted()
@@ -75,8 +74,8 @@ impl Raft {
     }
 
     pub(super) fn tick_election(&mut self) {
-        // A candidate whose vote is not durable yet has asked nobody. To start over would only give
-        // the disk more to do.
+        // A candidate sends no requests until its own vote is durable. Restarting the election before that would only
+        // add disk writes.
         if self.role == Role::Candidate && self.durability.holds_own_vote(self.term) {
             return;
         }
@@ -96,7 +95,7 @@ impl Raft {
 
     fn start_campaign(&mut self) {
         self.is_campaign_wanted = false;
-        // Nobody to disturb, nobody to ask.
+        // A sole voter cannot disrupt anyone, so it skips PreVote.
         if self.configuration.is_sole_voter(self.config.id) {
             self.start_election(false);
         } else {
@@ -104,7 +103,7 @@ impl Raft {
         }
     }
 
-    /// The leader has told us to, so there is no question whether the cluster can do without it.
+    /// Starts an election without PreVote, because the leader itself asked for it.
     pub(super) fn campaign_for_transfer(&mut self) {
         if self.is_promotable() {
             self.start_election(true);
@@ -122,8 +121,8 @@ impl Raft {
         self.record_vote(self.config.id, true);
     }
 
-    /// Asks the voters for what they cannot give to a member that has no vote itself. They learn what
-    /// is committed from it, and whoever has removed this member can say so.
+    /// On a non-voter, sends PreVote requests that it cannot win. They carry the commit position to the voters, and let
+    /// a voter that has removed this member tell it so.
     pub fn ask_in_vain(&mut self) {
         if self.configuration.is_voter(self.config.id) {
             return;
@@ -140,8 +139,8 @@ impl Raft {
         }
     }
 
-    /// `transfer`: the leader asked for it, which stands above the patience of voters who still
-    /// hear from that leader.
+    /// Starts an election in the next term. With `transfer`, the leader asked for it, so voters grant their vote even
+    /// though they still hear from that leader.
     fn start_election(&mut self, transfer: bool) {
         self.mark(Mark::ElectionStarted);
         self.set_term(self.term.next());
@@ -166,7 +165,7 @@ impl Raft {
         voters.into_iter()
     }
 
-    /// A vote, or the promise of one, has come in for the campaign under way.
+    /// Records a vote or pre-vote for the current campaign, and acts on the result once it is decided.
     pub(super) fn record_vote(&mut self, from: NodeId, granted: bool) {
         if !self.votes.iter().any(|(voter, _)| *voter == from) {
             self.votes.push((from, granted));
@@ -184,8 +183,7 @@ impl Raft {
         }
     }
 
-    /// A voter that has heard from a leader within the shortest election timeout does not help to
-    /// depose it.
+    /// Whether this member has heard from a leader within the minimum election timeout. If so, it ignores candidates.
     pub(super) fn is_loyal(&self) -> bool {
         self.leader.is_some() && self.election_elapsed < self.config.election_ticks
     }
@@ -193,12 +191,12 @@ impl Raft {
     pub(super) fn handle_pre_vote_request(&mut self, from: NodeId, term: Term, last: LogPosition) {
         let granted = term > self.term && self.log.is_up_to_date(last);
         let body = Body::PreVoteResponse { granted, committed: self.log.committed() };
-        // A grant is for the term that was asked for, in which nobody is yet.
+        // A granted pre-vote carries the requested future term, not the current one.
         let term = if granted { term } else { self.term };
         self.messages.push(Message { from: self.config.id, to: from, term, body });
     }
 
-    /// A learner votes like anybody else: it may have been promoted without having heard of it.
+    /// Handles a vote request. Learners vote too, because a learner may have been promoted without knowing it yet.
     pub(super) fn handle_vote_request(&mut self, from: NodeId, last: LogPosition) {
         let is_free = self.vote == Some(from) || (self.vote.is_none() && self.leader.is_none());
         if !is_free || !self.log.is_up_to_date(last) {
@@ -225,13 +223,12 @@ impl Raft {
         self.send(candidate, body);
     }
 
-    /// Another member knows that `position` is committed. That is true for ever and for everybody,
-    /// so if it is in our log, it is committed here as well.
+    /// Advances the commit index to `position`, which another member reported as committed, if the local log contains
+    /// it.
     ///
-    /// Without this a cluster can be stuck: a leader commits the change that takes its vote away,
-    /// applies it and is gone before any other member has heard of the commit. Those still need its
-    /// vote, by the configuration they know, and do not get it if its log is longer; and it does
-    /// not campaign.
+    /// Without this a cluster can get stuck. A leader commits and applies the change that removes its own vote, and
+    /// steps down before any other member learns of the commit. In their configuration the others still need its vote.
+    /// It rejects them if its log is longer, and it does not campaign itself.
     pub(super) fn learn_commit(&mut self, position: LogPosition) {
         if self.role == Role::Leader
             || position.index <= self.log.commit()
@@ -242,14 +239,14 @@ impl Raft {
         self.mark(Mark::CommitByVote);
         self.log.commit_to(position.index);
         if self.role != Role::Follower && self.log.has_unapplied_conf_change() {
-            // The votes so far are those of a configuration that is no more.
+            // The votes so far were counted against an outdated configuration.
             self.become_follower(self.term, None);
             self.is_campaign_wanted = true;
         }
     }
 
     pub(super) fn handle_pre_vote_response(&mut self, from: NodeId, term: Term, granted: bool) {
-        // A refusal bears the term of its sender, which is ours at this place.
+        // A rejection carries the sender's term, which equals the local term here. A grant carries the next term.
         if self.role == Role::PreCandidate && (!granted || term == self.term.next()) {
             self.record_vote(from, granted);
         }
@@ -280,13 +277,14 @@ impl Raft {
             .map(|m| Progress::new(m, last.next(), ticks))
             .collect();
         self.uncommitted_bytes = self.log.uncommitted_bytes();
-        // There may be a change among the entries we have not seen committed.
+        // An uncommitted entry may be a configuration change, so allow no new one until all are applied.
         self.pending_conf_index = last;
+        // Entries of earlier terms can only be committed through an entry of this term.
         self.term_start = last.next();
         self.append_entry(EntryKind::Normal, Bytes::new());
     }
 
-    /// Enters `term` if it is new, and follows `leader` if one is known.
+    /// Becomes a follower of `leader`, if known, and advances to `term` if it is newer.
     pub(super) fn become_follower(&mut self, term: Term, leader: Option<NodeId>) {
         if self.role == Role::Leader {
             self.mark(Mark::SteppedDown);
@@ -310,7 +308,7 @@ impl Raft {
         self.vote = None;
         self.votes.clear();
         self.lose_reads();
-        // What equals one leader's log need not equal the next one's, the committed part aside.
+        // Only the committed part of the log is known to match the next leader's.
         self.matched = self.log.commit();
         self.acknowledged = self.matched;
         self.is_ack_due = false;
@@ -321,8 +319,8 @@ impl Raft {
         self.election_timeout = random_timeout(&mut self.random, self.config.election_ticks);
     }
 
-    /// A leader that has not heard from a quorum for an election timeout steps down: its clients
-    /// should look elsewhere.
+    /// CheckQuorum: a leader that has not heard from a quorum for an election timeout steps down, so that its clients
+    /// try another member.
     pub(super) fn check_quorum(&mut self) {
         let id = self.config.id;
         let progress = &mut self.progress;
@@ -340,7 +338,7 @@ impl Raft {
         }
     }
 
-    /// The own vote in `term` is durable.
+    /// Counts the candidate's own vote, now that its vote in `term` is durable.
     pub(super) fn own_vote_persisted(&mut self, term: Term) {
         if self.role == Role::Candidate && self.term == term {
             self.record_vote(self.config.id, true);

@@ -1,8 +1,8 @@
-//! What can go wrong, told apart by who has to act.
+//! The errors of the Raft module, one type per operation.
 
 use super::types::{LogIndex, NodeId, Term};
 
-/// Why a proposal was not taken. Nothing has changed.
+/// Why a proposal was rejected. The state is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     #[error("there is no leader")]
@@ -17,7 +17,7 @@ pub enum ProposeError {
     TooManyUncommitted { bytes: usize },
 }
 
-/// Why a change of the configuration cannot be. The same on every member that applies the change.
+/// Why a configuration change is invalid. Every member that applies the change gets the same error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfChangeError {
     #[error("member id 0 in a configuration change")]
@@ -36,22 +36,23 @@ pub enum ConfChangeError {
     Damaged,
 }
 
-/// Why a proposed configuration change was not taken. Nothing has changed.
+/// Why a proposed configuration change was rejected. The state is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeConfChangeError {
     #[error(transparent)]
     Propose(#[from] ProposeError),
     #[error(transparent)]
     Invalid(#[from] ConfChangeError),
-    /// At most one change is under way (thesis, section 4.1).
+    /// Only one configuration change may be in progress at a time (thesis, section 4.1).
     #[error("a configuration change up to index {index} may not be applied yet")]
     Pending { index: LogIndex },
-    /// Ongaro, "bug in single-server membership changes", raft-dev 2015.
+    /// The leader must first commit an entry of its own term (Ongaro, "bug in single-server membership changes",
+    /// raft-dev 2015).
     #[error("no entry of term {term} is committed yet")]
     NoOwnTermCommit { term: Term },
 }
 
-/// Why a read was not taken.
+/// Why a ReadIndex request was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     #[error("there is no leader")]
@@ -70,7 +71,7 @@ pub enum TransferError {
     NotVoter { to: NodeId },
 }
 
-/// What is wrong with a message. See [`StepError::is_fatal`].
+/// Why a received message was rejected. See [`StepError::is_fatal`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StepError {
     #[error("message for member {to}")]
@@ -95,8 +96,8 @@ pub enum StepError {
 }
 
 impl StepError {
-    /// A fatal error means that what members hold contradicts what they have acknowledged: this one
-    /// must stop. After any other the message is simply dropped.
+    /// Whether this member must stop, because some member's data contradicts what it has acknowledged. After any other
+    /// error the message is simply dropped.
     pub fn is_fatal(&self) -> bool {
         match self {
             StepError::DataLost { .. }
@@ -107,7 +108,7 @@ impl StepError {
     }
 }
 
-/// Why a member cannot start from what it found.
+/// Why Raft cannot start from the given settings and persisted state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreError {
     #[error("unusable setting: {what}")]

@@ -1,6 +1,6 @@
-//! How far behind members are, in time: since when the log has had entries that they have not acknowledged.
+//! Replication lag, measured in time: the age of the oldest entry that a member has not acknowledged.
 //!
-//! A number of entries says little: 1,000 are nothing to one cluster, and minutes to another.
+//! An entry count would say little: 1,000 entries take no time in one cluster and minutes in another.
 
 use std::collections::VecDeque;
 
@@ -8,17 +8,17 @@ use super::Raft;
 use super::progress::ProgressState;
 use super::types::{LogIndex, NodeId};
 
-/// A member may be so many ticks behind and still be said to follow: it answers within one, and the leader
-/// looks once in one.
+/// A member that lags by at most this many ticks still counts as caught up: one tick for its response, and one because
+/// the leader samples once per tick.
 const FOLLOWING_TICKS: u32 = 2;
-/// The greatest lag of a member is remembered for one to two times so many election timeouts.
+/// A member's maximum lag is tracked in periods of this many election timeouts, and kept for one to two periods.
 const MEMORY_ELECTIONS: u32 = 5;
 
-/// Where the leader's log ended at each of the last ticks.
+/// The leader's last log index at each recent tick.
 #[derive(Default)]
 pub(super) struct Timeline {
     ends: VecDeque<LogIndex>,
-    /// Ticks since this leader's first.
+    /// Ticks since this member became leader.
     age: u32,
 }
 
@@ -31,13 +31,13 @@ impl Timeline {
         self.age = self.age.saturating_add(1);
     }
 
-    /// How many ticks ago the log went beyond `index`: 0 if it has done so since the last one.
+    /// How many ticks ago the log grew past `index`; 0 if that happened after the last tick, or not yet.
     fn lag(&self, index: LogIndex) -> u32 {
         (self.ends.len() - self.ends.partition_point(|end| *end <= index)) as u32
     }
 }
 
-/// The greatest lag of a member in this period and the one before, in ticks.
+/// A member's maximum lag in the current and the previous period, in ticks.
 #[derive(Default)]
 pub(super) struct Slowest {
     now: u32,
@@ -58,7 +58,7 @@ impl Slowest {
 }
 
 impl Raft {
-    /// Begins anew: a new leader knows nothing of the past.
+    /// Resets lag tracking for a new leader.
     pub(super) fn begin_lags(&mut self) {
         self.timeline = Timeline::default();
     }
@@ -73,21 +73,21 @@ impl Raft {
         }
     }
 
-    /// At a leader: for how many ticks its own disk has been behind the log.
+    /// On the leader: how many ticks its own disk lags behind its log.
     pub fn own_lag(&self) -> u32 {
         self.timeline.lag(self.log.persisted())
     }
 
-    /// At a leader: the greatest recent lag of a member, in ticks. `None` for an unknown member, and during the first
-    /// two election timeouts.
+    /// On the leader: a member's maximum recent lag, in ticks. `None` for an unknown member, and during the first two
+    /// election timeouts.
     pub fn slowest_lag(&self, id: NodeId) -> Option<u32> {
         let progress = self.progress.iter().find(|progress| progress.id == id)?;
         let is_known = self.timeline.age >= 2 * self.config.election_ticks;
         is_known.then(|| progress.slowest.lag())
     }
 
-    /// At a leader: whether a member has what the log had a moment ago, or as much as is committed by then: so
-    /// that nobody would have to wait if its acknowledgement were needed from now on.
+    /// On the leader: whether a member is caught up, so that commits would not slow down if they needed its
+    /// acknowledgement. Its lag must not exceed `FOLLOWING_TICKS` or the lag of the commit index, whichever is larger.
     pub fn is_following(&self, id: NodeId) -> bool {
         let Some(progress) = self.progress.iter().find(|progress| progress.id == id) else {
             return id == self.config.id;

@@ -1,25 +1,24 @@
-//! The log in memory: everything after a start position, and how far each part of its life has got.
+//! The in-memory Raft log: the entries after a start position, and the indexes that track their progress.
 //!
 //! ```text
 //!   start              applied   released   commit              last
 //!     |------------------|----------|---------|-------------------|
-//!     :  compacted         given out for applying
+//!     :  compacted         returned for applying
 //!     |------------------------------------|---------|------------|
 //!                                      persisted   handed
-//!                                       durable    given out for persisting
+//!                                       durable    returned for persisting
 //! ```
 //!
-//! Invariants: `applied <= released <= commit <= last`; `persisted <= handed <= last`; indexes have
-//! no gap, terms never fall. Entries up to `commit` never change.
+//! Invariants: `applied <= released <= commit <= last`; `persisted <= handed <= last`; indexes are contiguous; terms
+//! never decrease. Entries up to `commit` never change.
 //!
-//! `persisted` counts entries as they are in memory now. When a suffix is replaced, `persisted`,
-//! `handed` and the batches still on their way to the disk are cut back to what was kept, so that
-//! the completion of an old write can never make a new entry at the same index look durable
-//! ("ABA").
+//! `persisted` refers to the entries that are in memory now. When a suffix is replaced, `persisted`, `handed` and the
+//! batches still being written are cut back to the kept prefix. So the completion of an old write never makes a new
+//! entry at the same index look durable (the ABA problem).
 //!
-//! What is compacted is out of memory; the caller may still have it on its disk (`past.rs`).
+//! Compacted entries are no longer in memory, but the caller may still have them on disk (`past.rs`).
 //!
-//! Deliberately knows no roles, no members and no messages.
+//! This module deliberately knows nothing of roles, members or messages.
 
 use std::collections::VecDeque;
 
@@ -28,7 +27,7 @@ use super::past::Past;
 use super::types::{Entry, EntryKind, LogIndex, LogPosition, Term, Token};
 
 pub(super) struct Log {
-    /// The entry before the first in `entries`; all up to here is part of a snapshot.
+    /// The position just before the first of `entries`. Everything up to here is compacted.
     start: LogPosition,
     past: Past,
     entries: VecDeque<Entry>,
@@ -41,14 +40,14 @@ pub(super) struct Log {
     batches: VecDeque<Batch>,
 }
 
-/// A part of the log that is on its way to the disk: all up to `last` is durable when `token` is.
+/// A pending disk write: once `token` is persisted, all entries up to `last` are durable.
 struct Batch {
     token: Token,
     last: LogIndex,
 }
 
 impl Log {
-    /// A log as it was found on the disk, so all of it is durable.
+    /// Builds the log from entries read from disk, so all of them count as durable.
     pub(super) fn restore(
         start: LogPosition,
         entries: Vec<Entry>,
@@ -83,7 +82,7 @@ impl Log {
             past: Past::new(start),
             bytes: entries.iter().map(Entry::size_bytes).sum(),
             entries: entries.into(),
-            // What is applied was committed, even when the commit index has not been written since.
+            // Applied entries are committed, even if the saved commit index is older.
             commit: commit.max(applied),
             applied,
             released: applied,
@@ -122,7 +121,7 @@ impl Log {
         LogPosition { index: self.commit, term }
     }
 
-    /// `None` for what is compacted or not there yet.
+    /// The term of the entry at `index`, or `None` if it is compacted or beyond the end of the log.
     pub(super) fn term(&self, index: LogIndex) -> Option<Term> {
         if index == self.start.index {
             return Some(self.start.term);
@@ -130,12 +129,12 @@ impl Log {
         self.entry(index).map(|entry| entry.term)
     }
 
-    /// The same, also for what is compacted and can be read back.
+    /// Like `term`, but also covers compacted entries that can be read back from disk.
     pub(super) fn term_in_past(&self, index: LogIndex) -> Option<Term> {
         if index < self.start.index { self.past.term(index) } else { self.term(index) }
     }
 
-    /// Entries up to `index` cannot be read back any more.
+    /// Records that entries up to `index` can no longer be read back from disk.
     pub(super) fn forget_past(&mut self, index: LogIndex) {
         self.past.forget(index.min(self.start.index));
     }
@@ -144,8 +143,7 @@ impl Log {
         self.term(position.index) == Some(position.term)
     }
 
-    /// Paper, section 5.4.1: whether a log that ends at `other` may lead one that ends like this
-    /// one.
+    /// Whether a candidate whose log ends at `other` is at least as up to date as this log (paper, section 5.4.1).
     pub(super) fn is_up_to_date(&self, other: LogPosition) -> bool {
         let last = self.last();
         (other.term, other.index) >= (last.term, last.index)
@@ -156,14 +154,14 @@ impl Log {
         self.entries.get(usize::try_from(offset).ok()?)
     }
 
-    /// Entries of `first..=last`, which are in memory.
+    /// The entries `first..=last`, which must be in memory.
     pub(super) fn range(&self, first: LogIndex, last: LogIndex) -> impl Iterator<Item = &Entry> {
         let from = (first.0 - self.start.index.0 - 1) as usize;
         let to = ((last.0 - self.start.index.0) as usize).max(from);
         self.entries.range(from..to)
     }
 
-    /// Entries from `first` on, up to `bytes_max` but at least one if there is any.
+    /// Copies entries from `first..=last`, up to `bytes_max`, but at least one if the range is not empty.
     pub(super) fn page(&self, first: LogIndex, last: LogIndex, bytes_max: usize) -> Vec<Entry> {
         let mut bytes = 0;
         let within = |entry: &&Entry| {
@@ -174,9 +172,8 @@ impl Log {
         self.range(first, last).take_while(within).cloned().collect()
     }
 
-    /// The last position not after `position` at which a log that holds `position` could agree with
-    /// this one: nothing above it in either log can have a common term. Terms never fall, so this
-    /// is a search by halves.
+    /// The last position, at or before `position`, where this log could match a log that contains `position`. Later
+    /// entries cannot match, because their terms are higher. Terms never decrease, so this is a binary search.
     pub(super) fn last_possible_match(&self, position: LogPosition) -> LogPosition {
         if position.index <= self.start.index {
             return LogPosition { index: position.index, term: Term(0) };
@@ -207,7 +204,7 @@ impl Log {
         self.entries.push_back(entry);
     }
 
-    /// Drops everything after `keep`, which is at least `commit`.
+    /// Drops all entries after `keep`, which must be at least `commit`.
     pub(super) fn truncate(&mut self, keep: LogIndex) {
         assert!(keep >= self.commit, "cutting committed entries: {keep} < {}", self.commit);
         let kept = (keep.0 - self.start.index.0) as usize;
@@ -224,7 +221,7 @@ impl Log {
         }
     }
 
-    /// Forgets all entries for a snapshot, which is not durable yet.
+    /// Replaces all entries with a snapshot at `position`. The snapshot is not durable yet.
     pub(super) fn reset_to_snapshot(&mut self, position: LogPosition) {
         assert!(position.index > self.commit, "a snapshot of {position:?} behind the commit index");
         self.cut_persistence(self.commit);
@@ -237,12 +234,12 @@ impl Log {
         self.handed = position.index;
     }
 
-    /// The state of the snapshot at the start of the log is in place now.
+    /// Records that the snapshot at the start of the log has been installed.
     pub(super) fn snapshot_persisted(&mut self) {
         self.applied = self.applied.max(self.start.index);
     }
 
-    /// The snapshot at the start of the log is durable, as is everything when there was none.
+    /// Whether the snapshot at the start of the log is durable. True if there is no such snapshot.
     pub(super) fn is_start_persisted(&self) -> bool {
         self.persisted >= self.start.index
     }
@@ -262,7 +259,7 @@ impl Log {
         self.range(self.commit.next(), self.last().index).map(Entry::size_bytes).sum()
     }
 
-    /// Entries not yet handed out for persisting. They are, after this, under `token`.
+    /// Returns the entries not yet handed out for persisting, and records them as a pending write under `token`.
     pub(super) fn hand_out(&mut self, token: Token) -> Vec<Entry> {
         let last = self.last().index;
         let entries = self.range(self.handed.next(), last).cloned().collect();
@@ -275,14 +272,14 @@ impl Log {
         self.handed < self.last().index
     }
 
-    /// Everything handed out up to `token` is durable.
+    /// Marks all writes up to `token` as durable.
     pub(super) fn persist(&mut self, token: Token) {
         while let Some(batch) = self.batches.pop_front_if(|batch| batch.token <= token) {
             self.persisted = self.persisted.max(batch.last);
         }
     }
 
-    /// The end of what may be released for applying.
+    /// The last index that may be released for applying.
     fn releasable(&self, unpersisted_too: bool) -> LogIndex {
         if !self.is_start_persisted() {
             return self.released;
@@ -290,7 +287,7 @@ impl Log {
         if unpersisted_too { self.commit } else { self.commit.min(self.persisted) }
     }
 
-    /// The next committed entries, up to `bytes_max` (but at least one if there is any), and none
+    /// Returns the next committed entries to apply: up to `bytes_max`, but at least one if any is available. Stops
     /// after a configuration change.
     pub(super) fn release(&mut self, unpersisted_too: bool, bytes_max: usize) -> Vec<Entry> {
         let last = self.releasable(unpersisted_too);
@@ -310,7 +307,7 @@ impl Log {
         self.applied = self.applied.max(index);
     }
 
-    /// Whether a change of the configuration is committed and not applied.
+    /// Whether a configuration change is committed but not yet applied.
     pub(super) fn has_unapplied_conf_change(&self) -> bool {
         self.applied < self.commit
             && self
@@ -318,7 +315,7 @@ impl Log {
                 .any(|entry| entry.kind == EntryKind::ConfChange)
     }
 
-    /// Forgets entries up to `index`, as far as they are applied and durable.
+    /// Drops entries up to `index`, but only those that are both applied and durable.
     pub(super) fn compact(&mut self, index: LogIndex) {
         let index = index.min(self.applied).min(self.persisted);
         let Some(term) = self.term(index) else { return };
@@ -328,13 +325,13 @@ impl Log {
             self.past.add(entry.position());
         }
         self.start = LogPosition { index, term };
-        // A log that was long once must not hold that memory for ever.
+        // Release spare capacity, so that a once-long log does not keep its memory forever.
         if self.entries.capacity() > 1024 && self.entries.len() < self.entries.capacity() / 8 {
             self.entries.shrink_to(self.entries.len() * 2);
         }
     }
 
-    /// The expensive invariants.
+    /// Checks the expensive invariants, and describes the first broken one.
     pub(super) fn complaint(&self) -> Option<&'static str> {
         let last = self.last().index;
         let in_order = self.applied <= self.released && self.released <= self.commit;
@@ -374,7 +371,7 @@ mod tests {
         LogPosition { index: LogIndex(index), term: Term(term) }
     }
 
-    /// A log that begins after 3/1, all durable, nothing committed beyond.
+    /// A durable log that starts after index 3, term 1, with entries of the given terms, none of them committed.
     fn log(terms: &[u64]) -> Log {
         let entries: Vec<Entry> =
             (4..).zip(terms).map(|(index, &term)| entry(index, term)).collect();
@@ -413,7 +410,7 @@ mod tests {
                 log.hand_out(Token(index));
             }
         }
-        // Under way: 4 and 5 as #5, 6 and 7 as #7, 8 and 9 as #9. All from 7 on is replaced.
+        // Pending writes: entries 4-5 under token 5, 6-7 under token 7, 8-9 under token 9. Replace from entry 7 on.
         log.truncate(LogIndex(6));
         log.push(entry(7, 3));
         log.push(entry(8, 3));

@@ -1,5 +1,5 @@
-//! What members say to each other. One-way messages: an answer is a message of its own, and any may
-//! be lost, repeated, reordered or late.
+//! The Raft messages. All are one-way: a response is a separate message. Any message may be lost, duplicated, reordered
+//! or delayed.
 
 use super::configuration::Configuration;
 use super::types::{Entry, LogIndex, LogPosition, NodeId, Term};
@@ -8,16 +8,15 @@ use super::types::{Entry, LogIndex, LogPosition, NodeId, Term};
 pub struct Message {
     pub from: NodeId,
     pub to: NodeId,
-    /// The sender's term; but in a `PreVoteRequest`, and in the `PreVoteResponse` that grants it,
-    /// the term the sender of the request would campaign in.
+    /// The sender's term. In a `PreVoteRequest` and a granting `PreVoteResponse`, the term in which the candidate would
+    /// campaign.
     pub term: Term,
     pub body: Body,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Body {
-    /// Thesis, section 9.6. All messages about votes say what their sender knows to be committed;
-    /// see `learn_commit`.
+    /// PreVote (thesis, section 9.6). All vote messages carry the sender's commit position; see `learn_commit`.
     PreVoteRequest {
         last: LogPosition,
         committed: LogPosition,
@@ -26,8 +25,8 @@ pub enum Body {
         granted: bool,
         committed: LogPosition,
     },
-    /// RequestVote of the paper. `transfer`: the leader itself asked for this election, so it is
-    /// not a disturbance (thesis, section 4.2.3).
+    /// RequestVote in the paper. `transfer` means that the leader asked for this election, so voters do not treat it as
+    /// disruptive (thesis, section 4.2.3).
     VoteRequest {
         last: LogPosition,
         committed: LogPosition,
@@ -37,24 +36,24 @@ pub enum Body {
         granted: bool,
         committed: LogPosition,
     },
-    /// AppendEntries of the paper. Entries follow `prev` without a gap.
+    /// AppendEntries in the paper. The entries directly follow `prev`.
     Append {
         prev: LogPosition,
         commit: LogIndex,
         entries: Vec<Entry>,
     },
-    /// The log up to `matched` is durable and equal to the leader's.
+    /// The follower's log is durable and matches the leader's up to `matched`.
     AppendAccepted {
         matched: LogIndex,
     },
-    /// There is no entry like `prev` of the `Append`. `hint` is the last place where the logs could
-    /// still agree.
+    /// The follower has no entry matching the `Append`'s `prev`. `hint` is the last position where the logs could still
+    /// match.
     AppendRejected {
         prev: LogIndex,
         hint: LogPosition,
     },
-    /// Sent every heartbeat interval, and at once to confirm leadership for reads. `commit` never
-    /// goes beyond what the receiver is known to have. `round` counts the leader's reads.
+    /// Sent every heartbeat interval, and immediately to confirm leadership for reads. `commit` never exceeds the
+    /// receiver's match index. `round` numbers the leader's ReadIndex rounds.
     Heartbeat {
         commit: LogIndex,
         round: u64,
@@ -62,15 +61,14 @@ pub enum Body {
     HeartbeatResponse {
         round: u64,
     },
-    /// The state itself travels apart from this message. A receiver steps this only when it holds
-    /// all of it.
+    /// Announces a snapshot, whose data is sent separately. The receiver passes this message to `step` only once it has
+    /// all the data.
     Snapshot {
         snapshot: SnapshotMeta,
     },
-    /// Thesis, section 3.10: campaign at once.
+    /// Tells the target of a leadership transfer to start an election immediately (thesis, section 3.10).
     TimeoutNow,
-    /// A member asks the leader for a read index. `incarnation` and `context` come back as they
-    /// are.
+    /// Asks the leader for a read index. The response echoes `incarnation` and `context`.
     ReadIndex {
         incarnation: u64,
         context: u64,
@@ -82,7 +80,7 @@ pub enum Body {
     },
 }
 
-/// What a snapshot stands for: the state after `position`, and the configuration in effect there.
+/// Snapshot metadata: the last log position that the snapshot includes, and the configuration at that position.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotMeta {
     pub position: LogPosition,

@@ -1,8 +1,7 @@
-//! The Raft state machine of one member, in the words of the paper (Ongaro, Ousterhout 2014) and of
-//! Ongaro's thesis.
+//! The Raft state machine of one member. Names follow the paper (Ongaro, Ousterhout 2014) and Ongaro's thesis.
 //!
-//! It is driven: calls and messages go in, and [`Raft::ready`] says what is to be done. One turn of
-//! a caller is
+//! The caller drives it: calls and messages go in, and [`Raft::ready`] returns the work to do. One event-loop iteration
+//! is
 //!
 //! ```text
 //! tick / step / propose / read_index / ...   any number of them
@@ -11,27 +10,26 @@
 //!     send ready.messages                    at once, in this order
 //!     apply ready.committed, applied(index)  a configuration change, which is always the last:
 //!                                            apply_conf_change or skip_conf_change instead
-//!     answer ready.read_states               when applied >= their index
+//!     serve ready.read_states                when applied >= their index
 //! }
 //! ```
 //!
-//! **The durability contract.** Some messages promise that something is on this member's disk:
-//! votes, requests for votes (they speak of our log and our term), acknowledgements of entries.
-//! These, and the leader's own share in a commit, come out of a later `ready` only after
-//! [`Raft::persisted`] was told of the [`Persist`] that holds what they promise. All else —
-//! heartbeats, entries for followers, confirmations of leadership for reads — never waits for the
-//! disk. The caller sends what it is given when it is given it; it cannot get the order wrong.
+//! **The durability contract.** Some messages promise that data is on this member's disk: votes, vote requests (they
+//! state the local log and term), and append acknowledgements. `ready` returns these only after the caller has reported
+//! the matching [`Persist`] to [`Raft::persisted`]. The leader's own log counts towards a commit under the same rule.
+//! Nothing else waits for the disk: not heartbeats, appends, or leadership confirmations for reads. The caller sends
+//! messages as soon as it gets them, so it cannot get the order wrong.
 //!
-//! Invariants, each asserted or checked by the tests after every step: the five of figure 3 of the
-//! paper; terms never fall; a member votes once in a term; nothing is committed that is not durable
-//! on a quorum; a committed entry is never cut from the log.
+//! Invariants, each asserted or checked by the tests after every step: the five properties of figure 3 in the paper;
+//! terms never decrease; a member votes once per term; an entry is committed only when it is durable on a quorum; a
+//! committed entry is never truncated.
 //!
-//! PreVote and CheckQuorum are always on. There are no lease reads: every read is confirmed by a
-//! round of heartbeats. What stays: where links are broken so that the only member that reaches a
-//! quorum has an older log than the others, nobody can be elected.
+//! PreVote and CheckQuorum are always on. There are no lease reads: every read is confirmed by a round of heartbeats.
+//! Known limitation: if a partial partition leaves only one member connected to a quorum, and its log is older than the
+//! others', no leader can be elected.
 //!
-//! Deliberately knows no files, sockets, clocks or threads; not what entries mean; not how
-//! snapshots travel; and nothing else of this crate.
+//! This module deliberately uses no files, sockets, clocks, threads or other parts of this crate. It does not know what
+//! entries mean or how snapshots are transferred.
 
 mod check;
 mod codec;
@@ -91,19 +89,19 @@ pub struct Raft {
     random: Random,
     marks: Marks,
 
-    // Figure 2 of the paper, and who we believe leads.
+    // The state of figure 2 in the paper, and the leader as far as known.
     term: Term,
     vote: Option<NodeId>,
     log: Log,
     role: Role,
     leader: Option<NodeId>,
-    /// In effect from when it is applied, not from when it is appended; `reconfigure.rs` says why
-    /// that is safe.
+    /// The configuration in effect. A change takes effect when applied, not when appended; `reconfigure.rs` explains
+    /// why that is safe.
     configuration: Configuration,
 
     // Time, in ticks.
     ticks: u64,
-    /// Since the leader was heard from; at a leader, since the quorum was last checked.
+    /// Ticks since the leader was last heard from; on the leader, since the last CheckQuorum.
     election_elapsed: u32,
     election_timeout: u32,
     heartbeat_elapsed: u32,
@@ -112,27 +110,27 @@ pub struct Raft {
     votes: SmallVec<[(NodeId, bool); 8]>,
     is_campaign_wanted: bool,
 
-    // Of a leader.
-    /// The other members.
+    // Leader state.
+    /// Replication progress of the other members.
     progress: Vec<Progress>,
-    /// The entry with which this leader began its term. Nothing is known about commits before it is
+    /// The index of this leader's first entry in its term. The leader's commit index may be stale until that entry is
     /// committed.
     term_start: LogIndex,
-    /// No further change may be proposed before this index is applied.
+    /// No new configuration change may be proposed until this index is applied.
     pending_conf_index: LogIndex,
     uncommitted_bytes: usize,
     transfer: Option<Transfer>,
-    /// Leads without being a voter until this is committed.
+    /// Set on a leader that is no longer a voter: it steps down once this index is committed.
     steps_down_after: Option<LogIndex>,
     is_heartbeat_due: bool,
     timeline: Timeline,
-    /// The caller reads compacted entries back; else whoever needs them gets a snapshot.
+    /// Whether the caller reads compacted entries back from disk. If not, a follower that needs them gets a snapshot.
     reads_back: bool,
 
-    // Of a follower.
-    /// How far the log is known to equal the leader's.
+    // Follower state.
+    /// The index up to which the log is known to match the leader's.
     matched: LogIndex,
-    /// How far that was acknowledged.
+    /// The highest index acknowledged to the leader.
     acknowledged: LogIndex,
     is_ack_due: bool,
     answers_next_append: bool,
@@ -140,24 +138,22 @@ pub struct Raft {
     reads: Reads,
     durability: Durability,
 
-    // What the next `ready` gives out.
+    // Output for the next `ready`.
     messages: Vec<Message>,
     last_soft_state: SoftState,
-    /// A configuration change that was given out, and not yet applied or skipped.
+    /// The index of a configuration change that `ready` has returned and the caller has not yet applied or skipped.
     open_conf_change: Option<LogIndex>,
-    /// A snapshot to install, not yet given out.
+    /// A snapshot to install that `ready` has not returned yet.
     unhanded_snapshot: Option<SnapshotMeta>,
 }
 
 impl Raft {
-    /// A member as its disk has it: `log_start` is the last position that `entries` no longer hold,
-    /// and `configuration` the one in effect at `applied`. A new cluster starts all members with
-    /// the same configuration, a member that joins one starts with an empty one,
-    /// `HardState::default()` and an empty log.
+    /// Creates a member from its persisted state. `log_start` is the position just before `entries`, and
+    /// `configuration` is the one in effect at `applied`. All members of a new cluster start with the same
+    /// configuration. A joining member starts with an empty configuration, `HardState::default()` and an empty log.
     ///
-    /// A cluster that begins with a configuration should begin at a `log_start` above 0, so that a
-    /// member that joins later gets a snapshot and with it the configuration, which the log does
-    /// not tell.
+    /// A new cluster should use a `log_start` above 0. A member that joins later then gets a snapshot, and with it the
+    /// initial configuration, which is not in the log.
     pub fn new(
         config: Config,
         hard_state: HardState,
@@ -174,8 +170,8 @@ impl Raft {
         }
         let start = LogPosition { index: log_start.0, term: log_start.1 };
         let HardState { term, vote, commit } = hard_state;
-        // A cluster that begins at a start position begins in its term, and who has given a vote has
-        // given it in an earlier one.
+        // If the log starts in a later term than the hard state, adopt that term. Any saved vote belongs to an earlier
+        // one.
         let (term, vote) = if start.term > term { (start.term, None) } else { (term, vote) };
         let log = Log::restore(start, entries, commit, applied, term)?;
 
@@ -219,9 +215,8 @@ impl Raft {
         })
     }
 
-    /// One tick of time. A caller that was held up calls it for the time that really passed, but
-    /// never more than `election_ticks` times in one turn without stepping the messages that came
-    /// meanwhile.
+    /// Advances time by one tick. A delayed caller catches up with one call per elapsed tick, but must step the
+    /// messages received meanwhile at least every `election_ticks` calls.
     pub fn tick(&mut self) {
         self.ticks += 1;
         self.expire_forwarded_reads();
@@ -244,14 +239,13 @@ impl Raft {
         }
     }
 
-    /// Appends an entry at the leader. It is committed when it comes out of `ready`, unless the
-    /// leader changes before.
+    /// Appends an entry on the leader. `ready` returns it once it is committed; a leader change may drop it.
     pub fn propose(&mut self, data: Bytes) -> Result<LogIndex, ProposeError> {
         self.check_can_propose(data.len())?;
         Ok(self.append_entry(EntryKind::Normal, data))
     }
 
-    /// All committed entries up to `index` are applied.
+    /// Reports that the caller has applied all entries up to `index`.
     pub fn applied(&mut self, index: LogIndex) {
         if let Some(open) = self.open_conf_change {
             assert!(
@@ -268,10 +262,9 @@ impl Raft {
         self.campaign_if_wanted();
     }
 
-    /// Drops entries up to `index` from memory, as far as they are applied and durable, and, if they
-    /// are not read back, as far as no follower needs them next after the snapshot it is being sent
-    /// (until the log exceeds `log_bytes_max`). Returns the index up to which the disk may forget
-    /// them as well, once the state is durable there.
+    /// Drops applied, durable entries up to `index` from memory. If the caller does not read entries back, it keeps
+    /// those that a follower will need after its snapshot, unless the log exceeds `log_bytes_max`. Returns the index up
+    /// to which the caller may also delete entries from disk, once the applied state is durable.
     pub fn compact(&mut self, index: LogIndex) -> LogIndex {
         let mut index = index;
         if !self.reads_back && self.log.bytes() <= self.config.log_bytes_max {
@@ -313,7 +306,7 @@ impl Raft {
         self.log.applied()
     }
 
-    /// Entries up to here are compacted.
+    /// The last compacted index.
     pub fn start_index(&self) -> LogIndex {
         self.log.start().index
     }
@@ -322,17 +315,17 @@ impl Raft {
         self.log.last().index
     }
 
-    /// Entries up to here are durable on this member.
+    /// The last index that is durable on this member.
     pub fn persisted_index(&self) -> LogIndex {
         self.log.persisted()
     }
 
-    /// The configuration in effect here.
+    /// The configuration in effect on this member.
     pub fn configuration(&self) -> &Configuration {
         &self.configuration
     }
 
-    /// The term of the entry at `index`; `None` when it is compacted or not there.
+    /// The term of the entry at `index`, or `None` if it is compacted or beyond the end of the log.
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         self.log.term(index)
     }

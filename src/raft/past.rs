@@ -1,7 +1,7 @@
-//! The terms of entries that are compacted in memory, and that the caller can read back from its disk.
+//! The terms of entries that are compacted from memory but that the caller can still read back from disk.
 //!
-//! A disk may hold several entries of one index, of which one is in the log. Index and term name it (paper,
-//! section 5.3, the Log Matching Property). Terms change with leaders only, so they are kept as runs.
+//! The disk may hold several entries with one index, of which only one is in the log. Index and term identify it (Log
+//! Matching Property, paper section 5.3). Terms change only with the leader, so they are run-length encoded.
 
 use std::collections::VecDeque;
 
@@ -9,8 +9,8 @@ use super::types::{LogIndex, LogPosition, Term};
 
 #[derive(Debug)]
 pub(super) struct Past {
-    /// The first entry of each run of equal terms, oldest first. Entries behind the very first can be read
-    /// back, and of that one the term is known. Never empty.
+    /// The first position of each run of equal terms, oldest first. Never empty. Of the very first position only the
+    /// term is known; all later entries can be read back.
     runs: VecDeque<LogPosition>,
 }
 
@@ -19,20 +19,20 @@ impl Past {
         Past { runs: VecDeque::from([start]) }
     }
 
-    /// The next entry has been compacted.
+    /// Records the next compacted entry.
     pub(super) fn add(&mut self, position: LogPosition) {
         if self.runs.back().is_none_or(|run| run.term != position.term) {
             self.runs.push_back(position);
         }
     }
 
-    /// `None` for what cannot be read back. `index` is one that was compacted.
+    /// The term of the compacted entry at `index`, or `None` if it has been forgotten.
     pub(super) fn term(&self, index: LogIndex) -> Option<Term> {
         let later = self.runs.partition_point(|run| run.index <= index);
         self.runs.get(later.checked_sub(1)?).map(|run| run.term)
     }
 
-    /// Entries up to `index` cannot be read back any more.
+    /// Records that entries up to `index` can no longer be read back.
     pub(super) fn forget(&mut self, index: LogIndex) {
         while self.runs.get(1).is_some_and(|next| next.index <= index) {
             self.runs.pop_front();

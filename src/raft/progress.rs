@@ -1,12 +1,12 @@
-//! What the leader knows of one other member's log.
+//! The leader's view of one follower's log.
 //!
-//! Invariant: `0 <= matched < next`. Entries up to `matched` are durable there; those between are
-//! on their way or guesses.
+//! Invariant: `0 <= matched < next`. Entries up to `matched` are durable on the follower. Entries between `matched` and
+//! `next` are in flight or only assumed to be there.
 //!
-//! - *Probe*: the end of the common log is not known. One `Append` per answer or heartbeat.
-//! - *Replicate*: it is known. `Append`s go out without waiting, within the window of `Inflight`.
-//! - *Snapshot*: what it needs is compacted. Nothing is sent until the snapshot is there or has
-//!   failed.
+//! - *Probe*: the point where the logs match is unknown. One `Append` is sent per response or heartbeat.
+//! - *Replicate*: that point is known. `Append`s are pipelined, up to the `Inflight` window.
+//! - *Snapshot*: the entries that the follower needs are compacted. No `Append` is sent until the snapshot has arrived
+//!   or failed.
 
 use std::collections::VecDeque;
 
@@ -16,7 +16,7 @@ use super::types::{LogIndex, NodeId};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ProgressState {
     Probe {
-        /// Sent and not answered: nothing more until the answer or the next heartbeat's.
+        /// A probe is in flight. The next one waits for its response or for a heartbeat response.
         sent: bool,
     },
     Replicate,
@@ -31,25 +31,25 @@ pub(super) struct Progress {
     pub(super) next: LogIndex,
     pub(super) state: ProgressState,
     pub(super) inflight: Inflight,
-    /// The commit index of the newest `Append`: the member is told again when ours is higher.
+    /// The commit index in the last `Append`. Another `Append` is sent when the leader's commit index exceeds it.
     pub(super) sent_commit: LogIndex,
-    /// Heard from since the last check of the quorum.
+    /// Whether the follower has responded since the last CheckQuorum.
     pub(super) is_recently_active: bool,
-    /// When it was last heard from, in ticks.
+    /// The tick at which the follower last responded.
     pub(super) heard_ticks: u64,
-    /// Its greatest recent lag.
+    /// The follower's maximum recent lag.
     pub(super) slowest: Slowest,
-    /// The newest round of reads it confirmed.
+    /// The latest ReadIndex round that the follower has confirmed.
     pub(super) confirmed_round: u64,
-    /// An answer showed that it is behind, so an `Append` goes out even if empty: if one was lost,
-    /// this brings it to light.
+    /// A heartbeat response showed that the follower is behind. Send an `Append`, even an empty one, to detect whether
+    /// an earlier one was lost.
     pub(super) is_nudged: bool,
-    /// Once for each heartbeat that is due by time; those for reads are many.
+    /// Limits `is_nudged` to once per timed heartbeat, because heartbeats for reads are much more frequent.
     pub(super) may_be_nudged: bool,
 }
 
 impl Progress {
-    /// `ticks`: the time, which counts as one at which it was heard.
+    /// Starts in the probe state. `ticks` is the current time, which counts as the follower's last response.
     pub(super) fn new(id: NodeId, next: LogIndex, ticks: u64) -> Progress {
         Progress {
             id,
@@ -96,8 +96,8 @@ impl Progress {
         }
     }
 
-    /// The snapshot has arrived or not; what the member makes of it shows when it is next heard
-    /// from.
+    /// Returns to probing after a snapshot transfer has succeeded or failed. The follower's next response shows whether
+    /// it installed the snapshot.
     pub(super) fn snapshot_finished(&mut self, index: LogIndex, arrived: bool) {
         self.become_probe();
         self.state = ProgressState::Probe { sent: true };
@@ -106,7 +106,7 @@ impl Progress {
         }
     }
 
-    /// Returns whether this is news.
+    /// Records an acknowledgement up to `matched`. Returns whether the match index advanced.
     pub(super) fn accept(&mut self, matched: LogIndex) -> bool {
         self.next = self.next.max(matched.next());
         self.inflight.free_up_to(matched);
@@ -115,8 +115,8 @@ impl Progress {
         is_news
     }
 
-    /// An `Append` with `prev` was refused, and the logs can agree at `hint` at most. Returns
-    /// whether that is news: messages may be old.
+    /// Handles the rejection of the `Append` after `prev`; `hint` is the last index where the logs could match. Returns
+    /// false if the rejection is stale.
     pub(super) fn reject(&mut self, prev: LogIndex, hint: LogIndex) -> bool {
         if prev <= self.matched {
             return false;
@@ -139,8 +139,7 @@ impl Progress {
     }
 }
 
-/// The window of `Append`s that were sent and not acknowledged: last index and bytes of each,
-/// oldest first.
+/// The window of sent but unacknowledged `Append`s: the last index and size of each, oldest first.
 #[derive(Default)]
 pub(super) struct Inflight {
     sent: VecDeque<(LogIndex, usize)>,
@@ -159,7 +158,7 @@ impl Inflight {
         }
     }
 
-    /// Makes room for one more: its answer may have been lost.
+    /// Frees the oldest slot of the window, because its acknowledgement may have been lost.
     pub(super) fn free_first(&mut self) {
         if let Some((_, bytes)) = self.sent.pop_front() {
             self.bytes -= bytes;
@@ -199,9 +198,9 @@ mod tests {
         let mut progress = probing(3, 20);
         assert!(progress.reject(LogIndex(19), LogIndex(12)));
         assert_eq!(progress.next, LogIndex(13));
-        // The refusal of an earlier probe.
+        // A stale rejection of an earlier probe.
         assert!(!progress.reject(LogIndex(19), LogIndex(5)));
-        // A hint that would lead forward.
+        // A hint beyond the rejected index must not advance `next`.
         assert!(progress.reject(LogIndex(12), LogIndex(18)));
         assert_eq!(progress.next, LogIndex(12));
         assert!(progress.reject(LogIndex(11), LogIndex(0)));

@@ -1,9 +1,8 @@
-//! Quorum arithmetic: majorities, and for joint consensus (thesis, section 4.3) majorities of both
-//! halves.
+//! Quorum arithmetic: simple majorities and, for joint consensus (thesis, section 4.3), majorities of both the old and
+//! the new voters.
 //!
-//! Invariant: any two quorums of one configuration share a voter. An empty half is no obstacle: it
-//! agrees to everything. Deliberately knows no roles and no logs, so that it can be compared with a
-//! simpler implementation over all small cases.
+//! Invariant: any two quorums of one configuration share a voter. An empty voter set agrees to everything. This module
+//! deliberately knows no roles or logs, so that tests can compare it exhaustively with a naive implementation.
 
 use smallvec::SmallVec;
 
@@ -17,12 +16,12 @@ pub(super) enum VoteResult {
     Lost,
 }
 
-/// Votes needed of `voters`.
+/// The quorum size for this number of voters.
 pub(super) fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// The largest value that a majority of `voters` has reached; everything when there are no voters.
+/// The largest value that a majority of `voters` has reached, or `u64::MAX` if there are no voters.
 pub(super) fn reached(voters: &NodeSet, value: impl Fn(NodeId) -> u64) -> u64 {
     if voters.is_empty() {
         return u64::MAX;
@@ -45,12 +44,12 @@ pub(super) fn vote_result(voters: &NodeSet, vote: impl Fn(NodeId) -> Option<bool
     }
 }
 
-/// [`reached`] by both halves of a configuration.
+/// The largest value that a majority of both the old and the new voters has reached.
 pub(super) fn joint_reached(halves: [&NodeSet; 2], value: impl Fn(NodeId) -> u64) -> u64 {
     reached(halves[0], &value).min(reached(halves[1], &value))
 }
 
-/// [`vote_result`] of both halves: won when both are won, lost when either is.
+/// The vote result in a joint configuration: won if both voter sets are won, lost if either is lost.
 pub(super) fn joint_vote_result(
     halves: [&NodeSet; 2],
     vote: impl Fn(NodeId) -> Option<bool>,
@@ -66,8 +65,7 @@ pub(super) fn joint_vote_result(
 mod tests {
     use super::*;
 
-    /// The simple second implementation: a quorum is any subset larger than the rest of its set.
-    /// Looks at all subsets.
+    /// Naive reference implementation: lists every subset that is larger than its complement.
     fn quorums(voters: &[u64]) -> Vec<Vec<u64>> {
         (0..1u32 << voters.len())
             .map(|mask| {
@@ -197,7 +195,7 @@ mod tests {
             };
             let (incoming, outgoing) = (pick(&mut random), pick(&mut random));
             let halves = [set(&incoming), set(&outgoing)];
-            // Many logs for each configuration: making the subsets is the slow part.
+            // Check many logs per configuration, because building the subsets is slow.
             for _ in 0..1000 {
                 let values: Vec<u64> = (0..9).map(|_| random.below(12)).collect();
                 let got = joint_reached([&halves[0], &halves[1]], |id| values[id.0 as usize - 1]);

@@ -1,43 +1,44 @@
-//! Entries that are compacted in memory and still on the caller's disk, for followers that need them.
+//! Replication of entries that are compacted from memory but still on the caller's disk.
 //!
-//! A follower that was sent a snapshot needs all that came since, and while a large state is on its way the
-//! log gets far ahead of what memory can hold. The caller looks at [`Raft::wanted_pages`], reads, and gives
-//! what it has read to [`Raft::give_page`]. To the follower the entries come as all others do.
+//! After a snapshot, a follower needs every later entry, and during a large transfer the log can outgrow memory. The
+//! caller polls [`Raft::wanted_pages`], reads those entries from disk, and passes them to [`Raft::give_page`]. The
+//! follower receives them as ordinary appends.
 
 use super::Raft;
 use super::progress::{Progress, ProgressState};
 use super::types::{Entry, LogIndex, LogPosition, NodeId, Term};
 
 impl Raft {
-    /// Whether the caller reads compacted entries back. If not, a follower that needs one gets a snapshot.
+    /// Sets whether the caller reads compacted entries back from disk. If not, a follower that needs one gets a
+    /// snapshot.
     pub fn set_reads_back(&mut self, reads_back: bool) {
         self.reads_back = reads_back;
     }
 
-    /// Compacted entries up to `index` cannot be read back any more.
+    /// Reports that compacted entries up to `index` can no longer be read back from disk.
     pub fn forget_past(&mut self, index: LogIndex) {
         self.log.forget_past(index);
     }
 
-    /// The term of an entry, also of one that is compacted and can be read back. No other entry of that index
-    /// is in the log, whatever the disk holds.
+    /// The term of the entry at `index`, including compacted entries that can be read back. An entry on disk with that
+    /// index and another term is not part of the log.
     pub fn term_in_past(&self, index: LogIndex) -> Option<Term> {
         self.log.term_in_past(index)
     }
 
-    /// Whether a follower that has all up to `index` can go on with what is read back.
+    /// Whether a follower whose log ends at `index` can catch up from entries read back from disk.
     pub(super) fn is_read_back(&self, index: LogIndex) -> bool {
         self.reads_back && self.log.term_in_past(index).is_some()
     }
 
-    /// At a leader: followers that can take more entries, of which the next is compacted and has to be read
-    /// back; and the index of that.
+    /// On the leader: the followers that can accept more entries but whose next entry must be read back from disk, each
+    /// with that entry's index.
     pub fn wanted_pages(&self) -> impl Iterator<Item = (NodeId, LogIndex)> + '_ {
         let wanted = self.progress.iter().filter(|progress| self.wants_page(progress));
         wanted.map(|progress| (progress.id, progress.next))
     }
 
-    /// The same for one of them.
+    /// On the leader: the index of the entry that must be read back from disk for follower `to`, if any.
     pub fn wanted_page(&self, to: NodeId) -> Option<LogIndex> {
         self.wanted_pages().find(|(id, _)| *id == to).map(|(_, next)| next)
     }
@@ -54,8 +55,8 @@ impl Raft {
         has_room && index < self.log.start().index && self.is_read_back(index)
     }
 
-    /// Sends entries that were read back to a follower, if it wants them still. They follow each other, and
-    /// their terms are those of `term_in_past`.
+    /// Sends entries read back from disk to a follower. Returns false if it no longer needs them. The entries must be
+    /// contiguous, and their terms must match `term_in_past`.
     pub fn give_page(&mut self, to: NodeId, entries: Vec<Entry>) -> bool {
         let place = self.progress.iter().position(|progress| progress.id == to);
         let (Some(place), Some(first)) = (place, entries.first()) else { return false };
@@ -71,8 +72,8 @@ impl Raft {
         true
     }
 
-    /// At a leader: what comes after this entry is needed by a follower that was heard from within so many
-    /// ticks, and can still be had.
+    /// On the leader: the lowest index after which a follower still needs entries. Considers only followers heard from
+    /// within `silence_ticks`, and only entries that are still available.
     pub fn oldest_needed(&self, silence_ticks: u64) -> Option<LogIndex> {
         let is_there = |progress: &&Progress| progress.heard_ticks + silence_ticks >= self.ticks;
         let needed = |progress: &Progress| match progress.state {

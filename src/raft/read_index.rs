@@ -1,15 +1,14 @@
 //! Linearizable reads (thesis, section 6.4), always confirmed by a round of heartbeats, never by a
 //! lease.
 //!
-//! A read gets the commit index of the moment it reaches the leader, and is answered when a quorum
-//! has confirmed the leader after that moment. Reads that come between two calls of `ready` share a
-//! round; an answer to a round answers all before it, so a lost message costs a heartbeat interval
-//! at most. Before an entry of its own term is committed a leader does not know what is (thesis,
-//! section 6.4, step 1), and reads wait for that.
+//! A read takes the commit index at the time it reaches the leader, and completes once a quorum has confirmed the
+//! leadership after that time. Reads that arrive between two calls of `ready` share a heartbeat round. Confirming a
+//! round confirms all earlier ones, so a lost message costs at most one heartbeat interval. A new leader does not know
+//! the commit index until an entry of its own term is committed (thesis, section 6.4, step 1), so reads wait for that.
 //!
-//! An answer must never serve another question: rounds count up through the whole life of a process
-//! and only count in the term they were asked in; the contexts of reads rise, which is checked; and
-//! a question that travels to the leader bears the incarnation of the process that asked.
+//! A response must never be matched to the wrong request. Round numbers increase for the life of the process and count
+//! only in their own term; read contexts must increase, which is checked; and a forwarded request carries the
+//! incarnation of the requesting process.
 
 use std::collections::VecDeque;
 
@@ -25,19 +24,19 @@ use crate::mutants::{self, Mutant};
 #[derive(Default)]
 pub(super) struct Reads {
     last_context: Option<u64>,
-    /// The newest round sent out.
+    /// The number of the latest heartbeat round sent.
     round: u64,
-    /// Waiting for the first commit of the term.
+    /// Reads waiting for the leader's first commit in its term.
     deferred: Vec<Question>,
-    /// Waiting for their round to be confirmed, in the order of rounds.
+    /// Reads waiting for their round to be confirmed, ordered by round.
     pending: VecDeque<Pending>,
-    /// Asked of the leader, and the tick at which we stop to wait.
+    /// Reads forwarded to the leader: the context, and the deadline in ticks.
     forwarded: VecDeque<(u64, u64)>,
     pub(super) answered: Vec<ReadState>,
     pub(super) lost: Vec<u64>,
 }
 
-/// Who asked, and under what name.
+/// Identifies a ReadIndex request: the requesting member, its incarnation and its context.
 #[derive(Clone, Copy)]
 struct Question {
     from: NodeId,
@@ -62,9 +61,8 @@ impl Reads {
 }
 
 impl Raft {
-    /// Asks for the index a linearizable read has to wait for. `context` names the read and is
-    /// above all before it. The answer comes in `Ready::read_states`, or the context in
-    /// `Ready::lost_reads`.
+    /// Requests the index that a linearizable read must wait for. `context` identifies the read and must be greater
+    /// than all earlier contexts. The result appears in `Ready::read_states`, or on failure in `Ready::lost_reads`.
     pub fn read_index(&mut self, context: u64) -> Result<(), ReadError> {
         if self.reads.last_context.is_some_and(|last| context <= last) {
             return Err(ReadError::ContextReused { context });
@@ -99,9 +97,11 @@ impl Raft {
             return;
         }
         let index = self.log.commit();
+        // A sole voter is its own quorum and needs no heartbeat round.
         if self.configuration.is_sole_voter(self.config.id) {
             self.answer_read(question, index);
         } else {
+            // Use the next round: one that is already in flight was sent before this read arrived.
             let joins_old = u64::from(mutants::is_on(Mutant::ReadJoinsOldRound));
             let round = self.reads.round + 1 - joins_old;
             self.reads.pending.push_back(Pending { round, index, question });
@@ -123,7 +123,7 @@ impl Raft {
         }
     }
 
-    /// Whether heartbeats have to go out now for the reads that came since the last round.
+    /// Starts a new round if reads have arrived since the last one. Returns whether heartbeats must be sent for it.
     pub(super) fn open_read_round(&mut self) -> bool {
         let opens =
             self.reads.pending.back().is_some_and(|pending| pending.round > self.reads.round);
@@ -173,7 +173,7 @@ impl Raft {
         }
     }
 
-    /// The leader has changed, or is not known any more.
+    /// Fails all pending reads, because the leader has changed or is no longer known.
     pub(super) fn lose_reads(&mut self) {
         let id = self.config.id;
         let reads = &mut self.reads;

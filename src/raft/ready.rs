@@ -1,10 +1,10 @@
-//! What is to be done, and what had to wait until something was durable.
+//! [`Ready`], the work that Raft hands to its caller, and the messages held back until a write is durable.
 //!
-//! Every [`Persist`] has a token. A message that promises something durable is held under the token
-//! of the `Persist` that makes it so, and let go when that token is persisted. What has lost its
-//! meaning by then — another term has begun, the candidacy is over — is dropped instead.
-//! Acknowledgements of entries are not held one by one: they are made when due, from how far the
-//! log is equal to the leader's and durable (see `replication.rs`), so an old one cannot exist.
+//! Every [`Persist`] has a token. A message that promises durable state is held under the token of the `Persist` that
+//! writes that state, and is released when the token is persisted. It is dropped instead if it is obsolete by then,
+//! because the term changed or the candidacy ended. Append acknowledgements are not held: they are created when due,
+//! from the index up to which the log is durable and matches the leader's (see `replication.rs`), so they are never
+//! stale.
 
 use std::collections::VecDeque;
 
@@ -14,44 +14,42 @@ use super::status::Mark;
 use super::types::{Entry, HardState, LogIndex, Role, SoftState, Term, Token};
 use crate::mutants::{self, Mutant};
 
-/// One turn of work. See the head of [`super`].
+/// A batch of work for the caller. The [module documentation](super) describes how to process it.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Ready {
     pub persist: Option<Persist>,
-    /// To be sent now; nothing here waits for `persist`.
+    /// Messages to send immediately, without waiting for `persist`.
     pub messages: Vec<Message>,
-    /// To be applied, in this order. A configuration change is the last of its `Ready`.
+    /// Committed entries to apply, in order. A configuration change is always the last entry.
     pub committed: Vec<Entry>,
     /// Reads that may be served once their index is applied.
     pub read_states: Vec<ReadState>,
-    /// Contexts of reads that will not be answered. They may be asked again, under new contexts.
+    /// The contexts of failed reads. The caller may retry them with new contexts.
     pub lost_reads: Vec<u64>,
-    /// Given when it has changed.
+    /// Set if the role, term or leader has changed.
     pub soft_state: Option<SoftState>,
 }
 
-/// To be made durable, in the order of tokens, and of each in the order of its fields. A crash may
-/// leave any beginning of that. So no commit index covers an entry behind it: what is left of the log
-/// without that entry may end with another, which it replaces.
+/// Data to make durable. Write `Persist`s in token order, and each one in the order of its fields. A crash may leave
+/// any prefix of these writes. Therefore a commit index never covers an entry written after it: without that entry, the
+/// log on disk may still hold the older entry that it replaces.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Persist {
     pub token: Token,
-    /// A snapshot to put in the place of all state. The log begins after it, former entries are
-    /// void.
+    /// A snapshot that replaces the whole state. The log restarts after it, and earlier entries are discarded.
     pub snapshot: Option<SnapshotMeta>,
-    /// Given when it has changed.
+    /// The hard state, if it has changed.
     pub hard_state: Option<HardState>,
-    /// If the first of them has an index that was given before, that entry and all after it are
-    /// replaced.
+    /// Entries to append. If the first index is already in the log, that entry and all later ones are replaced.
     pub entries: Vec<Entry>,
-    /// The hard state once more, where its commit index covers some of the entries.
+    /// A second hard state, written after `entries`. Set if the commit index covers some of them.
     pub hard_state_behind: Option<HardState>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadState {
     pub ctx: u64,
-    /// State that has applied this much is fresh enough for the read.
+    /// The read may be served once this index is applied.
     pub index: LogIndex,
 }
 
@@ -62,17 +60,17 @@ pub(super) enum Held {
 }
 
 pub(super) struct Durability {
-    /// Of the next `Persist`.
+    /// The token of the next `Persist`.
     next: Token,
-    /// All up to here is durable.
+    /// The last token reported as durable.
     persisted: Token,
-    /// The `Persist` that holds the present term and vote, if they are given out already.
+    /// The token of the last `Persist` that changed the term or vote.
     hard_state_in: Token,
-    /// As last given out, or found on the disk.
+    /// The hard state last returned for persisting, or restored from disk.
     hard_state: HardState,
-    /// The next `Persist` is to hold the commit index, whatever else it holds.
+    /// Forces a `Persist` that saves the commit index, even if there is nothing else to write.
     is_commit_wanted: bool,
-    /// In the order of tokens.
+    /// Messages and own votes waiting for their token to become durable, in token order.
     held: VecDeque<(Token, Held)>,
 }
 
@@ -94,7 +92,7 @@ impl Durability {
 }
 
 impl Raft {
-    /// What is to be done now, or `None` when there is nothing.
+    /// Returns the pending work, or `None` if there is none.
     pub fn ready(&mut self) -> Option<Ready> {
         if self.role == Role::Leader {
             self.send_heartbeats();
@@ -120,7 +118,7 @@ impl Raft {
         (ready != Ready::default()).then_some(ready)
     }
 
-    /// All that was given out under tokens up to `token` is durable.
+    /// Reports that every `Persist` up to `token` is durable.
     pub fn persisted(&mut self, token: Token) {
         assert!(token < self.durability.next, "token {token} was never given out");
         if token <= self.durability.persisted {
@@ -159,8 +157,8 @@ impl Raft {
         }
     }
 
-    /// Holds something until the present term and vote are durable. Where these are new, so is by
-    /// then all of the log as it is now.
+    /// Holds a message or own vote until the current term and vote are durable. If those are new, their `Persist` also
+    /// makes the whole current log durable.
     pub(super) fn hold(&mut self, held: Held) {
         let token = if self.is_hard_state_unhanded() {
             self.durability.next
@@ -184,13 +182,13 @@ impl Raft {
         !self.is_hard_state_unhanded() && self.durability.hard_state_in <= self.durability.persisted
     }
 
-    /// Asks for a `Persist` if the commit index has risen since the last one.
+    /// Requests a `Persist` if the commit index has advanced since the last one.
     pub fn save_commit(&mut self) {
         self.durability.is_commit_wanted = self.log.commit() > self.durability.hard_state.commit;
     }
 
-    /// A commit index alone is not worth a write; it goes along with the next one, or when the caller
-    /// has nothing better to do.
+    /// Builds the next `Persist`, if needed. A new commit index alone does not cause a write: it is saved with the next
+    /// write, or when the caller asks with `save_commit`.
     fn take_persist(&mut self) -> Option<Persist> {
         let is_urgent = self.is_hard_state_unhanded();
         let is_commit_wanted = std::mem::take(&mut self.durability.is_commit_wanted);
@@ -205,6 +203,7 @@ impl Raft {
         }
         let entries = self.log.hand_out(token);
         let behind = HardState { term: self.term, vote: self.vote, commit: self.log.commit() };
+        // The hard state is written before the entries, so its commit index must not cover them.
         let commit = match entries.first() {
             Some(first) => behind.commit.min(LogIndex(first.index.0 - 1)),
             None => behind.commit,
@@ -223,6 +222,7 @@ impl Raft {
 
     fn take_committed(&mut self) -> Vec<Entry> {
         use super::types::EntryKind::ConfChange;
+        // Release nothing more until the caller has applied or skipped the configuration change.
         if self.open_conf_change.is_some() {
             return Vec::new();
         }

@@ -1,25 +1,22 @@
-//! Changes of the configuration (thesis, chapter 4; joint consensus: paper, section 6).
+//! Configuration changes (thesis, chapter 4; joint consensus: paper, section 6).
 //!
-//! A change takes effect on a member when the member applies it, not when it appends it. That keeps
-//! one source of truth, the applied state, and needs no way back when an entry is replaced. It is
-//! as safe, by four rules together:
+//! A change takes effect on a member when it is applied, not when it is appended. The applied state is then the only
+//! source of truth, and nothing has to be rolled back when an entry is replaced. Four rules together make this safe:
 //!
-//! 1. A leader appends a change only when all before it are applied there, those it found in its
-//!    log included.
-//! 2. It does so only after an entry of its own term is committed (Ongaro, raft-dev 2015). Where
-//!    changes take effect when appended, this alone keeps two leaders from committing by two
-//!    configurations that are one step from a third each, and share no quorum. Here rule 1 all but
-//!    implies it, and it costs nothing.
-//! 3. A member with a committed change not yet applied does not campaign.
-//! 4. An entry is never acknowledged before the commit index that came with it or before it is
-//!    durable, too. A member that has acknowledged the second of two changes so knows, even after a
-//!    crash, that the first is committed, and by rule 3 has applied it before it counts votes. One that
-//!    holds the second and crashed before it acknowledged it needs the vote of one that has, if the
-//!    second is in effect, and learns it from the answer (`learn_commit`). A member that holds neither
-//!    cannot win: a quorum of the configuration it believes in holds the first.
+//! 1. A leader appends a change only after it has applied all earlier changes, including those it inherited in its log.
+//! 2. It does so only after an entry of its own term is committed (Ongaro, raft-dev 2015). If changes took effect when
+//!    appended, only this rule would stop two leaders from committing with two configurations that are each one step
+//!    from a third and share no quorum. Here rule 1 almost implies it, and it costs nothing.
+//! 3. A member does not campaign while it has a committed but unapplied change.
+//! 4. A member acknowledges an entry only once the commit index that arrived with or before it is durable too. So a
+//!    member that has acknowledged the second of two changes knows, even after a crash, that the first is committed,
+//!    and by rule 3 applies it before counting votes. Suppose a member has the second change but crashed before
+//!    acknowledging it. If that change is in effect, it needs the vote of a member that did acknowledge it, and learns
+//!    the commit index from the response (`learn_commit`). A member with neither change cannot win, because a quorum of
+//!    its configuration has the first.
 //!
-//! So the configurations of any two members that can elect or commit at one time are at most one
-//! step apart, and any quorum of one shares a member with any quorum of the other.
+//! So any two members that can win an election or commit at the same time have configurations at most one step apart,
+//! and their quorums intersect.
 
 use bytes::Bytes;
 
@@ -32,7 +29,7 @@ use super::status::Mark;
 use super::types::{EntryKind, LogIndex, Role};
 
 impl Raft {
-    /// Appends a change of the configuration at the leader.
+    /// Appends a configuration change on the leader.
     pub fn propose_conf_change(
         &mut self,
         change: &ConfChange,
@@ -54,8 +51,8 @@ impl Raft {
         self.pending_conf_index
     }
 
-    /// Ends what follows the commit index, which nobody will ever commit: the other members are lost.
-    /// Returns how many entries that were.
+    /// Discards the uncommitted entries, for recovery after the other members are permanently lost. Returns their
+    /// number.
     pub fn discard_uncommitted(&mut self) -> u64 {
         assert_eq!(self.role, Role::Follower, "a member that has just been started");
         let (last, commit) = (self.log.last().index, self.log.commit());
@@ -65,15 +62,15 @@ impl Raft {
         last.0 - commit.0
     }
 
-    /// Takes all of the log for committed. For the only voter that ever was asked for what follows
-    /// the commit index.
+    /// Marks the whole log as committed. Only valid if this member was the sole voter for all entries after the commit
+    /// index.
     pub fn commit_all(&mut self) {
         assert_eq!(self.role, Role::Follower, "a member that has just been started");
         self.log.commit_to(self.log.last().index);
     }
 
-    /// Appends a change of the configuration, and takes it for committed although no quorum has it.
-    /// That breaks all that the paper proves, unless none of the others is ever heard of again.
+    /// Appends a configuration change and marks it committed without a quorum. This voids Raft's safety guarantees
+    /// unless the other members never return.
     pub fn force_conf_change(&mut self, change: &ConfChange) -> LogIndex {
         assert_eq!(self.role, Role::Follower, "a member that has just been started");
         assert_eq!(self.log.last().index, self.log.commit(), "nothing is uncommitted");
@@ -83,16 +80,16 @@ impl Raft {
         index
     }
 
-    /// Begins a term of its own for what is forced, in which no lost leader can have appended
-    /// anything that was ever seen here.
+    /// Advances to a new term for forced entries, so that they cannot collide with a lost leader's entries in any term
+    /// that this member has seen.
     pub fn enter_next_term(&mut self) {
         let term = self.term.next();
         self.become_follower(term, None);
     }
 
-    /// Puts into effect the change that `ready` gave out last, in the entry at `index`; all entries
-    /// up to there are applied with this. An error says that the change is impossible; then nothing
-    /// changes, here as everywhere, and the entry counts as applied.
+    /// Applies the configuration change at `index`, which must be the last entry that `ready` returned. This also marks
+    /// all entries up to `index` as applied. If the change is invalid, every member gets the same error and keeps its
+    /// configuration; the entry still counts as applied.
     pub fn apply_conf_change(
         &mut self,
         index: LogIndex,
@@ -104,8 +101,8 @@ impl Raft {
         result.map(|()| &self.configuration)
     }
 
-    /// The application refuses the change in the entry at `index`: the same on all members. The
-    /// entry counts as applied.
+    /// Skips the configuration change at `index`, because the application rejects it. All members must decide alike.
+    /// The entry counts as applied.
     pub fn skip_conf_change(&mut self, index: LogIndex) {
         self.close_conf_change(index);
         self.after_applying();
@@ -133,7 +130,7 @@ impl Raft {
         for member in configuration.members().iter().filter(|&member| member != id) {
             if !self.progress.iter().any(|progress| progress.id == member) {
                 let mut progress = Progress::new(member, next, self.ticks);
-                // The benefit of the doubt: it must not cost the leader its quorum at once.
+                // Count a new member as active, so that the next CheckQuorum does not fail because of it.
                 progress.is_recently_active = true;
                 self.progress.push(progress);
             }
@@ -145,20 +142,19 @@ impl Raft {
             self.mark(Mark::LeaderRemoved);
             self.steps_down_after = Some(self.append_entry(EntryKind::Normal, Bytes::new()));
         }
-        // A smaller quorum may be complete already.
+        // If the quorum shrank, pending entries and reads may already have enough acknowledgements.
         self.maybe_commit();
         self.answer_confirmed_reads();
     }
 
-    /// A leader that is no voter any more goes on until one more entry is committed (thesis,
-    /// section 4.2.2, has it go at once; there a change is in effect as soon as it is appended).
-    /// Whoever holds that entry durably knows by rule 4 that the change is committed, so a quorum
-    /// of those who remain can elect without this member.
+    /// Steps down a leader that is no longer a voter, once one more entry is committed. (In thesis section 4.2.2 it
+    /// steps down immediately, but there a change takes effect when appended.) By rule 4, each member with that entry
+    /// durable knows that the change is committed, so the remaining voters can elect a leader without this member.
     pub(super) fn maybe_step_down(&mut self) {
         if self.steps_down_after.is_none_or(|index| index > self.log.commit()) {
             return;
         }
-        // All that remains to be said: what is committed, and who may begin at once.
+        // Send the final commit index, and tell the most up-to-date voter to campaign immediately.
         self.send_appends();
         let configuration = &self.configuration;
         let voters = self.progress.iter().filter(|p| configuration.is_voter(p.id));
@@ -168,7 +164,7 @@ impl Raft {
         self.become_follower(self.term, None);
     }
 
-    /// Ends a joint configuration that asked for it, whichever leader began it.
+    /// Leaves a joint configuration that has `auto_leave` set, even if an earlier leader entered it.
     pub(super) fn maybe_leave_joint(&mut self) {
         if self.role == Role::Leader
             && self.configuration.auto_leave

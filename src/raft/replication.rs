@@ -1,13 +1,11 @@
 //! Log replication (paper, section 5.3) and commit (section 5.4.2).
 //!
-//! Nothing is sent when it is proposed. `ready` looks at each follower's progress and makes the
-//! messages then, so that what came in between two calls travels together. The leader does not wait
-//! for its own disk: its share in a commit is what is durable here, like anybody's, and a quorum
-//! without it is as good as any.
+//! Proposing sends nothing. `ready` builds the messages from each follower's progress, so entries proposed between two
+//! calls are batched. The leader does not wait for its own disk: its durable index counts towards a commit like any
+//! follower's, and a quorum without the leader is enough.
 //!
-//! A follower acknowledges the smaller of how far its log equals the leader's (`matched`) and how
-//! far it is durable. Both only speak of the log as it is now: `matched` starts anew with each
-//! term, `persisted` is cut with the log.
+//! A follower acknowledges the smaller of `matched` (how far its log matches the leader's) and its durable index. Both
+//! describe the current log: `matched` is reset in each term, and `persisted` is cut back when the log is truncated.
 
 use bytes::Bytes;
 
@@ -19,7 +17,7 @@ use super::quorum;
 use super::status::Mark;
 use super::types::{Entry, EntryKind, LogIndex, LogPosition, NodeId, Role};
 
-// At the leader.
+// Leader side.
 impl Raft {
     pub(super) fn check_can_propose(&self, data_bytes: usize) -> Result<(), ProposeError> {
         if self.role != Role::Leader {
@@ -50,7 +48,8 @@ impl Raft {
         index
     }
 
-    /// Heartbeats go first, so that no amount of data delays them.
+    /// Sends heartbeats if they are due or reads need a new round. Called before appends, so that data never delays
+    /// them.
     pub(super) fn send_heartbeats(&mut self) {
         let opens_round = self.open_read_round();
         if !self.is_heartbeat_due && !opens_round {
@@ -61,7 +60,9 @@ impl Raft {
             let progress = &mut self.progress[place];
             let to = progress.id;
             progress.may_be_nudged |= self.is_heartbeat_due;
+            // Rounds for reads skip learners, which do not count towards the quorum.
             if self.is_heartbeat_due || self.configuration.is_voter(to) {
+                // The follower cannot check a heartbeat's commit index, so cap it at the matched part of its log.
                 let commit = progress.matched.min(self.log.commit());
                 self.send(to, Body::Heartbeat { commit, round });
             }
@@ -75,8 +76,7 @@ impl Raft {
         }
     }
 
-    /// Sends one `Append` if there is reason to, and returns whether there may be reason for
-    /// another.
+    /// Sends one `Append` to a follower if needed. Returns whether another may be needed.
     fn send_append(&mut self, place: usize) -> bool {
         let last = self.log.last().index;
         let commit = self.log.commit();
@@ -97,7 +97,7 @@ impl Raft {
         }
         let index = progress.next.prev();
         let Some(term) = self.log.term(index) else {
-            // Else the caller gives the entries: `read_back.rs`.
+            // The entries are compacted. Send a snapshot, unless the caller can read them back (`read_back.rs`).
             if !self.is_read_back(index) {
                 self.send_snapshot(place);
             }
@@ -110,7 +110,7 @@ impl Raft {
         is_replicating
     }
 
-    /// Sends entries for which there is room in the window.
+    /// Sends `entries` in one `Append` and updates the follower's progress. The in-flight window must have capacity.
     pub(super) fn send_page(&mut self, place: usize, prev: LogPosition, entries: Vec<Entry>) {
         let commit = self.log.commit();
         let progress = &mut self.progress[place];
@@ -131,7 +131,7 @@ impl Raft {
         from: NodeId,
         matched: LogIndex,
     ) -> Result<(), StepError> {
-        // A former leader may have a shorter log by now.
+        // Only a leader tracks progress. Check that first, because a former leader's log may be shorter by now.
         let Some(place) = self.progress.iter().position(|p| p.id == from) else { return Ok(()) };
         if matched > self.log.last().index {
             return Err(StepError::Malformed { from, what: "it acknowledges what was never sent" });
@@ -143,7 +143,7 @@ impl Raft {
         let goes_on = match progress.state {
             ProgressState::Replicate => false,
             ProgressState::Probe { .. } => true,
-            // Whether by this snapshot or another, the log can go on from there.
+            // Resume if the log can continue from the follower's position, whichever snapshot got it there.
             ProgressState::Snapshot { .. } => {
                 self.log.term(matched).is_some() || self.is_read_back(matched)
             }
@@ -188,7 +188,7 @@ impl Raft {
         self.answer_confirmed_reads();
     }
 
-    /// A member could not be reached: what was on its way may be lost.
+    /// Reports that a member is unreachable, so in-flight messages may be lost. Replication falls back to probing.
     pub fn unreachable(&mut self, id: NodeId) {
         if let Some(progress) = self.progress_of(id)
             && progress.state == ProgressState::Replicate
@@ -197,8 +197,9 @@ impl Raft {
         }
     }
 
-    /// Commits what a quorum holds, if it is of this term: an older entry on a quorum may still be
-    /// replaced (figure 8 of the paper), and is committed by a younger one after it.
+    /// Advances the commit index to the highest entry that is durable on a quorum, if that entry is from the current
+    /// term. An entry of an earlier term may still be replaced (figure 8 in the paper), so it is only committed through
+    /// a later entry.
     pub(super) fn maybe_commit(&mut self) {
         let (id, persisted) = (self.config.id, self.log.persisted());
         let progress = &self.progress;
@@ -220,9 +221,10 @@ impl Raft {
     }
 }
 
-// At a follower.
+// Follower side.
 impl Raft {
-    /// The next `Append` is answered even if it only brings a commit index: its sender waits for that.
+    /// Makes this follower acknowledge the next `Append` even if it only carries a commit index, because its sender
+    /// expects a response.
     pub fn answer_next_append(&mut self) {
         self.answers_next_append = true;
     }
@@ -234,7 +236,7 @@ impl Raft {
         commit: LogIndex,
         mut entries: Vec<Entry>,
     ) -> Result<(), StepError> {
-        // What is committed here is the same at every leader to come, and may be compacted here.
+        // Skip entries that are already committed here: they match every later leader's, and may be compacted.
         let own_commit = self.log.commit();
         let mut prev = prev;
         if prev.index < own_commit {
@@ -258,6 +260,7 @@ impl Raft {
         }
 
         let end = entries.last().map_or(prev.index, |entry| entry.index);
+        // Keep entries that already match, so that a delayed `Append` cannot truncate newer ones.
         let known = entries.iter().take_while(|entry| self.log.holds(entry.position())).count();
         if known < entries.len() {
             let keep = LogIndex(prev.index.0 + known as u64);
@@ -271,15 +274,16 @@ impl Raft {
         }
         self.matched = self.matched.max(end);
         self.log.commit_to(commit.min(end));
-        // To a message that only brings a commit index there is nothing new to say. When our last
-        // acknowledgement was lost, the leader asks once more, without one.
+        // An `Append` that only advances the commit index needs no acknowledgement. If the last acknowledgement was
+        // lost, the leader sends another empty `Append` with no new commit index, which does get one.
         let is_only_commit = prev.index == end && self.log.commit() > own_commit;
         let is_answer_wanted = std::mem::take(&mut self.answers_next_append);
         self.is_ack_due |= !is_only_commit || is_answer_wanted || self.acknowledged < self.matched;
         Ok(())
     }
 
-    /// What the leader thinks we acknowledged we hold, or we are not who we were.
+    /// Handles a heartbeat. Its commit index never exceeds what this member has acknowledged, so a shorter log means
+    /// that this member has lost data.
     pub(super) fn handle_heartbeat(
         &mut self,
         from: NodeId,

@@ -1,8 +1,8 @@
-//! Snapshots (paper, section 7): for a follower that needs entries which are compacted.
+//! Snapshots (paper, section 7), sent to a follower that needs compacted entries.
 //!
-//! The leader sends a message that says what the snapshot stands for; the caller streams the state
-//! beside it. The receiver's caller steps the message when it holds all of the state, and finds in
-//! `Ready::persist` whether to put it in place: by then it may be of no use any more.
+//! The leader emits a message with the snapshot's metadata, and the caller streams the data separately. On the
+//! follower, the caller steps that message once it has all the data. `Ready::persist` then says whether to install the
+//! snapshot, which may be obsolete by then.
 
 use super::Raft;
 use super::message::{Body, SnapshotMeta};
@@ -11,11 +11,11 @@ use super::status::Mark;
 use super::types::{LogIndex, LogPosition, NodeId};
 
 impl Raft {
-    /// Sends the state as it is applied now. The caller may stream a younger one, if it changes the
+    /// Emits a snapshot message for the current applied index. The caller may stream a newer snapshot if it updates the
     /// message to match.
     pub(super) fn send_snapshot(&mut self, place: usize) {
         let progress = &mut self.progress[place];
-        // Streaming to a member that is away would only take memory.
+        // Streaming to an inactive member would only waste memory.
         if !progress.is_recently_active {
             return;
         }
@@ -29,13 +29,13 @@ impl Raft {
         self.send(to, Body::Snapshot { snapshot: SnapshotMeta { position, configuration } });
     }
 
-    /// At a leader: the index of the snapshot that `to` is being sent, if it is.
+    /// On the leader: the index of the snapshot being sent to `to`, if any.
     pub fn pending_snapshot(&self, to: NodeId) -> Option<LogIndex> {
         self.progress.iter().find(|progress| progress.id == to)?.pending_snapshot()
     }
 
-    /// The state that `to` is being sent is that at `index`: it may be younger than what the message said. What
-    /// is older need not be kept for it.
+    /// Reports the actual index of the snapshot being sent to `to`, which may be newer than the message said. Older
+    /// entries need not be kept for that follower.
     pub fn snapshot_begun(&mut self, to: NodeId, index: LogIndex) {
         assert!(index <= self.log.applied(), "a state that is not there yet: {index}");
         if let Some(progress) = self.progress_of(to)
@@ -45,8 +45,8 @@ impl Raft {
         }
     }
 
-    /// The stream to `to` has ended: with everything received, or not. Until this is told (or the
-    /// member acknowledges more), nothing else is sent there.
+    /// Reports that the snapshot transfer to `to` has succeeded or failed. No appends are sent to that follower until
+    /// this is called or it acknowledges more entries.
     pub fn snapshot_finished(&mut self, to: NodeId, arrived: bool) {
         if let Some(progress) = self.progress_of(to)
             && let ProgressState::Snapshot { index } = progress.state
@@ -65,15 +65,14 @@ impl Raft {
             self.matched = self.matched.max(self.log.commit());
             self.is_ack_due = true;
         } else if self.log.holds(position) {
-            // The log has caught up beside the stream. To install would throw away what comes
-            // after.
+            // The log caught up during the transfer. Installing the snapshot would discard later entries.
             self.mark(Mark::SnapshotOvertaken);
             self.log.commit_to(position.index);
             self.matched = self.matched.max(position.index);
             self.is_ack_due = true;
         } else if !snapshot.configuration.contains(self.config.id) {
-            // From before this member was added: with it, it would not know that it belongs to the
-            // cluster.
+            // The snapshot predates this member's addition. Installing it would make the member forget that it is in
+            // the cluster.
             self.mark(Mark::SnapshotWithoutUs);
         } else {
             self.mark(Mark::SnapshotAccepted);
@@ -81,7 +80,7 @@ impl Raft {
             self.matched = position.index;
             self.is_ack_due = true;
             self.open_conf_change = None;
-            // As it was there: a voter may come out of this a learner, or the other way round.
+            // Adopt the snapshot's configuration as is, even if it turns a voter into a learner or the reverse.
             self.configuration = snapshot.configuration.clone();
             self.unhanded_snapshot = Some(snapshot);
         }

@@ -1,4 +1,4 @@
-//! A view of the whole for metrics, operators and tests.
+//! A summary of a member's Raft state, for metrics, operators and tests.
 
 use super::Raft;
 use super::configuration::Configuration;
@@ -14,18 +14,18 @@ pub struct Status {
     pub leader: Option<NodeId>,
     pub commit: LogIndex,
     pub applied: LogIndex,
-    /// Durable on this member.
+    /// The last index that is durable on this member.
     pub persisted: LogIndex,
     pub first: LogIndex,
     pub last: LogIndex,
     pub log_bytes: usize,
-    /// At a leader: bytes of entries not committed yet.
+    /// On the leader: bytes of uncommitted entries.
     pub uncommitted_bytes: usize,
-    /// Reads without an answer.
+    /// The number of pending reads.
     pub reads: usize,
     pub configuration: Configuration,
     pub transfer_to: Option<NodeId>,
-    /// At a leader: the other members.
+    /// On the leader: the replication status of the other members.
     pub members: Vec<MemberStatus>,
 }
 
@@ -33,14 +33,14 @@ pub struct Status {
 pub struct MemberStatus {
     pub id: NodeId,
     pub is_learner: bool,
-    /// Durable there.
+    /// The last index known to be durable on that member.
     pub matched: LogIndex,
     pub next: LogIndex,
     pub replication: Replication,
-    /// `Append`s on the way, and their bytes.
+    /// The number of in-flight `Append`s. `inflight_bytes` is their size.
     pub inflight: usize,
     pub inflight_bytes: usize,
-    /// Heard from since the quorum was last checked.
+    /// Whether the member has responded since the last CheckQuorum.
     pub is_recently_active: bool,
 }
 
@@ -52,23 +52,23 @@ pub enum Replication {
 }
 
 impl Raft {
-    /// Whether this member leads and takes proposals, as far as their number allows.
+    /// Whether this member is the leader and accepts proposals, ignoring the limit on uncommitted bytes.
     pub fn is_accepting(&self) -> bool {
         self.role == Role::Leader && self.transfer.is_none() && self.steps_down_after.is_none()
     }
 
-    /// At a leader: the bytes of its entries that are not committed.
+    /// On the leader: bytes of uncommitted entries. Otherwise 0.
     pub(crate) fn uncommitted_bytes(&self) -> usize {
         if self.is_leader() { self.uncommitted_bytes } else { 0 }
     }
 
-    /// The entries behind the applied index, committed or not.
+    /// The entries after the applied index, committed or not.
     pub fn unapplied(&self) -> impl Iterator<Item = &super::Entry> {
-        // While a snapshot is installed, the log begins behind the applied index.
+        // While a snapshot is being installed, the log starts after the applied index.
         self.log.range(self.log.applied().max(self.start_index()).next(), self.log.last().index)
     }
 
-    /// At a leader: how far the log of another member is known to equal its own.
+    /// On the leader: the index up to which a member's log is known to match the leader's.
     pub fn matched(&self, id: NodeId) -> Option<LogIndex> {
         self.progress.iter().find(|progress| progress.id == id).map(|progress| progress.matched)
     }
@@ -108,7 +108,7 @@ impl Raft {
         }
     }
 
-    /// How often each rare turn was taken since the start.
+    /// How often each rare branch has been taken since startup.
     pub fn marks(&self) -> impl Iterator<Item = (Mark, u64)> + '_ {
         Mark::ALL.iter().map(|&mark| (mark, self.marks.0[mark as usize]))
     }
@@ -116,7 +116,7 @@ impl Raft {
 
 macro_rules! marks {
     ($($(#[$doc:meta])* $name:ident,)*) => {
-        /// Turns that are rare enough to ask of a test whether it ever took them.
+        /// Coverage marks: rare branches that are counted, so that tests can check that they reached them.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum Mark {
             $($(#[$doc])* $name,)*
@@ -134,20 +134,20 @@ marks! {
     BecameLeader,
     SteppedDown,
     CampaignLost,
-    /// A voter ignored a candidate, since it hears from a leader.
+    /// A voter ignored a candidate because it recently heard from the leader.
     LoyalToLeader,
-    /// A leader of an earlier term was told of ours.
+    /// A message from a leader of an earlier term was rejected with the current term.
     DeafToOldLeader,
     LowerTermPreVote,
     LearnerVoted,
     CampaignWithUnappliedChange,
     QuorumLost,
-    /// Something that had waited for the disk had lost its meaning.
+    /// A message that waited for the disk was dropped because it had become obsolete.
     HeldMessageDropped,
     LogTruncated,
     AppendRejected,
     OldRejection,
-    /// A window was full for so long that an answer must have been lost.
+    /// A slot of a full in-flight window was freed, because an acknowledgement was probably lost.
     FullWindowOpened,
     ReadDeferred,
     UnaskedReadAnswer,
@@ -160,7 +160,7 @@ marks! {
     TransferAborted,
     EarlyConfChangeRefused,
     LeaderRemoved,
-    /// A commit index was learned from a message about votes.
+    /// The commit index was learned from a vote message.
     CommitByVote,
     JointLeft,
 }

@@ -1,4 +1,4 @@
-//! Messages in: what their term means, before what they say.
+//! Incoming messages: validates each one, handles its term, then dispatches on its body.
 
 use super::Raft;
 use super::error::StepError;
@@ -7,12 +7,12 @@ use super::status::Mark;
 use super::types::{LogPosition, NodeId, Role, Term};
 use crate::mutants::{self, Mutant};
 
-/// No cluster has so many elections, and there is room to count on.
+/// The highest accepted term. No real cluster reaches it, and it leaves headroom against overflow.
 const TERM_MAX: Term = Term(1 << 62);
 
 impl Raft {
-    /// Takes a message of another member. An error leaves everything as it was, apart from the
-    /// term; see [`StepError::is_fatal`].
+    /// Processes a message from another member. On error, nothing but the term may have changed; see
+    /// [`StepError::is_fatal`].
     pub fn step(&mut self, message: Message) -> Result<(), StepError> {
         self.check_form(&message)?;
         let Message { from, term, body, .. } = message;
@@ -64,7 +64,7 @@ impl Raft {
         Ok(())
     }
 
-    /// What no correct member sends. Nothing below has to expect it.
+    /// Rejects messages that no correct member sends, so that the handlers need not expect them.
     fn check_form(&self, message: &Message) -> Result<(), StepError> {
         let Message { from, to, term, .. } = *message;
         let malformed = |what| Err(StepError::Malformed { from, what });
@@ -108,7 +108,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Returns whether the message is to be handled.
+    /// Handles a term higher than the local one. Returns false if the message must be ignored.
     fn enter_higher_term(&mut self, from: NodeId, term: Term, body: &Body) -> bool {
         match body {
             Body::PreVoteRequest { .. } | Body::VoteRequest { transfer: false, .. }
@@ -117,7 +117,7 @@ impl Raft {
                 self.mark(Mark::LoyalToLeader);
                 return false;
             }
-            // Only asks. And who grants it speaks of a term nobody is in yet.
+            // PreVote never changes the term: requests and grants carry a future term.
             Body::PreVoteRequest { .. } | Body::PreVoteResponse { granted: true, .. } => {}
             Body::Append { .. } | Body::Heartbeat { .. } | Body::Snapshot { .. } => {
                 self.become_follower(term, Some(from));
@@ -127,8 +127,8 @@ impl Raft {
         true
     }
 
-    /// The sender is behind. It must hear of our term where it would go on without us otherwise: a
-    /// leader that we no longer follow, or a candidate that waits for us while we wait for it.
+    /// Responds to a message from an earlier term if the sender needs to learn the current one: a stale leader, or a
+    /// candidate that would otherwise wait forever. Other messages are dropped.
     fn answer_lower_term(&mut self, from: NodeId, body: Body) {
         match body {
             Body::Append { prev, .. } => {
@@ -150,7 +150,7 @@ impl Raft {
         }
     }
 
-    /// `from` leads this term.
+    /// Accepts `from` as the leader of the current term, and resets the election timer.
     fn follow(&mut self, from: NodeId) -> Result<(), StepError> {
         if self.role == Role::Leader || self.leader.is_some_and(|leader| leader != from) {
             return Err(StepError::TwoLeaders { term: self.term, other: from });

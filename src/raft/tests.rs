@@ -1,4 +1,4 @@
-//! The only voter of a cluster, and the contract with the caller that every member shares.
+//! Tests of a single-voter cluster, and of the contract between Raft and its caller.
 
 use bytes::Bytes;
 
@@ -17,7 +17,7 @@ fn sole_voter() -> Raft {
     .unwrap()
 }
 
-/// Takes everything there is to do; the disk is fast, and applying does nothing.
+/// Processes every `Ready`, with an instant disk and a no-op state machine.
 fn settle(raft: &mut Raft) -> Vec<Ready> {
     let mut all = Vec::new();
     while let Some(ready) = raft.ready() {
@@ -182,7 +182,7 @@ fn a_leader_refuses_proposals_while_too_much_is_uncommitted() {
     assert_eq!(raft.propose(Bytes::new()), Err(ProposeError::NoLeader));
     raft.campaign();
     settle(&mut raft);
-    // Larger than the limit, but nothing else is waiting.
+    // Accepted although it exceeds the limit, because nothing else is uncommitted.
     raft.propose(vec![0; 2000].into()).unwrap();
     let bytes = 2000 + Entry::OVERHEAD_BYTES;
     assert_eq!(raft.propose(Bytes::new()), Err(ProposeError::TooManyUncommitted { bytes }));

@@ -1,6 +1,5 @@
-//! Leadership transfer (thesis, section 3.10): stop taking proposals, bring the target up to date,
-//! tell it to campaign. If no other leader appears within an election timeout, everything goes on
-//! as before.
+//! Leadership transfer (thesis, section 3.10): stop accepting proposals, bring the target up to date, then tell it to
+//! campaign. The transfer is aborted if no new leader appears within an election timeout.
 
 use super::Raft;
 use super::error::TransferError;
@@ -14,7 +13,7 @@ pub(super) struct Transfer {
 }
 
 impl Raft {
-    /// Hands leadership to the voter `to`. To name the leader itself gives up a transfer under way.
+    /// Starts transferring leadership to the voter `to`. Naming the leader itself aborts a running transfer.
     pub fn transfer_leadership(&mut self, to: NodeId) -> Result<(), TransferError> {
         if self.role != Role::Leader {
             return Err(TransferError::NotLeader);
@@ -34,7 +33,7 @@ impl Raft {
         Ok(())
     }
 
-    /// To whom leadership is being handed.
+    /// The target of the running leadership transfer, if any.
     pub fn transfer_target(&self) -> Option<NodeId> {
         self.transfer.as_ref().map(|transfer| transfer.to)
     }

@@ -1,5 +1,4 @@
-//! The small types every part of this module speaks: the integers of the paper as newtypes, log
-//! entries, and what must be durable.
+//! The basic types of this module: newtypes for the paper's integers, log entries, and the hard and soft state.
 
 use std::fmt;
 
@@ -24,16 +23,15 @@ newtype! {
     Term
 }
 newtype! {
-    /// A position in the log. The first entry ever has index 1; 0 is "nothing".
+    /// A log index. The first entry has index 1; 0 means no entry.
     LogIndex
 }
 newtype! {
-    /// A member of the cluster. 0 names nobody and is refused wherever a member is expected.
+    /// A member ID. 0 means no member, and is rejected wherever a member is expected.
     NodeId
 }
 newtype! {
-    /// Names one [`Persist`](super::Persist). Tokens rise by one and are never reused while the
-    /// process lives.
+    /// Identifies one [`Persist`](super::Persist). Tokens increase by one and are never reused within a process.
     Token
 }
 
@@ -54,7 +52,7 @@ impl Term {
     }
 }
 
-/// Index and term of an entry: by Log Matching the two name one history.
+/// The index and term of an entry. By the Log Matching Property, they identify the whole log up to that entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct LogPosition {
     pub index: LogIndex,
@@ -63,7 +61,7 @@ pub struct LogPosition {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum EntryKind {
-    /// Data of the application, or the empty entry with which a leader begins its term.
+    /// Application data, or the empty entry with which a leader begins its term.
     Normal,
     /// An encoded [`ConfChange`](super::ConfChange).
     ConfChange,
@@ -79,12 +77,12 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// What an entry counts for in every byte limit: its data and what carrying it costs.
+    /// The size that counts towards every byte limit: the data plus a fixed overhead.
     pub fn size_bytes(&self) -> usize {
         self.data.len() + Entry::OVERHEAD_BYTES
     }
 
-    /// Index, term, kind and the handle of the data, in memory and about the same on the wire.
+    /// Per-entry overhead: the index, term, kind and data handle in memory. About the same on the wire.
     pub const OVERHEAD_BYTES: usize = 56;
 
     pub fn position(&self) -> LogPosition {
@@ -92,12 +90,11 @@ impl Entry {
     }
 }
 
-/// What a member must find again after a restart (paper, figure 2, "persistent state"), beside the
-/// log.
+/// The state besides the log that must survive a restart ("persistent state" in figure 2 of the paper).
 ///
-/// `commit` is a lower bound: it is written with the next entries, never for its own sake. But
-/// entries that arrived with a commit index are never acknowledged without it, on which the safety of
-/// configuration changes rests (see `reconfigure.rs`).
+/// `commit` is a lower bound, because it is normally written only together with the next entries. However, entries are
+/// never acknowledged before the commit index that arrived with them is durable. The safety of configuration changes
+/// depends on that (see `reconfigure.rs`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
     pub term: Term,
@@ -108,13 +105,13 @@ pub struct HardState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Role {
     Follower,
-    /// Asks whether it could win, without touching any term (thesis, section 9.6).
+    /// Runs PreVote: checks whether it could win an election, without changing any term (thesis, section 9.6).
     PreCandidate,
     Candidate,
     Leader,
 }
 
-/// What others like to know as it changes; lost at restart.
+/// Volatile state that the caller observes: role, term and leader. Not persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SoftState {
     pub role: Role,

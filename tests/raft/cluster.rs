@@ -1,5 +1,4 @@
-//! The members of a text, their disks, and the network between them. Nothing moves unless a command
-//! moves it.
+//! The members, disks and network of a test script. Nothing happens unless a script command triggers it.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 
@@ -10,7 +9,7 @@ use ringd::raft::{
 
 use super::show;
 
-/// What survives a crash.
+/// A member's durable state, which survives a crash.
 struct Disk {
     hard_state: HardState,
     start: LogPosition,
@@ -55,7 +54,7 @@ impl Member {
         Ok(())
     }
 
-    /// What was not durable is lost.
+    /// Crashes the member, losing its pending writes. Returns the coverage marks that it hit.
     fn crash(&mut self) -> Vec<Mark> {
         self.pending.clear();
         let raft = self.raft.take();
@@ -103,7 +102,7 @@ impl Member {
 pub struct Cluster {
     pub members: BTreeMap<NodeId, Member>,
     pub network: Vec<Message>,
-    /// The rare turns that members took which are gone.
+    /// The coverage marks hit by members that have since crashed.
     marks: HashSet<Mark>,
 }
 
@@ -122,7 +121,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Not a crash: somebody emptied the disk.
+    /// Crashes a member and wipes its disk.
     pub fn lose_disk(&mut self, id: NodeId) -> Result<(), String> {
         self.crash(id)?;
         let disk = &mut self.member(id)?.disk;
@@ -133,7 +132,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// All members are gone, and a new story begins.
+    /// Removes all members and messages, to start a new scenario.
     pub fn clear(&mut self) {
         for id in self.ids() {
             self.crash(id).expect("a member");
@@ -142,7 +141,7 @@ impl Cluster {
         self.network.clear();
     }
 
-    /// The rare turns that were taken.
+    /// The coverage marks hit by any member.
     pub fn into_marks(mut self) -> HashSet<Mark> {
         self.clear();
         self.marks
@@ -152,7 +151,7 @@ impl Cluster {
         self.members.keys().copied().collect()
     }
 
-    /// Does all that is to be done at one member, except that the disk stays busy.
+    /// Processes every `Ready` of one member, but leaves its disk writes pending.
     pub fn ready(&mut self, id: NodeId) -> Result<Vec<String>, String> {
         let mut lines = Vec::new();
         while let Some(ready) = self.raft(id)?.ready() {
@@ -212,7 +211,7 @@ impl Cluster {
         if done.is_empty() { Err(format!("{id} has nothing to write")) } else { Ok(done) }
     }
 
-    /// Takes the messages to `to` (of `from` only) off the network.
+    /// Removes the messages addressed to `to` from the network, optionally only those sent by `from`.
     pub fn take(&mut self, to: NodeId, from: Option<NodeId>) -> Vec<Message> {
         let wanted = |message: &mut Message| {
             message.to == to && from.is_none_or(|from| message.from == from)
@@ -231,8 +230,8 @@ impl Cluster {
         }
     }
 
-    /// Lets `among` do everything, with fast disks, until they have no more to say to each other.
-    /// Messages to others stay on the network.
+    /// Runs the members in `among`, with instant disks, until they exchange no more messages. Messages to other members
+    /// stay on the network.
     pub fn settle(&mut self, among: &[NodeId]) -> Vec<String> {
         let mut lines = Vec::new();
         loop {

@@ -1,24 +1,23 @@
-//! The commands of the texts. `M` is a member, `A..` several, separated by blanks (all when left
-//! out).
+//! The commands of the test scripts. `M` is a member ID, and `A..` is a space-separated list of them (default: all).
 //!
 //! ```text
-//! cluster voters=1,2 [learners=3] [new=4] [option=value ...]     members; `new` know of nothing
+//! cluster voters=1,2 [learners=3] [new=4] [option=value ...]     creates members; `new` ones start empty
 //! campaign M | tick M [count] | propose M text | read M context
 //! change M +4 ~5 -3 [joint | explicit] | leave M                 + voter, ~ learner, - remove
 //! transfer M to | compact M index | unreachable M id
-//! snapshot-done M to | snapshot-failed M to                      what becomes of a stream
+//! snapshot-done M to | snapshot-failed M to                      ends a snapshot transfer
 //! crash M | restart M | lose-disk M
-//! ready M                     does what is to be done, only the disk stays busy
+//! ready M                     processes every Ready, but leaves disk writes pending
 //! persist M [count]           the disk completes its oldest writes (all)
 //! deliver M [from]            messages to M arrive, in order
 //! deliver-last M              only the newest message to M arrives, the others wait
 //! repeat M [from]             the messages to M arrive, and stay on the network as well
-//! drop M [from]               they are lost
-//! settle A..                  everything happens until nothing is left to do
-//! quiet A..                   the same, and only the end is told
+//! drop M [from]               the messages to M are lost
+//! settle A..                  runs these members until nothing is left to do
+//! quiet A..                   like settle, but prints only the final status
 //! lead M A..                  M campaigns among A.. until it leads, and everything settles
-//! tick-all-but M [count]      the others' clocks; 10 is the patience of voters with a leader
-//! forge from to term append index/term commit [index/term ...]   a message nobody sent
+//! tick-all-but M [count]      ticks the other members; after 10 ticks, voters stop ignoring candidates
+//! forge from to term append index/term commit [index/term ...]   injects a forged message
 //! forge from to term heartbeat commit | forge from to term timeout-now
 //! forge from to term snapshot index/term voters                  voters as 1,2,3
 //! status A.. | log M | network
@@ -35,8 +34,7 @@ use ringd::raft::{
 use super::cluster::{Cluster, Member};
 use super::show;
 
-/// The text as it should be, prose and commands as they are, what happens as it happened; and the
-/// rare turns taken.
+/// Runs a script. Returns its text with the actual trace after each command, and the coverage marks that were hit.
 pub fn run(name: &str, text: &str) -> (String, HashSet<Mark>) {
     let mut cluster = Cluster::default();
     let mut out = String::new();
@@ -296,7 +294,7 @@ fn make_cluster(cluster: &mut Cluster, words: Words) -> Outcome {
         };
         cluster.members.insert(id, member);
     }
-    // The term of the beginning reaches the disks before the story starts.
+    // Persist the initial term before the scenario starts.
     let ids = cluster.ids();
     cluster.settle(&ids);
     Ok(Vec::new())

@@ -1,4 +1,4 @@
-//! How things are written in the texts: positions as `index/term`, entries as `index/term "data"`.
+//! Formats Raft values for the script traces: positions as `index/term`, entries as `index/term "data"`.
 
 use ringd::raft::{
     Body, ChangeStep, ConfChange, Configuration, Entry, EntryKind, HardState, LogPosition, Message,

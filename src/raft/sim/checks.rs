@@ -1,5 +1,5 @@
-//! What must hold after every step: the five properties of figure 3 of the paper, and the
-//! durability contract seen from outside, by what members say against what their disks hold.
+//! Invariants checked after every simulator step: the five properties of figure 3 in the paper, and the durability
+//! contract, which is checked by comparing each member's messages with its disk.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -22,14 +22,14 @@ pub(super) fn digest(before: u64, entry: &Entry) -> u64 {
 
 #[derive(Default)]
 pub(super) struct Checks {
-    /// Election Safety.
+    /// Election Safety: the leader seen in each term.
     leaders: HashMap<Term, NodeId>,
     votes: HashMap<(Term, NodeId), NodeId>,
-    /// Log Matching: index and term of an entry decide its content and the term before it.
+    /// Log Matching: an entry's index and term determine its content and the previous entry's term.
     entries: HashMap<LogPosition, (u64, Term)>,
-    /// Leader Append-Only: where each leader's log ended when last seen.
+    /// Leader Append-Only: the last seen end of each leader's log.
     leader_ends: HashMap<NodeId, (Term, LogPosition)>,
-    /// Leader Completeness and State Machine Safety.
+    /// Leader Completeness and State Machine Safety: the term of each committed index.
     committed: BTreeMap<LogIndex, Term>,
     states: BTreeMap<LogIndex, (u64, Configuration)>,
     seen: HashMap<NodeId, (LogIndex, Configuration)>,
@@ -48,7 +48,7 @@ impl Checks {
         self.states.get(&index).map_or(0, |(digest, _)| *digest)
     }
 
-    /// A message leaves a member with this disk.
+    /// Checks that an outgoing message promises nothing that is missing from the sender's disk.
     pub(super) fn sent(&mut self, message: &Message, disk: &Disk, raft: &Raft) {
         let Message { from, to, term, ref body } = *message;
         let voted_for = match body {
@@ -67,7 +67,7 @@ impl Checks {
                         && entry.index <= *matched
                 });
                 assert!(acknowledged.count() <= 1, "the first change is committed: {message:?}");
-                // What is compacted here is committed, and cannot be another entry.
+                // A compacted entry is committed, so it cannot differ and needs no check.
                 if let Some(term) = raft.term_at(*matched) {
                     let position = LogPosition { index: *matched, term };
                     assert!(disk.holds(position), "another entry is durable: {message:?}");
@@ -105,7 +105,7 @@ impl Checks {
         assert_eq!(first, position.term, "two entries are committed at {}", position.index);
     }
 
-    /// `member` has just taken a step.
+    /// Checks all invariants after `member` has taken a step.
     pub(super) fn after_step(&mut self, member: &Member, all: &[Member]) {
         let Some(raft) = &member.raft else {
             self.leader_ends.remove(&member.id);
@@ -124,10 +124,9 @@ impl Checks {
             let term = raft.term_at(index).expect("what is committed is there or compacted");
             self.commit(LogPosition { index, term });
         }
-        // A leader counts for its own term only; else it learned of the commit before it became
-        // one.
+        // A leader commits only entries of its own term. Any other commit was learned before it became leader.
         if commit > seen && raft.is_leader() && raft.term_at(commit) == Some(raft.term()) {
-            // What was committed may have changed the configuration in the same step.
+            // The commit may have changed the configuration in the same step, so accept either configuration.
             assert!(
                 is_durable(raft, &before, all) || is_durable(raft, raft.configuration(), all),
                 "{commit} is committed by {}, but not durable on a quorum",
@@ -175,7 +174,7 @@ impl Checks {
     }
 }
 
-/// Whether what `raft` has committed is on the disks of a quorum of both halves.
+/// Whether `raft`'s last committed entry is durable on a quorum of both the old and the new voters.
 fn is_durable(raft: &Raft, configuration: &Configuration, all: &[Member]) -> bool {
     let index = raft.commit_index();
     let Some(term) = raft.term_at(index) else { return true };

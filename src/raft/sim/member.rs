@@ -1,5 +1,5 @@
-//! One member: Raft, a disk that completes when told, and a state that is a digest of all it
-//! applied.
+//! One simulated member: Raft, a disk that completes writes on command, and a state machine that hashes all applied
+//! entries.
 
 use std::collections::VecDeque;
 
@@ -17,14 +17,14 @@ pub(super) struct State {
     pub(super) digest: u64,
 }
 
-/// What survives a crash, and what is on its way there.
+/// A simulated disk: the durable state and the pending writes.
 pub(super) struct Disk {
     pub(super) hard_state: HardState,
     pub(super) start: LogPosition,
     pub(super) entries: Vec<Entry>,
     pub(super) state: State,
     pub(super) pending: VecDeque<Persist>,
-    /// Entries that the log no longer begins with, and that can still be read: the last is that at `start`.
+    /// Compacted entries that can still be read back. The last one is at `start`.
     past: VecDeque<Entry>,
 }
 
@@ -41,7 +41,7 @@ impl Disk {
         self.entries.get(place).is_some_and(|entry| entry.term == position.term)
     }
 
-    /// The oldest write is durable now, if there is one.
+    /// Completes the oldest pending write, if any.
     fn complete_one(&mut self, checks: &Checks) -> Option<Persist> {
         let persist = self.pending.pop_front()?;
         if let Some(snapshot) = &persist.snapshot {
@@ -69,8 +69,8 @@ impl Disk {
         Some(persist)
     }
 
-    /// Of the oldest write the first `parts` are durable: the hard state if it has one, entries, the hard
-    /// state behind them. A snapshot comes as a whole, or not at all.
+    /// Simulates a torn write: only the first `parts` of the oldest write become durable. The parts are the hard state
+    /// (if any), each entry, and the second hard state. A snapshot is atomic.
     fn complete_partly(&mut self, parts: usize, checks: &Checks) {
         let Some(persist) = self.pending.front_mut() else { return };
         if persist.snapshot.is_some() || parts == 0 {
@@ -84,7 +84,7 @@ impl Disk {
         self.complete_one(checks);
     }
 
-    /// Of how many parts the write after the `kept` oldest consists.
+    /// The number of parts in the pending write that follows the `kept` oldest ones.
     pub(super) fn parts_after(&self, kept: usize) -> usize {
         let of = |persist: &Persist| {
             let states = [persist.hard_state, persist.hard_state_behind];
@@ -98,14 +98,14 @@ pub(super) struct Member {
     pub(super) id: NodeId,
     pub(super) disk: Disk,
     pub(super) state: State,
-    /// `None` while it is down.
+    /// `None` while the member is down.
     pub(super) raft: Option<Raft>,
     incarnation: u64,
     next_context: u64,
-    /// Context and the commit index that the answer must reach.
+    /// Pending reads: the context, and the minimum index that the result must have.
     reads: VecDeque<(u64, LogIndex)>,
     config: Config,
-    /// Reads old entries back for followers, and how often it has.
+    /// Whether this member reads compacted entries back for followers. `pages` counts these reads.
     reads_back: bool,
     pub(super) pages: u64,
 }
@@ -146,7 +146,7 @@ impl Member {
         self.state = disk.state.clone();
         let mut config = self.config.clone();
         config.incarnation = self.incarnation;
-        // A crash may have left it without the entries that came with it.
+        // A torn write may have saved the commit index without the entries it covers.
         let commit = disk.hard_state.commit.min(disk.last().index);
         let raft = Raft::new(
             config,
@@ -162,8 +162,8 @@ impl Member {
         self.raft = Some(raft);
     }
 
-    /// Loses everything but the disk, and of the writes under way all but the `kept` oldest and so many
-    /// `parts` of the one after them. Contexts of reads start over, as those of a careless caller would.
+    /// Crashes the member. Of its pending writes, the `kept` oldest and `parts` parts of the next one survive. Read
+    /// contexts restart from zero, as they would with a careless caller.
     pub(super) fn crash(&mut self, kept: usize, parts: usize, checks: &Checks) -> Option<Raft> {
         for _ in 0..kept {
             self.disk.complete_one(checks);
@@ -193,12 +193,11 @@ impl Member {
         }
     }
 
-    /// Makes the state durable, and forgets the log up to `keep` entries before it. So many entries more can
-    /// still be read.
+    /// Makes the state durable and compacts the log, keeping `keep` applied entries. Up to `readable` compacted entries
+    /// can still be read back.
     pub(super) fn checkpoint(&mut self, keep: u64, readable: usize) {
         let Some(raft) = &mut self.raft else { return };
-        // A snapshot under way replaces all of it; and a state must not be durable ahead of the
-        // log.
+        // Skip if a pending snapshot will replace the state, or if the state would become durable ahead of the log.
         let busy = self.disk.pending.iter().any(|persist| persist.snapshot.is_some());
         if busy || self.state.position.index > raft.persisted_index() {
             return;
@@ -219,7 +218,7 @@ impl Member {
         }
     }
 
-    /// Gives followers some of the entries that only the disk has.
+    /// Sends followers a few of the compacted entries that they need from disk.
     fn read_back(&mut self) {
         let Some(raft) = &mut self.raft else { return };
         let wanted: Vec<_> = raft.wanted_pages().collect();
@@ -231,7 +230,7 @@ impl Member {
         }
     }
 
-    /// Does what `ready` says, and returns the messages. Returns the number of reads answered.
+    /// Processes every `Ready`. Returns the outgoing messages and the number of completed reads.
     pub(super) fn turn(&mut self, checks: &mut Checks) -> (Vec<Message>, usize) {
         let mut messages = Vec::new();
         let mut answered = 0;
@@ -275,7 +274,7 @@ impl Member {
             EntryKind::Normal => raft.applied(entry.index),
             EntryKind::ConfChange => {
                 let change = ConfChange::decode(&entry.data).unwrap();
-                // The application has its own opinion of some changes.
+                // The simulated application rejects changes whose context starts with 0.
                 if change.context.first() == Some(&0) {
                     raft.skip_conf_change(entry.index);
                 } else if let Ok(configuration) = raft.apply_conf_change(entry.index, &change) {

@@ -1,7 +1,6 @@
-//! Whole clusters of [`Raft`] in one thread, at the mercy of a seed: a network that loses, repeats
-//! and reorders, disks that are slow and lose what was not synced, members that crash, pause and
-//! change. After every step the checks of `checks.rs`; at the end everything heals and the cluster
-//! must come to rest with equal state.
+//! Deterministic, seeded simulation of [`Raft`] clusters in one thread. The network drops, duplicates and reorders
+//! messages; disks are slow and lose unsynced writes; members crash, pause, join and leave. `checks.rs` runs after
+//! every step. At the end all faults stop, and the members must converge to the same state.
 //!
 //! `RAFT_SIM_FIRST` and `RAFT_SIM_SEEDS` choose the seeds: `RAFT_SIM_FIRST=17 RAFT_SIM_SEEDS=1`
 //! replays seed 17 alone.
@@ -16,8 +15,8 @@ use world::World;
 const STEPS: usize = 5000;
 const SEEDS: u64 = 120;
 
-/// Too rare for a short run, or (the last) out of reach for correct members. The texts of the
-/// interaction tests take all.
+/// Coverage marks that a short run need not hit: they are too rare or, for the last one, unreachable with correct
+/// members. The scripted interaction tests cover all marks.
 const RARE: [Mark; 4] = [
     Mark::LearnerVoted,
     Mark::CampaignWithUnappliedChange,
@@ -29,7 +28,7 @@ fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|value| value.parse().ok()).unwrap_or(default)
 }
 
-/// Prints how to come back to the seed at which a check failed.
+/// Prints the command that replays the seed if a check panics.
 struct Replay(u64);
 
 impl Drop for Replay {
@@ -73,7 +72,7 @@ fn no_schedule_of_faults_breaks_a_property_of_raft_and_every_cluster_recovers() 
         "{committed} committed, {reads} reads, {leaders} leaders, {crashes} crashes, {pages} pages, {counts:?}"
     );
     if seeds >= SEEDS {
-        // A run in which nothing happens proves nothing.
+        // Make sure that the runs exercised enough behaviour to prove something.
         assert!(committed > 30 * seeds && reads > 10 * seeds);
         assert!(leaders > 2 * seeds && crashes > 5 * seeds && pages > seeds / 2);
         let never: Vec<_> =

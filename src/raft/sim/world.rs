@@ -1,4 +1,4 @@
-//! The cluster and its fate.
+//! The simulated cluster, its network, and the random actions and faults applied to them.
 
 use std::collections::HashSet;
 
@@ -15,19 +15,19 @@ use super::member::Member;
 
 /// Short, so that a run sees many elections.
 const ELECTION_TICKS: u32 = 4;
-/// The longest that a member waits for a leader.
+/// The longest randomized election timeout, in ticks.
 const ELECTION_TIMEOUT_MAX: u32 = 2 * ELECTION_TICKS;
 
-/// Drawn anew for each seed, so that a seed may have none of a kind, or little else.
+/// Fault probabilities and action weights. Drawn per seed, so that one kind of fault may be absent or dominate.
 struct Odds {
     loss: u64,
     repeat: u64,
     reorder: u64,
     late_ready: u64,
     burst: u64,
-    /// Messages on their way; beyond, some are lost.
+    /// Maximum number of in-flight messages. Excess messages are dropped.
     network_max: usize,
-    /// A cut stops what is sent from now on; otherwise also what is on its way.
+    /// If true, a partition drops only messages sent after it began; otherwise also those in flight.
     cut_spares_old: bool,
     weights: [u64; Action::ALL.len()],
 }
@@ -70,7 +70,7 @@ impl Action {
         Action::Campaign,
     ];
 
-    /// The greatest weight it is drawn with.
+    /// The upper end of this action's normal weight range.
     fn weight_max(self) -> u64 {
         match self {
             Action::Tick => 600,
@@ -88,7 +88,7 @@ impl Action {
         }
     }
 
-    /// Without these there is no run at all.
+    /// The minimum weight. Nonzero for actions that a run needs in order to make progress.
     fn weight_min(self) -> u64 {
         match self {
             Action::Tick => 60,
@@ -212,8 +212,7 @@ impl World {
                     None => return,
                 }
             }
-            // Most of these go where they have a chance, and some where somebody was deposed
-            // and does not know.
+            // Send most of these actions to the leader, and some to a deposed leader that does not know it yet.
             Action::Propose
             | Action::Read
             | Action::Change
@@ -231,7 +230,7 @@ impl World {
         self.turn_in_time(place);
     }
 
-    /// A caller that is busy does not ask for work after each input.
+    /// Usually processes the member's `Ready`s, but sometimes skips that, as a busy caller would. Then runs the checks.
     fn turn_in_time(&mut self, place: usize) {
         let late = self.odds.late_ready;
         if !self.chance(late) {
@@ -244,7 +243,7 @@ impl World {
         (0..self.members.len()).max_by_key(|&place| self.members[place].leads_in())
     }
 
-    /// Who thinks to lead, and is the last of those.
+    /// The member with the lowest term among those that consider themselves leader.
     fn deposed(&self) -> Option<usize> {
         let leads = |&place: &usize| self.members[place].leads_in().is_some();
         (0..self.members.len()).filter(leads).min_by_key(|&place| self.members[place].leads_in())
@@ -325,7 +324,7 @@ impl World {
         }
     }
 
-    /// One direction of a link, a link, or a member from all others.
+    /// Cuts one direction of a link, both directions, or all links of a member.
     fn cut_somewhere(&mut self, place: usize, other: NodeId) {
         let id = self.members[place].id;
         match self.random.below(3) {
@@ -367,7 +366,7 @@ impl World {
         }
     }
 
-    /// Takes a message off the network, and returns who got it.
+    /// Removes a message from the network and, unless it is lost, delivers it. Returns the receiver's index.
     fn deliver_any(&mut self) -> Option<usize> {
         if self.network.is_empty() {
             return None;
@@ -404,8 +403,8 @@ impl World {
         place
     }
 
-    /// Everything works from now on. Within 10 election timeouts there is a leader that commits,
-    /// and soon all that belong to the cluster are in the same state.
+    /// Stops all faults. Checks that a leader commits within 10 election timeouts, and that all members then reach the
+    /// same state.
     pub(super) fn heal_and_settle(&mut self) {
         self.cut.clear();
         for member in &mut self.members {
@@ -423,7 +422,7 @@ impl World {
             }
             self.round();
         }
-        // A stream that broke before is only missed at the next answer.
+        // Run on: a snapshot transfer that failed earlier is only noticed at the next response.
         for _ in 0..10 * ELECTION_TIMEOUT_MAX {
             self.round();
         }
@@ -450,7 +449,7 @@ impl World {
         })
     }
 
-    /// One tick for all; every disk and every message is fast.
+    /// Ticks every member once, and completes all writes and messages immediately.
     fn round(&mut self) {
         for place in 0..self.members.len() {
             self.members[place].raft.iter_mut().for_each(Raft::tick);
@@ -475,7 +474,7 @@ impl World {
                 }
             }
         }
-        // Streams of before that nobody carries any more.
+        // Fail the snapshot transfers left over from before the faults stopped.
         for place in 0..self.members.len() {
             if let Some(raft) = &mut self.members[place].raft {
                 for other in raft.status().members {
@@ -485,7 +484,7 @@ impl World {
         }
     }
 
-    /// Pages of entries that came from disks.
+    /// The number of entry batches that were read back from disk.
     pub(super) fn pages(&self) -> u64 {
         self.members.iter().map(|member| member.pages).sum()
     }
