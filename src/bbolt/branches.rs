@@ -1,9 +1,9 @@
-//! Numbers the pages of a bucket, and makes the nodes above its leaves. Each of these follows its children in the file, so
-//! only one per level is in memory. Both passes use this; the first one has no output.
+//! Assigns page numbers to a bucket's nodes and builds the branch nodes above its leaves. Each branch is written after
+//! its children, so only one branch per level is in memory. Both passes use this; the first pass writes no output.
 
 use super::{Entry, FLAG_BRANCH, Kind, Size, put_node};
 
-/// A branch that takes more children: their first keys and their pages.
+/// A branch node that is still being filled: the first key and page number of each child.
 struct Open {
     size: Size,
     children: Vec<(Vec<u8>, u64)>,
@@ -14,7 +14,7 @@ const EMPTY: Open = Open { size: Size::EMPTY, children: Vec::new() };
 #[derive(Default)]
 pub(super) struct Branches {
     pub next_page: u64,
-    /// From the leaves up.
+    /// The open branch of each level, lowest level first.
     levels: Vec<Open>,
 }
 
@@ -23,7 +23,7 @@ impl Branches {
         Branches { next_page, levels: Vec::new() }
     }
 
-    /// The next pages hold a leaf that begins with `key`.
+    /// Records that the next pages hold a leaf whose first key is `key`.
     pub fn leaf(&mut self, key: Vec<u8>, size: Size, out: Option<&mut Vec<u8>>) {
         self.add(0, key, size, out);
     }
@@ -33,7 +33,7 @@ impl Branches {
         self.next_page += size.pages();
         match self.levels.get(level) {
             None => self.levels.push(EMPTY),
-            // Two children at least, or large keys would make a tower.
+            // Require two children per branch, or large keys would add levels without end.
             Some(open) if open.size.count > 1 && !open.size.takes(key.len()) => {
                 self.close(level, out)
             }
@@ -56,7 +56,7 @@ impl Branches {
         self.add(level + 1, children.swap_remove(0).0, size, out);
     }
 
-    /// Ends a bucket, and returns the page of its root. `None` if there was no leaf.
+    /// Finishes a bucket and returns its root page, or `None` if it has no leaf.
     pub fn finish(&mut self, mut out: Option<&mut Vec<u8>>) -> Option<u64> {
         let mut level = 0;
         while level + 1 < self.levels.len() || self.levels.get(level)?.children.len() > 1 {

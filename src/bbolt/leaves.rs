@@ -1,15 +1,15 @@
-//! The second pass: the leaves and their branches, from the entries that were planned.
+//! The second pass: writes the leaves and branches for the planned entries.
 
 use super::branches::Branches;
 use super::{Entry, FLAG_LEAF, Kind, PAGE_SIZE, Plan, Size, put_node};
 
-/// Makes the leaves. It is given what the planner was told, in the same order.
+/// Writes the leaf nodes. It must get the same buckets and entries as the planner, in the same order.
 pub struct Leaves {
     branches: Branches,
     end_page: u64,
     size: Size,
     is_open: bool,
-    /// Keys and values of the leaf that is being filled, and their lengths.
+    /// The concatenated keys and values of the current leaf. `lengths` has their sizes.
     content: Vec<u8>,
     lengths: Vec<(usize, usize)>,
 }
@@ -44,10 +44,10 @@ impl Leaves {
         self.lengths.push((key.len(), value.len()));
     }
 
-    /// Ends the file.
+    /// Writes the remaining nodes of the file.
     ///
     /// # Panics
-    /// If it has become another one than was planned.
+    /// If the file's size differs from the plan.
     pub fn finish(&mut self, out: &mut Vec<u8>) {
         self.end_leaf(out);
         self.branches.finish(Some(out));

@@ -1,21 +1,20 @@
-//! bbolt files, as which etcd keeps its database and its snapshots: written from the first byte to the last, and read.
+//! A streaming writer and a reader for bbolt files, the format of etcd's database and backups.
 //!
-//! The bytes of a file depend on how much is in it, so it is made in two passes over the same
-//! entries. A [`Planner`] is told their sizes and lays out the pages; its [`Plan`] has everything
-//! that comes first: metas and the root bucket. Then [`Leaves`] is given the entries and
-//! makes the rest. Neither needs more memory for a larger file.
+//! The start of a file depends on its whole content, so writing takes two passes over the same entries. A [`Planner`]
+//! gets their sizes and lays out the pages; its [`Plan`] holds the start of the file: the meta pages and the root
+//! bucket. Then [`Leaves`] gets the entries and writes the rest. Memory use does not grow with the file.
 //!
 //! ```text
-//! pages 0, 1   metas, with the same root            one page each
-//! ...          leaf of the root bucket: names
-//! ...          leaves, bucket by bucket, in the order of their keys; each branch behind its children
+//! pages 0, 1   meta pages, both with the same root
+//! ...          leaf of the root bucket: the bucket names
+//! ...          leaves, bucket by bucket, in key order; each branch follows its children
 //! ```
 //!
-//! Facts of the format are those of bbolt's `internal/common` (version 2). A node larger than a page
-//! has the pages behind it, as bbolt itself does for large values; so leaves are made eight pages
-//! long. No free list is stored, and no page is free.
+//! The format follows bbolt's `internal/common` (version 2). A node larger than a page continues in overflow pages, as
+//! in bbolt for large values; this writer uses that to make leaves eight pages long. No free list is stored, and no
+//! page is free.
 //!
-//! Knows nothing of what the entries mean.
+//! This module does not interpret keys or values.
 
 mod branches;
 mod leaves;
@@ -28,14 +27,14 @@ pub use leaves::Leaves;
 pub use plan::{Plan, Planner};
 
 pub const PAGE_SIZE: usize = 4096;
-/// A node ends before the entry that would make it larger.
+/// Target node size. An entry that would exceed it starts a new node.
 const NODE_BYTES: usize = 32 << 10;
 
 const MAGIC: u32 = 0xed0c_daed;
 const VERSION: u32 = 2;
 
 const PAGE_HEADER: usize = 16;
-/// Of a branch and of a leaf alike.
+/// Size of an element header, in both branches and leaves.
 const ELEMENT: usize = 16;
 
 const FLAG_BRANCH: u16 = 0x01;
@@ -53,7 +52,7 @@ fn fnv_1a(bytes: &[u8]) -> u64 {
     })
 }
 
-/// The size of a node that is being filled: the one rule by which both passes cut alike.
+/// The size of a node being filled. Both passes use it, so that they split nodes at the same entries.
 #[derive(Clone, Copy)]
 struct Size {
     count: usize,
@@ -77,7 +76,7 @@ impl Size {
     }
 }
 
-/// Appends a node: its header, its elements and what they point to, filled up to whole pages.
+/// Appends a node to `out`: the page header, the element headers, then the keys and values, padded to whole pages.
 fn put_node<'a>(
     out: &mut Vec<u8>,
     page: u64,
@@ -93,7 +92,7 @@ fn put_node<'a>(
     out.extend_from_slice(&flags.to_le_bytes());
     out.extend_from_slice(&u16::try_from(count).expect("a node is small").to_le_bytes());
     out.extend_from_slice(&u32::try_from(overflow).expect("an entry is small").to_le_bytes());
-    // A position counts from its own element.
+    // An element's position is relative to the element itself.
     let mut position = ELEMENT * count;
     for entry in entries.clone() {
         let word = |value: usize| u32::try_from(value).expect("an entry is small").to_le_bytes();

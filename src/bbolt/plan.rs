@@ -1,4 +1,4 @@
-//! The first pass: how many pages there will be, and where the roots of the buckets are.
+//! The first pass: computes the number of pages and the root page of each bucket.
 
 use super::branches::Branches;
 use super::{
@@ -6,34 +6,34 @@ use super::{
     fnv_1a, put_node,
 };
 
-/// In the place of a page number: there is no stored free list.
+/// The free list page number that means that no free list is stored.
 const NO_FREE_LIST: u64 = u64::MAX;
-/// Pages 0 and 1.
+/// The number of meta pages (pages 0 and 1).
 const METAS: u64 = 2;
-/// Of the newer meta. It is even, since bbolt writes the meta of transaction n to page n % 2.
+/// The transaction ID in the newer meta page. It is even because bbolt writes the meta of transaction n to page n % 2.
 const TRANSACTION: u64 = 2;
 
-/// Is told the sizes of all entries, bucket by bucket and in the order of their keys.
+/// Lays out the file from the sizes of all entries, given bucket by bucket in key order.
 #[derive(Default)]
 pub struct Planner {
     names: Vec<&'static str>,
-    /// Counted from the first leaf.
+    /// The root page of each bucket, relative to the first leaf page.
     roots: Vec<u64>,
     branches: Branches,
     /// The leaf that is being filled, with its first key.
     open: Option<(Size, Vec<u8>)>,
 }
 
-/// What a file begins with, and how long it is.
+/// The result of the first pass: the first pages of the file, and its total size.
 pub struct Plan {
     pub head: Vec<u8>,
     pub first_leaf_page: u64,
-    /// Of the whole file.
+    /// The size of the whole file.
     pub bytes: u64,
 }
 
 impl Planner {
-    /// Begins the bucket `name`, which must be greater than the one before.
+    /// Starts the bucket `name`, which must sort after the previous bucket.
     pub fn bucket(&mut self, name: &'static str) {
         self.end_bucket();
         assert!(self.names.last().is_none_or(|last| *last < name), "buckets have an order");
@@ -53,7 +53,7 @@ impl Planner {
         size.add(content);
     }
 
-    /// An empty bucket has one empty leaf.
+    /// Finishes the current bucket. An empty bucket gets one empty leaf.
     fn end_bucket(&mut self) {
         if let Some((size, first)) = self.open.take() {
             self.branches.leaf(first, size, None);
@@ -71,7 +71,7 @@ impl Planner {
         for (page, transaction) in [(0, TRANSACTION), (1, TRANSACTION - 1)] {
             put_meta(&mut head, page, transaction, end);
         }
-        // A bucket is the page of its root, and a sequence number of 0.
+        // A bucket's value is its root page number followed by a sequence number of 0.
         let roots: Vec<[u8; 16]> = self
             .roots
             .iter()
@@ -88,7 +88,7 @@ impl Planner {
     }
 }
 
-/// The root bucket's leaf is the page behind the metas.
+/// Appends a meta page. Its root is the page right after the two meta pages.
 fn put_meta(out: &mut Vec<u8>, page: u64, transaction: u64, end: u64) {
     let start = out.len();
     out.extend_from_slice(&page.to_le_bytes());

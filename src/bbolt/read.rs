@@ -1,22 +1,22 @@
-//! Reading a bbolt file: the database of an etcd member, or a snapshot of one.
+//! Reads a bbolt file: the database of an etcd member, or a backup of one.
 //!
-//! The file is untrusted: every number in it is checked before it is used, and damage is reported
-//! with its offset. Memory does not depend on the length of the file, which the caller maps.
+//! The file is untrusted: every number is checked before use, and corruption is reported with its offset. The caller
+//! maps the file; memory use does not depend on its size.
 
 use super::{ELEMENT, FLAG_BRANCH, FLAG_LEAF, FLAG_META, MAGIC, PAGE_HEADER, VERSION, fnv_1a};
 
 /// Range of page sizes. bbolt uses the page size of the machine that created the file.
 const PAGE_SIZE_MIN: usize = 512;
 const PAGE_SIZE_MAX: usize = 1 << 20;
-/// Length of the fields in a meta page, and of those that its checksum covers.
+/// The size of a meta page's fields, and of the part that its checksum covers.
 const META_BYTES: usize = 64;
 const META_SUMMED: usize = 56;
-/// Deeper trees are damaged: with two children for each branch, this depth already gives 2^48 leaves.
+/// Maximum tree depth. A deeper tree is corrupt: with two children per branch, this depth already gives 2^48 leaves.
 const LEVELS_MAX: usize = 48;
 /// Flag of an element whose value is a bucket.
 const IS_BUCKET: u32 = 1;
 
-/// What is wrong with a file, and where.
+/// Corruption found in a bbolt file: a description and the offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{what} at offset {offset}")]
 pub struct Damage {
@@ -24,7 +24,7 @@ pub struct Damage {
     pub what: &'static str,
 }
 
-/// A file whose newest meta page is sound.
+/// An open bbolt file with a valid meta page.
 #[derive(Clone, Copy, Debug)]
 pub struct File<'a> {
     bytes: &'a [u8],
@@ -53,7 +53,7 @@ struct Meta {
 }
 
 impl<'a> File<'a> {
-    /// Finds the newest of the two meta pages that is sound.
+    /// Opens the file at the newer of its valid meta pages.
     pub fn open(bytes: &'a [u8]) -> Result<File<'a>, Damage> {
         let damage = |offset, what| Damage { offset, what };
         let Meta { page_size, root, pages, .. } =
@@ -65,22 +65,22 @@ impl<'a> File<'a> {
         Ok(File { bytes, page_size, root, pages })
     }
 
-    /// Length of all pages, as the meta pages at the beginning of a file state it. `None` if neither is sound.
+    /// The total size of all pages according to the meta pages, or `None` if neither meta page is valid.
     pub(crate) fn stated_bytes(bytes: &[u8]) -> Option<u64> {
         Meta::newest(bytes).map(|meta| meta.pages.saturating_mul(meta.page_size as u64))
     }
 
-    /// Length of all pages.
+    /// The total size of the pages in use.
     pub fn size_bytes(&self) -> u64 {
         self.pages * self.page_size as u64
     }
 
-    /// The entries of the root: the names of the buckets.
+    /// A cursor over the root bucket, whose keys are the bucket names.
     pub fn buckets(&self) -> Result<Cursor<'a>, Damage> {
         self.cursor(self.root)
     }
 
-    /// The entries of a bucket; none if there is no such bucket.
+    /// A cursor over the named bucket, or `None` if it does not exist.
     pub fn bucket(&self, name: &[u8]) -> Result<Option<Cursor<'a>>, Damage> {
         let mut buckets = self.buckets()?;
         while let Some(entry) = buckets.next()? {
@@ -91,7 +91,7 @@ impl<'a> File<'a> {
         Ok(None)
     }
 
-    /// The entries of the bucket that `entry` of the root stands for.
+    /// A cursor over the bucket that `entry`, an entry of the root bucket, refers to.
     pub fn open_bucket(&self, entry: &Entry<'a>) -> Result<Cursor<'a>, Damage> {
         let damage = Damage { offset: entry.offset, what: "a bucket's record is malformed" };
         let root = u64_at(entry.value, 0).filter(|_| entry.is_bucket).ok_or(damage)?;
@@ -112,13 +112,13 @@ impl<'a> File<'a> {
         Ok(cursor)
     }
 
-    /// The node that begins at page `number`. `from`: where its number was read.
+    /// Reads the node at page `number`. `from` is the offset where that number was found, for error reports.
     fn node(&self, number: u64, from: u64) -> Result<Node<'a>, Damage> {
         let damage = |offset, what| Damage { offset, what };
         if number < 2 || number >= self.pages {
             return Err(damage(from, "a page number is beyond the end of the file"));
         }
-        // Both factors were multiplied when the file was opened.
+        // Cannot overflow: `open` checked `pages * page_size`.
         let start = number as usize * self.page_size;
         let offset = start as u64;
         let bytes = self.bytes.get(start..).unwrap_or_default();
@@ -199,7 +199,7 @@ impl<'a> Node<'a> {
     }
 
     fn element(&self, index: usize) -> Option<&'a [u8]> {
-        // An element's position counts from the element itself.
+        // An element's position is relative to the element itself.
         self.bytes.get(PAGE_HEADER + index * ELEMENT..)
     }
 
@@ -219,13 +219,13 @@ impl<'a> Node<'a> {
     }
 }
 
-/// A walk over the entries of one bucket, in the order of their keys.
+/// Iterates over the entries of one bucket in key order.
 #[derive(Clone, Debug)]
 pub struct Cursor<'a> {
     file: File<'a>,
     /// The nodes from the root to the leaf, each with the next element to visit.
     stack: Vec<(Node<'a>, usize)>,
-    /// Nodes that may still be visited: a damaged file may have pages that point in a circle.
+    /// How many more nodes may be visited. Guards against cycles in a corrupt file.
     pages_left: u64,
     last: Option<&'a [u8]>,
 }

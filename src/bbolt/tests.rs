@@ -1,4 +1,4 @@
-//! What was written is read back: by a small reader that expects one exact layout, and by the reader of any bbolt file.
+//! Round-trip tests. Files are read back by a small reader that expects the exact layout, and by the general reader.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ fn write(content: &Content) -> Vec<u8> {
     out
 }
 
-/// Given the flags, the key and the value of an entry.
+/// A callback that gets the flags, key and value of an entry.
 type Visit<'a> = dyn FnMut(usize, &[u8], &[u8]) + 'a;
 
 struct File<'a> {
@@ -115,7 +115,7 @@ impl<'a> File<'a> {
 
 type Read = BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>;
 
-/// With the reader that takes any file.
+/// Reads all buckets with the general bbolt reader.
 fn read_any(bytes: &[u8]) -> Result<Read, Damage> {
     let file = read::File::open(bytes)?;
     let mut content = BTreeMap::new();
@@ -186,7 +186,7 @@ fn a_file_that_is_cut_off_is_refused_with_its_length() {
     );
 }
 
-/// bbolt has no checksums but in its metas: a changed value is not noticed, and a changed pointer leads anywhere.
+/// bbolt checksums only its meta pages, so a changed value goes unnoticed and a changed pointer can lead anywhere.
 #[test]
 fn a_changed_file_is_read_or_refused_but_never_read_for_ever() {
     let file = write(&some_content());
@@ -213,7 +213,7 @@ fn a_changed_file_is_read_or_refused_but_never_read_for_ever() {
     assert_eq!(damage.what, "pages point to each other in a circle");
 }
 
-/// As bbolt has small buckets, on pages of another size, and with the first meta torn.
+/// Uses an inline bucket, as bbolt does for small ones, a 16 KiB page size, and a torn first meta page.
 #[test]
 fn buckets_within_a_value_and_other_page_sizes_are_read() {
     const SIZE: usize = 16_384;

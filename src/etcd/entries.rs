@@ -1,8 +1,8 @@
 //! Converts log entries between etcd and ringd.
 //!
-//! Requests have the same bytes in both. Membership changes are encoded differently. etcd up to 3.5 announces member
-//! names and the cluster version with requests of the v2 API; they are converted to the v3 requests of later versions.
-//! The original stays in the entry, because the member that has proposed it waits for exactly that request.
+//! Requests are encoded identically; membership changes are not. etcd up to 3.5 publishes member names and the cluster
+//! version with v2 requests, which are converted to the v3 requests of later versions. The original stays in the entry,
+//! because the member that proposed it waits for exactly that request.
 
 use bytes::Bytes;
 use prost::Message;
@@ -25,18 +25,18 @@ const REMOVE_NODE: i32 = 1;
 const UPDATE_NODE: i32 = 2;
 const ADD_LEARNER: i32 = 3;
 
-/// The last release that takes v2 requests. 3.6 needs them to pass them on to members of 3.5.
+/// The last etcd release that accepts v2 requests. 3.6 needs them to replicate them to 3.5 members.
 const LAST_WITH_V2: (u16, u16) = (3, 6);
 
 /// Methods of v2 requests. One of these in field 2 means that the whole entry is a v2 request.
 const OLD_METHODS: &[&[u8]] = &[b"PUT", b"POST", b"DELETE", b"QGET", b"SYNC", b"GET", b"HEAD"];
 
-/// The entry is not one that etcd writes.
+/// The entry is not in a format that etcd writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("an entry is not readable")]
 pub struct Unreadable;
 
-/// The member that a membership change is about, as JSON.
+/// The JSON context of a membership change: the affected member.
 #[derive(Serialize, Deserialize)]
 struct Context {
     #[serde(flatten)]
@@ -63,13 +63,13 @@ pub fn take_over(entry: &messages::Entry, cluster: &mut Cluster) -> Result<Entry
     Ok(Entry { term: Term(entry.term), index: LogIndex(entry.index), kind, data })
 }
 
-/// Converts an entry that an etcd member has sent. The members before it are not known here, so the change of a member
-/// that is there already may name the wrong role; whoever applies it goes by the members.
+/// Converts an entry received from an etcd member. The current members are unknown here, so a change to an existing
+/// member may carry the wrong role; the apply step takes the role from the member list instead.
 pub fn receive(entry: &messages::Entry) -> Result<Entry, Unreadable> {
     take_over(entry, &mut Cluster::default())
 }
 
-/// The id of a proposal that an etcd member has sent, and its entry.
+/// Converts a proposal received from an etcd member. Returns its request ID and the entry.
 pub fn proposal(entry: &messages::Entry) -> Result<(u64, Entry), Unreadable> {
     let received = receive(entry)?;
     let id = match entry.kind {
@@ -87,7 +87,7 @@ pub fn is_of_members(entry: &messages::Entry) -> bool {
         || envelope::member_attributes_of(data).is_some()
 }
 
-/// Applies such an entry to the members. Returns the cluster version if the entry sets it.
+/// Applies an entry to `cluster` if it changes the members. Returns the cluster version if the entry sets it.
 pub fn apply_to_members(
     entry: &messages::Entry,
     cluster: &mut Cluster,
@@ -100,7 +100,7 @@ pub fn apply_to_members(
         }
         return Ok(None);
     }
-    // A young cluster of 3.6 or later has no storage version yet, and publishes with v3 requests.
+    // A new cluster of 3.6 or later has no storage version yet, and publishes attributes with v3 requests.
     let published = envelope::member_attributes_of(data)
         .and_then(|request| Some(Told::Attributes(request.member_id, request.member_attributes?)));
     match published.or_else(|| old_request(data).as_ref().and_then(meaning)) {
@@ -116,13 +116,13 @@ pub fn apply_to_members(
     }
 }
 
-/// The change of the members in an entry, if it is one.
+/// Decodes the membership change in an entry, if it holds one.
 pub(super) fn change_in(entry: &messages::Entry) -> Result<Option<Change>, Unreadable> {
     let data = entry.data.as_deref().unwrap_or_default();
     (entry.kind == CONF_CHANGE).then(|| Ok(change(data)?.change)).transpose()
 }
 
-/// The v2 request in an entry, with the fields that `R` has.
+/// Decodes the v2 request in an entry, if any, into the subset of fields that `R` declares.
 pub(super) fn v2_request_in<R: Message + Default>(entry: &messages::Entry) -> Option<R> {
     let data = entry.data.as_deref().filter(|_| entry.kind == NORMAL)?;
     let outer = OldRequest::decode(data).ok().filter(|outer| !outer.method.is_empty())?;
@@ -173,7 +173,7 @@ fn old_request(data: &[u8]) -> Option<OldRequest> {
     OldRequest::decode(outer.method.as_slice()).ok()
 }
 
-/// Meaning of a v2 request.
+/// The effect of a v2 request: it sets a member's attributes or the cluster version.
 enum Told {
     Attributes(u64, Attributes),
     Version(String),
@@ -197,7 +197,7 @@ fn meaning(request: &OldRequest) -> Option<Told> {
     Some(Told::Attributes(id, Attributes { name, client_urls: client_urls.unwrap_or_default() }))
 }
 
-/// The same as a v3 request.
+/// Encodes the effect of a v2 request as the equivalent v3 request.
 fn renew(told: Told) -> (Kind, Vec<u8>) {
     match told {
         Told::Attributes(member_id, attributes) => {
@@ -211,7 +211,7 @@ fn renew(told: Told) -> (Kind, Vec<u8>) {
     }
 }
 
-/// Converts an entry of ringd for an etcd member with this major and minor version.
+/// Converts a ringd entry for an etcd member with this major and minor version.
 pub fn give_back_to(release: (u16, u16), entry: &Entry) -> Result<messages::Entry, Unreadable> {
     let mut given = give_back(entry)?;
     if release <= LAST_WITH_V2
@@ -223,10 +223,10 @@ pub fn give_back_to(release: (u16, u16), entry: &Entry) -> Result<messages::Entr
     Ok(given)
 }
 
-/// Converts an entry of ringd for etcd 3.7.
+/// Converts a ringd entry to the format of etcd 3.7.
 pub fn give_back(entry: &Entry) -> Result<messages::Entry, Unreadable> {
     let (kind, data) = match entry.kind {
-        // etcd panics when it applies a request that it does not know.
+        // etcd panics on an unknown request, so ringd-only requests become empty entries.
         EntryKind::Normal => {
             (NORMAL, envelope::has_etcd_request(&entry.data).then(|| entry.data.clone()))
         }
@@ -240,7 +240,8 @@ pub fn give_back(entry: &Entry) -> Result<messages::Entry, Unreadable> {
     Ok(messages::Entry { kind, term: entry.term.0, index: entry.index.0, data })
 }
 
-/// `is_learner`: what the member is after the change. Without it, an update makes etcd up to 3.6 list a learner as a voter.
+/// Encodes a membership change for etcd. `is_learner` is the member's role after the change; without it, a URL update
+/// makes etcd up to 3.6 list a learner as a voter.
 fn change_of(proposed: ProposedChange, is_learner: bool) -> messages::ConfChange {
     let ProposedChange { proposal: id, change } = proposed;
     let (kind, member, is_promote) = match change {
@@ -255,7 +256,7 @@ fn change_of(proposed: ProposedChange, is_learner: bool) -> messages::ConfChange
         }
     };
     let node_id = member.id;
-    // Strings, numbers and lists of strings always fit into JSON.
+    // Serializing strings, numbers and lists of strings cannot fail.
     let context = serde_json::to_vec(&Context { member, is_promote }).unwrap_or_default();
     messages::ConfChange { id, kind, node_id, context: Some(context) }
 }

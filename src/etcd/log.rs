@@ -1,4 +1,4 @@
-//! Reads and writes the files of etcd's log, `<number>-<index>.wal`. Each is a sequence of records.
+//! Reads and writes etcd's WAL files, `<number>-<index>.wal`. Each is a sequence of records.
 //!
 //! ```text
 //! length u64 LE: 56 bits of it; the highest byte is 0, or 0x80 | bytes of padding
@@ -6,9 +6,9 @@
 //! padding to a multiple of 8
 //! ```
 //!
-//! etcd allocates files in advance, so a length of 0 ends the records of a file. The first record of each file holds
-//! the checksum of all earlier files. A write that a crash has torn is the last one in the newest file, and some of its
-//! sectors are zero.
+//! etcd preallocates its files, so a length of 0 marks the end of a file's records. The first record of each file holds
+//! the checksum of all earlier files. A torn write can only be the last one in the newest file, and is recognised by
+//! its zeroed sectors.
 
 use prost::Message;
 
@@ -25,7 +25,7 @@ const LENGTH_BITS: u32 = 56;
 /// A disk writes a sector completely or not at all.
 const SECTOR_BYTES: usize = 512;
 
-/// What is wrong with a file, and where.
+/// Corruption found in an etcd WAL file: a description and the offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{what} at offset {offset}")]
 pub struct Damage {
@@ -33,7 +33,7 @@ pub struct Damage {
     pub what: &'static str,
 }
 
-/// Number and first index from the name of a log file; `None` for other files.
+/// Parses a WAL file name into its sequence number and first index. Returns `None` for other files.
 pub fn parse_name(name: &str) -> Option<(u64, u64)> {
     let (number, index) = name.strip_suffix(".wal")?.split_once('-')?;
     let hex = |digits: &str| match digits.len() {
@@ -69,7 +69,8 @@ impl Reader {
         Ok(())
     }
 
-    /// The record at `at`, and where the next one begins; none at the end.
+    /// Reads the record at offset `at`. Returns it with the offset of the next record, or `None` at the end of the
+    /// file.
     fn next(
         &mut self,
         bytes: &[u8],
@@ -101,7 +102,7 @@ impl Reader {
     }
 }
 
-/// The record at an offset that a [`Reader`] has given.
+/// Reads the record at an offset that a [`Reader`] has reported.
 pub fn record_at(bytes: &[u8], offset: u64) -> Option<Record> {
     Frame::at(bytes, usize::try_from(offset).ok()?)?.record(bytes)
 }
@@ -131,7 +132,7 @@ impl Frame {
         Record::decode(bytes.get(self.start..self.start + self.length)?).ok()
     }
 
-    /// Whether a sector of it was never written.
+    /// Whether any sector of the frame is all zeros or missing, which means that it was never written.
     fn is_torn(&self, bytes: &[u8]) -> bool {
         let mut from = self.start;
         while from < self.end {

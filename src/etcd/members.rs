@@ -1,5 +1,5 @@
-//! Reads the list of members of etcd up to 3.5. It is part of a tree of names, the "v2 store". A `.snap` file holds the
-//! tree at some entry; later changes are only in the log.
+//! Reads the member list of etcd up to 3.5, which is part of a key tree called the v2 store. A `.snap` file holds that
+//! tree as of some log entry; later changes are only in the log.
 
 use prost::Message;
 use serde::Deserialize;
@@ -22,17 +22,17 @@ pub enum SnapError {
     Members,
 }
 
-/// The members at some entry of the log.
+/// The members and cluster version as of a log index.
 #[derive(Clone, Debug, Default)]
 pub struct Known {
-    /// Without the cluster's ID, which is in the log.
+    /// The members. The cluster ID is not set, because it is stored in the log.
     pub cluster: Cluster,
     pub version: Option<String>,
     /// Index of the last entry that is included.
     pub index: u64,
 }
 
-/// Everything that ringd needs of a `.snap` file.
+/// Everything that ringd needs from a `.snap` file.
 #[derive(Debug, Default)]
 pub(crate) struct Content {
     pub known: Known,
@@ -94,7 +94,7 @@ pub(crate) fn content_of_snap_file(bytes: &[u8]) -> Result<Content, SnapError> {
     Ok(Content { known, roles: replay::roles_of(&metadata.conf_state), v2_keys })
 }
 
-/// Reads the tree of names itself, as it was after the entry at `index`.
+/// Reads the members from a JSON v2 store that reflects the log up to `index`.
 pub fn of_tree(tree: &[u8], index: u64) -> Result<Known, SnapError> {
     known(&root_of(tree)?, index).ok_or(SnapError::Members)
 }
@@ -106,7 +106,7 @@ fn root_of(tree: &[u8]) -> Result<Node, SnapError> {
     serde_json::from_slice(tree).map(|tree: Tree| tree.root).map_err(|_| SnapError::Members)
 }
 
-/// Writes such a tree. etcd up to 3.6 does not take a snapshot without one.
+/// Encodes the members as a JSON v2 store. etcd up to 3.6 rejects a snapshot without one.
 pub fn tree(cluster: &Cluster, version: &str) -> Vec<u8> {
     let node = |path: &str, value: &str, children: Option<serde_json::Value>| {
         json!({

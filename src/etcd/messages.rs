@@ -54,7 +54,7 @@ pub struct ConfState {
     pub auto_leave: bool,
 }
 
-/// Record of the log: a snapshot includes all entries up to this one.
+/// A WAL record that marks the last entry included in a snapshot (`walpb.Snapshot`).
 #[derive(Clone, PartialEq, Message)]
 pub struct Position {
     #[prost(uint64, required, tag = "1")]
@@ -105,7 +105,7 @@ pub struct SnapshotMetadata {
     pub term: u64,
 }
 
-/// The kinds of [`RaftMessage`] that travel between members.
+/// The values of [`RaftMessage::kind`] that members send to each other.
 pub mod kind {
     pub const PROPOSE: i32 = 2;
     pub const APPEND: i32 = 3;
@@ -122,8 +122,7 @@ pub mod kind {
     pub const PRE_VOTE_RESPONSE: i32 = 18;
 }
 
-/// What members say to each other: `raftpb.Message`. Like etcd 3.7, it leaves out fields that are 0; earlier versions
-/// write them.
+/// etcd's `raftpb.Message`. Like etcd 3.7, it omits zero-valued fields; earlier versions write them.
 #[derive(Clone, PartialEq, Message)]
 pub struct RaftMessage {
     #[prost(int32, tag = "1")]
@@ -152,7 +151,7 @@ pub struct RaftMessage {
     pub context: Bytes,
 }
 
-/// A question about a lease: `LeaseKeepAliveRequest` and `LeaseTimeToLiveRequest`, as members ask each other.
+/// A lease request between members: `LeaseKeepAliveRequest` or `LeaseTimeToLiveRequest`.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub struct LeaseQuestion {
     #[prost(int64, tag = "1")]
@@ -161,10 +160,10 @@ pub struct LeaseQuestion {
     pub keys: bool,
 }
 
-/// The answer: `LeaseKeepAliveResponse` and `LeaseTimeToLiveResponse`.
+/// A lease response between members: `LeaseKeepAliveResponse` or `LeaseTimeToLiveResponse`.
 #[derive(Clone, PartialEq, Message)]
 pub struct LeaseState {
-    /// An etcd member panics if it is missing.
+    /// The response header. An etcd member panics if it is missing.
     #[prost(bytes = "bytes", required, tag = "1")]
     pub header: Bytes,
     #[prost(int64, tag = "2")]
@@ -177,7 +176,7 @@ pub struct LeaseState {
     pub keys: Vec<Vec<u8>>,
 }
 
-/// What questions and answers about the time that a lease has are wrapped in.
+/// The wrapper around lease TimeToLive requests and responses between members.
 #[derive(Clone, PartialEq, Message)]
 pub struct LeaseInternal {
     #[prost(bytes = "bytes", required, tag = "1")]
@@ -189,7 +188,7 @@ pub struct LeaseInternal {
 pub struct OldRequest {
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// Bytes, since the same field of an `InternalRaftRequest` is a message.
+    /// Declared as bytes, because in an `InternalRaftRequest` this field holds a nested message.
     #[prost(bytes = "vec", tag = "2")]
     pub method: Vec<u8>,
     #[prost(bytes = "vec", tag = "3")]

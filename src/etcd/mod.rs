@@ -1,15 +1,15 @@
-//! The files of an etcd member other than its database: the log, and up to etcd 3.5 the list of members.
+//! The files of an etcd member other than its database: the WAL and, up to etcd 3.5, the member list.
 //!
 //! ```text
 //! messages.rs   the protobuf messages in these files
-//! log.rs        the files of the log: records, checksums, torn ends
+//! log.rs        the WAL files: records, checksums, torn writes
 //! entries.rs    converts log entries between etcd and ringd
 //! members.rs    the list of members as etcd up to 3.5 stores it (the "v2 store")
-//! replay.rs     finds the members by Raft's configuration
+//! replay.rs     determines the members from Raft's configuration
 //! v2_keys.rs    finds keys of the v2 API
 //! ```
 //!
-//! The files are untrusted: damage is an error with its offset, never a panic. Nothing here does I/O.
+//! The files are untrusted: corruption gives an error with its offset, never a panic. This module does no I/O.
 
 pub mod entries;
 pub mod log;

@@ -1,8 +1,8 @@
-//! Finds the members of an etcd cluster as etcd up to 3.6 does: by Raft's configuration.
+//! Determines the members of an etcd cluster as etcd up to 3.6 does: from Raft's configuration.
 //!
-//! The records of the members, in the database or in the v2 store, can differ from it. They may list members from
-//! before a restore, and a learner whose URL was updated is recorded as a voter. The configuration is stored only with
-//! snapshots, so later changes are replayed from the log. The log also contains changes that etcd has refused.
+//! The member records in the database or the v2 store can differ from that configuration. They may list members from
+//! before a restore, and a learner whose URL was updated is recorded as a voter. The configuration is stored only in
+//! snapshots, so later changes are replayed from the log, which also contains changes that etcd rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,7 @@ pub(crate) fn roles_of(state: &ConfState) -> Roles {
     voters.chain(state.learners.iter().map(|id| (*id, true))).collect()
 }
 
-/// Reads `confState` of the bucket `meta`.
+/// Parses the JSON value of `confState` in the `meta` bucket.
 pub(crate) fn roles_of_json(json: &[u8]) -> Option<Roles> {
     #[derive(serde::Deserialize)]
     struct Stored {
@@ -44,11 +44,11 @@ pub(crate) enum MembersError {
     Disagreement,
 }
 
-/// The members by Raft's configuration.
+/// The members according to Raft's configuration.
 #[derive(Debug)]
 pub(crate) struct Members {
     pub cluster: Cluster,
-    /// One sentence for each record that differs from the configuration.
+    /// One warning for each member record that differs from the configuration.
     pub warnings: Vec<String>,
 }
 
@@ -85,9 +85,10 @@ pub(crate) fn reconcile(
 /// The database's view of the members, at the entry where the replay ends.
 pub(crate) struct Database<'a> {
     pub members: &'a Cluster,
-    /// Whether etcd checks changes against these records. Up to 3.5 it uses the v2 store.
+    /// Whether etcd validates changes against these records. Up to 3.5 it uses the v2 store instead.
     pub is_authority: bool,
-    /// Written with each accepted change, since 3.5. After a restore, it is that of the former cluster until then.
+    /// The stored Raft configuration, written with each accepted change since 3.5. After a restore it describes the
+    /// former cluster until the next change.
     pub roles: Option<&'a Roles>,
 }
 
@@ -102,7 +103,7 @@ impl Database<'_> {
     }
 }
 
-/// Follows the log from a snapshot to the last entry in the database.
+/// Replays membership changes from a snapshot up to the last entry applied to the database.
 pub(crate) struct Replay<'a> {
     database: Database<'a>,
     /// The records of the v2 store.
@@ -166,7 +167,7 @@ impl<'a> Replay<'a> {
             }
             Change::Add(member) if self.database.is_authority => self.database.knows(member.id),
             Change::Add(member) => {
-                // The limit of learners depends on a flag that is unknown here. It is at least 1.
+                // The learner limit is set by an etcd flag that is unknown here, but it is at least 1.
                 let may_exceed = member.is_learner && self.records.members().any(|m| m.is_learner);
                 is_valid && (!may_exceed || self.database.knows(member.id))
             }
@@ -180,7 +181,8 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Fails unless the database confirms the result, where it can. A wrong list of voters would split the cluster.
+    /// Returns the members. Fails if the configuration stored in the database contradicts the replay, because a wrong
+    /// voter list would split the cluster.
     pub fn finish(self) -> Result<Members, MembersError> {
         if self.has_changed && self.database.roles.is_some_and(|roles| *roles != self.roles) {
             return Err(MembersError::Disagreement);

@@ -1,4 +1,4 @@
-//! Reading what was written: the log with torn and damaged records, entries in both formats, members of etcd up to 3.5.
+//! Tests of etcd's formats: WAL files with torn and corrupt records, entry conversion, and the v2 store's member list.
 
 use std::collections::BTreeMap;
 
@@ -143,7 +143,7 @@ fn changes_of_the_members_are_the_same_there_and_back() {
     assert!(cluster.members().all(|member| !member.is_learner) && cluster.is_removed(1));
 }
 
-/// The JSON is that of etcd 3.7.
+/// The JSON is as etcd 3.7 writes it.
 #[test]
 fn a_member_is_added_by_the_json_of_etcd() {
     let context = br#"{"id":7,"peerURLs":["http://a:1"],"isLearner":true,"isPromote":false}"#;

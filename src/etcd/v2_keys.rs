@@ -1,6 +1,6 @@
 //! Finds keys of the v2 API in the files of etcd up to 3.5. ringd cannot serve them, and must not drop them unnoticed.
 //!
-//! Times to live and deletions with a condition are ignored, so a key may be reported that no longer exists.
+//! TTLs and conditional deletes are ignored, so a reported key may no longer exist.
 
 use std::collections::BTreeSet;
 
@@ -9,10 +9,10 @@ use prost::Message;
 use super::entries;
 use super::messages::Entry;
 
-/// The directory of the v2 store that holds the keys of clients.
+/// The v2 store directory that holds client keys.
 pub(super) const ROOT: &str = "/1";
 
-/// The fields of etcd's v2 request that tell whether a key may be left.
+/// The fields of an etcd v2 request that determine whether a key may exist afterwards.
 #[derive(Message)]
 struct Request {
     #[prost(bytes = "vec", tag = "2")]
@@ -31,7 +31,7 @@ struct Request {
 pub(crate) struct V2Keys(pub(super) BTreeSet<String>);
 
 impl V2Keys {
-    /// Follows one entry of the log.
+    /// Updates the key set with one log entry.
     pub fn apply(&mut self, entry: &Entry) {
         let Some(request) = entries::v2_request_in::<Request>(entry) else { return };
         let path = String::from_utf8_lossy(&request.path);
@@ -51,7 +51,7 @@ impl V2Keys {
         }
     }
 
-    /// Names the keys in a few words; `None` if there are none.
+    /// A short description of the keys for a message, or `None` if there are none.
     pub fn describe(&self) -> Option<String> {
         let first = self.0.first()?;
         Some(match self.0.len() {

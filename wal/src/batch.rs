@@ -1,4 +1,4 @@
-//! Batches: what one write writes.
+//! The on-disk format of a batch, the unit that one write puts into a segment.
 //!
 //! ```text
 //! header, at the start of the first sector, little endian
@@ -20,16 +20,16 @@
 //!    +----------------+---------------+---------------+--------------+
 //! ```
 //!
-//! * The first batch of a segment opens with the segment's preamble: `preamble_count` of its
-//!   `record_count` records repeat what earlier segments said. In any other batch it is 0.
-//! * `durable` is the newest batch that was known durable when this one was handed out. With one write in
-//!   flight it is `sequence - 1`.
-//! * `body_crc` is the CRC-32 of all bytes of the batch on the disk behind this header: records, stamps,
-//!   padding. `header_crc` is the CRC-32 of the 60 bytes before it. Both together leave no bit uncovered.
-//! * `link` is the `header_crc` of the batch before, 0 in the first of a log. Since the header covers the
-//!   body and the link, equal checksums stand for equal histories.
-//! * `magic`, `version` and `header_crc` stay where they are in every version, so that another version is
-//!   not taken for rot.
+//! - The first batch of a segment starts with the segment's preamble: `preamble_count` of its `record_count` records
+//!   repeat state from earlier segments. In other batches `preamble_count` is 0.
+//! - `durable` is the newest batch known to be durable when this one was handed out. With one write in flight, it is
+//!   `sequence - 1`.
+//! - `body_crc` is the CRC-32 of all on-disk bytes of the batch after this header: records, stamps and padding.
+//!   `header_crc` is the CRC-32 of the 60 bytes before it. Together they cover every bit.
+//! - `link` is the previous batch's `header_crc`, or 0 in the first batch of a log. The header covers the body and the
+//!   link, so equal checksums imply equal histories.
+//! - `magic`, `version` and `header_crc` keep their offsets in every format version, so that another version is not
+//!   mistaken for corruption.
 
 use bytes::Bytes;
 
@@ -71,20 +71,20 @@ pub(crate) struct BatchHeader {
     pub link: u32,
 }
 
-/// What the first sector of a batch shows.
+/// The result of parsing the first sector of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FirstSector {
-    /// Zero all over.
+    /// All zeros.
     Blank,
-    /// Not a header of any version.
+    /// Not a valid header of any format version.
     Rotten,
     OtherVersion,
-    /// A header, and its checksum: the link of the batch behind it.
+    /// A valid header and its checksum, which is the next batch's `link`.
     Sound(BatchHeader, u32),
 }
 
 impl BatchHeader {
-    /// The bytes, and the checksum that ends them.
+    /// Returns the encoded header and its checksum.
     pub(crate) fn encode(&self) -> ([u8; BATCH_HEADER_BYTES], u32) {
         let mut bytes = [0; BATCH_HEADER_BYTES];
         bytes[..VERSION].copy_from_slice(&MAGIC);
@@ -103,7 +103,7 @@ impl BatchHeader {
         (bytes, crc)
     }
 
-    /// Reads the header at the start of `bytes`, of which the first sector is looked at.
+    /// Parses the batch header in the first sector of `bytes`.
     pub(crate) fn examine(bytes: &[u8]) -> FirstSector {
         let Some(sector) = bytes.first_chunk::<SECTOR_BYTES>() else { return FirstSector::Rotten };
         if crate::sector::is_blank(sector) {
@@ -139,7 +139,7 @@ impl BatchHeader {
         sensible.then_some(FirstSector::Sound(header, crc))
     }
 
-    /// Bytes on the disk, a multiple of the block.
+    /// The batch's size on disk, a multiple of the block size.
     pub(crate) fn extent_bytes(&self) -> usize {
         extent_bytes(BATCH_HEADER_BYTES + self.body_bytes as usize)
     }
@@ -148,7 +148,7 @@ impl BatchHeader {
         u64::from(self.segment_blocks) * BLOCK_BYTES as u64
     }
 
-    /// The body of the batch that lies in `extent`, if it is what was written.
+    /// Extracts the body from the batch's on-disk bytes. Returns `None` if the checksum or the records are invalid.
     pub(crate) fn body(&self, extent: &[u8]) -> Option<Bytes> {
         if extent.len() != self.extent_bytes() || self.body_crc != body_crc(extent) {
             return None;
@@ -157,7 +157,7 @@ impl BatchHeader {
         Records::new(&body, self.place(0)).are_whole(self.record_count).then_some(body)
     }
 
-    /// For the positions of records, when the batch begins at `offset` of its segment.
+    /// The location of the body, for a batch that starts at `offset` in its segment.
     pub(crate) fn place(&self, offset: u64) -> BodyPlace {
         BodyPlace {
             segment: self.segment,
@@ -173,7 +173,7 @@ pub(crate) fn body_crc(extent: &[u8]) -> u32 {
     crc32fast::hash(extent.get(BATCH_HEADER_BYTES..).unwrap_or_default())
 }
 
-/// Logical bytes of a record of so much data.
+/// The size of a record with `data_bytes` of data, including its header but not sector stamps.
 pub(crate) const fn record_bytes(data_bytes: usize) -> usize {
     RECORD_HEADER_BYTES + data_bytes
 }

@@ -1,4 +1,4 @@
-//! Memory that starts at a multiple of a block, as direct I/O wants it.
+//! Block-aligned buffers, as direct I/O requires.
 
 use std::{ops::Deref, sync::Arc};
 
@@ -10,7 +10,7 @@ struct Block([u8; BLOCK_BYTES]);
 
 const _: () = assert!(align_of::<Block>() == BLOCK_BYTES && size_of::<Block>() == BLOCK_BYTES);
 
-/// Whole blocks, growable, always initialised.
+/// A growable, aligned buffer of whole blocks. Always initialised.
 pub(crate) struct Blocks(Vec<Block>);
 
 impl Blocks {
@@ -22,7 +22,7 @@ impl Blocks {
         self.0.len() * BLOCK_BYTES
     }
 
-    /// At least `bytes` long afterwards; doubles, so that growing stays linear.
+    /// Grows the buffer to at least `bytes`. At least doubles it, so that the total cost stays linear.
     pub(crate) fn grow_to(&mut self, bytes: usize) {
         if bytes > self.len() {
             let blocks = bytes.div_ceil(BLOCK_BYTES).max(self.0.len() * 2);
@@ -42,8 +42,8 @@ impl Blocks {
     }
 }
 
-/// What a write writes: starts at a multiple of 4096 in memory, and is a multiple of 4096 long.
-/// Cloning shares the bytes. Dropped before [`crate::Writer::op_done`], its memory is used again.
+/// The data of one write. Its address and length are multiples of 4096. Clones share the bytes. Drop it before
+/// [`crate::Writer::op_done`], so that the writer can reuse the memory.
 #[derive(Clone)]
 pub struct AlignedBuf {
     blocks: Arc<Blocks>,
@@ -60,7 +60,7 @@ impl AlignedBuf {
         self.blocks.as_slice().get(..self.bytes).unwrap_or_default()
     }
 
-    /// The memory, unless somebody still holds a clone.
+    /// Takes back the memory for reuse, unless a clone still exists.
     pub(crate) fn reclaim(self) -> Option<Blocks> {
         Arc::into_inner(self.blocks)
     }

@@ -1,92 +1,92 @@
-//! The decision what a place in the log is: a batch, the end, a torn batch, or damage.
+//! The recovery decision table. It classifies a position in the log as a batch, the end, a torn batch, or corruption.
 //!
-//! Recovery walks from batch to batch. At each place it makes a [`Sight`], five observations, and finds
-//! the one row of [`RECOVERY_CASES`] that matches it. Every combination of observations matches exactly
-//! one row; a test tries them all.
+//! Recovery scans from batch to batch. At each position it makes five observations, a [`Sight`], and looks up the
+//! matching row of [`RECOVERY_CASES`]. Every combination of observations matches exactly one row; a test tries them
+//! all.
 //!
-//! The rows rest on three facts. Before a batch is written, its place is *unwritten*: each sector is zero or
-//! stale, left by an earlier life of the file and known by the stamp of a batch that is older than the log.
-//! A sector is either written as a whole or not at all. A write is handed out only when the one before it is
-//! durable, so what lies behind a batch proves that the batch was durable. Hence a batch may be cut only if
-//! sectors of it are *missing* (unwritten), no sector of it is *wrong*, and nothing lies behind it.
+//! The rows rest on three facts. First, before a batch is written, its sectors are *unwritten*: either zero, or
+//! *stale*, meaning left in a recycled file and stamped by a batch older than the log. Second, a sector is written
+//! atomically. Third, a write starts only when the previous one is durable, so any data after a batch proves that the
+//! batch was durable. Hence a batch may be discarded only if some of its sectors are *missing* (unwritten), none is
+//! *wrong*, and nothing follows it.
 //!
-//! A single member has no other copy of what it lost: all damage stops it.
+//! A single member has no other copy of lost data, so any corruption stops it.
 
-/// What the first sector of the place shows.
+/// What recovery finds in the first sector at a log position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Head {
-    /// Zero all over, or the place is the end of the segment.
+    /// All zeros, or the position is the end of the segment.
     Blank,
-    /// Of a batch that is older than the log, whatever it holds.
+    /// Left over in a recycled file: the sector's stamp is from a batch older than the log.
     Stale,
-    /// Neither zero nor stale, and not a header.
+    /// Corrupt: neither zero, stale, nor a valid header.
     Rotten,
     /// A header of another format version.
     OtherVersion,
-    /// A header that names another segment, another size of the segment, or leads out of it.
+    /// A valid header with the wrong segment ID or segment size, or whose batch extends past the segment's end.
     Misplaced,
-    /// A header in its place that does not continue the batch before: another sequence or another link.
+    /// A valid header for this segment whose sequence number or link does not continue the previous batch.
     Stranger,
-    /// The header of the batch that is due here.
+    /// The header of the expected next batch.
     Next,
 }
 
-/// The sectors of the batch. Its header says how many there are; if that is lost, all up to the last one
-/// in the segment that is not unwritten.
+/// The state of the sectors at a log position. The batch header gives their number. Without a header, they extend to
+/// the last written sector of the segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sectors {
-    /// All unwritten, or there are none.
+    /// All sectors are unwritten, or there are none.
     Unwritten,
-    /// All bear the stamp of the batch that is due here.
+    /// All sectors carry the expected batch's stamp.
     Whole,
-    /// Some are unwritten, all others bear the stamp.
+    /// Some sectors are unwritten; the rest carry the expected batch's stamp.
     Holes,
-    /// Some are neither unwritten nor bear the stamp.
+    /// Some sectors are written but do not carry the expected batch's stamp.
     Mixed,
 }
 
-/// What lies behind the batch.
+/// What recovery finds after the batch at a log position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum After {
-    /// What is unwritten, and segments without a batch.
+    /// Only unwritten sectors and segments.
     Nothing,
-    /// Something in the same segment.
+    /// Written data in the same segment.
     Same,
-    /// What is unwritten, and a later segment that was written to.
+    /// No further batch in this segment, but a later segment has been written to.
     Later,
-    /// The next segment begins with the very batch that is due here.
+    /// The next segment starts with the batch that was expected at this position.
     NextContinues,
 }
 
-/// What recovery sees at a place.
+/// Recovery's observations at one log position: the input to the decision table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sight {
-    /// Whether sequence and link of the batch that is due are known: from the batch before, or since the
-    /// place is the beginning of segment 1.
+    /// Whether the expected batch's sequence number and link are known, either from the previous batch or because this
+    /// is the start of segment 1.
     pub anchored: bool,
     pub head: Head,
     pub sectors: Sectors,
-    /// The checksum of the body is right, and the body is the records it should be.
+    /// Whether the body's checksum matches and its records are well-formed.
     pub body_sound: bool,
-    /// Not looked at, and `Nothing`, where the body is sound.
+    /// What follows the batch. Not examined, and set to `Nothing`, if the body is valid.
     pub after: After,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// Take the batch.
+    /// The batch is valid: replay its records.
     Accept,
-    /// Go on with the next segment.
+    /// Continue with the next segment.
     NextSegment,
     /// The log ends here.
     End,
-    /// The log ends here, and what lies here was never acknowledged: zero it.
+    /// The log ends here, with a torn batch that was never acknowledged and must be zeroed.
     Cut,
-    /// Damage that nothing here can repair.
+    /// Unrecoverable corruption: recovery fails.
     Stop,
 }
 
-/// A row: it matches a sight if each observation is among those it lists.
+/// A row of the decision table. It matches a [`Sight`] if each observation is among the values that the row lists.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Case {
     pub name: &'static str,
@@ -96,7 +96,7 @@ pub struct Case {
     pub body_sound: &'static [bool],
     pub after: &'static [After],
     pub decision: Decision,
-    /// For the operator.
+    /// An explanation for the operator.
     pub meaning: &'static str,
 }
 
@@ -110,7 +110,7 @@ impl Case {
     }
 }
 
-/// The row for a sight.
+/// Looks up the row of the decision table that matches these observations.
 pub fn case_of(sight: &Sight) -> &'static Case {
     RECOVERY_CASES.iter().find(|case| case.matches(sight)).expect("some row matches every sight")
 }
@@ -126,8 +126,8 @@ const EITHER: &[bool] = &[true, false];
 const ANY_SECTORS: &[Sectors] = &[Unwritten, Whole, Holes, Mixed];
 const ANY_AFTER: &[After] = &[Nothing, Same, Later, NextContinues];
 
-/// What each sight means. Rows marked *never* cannot come from a disk; they are there so that the table
-/// is whole, and stop.
+/// The recovery decision table. Rows named *never* are contradictions that no disk can produce. They make the table
+/// exhaustive, and stop recovery.
 pub const RECOVERY_CASES: &[Case] = &[
     Case {
         name: "batch",

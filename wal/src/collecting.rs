@@ -1,5 +1,5 @@
-//! A batch while it is being filled: records are laid into sectors as they come, and blocks that are full are
-//! stamped and summed up. So handing the batch out, for which the disk waits, costs next to nothing.
+//! A batch that is being filled. Records are copied into sectors as they arrive, and full blocks are stamped and
+//! checksummed right away. So sealing the batch, which the disk has to wait for, costs almost nothing.
 
 use crate::{
     batch::{BATCH_HEADER_BYTES, BatchHeader, record_bytes},
@@ -12,7 +12,7 @@ use crate::{
     segment::{BatchSeq, SegmentId},
 };
 
-/// Where and after what a batch is written.
+/// The header fields that are known only when a batch is handed out: its segment and its predecessor.
 #[derive(Clone, Copy)]
 pub(crate) struct Seal {
     pub segment: SegmentId,
@@ -23,16 +23,16 @@ pub(crate) struct Seal {
 
 pub(crate) struct Collecting {
     pub sequence: BatchSeq,
-    /// Largest index of its records.
+    /// The largest index among the batch's records.
     pub index_max: u64,
-    /// What was set while it collected: holds from this batch on.
+    /// Preamble records set while this batch was being filled. They apply from this batch on.
     pub preambles: Preambles,
     blocks: Blocks,
-    /// Length of its data so far, the header included.
+    /// The length of the batch so far, including the header but not the stamps.
     logical: usize,
     record_count: u32,
     preamble_count: u32,
-    /// Checksum of what is stamped: from behind the header to this offset on the disk.
+    /// The running body checksum, from the end of the header to the disk offset `stamped`.
     sum: crc32fast::Hasher,
     stamped: usize,
 }
@@ -60,7 +60,7 @@ impl Collecting {
         extent_bytes(self.logical)
     }
 
-    /// Its extent if it opens a segment with these preambles.
+    /// The batch's size on disk if it starts a new segment and so includes these preambles.
     pub(crate) fn extent_bytes_with(&self, preambles: &Preambles) -> usize {
         extent_bytes(self.logical + preambles.body_bytes())
     }
@@ -75,7 +75,7 @@ impl Collecting {
         self.index_max = self.index_max.max(index);
     }
 
-    /// The same batch, opened by the preambles.
+    /// Copies the batch into `blocks`, with the preamble records in front. Also returns the old buffer for reuse.
     pub(crate) fn behind(self, preambles: &Preambles, blocks: Blocks) -> (Collecting, Blocks) {
         let mut whole = Collecting::new(self.sequence, blocks);
         for preamble in &preambles.0 {
@@ -96,7 +96,7 @@ impl Collecting {
         (whole, self.blocks)
     }
 
-    /// Bytes to write, and the link of the batch behind.
+    /// Finishes the batch. Returns the bytes to write, and the header checksum that the next batch links to.
     pub(crate) fn seal(mut self, seal: Seal) -> (AlignedBuf, u32) {
         let bytes = self.extent_bytes();
         let body_bytes = self.body_bytes();
@@ -121,7 +121,7 @@ impl Collecting {
         (AlignedBuf::new(self.blocks, bytes), link)
     }
 
-    /// Lays bytes into the sectors, around the places of their stamps. The blocks are large enough.
+    /// Copies bytes into the sectors, skipping the space for their stamps. The buffer must be large enough.
     fn push(&mut self, mut bytes: &[u8]) {
         let mut at = disk_offset(self.logical);
         self.logical += bytes.len();
@@ -139,7 +139,7 @@ impl Collecting {
         }
     }
 
-    /// Stamps and sums up the sectors up to this offset on the disk, in which all data is.
+    /// Stamps and checksums the sectors up to the disk offset `end`. Their data must be complete.
     fn stamp_to(&mut self, end: usize) {
         let stamp = stamp_of(self.sequence);
         let first = self.stamped / SECTOR_BYTES * SECTOR_BYTES;
@@ -152,7 +152,7 @@ impl Collecting {
     }
 }
 
-/// Records repeated at the head of every segment, one of each kind.
+/// The records repeated at the start of every segment, at most one per kind.
 #[derive(Default)]
 pub(crate) struct Preambles(Vec<Preamble>);
 
@@ -174,7 +174,7 @@ impl Preambles {
         }
     }
 
-    /// Takes over what `newer` has, and leaves it empty.
+    /// Moves the records of `newer` into this set, replacing those of the same kind.
     pub(crate) fn absorb(&mut self, newer: &mut Preambles) {
         for preamble in newer.0.drain(..) {
             self.set(preamble.kind, preamble.index, &preamble.data);

@@ -1,28 +1,25 @@
 //! A write-ahead log without any I/O of its own.
 //!
-//! The log is a row of *segments* (files of a fixed size, written in full before their first use: with zeros,
-//! or since they were a segment before). A
-//! segment is nothing but *batches*, each of which was one synced write. A batch is a header and
-//! *records*, and a record is a kind, an index and bytes that mean nothing here.
+//! The log is a sequence of *segments*: fixed-size files that are fully written before first use, either with zeros or
+//! because they are recycled segments. A segment contains only *batches*, each written by one synced write. A batch is
+//! a header followed by *records*. A record is a kind, an index and opaque bytes.
 //!
-//! [`Writer`] collects records into batches (group commit) and says which operation the caller has
-//! to carry out next; [`recover`] reads everything back and decides, by the table
-//! [`RECOVERY_CASES`], what the end of the log is; [`read_batch`] reads single batches of a log
-//! that is in use.
+//! [`Writer`] collects records into batches (group commit) and tells the caller which I/O operation to run next.
+//! [`recover`] reads the whole log back and finds its end with the decision table [`RECOVERY_CASES`]. [`read_batch`]
+//! reads single batches from a log that is in use.
 //!
 //! # Invariants
 //!
-//! * A record is durable when the operation that wrote its batch is done, and never before
-//!   [`Writer::op_done`] names its batch.
-//! * One write is in flight at a time, so at most one batch can be torn, and it is the last one.
-//! * What has not been written yet is zero, or stale: of a batch older than the log. A torn batch is zeroed
-//!   before anything is written after it.
-//! * A segment goes only when a later one holds a durable batch, and the oldest goes first.
+//! - A record counts as durable only once [`Writer::op_done`] has returned its batch.
+//! - One write is in flight at a time, so only the last batch can be torn.
+//! - Unwritten space is either zero or stale (left by a batch older than the log). A torn batch is zeroed before
+//!   anything else is written.
+//! - A segment is removed only when a later one holds a durable batch, and the oldest is removed first.
 //!
 //! # What this crate does not know
 //!
-//! Files and their names in a directory, clocks, threads, the event loop, and Raft. A failed write never
-//! comes back here: the caller ends the process.
+//! Files, directories, clocks, threads, the event loop, and Raft. A failed write is never reported to this crate: the
+//! caller exits the process.
 
 mod batch;
 mod buffer;

@@ -1,43 +1,42 @@
-//! Every limit of the log, with where it comes from.
+//! All limits of the log, each with its origin.
 
-/// Unit of writing. Batches start at a multiple of it and are a multiple of it long: what `O_DIRECT`
-/// asks of offset, length and memory on the disks we know (512 to 4096 bytes).
+/// The unit of writing. A batch's offset and length are multiples of it. This satisfies the alignment that `O_DIRECT`
+/// requires for offset, length and memory on common disks (512 to 4096 bytes).
 pub const BLOCK_BYTES: usize = 4096;
 
-/// Size of a segment. etcd's size of a segment.
+/// Default segment size; the same as etcd's.
 pub const SEGMENT_BYTES_DEFAULT: u64 = 64 << 20;
 
-/// Two blocks: less could not hold a batch beside another.
+/// Minimum segment size: two blocks, the least that can hold two batches.
 pub const SEGMENT_BYTES_MIN: u64 = 2 * BLOCK_BYTES as u64;
 
-/// A batch that has reached this size takes no further records. Long enough that the sync and not the
-/// transfer is what a write costs, short enough that those who wait behind it wait one sync more.
+/// A batch of this size accepts no more records. Large enough to amortise the sync, and small enough that later records
+/// wait only about one more sync.
 pub const BATCH_BYTES_DEFAULT: usize = 1 << 20;
 
-/// Largest record. Far above any `--max-request-bytes` that makes sense; keeps every length of a batch
-/// within its 32-bit field.
+/// Maximum record size. Far above any sensible `--max-request-bytes`, and keeps all lengths in a batch within 32 bits.
 pub const RECORD_BYTES_MAX: usize = 1 << 30;
 
-/// Largest record of a preamble: it is written once more with each segment.
+/// Maximum size of a preamble record, which is rewritten at the start of every segment.
 pub const PREAMBLE_BYTES_MAX: usize = 64 << 10;
 
-/// Kinds of records in a preamble.
+/// Maximum number of record kinds in a preamble.
 pub const PREAMBLES_MAX: usize = 16;
 
-/// Buffers kept for later batches: one is being written, one waits for that, one collects.
+/// Maximum number of batch buffers kept for reuse: one being written, one queued after it, and one being filled.
 pub(crate) const POOLED_BUFFERS_MAX: usize = 3;
 
-/// Zeros written at once over what a torn batch left.
+/// Maximum size of one write that zeroes a torn batch.
 pub(crate) const WIPE_BYTES: u64 = 256 << 10;
 
-/// A sequence shares its stamp with a mark of 16 bits. 2^48 batches are 89 years at 100,000 a second.
+/// The largest batch sequence number. A stamp has 48 bits for it, next to a 16-bit check. 2^48 batches last 89 years at
+/// 100,000 per second.
 pub(crate) const SEQUENCE_MAX: u64 = (1 << 48) - 1;
 
-/// Sizes of a log. They may differ from one start to the next: what is there already keeps its size.
+/// Size settings of a log. They may change between restarts; existing segments keep their size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// Size of a new segment; rounded up to whole blocks. A segment for a batch that is larger than
-    /// this is made as large as that batch needs.
+    /// Size of a new segment, rounded up to whole blocks. A larger batch gets a segment large enough to hold it.
     pub segment_bytes: u64,
     /// See [`BATCH_BYTES_DEFAULT`].
     pub batch_bytes: usize,

@@ -1,20 +1,19 @@
-//! Known bugs of the log, to be turned on one at a time: what shows that the tests can find bugs at
-//! all. The rules are those of ringd's `src/mutants.rs`, which cannot be named here: without the
-//! feature `mutants` nothing of it is compiled in, and with it a thread has the one bug that is
-//! [`set`] on it or that the environment variable `RINGD_MUTANT` names.
+//! Deliberate bugs that can be enabled one at a time, to show that the tests detect them. This works like ringd's
+//! `src/mutants.rs`, which this crate cannot depend on. Without the `mutants` feature none of it is compiled in. With
+//! it, each thread has the one bug chosen by [`set`] or by the environment variable `RINGD_MUTANT`.
 
-/// A bug, named by what goes wrong.
+/// A deliberate bug for mutation testing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutant {
-    /// The log ends at the first place that holds no sound batch, whatever it is.
+    /// Recovery treats the first position without a valid batch as the end of the log, even if it is corruption.
     EndAtFirstDamage,
-    /// What a torn batch left stays where it is.
+    /// A torn batch is not zeroed.
     TornStays,
-    /// A segment goes although a record in it is still needed.
+    /// A segment is removed although one of its records is still needed.
     RemoveOneTooMany,
-    /// What a former life of a file left counts as written.
+    /// Stale sectors in a recycled file count as written.
     StaleIsWritten,
-    /// Any older batch's sector counts as left by a former life, whether its batch is still in the log or not.
+    /// A sector of any earlier batch counts as stale, even if that batch is still in the log.
     AnyOlderIsStale,
 }
 
@@ -55,7 +54,7 @@ mod switch {
         ON.get() == Some(mutant)
     }
 
-    /// Turns one bug on in this thread and all others off, or all off.
+    /// Enables one bug on this thread and disables all others. `None` disables all.
     pub fn set(mutant: Option<Mutant>) {
         ON.set(mutant);
     }

@@ -1,4 +1,4 @@
-//! Batches of a log in use: for members that have fallen behind, and for checking.
+//! Reads single batches from a log that is in use, for lagging followers and for integrity checks.
 
 use bytes::Bytes;
 
@@ -9,7 +9,7 @@ use crate::{
     segment::{BatchSeq, Position},
 };
 
-/// A batch with sound checksums.
+/// A batch whose checksums have been verified.
 #[derive(Debug)]
 pub struct Batch {
     header: BatchHeader,
@@ -26,7 +26,7 @@ impl Batch {
         self.header.sequence
     }
 
-    /// Where the batch behind it begins, in the same segment or, if that is full, not at all.
+    /// The position just after this batch, where the segment's next batch starts if there is one.
     pub fn end(&self) -> Position {
         let offset = self.offset + self.header.extent_bytes() as u64;
         Position { segment: self.header.segment, offset }
@@ -37,11 +37,11 @@ impl Batch {
     }
 }
 
-/// What [`read_batch`] found.
+/// The result of [`read_batch`].
 #[derive(Debug)]
 pub enum Step {
     Batch(Batch),
-    /// The batch is longer than the bytes at hand: ask again with so many from the same place.
+    /// The input is too short. Call again with this many bytes from the same position.
     NeedBytes(usize),
     /// No batch has been written here.
     End,
@@ -53,9 +53,9 @@ pub struct Damaged {
     pub at: Position,
 }
 
-/// Reads the batch that begins at `at`, of which `bytes` holds the beginning. `oldest` is the oldest batch
-/// of the log. Whether the batch continues the one before is for the caller to see by its sequence. Only
-/// batches that are durable may be read.
+/// Reads the batch at position `at` from `bytes`, the segment's content from that position on. `oldest` is the log's
+/// oldest batch. Only durable batches may be read. The caller must check by the sequence number that the batch follows
+/// the previous one.
 pub fn read_batch(at: Position, oldest: BatchSeq, bytes: &[u8]) -> Result<Step, Damaged> {
     let Some(first) = bytes.get(..SECTOR_BYTES) else { return Ok(Step::NeedBytes(SECTOR_BYTES)) };
     if is_stale(first, oldest) {

@@ -1,4 +1,4 @@
-//! Records: what a batch carries.
+//! The on-disk format of the records in a batch.
 //!
 //! ```text
 //! one record, little endian; logical offsets, any alignment
@@ -36,34 +36,35 @@ pub struct RecordRef<'a> {
     pub kind: u8,
     pub index: u64,
     pub data: &'a [u8],
-    /// Where its header begins.
+    /// The position of the record's header.
     pub at: Position,
     pub batch: BatchSeq,
-    /// Repeated from earlier segments by [`crate::Writer::set_preamble`], not appended here.
+    /// Whether this is a preamble copy at the start of a segment (see [`crate::Writer::set_preamble`]) rather than an
+    /// appended record.
     pub preamble: bool,
     body: &'a Bytes,
 }
 
 impl RecordRef<'_> {
-    /// The data without a copy. Keeps the data of the whole batch alive.
+    /// Returns the data without copying it. This keeps the whole batch's data in memory.
     pub fn bytes(&self) -> Bytes {
         self.body.slice_ref(self.data)
     }
 }
 
-/// Where a body lies, for the positions of its records.
+/// The location of a batch's body, used to compute the positions of its records.
 #[derive(Clone, Copy)]
 pub(crate) struct BodyPlace {
     pub segment: SegmentId,
-    /// Of the batch, in its segment.
+    /// The batch's offset in its segment.
     pub offset: u64,
-    /// Of the body, logical.
+    /// The body's offset in the batch, not counting stamps.
     pub logical: usize,
     pub sequence: BatchSeq,
     pub preamble_count: u32,
 }
 
-/// The records of a body whose checksum was right.
+/// Iterates over the records of a batch body whose checksum has been verified.
 pub(crate) struct Records<'a> {
     body: &'a Bytes,
     place: BodyPlace,

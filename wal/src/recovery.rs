@@ -1,7 +1,7 @@
-//! Reading the log back after a start.
+//! Recovery: reads the log back at startup.
 //!
-//! The walk goes from batch to batch and from segment to segment, and at every place does what
-//! [`RECOVERY_CASES`](crate::RECOVERY_CASES) says. It ends with the log's tail, or with the first damage.
+//! It scans batch by batch and segment by segment, and at each position follows
+//! [`RECOVERY_CASES`](crate::RECOVERY_CASES). It stops at the end of the log or at the first corruption.
 
 use std::{io, rc::Rc};
 
@@ -19,30 +19,30 @@ use crate::{
     segment::{BatchSeq, Content, Position, SegmentId, SegmentInfo, SegmentSource},
 };
 
-/// The log as it was found. The default is an empty directory.
+/// The state of the log after recovery. The default describes an empty directory.
 #[derive(Debug, Default)]
 pub struct Recovered {
-    /// Those that hold batches, oldest first.
+    /// The segments that hold batches, oldest first.
     pub segments: Vec<SegmentInfo>,
-    /// Where the next batch belongs in the last of them.
+    /// The offset in the last of `segments` at which the next batch goes.
     pub tail: u64,
-    /// Segments behind them that nothing was written to, with their lengths.
+    /// The later, still unwritten segments, with their sizes.
     pub blank: Vec<(SegmentId, u64)>,
-    /// What an interrupted write left. Zeroed by the writer before it writes anything else.
+    /// The remains of an interrupted write. The writer zeroes them before it writes anything else.
     pub torn: Option<Torn>,
     /// The newest batch.
     pub last: BatchSeq,
-    /// Records read, those of preambles aside.
+    /// The number of records read, excluding preamble records.
     pub records: u64,
     pub(crate) link: u32,
 }
 
-/// What an interrupted write left.
+/// The byte range that an interrupted write left in a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Torn {
     pub segment: SegmentId,
     pub offset: u64,
-    /// Up to the end of the last block that is not unwritten.
+    /// The length, up to the end of the last written block.
     pub bytes: u64,
 }
 
@@ -62,7 +62,7 @@ pub enum RecoverError {
     Damaged { segment: SegmentId, offset: u64, case: &'static Case },
 }
 
-/// Reads all records, oldest first, and hands each to `visit`. After an error, what was visited is void.
+/// Reads all records, oldest first, and passes each to `visit`. On error, the caller must discard what it has visited.
 pub fn recover(
     source: &mut dyn SegmentSource,
     visit: &mut dyn FnMut(RecordRef<'_>),
@@ -79,22 +79,22 @@ pub fn recover(
 
 pub(crate) struct Walk<'a> {
     pub(crate) shelf: Shelf<'a>,
-    /// What each segment so far holds, and up to where.
+    /// The segments scanned so far, each with the offset at which its batches end.
     passed: Vec<(SegmentInfo, u64)>,
     pub(crate) batches: u64,
-    /// Where the log ends, and by which row of the table.
+    /// The end of the log, and the decision table row that identified it.
     pub(crate) end: Option<(Position, &'static Case)>,
     last: BatchSeq,
     link: u32,
-    /// `last` and `link` are those of the batch before, or of the beginning of the log.
+    /// Whether `last` and `link` are valid: they come from the previous batch, or this is the start of the log.
     anchored: bool,
-    /// The oldest batch: what bears the stamp of an older one is stale. 0 as long as it is not known; and
-    /// where nothing has gone yet, nothing is stale.
+    /// The log's oldest batch; sectors stamped by an older one are stale. 0 while unknown. If no segment has been
+    /// removed yet, nothing is stale.
     oldest: BatchSeq,
     records: u64,
 }
 
-/// A sight, and the batch if there is a sound one.
+/// The observations at a position and, if it holds a valid batch, that batch with its header checksum.
 type Look = (Sight, Option<(Batch, u32)>);
 
 impl<'a> Walk<'a> {
@@ -117,7 +117,7 @@ impl<'a> Walk<'a> {
         self.oldest
     }
 
-    /// What comes next cannot be said to continue what was read.
+    /// After corruption or a gap, stops requiring that the next batch continues the previous one.
     pub(crate) fn lose_track(&mut self) {
         self.anchored = false;
     }
@@ -126,8 +126,8 @@ impl<'a> Walk<'a> {
         self.anchored
     }
 
-    /// Walks through one segment from `offset` on. `Some` ends the walk: with what is torn, if
-    /// anything is.
+    /// Scans one segment from `offset`. Returns `None` if the log continues in the next segment. Returns `Some` if it
+    /// ends here, with the torn write if there is one.
     pub(crate) fn segment(
         &mut self,
         index: usize,
@@ -243,7 +243,7 @@ impl<'a> Walk<'a> {
         Ok((sight, None))
     }
 
-    /// Whether a segment begins with the batch that is due.
+    /// Whether the segment at `index` starts with the expected next batch.
     fn is_continued_by(&mut self, index: usize) -> Result<bool, RecoverError> {
         let FirstSector::Sound(header, _) = BatchHeader::examine(&self.shelf.get(index)?) else {
             return Ok(false);
@@ -289,9 +289,8 @@ fn torn(segment: SegmentId, bytes: &[u8], offset: usize, oldest: BatchSeq) -> To
     Torn { segment, offset: offset as u64, bytes }
 }
 
-/// The next place from `offset` on that holds a header of this segment. Neither a record nor what is
-/// stale can pretend to be one: the stamp lies outside of what a record controls, and a header names
-/// its segment.
+/// Finds the next valid batch header of this segment at or after `offset`. Record data cannot fake a header, because it
+/// does not control the stamp. Nor can stale data, because a header names its segment.
 pub(crate) fn next_header(
     bytes: &[u8],
     offset: usize,
@@ -305,21 +304,21 @@ pub(crate) fn next_header(
     })
 }
 
-/// Whether a segment can be of this length.
+/// Whether `bytes` is a valid segment size.
 pub(crate) fn is_length(bytes: u64) -> bool {
     bytes > 0 && bytes.is_multiple_of(BLOCK_BYTES as u64)
 }
 
-/// The segments in order, read when they are looked at and dropped when they have been walked.
+/// The log's segments in order. Each is loaded on first use and dropped once it has been scanned.
 pub(crate) struct Shelf<'a> {
     source: &'a mut dyn SegmentSource,
     pub(crate) segments: Vec<(SegmentId, u64)>,
-    /// Those looked at ahead of the walk.
+    /// Segments that were loaded ahead of the scan.
     ahead: Vec<(usize, Rc<Content>)>,
 }
 
 impl<'a> Shelf<'a> {
-    /// The segments as they are, whether they fit each other or not.
+    /// Lists the segments without checking for gaps or invalid sizes.
     pub(crate) fn unchecked(source: &'a mut dyn SegmentSource) -> Result<Shelf<'a>, RecoverError> {
         let mut segments = source.list().map_err(RecoverError::List)?;
         segments.sort_unstable();
@@ -364,7 +363,7 @@ impl<'a> Shelf<'a> {
         Ok(bytes)
     }
 
-    /// The first segment behind `index` that was written to.
+    /// The first segment after `index` that has been written to.
     fn later(&mut self, index: usize, oldest: BatchSeq) -> Result<Option<usize>, RecoverError> {
         for later in index + 1..self.segments.len() {
             if !is_unwritten(&self.get(later)?, oldest) {

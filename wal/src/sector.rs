@@ -1,4 +1,4 @@
-//! Sectors: how a batch lies in the 512-byte units that a disk writes as a whole.
+//! The layout of a batch in 512-byte sectors, which a disk writes atomically.
 //!
 //! ```text
 //! one sector
@@ -12,20 +12,19 @@
 //!    +----------------------------+--------+
 //!    | sequence of the batch      | check  |
 //!    +----------------------------+--------+
-//! check = CRC-16/DNP of the six bytes before (polynomial 0x3D65, from 0, not reflected) ^ 0x5EC7
+//! check = CRC-16/DNP of the preceding six bytes (polynomial 0x3D65, from 0, not reflected) ^ 0x5EC7
 //! ```
 //!
-//! Every sector of a batch bears the stamp of that batch, the unused ones of its last block too. What
-//! was there before a batch is zero, or *stale*: left by an earlier life of the file, when it was a
-//! segment that has gone since. All batches of a segment that has gone are older than the oldest that
-//! is left, so a stale sector is known by its stamp. A sector of a batch that never reached the disk is
-//! known by being zero or stale, and that is how a torn batch is told from a rotten one.
+//! Every sector of a batch carries that batch's stamp, including the padding sectors of its last block. Before a batch
+//! is written, its sectors are zero or *stale*: left over from a removed segment whose file was recycled. All batches
+//! of a removed segment are older than the oldest remaining batch, so the stamp identifies a stale sector. A sector
+//! that never reached the disk is therefore zero or stale, which distinguishes a torn batch from a corrupt one.
 //!
-//! The check keeps one from looking like the other: two stamps differ in at least six bits, and every
-//! stamp has at least four bits that are set, so that no flipped bit makes a sector look stale or zero.
+//! The check bits keep corruption from looking like a torn write. Any two stamps differ in at least six bits, and every
+//! stamp has at least four bits set, so a flipped bit cannot make a sector look stale or zero.
 //!
-//! The data of a batch is the data of its sectors, one after the other. An offset into it is *logical*;
-//! an offset into the segment, or from the batch's start on the disk, is a *disk* offset.
+//! A batch's data is the concatenated data of its sectors. A *logical* offset counts only that data. A *disk* offset,
+//! from the start of the segment or the batch, also counts the stamps.
 
 use crate::{
     limits::{BLOCK_BYTES, SEQUENCE_MAX},
@@ -34,10 +33,10 @@ use crate::{
 
 pub(crate) const SECTOR_BYTES: usize = 512;
 pub(crate) const STAMP_BYTES: usize = 8;
-/// Data in a sector, and the offset of its stamp.
+/// The number of data bytes in a sector, and so the offset of its stamp.
 pub(crate) const SECTOR_DATA_BYTES: usize = SECTOR_BYTES - STAMP_BYTES;
 
-/// Mixed into the check, so that zeros are no stamp.
+/// XORed into the check, so that all zeros is not a valid stamp.
 const STAMP_MARK: u16 = 0x5EC7;
 const STAMP_POLYNOMIAL: u16 = 0x3D65;
 
@@ -53,24 +52,25 @@ pub(crate) fn bears_stamp(sector: &[u8], stamp: &[u8; STAMP_BYTES]) -> bool {
     sector.get(SECTOR_DATA_BYTES..) == Some(stamp)
 }
 
-/// The batch that a sector bears the stamp of. `None` if what is there is no stamp.
+/// The batch sequence number in a sector's stamp, or `None` if the stamp is invalid.
 pub(crate) fn stamped(sector: &[u8]) -> Option<BatchSeq> {
     let stamp = sector.get(SECTOR_DATA_BYTES..)?.first_chunk()?;
     let sequence = BatchSeq(u64::from_le_bytes(*stamp) & SEQUENCE_MAX);
     (stamp_of(sequence) == *stamp).then_some(sequence)
 }
 
-/// Whether a sector was left by an earlier life of its file: `oldest` is the oldest batch of the log.
+/// Whether a sector is left over in a recycled file, that is, stamped by a batch older than `oldest`, the log's oldest
+/// batch.
 pub(crate) fn is_stale(sector: &[u8], oldest: BatchSeq) -> bool {
     stamped(sector).is_some_and(|sequence| sequence < oldest)
 }
 
-/// Whether none of the sectors was written since the file became this segment.
+/// Whether all sectors are zero or stale, so that none was written as part of this segment.
 pub(crate) fn is_unwritten(sectors: &[u8], oldest: BatchSeq) -> bool {
     until_unwritten(sectors, oldest).is_empty()
 }
 
-/// The sectors without those at their end that were not written since the file became this segment.
+/// Trims the trailing sectors that are zero or stale.
 pub(crate) fn until_unwritten(sectors: &[u8], oldest: BatchSeq) -> &[u8] {
     let last = sectors
         .chunks(SECTOR_BYTES)
@@ -107,18 +107,17 @@ pub(crate) fn is_blank(bytes: &[u8]) -> bool {
     bytes.chunks(BLOCK_BYTES).all(|chunk| chunk == &ZEROS[..chunk.len()])
 }
 
-/// Where the byte at a logical offset lies.
+/// Converts a logical offset, which excludes stamps, to a disk offset.
 pub(crate) fn disk_offset(logical: usize) -> usize {
     logical / SECTOR_DATA_BYTES * SECTOR_BYTES + logical % SECTOR_DATA_BYTES
 }
 
-/// Bytes that a batch of so much data takes on the disk: whole blocks.
+/// The on-disk size of a batch with `data_bytes` of data: includes the stamps and is rounded up to whole blocks.
 pub(crate) fn extent_bytes(data_bytes: usize) -> usize {
     (data_bytes.div_ceil(SECTOR_DATA_BYTES) * SECTOR_BYTES).next_multiple_of(BLOCK_BYTES)
 }
 
-/// `len` bytes of data from a logical offset, without the stamps between them.
-/// `None` if the sectors do not hold that much.
+/// Copies `len` data bytes starting at a logical offset, skipping the stamps. Returns `None` if `sectors` is too short.
 pub(crate) fn gather(sectors: &[u8], mut logical: usize, len: usize) -> Option<Vec<u8>> {
     if disk_offset(logical.checked_add(len)?) > sectors.len() {
         return None;
@@ -138,7 +137,7 @@ pub(crate) fn gather(sectors: &[u8], mut logical: usize, len: usize) -> Option<V
 mod tests {
     use super::*;
 
-    /// All ways to flip so many bits of a stamp.
+    /// Calls `visit` with every 64-bit mask that has exactly `bits` bits set.
     fn flips(bits: u32, visit: &mut dyn FnMut(u64)) {
         fn more(pattern: u64, from: u32, bits: u32, visit: &mut dyn FnMut(u64)) {
             if bits == 0 {
@@ -155,7 +154,7 @@ mod tests {
         sector
     }
 
-    /// The code is linear, so what holds for one stamp holds for all.
+    /// The CRC is linear, so the result for one stamp holds for all.
     #[test]
     fn four_flipped_bits_make_no_stamp_of_a_stamp_and_three_none_of_zeros() {
         for sequence in [1, 2, 0x1234_5678_9abc, SEQUENCE_MAX] {

@@ -1,4 +1,4 @@
-//! Segments by name: what the log is made of, seen from outside.
+//! Identifiers for segments, batches and positions, and the interface through which recovery reads segments.
 
 use std::{fmt, io, ops::Deref};
 
@@ -13,7 +13,7 @@ impl SegmentId {
         SegmentId(self.0 + 1)
     }
 
-    /// The name errors call it by, and under which the caller is expected to keep it.
+    /// The segment's file name, as used in error messages and expected of the caller.
     pub fn file_name(self) -> String {
         format!("{:016x}.log", self.0)
     }
@@ -25,7 +25,7 @@ impl fmt::Display for SegmentId {
     }
 }
 
-/// Number of a batch. The first of a log is 1; 0 is none.
+/// The sequence number of a batch. A log's first batch is 1; 0 means no batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BatchSeq(pub u64);
 
@@ -37,7 +37,7 @@ impl BatchSeq {
     }
 }
 
-/// A place in the log: bytes from the start of a segment.
+/// A position in the log: a segment and a byte offset in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position {
     pub segment: SegmentId,
@@ -55,22 +55,21 @@ impl fmt::Display for Position {
 pub struct SegmentInfo {
     pub segment: SegmentId,
     pub bytes: u64,
-    /// Largest index of its records, those of the preamble aside. 0 if none has an index.
+    /// The largest index among the segment's records, excluding the preamble. 0 if no record has an index.
     pub index_max: u64,
 }
 
-/// The segments as recovery finds them, files kept for later segments not among them.
+/// Gives recovery access to the segment files. Spare files kept for recycling are not segments.
 ///
-/// What it reads must be durable already: a caller that may follow a crash of the process alone
-/// syncs files and directory before it lets recovery look, or a batch could be taken that the next
-/// loss of power takes back.
+/// The data must already be durable. After a process crash, the caller must sync the files and the directory first;
+/// otherwise recovery could accept a batch that a later power loss removes.
 pub trait SegmentSource {
-    /// Number and length in bytes of each, in any order. Unfinished creations are not among them.
+    /// Lists the ID and size in bytes of each segment, in any order. Omits segments whose creation did not finish.
     fn list(&mut self) -> io::Result<Vec<(SegmentId, u64)>>;
 
-    /// The whole of one.
+    /// Reads a whole segment.
     fn read(&mut self, segment: SegmentId) -> io::Result<Content>;
 }
 
-/// Bytes of a segment: in memory, or a map of its file, which then changes no more as long as this is there.
+/// The bytes of a segment, either in memory or memory-mapped. A mapped file must not change while this value exists.
 pub type Content = Box<dyn Deref<Target = [u8]>>;

@@ -1,8 +1,8 @@
-//! Checking a whole log: where recovery stops at the first damage, this names it and goes on.
+//! Verifies a whole log. Unlike recovery, which stops at the first corruption, this reports each one and continues.
 //!
-//! Behind damage the walk is taken up at the next sound header of the same segment, or at the next
-//! segment. What lies behind it is verified by itself; that it continues what lies before cannot be
-//! known. A log is sound, by [`verify`] and by [`recover`](crate::recover), or by neither.
+//! After corruption, the scan resumes at the next valid header in the same segment, or at the next segment. The data
+//! from there on is verified on its own, because its link to the earlier data cannot be checked. [`verify`] and
+//! [`recover`](crate::recover) always agree on whether a log is intact.
 
 use crate::{
     cases::Case,
@@ -13,23 +13,23 @@ use crate::{
     segment::{Position, SegmentId, SegmentSource},
 };
 
-/// What [`verify`] has found.
+/// The result of [`verify`].
 #[derive(Debug)]
 pub struct Verified {
-    /// All damage, in the order of the log.
+    /// All corruption found, in log order.
     pub findings: Vec<RecoverError>,
-    /// Segments, those that nothing was written to included.
+    /// The number of segments, including unwritten ones.
     pub segments: u64,
     pub bytes: u64,
-    /// Sound batches.
+    /// The number of valid batches.
     pub batches: u64,
-    /// Where the log ends, and why there, if it was read up to its end.
+    /// The end of the log and the decision table row that identified it, if the scan got that far.
     pub end: Option<(Position, &'static Case)>,
-    /// As from recovery; of a log with damage not to be used for anything.
+    /// What recovery would return. Must not be used if `findings` is not empty.
     pub recovered: Recovered,
 }
 
-/// Reads all of the log, and hands each sound record to `visit`. The error is one of listing.
+/// Reads the whole log and passes each valid record to `visit`. Fails only if the segments cannot be listed.
 pub fn verify(
     source: &mut dyn SegmentSource,
     visit: &mut dyn FnMut(RecordRef<'_>),
@@ -62,7 +62,7 @@ pub fn verify(
     })
 }
 
-/// Walks through one segment, over whatever damage is in it.
+/// Scans one segment, recording each corruption and resuming after it.
 fn segment(
     walk: &mut Walk<'_>,
     index: usize,
@@ -77,7 +77,7 @@ fn segment(
             return None;
         }
     };
-    // Segments behind damage that nothing was written to are as they should be. The oldest one of a log is not.
+    // An unwritten segment after corruption is normal. An unwritten oldest segment is an error.
     if !findings.is_empty() && !walk.is_anchored() && is_unwritten(&bytes, walk.oldest()) {
         return None;
     }

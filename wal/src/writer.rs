@@ -1,18 +1,17 @@
 //! Group commit as a state machine: records in, operations out.
 //!
-//! Records collect in a batch. When no write is in flight, [`Writer::next_op`] hands out the oldest batch
-//! as one write; what arrives meanwhile becomes the next batch. [`Writer::next_write_ahead`] hands that out
-//! early, so that it can begin the moment the first is done. The order that makes it safe:
+//! Records collect in a batch. When no write is in flight, [`Writer::next_op`] hands out the oldest batch as one write;
+//! records that arrive meanwhile form the next batch. [`Writer::next_write_ahead`] hands that batch out early, so that
+//! its write can start as soon as the first is done. This order makes it safe:
 //!
-//! 1. What a torn batch left is zeroed.       Skipped: its sectors would mix with those of a later batch,
-//!    and that batch, torn, would look rotten.
-//! 2. A segment is created, durable under its name: zero all over, or the file of a segment that has gone,
-//!    durably, before.   Skipped: what was there could not be told from what is written, and a batch could be
-//!    durable in a file that is not.
-//! 3. One batch is written and synced.        Two at once: the later one could survive without the earlier.
-//! 4. Its records are durable: `op_done` says so.
-//! 5. Segments whose records are all released go, the oldest first, once the newest segment holds a
-//!    durable batch, and with it the preamble.    Earlier: the preamble could be lost.
+//! 1. Zero the remains of a torn batch. If skipped, its sectors would mix with a later batch's, and that batch, if
+//!    torn, would look corrupt.
+//! 2. Create a segment and make it durable under its name. It is all zeros, or the file of a segment whose removal is
+//!    durable. If skipped, old content could not be told from new, and a batch could be durable in a file that is not.
+//! 3. Write and sync one batch. With two at once, the later one could survive without the earlier.
+//! 4. Its records are now durable, which `op_done` reports.
+//! 5. Remove fully released segments, oldest first, once the newest segment holds a durable batch and so the preamble.
+//!    If done earlier, the preamble could be lost.
 
 use std::collections::VecDeque;
 
@@ -29,20 +28,21 @@ use crate::{
     segment::{BatchSeq, SegmentId, SegmentInfo},
 };
 
-/// Names an operation until it is done.
+/// Identifies an I/O operation until it is done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId(pub u64);
 
-/// What the caller carries out. Any that fails ends the process, a [`Op::Create`] for want of space aside.
+/// An I/O operation for the caller to run. If one fails, the caller must exit the process, except when an
+/// [`Op::Create`] fails because the disk is full.
 #[derive(Clone, Debug)]
 pub enum Op {
-    /// Make a file of so many zeros under another name, all of them written and not only reserved; sync
-    /// it; rename it; sync the directory. Or, in place of zeros, take a file of this length that was a
-    /// segment of this log and whose [`Op::Remove`] is done.
+    /// Create a file of `bytes` zeros under a temporary name (written, not just allocated), sync it, rename it, and
+    /// sync the directory. Instead of writing zeros, the caller may recycle a former segment file of this log that has
+    /// this size and whose [`Op::Remove`] is done.
     Create { segment: SegmentId, bytes: u64 },
-    /// Write, durably. `offset` and length are multiples of 4096.
+    /// Write `data` durably. `offset` and the length are multiples of 4096.
     Write { segment: SegmentId, offset: u64, data: AlignedBuf },
-    /// Remove the file, or keep it under a name that is not a segment's; sync the directory.
+    /// Delete the file, or keep it for recycling under a non-segment name. Then sync the directory.
     Remove { segment: SegmentId },
 }
 
@@ -51,14 +51,14 @@ pub struct Writer {
 
     /// Batches not handed out yet, oldest first. The last one may take more records.
     queue: VecDeque<Collecting>,
-    /// As of the newest batch handed out, or as set before the first in the queue.
+    /// The preamble records as of the newest batch handed out, plus any set while the queue was empty.
     preambles: Preambles,
-    /// Of the newest batch there is.
+    /// The sequence number of the newest batch, including queued ones.
     newest: BatchSeq,
     /// `durable <= handed_out <= newest`, and `handed_out <= durable + 2`.
     handed_out: BatchSeq,
     durable: BatchSeq,
-    /// Of the newest batch handed out.
+    /// The header checksum of the newest batch handed out.
     link: u32,
 
     /// Segments that hold batches, oldest first. The last one is written to, at `tail`.
@@ -66,24 +66,24 @@ pub struct Writer {
     tail: u64,
     /// The last segment holds a durable batch.
     tail_is_durable: bool,
-    /// Blank segments behind them: id and length.
+    /// The later, still unwritten segments: ID and size.
     blank: VecDeque<(SegmentId, u64)>,
-    /// What is left to be zeroed.
+    /// The part of a torn batch that still has to be zeroed.
     torn: Option<Torn>,
     /// Records below this index are not needed.
     released: u64,
 
     last_op: OpId,
     write: Option<(OpId, InFlight)>,
-    /// The write that waits behind it.
+    /// The write handed out early, which starts when `write` is done.
     ahead: Option<(OpId, InFlight)>,
     create: Option<(OpId, SegmentId, u64)>,
     remove: Option<(OpId, SegmentId)>,
-    /// The last creation met a full disk.
+    /// The last segment creation failed because the disk was full.
     short_of_space: bool,
-    /// No creation is tried until something has changed.
+    /// Segment creation is paused until `retry_space` is called or a segment is removed.
     creation_rests: bool,
-    /// A removal has ended since the last creation failed.
+    /// A segment removal has finished since the last failed creation.
     has_freed: bool,
     pool: Vec<Blocks>,
 }
@@ -93,11 +93,11 @@ enum InFlight {
     Wipe(u64),
 }
 
-/// Where the oldest batch of the queue can go.
+/// Where the oldest queued batch can be written.
 enum Place {
     Tail,
     Blank,
-    /// Nowhere yet: it needs a segment of so many bytes.
+    /// The batch must wait for a new segment of at least this many bytes.
     Wait(u64),
 }
 
@@ -156,9 +156,9 @@ impl Writer {
         self.newest
     }
 
-    /// Sets the record of this kind that opens every new segment, from the batch that collects now on.
-    /// To be called after [`Writer::append`] for the same state, so that both are of one batch, and after
-    /// a start for everything that the log shall go on to repeat.
+    /// Sets the preamble record of this kind, which is repeated at the start of every new segment, from the current
+    /// batch on. Call it right after the [`Writer::append`] of the same state, so that both belong to one batch. After
+    /// a restart, call it again for every record that should still be repeated.
     ///
     /// # Panics
     /// If the data is longer than [`PREAMBLE_BYTES_MAX`], or for more than [`PREAMBLES_MAX`] kinds.
@@ -172,18 +172,19 @@ impl Writer {
         assert!(preambles.len() <= PREAMBLES_MAX);
     }
 
-    /// Records with a lower index are no longer needed. Never goes back.
+    /// Allows records below `index` to be removed. The released index never decreases.
     pub fn release(&mut self, index: u64) {
         self.released = self.released.max(index);
     }
 
-    /// The next thing to do. At most one write, one creation and one removal are out at the same time.
+    /// Returns the next I/O operation to start. At most one write, one creation and one removal are in flight at a
+    /// time.
     pub fn next_op(&mut self) -> Option<(OpId, Op)> {
         self.next_write().or_else(|| self.next_remove()).or_else(|| self.next_create())
     }
 
-    /// The write that follows the one in flight, if it goes to the same segment. The caller must not begin it before
-    /// that one is durable, and reports both in their order.
+    /// Returns the write that follows the one in flight, if it goes to the same segment. The caller must not start it
+    /// before the first is durable, and must report both in order.
     pub fn next_write_ahead(&mut self) -> Option<(OpId, Op)> {
         let follows = matches!((&self.write, &self.ahead), (Some((_, InFlight::Batch(_))), None));
         if !follows || !matches!(self.place_of_front()?, Place::Tail) {
@@ -192,7 +193,7 @@ impl Writer {
         self.next_batch()
     }
 
-    /// An operation is done, and durable. After the write of a batch: the newest durable batch.
+    /// Reports that an operation is done and durable. For the write of a batch, returns that batch's sequence number.
     pub fn op_done(&mut self, op: OpId) -> Option<BatchSeq> {
         if let Some((_, write)) = self.write.take_if(|(id, _)| *id == op) {
             self.write = self.ahead.take();
@@ -211,8 +212,8 @@ impl Writer {
         None
     }
 
-    /// A creation met a full disk, and nothing is left of it. It is tried again after
-    /// [`Writer::retry_space`], and when a segment has been removed.
+    /// Reports that a segment creation failed because the disk is full, leaving no file. It is retried after
+    /// [`Writer::retry_space`], or once a segment has been removed.
     pub fn no_space(&mut self, op: OpId) {
         let created = self.create.take_if(|(id, ..)| *id == op);
         assert!(created.is_some(), "{op:?} is not a creation");
@@ -221,17 +222,18 @@ impl Writer {
         self.has_freed = false;
     }
 
-    /// There may be space again.
+    /// Allows a failed segment creation to be retried, because disk space may be available again.
     pub fn retry_space(&mut self) {
         self.creation_rests = false;
     }
 
-    /// The last creation met a full disk. Batches are written as long as they fit: [`Writer::room_bytes`].
+    /// Whether the last segment creation failed because the disk was full. Batches are still written while they fit;
+    /// see [`Writer::room_bytes`].
     pub fn is_short_of_space(&self) -> bool {
         self.short_of_space
     }
 
-    /// Bytes that can be written without another segment.
+    /// The number of bytes that can be written without creating another segment.
     pub fn room_bytes(&self) -> u64 {
         let tail = self.segments.back().map_or(0, |last| last.bytes - self.tail);
         tail + self.blank.iter().map(|&(_, bytes)| bytes).sum::<u64>()
@@ -272,7 +274,7 @@ impl Writer {
     }
 
     fn next_batch(&mut self) -> Option<(OpId, Op)> {
-        // It is the next to be handed out, so what it sets holds from now on.
+        // This batch is handed out next, so the preambles set with it apply from now on.
         self.preambles.absorb(&mut self.queue.front_mut()?.preambles);
         let place = self.place_of_front()?;
         if let Place::Wait(_) = place {
@@ -358,7 +360,7 @@ impl Writer {
             return None;
         }
         if self.short_of_space && self.remove.is_some() && !self.has_freed {
-            // It needs the space that this removal frees. It must not wait for all that follow, which may be many.
+            // Wait for the space that this removal frees, but not for later removals, of which there may be many.
             return None;
         }
         let waiting_bytes = match self.place_of_front() {
@@ -377,7 +379,7 @@ impl Writer {
         Some((id, Op::Create { segment, bytes }))
     }
 
-    /// Where the oldest batch can go. `None` if there is none.
+    /// Where the oldest queued batch can be written, or `None` if the queue is empty.
     fn place_of_front(&self) -> Option<Place> {
         let batch = self.queue.front()?;
         let fits_tail = self
@@ -394,8 +396,8 @@ impl Writer {
         }
     }
 
-    /// A blank segment is too small for the batch that waits for one. Those behind it are in the way, too:
-    /// the newest goes first, and a larger one takes its number.
+    /// Whether the next blank segment is too small for the waiting batch. The blank segments are then removed, newest
+    /// first, so that a larger segment can reuse the ID.
     fn has_useless_blank(&self) -> bool {
         self.torn.is_none()
             && self.write.is_none()
@@ -409,7 +411,7 @@ impl Writer {
         last.map_or(SegmentId::FIRST, SegmentId::next)
     }
 
-    /// Batches stay small beside a segment, so that little of it is lost at its end.
+    /// The batch size limit. At most a quarter of a segment, so that little space is wasted at a segment's end.
     fn batch_bytes(&self) -> usize {
         self.options.batch_bytes.min(self.options.segment_bytes() as usize / 4)
     }
@@ -418,7 +420,7 @@ impl Writer {
         self.pool.pop().unwrap_or_else(|| Blocks::new(BLOCK_BYTES))
     }
 
-    /// Keeps memory for later batches, but not that of an uncommonly large one.
+    /// Returns a buffer to the pool, unless the pool is full or the buffer is unusually large.
     fn give_back(&mut self, blocks: Blocks) {
         if self.pool.len() < POOLED_BUFFERS_MAX && blocks.len() <= 4 * self.batch_bytes() {
             self.pool.push(blocks);

@@ -42,20 +42,20 @@ fn every_row_is_matched_and_has_a_name_of_its_own() {
     }
 }
 
-/// The rules behind the table, said a second time and in another way.
+/// Restates the recovery rules independently of the table, and checks every row against them.
 #[test]
 fn no_row_gives_more_than_the_rules_allow() {
     for sight in every_sight() {
         let nothing_behind = sight.after == Nothing;
         let allowed = match case_of(&sight).decision {
             Stop => true,
-            // Due here, complete, unchanged.
+            // The expected batch, complete and intact.
             Accept => sight.head == Next && sight.sectors == Whole && sight.body_sound,
-            // Everything from a known place on is unwritten.
+            // Everything after a known position is unwritten.
             End => sight.anchored && sight.sectors == Unwritten && nothing_behind,
             // Sectors are missing, none is wrong, nothing proves that the batch was durable.
             Cut => sight.anchored && sight.sectors == Holes && nothing_behind,
-            // Either the rest of the segment is unwritten, or the next one has the batch that is due.
+            // Either the rest of the segment is unwritten, or the next segment starts with the expected batch.
             NextSegment => {
                 sight.anchored
                     && !nothing_behind
@@ -66,7 +66,7 @@ fn no_row_gives_more_than_the_rules_allow() {
     }
 }
 
-/// Stale or zero: both say that nothing was written here.
+/// Stale and zero sectors both mean that nothing was written there.
 #[test]
 fn a_stale_head_decides_what_a_blank_one_decides() {
     for sight in every_sight().into_iter().filter(|sight| sight.head == Stale) {

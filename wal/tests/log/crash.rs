@@ -9,7 +9,7 @@ use crate::{
 
 pub const OPTIONS: Options = Options { segment_bytes: 24 << 10, batch_bytes: 6 << 10 };
 
-/// One random step: append, change the state, rewrite the log's end, release, or let the disk work.
+/// Takes one random step: append an entry or state, overwrite the log's end, release records, or complete disk I/O.
 pub fn step(driver: &mut Driver, rng: &mut Rng) {
     match rng.below(16) {
         0..6 => {
@@ -51,7 +51,7 @@ pub fn step(driver: &mut Driver, rng: &mut Rng) {
     }
 }
 
-/// The state of the run when `ops` operations have been handed out.
+/// Runs random steps until the writer has handed out `ops` operations.
 fn run_until(ops: u64, seed: u64) -> (Driver, Rng) {
     let mut rng = Rng(seed);
     let mut driver = Driver::new(OPTIONS);
@@ -61,7 +61,7 @@ fn run_until(ops: u64, seed: u64) -> (Driver, Rng) {
     (driver, rng)
 }
 
-/// Goes on for a while after a crash, is hit by another one, goes on, and ends in peace.
+/// Continues after a crash: runs through two more crashes, then settles and checks that nothing is lost.
 pub fn go_on(driver: &mut Driver, rng: &mut Rng) {
     for _ in 0..2 {
         for _ in 0..rng.below(40) {
@@ -112,8 +112,8 @@ pub fn random_runs_with_many_crashes_lose_nothing_that_was_acknowledged() {
     }
 }
 
-/// The batch is complete with all of its sectors, never existed with none, and is torn with any other
-/// subset: wherever it begins, and although an earlier torn batch lay in the same place.
+/// A batch survives only if all its sectors were written. With none it never existed, and with any other subset it is
+/// torn. This holds at every position, even where an earlier torn batch was.
 #[test]
 fn every_subset_of_the_sectors_of_a_write_is_complete_torn_or_nothing() {
     let settled = |appends: usize, released: bool| {
@@ -129,7 +129,7 @@ fn every_subset_of_the_sectors_of_a_write_is_complete_torn_or_nothing() {
         assert_eq!(driver.disk.inner.recycled() > 1, released);
         driver
     };
-    // A fresh log; the middle of a segment; a new segment. The same in files that were segments before.
+    // A new log, the middle of a segment, and a new segment; then the same in recycled files.
     let places = [(0, false), (2, false), (6, false), (24, true), (26, true), (30, true)];
     for (appends, released) in places {
         for subset in 0..256 {
@@ -151,7 +151,7 @@ fn every_subset_of_the_sectors_of_a_write_is_complete_torn_or_nothing() {
                     assert_eq!(driver.acknowledged, before);
                 }
                 driver.crash(Loss::Exactly(write), &mut Rng(subset));
-                // The writer zeroes what the first one left before it writes the second.
+                // The writer zeroes the first torn batch before it writes the second.
                 driver.settle();
             }
             let whole = driver.acknowledged > before;

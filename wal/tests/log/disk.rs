@@ -34,7 +34,7 @@ pub struct Disk {
     pub inner: simdisk::Disk,
 }
 
-/// Files kept of segments that have gone.
+/// Maximum number of removed segment files kept for recycling.
 const SPARES_MAX: usize = 2;
 
 impl Default for Disk {
@@ -73,7 +73,7 @@ impl Disk {
         self.in_flight().iter().any(|op| matches!(op, simdisk::Op::Write { .. }))
     }
 
-    /// Ends one of the operations in flight.
+    /// Completes the `nth` operation in flight.
     pub fn complete(&mut self, nth: usize) -> (OpId, Outcome) {
         let mut rng = Rng(self.inner.events());
         let (token, _, outcome) = self.inner.complete(nth, &mut |n| rng.below(n));

@@ -1,11 +1,11 @@
-//! A log, its disk, and a plain list of what was appended to it.
+//! The test driver: a log writer, its simulated disk, and a reference list of the appended records.
 
 use wal::{BatchSeq, Op, OpId, Options, RecoverError, Recovered, Writer, recover};
 
 use crate::disk::{Disk, Loss, Outcome, Rng};
 
 pub const ENTRY: u8 = 1;
-/// Repeated at the head of each segment, index 0.
+/// The record kind that is repeated in each segment's preamble, with index 0.
 pub const STATE: u8 = 2;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,15 +34,15 @@ pub struct Driver {
     pub options: Options,
     pub writer: Writer,
     pub disk: Disk,
-    /// All that was appended and not lost, with its batch.
+    /// Every appended record that has not been lost in a crash, with its batch.
     pub appended: Vec<(Record, BatchSeq)>,
     pub acknowledged: BatchSeq,
     pub released: u64,
     pub next_index: u64,
     serial: u64,
-    /// Operations handed out.
+    /// The number of operations handed out.
     pub ops: u64,
-    /// An operation has failed: the process has ended.
+    /// An operation has failed, so the simulated process has exited.
     pub failed: bool,
     /// The write that begins when the one in flight is done.
     pub ahead: Option<(OpId, Op)>,
@@ -65,7 +65,7 @@ impl Driver {
         }
     }
 
-    /// With a log from which so many segments have gone, and whose files are all those of such ones.
+    /// Creates a log that keeps `kept` segments and has run long enough that all its files are recycled.
     pub fn recycled(options: Options, kept: usize) -> Driver {
         let mut driver = Driver::new(options);
         let mut lens = [40, 0, 4300, 700].into_iter().cycle();
@@ -82,7 +82,7 @@ impl Driver {
         driver
     }
 
-    /// An entry whose data is like no other's, in one to three parts.
+    /// Appends an entry with distinctive data, passed in several parts.
     pub fn append(&mut self, len: usize) -> BatchSeq {
         self.serial += 1;
         let data: Vec<u8> =
@@ -105,13 +105,13 @@ impl Driver {
         batch
     }
 
-    /// What was appended last and is durable decides how much may go.
+    /// Releases the records below `index`, and remembers that for the checks after a crash.
     pub fn release(&mut self, index: u64) {
         self.released = self.released.max(index);
         self.writer.release(index);
     }
 
-    /// Starts all that the writer wants done.
+    /// Starts every operation that the writer has ready.
     pub fn start_ops(&mut self) {
         while let Some((id, op)) = self.writer.next_op() {
             self.ops += 1;
@@ -143,7 +143,7 @@ impl Driver {
         }
     }
 
-    /// Until nothing is left to do.
+    /// Runs and completes operations until none is left or one fails.
     pub fn settle(&mut self) {
         self.start_ops();
         while !self.failed && !self.disk.in_flight().is_empty() {
@@ -156,13 +156,13 @@ impl Driver {
         self.disk.is_writing()
     }
 
-    /// The power goes, the log is read back and checked, and goes on.
+    /// Simulates a power loss, then recovers and checks the log.
     pub fn crash(&mut self, loss: Loss, rng: &mut Rng) {
         self.disk.crash(loss, rng);
         self.reopen();
     }
 
-    /// The process has ended, the system goes on; the next one reads the log back.
+    /// Simulates a process restart without power loss, then recovers and checks the log.
     pub fn restart(&mut self, rng: &mut Rng) {
         self.disk.inner.restart(&mut |n| rng.below(n));
         self.reopen();
@@ -190,7 +190,7 @@ impl Driver {
             .map_or(1, |(record, _)| record.index + 1);
     }
 
-    /// The records read are the last ones appended, none missing that is still needed.
+    /// Checks that the recovered records are a suffix of the appended ones, and that only released records are missing.
     fn check(&self, recovered: &Recovered, records: &[Record]) {
         let state = records.iter().rfind(|record| record.kind == STATE).map(|record| &record.data);
         let newest = self.appended.iter().rfind(|(record, _)| record.kind == STATE);

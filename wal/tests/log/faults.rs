@@ -1,4 +1,4 @@
-//! Operations that fail, and disks that are full: at every operation of a scripted run.
+//! Injects an I/O error or a full disk at every operation of a scripted run.
 
 use simdisk::Fault;
 
@@ -8,14 +8,13 @@ use crate::{
     driver::Driver,
 };
 
-/// Operations of the run.
+/// The number of disk operations in a run.
 const OPS: u64 = 200;
-/// What must be enough for them.
+/// An upper bound on the random steps needed to reach `OPS` operations.
 const STEPS: usize = 2000;
 
-/// A failed operation ends the process; it is never tried again by the same one. The next process
-/// finds what was acknowledged, whether the power went too or not, and whether the disk is sound
-/// again or fails for some time more.
+/// A failed operation ends the process, which never retries it. The next process recovers all acknowledged records,
+/// with or without a power loss, and whether the disk works again or keeps failing.
 #[test]
 pub fn an_error_at_every_operation_ends_the_process_and_loses_nothing_that_was_acknowledged() {
     let mut hits = 0;
@@ -46,8 +45,8 @@ pub fn an_error_at_every_operation_ends_the_process_and_loses_nothing_that_was_a
     assert!(hits > 4 * (OPS - 10), "{hits} operations failed");
 }
 
-/// The disk is full at every operation, once or until somebody makes room: nothing is lost, and all
-/// goes on with space; also when the power goes meanwhile.
+/// The disk fills up at each operation in turn, either once or until space is freed. Nothing is lost and writing
+/// resumes once there is space, even after a power loss in between.
 #[test]
 pub fn a_full_disk_at_every_operation_delays_and_loses_nothing() {
     let mut shortages = 0;

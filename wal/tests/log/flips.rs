@@ -1,4 +1,4 @@
-//! Bits that flip and sectors that vanish: found, with their place, or harmless.
+//! Flipped bits and lost sectors are either detected at the right position or harmless.
 
 use std::{cell::RefCell, collections::BTreeMap, ops::Range};
 
@@ -11,7 +11,7 @@ use crate::{
 
 const SEGMENTS: u64 = 8;
 
-/// Eight small segments with batches of one and two blocks, and a blank one behind them.
+/// Eight small segments with batches of one and two blocks, followed by a blank segment.
 pub fn small_log() -> Disk {
     let mut driver = Driver::new(Options { segment_bytes: 12 << 10, batch_bytes: 3 << 10 });
     let mut lens = [40, 0, 4300, 700].into_iter().cycle();
@@ -26,11 +26,11 @@ pub fn small_log() -> Disk {
     driver.disk
 }
 
-/// The same kind of log, in files that were segments of it before.
+/// A log like `small_log`, but in recycled files.
 pub fn recycled_log() -> Disk {
     let options = Options { segment_bytes: 12 << 10, batch_bytes: 3 << 10 };
     let mut driver = Driver::recycled(options, 3);
-    // The end of the log in the middle of a segment, and a segment behind it that nothing was written to.
+    // Append until the log ends mid-segment and an unwritten segment follows.
     while driver.disk.segments().len() == driver.writer.segments().count() {
         driver.append(0);
         driver.settle();
@@ -38,7 +38,7 @@ pub fn recycled_log() -> Disk {
     driver.disk
 }
 
-/// Where each batch lies.
+/// The byte range of each batch, by segment.
 pub fn extents(disk: &Disk) -> BTreeMap<SegmentId, Vec<Range<usize>>> {
     let mut extents = BTreeMap::new();
     let oldest = oldest(disk);
@@ -74,7 +74,7 @@ fn outcome(disk: &mut Disk) -> Result<Vec<Record>, Position> {
     }
 }
 
-/// Each bit of stamps and headers, and of the rest one in `stride`.
+/// Flips each bit of the stamps and headers, and every `stride`th other bit, and checks the result of recovery.
 fn flip_every_bit(mut disk: Disk, stride: usize) {
     let whole = outcome(&mut disk).expect("sound");
     let extents = extents(&disk);
@@ -93,7 +93,7 @@ fn flip_every_bit(mut disk: Disk, stride: usize) {
             let outcome = outcome(&mut disk);
             disk.flip(segment, bit);
 
-            // What a former life left has a stamp, and that is all that is looked at.
+            // In a stale sector, recovery looks only at the stamp.
             let of_stale = byte % SECTOR < SECTOR - 8
                 && disk.segment(segment)[byte / SECTOR * SECTOR..][SECTOR - 8..SECTOR] != [0; 8];
             if byte >= tail && (segment < last_used || of_stale) {
@@ -136,7 +136,7 @@ fn every_flipped_bit_is_found_in_files_that_were_segments_before() {
     flip_every_bit(recycled_log(), 11);
 }
 
-/// The last batch may be taken for torn when a sector of it is lost. No other may.
+/// A lost sector may make the last batch look torn. In any other batch it must be reported as corruption.
 #[test]
 fn a_lost_sector_is_found_in_every_batch_but_the_last() {
     let stale = |disk: &Disk| disk.segments().last().map(|(_, file)| file[..SECTOR].to_vec());
@@ -148,7 +148,7 @@ fn a_lost_sector_is_found_in_every_batch_but_the_last() {
     lose_every_sector(recycled, &left);
 }
 
-/// What is lost shows what was there before.
+/// Replaces each sector of each batch in turn with `before`, its content before the write.
 fn lose_every_sector(mut disk: Disk, before: &[u8]) {
     let whole = outcome(&mut disk).expect("sound");
     let extents = extents(&disk);

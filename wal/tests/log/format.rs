@@ -1,4 +1,4 @@
-//! The format, byte for byte. If this test has to change, so has the version, and the format's document.
+//! Pins the on-disk format byte for byte. If this test has to change, so must the format version and its documentation.
 
 use std::fmt::Write;
 
@@ -76,7 +76,7 @@ fn padding_is_zero_in_memory_that_held_another_batch() {
     }
 }
 
-/// Sixteen bytes a line, with runs of equal lines said once.
+/// A hex dump with 16 bytes per line and repeated lines collapsed.
 fn dump(bytes: &[u8]) -> String {
     let mut out = String::new();
     let mut former: Option<&[u8]> = None;

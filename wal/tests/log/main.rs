@@ -1,4 +1,4 @@
-//! The log on a simulated disk: what must hold after any crash, any flipped bit, any full disk.
+//! Tests of the log on a simulated disk, with crashes, flipped bits and a full disk.
 
 mod crash;
 mod disk;

@@ -1,4 +1,5 @@
-//! The bugs of `wal::mutants` are found by the loops. `cargo test -p ringd-wal --features mutants mutants`
+//! Checks that the fault-injection tests detect every bug in `wal::mutants`. Run with `cargo test -p ringd-wal
+//! --features mutants mutants`.
 
 use std::panic::catch_unwind;
 

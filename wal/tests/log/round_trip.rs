@@ -1,4 +1,4 @@
-//! What is appended is read back, whatever it is.
+//! Round-trip tests: arbitrary appended records are read back unchanged.
 
 use proptest::prelude::*;
 use wal::{BatchSeq, Op, Options, Position, SegmentSource, Step, Writer, read_batch};
@@ -54,7 +54,7 @@ proptest! {
         prop_assert_eq!(preambles.len(), recovered.segments.len());
         prop_assert!(preambles.iter().all(|r| r.kind == 200 && r.index == 5 && r.data == preamble));
 
-        // The same batch by batch, with no more bytes than asked for, and records where they say they are.
+        // Read again with `read_batch`, supplying only the bytes it asks for, and check each record's position.
         let mut read_again = Vec::new();
         for (segment, len) in disk.list().expect("a list") {
             let file = disk.read(segment).expect("a file");

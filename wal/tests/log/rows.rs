@@ -1,4 +1,4 @@
-//! Every row of the table that a disk can show, from real bytes.
+//! Reaches every possible row of the recovery decision table with real on-disk bytes.
 
 use std::io;
 
@@ -14,7 +14,7 @@ const ONE: SegmentId = SegmentId(1);
 const TWO: SegmentId = SegmentId(2);
 const BLOCK: usize = 4096;
 
-/// Segment 1: batches of two blocks and of one. Segment 2: the same. Segment 3: blank.
+/// Two segments, each with a two-block batch and a one-block batch, followed by a blank segment.
 fn two_segments() -> Disk {
     let mut driver = Driver::new(OPTIONS);
     for len in [4300, 30, 4300, 30] {
@@ -25,7 +25,7 @@ fn two_segments() -> Disk {
     driver.disk
 }
 
-/// Segment 1: a batch of one block and room that the second did not fit into. Segment 2: two blocks.
+/// Segment 1 has one-block batches and a free block. The two-block batch did not fit there, and is in segment 2.
 fn with_room_left() -> Disk {
     let mut driver = Driver::new(OPTIONS);
     for len in [30, 30, 4300] {
@@ -41,7 +41,7 @@ fn spoil(mut disk: Disk, segment: SegmentId, spoil: impl FnOnce(&mut Vec<u8>)) -
     disk
 }
 
-/// The same disk with a last write of two blocks cut short.
+/// A disk whose last write, of two blocks, is torn. `sectors` is the bit mask of the sectors that were written.
 fn torn(sectors: u64) -> Disk {
     let mut driver = Driver::new(OPTIONS);
     driver.append(30);
@@ -52,7 +52,7 @@ fn torn(sectors: u64) -> Disk {
     driver.disk
 }
 
-/// Rewrites a header with a sound checksum.
+/// Overwrites a header field and recomputes the header checksum.
 fn forge(file: &mut [u8], at: usize, field: usize, bytes: &[u8]) {
     file[at + field..at + field + bytes.len()].copy_from_slice(bytes);
     let crc = crc32fast::hash(&file[at..at + 60]);
@@ -178,12 +178,12 @@ fn every_row_that_a_disk_can_show_is_reached_by_real_bytes() {
     }
 }
 
-/// What a former life of a file left is never taken for a batch of this one, nor the other way round.
+/// Stale sectors in a recycled file are never mistaken for current batches, nor the reverse.
 #[test]
 pub fn stale_sectors_count_as_nothing_in_every_row() {
     let kept = 2;
     let mut driver = Driver::recycled(OPTIONS, kept);
-    // Two blocks of the last segment are left, and behind it a segment that nothing was written to.
+    // Append until the last segment has two free blocks and an unwritten segment follows.
     while driver.writer.segments().last().map(|last| last.segment)
         == driver.disk.segments().last().map(|last| last.0)
     {
@@ -209,7 +209,7 @@ pub fn stale_sectors_count_as_nothing_in_every_row() {
     let stops = [
         ("missing sectors before the end", damaged(first, SECTOR, &stale), first, 0),
         ("no beginning", damaged(first, 0, &stale), first, 0),
-        // A batch that is older than the one in whose place it lies, but not older than the log.
+        // A sector from an earlier batch that is still in the log, and so not stale.
         (
             "wrong sector in a batch",
             damaged(last, batch_before + SECTOR, &of_this_life),
@@ -227,7 +227,7 @@ pub fn stale_sectors_count_as_nothing_in_every_row() {
         };
         assert_eq!((case.name, *at, *place), (name, segment, offset as u64));
     }
-    // Anything that a former life could have left.
+    // Stale or zero sectors after the end of the log are harmless.
     for sector in [&stale[..], &[0; SECTOR]] {
         for (segment, at) in [(last, tail), (last, tail + 7 * SECTOR), (spare, 0), (spare, SECTOR)]
         {
@@ -282,8 +282,8 @@ fn segments_of_another_log_do_not_continue_this_one() {
     );
 }
 
-/// A value may hold the image of a log. It is never taken for batches, not even when the header in front
-/// of it is lost: stamps lie outside of what a record controls.
+/// A record may contain a copy of a log file. Its content is never mistaken for batches, even if the real header is
+/// lost, because record data does not control the stamps.
 #[test]
 fn a_record_that_looks_like_a_log_is_a_record() {
     let image = two_segments().segment(ONE).to_vec();

@@ -1,4 +1,4 @@
-//! The life of segments: creation ahead of need, rotation, preambles, removal, full disks.
+//! The segment lifecycle: creation in advance, rotation, preambles, removal, and full disks.
 
 use wal::{BatchSeq, Op, OpId, Options, Recovered, SegmentId, Writer};
 
@@ -28,7 +28,7 @@ fn has_nothing_to_do(writer: &mut Writer) -> bool {
     writer.next_op().is_none()
 }
 
-/// With its first segment, which takes a quarter for each batch of one block.
+/// A writer whose first segment has been created. The segment holds four one-block batches.
 fn with_first_segment() -> Writer {
     let mut writer = writer();
     let (id, segment, bytes) = expect_create(&mut writer);
@@ -241,7 +241,7 @@ fn a_full_disk_is_survived_and_told() {
     assert_eq!(writer.op_done(id), Some(BatchSeq(5)));
 }
 
-/// ENOSPC at the first creation, at the second, and so on: nothing is lost and all goes on with space.
+/// Injects ENOSPC at each segment creation in turn. Nothing is lost, and writing resumes once there is space.
 #[test]
 fn a_full_disk_at_any_creation_only_delays() {
     for segments in 0..8 {

@@ -1,4 +1,4 @@
-//! Checking a whole log: all damage is named, and what is not damaged is read.
+//! Tests of `verify`: it reports all corruption and reads all intact batches.
 
 use wal::{RecoverError, SegmentId, Verified, verify};
 
@@ -57,7 +57,7 @@ fn every_pair_is_named(disk: Disk) {
                 let mut expected = vec![(id.0, start as u64)];
                 expected.extend((other != nth).then_some((other_id.0, other_start as u64)));
                 let found = places(&verified);
-                // Two damaged batches side by side, neither with a header, are one place.
+                // Two adjacent batches with corrupt headers are reported as one finding.
                 let side_by_side = at == 5 && found == expected[..1] && other == nth + 1;
                 assert!(found == expected || side_by_side, "{found:?}, not {expected:?}");
                 assert_eq!(verified.batches, (all.len() - expected.len()) as u64);
