@@ -143,12 +143,12 @@ fn check(content: Content) {
 }
 
 #[test]
-fn empty_buckets_are_there() {
+fn empty_buckets_round_trip() {
     check(Content::from([("a", BTreeMap::new()), ("b", BTreeMap::new())]));
 }
 
 #[test]
-fn what_is_written_is_read_back_at_every_number_of_levels() {
+fn entries_round_trip_at_every_tree_depth() {
     for count in [1_u64, 2, 400, 2_000, 40_000, 1_500_000] {
         let entry = |n: u64| (n.to_be_bytes().to_vec(), vec![n as u8; (n % 7) as usize]);
         let many: BTreeMap<_, _> = (0..count).map(entry).collect();
@@ -158,7 +158,7 @@ fn what_is_written_is_read_back_at_every_number_of_levels() {
 }
 
 #[test]
-fn keys_and_values_of_any_size_have_room() {
+fn large_keys_and_values_round_trip() {
     let entries: BTreeMap<_, _> = (0..300_usize)
         .map(|n| (vec![n as u8, (n / 256) as u8, 1], vec![n as u8; n * n % 100_000 + n]))
         .chain([(b"large".to_vec(), vec![7; 3 << 20])])
@@ -174,7 +174,7 @@ fn some_content() -> Content {
 }
 
 #[test]
-fn a_file_that_is_cut_off_is_refused_with_its_length() {
+fn truncated_file_is_rejected_with_offset() {
     let file = write(&some_content());
     for length in (0..file.len()).step_by(5_099) {
         let damage = read_any(&file[..length]).expect_err("pages are missing");
@@ -188,7 +188,7 @@ fn a_file_that_is_cut_off_is_refused_with_its_length() {
 
 /// bbolt checksums only its meta pages, so a changed value goes unnoticed and a changed pointer can lead anywhere.
 #[test]
-fn a_changed_file_is_read_or_refused_but_never_read_for_ever() {
+fn reading_a_corrupt_file_always_terminates() {
     let file = write(&some_content());
     let wanted = read_any(&file);
     let (mut refused, mut same) = (0, 0);
@@ -215,7 +215,7 @@ fn a_changed_file_is_read_or_refused_but_never_read_for_ever() {
 
 /// Uses an inline bucket, as bbolt does for small ones, a 16 KiB page size, and a torn first meta page.
 #[test]
-fn buckets_within_a_value_and_other_page_sizes_are_read() {
+fn inline_buckets_and_other_page_sizes_are_read() {
     const SIZE: usize = 16_384;
     let word = |value: usize| (value as u32).to_le_bytes();
     let leaf = |page: usize, flags: usize, key: &[u8], value: &[u8]| {

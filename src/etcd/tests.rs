@@ -41,7 +41,7 @@ fn read(file: &[u8], is_newest: bool) -> (Vec<Vec<u8>>, Result<(), Damage>) {
 }
 
 #[test]
-fn what_a_crash_left_of_the_newest_file_is_read_up_to_the_torn_record() {
+fn newest_wal_file_is_read_up_to_the_torn_record() {
     let (file, payloads) = written();
     assert_eq!(read(&file, false), (payloads.clone(), Ok(())));
     // etcd allocates files in advance.
@@ -60,7 +60,7 @@ fn what_a_crash_left_of_the_newest_file_is_read_up_to_the_torn_record() {
 }
 
 #[test]
-fn a_file_that_was_changed_is_refused_or_gives_a_part_of_what_was_written() {
+fn corrupt_wal_file_is_rejected_or_yields_a_prefix() {
     let (file, payloads) = written();
     let mut refused = 0;
     for at in (0..file.len()).step_by(13) {
@@ -78,7 +78,7 @@ fn a_file_that_was_changed_is_refused_or_gives_a_part_of_what_was_written() {
 }
 
 #[test]
-fn a_file_has_to_follow_the_one_before() {
+fn wal_file_must_continue_the_previous_files_checksum() {
     let (first, _) = written();
     let (mut second, mut of_second) = (Vec::new(), Vec::new());
     Writer::begin(&mut of_second).record(&mut second, log::STATE, &messages::HardState::default());
@@ -90,7 +90,7 @@ fn a_file_has_to_follow_the_one_before() {
 }
 
 #[test]
-fn only_files_of_a_log_have_a_number() {
+fn only_valid_wal_file_names_are_parsed() {
     assert_eq!(log::parse_name("000000000000000a-00000000000f4240.wal"), Some((10, 1_000_000)));
     for name in ["0.tmp", "000000000000000a-00000000000f4240.wal.broken", "a-b.wal", ".wal"] {
         assert_eq!(log::parse_name(name), None, "{name}");
@@ -112,7 +112,7 @@ fn normal(data: Vec<u8>) -> messages::Entry {
 }
 
 #[test]
-fn changes_of_the_members_are_the_same_there_and_back() {
+fn membership_changes_round_trip_through_etcd_format() {
     let mut cluster = Cluster::restore(1, [member(1, false), member(2, false)]);
     let changes = [
         Change::Add(member(3, true)),
@@ -145,7 +145,7 @@ fn changes_of_the_members_are_the_same_there_and_back() {
 
 /// The JSON is as etcd 3.7 writes it.
 #[test]
-fn a_member_is_added_by_the_json_of_etcd() {
+fn member_add_is_decoded_from_etcd_json() {
     let context = br#"{"id":7,"peerURLs":["http://a:1"],"isLearner":true,"isPromote":false}"#;
     let change =
         messages::ConfChange { id: 3, kind: 3, node_id: 7, context: Some(context.to_vec()) };
@@ -158,7 +158,7 @@ fn a_member_is_added_by_the_json_of_etcd() {
 }
 
 #[test]
-fn requests_keep_their_bytes_and_those_of_the_old_api_become_new_ones() {
+fn v3_requests_are_unchanged_and_v2_requests_are_converted() {
     let mut cluster = Cluster::restore(1, [member(1, false)]);
     let put = PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
     let request = InternalRaftRequest { put: Some(put), ..Default::default() }.encode_to_vec();
@@ -198,7 +198,7 @@ fn requests_keep_their_bytes_and_those_of_the_old_api_become_new_ones() {
 }
 
 #[test]
-fn the_members_up_to_3_5_are_read_from_the_tree_of_a_snap_file() {
+fn members_are_read_from_the_v2_store_in_a_snap_file() {
     let node = |value: &str| serde_json::json!({ "Path": "x", "Value": value, "Children": null });
     let of = |children: BTreeMap<&str, serde_json::Value>| serde_json::json!({ "Path": "x", "Value": "", "Children": children });
     let first = of(BTreeMap::from([
@@ -231,7 +231,7 @@ fn the_members_up_to_3_5_are_read_from_the_tree_of_a_snap_file() {
 }
 
 #[test]
-fn the_members_are_the_same_in_a_tree_and_read_from_it() {
+fn members_round_trip_through_the_v2_store() {
     let told = |member: Member| Member {
         name: "first".to_owned(),
         client_urls: vec!["http://a:2379".to_owned()],
@@ -244,7 +244,7 @@ fn the_members_are_the_same_in_a_tree_and_read_from_it() {
 }
 
 #[test]
-fn no_bytes_cause_a_panic() {
+fn arbitrary_input_never_panics() {
     let mut state = 1_u64;
     let mut next = || {
         state =
@@ -269,7 +269,7 @@ fn no_bytes_cause_a_panic() {
 }
 
 #[test]
-fn client_urls_that_are_published_with_v3_requests_are_replayed() {
+fn client_urls_published_with_v3_requests_are_replayed() {
     use crate::apply::envelope::{self, Kind};
     use crate::proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};
     let client_urls = vec!["http://a:2379".to_owned()];

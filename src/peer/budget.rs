@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_messages_are_dropped_but_never_those_of_the_cluster() {
+    fn budget_closes_oldest_connection_but_spares_cluster_traffic() {
         let mut budget = Budget::default();
         let mut all = vec![receiving(1, Sender::Leader, 500), receiving(9, Sender::Unknown, 30)];
         all.extend((100..200).map(|number| receiving(number, Sender::Member, 2)));

@@ -203,7 +203,7 @@ fn made(version: u16) -> Vec<(&'static str, Vec<u8>)> {
 }
 
 #[test]
-fn no_byte_of_a_version_changes() {
+fn encoding_matches_golden_file_of_each_version() {
     if std::env::var_os("UPDATE").is_some() {
         let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         let lines =
@@ -225,7 +225,7 @@ fn no_byte_of_a_version_changes() {
 }
 
 #[test]
-fn every_kind_of_message_has_a_line() {
+fn golden_files_cover_every_message_kind() {
     let kind = |bytes: &Vec<u8>| bytes.get(4).copied();
     for version in VERSION_MIN..=VERSION {
         let golden = golden(version);
@@ -238,7 +238,7 @@ fn every_kind_of_message_has_a_line() {
 }
 
 #[test]
-fn every_message_of_a_version_is_understood() {
+fn golden_messages_of_every_version_decode() {
     for version in VERSION_MIN..=VERSION {
         let golden = golden(version);
         for (name, message) in messages() {
@@ -255,7 +255,7 @@ fn every_message_of_a_version_is_understood() {
 }
 
 #[test]
-fn a_kind_of_a_later_version_is_not_taken_in_an_older_one() {
+fn newer_message_kinds_are_rejected_in_version_1() {
     for (name, bytes) in golden(VERSION) {
         let mut frames = Frames::of_dialled();
         frames.feed(bytes.into());

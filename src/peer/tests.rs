@@ -225,7 +225,7 @@ fn stream_of(messages: &[PeerMessage]) -> Vec<u8> {
 }
 
 #[test]
-fn every_message_arrives_as_it_was_sent_however_the_stream_is_cut() {
+fn messages_round_trip_for_any_chunk_size() {
     let cases = (vec(message(), 1..6), 1..400usize);
     let run = runner(2_000).run(&cases, |(messages, piece)| {
         let mut arrived = receive_all(&stream_of(&messages), piece).unwrap().into_iter();
@@ -254,7 +254,7 @@ fn one_of_each() -> Vec<PeerMessage> {
 }
 
 #[test]
-fn a_cut_stream_is_waited_for_and_a_cut_body_is_refused() {
+fn partial_frame_waits_and_truncated_body_is_rejected() {
     for message in one_of_each() {
         let stream = stream_of(std::slice::from_ref(&message));
         for cut in 0..stream.len() {
@@ -282,7 +282,7 @@ fn a_cut_stream_is_waited_for_and_a_cut_body_is_refused() {
 }
 
 #[test]
-fn every_flipped_bit_of_a_stream_is_found() {
+fn every_bit_flip_in_a_stream_is_detected() {
     let stream = stream_of(&one_of_each());
     let before = receive_all(&stream, stream.len()).unwrap();
     for (place, bit) in (0..stream.len()).flat_map(|place| (0..8).map(move |bit| (place, bit))) {
@@ -296,7 +296,7 @@ fn every_flipped_bit_of_a_stream_is_found() {
 
 /// Covers deliberately crafted bodies, which a checksum does not catch.
 #[test]
-fn bodies_of_any_bytes_never_panic_and_what_they_mean_survives_another_trip() {
+fn arbitrary_bodies_never_panic_and_valid_ones_round_trip() {
     let kinds = prop_oneof![3 => 16..33u8, 1 => any::<u8>()];
     let raft = (0..16u8, vec(any::<u8>(), 0..120))
         .prop_map(|(form, rest)| [&[0; 8][..], &[form], &rest].concat());
@@ -318,7 +318,7 @@ fn bodies_of_any_bytes_never_panic_and_what_they_mean_survives_another_trip() {
 }
 
 #[test]
-fn noise_never_panics() {
+fn random_input_never_panics() {
     let versions = VERSION_MIN..=VERSION;
     let noise = (versions, vec(any::<u8>(), 0..300), any::<bool>(), 1..50usize);
     let run = runner(10_000).run(&noise, |(version, noise, greeted, piece)| {
@@ -349,7 +349,7 @@ fn noise_never_panics() {
 }
 
 #[test]
-fn data_of_entries_is_a_slice_of_what_was_received() {
+fn entry_data_is_decoded_without_copying() {
     let entry = Entry {
         term: Term(1),
         index: LogIndex(6),
@@ -383,7 +383,7 @@ fn data_of_entries_is_a_slice_of_what_was_received() {
 }
 
 #[test]
-fn an_announced_length_takes_no_memory_and_before_the_greeting_it_is_short() {
+fn large_frames_are_rejected_until_the_handshake() {
     let mut head = Vec::new();
     frame::put(&mut head, 16, |out| out.extend_from_slice(&vec![0; GREETING_BYTES_MAX + 1]));
     let mut stranger = Frames::of_dialled();
@@ -396,7 +396,7 @@ fn an_announced_length_takes_no_memory_and_before_the_greeting_it_is_short() {
 }
 
 #[test]
-fn whoever_does_not_belong_here_is_told_why() {
+fn refused_handshake_reports_the_reason() {
     let cases = [
         (Hello { cluster: 78, ..hello(Class::Urgent) }, Refusal::Cluster(77)),
         (Hello { to: NodeId(3), ..hello(Class::Urgent) }, Refusal::Member(TO)),
@@ -439,7 +439,7 @@ fn whoever_does_not_belong_here_is_told_why() {
 }
 
 #[test]
-fn another_version_is_answered_with_ours_whatever_it_says_behind_it() {
+fn unknown_protocol_version_is_refused_with_local_version() {
     let cluster = cluster();
     let roster = Roster {
         own: TO,
@@ -466,7 +466,7 @@ fn another_version_is_answered_with_ours_whatever_it_says_behind_it() {
 }
 
 #[test]
-fn an_http_server_or_client_is_told_apart_from_a_member() {
+fn http_peer_is_distinguished_from_ringd_peer() {
     let mut lane = Lane::new(hello(Class::Urgent), 0);
     lane.dial(0);
     lane.connected(0);
@@ -477,7 +477,7 @@ fn an_http_server_or_client_is_told_apart_from_a_member() {
 }
 
 #[test]
-fn who_asks_is_told_the_members() {
+fn query_returns_the_member_list() {
     let cluster = cluster();
     let roster = Roster {
         own: TO,
@@ -551,7 +551,7 @@ fn frames(out: Vec<u8>) -> Vec<PeerMessage> {
 }
 
 #[test]
-fn an_urgent_message_never_waits_for_data_and_data_never_for_a_snapshot() {
+fn urgent_data_and_snapshot_messages_use_separate_connections() {
     let (mut links, ids) = connected(0);
     for round in 0..50 {
         links.send(TO, piece(round, 100_000));
@@ -573,7 +573,7 @@ fn an_urgent_message_never_waits_for_data_and_data_never_for_a_snapshot() {
 }
 
 #[test]
-fn a_full_queue_keeps_the_newest_urgent_and_the_oldest_of_the_rest_and_counts() {
+fn full_queue_drops_oldest_urgent_and_newest_other_messages() {
     let (mut links, ids) = connected(0);
     let max = QUEUE_MESSAGES_MAX as u64;
     (0..max + 10).for_each(|round| links.send(TO, heartbeat(round)));
@@ -599,7 +599,7 @@ fn a_full_queue_keeps_the_newest_urgent_and_the_oldest_of_the_rest_and_counts() 
 }
 
 #[test]
-fn a_lane_that_cannot_be_made_is_tried_again_ever_more_slowly_at_the_next_address() {
+fn failed_connection_retries_with_backoff_across_addresses() {
     let mut links = Links::new(Identity { cluster: 77, member: FROM });
     let urls = ["http://a:1".to_owned(), "http://b:1".to_owned()];
     links.set_members([(TO, &urls[..])], 0);
@@ -628,7 +628,7 @@ fn a_lane_that_cannot_be_made_is_tried_again_ever_more_slowly_at_the_next_addres
 }
 
 #[test]
-fn a_frame_that_takes_longer_than_the_silence_allowed_is_waited_for_while_it_gets_on() {
+fn write_progress_prevents_ping_timeout() {
     let (mut links, ids) = connected(0);
     let silent = PING_TIMEOUT_MS * MS;
     for step in 1..10 {
@@ -641,7 +641,7 @@ fn a_frame_that_takes_longer_than_the_silence_allowed_is_waited_for_while_it_get
 }
 
 #[test]
-fn who_pings_and_does_not_read_is_not_answered_for_ever() {
+fn pongs_are_limited_for_a_peer_that_does_not_read() {
     let cluster = cluster();
     let roster = Roster {
         own: TO,
@@ -663,7 +663,7 @@ fn who_pings_and_does_not_read_is_not_answered_for_ever() {
 }
 
 #[test]
-fn a_greeting_has_a_moment_in_all() {
+fn slow_handshake_times_out_despite_partial_input() {
     let cluster = cluster();
     let roster = Roster {
         own: TO,
@@ -686,7 +686,7 @@ fn a_greeting_has_a_moment_in_all() {
 }
 
 #[test]
-fn pings_measure_and_silence_ends_a_connection() {
+fn ping_measures_round_trip_and_silent_connection_times_out() {
     let (mut links, ids) = connected(0);
     let mut dials = Vec::new();
     links.tick(0, &mut dials);
@@ -731,7 +731,7 @@ fn pings_measure_and_silence_ends_a_connection() {
 }
 
 #[test]
-fn a_member_that_is_gone_or_moved_is_left_or_dialled_again() {
+fn removed_member_is_disconnected_and_new_url_is_dialled_immediately() {
     let (mut links, ids) = connected(0);
     links.set_members([], 0);
     assert_eq!(links.drain_closing().collect::<Vec<_>>(), ids);
@@ -753,7 +753,7 @@ fn a_member_that_is_gone_or_moved_is_left_or_dialled_again() {
 }
 
 #[test]
-fn a_lane_goes_through_its_states() {
+fn outbound_connection_goes_from_idle_to_up_and_back() {
     let mut lane = Lane::new(hello(Class::Urgent), 0);
     assert_eq!(lane.state(), State::Idle { retry_us: 0 });
     assert!(lane.dial(0) && !lane.dial(0));
@@ -807,7 +807,7 @@ fn exchange(version: u16, said: &[PeerMessage]) -> (Inbound, Vec<PeerMessage>) {
 }
 
 #[test]
-fn who_was_dialled_says_messages_on_the_connection_too() {
+fn accepting_side_can_send_messages_too() {
     // Larger than the frame limit for non-members.
     let long = proposal(1, GREETING_BYTES_MAX + 1);
     let said = [proposal(2, 10), long, proposal(3, 0)];

@@ -61,7 +61,7 @@ fn kinds(stream: Vec<u8>) -> Vec<u8> {
 }
 
 #[test]
-fn a_released_member_is_greeted_again_in_its_version_at_the_same_address() {
+fn handshake_falls_back_to_older_version_at_the_same_address() {
     let urls = ["http://a:1", "http://b:1", "http://c:1"].map(str::to_owned);
     let mut links = links(&urls);
     let first = dialled(&mut links, 0);
@@ -101,7 +101,7 @@ fn a_released_member_is_greeted_again_in_its_version_at_the_same_address() {
 }
 
 #[test]
-fn a_released_member_that_dials_is_answered_in_its_version() {
+fn inbound_version_1_peer_gets_version_1_responses() {
     let (cluster, golden) = (cluster(), golden(1));
     let mut inbound = Inbound::new(0);
     let mut arrived = Vec::new();
@@ -124,7 +124,7 @@ fn a_released_member_that_dials_is_answered_in_its_version() {
 }
 
 #[test]
-fn the_members_are_told_across_releases() {
+fn member_query_works_across_protocol_versions() {
     // This release queries a version 1 member.
     let (mut query, request) = Query::new();
     let error = query.receive(released_answer(&request).into()).unwrap_err();
@@ -144,7 +144,7 @@ fn the_members_are_told_across_releases() {
 }
 
 #[test]
-fn a_release_that_is_too_old_for_the_cluster_is_refused_on_both_sides() {
+fn peer_below_minimum_version_is_refused_in_both_directions() {
     // The old release dials this member.
     let cluster = cluster();
     let mut inbound = Inbound::new(0);
@@ -181,7 +181,7 @@ fn a_release_that_is_too_old_for_the_cluster_is_refused_on_both_sides() {
 }
 
 #[test]
-fn who_answers_with_ever_other_versions_is_not_dialled_without_a_pause() {
+fn alternating_version_refusals_cause_no_reconnect_loop() {
     let mut links = links(&["http://a:1".to_owned()]);
     let mut dials = 0;
     for _ in 0..100 {
@@ -197,7 +197,7 @@ fn who_answers_with_ever_other_versions_is_not_dialled_without_a_pause() {
 }
 
 #[test]
-fn a_member_of_a_later_release_is_refused_with_our_version() {
+fn newer_protocol_version_is_refused_with_local_version() {
     let cluster = cluster();
     for name in ["hello-urgent", "query"] {
         let mut stream = frame::MAGIC.to_vec();

@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_encoded_is_decoded_again() {
+    fn changes_and_configurations_round_trip() {
         for change in [change(), ConfChange::leave(), ConfChange::of(ChangeStep::Remove(NodeId(3)))]
         {
             assert_eq!(ConfChange::decode(&change.encode()), Ok(change));
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_are_those_of_the_drawing() {
+    fn encoding_matches_the_documented_layout() {
         let change = ConfChange::of(ChangeStep::AddLearner(NodeId(0x0102)));
         assert_eq!(&change.encode()[..], [1, 0, 1, 1, 2, 1, 0, 0, 0, 0, 0, 0]);
         let configuration = Configuration::of_voters([NodeId(5)]);
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_or_changed_byte_never_panics_and_a_cut_is_noticed() {
+    fn truncation_is_detected_and_bit_flips_never_panic() {
         let bytes = configuration().encode();
         for cut in 0..bytes.len() {
             assert_eq!(Configuration::decode(&bytes[..cut]), Err(ConfChangeError::Damaged));

@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn every_change_gives_a_sound_configuration_that_shares_a_member_with_the_one_before() {
+    fn every_change_gives_a_valid_configuration_with_overlapping_quorums() {
         let changes = all_changes();
         let (mut simple, mut joint, mut refused) = (0, 0, 0);
         for voters in 1..1u32 << MEMBERS {
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_that_cannot_be_are_refused_by_name() {
+    fn invalid_changes_are_rejected_with_specific_errors() {
         let three = Configuration::of_voters([1, 2, 3].map(NodeId));
         let change = |steps: &[ChangeStep]| ConfChange {
             steps: steps.iter().copied().collect(),

@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lag_is_the_time_since_the_log_went_on() {
+    fn lag_counts_ticks_since_the_log_passed_an_index() {
         let mut timeline = Timeline::default();
         assert_eq!(timeline.lag(LogIndex(0)), 0);
         for end in [5, 5, 9, 9, 9, 20] {
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_slow_is_forgotten_after_a_while() {
+    fn maximum_lag_expires_after_two_periods() {
         let mut slowest = Slowest::default();
         slowest.note(7, false);
         slowest.note(1, true);

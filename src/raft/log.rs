@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_possible_match_is_the_one_a_walk_backwards_finds() {
+    fn last_possible_match_agrees_with_linear_search() {
         let mut random = Random::new(5);
         for _ in 0..2000 {
             let mut term = 1;
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn completions_of_cut_batches_count_only_for_what_was_kept() {
+    fn write_completed_after_truncation_persists_only_kept_entries() {
         let mut log = log(&[]);
         for index in 4..=9 {
             log.push(entry(index, 2));
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_known_through_all_changes() {
+    fn byte_counts_track_commit_truncation_and_compaction() {
         let mut log = log(&[1, 1, 2, 2, 2]);
         let size = entry(1, 1).size_bytes();
         assert_eq!((log.bytes(), log.uncommitted_bytes()), (5 * size, 5 * size));
@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn positions_outside_the_log_are_answered_and_not_reached_for() {
+    fn lookups_outside_the_log_do_not_panic() {
         let log = log(&[2, 2]);
         assert_eq!(log.term(LogIndex(2)), None);
         assert_eq!(log.term(LogIndex(3)), Some(Term(1)));

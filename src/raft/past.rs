@@ -52,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn terms_are_known_back_to_what_was_forgotten() {
+    fn terms_of_compacted_entries_are_kept_until_forgotten() {
         let terms = [2, 2, 2, 5, 5, 6, 9, 9, 9, 9];
         for forgotten in 3..=13 {
             let mut past = Past::new(at(3, 1));

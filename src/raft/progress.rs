@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_probe_goes_back_with_each_refusal_and_never_behind_what_is_matched() {
+    fn rejections_lower_next_index_but_not_below_match_index() {
         let mut progress = probing(3, 20);
         assert!(progress.reject(LogIndex(19), LogIndex(12)));
         assert_eq!(progress.next, LogIndex(13));
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_is_bounded_by_count_and_by_bytes_and_opens_with_acknowledgements() {
+    fn inflight_window_limits_count_and_bytes_until_acknowledged() {
         let mut inflight = Inflight::default();
         assert!(!inflight.is_full(2, 0));
         inflight.add(LogIndex(5), 700);
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_snapshot_the_next_guess_is_behind_it_only_if_it_arrived() {
+    fn next_index_moves_past_snapshot_only_if_it_arrived() {
         for (arrived, next) in [(true, 51), (false, 4)] {
             let mut progress = probing(3, 4);
             progress.become_snapshot(LogIndex(50));

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reached_index_is_that_of_the_simple_implementation_for_five_members_and_indexes_to_four() {
+    fn quorum_index_matches_naive_implementation_for_five_members() {
         let all = subsets(5);
         // 1,024 joint configurations, 3,125 logs each: the same 3.2 million cases at every run.
         for incoming in &all {
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vote_ends_as_in_the_simple_implementation_for_all_ballots_of_five_members() {
+    fn vote_result_matches_naive_implementation_for_five_members() {
         let all = subsets(5);
         for incoming in &all {
             for outgoing in &all {
@@ -184,8 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_million_random_joint_configurations_of_nine_members_agree_with_the_simple_implementation()
-    {
+    fn quorum_index_matches_naive_implementation_for_random_joint_configurations() {
         let mut random = crate::raft::random::Random::new(6);
         let mut cases = 0;
         while cases < 1_000_000 {
@@ -216,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn two_quorums_of_one_set_always_share_a_member() {
+    fn any_two_quorums_intersect() {
         for voters in subsets(7).iter().filter(|voters| !voters.is_empty()) {
             let all = quorums(voters);
             for a in &all {

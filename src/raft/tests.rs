@@ -48,7 +48,7 @@ fn leader() -> Raft {
 }
 
 #[test]
-fn a_sole_voter_leads_after_its_vote_is_durable_and_commits_after_its_entry_is() {
+fn sole_voter_waits_for_disk_before_leading_and_committing() {
     let mut raft = sole_voter();
     assert_eq!(raft.ready(), None);
     raft.campaign();
@@ -78,7 +78,7 @@ fn a_sole_voter_leads_after_its_vote_is_durable_and_commits_after_its_entry_is()
 }
 
 #[test]
-fn a_sole_voter_that_is_not_asked_to_campaigns_after_its_timeout() {
+fn sole_voter_campaigns_after_election_timeout() {
     let mut raft = sole_voter();
     for _ in 0..20 {
         raft.tick();
@@ -88,7 +88,7 @@ fn a_sole_voter_that_is_not_asked_to_campaigns_after_its_timeout() {
 }
 
 #[test]
-fn entries_proposed_between_two_readys_are_one_persist_and_their_bytes_are_not_copied() {
+fn proposals_are_batched_into_one_write_without_copying() {
     let mut raft = leader();
     let data: Vec<Bytes> = (0..100u8).map(|i| vec![i; 100].into()).collect();
     for piece in &data {
@@ -104,7 +104,7 @@ fn entries_proposed_between_two_readys_are_one_persist_and_their_bytes_are_not_c
 }
 
 #[test]
-fn a_read_is_answered_in_the_next_ready_while_the_disk_is_busy() {
+fn read_index_does_not_wait_for_pending_writes() {
     let mut raft = leader();
     raft.propose(Bytes::from_static(b"not durable")).unwrap();
     let persist = raft.ready().unwrap().persist.unwrap();
@@ -119,7 +119,7 @@ fn a_read_is_answered_in_the_next_ready_while_the_disk_is_busy() {
 }
 
 #[test]
-fn a_read_before_the_first_commit_of_the_term_waits_for_it() {
+fn read_index_waits_for_first_commit_of_the_term() {
     let mut raft = sole_voter();
     assert_eq!(raft.read_index(1), Err(ReadError::NoLeader));
     raft.campaign();
@@ -134,7 +134,7 @@ fn a_read_before_the_first_commit_of_the_term_waits_for_it() {
 }
 
 #[test]
-fn a_read_context_is_not_taken_twice() {
+fn reused_read_context_is_rejected() {
     let mut raft = leader();
     raft.read_index(7).unwrap();
     assert_eq!(raft.read_index(7), Err(ReadError::ContextReused { context: 7 }));
@@ -142,7 +142,7 @@ fn a_read_context_is_not_taken_twice() {
 }
 
 #[test]
-fn a_commit_index_alone_causes_no_write_and_goes_with_the_next() {
+fn commit_index_is_saved_only_with_the_next_write() {
     let mut raft = leader();
     raft.propose(Bytes::from_static(b"a")).unwrap();
     let first = raft.ready().unwrap().persist.unwrap();
@@ -155,7 +155,7 @@ fn a_commit_index_alone_causes_no_write_and_goes_with_the_next() {
 }
 
 #[test]
-fn several_persists_may_be_under_way_and_one_token_ends_all_before_it() {
+fn persisted_token_completes_all_earlier_writes() {
     let mut raft = leader();
     let mut tokens = Vec::new();
     for piece in ["a", "b", "c"] {
@@ -171,7 +171,7 @@ fn several_persists_may_be_under_way_and_one_token_ends_all_before_it() {
 }
 
 #[test]
-fn a_leader_refuses_proposals_while_too_much_is_uncommitted() {
+fn leader_rejects_proposals_above_uncommitted_bytes_limit() {
     let mut config = Config::new(NodeId(1));
     config.uncommitted_bytes_max = 1000;
     let configuration = Configuration::of_voters([NodeId(1)]);
@@ -191,7 +191,7 @@ fn a_leader_refuses_proposals_while_too_much_is_uncommitted() {
 }
 
 #[test]
-fn committed_entries_come_in_pages_of_bounded_size() {
+fn committed_entries_are_returned_in_size_limited_batches() {
     let mut config = Config::new(NodeId(1));
     config.committed_bytes_max = 10 * (100 + Entry::OVERHEAD_BYTES);
     let configuration = Configuration::of_voters([NodeId(1)]);
@@ -209,7 +209,7 @@ fn committed_entries_come_in_pages_of_bounded_size() {
 }
 
 #[test]
-fn compaction_drops_what_is_applied_and_only_that() {
+fn compaction_drops_only_applied_entries() {
     let mut raft = leader();
     for _ in 0..10 {
         raft.propose(vec![0; 100].into()).unwrap();
@@ -230,7 +230,7 @@ fn compaction_drops_what_is_applied_and_only_that() {
 }
 
 #[test]
-fn a_restart_applies_what_was_committed_and_goes_on_in_the_next_term() {
+fn restart_applies_committed_entries_and_campaigns_in_next_term() {
     let entry = |index, term| Entry {
         term: Term(term),
         index: LogIndex(index),
@@ -259,7 +259,7 @@ fn a_restart_applies_what_was_committed_and_goes_on_in_the_next_term() {
 }
 
 #[test]
-fn a_campaign_asked_for_too_early_waits_for_a_configuration_change_to_be_applied() {
+fn campaign_waits_for_unapplied_configuration_change() {
     let change = ConfChange::of(ChangeStep::AddLearner(NodeId(2)));
     let entry = Entry {
         term: Term(1),
@@ -289,7 +289,7 @@ fn a_campaign_asked_for_too_early_waits_for_a_configuration_change_to_be_applied
 }
 
 #[test]
-fn a_log_that_cannot_be_is_refused_with_the_reason() {
+fn restoring_an_inconsistent_log_fails_with_specific_error() {
     let entry = |index, term| Entry {
         term: Term(term),
         index: LogIndex(index),
@@ -332,7 +332,7 @@ fn a_log_that_cannot_be_is_refused_with_the_reason() {
 }
 
 #[test]
-fn a_term_beyond_all_counting_is_refused() {
+fn message_with_term_above_maximum_is_rejected() {
     let mut raft = leader();
     let term = raft.term();
     let committed = LogPosition::default();

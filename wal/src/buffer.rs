@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_aligned_however_it_grows() {
+    fn buffer_stays_aligned_when_it_grows() {
         let mut blocks = Blocks::new(1);
         for bytes in [1, 4096, 4097, 100_000] {
             blocks.grow_to(bytes);

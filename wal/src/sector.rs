@@ -156,7 +156,7 @@ mod tests {
 
     /// The CRC is linear, so the result for one stamp holds for all.
     #[test]
-    fn four_flipped_bits_make_no_stamp_of_a_stamp_and_three_none_of_zeros() {
+    fn a_few_bit_flips_never_produce_a_valid_sector_stamp() {
         for sequence in [1, 2, 0x1234_5678_9abc, SEQUENCE_MAX] {
             let stamp = u64::from_le_bytes(stamp_of(BatchSeq(sequence)));
             assert_eq!(stamped(&sector(stamp)), Some(BatchSeq(sequence)));
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_older_than_the_log_is_stale_and_nothing_else() {
+    fn only_sectors_older_than_the_log_are_stale() {
         let of = |sequence| sector(u64::from_le_bytes(stamp_of(BatchSeq(sequence))));
         for (sequence, stale) in [(1, true), (6, true), (7, false), (8, false)] {
             assert_eq!(is_stale(&of(sequence), BatchSeq(7)), stale, "{sequence}");
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn data_is_gathered_from_between_the_stamps() {
+    fn reading_sector_data_skips_the_stamps() {
         let mut sectors = vec![0xEE; 4 * SECTOR_BYTES];
         for logical in 0..4 * SECTOR_DATA_BYTES {
             sectors[disk_offset(logical)] = (logical % 251) as u8;
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn an_extent_is_whole_blocks() {
+    fn batch_size_is_rounded_up_to_whole_blocks() {
         assert_eq!(extent_bytes(1), BLOCK_BYTES);
         assert_eq!(extent_bytes(8 * SECTOR_DATA_BYTES), BLOCK_BYTES);
         assert_eq!(extent_bytes(8 * SECTOR_DATA_BYTES + 1), 2 * BLOCK_BYTES);

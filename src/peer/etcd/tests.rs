@@ -104,7 +104,7 @@ fn read(stream: Stream, bytes: &[u8], piece: usize) -> Result<Vec<PeerMessage>, 
 }
 
 #[test]
-fn what_both_protocols_can_say_is_the_same_there_and_back() {
+fn raft_messages_round_trip_through_etcd_protocol() {
     for body in said() {
         let message = PeerMessage::Raft(Message { from: FROM, to: TO, term: Term(3), body });
         let stream = Stream::of(message.class()).expect("a stream");
@@ -116,7 +116,7 @@ fn what_both_protocols_can_say_is_the_same_there_and_back() {
 }
 
 #[test]
-fn proposals_and_questions_for_a_read_index_have_no_term() {
+fn proposals_and_read_index_requests_carry_no_term() {
     for entry in [normal(41), change(41)] {
         let Entry { kind, data: entry, .. } = entry;
         let proposed = |attempt, term| {
@@ -143,7 +143,7 @@ fn proposals_and_questions_for_a_read_index_have_no_term() {
 }
 
 #[test]
-fn appends_that_go_on_where_the_last_one_ended_are_complete() {
+fn continuation_appends_take_position_from_previous_append() {
     let first = Said::Append { prev: at(7, 3), commit: LogIndex(6), entries: vec![normal(8)] };
     let first = PeerMessage::Raft(Message { from: FROM, to: TO, term: Term(3), body: first });
     let mut bytes = streamed(Stream::MsgApp, &first);
@@ -173,7 +173,7 @@ fn appends_that_go_on_where_the_last_one_ended_are_complete() {
 
 /// The expected bytes are those that etcd 3.7 and 3.6 send.
 #[test]
-fn a_heartbeat_of_the_link_has_the_bytes_of_etcd_and_never_reaches_raft() {
+fn link_heartbeat_matches_etcd_bytes_and_never_reaches_raft() {
     let mut out = Vec::new();
     Stream::Message.put_heartbeat(&mut out);
     assert_eq!(out, [0, 0, 0, 0, 0, 0, 0, 2, 8, 8]);
@@ -185,7 +185,7 @@ fn a_heartbeat_of_the_link_has_the_bytes_of_etcd_and_never_reaches_raft() {
 }
 
 #[test]
-fn announced_lengths_are_bounded_and_cost_no_memory() {
+fn declared_lengths_are_limited_and_not_preallocated() {
     let long = (MESSAGE_BYTES_MAX as u64 + 1).to_be_bytes();
     assert_eq!(read(Stream::Message, &long, 8), Err(Malformed));
     assert_eq!(read(Stream::MsgApp, &[&[2][..], &long].concat(), 9), Err(Malformed));
@@ -229,7 +229,7 @@ fn ask(request: &[u8]) -> (String, Vec<Arrived>) {
 }
 
 #[test]
-fn streams_are_opened_to_members_of_this_cluster_and_refused_in_etcds_words() {
+fn stream_request_is_accepted_or_rejected_with_etcd_status() {
     let same = ("X-Raft-To", "b2");
     for (path, lane) in [("message", Class::Urgent), ("msgapp", Class::Data)] {
         let (answer, arrived) = ask(&head(&format!("GET /raft/stream/{path}/a1"), same));
@@ -280,7 +280,7 @@ fn posted(message: &RaftMessage, chunked: bool) -> Vec<u8> {
 }
 
 #[test]
-fn single_messages_are_taken_and_a_connection_goes_on_after_them() {
+fn posted_raft_messages_are_accepted_on_a_reused_connection() {
     let body = Said::AppendAccepted { matched: LogIndex(9) };
     let message = PeerMessage::Raft(Message { from: FROM, to: TO, term: Term(3), body });
     let sent = translate::send(FROM, TO, (3, 7), &message).unwrap();
@@ -304,7 +304,7 @@ fn single_messages_are_taken_and_a_connection_goes_on_after_them() {
 }
 
 #[test]
-fn a_member_that_joins_is_told_members_and_versions() {
+fn get_endpoints_serve_members_and_versions() {
     let page = |path: &str| {
         let (answer, _) = ask(&head(&format!("GET {path}"), ("Accept", "*/*")));
         let (head, content) = answer.split_once("\r\n\r\n").expect("a head");
@@ -332,7 +332,7 @@ fn a_member_that_joins_is_told_members_and_versions() {
 }
 
 #[test]
-fn questions_go_to_the_node_and_come_back_with_etcds_statuses() {
+fn lease_and_hash_requests_get_etcd_compatible_responses() {
     let renewed = |ttl_s| PeerMessage::LeaseRenewed { context: 5, lease: 7, ttl_s };
     let granted = |granted_s| PeerMessage::LeaseTimeToLiveIs {
         context: 5,
@@ -413,7 +413,7 @@ fn questions_go_to_the_node_and_come_back_with_etcds_statuses() {
 }
 
 #[test]
-fn an_etcd_member_is_asked_for_a_stream_and_heard_on_it() {
+fn outbound_stream_receives_messages_from_etcd_member() {
     let hello =
         Hello { version: VERSION, cluster: CLUSTER, from: TO, to: FROM, lane: Class::Urgent };
     let mut dialled = Dialled::new(Class::Urgent);
@@ -496,7 +496,7 @@ fn request_of(message: &PeerMessage) -> (Dialled, Vec<u8>) {
 }
 
 #[test]
-fn a_question_without_an_answer_does_not_block_the_next_ones_for_long() {
+fn request_without_response_times_out() {
     let (mut dialled, _) = request_of(&questions()[0]);
     assert!(dialled.asks.tick(0).is_ok() && !dialled.asks.takes_more());
     assert!(dialled.asks.tick(10_000_000).is_err());
@@ -504,7 +504,7 @@ fn a_question_without_an_answer_does_not_block_the_next_ones_for_long() {
 
 /// Fuzzes with mutated, truncated and random input. `RINGD_FUZZ_ROUNDS` sets the number of rounds.
 #[test]
-fn no_bytes_cause_a_panic() {
+fn arbitrary_input_never_panics() {
     let rounds = std::env::var("RINGD_FUZZ_ROUNDS").ok().and_then(|text| text.parse().ok());
     let rounds: u64 = rounds.unwrap_or(20_000);
     let mut state = 1_u64;
@@ -587,7 +587,7 @@ fn no_bytes_cause_a_panic() {
 }
 
 #[test]
-fn heads_and_lines_are_bounded() {
+fn oversized_headers_and_chunk_lines_are_rejected() {
     let mut input = Bytes::from(vec![b'a'; 2 * HEAD_BYTES_MAX]);
     assert!(Heads::default().request(&mut input).is_err());
     let mut input =
@@ -602,7 +602,7 @@ fn heads_and_lines_are_bounded() {
 }
 
 #[test]
-fn strangers_get_little_memory_and_connections_close_on_request() {
+fn non_member_requests_are_size_limited_and_connection_close_is_honoured() {
     let cluster = cluster();
     let serve = |request: Vec<u8>| {
         let mut served = Served::default();

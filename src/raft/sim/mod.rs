@@ -51,7 +51,7 @@ fn run(seed: u64) -> World {
 }
 
 #[test]
-fn no_schedule_of_faults_breaks_a_property_of_raft_and_every_cluster_recovers() {
+fn random_faults_keep_raft_safe_and_cluster_recovers() {
     let first = setting("RAFT_SIM_FIRST", 0);
     let seeds = setting("RAFT_SIM_SEEDS", SEEDS);
     let mut marks = vec![0; Mark::ALL.len()];

@@ -19,7 +19,7 @@ fn every_sight() -> Vec<Sight> {
 }
 
 #[test]
-fn every_combination_matches_exactly_one_row() {
+fn every_observation_matches_exactly_one_recovery_case() {
     let sights = every_sight();
     assert_eq!(sights.len(), 2 * 7 * 4 * 2 * 4);
     for sight in sights {
@@ -33,7 +33,7 @@ fn every_combination_matches_exactly_one_row() {
 }
 
 #[test]
-fn every_row_is_matched_and_has_a_name_of_its_own() {
+fn every_recovery_case_is_reachable_and_uniquely_named() {
     let sights = every_sight();
     for case in RECOVERY_CASES {
         assert!(sights.iter().any(|sight| case.matches(sight)), "{}", case.name);
@@ -44,7 +44,7 @@ fn every_row_is_matched_and_has_a_name_of_its_own() {
 
 /// Restates the recovery rules independently of the table, and checks every row against them.
 #[test]
-fn no_row_gives_more_than_the_rules_allow() {
+fn recovery_decisions_obey_the_safety_rules() {
     for sight in every_sight() {
         let nothing_behind = sight.after == Nothing;
         let allowed = match case_of(&sight).decision {
@@ -68,7 +68,7 @@ fn no_row_gives_more_than_the_rules_allow() {
 
 /// Stale and zero sectors both mean that nothing was written there.
 #[test]
-fn a_stale_head_decides_what_a_blank_one_decides() {
+fn stale_and_blank_first_sectors_get_the_same_decision() {
     for sight in every_sight().into_iter().filter(|sight| sight.head == Stale) {
         let blank = Sight { head: Blank, ..sight };
         assert_eq!(case_of(&sight).name, case_of(&blank).name, "{sight:?}");
@@ -76,7 +76,7 @@ fn a_stale_head_decides_what_a_blank_one_decides() {
 }
 
 #[test]
-fn rows_that_never_happen_stop() {
+fn impossible_cases_stop_recovery() {
     for case in RECOVERY_CASES.iter().filter(|case| case.name.starts_with("never")) {
         assert_eq!(case.decision, Stop, "{}", case.name);
     }

@@ -77,7 +77,7 @@ pub fn go_on(driver: &mut Driver, rng: &mut Rng) {
 }
 
 #[test]
-pub fn a_crash_at_any_operation_of_a_run_loses_nothing_that_was_acknowledged() {
+pub fn crash_at_any_operation_loses_no_acknowledged_record() {
     let (mut torn, mut crashes, mut recycled) = (0, 0, 0);
     for ops in 0..200 {
         for loss in [Loss::All, Loss::None, Loss::Sectors, Loss::Whole, Loss::Head, Loss::OneSector]
@@ -98,7 +98,7 @@ pub fn a_crash_at_any_operation_of_a_run_loses_nothing_that_was_acknowledged() {
 }
 
 #[test]
-pub fn random_runs_with_many_crashes_lose_nothing_that_was_acknowledged() {
+pub fn repeated_random_crashes_lose_no_acknowledged_record() {
     for seed in 0..60 {
         let mut rng = Rng(seed);
         let mut driver = Driver::new(OPTIONS);
@@ -115,7 +115,7 @@ pub fn random_runs_with_many_crashes_lose_nothing_that_was_acknowledged() {
 /// A batch survives only if all its sectors were written. With none it never existed, and with any other subset it is
 /// torn. This holds at every position, even where an earlier torn batch was.
 #[test]
-fn every_subset_of_the_sectors_of_a_write_is_complete_torn_or_nothing() {
+fn batch_survives_a_crash_only_if_all_its_sectors_were_written() {
     let settled = |appends: usize, released: bool| {
         let mut driver = Driver::new(OPTIONS);
         for _ in 0..appends {
@@ -161,7 +161,7 @@ fn every_subset_of_the_sectors_of_a_write_is_complete_torn_or_nothing() {
 }
 
 #[test]
-fn zeroing_what_a_torn_batch_left_can_be_interrupted_anywhere() {
+fn crash_while_zeroing_a_torn_batch_is_recoverable() {
     for subset in (0..1 << 16).step_by(97) {
         let mut driver = match subset % 2 {
             0 => Driver::new(OPTIONS),

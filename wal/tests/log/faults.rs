@@ -16,7 +16,7 @@ const STEPS: usize = 2000;
 /// A failed operation ends the process, which never retries it. The next process recovers all acknowledged records,
 /// with or without a power loss, and whether the disk works again or keeps failing.
 #[test]
-pub fn an_error_at_every_operation_ends_the_process_and_loses_nothing_that_was_acknowledged() {
+pub fn io_error_at_any_operation_loses_no_acknowledged_record() {
     let mut hits = 0;
     for at in 1..=OPS {
         for (for_ever, power_goes) in [(false, false), (false, true), (true, false), (true, true)] {
@@ -48,7 +48,7 @@ pub fn an_error_at_every_operation_ends_the_process_and_loses_nothing_that_was_a
 /// The disk fills up at each operation in turn, either once or until space is freed. Nothing is lost and writing
 /// resumes once there is space, even after a power loss in between.
 #[test]
-pub fn a_full_disk_at_every_operation_delays_and_loses_nothing() {
+pub fn full_disk_at_any_operation_only_delays_writes() {
     let mut shortages = 0;
     for at in 1..=OPS {
         for (for_ever, power_goes) in [(false, false), (false, true), (true, false), (true, true)] {

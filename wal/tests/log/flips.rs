@@ -118,12 +118,12 @@ fn flip_every_bit(mut disk: Disk, stride: usize) {
 }
 
 #[test]
-pub fn every_flipped_bit_is_found_at_its_batch_or_harmless() {
+pub fn every_bit_flip_is_detected_or_harmless() {
     flip_every_bit(small_log(), 1);
 }
 
 #[test]
-fn every_flipped_bit_is_found_when_the_oldest_segments_have_gone() {
+fn bit_flips_are_detected_after_oldest_segments_are_removed() {
     let mut disk = small_log();
     for segment in 1..=5 {
         disk.take(SegmentId(segment));
@@ -132,13 +132,13 @@ fn every_flipped_bit_is_found_when_the_oldest_segments_have_gone() {
 }
 
 #[test]
-fn every_flipped_bit_is_found_in_files_that_were_segments_before() {
+fn bit_flips_are_detected_in_recycled_segments() {
     flip_every_bit(recycled_log(), 11);
 }
 
 /// A lost sector may make the last batch look torn. In any other batch it must be reported as corruption.
 #[test]
-fn a_lost_sector_is_found_in_every_batch_but_the_last() {
+fn lost_sector_is_detected_in_every_batch_but_the_last() {
     let stale = |disk: &Disk| disk.segments().last().map(|(_, file)| file[..SECTOR].to_vec());
     let recycled = recycled_log();
     let left = stale(&recycled).expect("a segment that nothing was written to");
@@ -176,7 +176,7 @@ fn lose_every_sector(mut disk: Disk, before: &[u8]) {
 }
 
 #[test]
-fn no_damage_makes_recovery_panic_or_invent_a_record() {
+fn corruption_never_makes_recovery_panic_or_invent_a_record() {
     damage(small_log());
     damage(recycled_log());
 }

@@ -43,7 +43,7 @@ const EXPECTED: &str = "\
 ";
 
 #[test]
-fn a_batch_is_these_bytes() {
+fn batch_encoding_matches_golden_bytes() {
     let mut writer =
         Writer::new(Options { segment_bytes: 8192, batch_bytes: 4096 }, Recovered::default());
     writer.set_preamble(2, 0, b"state");
@@ -60,7 +60,7 @@ fn a_batch_is_these_bytes() {
 }
 
 #[test]
-fn padding_is_zero_in_memory_that_held_another_batch() {
+fn padding_is_zeroed_in_a_reused_buffer() {
     let mut writer = Writer::new(Options::default(), Recovered::default());
     for round in 0..8 {
         writer.append(1, 1, &[&vec![0xAB; if round % 2 == 0 { 3000 } else { 10 }]]);

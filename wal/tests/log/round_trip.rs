@@ -80,7 +80,7 @@ proptest! {
 }
 
 #[test]
-fn a_write_is_the_bytes_that_recovery_reads() {
+fn written_bytes_decode_as_the_appended_batch() {
     let mut disk = Disk::default();
     let mut writer = Writer::new(Options::default(), read(&mut disk).expect("empty").0);
     writer.append(1, 1, &[b"hello"]);
@@ -100,7 +100,7 @@ fn a_write_is_the_bytes_that_recovery_reads() {
 
 /// The bytes are the same, so the tests of recovery also cover batches that were handed out early.
 #[test]
-fn a_batch_that_is_handed_out_ahead_has_the_same_bytes_and_is_durable_only_after_its_own_write() {
+fn pipelined_write_has_same_bytes_and_is_not_reported_durable_early() {
     let [plain, early] = [false, true].map(|is_early| {
         let mut driver = Driver::new(crate::crash::OPTIONS);
         let mut aheads = 0;

@@ -65,7 +65,7 @@ fn without(mut disk: Disk, segment: SegmentId) -> Disk {
 }
 
 #[test]
-fn every_row_that_a_disk_can_show_is_reached_by_real_bytes() {
+fn every_possible_recovery_case_is_reached_with_real_files() {
     let rot = |file: &mut Vec<u8>| file[100] ^= 0x10;
     let stops: Vec<(&str, Disk, SegmentId, usize)> = vec![
         (
@@ -180,7 +180,7 @@ fn every_row_that_a_disk_can_show_is_reached_by_real_bytes() {
 
 /// Stale sectors in a recycled file are never mistaken for current batches, nor the reverse.
 #[test]
-pub fn stale_sectors_count_as_nothing_in_every_row() {
+pub fn stale_sectors_in_recycled_files_count_as_unwritten() {
     let kept = 2;
     let mut driver = Driver::recycled(OPTIONS, kept);
     // Append until the last segment has two free blocks and an unwritten segment follows.
@@ -251,7 +251,7 @@ pub fn stale_sectors_count_as_nothing_in_every_row() {
 }
 
 #[test]
-fn a_missing_segment_and_a_file_of_odd_length_are_named() {
+fn missing_segment_and_invalid_file_size_are_reported() {
     let error = read(&mut without(two_segments(), TWO)).expect_err("a gap");
     assert!(
         matches!(error, RecoverError::Missing { missing: TWO, found: SegmentId(3) }),
@@ -266,7 +266,7 @@ fn a_missing_segment_and_a_file_of_odd_length_are_named() {
 }
 
 #[test]
-fn segments_of_another_log_do_not_continue_this_one() {
+fn segment_from_another_log_is_rejected() {
     let mut other = Driver::new(OPTIONS);
     for len in [4301, 30, 4300, 30] {
         other.append(len);
@@ -285,7 +285,7 @@ fn segments_of_another_log_do_not_continue_this_one() {
 /// A record may contain a copy of a log file. Its content is never mistaken for batches, even if the real header is
 /// lost, because record data does not control the stamps.
 #[test]
-fn a_record_that_looks_like_a_log_is_a_record() {
+fn record_containing_a_log_image_is_not_parsed_as_batches() {
     let image = two_segments().segment(ONE).to_vec();
     let options = Options { segment_bytes: 64 << 10, batch_bytes: 16 << 10 };
     for shift in 0..SECTOR {
@@ -308,7 +308,7 @@ fn a_record_that_looks_like_a_log_is_a_record() {
 }
 
 #[test]
-fn an_unreadable_segment_is_named() {
+fn read_error_names_the_segment() {
     struct Unreadable(Disk);
     impl SegmentSource for Unreadable {
         fn list(&mut self) -> io::Result<Vec<(SegmentId, u64)>> {

@@ -45,7 +45,7 @@ fn write_one(writer: &mut Writer, index: u64) -> (SegmentId, u64) {
 }
 
 #[test]
-fn records_that_arrive_during_a_write_are_the_next_batch() {
+fn records_appended_during_a_write_form_the_next_batch() {
     let mut writer = with_first_segment();
     assert_eq!(writer.append(ENTRY, 1, &[b"a"]), BatchSeq(1));
     assert_eq!(writer.append(ENTRY, 2, &[b"b", b"c"]), BatchSeq(1));
@@ -106,7 +106,7 @@ fn a_batch_that_does_not_fit_waits_for_the_next_segment() {
 }
 
 #[test]
-fn a_record_larger_than_a_segment_gets_a_segment_of_its_own_size() {
+fn oversized_record_gets_a_larger_segment() {
     let mut driver = Driver::new(OPTIONS);
     for len in [100, 9000, 9000, 100_000, 10, 300_000, 12_000] {
         driver.append(len);
@@ -119,7 +119,7 @@ fn a_record_larger_than_a_segment_gets_a_segment_of_its_own_size() {
 }
 
 #[test]
-fn every_segment_opens_with_the_preambles_of_its_moment() {
+fn every_segment_starts_with_the_current_preamble_records() {
     let mut driver = Driver::new(OPTIONS);
     driver.writer.set_preamble(9, 77, b"for ever");
     for round in 0..40 {
@@ -149,7 +149,7 @@ fn every_segment_opens_with_the_preambles_of_its_moment() {
 }
 
 #[test]
-fn a_preamble_does_not_keep_a_segment_from_going() {
+fn preamble_index_does_not_block_segment_removal() {
     let mut writer = with_first_segment();
     writer.set_preamble(STATE, 1_000_000, b"state");
     for index in 1..=4 {
@@ -166,7 +166,7 @@ fn a_preamble_does_not_keep_a_segment_from_going() {
 }
 
 #[test]
-fn segments_go_oldest_first_when_all_their_records_are_released() {
+fn fully_released_segments_are_removed_oldest_first() {
     let mut driver = Driver::new(OPTIONS);
     for _ in 0..20 {
         driver.append(2500);
@@ -191,7 +191,7 @@ fn segments_go_oldest_first_when_all_their_records_are_released() {
 }
 
 #[test]
-fn no_segment_goes_before_a_later_one_holds_a_durable_batch() {
+fn segment_is_kept_until_a_later_one_holds_a_durable_batch() {
     let mut writer = with_first_segment();
     for index in 1..=4 {
         write_one_and_create(&mut writer, index);
@@ -216,7 +216,7 @@ fn write_one_and_create(writer: &mut Writer, index: u64) {
 }
 
 #[test]
-fn a_full_disk_is_survived_and_told() {
+fn full_disk_is_reported_and_writing_resumes_after_retry() {
     let mut writer = with_first_segment();
     write_one(&mut writer, 1);
     write_one(&mut writer, 2);
@@ -243,7 +243,7 @@ fn a_full_disk_is_survived_and_told() {
 
 /// Injects ENOSPC at each segment creation in turn. Nothing is lost, and writing resumes once there is space.
 #[test]
-fn a_full_disk_at_any_creation_only_delays() {
+fn full_disk_at_any_segment_creation_only_delays_writes() {
     for segments in 0..8 {
         let mut driver = Driver::new(OPTIONS);
         driver.disk.inner.space = Some(segments * OPTIONS.segment_bytes);
@@ -264,7 +264,7 @@ fn a_full_disk_at_any_creation_only_delays() {
 }
 
 #[test]
-fn a_removal_makes_the_writer_try_again() {
+fn segment_removal_retries_creation_on_a_full_disk() {
     let mut driver = Driver::new(OPTIONS);
     driver.disk.inner.space = Some(3 * OPTIONS.segment_bytes);
     for _ in 0..12 {
@@ -308,7 +308,7 @@ fn blank_segments_are_used_after_a_restart_and_too_small_ones_replaced() {
 }
 
 #[test]
-fn memory_is_used_again_on_the_steady_path() {
+fn buffers_are_reused_in_steady_state() {
     let mut writer = with_first_segment();
     let mut places = Vec::new();
     for index in 1..200 {
@@ -328,7 +328,7 @@ fn memory_is_used_again_on_the_steady_path() {
 }
 
 #[test]
-fn a_creation_on_a_full_disk_waits_for_one_removal_and_not_for_all() {
+fn segment_creation_on_a_full_disk_waits_for_only_one_removal() {
     let mut writer = with_first_segment();
     (1..=20).for_each(|index| write_one_and_create(&mut writer, index));
     let create = loop {

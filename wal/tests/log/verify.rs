@@ -21,7 +21,7 @@ fn places(verified: &Verified) -> Vec<(u64, u64)> {
 }
 
 #[test]
-fn a_sound_log_is_counted() {
+fn verify_counts_batches_and_segments_of_an_intact_log() {
     let mut disk = small_log();
     let (recovered, _) = read(&mut disk).expect("sound");
     let verified = run(&mut disk);
@@ -35,7 +35,7 @@ fn a_sound_log_is_counted() {
 }
 
 #[test]
-fn every_damaged_batch_is_named_and_all_others_are_read() {
+fn verify_reports_each_corrupt_batch_and_reads_the_rest() {
     every_pair_is_named(small_log());
     every_pair_is_named(recycled_log());
 }
@@ -67,7 +67,7 @@ fn every_pair_is_named(disk: Disk) {
 }
 
 #[test]
-fn missing_and_short_segments_are_named_beside_damage() {
+fn verify_reports_missing_truncated_and_corrupt_segments() {
     let mut disk = small_log();
     disk.take(SegmentId(3));
     disk.spoil(SegmentId(5), |file| file.truncate(5000));
