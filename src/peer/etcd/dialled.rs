@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use super::asks::{Asks, put_request};
+use super::client::{Asks, put_request};
 use super::http::{Body, Heads, Malformed};
 use super::served;
 use super::stream::{Reader, Stream};

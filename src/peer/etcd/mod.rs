@@ -21,24 +21,24 @@
 //! module knows no Raft rules: it tells the node which peers are etcd members, and the node handles etcd's differences
 //! (`src/node/foreign.rs`).
 
-mod asks;
+mod chunks;
+mod client;
 mod decode;
 mod dialled;
 mod http;
 pub mod limits;
 mod pages;
-mod pieces;
-mod questions;
+mod requests;
 mod served;
 mod stream;
 #[cfg(test)]
 mod tests;
 mod translate;
 
-pub use asks::Ends;
+pub use client::Ends;
 pub use dialled::Dialled;
 pub use pages::{MembersQuery, Told};
-pub use questions::{ASKER, KeysOf, connection_of};
+pub use requests::{ASKER, KeysOf, connection_of};
 pub use served::Served;
 
 /// Whether a connection's first bytes are the start of an HTTP/1.1 request.

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 
 use bytes::{Bytes, BytesMut};
 
-use super::asks::OF_RINGD;
+use super::client::OF_RINGD;
 use super::decode;
 use super::http::{Body, Fields, Heads, Malformed, Request};
 use super::limits::{
@@ -14,7 +14,7 @@ use super::limits::{
     STATE_HEAD_BYTES_MAX,
 };
 use super::pages::{self, Page};
-use super::questions::{self, KeysOf, Question};
+use super::requests::{self, KeysOf, Question};
 use super::stream::Stream;
 use super::translate;
 use crate::etcd::members;
@@ -137,7 +137,7 @@ impl Served {
                         let content = content.freeze();
                         let number = self.requests;
                         self.requests += 1;
-                        match questions::read(&request, number, content.clone(), roster) {
+                        match requests::read(&request, number, content.clone(), roster) {
                             Some(Ok((question, message))) => {
                                 self.stage = Stage::Asked(question);
                                 into.push(Arrived::Question(message));

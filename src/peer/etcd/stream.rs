@@ -14,9 +14,9 @@
 use bytes::Bytes;
 use prost::Message as _;
 
+use super::chunks::Pieces;
 use super::decode;
 use super::limits::{ENTRIES_MAX, MESSAGE_BYTES_MAX};
-use super::pieces::Pieces;
 use crate::etcd::messages::{Entry, RaftMessage, kind};
 use crate::node::Class;
 
