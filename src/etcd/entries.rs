@@ -101,17 +101,18 @@ pub fn apply_to_members(
         return Ok(None);
     }
     // A new cluster of 3.6 or later has no storage version yet, and publishes attributes with v3 requests.
-    let published = envelope::member_attributes_of(data)
-        .and_then(|request| Some(Told::Attributes(request.member_id, request.member_attributes?)));
-    match published.or_else(|| old_request(data).as_ref().and_then(meaning)) {
-        Some(Told::Attributes(id, attributes)) => {
+    let published = envelope::member_attributes_of(data).and_then(|request| {
+        Some(V2Effect::Attributes(request.member_id, request.member_attributes?))
+    });
+    match published.or_else(|| old_request(data).as_ref().and_then(effect_of)) {
+        Some(V2Effect::Attributes(id, attributes)) => {
             if let Some(member) = cluster.member_mut(id) {
                 member.name = attributes.name;
                 member.client_urls = attributes.client_urls;
             }
             Ok(None)
         }
-        Some(Told::Version(version)) => Ok(Some(version)),
+        Some(V2Effect::Version(version)) => Ok(Some(version)),
         None => Ok(None),
     }
 }
@@ -156,7 +157,9 @@ fn change(data: &[u8]) -> Result<ProposedChange, Unreadable> {
 
 fn request(data: Bytes) -> Result<Bytes, Unreadable> {
     if let Some(old) = old_request(&data) {
-        return Ok(envelope::wrap_converted(old.id, &data, meaning(&old).map(renew)).into());
+        return Ok(
+            envelope::wrap_converted(old.id, &data, effect_of(&old).map(to_v3_request)).into()
+        );
     }
     match data.is_empty() || envelope::unwrap(data.clone()).is_ok() {
         true => Ok(data),
@@ -174,12 +177,12 @@ fn old_request(data: &[u8]) -> Option<OldRequest> {
 }
 
 /// The effect of a v2 request: it sets a member's attributes or the cluster version.
-enum Told {
+enum V2Effect {
     Attributes(u64, Attributes),
     Version(String),
 }
 
-fn meaning(request: &OldRequest) -> Option<Told> {
+fn effect_of(request: &OldRequest) -> Option<V2Effect> {
     #[derive(Deserialize)]
     struct OfMember {
         #[serde(default)]
@@ -189,23 +192,26 @@ fn meaning(request: &OldRequest) -> Option<Told> {
     }
     let path = std::str::from_utf8(&request.path).ok().filter(|_| request.method == b"PUT")?;
     if path == "/0/version" {
-        return String::from_utf8(request.value.clone()).ok().map(Told::Version);
+        return String::from_utf8(request.value.clone()).ok().map(V2Effect::Version);
     }
     let id = path.strip_prefix("/0/members/")?.strip_suffix("/attributes")?;
     let id = u64::from_str_radix(id, 16).ok()?;
     let OfMember { name, client_urls } = serde_json::from_slice(&request.value).ok()?;
-    Some(Told::Attributes(id, Attributes { name, client_urls: client_urls.unwrap_or_default() }))
+    Some(V2Effect::Attributes(
+        id,
+        Attributes { name, client_urls: client_urls.unwrap_or_default() },
+    ))
 }
 
 /// Encodes the effect of a v2 request as the equivalent v3 request.
-fn renew(told: Told) -> (Kind, Vec<u8>) {
-    match told {
-        Told::Attributes(member_id, attributes) => {
+fn to_v3_request(effect: V2Effect) -> (Kind, Vec<u8>) {
+    match effect {
+        V2Effect::Attributes(member_id, attributes) => {
             let member_attributes = Some(attributes);
             let request = ClusterMemberAttrSetRequest { member_id, member_attributes };
             (Kind::MemberAttributes, request.encode_to_vec())
         }
-        Told::Version(ver) => {
+        V2Effect::Version(ver) => {
             (Kind::ClusterVersion, ClusterVersionSetRequest { ver }.encode_to_vec())
         }
     }

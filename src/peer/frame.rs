@@ -78,7 +78,7 @@ pub struct Frames {
     /// The unread part of the current chunk.
     input: Bytes,
     /// The start of a frame, or of the magic, that continues in the next chunk.
-    gathered: Vec<u8>,
+    buffered: Vec<u8>,
 }
 
 impl Frames {
@@ -88,7 +88,7 @@ impl Frames {
             magic_due: true,
             length_max: GREETING_BYTES_MAX,
             input: Bytes::new(),
-            gathered: Vec::new(),
+            buffered: Vec::new(),
         }
     }
 
@@ -103,13 +103,13 @@ impl Frames {
 
     /// Bytes buffered for the incomplete frame.
     pub fn receiving_bytes(&self) -> usize {
-        self.gathered.len()
+        self.buffered.len()
     }
 
     /// Supplies received bytes. Call `next` afterwards until it returns `None`.
-    pub fn feed(&mut self, piece: Bytes) {
-        assert!(self.input.is_empty(), "the last piece was not read to its end");
-        self.input = piece;
+    pub fn feed(&mut self, chunk: Bytes) {
+        assert!(self.input.is_empty(), "the previous chunk was not fully consumed");
+        self.input = chunk;
     }
 
     /// The next frame, if all of it has arrived.
@@ -117,7 +117,7 @@ impl Frames {
         if self.magic_due {
             let Some(magic) = self.take(MAGIC.len()) else {
                 // Fail early if the bytes so far are not a prefix of the magic.
-                let begun = MAGIC.starts_with(&self.gathered);
+                let begun = MAGIC.starts_with(&self.buffered);
                 return if begun { Ok(None) } else { Err(PeerError::NotRingd) };
             };
             if magic[..] != MAGIC {
@@ -135,33 +135,33 @@ impl Frames {
     }
 
     fn peek_head(&mut self) -> Result<Option<Head>, PeerError> {
-        if self.gathered.is_empty() && self.input.len() >= HEAD_BYTES {
+        if self.buffered.is_empty() && self.input.len() >= HEAD_BYTES {
             return Head::read(&self.input, self.length_max).map(Some);
         }
-        self.gather(HEAD_BYTES);
-        if self.gathered.len() < HEAD_BYTES {
+        self.fill_buffer(HEAD_BYTES);
+        if self.buffered.len() < HEAD_BYTES {
             return Ok(None);
         }
-        Head::read(&self.gathered, self.length_max).map(Some)
+        Head::read(&self.buffered, self.length_max).map(Some)
     }
 
     /// Returns the next `count` bytes, or `None` until all of them have arrived.
     fn take(&mut self, count: usize) -> Option<Bytes> {
-        if self.gathered.is_empty() && self.input.len() >= count {
+        if self.buffered.is_empty() && self.input.len() >= count {
             return Some(self.input.split_to(count));
         }
-        self.gather(count);
+        self.fill_buffer(count);
         // Give the whole buffer away: keeping its spare capacity here would keep the entire allocation alive.
-        (self.gathered.len() == count).then(|| std::mem::take(&mut self.gathered).into())
+        (self.buffered.len() == count).then(|| std::mem::take(&mut self.buffered).into())
     }
 
     /// Moves input into the buffer until the buffer holds `count` bytes or the input is exhausted.
-    fn gather(&mut self, count: usize) {
-        let missing = count.saturating_sub(self.gathered.len()).min(self.input.len());
+    fn fill_buffer(&mut self, count: usize) {
+        let missing = count.saturating_sub(self.buffered.len()).min(self.input.len());
         // Entries keep their buffer for a long time, so allocate the exact size once half of the frame has arrived.
-        if missing > 0 && count > HEAD_BYTES && (self.gathered.len() + missing) * 2 >= count {
-            self.gathered.reserve_exact(count - self.gathered.len());
+        if missing > 0 && count > HEAD_BYTES && (self.buffered.len() + missing) * 2 >= count {
+            self.buffered.reserve_exact(count - self.buffered.len());
         }
-        self.gathered.extend_from_slice(&self.input.split_to(missing));
+        self.buffered.extend_from_slice(&self.input.split_to(missing));
     }
 }

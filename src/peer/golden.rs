@@ -146,7 +146,7 @@ pub fn cluster() -> Cluster {
     Cluster::restore(0x77, [member(FROM, "a"), member(TO, "b")])
 }
 
-fn greetings(version: u16) -> Vec<(&'static str, Vec<u8>)> {
+fn handshakes(version: u16) -> Vec<(&'static str, Vec<u8>)> {
     let made = |put: &dyn Fn(&mut Vec<u8>)| {
         let mut out = Vec::new();
         put(&mut out);
@@ -166,8 +166,8 @@ fn greetings(version: u16) -> Vec<(&'static str, Vec<u8>)> {
         ("refused-cluster", refused(Refusal::Cluster(0x77))),
         ("refused-member", refused(Refusal::Member(TO))),
         ("refused-removed", refused(Refusal::Removed)),
-        ("ping", made(&|out| hello::put_word(hello::PING, 0x91, out))),
-        ("pong", made(&|out| hello::put_word(hello::PONG, 0x91, out))),
+        ("ping", made(&|out| hello::put_u64_frame(hello::PING, 0x91, out))),
+        ("pong", made(&|out| hello::put_u64_frame(hello::PONG, 0x91, out))),
         ("query", Query::of_version(version).1),
         ("members", made(&|out| hello::Listing::encode(version, roster, out))),
     ]
@@ -199,7 +199,7 @@ fn made(version: u16) -> Vec<(&'static str, Vec<u8>)> {
         (name, bytes)
     });
     // Messages that the version does not support encode to nothing.
-    greetings(version).into_iter().chain(messages).filter(|(_, bytes)| !bytes.is_empty()).collect()
+    handshakes(version).into_iter().chain(messages).filter(|(_, bytes)| !bytes.is_empty()).collect()
 }
 
 #[test]

@@ -41,10 +41,10 @@ pub const VERSION: u16 = 3;
 pub const VERSION_MIN: u16 = 1;
 
 /// The first version in which the accepting side can also send messages on a connection.
-pub const BOTH_WAYS: u16 = 2;
+pub const BIDIRECTIONAL_SINCE: u16 = 2;
 
 /// The first version in which members exchange history claims and compare checksums.
-pub const HISTORIES: u16 = 3;
+pub const HISTORY_CLAIMS_SINCE: u16 = 3;
 
 pub const HELLO: u8 = 1;
 pub const WELCOME: u8 = 2;
@@ -194,7 +194,7 @@ pub fn put_refused(version: u16, refusal: Refusal, out: &mut Vec<u8>) {
 }
 
 /// Decodes the response to a handshake or query that was sent with `version`.
-pub fn read_answer(version: u16, frame: Frame) -> Result<(), PeerError> {
+pub fn read_response(version: u16, frame: Frame) -> Result<(), PeerError> {
     let malformed = PeerError::Malformed { kind: frame.kind };
     let mut body = frame.body;
     let answered = body.try_get_u16_le();
@@ -214,12 +214,12 @@ pub fn read_answer(version: u16, frame: Frame) -> Result<(), PeerError> {
     }
 }
 
-pub fn put_word(kind: u8, word: u64, out: &mut Vec<u8>) {
+pub fn put_u64_frame(kind: u8, word: u64, out: &mut Vec<u8>) {
     frame::put(out, kind, |out| out.put_u64_le(word));
 }
 
 /// Decodes the `u64` payload of a ping or pong.
-pub fn read_word(frame: Frame) -> Result<u64, PeerError> {
+pub fn read_u64_frame(frame: Frame) -> Result<u64, PeerError> {
     let malformed = PeerError::Malformed { kind: frame.kind };
     let mut body = frame.body;
     match (body.try_get_u64_le(), body.is_empty()) {
@@ -269,22 +269,22 @@ impl Query {
     }
 
     /// Processes response bytes. Returns the listing once it is complete.
-    pub fn receive(&mut self, piece: Bytes) -> Result<Option<Listing>, PeerError> {
+    pub fn receive(&mut self, chunk: Bytes) -> Result<Option<Listing>, PeerError> {
         if let Some(of_etcd) = &mut self.of_etcd {
-            let found = of_etcd.receive(piece).map_err(|_| PeerError::Etcd)?;
+            let found = of_etcd.receive(chunk).map_err(|_| PeerError::Etcd)?;
             let listing = |(cluster, members)| Listing { cluster, member: NodeId(0), members };
             return Ok(found.map(listing));
         }
-        if etcd::is_answer(&piece) {
+        if etcd::is_answer(&chunk) {
             return Err(PeerError::Etcd);
         }
-        self.frames.feed(piece);
+        self.frames.feed(chunk);
         let Some(frame) = self.frames.next().map_err(|_| PeerError::NotRingd)? else {
             return Ok(None);
         };
         match frame.kind {
             MEMBERS => Listing::decode(self.version, frame).map(Some),
-            REFUSED => read_answer(self.version, frame).map(|()| None),
+            REFUSED => read_response(self.version, frame).map(|()| None),
             kind => Err(PeerError::OutOfPlace { kind }),
         }
     }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::claims::Claims;
 use super::etcd::{self, Served};
 use super::frame::{Frame, Frames};
-use super::hello::{self, BOTH_WAYS, Hello, Listing, Refusal, Roster};
+use super::hello::{self, BIDIRECTIONAL_SINCE, Hello, Listing, Refusal, Roster};
 use super::limits::{GREETING_TIMEOUT_MS, INBOUND_TIMEOUT_MS, PONGS_BYTES_MAX};
 use super::queue::Queue;
 use super::{PeerError, codec};
@@ -103,18 +103,18 @@ impl Inbound {
     /// Decodes received bytes and appends the events to `into`. After an error the connection must be closed.
     pub fn receive(
         &mut self,
-        piece: Bytes,
+        chunk: Bytes,
         roster: Roster<'_>,
         now_us: u64,
         into: &mut Vec<Arrived>,
     ) -> Result<(), PeerError> {
-        if self.etcd.is_none() && matches!(self.stage, Stage::Silent) && etcd::is_request(&piece) {
+        if self.etcd.is_none() && matches!(self.stage, Stage::Silent) && etcd::is_request(&chunk) {
             self.etcd = Some(Box::default());
         }
         if let Some(etcd) = &mut self.etcd {
             self.heard_us = now_us;
             let before = into.len();
-            etcd.receive(piece, roster, &mut self.output, into)?;
+            etcd.receive(chunk, roster, &mut self.output, into)?;
             if let Some(Arrived::Greeting(hello)) = into.get(before) {
                 self.stage = Stage::Greeted(*hello);
                 self.queue = Queue::new(hello.lane);
@@ -127,7 +127,7 @@ impl Inbound {
             Stage::Silent => {}
             Stage::Greeted(_) => self.heard_us = now_us,
         }
-        self.frames.feed(piece);
+        self.frames.feed(chunk);
         while let Some(frame) = self.frames.next()? {
             match self.stage {
                 Stage::Silent => {
@@ -138,7 +138,11 @@ impl Inbound {
                     // Stop responding to a peer that does not read its pongs.
                     hello::PING if self.output.len() > PONGS_BYTES_MAX => {}
                     hello::PING => {
-                        hello::put_word(hello::PONG, hello::read_word(frame)?, &mut self.output);
+                        hello::put_u64_frame(
+                            hello::PONG,
+                            hello::read_u64_frame(frame)?,
+                            &mut self.output,
+                        );
                     }
                     _ => {
                         let message = codec::decode(hello.from, hello.to, hello.version, frame)?;
@@ -195,14 +199,14 @@ impl Inbound {
     }
 
     /// The accepted handshake, if the peer is a ringd member.
-    pub(super) fn ringd_greeting(&self) -> Option<Hello> {
+    pub(super) fn ringd_handshake(&self) -> Option<Hello> {
         self.greeting().filter(|_| self.etcd.is_none())
     }
 
     /// Whether this connection can carry messages of `class` back to the member `to`.
     pub fn leads_to(&self, to: NodeId, class: Class) -> bool {
         self.greeting().is_some_and(|greeting| {
-            (greeting.from, greeting.lane) == (to, class) && greeting.version >= BOTH_WAYS
+            (greeting.from, greeting.lane) == (to, class) && greeting.version >= BIDIRECTIONAL_SINCE
         })
     }
 

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::claims::Claims;
 use super::etcd::{self, Dialled, Ends};
 use super::frame::Frames;
-use super::hello::{self, BOTH_WAYS, Hello, VERSION};
+use super::hello::{self, BIDIRECTIONAL_SINCE, Hello, VERSION};
 use super::limits::{
     GREETING_TIMEOUT_MS, PING_INTERVAL_MS, PING_TIMEOUT_MS, RETRY_MAX_MS, RETRY_MIN_MS,
 };
@@ -61,7 +61,7 @@ pub struct Lane {
     /// Handshake and ping frames. They are sent before queued messages.
     control: Vec<u8>,
     /// Messages for the node, left over from requests on a failed connection to an etcd member.
-    said: Vec<PeerMessage>,
+    for_node: Vec<PeerMessage>,
     heard_us: u64,
     ping_due_us: u64,
     pub counters: Counters,
@@ -80,7 +80,7 @@ impl Lane {
             queue: Queue::new(hello.lane),
             claims: Claims::default(),
             control: Vec::new(),
-            said: Vec::new(),
+            for_node: Vec::new(),
             heard_us: now_us,
             ping_due_us: now_us,
             counters: Counters::default(),
@@ -99,7 +99,7 @@ impl Lane {
     /// Returns true if a connection attempt is due. The caller must then dial, and call `connected` or `failed`.
     pub fn dial(&mut self, now_us: u64) -> bool {
         let due = matches!(self.state, State::Idle { retry_us } if retry_us <= now_us);
-        let due = due && self.has_purpose();
+        let due = due && self.is_needed();
         if due {
             self.state = State::Connecting { since_us: now_us };
         }
@@ -139,7 +139,7 @@ impl Lane {
 
     /// Whether a connection is needed. The request connection to an etcd member is opened only when requests are
     /// queued.
-    fn has_purpose(&self) -> bool {
+    fn is_needed(&self) -> bool {
         self.etcd.as_ref().is_none_or(|etcd| etcd.is_stream() || !self.queue.is_empty())
     }
 
@@ -163,7 +163,7 @@ impl Lane {
         if let Some(etcd) = &mut self.etcd {
             etcd.asks.drain_to(into);
         }
-        into.append(&mut self.said);
+        into.append(&mut self.for_node);
     }
 
     /// The protocol version offered in the handshake and then used on the connection.
@@ -198,7 +198,7 @@ impl Lane {
         self.is_redialled = false;
         if let Some(mut etcd) = self.etcd.take() {
             etcd.asks.fail();
-            etcd.asks.drain_to(&mut self.said);
+            etcd.asks.drain_to(&mut self.for_node);
         }
     }
 
@@ -206,23 +206,23 @@ impl Lane {
     /// microseconds.
     pub fn receive(
         &mut self,
-        piece: Bytes,
+        chunk: Bytes,
         now_us: u64,
         into: &mut Vec<PeerMessage>,
     ) -> Result<Option<u64>, PeerError> {
         let Hello { version, from, to, .. } = self.hello;
         self.heard_us = now_us;
         if let Some(etcd) = &mut self.etcd {
-            etcd.receive(&self.hello, piece, into)?;
+            etcd.receive(&self.hello, chunk, into)?;
             if matches!(self.state, State::Greeting { .. }) && etcd.is_open() {
                 self.state = State::Up { since_us: now_us };
             }
             return Ok(None);
         }
-        if matches!(self.state, State::Greeting { .. }) && etcd::is_answer(&piece) {
+        if matches!(self.state, State::Greeting { .. }) && etcd::is_answer(&chunk) {
             return Err(PeerError::Etcd);
         }
-        self.frames.feed(piece);
+        self.frames.feed(chunk);
         let mut round_trip_us = None;
         loop {
             let greeting = matches!(self.state, State::Greeting { .. });
@@ -231,15 +231,15 @@ impl Lane {
             let next = if greeting { next.map_err(|_| PeerError::NotRingd)? } else { next? };
             let Some(frame) = next else { return Ok(round_trip_us) };
             if greeting {
-                hello::read_answer(version, frame)?;
-                if version >= BOTH_WAYS {
+                hello::read_response(version, frame)?;
+                if version >= BIDIRECTIONAL_SINCE {
                     self.frames.trust();
                 }
                 self.state = State::Up { since_us: now_us };
                 self.ping_due_us = now_us;
             } else if frame.kind == hello::PONG {
-                round_trip_us = Some(now_us.saturating_sub(hello::read_word(frame)?));
-            } else if version >= BOTH_WAYS {
+                round_trip_us = Some(now_us.saturating_sub(hello::read_u64_frame(frame)?));
+            } else if version >= BIDIRECTIONAL_SINCE {
                 into.push(codec::decode(to, from, version, frame)?);
             } else {
                 return Err(PeerError::OutOfPlace { kind: frame.kind });
@@ -322,7 +322,7 @@ impl Lane {
                 silent(self.heard_us, PING_TIMEOUT_MS)?;
                 if self.ping_due_us <= now_us {
                     self.ping_due_us = now_us + PING_INTERVAL_MS * 1000;
-                    hello::put_word(hello::PING, now_us, &mut self.control);
+                    hello::put_u64_frame(hello::PING, now_us, &mut self.control);
                 }
             }
         }
@@ -332,7 +332,7 @@ impl Lane {
     /// The next time at which `dial` or `tick` must be called.
     pub fn next_deadline_us(&self) -> u64 {
         match self.state {
-            State::Idle { .. } if !self.has_purpose() => u64::MAX,
+            State::Idle { .. } if !self.is_needed() => u64::MAX,
             State::Idle { retry_us } => retry_us,
             State::Connecting { since_us } | State::Greeting { since_us } => {
                 since_us + GREETING_TIMEOUT_MS * 1000

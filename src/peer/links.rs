@@ -64,7 +64,7 @@ struct Link {
     reached: Option<String>,
     /// When the connection for urgent messages last broke.
     lost_us: u64,
-    complain_us: u64,
+    next_warning_us: u64,
 }
 
 pub struct Links {
@@ -161,7 +161,7 @@ impl Links {
         let hello = |lane| Hello { version: VERSION, cluster, from, to, lane };
         let lanes = LANES.map(|lane| (Lane::new(hello(lane), now_us), 0));
         let urls = urls.to_vec();
-        Link { urls, lanes, choices: [0; 3], reached: None, lost_us: 0, complain_us: 0 }
+        Link { urls, lanes, choices: [0; 3], reached: None, lost_us: 0, next_warning_us: 0 }
     }
 
     /// Whether messages of `class` for `to` can be sent at once.
@@ -349,9 +349,9 @@ impl Links {
             }
             self.events.push(Event::Inactive { member, lane, reason });
         } else if let Some(link) = self.links.get_mut(&member)
-            && link.complain_us <= now_us
+            && link.next_warning_us <= now_us
         {
-            link.complain_us = now_us + COMPLAINT_INTERVAL_MS * 1000;
+            link.next_warning_us = now_us + COMPLAINT_INTERVAL_MS * 1000;
             let url = link.urls.join(",");
             self.events.push(Event::Unreachable { member, url, reason });
         }
@@ -372,14 +372,14 @@ impl Links {
     pub fn receive(
         &mut self,
         id: LaneId,
-        piece: Bytes,
+        chunk: Bytes,
         now_us: u64,
         into: &mut Vec<PeerMessage>,
     ) -> Result<Option<u64>, PeerError> {
         let Some(lane) = self.lane(id) else { return Ok(None) };
         let was_up = matches!(lane.state(), State::Up { .. });
         let greeted = lane.version();
-        let received = lane.receive(piece, now_us, into);
+        let received = lane.receive(chunk, now_us, into);
         let is_up = matches!(lane.state(), State::Up { .. });
         let is_ringd = is_up && !lane.is_of_etcd();
         let release = lane.etcd_release();
@@ -417,7 +417,7 @@ impl Links {
                     self.events.push(Event::Removed { by: id.member });
                 }
                 if let PeerError::Refused(Refusal::Cluster(theirs)) = error
-                    && self.links.get(&id.member).is_some_and(|link| link.complain_us <= now_us)
+                    && self.links.get(&id.member).is_some_and(|link| link.next_warning_us <= now_us)
                 {
                     // Same text as etcd's log line, because scripts wait for it.
                     tracing::warn!(

@@ -29,7 +29,7 @@ impl Queue {
             size = 0;
         }
         let mut dropped = 0;
-        while !self.has_room(size) {
+        while !self.has_capacity(size) {
             dropped += 1;
             if self.class != Class::Urgent {
                 return dropped;
@@ -41,7 +41,7 @@ impl Queue {
         dropped
     }
 
-    fn has_room(&self, size: usize) -> bool {
+    fn has_capacity(&self, size: usize) -> bool {
         let fits = self.messages.len() < QUEUE_MESSAGES_MAX && self.bytes + size <= QUEUE_BYTES_MAX;
         self.messages.is_empty() || fits
     }

@@ -307,7 +307,7 @@ fn arbitrary_bodies_never_panic_and_valid_ones_round_trip() {
         if let Ok(message) = codec::decode(FROM, TO, version, frame) {
             let mut out = Vec::new();
             codec::encode(&message, version, &mut out);
-            prop_assert_eq!(out[4], kind, "the version has what it takes");
+            prop_assert_eq!(out[4], kind, "a decoded kind can be encoded");
             out.drain(..frame::HEAD_BYTES);
             let again = frame::Frame { kind, body: out.into() };
             prop_assert_eq!(codec::decode(FROM, TO, version, again), Ok(message));
@@ -654,7 +654,7 @@ fn pongs_are_limited_for_a_peer_that_does_not_read() {
     let mut stream = Vec::new();
     hello(Class::Urgent).encode(&mut stream);
     for _ in 0..100_000 {
-        hello::put_word(hello::PING, 7, &mut stream);
+        hello::put_u64_frame(hello::PING, 7, &mut stream);
     }
     inbound.receive(stream.into(), roster, 0, &mut Vec::new()).unwrap();
     let mut answer = Vec::new();
@@ -715,7 +715,7 @@ fn ping_measures_round_trip_and_silent_connection_times_out() {
     let silent = PING_TIMEOUT_MS * MS;
     links.tick(silent + 1_233, &mut dials);
     let closed: Vec<_> = links.drain_closing().collect();
-    assert_eq!(closed, ids[1..], "the lane that was heard lives on");
+    assert_eq!(closed, ids[1..], "the connection that got a pong stays open");
     links.tick(silent + 1_234, &mut dials);
     assert_eq!(links.drain_closing().collect::<Vec<_>>(), ids[..1]);
     assert_eq!(links.members().next().unwrap().1, None);
@@ -758,7 +758,7 @@ fn outbound_connection_goes_from_idle_to_up_and_back() {
     assert_eq!(lane.state(), State::Idle { retry_us: 0 });
     assert!(lane.dial(0) && !lane.dial(0));
     lane.send(heartbeat(1));
-    assert!(!lane.has_output(), "not before it is greeted");
+    assert!(!lane.has_output(), "not before the handshake");
     lane.connected(1);
     let mut out = Vec::new();
     lane.take_output(usize::MAX, &mut out);
@@ -771,7 +771,7 @@ fn outbound_connection_goes_from_idle_to_up_and_back() {
     super::hello::put_welcome(VERSION, &mut welcome);
     lane.receive(welcome.into(), 2, &mut Vec::new()).unwrap();
     assert_eq!(lane.state(), State::Up { since_us: 2 });
-    assert!(lane.has_output(), "what was said meanwhile");
+    assert!(lane.has_output(), "the message queued earlier");
     lane.failed(3);
     assert_eq!(lane.state(), State::Idle { retry_us: 3 + RETRY_MIN_MS * MS });
     assert_eq!(lane.counters.dropped, 1);

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::budget::{self, Budget};
 use super::etcd::{self, Told};
-use super::hello::HISTORIES;
+use super::hello::HISTORY_CLAIMS_SINCE;
 use super::limits::{COMPLAINT_INTERVAL_MS, INBOUND_MAX};
 use super::probe::{Probe, Verdict};
 use super::{Arrived, Dial, Event, Hello, Identity, Inbound, LaneId, Links};
@@ -60,7 +60,7 @@ pub struct Transport {
     last_number: u64,
     effects: VecDeque<Effect>,
     /// Rate limit: the earliest time at which the next rejected connection may be logged.
-    complain_us: u64,
+    next_warning_us: u64,
     /// When the next refusal of a peer may be logged.
     refusal_log_us: u64,
     /// The index of the last member removal for which connections have been closed.
@@ -82,7 +82,7 @@ impl Transport {
             budget: Budget::default(),
             last_number: 0,
             effects: VecDeque::new(),
-            complain_us: 0,
+            next_warning_us: 0,
             refusal_log_us: 0,
             ended_after: LogIndex::default(),
             minimum: 0,
@@ -128,13 +128,13 @@ impl Transport {
         self.close_where(node, |_, _, inbound| inbound.tick(now_us).is_err());
         // These members will reconnect, and the refused handshake then tells them the reason.
         if std::mem::replace(&mut self.minimum, minimum) != minimum {
-            self.close_greeted(node, |_, _, greeting| greeting.version < minimum);
+            self.close_by_handshake(node, |_, _, greeting| greeting.version < minimum);
         }
         if let Some(index) = node.settled_removal().filter(|index| *index != self.ended_after) {
             self.ended_after = index;
-            self.close_greeted(node, |node, _, it| node.applier.cluster.is_removed(it.from.0));
+            self.close_by_handshake(node, |node, _, it| node.applier.cluster.is_removed(it.from.0));
         }
-        let has_ended = self.judge_probe(node, now_us);
+        let has_ended = self.evaluate_probe(node, now_us);
         self.report(node) || has_ended || self.accepted.len() != accepted
     }
 
@@ -142,28 +142,28 @@ impl Transport {
         self.claimed = node.history();
         self.links.set_claims(|to| node.claim_for(to));
         for inbound in self.accepted.values_mut() {
-            if let Some(greeting) = inbound.ringd_greeting() {
+            if let Some(greeting) = inbound.ringd_handshake() {
                 inbound.claims.set_own(node.claim_for(greeting.from));
             }
         }
     }
 
     /// Evaluates the running probe. Returns whether it found that the leader's process has exited.
-    fn judge_probe(&mut self, node: &mut Node, now_us: u64) -> bool {
+    fn evaluate_probe(&mut self, node: &mut Node, now_us: u64) -> bool {
         let Some(probe) = &mut self.probe else { return false };
         let (leader, verdict) = (probe.leader, probe.judge(&self.links, node));
         if verdict == Verdict::Pending {
             return false;
         }
         self.probe = None;
-        let has_ended = verdict == Verdict::Ended && !self.has_dialled(leader);
+        let has_ended = verdict == Verdict::Ended && !self.has_inbound_from(leader);
         if has_ended {
             node.has_ended(leader, now_us / 1000);
         }
         has_ended
     }
 
-    fn has_dialled(&self, member: NodeId) -> bool {
+    fn has_inbound_from(&self, member: NodeId) -> bool {
         self.accepted.values().any(|it| it.sender() == Some(member))
     }
 
@@ -269,7 +269,7 @@ impl Transport {
     /// Handles "connection refused" from a member's host. If that member is the leader, probes whether it has exited.
     pub fn refused(&mut self, node: &mut Node, dial: &Dial, now_us: u64) {
         let member = dial.id.member;
-        let may_have_ended = self.links.refused(dial, now_us) && !self.has_dialled(member);
+        let may_have_ended = self.links.refused(dial, now_us) && !self.has_inbound_from(member);
         if may_have_ended && node.raft().leader() == Some(member) && self.probe.is_none() {
             self.probe = Probe::begin(&mut self.links, node, member, now_us);
         }
@@ -304,7 +304,7 @@ impl Transport {
         }
     }
 
-    fn close_greeted(&mut self, node: &mut Node, is_over: impl Fn(&Node, u64, Hello) -> bool) {
+    fn close_by_handshake(&mut self, node: &mut Node, is_over: impl Fn(&Node, u64, Hello) -> bool) {
         self.close_where(node, |node, number, inbound| {
             inbound.greeting().is_some_and(|greeting| is_over(node, number, greeting))
         });
@@ -327,7 +327,7 @@ impl Transport {
             End::Dialled(id) => self.receive_dialled(node, id, data, now_us),
             End::Accepted(number) => self.receive_accepted(node, number, data, now_us, wall_ms),
         };
-        let Err(error) = received else { return self.keep_budget(node, now_us) };
+        let Err(error) = received else { return self.enforce_budget(node, now_us) };
         if let End::Accepted(number) = end {
             let from = self.accepted.get(&number).and_then(Inbound::sender);
             let error = error.to_string();
@@ -337,7 +337,7 @@ impl Transport {
     }
 
     /// Closes connections whose incomplete messages take too much memory.
-    fn keep_budget(&mut self, node: &mut Node, now_us: u64) {
+    fn enforce_budget(&mut self, node: &mut Node, now_us: u64) {
         let all = budget::receiving(node, &self.links, &self.accepted);
         for end in self.budget.check(all, node.request_bytes_max()) {
             let reason = "its incomplete message takes too much memory";
@@ -358,7 +358,7 @@ impl Transport {
         let received = self.links.receive(id, data, now_us, &mut messages);
         let mut claim = self.links.lane(id).map(|lane| lane.claims.theirs).unwrap_or_default();
         for message in messages {
-            self.take_admitted(node, id.member, &mut claim, message);
+            self.deliver_if_same_history(node, id.member, &mut claim, message);
         }
         if let Some(lane) = self.links.lane(id) {
             lane.claims.theirs = claim;
@@ -381,7 +381,7 @@ impl Transport {
         let (length, mut arrived) = (data.len(), Vec::new());
         let received = inbound.receive(data, roster(node, number, wall_ms), now_us, &mut arrived);
         let (from, mut claim) = (inbound.sender(), inbound.claims.theirs);
-        let ringd = inbound.ringd_greeting();
+        let ringd = inbound.ringd_handshake();
         if let Some(from) = from {
             self.measure(from, Measure::ReceivedBytes(length));
         }
@@ -389,20 +389,20 @@ impl Transport {
             match arrived {
                 Arrived::Message(message) => {
                     if let Some(from) = from {
-                        self.take_admitted(node, from, &mut claim, message);
+                        self.deliver_if_same_history(node, from, &mut claim, message);
                     }
                 }
                 Arrived::Question(message) => self.take(node, etcd::ASKER, message),
-                Arrived::Piece(piece) => self.effects.push_back(Effect::Piece(number, piece)),
+                Arrived::Piece(chunk) => self.effects.push_back(Effect::Piece(number, chunk)),
                 Arrived::State(state) => self.effects.push_back(Effect::State(number, state)),
                 Arrived::Greeting(new) => {
                     // The new connection replaces the member's earlier one, which may have died unnoticed.
-                    self.close_greeted(node, |_, other, older| {
+                    self.close_by_handshake(node, |_, other, older| {
                         other != number && (older.from, older.lane) == (new.from, new.lane)
                     });
                     self.note_connection(node, new.from);
                     if let Some(greeting) = ringd {
-                        node.note_release(greeting.from, greeting.version < HISTORIES);
+                        node.note_release(greeting.from, greeting.version < HISTORY_CLAIMS_SINCE);
                         // The member is running again. Dial it now: a probe can only use members with an outbound
                         // connection.
                         self.links.hasten(greeting.from, greeting.lane, now_us);
@@ -440,7 +440,7 @@ impl Transport {
 
     /// Passes a message to the node unless the sender belongs to another cluster history. `claim` is the sender's
     /// latest claim on this connection.
-    fn take_admitted(
+    fn deliver_if_same_history(
         &mut self,
         node: &mut Node,
         from: NodeId,
@@ -487,8 +487,8 @@ impl Transport {
         if let Some(from) = from.filter(|from| knows(node, *from)) {
             self.measure(from, Measure::ReceiveFailed);
         }
-        if self.complain_us <= now_us {
-            self.complain_us = now_us + COMPLAINT_INTERVAL_MS * 1000;
+        if self.next_warning_us <= now_us {
+            self.next_warning_us = now_us + COMPLAINT_INTERVAL_MS * 1000;
             tracing::warn!(
                 local_member_id = hex(self.own),
                 remote_peer_id = from.map_or_else(String::new, hex),
@@ -510,7 +510,7 @@ impl Transport {
                     self.note_connection(node, member);
                     node.set_linked(member, true);
                     if let Some(version) = self.links.version(member) {
-                        node.note_release(member, version < HISTORIES);
+                        node.note_release(member, version < HISTORY_CLAIMS_SINCE);
                     }
                     tracing::info!(peer_id = hex(member), "peer became active");
                     tracing::info!(

@@ -16,7 +16,7 @@ fn roster(cluster: &Cluster, minimum: u16) -> Roster<'_> {
 }
 
 /// The first release's response to the first bytes of a connection.
-fn released_answer(stream: &[u8]) -> Vec<u8> {
+fn version_1_response(stream: &[u8]) -> Vec<u8> {
     let golden = golden(1);
     let version = u16::from_le_bytes([stream[24], stream[25]]);
     let answer = match (version, stream[12]) {
@@ -67,7 +67,7 @@ fn handshake_falls_back_to_older_version_at_the_same_address() {
     let first = dialled(&mut links, 0);
     links.send(TO, heartbeat(1));
     for dial in &first {
-        let refusal = released_answer(&output(&mut links, dial.id));
+        let refusal = version_1_response(&output(&mut links, dial.id));
         let refused = links.receive(dial.id, refusal.into(), 0, &mut Vec::new());
         assert_eq!(refused, Err(PeerError::Refused(Refusal::Version(1))));
     }
@@ -78,7 +78,7 @@ fn handshake_falls_back_to_older_version_at_the_same_address() {
         let greeting = output(&mut links, dial.id);
         assert_eq!(greeting, golden(1)[name]);
         assert_eq!(
-            links.receive(dial.id, released_answer(&greeting).into(), 0, &mut Vec::new()),
+            links.receive(dial.id, version_1_response(&greeting).into(), 0, &mut Vec::new()),
             Ok(None)
         );
     }
@@ -127,10 +127,10 @@ fn inbound_version_1_peer_gets_version_1_responses() {
 fn member_query_works_across_protocol_versions() {
     // This release queries a version 1 member.
     let (mut query, request) = Query::new();
-    let error = query.receive(released_answer(&request).into()).unwrap_err();
+    let error = query.receive(version_1_response(&request).into()).unwrap_err();
     let (mut query, request) = query.again(&error).expect("it is asked again");
     assert_eq!(request, golden(1)["query"]);
-    let listing = query.receive(released_answer(&request).into()).unwrap().expect("all of it");
+    let listing = query.receive(version_1_response(&request).into()).unwrap().expect("all of it");
     assert_eq!((listing.cluster, listing.member, listing.members.len()), (0x77, TO, 2));
     assert!(query.again(&error).is_none(), "there is nothing older");
     // A version 1 member queries this release. The cluster's minimum version does not apply to queries.

@@ -20,18 +20,18 @@ impl Raft {
             return Some("not acknowledged <= matched <= last");
         }
         if self.role == Role::Leader {
-            self.leader_complaint(last)
+            self.broken_leader_invariant(last)
         } else if !self.progress.is_empty()
             || self.transfer.is_some()
             || self.steps_down_after.is_some()
         {
-            Some("something of a leader has stayed")
+            Some("leader state remains on a non-leader")
         } else {
             None
         }
     }
 
-    fn leader_complaint(&self, last: LogIndex) -> Option<&'static str> {
+    fn broken_leader_invariant(&self, last: LogIndex) -> Option<&'static str> {
         let members = self.configuration.members();
         if self.leader != Some(self.config.id) || self.vote != Some(self.config.id) {
             Some("a leader that did not vote for itself")

@@ -179,14 +179,16 @@ mod tests {
             let cut = change().encode().slice(..cut);
             assert_eq!(ConfChange::decode(&cut), Err(ConfChangeError::Damaged));
         }
-        for (place, bit) in (0..bytes.len()).flat_map(|place| (0..8).map(move |bit| (place, bit))) {
+        for (offset, bit) in
+            (0..bytes.len()).flat_map(|offset| (0..8).map(move |bit| (offset, bit)))
+        {
             let mut damaged = bytes.to_vec();
-            damaged[place] ^= 1 << bit;
+            damaged[offset] ^= 1 << bit;
             if let Ok(decoded) = Configuration::decode(&damaged) {
                 assert_eq!(decoded.complaint(), None);
             }
             let mut damaged = change().encode().to_vec();
-            if let Some(byte) = damaged.get_mut(place) {
+            if let Some(byte) = damaged.get_mut(offset) {
                 *byte ^= 1 << bit;
             }
             let _ = ConfChange::decode(&damaged.into());

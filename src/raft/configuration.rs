@@ -29,14 +29,14 @@ impl NodeSet {
     }
 
     pub fn insert(&mut self, id: NodeId) {
-        if let Err(place) = self.0.binary_search(&id) {
-            self.0.insert(place, id);
+        if let Err(offset) = self.0.binary_search(&id) {
+            self.0.insert(offset, id);
         }
     }
 
     pub fn remove(&mut self, id: NodeId) {
-        if let Ok(place) = self.0.binary_search(&id) {
-            self.0.remove(place);
+        if let Ok(offset) = self.0.binary_search(&id) {
+            self.0.remove(offset);
         }
     }
 
@@ -163,12 +163,12 @@ impl Configuration {
         }
 
         let mut after = self.clone();
-        for (place, step) in change.steps.iter().enumerate() {
+        for (offset, step) in change.steps.iter().enumerate() {
             let id = step.id();
             if id == NodeId(0) {
                 return Err(ConfChangeError::ZeroId);
             }
-            if change.steps[..place].iter().any(|earlier| earlier.id() == id) {
+            if change.steps[..offset].iter().any(|earlier| earlier.id() == id) {
                 return Err(ConfChangeError::Duplicate { id });
             }
             match step {

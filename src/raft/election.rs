@@ -34,7 +34,7 @@ impl Raft {
     pub fn forget_leader(&mut self) {
         if self.role == Role::Follower {
             self.leader = None;
-            self.lose_reads();
+            self.fail_pending_reads();
         }
     }
 
@@ -114,7 +114,7 @@ impl Raft {
         self.mark(Mark::PreVoteStarted);
         self.role = Role::PreCandidate;
         self.leader = None;
-        self.lose_reads();
+        self.fail_pending_reads();
         self.restart_election_timer();
         self.votes.clear();
         self.send_pre_vote_requests();
@@ -184,7 +184,7 @@ impl Raft {
     }
 
     /// Whether this member has heard from a leader within the minimum election timeout. If so, it ignores candidates.
-    pub(super) fn is_loyal(&self) -> bool {
+    pub(super) fn has_recent_leader(&self) -> bool {
         self.leader.is_some() && self.election_elapsed < self.config.election_ticks
     }
 
@@ -259,7 +259,7 @@ impl Raft {
     }
 
     fn become_leader(&mut self) {
-        assert_eq!(self.role, Role::Candidate, "a leader that was no candidate");
+        assert_eq!(self.role, Role::Candidate, "only a candidate can become leader");
         self.mark(Mark::BecameLeader);
         self.role = Role::Leader;
         self.leader = Some(self.config.id);
@@ -267,7 +267,7 @@ impl Raft {
         self.election_elapsed = 0;
         self.heartbeat_elapsed = 0;
         self.is_heartbeat_due = false;
-        self.begin_lags();
+        self.reset_lags();
         let last = self.log.last().index;
         let (id, ticks) = (self.config.id, self.ticks);
         let others = self.configuration.members();
@@ -292,7 +292,7 @@ impl Raft {
         if term > self.term {
             self.set_term(term);
         }
-        self.lose_reads();
+        self.fail_pending_reads();
         self.role = Role::Follower;
         self.leader = leader;
         self.votes.clear();
@@ -303,11 +303,11 @@ impl Raft {
     }
 
     fn set_term(&mut self, term: Term) {
-        assert!(term > self.term, "a term that falls: {term} after {}", self.term);
+        assert!(term > self.term, "the term must increase: {term} after {}", self.term);
         self.term = term;
         self.vote = None;
         self.votes.clear();
-        self.lose_reads();
+        self.fail_pending_reads();
         // Only the committed part of the log is known to match the next leader's.
         self.matched = self.log.commit();
         self.acknowledged = self.matched;

@@ -39,14 +39,14 @@ impl Timeline {
 
 /// A member's maximum lag in the current and the previous period, in ticks.
 #[derive(Default)]
-pub(super) struct Slowest {
+pub(super) struct MaxLag {
     now: u32,
     before: u32,
 }
 
-impl Slowest {
-    fn note(&mut self, lag: u32, begins_anew: bool) {
-        if begins_anew {
+impl MaxLag {
+    fn note(&mut self, lag: u32, starts_period: bool) {
+        if starts_period {
             self.before = std::mem::take(&mut self.now);
         }
         self.now = self.now.max(lag);
@@ -59,17 +59,17 @@ impl Slowest {
 
 impl Raft {
     /// Resets lag tracking for a new leader.
-    pub(super) fn begin_lags(&mut self) {
+    pub(super) fn reset_lags(&mut self) {
         self.timeline = Timeline::default();
     }
 
     pub(super) fn tick_lags(&mut self) {
         let memory = MEMORY_ELECTIONS * self.config.election_ticks;
         self.timeline.tick(self.log.last().index, memory);
-        let begins_anew = self.timeline.age.is_multiple_of(memory);
+        let starts_period = self.timeline.age.is_multiple_of(memory);
         for progress in &mut self.progress {
             let lag = self.timeline.lag(progress.matched);
-            progress.slowest.note(lag, begins_anew);
+            progress.max_lag.note(lag, starts_period);
         }
     }
 
@@ -83,7 +83,7 @@ impl Raft {
     pub fn slowest_lag(&self, id: NodeId) -> Option<u32> {
         let progress = self.progress.iter().find(|progress| progress.id == id)?;
         let is_known = self.timeline.age >= 2 * self.config.election_ticks;
-        is_known.then(|| progress.slowest.lag())
+        is_known.then(|| progress.max_lag.lag())
     }
 
     /// On the leader: whether a member is caught up, so that commits would not slow down if they needed its
@@ -116,12 +116,12 @@ mod tests {
 
     #[test]
     fn maximum_lag_expires_after_two_periods() {
-        let mut slowest = Slowest::default();
-        slowest.note(7, false);
-        slowest.note(1, true);
-        assert_eq!(slowest.lag(), 7);
-        slowest.note(2, false);
-        slowest.note(0, true);
-        assert_eq!(slowest.lag(), 2);
+        let mut max_lag = MaxLag::default();
+        max_lag.note(7, false);
+        max_lag.note(1, true);
+        assert_eq!(max_lag.lag(), 7);
+        max_lag.note(2, false);
+        max_lag.note(0, true);
+        assert_eq!(max_lag.lag(), 2);
     }
 }

@@ -190,7 +190,7 @@ impl Log {
                 high = middle;
             }
         }
-        match low.checked_sub(1).and_then(|place| self.entries.get(place)) {
+        match low.checked_sub(1).and_then(|offset| self.entries.get(offset)) {
             Some(entry) => entry.position(),
             None => self.start,
         }
@@ -295,8 +295,8 @@ impl Log {
             return Vec::new();
         }
         let mut page = self.page(self.released.next(), last, bytes_max);
-        if let Some(place) = page.iter().position(|entry| entry.kind == EntryKind::ConfChange) {
-            page.truncate(place + 1);
+        if let Some(offset) = page.iter().position(|entry| entry.kind == EntryKind::ConfChange) {
+            page.truncate(offset + 1);
         }
         self.released = page.last().map_or(self.released, |entry| entry.index);
         page

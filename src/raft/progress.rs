@@ -10,7 +10,7 @@
 
 use std::collections::VecDeque;
 
-use super::lag::Slowest;
+use super::lag::MaxLag;
 use super::types::{LogIndex, NodeId};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,14 +38,14 @@ pub(super) struct Progress {
     /// The tick at which the follower last responded.
     pub(super) heard_ticks: u64,
     /// The follower's maximum recent lag.
-    pub(super) slowest: Slowest,
+    pub(super) max_lag: MaxLag,
     /// The latest ReadIndex round that the follower has confirmed.
     pub(super) confirmed_round: u64,
     /// A heartbeat response showed that the follower is behind. Send an `Append`, even an empty one, to detect whether
     /// an earlier one was lost.
-    pub(super) is_nudged: bool,
-    /// Limits `is_nudged` to once per timed heartbeat, because heartbeats for reads are much more frequent.
-    pub(super) may_be_nudged: bool,
+    pub(super) needs_append: bool,
+    /// Limits `needs_append` to once per timed heartbeat, because heartbeats for reads are much more frequent.
+    pub(super) may_force_append: bool,
 }
 
 impl Progress {
@@ -60,10 +60,10 @@ impl Progress {
             sent_commit: LogIndex(0),
             is_recently_active: false,
             heard_ticks: ticks,
-            slowest: Slowest::default(),
+            max_lag: MaxLag::default(),
             confirmed_round: 0,
-            is_nudged: false,
-            may_be_nudged: false,
+            needs_append: false,
+            may_force_append: false,
         }
     }
 
@@ -110,9 +110,9 @@ impl Progress {
     pub(super) fn accept(&mut self, matched: LogIndex) -> bool {
         self.next = self.next.max(matched.next());
         self.inflight.free_up_to(matched);
-        let is_news = matched > self.matched;
+        let has_changed = matched > self.matched;
         self.matched = self.matched.max(matched);
-        is_news
+        has_changed
     }
 
     /// Handles the rejection of the `Append` after `prev`; `hint` is the last index where the logs could match. Returns

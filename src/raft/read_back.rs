@@ -47,41 +47,41 @@ impl Raft {
         let (count_max, bytes_max) =
             (self.config.inflight_appends_max, self.config.inflight_bytes_max);
         let index = progress.next.prev();
-        let has_room = match progress.state {
+        let has_capacity = match progress.state {
             ProgressState::Probe { sent } => !sent,
             ProgressState::Replicate => !progress.inflight.is_full(count_max, bytes_max),
             ProgressState::Snapshot { .. } => false,
         };
-        has_room && index < self.log.start().index && self.is_read_back(index)
+        has_capacity && index < self.log.start().index && self.is_read_back(index)
     }
 
     /// Sends entries read back from disk to a follower. Returns false if it no longer needs them. The entries must be
     /// contiguous, and their terms must match `term_in_past`.
     pub fn give_page(&mut self, to: NodeId, entries: Vec<Entry>) -> bool {
-        let place = self.progress.iter().position(|progress| progress.id == to);
-        let (Some(place), Some(first)) = (place, entries.first()) else { return false };
-        let progress = &self.progress[place];
+        let slot = self.progress.iter().position(|progress| progress.id == to);
+        let (Some(slot), Some(first)) = (slot, entries.first()) else { return false };
+        let progress = &self.progress[slot];
         let index = progress.next.prev();
         let Some(term) = self.log.term_in_past(index) else { return false };
         if first.index != progress.next || !self.wants_page(progress) {
             return false;
         }
         let is_in_log = |entry: &Entry| self.log.term_in_past(entry.index) == Some(entry.term);
-        assert!(entries.iter().all(is_in_log), "entries that are not those of the log");
-        self.send_page(place, LogPosition { index, term }, entries);
+        assert!(entries.iter().all(is_in_log), "read-back entries must match the log");
+        self.send_page(slot, LogPosition { index, term }, entries);
         true
     }
 
     /// On the leader: the lowest index after which a follower still needs entries. Considers only followers heard from
     /// within `silence_ticks`, and only entries that are still available.
     pub fn oldest_needed(&self, silence_ticks: u64) -> Option<LogIndex> {
-        let is_there = |progress: &&Progress| progress.heard_ticks + silence_ticks >= self.ticks;
+        let is_active = |progress: &&Progress| progress.heard_ticks + silence_ticks >= self.ticks;
         let needed = |progress: &Progress| match progress.state {
             ProgressState::Snapshot { index } => index,
             ProgressState::Probe { .. } => progress.next.prev(),
             ProgressState::Replicate => progress.matched,
         };
-        let can_be_had = |index: &LogIndex| self.log.term_in_past(*index).is_some();
-        self.progress.iter().filter(is_there).map(needed).filter(can_be_had).min()
+        let is_available = |index: &LogIndex| self.log.term_in_past(*index).is_some();
+        self.progress.iter().filter(is_active).map(needed).filter(is_available).min()
     }
 }

@@ -27,7 +27,7 @@ pub(super) struct Reads {
     /// The number of the latest heartbeat round sent.
     round: u64,
     /// Reads waiting for the leader's first commit in its term.
-    deferred: Vec<Question>,
+    deferred: Vec<ReadRequest>,
     /// Reads waiting for their round to be confirmed, ordered by round.
     pending: VecDeque<Pending>,
     /// Reads forwarded to the leader: the context, and the deadline in ticks.
@@ -38,7 +38,7 @@ pub(super) struct Reads {
 
 /// Identifies a ReadIndex request: the requesting member, its incarnation and its context.
 #[derive(Clone, Copy)]
-struct Question {
+struct ReadRequest {
     from: NodeId,
     incarnation: u64,
     context: u64,
@@ -47,7 +47,7 @@ struct Question {
 struct Pending {
     round: u64,
     index: LogIndex,
-    question: Question,
+    request: ReadRequest,
 }
 
 impl Reads {
@@ -73,11 +73,11 @@ impl Raft {
         }
         let (from, incarnation) = (self.config.id, self.config.incarnation);
         if self.role == Role::Leader {
-            self.open_read(Question { from, incarnation, context });
+            self.open_read(ReadRequest { from, incarnation, context });
         } else {
             let Some(leader) = self.leader else { return Err(ReadError::NoLeader) };
-            let patience = self.ticks + u64::from(self.config.election_ticks);
-            self.reads.forwarded.push_back((context, patience));
+            let deadline = self.ticks + u64::from(self.config.election_ticks);
+            self.reads.forwarded.push_back((context, deadline));
             self.send(leader, Body::ReadIndex { incarnation, context });
         }
         self.reads.last_context = Some(context);
@@ -86,36 +86,36 @@ impl Raft {
 
     pub(super) fn handle_read_index(&mut self, from: NodeId, incarnation: u64, context: u64) {
         if self.role == Role::Leader && self.reads.waiting() < self.config.reads_max {
-            self.open_read(Question { from, incarnation, context });
+            self.open_read(ReadRequest { from, incarnation, context });
         }
     }
 
-    fn open_read(&mut self, question: Question) {
+    fn open_read(&mut self, request: ReadRequest) {
         if !self.has_own_term_commit() && !mutants::is_on(Mutant::ReadBeforeOwnCommit) {
             self.mark(Mark::ReadDeferred);
-            self.reads.deferred.push(question);
+            self.reads.deferred.push(request);
             return;
         }
         let index = self.log.commit();
         // A sole voter is its own quorum and needs no heartbeat round.
         if self.configuration.is_sole_voter(self.config.id) {
-            self.answer_read(question, index);
+            self.answer_read(request, index);
         } else {
             // Use the next round: one that is already in flight was sent before this read arrived.
             let joins_old = u64::from(mutants::is_on(Mutant::ReadJoinsOldRound));
             let round = self.reads.round + 1 - joins_old;
-            self.reads.pending.push_back(Pending { round, index, question });
+            self.reads.pending.push_back(Pending { round, index, request });
         }
     }
 
     pub(super) fn open_deferred_reads(&mut self) {
-        for question in std::mem::take(&mut self.reads.deferred) {
-            self.open_read(question);
+        for request in std::mem::take(&mut self.reads.deferred) {
+            self.open_read(request);
         }
     }
 
-    fn answer_read(&mut self, question: Question, index: LogIndex) {
-        let Question { from, incarnation, context } = question;
+    fn answer_read(&mut self, request: ReadRequest, index: LogIndex) {
+        let ReadRequest { from, incarnation, context } = request;
         if from == self.config.id {
             self.reads.answered.push(ReadState { ctx: context, index });
         } else {
@@ -145,7 +145,7 @@ impl Raft {
         let round = quorum::joint_reached(self.configuration.halves(), confirmed_by).min(own_round);
         while let Some(pending) = self.reads.pending.pop_front_if(|pending| pending.round <= round)
         {
-            self.answer_read(pending.question, pending.index);
+            self.answer_read(pending.request, pending.index);
         }
     }
 
@@ -157,8 +157,8 @@ impl Raft {
     ) {
         let asked = self.reads.forwarded.iter().position(|(asked, _)| *asked == context);
         match asked {
-            Some(place) if incarnation == self.config.incarnation => {
-                self.reads.forwarded.remove(place);
+            Some(slot) if incarnation == self.config.incarnation => {
+                self.reads.forwarded.remove(slot);
                 self.reads.answered.push(ReadState { ctx: context, index });
             }
             _ => self.mark(Mark::UnaskedReadAnswer),
@@ -174,12 +174,12 @@ impl Raft {
     }
 
     /// Fails all pending reads, because the leader has changed or is no longer known.
-    pub(super) fn lose_reads(&mut self) {
+    pub(super) fn fail_pending_reads(&mut self) {
         let id = self.config.id;
         let reads = &mut self.reads;
-        let pending = reads.pending.drain(..).map(|pending| pending.question);
-        let own = reads.deferred.drain(..).chain(pending).filter(|question| question.from == id);
-        reads.lost.extend(own.map(|question| question.context));
+        let pending = reads.pending.drain(..).map(|pending| pending.request);
+        let own = reads.deferred.drain(..).chain(pending).filter(|request| request.from == id);
+        reads.lost.extend(own.map(|request| request.context));
         reads.lost.extend(reads.forwarded.drain(..).map(|(context, _)| context));
     }
 }

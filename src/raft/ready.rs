@@ -132,7 +132,7 @@ impl Raft {
             self.log.snapshot_persisted();
         }
         while let Some((_, held)) = self.durability.held.pop_front_if(|(t, _)| *t <= token) {
-            self.let_go(held);
+            self.release_held(held);
         }
         if self.role == Role::Leader {
             self.maybe_commit();
@@ -140,7 +140,7 @@ impl Raft {
         self.campaign_if_wanted();
     }
 
-    fn let_go(&mut self, held: Held) {
+    fn release_held(&mut self, held: Held) {
         match held {
             Held::OwnVote(term) => self.own_vote_persisted(term),
             Held::Send(message) => {
@@ -167,7 +167,7 @@ impl Raft {
         };
         let is_early = mutants::is_on(Mutant::VoteBeforeDurable);
         if token <= self.durability.persisted || is_early {
-            self.let_go(held);
+            self.release_held(held);
         } else {
             self.durability.held.push_back((token, held));
         }
@@ -192,8 +192,8 @@ impl Raft {
     fn take_persist(&mut self) -> Option<Persist> {
         let is_urgent = self.is_hard_state_unhanded();
         let is_commit_wanted = std::mem::take(&mut self.durability.is_commit_wanted);
-        let has_news = self.log.has_unhanded() || self.unhanded_snapshot.is_some();
-        if !is_urgent && !has_news && !is_commit_wanted {
+        let has_updates = self.log.has_unhanded() || self.unhanded_snapshot.is_some();
+        if !is_urgent && !has_updates && !is_commit_wanted {
             return None;
         }
         let token = self.durability.next;

@@ -54,7 +54,7 @@ impl Raft {
     /// Discards the uncommitted entries, for recovery after the other members are permanently lost. Returns their
     /// number.
     pub fn discard_uncommitted(&mut self) -> u64 {
-        assert_eq!(self.role, Role::Follower, "a member that has just been started");
+        assert_eq!(self.role, Role::Follower, "only valid right after startup");
         let (last, commit) = (self.log.last().index, self.log.commit());
         if last > commit {
             self.log.truncate(commit);
@@ -65,14 +65,14 @@ impl Raft {
     /// Marks the whole log as committed. Only valid if this member was the sole voter for all entries after the commit
     /// index.
     pub fn commit_all(&mut self) {
-        assert_eq!(self.role, Role::Follower, "a member that has just been started");
+        assert_eq!(self.role, Role::Follower, "only valid right after startup");
         self.log.commit_to(self.log.last().index);
     }
 
     /// Appends a configuration change and marks it committed without a quorum. This voids Raft's safety guarantees
     /// unless the other members never return.
     pub fn force_conf_change(&mut self, change: &ConfChange) -> LogIndex {
-        assert_eq!(self.role, Role::Follower, "a member that has just been started");
+        assert_eq!(self.role, Role::Follower, "only valid right after startup");
         assert_eq!(self.log.last().index, self.log.commit(), "nothing is uncommitted");
         let index = self.append_entry(EntryKind::ConfChange, change.encode());
         self.uncommitted_bytes = 0;

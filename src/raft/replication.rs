@@ -56,10 +56,10 @@ impl Raft {
             return;
         }
         let round = self.reads.round();
-        for place in 0..self.progress.len() {
-            let progress = &mut self.progress[place];
+        for slot in 0..self.progress.len() {
+            let progress = &mut self.progress[slot];
             let to = progress.id;
-            progress.may_be_nudged |= self.is_heartbeat_due;
+            progress.may_force_append |= self.is_heartbeat_due;
             // Rounds for reads skip learners, which do not count towards the quorum.
             if self.is_heartbeat_due || self.configuration.is_voter(to) {
                 // The follower cannot check a heartbeat's commit index, so cap it at the matched part of its log.
@@ -71,27 +71,27 @@ impl Raft {
     }
 
     pub(super) fn send_appends(&mut self) {
-        for place in 0..self.progress.len() {
-            while self.send_append(place) {}
+        for slot in 0..self.progress.len() {
+            while self.send_append(slot) {}
         }
     }
 
     /// Sends one `Append` to a follower if needed. Returns whether another may be needed.
-    fn send_append(&mut self, place: usize) -> bool {
+    fn send_append(&mut self, slot: usize) -> bool {
         let last = self.log.last().index;
         let commit = self.log.commit();
-        let progress = &mut self.progress[place];
+        let progress = &mut self.progress[slot];
         let is_replicating = match progress.state {
             ProgressState::Snapshot { .. } | ProgressState::Probe { sent: true } => return false,
             ProgressState::Probe { sent: false } => false,
             ProgressState::Replicate => true,
         };
         if is_replicating {
-            let has_news =
-                progress.next <= last || progress.sent_commit < commit || progress.is_nudged;
+            let has_updates =
+                progress.next <= last || progress.sent_commit < commit || progress.needs_append;
             let (count_max, bytes_max) =
                 (self.config.inflight_appends_max, self.config.inflight_bytes_max);
-            if !has_news || progress.inflight.is_full(count_max, bytes_max) {
+            if !has_updates || progress.inflight.is_full(count_max, bytes_max) {
                 return false;
             }
         }
@@ -99,23 +99,23 @@ impl Raft {
         let Some(term) = self.log.term(index) else {
             // The entries are compacted. Send a snapshot, unless the caller can read them back (`read_back.rs`).
             if !self.is_read_back(index) {
-                self.send_snapshot(place);
+                self.send_snapshot(slot);
             }
             return false;
         };
 
         let prev = LogPosition { index, term };
         let entries = self.log.page(progress.next, last, self.config.append_bytes_max);
-        self.send_page(place, prev, entries);
+        self.send_page(slot, prev, entries);
         is_replicating
     }
 
     /// Sends `entries` in one `Append` and updates the follower's progress. The in-flight window must have capacity.
-    pub(super) fn send_page(&mut self, place: usize, prev: LogPosition, entries: Vec<Entry>) {
+    pub(super) fn send_page(&mut self, slot: usize, prev: LogPosition, entries: Vec<Entry>) {
         let commit = self.log.commit();
-        let progress = &mut self.progress[place];
+        let progress = &mut self.progress[slot];
         progress.sent_commit = commit;
-        progress.is_nudged = false;
+        progress.needs_append = false;
         if progress.state != ProgressState::Replicate {
             progress.state = ProgressState::Probe { sent: true };
         } else if let Some(end) = entries.last() {
@@ -132,15 +132,15 @@ impl Raft {
         matched: LogIndex,
     ) -> Result<(), StepError> {
         // Only a leader tracks progress. Check that first, because a former leader's log may be shorter by now.
-        let Some(place) = self.progress.iter().position(|p| p.id == from) else { return Ok(()) };
+        let Some(slot) = self.progress.iter().position(|p| p.id == from) else { return Ok(()) };
         if matched > self.log.last().index {
             return Err(StepError::Malformed { from, what: "it acknowledges what was never sent" });
         }
-        let progress = &mut self.progress[place];
+        let progress = &mut self.progress[slot];
         progress.heard(self.ticks);
-        let is_news = progress.accept(matched);
+        let has_changed = progress.accept(matched);
         let matched = progress.matched;
-        let goes_on = match progress.state {
+        let resumes = match progress.state {
             ProgressState::Replicate => false,
             ProgressState::Probe { .. } => true,
             // Resume if the log can continue from the follower's position, whichever snapshot got it there.
@@ -148,10 +148,10 @@ impl Raft {
                 self.log.term(matched).is_some() || self.is_read_back(matched)
             }
         };
-        if goes_on {
-            self.progress[place].become_replicate();
+        if resumes {
+            self.progress[slot].become_replicate();
         }
-        if is_news {
+        if has_changed {
             self.maybe_commit();
             self.maybe_finish_transfer(from);
         }
@@ -162,8 +162,8 @@ impl Raft {
         let (log, ticks) = (&self.log, self.ticks);
         let Some(progress) = self.progress.iter_mut().find(|p| p.id == from) else { return };
         progress.heard(ticks);
-        let is_news = progress.reject(prev, log.last_possible_match(hint).index);
-        self.mark(if is_news { Mark::AppendRejected } else { Mark::OldRejection });
+        let has_changed = progress.reject(prev, log.last_possible_match(hint).index);
+        self.mark(if has_changed { Mark::AppendRejected } else { Mark::OldRejection });
     }
 
     pub(super) fn handle_heartbeat_response(&mut self, from: NodeId, round: u64) {
@@ -175,9 +175,9 @@ impl Raft {
         progress.confirmed_round = progress.confirmed_round.max(round);
         match progress.state {
             ProgressState::Probe { .. } => progress.state = ProgressState::Probe { sent: false },
-            ProgressState::Replicate if progress.matched < last && progress.may_be_nudged => {
-                progress.may_be_nudged = false;
-                progress.is_nudged = true;
+            ProgressState::Replicate if progress.matched < last && progress.may_force_append => {
+                progress.may_force_append = false;
+                progress.needs_append = true;
                 if progress.inflight.is_full(count_max, bytes_max) {
                     progress.inflight.free_first();
                     self.mark(Mark::FullWindowOpened);

@@ -13,8 +13,8 @@ use super::types::{LogIndex, LogPosition, NodeId};
 impl Raft {
     /// Emits a snapshot message for the current applied index. The caller may stream a newer snapshot if it updates the
     /// message to match.
-    pub(super) fn send_snapshot(&mut self, place: usize) {
-        let progress = &mut self.progress[place];
+    pub(super) fn send_snapshot(&mut self, slot: usize) {
+        let progress = &mut self.progress[slot];
         // Streaming to an inactive member would only waste memory.
         if !progress.is_recently_active {
             return;
@@ -37,7 +37,7 @@ impl Raft {
     /// Reports the actual index of the snapshot being sent to `to`, which may be newer than the message said. Older
     /// entries need not be kept for that follower.
     pub fn snapshot_begun(&mut self, to: NodeId, index: LogIndex) {
-        assert!(index <= self.log.applied(), "a state that is not there yet: {index}");
+        assert!(index <= self.log.applied(), "snapshot index is not applied yet: {index}");
         if let Some(progress) = self.progress_of(to)
             && let ProgressState::Snapshot { index: begun } = &mut progress.state
         {

@@ -14,7 +14,7 @@ impl Raft {
     /// Processes a message from another member. On error, nothing but the term may have changed; see
     /// [`StepError::is_fatal`].
     pub fn step(&mut self, message: Message) -> Result<(), StepError> {
-        self.check_form(&message)?;
+        self.validate(&message)?;
         let Message { from, term, body, .. } = message;
         if let Body::PreVoteRequest { committed, .. }
         | Body::PreVoteResponse { committed, .. }
@@ -24,7 +24,7 @@ impl Raft {
             self.learn_commit(committed);
         }
         if term < self.term {
-            self.answer_lower_term(from, body);
+            self.reject_lower_term(from, body);
             return Ok(());
         }
         if term > self.term && !self.enter_higher_term(from, term, &body) {
@@ -65,7 +65,7 @@ impl Raft {
     }
 
     /// Rejects messages that no correct member sends, so that the handlers need not expect them.
-    fn check_form(&self, message: &Message) -> Result<(), StepError> {
+    fn validate(&self, message: &Message) -> Result<(), StepError> {
         let Message { from, to, term, .. } = *message;
         let malformed = |what| Err(StepError::Malformed { from, what });
         if to != self.config.id {
@@ -112,7 +112,7 @@ impl Raft {
     fn enter_higher_term(&mut self, from: NodeId, term: Term, body: &Body) -> bool {
         match body {
             Body::PreVoteRequest { .. } | Body::VoteRequest { transfer: false, .. }
-                if self.is_loyal() =>
+                if self.has_recent_leader() =>
             {
                 self.mark(Mark::LoyalToLeader);
                 return false;
@@ -129,7 +129,7 @@ impl Raft {
 
     /// Responds to a message from an earlier term if the sender needs to learn the current one: a stale leader, or a
     /// candidate that would otherwise wait forever. Other messages are dropped.
-    fn answer_lower_term(&mut self, from: NodeId, body: Body) {
+    fn reject_lower_term(&mut self, from: NodeId, body: Body) {
         match body {
             Body::Append { prev, .. } => {
                 self.mark(Mark::DeafToOldLeader);

@@ -35,8 +35,8 @@ use bytes::Bytes;
 
 use crate::{
     limits::{BLOCK_BYTES, SEQUENCE_MAX},
-    record::{BodyPlace, RECORD_HEADER_BYTES, Records},
-    sector::{SECTOR_BYTES, bears_stamp, extent_bytes, gather, stamp_of},
+    record::{BodyLocation, RECORD_HEADER_BYTES, Records},
+    sector::{SECTOR_BYTES, extent_bytes, has_stamp, read_data, stamp_of},
     segment::{BatchSeq, SegmentId},
 };
 
@@ -133,7 +133,7 @@ impl BatchHeader {
         };
         let sensible = field(sector, RESERVED)? == [0, 0]
             && (1..=SEQUENCE_MAX).contains(&header.sequence.0)
-            && bears_stamp(sector, &stamp_of(header.sequence))
+            && has_stamp(sector, &stamp_of(header.sequence))
             && header.durable < header.sequence
             && header.preamble_count <= header.record_count;
         sensible.then_some(FirstSector::Sound(header, crc))
@@ -153,13 +153,13 @@ impl BatchHeader {
         if extent.len() != self.extent_bytes() || self.body_crc != body_crc(extent) {
             return None;
         }
-        let body = Bytes::from(gather(extent, BATCH_HEADER_BYTES, self.body_bytes as usize)?);
+        let body = Bytes::from(read_data(extent, BATCH_HEADER_BYTES, self.body_bytes as usize)?);
         Records::new(&body, self.place(0)).are_whole(self.record_count).then_some(body)
     }
 
     /// The location of the body, for a batch that starts at `offset` in its segment.
-    pub(crate) fn place(&self, offset: u64) -> BodyPlace {
-        BodyPlace {
+    pub(crate) fn place(&self, offset: u64) -> BodyLocation {
+        BodyLocation {
             segment: self.segment,
             offset,
             logical: BATCH_HEADER_BYTES,

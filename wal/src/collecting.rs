@@ -7,7 +7,8 @@ use crate::{
     limits::BLOCK_BYTES,
     record::encode_header,
     sector::{
-        SECTOR_BYTES, SECTOR_DATA_BYTES, STAMP_BYTES, disk_offset, extent_bytes, gather, stamp_of,
+        SECTOR_BYTES, SECTOR_DATA_BYTES, STAMP_BYTES, disk_offset, extent_bytes, read_data,
+        stamp_of,
     },
     segment::{BatchSeq, SegmentId},
 };
@@ -76,7 +77,11 @@ impl Collecting {
     }
 
     /// Copies the batch into `blocks`, with the preamble records in front. Also returns the old buffer for reuse.
-    pub(crate) fn behind(self, preambles: &Preambles, blocks: Blocks) -> (Collecting, Blocks) {
+    pub(crate) fn with_preambles(
+        self,
+        preambles: &Preambles,
+        blocks: Blocks,
+    ) -> (Collecting, Blocks) {
         let mut whole = Collecting::new(self.sequence, blocks);
         for preamble in &preambles.0 {
             whole.push_record(
@@ -89,7 +94,7 @@ impl Collecting {
         whole.preamble_count = whole.record_count;
         whole.record_count += self.record_count;
         whole.index_max = self.index_max;
-        let body = gather(self.blocks.as_slice(), BATCH_HEADER_BYTES, self.body_bytes())
+        let body = read_data(self.blocks.as_slice(), BATCH_HEADER_BYTES, self.body_bytes())
             .expect("a batch holds what was pushed into it");
         whole.blocks.grow_to(extent_bytes(whole.logical + body.len()));
         whole.push(&body);
@@ -127,8 +132,8 @@ impl Collecting {
         self.logical += bytes.len();
         let disk = self.blocks.as_mut_slice();
         while !bytes.is_empty() {
-            let room = SECTOR_DATA_BYTES - at % SECTOR_BYTES;
-            let (here, rest) = bytes.split_at(room.min(bytes.len()));
+            let free = SECTOR_DATA_BYTES - at % SECTOR_BYTES;
+            let (here, rest) = bytes.split_at(free.min(bytes.len()));
             disk[at..at + here.len()].copy_from_slice(here);
             at += here.len() + STAMP_BYTES;
             bytes = rest;

@@ -54,7 +54,7 @@ impl RecordRef<'_> {
 
 /// The location of a batch's body, used to compute the positions of its records.
 #[derive(Clone, Copy)]
-pub(crate) struct BodyPlace {
+pub(crate) struct BodyLocation {
     pub segment: SegmentId,
     /// The batch's offset in its segment.
     pub offset: u64,
@@ -67,13 +67,13 @@ pub(crate) struct BodyPlace {
 /// Iterates over the records of a batch body whose checksum has been verified.
 pub(crate) struct Records<'a> {
     body: &'a Bytes,
-    place: BodyPlace,
+    place: BodyLocation,
     at: usize,
     count: u32,
 }
 
 impl<'a> Records<'a> {
-    pub(crate) fn new(body: &'a Bytes, place: BodyPlace) -> Records<'a> {
+    pub(crate) fn new(body: &'a Bytes, place: BodyLocation) -> Records<'a> {
         Records { body, place, at: 0, count: 0 }
     }
 

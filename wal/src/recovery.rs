@@ -13,8 +13,8 @@ use crate::{
     reader::Batch,
     record::RecordRef,
     sector::{
-        SECTOR_BYTES, STAMP_BYTES, bears_stamp, is_blank, is_stale, is_unwritten, stamp_of,
-        until_unwritten,
+        SECTOR_BYTES, STAMP_BYTES, has_stamp, is_blank, is_stale, is_unwritten, stamp_of,
+        trim_unwritten,
     },
     segment::{BatchSeq, Content, Position, SegmentId, SegmentInfo, SegmentSource},
 };
@@ -67,18 +67,18 @@ pub fn recover(
     source: &mut dyn SegmentSource,
     visit: &mut dyn FnMut(RecordRef<'_>),
 ) -> Result<Recovered, RecoverError> {
-    let mut walk = Walk::new(Shelf::list(source)?);
+    let mut scan = Scan::new(SegmentLoader::list(source)?);
     let mut index = 0;
     let mut ended = None;
-    while ended.is_none() && index < walk.shelf.segments.len() {
-        ended = walk.segment(index, 0, visit)?;
+    while ended.is_none() && index < scan.loader.segments.len() {
+        ended = scan.segment(index, 0, visit)?;
         index += 1;
     }
-    Ok(walk.finish(ended))
+    Ok(scan.finish(ended))
 }
 
-pub(crate) struct Walk<'a> {
-    pub(crate) shelf: Shelf<'a>,
+pub(crate) struct Scan<'a> {
+    pub(crate) loader: SegmentLoader<'a>,
     /// The segments scanned so far, each with the offset at which its batches end.
     passed: Vec<(SegmentInfo, u64)>,
     pub(crate) batches: u64,
@@ -95,13 +95,13 @@ pub(crate) struct Walk<'a> {
 }
 
 /// The observations at a position and, if it holds a valid batch, that batch with its header checksum.
-type Look = (Sight, Option<(Batch, u32)>);
+type Observation = (Sight, Option<(Batch, u32)>);
 
-impl<'a> Walk<'a> {
-    pub(crate) fn new(shelf: Shelf<'a>) -> Walk<'a> {
-        let anchored = shelf.segments.first().is_none_or(|&(first, _)| first == SegmentId::FIRST);
-        Walk {
-            shelf,
+impl<'a> Scan<'a> {
+    pub(crate) fn new(loader: SegmentLoader<'a>) -> Scan<'a> {
+        let anchored = loader.segments.first().is_none_or(|&(first, _)| first == SegmentId::FIRST);
+        Scan {
+            loader,
             passed: Vec::new(),
             batches: 0,
             end: None,
@@ -118,7 +118,7 @@ impl<'a> Walk<'a> {
     }
 
     /// After corruption or a gap, stops requiring that the next batch continues the previous one.
-    pub(crate) fn lose_track(&mut self) {
+    pub(crate) fn clear_anchor(&mut self) {
         self.anchored = false;
     }
 
@@ -134,8 +134,8 @@ impl<'a> Walk<'a> {
         mut offset: usize,
         visit: &mut dyn FnMut(RecordRef<'_>),
     ) -> Result<Option<Option<Torn>>, RecoverError> {
-        let bytes = self.shelf.take(index)?;
-        let segment = self.shelf.segments[index].0;
+        let bytes = self.loader.take(index)?;
+        let segment = self.loader.segments[index].0;
         if self.oldest == BatchSeq::NONE
             && let Some((_, header)) = next_header(&bytes, offset, segment)
         {
@@ -143,7 +143,7 @@ impl<'a> Walk<'a> {
         }
         let mut info = SegmentInfo { segment, bytes: bytes.len() as u64, index_max: 0 };
         let ended = loop {
-            let (sight, batch) = self.look(index, &bytes, offset)?;
+            let (sight, batch) = self.observe(index, &bytes, offset)?;
             let case = case_of(&sight);
             if matches!(case.decision, Decision::End | Decision::Cut) {
                 self.end = Some((Position { segment, offset: offset as u64 }, case));
@@ -178,7 +178,12 @@ impl<'a> Walk<'a> {
         Ok(ended)
     }
 
-    fn look(&mut self, index: usize, bytes: &[u8], offset: usize) -> Result<Look, RecoverError> {
+    fn observe(
+        &mut self,
+        index: usize,
+        bytes: &[u8],
+        offset: usize,
+    ) -> Result<Observation, RecoverError> {
         let rest = bytes.get(offset..).unwrap_or_default();
         let due = self.last.next();
         let oldest = match self.oldest {
@@ -193,7 +198,7 @@ impl<'a> Walk<'a> {
             FirstSector::Rotten => Head::Rotten,
             FirstSector::OtherVersion => Head::OtherVersion,
             FirstSector::Sound(header, _) => {
-                let (segment, len) = self.shelf.segments[index];
+                let (segment, len) = self.loader.segments[index];
                 if header.segment != segment
                     || header.segment_bytes() != len
                     || header.extent_bytes() > rest.len()
@@ -223,14 +228,14 @@ impl<'a> Walk<'a> {
                 }
                 sight.after = match is_unwritten(behind, oldest) {
                     false => After::Same,
-                    true if self.shelf.later(index, oldest)?.is_some() => After::Later,
+                    true if self.loader.later(index, oldest)?.is_some() => After::Later,
                     true => After::Nothing,
                 };
             }
             (Head::Blank | Head::Stale | Head::Rotten, _) => {
-                let written = until_unwritten(rest, oldest);
+                let written = trim_unwritten(rest, oldest);
                 sight.sectors = sectors_of(written, &stamp_of(due), oldest);
-                sight.after = match self.shelf.later(index, oldest)? {
+                sight.after = match self.loader.later(index, oldest)? {
                     None => After::Nothing,
                     Some(later) if later == index + 1 && self.is_continued_by(later)? => {
                         After::NextContinues
@@ -245,7 +250,7 @@ impl<'a> Walk<'a> {
 
     /// Whether the segment at `index` starts with the expected next batch.
     fn is_continued_by(&mut self, index: usize) -> Result<bool, RecoverError> {
-        let FirstSector::Sound(header, _) = BatchHeader::examine(&self.shelf.get(index)?) else {
+        let FirstSector::Sound(header, _) = BatchHeader::examine(&self.loader.get(index)?) else {
             return Ok(false);
         };
         Ok(self.anchored && header.sequence == self.last.next() && header.link == self.link)
@@ -256,7 +261,7 @@ impl<'a> Walk<'a> {
         Recovered {
             segments: self.passed.iter().take(used).map(|&(info, _)| info).collect(),
             tail: self.passed.iter().take(used).next_back().map_or(0, |&(_, tail)| tail),
-            blank: self.shelf.segments.into_iter().skip(used).collect(),
+            blank: self.loader.segments.into_iter().skip(used).collect(),
             torn: ended.flatten(),
             last: self.last,
             records: self.records,
@@ -268,7 +273,7 @@ impl<'a> Walk<'a> {
 fn sectors_of(sectors: &[u8], stamp: &[u8; STAMP_BYTES], oldest: BatchSeq) -> Sectors {
     let (mut stamped, mut missing) = (false, false);
     for sector in sectors.chunks(SECTOR_BYTES) {
-        if bears_stamp(sector, stamp) {
+        if has_stamp(sector, stamp) {
             stamped = true;
         } else if is_blank(sector) || is_stale(sector, oldest) {
             missing = true;
@@ -284,7 +289,7 @@ fn sectors_of(sectors: &[u8], stamp: &[u8; STAMP_BYTES], oldest: BatchSeq) -> Se
 }
 
 fn torn(segment: SegmentId, bytes: &[u8], offset: usize, oldest: BatchSeq) -> Torn {
-    let left = until_unwritten(bytes.get(offset..).unwrap_or_default(), oldest);
+    let left = trim_unwritten(bytes.get(offset..).unwrap_or_default(), oldest);
     let bytes = left.len().next_multiple_of(BLOCK_BYTES) as u64;
     Torn { segment, offset: offset as u64, bytes }
 }
@@ -305,29 +310,31 @@ pub(crate) fn next_header(
 }
 
 /// Whether `bytes` is a valid segment size.
-pub(crate) fn is_length(bytes: u64) -> bool {
+pub(crate) fn is_valid_size(bytes: u64) -> bool {
     bytes > 0 && bytes.is_multiple_of(BLOCK_BYTES as u64)
 }
 
 /// The log's segments in order. Each is loaded on first use and dropped once it has been scanned.
-pub(crate) struct Shelf<'a> {
+pub(crate) struct SegmentLoader<'a> {
     source: &'a mut dyn SegmentSource,
     pub(crate) segments: Vec<(SegmentId, u64)>,
     /// Segments that were loaded ahead of the scan.
     ahead: Vec<(usize, Rc<Content>)>,
 }
 
-impl<'a> Shelf<'a> {
+impl<'a> SegmentLoader<'a> {
     /// Lists the segments without checking for gaps or invalid sizes.
-    pub(crate) fn unchecked(source: &'a mut dyn SegmentSource) -> Result<Shelf<'a>, RecoverError> {
+    pub(crate) fn unchecked(
+        source: &'a mut dyn SegmentSource,
+    ) -> Result<SegmentLoader<'a>, RecoverError> {
         let mut segments = source.list().map_err(RecoverError::List)?;
         segments.sort_unstable();
-        Ok(Shelf { source, segments, ahead: Vec::new() })
+        Ok(SegmentLoader { source, segments, ahead: Vec::new() })
     }
 
-    fn list(source: &'a mut dyn SegmentSource) -> Result<Shelf<'a>, RecoverError> {
-        let shelf = Shelf::unchecked(source)?;
-        let segments = &shelf.segments;
+    fn list(source: &'a mut dyn SegmentSource) -> Result<SegmentLoader<'a>, RecoverError> {
+        let loader = SegmentLoader::unchecked(source)?;
+        let segments = &loader.segments;
         for pair in segments.windows(2) {
             let &[(before, _), (found, _)] = pair else { continue };
             if found != before.next() {
@@ -335,11 +342,11 @@ impl<'a> Shelf<'a> {
             }
         }
         for &(segment, bytes) in segments {
-            if !is_length(bytes) {
+            if !is_valid_size(bytes) {
                 return Err(RecoverError::Size { segment, bytes });
             }
         }
-        Ok(shelf)
+        Ok(loader)
     }
 
     fn take(&mut self, index: usize) -> Result<Rc<Content>, RecoverError> {

@@ -48,7 +48,7 @@ pub(crate) fn stamp_of(sequence: BatchSeq) -> [u8; STAMP_BYTES] {
     (u64::from(check_of(sequence.0)) << 48 | sequence.0).to_le_bytes()
 }
 
-pub(crate) fn bears_stamp(sector: &[u8], stamp: &[u8; STAMP_BYTES]) -> bool {
+pub(crate) fn has_stamp(sector: &[u8], stamp: &[u8; STAMP_BYTES]) -> bool {
     sector.get(SECTOR_DATA_BYTES..) == Some(stamp)
 }
 
@@ -67,11 +67,11 @@ pub(crate) fn is_stale(sector: &[u8], oldest: BatchSeq) -> bool {
 
 /// Whether all sectors are zero or stale, so that none was written as part of this segment.
 pub(crate) fn is_unwritten(sectors: &[u8], oldest: BatchSeq) -> bool {
-    until_unwritten(sectors, oldest).is_empty()
+    trim_unwritten(sectors, oldest).is_empty()
 }
 
 /// Trims the trailing sectors that are zero or stale.
-pub(crate) fn until_unwritten(sectors: &[u8], oldest: BatchSeq) -> &[u8] {
+pub(crate) fn trim_unwritten(sectors: &[u8], oldest: BatchSeq) -> &[u8] {
     let last = sectors
         .chunks(SECTOR_BYTES)
         .rposition(|sector| !is_blank(sector) && !is_stale(sector, oldest));
@@ -118,14 +118,14 @@ pub(crate) fn extent_bytes(data_bytes: usize) -> usize {
 }
 
 /// Copies `len` data bytes starting at a logical offset, skipping the stamps. Returns `None` if `sectors` is too short.
-pub(crate) fn gather(sectors: &[u8], mut logical: usize, len: usize) -> Option<Vec<u8>> {
+pub(crate) fn read_data(sectors: &[u8], mut logical: usize, len: usize) -> Option<Vec<u8>> {
     if disk_offset(logical.checked_add(len)?) > sectors.len() {
         return None;
     }
     let mut out = Vec::with_capacity(len);
     while out.len() < len {
-        let room = SECTOR_DATA_BYTES - logical % SECTOR_DATA_BYTES;
-        let take = room.min(len - out.len());
+        let free = SECTOR_DATA_BYTES - logical % SECTOR_DATA_BYTES;
+        let take = free.min(len - out.len());
         let from = disk_offset(logical);
         out.extend_from_slice(sectors.get(from..from + take)?);
         logical += take;
@@ -180,7 +180,7 @@ mod tests {
         }
         assert!(!is_stale(&[0; SECTOR_BYTES], BatchSeq(7)));
         let sectors = [of(7), of(3), [0; SECTOR_BYTES], of(6)].concat();
-        assert_eq!(until_unwritten(&sectors, BatchSeq(7)), of(7));
+        assert_eq!(trim_unwritten(&sectors, BatchSeq(7)), of(7));
         assert!(is_unwritten(&sectors[SECTOR_BYTES..], BatchSeq(7)));
         assert!(!is_unwritten(&sectors[SECTOR_BYTES..], BatchSeq(6)));
     }
@@ -196,10 +196,10 @@ mod tests {
         {
             let expected: Vec<u8> =
                 (from..from + len).map(|logical| (logical % 251) as u8).collect();
-            assert_eq!(gather(&sectors, from, len), Some(expected), "{from}, {len}");
+            assert_eq!(read_data(&sectors, from, len), Some(expected), "{from}, {len}");
         }
-        assert_eq!(gather(&sectors, 0, 2017), None);
-        assert_eq!(gather(&sectors, usize::MAX, 2), None);
+        assert_eq!(read_data(&sectors, 0, 2017), None);
+        assert_eq!(read_data(&sectors, usize::MAX, 2), None);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use crate::{
     cases::Case,
     limits::BLOCK_BYTES,
     record::RecordRef,
-    recovery::{RecoverError, Recovered, Shelf, Walk, is_length, next_header},
+    recovery::{RecoverError, Recovered, Scan, SegmentLoader, is_valid_size, next_header},
     sector::is_unwritten,
     segment::{Position, SegmentId, SegmentSource},
 };
@@ -34,57 +34,57 @@ pub fn verify(
     source: &mut dyn SegmentSource,
     visit: &mut dyn FnMut(RecordRef<'_>),
 ) -> Result<Verified, RecoverError> {
-    let mut walk = Walk::new(Shelf::unchecked(source)?);
-    let segments = walk.shelf.segments.clone();
+    let mut scan = Scan::new(SegmentLoader::unchecked(source)?);
+    let segments = scan.loader.segments.clone();
     let mut findings = Vec::new();
     let mut ended = None;
     let mut before: Option<SegmentId> = None;
     for (index, &(found, bytes)) in segments.iter().enumerate() {
         if let Some(missing) = before.map(SegmentId::next).filter(|missing| *missing != found) {
             findings.push(RecoverError::Missing { missing, found });
-            walk.lose_track();
+            scan.clear_anchor();
         }
         before = Some(found);
-        if !is_length(bytes) {
+        if !is_valid_size(bytes) {
             findings.push(RecoverError::Size { segment: found, bytes });
-            walk.lose_track();
+            scan.clear_anchor();
         } else if ended.is_none() {
-            ended = segment(&mut walk, index, &mut findings, visit);
+            ended = segment(&mut scan, index, &mut findings, visit);
         }
     }
     Ok(Verified {
         findings,
         segments: segments.len() as u64,
         bytes: segments.iter().map(|&(_, bytes)| bytes).sum(),
-        batches: walk.batches,
-        end: walk.end,
-        recovered: walk.finish(ended),
+        batches: scan.batches,
+        end: scan.end,
+        recovered: scan.finish(ended),
     })
 }
 
 /// Scans one segment, recording each corruption and resuming after it.
 fn segment(
-    walk: &mut Walk<'_>,
+    scan: &mut Scan<'_>,
     index: usize,
     findings: &mut Vec<RecoverError>,
     visit: &mut dyn FnMut(RecordRef<'_>),
 ) -> Option<Option<crate::Torn>> {
-    let bytes = match walk.shelf.get(index) {
+    let bytes = match scan.loader.get(index) {
         Ok(bytes) => bytes,
         Err(error) => {
             findings.push(error);
-            walk.lose_track();
+            scan.clear_anchor();
             return None;
         }
     };
     // An unwritten segment after corruption is normal. An unwritten oldest segment is an error.
-    if !findings.is_empty() && !walk.is_anchored() && is_unwritten(&bytes, walk.oldest()) {
+    if !findings.is_empty() && !scan.is_anchored() && is_unwritten(&bytes, scan.oldest()) {
         return None;
     }
-    let id = walk.shelf.segments[index].0;
+    let id = scan.loader.segments[index].0;
     let mut offset = 0;
     loop {
-        match walk.segment(index, offset, visit) {
+        match scan.segment(index, offset, visit) {
             Ok(ended) => return ended,
             Err(error) => {
                 let place = match error {
@@ -92,7 +92,7 @@ fn segment(
                     _ => None,
                 };
                 findings.push(error);
-                walk.lose_track();
+                scan.clear_anchor();
                 (offset, _) = next_header(&bytes, place? as usize + BLOCK_BYTES, id)?;
             }
         }

@@ -82,7 +82,7 @@ pub struct Writer {
     /// The last segment creation failed because the disk was full.
     short_of_space: bool,
     /// Segment creation is paused until `retry_space` is called or a segment is removed.
-    creation_rests: bool,
+    is_creation_paused: bool,
     /// A segment removal has finished since the last failed creation.
     has_freed: bool,
     pool: Vec<Blocks>,
@@ -94,7 +94,7 @@ enum InFlight {
 }
 
 /// Where the oldest queued batch can be written.
-enum Place {
+enum Destination {
     Tail,
     Blank,
     /// The batch must wait for a new segment of at least this many bytes.
@@ -125,7 +125,7 @@ impl Writer {
             create: None,
             remove: None,
             short_of_space: false,
-            creation_rests: false,
+            is_creation_paused: false,
             has_freed: false,
             pool: Vec::new(),
         }
@@ -187,7 +187,7 @@ impl Writer {
     /// before the first is durable, and must report both in order.
     pub fn next_write_ahead(&mut self) -> Option<(OpId, Op)> {
         let follows = matches!((&self.write, &self.ahead), (Some((_, InFlight::Batch(_))), None));
-        if !follows || !matches!(self.place_of_front()?, Place::Tail) {
+        if !follows || !matches!(self.destination_of_front()?, Destination::Tail) {
             return None;
         }
         self.next_batch()
@@ -205,8 +205,8 @@ impl Writer {
             self.short_of_space = false;
         } else {
             let removed = self.remove.take_if(|(id, _)| *id == op);
-            assert!(removed.is_some(), "{op:?} is not out");
-            self.creation_rests = false;
+            assert!(removed.is_some(), "{op:?} is not in flight");
+            self.is_creation_paused = false;
             self.has_freed = true;
         }
         None
@@ -218,13 +218,13 @@ impl Writer {
         let created = self.create.take_if(|(id, ..)| *id == op);
         assert!(created.is_some(), "{op:?} is not a creation");
         self.short_of_space = true;
-        self.creation_rests = true;
+        self.is_creation_paused = true;
         self.has_freed = false;
     }
 
     /// Allows a failed segment creation to be retried, because disk space may be available again.
     pub fn retry_space(&mut self) {
-        self.creation_rests = false;
+        self.is_creation_paused = false;
     }
 
     /// Whether the last segment creation failed because the disk was full. Batches are still written while they fit;
@@ -276,19 +276,19 @@ impl Writer {
     fn next_batch(&mut self) -> Option<(OpId, Op)> {
         // This batch is handed out next, so the preambles set with it apply from now on.
         self.preambles.absorb(&mut self.queue.front_mut()?.preambles);
-        let place = self.place_of_front()?;
-        if let Place::Wait(_) = place {
+        let place = self.destination_of_front()?;
+        if let Destination::Wait(_) = place {
             return None;
         }
         let mut batch = self.queue.pop_front()?;
-        if let Place::Blank = place {
+        if let Destination::Blank = place {
             let (segment, bytes) = self.blank.pop_front()?;
             self.segments.push_back(SegmentInfo { segment, bytes, index_max: 0 });
             self.tail = 0;
             self.tail_is_durable = false;
             let blocks = self.take_blocks();
-            let (whole, left) = batch.behind(&self.preambles, blocks);
-            self.give_back(left);
+            let (whole, left) = batch.with_preambles(&self.preambles, blocks);
+            self.recycle_buffer(left);
             batch = whole;
         }
         let sequence = batch.sequence;
@@ -328,7 +328,7 @@ impl Writer {
                 self.durable = self.durable.next();
                 self.tail_is_durable = true;
                 if let Some(blocks) = data.reclaim() {
-                    self.give_back(blocks);
+                    self.recycle_buffer(blocks);
                 }
                 Some(self.durable)
             }
@@ -339,7 +339,7 @@ impl Writer {
         if self.remove.is_some() {
             return None;
         }
-        let segment = if self.has_useless_blank() {
+        let segment = if self.has_undersized_blank() {
             self.blank.pop_back()?.0
         } else {
             let oldest = self.segments.front()?;
@@ -356,15 +356,15 @@ impl Writer {
     }
 
     fn next_create(&mut self) -> Option<(OpId, Op)> {
-        if self.create.is_some() || self.creation_rests || !self.blank.is_empty() {
+        if self.create.is_some() || self.is_creation_paused || !self.blank.is_empty() {
             return None;
         }
         if self.short_of_space && self.remove.is_some() && !self.has_freed {
             // Wait for the space that this removal frees, but not for later removals, of which there may be many.
             return None;
         }
-        let waiting_bytes = match self.place_of_front() {
-            Some(Place::Wait(bytes)) => bytes,
+        let waiting_bytes = match self.destination_of_front() {
+            Some(Destination::Wait(bytes)) => bytes,
             _ => 0,
         };
         let is_half_full = self.segments.back().is_none_or(|last| self.tail >= last.bytes / 2);
@@ -380,29 +380,29 @@ impl Writer {
     }
 
     /// Where the oldest queued batch can be written, or `None` if the queue is empty.
-    fn place_of_front(&self) -> Option<Place> {
+    fn destination_of_front(&self) -> Option<Destination> {
         let batch = self.queue.front()?;
         let fits_tail = self
             .segments
             .back()
             .is_some_and(|last| self.tail + batch.extent_bytes() as u64 <= last.bytes);
         if fits_tail {
-            return Some(Place::Tail);
+            return Some(Destination::Tail);
         }
         let bytes = batch.extent_bytes_with(&self.preambles) as u64;
         match self.blank.front() {
-            Some(&(_, blank)) if bytes <= blank => Some(Place::Blank),
-            _ => Some(Place::Wait(bytes)),
+            Some(&(_, blank)) if bytes <= blank => Some(Destination::Blank),
+            _ => Some(Destination::Wait(bytes)),
         }
     }
 
     /// Whether the next blank segment is too small for the waiting batch. The blank segments are then removed, newest
     /// first, so that a larger segment can reuse the ID.
-    fn has_useless_blank(&self) -> bool {
+    fn has_undersized_blank(&self) -> bool {
         self.torn.is_none()
             && self.write.is_none()
             && !self.blank.is_empty()
-            && matches!(self.place_of_front(), Some(Place::Wait(_)))
+            && matches!(self.destination_of_front(), Some(Destination::Wait(_)))
     }
 
     fn next_segment(&self) -> SegmentId {
@@ -421,7 +421,7 @@ impl Writer {
     }
 
     /// Returns a buffer to the pool, unless the pool is full or the buffer is unusually large.
-    fn give_back(&mut self, blocks: Blocks) {
+    fn recycle_buffer(&mut self, blocks: Blocks) {
         if self.pool.len() < POOLED_BUFFERS_MAX && blocks.len() <= 4 * self.batch_bytes() {
             self.pool.push(blocks);
         }

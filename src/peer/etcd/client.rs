@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use serde::Deserialize;
 
-use super::http::{Body, Heads, Malformed};
+use super::http::{Body, HeaderParser, Malformed};
 use super::limits::{ANSWER_MS, PAGE_BYTES_MAX, REPORT_MS, SHORT_ANSWER_MS};
 use super::translate;
 use crate::etcd::members;
@@ -24,11 +24,11 @@ use crate::peer::{Hello, PeerError};
 use crate::version::{MIN_CLUSTER_VERSION, VERSION};
 
 /// A header that marks requests sent by ringd. A ringd member that has just replaced an etcd member may receive them.
-pub const OF_RINGD: &str = "X-Ringd";
+pub const RINGD_HEADER: &str = "X-Ringd";
 
 /// The request that is waiting for its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Open {
+enum Pending {
     Renewal {
         context: u64,
         lease: i64,
@@ -55,19 +55,19 @@ enum Open {
 }
 
 #[derive(Debug, Default)]
-pub struct Asks {
-    open: Option<Open>,
+pub struct RequestClient {
+    pending: Option<Pending>,
     /// The time at which `tick` first ran after the request last made progress.
     since_us: Option<u64>,
-    heads: Heads,
+    header_parser: HeaderParser,
     /// Status and body of the response being read.
-    answer: Option<(u16, Body)>,
+    response: Option<(u16, Body)>,
     content: BytesMut,
     /// Messages for the node, derived from the peer's responses.
-    said: Vec<PeerMessage>,
+    for_node: Vec<PeerMessage>,
     report_us: u64,
     /// The snapshot being uploaded is obsolete. Closing the connection is the only way to abort the request.
-    is_spoilt: bool,
+    is_aborted: bool,
 }
 
 /// Information about both ends of the connection that is needed to build a request.
@@ -87,25 +87,25 @@ struct HashKv {
     compact_revision: i64,
 }
 
-impl Asks {
+impl RequestClient {
     /// Whether `put` can accept another message now.
     pub fn takes_more(&self) -> bool {
-        match self.open {
+        match self.pending {
             None => true,
-            Some(Open::State { sent, length, .. }) => sent < length,
+            Some(Pending::State { sent, length, .. }) => sent < length,
             Some(_) => false,
         }
     }
 
     /// Moves the messages derived from the peer's responses to `into`.
     pub fn drain_to(&mut self, into: &mut Vec<PeerMessage>) {
-        into.append(&mut self.said);
+        into.append(&mut self.for_node);
     }
 
     /// Appends the HTTP request for a message to `out`. During a snapshot upload, all but the next chunk is ignored.
     pub fn put(&mut self, hello: &Hello, ends: &Ends, message: &PeerMessage, out: &mut Vec<u8>) {
         use SnapshotMessage::{OfferDatabase, Piece, Received};
-        if let Some(Open::State { transfer, sent, .. }) = &mut self.open {
+        if let Some(Pending::State { transfer, sent, .. }) = &mut self.pending {
             match message {
                 // The offset check skips duplicate chunks.
                 PeerMessage::Snapshot(Piece { transfer: of, offset, data })
@@ -114,11 +114,11 @@ impl Asks {
                     out.extend_from_slice(data);
                     *sent += data.len() as u64;
                     let (transfer, offset) = (*transfer, *sent);
-                    self.said.push(PeerMessage::Snapshot(Received { transfer, offset }));
+                    self.for_node.push(PeerMessage::Snapshot(Received { transfer, offset }));
                     self.since_us = None;
                 }
                 PeerMessage::Snapshot(OfferDatabase { transfer: other, .. }) => {
-                    self.is_spoilt |= other != transfer;
+                    self.is_aborted |= other != transfer;
                 }
                 _ => {}
             }
@@ -128,8 +128,8 @@ impl Asks {
         if let PeerMessage::Promote { token, .. } = message {
             fields.push(("Authorization", token.as_str()));
         }
-        let mut put = |open, method, path: &str, content: &[u8], length| {
-            self.open = Some(open);
+        let mut put = |pending, method, path: &str, content: &[u8], length| {
+            self.pending = Some(pending);
             self.since_us = None;
             put_request(hello, method, path, &fields, length, out);
             out.extend_from_slice(content);
@@ -139,25 +139,25 @@ impl Asks {
                 let (context, lease) = (*context, *lease);
                 let content = LeaseQuestion { id: lease, keys: false }.encode_to_vec();
                 let length = content.len() as u64;
-                put(Open::Renewal { context, lease }, "POST", "/leases", &content, length);
+                put(Pending::Renewal { context, lease }, "POST", "/leases", &content, length);
             }
             PeerMessage::LeaseTimeToLive { context, lease } => {
                 let (context, lease) = (*context, *lease);
                 let inner = LeaseQuestion { id: lease, keys: false }.encode_to_vec().into();
                 let content = LeaseInternal { inner }.encode_to_vec();
                 let length = content.len() as u64;
-                let open = Open::TimeToLive { context, lease };
-                put(open, "POST", "/leases/internal", &content, length);
+                let pending = Pending::TimeToLive { context, lease };
+                put(pending, "POST", "/leases/internal", &content, length);
             }
             PeerMessage::HashKv { context, revision } => {
                 let content = format!("{{\"revision\":{revision}}}");
                 let length = content.len() as u64;
-                let open = Open::Hash { context: *context, revision: *revision };
-                put(open, "GET", "/members/hashkv", content.as_bytes(), length);
+                let pending = Pending::Hash { context: *context, revision: *revision };
+                put(pending, "GET", "/members/hashkv", content.as_bytes(), length);
             }
             PeerMessage::Promote { id, attempt, member, .. } => {
-                let open = Open::Promotion { id: *id, attempt: *attempt };
-                put(open, "POST", &format!("/members/promote/{member}"), &[], 0);
+                let pending = Pending::Promotion { id: *id, attempt: *attempt };
+                put(pending, "POST", &format!("/members/promote/{member}"), &[], 0);
             }
             PeerMessage::Snapshot(OfferDatabase {
                 transfer,
@@ -188,69 +188,70 @@ impl Asks {
                 let head = [&(message.len() as u64).to_be_bytes()[..], &message].concat();
                 let all = head.len() as u64 + length;
                 let (transfer, length) = (*transfer, *length);
-                let open = Open::State { transfer, sent: 0, length };
-                put(open, "POST", "/raft/snapshot", &head, all);
-                self.said.push(PeerMessage::Snapshot(Received { transfer, offset: 0 }));
+                let pending = Pending::State { transfer, sent: 0, length };
+                put(pending, "POST", "/raft/snapshot", &head, all);
+                self.for_node.push(PeerMessage::Snapshot(Received { transfer, offset: 0 }));
             }
             _ => {
                 let send = |release| translate::send(hello.from, hello.to, release, message);
                 if let Some(content) = ends.release.and_then(send).map(|sent| sent.encode_to_vec())
                 {
-                    put(Open::Message, "POST", "/raft", &content, content.len() as u64);
+                    put(Pending::Message, "POST", "/raft", &content, content.len() as u64);
                 }
             }
         }
     }
 
     /// Processes bytes received from the peer. After an error the connection must be closed.
-    pub fn receive(&mut self, piece: Bytes) -> Result<(), PeerError> {
-        let mut input = piece;
+    pub fn receive(&mut self, chunk: Bytes) -> Result<(), PeerError> {
+        let mut input = chunk;
         while !input.is_empty() {
-            if self.answer.is_none() {
-                let Some(answer) = self.heads.answer(&mut input).map_err(malformed)? else {
+            if self.response.is_none() {
+                let Some(response) = self.header_parser.response(&mut input).map_err(malformed)?
+                else {
                     return Ok(());
                 };
-                let is_empty = answer.status == 204;
-                let body = Body::of(&answer.fields, !is_empty).map_err(malformed)?;
-                self.answer = Some((answer.status, body));
+                let is_empty = response.status == 204;
+                let body = Body::of(&response.fields, !is_empty).map_err(malformed)?;
+                self.response = Some((response.status, body));
             }
-            let Some((status, body)) = &mut self.answer else { return Ok(()) };
-            while let Some(piece) = body.next(&mut input).map_err(malformed)? {
-                if self.content.len() + piece.len() > PAGE_BYTES_MAX {
+            let Some((status, body)) = &mut self.response else { return Ok(()) };
+            while let Some(chunk) = body.next(&mut input).map_err(malformed)? {
+                if self.content.len() + chunk.len() > PAGE_BYTES_MAX {
                     return Err(malformed(Malformed));
                 }
-                self.content.extend_from_slice(&piece);
+                self.content.extend_from_slice(&chunk);
             }
             if !body.is_over() {
                 return Ok(());
             }
             let status = *status;
-            self.answer = None;
+            self.response = None;
             let content = self.content.split().freeze();
-            let open = self.open.take().ok_or(PeerError::Ended)?;
-            self.conclude(open, status, content);
+            let pending = self.pending.take().ok_or(PeerError::Ended)?;
+            self.complete(pending, status, content);
         }
         Ok(())
     }
 
-    fn conclude(&mut self, open: Open, status: u16, content: Bytes) {
+    fn complete(&mut self, pending: Pending, status: u16, content: Bytes) {
         let lease_state = |content| match status {
             200 => LeaseState::decode(content).ok(),
             // The lease does not exist. This result is final.
             404 => Some(LeaseState { ttl: -1, granted: -1, ..LeaseState::default() }),
             _ => None,
         };
-        let message = match open {
-            Open::Renewal { context, lease } => lease_state(content)
+        let message = match pending {
+            Pending::Renewal { context, lease } => lease_state(content)
                 .map(|state| PeerMessage::LeaseRenewed { context, lease, ttl_s: state.ttl.max(0) }),
-            Open::TimeToLive { context, lease } => {
+            Pending::TimeToLive { context, lease } => {
                 let inner = LeaseInternal::decode(content).map(|internal| internal.inner);
                 lease_state(inner.unwrap_or_default()).map(|state| {
                     let (granted_s, remaining_s) = (state.granted, state.ttl);
                     PeerMessage::LeaseTimeToLiveIs { context, lease, granted_s, remaining_s }
                 })
             }
-            Open::Hash { context, revision } => {
+            Pending::Hash { context, revision } => {
                 let found = serde_json::from_slice::<HashKv>(&content).ok();
                 found.filter(|_| status == 200).map(|found| PeerMessage::HashKvIs {
                     context,
@@ -263,10 +264,10 @@ impl Asks {
                     users_hash: 0,
                 })
             }
-            Open::Message => None,
+            Pending::Message => None,
             // The node learns of success when it applies the entry.
-            Open::Promotion { .. } if status == 200 => None,
-            Open::Promotion { id, attempt } => {
+            Pending::Promotion { .. } if status == 200 => None,
+            Pending::Promotion { id, attempt } => {
                 let refusal = match status {
                     404 => Refusal::NoMember,
                     412 if content.starts_with(b"membership:") => Refusal::NoLearner,
@@ -275,43 +276,43 @@ impl Asks {
                 };
                 Some(PeerMessage::Refused { id, attempt, refusal })
             }
-            Open::State { transfer, sent, length } => {
-                let is_taken = status == 204 && sent == length;
-                Some(PeerMessage::Snapshot(match is_taken {
+            Pending::State { transfer, sent, length } => {
+                let is_accepted = status == 204 && sent == length;
+                Some(PeerMessage::Snapshot(match is_accepted {
                     true => SnapshotMessage::Complete { transfer },
                     false => SnapshotMessage::Over { transfer },
                 }))
             }
         };
-        self.said.extend(message);
+        self.for_node.extend(message);
     }
 
     /// Resets the state after the connection has closed, and reports an unfinished snapshot transfer as aborted.
     pub fn fail(&mut self) {
-        if let Some(Open::State { transfer, .. }) = self.open {
-            self.said.push(PeerMessage::Snapshot(SnapshotMessage::Over { transfer }));
+        if let Some(Pending::State { transfer, .. }) = self.pending {
+            self.for_node.push(PeerMessage::Snapshot(SnapshotMessage::Over { transfer }));
         }
-        let said = std::mem::take(&mut self.said);
-        *self = Asks { said, ..Asks::default() };
+        let for_node = std::mem::take(&mut self.for_node);
+        *self = RequestClient { for_node, ..RequestClient::default() };
     }
 
     /// Checks the pending request for a timeout. After an error the connection must be closed.
     pub fn tick(&mut self, now_us: u64) -> Result<(), PeerError> {
-        let Some(open) = self.open else { return Ok(()) };
+        let Some(pending) = self.pending else { return Ok(()) };
         let since_us = *self.since_us.get_or_insert(now_us);
         let silent_ms = now_us.saturating_sub(since_us) / 1000;
-        let is_long = matches!(open, Open::State { .. } | Open::Hash { .. });
-        if self.is_spoilt || silent_ms >= if is_long { ANSWER_MS } else { SHORT_ANSWER_MS } {
+        let is_long = matches!(pending, Pending::State { .. } | Pending::Hash { .. });
+        if self.is_aborted || silent_ms >= if is_long { ANSWER_MS } else { SHORT_ANSWER_MS } {
             return Err(PeerError::Silent(silent_ms));
         }
-        if let Open::State { transfer, sent, length } = open
+        if let Pending::State { transfer, sent, length } = pending
             && sent == length
             && self.report_us <= now_us
         {
             // The peer is writing the snapshot to disk. Tell the node that the transfer is still alive.
             self.report_us = now_us + REPORT_MS * 1000;
             let waits = SnapshotMessage::Received { transfer, offset: sent };
-            self.said.push(PeerMessage::Snapshot(waits));
+            self.for_node.push(PeerMessage::Snapshot(waits));
         }
         Ok(())
     }
@@ -333,7 +334,7 @@ pub fn put_request(
         "{method} {path} HTTP/1.1\r\nHost: {to:x}\r\nX-Server-From: {from:x}\r\n\
          X-Server-Version: {VERSION}\r\nX-Min-Cluster-Version: {MIN_CLUSTER_VERSION}\r\n\
          X-Etcd-Cluster-ID: {cluster:x}\r\nX-Raft-To: {to:x}\r\n\
-         {OF_RINGD}: 1\r\nContent-Type: application/octet-stream\r\nContent-Length: {length}\r\n",
+         {RINGD_HEADER}: 1\r\nContent-Type: application/octet-stream\r\nContent-Length: {length}\r\n",
         from = from.0,
         to = to.0,
     );

@@ -3,8 +3,8 @@
 
 use bytes::Bytes;
 
-use super::client::{Asks, put_request};
-use super::http::{Body, Heads, Malformed};
+use super::client::{RequestClient, put_request};
+use super::http::{Body, HeaderParser, Malformed};
 use super::served;
 use super::stream::{Reader, Stream};
 use super::translate;
@@ -15,18 +15,18 @@ use crate::peer::{Hello, PeerError, Refusal};
 pub struct Dialled {
     /// `None` if the connection is used for requests.
     stream: Option<Stream>,
-    pub asks: Asks,
+    pub asks: RequestClient,
     /// The peer's major and minor version. etcd reports them even when it rejects a stream.
     pub release: Option<(u16, u16)>,
-    heads: Heads,
+    header_parser: HeaderParser,
     /// Set once the peer has accepted the stream.
     open: Option<(Body, Reader)>,
 }
 
 impl Dialled {
     pub fn new(lane: Class) -> Dialled {
-        let (stream, asks) = (Stream::of(lane), Asks::default());
-        Dialled { stream, asks, release: None, heads: Heads::default(), open: None }
+        let (stream, asks) = (Stream::of(lane), RequestClient::default());
+        Dialled { stream, asks, release: None, header_parser: HeaderParser::default(), open: None }
     }
 
     pub fn is_stream(&self) -> bool {
@@ -53,20 +53,20 @@ impl Dialled {
     pub fn receive(
         &mut self,
         hello: &Hello,
-        piece: Bytes,
+        chunk: Bytes,
         into: &mut Vec<PeerMessage>,
     ) -> Result<(), PeerError> {
-        let Some(stream) = self.stream else { return self.asks.receive(piece) };
-        let mut input = piece;
+        let Some(stream) = self.stream else { return self.asks.receive(chunk) };
+        let mut input = chunk;
         if self.open.is_none() {
-            let Some(answer) = self.heads.answer(&mut input).map_err(malformed)? else {
+            let Some(response) = self.header_parser.response(&mut input).map_err(malformed)? else {
                 return Ok(());
             };
-            self.release = served::release(&answer.fields);
-            match answer.status {
+            self.release = served::release(&response.fields);
+            match response.status {
                 200 => {}
                 410 => return Err(PeerError::Refused(Refusal::Removed)),
-                412 if let Some(theirs) = answer.fields.id("X-Etcd-Cluster-ID")
+                412 if let Some(theirs) = response.fields.id("X-Etcd-Cluster-ID")
                     && theirs != hello.cluster =>
                 {
                     return Err(PeerError::Refused(Refusal::Cluster(theirs)));
@@ -74,8 +74,8 @@ impl Dialled {
                 status => return Err(PeerError::Status(status)),
             }
             let release = self.release.ok_or(malformed(Malformed))?;
-            into.extend(served::introduce(release, &answer.fields));
-            let body = Body::of(&answer.fields, true).map_err(malformed)?;
+            into.extend(served::version_messages(release, &response.fields));
+            let body = Body::of(&response.fields, true).map_err(malformed)?;
             self.open = Some((body, Reader::new(stream)));
         }
         let Some((body, reader)) = &mut self.open else { return Ok(()) };

@@ -13,24 +13,24 @@ pub struct Malformed;
 pub struct Request {
     pub method: String,
     pub path: String,
-    pub fields: Fields,
+    pub fields: Headers,
 }
 
 /// The status and headers of an HTTP response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct Response {
     pub status: u16,
-    pub fields: Fields,
+    pub fields: Headers,
 }
 
 /// Header fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Fields(Vec<(String, String)>);
+pub struct Headers(Vec<(String, String)>);
 
-impl Fields {
-    fn of(fields: &[httparse::Header<'_>]) -> Fields {
+impl Headers {
+    fn of(fields: &[httparse::Header<'_>]) -> Headers {
         let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
-        Fields(fields.iter().map(|field| (field.name.to_owned(), text(field.value))).collect())
+        Headers(fields.iter().map(|field| (field.name.to_owned(), text(field.value))).collect())
     }
 
     pub fn get(&self, name: &str) -> Option<&str> {
@@ -46,11 +46,11 @@ impl Fields {
 
 /// Buffers HTTP headers, which may arrive in several chunks, until they are complete.
 #[derive(Debug, Default)]
-pub struct Heads {
-    gathered: BytesMut,
+pub struct HeaderParser {
+    buffered: BytesMut,
 }
 
-impl Heads {
+impl HeaderParser {
     /// Parses the next request's headers, or returns `None` if they are incomplete. Later bytes stay in `input`.
     pub fn request(&mut self, input: &mut Bytes) -> Result<Option<Request>, Malformed> {
         self.next(input, |bytes| {
@@ -59,20 +59,20 @@ impl Heads {
             let parsed = head.parse(bytes).map_err(|_| Malformed)?;
             let httparse::Status::Complete(length) = parsed else { return Ok(None) };
             let (method, path) = (head.method.ok_or(Malformed)?, head.path.ok_or(Malformed)?);
-            let fields = Fields::of(head.headers);
+            let fields = Headers::of(head.headers);
             Ok(Some((Request { method: method.to_owned(), path: path.to_owned(), fields }, length)))
         })
     }
 
     /// Parses the next response's headers, or returns `None` if they are incomplete. Later bytes stay in `input`.
-    pub fn answer(&mut self, input: &mut Bytes) -> Result<Option<Answer>, Malformed> {
+    pub fn response(&mut self, input: &mut Bytes) -> Result<Option<Response>, Malformed> {
         self.next(input, |bytes| {
             let mut fields = [httparse::EMPTY_HEADER; FIELDS_MAX];
             let mut head = httparse::Response::new(&mut fields);
             let parsed = head.parse(bytes).map_err(|_| Malformed)?;
             let httparse::Status::Complete(length) = parsed else { return Ok(None) };
             let status = head.code.ok_or(Malformed)?;
-            Ok(Some((Answer { status, fields: Fields::of(head.headers) }, length)))
+            Ok(Some((Response { status, fields: Headers::of(head.headers) }, length)))
         })
     }
 
@@ -81,18 +81,18 @@ impl Heads {
         input: &mut Bytes,
         parse: impl Fn(&[u8]) -> Result<Option<(T, usize)>, Malformed>,
     ) -> Result<Option<T>, Malformed> {
-        let before = self.gathered.len();
-        let room = (HEAD_BYTES_MAX - before).min(input.len());
-        self.gathered.extend_from_slice(&input[..room]);
-        match parse(&self.gathered)? {
+        let before = self.buffered.len();
+        let take = (HEAD_BYTES_MAX - before).min(input.len());
+        self.buffered.extend_from_slice(&input[..take]);
+        match parse(&self.buffered)? {
             Some((head, length)) => {
                 // The headers were incomplete before, so they must end in this chunk.
                 let of_input = length.checked_sub(before).ok_or(Malformed)?;
                 *input = input.split_off(of_input);
-                self.gathered.clear();
+                self.buffered.clear();
                 Ok(Some(head))
             }
-            None if self.gathered.len() == HEAD_BYTES_MAX => Err(Malformed),
+            None if self.buffered.len() == HEAD_BYTES_MAX => Err(Malformed),
             None => {
                 input.clear();
                 Ok(None)
@@ -108,17 +108,17 @@ pub enum Body {
     Length(u64),
     Chunks(Chunks),
     /// The body extends until the connection closes.
-    Endless,
+    UntilClose,
 }
 
 #[derive(Debug)]
 pub struct Chunks {
-    at: At,
+    state: ChunkState,
     line: Vec<u8>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum At {
+enum ChunkState {
     /// Reading the line with the chunk size.
     Length,
     Data(u64),
@@ -130,15 +130,15 @@ enum At {
 
 impl Body {
     /// Creates the body reader that these headers call for.
-    pub fn of(fields: &Fields, is_answer: bool) -> Result<Body, Malformed> {
+    pub fn of(fields: &Headers, is_response: bool) -> Result<Body, Malformed> {
         if let Some(coding) = fields.get("Transfer-Encoding") {
             let is_known = coding.eq_ignore_ascii_case("chunked");
-            let chunks = Chunks { at: At::Length, line: Vec::new() };
+            let chunks = Chunks { state: ChunkState::Length, line: Vec::new() };
             return if is_known { Ok(Body::Chunks(chunks)) } else { Err(Malformed) };
         }
         match fields.get("Content-Length") {
             Some(length) => length.parse().map(Body::Length).map_err(|_| Malformed),
-            None if is_answer => Ok(Body::Endless),
+            None if is_response => Ok(Body::UntilClose),
             None => Ok(Body::Length(0)),
         }
     }
@@ -146,17 +146,17 @@ impl Body {
     pub fn is_over(&self) -> bool {
         match self {
             Body::Length(left) => *left == 0,
-            Body::Chunks(chunks) => chunks.at == At::End,
-            Body::Endless => false,
+            Body::Chunks(chunks) => chunks.state == ChunkState::End,
+            Body::UntilClose => false,
         }
     }
 
     /// Returns the next chunk of content, or `None` if the input is exhausted or the body has ended.
     pub fn next(&mut self, input: &mut Bytes) -> Result<Option<Bytes>, Malformed> {
-        let some = |piece: Bytes| (!piece.is_empty()).then_some(piece);
+        let some = |chunk: Bytes| (!chunk.is_empty()).then_some(chunk);
         match self {
             Body::Length(left) => Ok(some(take_up_to(input, left))),
-            Body::Endless => Ok(some(std::mem::take(input))),
+            Body::UntilClose => Ok(some(std::mem::take(input))),
             Body::Chunks(chunks) => chunks.next(input),
         }
     }
@@ -170,26 +170,26 @@ fn take_up_to(input: &mut Bytes, left: &mut u64) -> Bytes {
 
 impl Chunks {
     fn next(&mut self, input: &mut Bytes) -> Result<Option<Bytes>, Malformed> {
-        while self.at != At::End && !input.is_empty() {
-            if let At::Data(left) = &mut self.at {
-                let piece = take_up_to(input, left);
+        while self.state != ChunkState::End && !input.is_empty() {
+            if let ChunkState::Data(left) = &mut self.state {
+                let chunk = take_up_to(input, left);
                 if *left == 0 {
-                    self.at = At::DataEnd;
+                    self.state = ChunkState::DataEnd;
                 }
-                return Ok(Some(piece));
+                return Ok(Some(chunk));
             }
             if !self.take_line(input)? {
                 return Ok(None);
             }
             let line = std::mem::take(&mut self.line);
-            self.at = match self.at {
-                At::Length => match length_of(&line)? {
-                    0 => At::Trailer,
-                    length => At::Data(length),
+            self.state = match self.state {
+                ChunkState::Length => match length_of(&line)? {
+                    0 => ChunkState::Trailer,
+                    length => ChunkState::Data(length),
                 },
-                At::DataEnd if line.is_empty() => At::Length,
-                At::Trailer if line.is_empty() => At::End,
-                At::Trailer => At::Trailer,
+                ChunkState::DataEnd if line.is_empty() => ChunkState::Length,
+                ChunkState::Trailer if line.is_empty() => ChunkState::End,
+                ChunkState::Trailer => ChunkState::Trailer,
                 _ => return Err(Malformed),
             };
         }
@@ -199,11 +199,11 @@ impl Chunks {
     /// Moves input into `self.line`. Returns true once it holds a complete line, without the line ending.
     fn take_line(&mut self, input: &mut Bytes) -> Result<bool, Malformed> {
         let end = input.iter().position(|byte| *byte == b'\n');
-        let piece = input.split_to(end.map_or(input.len(), |end| end + 1));
-        if self.line.len() + piece.len() > CHUNK_LINE_BYTES_MAX {
+        let chunk = input.split_to(end.map_or(input.len(), |end| end + 1));
+        if self.line.len() + chunk.len() > CHUNK_LINE_BYTES_MAX {
             return Err(Malformed);
         }
-        self.line.extend_from_slice(&piece);
+        self.line.extend_from_slice(&chunk);
         if end.is_none() {
             return Ok(false);
         }

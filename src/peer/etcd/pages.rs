@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::http::{Body, Fields, Heads, Malformed};
+use super::http::{Body, HeaderParser, Headers, Malformed};
 use super::limits::PAGE_BYTES_MAX;
 use crate::membership::{Cluster, Member};
 use crate::peer::Roster;
@@ -75,8 +75,8 @@ fn date_of(wall_ms: u64) -> String {
 /// Fetches the member list from an etcd member.
 #[derive(Debug, Default)]
 pub struct MembersQuery {
-    heads: Heads,
-    body: Option<(Fields, Body)>,
+    header_parser: HeaderParser,
+    body: Option<(Headers, Body)>,
     content: BytesMut,
 }
 
@@ -85,26 +85,26 @@ impl MembersQuery {
         b"GET /members HTTP/1.1\r\nHost: member\r\nConnection: close\r\n\r\n";
 
     /// Processes response bytes. Returns the cluster ID and the members once the response is complete.
-    pub fn receive(&mut self, piece: Bytes) -> Result<Option<(u64, Vec<Member>)>, Malformed> {
-        let mut input = piece;
+    pub fn receive(&mut self, chunk: Bytes) -> Result<Option<(u64, Vec<Member>)>, Malformed> {
+        let mut input = chunk;
         if self.body.is_none() {
-            let Some(answer) = self.heads.answer(&mut input)? else { return Ok(None) };
-            if answer.status != 200 {
+            let Some(response) = self.header_parser.response(&mut input)? else { return Ok(None) };
+            if response.status != 200 {
                 return Err(Malformed);
             }
-            let body = Body::of(&answer.fields, true)?;
-            self.body = Some((answer.fields, body));
+            let body = Body::of(&response.fields, true)?;
+            self.body = Some((response.fields, body));
         }
         let Some((fields, body)) = &mut self.body else { return Ok(None) };
-        while let Some(piece) = body.next(&mut input)? {
-            if self.content.len() + piece.len() > PAGE_BYTES_MAX {
+        while let Some(chunk) = body.next(&mut input)? {
+            if self.content.len() + chunk.len() > PAGE_BYTES_MAX {
                 return Err(Malformed);
             }
-            self.content.extend_from_slice(&piece);
+            self.content.extend_from_slice(&chunk);
         }
         // Without a declared length, the body is complete once it ends like a JSON list.
         let is_list =
-            matches!(body, Body::Endless) && self.content.trim_ascii_end().ends_with(b"]");
+            matches!(body, Body::UntilClose) && self.content.trim_ascii_end().ends_with(b"]");
         if !body.is_over() && !is_list {
             return Ok(None);
         }

@@ -28,7 +28,7 @@ pub type KeysOf<'a> = &'a dyn Fn(i64) -> Option<Vec<Vec<u8>>>;
 
 /// A peer request that is waiting for the node's response.
 #[derive(Debug)]
-pub struct Question {
+pub struct PendingRequest {
     kind: Kind,
     context: u64,
     /// The time at which `tick` first saw this request.
@@ -56,10 +56,10 @@ pub fn read(
     number: u64,
     content: Bytes,
     roster: Roster<'_>,
-) -> Option<Result<(Question, PeerMessage), Page>> {
+) -> Option<Result<(PendingRequest, PeerMessage), Page>> {
     let (told, cluster) = (roster.told, roster.cluster);
     let context = number << CONNECTION_BITS | told.connection;
-    let question = |kind, message| Ok((Question { kind, context, since_us: None }, message));
+    let pending = |kind, message| Ok((PendingRequest { kind, context, since_us: None }, message));
     let unreadable = || Err(pages::text(400, "error unmarshalling request"));
     let of_lease = |content: Bytes| match LeaseQuestion::decode(content) {
         _ if !told.leads => Err(pages::text(400, "not a primary lessor")),
@@ -68,12 +68,12 @@ pub fn read(
     };
     Some(match (request.method.as_str(), request.path.as_str()) {
         ("POST", "/leases") => of_lease(content).and_then(|LeaseQuestion { id: lease, .. }| {
-            question(Kind::Renewal, PeerMessage::LeaseRenew { context, lease })
+            pending(Kind::Renewal, PeerMessage::LeaseRenew { context, lease })
         }),
         ("POST", "/leases/internal") => match LeaseInternal::decode(content) {
             Ok(internal) => {
                 of_lease(internal.inner).and_then(|LeaseQuestion { id: lease, keys }| {
-                    question(
+                    pending(
                         Kind::TimeToLive { keys },
                         PeerMessage::LeaseTimeToLive { context, lease },
                     )
@@ -92,7 +92,7 @@ pub fn read(
                 (_, Some(HashRequest { revision })) => {
                     let revision = if revision == 0 { told.revision } else { revision };
                     let kind = Kind::Hash { revision: told.revision };
-                    question(kind, PeerMessage::HashKv { context, revision })
+                    pending(kind, PeerMessage::HashKv { context, revision })
                 }
             }
         }
@@ -100,7 +100,7 @@ pub fn read(
             let id = path.strip_prefix("/members/promote/")?;
             let Ok(id) = id.parse() else { return Some(unreadable()) };
             promotion(id, cluster, context)
-                .and_then(|message| question(Kind::Promotion { id }, message))
+                .and_then(|message| pending(Kind::Promotion { id }, message))
         }
         _ => return None,
     })
@@ -134,9 +134,9 @@ fn context_of(message: &PeerMessage) -> Option<u64> {
     }
 }
 
-impl Question {
+impl PendingRequest {
     /// Builds the HTTP response, if `message` is the node's response to this request.
-    pub fn answer(&self, message: &PeerMessage, keys_of: KeysOf<'_>) -> Option<Page> {
+    pub fn response(&self, message: &PeerMessage, keys_of: KeysOf<'_>) -> Option<Page> {
         if context_of(message) != Some(self.context) {
             return None;
         }

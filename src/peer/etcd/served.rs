@@ -6,15 +6,15 @@ use std::fmt::Write as _;
 
 use bytes::{Bytes, BytesMut};
 
-use super::client::OF_RINGD;
+use super::client::RINGD_HEADER;
 use super::decode;
-use super::http::{Body, Fields, Heads, Malformed, Request};
+use super::http::{Body, HeaderParser, Headers, Malformed, Request};
 use super::limits::{
     ANSWER_MS, HEARTBEAT_MS, IDLE_MS, MESSAGE_BYTES_MAX, PAGE_BYTES_MAX, QUESTION_BYTES_MAX,
     STATE_HEAD_BYTES_MAX,
 };
 use super::pages::{self, Page};
-use super::requests::{self, KeysOf, Question};
+use super::requests::{self, KeysOf, PendingRequest};
 use super::stream::Stream;
 use super::translate;
 use crate::etcd::members;
@@ -29,7 +29,7 @@ use crate::version::{MIN_CLUSTER_VERSION, VERSION, minor_of};
 
 #[derive(Debug, Default)]
 pub struct Served {
-    heads: Heads,
+    header_parser: HeaderParser,
     stage: Stage,
     /// The number of fully read requests.
     requests: u64,
@@ -65,9 +65,9 @@ enum Stage {
         of: Option<Box<StateOf>>,
     },
     /// Waiting for the node to accept or reject the snapshot.
-    Judged,
+    AwaitingSnapshotResult,
     /// Waiting for the node's response to a request.
-    Asked(Question),
+    AwaitingNode(PendingRequest),
     /// The connection closes once its output is sent.
     Over,
 }
@@ -77,20 +77,20 @@ impl Served {
     /// connection must be closed.
     pub fn receive(
         &mut self,
-        piece: Bytes,
+        chunk: Bytes,
         roster: Roster<'_>,
         out: &mut Vec<u8>,
         into: &mut Vec<Arrived>,
     ) -> Result<(), PeerError> {
-        let mut input = piece;
+        let mut input = chunk;
         self.cluster = roster.cluster.id;
         loop {
             match &mut self.stage {
                 Stage::Idle if self.is_last => return Ok(()),
                 Stage::Idle => {
-                    let request = self.heads.request(&mut input).map_err(malformed)?;
+                    let request = self.header_parser.request(&mut input).map_err(malformed)?;
                     let Some(request) = request else { return Ok(()) };
-                    if request.fields.get(OF_RINGD).is_some() {
+                    if request.fields.get(RINGD_HEADER).is_some() {
                         // The sender is a ringd member. Closing makes it reconnect with ringd's protocol.
                         self.stage = Stage::Over;
                         return Ok(());
@@ -123,11 +123,11 @@ impl Served {
                     self.stage = Stage::Body { request, body, content: BytesMut::new(), bytes_max };
                 }
                 Stage::Body { body, content, bytes_max, .. } => {
-                    while let Some(piece) = body.next(&mut input).map_err(malformed)? {
-                        if content.len() + piece.len() > *bytes_max {
+                    while let Some(chunk) = body.next(&mut input).map_err(malformed)? {
+                        if content.len() + chunk.len() > *bytes_max {
                             return Err(PeerError::Frame("it is too long"));
                         }
-                        content.extend_from_slice(&piece);
+                        content.extend_from_slice(&chunk);
                     }
                     if !body.is_over() {
                         return Ok(());
@@ -138,20 +138,20 @@ impl Served {
                         let number = self.requests;
                         self.requests += 1;
                         match requests::read(&request, number, content.clone(), roster) {
-                            Some(Ok((question, message))) => {
-                                self.stage = Stage::Asked(question);
+                            Some(Ok((pending, message))) => {
+                                self.stage = Stage::AwaitingNode(pending);
                                 into.push(Arrived::Question(message));
                             }
                             Some(Err(page)) => put_page(page, roster.cluster.id, out),
                             None => {
-                                let page = self.answer(&request, content, roster, into);
+                                let page = self.response(&request, content, roster, into);
                                 put_page(page, roster.cluster.id, out);
                             }
                         }
                     }
                 }
                 Stage::State { body, head, of } => {
-                    let Some(mut piece) = body.next(&mut input).map_err(malformed)? else {
+                    let Some(mut chunk) = body.next(&mut input).map_err(malformed)? else {
                         if !body.is_over() {
                             return Ok(());
                         }
@@ -161,21 +161,24 @@ impl Served {
                         };
                         self.sender = Some(of.from);
                         into.push(Arrived::State(*of));
-                        self.stage = Stage::Judged;
+                        self.stage = Stage::AwaitingSnapshotResult;
                         continue;
                     };
                     if of.is_none() {
-                        match state_of(head, &mut piece, roster.own) {
+                        match snapshot_metadata_of(head, &mut chunk, roster.own) {
                             Ok(found) => *of = found.map(Box::new),
                             Err(page) => return self.end(page, roster, out),
                         }
                     }
-                    if !piece.is_empty() {
-                        into.push(Arrived::Piece(piece));
+                    if !chunk.is_empty() {
+                        into.push(Arrived::Piece(chunk));
                     }
                 }
                 // No input is expected in these stages.
-                Stage::Stream(_) | Stage::Judged | Stage::Asked(_) | Stage::Over => return Ok(()),
+                Stage::Stream(_)
+                | Stage::AwaitingSnapshotResult
+                | Stage::AwaitingNode(_)
+                | Stage::Over => return Ok(()),
             }
         }
     }
@@ -209,12 +212,12 @@ impl Served {
 
     /// The idle timeout in the current stage.
     pub fn patience_ms(&self) -> u64 {
-        if matches!(self.stage, Stage::Judged) { ANSWER_MS } else { IDLE_MS }
+        if matches!(self.stage, Stage::AwaitingSnapshotResult) { ANSWER_MS } else { IDLE_MS }
     }
 
     /// Responds to a snapshot upload. Returns false if no upload is waiting for a response.
     pub fn conclude(&mut self, is_taken: bool, out: &mut Vec<u8>) -> bool {
-        if !matches!(self.stage, Stage::Judged) {
+        if !matches!(self.stage, Stage::AwaitingSnapshotResult) {
             return false;
         }
         let page = match is_taken {
@@ -228,8 +231,8 @@ impl Served {
 
     /// Responds to the pending request, if `message` is the node's response to it.
     pub fn hear(&mut self, message: &PeerMessage, keys_of: KeysOf<'_>, out: &mut Vec<u8>) {
-        if let Stage::Asked(question) = &self.stage
-            && let Some(page) = question.answer(message, keys_of)
+        if let Stage::AwaitingNode(pending) = &self.stage
+            && let Some(page) = pending.response(message, keys_of)
         {
             put_page(page, self.cluster, out);
             self.stage = Stage::Idle;
@@ -248,8 +251,8 @@ impl Served {
     /// Sends a heartbeat on a stream when one is due, and responds to a pending request that has completed or timed
     /// out.
     pub fn tick(&mut self, now_us: u64, cluster: &Cluster, out: &mut Vec<u8>) {
-        if let Stage::Asked(question) = &mut self.stage
-            && let Some(page) = question.tick(now_us, cluster)
+        if let Stage::AwaitingNode(pending) = &mut self.stage
+            && let Some(page) = pending.tick(now_us, cluster)
         {
             put_page(page, cluster.id, out);
             self.stage = Stage::Idle;
@@ -293,7 +296,7 @@ impl Served {
                 self.stage = Stage::Stream(stream);
                 self.release = release;
                 into.push(Arrived::Greeting(hello));
-                into.extend(introduce(release, &request.fields).map(Arrived::Message));
+                into.extend(version_messages(release, &request.fields).map(Arrived::Message));
                 return;
             }
             Err(refusal) => refusal,
@@ -306,7 +309,7 @@ impl Served {
         into.push(Arrived::Refused(hello, refusal));
     }
 
-    fn answer(
+    fn response(
         &mut self,
         request: &Request,
         content: Bytes,
@@ -344,7 +347,7 @@ impl Served {
         if roster.is_removal_settled && roster.cluster.is_removed(from.0) {
             return Err(pages::text(403, "removed member"));
         }
-        let mut messages = introduce(release, &request.fields).collect();
+        let mut messages = version_messages(release, &request.fields).collect();
         translate::receive(from, roster.own, message, &mut messages).map_err(|_| unreadable())?;
         self.sender = Some(from);
         into.extend(messages.into_iter().map(Arrived::Message));
@@ -354,11 +357,15 @@ impl Served {
 
 /// Parses the snapshot metadata from the Raft message at the start of the body. Returns `None` while that message is
 /// incomplete. The bytes left in the input are snapshot data.
-fn state_of(head: &mut BytesMut, piece: &mut Bytes, own: NodeId) -> Result<Option<StateOf>, Page> {
+fn snapshot_metadata_of(
+    head: &mut BytesMut,
+    chunk: &mut Bytes,
+    own: NodeId,
+) -> Result<Option<StateOf>, Page> {
     let unreadable = || pages::text(400, "failed to decode raft message");
     let mut gather = |length: usize, head: &mut BytesMut| {
-        let missing = length.saturating_sub(head.len()).min(piece.len());
-        head.extend_from_slice(&piece.split_to(missing));
+        let missing = length.saturating_sub(head.len()).min(chunk.len());
+        head.extend_from_slice(&chunk.split_to(missing));
         head.len() >= length
     };
     if !gather(8, head) {
@@ -394,7 +401,7 @@ fn state_of(head: &mut BytesMut, piece: &mut Bytes, own: NodeId) -> Result<Optio
 }
 
 /// Checks version and cluster ID headers, as etcd does for each stream and message. Returns the sender's version.
-fn check(fields: &Fields, roster: Roster<'_>) -> Result<(u16, u16), Page> {
+fn check(fields: &Headers, roster: Roster<'_>) -> Result<(u16, u16), Page> {
     let incompatible = || pages::text(412, "incompatible version");
     let release = release(fields).ok_or_else(incompatible)?;
     let minimum =
@@ -410,14 +417,14 @@ fn check(fields: &Fields, roster: Roster<'_>) -> Result<(u16, u16), Page> {
 }
 
 /// Major and minor version of the sender.
-pub fn release(fields: &Fields) -> Option<(u16, u16)> {
+pub fn release(fields: &Headers) -> Option<(u16, u16)> {
     minor_of(fields.get("X-Server-Version")?)
 }
 
 /// The messages that tell the node the version and quirks of the etcd member that sent these headers.
-pub(super) fn introduce(
+pub(super) fn version_messages(
     release: (u16, u16),
-    fields: &Fields,
+    fields: &Headers,
 ) -> impl Iterator<Item = PeerMessage> + use<> {
     let Omitted(bits) = Omitted::by_etcd(fields.get("X-Server-Version").unwrap_or_default());
     let omits = (bits != 0).then_some(PeerMessage::EtcdOmits(bits));

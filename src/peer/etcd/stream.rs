@@ -14,7 +14,7 @@
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::chunks::Pieces;
+use super::chunks::ChunkReader;
 use super::decode;
 use super::limits::{ENTRIES_MAX, MESSAGE_BYTES_MAX};
 use crate::etcd::messages::{Entry, RaftMessage, kind};
@@ -95,7 +95,7 @@ enum Next {
 #[derive(Debug)]
 pub struct Reader {
     stream: Stream,
-    pieces: Pieces,
+    chunks: ChunkReader,
     next: Next,
     entries: Vec<Entry>,
     entry_bytes: usize,
@@ -108,7 +108,7 @@ impl Reader {
     pub fn new(stream: Stream) -> Reader {
         Reader {
             stream,
-            pieces: Pieces::default(),
+            chunks: ChunkReader::default(),
             next: Reader::first(stream),
             entries: Vec::new(),
             entry_bytes: 0,
@@ -127,12 +127,12 @@ impl Reader {
 
     /// Bytes buffered for the incomplete message.
     pub fn receiving_bytes(&self) -> usize {
-        self.pieces.gathered_bytes() + self.entry_bytes + self.entries.len() * size_of::<Entry>()
+        self.chunks.buffered_bytes() + self.entry_bytes + self.entries.len() * size_of::<Entry>()
     }
 
     /// Supplies received bytes. Call `next` afterwards until it returns `None`.
-    pub fn feed(&mut self, piece: Bytes) {
-        self.pieces.feed(piece);
+    pub fn feed(&mut self, chunk: Bytes) {
+        self.chunks.feed(chunk);
     }
 
     /// The next message, if all of it has arrived.
@@ -149,7 +149,7 @@ impl Reader {
     fn step(&mut self) -> Result<Option<Option<RaftMessage>>, Malformed> {
         self.next = match self.next {
             Next::Kind => {
-                let Some(kind) = self.pieces.take(1) else { return Ok(None) };
+                let Some(kind) = self.chunks.take(1) else { return Ok(None) };
                 match kind.first() {
                     Some(&LINK_HEARTBEAT) => Next::Kind,
                     Some(&ENTRIES) => Next::Count,
@@ -158,11 +158,11 @@ impl Reader {
                 }
             }
             Next::Length => {
-                let Some(length) = self.pieces.take_u64() else { return Ok(None) };
+                let Some(length) = self.chunks.take_u64() else { return Ok(None) };
                 Next::Message(bounded(length, MESSAGE_BYTES_MAX)?)
             }
             Next::Message(length) => {
-                let Some(bytes) = self.pieces.take(length) else { return Ok(None) };
+                let Some(bytes) = self.chunks.take(length) else { return Ok(None) };
                 let message = decode::raft_message(bytes)?;
                 self.next = Reader::first(self.stream);
                 let is_of_link = message.kind == kind::HEARTBEAT && message.from == 0;
@@ -174,25 +174,25 @@ impl Reader {
                 return Ok(Some(Some(message)));
             }
             Next::Count => {
-                let Some(count) = self.pieces.take_u64() else { return Ok(None) };
+                let Some(count) = self.chunks.take_u64() else { return Ok(None) };
                 match bounded(count, ENTRIES_MAX)? {
                     0 => Next::Commit,
                     left => Next::EntryLength { left },
                 }
             }
             Next::EntryLength { left } => {
-                let Some(length) = self.pieces.take_u64() else { return Ok(None) };
+                let Some(length) = self.chunks.take_u64() else { return Ok(None) };
                 let length = bounded(length, MESSAGE_BYTES_MAX - self.entry_bytes)?;
                 self.entry_bytes += length;
                 Next::Entry { length, left }
             }
             Next::Entry { length, left } => {
-                let Some(bytes) = self.pieces.take(length) else { return Ok(None) };
+                let Some(bytes) = self.chunks.take(length) else { return Ok(None) };
                 self.entries.push(Entry::decode(bytes).map_err(|_| Malformed)?);
                 if left > 1 { Next::EntryLength { left: left - 1 } } else { Next::Commit }
             }
             Next::Commit => {
-                let Some(commit) = self.pieces.take_u64() else { return Ok(None) };
+                let Some(commit) = self.chunks.take_u64() else { return Ok(None) };
                 self.next = Reader::first(self.stream);
                 let entries = std::mem::take(&mut self.entries);
                 self.entry_bytes = 0;

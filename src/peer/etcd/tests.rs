@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::http::{Body, Heads};
+use super::http::{Body, HeaderParser};
 use super::limits::{HEAD_BYTES_MAX, MESSAGE_BYTES_MAX};
 use super::stream::{Malformed, Reader, Stream};
 use super::{Dialled, Ends, MembersQuery, Served, Told, translate};
@@ -13,7 +13,7 @@ use crate::membership::{Change, Cluster, Member, ProposedChange};
 use crate::node::{Class, PeerMessage, SnapshotMessage, limited_change_entry};
 use crate::peer::{Arrived, Hello, PeerError, Refusal, Roster, VERSION};
 use crate::raft::{
-    Body as Said, Entry, EntryKind, LogIndex, LogPosition, Message, NodeId, SnapshotMeta, Term,
+    Body as RaftBody, Entry, EntryKind, LogIndex, LogPosition, Message, NodeId, SnapshotMeta, Term,
 };
 
 const FROM: NodeId = NodeId(0xa1);
@@ -61,24 +61,28 @@ fn change(index: u64) -> Entry {
 }
 
 /// One Raft message of each kind that exists in both protocols.
-fn said() -> Vec<Said> {
+fn common_bodies() -> Vec<RaftBody> {
     // etcd's vote messages carry no commit position.
     let (last, committed) = (at(8, 3), LogPosition::default());
     vec![
-        Said::PreVoteRequest { last, committed },
-        Said::PreVoteResponse { granted: true, committed },
-        Said::VoteRequest { last, committed, transfer: true },
-        Said::VoteRequest { last, committed, transfer: false },
-        Said::VoteResponse { granted: false, committed },
-        Said::Append { prev: at(7, 2), commit: LogIndex(6), entries: vec![normal(8), change(9)] },
-        Said::Append { prev: at(7, 2), commit: LogIndex(7), entries: vec![] },
-        Said::AppendAccepted { matched: LogIndex(9) },
-        Said::AppendRejected { prev: LogIndex(9), hint: at(5, 2) },
-        Said::Heartbeat { commit: LogIndex(4), round: 0 },
-        Said::Heartbeat { commit: LogIndex(4), round: 1 << 40 },
-        Said::HeartbeatResponse { round: 0x0102_0304_0506_0708 },
-        Said::TimeoutNow,
-        Said::ReadIndexResponse { incarnation: 0, context: 6, index: LogIndex(7) },
+        RaftBody::PreVoteRequest { last, committed },
+        RaftBody::PreVoteResponse { granted: true, committed },
+        RaftBody::VoteRequest { last, committed, transfer: true },
+        RaftBody::VoteRequest { last, committed, transfer: false },
+        RaftBody::VoteResponse { granted: false, committed },
+        RaftBody::Append {
+            prev: at(7, 2),
+            commit: LogIndex(6),
+            entries: vec![normal(8), change(9)],
+        },
+        RaftBody::Append { prev: at(7, 2), commit: LogIndex(7), entries: vec![] },
+        RaftBody::AppendAccepted { matched: LogIndex(9) },
+        RaftBody::AppendRejected { prev: LogIndex(9), hint: at(5, 2) },
+        RaftBody::Heartbeat { commit: LogIndex(4), round: 0 },
+        RaftBody::Heartbeat { commit: LogIndex(4), round: 1 << 40 },
+        RaftBody::HeartbeatResponse { round: 0x0102_0304_0506_0708 },
+        RaftBody::TimeoutNow,
+        RaftBody::ReadIndexResponse { incarnation: 0, context: 6, index: LogIndex(7) },
     ]
 }
 
@@ -86,16 +90,16 @@ fn streamed(stream: Stream, message: &PeerMessage) -> Vec<u8> {
     let mut out = Vec::new();
     stream.put_heartbeat(&mut out);
     stream.put(
-        &translate::send(FROM, TO, (3, 7), message).expect("etcd has a word for it"),
+        &translate::send(FROM, TO, (3, 7), message).expect("the message exists in etcd's protocol"),
         &mut out,
     );
     out
 }
 
-fn read(stream: Stream, bytes: &[u8], piece: usize) -> Result<Vec<PeerMessage>, Malformed> {
+fn read(stream: Stream, bytes: &[u8], chunk: usize) -> Result<Vec<PeerMessage>, Malformed> {
     let (mut reader, mut found) = (Reader::new(stream), Vec::new());
-    for piece in bytes.chunks(piece) {
-        reader.feed(Bytes::copy_from_slice(piece));
+    for chunk in bytes.chunks(chunk) {
+        reader.feed(Bytes::copy_from_slice(chunk));
         while let Some(message) = reader.next()? {
             translate::receive(FROM, TO, message, &mut found)?;
         }
@@ -105,12 +109,12 @@ fn read(stream: Stream, bytes: &[u8], piece: usize) -> Result<Vec<PeerMessage>, 
 
 #[test]
 fn raft_messages_round_trip_through_etcd_protocol() {
-    for body in said() {
+    for body in common_bodies() {
         let message = PeerMessage::Raft(Message { from: FROM, to: TO, term: Term(3), body });
         let stream = Stream::of(message.class()).expect("a stream");
         let bytes = streamed(stream, &message);
-        for piece in [1, 3, bytes.len()] {
-            assert_eq!(read(stream, &bytes, piece), Ok(vec![message.clone()]));
+        for chunk in [1, 3, bytes.len()] {
+            assert_eq!(read(stream, &bytes, chunk), Ok(vec![message.clone()]));
         }
     }
 }
@@ -127,7 +131,7 @@ fn proposals_and_read_index_requests_carry_no_term() {
         assert_eq!(read(Stream::Message, &bytes, 5), Ok(vec![proposed(1, 0)]));
     }
     let asked = |term| {
-        let body = Said::ReadIndex { incarnation: 0, context: 9 };
+        let body = RaftBody::ReadIndex { incarnation: 0, context: 9 };
         PeerMessage::Raft(Message { from: FROM, to: TO, term: Term(term), body })
     };
     assert_eq!(
@@ -136,15 +140,16 @@ fn proposals_and_read_index_requests_carry_no_term() {
     );
     assert_eq!(translate::send(FROM, TO, (3, 7), &PeerMessage::Gone), None);
     // etcd gets back the eight bytes that it has sent.
-    let body = Said::ReadIndexResponse { incarnation: 0, context: 9, index: LogIndex(7) };
-    let answer = PeerMessage::Raft(Message { from: FROM, to: TO, term: Term(3), body });
-    let answer = translate::send(FROM, TO, (3, 7), &answer).expect("etcd has a word for it");
-    assert_eq!(answer.entries[0].data.as_deref(), Some(&9_u64.to_le_bytes()[..]));
+    let body = RaftBody::ReadIndexResponse { incarnation: 0, context: 9, index: LogIndex(7) };
+    let response = PeerMessage::Raft(Message { from: FROM, to: TO, term: Term(3), body });
+    let response = translate::send(FROM, TO, (3, 7), &response)
+        .expect("the message exists in etcd's protocol");
+    assert_eq!(response.entries[0].data.as_deref(), Some(&9_u64.to_le_bytes()[..]));
 }
 
 #[test]
 fn continuation_appends_take_position_from_previous_append() {
-    let first = Said::Append { prev: at(7, 3), commit: LogIndex(6), entries: vec![normal(8)] };
+    let first = RaftBody::Append { prev: at(7, 3), commit: LogIndex(6), entries: vec![normal(8)] };
     let first = PeerMessage::Raft(Message { from: FROM, to: TO, term: Term(3), body: first });
     let mut bytes = streamed(Stream::MsgApp, &first);
     for (commit, indexes) in [(8_u64, 9_u64..11), (10, 11..11), (10, 11..12)] {
@@ -157,7 +162,7 @@ fn continuation_appends_take_position_from_previous_append() {
         }
         bytes.extend_from_slice(&commit.to_be_bytes());
     }
-    let body = |prev, commit, entries| Said::Append { prev: at(prev, 3), commit, entries };
+    let body = |prev, commit, entries| RaftBody::Append { prev: at(prev, 3), commit, entries };
     let expected = [
         body(7, LogIndex(6), vec![normal(8)]),
         body(8, LogIndex(8), vec![normal(9), normal(10)]),
@@ -166,8 +171,8 @@ fn continuation_appends_take_position_from_previous_append() {
     ];
     let expected =
         expected.map(|body| PeerMessage::Raft(Message { from: FROM, to: TO, term: Term(3), body }));
-    for piece in [1, 7, bytes.len()] {
-        assert_eq!(read(Stream::MsgApp, &bytes, piece), Ok(expected.to_vec()));
+    for chunk in [1, 7, bytes.len()] {
+        assert_eq!(read(Stream::MsgApp, &bytes, chunk), Ok(expected.to_vec()));
     }
 }
 
@@ -221,9 +226,9 @@ fn head(path: &str, change: (&str, &str)) -> Vec<u8> {
 fn ask(request: &[u8]) -> (String, Vec<Arrived>) {
     let cluster = cluster();
     let (mut served, mut out, mut into) = (Served::default(), Vec::new(), Vec::new());
-    for piece in request.chunks(11) {
-        let piece = Bytes::copy_from_slice(piece);
-        served.receive(piece, roster(&cluster), &mut out, &mut into).expect("HTTP");
+    for chunk in request.chunks(11) {
+        let chunk = Bytes::copy_from_slice(chunk);
+        served.receive(chunk, roster(&cluster), &mut out, &mut into).expect("HTTP");
     }
     (String::from_utf8_lossy(&out).into_owned(), into)
 }
@@ -232,9 +237,9 @@ fn ask(request: &[u8]) -> (String, Vec<Arrived>) {
 fn stream_request_is_accepted_or_rejected_with_etcd_status() {
     let same = ("X-Raft-To", "b2");
     for (path, lane) in [("message", Class::Urgent), ("msgapp", Class::Data)] {
-        let (answer, arrived) = ask(&head(&format!("GET /raft/stream/{path}/a1"), same));
-        assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
-        assert!(answer.contains("X-Server-Version: 3.7.5\r\n") && !answer.contains("Length"));
+        let (response, arrived) = ask(&head(&format!("GET /raft/stream/{path}/a1"), same));
+        assert!(response.starts_with("HTTP/1.1 200 OK\r\n"), "{response}");
+        assert!(response.contains("X-Server-Version: 3.7.5\r\n") && !response.contains("Length"));
         let hello = Hello { version: VERSION, cluster: CLUSTER, from: FROM, to: TO, lane };
         let release = Arrived::Message(PeerMessage::IsEtcd { release: (3, 7) });
         assert_eq!(arrived, [Arrived::Greeting(hello), release]);
@@ -251,9 +256,12 @@ fn stream_request_is_accepted_or_rejected_with_etcd_status() {
         ("GET /raft/stream/else/a1", same, 404, "404 page not found"),
         ("GET /raft", same, 404, "404 page not found"),
     ] {
-        let (answer, arrived) = ask(&head(path, change));
-        assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{path} {change:?}: {answer}");
-        assert!(answer.ends_with(&format!("\r\n\r\n{line}\n")), "{path} {change:?}: {answer}");
+        let (response, arrived) = ask(&head(path, change));
+        assert!(
+            response.starts_with(&format!("HTTP/1.1 {status} ")),
+            "{path} {change:?}: {response}"
+        );
+        assert!(response.ends_with(&format!("\r\n\r\n{line}\n")), "{path} {change:?}: {response}");
         assert!(arrived.iter().all(|arrived| matches!(arrived, Arrived::Refused(..))));
     }
 }
@@ -281,24 +289,24 @@ fn posted(message: &RaftMessage, chunked: bool) -> Vec<u8> {
 
 #[test]
 fn posted_raft_messages_are_accepted_on_a_reused_connection() {
-    let body = Said::AppendAccepted { matched: LogIndex(9) };
+    let body = RaftBody::AppendAccepted { matched: LogIndex(9) };
     let message = PeerMessage::Raft(Message { from: FROM, to: TO, term: Term(3), body });
     let sent = translate::send(FROM, TO, (3, 7), &message).unwrap();
     let release = PeerMessage::IsEtcd { release: (3, 7) };
     let both = || [&release, &message].map(|message| Arrived::Message(message.clone()));
     for chunked in [true, false] {
         let twice = [posted(&sent, chunked), posted(&sent, chunked)].concat();
-        let (answer, arrived) = ask(&twice);
-        assert_eq!(answer.matches("HTTP/1.1 204 No Content\r\n").count(), 2, "{answer}");
+        let (response, arrived) = ask(&twice);
+        assert_eq!(response.matches("HTTP/1.1 204 No Content\r\n").count(), 2, "{response}");
         assert_eq!(arrived, both().into_iter().chain(both()).collect::<Vec<_>>());
     }
     for (wrong, status) in
         [(RaftMessage { to: 1, ..sent.clone() }, 412), (RaftMessage { from: 0xdead, ..sent }, 403)]
     {
-        let (answer, arrived) = ask(&posted(&wrong, false));
+        let (response, arrived) = ask(&posted(&wrong, false));
         assert!(
-            answer.starts_with(&format!("HTTP/1.1 {status} ")) && arrived.is_empty(),
-            "{answer}"
+            response.starts_with(&format!("HTTP/1.1 {status} ")) && arrived.is_empty(),
+            "{response}"
         );
     }
 }
@@ -306,10 +314,10 @@ fn posted_raft_messages_are_accepted_on_a_reused_connection() {
 #[test]
 fn get_endpoints_serve_members_and_versions() {
     let page = |path: &str| {
-        let (answer, _) = ask(&head(&format!("GET {path}"), ("Accept", "*/*")));
-        let (head, content) = answer.split_once("\r\n\r\n").expect("a head");
+        let (response, _) = ask(&head(&format!("GET {path}"), ("Accept", "*/*")));
+        let (head, content) = response.split_once("\r\n\r\n").expect("a head");
         assert!(head.contains("X-Etcd-Cluster-Id: 77\r\n"), "{head}");
-        (answer.clone(), content.trim_end().to_owned())
+        (response.clone(), content.trim_end().to_owned())
     };
     assert_eq!(
         page("/version").1,
@@ -317,14 +325,14 @@ fn get_endpoints_serve_members_and_versions() {
     );
     assert_eq!(page("/raft/probing").1, r#"{"OK":true,"Now":"2025-12-21T06:53:20.042Z"}"#);
     assert_eq!(page("/downgrade/enabled").1, "false");
-    let (answer, content) = page("/members");
+    let (response, content) = page("/members");
     assert!(content.starts_with(r#"[{"id":161,"peerURLs":["http://m161:2380"],"name":"m161"},"#));
-    for piece in [1, 13, answer.len()] {
+    for chunk in [1, 13, response.len()] {
         let mut query = MembersQuery::default();
-        let found: Vec<_> = answer
+        let found: Vec<_> = response
             .as_bytes()
-            .chunks(piece)
-            .filter_map(|piece| query.receive(Bytes::copy_from_slice(piece)).expect("an answer"))
+            .chunks(chunk)
+            .filter_map(|chunk| query.receive(Bytes::copy_from_slice(chunk)).expect("an answer"))
             .collect();
         let members: Vec<Member> = cluster().members().cloned().collect();
         assert_eq!(found, vec![(CLUSTER, members)]);
@@ -348,7 +356,7 @@ fn lease_and_hash_requests_get_etcd_compatible_responses() {
         auth_revision: 1,
         users_hash: 1,
     };
-    for (path, content, asked, answer, status, expected) in [
+    for (path, content, asked, response, status, expected) in [
         (
             "POST /leases",
             "\x08\x07",
@@ -398,17 +406,17 @@ fn lease_and_hash_requests_get_etcd_compatible_responses() {
             .receive(request.clone().into(), roster(&cluster), &mut out, &mut into)
             .expect("HTTP");
         assert_eq!((into, out.len()), (vec![Arrived::Question(asked)], 0));
-        assert_eq!(super::connection_of(&answer), Some(5));
+        assert_eq!(super::connection_of(&response), Some(5));
         let keys_of = |_| Some(vec![b"k".to_vec()]);
         served.hear(&PeerMessage::Gone, &keys_of, &mut out);
         assert!(out.is_empty());
-        served.hear(&answer, &keys_of, &mut out);
+        served.hear(&response, &keys_of, &mut out);
         assert!(out.starts_with(format!("HTTP/1.1 {status} ").as_bytes()), "{path}");
         assert!(out.ends_with(format!("\r\n\r\n{expected}").as_bytes()), "{path}: {out:?}");
         out.clear();
         served.receive(request.into(), roster(&cluster), &mut out, &mut Vec::new()).expect("HTTP");
-        served.hear(&answer, &keys_of, &mut out);
-        assert!(out.is_empty(), "a late answer is not one to the next question");
+        served.hear(&response, &keys_of, &mut out);
+        assert!(out.is_empty(), "a late response must not complete the next request");
     }
 }
 
@@ -420,7 +428,7 @@ fn outbound_stream_receives_messages_from_etcd_member() {
     let mut request = Vec::new();
     dialled.ask(&hello, &mut request);
     let mut input = Bytes::from(request);
-    let asked = Heads::default().request(&mut input).unwrap().expect("a whole head");
+    let asked = HeaderParser::default().request(&mut input).unwrap().expect("a whole head");
     assert_eq!((asked.method.as_str(), &*asked.path), ("GET", "/raft/stream/message/b2"));
     assert_eq!(
         (asked.fields.id("x-raft-to"), asked.fields.id("X-Server-From")),
@@ -428,20 +436,24 @@ fn outbound_stream_receives_messages_from_etcd_member() {
     );
     assert!(Body::of(&asked.fields, false).unwrap().is_over());
 
-    let message =
-        PeerMessage::Raft(Message { from: FROM, to: TO, term: Term(3), body: Said::TimeoutNow });
+    let message = PeerMessage::Raft(Message {
+        from: FROM,
+        to: TO,
+        term: Term(3),
+        body: RaftBody::TimeoutNow,
+    });
     let content = streamed(Stream::Message, &message);
-    let mut answer =
+    let mut response =
         b"HTTP/1.1 200 OK\r\nX-Server-Version: 3.6.4\r\nTransfer-Encoding: chunked\r\n\r\n"
             .to_vec();
     for chunk in content.chunks(9) {
-        answer.extend_from_slice(format!("{:x}\r\n", chunk.len()).as_bytes());
-        answer.extend_from_slice(chunk);
-        answer.extend_from_slice(b"\r\n");
+        response.extend_from_slice(format!("{:x}\r\n", chunk.len()).as_bytes());
+        response.extend_from_slice(chunk);
+        response.extend_from_slice(b"\r\n");
     }
     let mut heard = Vec::new();
-    for piece in answer.chunks(17) {
-        dialled.receive(&hello, Bytes::copy_from_slice(piece), &mut heard).expect("a stream");
+    for chunk in response.chunks(17) {
+        dialled.receive(&hello, Bytes::copy_from_slice(chunk), &mut heard).expect("a stream");
     }
     assert!(dialled.is_open());
     assert_eq!(
@@ -456,8 +468,8 @@ fn outbound_stream_receives_messages_from_etcd_member() {
         (404, PeerError::Status(404)),
         (412, PeerError::Status(412)),
     ] {
-        let answer = format!("HTTP/1.1 {status} No\r\nContent-Length: 0\r\n\r\n");
-        let refused = Dialled::new(Class::Data).receive(&hello, answer.into(), &mut heard);
+        let response = format!("HTTP/1.1 {status} No\r\nContent-Length: 0\r\n\r\n");
+        let refused = Dialled::new(Class::Data).receive(&hello, response.into(), &mut heard);
         assert_eq!(refused, Err(error));
     }
 }
@@ -471,7 +483,7 @@ fn questions() -> Vec<PeerMessage> {
         PeerMessage::LeaseTimeToLive { context: 1, lease: 7 },
         PeerMessage::HashKv { context: 1, revision: 9 },
         PeerMessage::Promote { id: 1, attempt: 1, member: FROM.0, token: "a.1".to_owned() },
-        PeerMessage::Raft(Message { from: FROM, to: TO, term, body: Said::TimeoutNow }),
+        PeerMessage::Raft(Message { from: FROM, to: TO, term, body: RaftBody::TimeoutNow }),
         PeerMessage::Snapshot(SnapshotMessage::OfferDatabase {
             transfer: 1,
             term,
@@ -489,7 +501,7 @@ fn request_of(message: &PeerMessage) -> (Dialled, Vec<u8>) {
     let ends = Ends { own_urls: "http://a:1".to_owned(), release: Some((3, 7)) };
     let (mut dialled, mut request) = (Dialled::new(Class::Bulk), Vec::new());
     dialled.asks.put(&hello, &ends, message, &mut request);
-    assert_eq!(ask(&request), (String::new(), Vec::new()), "ringd members do not speak so");
+    assert_eq!(ask(&request), (String::new(), Vec::new()), "ringd ignores requests from ringd");
     let mark = request.windows(7).position(|name| name == b"X-Ringd").expect("it is marked");
     request[mark] = b'Y';
     (dialled, request)
@@ -513,7 +525,7 @@ fn arbitrary_input_never_panics() {
             state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (state >> 33) as usize % below.max(1)
     };
-    let messages = said()
+    let messages = common_bodies()
         .into_iter()
         .map(|body| PeerMessage::Raft(Message { from: FROM, to: TO, term: Term(3), body }));
     let samples: Vec<Vec<u8>> = messages
@@ -552,9 +564,9 @@ fn arbitrary_input_never_panics() {
                 }
             }
         }
-        let piece = 1 + next(60);
-        let _ = read(Stream::Message, &bytes, piece);
-        let _ = read(Stream::MsgApp, &bytes, piece);
+        let chunk = 1 + next(60);
+        let _ = read(Stream::Message, &bytes, chunk);
+        let _ = read(Stream::MsgApp, &bytes, chunk);
         let (mut served, mut out, mut into) = (Served::default(), Vec::new(), Vec::new());
         let mut dialled = Dialled::new(Class::Data);
         let _ = dialled.receive(
@@ -571,16 +583,16 @@ fn arbitrary_input_never_panics() {
             &mut Vec::new(),
         );
         let _ = bytes
-            .chunks(piece)
-            .try_for_each(|piece| asking.asks.receive(Bytes::copy_from_slice(piece)));
+            .chunks(chunk)
+            .try_for_each(|chunk| asking.asks.receive(Bytes::copy_from_slice(chunk)));
         // After an error a connection is closed.
         let (mut is_served, mut is_heard, mut is_answered) = (true, true, true);
-        for piece in bytes.chunks(piece).map(Bytes::copy_from_slice) {
+        for chunk in bytes.chunks(chunk).map(Bytes::copy_from_slice) {
             let roster = roster(&cluster);
             is_served =
-                is_served && served.receive(piece.clone(), roster, &mut out, &mut into).is_ok();
-            is_heard = is_heard && dialled.receive(&hello, piece.clone(), &mut Vec::new()).is_ok();
-            is_answered = is_answered && query.receive(piece).is_ok();
+                is_served && served.receive(chunk.clone(), roster, &mut out, &mut into).is_ok();
+            is_heard = is_heard && dialled.receive(&hello, chunk.clone(), &mut Vec::new()).is_ok();
+            is_answered = is_answered && query.receive(chunk).is_ok();
         }
         let _ = messages::RaftMessage::decode(&bytes[..]);
     }
@@ -589,10 +601,10 @@ fn arbitrary_input_never_panics() {
 #[test]
 fn oversized_headers_and_chunk_lines_are_rejected() {
     let mut input = Bytes::from(vec![b'a'; 2 * HEAD_BYTES_MAX]);
-    assert!(Heads::default().request(&mut input).is_err());
+    assert!(HeaderParser::default().request(&mut input).is_err());
     let mut input =
         Bytes::from([b"GET / HTTP/1.1\r\nA: ".to_vec(), vec![b'a'; HEAD_BYTES_MAX]].concat());
-    assert!(Heads::default().request(&mut input).is_err());
+    assert!(HeaderParser::default().request(&mut input).is_err());
     let request = head("POST /raft", ("Transfer-Encoding", "chunked"));
     let cluster = cluster();
     let (mut served, mut out) = (Served::default(), Vec::new());

@@ -20,7 +20,7 @@ use crate::raft::{Body, Entry, LogIndex, LogPosition, Message, NodeId, Term};
 const TRANSFER: &[u8] = b"CampaignTransfer";
 
 /// The placeholder incarnation in ReadIndex messages from etcd members.
-const OF_ETCD: u64 = 0;
+const ETCD_INCARNATION: u64 = 0;
 
 /// Converts an etcd message from member `from` and appends the result to `into`. Ignores kinds that ringd does not
 /// need.
@@ -65,12 +65,13 @@ pub fn receive(
         kind::TIMEOUT_NOW => Body::TimeoutNow,
         // A former leader forwards ReadIndex requests. Drop them: the original sender will retry.
         kind::READ_INDEX if message.from != from.0 => return Ok(()),
-        kind::READ_INDEX => {
-            Body::ReadIndex { incarnation: OF_ETCD, context: question_of(&message.entries)? }
-        }
+        kind::READ_INDEX => Body::ReadIndex {
+            incarnation: ETCD_INCARNATION,
+            context: read_context_of(&message.entries)?,
+        },
         kind::READ_INDEX_RESPONSE => Body::ReadIndexResponse {
-            incarnation: OF_ETCD,
-            context: question_of(&message.entries)?,
+            incarnation: ETCD_INCARNATION,
+            context: read_context_of(&message.entries)?,
             index: LogIndex(index),
         },
         _ => return Ok(()),
@@ -91,12 +92,12 @@ fn context_of(round: u64) -> Bytes {
     if round == 0 { Bytes::new() } else { Bytes::copy_from_slice(&round.to_le_bytes()) }
 }
 
-fn question_of(entries: &[messages::Entry]) -> Result<u64, Malformed> {
-    let [question] = entries else { return Err(Malformed) };
-    round_of(question.data.as_deref().unwrap_or_default())
+fn read_context_of(entries: &[messages::Entry]) -> Result<u64, Malformed> {
+    let [read_request] = entries else { return Err(Malformed) };
+    round_of(read_request.data.as_deref().unwrap_or_default())
 }
 
-fn question(incarnation: u64, context: u64) -> Vec<messages::Entry> {
+fn read_request(incarnation: u64, context: u64) -> Vec<messages::Entry> {
     let data = Some(context_of(incarnation.wrapping_add(context)));
     vec![messages::Entry { data, ..Default::default() }]
 }
@@ -167,13 +168,13 @@ pub fn send(
         Body::ReadIndex { incarnation, context } => RaftMessage {
             kind: kind::READ_INDEX,
             term: 0,
-            entries: question(*incarnation, *context),
+            entries: read_request(*incarnation, *context),
             ..empty
         },
         Body::ReadIndexResponse { incarnation, context, index } => RaftMessage {
             kind: kind::READ_INDEX_RESPONSE,
             index: index.0,
-            entries: question(*incarnation, *context),
+            entries: read_request(*incarnation, *context),
             ..empty
         },
         // Snapshots are sent in a separate HTTP request.

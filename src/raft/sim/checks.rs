@@ -53,7 +53,10 @@ impl Checks {
         let Message { from, to, term, ref body } = *message;
         let voted_for = match body {
             Body::VoteRequest { last, .. } => {
-                assert!(disk.holds(*last), "a candidate boasts of a log it may lose: {message:?}");
+                assert!(
+                    disk.holds(*last),
+                    "a candidate claims a log that is not durable: {message:?}"
+                );
                 Some(from)
             }
             Body::VoteResponse { granted: true, .. } => Some(to),

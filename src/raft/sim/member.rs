@@ -250,13 +250,13 @@ impl Member {
             for ReadState { ctx, index } in read_states {
                 let place = self.reads.iter().position(|(context, _)| *context == ctx);
                 let (_, floor) =
-                    self.reads.remove(place.expect("an answer nobody asked for")).unwrap();
+                    self.reads.remove(place.expect("a response to an unknown read")).unwrap();
                 assert!(index >= floor, "a stale read at member {}: {index} < {floor}", self.id);
                 answered += 1;
             }
             for context in lost_reads {
                 let place = self.reads.iter().position(|(asked, _)| *asked == context);
-                self.reads.remove(place.expect("a read that was lost before"));
+                self.reads.remove(place.expect("a read is reported lost only once"));
             }
             for entry in committed {
                 self.apply(entry, checks);

@@ -77,7 +77,7 @@ fn random_faults_keep_raft_safe_and_cluster_recovers() {
         assert!(leaders > 2 * seeds && crashes > 5 * seeds && pages > seeds / 2);
         let never: Vec<_> =
             counts.iter().filter(|(mark, count)| **count == 0 && !RARE.contains(mark)).collect();
-        assert!(never.is_empty(), "turns never taken: {never:?}");
+        assert!(never.is_empty(), "coverage marks never hit: {never:?}");
     }
 }
 

@@ -199,16 +199,16 @@ impl World {
 
     pub(super) fn step(&mut self) {
         let action = self.pick_action();
-        let place = self.random.below(self.members.len() as u64) as usize;
-        let place = match action {
+        let member_index = self.random.below(self.members.len() as u64) as usize;
+        let member_index = match action {
             Action::Deliver => {
                 for _ in 0..self.random.below(self.odds.burst) {
-                    if let Some(place) = self.deliver_any() {
-                        self.turn_in_time(place);
+                    if let Some(member_index) = self.deliver_any() {
+                        self.turn_in_time(member_index);
                     }
                 }
                 match self.deliver_any() {
-                    Some(place) => place,
+                    Some(member_index) => member_index,
                     None => return,
                 }
             }
@@ -218,49 +218,51 @@ impl World {
             | Action::Change
             | Action::Transfer
             | Action::SnapshotEnd => match self.random.below(8) {
-                0 | 1 => place,
-                2 | 3 => self.deposed().unwrap_or(place),
-                _ => self.leader().unwrap_or(place),
+                0 | 1 => member_index,
+                2 | 3 => self.deposed().unwrap_or(member_index),
+                _ => self.leader().unwrap_or(member_index),
             },
-            _ => place,
+            _ => member_index,
         };
-        self.act(action, place);
-        self.trace.push((action as u64) << 8 | place as u64);
+        self.act(action, member_index);
+        self.trace.push((action as u64) << 8 | member_index as u64);
 
-        self.turn_in_time(place);
+        self.turn_in_time(member_index);
     }
 
     /// Usually processes the member's `Ready`s, but sometimes skips that, as a busy caller would. Then runs the checks.
-    fn turn_in_time(&mut self, place: usize) {
+    fn turn_in_time(&mut self, member_index: usize) {
         let late = self.odds.late_ready;
         if !self.chance(late) {
-            self.turn(place);
+            self.turn(member_index);
         }
-        self.checks.after_step(&self.members[place], &self.members);
+        self.checks.after_step(&self.members[member_index], &self.members);
     }
 
     fn leader(&self) -> Option<usize> {
-        (0..self.members.len()).max_by_key(|&place| self.members[place].leads_in())
+        (0..self.members.len()).max_by_key(|&member_index| self.members[member_index].leads_in())
     }
 
     /// The member with the lowest term among those that consider themselves leader.
     fn deposed(&self) -> Option<usize> {
-        let leads = |&place: &usize| self.members[place].leads_in().is_some();
-        (0..self.members.len()).filter(leads).min_by_key(|&place| self.members[place].leads_in())
+        let leads = |&member_index: &usize| self.members[member_index].leads_in().is_some();
+        (0..self.members.len())
+            .filter(leads)
+            .min_by_key(|&member_index| self.members[member_index].leads_in())
     }
 
-    fn turn(&mut self, place: usize) {
-        let (messages, answered) = self.members[place].turn(&mut self.checks);
+    fn turn(&mut self, member_index: usize) {
+        let (messages, answered) = self.members[member_index].turn(&mut self.checks);
         self.reads_answered += answered as u64;
         let (cut, spares_old) = (&self.cut, self.odds.cut_spares_old);
         let gone = |message: &Message| spares_old && cut.contains(&(message.from, message.to));
         self.network.extend(messages.into_iter().filter(|message| !gone(message)));
     }
 
-    fn act(&mut self, action: Action, place: usize) {
+    fn act(&mut self, action: Action, member_index: usize) {
         let other = NodeId(self.random.below(self.members.len() as u64) + 1);
         let floor = self.members.iter().map(Member::commit).max().unwrap_or_default();
-        let member = &mut self.members[place];
+        let member = &mut self.members[member_index];
         match action {
             Action::Deliver => {}
             Action::Tick => member.raft.iter_mut().for_each(Raft::tick),
@@ -273,7 +275,7 @@ impl World {
             Action::Campaign => member.raft.iter_mut().for_each(Raft::campaign),
             Action::Restart if member.raft.is_none() => member.start(),
             Action::Restart => {}
-            Action::Crash => self.crash(place),
+            Action::Crash => self.crash(member_index),
             Action::Propose => {
                 self.proposals += 1;
                 let length = 8 + self.random.below(80) as usize;
@@ -283,7 +285,7 @@ impl World {
                     let _ = raft.propose(data.into());
                 }
             }
-            Action::Change => self.change(place),
+            Action::Change => self.change(member_index),
             Action::Transfer => {
                 if let Some(raft) = &mut member.raft {
                     let _ = raft.transfer_leadership(other);
@@ -303,13 +305,13 @@ impl World {
                     raft.snapshot_finished(other, arrived);
                 }
             }
-            Action::Cut => self.cut_somewhere(place, other),
+            Action::Cut => self.cut_somewhere(member_index, other),
             Action::Heal => self.cut.clear(),
         }
     }
 
-    fn crash(&mut self, place: usize) {
-        let member = &mut self.members[place];
+    fn crash(&mut self, member_index: usize) {
+        let member = &mut self.members[member_index];
         let kept = self.random.below(member.disk.pending.len() as u64 + 1) as usize;
         let parts = self.random.below(member.disk.parts_after(kept) as u64 + 1) as usize;
         if let Some(raft) = member.crash(kept, parts, &self.checks) {
@@ -325,8 +327,8 @@ impl World {
     }
 
     /// Cuts one direction of a link, both directions, or all links of a member.
-    fn cut_somewhere(&mut self, place: usize, other: NodeId) {
-        let id = self.members[place].id;
+    fn cut_somewhere(&mut self, member_index: usize, other: NodeId) {
+        let id = self.members[member_index].id;
         match self.random.below(3) {
             0 => {
                 self.cut.insert((id, other));
@@ -340,7 +342,7 @@ impl World {
         }
     }
 
-    fn change(&mut self, place: usize) {
+    fn change(&mut self, member_index: usize) {
         let mut change = ConfChange {
             transition: [
                 Transition::Auto,
@@ -361,7 +363,7 @@ impl World {
                 _ => ChangeStep::AddVoter(id),
             });
         }
-        if let Some(raft) = &mut self.members[place].raft {
+        if let Some(raft) = &mut self.members[member_index].raft {
             let _ = raft.propose_conf_change(&change);
         }
     }
@@ -372,18 +374,18 @@ impl World {
             return None;
         }
         while self.network.len() > self.odds.network_max {
-            let place = self.random.below(self.network.len() as u64) as usize;
-            self.network.remove(place);
+            let member_index = self.random.below(self.network.len() as u64) as usize;
+            self.network.remove(member_index);
         }
         let reorder = self.odds.reorder;
-        let place = match self.chance(reorder) {
+        let member_index = match self.chance(reorder) {
             true => self.random.below(self.network.len() as u64) as usize,
             false => 0,
         };
         let (loss, repeat) = (self.odds.loss, self.odds.repeat);
         let message = match self.chance(repeat) {
-            true => self.network[place].clone(),
-            false => self.network.remove(place),
+            true => self.network[member_index].clone(),
+            false => self.network.remove(member_index),
         };
         let is_cut = self.cut.contains(&(message.from, message.to));
         if self.chance(loss) || (is_cut && !self.odds.cut_spares_old) {
@@ -393,14 +395,14 @@ impl World {
     }
 
     fn deliver(&mut self, message: Message) -> usize {
-        let place = message.to.0 as usize - 1;
+        let member_index = message.to.0 as usize - 1;
         self.trace.push(message.from.0 << 32 | message.term.0);
-        if let Some(raft) = &mut self.members[place].raft
+        if let Some(raft) = &mut self.members[member_index].raft
             && let Err(error) = raft.step(message)
         {
-            panic!("member {}: {error}", self.members[place].id);
+            panic!("member {}: {error}", self.members[member_index].id);
         }
-        place
+        member_index
     }
 
     /// Stops all faults. Checks that a leader commits within 10 election timeouts, and that all members then reach the
@@ -413,10 +415,10 @@ impl World {
             }
         }
         let goal = self.members.iter().map(Member::commit).max().unwrap_or_default();
-        let mut patience = 10 * ELECTION_TIMEOUT_MAX;
+        let mut ticks_left = 10 * ELECTION_TIMEOUT_MAX;
         while !self.is_led_beyond(goal) {
-            assert!(patience > 0, "no progress within 10 election timeouts: {}", self.describe());
-            patience -= 1;
+            assert!(ticks_left > 0, "no progress within 10 election timeouts: {}", self.describe());
+            ticks_left -= 1;
             for raft in self.members.iter_mut().filter_map(|member| member.raft.as_mut()) {
                 let _ = raft.propose(Bytes::from_static(b"anything"));
             }
@@ -451,32 +453,32 @@ impl World {
 
     /// Ticks every member once, and completes all writes and messages immediately.
     fn round(&mut self) {
-        for place in 0..self.members.len() {
-            self.members[place].raft.iter_mut().for_each(Raft::tick);
-            self.turn(place);
+        for member_index in 0..self.members.len() {
+            self.members[member_index].raft.iter_mut().for_each(Raft::tick);
+            self.turn(member_index);
         }
         for _ in 0..50 {
-            for place in 0..self.members.len() {
-                while !self.members[place].disk.pending.is_empty() {
-                    self.members[place].disk_completes(&self.checks);
+            for member_index in 0..self.members.len() {
+                while !self.members[member_index].disk.pending.is_empty() {
+                    self.members[member_index].disk_completes(&self.checks);
                 }
-                self.turn(place);
-                self.checks.after_step(&self.members[place], &self.members);
+                self.turn(member_index);
+                self.checks.after_step(&self.members[member_index], &self.members);
             }
             for message in std::mem::take(&mut self.network) {
                 let (from, to) = (message.from, message.to);
                 let is_snapshot = matches!(message.body, Body::Snapshot { .. });
-                let place = self.deliver(message);
-                self.turn(place);
-                self.checks.after_step(&self.members[place], &self.members);
+                let member_index = self.deliver(message);
+                self.turn(member_index);
+                self.checks.after_step(&self.members[member_index], &self.members);
                 if is_snapshot && let Some(raft) = &mut self.members[from.0 as usize - 1].raft {
                     raft.snapshot_finished(to, true);
                 }
             }
         }
         // Fail the snapshot transfers left over from before the faults stopped.
-        for place in 0..self.members.len() {
-            if let Some(raft) = &mut self.members[place].raft {
+        for member_index in 0..self.members.len() {
+            if let Some(raft) = &mut self.members[member_index].raft {
                 for other in raft.status().members {
                     raft.snapshot_finished(other.id, false);
                 }

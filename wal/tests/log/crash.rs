@@ -62,7 +62,7 @@ fn run_until(ops: u64, seed: u64) -> (Driver, Rng) {
 }
 
 /// Continues after a crash: runs through two more crashes, then settles and checks that nothing is lost.
-pub fn go_on(driver: &mut Driver, rng: &mut Rng) {
+pub fn continue_after_crash(driver: &mut Driver, rng: &mut Rng) {
     for _ in 0..2 {
         for _ in 0..rng.below(40) {
             step(driver, rng);
@@ -73,7 +73,7 @@ pub fn go_on(driver: &mut Driver, rng: &mut Rng) {
     driver.settle();
     let appended = driver.appended.len();
     driver.reopen();
-    assert_eq!(driver.appended.len(), appended, "all is durable once the writer rests");
+    assert_eq!(driver.appended.len(), appended, "all is durable once the writer is idle");
 }
 
 #[test]
@@ -86,7 +86,7 @@ pub fn crash_at_any_operation_loses_no_acknowledged_record() {
             crashes += 1;
             torn += u64::from(driver.is_writing());
             driver.crash(loss, &mut rng);
-            go_on(&mut driver, &mut rng);
+            continue_after_crash(&mut driver, &mut rng);
             recycled += u64::from(driver.disk.inner.recycled() > 0);
         }
     }
@@ -94,7 +94,7 @@ pub fn crash_at_any_operation_loses_no_acknowledged_record() {
         "{crashes} crashes, {torn} of them during a write, {recycled} in logs with used files"
     );
     assert!(torn > 300, "writes are interrupted: {torn}");
-    assert!(recycled > 300, "files are used again: {recycled}");
+    assert!(recycled > 300, "files are recycled: {recycled}");
 }
 
 #[test]

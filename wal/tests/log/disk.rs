@@ -92,8 +92,8 @@ impl Disk {
         self.inner.read(file_of(segment))
     }
 
-    pub fn spoil(&mut self, segment: SegmentId, spoil: impl FnOnce(&mut Vec<u8>)) {
-        self.inner.spoil(file_of(segment), spoil);
+    pub fn corrupt(&mut self, segment: SegmentId, corrupt: impl FnOnce(&mut Vec<u8>)) {
+        self.inner.spoil(file_of(segment), corrupt);
     }
 
     pub fn flip(&mut self, segment: SegmentId, bit: usize) {

@@ -3,7 +3,7 @@
 use simdisk::Fault;
 
 use crate::{
-    crash::{OPTIONS, go_on, step},
+    crash::{OPTIONS, continue_after_crash, step},
     disk::{Loss, Rng},
     driver::Driver,
 };
@@ -19,7 +19,8 @@ const STEPS: usize = 2000;
 pub fn io_error_at_any_operation_loses_no_acknowledged_record() {
     let mut hits = 0;
     for at in 1..=OPS {
-        for (for_ever, power_goes) in [(false, false), (false, true), (true, false), (true, true)] {
+        for (for_ever, loses_power) in [(false, false), (false, true), (true, false), (true, true)]
+        {
             let mut rng = Rng(at);
             let mut driver = Driver::new(OPTIONS);
             driver.disk.inner.fail(Some(Fault { at, for_ever }));
@@ -31,14 +32,14 @@ pub fn io_error_at_any_operation_loses_no_acknowledged_record() {
                     }
                 }
                 hits += u64::from(driver.failed);
-                if power_goes {
+                if loses_power {
                     driver.crash(Loss::Sectors, &mut rng);
                 } else {
                     driver.restart(&mut rng);
                 }
             }
             driver.disk.inner.fail(None);
-            go_on(&mut driver, &mut rng);
+            continue_after_crash(&mut driver, &mut rng);
         }
     }
     println!("{hits} failed operations");
@@ -51,7 +52,8 @@ pub fn io_error_at_any_operation_loses_no_acknowledged_record() {
 pub fn full_disk_at_any_operation_only_delays_writes() {
     let mut shortages = 0;
     for at in 1..=OPS {
-        for (for_ever, power_goes) in [(false, false), (false, true), (true, false), (true, true)] {
+        for (for_ever, loses_power) in [(false, false), (false, true), (true, false), (true, true)]
+        {
             let mut rng = Rng(at);
             let mut driver = Driver::new(OPTIONS);
             driver.disk.inner.fill(Some(Fault { at, for_ever }));
@@ -61,7 +63,7 @@ pub fn full_disk_at_any_operation_only_delays_writes() {
                     break;
                 }
             }
-            if power_goes {
+            if loses_power {
                 driver.crash(Loss::Sectors, &mut rng);
                 (0..20).for_each(|_| step(&mut driver, &mut rng));
             }

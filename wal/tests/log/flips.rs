@@ -158,7 +158,7 @@ fn lose_every_sector(mut disk: Disk, before: &[u8]) {
         for batch in batches {
             for sector in batch.clone().step_by(SECTOR) {
                 let mut damaged = disk.clone();
-                damaged.spoil(segment, |file| {
+                damaged.corrupt(segment, |file| {
                     file[sector..sector + SECTOR].copy_from_slice(before);
                 });
                 match outcome(&mut damaged) {
@@ -200,7 +200,7 @@ fn damage(sound: Disk) {
             let (start, source) = (below(file_len), below(copied.len()));
             let len = below(2000).min(file_len - start).min(copied.len() - source);
             let block = start / 4096 * 4096;
-            disk.spoil(onto, |file| match below(6) {
+            disk.corrupt(onto, |file| match below(6) {
                 0 => file[start..start + len].fill_with(|| below(256) as u8),
                 1 => file[start..start + len].fill(0),
                 2 => file[start..start + len].copy_from_slice(&copied[source..source + len]),

@@ -26,7 +26,7 @@ fn two_segments() -> Disk {
 }
 
 /// Segment 1 has one-block batches and a free block. The two-block batch did not fit there, and is in segment 2.
-fn with_room_left() -> Disk {
+fn with_free_space() -> Disk {
     let mut driver = Driver::new(OPTIONS);
     for len in [30, 30, 4300] {
         driver.append(len);
@@ -36,8 +36,8 @@ fn with_room_left() -> Disk {
     driver.disk
 }
 
-fn spoil(mut disk: Disk, segment: SegmentId, spoil: impl FnOnce(&mut Vec<u8>)) -> Disk {
-    disk.spoil(segment, spoil);
+fn corrupt(mut disk: Disk, segment: SegmentId, corrupt: impl FnOnce(&mut Vec<u8>)) -> Disk {
+    disk.corrupt(segment, corrupt);
     disk
 }
 
@@ -70,81 +70,91 @@ fn every_possible_recovery_case_is_reached_with_real_files() {
     let stops: Vec<(&str, Disk, SegmentId, usize)> = vec![
         (
             "damage in the last batch",
-            spoil(two_segments(), TWO, |file| file[2 * BLOCK + 70] ^= 1),
+            corrupt(two_segments(), TWO, |file| file[2 * BLOCK + 70] ^= 1),
             TWO,
             2 * BLOCK,
         ),
-        ("damage before the end", spoil(two_segments(), ONE, rot), ONE, 0),
+        ("damage before the end", corrupt(two_segments(), ONE, rot), ONE, 0),
         (
             "damage before the end",
-            spoil(two_segments(), ONE, |file| file[2 * BLOCK + 70] ^= 1),
+            corrupt(two_segments(), ONE, |file| file[2 * BLOCK + 70] ^= 1),
             ONE,
             2 * BLOCK,
         ),
         (
             "missing sectors before the end",
-            spoil(two_segments(), ONE, |file| file[BLOCK..BLOCK + SECTOR].fill(0)),
+            corrupt(two_segments(), ONE, |file| file[BLOCK..BLOCK + SECTOR].fill(0)),
             ONE,
             0,
         ),
         (
             "missing sectors before the end",
-            spoil(two_segments(), ONE, |file| file[2 * BLOCK + SECTOR..].fill(0)),
+            corrupt(two_segments(), ONE, |file| file[2 * BLOCK + SECTOR..].fill(0)),
             ONE,
             2 * BLOCK,
         ),
         (
             "first batch incomplete",
-            spoil(without(two_segments(), ONE), TWO, |file| file[SECTOR..].fill(0)),
+            corrupt(without(two_segments(), ONE), TWO, |file| file[SECTOR..].fill(0)),
             TWO,
             0,
         ),
         (
             "wrong sector in a batch",
-            spoil(two_segments(), TWO, |file| {
+            corrupt(two_segments(), TWO, |file| {
                 file.copy_within(2 * BLOCK..2 * BLOCK + SECTOR, SECTOR)
             }),
             TWO,
             0,
         ),
-        ("damaged header", spoil(two_segments(), TWO, |file| file[2 * BLOCK] ^= 1), TWO, 2 * BLOCK),
+        (
+            "damaged header",
+            corrupt(two_segments(), TWO, |file| file[2 * BLOCK] ^= 1),
+            TWO,
+            2 * BLOCK,
+        ),
         (
             "unknown data at the end",
-            spoil(torn(0), ONE, |file| file[2 * BLOCK + 9] = 1),
+            corrupt(torn(0), ONE, |file| file[2 * BLOCK + 9] = 1),
             ONE,
             BLOCK,
         ),
-        ("missing header", spoil(two_segments(), ONE, |file| file[..SECTOR].fill(0)), ONE, 0),
-        ("no beginning", spoil(without(two_segments(), ONE), TWO, |file| file[0] ^= 1), TWO, 0),
+        ("missing header", corrupt(two_segments(), ONE, |file| file[..SECTOR].fill(0)), ONE, 0),
+        ("no beginning", corrupt(without(two_segments(), ONE), TWO, |file| file[0] ^= 1), TWO, 0),
         ("no beginning", without(without(two_segments(), ONE), TWO), SegmentId(3), 0),
-        ("another version", spoil(two_segments(), TWO, |file| forge(file, 0, 8, &[2, 0])), TWO, 0),
+        (
+            "another version",
+            corrupt(two_segments(), TWO, |file| forge(file, 0, 8, &[2, 0])),
+            TWO,
+            0,
+        ),
         (
             "misplaced batch",
-            spoil(two_segments(), TWO, |file| forge(file, 0, 16, &9u64.to_le_bytes())),
+            corrupt(two_segments(), TWO, |file| forge(file, 0, 16, &9u64.to_le_bytes())),
             TWO,
             0,
         ),
-        ("misplaced batch", spoil(two_segments(), TWO, |file| file.truncate(2 * BLOCK)), TWO, 0),
+        ("misplaced batch", corrupt(two_segments(), TWO, |file| file.truncate(2 * BLOCK)), TWO, 0),
         (
             "broken chain",
-            spoil(two_segments(), TWO, |file| forge(file, 0, 56, &7u32.to_le_bytes())),
+            corrupt(two_segments(), TWO, |file| forge(file, 0, 56, &7u32.to_le_bytes())),
             TWO,
             0,
         ),
-        ("broken chain", spoil(two_segments(), ONE, |file| file[2 * BLOCK..].fill(0)), TWO, 0),
+        ("broken chain", corrupt(two_segments(), ONE, |file| file[2 * BLOCK..].fill(0)), TWO, 0),
     ];
     let passes: Vec<(&str, Disk, u64)> = vec![
         ("batch", two_segments(), 4),
         ("end of log", two_segments(), 4),
-        ("end of segment", with_room_left(), 3),
+        ("end of segment", with_free_space(), 3),
         (
             "remains after the last batch of a segment",
-            spoil(with_room_left(), ONE, |file| file[2 * BLOCK + 600] = 1),
+            corrupt(with_free_space(), ONE, |file| file[2 * BLOCK + 600] = 1),
             3,
         ),
         (
             "remains after the last batch of a segment",
-            spoil(with_room_left(), ONE, |file| file[2 * BLOCK] = 1),
+            corrupt(with_free_space(), ONE, |file| file[2 * BLOCK] = 1),
             3,
         ),
         ("incomplete batch", torn(0b1000_0000_0000_0001), 1),
@@ -203,22 +213,22 @@ pub fn stale_sectors_in_recycled_files_count_as_unwritten() {
         move |file: &mut Vec<u8>| file[at..at + SECTOR].copy_from_slice(&sector)
     };
     let batch_before = tail - BLOCK;
-    let of_this_life = driver.disk.segment(first)[SECTOR..2 * SECTOR].to_vec();
+    let current_sector = driver.disk.segment(first)[SECTOR..2 * SECTOR].to_vec();
     let sound = driver.disk.clone();
-    let damaged = |segment, at, sector: &[u8]| spoil(sound.clone(), segment, put(at, sector));
+    let damaged = |segment, at, sector: &[u8]| corrupt(sound.clone(), segment, put(at, sector));
     let stops = [
         ("missing sectors before the end", damaged(first, SECTOR, &stale), first, 0),
         ("no beginning", damaged(first, 0, &stale), first, 0),
         // A sector from an earlier batch that is still in the log, and so not stale.
         (
             "wrong sector in a batch",
-            damaged(last, batch_before + SECTOR, &of_this_life),
+            damaged(last, batch_before + SECTOR, &current_sector),
             last,
             batch_before,
         ),
-        ("unknown data at the end", damaged(last, tail + SECTOR, &of_this_life), last, tail),
-        ("damaged header", damaged(last, tail, &of_this_life), last, tail),
-        ("damaged header", damaged(spare, 0, &of_this_life), spare, 0),
+        ("unknown data at the end", damaged(last, tail + SECTOR, &current_sector), last, tail),
+        ("damaged header", damaged(last, tail, &current_sector), last, tail),
+        ("damaged header", damaged(spare, 0, &current_sector), spare, 0),
     ];
     for (name, mut disk, segment, offset) in stops {
         let error = read(&mut disk).expect_err(name);
@@ -259,9 +269,9 @@ fn missing_segment_and_invalid_file_size_are_reported() {
     );
 
     let error =
-        read(&mut spoil(two_segments(), TWO, |file| file.truncate(12_000))).expect_err("cut");
+        read(&mut corrupt(two_segments(), TWO, |file| file.truncate(12_000))).expect_err("cut");
     assert!(matches!(error, RecoverError::Size { segment: TWO, bytes: 12_000 }), "{error}");
-    let error = read(&mut spoil(two_segments(), TWO, Vec::clear)).expect_err("empty");
+    let error = read(&mut corrupt(two_segments(), TWO, Vec::clear)).expect_err("empty");
     assert!(matches!(error, RecoverError::Size { segment: TWO, bytes: 0 }), "{error}");
 }
 

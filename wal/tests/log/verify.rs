@@ -49,9 +49,9 @@ fn every_pair_is_named(disk: Disk) {
         for (other, &(other_id, other_start)) in all.iter().enumerate().skip(nth) {
             for at in [5, 100] {
                 let mut damaged = disk.clone();
-                damaged.spoil(id, |file| file[start + at] ^= 1);
+                damaged.corrupt(id, |file| file[start + at] ^= 1);
                 if other != nth {
-                    damaged.spoil(other_id, |file| file[other_start + at] ^= 1);
+                    damaged.corrupt(other_id, |file| file[other_start + at] ^= 1);
                 }
                 let verified = run(&mut damaged);
                 let mut expected = vec![(id.0, start as u64)];
@@ -70,8 +70,8 @@ fn every_pair_is_named(disk: Disk) {
 fn verify_reports_missing_truncated_and_corrupt_segments() {
     let mut disk = small_log();
     disk.take(SegmentId(3));
-    disk.spoil(SegmentId(5), |file| file.truncate(5000));
-    disk.spoil(SegmentId(7), |file| file[SECTOR..2 * SECTOR].fill(0x77));
+    disk.corrupt(SegmentId(5), |file| file.truncate(5000));
+    disk.corrupt(SegmentId(7), |file| file[SECTOR..2 * SECTOR].fill(0x77));
     let findings = run(&mut disk).findings;
     let [missing, short, damaged] = &findings[..] else { panic!("{findings:?}") };
     assert!(matches!(
