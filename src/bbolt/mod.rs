@@ -122,7 +122,7 @@ fn put_node<'a>(
 #[derive(Clone, Copy)]
 struct Entry<'a> {
     key: &'a [u8],
-    /// Empty in a branch.
+    /// The value of a leaf entry. Empty in a branch.
     value: &'a [u8],
     kind: Kind,
 }

@@ -52,7 +52,8 @@ pub(crate) struct Members {
     pub warnings: Vec<String>,
 }
 
-/// Takes the members and their roles from `roles`, and everything else from `records`. `others` supplies missing records.
+/// Takes the members and their roles from `roles`, and everything else from `records`. `others` supplies missing
+/// records.
 pub(crate) fn reconcile(
     roles: &Roles,
     records: &Cluster,

@@ -10,7 +10,7 @@ use super::{End, Inbound, Links};
 use crate::node::Node;
 use crate::raft::NodeId;
 
-/// The sender on a connection.
+/// The role of a connection's sender, which determines how the budget applies to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Sender {
     /// The leader. Its log can contain entries larger than this member's `--max-request-bytes`.

@@ -173,7 +173,7 @@ impl Links {
         Some(self.links.get(&to)?.lanes[class as usize].0.state())
     }
 
-    /// See [`Lane::greets_again`].
+    /// Whether a deliberate reconnect to the member is pending. See [`Lane::greets_again`].
     pub(super) fn greets_again(&self, to: NodeId, class: Class) -> bool {
         self.links.get(&to).is_some_and(|link| link.lanes[class as usize].0.greets_again())
     }

@@ -48,7 +48,7 @@ pub enum Measure {
     ReceiveFailed,
     DroppedTotal(u64),
     Connected(bool),
-    /// `None` for a removed member.
+    /// Whether the peer is an etcd member. `None` for a removed member.
     IsEtcd(Option<bool>),
 }
 

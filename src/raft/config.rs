@@ -58,7 +58,7 @@ impl Config {
         }
     }
 
-    /// What is wrong with the settings, if anything.
+    /// Describes the first invalid setting, if any.
     pub(super) fn complaint(&self) -> Option<&'static str> {
         if self.id == NodeId(0) {
             Some("the id is 0")

@@ -199,7 +199,7 @@ impl Log {
     pub(super) fn push(&mut self, entry: Entry) {
         let last = self.last();
         assert_eq!(entry.index, last.index.next(), "a gap in the log after {last:?}");
-        assert!(entry.term >= last.term, "a term that falls after {last:?}");
+        assert!(entry.term >= last.term, "a term decreases after {last:?}");
         self.bytes += entry.size_bytes();
         self.entries.push_back(entry);
     }

@@ -72,7 +72,7 @@ pub struct Entry {
     pub term: Term,
     pub index: LogIndex,
     pub kind: EntryKind,
-    /// Empty for the entry with which a leader begins its term.
+    /// The payload. Empty for the entry with which a leader begins its term.
     pub data: Bytes,
 }
 

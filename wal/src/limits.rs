@@ -38,7 +38,7 @@ pub(crate) const SEQUENCE_MAX: u64 = (1 << 48) - 1;
 pub struct Options {
     /// Size of a new segment, rounded up to whole blocks. A larger batch gets a segment large enough to hold it.
     pub segment_bytes: u64,
-    /// See [`BATCH_BYTES_DEFAULT`].
+    /// The size at which a batch accepts no more records. See [`BATCH_BYTES_DEFAULT`].
     pub batch_bytes: usize,
 }
 

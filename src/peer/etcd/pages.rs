@@ -11,7 +11,7 @@ use crate::version::VERSION;
 /// Local state that is needed only for responses to etcd members.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Told<'a> {
-    /// Empty if it is not known yet.
+    /// The cluster version, or empty if it is not known yet.
     pub cluster_version: &'a str,
     pub is_downgrading: bool,
     pub has_leader: bool,
@@ -22,7 +22,7 @@ pub struct Told<'a> {
     pub compacted: i64,
     /// The number of the connection on which the request arrived.
     pub connection: u64,
-    /// Milliseconds since 1970.
+    /// The Unix time in milliseconds.
     pub wall_ms: u64,
 }
 

@@ -48,7 +48,7 @@ pub fn receive(
             Body::Append { prev: at(index, log_term), commit: LogIndex(commit), entries }
         }
         kind::APPEND_RESPONSE if reject => {
-            // Without a term, the hint is only an index.
+            // A hint without a term limits only the index, so treat its term as the highest possible.
             let term = if log_term == 0 { u64::MAX } else { log_term };
             Body::AppendRejected { prev: LogIndex(index), hint: at(reject_hint, term) }
         }

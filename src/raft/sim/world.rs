@@ -13,7 +13,7 @@ use crate::raft::{
 use super::checks::Checks;
 use super::member::Member;
 
-/// Short, so that a run sees many elections.
+/// The election timeout in ticks. Short, so that a run has many elections.
 const ELECTION_TICKS: u32 = 4;
 /// The longest randomized election timeout, in ticks.
 const ELECTION_TIMEOUT_MAX: u32 = 2 * ELECTION_TICKS;

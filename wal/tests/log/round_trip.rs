@@ -98,7 +98,7 @@ fn written_bytes_decode_as_the_appended_batch() {
     assert_eq!((record.batch, record.at), (batch.sequence(), Position { segment, offset: 64 }));
 }
 
-/// The bytes are the same, so the tests of recovery also cover batches that were handed out early.
+/// A batch from `next_write_ahead` has the same bytes as any other, so the recovery tests cover it too.
 #[test]
 fn pipelined_write_has_same_bytes_and_is_not_reported_durable_early() {
     let [plain, early] = [false, true].map(|is_early| {
