@@ -1,7 +1,7 @@
 //! Sets of page numbers: bitmaps.
 
-/// A bitmap with summaries: a bit of a level says whether its word of the level below has any bit
-/// set. Finding the first member at or after a number costs a few words, however large the set.
+/// A hierarchical bitmap. Each bit of a level tells whether the matching word of the level below is non-zero. Finding
+/// the next member reads only a few words, however large the set is.
 #[derive(Default)]
 pub struct PageSet {
     levels: Vec<Vec<u64>>,
@@ -36,7 +36,7 @@ impl PageSet {
             words = self.levels[level].len().div_ceil(64);
             level += 1;
             if self.levels.len() == level {
-                // A new top summarises what is there already.
+                // A new top level must summarise the existing bits.
                 let below = &self.levels[level - 1];
                 let mut summary = vec![0; words];
                 for (index, word) in below.iter().enumerate() {
@@ -49,11 +49,11 @@ impl PageSet {
         }
     }
 
-    /// Adds a page; false if it was there.
+    /// Adds a page. Returns false if it was already in the set.
     pub fn insert(&mut self, page: u32) -> bool {
         let mut index = page as usize;
         if self.levels.first().is_none_or(|words| words.len() <= index / 64) {
-            // In steps, so that a file growing page by page does not resize each time.
+            // Grow in steps, so that a file that grows page by page does not cause a resize each time.
             self.grow((index / 64 + 1).next_multiple_of(64));
         }
         if self.contains(page) {
@@ -72,7 +72,7 @@ impl PageSet {
         true
     }
 
-    /// Takes a page out; false if it was not there.
+    /// Removes a page. Returns false if it was not in the set.
     pub fn remove(&mut self, page: u32) -> bool {
         if !self.contains(page) {
             return false;
@@ -94,7 +94,7 @@ impl PageSet {
     pub fn next(&self, from: u32) -> Option<u32> {
         let mut index = from as usize;
         let mut level = 0;
-        // Up, until a word has a bit at or behind the place,
+        // Go up until a word has a bit set at or after the position.
         loop {
             let words = self.levels.get(level)?;
             let word = words.get(index / 64).map_or(0, |word| word >> (index % 64) << (index % 64));
@@ -105,7 +105,7 @@ impl PageSet {
             index = index / 64 + 1;
             level += 1;
         }
-        // and down along the first bits.
+        // Go back down along the lowest set bits.
         while level > 0 {
             level -= 1;
             index = index * 64 + self.levels[level][index].trailing_zeros() as usize;
@@ -113,7 +113,7 @@ impl PageSet {
         Some(index as u32)
     }
 
-    /// First of the next stretch of members `>= from`, and its length, not looking beyond `enough`.
+    /// Start and length of the next sequence of consecutive members `>= from`. The length is capped at `enough`.
     pub fn next_stretch(&self, from: u32, enough: u32) -> Option<(u32, u32)> {
         let first = self.next(from)?;
         let words = &self.levels[0];

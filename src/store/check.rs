@@ -1,5 +1,5 @@
-//! The whole store checked: trees, and that every page is exactly one of live, pending, available.
-//! Reads all of it; for tests, the simulator and the check command.
+//! Full consistency check: verifies all trees, and that every page is exactly one of live, pending and available. It
+//! reads the whole store, and serves tests, the simulator and the check command.
 
 use super::Store;
 use super::limits::TREES;
@@ -11,7 +11,7 @@ use super::run::{self, RunRef};
 use super::view::View;
 use rustc_hash::FxHashSet;
 
-/// What a check has found in a store that is in order.
+/// Statistics from a successful consistency check.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct CheckReport {
     pub live_pages: u32,
@@ -20,25 +20,25 @@ pub struct CheckReport {
     pub leaf_pages: u32,
     pub inner_pages: u32,
     pub run_pages: u32,
-    /// Bytes in use in leaves, of `leaf_pages` pages.
+    /// Bytes in use in all leaf pages.
     pub leaf_bytes: u64,
     pub entries: [u64; TREES],
-    /// Lengths of keys and values.
+    /// Total length of the keys and values of each tree.
     pub bytes: [u64; TREES],
     pub levels: [u8; TREES],
 }
 
-/// Pages reached, and what was met on the way.
+/// A traversal of the trees that collects the reachable pages and statistics.
 pub(super) struct Walk<'a> {
     view: View<'a>,
-    /// The last long key of the tree.
+    /// The last long key seen in the current tree, to check their order.
     last_long: Option<&'a [u8]>,
     pub reached: FxHashSet<PageId>,
     report: CheckReport,
 }
 
 impl Store {
-    /// Checks the live state.
+    /// Checks the consistency of the current state, including uncommitted changes.
     pub fn check(&self) -> Result<CheckReport, Corruption> {
         let mut walk = Walk::new(self.view());
         walk.all_trees()?;
@@ -121,7 +121,7 @@ impl<'a> Walk<'a> {
         Ok(())
     }
 
-    /// Checks a subtree whose keys are in `low..high`; its entries and weight.
+    /// Checks a subtree whose keys must be in `low..high`. Returns its number of entries and of weighted entries.
     fn node(
         &mut self,
         tree: Tree,
@@ -177,7 +177,7 @@ impl<'a> Walk<'a> {
         Ok((entries, weight))
     }
 
-    /// Bytes of the key and value in it. `stored` is the key as its leaf has it.
+    /// Checks an overflow run, and returns the length of its key and value. `stored` is the key as stored in the leaf.
     fn run(&mut self, tree: Tree, reference: RunRef, stored: &[u8]) -> Result<u64, Corruption> {
         let bad = |what| Corruption::new(reference.page, what);
         let pages = self.view.pages.run(reference)?;

@@ -1,30 +1,27 @@
-//! Making a commit durable.
+//! Checkpoints: making a commit durable.
 //!
 //! # The order of writes
 //!
-//! 0. Grow: the file is extended, and the extension synced. Left out: a meta could name pages that
-//!    the file does not have, and reading them through the map would end the process. More than is
-//!    needed is asked for, so that on a disk that gets full there is room left for what frees space.
-//! 1. Dirty pages of the commit go to pages that no durable meta reaches (`Space`). Lost, torn,
-//!    reordered: unreachable, harmless.
-//! 2. Sync. Swapped with 3: a meta could name pages that never arrived.
-//! 3. Meta, to slot `checkpoint_no % 2`, that of the checkpoint before the last. Torn: its checksum
-//!    fails, and the last one stands.
-//! 4. Sync. Until here the checkpoint may vanish as a whole; from here it may not. Now, and not
-//!    before, it counts as durable: the pages that only the last one reached become free, and the
-//!    log may be cut.
-//! 5. Truncate, if the end of the file is free. Before 4: the last checkpoint might need what is
-//!    cut off.
+//! 0. Grow: extend the file and sync it. Otherwise a meta page could refer to pages beyond the end of the file, and
+//!    reading them through the map would kill the process. The file grows by more than is needed, so that deletes and
+//!    compactions still have space when the disk fills up.
+//! 1. Write the commit's dirty pages to locations that no durable meta page reaches (`Space`). Lost, torn or reordered
+//!    writes are harmless, because these pages are unreachable.
+//! 2. Sync. If this came after step 3, a meta page could refer to pages that never reached the disk.
+//! 3. Write the meta page to slot `checkpoint_no % 2`, over the checkpoint before the last. If the write is torn, its
+//!    checksum fails and the last checkpoint remains valid.
+//! 4. Sync. Until here, a crash may lose the whole checkpoint. Only now is it durable: pages that only the previous
+//!    checkpoint reached become free, and the log may be truncated.
+//! 5. Truncate the file if its end is free. Before step 4, the previous checkpoint might still need those pages.
 //!
-//! Pages that have been replaced stay on the heap as long as a reader needs them. If there are many, a checkpoint
-//! writes them as well, to the places that they have in the file anyway: so a slow reader does not cost memory for as
-//! long as it reads. The checkpoint pins what those readers pin until it is done, as a page must not get new content
-//! while its old one is being written.
+//! Replaced pages stay on the heap while a reader needs them. If there are many, a checkpoint writes them too, to the
+//! locations already allocated for them, so that a slow reader does not hold memory indefinitely. The checkpoint then
+//! pins those readers' versions until it ends, because a page must not be reused while its old content is being
+//! written.
 //!
-//! The checkpoint does not stop the writer, which copies what the checkpoint has pinned. Pages of
-//! it stay on the heap until their write is done, as the map shows old bytes before. No page has
-//! two writes outstanding: a page is handed out for writing once per checkpoint, and cannot be
-//! reused before the checkpoint is durable.
+//! A checkpoint does not block the writer, which copies the pages that the checkpoint pins. A page stays on the heap
+//! until its write completes, because the map shows the old bytes until then. No page has two writes in flight: a
+//! checkpoint writes each page once, and the page cannot be reused before the checkpoint is durable.
 
 use super::Store;
 use super::frames::FrameId;
@@ -42,21 +39,20 @@ use smallvec::SmallVec;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Names an operation handed out.
+/// Identifies a file operation that [`Store::next_op`] returned.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct OpId(pub u64);
 
-/// What is to be done to the file. A failure of any ends the process, but for a `Grow` that meets a
-/// full disk.
+/// A file operation that the caller must perform. Any failure is fatal, except for a `Grow` on a full disk.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Op {
-    /// Extend the file to `len` bytes with space of its own (fallocate), and sync it.
+    /// Extend the file to `len` bytes with allocated blocks (fallocate), and sync it.
     Grow { len: u64 },
-    /// Write. Several may be outstanding, to different pages.
+    /// Write `data` at `offset`. Several writes to different pages may be in flight.
     Write { offset: u64, data: Vec<u8> },
-    /// Make all writes that are done durable.
+    /// Make all completed writes durable.
     Sync,
-    /// Cut the file to `len` bytes.
+    /// Truncate the file to `len` bytes.
     Truncate { len: u64 },
 }
 
@@ -70,33 +66,33 @@ enum Phase {
     Truncate,
 }
 
-/// A checkpoint being made.
+/// The checkpoint in progress.
 struct Running {
     checkpoint_no: u64,
     txn: TxnId,
     mark: u64,
     meta: Box<Page>,
     phase: Phase,
-    /// Bytes that the file must have before the meta is written.
+    /// Minimum file length before the meta page may be written.
     needs_bytes: u64,
-    /// Dirty pages below have been handed out.
+    /// Writes have been issued for all dirty pages below this page number.
     next_page: u32,
-    /// The disk had no room for more than is needed, so no more is asked for.
+    /// The grow step is over: the file has grown, was long enough, or the disk is full.
     grown: bool,
-    /// Dirty bytes at the beginning, and those of them handed out since.
+    /// Dirty bytes when the checkpoint began, and how many of them have been issued as writes.
     total_bytes: u64,
     handed_out_bytes: u64,
-    /// The states pinned by readers, if this checkpoint writes their pages as well.
+    /// The versions that readers pin, if this checkpoint also writes their pages.
     readers: Vec<Arc<Committed>>,
 }
 
-/// How far a checkpoint has come.
+/// Progress of the running checkpoint.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CheckpointProgress {
-    /// Bytes of pages that have been handed out for writing, of about so many.
+    /// Bytes of page writes issued so far, out of about `total_bytes`.
     pub handed_out_bytes: u64,
     pub total_bytes: u64,
-    /// Its pages are being written, or will be. What follows, syncs and the meta, is not spread.
+    /// Page writes are not finished yet. Only these are paced; the syncs and the meta page that follow are not.
     pub writing: bool,
 }
 
@@ -110,7 +106,7 @@ enum Kind {
     Grow {
         len: u64,
     },
-    /// Frames, and how many pages of each.
+    /// The frames that the write covers, each with its number of pages.
     Pages(Vec<(FrameId, u32)>),
     SyncPages,
     Meta,
@@ -119,18 +115,18 @@ enum Kind {
 }
 
 pub(super) struct Checkpoints {
-    /// Of the last durable checkpoint.
+    /// Sequence number of the last durable checkpoint.
     durable_no: u64,
     durable_mark: u64,
     running: Option<Running>,
     in_flight: SmallVec<[InFlight; WRITES_IN_FLIGHT_MAX]>,
     in_flight_bytes: usize,
     last_op: u64,
-    /// The last growth met a full disk: the next one asks for no more than it needs.
+    /// The last attempt to grow the file hit a full disk, so the next one asks only for the minimum.
     short_of_space: bool,
-    /// [`GROW_BYTES_MIN`], but in tests of small stores.
+    /// [`GROW_BYTES_MIN`], except in tests with small stores.
     pub growth_bytes_min: u64,
-    /// [`KEPT_BYTES_MIN`], but in tests of small stores.
+    /// [`KEPT_BYTES_MIN`], except in tests with small stores.
     pub kept_bytes_min: u64,
 }
 
@@ -149,14 +145,14 @@ impl Checkpoints {
         }
     }
 
-    /// Space beyond what is needed: growing and cutting in steps costs fewer syncs.
+    /// Extra file space beyond `needs_bytes`. Growing and truncating in large steps saves syncs.
     fn slack(&self, needs_bytes: u64) -> u64 {
         let page = PAGE_SIZE as u64;
         (needs_bytes / GROW_SHARE).clamp(self.growth_bytes_min, GROW_BYTES_MAX) / page * page
     }
 
-    /// The part of the slack that a checkpoint leaves, if the disk has it: what deletions and
-    /// compactions write to when the disk is full, until a checkpoint has freed what they give up.
+    /// The part of the slack that a checkpoint keeps free, if the disk allows. On a full disk, deletes and compactions
+    /// write to this reserve until a checkpoint makes the pages they freed reusable.
     fn reserve(&self, needs_bytes: u64) -> u64 {
         let page = PAGE_SIZE as u64;
         self.slack(needs_bytes) / 2 / page * page
@@ -177,13 +173,13 @@ impl Checkpoints {
 }
 
 impl Store {
-    /// Mark of the last durable checkpoint: what a crash goes back to.
+    /// The mark (applied log index) of the last durable checkpoint. A crash reverts the store to it.
     pub fn durable_mark(&self) -> u64 {
         self.checkpoints.durable_mark
     }
 
-    /// Whether all that was committed is durable. The mark does not tell: work in the background
-    /// commits under the mark of the commit before.
+    /// Whether every commit is durable. Comparing marks is not enough, because background work commits under the
+    /// previous commit's mark.
     pub fn is_durable(&self) -> bool {
         self.committed.txn <= self.space.durable_txn()
     }
@@ -200,19 +196,18 @@ impl Store {
         })
     }
 
-    /// Bytes that a checkpoint leaves behind the last page in use, if the disk has them.
+    /// Free bytes that a checkpoint keeps after the last used page, if the disk has space for them.
     pub fn reserve_bytes(&self) -> u64 {
         self.checkpoints.reserve(self.extent_bytes())
     }
 
-    /// The last attempt to let the file grow met a full disk, and the reserve has not come back since.
+    /// Whether the last attempt to grow the file hit a full disk, and the reserve has not been restored since.
     pub fn is_short_of_space(&self) -> bool {
         self.checkpoints.short_of_space
     }
 
-    /// Begins to make the last commit durable. False if there is nothing to do: a checkpoint is
-    /// running, a transaction has changes that are not committed, or nothing has been committed
-    /// since the last one.
+    /// Starts a checkpoint of the last commit. Returns false if a checkpoint is already running, the transaction has
+    /// uncommitted changes, or nothing was committed since the last checkpoint.
     pub fn begin_checkpoint(&mut self) -> bool {
         if self.checkpoint_running() || self.uncommitted || self.is_durable() {
             return false;
@@ -251,8 +246,7 @@ impl Store {
         true
     }
 
-    /// The next thing to do to the file; none while there is nothing, or before something
-    /// outstanding is done.
+    /// The next file operation to perform. `None` if there is none, or if an operation in flight must complete first.
     pub fn next_op(&mut self) -> Option<(OpId, Op)> {
         loop {
             let file_len = self.file_len();
@@ -295,7 +289,7 @@ impl Store {
                     let enough = needs + slack.min(checkpoints.reserve(needs));
                     let most = self.reserved_bytes();
                     if enough.min(most) <= file_len {
-                        // The reserve is there, however it came about.
+                        // The file already contains the reserve, so it need not grow.
                         self.checkpoints.short_of_space = false;
                         self.set_grown();
                         continue;
@@ -312,7 +306,7 @@ impl Store {
                 Phase::SyncMeta => return self.checkpoints.hand_out(Kind::SyncMeta, Op::Sync),
                 Phase::Truncate => match self.length_to_cut_to() {
                     Some(len) => {
-                        // From here on nothing is read beyond.
+                        // From now on, no page beyond the new end may be read through the map.
                         self.pages.set_file_pages((len / PAGE_SIZE as u64) as u32);
                         return self.checkpoints.hand_out(Kind::Truncate, Op::Truncate { len });
                     }
@@ -325,10 +319,10 @@ impl Store {
         }
     }
 
-    /// An operation has been done.
+    /// Reports that a file operation has completed.
     ///
     /// # Panics
-    /// If it is not outstanding.
+    /// If the operation is not in flight.
     pub fn op_done(&mut self, id: OpId) {
         match self.take_in_flight(id) {
             Kind::Grow { len } => {
@@ -365,11 +359,11 @@ impl Store {
         }
     }
 
-    /// A `Grow` has met a full disk. The checkpoint goes on if the file is long enough for it, else
-    /// it is given up; the next one tries again.
+    /// Reports that a `Grow` failed because the disk is full. The checkpoint continues if the file is already long
+    /// enough. Otherwise it is abandoned, and the next checkpoint retries.
     ///
     /// # Panics
-    /// If the operation is not outstanding, or not a `Grow`.
+    /// If the operation is not in flight, or is not a `Grow`.
     pub fn no_space(&mut self, id: OpId) {
         let kind = self.take_in_flight(id);
         assert!(matches!(kind, Kind::Grow { .. }), "only growing may meet a full disk");
@@ -407,7 +401,7 @@ impl Store {
         self.pages.reserved_pages() as u64 * PAGE_SIZE as u64
     }
 
-    /// The next pages of the checkpoint, as many neighbours in one write as there are.
+    /// Builds the checkpoint's next write, and merges adjacent pages into it.
     fn next_write(&mut self) -> Option<(OpId, Op)> {
         let running = self.checkpoints.running.as_mut()?;
         let seed = self.pages.seed();
@@ -423,7 +417,7 @@ impl Store {
             if !is_reached(running.txn)
                 && !running.readers.iter().any(|reader| is_reached(reader.txn))
             {
-                // Younger, or freed before the checkpoint began.
+                // The page was allocated after the checkpoint began, or freed before.
                 running.next_page = first.0 + 1;
                 continue;
             }
@@ -439,7 +433,7 @@ impl Store {
             let pages = &self.pages.dirty_run(id)[begun as usize..(begun + count) as usize];
             data.extend_from_slice(run::bytes(pages));
             if all == 1 {
-                // What has not been written to is zero in the file, not what was in that memory before.
+                // Zero the unused part of the node, so that stale memory does not end up in the file.
                 let gap = gap_of(self.pages.dirty(id));
                 let at = data.len() - PAGE_SIZE;
                 data[at + gap.start..at + gap.end].fill(0);
@@ -460,8 +454,8 @@ impl Store {
         self.checkpoints.hand_out(Kind::Pages(frames), Op::Write { offset, data })
     }
 
-    /// The length that the file should be cut to, if it is worth it. All that the durable
-    /// checkpoint and the current state need stays.
+    /// The length to truncate the file to, or `None` if too little would be freed. The durable checkpoint and the
+    /// current version keep all their pages.
     fn length_to_cut_to(&self) -> Option<u64> {
         let needs = self.extent_bytes();
         let slack = self.checkpoints.slack(needs);
@@ -469,7 +463,7 @@ impl Store {
     }
 }
 
-/// The bytes of a node between its slots and its cells.
+/// The unused byte range between a node's slots and its cells.
 fn gap_of(page: &Page) -> Range<usize> {
     match page.kind() {
         KIND_LEAF | KIND_INNER => {

@@ -1,7 +1,7 @@
-//! Walking a tree in key order, either way.
+//! Iterates over a tree in key order, forwards or backwards.
 //!
-//! A cursor is before the first entry, on one, or behind the last. It holds the path to its leaf;
-//! nothing below it can change while it lives, as it borrows the store.
+//! A cursor is before the first entry, on an entry, or after the last. It holds the path to its leaf. The tree cannot
+//! change meanwhile, because the cursor borrows the store.
 
 use super::long::{is_long, search_key};
 use super::meta::Root;
@@ -13,18 +13,18 @@ use super::run::{self, RunRef};
 use super::view::{View, value_of};
 use smallvec::SmallVec;
 
-/// A place between or on the entries of a tree.
+/// A position in a tree: before the first entry, on an entry, or after the last.
 pub struct Cursor<'a> {
     pages: &'a Pages,
     root: &'a Root,
-    /// Inner nodes from the root down, with the child taken.
+    /// Inner nodes from the root down, each with the index of the child on the path.
     path: SmallVec<[(Node<'a>, usize); 6]>,
     place: Place<'a>,
-    /// The key of the current entry: the leaf's prefix, then the suffix; or a long key as a whole.
+    /// The full key of the current entry: the leaf's prefix plus the suffix, or a long key from its overflow run.
     key: SmallVec<[u8; 96]>,
     has_long_key: bool,
     reads_ahead: bool,
-    /// The leaves before this child of the current node above leaves have been read ahead.
+    /// In the current leaf's parent, the children before this index have been read ahead.
     ahead_until: usize,
 }
 
@@ -60,13 +60,14 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Announces a long walk forwards, so that the next leaves and runs are read in advance. For leaves that
-    /// nobody has looked at since the start, every walk does this.
+    /// Enables read-ahead of the next leaves and overflow runs, for a long forward scan. Leaves that have not been read
+    /// since startup are always read ahead.
     pub fn read_ahead(&mut self) {
         self.reads_ahead = true;
     }
 
-    /// Notes that the walk has reached child `index` of `node`. `is_new`: it has come to `node` from above.
+    /// Starts read-ahead, if needed, when the scan reaches child `index` of `node`. `is_new` means that the scan has
+    /// just descended into `node`.
     #[inline]
     fn come_to(&mut self, node: Node<'a>, index: usize, is_new: bool) {
         if is_new {
@@ -78,13 +79,13 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Goes to the first entry `>= key`; false (and behind the last) if there is none.
+    /// Moves to the first entry `>= key`. If there is none, returns false and stops after the last entry.
     pub fn seek(&mut self, key: &[u8]) -> Result<bool, Corruption> {
         let (stored, _) = search_key(self.pages, self.root, key)?;
         self.seek_stored(&stored)
     }
 
-    /// The same for a key above the current one. It is quicker if the entry is in the current leaf.
+    /// Like [`Cursor::seek`], for a key above the current one. Faster if the entry is in the current leaf.
     pub fn seek_forward(&mut self, key: &[u8]) -> Result<bool, Corruption> {
         if let Place::On { leaf, .. } = self.place
             && !is_long(key)
@@ -97,20 +98,21 @@ impl<'a> Cursor<'a> {
         self.seek(key)
     }
 
-    /// Goes to the last entry `< key`; false (and before the first) if there is none.
+    /// Moves to the last entry `< key`. If there is none, returns false and stops before the first entry.
     pub fn seek_before(&mut self, key: &[u8]) -> Result<bool, Corruption> {
         let (stored, _) = search_key(self.pages, self.root, key)?;
         self.seek_before_stored(&stored)
     }
 
-    /// Goes to the first entry `>= key` with weight; false (and behind the last) if there is none.
+    /// Moves to the first entry `>= key` whose weight flag is set. If there is none, returns false and stops after the
+    /// last entry.
     pub fn seek_weighted(&mut self, key: &[u8]) -> Result<bool, Corruption> {
         let (stored, _) = search_key(self.pages, self.root, key)?;
         let Some((leaf, index)) = self.descend(&stored)? else { return Ok(false) };
         self.weighted_from(leaf, index)
     }
 
-    /// As [`Cursor::seek`], by a key as nodes have it.
+    /// Like [`Cursor::seek`], but takes the key in its stored form (the stand-in, for a long key).
     pub(super) fn seek_stored(&mut self, stored: &[u8]) -> Result<bool, Corruption> {
         let Some((leaf, index)) = self.descend(stored)? else { return Ok(false) };
         if index < leaf.count() {
@@ -120,7 +122,7 @@ impl<'a> Cursor<'a> {
         self.step_to_leaf(Edge::First)
     }
 
-    /// As [`Cursor::seek_before`], by a key as nodes have it.
+    /// Like [`Cursor::seek_before`], but takes the key in its stored form (the stand-in, for a long key).
     pub(super) fn seek_before_stored(&mut self, stored: &[u8]) -> Result<bool, Corruption> {
         let Some((leaf, index)) = self.descend(stored)? else {
             self.place = Place::BeforeFirst;
@@ -133,7 +135,7 @@ impl<'a> Cursor<'a> {
         self.step_to_leaf(Edge::Last)
     }
 
-    /// The key of the current entry as its leaf has it.
+    /// The current key as stored in the leaf (the stand-in, for a long key).
     pub(super) fn stored(&self) -> Option<Parts<'a>> {
         match self.place {
             Place::On { leaf, index, .. } => Some(leaf.key(index)),
@@ -141,7 +143,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Flags and payload of the current entry as its leaf has them.
+    /// Flags and payload of the current entry, as stored in the leaf.
     pub(super) fn stored_entry(&self) -> Option<(u8, &'a [u8])> {
         match self.place {
             Place::On { leaf, slot, .. } => Some((slot.flags(), leaf.payload(slot))),
@@ -157,7 +159,7 @@ impl<'a> Cursor<'a> {
         self.start(Edge::Last)
     }
 
-    /// Goes to the next entry: the first one from before it. False behind the last.
+    /// Moves to the next entry; a new cursor moves to the first. Returns false at the end of the tree.
     #[expect(clippy::should_implement_trait, reason = "an iterator cannot lend its key")]
     #[inline]
     pub fn next(&mut self) -> Result<bool, Corruption> {
@@ -174,7 +176,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Goes to the entry before: the last one from behind it. False before the first.
+    /// Moves to the previous entry; a cursor past the end moves to the last. Returns false at the start of the tree.
     #[inline]
     pub fn prev(&mut self) -> Result<bool, Corruption> {
         match self.place {
@@ -190,7 +192,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Goes to the next entry with weight. Subtrees without any are not read.
+    /// Moves to the next entry whose weight flag is set. Skips subtrees without such entries.
     pub fn next_weighted(&mut self) -> Result<bool, Corruption> {
         match self.place {
             Place::On { leaf, index, .. } => {
@@ -236,13 +238,13 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Whether the current entry has weight.
+    /// Whether the current entry's weight flag is set, so that subtree counts include it.
     pub fn weight(&self) -> bool {
         matches!(self.place, Place::On { slot, .. } if slot.has_weight())
     }
 
-    /// Takes the path to the leaf that covers `key`; the leaf and the index of its first entry `>=
-    /// key`. None (and behind the last) in an empty tree.
+    /// Descends to the leaf that covers `key`. Returns the leaf and the index of its first entry `>= key`. In an empty
+    /// tree, returns `None` and stops after the last entry.
     fn descend(&mut self, key: &[u8]) -> Result<Option<(Node<'a>, usize)>, Corruption> {
         self.path.clear();
         self.place = Place::BehindLast;
@@ -275,7 +277,7 @@ impl<'a> Cursor<'a> {
         self.edge_below(node, self.root.level, edge)
     }
 
-    /// Goes to the first or last entry below `node`. No node is empty.
+    /// Moves to the first or last entry of the subtree `node`. Nodes are never empty.
     fn edge_below(
         &mut self,
         mut node: Node<'a>,
@@ -302,8 +304,7 @@ impl<'a> Cursor<'a> {
         Ok(true)
     }
 
-    /// Leaves the current leaf for the next (`First`: by its first entry) or the one before
-    /// (`Last`).
+    /// Moves to the first entry of the next leaf (`First`), or to the last entry of the previous leaf (`Last`).
     fn step_to_leaf(&mut self, edge: Edge) -> Result<bool, Corruption> {
         while let Some((node, index)) = self.path.pop() {
             let index = match edge {
@@ -327,8 +328,8 @@ impl<'a> Cursor<'a> {
         Ok(false)
     }
 
-    /// Goes to the first entry with weight at or behind entry `index` of `leaf`, at the end of the
-    /// path.
+    /// Moves to the first weighted entry at or after entry `index` of `leaf`, which must be the leaf that `path` leads
+    /// to.
     fn weighted_from(&mut self, leaf: Node<'a>, index: usize) -> Result<bool, Corruption> {
         if let Some(index) = (index..leaf.count()).find(|i| leaf.slot(*i).has_weight()) {
             self.enter(leaf, index)?;
@@ -348,7 +349,7 @@ impl<'a> Cursor<'a> {
         Ok(false)
     }
 
-    /// Goes to the first entry with weight below `node`, which has some.
+    /// Moves to the first weighted entry of the subtree `node`, which must contain one.
     fn weighted_below(&mut self, mut node: Node<'a>, level: u8) -> Result<bool, Corruption> {
         for level in (0..level).rev() {
             let Some(index) = (0..node.count()).find(|index| node.child(*index).weight > 0) else {
@@ -366,7 +367,7 @@ impl<'a> Cursor<'a> {
         Ok(true)
     }
 
-    /// Goes to an entry of a leaf that may not be the current one.
+    /// Moves to an entry of any leaf, and reloads the key prefix.
     fn enter(&mut self, leaf: Node<'a>, index: usize) -> Result<(), Corruption> {
         self.has_long_key = false;
         self.key.clear();
@@ -374,7 +375,7 @@ impl<'a> Cursor<'a> {
         self.stay(leaf, index)
     }
 
-    /// Goes to another entry of the current leaf.
+    /// Moves to another entry of the current leaf.
     #[inline]
     fn stay(&mut self, leaf: Node<'a>, index: usize) -> Result<(), Corruption> {
         if self.has_long_key {
@@ -387,7 +388,7 @@ impl<'a> Cursor<'a> {
         if is_long(&self.key) { self.take_long_key(leaf, slot) } else { Ok(()) }
     }
 
-    /// The key of the current entry is what a stand-in stands for.
+    /// Replaces the current stand-in key with the full key from the entry's overflow run.
     #[cold]
     fn take_long_key(&mut self, leaf: Node<'a>, slot: Slot) -> Result<(), Corruption> {
         let run = self.pages.run(RunRef::read(leaf.payload(slot)))?;

@@ -1,14 +1,14 @@
-//! Making the file shorter while it is in use: live pages at its end move to available pages nearer
-//! its start; the next checkpoints make the end free and cut it off.
+//! Online defragmentation: moves live pages from the end of the file to free pages nearer its start. Later checkpoints
+//! free the end of the file and truncate it.
 //!
-//! A move is an ordinary write of the open transaction, so a crash at any point finds either state
-//! whole. A step does a bounded number of moves.
+//! A move is an ordinary write in the open transaction, so a crash leaves either the old or the new state intact. Each
+//! step makes a bounded number of moves.
 
 use super::Store;
 use super::limits::HOLES_SHARE;
 use super::page::Corruption;
 
-/// What a step has done, and how things stand.
+/// Result of one defragmentation step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DefragProgress {
     pub moved_pages: u32,
@@ -17,12 +17,12 @@ pub struct DefragProgress {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DefragState {
-    /// The file is as short as moving pages makes it, or will be after the next checkpoints.
+    /// No more pages are worth moving. The next checkpoints truncate the file, if necessary.
     Done,
-    /// There is more to move.
+    /// More pages remain to be moved.
     More,
-    /// There is more to move, but to pages that are still held: by the last checkpoint (the next
-    /// one frees them), or by this many readers.
+    /// More pages remain to be moved, but the target pages are still pinned: by the last checkpoint (the next one frees
+    /// them), or by `readers` readers.
     Waiting { readers: usize },
 }
 
@@ -57,16 +57,17 @@ impl Store {
         Ok(DefragProgress { moved_pages, state })
     }
 
-    /// Pages below a live one that are not live.
+    /// Number of free or pending pages below `last`, the last live page.
     fn holes_below(&self, last: super::PageId) -> u32 {
         (last.0 + 1).saturating_sub(self.space.live_pages())
     }
 
-    /// Holes that are left: moving a page copies those above it, so that a few holes remain always.
+    /// Number of holes that defragmentation leaves. Moving a page also copies its ancestors, so a few holes always
+    /// remain.
     fn holes_tolerated(&self) -> u32 {
         (self.space.live_pages() / HOLES_SHARE).max(HOLES_MIN)
     }
 }
 
-/// See [`Store::holes_tolerated`]: some times the height of a tree.
+/// Lower bound of [`Store::holes_tolerated`]: a small multiple of a tree's height.
 const HOLES_MIN: u32 = 32;

@@ -1,5 +1,5 @@
-//! Tree nodes: changing them in place and building them anew. Where a page may be changed is not
-//! known here; a page given to these functions is a dirty one on the heap.
+//! Modifies tree nodes in place, or rebuilds them. Callers must pass a writable dirty page: this module knows nothing
+//! about copy-on-write.
 
 use super::limits::PAGE_SIZE;
 use super::node::{
@@ -9,7 +9,7 @@ use super::node::{
 use super::page::{KIND_INNER, KIND_LEAF, Page, read_u64, write_u16, write_u32, write_u64};
 use std::ops::Range;
 
-/// What an entry to be inserted consists of.
+/// An entry to be inserted into a node.
 #[derive(Clone, Copy)]
 pub struct NewEntry<'a> {
     pub key: &'a [u8],
@@ -24,7 +24,7 @@ pub enum NewKind {
 }
 
 impl NewEntry<'_> {
-    /// Bytes of slot and cell in a node with a prefix of `prefix_len`.
+    /// Bytes that the entry's slot and cell take in a node whose key prefix is `prefix_len` long.
     pub fn bytes(&self, prefix_len: usize) -> usize {
         let fixed = match self.kind {
             NewKind::Leaf { payload_len } => LEAF_HEAD + payload_len,
@@ -34,21 +34,21 @@ impl NewEntry<'_> {
     }
 }
 
-/// How an entry gets into a node.
+/// What a node needs before an entry can be inserted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fit {
-    /// As the node is.
+    /// The entry fits without any rebuild.
     InPlace,
-    /// After the node has been rebuilt with a prefix of this length.
+    /// The entry fits after the node is rebuilt with a key prefix of this length.
     Rebuild(usize),
-    /// Not at all: the node must be split.
+    /// The entry does not fit, so the node must be split.
     Split,
 }
 
-/// A longer prefix is worth rebuilding a full node for only if it frees this much.
+/// A full node is rebuilt with a longer key prefix only if that frees at least this many bytes.
 const PREFIX_GAIN_MIN: usize = PAYLOAD / 16;
 
-/// How `entry` gets into `node` at `index`.
+/// Decides whether inserting `entry` at `index` fits in place, needs a rebuild or needs a split.
 pub fn fit(node: Node<'_>, index: usize, entry: &NewEntry<'_>) -> Fit {
     let prefix = node.prefix();
     let shared = common_prefix(prefix, entry.key);
@@ -58,7 +58,7 @@ pub fn fit(node: Node<'_>, index: usize, entry: &NewEntry<'_>) -> Fit {
         if keyed == 0 {
             return Fit::Rebuild(0);
         }
-        // Of the prefix's place, which is rounded up, less than it is shortened by may become free.
+        // The prefix is padded to 8 bytes, so shortening it may free fewer bytes than it loses.
         let growth = (prefix.len() - shared) * keyed + prefix_bytes(shared);
         return if entry.bytes(shared) + growth <= free + prefix_bytes(prefix.len()) {
             Fit::Rebuild(shared)
@@ -73,6 +73,7 @@ pub fn fit(node: Node<'_>, index: usize, entry: &NewEntry<'_>) -> Fit {
     if wanted <= free {
         return Fit::Rebuild(shared);
     }
+    // The node is full. A longer common prefix may still free enough space to avoid a split.
     if keyed < 2 {
         return Fit::Split;
     }
@@ -105,7 +106,7 @@ impl NodeMut<'_> {
         write_u16(&mut self.0.0, at, value as u16);
     }
 
-    /// Makes the page an empty node of its kind. The header's common part is left alone.
+    /// Resets the page to an empty node. Keeps the common page header.
     pub fn clear(&mut self) {
         self.set(AT_COUNT, 0);
         self.set(AT_HEAP, PAGE_SIZE);
@@ -130,7 +131,8 @@ impl NodeMut<'_> {
         write_u64(&mut self.0.0, at, slot.0);
     }
 
-    /// Takes `bytes` from the gap and opens slot `index` for it; the cell's offset.
+    /// Allocates a cell of `bytes` from the free space, and shifts the slots to free slot `index`. Returns the cell's
+    /// offset.
     #[inline]
     fn open(&mut self, index: usize, bytes: usize) -> usize {
         let node = self.node();
@@ -149,7 +151,8 @@ impl NodeMut<'_> {
         at
     }
 
-    /// Inserts an entry that [`fit`] found to fit in place; where its payload is to be written.
+    /// Inserts an entry that fits in place (see [`fit`]). Returns the byte range where the caller must write its
+    /// payload.
     #[inline]
     pub fn insert(&mut self, index: usize, entry: &NewEntry<'_>) -> Range<usize> {
         let prefix = self.node().prefix_len();
@@ -175,8 +178,8 @@ impl NodeMut<'_> {
         }
     }
 
-    /// Appends a copy of an entry of another node of the same kind. `keyless` for what becomes the
-    /// first entry of an inner node; `key` where the entry had none.
+    /// Appends a copy of entry `index` of `from`, a node of the same kind, under `key`. Set `keyless` if it becomes the
+    /// first entry of an inner node, which stores no key.
     pub fn append(&mut self, from: Node<'_>, index: usize, key: Parts<'_>, keyless: bool) {
         let slot = from.slot(index);
         let prefix = self.node().prefix_len();
@@ -198,7 +201,8 @@ impl NodeMut<'_> {
         self.set_slot(count, Slot::new(first, at, len, slot.flags()));
     }
 
-    /// Appends an entry of a leaf whose prefix is `shorter` than this one's. Key and value are copied in one piece.
+    /// Appends an entry of a leaf whose prefix is `shorter` bytes shorter than this leaf's. Copies key and value in one
+    /// step.
     #[inline]
     fn append_cell(&mut self, from: Node<'_>, slot: Slot, shorter: usize) {
         let (suffix_len, payload_len) = (slot.suffix_len() - shorter, from.payload(slot).len());
@@ -210,8 +214,8 @@ impl NodeMut<'_> {
         self.set_slot(count, Slot::new(head_of(&cell[..suffix_len]), at, suffix_len, slot.flags()));
     }
 
-    /// Replaces all by the entries `range` of `from`, with a prefix of `prefix_len`. For an inner
-    /// node whose range does not begin at 0, the first entry loses its key if `first_keyless`.
+    /// Replaces the node's content with the entries `range` of `from`, using a prefix of `prefix_len` bytes. With
+    /// `first_keyless`, the first entry loses its key; an inner node needs that if `range` does not start at 0.
     pub fn rebuild(
         &mut self,
         from: Node<'_>,
@@ -231,7 +235,7 @@ impl NodeMut<'_> {
         }
     }
 
-    /// Overwrites the payload of entry `index` by one of at most the same length.
+    /// Resizes the payload of entry `index` to at most its old length, and returns the byte range to overwrite.
     pub fn replace(&mut self, index: usize, payload_len: usize, flags: u8) -> Range<usize> {
         let slot = self.node().slot(index);
         let old_len = self.node().payload(slot).len();
@@ -268,7 +272,7 @@ impl NodeMut<'_> {
             self.set(AT_DEAD, dead + cell);
         }
         if index < keyed_from && count > 1 {
-            // What was entry 1 of an inner node is the first one now, and that has no key.
+            // Entry 1 of this inner node is now the first entry, which stores no key.
             let slot = self.node().slot(0);
             let dead = self.node().dead() + slot.suffix_len();
             self.set(AT_DEAD, dead);
@@ -287,7 +291,7 @@ impl NodeMut<'_> {
         self.write_child(at, child);
     }
 
-    /// Adds to the weight of a child.
+    /// Adds `change` to the subtree count of child `index`.
     #[inline]
     pub fn add_weight(&mut self, index: usize, change: i64) {
         let at = self.node().slot(index).offset() + 8;
@@ -298,8 +302,8 @@ impl NodeMut<'_> {
     }
 }
 
-/// Length of the prefix of a node that would hold the entries `range` of `node` with `new` inserted
-/// before its entry `at` (numbers in `range` count the new one).
+/// Length of the common prefix of the entries `range` of `node`, as if `new` were inserted at index `at`. The indices
+/// in `range` include the new entry.
 pub fn prefix_with(
     node: Node<'_>,
     at: usize,
@@ -314,7 +318,7 @@ pub fn prefix_with(
     virtual_key(node, at, new, first).common_prefix(virtual_key(node, at, new, range.end - 1))
 }
 
-/// Key of entry `index` of `node` with `new` inserted before its entry `at`.
+/// Key of entry `index` of `node`, as if `new` were inserted at index `at`.
 pub fn virtual_key<'a>(node: Node<'a>, at: usize, new: &NewEntry<'a>, index: usize) -> Parts<'a> {
     match index.cmp(&at) {
         std::cmp::Ordering::Less => node.key(index),
@@ -323,9 +327,8 @@ pub fn virtual_key<'a>(node: Node<'a>, at: usize, new: &NewEntry<'a>, index: usi
     }
 }
 
-/// How many entries of `node` with `new` inserted before its entry `at` stay in the left half of a
-/// split. `right_edge` says that entries are being appended to the tree: then the left page is left
-/// full.
+/// Number of entries that stay in the left half when `node` is split to insert `new` at index `at`. `right_edge` means
+/// that entries are being appended to the tree; the left page then stays full.
 pub fn split_point(node: Node<'_>, at: usize, new: &NewEntry<'_>, right_edge: bool) -> usize {
     let count = node.count();
     let prefix = node.prefix_len();
@@ -334,14 +337,12 @@ pub fn split_point(node: Node<'_>, at: usize, new: &NewEntry<'_>, right_edge: bo
         return count;
     }
     if breaks_prefix {
-        // Below all keys of the node: only there and behind them can a key lack their common
-        // prefix.
+        // The key sorts before all keys of the node: a key without the common prefix can only be first or last.
         return at.max(1);
     }
     let new_bytes = new.bytes(prefix);
     let total: usize = (0..count).map(|index| node.entry_bytes(index)).sum::<usize>() + new_bytes;
-    // A half's prefix may be longer, which makes its entries shorter and itself at most 8 bytes
-    // longer.
+    // A half may get a longer prefix. That shortens its entries, and adds at most 8 bytes of padding.
     let capacity = PAYLOAD - prefix_bytes(prefix) - 8;
     let mut left = 0;
     let mut best = (usize::MAX, 0);
@@ -361,8 +362,7 @@ pub fn split_point(node: Node<'_>, at: usize, new: &NewEntry<'_>, right_edge: bo
     best.1
 }
 
-/// Bytes that the entries of `left` and `right`, neighbours in this order under a separator, take
-/// in one node, and that node's prefix length.
+/// Size in bytes and prefix length of the node that would result from merging the siblings `left` and `right`.
 pub fn merged_size(left: Node<'_>, right: Node<'_>, separator: Parts<'_>) -> (usize, usize) {
     let leaf = left.is_leaf();
     let keyed_from = left.keyed_from();

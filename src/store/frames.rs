@@ -1,11 +1,11 @@
-//! Frames: dirty pages on the heap.
+//! Frames: heap buffers for dirty pages, as in a buffer pool.
 //!
-//! Single pages lie in chunks, and a frame's number is its place, so that a page is found from its
-//! number with one memory access beside the table's. Runs lie where the allocator puts them.
+//! Single pages live in chunks, and a frame's number is its index in them. Finding a page therefore costs one memory
+//! access after the page table lookup. Overflow runs are separate heap allocations.
 //!
-//! A chunk is best a huge page: a put, which looks at pages all over the trees, takes a quarter less time.
-//! But a new one costs up to 5 ms in the kernel, which the one thread cannot spare. So chunks are made by
-//! another thread before they are needed ([`FrameMemory`]); where none is ready, one of small pages will do.
+//! Chunks should be huge pages: a put touches pages all over the trees, and then takes a quarter less time. But the
+//! kernel needs up to 5 ms to provide a huge page, which is too long for the event loop. So another thread preallocates
+//! chunks ([`FrameMemory`]). If none is ready, a chunk of normal pages is used.
 
 use super::bits::PageSet;
 use super::limits::{FRAME_MEMORY_FROM, FRAME_MEMORY_READY_MAX, PAGE_SIZE, SPARE_FRAMES_MIN};
@@ -14,14 +14,13 @@ use super::poison;
 use memmap2::{Advice, MmapMut, MmapRaw};
 use std::ptr::NonNull;
 
-/// Number of a frame: a place in the chunks, or [`RUN`] and the number of a run.
+/// Identifies a frame: an index into the chunks, or the [`RUN`] bit plus the index of an overflow run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FrameId(pub u32);
 
 const RUN: u32 = 1 << 31;
 
-/// What is known about a page (or a run of pages) that has no bytes in the file yet, or whose write
-/// is not done.
+/// Metadata of a dirty page or overflow run, kept until its write to the file completes.
 #[derive(Clone, Copy, Debug)]
 pub struct Frame {
     pub first: PageId,
@@ -29,11 +28,11 @@ pub struct Frame {
     pub allocated: TxnId,
     /// The transaction that freed it, [`TxnId::NEVER`] while it is live.
     pub freed: TxnId,
-    /// Pages not yet handed out for writing.
+    /// Number of pages for which no write has been issued yet.
     pub unwritten: u32,
-    /// Pages whose write has been handed out and is not done.
+    /// Number of pages whose write is in flight.
     pub in_flight: u32,
-    /// Only readers can reach it. Checkpoints write such pages only if there are many.
+    /// The page was replaced, and only readers still need it. Checkpoints write such pages only if there are many.
     pub kept: bool,
 }
 
@@ -49,7 +48,7 @@ struct Run {
     pages: Vec<Page>,
 }
 
-/// Pages of a chunk: 2 MiB.
+/// Pages per chunk: 2 MiB.
 const CHUNK_PAGES: usize = 256;
 
 struct Chunk {
@@ -57,14 +56,15 @@ struct Chunk {
     in_use: usize,
 }
 
-/// Memory for dirty pages, made ready before it is needed.
+/// Preallocated memory for dirty pages.
 pub struct FrameMemory(MmapMut);
 
 impl FrameMemory {
-    /// Takes the kernel some milliseconds: it is for another thread than the store's. `None` without memory.
+    /// Allocates and prefaults one chunk. This takes milliseconds, so do not call it on the store's thread. Returns
+    /// `None` if the allocation fails.
     pub fn prepare() -> Option<FrameMemory> {
         let memory = MmapMut::map_anon(CHUNK_PAGES * PAGE_SIZE).ok()?;
-        // Kernels that cannot do the one or the other make small pages, or make them later.
+        // Both calls are only hints. Without kernel support, the chunk gets small pages or is faulted in later.
         let _ = memory.advise(Advice::HugePage);
         let _ = memory.advise(Advice::PopulateWrite);
         Some(FrameMemory(memory))
@@ -84,20 +84,20 @@ impl Chunk {
 
 impl Drop for Chunk {
     fn drop(&mut self) {
-        // Another mapping may get these addresses.
+        // Unpoison the range, because another mapping may reuse these addresses.
         poison::set(self.memory.as_ptr().cast(), CHUNK_PAGES, false);
     }
 }
 
-/// The addresses of chunks and runs: all that a reader needs. Borrowers have a copy.
+/// Addresses of the chunks and overflow runs, which is all that a reader needs. Each read guard has a copy.
 #[derive(Clone, Default)]
 struct Places {
     chunks: Vec<*mut Page>,
     runs: Vec<Option<NonNull<[Page]>>>,
 }
 
-// SAFETY: the memory belongs to no thread. Other threads read only pinned pages, which are not written to, and whose
-// frames stay as long as the loan (`loan.rs`).
+// SAFETY: the memory belongs to no thread. Other threads read only pinned pages, which are never modified, and whose
+// frames outlive the read guard (`read_guard.rs`).
 unsafe impl Send for Places {}
 // SAFETY: as above; a shared reference only reads.
 unsafe impl Sync for Places {}
@@ -113,12 +113,12 @@ impl Places {
 pub struct Frames {
     places: Places,
     chunks: Vec<Chunk>,
-    /// So many vacant frames are not given back.
+    /// Number of vacant frames to keep instead of returning their memory to the kernel.
     spare: usize,
-    /// For the next chunks.
+    /// Preallocated memory for the next chunks.
     ready: Vec<FrameMemory>,
     vacant: PageSet,
-    /// By place in the chunks; arbitrary where vacant.
+    /// Metadata of the single-page frames, by frame number. Entries of vacant frames are meaningless.
     singles: Vec<Frame>,
     runs: Vec<Option<Run>>,
     vacant_runs: Vec<u32>,
@@ -126,17 +126,17 @@ pub struct Frames {
 }
 
 impl Frames {
-    /// Returns a handle for a loan. It can read only the frames that exist now.
+    /// Returns a read-only handle for a read guard. It can read only the frames that exist now.
     pub fn lend(&self) -> Frames {
         Frames { places: self.places.clone(), ..Frames::default() }
     }
 
-    /// Pages in all frames.
+    /// Total number of pages in all frames.
     pub fn pages(&self) -> usize {
         self.pages
     }
 
-    /// Whether another thread should make memory ready.
+    /// Whether another thread should preallocate a chunk.
     pub fn wants_memory(&self) -> bool {
         self.chunks.len() >= FRAME_MEMORY_FROM
             && self.ready.len() < FRAME_MEMORY_READY_MAX
@@ -149,7 +149,7 @@ impl Frames {
         }
     }
 
-    /// As many pages will get dirty soon as there have been, or none if that is 0: memory for so many stays.
+    /// Keeps enough memory for `pages` dirty pages, which the caller expects soon, and releases the rest.
     pub fn expect(&mut self, pages: usize) {
         self.spare = pages;
         self.give_back_memory();
@@ -168,7 +168,7 @@ impl Frames {
     #[inline]
     pub fn page_mut(&mut self, id: FrameId) -> &mut Page {
         assert!(id.0 & RUN == 0, "a run is never changed");
-        // SAFETY: as in `all_pages`. The borrow is exclusive, and pages that borrowers reach are not changed.
+        // SAFETY: as in `all_pages`. The borrow is exclusive, and pages that read guards can reach are never modified.
         unsafe { &mut *self.places.single(id) }
     }
 
@@ -199,7 +199,7 @@ impl Frames {
         &mut run.expect("a frame that has been dropped").frame
     }
 
-    /// A frame for one page, with arbitrary content.
+    /// Allocates a frame for one page. Its content is arbitrary.
     pub fn add(&mut self, first: PageId, allocated: TxnId) -> FrameId {
         let place = match self.vacant.next(0) {
             Some(place) => place,
@@ -261,8 +261,8 @@ impl Frames {
         frame
     }
 
-    /// Drops the last chunk if it is empty and enough remain for the next pages. Frames are taken
-    /// from the front, so that the chunks at the end become empty.
+    /// Frees empty chunks at the end, while enough vacant frames remain. Frames are allocated from the front, so the
+    /// last chunks empty first.
     fn give_back_memory(&mut self) {
         while self.chunks.last().is_some_and(|chunk| chunk.in_use == 0)
             && self.vacant.len() >= self.spare.max(SPARE_FRAMES_MIN) + CHUNK_PAGES
@@ -280,7 +280,7 @@ impl Frames {
 
     /// Copies the page of one frame to another.
     pub fn copy(&mut self, from: FrameId, to: FrameId) {
-        // By way of the stack: the two may be of one chunk, and this costs less than it looks.
+        // Copy through the stack, because both frames may be in the same chunk. The extra copy is cheap.
         let page = self.page(from).0;
         self.page_mut(to).0.copy_from_slice(&page);
     }

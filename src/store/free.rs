@@ -1,32 +1,30 @@
-//! Free space: which pages may be written to. The place where an engine of this kind loses data, if
-//! it does.
+//! Free space management: decides which pages may be overwritten. A bug here loses data.
 //!
 //! # The reuse rule
 //!
-//! A page allocated by transaction A and freed by transaction K is reached by the tree of
-//! transaction t if and only if `A <= t < K`: from the commit of A on, and no more in the tree of
-//! K. (A page may be *changed in place* after A; only while no pinned t with `A <= t` exists, see
+//! A page allocated by transaction A and freed by transaction K belongs to the tree of transaction t if and only if `A
+//! <= t < K`. (A page may be *modified in place* after A, but only while no t with `A <= t` is pinned; see
 //! [`Space::writable_above`].)
 //!
-//! Trees that must stay whole are **pinned**:
-//! - S, the last durable checkpoint: after a crash it is what there is;
-//! - C, the checkpoint in flight: after a crash its meta may be on the disk, or not, so that both
-//!   must be whole. C becomes S when the *second* sync of the checkpoint is done, not before;
-//! - every snapshot that a reader holds.
+//! Trees that must stay intact are **pinned**:
+//! - S, the last durable checkpoint, which a crash reverts to;
+//! - C, the checkpoint in flight. After a crash its meta page may or may not be on disk, so both S and C must be
+//!   intact. C becomes S only when the checkpoint's *second* sync completes;
+//! - every read view.
 //!
-//! A page is reusable iff its K has been committed and no pinned tree reaches it.
-//! [`Space::blocker`] is this rule, and nothing else decides about it. With one reader only, and R
-//! the oldest of all, this is the better known `K <= R && (K <= S || A > S)`; asking each pin by
-//! itself keeps one old reader from holding what is younger than it.
+//! A page is reusable iff K has committed and no pinned tree contains the page. Only [`Space::blocker`] applies this
+//! rule. With R as the oldest reader, the better known form is `K <= R && (K <= S || A > S)`. Checking each pin
+//! separately prevents one old reader from holding pages allocated after it.
 //!
-//! The rule is asked when the page is freed for good (at the commit of K), and when the pin that
-//! held it goes. It need not be asked again: later pins are later transactions, which do not reach
-//! it.
+//! The rule is evaluated when K commits, and when the pin that blocked the page is released. It need not be evaluated
+//! again: later pins are of later transactions, which do not contain the page.
 //!
 //! # Conservation
 //!
-//! Every page below `page_count` is exactly one of: live (in the newest tree, a space page, a
-//! meta), pending (freed, and blocked or not committed), available. `check` counts.
+//! Every page below `page_count` is exactly one of: live (in the newest tree, a space page or a meta page), pending
+//! (freed, but pinned or not yet committed) and available. `check` verifies this.
+//!
+//! A *space page* stores the allocation bitmap of one group of pages.
 
 use super::bits::{Bits, PageSet};
 use super::limits::{GROUP_PAGES, GROUPS_MAX, PAGE_SIZE};
@@ -39,7 +37,7 @@ use super::snapshot::Committed;
 use crate::mutants::{self, Mutant};
 use std::sync::Arc;
 
-/// A page, or a run of pages, that has been freed.
+/// A freed page or overflow run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Freed {
     pub first: PageId,
@@ -49,13 +47,13 @@ pub struct Freed {
 }
 
 impl Freed {
-    /// Whether the tree of transaction `t` reaches it.
+    /// Whether the tree of transaction `t` contains these pages.
     pub fn is_reached_by(&self, t: TxnId) -> bool {
         self.allocated <= t && t < self.freed
     }
 }
 
-/// A tree that must stay whole, and the freed pages that wait for it to go.
+/// A checkpoint whose tree must stay intact, and the freed pages that become reusable only after it is replaced.
 struct Pin {
     txn: TxnId,
     blocked: Vec<Freed>,
@@ -68,31 +66,31 @@ struct Reader {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Blocker {
-    /// K is not committed yet.
+    /// The transaction that freed the page has not committed yet.
     Uncommitted,
     Durable,
     Checkpoint,
     Reader(usize),
 }
 
-/// The page that holds the space bits of one group of pages.
+/// The space page that holds the allocation bitmap of one group of pages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Group {
     page: PageId,
     allocated: TxnId,
     checksum: u32,
-    /// Bits have changed since the page was made.
+    /// The bitmap has changed since this page was built.
     stale: bool,
 }
 
-/// Freed pages that are sent on at a time when their pin has gone: about 100 microseconds.
+/// Maximum number of unpinned pages that are processed in one step, which takes about 100 microseconds.
 const UNPINNED_SLICE: usize = 2048;
 
 pub struct Space {
-    /// Pages that have ever been handed out and not been cut off since, the metas included.
+    /// Size of the store in pages, including free pages and the meta pages.
     page_count: u32,
     live: Bits,
-    /// Pages of runs, but not the first.
+    /// Continuation pages: all pages of an overflow run except the first.
     continues: Bits,
     live_pages: u32,
     available: PageSet,
@@ -102,9 +100,9 @@ pub struct Space {
     durable: Pin,
     checkpoint: Option<Pin>,
     readers: Vec<Reader>,
-    /// Freed pages whose pin has gone, to be sent on in slices.
+    /// Freed pages whose pin was released. They are rechecked in batches.
     unpinned: Vec<Freed>,
-    /// All pages ever handed out, for the model that the reuse rule is tested against.
+    /// Log of all allocated pages, which tests check against their model of the reuse rule.
     #[cfg(test)]
     pub handed_out: Vec<PageId>,
 }
@@ -126,8 +124,8 @@ impl Space {
         reader.map(Blocker::Reader)
     }
 
-    /// A page on the heap may be changed in place iff it was allocated after this transaction: no
-    /// pinned tree contains it then.
+    /// A dirty page may be modified in place iff it was allocated after the returned transaction, because no pinned
+    /// tree contains it then.
     pub fn writable_above(&self) -> TxnId {
         if mutants::is_on(Mutant::ChangePinnedPages) {
             return self.durable.txn;
@@ -137,12 +135,12 @@ impl Space {
         self.durable.txn.max(checkpoint).max(reader)
     }
 
-    /// The last transaction that a checkpoint has made durable or is making so.
+    /// The last transaction that a durable or running checkpoint covers.
     pub fn checkpointed_txn(&self) -> TxnId {
         self.checkpoint.as_ref().map_or(self.durable.txn, |pin| pin.txn)
     }
 
-    /// A page to write to, the one nearest to the start of the file, so that its end empties.
+    /// Allocates the free page nearest to the start of the file, so that the end of the file empties.
     pub fn allocate(&mut self, pages: &mut Pages) -> PageId {
         let page = match self.available.next(0) {
             Some(page) => page,
@@ -151,7 +149,7 @@ impl Space {
         self.hand_out(pages, page, 1)
     }
 
-    /// The page that [`allocate`](Self::allocate) would give, if the store need not grow for it.
+    /// The page that [`allocate`](Self::allocate) would return, or `None` if the store would have to grow.
     pub fn first_available(&self) -> Option<PageId> {
         self.available.next(0).map(PageId)
     }
@@ -171,7 +169,7 @@ impl Space {
         false
     }
 
-    /// The first page of the last live page or run below `page`, the metas aside.
+    /// Start of the last live page or overflow run below `page`, not counting the meta pages.
     pub fn last_live_below(&self, page: PageId) -> Option<PageId> {
         let mut last = self.live.last_below(page.0)?;
         while self.continues.get(last) {
@@ -180,7 +178,7 @@ impl Space {
         (last >= 2).then_some(PageId(last))
     }
 
-    /// The first live page `>= from` that is not within a run that begins before.
+    /// The first live page `>= from`. Skips the continuation pages of overflow runs.
     pub fn next_live(&self, from: PageId) -> Option<PageId> {
         let mut page = self.live.next(from.0)?;
         while self.continues.get(page) {
@@ -193,7 +191,7 @@ impl Space {
         self.groups.iter().any(|group| group.page == page)
     }
 
-    /// Verifies a space page in the file, again.
+    /// Verifies the checksum of a space page (allocation bitmap) in the file.
     pub fn verify_space_page(&self, pages: &Pages, page: PageId) -> Result<(), Corruption> {
         let checksum = self.groups.iter().find(|group| group.page == page).map(|g| g.checksum);
         let found = pages.raw(page)?;
@@ -203,7 +201,7 @@ impl Space {
         Ok(())
     }
 
-    /// If this is a space page, has the next checkpoint put it elsewhere.
+    /// If `page` is a space page, makes the next checkpoint relocate it and returns true.
     pub fn renew_space_page(&mut self, page: PageId) -> bool {
         match self.groups.iter_mut().find(|group| group.page == page) {
             Some(group) => {
@@ -214,7 +212,7 @@ impl Space {
         }
     }
 
-    /// Consecutive pages to write to.
+    /// Allocates `count` consecutive pages.
     pub fn allocate_run(&mut self, pages: &mut Pages, count: u32) -> PageId {
         let mut from = 0;
         while let Some((first, length)) = self.available.next_stretch(from, count) {
@@ -222,6 +220,7 @@ impl Space {
                 return self.hand_out(pages, first, count);
             }
             from = first + length;
+            // These free pages end at the end of the store, so only the remainder must be added.
             if from == self.page_count {
                 self.extend(pages, count - length);
                 return self.hand_out(pages, first, count);
@@ -267,13 +266,13 @@ impl Space {
         } else {
             self.live_pages -= 1;
         }
-        // A group without a page yet gets one at the next checkpoint anyway.
+        // A group that has no space page yet gets one at the next checkpoint anyway.
         if let Some(group) = self.groups.get_mut((page / GROUP_PAGES) as usize) {
             group.stale = true;
         }
     }
 
-    /// Frees a page or run in transaction `freed.freed`.
+    /// Frees a page or overflow run in transaction `freed.freed`.
     pub fn release(&mut self, pages: &mut Pages, freed: Freed) {
         for page in freed.first.0..freed.first.0 + freed.pages {
             assert!(self.live.get(page), "a page is freed that is not live");
@@ -285,7 +284,7 @@ impl Space {
         self.route(pages, freed);
     }
 
-    /// Sends a freed page to the list of what it has to wait for, or makes it available.
+    /// Queues a freed page on the pin or commit that blocks its reuse. If nothing blocks it, makes it available.
     fn route(&mut self, pages: &mut Pages, freed: Freed) {
         match self.blocker(&freed) {
             Some(Blocker::Uncommitted) => self.uncommitted.push(freed),
@@ -310,8 +309,8 @@ impl Space {
         }
     }
 
-    /// Sends on what waited for a pin that has gone, a slice of it: an old reader may have held a
-    /// large part of the store. Waiting longer is safe: later pins do not reach it.
+    /// Rechecks one batch of the pages whose pin was released. Batching matters because an old reader may have pinned
+    /// much of the store. The delay is safe: later pins do not contain these pages.
     fn route_unpinned(&mut self, pages: &mut Pages) {
         let rest = self.unpinned.len().saturating_sub(UNPINNED_SLICE);
         for freed in self.unpinned.split_off(rest) {
@@ -334,16 +333,16 @@ impl Space {
         self.readers.push(Reader { root: root.clone(), blocked: Vec::new() });
     }
 
-    /// The pin of the last commit, if some reader holds it already.
+    /// The pin of the last commit, if a reader already holds one.
     pub fn newest_reader(&self) -> Option<&Arc<Committed>> {
         self.readers.last().map(|reader| &reader.root).filter(|root| root.txn == self.last_commit)
     }
 
-    /// Lets go what nobody holds any more, a slice of it at a time.
+    /// Releases the pins of readers that have ended, and frees one batch of their pages.
     pub fn drop_readers(&mut self, pages: &mut Pages) {
         let mut index = 0;
         while let Some(reader) = self.readers.get_mut(index) {
-            // Unlike the count, `get_mut` orders the reads of other threads before what follows.
+            // Unlike `strong_count`, `get_mut` synchronises with other threads, so their reads happen before any reuse.
             if Arc::strong_count(&reader.root) > 1 || Arc::get_mut(&mut reader.root).is_none() {
                 index += 1;
                 continue;
@@ -362,7 +361,7 @@ impl Space {
         }
     }
 
-    /// Whether there is more to let go than one slice did.
+    /// Whether unpinned pages are still waiting to be freed.
     pub fn is_letting_go(&self) -> bool {
         !self.unpinned.is_empty()
     }
@@ -371,7 +370,7 @@ impl Space {
         self.readers.len()
     }
 
-    /// The states that readers pin. They stay pinned as long as the result is held.
+    /// The versions that readers pin. They stay pinned while the caller holds the result.
     pub fn reader_roots(&self) -> Vec<Arc<Committed>> {
         self.readers.iter().map(|reader| reader.root.clone()).collect()
     }
@@ -389,7 +388,7 @@ impl Space {
         self.durable.txn
     }
 
-    /// The checkpoint in flight is durable: it takes the place of the one before.
+    /// Marks the running checkpoint as durable, and unpins the previous one.
     pub fn checkpoint_durable(&mut self, pages: &mut Pages) {
         let pin = self.checkpoint.take().expect("a checkpoint that has not begun is done");
         let before = std::mem::replace(&mut self.durable, pin);
@@ -397,14 +396,14 @@ impl Space {
         self.route_unpinned(pages);
     }
 
-    /// The checkpoint in flight will not be: not a byte of it has been written.
+    /// Abandons the running checkpoint, which must not have written anything.
     pub fn checkpoint_abandoned(&mut self, pages: &mut Pages) {
         let pin = self.checkpoint.take().expect("a checkpoint that has not begun is given up");
         self.unpin(pin.blocked);
         self.route_unpinned(pages);
     }
 
-    /// The first page number behind the store.
+    /// The first page number past the end of the store.
     pub fn end(&self) -> PageId {
         PageId(self.page_count)
     }
@@ -437,15 +436,15 @@ impl Space {
         waiting.chain(&self.durable.blocked).chain(checkpoint).chain(readers)
     }
 
-    /// Gives up available pages at the end.
+    /// Removes available pages from the end of the store.
     pub fn shrink(&mut self) {
         while self.page_count > 0 && self.available.remove(self.page_count - 1) {
             self.page_count -= 1;
         }
     }
 
-    /// Puts the space pages of the checkpoint that has just been pinned on the heap: the live pages
-    /// of its tree. Returns their numbers and the checksum over their checksums.
+    /// Builds the space pages (allocation bitmaps) of the checkpoint that was just pinned, as dirty pages. Returns
+    /// their page numbers and the checksum of their checksums.
     pub fn make_space_pages(&mut self, pages: &mut Pages) -> (Vec<PageId>, u32) {
         let txn = self.last_commit;
         let fresh = Group { page: PageId::NONE, allocated: txn, checksum: 0, stale: true };
@@ -454,8 +453,8 @@ impl Space {
                 self.release_group(pages, group, txn);
             }
         }
-        // A stale group gets a new page, which makes that group stale in which the page lies. Each
-        // group gets one at most, so this ends.
+        // Allocating a new page for a stale group makes the group that contains the new page stale. Each group is
+        // renewed at most once, so the loop ends.
         let mut renewed = vec![false; self.groups.len()];
         loop {
             let wanted = self.page_count.div_ceil(GROUP_PAGES) as usize;
@@ -497,7 +496,7 @@ impl Space {
         self.release(pages, Freed { first, pages: 1, allocated, freed: txn });
     }
 
-    /// Pages of the newest space pages; live, but in no tree.
+    /// Page numbers of the current space pages (allocation bitmaps). They are live, but belong to no tree.
     pub fn space_pages(&self) -> impl Iterator<Item = PageId> {
         self.groups.iter().map(|group| group.page).filter(|page| *page != PageId::NONE)
     }
@@ -521,17 +520,17 @@ const AT_SPACE_ZERO: usize = AT_BY_KIND;
 const AT_GROUP: usize = AT_SPACE_ZERO + 4;
 const AT_SPACE_ZERO_2: usize = AT_GROUP + 4;
 const _: () = assert!(AT_SPACE_ZERO_2 + 4 == HEADER_BYTES);
-/// Words of live bits in a space page, and as many of continuation bits behind them.
+/// Words in a space page's bitmap of live pages. The bitmap of continuation pages follows, with the same size.
 const GROUP_WORDS: usize = GROUP_PAGES as usize / 64;
 const _: () =
     assert!(GROUP_PAGES.is_multiple_of(64) && HEADER_BYTES + GROUP_WORDS * 16 == PAGE_SIZE);
 
-/// Checksum of the space pages' checksums: binds them to the meta that lists them.
+/// Checksum of the space pages' checksums. It ties them to the meta page that lists them.
 fn space_checksum(checksums: impl Iterator<Item = u32>) -> u32 {
     checksums.fold(0, |sum, next| crc32c::crc32c_append(sum, &next.to_le_bytes()))
 }
 
-/// The first space page of a new store: pages 0 to 2 are live, and itself is page 2.
+/// Builds the space page of a new store, which is stored as page 2 and marks pages 0 to 2 as live.
 pub fn initial_space_page(seed: u32) -> (Page, u32) {
     let mut space = Space::empty(3);
     for page in 0..3 {
@@ -562,8 +561,8 @@ impl Space {
         }
     }
 
-    /// The space as the durable checkpoint `txn` left it. What its tree does not reach is
-    /// available: there is no reader yet.
+    /// Loads the allocation state of the durable checkpoint `txn`. There are no readers yet, so every page that is not
+    /// live is available.
     pub fn load(
         pages: &Pages,
         page_count: u32,

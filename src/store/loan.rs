@@ -1,15 +1,17 @@
-//! Lends a pinned state to another thread, for one piece of work.
+//! Read guards, which let another thread read a pinned version for one short job.
 //!
-//! Pinned pages never change, but they move: when a checkpoint has written one, it is read from the map, and its frame
-//! is free. A borrower may still be reading that frame. So the frame is *retired*, and used again only when all loans
-//! that were out at that moment have ended. A loan should therefore be short. Neither side ever waits for the other.
+//! Pinned pages never change, but they move: once a checkpoint has written a page, it is read from the map and its
+//! frame is freed. Another thread may still be reading that frame. So the frame is *retired*, and reused only after all
+//! read guards that existed at that moment are dropped (epoch-based reclamation). A read guard should therefore be
+//! short-lived. Neither side ever waits for the other.
 
 use super::frames::{FrameId, Frames};
 use super::pages::Pages;
 use super::{Snapshot, Store, View};
 use std::sync::{Arc, OnceLock};
 
-/// A pinned state that any one thread can read while the store goes on, or after it was dropped.
+/// A read guard: lets one other thread read a pinned version while the store keeps changing, or after the store is
+/// dropped.
 pub struct Loan {
     pages: Pages,
     snapshot: Snapshot,
@@ -21,15 +23,18 @@ impl Loan {
         View { pages: &self.pages, roots: &self.snapshot.root.roots }
     }
 
-    /// Tries reads, and asks the kernel for all pages that they lack, so that the disk reads them at the same time.
+    /// Runs `read` as a residency probe, and starts read-ahead for all missing pages, so that the disk loads them in
+    /// parallel.
     pub fn read_ahead(&self, read: impl FnOnce()) {
         self.pages.read_missing_ahead(read);
     }
 }
 
 impl Store {
+    /// Returns a read guard, with which another thread can read the read view `snapshot`.
+    ///
     /// # Panics
-    /// If the snapshot is of another store.
+    /// If the read view belongs to another store.
     pub fn lend(&self, snapshot: Snapshot) -> Loan {
         assert!(Arc::ptr_eq(&snapshot.store, &self.identity), "a snapshot of another store");
         let (pages, period) = self.pages.lend();
@@ -37,19 +42,19 @@ impl Store {
     }
 }
 
-/// Held by all loans that began in the same span of time.
+/// A reclamation epoch. All read guards created in the same epoch hold a reference to it.
 #[derive(Default)]
 pub struct Period {
-    /// The frames of a store that was dropped. All periods share them.
+    /// Keeps the frames alive after the store is dropped. All epochs share this field.
     orphans: Arc<OnceLock<Frames>>,
 }
 
-/// The store's record of its loans.
+/// Defers freeing frames until no read guard can be reading them.
 #[derive(Default)]
 pub struct Lender {
     period: Arc<Period>,
     retired: Vec<FrameId>,
-    /// The period before, and the frames that were retired until it ended.
+    /// The previous epoch, and the frames that were retired until it ended.
     before: Option<(Arc<Period>, Vec<FrameId>)>,
 }
 
@@ -58,14 +63,14 @@ impl Lender {
         self.period.clone()
     }
 
-    /// Keeps a frame if a borrower may be reading it, and tells whether it did.
+    /// Retires the frame if a read guard may be reading it. Returns false if the caller can free it at once.
     pub fn retires(&mut self, frame: FrameId) -> bool {
         let is_lent = self.before.is_some() || Arc::get_mut(&mut self.period).is_none();
         self.retired.extend(is_lent.then_some(frame));
         is_lent
     }
 
-    /// Some retired frames that no borrower can read any more.
+    /// Returns a batch of retired frames that no read guard can reach any more.
     pub fn reclaim(&mut self) -> Option<Vec<FrameId>> {
         if self.before.is_none() && !self.retired.is_empty() {
             let next = Arc::new(Period { orphans: self.period.orphans.clone() });
@@ -76,7 +81,7 @@ impl Lender {
         Some(frames)
     }
 
-    /// The store ends. Its frames stay until the last loan has ended.
+    /// Takes over the frames of a store that is being dropped, and keeps them until the last read guard is gone.
     pub fn bequeath(&self, frames: Frames) {
         self.period.orphans.get_or_init(|| frames);
     }

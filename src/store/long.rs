@@ -1,27 +1,27 @@
 //! Keys that are too long for a node.
 //!
-//! A key longer than [`KEY_INLINE_MAX`] lies in the run of its entry, behind the value. In the nodes a
-//! *stand-in* has its place:
+//! A key longer than [`KEY_INLINE_MAX`] is stored in its entry's overflow run, after the value. The nodes hold a
+//! *stand-in* instead:
 //!
 //! ```text
 //! stand-in    the first KEY_INLINE_MAX bytes of the key | label
 //! label       1 to LABEL_WORDS_MAX x u64, big-endian; the first neither 0 nor the largest u64,
 //!             the last not 0
 //! ```
-//! Labels order the keys that begin alike, and say nothing else. A key that is put gets one between those
-//! of its neighbours; where there is none left that is short enough, some hundred neighbours get new ones.
+//! A label only orders the keys that share their first [`KEY_INLINE_MAX`] bytes. A new key gets a label between those
+//! of its neighbours. If no short enough label is left, a few hundred neighbours are relabelled.
 //!
-//! A label is a fraction of 64 bits a word. A new one goes near the younger of its neighbours, which is the
-//! one with more bits: it takes about 1/65536 of the gap between them. So keys that come one after the other, in
-//! either direction, make the gap smaller slowly, and keys at random places cost a few bits each. Only where
-//! they come now left, now right of the last one do labels get long: that takes 250 of them.
+//! A label is a binary fraction with 64 bits per word. A new label is placed near the newer neighbour, which is the one
+//! with more bits, and takes about 1/65536 of the gap. So ascending or descending inserts shrink the gap slowly, and
+//! random inserts cost a few bits each. Labels get long only if inserts alternate left and right of the previous key,
+//! and that takes 250 inserts.
 //!
 //! # Invariants
 //!
-//! - In a leaf, what is longer than [`KEY_INLINE_MAX`] is a stand-in, and its entry has a run.
-//! - Stand-ins sort as their keys do. (With different beginnings they do by themselves, and a shorter key
-//!   sorts before all that it is the beginning of.) So nothing but a search by a long key and
-//!   reading a key needs to know of them.
+//! - In a leaf, every key longer than [`KEY_INLINE_MAX`] is a stand-in, and its entry has an overflow run.
+//! - Stand-ins sort in the same order as their keys. (Different prefixes sort correctly without labels, and a key sorts
+//!   before all keys that it is a prefix of.) So only searching for a long key and reading a key have to know about
+//!   stand-ins.
 
 use super::cursor::Cursor;
 use super::limits::{KEY_INLINE_MAX, LABEL_WORDS_MAX};
@@ -33,17 +33,17 @@ use smallvec::{SmallVec, smallvec};
 use std::borrow::Cow;
 use std::cmp::Ordering;
 
-/// Bytes of a word.
+/// Bytes per label word.
 const WORD: usize = 8;
-/// The middle of all words.
+/// The midpoint of the `u64` range.
 const MIDDLE: u64 = 1 << 63;
-/// Labels at an end are set so far apart: what comes between two keys later has room.
+/// Distance between labels that are added at either end. It leaves space for later inserts between them.
 const STEP: u64 = 1 << 32;
-/// A new label takes `2^-SHARE_BITS` of its gap.
+/// A new label takes `2^-SHARE_BITS` of the gap between its neighbours.
 const SHARE_BITS: u32 = 16;
-/// Gaps of two words that are smaller are left for longer labels.
+/// Minimum usable width of a two-word gap. A narrower gap needs a longer label.
 const ROOM: u128 = 1 << (SHARE_BITS + 1);
-/// Longest labels that neighbours get together: from there to [`LABEL_WORDS_MAX`] there is room again.
+/// Maximum label length after relabelling. The words up to [`LABEL_WORDS_MAX`] are left for later inserts.
 const SPREAD_WORDS_MAX: usize = LABEL_WORDS_MAX - 8;
 
 pub type Label = SmallVec<[u64; 4]>;
@@ -53,7 +53,7 @@ pub fn is_long(key: &[u8]) -> bool {
     key.len() > KEY_INLINE_MAX
 }
 
-/// The stand-in of a key with this label.
+/// Builds the stand-in that nodes store for a long key: its first bytes, followed by `label`.
 pub fn stand_in(key: &[u8], label: &[u64]) -> Vec<u8> {
     let mut stored = Vec::with_capacity(KEY_INLINE_MAX + label.len() * WORD);
     stored.extend_from_slice(&key[..KEY_INLINE_MAX]);
@@ -61,7 +61,7 @@ pub fn stand_in(key: &[u8], label: &[u64]) -> Vec<u8> {
     stored
 }
 
-/// The label in a stand-in.
+/// Extracts the order label from a long key's stand-in.
 pub fn label_of(stored: Parts<'_>) -> Label {
     let bytes: SmallVec<[u8; 64]> = stored.bytes().skip(KEY_INLINE_MAX).collect();
     let word = |chunk: &[u8]| {
@@ -72,7 +72,7 @@ pub fn label_of(stored: Parts<'_>) -> Label {
     bytes.chunks(WORD).map(word).collect()
 }
 
-/// Whether a stand-in is one of this key.
+/// Whether `stored` is a well-formed stand-in for the long key `key`.
 pub fn stands_for(stored: &[u8], key: &[u8]) -> bool {
     let Some((beginning, label)) = stored.split_at_checked(KEY_INLINE_MAX) else { return false };
     let words = label_of(Parts(stored, &[]));
@@ -85,17 +85,17 @@ pub fn stands_for(stored: &[u8], key: &[u8]) -> bool {
         && words.last() != Some(&0)
 }
 
-/// Where a long key is in a tree, or would be.
+/// Result of searching a tree for a long key.
 pub struct Found {
-    /// It is there, and `above` is its label.
+    /// The key exists, and `above` is its label.
     pub is_there: bool,
-    /// Labels of its neighbours that begin as it does.
+    /// Labels of the neighbouring keys that have the same prefix.
     pub below: Option<Label>,
     pub above: Option<Label>,
 }
 
 impl Found {
-    /// A key of nodes that is above all lesser keys and not above `key` and greater ones.
+    /// The stored key to seek to: it sorts after all smaller keys, but not after `key` or any greater key.
     pub fn bound(&self, key: &[u8]) -> Vec<u8> {
         match &self.above {
             Some(label) => stand_in(key, label),
@@ -103,14 +103,14 @@ impl Found {
         }
     }
 
-    /// A label for the key, if it is not there and there is one that is short enough.
+    /// A label for inserting the missing key. `None` if no short enough label is left.
     pub fn new_label(&self) -> Option<Label> {
         between(self.below.as_deref(), self.above.as_deref())
             .filter(|label| label.len() <= LABEL_WORDS_MAX)
     }
 }
 
-/// What a tree is to be searched by for a key, and whether a key that is found then can be this one.
+/// Returns the stored key with which to search the tree for `key`. The flag is false if `key` is known to be absent.
 pub fn search_key<'k>(
     pages: &Pages,
     root: &Root,
@@ -123,9 +123,9 @@ pub fn search_key<'k>(
     Ok((Cow::Owned(found.bound(key)), found.is_there))
 }
 
-/// Finds a long key among those that begin as it does. Separators are no keys that it could be compared with, but
-/// the first entry behind each has one: so the search halves the children of a node, and then the entries of
-/// the leaf.
+/// Finds a long key among the keys with the same prefix. A separator is not a full key and cannot be compared with it,
+/// but the first entry after the separator can. So this is a binary search over each node's children, and then over the
+/// leaf's entries.
 pub fn find(pages: &Pages, root: &Root, key: &[u8]) -> Result<Found, Corruption> {
     let mut alike = Alike { cursor: Cursor::over(pages, root), key };
     let nothing = Found { is_there: false, below: None, above: None };
@@ -137,11 +137,11 @@ pub fn find(pages: &Pages, root: &Root, key: &[u8]) -> Result<Found, Corruption>
     if order == Ordering::Less {
         return Ok(Found { below: Some(last), ..nothing });
     }
-    // The key is behind `below` and not behind `above`.
+    // Invariant: `below` < key <= `above`.
     let (mut below, mut above) = (first, (last, order));
     let mut node = pages.node(root.page, root.stamp, root.level)?;
     for level in (0..root.level).rev() {
-        // Those that hold `below` and `above`, if `above` is not the first entry behind the node.
+        // The children that contain `below` and `above`, unless `above` is the first entry after this node.
         let mut low = node.child_index(&stand_in(key, &below));
         let mut high = node.child_index(&stand_in(key, &above.0));
         while low < high {
@@ -171,19 +171,19 @@ pub fn find(pages: &Pages, root: &Root, key: &[u8]) -> Result<Found, Corruption>
     Ok(Found { is_there: order.is_eq(), below: Some(below), above: Some(above) })
 }
 
-/// The entries whose keys begin as a long key does.
+/// A cursor over the long keys that share their first [`KEY_INLINE_MAX`] bytes with `key`.
 struct Alike<'a, 'k> {
     cursor: Cursor<'a>,
     key: &'k [u8],
 }
 
-/// The label of an entry, and how its key compares with the one that is looked for.
+/// An entry's label, and how its key compares with the search key.
 type Probe = Option<(Label, Ordering)>;
 
 impl Alike<'_, '_> {
     fn first(&mut self) -> Result<Probe, Corruption> {
         let mut bound = stand_in(self.key, &[]);
-        // Behind the key that is no longer than the beginning, before all labels.
+        // This sorts after the bare prefix, and before all stand-ins with that prefix.
         bound.push(0);
         self.cursor.seek_stored(&bound)?;
         Ok(self.probe())
@@ -206,8 +206,8 @@ impl Alike<'_, '_> {
     }
 }
 
-/// Labels for so many keys between two labels that stay, or the ends: as far apart as can be. `None` if they would
-/// be so long that there is little room between them.
+/// Returns `count` evenly spaced labels between `low` and `high`; a missing bound means the end of the label space.
+/// Returns `None` if the labels would be too long to leave space for later inserts.
 pub fn spread(low: Option<&[u64]>, high: Option<&[u64]>, count: usize) -> Option<Vec<Label>> {
     let gap = Gap::find(low.unwrap_or(&[1]), high.unwrap_or(&[u64::MAX]), count);
     if gap.shared.len() + 2 > SPREAD_WORDS_MAX {
@@ -217,7 +217,7 @@ pub fn spread(low: Option<&[u64]>, high: Option<&[u64]>, count: usize) -> Option
     Some((1..=count as u128).map(|nth| gap.label(gap.from + nth * step)).collect())
 }
 
-/// The place between two labels: two words, behind those that are shared, above `from` and for `width`.
+/// The free range between two labels: the `shared` words, followed by a two-word number in `from..from + width`.
 struct Gap {
     shared: Label,
     from: u128,
@@ -225,7 +225,7 @@ struct Gap {
 }
 
 impl Gap {
-    /// The place for `count` labels of the fewest words that leaves room between them. `low < high`.
+    /// Finds the gap with the shortest labels that holds `count` of them with space in between. Requires `low < high`.
     fn find(low: &[u64], high: &[u64], count: usize) -> Gap {
         assert!(low < high, "labels are not in order");
         let word = |label: &[u64], at: usize| label.get(at).copied().unwrap_or(0);
@@ -236,7 +236,7 @@ impl Gap {
             .expect("a label does not end with 0");
         let mut width = pair(high, shared) - pair(low, shared);
         while width / (count as u128 + 1) < ROOM {
-            // Behind the word of `low`, where nothing but `low` bounds it.
+            // Go one word deeper under the word of `low`, where only `low` bounds the gap.
             shared += 1;
             width = u128::MAX - pair(low, shared);
         }
@@ -254,13 +254,13 @@ impl Gap {
     }
 }
 
-/// Whether the first of two labels has more bits than the other.
+/// Whether `label` has more significant bits than `other`.
 fn is_finer(label: &[u64], other: &[u64]) -> bool {
     let bits = |label: &[u64]| (label.len(), label.last().map(|word| 64 - word.trailing_zeros()));
     bits(label) > bits(other)
 }
 
-/// A label between two, or at an end.
+/// A label between `low` and `high`; a missing bound means the end of the label space.
 fn between(low: Option<&[u64]>, high: Option<&[u64]>) -> Option<Label> {
     match (low, high) {
         (None, None) => Some(smallvec![MIDDLE]),
@@ -279,11 +279,12 @@ fn between(low: Option<&[u64]>, high: Option<&[u64]>) -> Option<Label> {
     }
 }
 
-/// A label between two, near the finer one, or else near the upper one, where the versions of a key get
-/// theirs, one after the other.
+/// A label between `low` and `high`, near the one with more bits. A tie goes to `high`, because successive versions of
+/// a key are inserted there.
 fn inside(low: &[u64], high: &[u64]) -> Label {
     let gap = Gap::find(low, high, 0);
-    // About a share of the gap, and half of it: a bit that neither neighbour has if it is coarser.
+    // Step by about `2^-SHARE_BITS` of the gap, and set the next lower bit, so that the label is finer than coarse
+    // neighbours.
     let step = 1 << (gap.width.ilog2() - SHARE_BITS);
     let near = if is_finer(low, high) { gap.from + step } else { gap.from + (gap.width - step) };
     gap.label((near & !(step - 1)) | (step / 2))
@@ -304,8 +305,8 @@ mod tests {
         label[0] != 0 && label[0] != u64::MAX && label.last() != Some(&0)
     }
 
-    /// Labels are put between neighbours at random, at one end, behind the first, now left, now right
-    /// of the last one, and before the last: they stay in order, and short but for one case.
+    /// Inserts labels at random, at either end, after the first, alternately left and right of the previous one, and
+    /// before the last. Labels stay ordered, and only the alternating pattern makes them long.
     #[test]
     fn there_is_a_label_between_any_two() {
         for (pattern, words_max) in [(0, 8), (1, 3), (2, 3), (3, 3), (4, 110), (5, 3)] {

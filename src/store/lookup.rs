@@ -1,5 +1,5 @@
-//! Looking up keys that mostly lie near the one looked up before: what was written in order is found in
-//! order, a step at a time and without a way down the tree.
+//! Point lookups that remember their position. Keys that are looked up in order are found in the same or the next leaf,
+//! without a descent from the root.
 
 use super::long::is_long;
 use super::node::{Node, SLOT_BYTES, prefetch_bytes};
@@ -8,7 +8,7 @@ use super::view::{View, value_of};
 use std::cell::Cell;
 use std::cmp::Ordering;
 
-/// A place in one tree of one state of the store.
+/// Looks up keys in one tree of one view, starting from the position of the previous lookup.
 pub struct Lookup<'a> {
     view: View<'a>,
     tree: Tree,
@@ -18,14 +18,14 @@ pub struct Lookup<'a> {
 
 #[derive(Clone, Copy)]
 struct Place<'a> {
-    /// The node above the leaf, and which of its children the leaf is.
+    /// The leaf's parent, and the leaf's index in it.
     above: Option<(Node<'a>, usize)>,
     leaf: Node<'a>,
-    /// Of the key that was found last, or would have been there.
+    /// Index of the last key looked up, or its insertion point if it was absent.
     index: usize,
-    /// The leaf that comes next, where the last ones came one after the other.
+    /// The next leaf, to prefetch while the lookups are sequential.
     ahead: Option<&'a Page>,
-    /// The leaves before this child of the node above have been read ahead.
+    /// In the parent, the leaves before this index have been read ahead.
     ahead_until: usize,
 }
 
@@ -34,8 +34,8 @@ impl<'a> Lookup<'a> {
         Lookup { view, tree, place: Cell::new(None), reads_ahead: false }
     }
 
-    /// Announces many lookups. Where these go from one leaf to the next, the leaves that follow are read from the disk
-    /// in advance. For leaves that nobody has looked at since the start, this is always done.
+    /// Enables read-ahead of the following leaves whenever the lookups move from one leaf to the next. Leaves that have
+    /// not been read since startup are always read ahead.
     pub fn read_ahead(mut self) -> Lookup<'a> {
         self.reads_ahead = true;
         self
@@ -73,8 +73,8 @@ impl<'a> Lookup<'a> {
         }
     }
 
-    /// The place of a key in the same leaf, or the next one below the same node, if it is certain to be
-    /// there.
+    /// Finds the key's position in the current leaf, or in its next sibling. Returns `None` if the key may be
+    /// elsewhere.
     fn near(&self, place: Place<'a>, key: &[u8]) -> Result<Option<Place<'a>>, Corruption> {
         let Place { above, leaf, index, .. } = place;
         let next = index + 1;
@@ -128,8 +128,8 @@ impl<'a> Lookup<'a> {
     }
 }
 
-/// Asks for the part of the next leaf that lies where an entry lies in this one. Leaves that were filled
-/// one after the other are filled alike, so all of the next one is there when its turn comes.
+/// Prefetches the bytes of the next leaf at the offsets of entry `index` in this leaf. Sequentially filled leaves have
+/// a similar layout, so the whole next leaf is cached by the time it is read.
 #[inline]
 fn prefetch(ahead: &Page, leaf: Node<'_>, index: usize) {
     let slot = leaf.slot(index);

@@ -1,15 +1,14 @@
-//! The file in the address space: read-only, one reservation, never remapped.
+//! A read-only memory map of the store's file. Its address range is reserved once and never remapped.
 //!
-//! The map is longer than the file. Bytes beyond the file's end must not be read (SIGBUS), and the
-//! store does not: it reads no page at or above its `file_len`, which grows only after the file has
-//! been extended and shrinks before the file is cut.
+//! The map is longer than the file, and reading beyond the file's end raises SIGBUS. So the store reads no page at or
+//! above its `file_len`, which grows only after the file is extended, and shrinks before the file is truncated.
 //!
-//! A page fault reads only the missing page, and nothing around it: what a tree needs next is rarely what lies next to
-//! it in the file, and where the kernel reads megabytes ahead, a single read would take milliseconds. Code that knows
-//! what it will need calls [`Map::read_ahead`].
+//! A page fault reads only the missing page. The next page that a tree needs is rarely adjacent in the file, and with
+//! megabytes of kernel read-ahead a single read would take milliseconds. Code that knows what it will need calls
+//! [`Map::read_ahead`].
 //!
-//! The kernel shows in the map what is written to the file. That a page does not change under a
-//! slice of it is the store's reuse rule: no page that anybody can reach is written.
+//! Writes to the file show up in the map. The reuse rule ensures that a borrowed page never changes: no reachable page
+//! is overwritten.
 
 use super::limits::PAGE_SIZE;
 use super::page::Page;
@@ -24,7 +23,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 pub struct Map {
     base: *const u8,
     reserved_bytes: usize,
-    /// Keeps what `base` points to.
+    /// Keeps the mapping alive that `base` points into.
     owner: Owner,
 }
 
@@ -38,13 +37,13 @@ enum Owner {
 }
 
 impl Map {
-    /// Maps `file`, reserving addresses for it to grow to `reserve_bytes`. Sync the file before:
-    /// what is read through the map is then what the disk holds.
+    /// Maps `file`, and reserves address space for it to grow to `reserve_bytes`. Sync the file first, so that the map
+    /// shows only durable data.
     pub fn open(file: &File, reserve_bytes: u64) -> io::Result<Map> {
         let length = usize::try_from(reserve_bytes)
             .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "reservation too large"))?;
         let map = MmapOptions::new().len(length).map_raw_read_only(file)?;
-        // Where the kernel does not take the advice, reads are only slower.
+        // If the kernel ignores the advice, reads are only slower.
         let _ = map.advise(Advice::Random);
         Ok(Map {
             base: map.as_ptr(),
@@ -53,14 +52,14 @@ impl Map {
         })
     }
 
-    /// A map of plain memory, for tests and simulated disks, which write to it through the
+    /// A map backed by anonymous memory, for tests and simulated disks. They write to it through the returned
     /// [`Memory`].
     pub fn memory(reserve_bytes: u64) -> (Map, Arc<Memory>) {
         let memory = Arc::new(Memory::new(reserve_bytes as usize));
         (Map::of_memory(&memory), memory)
     }
 
-    /// Another map of a memory.
+    /// Another map of an existing [`Memory`].
     pub fn of_memory(memory: &Arc<Memory>) -> Map {
         Map {
             base: memory.map.as_ptr(),
@@ -76,16 +75,16 @@ impl Map {
             && start < end
             && end <= self.reserved_bytes
         {
-            // It is advice: what is not read now is read when it is needed.
+            // This is only a hint: a page that is not read now is read on demand.
             let _ = map.advise_range(Advice::WillNeed, start, end - start);
         }
     }
 
-    /// Whether pages that lie and are used together are in memory. The last one stands for all: the kernel takes back
-    /// first what was not used for longest. Asking costs a fraction of a microsecond.
+    /// Whether a range of pages that are used together is in the page cache. Checks only the last page, because the
+    /// kernel evicts the least recently used pages first. The check costs a fraction of a microsecond.
     ///
-    /// If the kernel does not answer, they count as being in memory: loading them for each read would cost far more than
-    /// an occasional page fault.
+    /// If the check fails, the pages count as cached: loading them for each read would cost far more than an occasional
+    /// page fault.
     pub fn is_in_memory(&self, pages: Range<u32>) -> bool {
         if let Owner::Memory { memory } = &self.owner {
             return memory.evicted().range(pages).next().is_none();
@@ -94,7 +93,7 @@ impl Map {
         is_resident(last.as_ptr() as usize).unwrap_or(true)
     }
 
-    /// What another thread needs to bring parts of the file into memory.
+    /// Returns a handle with which another thread loads parts of the file into the page cache.
     pub fn warmer(&self) -> Warmer {
         Warmer { base: self.base as usize, reserved_bytes: self.reserved_bytes }
     }
@@ -103,7 +102,7 @@ impl Map {
         self.reserved_bytes
     }
 
-    /// The pages `first..first + count`. The caller has checked that they lie inside the file.
+    /// The pages `first..first + count`. The caller must have checked that they are inside the file.
     #[inline]
     pub fn pages(&self, first: u32, count: usize) -> &[Page] {
         let at = first as usize * PAGE_SIZE;
@@ -112,17 +111,17 @@ impl Map {
                 && at <= self.reserved_bytes - count * PAGE_SIZE,
             "a page beyond the reservation"
         );
-        // SAFETY: the range lies inside the mapping, which lives as long as self. `Page` is an
-        // array of bytes, for which every content is valid, and mappings are aligned to 4096.
-        // Nobody writes to these pages while they can be reached by a reader (module head), so the
-        // slice does not change while it is borrowed.
+        // SAFETY: the range is inside the mapping, which lives as long as `self`. `Page` is a byte array, so any
+        // content is valid, and mappings are aligned to 4096. A page is never overwritten while a reader can reach it
+        // (see the module docs), so the slice does not change while it is borrowed.
         unsafe { std::slice::from_raw_parts(self.base.add(at).cast::<Page>(), count) }
     }
 }
 
 /// Asks the kernel whether the page at this address is in memory.
 fn is_resident(address: usize) -> io::Result<bool> {
-    // The kernel's pages are smaller, and it takes them back one by one. Larger ones leave a part of this untouched.
+    // A store page spans several kernel pages, which are evicted separately. With kernel pages above 4096 bytes,
+    // `mincore` fills only part of this array.
     let mut found = [1; PAGE_SIZE / 4096];
     // SAFETY: the call reads nothing at the address, and writes at most one byte per 4096.
     match unsafe { libc::mincore(address as *mut libc::c_void, PAGE_SIZE, found.as_mut_ptr()) } {
@@ -131,8 +130,8 @@ fn is_resident(address: usize) -> io::Result<bool> {
     }
 }
 
-/// Brings parts of the map into memory, from any thread, so that the thread that reads them does not
-/// wait for the disk. It is advice: it may be given for addresses that are not mapped any more.
+/// Loads parts of the map into the page cache from any thread, so that the reading thread does not wait for the disk.
+/// It only calls `madvise`, so it is safe to use after the map is dropped.
 #[derive(Clone, Copy, Debug)]
 pub struct Warmer {
     base: usize,
@@ -140,35 +139,35 @@ pub struct Warmer {
 }
 
 impl Warmer {
-    /// First address and length of the map.
+    /// Start address and length of the map.
     pub fn addresses(&self) -> (usize, usize) {
         (self.base, self.reserved_bytes)
     }
 
-    /// Tries the call behind [`Map::is_in_memory`].
+    /// Tests whether `mincore`, which [`Map::is_in_memory`] needs, works on this system.
     pub(crate) fn try_mincore(&self) -> io::Result<()> {
         is_resident(self.base).map(drop)
     }
 
-    /// Tries the call behind [`Warmer::populate`], on the first page of the file.
+    /// Tests whether `madvise`, which [`Warmer::populate`] needs, works on the first page of the file.
     pub(crate) fn try_madvise(&self) -> io::Result<()> {
         if self.populate(&(0..PAGE_SIZE as u64)) { Ok(()) } else { Err(io::Error::last_os_error()) }
     }
 
-    /// Reads these bytes of the file and maps them, and returns when that is done. False if it cannot
-    /// be done: the kernel has no such call, or they lie beyond the end of the file.
+    /// Loads and maps this byte range of the file, and blocks until done. Returns false if the kernel lacks the call,
+    /// or if the range is beyond the end of the file.
     pub fn warm(&self, range: Range<u64>) -> bool {
         self.warm_all(&[range])
     }
 
-    /// The same for several parts, which the disk reads at the same time.
+    /// Like [`Warmer::warm`] for several ranges, which the disk reads in parallel.
     pub fn warm_all(&self, ranges: &[Range<u64>]) -> bool {
-        // The first advice starts the reads, the second one waits for each page.
+        // The first pass starts all reads, and the second waits for each page.
         ranges.iter().for_each(|range| _ = self.advise(range, libc::MADV_WILLNEED));
         ranges.iter().filter(|range| !self.populate(range)).count() == 0
     }
 
-    /// Maps bytes of the file that are in memory, or on their way there.
+    /// Fills the page tables for a file range that is cached or being read.
     pub fn populate(&self, range: &Range<u64>) -> bool {
         self.advise(range, libc::MADV_POPULATE_READ)
     }
@@ -182,16 +181,16 @@ impl Warmer {
             return false;
         }
         let at = (self.base + start) as *mut libc::c_void;
-        // SAFETY: both kinds of advice change no memory, whatever is mapped at the addresses; they only make the
-        // kernel read what is.
+        // SAFETY: neither kind of advice modifies memory, whatever is mapped at these addresses. Both only make the
+        // kernel load pages.
         unsafe { libc::madvise(at, end - start, advice) == 0 }
     }
 }
 
-/// Memory that stands in for a file.
+/// Anonymous memory that simulates a mapped file.
 pub struct Memory {
     map: MmapRaw,
-    /// Pages that count as not being in memory.
+    /// Pages that are reported as not cached.
     evicted: Mutex<BTreeSet<u32>>,
 }
 
@@ -206,22 +205,22 @@ impl Memory {
         self.evicted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes as a write to the file would show in its map.
+    /// Simulates a write to the file, which becomes visible in the map.
     pub fn write(&self, offset: u64, data: &[u8]) {
         let at = usize::try_from(offset).expect("an offset in memory");
         assert!(
             data.len() <= self.map.len() && at <= self.map.len() - data.len(),
             "a write beyond the reservation"
         );
-        // SAFETY: the target lies inside the mapping, which is writable and not a file's. `data`
-        // cannot overlap it, as slices of it come from `Map::pages` alone, and of these pages there
-        // are none by the reuse rule (module head).
+        // SAFETY: the target is inside the mapping, which is writable and anonymous. `data` cannot overlap it: slices
+        // of the mapping come only from `Map::pages`, and by the reuse rule (see the module docs) none exists for these
+        // pages.
         unsafe {
             std::ptr::copy_nonoverlapping(data.as_ptr(), self.map.as_mut_ptr().add(at), data.len());
         }
     }
 
-    /// Lets these bytes of the file count as being in memory, or as not being there. They can be read all the same.
+    /// Sets whether this byte range is reported as cached. It stays readable either way.
     pub fn set_cached(&self, bytes: Range<u64>, is_cached: bool) {
         let mut evicted = self.evicted();
         for page in bytes.step_by(PAGE_SIZE).map(|at| (at / PAGE_SIZE as u64) as u32) {
@@ -237,8 +236,8 @@ impl Memory {
     pub fn read(&self, bytes: u64) -> Vec<u8> {
         let length = usize::try_from(bytes).expect("a length in memory");
         assert!(length <= self.map.len(), "a read beyond the reservation");
-        // SAFETY: inside the mapping; the slice lives for this copy only, and nothing writes
-        // meanwhile: only the thread that plays the disk calls this and `write`.
+        // SAFETY: the range is inside the mapping. The slice lives only for this copy, and nothing writes meanwhile:
+        // only the thread that simulates the disk calls this and `write`.
         unsafe { std::slice::from_raw_parts(self.map.as_ptr(), length) }.to_vec()
     }
 }
@@ -247,7 +246,7 @@ impl Memory {
 mod tests {
     use super::*;
 
-    /// What the kernel says of the mapping that an address lies in.
+    /// The kernel's `VmFlags` of the mapping that contains `address`.
     fn flags_at(address: usize) -> String {
         let maps = std::fs::read_to_string("/proc/self/smaps").unwrap();
         let mut is_it = false;

@@ -1,4 +1,4 @@
-//! A disk in memory that does what it is told, at once: for the tests of the layers above.
+//! An in-memory disk that completes every operation at once, for the tests of the layers above.
 
 use super::checkpoint::Op;
 use super::map::{Map, Memory};
@@ -7,7 +7,7 @@ use super::{PAGE_SIZE, Store};
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
-/// A file in memory. Nothing is lost that has been written.
+/// An in-memory store file that never loses a write.
 pub struct MemoryDisk {
     reserve_bytes: u64,
     memory: RefCell<Arc<Memory>>,
@@ -15,13 +15,13 @@ pub struct MemoryDisk {
 }
 
 impl MemoryDisk {
-    /// A disk with a new store on it, which can grow to `reserve_bytes`.
+    /// Creates a disk with a new store, which can grow to `reserve_bytes`.
     pub fn new(reserve_bytes: u64, options: &Options) -> MemoryDisk {
         let image = initial_image(options);
         MemoryDisk::with_image(reserve_bytes, &image)
     }
 
-    /// A disk with this content.
+    /// Creates a disk whose file content is `image`.
     pub fn with_image(reserve_bytes: u64, image: &[u8]) -> MemoryDisk {
         let (_, memory) = Map::memory(reserve_bytes.max(image.len() as u64 + PAGE_SIZE as u64));
         memory.write(0, image);
@@ -32,8 +32,7 @@ impl MemoryDisk {
         }
     }
 
-    /// Opens the store as it is on the disk, as after a crash. A store opened before must not be
-    /// used any more.
+    /// Opens the store from the disk's content, as after a crash. Any store opened earlier must no longer be used.
     pub fn open(&self) -> Result<Store, OpenError> {
         let image = self.image();
         let (map, memory) = Map::memory(self.reserve_bytes.max(image.len() as u64));
@@ -60,7 +59,7 @@ impl MemoryDisk {
         }
     }
 
-    /// Does all that a store wants to be done.
+    /// Performs all pending file operations of `store`.
     pub fn run(&self, store: &mut Store) {
         while let Some((id, op)) = store.next_op() {
             self.apply(&op);

@@ -25,7 +25,7 @@ use super::page::{
     read_u64, seal, write_u32, write_u64,
 };
 
-/// Where a tree begins.
+/// A tree's root page and totals.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Root {
     pub page: PageId,
@@ -59,7 +59,8 @@ pub struct Meta {
 
 const MAGIC: [u8; 8] = *b"RINGDSTO";
 const VERSION: u32 = 2;
-/// The first release would ignore this tree, so a store that uses it has a version that it refuses.
+/// The first release would ignore this tree. So a store that uses it is written as version 2, which that release
+/// rejects.
 const TREE_OF_VERSION_2: usize = 5;
 
 const AT_MAGIC: usize = HEADER_BYTES;
@@ -84,15 +85,15 @@ const _: () = assert!(AT_SPACE_PAGES + GROUPS_MAX * 4 == PAGE_SIZE);
 pub enum Unusable {
     /// Never written: all zeros.
     Empty,
-    /// Another kind of file, or a slot torn when it was first written.
+    /// Wrong magic number: another kind of file, or the slot's first write was torn.
     Magic,
-    /// Torn by a crash while it was written, or damaged.
+    /// Wrong checksum: the write was torn by a crash, or the page is corrupt.
     Checksum,
-    /// Whole, and of another page size.
+    /// The checksum is valid, but the page size differs.
     PageSize(u32),
-    /// Whole, and of a version that this program does not read.
+    /// The checksum is valid, but the format version is not supported.
     Version(u32),
-    /// Whole, and impossible.
+    /// The checksum is valid, but a field has an impossible value.
     Invalid(&'static str),
 }
 
@@ -221,7 +222,7 @@ impl Meta {
     }
 }
 
-/// Seed of the checksums of all pages but the metas.
+/// Checksum seed for all pages except the meta pages.
 pub fn seed_of(store_id: u64) -> u32 {
     crc32c::crc32c(&store_id.to_le_bytes())
 }

@@ -1,25 +1,26 @@
-//! The store: copy-on-write B+trees over pages in one file, read through a map, written at
-//! checkpoints.
+//! The store: copy-on-write B+trees in one file, read through a memory map and written at checkpoints.
 //!
-//! It knows bytes and pages. It does not know revisions, and it does no I/O: what is to be done to
-//! the file comes out of [`Store::next_op`], and the caller says when it is done. (The [`Map`] is
-//! the exception: reading is a memory access.)
+//! The store knows bytes and pages, but not revisions. It does no I/O: [`Store::next_op`] returns the file operations,
+//! and the caller reports their completion. (The [`Map`] is the exception: a read is a memory access.)
 //!
 //! # One writer, many readers, checkpoints
 //!
-//! There is always one open write transaction. [`Store::commit`] ends it; there is no rollback,
-//! callers check before they write. The log above is the durable truth; the store becomes durable
-//! at **checkpoints**, and a crash goes back to the last one. The `mark` of a commit (the index of
-//! the last log entry in it) says from where to replay.
+//! Exactly one write transaction is always open. [`Store::commit`] ends it. There is no rollback, so callers validate
+//! before they write. The Raft log is the durable source of truth. The store becomes durable only at **checkpoints**,
+//! and a crash reverts it to the last one. The `mark` of a commit (the index of its last log entry) tells the caller
+//! where to resume replay.
 //!
-//! A [`Snapshot`] pins a committed state. It costs nothing to take and never holds up the writer,
-//! which copies the pages it changes. As a [`Loan`] it can be read on another thread.
+//! A read view ([`Snapshot`]) pins a committed version. It is free to take and never blocks the writer, which copies
+//! the pages it changes. Another thread can read it through a read guard ([`Loan`]).
+//!
+//! Each entry has a *weight* flag. Inner nodes store the number of weighted entries in each subtree, so counting the
+//! weighted entries of a key range takes logarithmic time.
 //!
 //! # Invariants
 //!
-//! - A page that a pinned tree contains is not written to ([`free`]: the reuse rule).
-//! - A checkpoint is durable when its meta is: pages, sync, meta, sync ([`checkpoint`]).
-//! - A byte of the file is used only after its page's checksum has been verified ([`pages`]).
+//! - A page of a pinned tree is never overwritten (the reuse rule in [`free`]).
+//! - A checkpoint writes pages, syncs, writes the meta page and syncs again. Only then is it durable ([`checkpoint`]).
+//! - No byte of the file is used before its page's checksum is verified ([`pages`]).
 //! - Every page is live, pending or available ([`check`]).
 
 mod bits;
@@ -79,26 +80,26 @@ use std::sync::Arc;
 pub struct Store {
     pages: Pages,
     space: Space,
-    /// Of the open transaction.
+    /// Tree roots of the open transaction.
     roots: Roots,
     txn: TxnId,
     /// The open transaction has changed something.
     uncommitted: bool,
     committed: Committed,
     checkpoints: Checkpoints,
-    /// Pages that were copied since the last checkpoint began although a checkpoint has written them.
+    /// Number of already checkpointed pages that were copied on write since the last checkpoint began.
     rewritten_pages: u64,
     store_id: u64,
-    /// Entries that got another label: what a test holds a cost against.
+    /// Number of long keys that were relabelled. Tests use it to bound the cost of a put.
     #[cfg(test)]
     relabelled: u64,
-    /// What the snapshots of this store carry.
+    /// Shared with each read view, to detect a read view of another store.
     identity: Arc<()>,
 }
 
 impl Store {
-    /// Ends the transaction: snapshots and checkpoints see what it wrote. `mark` is the caller's
-    /// number of it.
+    /// Ends the transaction, which makes its writes visible to read views and checkpoints. `mark` identifies the
+    /// commit: it is the index of the last applied log entry.
     pub fn commit(&mut self, mark: u64) {
         if !self.uncommitted && mark == self.committed.mark {
             return;
@@ -109,14 +110,15 @@ impl Store {
         self.uncommitted = false;
     }
 
-    /// Ends the transaction if all its changes are moves, which change nothing for readers.
+    /// Commits page moves, which are invisible to readers, unless the transaction already had other changes
+    /// (`open_before`).
     fn commit_moves(&mut self, open_before: bool) {
         if self.uncommitted && !open_before {
             self.commit(self.committed.mark);
         }
     }
 
-    /// Entries of long keys that got another label, for others to have room.
+    /// Number of long keys that were relabelled to free up labels for new keys.
     #[cfg(test)]
     pub fn relabelled_entries(&self) -> u64 {
         self.relabelled
@@ -127,32 +129,33 @@ impl Store {
         self.uncommitted
     }
 
-    /// The live state, what is not committed included.
+    /// A view of the current state, including uncommitted changes.
     pub fn view(&self) -> View<'_> {
         View { pages: &self.pages, roots: &self.roots }
     }
 
-    /// Tries reads without waiting for the disk: those that need a page which is not in memory fail. Returns the bytes
-    /// of the file that they lack. When these are loaded, the same reads may find more pages below them.
+    /// Runs `read` as a residency probe: a read that needs a page that is not in memory fails instead of waiting for
+    /// the disk. Returns the missing file ranges. Once those are loaded, the same reads may miss further pages deeper
+    /// in the tree.
     pub fn missing(&self, read: impl FnOnce()) -> Missing {
         self.pages.trial(read)
     }
 
-    /// These bytes were just loaded, so `missing` need not ask the kernel about them.
+    /// Records that this file range was just loaded, so that `missing` need not ask the kernel about it.
     pub fn note_found(&self, bytes: std::ops::Range<u64>) {
         self.pages.note_found(bytes);
     }
 
-    /// Until this is called, `missing` assumes that pages which it has found in memory stay there.
+    /// Clears the cache of resident pages. Between calls, `missing` assumes that a page it found in memory stays there.
     pub fn forget_found(&self) {
         self.pages.forget_found();
     }
 
-    /// Pins the last commit.
+    /// Returns a read view that pins the last commit.
     ///
     /// # Panics
-    /// If the open transaction has changed something: it changes pages in place, so that the commit
-    /// before exists only between transactions.
+    /// If the open transaction has uncommitted changes. It modifies pages in place, so the previous commit is intact
+    /// only between transactions.
     pub fn snapshot(&mut self) -> Snapshot {
         assert!(!self.uncommitted, "a snapshot within a transaction");
         self.space.drop_readers(&mut self.pages);
@@ -167,62 +170,62 @@ impl Store {
         Snapshot { root, store: self.identity.clone() }
     }
 
-    /// The state that a snapshot pins.
+    /// A view of the version that the read view `snapshot` pins.
     ///
     /// # Panics
-    /// If the snapshot is of another store.
+    /// If the read view belongs to another store.
     pub fn view_at<'a>(&'a self, snapshot: &'a Snapshot) -> View<'a> {
         assert!(Arc::ptr_eq(&snapshot.store, &self.identity), "a snapshot of another store");
         View { pages: &self.pages, roots: &snapshot.root.roots }
     }
 
-    /// Mark of the last commit.
+    /// The mark (applied log index) of the last commit.
     pub fn committed_mark(&self) -> u64 {
         self.committed.mark
     }
 
-    /// Bytes on the heap that are not in the file yet and have to come there.
+    /// Bytes of dirty pages that the next checkpoint has to write.
     pub fn dirty_bytes(&self) -> u64 {
         self.pages.dirty_pages() as u64 * PAGE_SIZE as u64
     }
 
-    /// Bytes on the heap that only readers can reach: as long as there are these.
+    /// Bytes of replaced pages that stay on the heap only because readers still need them.
     pub fn kept_bytes(&self) -> u64 {
         self.pages.kept_pages() as u64 * PAGE_SIZE as u64
     }
 
-    /// Bytes of the pages that the last checkpoint wrote, or an earlier one, and the next one writes again:
-    /// what it costs to make one now and not later.
+    /// Bytes of pages that an earlier checkpoint wrote and the next one must write again. This is the extra cost of
+    /// checkpointing now instead of later.
     pub fn rewritten_bytes(&self) -> u64 {
         self.rewritten_pages * PAGE_SIZE as u64
     }
 
-    /// Bytes of the file.
+    /// Length of the file in bytes.
     pub fn file_len(&self) -> u64 {
         u64::from(self.pages.file_pages()) * PAGE_SIZE as u64
     }
 
-    /// Bytes of the pages that the newest state consists of: what the quota counts.
+    /// Bytes of the pages that the newest version uses. The backend quota applies to this number.
     pub fn in_use_bytes(&self) -> u64 {
         u64::from(self.space.live_pages()) * PAGE_SIZE as u64
     }
 
-    /// Bytes of the pages up to the last one in use or waiting: what the file could be cut to.
+    /// Bytes up to the last live or pending page. The file could be truncated to this length.
     pub fn extent_bytes(&self) -> u64 {
         u64::from(self.space.page_count()) * PAGE_SIZE as u64
     }
 
-    /// What brings parts of the file into memory, for other threads.
+    /// Returns a handle with which other threads load parts of the file into the page cache.
     pub fn warmer(&self) -> Warmer {
         self.pages.warmer()
     }
 
-    /// Whether another thread should make memory for dirty pages ready ([`FrameMemory::prepare`]).
+    /// Whether another thread should preallocate memory for dirty pages ([`FrameMemory::prepare`]).
     pub fn wants_memory(&self) -> bool {
         self.pages.wants_memory()
     }
 
-    /// Takes memory that was made ready.
+    /// Accepts preallocated memory for dirty pages.
     pub fn give_memory(&mut self, memory: FrameMemory) {
         self.pages.give_memory(memory);
     }
@@ -232,29 +235,29 @@ impl Store {
         self.roots.iter().map(|root| root.bytes).sum()
     }
 
-    /// Lets go a slice of the pages whose last reader has gone.
+    /// Frees a bounded batch of the pages whose last reader has ended.
     pub fn let_go(&mut self) {
         self.pages.reclaim();
         self.space.drop_readers(&mut self.pages);
     }
 
-    /// Whether there is more to let go.
+    /// Whether more pages are waiting for [`Store::let_go`] to free them.
     pub fn is_letting_go(&self) -> bool {
         self.space.is_letting_go()
     }
 
-    /// The first page in use from `from` on that is not within a run.
+    /// The first live page at or after `from`. Skips the continuation pages of overflow runs.
     pub fn next_live(&self, from: PageId) -> Option<PageId> {
         self.space.next_live(from)
     }
 
-    /// Pages looked up so far.
+    /// Number of page lookups so far.
     #[cfg(test)]
     pub fn page_lookups(&self) -> u64 {
         self.pages.lookups.get()
     }
 
-    /// Commits held by snapshots.
+    /// Number of commits that read views pin.
     pub fn reader_count(&self) -> usize {
         self.space.reader_count()
     }

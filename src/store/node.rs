@@ -1,4 +1,4 @@
-//! Tree nodes: reading, and the check that makes reading safe.
+//! Tree nodes: read access, and the validation that makes it safe.
 //!
 //! ```text
 //! header, continued
@@ -17,12 +17,11 @@
 //!        leaf:  payload length u16, suffix, payload (the value, or the reference of a run)
 //!        inner: child u32, its txn u32 (low half), its weight u64, suffix
 //! ```
-//! Key = prefix + suffix; of a long key, its stand-in ([`super::long`]). Entry 0 of an inner node has an empty suffix and stands for "everything
-//! below entry 1"; the prefix is that of the entries behind it.
+//! A key is prefix + suffix; a long key is stored as its stand-in ([`super::long`]). Entry 0 of an inner node has an
+//! empty suffix and covers all keys below entry 1. The prefix applies to the other entries.
 //!
-//! **Invariant.** A [`Node`] is made of a page that [`validate`] has passed (or that this process
-//! built), so that offsets and lengths in it lie inside the page. A bad byte is met in `validate`
-//! and nowhere else.
+//! **Invariant.** A [`Node`] wraps a page that passed [`validate`] or that this process built, so all its offsets and
+//! lengths are inside the page. Only `validate` has to handle corrupt bytes.
 
 use super::limits::{HEIGHT_MAX, KEY_INLINE_MAX, KEY_STORED_MAX, PAGE_SIZE};
 use super::page::{
@@ -40,17 +39,17 @@ pub const AT_NODE_PREFIX: usize = AT_NODE_ZERO + 4;
 const _: () = assert!(AT_NODE_PREFIX == HEADER_BYTES);
 
 pub const SLOT_BYTES: usize = 8;
-/// What slots, cells and prefix share.
+/// Bytes of a page that are available for the prefix, slots and cells.
 pub const PAYLOAD: usize = PAGE_SIZE - HEADER_BYTES;
-/// More than any subtree has, and so little that a node's sum does not overflow.
+/// Upper bound of a subtree count. No real subtree reaches it, and the sum over a node cannot overflow.
 const WEIGHT_MAX: u64 = 1 << 48;
 /// Fixed part of a leaf's cell: the payload's length.
 pub const LEAF_HEAD: usize = 2;
-/// Fixed part of an inner node's cell: child, txn, weight.
+/// Fixed part of an inner node's cell: child page, txn and subtree count.
 pub const INNER_HEAD: usize = 16;
 
-/// Largest entry, slot and key included. Two always fit a page, whatever the prefix does to them:
-/// that is what makes splitting possible.
+/// Maximum size of an entry, including slot and key. Two entries always fit in a page, whatever the prefix is, so a
+/// split always succeeds.
 pub const ENTRY_BYTES_MAX: usize = PAYLOAD / 2 - 16;
 const _: () = assert!(KEY_STORED_MAX + SLOT_BYTES + INNER_HEAD <= ENTRY_BYTES_MAX);
 const _: () = assert!(KEY_STORED_MAX < 1 << 12);
@@ -58,7 +57,7 @@ const _: () = assert!(KEY_STORED_MAX < 1 << 12);
 pub const FLAG_WEIGHT: u8 = 1;
 pub const FLAG_RUN: u8 = 2;
 
-/// What a prefix of this length takes.
+/// Bytes that a key prefix of this length takes, including padding.
 #[inline]
 pub fn prefix_bytes(len: usize) -> usize {
     len.next_multiple_of(8)
@@ -105,7 +104,7 @@ impl Slot {
     }
 }
 
-/// First four bytes of a suffix as a number that compares as they do.
+/// The first four bytes of a key suffix, as an integer with the same sort order.
 #[inline]
 pub fn head_of(suffix: &[u8]) -> u32 {
     match suffix.first_chunk::<4>() {
@@ -118,7 +117,7 @@ pub fn head_of(suffix: &[u8]) -> u32 {
     }
 }
 
-/// The same as `a.cmp(b)`. Parts of keys are short or differ early: calling `memcmp` costs more than comparing them.
+/// Equivalent to `a.cmp(b)`. Key parts are short or differ early, so comparing inline is cheaper than calling `memcmp`.
 #[inline]
 pub fn compare(a: &[u8], b: &[u8]) -> Ordering {
     let len = a.len().min(b.len());
@@ -130,12 +129,12 @@ pub fn compare(a: &[u8], b: &[u8]) -> Ordering {
         return a.cmp(b);
     }
     let mut words = a.as_chunks::<4>().0.iter().zip(b.as_chunks::<4>().0);
-    // The last word may overlap the others, which are equal then.
+    // The last word may overlap the others. It is used only if they are all equal.
     let (of_a, of_b) = words.find(|(a, b)| a != b).unwrap_or((last_a, last_b));
     (u32::from_be_bytes(*of_a), a.len()).cmp(&(u32::from_be_bytes(*of_b), b.len()))
 }
 
-/// Asks for the cache lines of a part of a page.
+/// Prefetches a byte range of a page into the CPU cache.
 #[inline]
 pub fn prefetch_bytes(page: &Page, bytes: Range<usize>) {
     #[cfg(target_arch = "x86_64")]
@@ -150,7 +149,7 @@ pub fn prefetch_bytes(page: &Page, bytes: Range<usize>) {
     let _ = (page, bytes);
 }
 
-/// A key in two pieces, as nodes hold it.
+/// A key as nodes store it: prefix and suffix.
 #[derive(Clone, Copy)]
 pub struct Parts<'a>(pub &'a [u8], pub &'a [u8]);
 
@@ -166,14 +165,14 @@ impl<'a> Parts<'a> {
         }
     }
 
-    /// How it compares with this key.
+    /// Compares the concatenated parts with `key`.
     #[inline]
     pub fn cmp(self, key: &[u8]) -> Ordering {
         let (first, second) = key.split_at(self.0.len().min(key.len()));
         compare(self.0, first).then_with(|| compare(self.1, second))
     }
 
-    /// Whether it is this key.
+    /// Whether the concatenated parts equal `key`.
     pub fn is(self, key: &[u8]) -> bool {
         key.len() == self.len() && self.cmp(key).is_eq()
     }
@@ -197,7 +196,7 @@ pub fn common_prefix(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
-/// A reference to a node, as its parent or the list of roots holds it.
+/// A reference to a node, as stored in its parent or in the list of roots.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Child {
     pub page: PageId,
@@ -237,7 +236,7 @@ impl<'a> Node<'a> {
         self.0.kind() == KIND_LEAF
     }
 
-    /// Where the slots begin.
+    /// Offset of the slot array in the page.
     #[inline]
     pub fn slots_at(self) -> usize {
         AT_NODE_PREFIX + prefix_bytes(self.prefix_len())
@@ -277,12 +276,12 @@ impl<'a> Node<'a> {
         self.heap() - (self.slots_at() + self.count() * SLOT_BYTES)
     }
 
-    /// Bytes taken by prefix, slots and living cells.
+    /// Bytes taken by the prefix, the slots and the live cells.
     pub fn used(self) -> usize {
         PAYLOAD - self.gap() - self.dead()
     }
 
-    /// Entries that hold a key: all, but not the first of an inner node.
+    /// Index of the first entry that stores a key: 0 in a leaf, 1 in an inner node.
     pub fn keyed_from(self) -> usize {
         usize::from(!self.is_leaf())
     }
@@ -302,7 +301,7 @@ impl<'a> Node<'a> {
         let wanted = head_of(suffix);
         let slots = &self.0.0[self.slots_at()..self.slots_at() + count * SLOT_BYTES];
         let (mut low, mut high) = (from, count);
-        // Behind the last: what is put in order comes there, and the search would take all its steps.
+        // Fast path for sequential inserts, which sort after the last entry and would need the full binary search.
         if let Some(last) = slots.last_chunk::<SLOT_BYTES>()
             && Slot(u64::from_le_bytes(*last)).head() < wanted
         {
@@ -313,7 +312,7 @@ impl<'a> Node<'a> {
             let slot = Slot(read_u64(slots, middle * SLOT_BYTES));
             let order =
                 slot.head().cmp(&wanted).then_with(|| match slot.suffix_len().min(suffix.len()) {
-                    // One of them ends within the head, so the entry itself need not be read.
+                    // One suffix ends within the four bytes cached in the slot, so the cell need not be read.
                     ..=4 => slot.suffix_len().cmp(&suffix.len()),
                     _ => compare(self.suffix_at(slot, head), suffix),
                 });
@@ -326,15 +325,14 @@ impl<'a> Node<'a> {
         (low, false)
     }
 
-    /// Asks for the cache lines of all slots at once. The search goes through four or five of them
-    /// one after the other, each a wait of its own for memory.
+    /// Prefetches all slots at once. Otherwise the binary search would wait for four or five cache misses in a row.
     #[inline]
     fn prefetch_slots(self, count: usize) {
         let from = self.slots_at();
         prefetch_bytes(self.0, from..from + count * SLOT_BYTES);
     }
 
-    /// Asks for the cache lines of a leaf's entry, without reading any entry.
+    /// Prefetches the leaf entry for `key` into the CPU cache. Uses only the slots to find it.
     #[inline]
     pub fn prefetch_entry(self, key: &[u8], bytes: usize) {
         let head = head_of(key.get(self.prefix_len()..).unwrap_or_default());
@@ -372,7 +370,7 @@ impl<'a> Node<'a> {
         }
     }
 
-    /// Payload of a leaf's entry: the value, or the reference of its run.
+    /// Payload of a leaf entry: the value, or the reference to its overflow run.
     #[inline]
     pub fn payload(self, slot: Slot) -> &'a [u8] {
         let length = usize::from(read_u16(&self.0.0, slot.offset()));
@@ -388,12 +386,12 @@ impl<'a> Node<'a> {
         }
     }
 
-    /// Bytes of slot and cell.
+    /// Bytes that the entry's slot and cell take.
     pub fn entry_bytes(self, index: usize) -> usize {
         SLOT_BYTES + self.cell_bytes(self.slot(index))
     }
 
-    /// Sum of the weights of the entries `0..end`.
+    /// Number of weighted entries in or below the entries `0..end`.
     pub fn weight_before(self, end: usize) -> u64 {
         if self.is_leaf() {
             (0..end).map(|index| u64::from(self.slot(index).has_weight())).sum()
@@ -406,7 +404,7 @@ impl<'a> Node<'a> {
         self.weight_before(self.count())
     }
 
-    /// Transaction of the page, in the form in which references remember it.
+    /// The low 32 bits of the page's transaction id, which references to the page store.
     #[inline]
     pub fn stamp(self) -> u32 {
         self.txn().stamp()
@@ -417,7 +415,7 @@ impl<'a> Node<'a> {
     }
 }
 
-/// Whether the page, whose checksum is right, is a node that can be read without looking further.
+/// Validates the structure of a node whose checksum is correct, so that later reads need no further checks.
 pub fn validate(page: &Page) -> Result<(), &'static str> {
     let bytes = &page.0;
     let leaf = match page.kind() {
@@ -484,5 +482,5 @@ pub fn validate(page: &Page) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// Bytes of a run's reference in a leaf.
+/// Size in bytes of a leaf's reference to an overflow run.
 pub const RUN_REF_BYTES: usize = 16;

@@ -13,9 +13,8 @@ use std::sync::Arc;
 
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// A number of its own for each store that is created, at random. It seeds the checksums, so
-    /// that a page that another store has left on the same blocks is not taken for one of this. Not
-    /// used for opening.
+    /// A random id for a new store. It seeds the checksums, so that a page left on the same disk blocks by another
+    /// store is rejected. Ignored when opening a store.
     pub store_id: u64,
 }
 
@@ -41,9 +40,8 @@ pub enum OpenError {
     Corruption(#[from] Corruption),
 }
 
-/// Content of the file of a new store: a meta for an empty checkpoint 0, an unused meta slot, and a
-/// space page. Write it under another name, sync, rename, sync the directory; so that a file of
-/// this name is always whole.
+/// The file content of a new store: the meta page of an empty checkpoint 0, an unused meta slot and a space page. Write
+/// it under a temporary name, sync, rename and sync the directory, so that the file is never incomplete.
 pub fn initial_image(options: &Options) -> Vec<u8> {
     let (space, space_checksum) = initial_space_page(seed_of(options.store_id));
     let meta = Meta {
@@ -60,9 +58,9 @@ pub fn initial_image(options: &Options) -> Vec<u8> {
 }
 
 impl Store {
-    /// Opens the store in the file behind `map`, `file_len` bytes long. The file has been synced.
+    /// Opens the store in the mapped file, which is `file_len` bytes long. The caller must have synced the file.
     pub fn open(map: Map, file_len: u64, _options: Options) -> Result<Store, OpenError> {
-        // What is beyond the last whole page belongs to a growth that a crash has interrupted.
+        // A partial page at the end is left over from a file extension that a crash interrupted.
         let file_pages =
             u32::try_from(file_len / PAGE_SIZE as u64).map_err(|_| OpenError::Length(file_len))?;
         if file_pages < 3 {
@@ -93,17 +91,17 @@ impl Store {
     }
 }
 
-/// What a meta slot holds.
+/// The state of one of the two meta page slots.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MetaSlot {
     pub offset: u64,
-    /// Number of its checkpoint, or why it cannot be used. A checkpoint that was interrupted leaves
-    /// one that cannot, and so does rot: which it was, nobody can say.
+    /// The slot's checkpoint number, or why the slot is unusable. An interrupted checkpoint and bit rot both leave an
+    /// unusable slot, and cannot be told apart.
     pub checkpoint: Result<u64, &'static str>,
 }
 
 impl Store {
-    /// Both meta slots, as they are in the file; the usable one with the higher number counts.
+    /// Reads both meta slots from the file. The usable slot with the higher checkpoint number is the current one.
     pub fn meta_slots(&self) -> [MetaSlot; 2] {
         [0, 1].map(|slot| {
             let page = PageId(slot);
@@ -117,7 +115,7 @@ impl Store {
         })
     }
 
-    /// Verifies the meta of the last durable checkpoint, again.
+    /// Verifies that the meta page of the last durable checkpoint is still intact in the file.
     pub(super) fn verify_newest_meta(&self) -> Result<(), Corruption> {
         let slot = (self.checkpoints.durable_no() % 2) as u32;
         match Meta::decode(self.pages.raw(PageId(slot))?, slot) {
@@ -140,9 +138,8 @@ fn reason(unusable: &Unusable) -> &'static str {
     }
 }
 
-/// The newest usable meta. A slot that is torn or damaged leaves the other one; a slot that is
-/// whole and says something that this program cannot accept ends the attempt, for the other one may
-/// be older than what has been acknowledged.
+/// Returns the newest usable meta page. If one slot is torn or corrupt, the other is used. If a slot has a valid
+/// checksum but unsupported content, opening fails, because the other slot may lack acknowledged writes.
 fn newest_meta(map: &Map, file_len: u64) -> Result<Meta, OpenError> {
     let slots = [0, 1].map(|slot| Meta::decode(&map.pages(slot, 1)[0], slot));
     let mut newest: Option<&Meta> = None;

@@ -1,4 +1,4 @@
-//! The page: numbers, the header common to all kinds, checksum.
+//! Pages: their ids, the header common to all kinds, and the checksum.
 //!
 //! ```text
 //!  0  checksum u32   crc32c of all behind it (of the whole run, for a run), seeded by the store's id
@@ -15,8 +15,7 @@
 
 use super::limits::PAGE_SIZE;
 
-/// Number of a page: its offset in the file divided by [`PAGE_SIZE`]. Pages 0 and 1 are the metas,
-/// so 0 also says "none".
+/// A page number: the file offset divided by [`PAGE_SIZE`]. Pages 0 and 1 are the meta pages, so 0 also means "none".
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct PageId(pub u32);
 
@@ -34,7 +33,7 @@ impl std::fmt::Display for PageId {
     }
 }
 
-/// Number of a write transaction, counted from 1. Zero is the content of a new file.
+/// Id of a write transaction, counted from 1. The initial content of a new file has id 0.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct TxnId(pub u64);
 
@@ -45,8 +44,8 @@ impl TxnId {
         TxnId(self.0 + 1)
     }
 
-    /// What a reference to a page remembers of the page's transaction. A lost write leaves an older
-    /// page of the same number in place; its transaction differs.
+    /// The low 32 bits, which a reference to a page stores. They detect a lost write, which leaves an older page with
+    /// the same number but another transaction id.
     pub fn stamp(self) -> u32 {
         self.0 as u32
     }
@@ -128,8 +127,8 @@ pub const AT_BY_KIND: usize = AT_ZERO + 1;
 pub const HEADER_BYTES: usize = 32;
 const _: () = assert!(AT_BY_KIND == 20);
 
-/// Checksum of a page or of a run: everything behind the checksum itself. The seed is the store's
-/// id, so that a page left behind by another store on the same blocks is not taken for one of ours.
+/// Checksum of a page or overflow run, over all bytes after the checksum field. The seed derives from the store id, so
+/// a page left on the same disk blocks by another store is rejected.
 pub fn checksum(seed: u32, bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(seed, &bytes[AT_PAGE..])
 }
@@ -143,7 +142,7 @@ pub fn is_sealed(seed: u32, bytes: &[u8]) -> bool {
     read_u32(bytes, AT_CHECKSUM) == checksum(seed, bytes)
 }
 
-/// Damage in the file: the member stops. Never an answer to a client.
+/// Corruption in the store's file. It stops the member, and is never sent to a client as a response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("store: page {page} at offset {offset}: {what}")]
 pub struct Corruption {

@@ -1,9 +1,8 @@
-//! Where the bytes of a page are: on the heap while it is dirty, in the map otherwise. And the
-//! first look at a page of the map: its checksum, its number and its structure, once.
+//! Resolves page numbers to bytes: dirty pages are on the heap, all others in the map. The first read of a mapped page
+//! verifies its checksum, page number and structure.
 //!
-//! A frame holds a page (or a run of pages) that has no bytes in the file yet, or whose write is
-//! not done. The table says for every page number in one load: not looked at, looked at, or which
-//! frame.
+//! A frame holds a dirty page or overflow run until its write completes. The page table gives each page's state in one
+//! load: unverified, verified, or the number of its frame.
 
 use super::bits::PageSet;
 use super::frames::{Frame, FrameId, FrameMemory, Frames};
@@ -26,7 +25,7 @@ const UNSEEN: u32 = 0;
 const SEEN: u32 = 1;
 const FRAMES: u32 = 2;
 
-/// Chunked, so that growing copies nothing. Loans share the chunks.
+/// The page table. It is chunked, so that growing copies nothing. Read guards share the chunks.
 #[derive(Clone, Default)]
 struct Table {
     chunks: Vec<Arc<[AtomicU32]>>,
@@ -57,39 +56,39 @@ impl Table {
     }
 }
 
-/// Bytes of the file that a trial did not find in memory.
+/// The file ranges that a residency probe did not find in memory.
 #[derive(Default)]
 pub struct Missing {
     pub needed: Vec<Range<u64>>,
-    /// A walk will need these soon.
+    /// Ranges that a scan will need soon, for read-ahead.
     pub ahead: Vec<Range<u64>>,
 }
 
 pub struct Pages {
     map: Map,
-    /// Pages of the file that exist: what may be read through the map.
+    /// Length of the file in pages. Only these pages may be read through the map.
     file_pages: u32,
     seed: u32,
     table: Table,
     frames: Frames,
     lender: Lender,
-    /// Pages in frames that are kept for readers.
+    /// Number of pages that stay on the heap only for readers.
     kept_pages: usize,
-    /// First pages of all frames.
+    /// The first page number of each frame.
     dirty_first: PageSet,
-    /// Buffers for copies.
+    /// Cached buffers for temporary page copies.
     spare: Vec<Box<Page>>,
-    /// During a trial, pages that are not in memory are not read, but noted in `missing`.
+    /// Set during a residency probe, which records uncached pages in `missing` instead of reading them.
     is_trial: Cell<bool>,
     missing: RefCell<Missing>,
-    /// Pages that trials have lately found in memory. Asking the kernel each time would be most of a trial's cost.
+    /// Pages that recent residency probes found in memory. Asking the kernel each time would dominate a probe's cost.
     found: RefCell<PageSet>,
-    /// The last leaves that were read ahead, each at the place that its number gives.
+    /// Direct-mapped cache of the leaves that were recently read ahead, indexed by page number.
     asked: Arc<[AtomicU32; 8 * LEAVES_AHEAD]>,
-    /// Pages that were looked up: what a test holds a cost against.
+    /// Number of page lookups. Tests use it to bound the cost of an operation.
     #[cfg(test)]
     pub lookups: Cell<u64>,
-    /// Pages that the kernel was asked to read ahead.
+    /// Number of pages for which read-ahead was requested.
     #[cfg(test)]
     pub asked_ahead: Cell<u64>,
 }
@@ -121,7 +120,8 @@ impl Pages {
         }
     }
 
-    /// Lends the pages to another thread. That thread must hold the period, and may read only states that are pinned now.
+    /// Returns a read-only handle for another thread. That thread must hold the returned epoch, and may read only
+    /// versions that are pinned now.
     pub fn lend(&self) -> (Pages, Arc<Period>) {
         let mut lent = Pages::new(self.map.clone(), 0, self.seed);
         (lent.file_pages, lent.table) = (self.file_pages, self.table.clone());
@@ -129,7 +129,7 @@ impl Pages {
         (lent, self.lender.period())
     }
 
-    /// Frees the frames that were kept for loans that have ended.
+    /// Frees the retired frames that no read guard can reach any more.
     pub fn reclaim(&mut self) {
         while let Some(frames) = self.lender.reclaim() {
             frames.into_iter().for_each(|id| self.remove_frame(id));
@@ -152,17 +152,17 @@ impl Pages {
         self.map.reserved_bytes() / PAGE_SIZE
     }
 
-    /// Pages on the heap for a checkpoint to write.
+    /// Number of dirty pages that the next checkpoint has to write.
     pub fn dirty_pages(&self) -> usize {
         self.frames.pages() - self.kept_pages
     }
 
-    /// Pages on the heap that only readers can reach.
+    /// Number of replaced pages that stay on the heap only for readers.
     pub fn kept_pages(&self) -> usize {
         self.kept_pages
     }
 
-    /// Only readers can reach a page from now on; if it is on the heap, it stays there for them.
+    /// Records that only readers can still reach `page`. If it is on the heap, it stays there for them.
     pub fn keep(&mut self, page: PageId) {
         let Some(id) = self.frame_of(page) else { return };
         let frame = self.frames.get_mut(id);
@@ -175,7 +175,7 @@ impl Pages {
         self.frames.wants_memory()
     }
 
-    /// How many pages will get dirty until the next checkpoint.
+    /// Keeps memory for the `pages` dirty pages that are expected before the next checkpoint.
     pub fn expect_dirty(&mut self, pages: usize) {
         self.frames.expect(pages);
     }
@@ -184,7 +184,7 @@ impl Pages {
         self.frames.give_memory(memory);
     }
 
-    /// After the file has grown, or before it is cut.
+    /// Updates the file length. Call it after the file has grown, or before it is truncated.
     pub fn set_file_pages(&mut self, pages: u32) {
         for cut in pages..self.file_pages {
             if self.table.get(PageId(cut)) == SEEN {
@@ -194,7 +194,7 @@ impl Pages {
         self.file_pages = pages;
     }
 
-    /// The page `page`, whatever it is.
+    /// Reads a page of any kind, and verifies it on first access.
     #[inline]
     pub fn read(&self, page: PageId) -> Result<&Page, Corruption> {
         #[cfg(test)]
@@ -206,7 +206,7 @@ impl Pages {
         }
     }
 
-    /// A page, if it has been looked at already.
+    /// Returns the page if it is dirty or already verified.
     #[inline]
     pub fn peek(&self, page: PageId) -> Option<&Page> {
         match self.table.get(page) {
@@ -268,7 +268,7 @@ impl Pages {
     /// The node a reference points to.
     #[inline]
     pub fn node(&self, page: PageId, stamp: u32, level: u8) -> Result<Node<'_>, Corruption> {
-        // Nodes far above the leaves are used too often to leave the memory.
+        // Nodes two or more levels above the leaves are used too often to be evicted, so verified ones are not probed.
         if self.is_trial.get() && (level < 2 || self.is_unseen(page)) {
             self.expect_in_memory(page, 1)?;
         }
@@ -285,7 +285,7 @@ impl Pages {
         Ok(found)
     }
 
-    /// All pages of a run, of which the caller wants the value.
+    /// All pages of an overflow run. A residency probe checks only those that hold the value.
     pub fn run(&self, reference: RunRef) -> Result<&[Page], Corruption> {
         if self.is_trial.get() {
             self.expect_in_memory(reference.page, run::pages_for(reference.value_len as usize, 0))?;
@@ -310,7 +310,7 @@ impl Pages {
         }
     }
 
-    /// Whether nobody has looked at this page of the file since the start. It is then probably not in memory.
+    /// Whether this page has not been read since startup, and so is probably not cached.
     #[inline]
     pub fn is_unseen(&self, page: PageId) -> bool {
         self.table.get(page) == UNSEEN
@@ -332,7 +332,8 @@ impl Pages {
         }
     }
 
-    /// If the run of a leaf's entry is not in memory, reads it ahead together with those of the next entries.
+    /// If the overflow run of leaf entry `index` is not cached, starts read-ahead for it and for those of the next
+    /// entries.
     pub fn read_runs_ahead(&self, leaf: Node<'_>, index: usize) {
         let slots = (index..leaf.count()).map(|index| leaf.slot(index));
         let mut asked = 0;
@@ -348,21 +349,21 @@ impl Pages {
         }
     }
 
-    /// Reads ahead for work that goes backwards through the file and has reached `page`.
+    /// Starts read-ahead of the pages just before `page`, for work that moves backwards through the file.
     pub fn read_before(&self, page: PageId) {
         let end = page.0.min(self.file_pages);
         self.read_ahead(end.saturating_sub(2 * LEAVES_AHEAD as u32)..end);
     }
 
-    /// Reads ahead for a walk that has reached child `index` of a node above leaves. The leaves before `until` have
-    /// been read ahead; if few of them are left, the kernel is asked to read some more. Returns the new `until`.
+    /// Starts read-ahead for a scan that has reached child `index` of `node`, a parent of leaves. The leaves before
+    /// `until` were already requested; more are requested once few of those remain. Returns the new `until`.
     pub fn read_leaves_ahead(&self, node: Node<'_>, index: usize, until: usize) -> usize {
         if index + LEAVES_AHEAD < until {
             return until;
         }
         let end = (index + 2 * LEAVES_AHEAD).min(node.count());
         let mut pages = 0..0;
-        // Each slice of a walk begins anew, and would ask for the same leaves again.
+        // Each step of a scan starts with a new cursor, and would otherwise request the same leaves again.
         let asked = |page: PageId| &self.asked[page.0 as usize % self.asked.len()];
         let is_asked =
             |at: &usize| asked(node.child(*at).page).load(Relaxed) == node.child(*at).page.0;
@@ -386,18 +387,18 @@ impl Pages {
     #[cold]
     fn first_look(&self, id: PageId) -> Result<&Page, Corruption> {
         if id.0 < self.file_pages && !self.is_trial.get() {
-            // The kernel's pages are smaller: it reads all of this one at once.
+            // A store page spans several kernel pages. Load them in one request.
             self.map.read_ahead(id.0..id.0 + 1);
         }
         self.verify_in_map(id)?;
         if let Some(cell) = self.table.cell(id) {
-            // Another thread may have been faster.
+            // Ignore failure: another thread may have verified the page first.
             let _ = cell.compare_exchange(UNSEEN, SEEN, Release, Relaxed);
         }
         Ok(&self.map.pages(id.0, 1)[0])
     }
 
-    /// Verifies the page or run in the file that begins at `id`; its number of pages.
+    /// Verifies the page or overflow run that starts at `id` in the file. Returns its length in pages.
     pub fn verify_in_map(&self, id: PageId) -> Result<u32, Corruption> {
         let bad = |what| Corruption::new(id, what);
         if id.0 >= self.file_pages {
@@ -405,8 +406,8 @@ impl Pages {
         }
         let page = &self.map.pages(id.0, 1)[0];
         if page.kind() == KIND_RUN {
-            // The length cannot be trusted before the checksum has been looked at, but it bounds
-            // what is.
+            // The length is untrusted until the checksum is verified, but it determines which bytes to checksum. So
+            // check its bounds first.
             let count = run::page_count(page);
             if count == 0 || count > self.file_pages - id.0 || !run::is_consistent(page) {
                 return Err(bad("the header of a run is damaged"));
@@ -434,7 +435,7 @@ impl Pages {
         Ok(1)
     }
 
-    /// A page of the file as it is, not looked at; for space pages, which verify themselves.
+    /// Reads a page from the file without verifying it, for space pages, whose callers verify them.
     pub fn raw(&self, id: PageId) -> Result<&Page, Corruption> {
         if id.0 >= self.file_pages {
             return Err(Corruption::new(id, "a page beyond the end of the file is referred to"));
@@ -473,19 +474,19 @@ impl Pages {
         self.frames.all_pages(id)
     }
 
-    /// A buffer with arbitrary content.
+    /// Takes a page buffer from the cache. Its content is arbitrary.
     pub fn take_buffer(&mut self) -> Box<Page> {
         self.spare.pop().unwrap_or_else(|| Box::new(Page::ZERO))
     }
 
-    /// Gives back what [`take_buffer`](Self::take_buffer) gave.
+    /// Returns a buffer from [`take_buffer`](Self::take_buffer) to the cache.
     pub fn give_buffer(&mut self, buffer: Box<Page>) {
         if self.spare.len() < SPARE_BUFFERS_MAX {
             self.spare.push(buffer);
         }
     }
 
-    /// Puts a page on the heap under its number, with arbitrary content.
+    /// Allocates a frame for the dirty page `page`. Its content is arbitrary.
     pub fn add_frame(&mut self, page: PageId, allocated: TxnId) -> FrameId {
         assert!(self.frame_of(page).is_none(), "a page is put on the heap twice");
         let id = self.frames.add(page, allocated);
@@ -494,7 +495,7 @@ impl Pages {
         id
     }
 
-    /// Puts a copy of a node, which has been looked at, on the heap under another number.
+    /// Copies the verified node `of` into a new dirty page with the number `page`.
     pub fn add_copy(&mut self, of: PageId, page: PageId, allocated: TxnId) -> FrameId {
         let id = self.add_frame(page, allocated);
         match self.frame_of(of) {
@@ -509,7 +510,7 @@ impl Pages {
         id
     }
 
-    /// Puts a run on the heap under the number of its first page.
+    /// Registers a dirty overflow run under the number of its first page.
     pub fn add_run(&mut self, first: PageId, allocated: TxnId, pages: Box<[Page]>) -> FrameId {
         assert!(self.frame_of(first).is_none(), "a page is put on the heap twice");
         let id = self.frames.add_run(first, allocated, pages);
@@ -518,8 +519,8 @@ impl Pages {
         id
     }
 
-    /// Drops a page from the heap. `written`: its bytes are in the file now, as they are here; else
-    /// the page is one that nobody can reach any more.
+    /// Removes a page from the heap. With `written`, the file now holds its content. Otherwise the page has become
+    /// unreachable.
     pub fn drop_frame(&mut self, id: FrameId, written: bool) {
         let frame = *self.frames.get(id);
         assert!(frame.in_flight == 0, "a page is dropped while it is being written");
@@ -539,7 +540,7 @@ impl Pages {
         }
     }
 
-    /// Gives a single dirty page another number.
+    /// Changes the page number of a single dirty page.
     pub fn renumber(&mut self, id: FrameId, to: PageId, allocated: TxnId) {
         assert!(self.frame_of(to).is_none(), "a page is put on the heap twice");
         let frame = self.frames.get_mut(id);
@@ -554,7 +555,7 @@ impl Pages {
         self.dirty_first.insert(to.0);
     }
 
-    /// Forgets what is known about a page, as it gets a new content.
+    /// Marks a page as unverified, because it is about to be reused.
     pub fn forget(&mut self, page: PageId) {
         assert!(self.frame_of(page).is_none(), "a page on the heap is forgotten");
         self.table.set(page, UNSEEN);

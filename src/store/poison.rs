@@ -1,5 +1,5 @@
-//! Tells AddressSanitizer which frames are vacant. Their chunks stay mapped, so it would not see a use of such a frame
-//! by itself. Only `tests/tools/sanitize` builds this in.
+//! Tells AddressSanitizer which frames are vacant. Their chunks stay mapped, so it could not otherwise detect a use
+//! after free. Only `tests/tools/sanitize` enables this.
 
 use super::page::Page;
 
@@ -10,7 +10,7 @@ unsafe extern "C" {
     safe fn __asan_unpoison_memory_region(address: *const Page, bytes: usize);
 }
 
-/// Any access to these pages is an error from now on, or is allowed again.
+/// Poisons or unpoisons these pages. AddressSanitizer reports any access to a poisoned page.
 #[cfg(ringd_asan)]
 pub fn set(first: *const Page, pages: usize, is_poisoned: bool) {
     if is_poisoned {

@@ -1,5 +1,5 @@
-//! Runs: values too long for a leaf, in consecutive pages under one header and one checksum, so
-//! that a value is one slice.
+//! Overflow runs: a value that is too long for a leaf is stored in consecutive overflow pages. They share one header
+//! and one checksum, so the value is one contiguous slice.
 //!
 //! ```text
 //! header, continued
@@ -8,8 +8,8 @@
 //! 28  pages      u32   pages of the run
 //! 32  value, key, zeros to the end of the last page
 //! ```
-//! The key (and the tree in the header) leads back to the leaf that refers to the run: what moves
-//! pages needs it. A long key ([`super::long`]) is nowhere else, so its entry has a run, whatever its value.
+//! The key and the header's tree id lead back to the leaf that refers to the run, which defragmentation needs. A long
+//! key ([`super::long`]) is stored only here, so its entry always has an overflow run.
 
 use super::free::Freed;
 use super::limits::{KEY_BYTES_MAX, PAGE_SIZE, VALUE_BYTES_MAX};
@@ -24,7 +24,7 @@ const AT_VALUE_LEN: usize = AT_KEY_LEN + 4;
 const AT_PAGES: usize = AT_VALUE_LEN + 4;
 const _: () = assert!(AT_PAGES + 4 == HEADER_BYTES);
 
-/// The reference to a run, as a leaf's payload: page u32, value_len u32, txn u64.
+/// A leaf's reference to an overflow run. Encoded as page u32, value_len u32, txn u64.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RunRef {
     pub page: PageId,
@@ -47,14 +47,14 @@ impl RunRef {
         write_u64(payload, 8, self.txn.0);
     }
 
-    /// What is freed with it.
+    /// The pages to release when transaction `freed` frees this overflow run.
     pub fn freed(&self, key_len: usize, freed: TxnId) -> Freed {
         let pages = pages_for(self.value_len as usize, key_len);
         Freed { first: self.page, pages, allocated: self.txn, freed }
     }
 }
 
-/// Pages of a run for such a value and key.
+/// Number of pages in an overflow run for a value and key of these lengths.
 pub fn pages_for(value_len: usize, key_len: usize) -> u32 {
     (HEADER_BYTES + value_len + key_len).div_ceil(PAGE_SIZE) as u32
 }
@@ -71,7 +71,7 @@ pub fn page_count(first: &Page) -> u32 {
     read_u32(&first.0, AT_PAGES)
 }
 
-/// Whether the header's numbers fit each other.
+/// Whether the lengths in the header are in range and match its page count.
 pub fn is_consistent(first: &Page) -> bool {
     value_len(first) <= VALUE_BYTES_MAX
         && key_len(first) <= KEY_BYTES_MAX
@@ -103,7 +103,7 @@ pub fn key(pages: &[Page]) -> &[u8] {
     bytes(pages).get(at..at + key_len(first)).unwrap_or(&[])
 }
 
-/// A run, and where in it the value is to be written.
+/// Builds an overflow run. Returns its pages, and the byte range where the caller must write the value.
 pub fn build(
     page: PageId,
     txn: TxnId,
@@ -122,7 +122,7 @@ pub fn build(
     (pages, value)
 }
 
-/// Gives a copied run its new place and time, and its checksum.
+/// Writes the page number, transaction id and checksum into an overflow run's header.
 pub fn finish(pages: &mut [Page], page: PageId, txn: TxnId, seed: u32) {
     if let Some(first) = pages.first_mut() {
         let header = Header { page, txn, ..first.header() };

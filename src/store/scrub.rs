@@ -1,20 +1,20 @@
-//! Looking for damage before somebody needs the page: all live pages of the file are verified, some
-//! at a time, in the order in which they lie there, whether they have been looked at before or not.
+//! The scrubber finds corruption before a request needs the page. It verifies all live pages in batches, in file order,
+//! including pages that were verified before.
 
 use super::Store;
 use super::page::{Corruption, PageId};
 
-/// Where a scrub stands.
+/// Result of one scrub step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ScrubProgress {
     pub verified_pages: u32,
-    /// Where to go on; none when the end has been reached.
+    /// The page to resume from, or `None` at the end of the file.
     pub next: Option<PageId>,
 }
 
 impl Store {
-    /// Verifies about `budget_pages` live pages from page `from` on. After an error, go on behind
-    /// the page it names.
+    /// Verifies about `budget_pages` live pages, starting at `from`. After an error, resume after the page that the
+    /// error names.
     pub fn scrub_step(&self, from: PageId, budget_pages: u32) -> Result<ScrubProgress, Corruption> {
         let mut next = from.0;
         let mut verified_pages = 0;
@@ -27,7 +27,7 @@ impl Store {
                 return Ok(ScrubProgress { verified_pages, next: None });
             };
             let count = if self.pages.frame_of(page).is_some() {
-                // On the heap: there is nothing of it in the file yet.
+                // The page is dirty, so the file does not contain it yet.
                 1
             } else if self.space.is_space_page(page) {
                 self.space.verify_space_page(&self.pages, page)?;

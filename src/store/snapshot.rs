@@ -1,10 +1,10 @@
-//! A committed state, and a reader's hold on it.
+//! Committed versions, and the read views that pin them.
 
 use super::meta::Roots;
 use super::page::TxnId;
 use std::sync::Arc;
 
-/// What a transaction left behind.
+/// The version of the store that a commit produced.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Committed {
     pub txn: TxnId,
@@ -12,17 +12,17 @@ pub struct Committed {
     pub roots: Roots,
 }
 
-/// Pins the state of one commit: its pages are not written to while this (or a clone) lives.
-/// Reading goes through [`Store::view_at`](super::Store::view_at).
+/// A read view: pins one committed version, whose pages are not overwritten while this value or a clone exists. Read it
+/// through [`Store::view_at`](super::Store::view_at).
 #[derive(Clone)]
 pub struct Snapshot {
     pub(super) root: Arc<Committed>,
-    /// The store it is of.
+    /// Identifies the store that this read view belongs to.
     pub(super) store: Arc<()>,
 }
 
 impl Snapshot {
-    /// The caller's number of the commit.
+    /// The mark (applied log index) of the pinned commit.
     pub fn mark(&self) -> u64 {
         self.root.mark
     }

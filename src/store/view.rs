@@ -1,4 +1,4 @@
-//! Reading one state of the store: the live one, or that of a snapshot.
+//! Read access to one version of the store: the current one, or a pinned one.
 
 use super::cursor::Cursor;
 use super::limits::{LEAVES_AHEAD, LOOKUPS_TOGETHER, PAGE_SIZE};
@@ -13,7 +13,7 @@ use super::pages::Pages;
 use super::run::{self, RunRef};
 use smallvec::SmallVec;
 
-/// One state of the store, as long as the store is borrowed. Cheap to copy.
+/// Read access to one version of the store. It borrows the store, and is cheap to copy.
 #[derive(Clone, Copy)]
 pub struct View<'a> {
     pub(super) pages: &'a Pages,
@@ -35,7 +35,7 @@ impl<'a> View<'a> {
         }
     }
 
-    /// The same for one of many short keys that are asked for in their order: the next leaves are read ahead.
+    /// Like [`View::get`], but reads the next leaves ahead. For short keys that are looked up in ascending order.
     pub fn get_in_order(self, tree: Tree, key: &[u8]) -> Result<Option<&'a [u8]>, Corruption> {
         let mut above = None;
         let Some(leaf) = self.descend(tree, key, &mut above)? else { return Ok(None) };
@@ -48,8 +48,8 @@ impl<'a> View<'a> {
         value_of(self.pages, leaf, leaf.slot(index)).map(Some)
     }
 
-    /// The values of some short keys, each given with the length that is expected. Each step is taken for all keys, so
-    /// that their waits for memory overlap.
+    /// Batched lookup of short keys, each given with its expected value length. Descends one level at a time for all
+    /// keys, so that their cache misses overlap.
     pub fn get_together<const N: usize>(
         self,
         tree: Tree,
@@ -83,9 +83,10 @@ impl<'a> View<'a> {
         values.collect()
     }
 
-    /// The longest value that a new last key can have in the last leaf. If that is less than `least`: in a new leaf.
+    /// Maximum value length with which `key` can be appended to the last leaf. If that is below `least`, returns the
+    /// maximum for a new leaf.
     pub fn room_at_end(self, tree: Tree, key: &[u8], least: usize) -> Result<usize, Corruption> {
-        // The leaf's common prefix may become shorter, and places are rounded up.
+        // Reserve space because the leaf's common prefix may shrink, and for padding.
         let reserve = |leaf: Node<'_>| leaf.count() + SLOT_BYTES;
         let free =
             self.leaf_of(tree, key)?.map_or(0, |leaf| leaf.gap().saturating_sub(reserve(leaf)));
@@ -93,18 +94,18 @@ impl<'a> View<'a> {
         Ok(if free < fixed + least { ENTRY_BYTES_MAX } else { free.min(ENTRY_BYTES_MAX) } - fixed)
     }
 
-    /// Whether the key is there.
+    /// Whether the key exists.
     pub fn contains(self, tree: Tree, key: &[u8]) -> Result<bool, Corruption> {
         let (key, can_be) = search_key(self.pages, self.root(tree), key)?;
         Ok(can_be && self.leaf_of(tree, &key)?.is_some_and(|leaf| leaf.search(&key).1))
     }
 
-    /// The leaf that covers a key; none for an empty tree.
+    /// The leaf that covers a key, or `None` in an empty tree.
     fn leaf_of(self, tree: Tree, key: &[u8]) -> Result<Option<Node<'a>>, Corruption> {
         self.descend(tree, key, &mut None)
     }
 
-    /// `above` gets the leaf's parent, and the leaf's place in it.
+    /// Descends to the leaf that covers `key`. Stores the leaf's parent and its index there in `above`.
     #[inline]
     fn descend(
         self,
@@ -124,7 +125,7 @@ impl<'a> View<'a> {
         Ok(Some(node))
     }
 
-    /// Sum of the weights of the entries whose keys are smaller than `key`.
+    /// Number of entries before `key` whose weight flag is set. Uses the subtree counts, so it takes logarithmic time.
     pub fn rank(self, tree: Tree, key: &[u8]) -> Result<u64, Corruption> {
         let root = self.root(tree);
         if root.is_empty() {
@@ -142,7 +143,7 @@ impl<'a> View<'a> {
         Ok(rank + node.weight_before(node.search(&key).0))
     }
 
-    /// Sum of the weights of all entries of a tree.
+    /// Number of entries in the tree whose weight flag is set.
     pub fn weight(self, tree: Tree) -> u64 {
         self.root(tree).weight
     }
@@ -157,7 +158,7 @@ impl<'a> View<'a> {
         self.root(tree).bytes
     }
 
-    /// For values of keys that mostly lie near each other.
+    /// Returns a [`Lookup`], which is faster than `get` when successive keys are close together.
     pub fn lookup(self, tree: Tree) -> Lookup<'a> {
         Lookup::new(self, tree)
     }
@@ -168,7 +169,7 @@ impl<'a> View<'a> {
     }
 }
 
-/// The value of a leaf's entry, wherever it lies.
+/// The value of a leaf entry, whether it is inline or in an overflow run.
 #[inline]
 pub(super) fn value_of<'a>(
     pages: &'a Pages,
@@ -182,7 +183,7 @@ pub(super) fn value_of<'a>(
     Ok(run::value(pages.run(RunRef::read(payload))?))
 }
 
-/// The bytes of the file that each of many entries of this size takes.
+/// File bytes per entry in a tree whose entries all have this size.
 pub fn space_for(key_len: usize, value_len: usize) -> usize {
     match SLOT_BYTES + LEAF_HEAD + key_len + value_len {
         bytes @ ..=ENTRY_BYTES_MAX => PAGE_SIZE / (PAYLOAD / bytes),

@@ -1,10 +1,10 @@
-//! What a walk will need is read from the disk before the walk gets there.
+//! Read-ahead: a scan requests pages from the disk before it reaches them.
 
 use super::*;
 
 const KEYS: u64 = 50_000;
 
-/// A store after a start: none of its pages has been looked at.
+/// A freshly opened store, none of whose pages has been read.
 fn started() -> (MemoryDisk, Store) {
     let disk = MemoryDisk::new(64 << 20, &Options::default());
     let mut store = disk.open().unwrap();
@@ -17,7 +17,7 @@ fn started() -> (MemoryDisk, Store) {
     (disk, store)
 }
 
-/// How many pages are asked for meanwhile.
+/// Number of pages for which `read` requests read-ahead.
 fn asked_by(store: &Store, read: impl FnOnce(View<'_>)) -> u64 {
     let before = store.pages.asked_ahead.get();
     read(store.view());

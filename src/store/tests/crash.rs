@@ -1,11 +1,11 @@
-//! Crashes, at random and everywhere.
+//! Crashes and disk faults, both at random and at every disk operation.
 
 use super::disk::{Fault, Loss};
 use super::simulation::{Mix, Simulation};
 use super::*;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
-/// Seeds and steps of a run; `STORE_SEEDS=from..to` runs others.
+/// The seeds to run: `default`, unless `STORE_SEEDS=from..to` is set.
 fn seeds(default: std::ops::Range<u64>) -> std::ops::Range<u64> {
     let parse = |text: String| {
         let (from, to) = text.split_once("..")?;
@@ -14,7 +14,7 @@ fn seeds(default: std::ops::Range<u64>) -> std::ops::Range<u64> {
     std::env::var("STORE_SEEDS").ok().and_then(parse).unwrap_or(default)
 }
 
-/// Runs a test for each seed and says which one failed.
+/// Runs a test for each seed, and prints the seed that failed.
 fn for_each_seed(default: std::ops::Range<u64>, mut test: impl FnMut(u64)) {
     for seed in seeds(default) {
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| test(seed))) {
@@ -51,8 +51,8 @@ pub fn random_runs_with_random_crashes_lose_nothing_durable_and_reuse_nothing_pi
     assert!(checkpoints > 100 && cuts > 10 && moved > 100 && packed > 20);
 }
 
-/// Reachable, free and pending pages are all pages and no page is two of them, after each transaction; and none
-/// that a reader, a checkpoint in flight or the durable one consists of is handed out. `STORE_TXNS` for more.
+/// After each transaction, every page is exactly one of reachable, free and pending. No page of a reader, of the
+/// running checkpoint or of the durable checkpoint is ever allocated. Set `STORE_TXNS` for a longer run.
 #[test]
 fn pages_are_conserved_by_every_transaction_and_pinned_ones_never_handed_out() {
     let asked = std::env::var("STORE_TXNS").map(|txns| txns.parse().expect("a number"));
@@ -81,7 +81,7 @@ fn pages_are_conserved_by_every_transaction_and_pinned_ones_never_handed_out() {
     assert!(checkpoints > txns / 500);
 }
 
-/// A short run with all there is: growth and checkpoints, and then deletion and cutting.
+/// Length of a short run that covers everything: growth and checkpoints, then deletes and truncation.
 const STEPS: u32 = 600;
 
 fn script() -> Mix {
@@ -123,12 +123,12 @@ pub fn a_crash_after_every_event_of_the_disk_is_survived() {
                 }
             }
             if !crashed {
-                // The run had all there is.
+                // Check that the run covered every kind of operation.
                 let Simulation { growths, cuts, moved_pages, packed_pages, .. } = simulation;
                 let all = [growths, cuts, moved_pages, packed_pages, simulation.checkpoints];
                 assert!(all.iter().all(|count| *count > 0), "{all:?}");
             }
-            // It goes on as if nothing had been.
+            // The store keeps working normally.
             for _ in 0..30 {
                 simulation.step();
             }
@@ -173,9 +173,8 @@ pub fn a_full_disk_stops_checkpoints_and_nothing_else() {
     });
 }
 
-/// What fails ends the process, and is never tried again by the same one. The next one finds the last
-/// durable checkpoint or the one in flight, whether the power went too or not, and whether the disk is
-/// sound again or fails for some time more.
+/// A failed operation ends the process, which never retries it. The next process finds the last durable checkpoint or
+/// the one in flight. This holds with and without power loss, and whether or not the disk keeps failing.
 #[test]
 pub fn an_error_at_every_operation_of_the_disk_ends_the_process_and_loses_nothing_durable() {
     let mix = script();
@@ -216,8 +215,8 @@ pub fn an_error_at_every_operation_of_the_disk_ends_the_process_and_loses_nothin
     println!("{failures} failed operations");
 }
 
-/// The disk is full at every operation, once or until somebody makes room: checkpoints are put off,
-/// and nothing else happens.
+/// Fills the disk at each operation, either once or until space is freed. The only effect is that checkpoints are
+/// postponed.
 #[test]
 pub fn a_full_disk_at_every_operation_puts_off_checkpoints_and_loses_nothing() {
     let mix = script();

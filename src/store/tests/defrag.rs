@@ -1,8 +1,8 @@
-//! Defragmentation with a reader pinned at any moment of it.
+//! Defragmentation while a reader pins a version, at each possible step.
 
 use super::*;
 
-/// A store of which two thirds have been deleted, all over the file.
+/// A store in which two thirds of the keys were deleted, spread over the whole file.
 fn sparse() -> (MemoryDisk, Store, Model) {
     let disk = MemoryDisk::new(1 << 24, &Options { store_id: 5 });
     let mut store = disk.open().unwrap();
@@ -28,7 +28,7 @@ fn sparse() -> (MemoryDisk, Store, Model) {
     (disk, store, model)
 }
 
-/// One step of a run: some pages move, a key changes, and now and then there is a checkpoint.
+/// One test step: moves some pages, changes a key, and sometimes checkpoints.
 fn step(nth: u64, disk: &MemoryDisk, store: &mut Store, model: &mut Model) -> DefragState {
     let state = store.defrag_step(2).unwrap().state;
     let key = format!("new-{:03}", nth % 40);
@@ -43,7 +43,7 @@ fn step(nth: u64, disk: &MemoryDisk, store: &mut Store, model: &mut Model) -> De
 
 fn assert_short(store: &Store) {
     let (file, live) = (store.file_len(), store.in_use_bytes());
-    // Holes that are left, and the room to grow into.
+    // Allow for the tolerated holes and the growth slack.
     let slack = 32 * PAGE_SIZE as u64 + 12 * PAGE_SIZE as u64;
     assert!(file <= live + live / 5 + slack, "{file} bytes for {live} in use");
 }
@@ -65,7 +65,7 @@ fn a_reader_pinned_at_any_step_of_a_defragmentation_sees_what_it_has_pinned() {
         let view = store.view_at(&snapshot);
         assert_equal(view, Tree(1), &then, &mut Random::new(pin_at));
         store.check().unwrap();
-        // It lets go, and the file becomes as short as it can be.
+        // Once the reader ends, the file shrinks as far as possible.
         drop(snapshot);
         for nth in STEPS..4 * STEPS {
             step(nth, &disk, &mut store, &mut model);

@@ -1,4 +1,4 @@
-//! The store's file on the simulated disk, and what the store sees of it through its map.
+//! The store's file on the simulated disk, and the store's memory map of it.
 
 use super::*;
 use simdisk::{Disk, FileId, Token};
@@ -35,12 +35,12 @@ impl SimDisk {
         self.inner.is_idle()
     }
 
-    /// Operations begun or done so far.
+    /// Number of operation starts and completions so far.
     pub fn events(&self) -> u64 {
         self.inner.events()
     }
 
-    /// Begins an operation. A write may show in the map from here on, in parts.
+    /// Starts an operation. From now on, parts of a write may be visible in the map.
     pub fn submit(&mut self, id: OpId, op: Op, random: &mut Random) {
         let op = match op {
             Op::Grow { len } => simdisk::Op::Grow { file: FILE, bytes: len },
@@ -53,20 +53,20 @@ impl SimDisk {
         self.inner.start(Token(id.0), op, &mut |n| random.below(n));
     }
 
-    /// Ends one of the outstanding operations.
+    /// Completes a random operation in flight.
     pub fn complete(&mut self, random: &mut Random) -> (OpId, Outcome) {
         let nth = random.below(self.inner.outstanding().len() as u64) as usize;
         let (token, _, outcome) = self.inner.complete(nth, &mut |n| random.below(n));
         (OpId(token.0), outcome)
     }
 
-    /// The power goes. What is on the disk afterwards.
+    /// Simulates a power loss. Returns a map of the data that survived.
     pub fn crash(&mut self, loss: Loss, random: &mut Random) -> Map {
         self.inner.crash(loss, &mut |n| random.below(n));
         self.map()
     }
 
-    /// The process ends, and the next one settles the file before it reads it.
+    /// Simulates a process restart. The new process syncs the file before it reads it.
     pub fn restart(&mut self, random: &mut Random) -> Map {
         self.inner.restart(&mut |n| random.below(n));
         self.map()

@@ -1,4 +1,4 @@
-//! Pinned states that other threads read while the store changes.
+//! Read guards: other threads read pinned versions while the store changes.
 
 use super::*;
 use std::sync::atomic::AtomicBool;
@@ -91,14 +91,15 @@ fn another_thread_reads_its_state_while_the_store_goes_on() {
     store.check().unwrap();
 }
 
-/// The borrower holds its values while their frames are retired and the store ends, and is the one to free them.
+/// The reader thread holds its values while their frames are retired and the store is dropped. It then frees the frames
+/// itself.
 #[test]
 fn another_thread_keeps_its_values_while_the_store_ends() {
     let disk = MemoryDisk::new(64 << 20, &Options::default());
     let mut store = disk.open().unwrap();
     write(&mut store, 1);
     let loan = lend(&mut store);
-    // Relaxed: a sanitizer must find the order of all accesses in the store itself.
+    // Relaxed, so that the test adds no synchronisation: the sanitizer must find all ordering in the store itself.
     let (has_read, has_ended) = (AtomicBool::new(false), AtomicBool::new(false));
     std::thread::scope(|scope| {
         let borrower = scope.spawn(|| {

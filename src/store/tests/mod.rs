@@ -41,13 +41,13 @@ impl Random {
     }
 }
 
-/// Shared bytes, as models are copied at every commit.
+/// Expected content of a tree. Keys and values are reference-counted, because models are cloned at every commit.
 pub type Model = BTreeMap<Rc<[u8]>, (Rc<[u8]>, bool)>;
 
-/// A key of one of several shapes, from a space small enough to be met again.
+/// A random key of one of several shapes. The key space is small enough for keys to repeat.
 pub fn random_key(random: &mut Random, space: u64) -> Vec<u8> {
     let number = random.below(space);
-    // Long ones, many of which begin alike.
+    // Long keys, many of which share a prefix.
     match number % 13 {
         5 => {
             return [&vec![b'k'; 3400 + number as usize % 200][..], &number.to_be_bytes()].concat();
@@ -81,7 +81,7 @@ pub fn random_value(random: &mut Random) -> Vec<u8> {
     (0..length).map(|index| byte.wrapping_add(index as u8)).collect()
 }
 
-/// Compares a tree with its model, by every way of reading.
+/// Compares a tree with its model, through every read method.
 pub fn assert_equal(view: View<'_>, tree: Tree, model: &Model, random: &mut Random) {
     let mut cursor = view.cursor(tree);
     for (key, (value, weight)) in model {
@@ -113,7 +113,7 @@ pub fn assert_equal(view: View<'_>, tree: Tree, model: &Model, random: &mut Rand
     }
 }
 
-/// Compares what is found by a key, and on either side of it, with the model.
+/// Compares the result of `get`, `rank` and each kind of seek for `key` with the model.
 pub fn assert_found(view: View<'_>, tree: Tree, model: &Model, key: &[u8]) {
     let mut cursor = view.cursor(tree);
     assert_eq!(view.get(tree, key).unwrap(), model.get(key).map(|(value, _)| &value[..]));
@@ -135,7 +135,7 @@ pub fn assert_found(view: View<'_>, tree: Tree, model: &Model, key: &[u8]) {
     assert_eq!(cursor.key(), wanted.unwrap_or_default());
 }
 
-/// Looks keys up in their order, against it, with gaps and at random, and keys between them that are not there.
+/// Checks [`Lookup`] with keys in ascending, descending and random order, with gaps, and with missing keys.
 fn assert_looked_up(view: View<'_>, tree: Tree, model: &Model, random: &mut Random) {
     let keys: Vec<&[u8]> = model.keys().map(|key| &key[..]).collect();
     let lookup = view.lookup(tree);

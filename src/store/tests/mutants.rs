@@ -1,5 +1,5 @@
-//! The bugs of `mutants` that are the store's are found by its loops.
-//! `cargo test --lib mutants`
+//! The store's crash tests must detect each store bug that `mutants` can inject.
+//! Run with `cargo test --lib mutants`.
 
 use super::crash;
 use crate::mutants::{Mutant, set};

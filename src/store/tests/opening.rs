@@ -1,4 +1,4 @@
-//! What is refused when a store is opened, and in which words.
+//! Opening a store: which files are rejected, and with which error messages.
 
 use super::*;
 use crate::store::page::{seal, write_u32};
@@ -13,7 +13,7 @@ fn error_of(image: &[u8]) -> String {
     open(image).err().expect("the store opens").to_string()
 }
 
-/// A new store with its first meta changed, and sealed again.
+/// The image of a new store, with its first meta page modified and the checksum recomputed.
 fn with_meta(change: impl FnOnce(&mut [u8])) -> Vec<u8> {
     let mut image = initial_image(&Options { store_id: 3 });
     change(&mut image[..PAGE_SIZE]);
@@ -125,14 +125,14 @@ fn a_store_in_a_real_file_is_written_and_opened_again() {
             }
             store.op_done(id);
         }
-        // What has been on the heap is read from the map now.
+        // The pages that were dirty are now read from the map.
         assert_eq!(store.dirty_bytes(), 0);
         assert_equal(store.view(), Tree(0), &models, &mut Random::new(round));
         store.check().unwrap();
     }
 }
 
-/// If this fails, the format has changed: then its version must, too, or stores of users are lost.
+/// If this fails, the file format has changed. Raise the format version, or users' stores become unreadable.
 #[test]
 fn the_format_is_that_of_version_1() {
     let disk = MemoryDisk::new(1 << 22, &Options { store_id: 0x1234_5678 });

@@ -1,15 +1,15 @@
-//! Damage: every bit flipped, pages lost, swapped and made up. It is found when the store is opened
-//! or read, or it makes no difference; what is read is right or an error.
+//! Corruption: flipped bits, and lost, swapped or forged pages. It is either detected on open or on read, or it is
+//! harmless. A read returns correct data or an error.
 
 use super::*;
 use crate::store::page::{read_u32, seal};
 use crate::store::run;
 
-/// A small store with all kinds of pages, as two checkpoints left it.
+/// A small store with every kind of page, and two valid checkpoints.
 struct Sample {
     memory: std::sync::Arc<Memory>,
     image: Vec<u8>,
-    /// What is in it, and what was at the checkpoint before.
+    /// Expected content at the previous and at the last checkpoint.
     states: [Model; 2],
 }
 
@@ -53,7 +53,8 @@ impl Sample {
         Store::open(map, self.image.len() as u64, Options::default())
     }
 
-    /// Reads all of it, and says whether damage was found. What is read before is right.
+    /// Reads the whole store, and returns whether corruption was detected. Asserts that all data read until then is
+    /// correct.
     fn is_damage_found(&self) -> bool {
         let Ok(store) = self.open() else { return true };
         let model = match store.durable_mark() {
@@ -95,7 +96,7 @@ impl Sample {
         self.write_page(page, self.page(page));
     }
 
-    /// Pages that the newest state consists of.
+    /// Page numbers of the live pages.
     fn live_pages(&self) -> Vec<usize> {
         let store = self.open().unwrap();
         (0..self.pages()).filter(|page| store.space.is_live(PageId(*page as u32))).collect()
@@ -104,7 +105,7 @@ impl Sample {
 
 #[test]
 fn no_flipped_bit_is_served() {
-    // All that is read after each flip; of all bits that takes hours, so a share of them.
+    // Each flip reads the whole store. Flipping every bit would take hours, so use a sample.
     let sample = Sample::new(150);
     assert!(!sample.is_damage_found());
     let live = sample.live_pages();
@@ -115,7 +116,7 @@ fn no_flipped_bit_is_served() {
             let at = page * PAGE_SIZE + bit / 8;
             sample.memory.write(at as u64, &[sample.image[at] ^ 1 << (bit % 8)]);
             let found = sample.is_damage_found();
-            // A meta's damage is made good by the other; what is free does not matter.
+            // The other meta page covers for a corrupt one, and free pages do not matter.
             assert!(page < 2 || found == live.contains(&page), "page {page}, bit {bit}: {found}");
             sample.memory.write(at as u64, &sample.image[at..at + 1]);
         }
@@ -124,14 +125,14 @@ fn no_flipped_bit_is_served() {
     assert!(!sample.is_damage_found());
 }
 
-/// A key whose entry cannot be read without a page.
+/// A page, and a key whose lookup has to read that page.
 struct Witness<'a> {
     page: usize,
     key: &'a [u8],
 }
 
 impl Sample {
-    /// For each page in use, a key that cannot be read without it.
+    /// Finds, for each live page, a key whose lookup has to read it.
     fn witnesses(&self) -> Vec<Witness<'_>> {
         let keys = || self.states[1].keys().map(|key| &key[..]);
         let mut witnesses = Vec::new();
@@ -139,7 +140,7 @@ impl Sample {
             let at = page * PAGE_SIZE + 30;
             self.memory.write(at as u64, &[self.image[at] ^ 1]);
             let key = match self.open() {
-                // Metas and space pages are looked at by whoever opens the store: any key does.
+                // Opening the store reads the meta and space pages, so any key will do.
                 Err(_) => keys().next(),
                 Ok(_) if page < 2 => keys().next(),
                 Ok(store) => keys().find(|key| store.view().get(Tree(2), key).is_err()),
@@ -151,7 +152,8 @@ impl Sample {
         witnesses
     }
 
-    /// Opens the store and reads one entry: whether one of both is refused. What is read is right.
+    /// Opens the store and reads one key. Returns whether either step fails, and otherwise asserts that the value is
+    /// correct.
     fn is_refused(&self, key: &[u8]) -> bool {
         let Ok(store) = self.open() else { return true };
         let model = match store.durable_mark() {
@@ -165,9 +167,8 @@ impl Sample {
     }
 }
 
-/// A page's damage is seen by who needs the page, whoever else there is: so each flip is followed by opening
-/// the store and reading one entry that lies in the page or below it. With `STORE_EXHAUSTIVE=1` each bit
-/// of each page in use, or else a share of them.
+/// Any read that needs a corrupt page must detect the corruption. After each bit flip, the test opens the store and
+/// reads one entry in or below that page. `STORE_EXHAUSTIVE=1` flips every bit of every live page instead of a sample.
 #[test]
 fn no_flipped_bit_of_a_page_is_served_to_who_needs_it() {
     let all = std::env::var_os("STORE_EXHAUSTIVE").is_some();
@@ -204,7 +205,7 @@ fn every_bit_of_a_header_matters() {
 
 #[test]
 fn a_lost_write_is_found() {
-    // The page as it was before: whole, of the right number, and old.
+    // Simulate the page's previous content: valid checksum and page number, but an older transaction.
     let old = Sample::new(150);
     let seed = crate::store::meta::seed_of(99);
     for page in old.live_pages().into_iter().filter(|page| *page >= 2) {
@@ -248,7 +249,7 @@ fn a_page_of_another_store_is_found() {
     }
 }
 
-/// Everything that reads, whatever comes of it.
+/// Calls every read method, and ignores the results.
 fn read_all(store: &Store) {
     let _ = store.check();
     for tree in (0..TREES as u8).map(Tree) {
@@ -289,7 +290,7 @@ fn pages_made_up_with_the_right_checksum_never_panic() {
         let page = live[random.below(live.len() as u64) as usize];
         let mut content = sample.page(page).to_vec();
         for _ in 0..1 + random.below(4) {
-            // Mostly the header and the slots, where it hurts.
+            // Mostly hit the header and the slots, where corruption does the most harm.
             let limit = if random.one_in(3) { PAGE_SIZE } else { 200 };
             let at = random.below(limit as u64) as usize;
             content[at] = match random.below(4) {

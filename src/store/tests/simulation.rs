@@ -1,8 +1,8 @@
-//! A store on a forgetful disk, beside a model of what it must contain and of which pages it may
-//! write to.
+//! Runs a store on a simulated disk that loses unsynced writes. A model tracks the expected content, and which pages
+//! may be overwritten.
 //!
-//! The model of pages knows nothing of transaction numbers: it is the sets of pages that were
-//! reached from each pinned tree when it was pinned. No page of any of them may ever be handed out.
+//! The page model does not use transaction ids. It records the pages reachable from each tree when that tree was
+//! pinned. None of those pages may be allocated while the pin exists.
 
 use super::disk::{Loss, Outcome, SimDisk};
 use super::*;
@@ -21,14 +21,14 @@ struct Reader {
     pages: PageIds,
 }
 
-/// A checkpoint: what it contains, and the pages it consists of.
+/// Model of a checkpoint: its content and its pages.
 struct Pinned {
     mark: u64,
     models: Models,
     pages: PageIds,
 }
 
-/// What a run does how often.
+/// Frequencies of the actions in a simulation run.
 #[derive(Clone, Copy, Debug)]
 pub struct Mix {
     pub keys: u64,
@@ -37,7 +37,7 @@ pub struct Mix {
     pub checkpoint_one_in: u64,
     pub reader_one_in: u64,
     pub readers_max: usize,
-    /// Events of the disk per step, at most.
+    /// Maximum number of disk events per step.
     pub disk_pace: u64,
     pub big_values: bool,
     pub defrag_one_in: u64,
@@ -72,7 +72,7 @@ pub struct Simulation {
     checkpoint: Option<Pinned>,
     pub checkpoints: u64,
     pub full_disks: u64,
-    /// An operation has failed: the process has ended.
+    /// A disk operation failed, which ends the simulated process.
     pub failed: bool,
     pub growths: u64,
     pub cuts: u64,
@@ -115,7 +115,7 @@ impl Simulation {
         self.store.as_mut().unwrap()
     }
 
-    /// One change, and whatever else the dice say.
+    /// Makes one change, and at random also commits, checkpoints, defragments and advances the disk.
     pub fn step(&mut self) {
         self.change();
         self.check_handed_out();
@@ -170,7 +170,7 @@ impl Simulation {
         }
     }
 
-    /// Something to checkpoint.
+    /// Commits one change, so that there is something to checkpoint.
     pub fn change_and_commit(&mut self) {
         self.change();
         self.commit();
@@ -211,7 +211,7 @@ impl Simulation {
         }
     }
 
-    /// Something is handed to the disk, or done by it. False if there is nothing to do.
+    /// Submits or completes one disk operation. Returns false if there is nothing to do.
     pub fn disk_event(&mut self) -> bool {
         let store = self.store.as_mut().unwrap();
         let disk = &mut self.disk;
@@ -262,7 +262,7 @@ impl Simulation {
         self.scrub_position = progress.next.unwrap_or_default();
     }
 
-    /// No page that a pinned tree consists of has been handed out.
+    /// Asserts that no page of a pinned tree has been allocated.
     fn check_handed_out(&mut self) {
         let handed_out = std::mem::take(&mut self.store().space.handed_out);
         for page in handed_out {
@@ -286,14 +286,14 @@ impl Simulation {
         self.readers = readers;
     }
 
-    /// The power goes, and the store is opened again.
+    /// Simulates a power loss, and reopens the store.
     pub fn crash(&mut self, loss: Loss) {
         self.end_process();
         let map = self.disk.crash(loss, &mut self.random);
         self.reopen(map);
     }
 
-    /// The process ends, and the store is opened again.
+    /// Simulates a process restart, and reopens the store.
     pub fn restart(&mut self) {
         self.end_process();
         let map = self.disk.restart(&mut self.random);
@@ -305,8 +305,7 @@ impl Simulation {
         self.store = None;
     }
 
-    /// Opens what the disk has kept: the last durable checkpoint, or the one in flight, and nothing
-    /// between.
+    /// Reopens the store, and asserts that it equals either the last durable checkpoint or the one in flight.
     fn reopen(&mut self, map: Map) {
         self.failed = false;
         let store = open(map, &self.disk);
@@ -326,7 +325,7 @@ impl Simulation {
         self.check();
     }
 
-    /// Lets the disk finish all there is.
+    /// Runs all pending disk operations to completion.
     pub fn finish(&mut self) {
         while self.disk_event() {}
     }
@@ -334,13 +333,13 @@ impl Simulation {
 
 fn open(map: Map, disk: &SimDisk) -> Store {
     let mut store = Store::open(map, disk.len(), Options::default()).unwrap();
-    // So that small stores grow and are cut often.
+    // Make small stores grow and shrink often.
     store.checkpoints.growth_bytes_min = 4 * PAGE_SIZE as u64;
     store.checkpoints.kept_bytes_min = 0;
     store
 }
 
-/// Pages of which a state consists, the metas aside; for the live state its space pages, too.
+/// The pages of a version, without the meta pages. For the current version, this includes the space pages.
 fn pages_of(store: &Store, snapshot: Option<&Snapshot>) -> PageIds {
     let view = match snapshot {
         Some(snapshot) => store.view_at(snapshot),

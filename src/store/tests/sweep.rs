@@ -1,8 +1,8 @@
-//! Changing many entries at once comes to the same as changing them one by one.
+//! Bulk changes give the same result as changing the entries one by one.
 
 use super::*;
 
-/// Entries with and without weight, some of them long, in leaves as random puts leave them.
+/// A store filled by random puts of weighted and unweighted entries, optionally with some long keys.
 fn filled(random: &mut Random, keys: u64, long: bool) -> (Store, Model) {
     let disk = MemoryDisk::new(64 << 20, &Options::default());
     let mut store = disk.open().unwrap();
@@ -23,7 +23,7 @@ fn filled(random: &mut Random, keys: u64, long: bool) -> (Store, Model) {
     (store, model)
 }
 
-/// The key that takes the place of another one: directly before it.
+/// The key that supersedes `key`. It sorts directly before `key`.
 fn successor(key: &[u8]) -> Vec<u8> {
     let mut successor = key.to_vec();
     let at = successor.len() - 2;

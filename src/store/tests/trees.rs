@@ -1,4 +1,4 @@
-//! The trees against a `BTreeMap`.
+//! Compares the trees with a `BTreeMap`.
 
 use super::*;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -9,8 +9,7 @@ fn new_store() -> (MemoryDisk, Store) {
     (disk, store)
 }
 
-/// Random steps on two trees, checkpoints and openings between them, compared with the model now
-/// and then.
+/// Runs random operations on two trees, with occasional checkpoints, reopens and comparisons with the model.
 fn random_steps(seed: u64, steps: u32, keys: u64) {
     let mut random = Random::new(seed);
     let (disk, mut store) = new_store();
@@ -31,7 +30,7 @@ fn random_steps(seed: u64, steps: u32, keys: u64) {
             let there = model.get_mut(&key[..]).map(|entry| entry.1 = weight).is_some();
             assert_eq!(store.set_weight(tree, &key, weight).unwrap(), there);
         } else if random.one_in(4) {
-            // The neighbour behind it mostly, else one that need not be there.
+            // Usually the next key, otherwise a random key that may not exist.
             let behind = model.range::<[u8], _>((Excluded(&key[..]), Unbounded)).next();
             let former = match behind {
                 Some((former, _)) if !random.one_in(4) => former.to_vec(),
@@ -151,7 +150,7 @@ fn midpoint(a: &[u8], b: &[u8]) -> Vec<u8> {
     sums.into_iter().map(half).collect()
 }
 
-/// Between any two there is place for another one: labels get longer, and then some get new ones.
+/// A key can always be inserted between two others: labels get longer, and eventually some keys are relabelled.
 #[test]
 fn long_keys_that_begin_alike_keep_their_order_wherever_the_next_one_is_put() {
     for pattern in 0..4 {
@@ -166,7 +165,7 @@ fn long_keys_that_begin_alike_keep_their_order_wherever_the_next_one_is_put() {
                 0 => random.below(numbers.len() as u64 - 1) as usize,
                 1 => numbers.len() - 2,
                 2 => 0,
-                // Now left, now right of the last one: the labels get longest.
+                // Alternate left and right of the previous key, which gives the longest labels.
                 _ => last + step % 2,
             };
             let number = midpoint(&numbers[at], &numbers[at + 1]);
@@ -206,8 +205,8 @@ fn long_keys_that_begin_alike_keep_their_order_wherever_the_next_one_is_put() {
     }
 }
 
-/// Keys of the length at which stand-ins begin, longer and shorter ones, that begin alike and are beginnings of
-/// each other, up to the highest there are; with compaction's deletes, moves of pages and openings between.
+/// Uses keys just below, at and above the inline limit, which share prefixes or are prefixes of each other, including
+/// all-0xff keys. Deletes, page moves and reopens happen in between.
 #[test]
 fn long_keys_agree_with_a_btree_map_whatever_they_have_in_common() {
     for seed in 0..6 {
@@ -270,8 +269,8 @@ fn long_keys_agree_with_a_btree_map_whatever_they_have_in_common() {
     }
 }
 
-/// However many long keys begin alike and wherever the next one is put, a put gives a bounded number of them other
-/// labels, and seldom any; and to find one takes a few paths.
+/// For any number of long keys with a common prefix and any insertion order, a put relabels a bounded number of them,
+/// and usually none. A lookup needs only a few descents.
 #[test]
 fn a_put_of_a_long_key_relabels_a_bounded_number_of_others() {
     const PUTS: usize = 3000;
@@ -286,10 +285,10 @@ fn a_put_of_a_long_key_relabels_a_bounded_number_of_others() {
         for step in 0..PUTS {
             let at = match pattern {
                 0 => random.below(numbers.len() as u64 - 1) as usize,
-                // Behind the first, before the last: the gap gets smaller from one side.
+                // Insert after the first or before the last key, so that the gap shrinks from one side.
                 1 => numbers.len() - 2,
                 2 => 0,
-                // Now left, now right of the last one; and at random of the two.
+                // Insert left and right of the previous key, alternately or at random.
                 3 => last + step % 2,
                 _ => last + random.below(2) as usize,
             };
@@ -311,7 +310,7 @@ fn a_put_of_a_long_key_relabels_a_bounded_number_of_others() {
         for number in &numbers[1..=PUTS] {
             assert!(cursor.next().unwrap());
             assert_eq!(&cursor.key()[limits::KEY_INLINE_MAX..], &number[..]);
-            // The search halves what is left, at a path and a key for each step.
+            // The binary search costs one descent and one key read per step.
             let before = store.page_lookups();
             let key = [&[b'x'; limits::KEY_INLINE_MAX][..], number].concat();
             assert!(view.contains(tree, &key).unwrap());
@@ -350,7 +349,7 @@ fn packing_fills_the_leaves_and_changes_nothing_else() {
         let fill = report.leaf_bytes as f64 / (f64::from(report.leaf_pages) * PAGE_SIZE as f64);
         assert!(fill > 0.82, "values of {value_len}: leaves are filled to {fill}");
         assert_equal(store.view(), Tree(5), &model, &mut random);
-        // A second time there is nothing to do.
+        // A second pass finds almost nothing to pack.
         let mut saved = 0;
         loop {
             let progress = store.pack_step(&mut position, 10).unwrap();

@@ -1,4 +1,4 @@
-//! Deleting entries, and joining nodes that have become small.
+//! Deletes entries, and merges underfull nodes.
 
 use super::super::Store;
 use super::super::edit::merged_size;
@@ -8,13 +8,13 @@ use super::super::node::{Child, Node, PAYLOAD, Parts};
 use super::super::page::{Corruption, Tree};
 use super::Path;
 
-/// A node that uses less looks for a neighbour to be joined with.
+/// A node that uses fewer bytes than this tries to merge with a sibling.
 const MERGE_BELOW: usize = PAYLOAD / 2;
-/// Joined nodes are at most this full, so that the next put does not split them again.
+/// Maximum size of a merged node, so that the next put does not split it again.
 const MERGED_MAX: usize = PAYLOAD / 8 * 7;
 
 impl Store {
-    /// Deletes an entry; false if there is none.
+    /// Deletes an entry. Returns false if it does not exist.
     pub fn delete(&mut self, tree: Tree, key: &[u8]) -> Result<bool, Corruption> {
         if self.root_mut(tree).is_empty() {
             return Ok(false);
@@ -37,8 +37,8 @@ impl Store {
         Ok(true)
     }
 
-    /// After an entry of the leaf has gone: empty nodes go, small ones are joined with a neighbour,
-    /// up the path.
+    /// Rebalances the path from the leaf upwards after a delete: removes empty nodes, and merges underfull ones with a
+    /// sibling.
     pub(super) fn shrink_path(&mut self, tree: Tree, path: &Path) -> Result<(), Corruption> {
         for depth in (1..=path.steps.len()).rev() {
             let frame = path.frame(depth);
@@ -56,7 +56,7 @@ impl Store {
         self.shrink_root(tree)
     }
 
-    /// An empty root goes; one with a single child makes place for it.
+    /// Frees an empty root, and replaces a root that has a single child with that child.
     fn shrink_root(&mut self, tree: Tree) -> Result<(), Corruption> {
         loop {
             let root = *self.root_mut(tree);
@@ -76,8 +76,7 @@ impl Store {
         }
     }
 
-    /// Joins child `index` of a dirty node with the neighbour it fits together with; false if there
-    /// is none.
+    /// Merges child `index` of a dirty node with its left or right sibling. Returns false if neither fits.
     fn join(&mut self, parent: FrameId, index: usize) -> Result<bool, Corruption> {
         for left in [index.checked_sub(1), Some(index)].into_iter().flatten() {
             if left + 1 < self.dirty(parent).count() && self.join_pair(parent, left, MERGED_MAX)? {
@@ -87,8 +86,7 @@ impl Store {
         Ok(false)
     }
 
-    /// Joins the children `at` and `at + 1` of a dirty node if they take at most `bytes_max`
-    /// together.
+    /// Merges the children `at` and `at + 1` of a dirty node, if the result takes at most `bytes_max`.
     pub(super) fn join_pair(
         &mut self,
         parent: FrameId,
@@ -100,7 +98,7 @@ impl Store {
         let (left, right) = (above.child(at), above.child(at + 1));
         let left_node = self.pages.node(left.page, left.stamp, level)?;
         let right_node = self.pages.node(right.page, right.stamp, level)?;
-        // Prefixes and separator aside, which is much cheaper and nearly always decides.
+        // First estimate without prefixes and separator. That is much cheaper, and nearly always decisive.
         if left_node.used() + right_node.used() > bytes_max {
             return Ok(false);
         }

@@ -1,4 +1,4 @@
-//! Giving long keys their stand-ins.
+//! Assigns stand-ins to long keys, and relabels them when necessary.
 
 use super::super::Store;
 use super::super::cursor::Cursor;
@@ -9,14 +9,15 @@ use super::super::node::{FLAG_WEIGHT, Parts, RUN_REF_BYTES};
 use super::super::page::{Corruption, Tree};
 use std::borrow::Cow;
 
-/// An entry of a long key as its leaf has it.
+/// The leaf entry of a long key.
 struct Entry {
     stored: Vec<u8>,
     flags: u8,
     run: [u8; RUN_REF_BYTES],
 }
 
-/// Entries that begin alike, one behind the other, and the labels of their neighbours if these do so, too.
+/// Consecutive long keys with the same prefix. `low` and `high` are the labels of the entries just outside, if those
+/// share the prefix.
 struct Window {
     low: Option<Label>,
     high: Option<Label>,
@@ -24,7 +25,7 @@ struct Window {
 }
 
 impl Entry {
-    /// The entry that a cursor is on, if it is one of a long key of this beginning.
+    /// The cursor's entry, if it is a long key that starts with `beginning`.
     fn of(cursor: &Cursor<'_>, beginning: &[u8]) -> Option<Entry> {
         let (stored, (flags, payload)) = (cursor.stored()?, cursor.stored_entry()?);
         if stored.len() <= KEY_INLINE_MAX {
@@ -37,7 +38,7 @@ impl Entry {
 }
 
 impl Store {
-    /// What nodes have for a key that is put: the key itself, the stand-in it has, or a new one.
+    /// The stored form of a key for a put: a short key itself, or a long key's existing or new stand-in.
     pub(super) fn stored_for_put<'k>(
         &mut self,
         tree: Tree,
@@ -58,7 +59,8 @@ impl Store {
         }
     }
 
-    /// What nodes have for a key. `None` if it is long and not there; a short one may not be there, too.
+    /// The stored form of a key, or `None` for a long key that does not exist. A short key is returned without checking
+    /// that it exists.
     pub(super) fn stored_if_there<'k>(
         &mut self,
         tree: Tree,
@@ -71,8 +73,8 @@ impl Store {
         Ok(found.is_there.then(|| Cow::Owned(found.bound(key))))
     }
 
-    /// Gives neighbours of a long key that is to be put new labels, as far apart as can be: as many as it takes
-    /// for these to be short, and no more than that. Their runs stay.
+    /// Spreads the labels around a new long key evenly, to free up a label for it. Relabels only as many neighbours as
+    /// it takes to get short labels. Their overflow runs do not move.
     fn relabel(&mut self, tree: Tree, key: &[u8], place: &[u8]) -> Result<(), Corruption> {
         let mut reach = RELABEL_REACH;
         let (entries, labels) = loop {
@@ -88,6 +90,7 @@ impl Store {
         {
             self.relabelled += entries.len() as u64;
         }
+        // Remove all old stand-ins first, so that new labels cannot collide with them.
         for entry in &entries {
             let path = self.path_for_write(tree, &entry.stored)?;
             let (index, found) = self.dirty(path.leaf).search(&entry.stored);
@@ -112,7 +115,7 @@ impl Store {
         Ok(())
     }
 
-    /// The entries that begin as a long key does, so many on either side of its place.
+    /// Collects up to `reach` entries on each side of the long key's position that share its prefix.
     fn window(
         &self,
         tree: Tree,

@@ -1,9 +1,8 @@
-//! Changing the trees: the one open write transaction.
+//! The single open write transaction, which modifies the trees.
 //!
-//! A write goes from the root down and makes every page of the path writable on its way: a page
-//! that some pinned tree contains is copied to a new place (once per pin), one that was allocated
-//! since the newest pin is changed where it is. So when the leaf is reached, the whole path can be
-//! changed in place.
+//! A write descends from the root, and makes each page on its path writable. A page of a pinned tree is copied to a new
+//! location (once per pin). A page allocated since the newest pin is modified in place. So when the write reaches the
+//! leaf, the whole path is writable.
 
 mod delete;
 mod long;
@@ -27,7 +26,7 @@ use super::node::{Child, Node};
 use super::page::{Corruption, Header, PageId, Tree};
 use smallvec::SmallVec;
 
-/// A path from the root to a leaf, all writable.
+/// A path of writable nodes from the root to a leaf.
 struct Path {
     steps: SmallVec<[Step; 8]>,
     leaf: FrameId,
@@ -36,12 +35,12 @@ struct Path {
 #[derive(Clone, Copy)]
 struct Step {
     frame: FrameId,
-    /// The child taken.
+    /// Index of the child on the path.
     index: usize,
 }
 
 impl Path {
-    /// The frame at a depth; the leaf is below all steps.
+    /// The frame of the node at `depth`. Depth `steps.len()` is the leaf.
     fn frame(&self, depth: usize) -> FrameId {
         self.steps.get(depth).map_or(self.leaf, |step| step.frame)
     }
@@ -52,7 +51,6 @@ impl Store {
         &mut self.roots[usize::from(tree.0)]
     }
 
-    /// A dirty node.
     #[inline]
     fn dirty(&self, frame: FrameId) -> Node<'_> {
         Node(self.pages.dirty(frame))
@@ -63,13 +61,13 @@ impl Store {
         NodeMut(self.pages.dirty_mut(frame))
     }
 
-    /// Reference to a dirty node.
+    /// Builds the reference that a parent stores for a dirty node.
     fn reference(&self, frame: FrameId, weight: u64) -> Child {
         let frame = self.pages.frame(frame);
         Child { page: frame.first, stamp: frame.allocated.stamp(), weight }
     }
 
-    /// A new, empty node.
+    /// Allocates an empty node.
     fn new_node(&mut self, tree: Tree, level: u8) -> FrameId {
         let page = self.space.allocate(&mut self.pages);
         let frame = self.pages.add_frame(page, self.txn);
@@ -95,8 +93,8 @@ impl Store {
         self.space.release(&mut self.pages, freed);
     }
 
-    /// The node as one that can be changed in place: itself if no pinned tree contains it, else a
-    /// copy, which the caller has to tell the parent about.
+    /// Returns a writable frame for the node. If a pinned tree contains the node, this is a copy, and the caller must
+    /// update the parent.
     #[inline]
     fn writable(&mut self, page: PageId, stamp: u32, level: u8) -> Result<FrameId, Corruption> {
         if let Some(frame) = self.pages.frame_of(page)
@@ -120,7 +118,7 @@ impl Store {
         Ok(frame)
     }
 
-    /// The writable root of a tree that is not empty.
+    /// Makes the root of a non-empty tree writable.
     fn writable_root(&mut self, tree: Tree) -> Result<FrameId, Corruption> {
         let root = *self.root_mut(tree);
         let frame = self.writable(root.page, root.stamp, root.level)?;
@@ -130,7 +128,7 @@ impl Store {
         Ok(frame)
     }
 
-    /// The writable child `index` of a dirty node at `level`.
+    /// Makes child `index` writable. `parent` is a dirty node at `level`.
     #[inline]
     fn writable_child(
         &mut self,
@@ -147,13 +145,12 @@ impl Store {
         Ok(frame)
     }
 
-    /// The path to the leaf that covers `key`, all of it writable. The tree is not empty.
+    /// Makes the path to the leaf that covers `key` writable. The tree must not be empty.
     fn path_for_write(&mut self, tree: Tree, key: &[u8]) -> Result<Path, Corruption> {
         self.path_to_level(tree, key, 0)
     }
 
-    /// The path to the node at `lowest` that covers `key`, all of it writable. The tree is at least
-    /// that high.
+    /// Makes the path to the node at level `lowest` that covers `key` writable. The tree must be at least that high.
     fn path_to_level(&mut self, tree: Tree, key: &[u8], lowest: u8) -> Result<Path, Corruption> {
         let mut steps = SmallVec::new();
         let mut frame = self.writable_root(tree)?;
@@ -165,7 +162,7 @@ impl Store {
         Ok(Path { steps, leaf: frame })
     }
 
-    /// Adds to the weights above a leaf, the tree's included.
+    /// Adds `change` to the subtree counts along the path, and to the tree's total.
     #[inline]
     fn add_weight(&mut self, tree: Tree, path: &Path, change: i64) {
         if change == 0 {

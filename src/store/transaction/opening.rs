@@ -1,4 +1,4 @@
-//! Putting an entry that depends on the one behind it: one way down the tree for both.
+//! Inserts an entry that depends on its successor, with one tree descent for both the read and the write.
 
 use super::super::Store;
 use super::super::limits::{KEY_INLINE_MAX, VALUE_BYTES_MAX};
@@ -9,8 +9,7 @@ use super::super::view::value_of;
 use super::Path;
 use super::write::Spot;
 
-/// The place of a key that is not there. All above it is writable, so that it can be put without
-/// searching again.
+/// The insertion point of a missing key. Its path is already writable, so the put needs no second search.
 pub struct Opening<'s, 'k> {
     store: &'s mut Store,
     tree: Tree,
@@ -20,9 +19,8 @@ pub struct Opening<'s, 'k> {
 }
 
 impl Store {
-    /// The place of a key, for who wants to know what is behind it before it is put. `None` where
-    /// the key has to be put in the usual way: it is there, it or what is behind it is long, or what
-    /// is behind it lies in another leaf.
+    /// Finds the insertion point of `key`, so that the caller can read the next entry before the put. Returns `None` if
+    /// the key exists, if it or the next key is long, or if the next key is in another leaf. Use an ordinary put then.
     pub fn opening<'s, 'k>(
         &'s mut self,
         tree: Tree,
@@ -56,7 +54,7 @@ impl Opening<'_, '_> {
         (self.index < self.leaf().count()).then(|| self.leaf().slot(self.index))
     }
 
-    /// The key behind the place; empty at the end of the tree.
+    /// The next key after the insertion point, as prefix and suffix. Empty at the end of the tree.
     pub fn next_key(&self) -> (&[u8], &[u8]) {
         match self.behind() {
             Some(_) => {
@@ -67,7 +65,7 @@ impl Opening<'_, '_> {
         }
     }
 
-    /// The value of the key behind the place; empty at the end of the tree.
+    /// The value of the next entry after the insertion point. Empty at the end of the tree.
     pub fn next_value(&self) -> Result<&[u8], Corruption> {
         match self.behind() {
             Some(slot) => value_of(&self.store.pages, self.leaf(), slot),
@@ -75,16 +73,16 @@ impl Opening<'_, '_> {
         }
     }
 
-    /// Whether `key` is behind the place.
+    /// Whether `key` is the next key after the insertion point.
     pub(super) fn is_before(&self, key: &[u8]) -> bool {
         let (first, second) = self.next_key();
         Parts(first, second).is(key)
     }
 
-    /// Puts the key, and takes the weight off the one behind it if that is wanted.
+    /// Inserts the key. With `takes_weight`, also clears the weight flag of the next entry.
     ///
     /// # Panics
-    /// As [`Store::put`]; or if there is nothing behind it to take the weight off.
+    /// As [`Store::put`], or if `takes_weight` is set and there is no next entry.
     pub fn put(self, value: &[u8], weight: bool, takes_weight: bool) {
         assert!(value.len() <= VALUE_BYTES_MAX, "a value of {} bytes", value.len());
         let mut weight_gone = 0;

@@ -1,5 +1,5 @@
-//! Filling leaves. Puts and deletes at random leave them two thirds full; this goes through a tree
-//! from left to right and moves entries into the leaf before, where that saves a page.
+//! Packs leaves. Random puts and deletes leave them two thirds full. Packing scans a tree from left to right, and moves
+//! entries into the previous leaf where that saves a page.
 
 use super::super::Store;
 use super::super::edit::{NewEntry, NewKind};
@@ -8,43 +8,42 @@ use super::super::node::{Child, Node, PAYLOAD, prefix_bytes};
 use super::super::page::{Corruption, Tree};
 use super::split::Key;
 
-/// Leaves looked at together. Where this many do not fit into one less, they are full enough: then
-/// they are filled to more than 85 %.
+/// Number of leaves considered together. If they do not fit into one leaf fewer, they are over 85 % full and stay as
+/// they are.
 const WINDOW: usize = 12;
-/// A leaf is filled up to this, so that a put does not split it at once.
+/// Target size of a packed leaf, so that the next put does not split it.
 const FILL: usize = PAYLOAD / 16 * 15;
 
-/// Where packing goes on: a tree, and a key in it.
+/// The tree and key at which packing resumes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PackPosition {
     tree: u8,
     key: Vec<u8>,
 }
 
-/// What a step has done.
+/// Result of one packing step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PackProgress {
-    /// Leaves looked at or changed.
+    /// Number of leaves read or changed.
     pub visited_pages: u32,
     pub saved_pages: u32,
-    /// The end of the last tree has been reached; the next step begins at the first one.
+    /// The step reached the end of the last tree. The next step starts at the first tree.
     pub wrapped: bool,
 }
 
-/// What became of a leaf and its right neighbour.
+/// Result of filling a leaf from its right sibling.
 enum ToppedUp {
-    /// They are one.
+    /// The two leaves were merged.
     Joined,
-    /// The right one begins here now.
+    /// The right sibling now starts at this key.
     Moved(Key),
-    /// The leaf has no right neighbour under its parent.
+    /// The leaf has no right sibling.
     Last,
 }
 
 impl Store {
-    /// Packs about `budget_pages` leaves from a position on, and moves it. Stops at the end of the
-    /// last tree. If the open transaction had no changes, the moves are committed under the mark of
-    /// the last commit.
+    /// Packs about `budget_pages` leaves starting at `at`, and advances `at`. Stops at the end of the last tree. If the
+    /// open transaction had no changes, the moves are committed under the mark of the last commit.
     pub fn pack_step(
         &mut self,
         at: &mut PackPosition,
@@ -100,7 +99,7 @@ impl Store {
         Ok(())
     }
 
-    /// Into how many leaves the `leaves` children of `parent` from `index` on would go.
+    /// Number of leaves that the `leaves` children of `parent` from `index` on would need after packing.
     fn leaves_needed(
         &self,
         parent: Node<'_>,
@@ -117,7 +116,7 @@ impl Store {
         if leaves < 2 || used > (leaves - 1) * PAYLOAD {
             return Ok(leaves);
         }
-        // With no more of a prefix than all of them share: what is counted on here does come true.
+        // Assume only the prefix that all these leaves share, so that packing achieves at least this estimate.
         let last = nodes[leaves - 1];
         let shared = nodes[0].key(0).common_prefix(last.key(last.count() - 1));
         let (mut needed, mut filled) = (1, prefix_bytes(shared));
@@ -134,7 +133,7 @@ impl Store {
         Ok(needed)
     }
 
-    /// Fills the leaf at a position from those behind it, then the next one, for `leaves` of them.
+    /// Packs `leaves` leaves starting at `at`, by filling each from its right siblings.
     fn pack_window(
         &mut self,
         tree: Tree,
@@ -153,8 +152,7 @@ impl Store {
         Ok(())
     }
 
-    /// Moves entries to the leaf that covers `key` from its right neighbour under the same parent,
-    /// as many as it takes.
+    /// Fills the leaf that covers `key` with as many entries of its right sibling as fit.
     fn top_up(&mut self, tree: Tree, key: &[u8]) -> Result<ToppedUp, Corruption> {
         if self.root_mut(tree).level == 0 {
             return Ok(ToppedUp::Last);
@@ -218,17 +216,17 @@ fn next_tree(at: &mut PackPosition, progress: &mut PackProgress) {
     progress.wrapped = at.tree == 0;
 }
 
-/// Whether an entry goes to a leaf that is filled so far. The last bit of a leaf is left free; but
-/// not for want of a small part of a large entry.
+/// Whether an entry fits into a leaf that holds `filled` bytes. The space above [`FILL`] stays free, unless the entry
+/// is larger than that space.
 fn has_room(filled: usize, entry_bytes: usize) -> bool {
     let filled = filled + entry_bytes;
     filled <= FILL || (filled <= PAYLOAD && entry_bytes > PAYLOAD - FILL)
 }
 
-/// How many entries of `right` go to `left`, at least one staying, and the prefix length of `left`
-/// then.
+/// Number of entries that can move from `right` to `left`, and the resulting prefix length of `left`. At least one
+/// entry stays in `right`.
 fn entries_that_fit(left: Node<'_>, right: Node<'_>) -> (usize, usize) {
-    // Slots and cells as they were without a prefix.
+    // Size of the slots and cells without prefix compression.
     let mut full = left.used() - prefix_bytes(left.prefix_len()) + left.count() * left.prefix_len();
     let first = left.key(0);
     let mut best = (0, 0);

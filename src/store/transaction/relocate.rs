@@ -1,4 +1,4 @@
-//! Moving a live page to one nearer the start of the file: an ordinary write that changes nothing.
+//! Moves a live page nearer to the start of the file, as an ordinary write that changes no content.
 
 use super::super::Store;
 use super::super::free::Freed;
@@ -8,8 +8,8 @@ use super::super::run::{self, RunRef};
 use super::Path;
 
 impl Store {
-    /// Moves the node or run that begins at `page` to available pages below it; how many pages have
-    /// been moved. None if it has no place there.
+    /// Moves the node or overflow run that starts at `page` to free pages before it. Returns the number of pages moved,
+    /// which is 0 if there is no free space there.
     pub(in super::super) fn relocate(&mut self, page: PageId) -> Result<u32, Corruption> {
         match self.pages.read(page)?.kind() {
             KIND_LEAF | KIND_INNER => self.relocate_node(page),
@@ -36,12 +36,12 @@ impl Store {
         let path = self.path_to_level(tree, &key, level)?;
         let frame = path.leaf;
         if self.pages.frame(frame).first != page {
-            // It was not writable where it was, and so has been copied on the way down.
+            // The node was pinned, so the descent has already copied it.
             return Ok(1);
         }
         let old = self.pages.frame(frame).allocated;
         if self.space.first_available().is_none_or(|first| first > page) {
-            // The nodes above it have taken what there was.
+            // Copying its ancestors used up the free pages.
             return Ok(0);
         }
         let to = self.space.allocate(&mut self.pages);
@@ -63,7 +63,7 @@ impl Store {
         Ok(1)
     }
 
-    /// A key by which a node is found from the root.
+    /// The first key of the subtree, which leads from the root to `node`.
     fn first_key_below<'a>(&'a self, mut node: Node<'a>) -> Result<Vec<u8>, Corruption> {
         while !node.is_leaf() {
             let child = node.child(0);

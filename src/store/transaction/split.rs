@@ -10,7 +10,7 @@ use super::Path;
 use smallvec::SmallVec;
 use std::ops::Range;
 
-/// A key on the stack, mostly.
+/// A key buffer that avoids a heap allocation for short keys.
 pub(super) type Key = SmallVec<[u8; 64]>;
 
 impl Store {
@@ -20,8 +20,8 @@ impl Store {
         copy
     }
 
-    /// Splits the node at `depth` of the path in two, inserts the entry into one of them, and tells
-    /// the parent. The upper part gets a new page.
+    /// Splits the node at `depth` of the path, inserts the entry into one half, and updates the parent. The upper half
+    /// gets a new page.
     #[cold]
     pub(super) fn split(
         &mut self,
@@ -40,8 +40,7 @@ impl Store {
         let inner = !node.is_leaf();
         let right = self.new_node(tree, node.0.level());
 
-        // Of the entries with the new one among them, `kept` stay; of the old ones alone,
-        // `kept_old`.
+        // The left half keeps `kept` entries including the new one, or `kept_old` without it.
         let kept = split_point(node, index, entry, right_edge);
         let stays = index < kept;
         let kept_old = kept - usize::from(stays);
@@ -64,7 +63,7 @@ impl Store {
         place
     }
 
-    /// Tells the parent of the node at `depth` of its new sibling.
+    /// Inserts `right`, the new sibling of the node at `depth`, into the parent. Adds a new root if necessary.
     pub(super) fn add_sibling(
         &mut self,
         tree: Tree,
@@ -96,8 +95,8 @@ impl Store {
     }
 }
 
-/// What separates the halves: the shortest key above the left one's last and not above the right
-/// one's first. In an inner node it is the key of the right one's first entry, which loses it.
+/// The separator between the halves: the shortest key above the left half's last key and not above the right half's
+/// first. In an inner node, it is the key of the right half's first entry, which then stores no key.
 fn separator(node: Node<'_>, index: usize, entry: &NewEntry<'_>, kept: usize) -> Key {
     let first = virtual_key(node, index, entry, kept);
     let length = if node.is_leaf() {

@@ -1,5 +1,4 @@
-//! Changes of many adjacent entries, leaf by leaf: one descent of the tree and one rebuild for all that lie in the same
-//! leaf.
+//! Bulk changes of adjacent entries, with one tree descent and one rebuild per leaf.
 
 use super::super::Store;
 use super::super::edit::{NewEntry, NewKind};
@@ -12,7 +11,7 @@ use super::Path;
 use super::split::Key;
 use std::ops::Range;
 
-/// New leaves are filled up to this, so that a put does not split them at once.
+/// Target size of a new leaf, so that the next put does not split it.
 const FILL: usize = PAYLOAD / 16 * 15;
 
 /// Result of [`Store::supersede`], which changes one leaf.
@@ -20,16 +19,16 @@ const FILL: usize = PAYLOAD / 16 * 15;
 pub enum Swept {
     /// Number of entries that were superseded.
     Some(usize),
-    /// Nothing was changed: the first entry with weight has to be superseded by itself. Its leaf has long keys, or
-    /// begins between this entry and the new one before it.
+    /// Nothing was changed, and the caller must supersede the first weighted entry with a single put. Either its leaf
+    /// has long keys, or the new entry belongs in the previous leaf.
     Long,
-    /// There is no entry with weight.
+    /// No weighted entry is left in the range.
     End,
 }
 
-/// New entries of a leaf, each directly before an existing one.
+/// The entries to add to a leaf, each directly before an existing entry.
 struct NewEntries {
-    /// Index of the existing entry, and place of the new key in `keys`.
+    /// For each new entry: the index of the existing entry, and the range of the new key in `keys`.
     places: Vec<(usize, Range<usize>)>,
     keys: Vec<u8>,
 }
@@ -40,20 +39,22 @@ impl NewEntries {
     }
 }
 
-/// The right edge of a tree, to which entries are appended. Nothing else may change the tree meanwhile.
+/// Caches a tree's last leaf for repeated appends. Nothing else may change the tree while it is in use.
 pub struct Edge {
     tree: Tree,
     leaf: Option<FrameId>,
 }
 
-/// Gets key and value of an entry, and appends the key of the new entry before it. False for no new entry.
+/// Callback that receives an entry's key and value, and appends the key of the entry to insert before it. Returns false
+/// to insert nothing.
 pub type Name<'a> = dyn FnMut(&[u8], &[u8], &mut Vec<u8>) -> bool + 'a;
 
 impl Store {
-    /// Takes the weight off the entries of one leaf that lie from `from` on and before `until`, and puts another entry
-    /// before each: with a key that `name` appends, which must sort directly before that of the entry and be no longer,
-    /// with `value` and without weight. `name` gets key and value of the entry; where it is false, the entry stays as
-    /// it is.
+    /// Bulk form of [`Store::put_before`] for one leaf. For each weighted entry in `from..until`, clears its weight
+    /// flag and inserts an unweighted entry with `value` before it.
+    ///
+    /// `name` receives the entry's key and value, and appends the new key, which must sort directly before the old key
+    /// and be no longer. If `name` returns false, the entry is left unchanged.
     pub fn supersede(
         &mut self,
         tree: Tree,
@@ -104,7 +105,7 @@ impl Store {
         if new.places.first().is_some_and(|place| place.0 == 0)
             && self.path_for_write(tree, new.key(0))?.leaf != path.leaf
         {
-            // The leaf begins between the entry and the one that is to come before it.
+            // The new entry belongs in the previous leaf.
             self.pages.give_buffer(copy);
             return Ok(Swept::Long);
         }
@@ -120,9 +121,8 @@ impl Store {
         Ok(Swept::Some(count))
     }
 
-    /// Fills the leaf of a path, and as many new leaves behind it as needed, with the entries of `node`, which is the
-    /// old content of the leaf, and the new entries. Entries that have a new one before them lose their weight; the
-    /// nodes above have been told already.
+    /// Rebuilds the path's leaf from its old content `node` plus the new entries, and adds leaves as needed. Clears the
+    /// weight flag of each superseded entry. The caller has already updated the subtree counts.
     fn rebuild_with(
         &mut self,
         tree: Tree,
@@ -176,20 +176,20 @@ impl Store {
                 leaf.set_flags(at, flags);
             }
         }
-        // From the last to the first: each comes directly behind the leaf of the path.
+        // Add the siblings in reverse order, because each is inserted directly after the path's leaf.
         let below: Key = first.bytes().collect();
         for (nth, (sibling, separator)) in siblings.into_iter().rev().enumerate() {
             if nth == 0 {
                 self.add_sibling(tree, path, path.steps.len(), sibling, &separator);
             } else {
-                // The nodes above may have been split.
+                // Descend again, because the ancestors may have been split.
                 let path = self.path_for_write(tree, &below).expect("it was written just now");
                 self.add_sibling(tree, &path, path.steps.len(), sibling, &separator);
             }
         }
     }
 
-    /// Deletes the entries from `from` on and before `until`, and returns how many there were.
+    /// Deletes the entries in `from..until`, and returns their number.
     pub fn delete_range(
         &mut self,
         tree: Tree,
@@ -232,12 +232,13 @@ impl Store {
         }
     }
 
-    /// The right edge of a tree.
+    /// Starts a series of appends to `tree`; see [`Store::append_with`].
     pub fn edge(tree: Tree) -> Edge {
         Edge { tree, leaf: None }
     }
 
-    /// Appends an entry without weight behind all others, as [`Store::put_with`] does.
+    /// Like [`Store::put_with`] for an unweighted entry whose key sorts after all others. Usually needs no tree
+    /// descent.
     pub fn append_with(
         &mut self,
         edge: &mut Edge,

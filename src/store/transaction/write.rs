@@ -1,4 +1,4 @@
-//! Putting entries.
+//! Inserts and updates entries.
 
 use super::super::Store;
 use super::super::edit::{Fit, NewEntry, NewKind, fit};
@@ -14,11 +14,11 @@ use super::Path;
 use std::ops::Range;
 
 impl Store {
-    /// Sets the value of a key.
+    /// Sets the value of a key. With `weight`, the entry is included in the subtree counts.
     ///
     /// # Panics
-    /// If the key is longer than [`KEY_BYTES_MAX`] or the value than [`VALUE_BYTES_MAX`]: the
-    /// caller has checked.
+    /// If the key is longer than [`KEY_BYTES_MAX`], or the value longer than [`VALUE_BYTES_MAX`]. The caller must check
+    /// both.
     pub fn put(
         &mut self,
         tree: Tree,
@@ -29,8 +29,7 @@ impl Store {
         self.put_with(tree, key, value.len(), weight, |place| place.copy_from_slice(value))
     }
 
-    /// Sets the value of a key to what `fill` writes to its place of `value_len` bytes, whose
-    /// content before is arbitrary.
+    /// Like [`put`](Self::put), but `fill` writes the value in place. It must overwrite all `value_len` bytes.
     ///
     /// # Panics
     /// As [`put`](Self::put).
@@ -51,9 +50,8 @@ impl Store {
         Ok(())
     }
 
-    /// Puts an entry and takes the weight off another one, `former`; false if there is no such
-    /// entry (the put is made all the same). Where the two are neighbours in a leaf, `former` behind
-    /// `key`, this costs no more than the put.
+    /// Puts an entry, and clears the weight flag of the entry `former`. Returns false if `former` does not exist; the
+    /// put happens anyway. If `former` directly follows `key` in the same leaf, this costs no more than a put.
     ///
     /// # Panics
     /// As [`put`](Self::put).
@@ -77,7 +75,7 @@ impl Store {
         Ok(was_there)
     }
 
-    /// The path to the leaf that a key goes to, all of it writable.
+    /// Makes the path to the key's leaf writable. Creates a root leaf if the tree is empty.
     pub(super) fn path_for_put(
         &mut self,
         tree: Tree,
@@ -117,7 +115,7 @@ impl Store {
         }
     }
 
-    /// Sets the weight of an entry; false if there is none.
+    /// Sets or clears an entry's weight flag. Returns false if the entry does not exist.
     pub fn set_weight(&mut self, tree: Tree, key: &[u8], weight: bool) -> Result<bool, Corruption> {
         if self.root_mut(tree).is_empty() {
             return Ok(false);
@@ -137,7 +135,7 @@ impl Store {
         Ok(true)
     }
 
-    /// Makes a place for a payload in the leaf, with all that follows from it in the tree.
+    /// Reserves space for a payload in the leaf, splitting it if necessary, and updates the tree's counts.
     fn place(
         &mut self,
         tree: Tree,
@@ -172,7 +170,7 @@ impl Store {
         self.insert(tree, path, path.steps.len(), index, &entry)
     }
 
-    /// Frees the run of a leaf's entry that is about to go, if it has one; the length of its value.
+    /// Frees the overflow run, if any, of a leaf entry that is being removed. Returns the length of the entry's value.
     pub(super) fn free_run(&mut self, leaf: FrameId, index: usize, key_len: usize) -> usize {
         let node = self.dirty(leaf);
         let slot = node.slot(index);
@@ -184,8 +182,7 @@ impl Store {
         reference.value_len as usize
     }
 
-    /// Inserts an entry into the node at `depth` of the path. The weights above it count it
-    /// already.
+    /// Inserts an entry into the node at `depth` of the path. The ancestors' subtree counts must already include it.
     pub(super) fn insert(
         &mut self,
         tree: Tree,
@@ -227,20 +224,21 @@ impl Store {
     }
 }
 
-/// Where in its leaf an entry goes.
+/// The position in a leaf at which an entry is put.
 #[derive(Clone, Copy)]
 pub(super) struct Spot<'p> {
     pub path: &'p Path,
-    /// The key as nodes have it.
+    /// The key in its stored form (the stand-in, for a long key).
     pub stored: &'p [u8],
     pub index: usize,
-    /// An entry of this key is there, which it replaces.
+    /// The key already exists, and its entry is replaced.
     pub found: bool,
-    /// What the leaf has lost in weight that its parents do not know of yet.
+    /// Number of weight flags cleared in the leaf that the ancestors' subtree counts do not reflect yet.
     pub weight_gone: i64,
 }
 
-/// Whether a value lies in the leaf: if it takes at most half a page with its whole key. A run takes at least a whole page.
+/// Whether the value is stored in the leaf, which requires that key and value take at most half a page. An overflow run
+/// takes at least a whole page.
 pub(super) fn is_inline(key: &[u8], value_len: usize) -> bool {
     !is_long(key) && SLOT_BYTES + LEAF_HEAD + key.len() + value_len <= ENTRY_BYTES_MAX
 }
