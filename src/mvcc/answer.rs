@@ -1,12 +1,12 @@
-//! The body of a response: the part that is made at once, and the part that is left for later.
+//! Response bodies: one part is encoded immediately, and the rest is deferred.
 //!
-//! A response can be too large to be made at once, or for the memory: a transaction can read the whole store many times
-//! over. So each answer has bounds. Whatever exceeds them leaves a gap, which a [`LargeAnswer`] fills in slices from a
-//! pinned state. The history keeps what a write has replaced, so a read between two changes of one transaction can be
-//! done later as well.
+//! A response can be too large to encode in one step, or to fit in memory: one transaction can read the whole store
+//! many times. So each response has a budget. Anything beyond it leaves a gap, which a [`LargeAnswer`] fills
+//! incrementally from a read view. The history keeps overwritten versions, so even a read between two writes of one
+//! transaction can be deferred.
 //!
-//! The length of a message precedes it. If the message has gaps, its length is known only when they have been measured;
-//! until then, one byte is reserved for it.
+//! A protobuf message is prefixed with its length. If it contains gaps, that length is known only after they are
+//! measured. Until then, one byte is reserved for it.
 
 use bytes::Bytes;
 
@@ -22,10 +22,10 @@ use super::trial::Trial;
 use super::wire::{end_delimited, put_int, put_varint, tag_bytes, varint_len};
 use crate::proto::etcdserverpb::{RangeRequest, TxnRequest};
 
-/// Bytes of an answer that are made at once. Chosen: as many as for a range.
+/// Maximum bytes of a response that are encoded immediately. The same limit applies to a range request.
 pub(super) const BYTES_AT_ONCE_MAX: usize = 1 << 20;
 
-/// An answer that is being written.
+/// A response body under construction.
 #[derive(Debug)]
 pub(super) struct Answer {
     pub bytes: Vec<u8>,
@@ -33,17 +33,17 @@ pub(super) struct Answer {
     room: Bounds,
 }
 
-/// Something that is missing in the bytes.
+/// A deferred part of the response.
 #[derive(Debug)]
 struct Gap {
-    /// Its place in the bytes.
+    /// Offset in the encoded bytes at which the part belongs.
     at: usize,
     what: Missing,
 }
 
 #[derive(Debug)]
 enum Missing {
-    /// The length of a message, for which one byte is reserved. The message ends at `end` and has `gaps` gaps in it.
+    /// A message's length prefix, for which one byte is reserved. The message ends at `end` and contains `gaps` gaps.
     Length {
         end: usize,
         gaps: usize,
@@ -56,9 +56,9 @@ enum Missing {
 #[derive(Debug)]
 struct Keys {
     range: LargeRange,
-    /// The moment whose state is read. `None` for the pinned state itself.
+    /// The point in the history to read at. `None` means the newest state of the read view.
     moment: Option<Moment>,
-    /// `more` and `count` follow the keys.
+    /// Whether the fields `more` and `count` follow the keys.
     has_tail: bool,
     measured: Option<Measured>,
 }
@@ -80,7 +80,7 @@ impl Answer {
         self.gaps.is_empty()
     }
 
-    /// A message field that `write` appends.
+    /// Appends a length-delimited field, whose content `write` produces.
     pub fn delimited<R>(&mut self, field: u8, write: impl FnOnce(&mut Answer) -> R) -> R {
         self.bytes.push(tag_bytes(field));
         let (at, gaps) = (self.bytes.len(), self.gaps.len());
@@ -96,7 +96,7 @@ impl Answer {
         result
     }
 
-    /// Everything behind the header of a `RangeResponse`.
+    /// Appends all fields of a `RangeResponse` except the header, or defers them if they exceed the budget.
     pub fn range(
         &mut self,
         reader: &Reader<'_>,
@@ -108,7 +108,7 @@ impl Answer {
         if let Some((outcome, looked_at)) = answered {
             put_int(&mut self.bytes, MORE, i64::from(outcome.more));
             put_int(&mut self.bytes, COUNT, outcome.count);
-            // The cost of a count at a past revision is the number of changes since, not the number of keys.
+            // Counting at a past revision costs one step per change since then, not one per key.
             let past = reader.newest_at(reader.resolve(request.revision)?);
             let past = past.map_or(0, |at| reader.revisions().current - at.main);
             self.spend(before, looked_at.max(past as u64).max(1));
@@ -119,7 +119,7 @@ impl Answer {
         Ok(())
     }
 
-    /// All keys of an interval as they are now, in the field `field`.
+    /// Appends the current key-value pairs of a key range as field `field`, or defers them if they exceed the budget.
     pub fn keys(
         &mut self,
         reader: &Reader<'_>,
@@ -141,7 +141,8 @@ impl Answer {
         Ok(())
     }
 
-    /// One key as it is now. `stored` is its message in the store.
+    /// Appends the current key-value pair of `key`, or defers it if it exceeds the budget. `stored` is its stored
+    /// message.
     pub fn key(
         &mut self,
         reader: &Reader<'_>,
@@ -169,11 +170,11 @@ impl Answer {
 
     fn leave(&mut self, keys: Keys) {
         self.gaps.push(Gap { at: self.bytes.len(), what: Missing::Keys(Box::new(keys)) });
-        // Once a part is left for later, the rest can be made later, too.
+        // Once one part is deferred, all later parts can be deferred too.
         self.room = Bounds { bytes: 0, keys: 0 };
     }
 
-    /// The bytes, and what fills the gaps in them, if there are any.
+    /// Returns the complete body, or an empty one and a [`LargeAnswer`] if any part was deferred.
     pub fn finish(self) -> (Vec<u8>, Option<Box<LargeAnswer>>) {
         if self.is_whole() {
             return (self.bytes, None);
@@ -183,14 +184,14 @@ impl Answer {
     }
 }
 
-/// An answer that is made in slices. The reader of every call shows the same pinned state.
+/// A response that is measured and then encoded in bounded steps. Every call must use a reader of the same read view.
 #[derive(Debug, Default)]
 pub struct LargeAnswer {
-    /// A transaction that only reads, until its branch is known.
+    /// A read-only transaction whose compares are still being evaluated.
     undecided: Option<(TxnRequest, Compared)>,
     bytes: Vec<u8>,
     gaps: Vec<Gap>,
-    /// Progress of the current walk: the gaps and the bytes that it has passed.
+    /// Progress of the current pass (measuring or writing): the next gap, and the offset in `bytes`.
     gap: usize,
     position: usize,
     /// See `take_steps`.
@@ -198,7 +199,7 @@ pub struct LargeAnswer {
 }
 
 impl LargeAnswer {
-    /// The answer to a range, behind its header.
+    /// The response to a range request, without its header.
     pub fn of_range(request: &RangeRequest, reader: &Reader<'_>) -> Result<LargeAnswer, MvccError> {
         let range = LargeRange::new(request, reader)?;
         let keys = Keys { range, moment: None, has_tail: true, measured: None };
@@ -206,20 +207,20 @@ impl LargeAnswer {
         Ok(LargeAnswer { gaps, ..LargeAnswer::default() })
     }
 
-    /// The answer to a transaction for which [`super::is_read_only`] holds, behind its header.
+    /// The response to a read-only transaction ([`super::is_read_only`]), without its header.
     pub fn of_txn(request: TxnRequest) -> LargeAnswer {
         let undecided = Some((request, Compared::default()));
         LargeAnswer { undecided, ..LargeAnswer::default() }
     }
 
-    /// The answer about a lease, behind its header: `body`, and then the lease's keys in the field `field`.
+    /// A `LeaseTimeToLive` response without its header: `body`, followed by the lease's keys as field `field`.
     pub fn of_lease(body: Vec<u8>, field: u8, lease: i64) -> LargeAnswer {
         let what = Missing::LeasedKeys(LeasedKeys::new(field, lease));
         let gaps = vec![Gap { at: body.len(), what }];
         LargeAnswer { bytes: body, gaps, ..LargeAnswer::default() }
     }
 
-    /// The whole answer, if it is small.
+    /// Encodes the whole response if it is small. Otherwise returns `None`.
     pub fn at_once(&mut self, reader: &Reader<'_>) -> Result<Option<Vec<u8>>, MvccError> {
         let len = self.measure(reader, KEYS_AT_ONCE_MAX)?;
         if len.is_none_or(|len| len > BYTES_AT_ONCE_MAX as u64) {
@@ -230,7 +231,7 @@ impl LargeAnswer {
         Ok(Some(out))
     }
 
-    /// Whether the next slice takes several times as long as it does for most answers.
+    /// Whether the next step is several times slower than usual, because it sorts by value or evaluates compares.
     pub fn is_laborious(&self) -> bool {
         match self.gaps.get(self.gap).map(|gap| &gap.what) {
             Some(Missing::Keys(keys)) => keys.range.sorts_by_value(),
@@ -238,7 +239,7 @@ impl LargeAnswer {
         }
     }
 
-    /// Tries what the next slice will read, if it has so many keys or bytes.
+    /// Residency probe: touches the pages that the next step will read, up to `keys_max` keys and `bytes_max` bytes.
     pub fn try_slice(&self, reader: &Reader<'_>, keys_max: u64, bytes_max: usize) {
         let mut gaps = self.gaps.iter().skip(self.gap).map(|gap| &gap.what);
         if let Some(Missing::Keys(keys)) = gaps.find(|what| !matches!(what, Missing::Length { .. }))
@@ -247,7 +248,7 @@ impl LargeAnswer {
         }
     }
 
-    /// Measures the answer, one slice of about `keys_max` keys per call. Returns the length once it is known.
+    /// Measures the response, about `keys_max` keys per call. Returns the length once it is known.
     pub fn measure(
         &mut self,
         reader: &Reader<'_>,
@@ -292,10 +293,11 @@ impl LargeAnswer {
         Ok(Some(self.settle()))
     }
 
-    /// Computes the length of each message that has gaps, and returns the length of the whole answer.
+    /// Computes the length prefix of each message that contains gaps, and returns the total response length.
     fn settle(&mut self) -> u64 {
-        // By how much the content of each gap is longer than the place reserved for it.
+        // For each gap, the bytes that its content adds beyond the space reserved for it.
         let mut longer = vec![0; self.gaps.len()];
+        // Go backwards, so that nested gaps are resolved before the message that contains them.
         for index in (0..self.gaps.len()).rev() {
             let gap = &mut self.gaps[index];
             longer[index] = match &mut gap.what {
@@ -311,8 +313,8 @@ impl LargeAnswer {
         self.bytes.len() as u64 + longer.iter().sum::<u64>()
     }
 
-    /// Appends about `bytes_max` bytes of the answer to `out`; true when there are no more. Follows the last slice of
-    /// [`LargeAnswer::measure`].
+    /// Appends about `bytes_max` bytes of the response to `out`. Returns true at the end. Call it only after
+    /// [`LargeAnswer::measure`] has returned the length.
     pub fn write(
         &mut self,
         reader: &Reader<'_>,
@@ -356,12 +358,13 @@ impl LargeAnswer {
         Ok(self.gap == self.gaps.len() && self.position == self.bytes.len())
     }
 
-    /// The work of `write` since the last call, in steps of about 100 ns. With small values the bytes say little about it.
+    /// Returns and resets the work that `write` has done, in units of about 100 ns. With small values, the number of
+    /// bytes is a poor measure of that work.
     pub fn take_steps(&mut self) -> u64 {
         std::mem::take(&mut self.steps)
     }
 
-    /// The whole answer in one piece. Only for answers that are known to be small.
+    /// Encodes the whole response in one call. Use it only for responses that are known to be small.
     pub fn whole(mut self, reader: &Reader<'_>) -> Result<Vec<u8>, MvccError> {
         while self.measure(reader, u64::MAX)?.is_none() {}
         let mut out = Vec::new();
@@ -375,7 +378,7 @@ impl Keys {
         self.moment.map_or(*pinned, |moment| pinned.at(moment))
     }
 
-    /// The length of all that fills the gap.
+    /// Encoded length of the gap's content.
     fn len(&self) -> u64 {
         let mut tail = Vec::new();
         self.put_tail(&mut tail);
@@ -398,7 +401,7 @@ impl Keys {
     ) -> Result<bool, MvccError> {
         let reader = self.reader(pinned);
         if !self.range.is_measured() {
-            // Its order was dropped to save memory while the other ranges were measured.
+            // The sorted order was dropped to save memory while the other ranges were measured, so sort again.
             self.range.measure(&reader, keys_max)?;
             self.range.steps += KEYS_AT_ONCE_MAX;
             return Ok(false);

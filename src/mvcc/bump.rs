@@ -1,7 +1,7 @@
-//! The empty record with which etcd raises the revision in a restore with `--bump-revision`.
+//! The empty record that etcd writes to raise the revision, when it restores a backup with `--bump-revision`.
 //!
-//! etcd takes it for the live version of the empty key. No client can read or delete that key, so the newest such record
-//! stays in etcd's hashes for ever. ringd stores only its revision, and adds the record to hashes and exports.
+//! etcd treats it as the live version of the empty key. No client can read or delete that key, so the newest such
+//! record stays in etcd's hashes forever. ringd stores only its revision, and adds the record to hashes and exports.
 
 use super::error::MvccError;
 use super::keys::{META, meta};
@@ -18,12 +18,12 @@ pub(crate) fn save(store: &mut Store, revision: i64) -> Result<(), Corruption> {
     store.put(META, meta::BUMP, &revision.to_be_bytes(), false)
 }
 
-/// The record during a walk through the history, until the walk has passed it.
+/// Tracks the bump record during a scan of the history. It is `None` once the scan has passed the record.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Bump(Option<Revision>);
 
 impl Bump {
-    /// For a walk that begins at `from`.
+    /// Loads the bump record for a scan that starts at `from`.
     pub fn ahead_of(view: View<'_>, from: Revision) -> Result<Bump, MvccError> {
         Ok(Bump(load(view)?.map(|main| Revision::new(main, 0)).filter(|at| from <= *at)))
     }
@@ -32,8 +32,8 @@ impl Bump {
         self.0.is_some()
     }
 
-    /// Calls `visit` with the record's key in etcd's bucket, if the record comes before the change `next`. `None` is the
-    /// end of the history.
+    /// If the bump record comes before the change `next`, calls `visit` with its key in etcd's `key` bucket. `None`
+    /// means the end of the history.
     pub fn pass(&mut self, next: Option<Revision>, visit: impl FnOnce(&[u8])) {
         if let Some(at) = self.0.take_if(|at| next.is_none_or(|next| *at < next)) {
             visit(at.write_bucket_key(false, &mut [0; 18]));

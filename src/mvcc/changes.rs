@@ -1,4 +1,4 @@
-//! The history in its order: what watches follow.
+//! Iterates over the history in revision order. Watches read their events this way.
 
 use super::error::MvccError;
 use super::keys::REV;
@@ -9,23 +9,23 @@ use super::revision::Revision;
 use super::wire::{delimited_len, put_int, put_varint, tag_bytes};
 use crate::store::{Cursor, View};
 
-/// Field numbers of `mvccpb.Event`, and its type of a deletion.
+/// Field numbers of `mvccpb.Event`, and the value of its type `DELETE`.
 const EVENT_TYPE: u8 = 1;
 const EVENT_KV: u8 = 2;
 const EVENT_PREV_KV: u8 = 3;
 const EVENT_DELETE: i64 = 1;
 
-/// One change of the history, as the store has it.
+/// One put or delete in the history.
 #[derive(Clone, Copy)]
 pub struct Change<'a> {
     pub revision: Revision,
     pub delete: bool,
-    /// A put of a key that did not exist.
+    /// Whether this put created the key.
     pub create: bool,
     pub key: &'a [u8],
-    /// The encoded `mvccpb.KeyValue`; of a deletion, only the key is in it.
+    /// The encoded `mvccpb.KeyValue`. For a delete, it contains only the key.
     pub kv: Stored<'a>,
-    /// The key's change before, be it a deletion. It may be compacted.
+    /// The previous change of this key, which may be a delete and may have been compacted.
     pub prev: Option<Revision>,
 }
 
@@ -41,7 +41,7 @@ impl<'a> Change<'a> {
         Ok(Change { revision, delete, create, key, kv, prev })
     }
 
-    /// Length of what [`Change::put_event`] appends.
+    /// Number of bytes that [`Change::put_event`] appends.
     pub fn event_len(&self, prev_kv: Option<Stored<'_>>) -> usize {
         delimited_len(self.content_len(prev_kv))
     }
@@ -75,16 +75,16 @@ impl<'a> Change<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// The changes from `from` on, up to the newest there is. Below the bound of compaction only
-    /// what is left is given.
+    /// Iterates over the changes from `from` to the newest. Below the compact revision, it yields only the changes that
+    /// compaction has not removed.
     pub fn changes(&self, from: Revision) -> Changes<'a> {
         let mut cursor = self.view.cursor(REV);
         cursor.read_ahead();
         Changes { view: self.view, cursor, from: Some(from) }
     }
 
-    /// What an event of `change` shows as the key's value before: that of the revision before, if
-    /// the key existed then and the revision can be read. A creation shows nothing.
+    /// The `prev_kv` of the event for `change`: the key's value at the previous revision. `None` if the key did not
+    /// exist then, or if that revision is compacted.
     pub fn prev_kv(&self, change: &Change<'_>) -> Result<Option<Stored<'a>>, MvccError> {
         if change.create || change.revision.main - 1 < self.revisions.compact {
             return Ok(None);
@@ -95,18 +95,18 @@ impl<'a> Reader<'a> {
             if revision.main < change.revision.main {
                 return Ok((!record.tombstone).then(|| Stored::new(self.view, revision, &record)));
             }
-            // Another change of the key in the same transaction.
+            // Skip an earlier change of the key in the same transaction.
             prev = record.prev;
         }
         Ok(None)
     }
 }
 
-/// A walk over the changes. It can be resumed at the revision behind the last one.
+/// An iterator over changes. To resume it later, start a new one after the last revision that it returned.
 pub struct Changes<'a> {
     view: View<'a>,
     cursor: Cursor<'a>,
-    /// Where to begin, before the first step.
+    /// The start revision, until the first call of `next`.
     from: Option<Revision>,
 }
 

@@ -1,25 +1,23 @@
-//! Giving up history.
+//! Compaction: discarding old history.
 //!
-//! [`Mvcc::compact`] moves the bound of what can be read, at once. [`Mvcc::compact_step`] removes,
-//! in slices and at the price of the changes between the last bound and the new one, what no
-//! permitted read can see any more. Nothing waits for it, and nothing shows how far it has come.
+//! [`Mvcc::compact`] raises the compact revision immediately. [`Mvcc::compact_step`] then incrementally removes the
+//! versions that no valid read can see, at a cost proportional to the changes between the old and the new compact
+//! revision. Reads neither wait for the removal nor observe its progress.
 //!
-//! With B the former bound and C the new one, what is superfluous is found by walking the changes
-//! of the revisions from B to C:
+//! With B as the old compact revision and C as the new one, a scan over the changes from B to C removes:
 //!
-//! 1. The change before each of them, of the same key: a read at C or later sees the later one.
-//! 2. A deletion below C: a read at C or later sees nothing either way. A deletion exactly at C
-//!    stays, as every key's last change at C does, for a watch that starts there; it goes with the
-//!    next bound, which is why the walk begins at B and not behind it.
+//! 1. The previous version of each changed key, because a read at C or later sees the newer version.
+//! 2. Each tombstone below C, because a read at C or later finds no key either way. A tombstone exactly at C stays,
+//!    like every key's last change at C, for a watch that starts there. The next compaction removes it, which is why
+//!    the scan starts at B and not after it.
 //!
-//! Changes below B were walked before and are each the newest of their key up to B.
+//! Changes below B were scanned before, and each is the newest version of its key up to B.
 //!
-//! The cursor says up to where the walk has come. A new bound sets it back to the former one, if
-//! the walk had come so far: what was walked with a lower bound differs from what would have been
-//! walked with the new one only in the deletions at that lower bound.
+//! A cursor records the scan's progress. A new compaction moves it back to B if it is already beyond B: an earlier scan
+//! differs from the new one only in the tombstones at B.
 //!
-//! Everything is done in the caller's store transactions, cursor included. So a crash leaves a
-//! state in which the walk has come to some point; where it is done again, it finds nothing.
+//! All writes, including the cursor, go into the caller's store transactions. After a crash the scan resumes from the
+//! stored cursor, and repeating a part of it is harmless.
 
 use super::error::MvccError;
 use super::keys::{KEY, KeyBuf, META, REV, meta};
@@ -29,10 +27,10 @@ use super::{Mvcc, Revisions, Trial, pieces};
 use crate::mutants::{self, Mutant};
 use crate::store::Store;
 
-/// Changes looked at between two accesses to the tree that is changed.
+/// Number of changes that are scanned before their garbage is deleted.
 const BATCH: usize = 64;
 
-/// Whether there is more to remove.
+/// Whether the compaction has more history to remove.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
     More,
@@ -40,10 +38,10 @@ pub enum Progress {
 }
 
 impl Mvcc {
-    /// Gives up the history below `revision`.
+    /// Sets the compact revision to `revision`. [`Mvcc::compact_step`] removes the old versions later.
     ///
-    /// Errors: [`MvccError::Compacted`] up to the present bound (which is -1 at first, so that 0
-    /// is allowed once), [`MvccError::FutureRevision`] above the current revision.
+    /// Errors: [`MvccError::Compacted`] at or below the current compact revision (initially -1, so 0 is allowed once),
+    /// and [`MvccError::FutureRevision`] above the current revision.
     pub fn compact(&mut self, store: &mut Store, revision: i64) -> Result<(), MvccError> {
         if revision <= self.compact {
             return Err(MvccError::Compacted);
@@ -59,12 +57,12 @@ impl Mvcc {
         Ok(())
     }
 
-    /// Tries what `compact_step` will read.
+    /// Residency probe: touches the pages that `compact_step` will read.
     pub fn try_compaction(&self, store: &Store, budget: usize) {
         Trial::new(self.reader(store.view())).compaction(self.compact_cursor, budget as u64);
     }
 
-    /// Removes what the bound has made superfluous, looking at up to `budget` changes.
+    /// Scans up to `budget` changes, and removes the versions that the compact revision has made obsolete.
     pub fn compact_step(
         &mut self,
         store: &mut Store,
@@ -73,6 +71,7 @@ impl Mvcc {
         if self.removed == self.compact {
             return Ok(Progress::Done);
         }
+        // Synced watchers must be offered these revisions before any of them is removed.
         if self.offered < self.compact {
             return Ok(Progress::More);
         }
@@ -97,17 +96,17 @@ impl Mvcc {
     }
 }
 
-/// Superfluous changes that were found and not yet removed.
+/// Obsolete changes that were found and not yet removed.
 #[derive(Default)]
 struct Garbage {
     changes: Vec<(Revision, usize)>,
-    /// The user keys of the changes, one behind the other; each change has the end of its own.
+    /// The concatenated user keys. Each entry of `changes` has the end offset of its key.
     keys: Vec<u8>,
     cursor: Revision,
 }
 
 impl Garbage {
-    /// Looks at up to `count` changes from `from` on. False if the bound was reached.
+    /// Scans up to `count` changes starting at `from`. Returns false once the compact revision `bound` is passed.
     fn collect(
         &mut self,
         store: &Store,
@@ -160,7 +159,7 @@ impl Garbage {
     }
 }
 
-/// What META says of compactions.
+/// Loads the compaction's revisions and cursor from the META tree.
 pub(super) fn load(store: &Store) -> Result<(Revisions, Revision), MvccError> {
     let number = |name| -> Result<Option<i64>, MvccError> {
         let Some(bytes) = store.view().get(META, name)? else { return Ok(None) };
@@ -174,7 +173,7 @@ pub(super) fn load(store: &Store) -> Result<(Revisions, Revision), MvccError> {
         Some(bytes) => Revision::from_bytes(bytes)
             .ok_or_else(|| MvccError::damaged("the cursor of the compaction"))?,
     };
-    // The change at the bound is kept here; in a history that was made elsewhere it may be missing.
+    // ringd keeps the change at the compact revision, but an imported history may lack it.
     let current = compact.max(1);
     Ok((Revisions { current, compact, removed }, cursor))
 }

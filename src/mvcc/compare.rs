@@ -1,9 +1,9 @@
-//! The conditions of a transaction.
+//! Evaluates the compares of a transaction.
 //!
-//! A condition on an interval holds if it holds for every key in it. Where there is no key it is
-//! put to a key of zeros, save that a value which does not exist equals nothing, not even nothing.
+//! A compare on a key range holds if it holds for every key in the range. If no key exists, it is evaluated against a
+//! key whose fields are all zero, except that a value compare then always fails.
 //!
-//! An interval can have many keys, so conditions can be checked in slices: `Compared` tells where to go on.
+//! A range can have many keys, so compares can be evaluated incrementally. `Compared` records where to resume.
 
 use std::cmp::Ordering;
 
@@ -18,24 +18,24 @@ use super::revision::Revision;
 use crate::proto::etcdserverpb::Compare;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 
-/// Progress in checking the conditions of a transaction.
+/// Progress of evaluating a transaction's compares.
 #[derive(Debug, Default)]
 pub(super) struct Compared {
-    /// Number of conditions that are known to hold.
+    /// Number of compares that are known to hold.
     conditions: usize,
-    /// The next condition holds for all keys before this one, and there is at least one such key.
+    /// Where to resume the next compare. It holds for all keys before this one, and at least one such key exists.
     keys: Option<Bytes>,
 }
 
 impl Reader<'_> {
-    /// Whether all conditions hold now. None at all hold.
+    /// Whether all compares hold at the current revision. True for an empty list.
     pub(super) fn all_hold(&self, compares: &[Compare]) -> Result<bool, MvccError> {
         let mut steps = u64::MAX;
         let result = self.hold_from(compares, &mut Compared::default(), &mut steps)?;
         Ok(result.unwrap_or(false))
     }
 
-    /// The same, continued from `compared`. `None` if more than `steps` keys had to be looked at.
+    /// Like `all_hold`, but resumes from `compared`. Returns `None` if `steps` keys were not enough to decide.
     pub(super) fn hold_from(
         &self,
         compares: &[Compare],
@@ -112,8 +112,8 @@ fn holds_without_key(compare: &Compare) -> bool {
         && satisfies(compare, integer_ordering(compare, Revision::default(), &KeyMeta::default()))
 }
 
-/// What is stored, compared with what the condition names. A condition that names nothing, or
-/// something other than its target, means 0; a target that nobody knows is equal to anything.
+/// Orders the stored integer field against the compare's operand. A missing or mismatched operand counts as 0, and an
+/// unknown target compares as equal.
 fn integer_ordering(compare: &Compare, modified: Revision, meta: &KeyMeta) -> Ordering {
     let Ok(target) = CompareTarget::try_from(compare.target) else { return Ordering::Equal };
     let (stored, wanted) = match (target, &compare.target_union) {
@@ -138,7 +138,7 @@ fn satisfies(compare: &Compare, ordering: Ordering) -> bool {
         Ok(CompareResult::NotEqual) => ordering.is_ne(),
         Ok(CompareResult::Greater) => ordering.is_gt(),
         Ok(CompareResult::Less) => ordering.is_lt(),
-        // As in etcd, which lets what it does not know hold.
+        // As in etcd, an unknown operator always holds.
         Err(_) => true,
     }
 }

@@ -1,7 +1,8 @@
-//! How many keys exist in an interval at a revision.
+//! Counts the keys in a range at a revision.
 //!
-//! Now: the difference of two ranks. Then: what the page before it has left, or the number of now, and each
-//! change since undone, or, where that is more work, a walk over the interval.
+//! At the current revision, the count is the difference of two ranks in the KEY tree. At a past revision, it comes from
+//! the pagination cache, or from the current count with each later change undone, or, if that is more work, from a scan
+//! of the range.
 
 use super::error::MvccError;
 use super::keys::{End, Interval, KEY, KeyBuf, REV};
@@ -9,11 +10,11 @@ use super::reader::Reader;
 use super::record::Record;
 use super::revision::Revision;
 
-/// Changes are undone up to this many, however few keys there are now: many may have been deleted.
+/// Always allow undoing this many changes, however few keys exist now, because many may have been deleted.
 const UNDO_MIN: u64 = 1024;
 
 impl Reader<'_> {
-    /// The number of keys in `interval` at `revision`: 0 and below mean the current one.
+    /// Number of keys in `interval` at `revision`. A revision of 0 or less means the current one.
     pub fn count(&self, interval: Interval<'_>, revision: i64) -> Result<u64, MvccError> {
         self.count_at(interval, self.resolve(revision)?)
     }
@@ -28,7 +29,7 @@ impl Reader<'_> {
         }
         let now = self.count_now(interval)?;
         let Some(at) = self.newest_at(revision) else { return Ok(now) };
-        // A walk over the interval meets at least every key of now.
+        // A scan visits at least every current key, so undoing is cheaper up to about that many changes.
         let undo_max = UNDO_MIN.max(now.saturating_mul(2));
         match self.count_undoing(interval, at, now, undo_max)? {
             Some(count) => Ok(count),
@@ -36,8 +37,7 @@ impl Reader<'_> {
         }
     }
 
-    /// The number of keys in `interval` at `revision`, if finding it takes no more than `steps_max`
-    /// steps.
+    /// Number of keys in `interval` at `revision`, or `None` if counting would take more than `steps_max` steps.
     pub(super) fn count_within(
         &self,
         interval: Interval<'_>,
@@ -65,7 +65,8 @@ impl Reader<'_> {
         Ok(end.saturating_sub(below(interval.start)?))
     }
 
-    /// `None` if there were more than `undo_max` changes since.
+    /// Derives the count at `at` from the current count `now`, by undoing each later create and delete. Returns `None`
+    /// if there are more than `undo_max` later changes.
     fn count_undoing(
         &self,
         interval: Interval<'_>,

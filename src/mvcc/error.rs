@@ -1,11 +1,11 @@
-//! What can go wrong in this layer, with etcd's texts and codes.
+//! The errors of the MVCC layer, with etcd's messages and status codes.
 
 use crate::store::{Corruption, PageId};
 
-/// A request that cannot be served, or a store that cannot be trusted.
+/// A rejected request, or a corrupt store.
 ///
-/// All variants but [`MvccError::Corruption`] are the client's: nothing was written. After
-/// `Corruption` the member must stop, whatever was in progress may be half done.
+/// All variants except [`MvccError::Corruption`] are client errors, and nothing was written. After `Corruption` the
+/// member must stop, because the operation in progress may be half done.
 #[derive(Debug, thiserror::Error)]
 pub enum MvccError {
     #[error("etcdserver: mvcc: required revision has been compacted")]
@@ -21,12 +21,12 @@ pub enum MvccError {
 }
 
 impl MvccError {
-    /// A record whose bytes passed the store's checksums and still make no sense.
+    /// A corruption error for a record that has a valid checksum but invalid content.
     pub fn damaged(what: &'static str) -> MvccError {
         MvccError::Corruption(Corruption::new(PageId::NONE, what))
     }
 
-    /// The gRPC status code that etcd answers with: its number and its name.
+    /// The number and name of the gRPC status code that etcd returns for this error.
     pub fn code(&self) -> (u8, &'static str) {
         match self {
             MvccError::KeyNotFound => (3, "InvalidArgument"),
@@ -36,7 +36,7 @@ impl MvccError {
         }
     }
 
-    /// For work that no request asked for, where nothing else can go wrong.
+    /// Unwraps the corruption error, and panics on any other. For background work, which cannot cause client errors.
     pub fn into_corruption(self) -> Corruption {
         match self {
             MvccError::Corruption(corruption) => corruption,

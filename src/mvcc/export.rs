@@ -1,4 +1,4 @@
-//! The history as etcd's `key` bucket has it: every change that is there, in order.
+//! Exports the history in the format of etcd's `key` bucket: all remaining changes, in revision order.
 
 use super::bump::Bump;
 use super::error::MvccError;
@@ -10,8 +10,9 @@ use crate::store::View;
 
 static ZEROS: [u8; CUT_BYTES_MAX] = [0; CUT_BYTES_MAX];
 
-/// Hands the changes of `view` from `from` on to `visit`, as the key and the value of etcd's bucket,
-/// until `budget` bytes were seen. Gives where to go on; none at the end. With `lengths_only`, values may be zeros.
+/// Calls `visit` with the etcd bucket key and value of each change from `from` on, until `budget` bytes were read.
+/// Returns the revision to resume from, or `None` at the end. With `lengths_only`, a value may be replaced by zeros of
+/// the same length.
 pub fn walk(
     view: View<'_>,
     from: Revision,

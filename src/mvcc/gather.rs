@@ -1,7 +1,7 @@
-//! Copies the messages of many keys into an answer.
+//! Copies the stored `KeyValue` messages of many keys into a response, using batched lookups.
 //!
-//! Keys that were written at different times lie all over the history, and the processor waits for memory at each of them.
-//! Several such keys are looked up together, so that it waits once for all.
+//! Keys that were written at different times are scattered over the REV tree, and each lookup misses the CPU cache.
+//! Looking up several keys together overlaps these misses.
 
 use smallvec::SmallVec;
 
@@ -11,17 +11,17 @@ use super::reader::{Entry, Messages};
 use super::revision::Revision;
 use crate::store::limits::LOOKUPS_TOGETHER;
 
-/// Changes that are fewer revisions apart mostly share a leaf.
+/// Changes that are fewer than this many revisions apart usually share a leaf, and need no batching.
 const NEAR_REVISIONS: u64 = 4;
-/// Longer values gain nothing, and would let an answer grow far beyond its bound.
+/// Longer values are not batched. They gain nothing, and would let a response far exceed its size limit.
 const VALUE_BYTES_MAX: u64 = 4_096;
 
 pub(super) struct Gather<'a> {
     messages: Messages<'a>,
-    /// With the lengths of their messages, roughly.
+    /// The revisions of the pending lookups, each with the approximate length of its message.
     waiting: SmallVec<[(Revision, usize); LOOKUPS_TOGETHER]>,
     previous: i64,
-    /// Where the last key begins in the answer.
+    /// Offset in the response at which the last key-value pair starts.
     last: usize,
 }
 
@@ -30,7 +30,7 @@ impl<'a> Gather<'a> {
         Gather { messages, waiting: SmallVec::new(), previous: 0, last: out.len() }
     }
 
-    /// Appends a key to `out`, now or with one of the next calls.
+    /// Appends a key-value pair to `out`, either now or with a later batch.
     #[inline]
     pub fn add(
         &mut self,
@@ -54,7 +54,7 @@ impl<'a> Gather<'a> {
         query.write(&self.messages, entry, out)
     }
 
-    /// Appends the keys that wait. Returns where the last key begins.
+    /// Appends the pending key-value pairs. Returns the offset in `out` at which the last pair starts.
     #[inline]
     pub fn flush(&mut self, query: &Query<'_>, out: &mut Vec<u8>) -> Result<usize, MvccError> {
         if !self.waiting.is_empty() {

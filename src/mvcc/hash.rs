@@ -1,17 +1,15 @@
-//! Hashes by which members are compared: with each other and with a real etcd.
+//! Hashes for comparing members with each other, and with a real etcd.
 //!
-//! HashKV, as etcd computes it (`server/storage/mvcc/hash.go` of 3.7.1), over the history up to a
-//! revision R, with C the bound of compaction: CRC-32C of the bytes `key`, then of each change's
-//! bucket key and message, in order. Left out are
+//! HashKV follows etcd (`server/storage/mvcc/hash.go` of 3.7.1). For a revision R and the compact revision C, it is the
+//! CRC-32C of the bytes `key`, followed by each change's bucket key and message, in order. It omits:
 //!
 //! - changes above R;
-//! - changes up to C that are not the newest of their key up to R, or are deletions. But if no key
-//!   exists at R, then the newest of their key up to C are in: what is left of a compaction.
+//! - changes up to C that are tombstones, or are not the newest version of their key up to R. But if no key exists at
+//!   R, it includes each key's newest version up to C, which is what a compaction leaves.
 //!
-//! The second rule is that of a finished compaction; so the value does not show how far the removal
-//! has come. etcd's does, for the short time that it takes, if no key exists at R. And for ten
-//! revisions that were compacted to, etcd answers from memory what it computed while compacting,
-//! with the bound before; this layer always computes.
+//! The second rule describes a finished compaction, so the hash does not depend on how far the removal has progressed.
+//! etcd's hash briefly does, if no key exists at R. etcd also caches the hashes of its last ten compactions, computed
+//! with the previous compact revision; this layer always recomputes.
 //!
 //! The record of a bumped revision (`bump.rs`) counts as a key that exists.
 
@@ -25,8 +23,8 @@ use super::revision::Revision;
 
 const BUCKET: &[u8] = b"key";
 
-/// A HashKV in progress. It holds nothing of the store between its steps: changes that are added
-/// lie above its revision, and changes that a compaction removes are left out anyway.
+/// A HashKV in progress. It pins nothing between steps: new changes are above its revision, and changes that a
+/// compaction removes are omitted anyway.
 #[derive(Clone, Debug)]
 pub struct HashKv {
     crc: u32,
@@ -36,21 +34,21 @@ pub struct HashKv {
     keeps: bool,
     next: Revision,
     bump: Bump,
-    /// The hash with the record of a bumped revision, if there is one. `crc` is without it.
+    /// The hash including the `--bump-revision` record, if there is one. `crc` excludes that record.
     bumped_crc: Option<u32>,
 }
 
-/// What a HashKV request answers.
+/// The result of a HashKV request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HashKvValue {
     pub hash: u32,
-    /// The bound of compaction that the hash was made with; -1 if there is none.
+    /// The compact revision that the hash was computed with; -1 if there has been no compaction.
     pub compact_revision: i64,
     pub hash_revision: i64,
 }
 
 impl HashKv {
-    /// Begins at `revision`; 0 means the current one. Below a negative one lies nothing, and etcd says just that.
+    /// Starts a hash up to `revision`; 0 means the current one. As in etcd, a negative revision hashes no changes.
     pub fn begin(reader: &Reader<'_>, revision: i64) -> Result<HashKv, MvccError> {
         let revision = if revision < 0 { revision } else { reader.resolve(revision)? };
         let everything = Interval::new(b"\0", b"\0");
@@ -67,15 +65,15 @@ impl HashKv {
         })
     }
 
-    /// The change that the next step begins with.
+    /// The revision at which the next step starts.
     pub fn position(&self) -> Revision {
         self.next
     }
 
-    /// Takes in up to `budget` changes. Gives the value when it is done.
+    /// Hashes up to `budget` changes. Returns the result once it is complete.
     ///
-    /// The state may have moved on since the last step. If it was compacted meanwhile, the work
-    /// begins anew, or fails with [`MvccError::Compacted`].
+    /// The store may change between steps. After a compaction, the hash restarts or fails with
+    /// [`MvccError::Compacted`].
     pub fn step(
         &mut self,
         reader: &Reader<'_>,
@@ -143,15 +141,15 @@ impl HashKv {
         HashKvValue { hash, compact_revision: self.compact, hash_revision: self.revision }
     }
 
-    /// The finished hash without the record of a bumped revision. ringd members compare this one, because releases before
-    /// 0.3.0 have dropped that record when they imported data.
+    /// The finished hash without the `--bump-revision` record. ringd members compare this hash, because releases before
+    /// 0.3.0 dropped that record on import.
     pub(crate) fn without_bump(&self) -> u32 {
         self.crc
     }
 }
 
-/// The share of the `key` bucket in the hash of the whole store: every change that is there.
-/// Removal by compaction changes it, in etcd as here.
+/// Hashes the `key` bucket for the `Hash` RPC: all remaining changes. As in etcd, the result changes while a compaction
+/// removes history.
 #[derive(Clone, Debug)]
 pub struct HashBucket {
     crc: u32,
@@ -159,17 +157,17 @@ pub struct HashBucket {
 }
 
 impl HashBucket {
-    /// Continues a CRC-32C over the buckets before, in the order of their names.
+    /// Continues `crc`, the CRC-32C of the buckets whose names sort before `key`.
     pub fn begin(crc: u32) -> HashBucket {
         HashBucket { crc: crc32c::crc32c_append(crc, BUCKET), next: Revision::default() }
     }
 
-    /// The change that the next step begins with.
+    /// The revision at which the next step starts.
     pub fn position(&self) -> Revision {
         self.next
     }
 
-    /// Takes in up to `budget` changes. Gives the CRC when it is done.
+    /// Hashes up to `budget` changes. Returns the CRC once it is complete.
     pub fn step(&mut self, reader: &Reader<'_>, budget: usize) -> Result<Option<u32>, MvccError> {
         let mut cursor = reader.view.cursor(REV);
         cursor.read_ahead();

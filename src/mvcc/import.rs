@@ -1,7 +1,7 @@
-//! Import of a history from etcd: the entries of its `key` bucket, in their order.
+//! Imports a history from etcd: the entries of its `key` bucket, in order.
 //!
-//! The result is the same as if the changes had been applied here. Changes that compactions have removed are missing,
-//! as they would be here; so the predecessor of a change is the newest change of its key that is still there.
+//! The result is the same as if the changes had been applied here. Compacted changes are missing, as they would be
+//! here, so a change's predecessor is the newest remaining version of its key.
 
 use super::bump;
 use super::error::MvccError;
@@ -29,12 +29,12 @@ pub enum ImportError {
 #[derive(Debug, Default)]
 pub struct Import {
     last: Revision,
-    /// The revision of the last bump.
+    /// The revision of the last `--bump-revision` record seen.
     bump: Option<i64>,
 }
 
 impl Import {
-    /// The newest revision so far; 0 before the first.
+    /// The newest imported revision; 0 before the first.
     pub fn revision(&self) -> i64 {
         self.last.main
     }
@@ -57,7 +57,7 @@ impl Import {
         }
         self.last = revision;
         if message.is_empty() && !tombstone {
-            // etcd raises the revision after a restore by an empty change, which has no key.
+            // An empty record without a key is how etcd raises the revision after a restore.
             self.note_bump(revision.main);
             return Ok(());
         }
@@ -71,8 +71,8 @@ impl Import {
         Ok(())
     }
 
-    /// Ends the import. `scheduled` and `finished` are the revisions of etcd's last scheduled and last finished
-    /// compaction, or -1 for none. What is left to remove is removed as after any compaction.
+    /// Finishes the import. `scheduled` and `finished` are the revisions of etcd's last scheduled and last finished
+    /// compaction, or -1 for none. An unfinished compaction continues in the background as usual.
     pub fn finish(self, store: &mut Store, scheduled: i64, finished: i64) -> Result<(), MvccError> {
         if let Some(revision) = self.bump.filter(|revision| *revision <= scheduled) {
             bump::save(store, revision)?;
@@ -92,7 +92,7 @@ impl Import {
 
 fn write(store: &mut Store, revision: Revision, kv: KeyValue<'_>) -> Result<(), MvccError> {
     let mut key = KeyBuf::of(kv.key);
-    // Bounds do not matter to this read.
+    // The current and compact revisions do not matter for this read.
     let revisions = Revisions { current: i64::MAX, compact: -1, removed: -1 };
     let newest = Reader::new(store.view(), revisions).newest(&key)?;
     let live = newest.filter(|version: &Version| !version.meta.tombstone);

@@ -1,4 +1,4 @@
-//! The trees of the store and the keys in them: the one place that knows their encoding.
+//! The MVCC trees and the encoding of their keys. No other module knows this encoding.
 //!
 //! ```text
 //! KEY    escaped user key, terminator, !main (8), !sub (4)    -> what is known of the version
@@ -8,12 +8,12 @@
 //! PIECES main (8), sub (4), number (1)                        -> a piece of a change; the first one has weight
 //! ```
 //!
-//! Integers are big-endian. In an escaped user key a zero byte is followed by `0xff`, and the
-//! terminator is two zero bytes: so escaped keys sort as the keys do, none is a prefix of another,
-//! and the versions of one key lie together, newest first.
+//! Integers are big-endian. In an escaped user key, each zero byte is followed by `0xff`, and the terminator is two
+//! zero bytes. So escaped keys sort like user keys, none is a prefix of another, and a key's versions are adjacent,
+//! newest first.
 //!
-//! Invariant: an entry of KEY has weight exactly if it is the newest of its key and no tombstone.
-//! Hence the weights of a range sum up to the number of keys in it.
+//! Invariant: a KEY entry has its weight flag set iff it is the newest version of its key and not a tombstone. So the
+//! subtree counts of a range add up to its number of live keys.
 
 use smallvec::SmallVec;
 
@@ -26,28 +26,26 @@ pub const META: Tree = Tree(2);
 pub const LEASE_KEYS: Tree = Tree(4);
 pub const PIECES: Tree = Tree(5);
 
-/// Names in META that belong to this layer; all begin with `mvcc/`. Values are big-endian.
+/// This layer's keys in the META tree. All start with `mvcc/`, and their values are big-endian.
 pub mod meta {
-    /// The revision up to which history was given up (8 bytes): what clients are told.
+    /// The compact revision that clients see (8 bytes).
     pub const COMPACT_SCHEDULED: &[u8] = b"mvcc/compact/scheduled";
-    /// The revision up to which history was also removed (8 bytes).
+    /// The revision of the last compaction that has finished removing history (8 bytes).
     pub const COMPACT_FINISHED: &[u8] = b"mvcc/compact/finished";
-    /// Everything below this revision (main and sub, 12 bytes) was looked at by the compaction.
+    /// The compaction has scanned all changes below this revision (main and sub, 12 bytes).
     pub const COMPACT_CURSOR: &[u8] = b"mvcc/compact/cursor";
-    /// The revision to which the last restore with `--bump-revision` went (8 bytes).
+    /// The revision set by the last restore with `--bump-revision` (8 bytes).
     pub const BUMP: &[u8] = b"mvcc/bump";
 }
 
-/// Keys of the store up to this length are built without allocating. Kubernetes' keys have 40 to
-/// 130 bytes.
+/// Tree keys up to this length are built without a heap allocation. Kubernetes keys have 40 to 130 bytes.
 const INLINE: usize = 256;
 
 const TERMINATOR: [u8; 2] = [0, 0];
-/// Above the terminator, below an escaped zero: ends the versions of a key.
+/// Replaces the terminator's last byte to sort after all versions of a key, but before an escaped zero.
 const AFTER: u8 = 1;
 
-/// A key of the KEY tree: the escaped and terminated user key, to which a revision can be added
-/// and taken off again.
+/// Builds keys of the KEY tree: the escaped and terminated user key, plus a replaceable revision suffix.
 pub struct KeyBuf {
     bytes: SmallVec<[u8; INLINE]>,
     prefix_len: usize,
@@ -75,37 +73,37 @@ impl KeyBuf {
         KeyBuf { bytes: SmallVec::new(), prefix_len: 0 }
     }
 
-    /// Takes over a prefix as [`split`] returns it.
+    /// Sets the escaped user key to `prefix`, as returned by [`split`].
     pub fn set_prefix(&mut self, prefix: &[u8]) {
         self.bytes.clear();
         self.bytes.extend_from_slice(prefix);
         self.prefix_len = prefix.len();
     }
 
-    /// Below all versions of the key, above all of lesser keys.
+    /// The escaped user key. It sorts before all versions of this key, and after all versions of smaller keys.
     pub fn prefix(&self) -> &[u8] {
         &self.bytes[..self.prefix_len]
     }
 
-    /// Takes over a whole key of the tree, which is in two pieces.
+    /// Sets the buffer to a full tree key, given in two parts.
     pub fn set_full(&mut self, (first, second): (&[u8], &[u8])) {
         self.set_prefix(first);
         self.bytes.extend_from_slice(second);
     }
 
-    /// The prefix, and the revision that was added last.
+    /// The escaped user key, followed by the most recently added revision.
     pub fn full(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// The version of the key that `revision` made.
+    /// The tree key of this key's version at `revision`.
     pub fn version(&mut self, revision: Revision) -> &[u8] {
         self.bytes.truncate(self.prefix_len);
         self.bytes.extend_from_slice(&revision.to_bytes_newest_first());
         &self.bytes
     }
 
-    /// Above all versions of the key, below all of greater keys.
+    /// A tree key that sorts after all versions of this key, and before all greater keys.
     pub fn after(&mut self) -> &[u8] {
         self.bytes.truncate(self.prefix_len);
         if let Some(last) = self.bytes.last_mut() {
@@ -123,13 +121,13 @@ pub fn split(key: &[u8]) -> Option<(&[u8], Revision)> {
     Some((prefix, Revision::from_bytes_newest_first(revision)?))
 }
 
-/// The length of the user key in an escaped and terminated one.
+/// Length of the original user key, given its escaped and terminated form.
 pub fn unescaped_len(prefix: &[u8]) -> usize {
     let body = prefix.len().saturating_sub(TERMINATOR.len());
     body - memchr::memchr_iter(0, &prefix[..body]).count()
 }
 
-/// Hands the user key in an escaped and terminated one to `write`, piece by piece.
+/// Decodes an escaped and terminated user key, and passes it to `write` in one or more parts.
 pub fn unescape(prefix: &[u8], mut write: impl FnMut(&[u8])) {
     let mut rest = &prefix[..prefix.len().saturating_sub(TERMINATOR.len())];
     while let Some(zero) = rest.iter().position(|&byte| byte == 0) {
@@ -154,7 +152,7 @@ pub fn key_of_lease(key: &[u8], lease: i64) -> Option<&[u8]> {
     key.strip_prefix(&lease.to_be_bytes())
 }
 
-/// Which user keys a request is about: one, those in `[start, end)`, or all from `start` on.
+/// The key range of a request: a single key, `[start, end)`, or all keys from `start` on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Interval<'r> {
     pub start: &'r [u8],
@@ -169,7 +167,7 @@ pub enum End<'r> {
 }
 
 impl<'r> Interval<'r> {
-    /// As requests say it: no `range_end` is a single key, a zero byte is an open end.
+    /// Follows etcd's convention: an empty `range_end` means a single key, and a zero byte means no upper bound.
     pub fn new(key: &'r [u8], range_end: &'r [u8]) -> Interval<'r> {
         let end = match range_end {
             [] => End::Single,
@@ -179,8 +177,7 @@ impl<'r> Interval<'r> {
         Interval { start: key, end }
     }
 
-    /// Where the entries of the interval's keys begin in the KEY tree, and below which key they
-    /// end, if anywhere. Both are bounds to be taken as prefixes.
+    /// The range's inclusive start and exclusive end (if any) in the KEY tree. Read both with [`KeyBuf::prefix`].
     pub fn bounds(&self) -> (KeyBuf, Option<KeyBuf>) {
         let end = match self.end {
             End::Open => None,

@@ -1,15 +1,13 @@
-//! Ranges whose answer is too large, or takes too long, to be made in one piece.
+//! Range requests whose response is too large or too slow to build in one step.
 //!
-//! A gRPC message says its length before its first byte. So the answer is made in two walks over one
-//! pinned state of the store: the first adds up lengths, which the KEY tree knows without touching a
-//! value, and the second writes. Both go in slices. What is kept between them is a request, a key, and
-//! some numbers, however many keys the range has.
+//! A gRPC message starts with its length. So the response takes two passes over one read view. The first adds up the
+//! lengths, which the KEY tree knows without reading any value. The second writes the response. Both run in bounded
+//! steps, and keep only the request, a key and a few numbers in between, however many keys the range has.
 //!
-//! A sort order needs more: 36 bytes for each key that may be answered ([`Rows`]). The keys are sorted between the two
-//! walks, in slices as well.
+//! A sorted range also needs 36 bytes for each key that may be returned ([`Rows`]). The keys are sorted between the two
+//! passes, also in bounded steps.
 //!
-//! Invariant: the reader of every call shows the same state, and what is written in all is exactly
-//! as long as was measured.
+//! Invariant: every call reads the same read view, and the bytes written add up to exactly the measured length.
 
 use bytes::Bytes;
 
@@ -23,60 +21,61 @@ use super::rows::Rows;
 use super::trial::Trial;
 use crate::proto::etcdserverpb::RangeRequest;
 
-/// A value that does not lie behind the one before costs so many steps: the processor waits for memory.
+/// Cost, in steps, of reading a value that does not follow the previous one in the REV tree, and so misses the CPU
+/// cache.
 const STEPS_OF_LOOKUP: u64 = 8;
 
-/// A range between two slices of its work.
+/// The state of a large range request between two steps.
 #[derive(Clone, Debug)]
 pub struct LargeRange {
     request: RangeRequest,
     revision: i64,
-    /// Number of the answer's field that holds the keys.
+    /// Protobuf field number under which the key-value pairs are written.
     field: u8,
     stage: Stage,
-    /// The user key from which the present walk goes on.
+    /// The user key at which the current pass resumes.
     next: Bytes,
-    /// Keys met, keys that are answered, and the length of what is answered.
+    /// Number of keys scanned, number of keys to return, and the encoded length of those.
     seen: u64,
     chosen: u64,
     len: u64,
     more: bool,
-    /// What follows the last key that is answered, where the limit has ended the walk in the order of keys.
+    /// The key just after the last returned key, if the limit ended a scan in key order.
     behind: Bytes,
-    /// `None` if the answer is in key order.
+    /// The rows being sorted. `None` if the response is in key order.
     rows: Option<Rows>,
-    /// Keys written by the second walk.
+    /// Number of keys that the second pass has written.
     written: u64,
-    /// The work of the second walk, until the caller resets it: a step for each key, and more for one that lies apart.
+    /// Work done by the second pass since the caller last reset it: one step per key, and more for a scattered value.
     pub(super) steps: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// The first walk.
+    /// The first pass, which adds up lengths.
     Measuring,
-    /// The rest of the first walk, which only counts.
+    /// The rest of the first pass after the limit is reached. It only counts keys.
     Counting,
     Sorting,
     Writing,
 }
 
-/// What the first walk found.
+/// The result of the first pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Measured {
-    /// The length of all `kvs` of the answer.
+    /// Encoded length of the response's `kvs`.
     pub kvs_len: u64,
     pub outcome: RangeOutcome,
 }
 
 impl LargeRange {
-    /// `request` must be answerable by the state of `reader`. Keeps copies of its keys: a slice would keep
-    /// the whole buffer alive that the request was read into.
+    /// `reader` must be able to serve `request`. The request's keys are copied, because a `Bytes` slice would keep the
+    /// whole receive buffer alive.
     pub fn new(request: &RangeRequest, reader: &Reader<'_>) -> Result<LargeRange, MvccError> {
         LargeRange::of_field(KVS, request, reader)
     }
 
-    /// The same, where the keys are in the field `field` of the answer.
+    /// Like [`LargeRange::new`], but writes the key-value pairs as protobuf field `field`.
     pub(super) fn of_field(
         field: u8,
         request: &RangeRequest,
@@ -109,25 +108,24 @@ impl LargeRange {
         }
     }
 
-    /// Drops the sort order, if there is one, to free its memory. The range must then be measured again before it is
-    /// written.
+    /// Frees the sorted rows, if there are any. The range must then be measured again before it is written.
     pub(super) fn forget_order(&mut self) {
         if self.rows.is_some() {
             *self = LargeRange::begin(self.field, self.request.clone(), self.revision);
         }
     }
 
-    /// Whether it can be written.
+    /// Whether measuring is complete, so that writing can start.
     pub(super) fn is_measured(&self) -> bool {
         self.stage == Stage::Writing
     }
 
-    /// Whether it looks at values before it writes them, which takes several times as long.
+    /// Whether the range is sorted by value. Measuring then reads the values, and takes several times as long.
     pub(super) fn sorts_by_value(&self) -> bool {
         Sort::of(&self.request).is_some_and(Sort::by_value) && !self.request.count_only
     }
 
-    /// Tries what the next slice will read.
+    /// Residency probe: touches the pages that the next step will read.
     pub(super) fn try_slice(&self, trial: &mut Trial<'_>) {
         let values = match (self.stage, &self.rows) {
             (Stage::Sorting, Some(rows)) if self.sorts_by_value() => {
@@ -144,7 +142,7 @@ impl LargeRange {
         let _ = trial.read(rest_of(&self.request, &self.next), self.revision, 0, values);
     }
 
-    /// One slice of the first walk, which looks at about `keys_max` keys; the result once it is at its end.
+    /// Runs one step of the first pass, over about `keys_max` keys. Returns the result once the pass is complete.
     pub fn measure(
         &mut self,
         reader: &Reader<'_>,
@@ -182,7 +180,7 @@ impl LargeRange {
         Ok(Some(Measured { kvs_len: self.len, outcome }))
     }
 
-    /// Goes on with the first walk. True at its end.
+    /// Continues the first pass. Returns true at the end of the range.
     fn walk(&mut self, reader: &Reader<'_>, keys_max: u64) -> Result<bool, MvccError> {
         let request = self.request.clone();
         let query = Query::of(&request, self.revision);
@@ -224,7 +222,7 @@ impl LargeRange {
         Ok(true)
     }
 
-    /// Notes a key that passes the filter. False when, in the order of keys, the limit was reached.
+    /// Adds a key that passed the filters to the response. Returns false if a range in key order has reached its limit.
     fn choose(
         &mut self,
         reader: &Reader<'_>,
@@ -250,8 +248,8 @@ impl LargeRange {
         Ok(true)
     }
 
-    /// Appends about `bytes_max` bytes of the `kvs` of the answer to `out`, whole ones; true when there are
-    /// no more. Follows the last slice of [`LargeRange::measure`].
+    /// Appends about `bytes_max` bytes of whole `kvs` entries to `out`. Returns true after the last one. Call it only
+    /// after [`LargeRange::measure`] has returned its result.
     pub fn write(
         &mut self,
         reader: &Reader<'_>,
@@ -353,7 +351,7 @@ fn write_key_only(
     Ok(())
 }
 
-/// The interval of a request from `next` on.
+/// The part of the request's key range from `next` on.
 fn rest_of<'r>(request: &'r RangeRequest, next: &'r [u8]) -> Interval<'r> {
     let whole = Interval::new(&request.key, &request.range_end);
     match whole.end {
@@ -362,7 +360,7 @@ fn rest_of<'r>(request: &'r RangeRequest, next: &'r [u8]) -> Interval<'r> {
     }
 }
 
-/// The smallest user key above the one that is escaped in `prefix`.
+/// The smallest user key that sorts after the escaped key `prefix`.
 pub(super) fn key_behind(prefix: &[u8]) -> Bytes {
     let mut key = Vec::with_capacity(prefix.len());
     unescape(prefix, |piece| key.extend_from_slice(piece));

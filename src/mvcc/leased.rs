@@ -1,4 +1,5 @@
-//! The keys of a lease in an answer. There may be millions, so they are measured, and then written, in slices.
+//! Encodes a lease's keys into a response. There may be millions, so they are measured and then written in bounded
+//! steps.
 
 use super::error::MvccError;
 use super::reader::Reader;
@@ -7,11 +8,11 @@ use super::wire::{put_bytes, varint_len};
 #[derive(Debug)]
 pub(super) struct LeasedKeys {
     lease: i64,
-    /// Number of the answer's field that holds the keys.
+    /// Protobuf field number under which the keys are written.
     field: u8,
-    /// The length of all that were measured.
+    /// Encoded length of the keys measured so far.
     pub len: u64,
-    /// The user key from which the present walk goes on.
+    /// The user key at which the current pass resumes.
     next: Vec<u8>,
 }
 
@@ -20,7 +21,7 @@ impl LeasedKeys {
         LeasedKeys { lease, field, len: 0, next: Vec::new() }
     }
 
-    /// Measures up to `keys_max` more keys. True after the last one.
+    /// Measures up to `keys_max` more keys. Returns true after the last one.
     pub fn measure(&mut self, reader: &Reader<'_>, keys_max: u64) -> Result<bool, MvccError> {
         let mut len = if self.next.is_empty() { 0 } else { self.len };
         let is_over = self.walk(reader, keys_max, |key| {
@@ -31,7 +32,8 @@ impl LeasedKeys {
         Ok(is_over)
     }
 
-    /// Appends up to `keys_max` more keys, and none after `bytes_max` bytes. True after the last one.
+    /// Appends up to `keys_max` more keys, and stops once `bytes_max` bytes are written. Returns true after the last
+    /// key.
     pub fn write(
         &mut self,
         reader: &Reader<'_>,
@@ -46,7 +48,7 @@ impl LeasedKeys {
         })
     }
 
-    /// Shows keys to `take` until it wants no more.
+    /// Passes up to `keys_max` keys to `take`, until it returns false. Returns true after the last key.
     fn walk(
         &mut self,
         reader: &Reader<'_>,

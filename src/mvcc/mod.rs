@@ -1,26 +1,26 @@
-//! Keys with a history: etcd's multi-version store, on the trees of [`crate::store`].
+//! etcd's multi-version key-value store (MVCC), built on the trees of [`crate::store`].
 //!
-//! Every transaction that changes something makes a new revision. A key can be read as it was at
-//! any revision from the bound of compaction on; the changes can be followed in their order.
+//! Every transaction that changes something creates a new revision. A key can be read at any revision from the compact
+//! revision on, and changes can be iterated in revision order.
 //!
-//! - [`keys`], [`record`], [`revision`]: what is where in the trees, byte by byte.
+//! - [`keys`], [`record`], [`revision`]: the byte layout of the trees.
 //! - [`reader`], [`range`], [`large`], [`rows`], [`stream`], [`count`], [`pages`], [`compare`], [`changes`], [`hash`],
-//!   [`export`]: reading.
-//! - [`answer`]: the bodies of responses, parts of which may be made later.
-//! - [`write`], [`txn`], [`compact`]: changing. [`import`]: taking in a history from etcd.
+//!   [`export`]: reads.
+//! - [`answer`]: response bodies, parts of which may be encoded later.
+//! - [`write`], [`txn`], [`compact`]: writes. [`import`]: importing a history from etcd.
 //!
 //! Invariants:
 //!
-//! - REV has a record of every change that a permitted read or watch can see, and KEY an entry for
-//!   exactly the changes that REV has.
-//! - The current revision is the greatest in REV: a compaction never takes away the last change.
-//!   So it needs no writing down, and cannot go back.
-//! - All that lives outside the store is in [`Mvcc`]: four numbers, and a bounded memory of lists that are
-//!   being read. Nothing grows with the keys.
+//! - The REV tree has a record for every change that a valid read or watch can see. The KEY tree has an entry for
+//!   exactly the same changes.
+//! - The current revision is the greatest one in REV, because compaction never removes the last change. So it need not
+//!   be stored separately, and cannot decrease.
+//! - The only state outside the store is in [`Mvcc`]: a few numbers, and a bounded cache for paginated lists. Nothing
+//!   grows with the number of keys.
 //!
-//! Requests are taken as validated (not empty, known enums, no two puts of one key). This layer
-//! survives those that are not; what it then answers is not promised. It knows neither Raft nor
-//! permissions nor the life of leases, and of the store it knows keys and values, not pages.
+//! Requests must already be validated (no empty key, known enum values, no duplicate puts). An invalid request does no
+//! harm, but its response is unspecified. This layer knows nothing of Raft, permissions or lease lifetimes, and sees
+//! the store as keys and values, not pages.
 
 mod answer;
 pub(crate) mod bump;
@@ -73,40 +73,40 @@ pub use write::Reply;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::store::{Loan, Store, View};
 
-/// The bounds of the history. Everything else is in the store, which the caller owns: it opens,
-/// commits and pins, and hands the store or a view of it to each call.
+/// In-memory MVCC state, mainly the current and the compact revision. All data is in the store. The caller owns the
+/// store, commits it, and passes it or a view of it to each call.
 #[derive(Debug)]
 pub struct Mvcc {
     current: i64,
     compact: i64,
     removed: i64,
     compact_cursor: Revision,
-    /// The revision up to which watchers have been offered all changes. A compaction removes nothing before they have
-    /// been offered what it removes.
+    /// All changes up to this revision have been offered to the synced watchers. Compaction removes nothing until this
+    /// reaches the compact revision.
     pub offered: i64,
     pages: pages::PageCounts,
     pub counts: Counts,
     put_sum: u64,
-    /// Whether new records may be cut into pieces, which the first release cannot read.
+    /// Whether new records may be split into chunks. The first release cannot read chunked records.
     pub may_cut: bool,
-    /// Bytes of a write's answer that are made when the write is applied. The rest is made later.
+    /// Maximum bytes of a write's response that are encoded when the write is applied. The rest is encoded later.
     at_once_bytes: usize,
 }
 
-/// What was done since the start, for metrics.
+/// Operation counters since startup, for metrics.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counts {
     pub puts: u64,
     pub put_bytes: u64,
     pub deletes: u64,
-    /// Versions of keys that were made by puts and deletions.
+    /// Number of key versions created by puts and deletes.
     pub changes: u64,
-    /// Changes that compactions have removed.
+    /// Number of changes that compactions have removed.
     pub compacted: u64,
 }
 
 impl Mvcc {
-    /// Takes up what the store holds: the greatest revision in it, and how far it is compacted.
+    /// Loads the current revision and the compaction state from the store.
     pub fn open(store: &Store) -> Result<Mvcc, MvccError> {
         let (revisions, compact_cursor) = compact::load(store)?;
         let mut cursor = store.view().cursor(keys::REV);
@@ -131,7 +131,7 @@ impl Mvcc {
         })
     }
 
-    /// The sum of a hash of each put since the start: its key, its metadata and the length of its value.
+    /// Sum of the hashes of all puts since startup. Each hash covers the key, its metadata and the value's length.
     pub(crate) fn put_sum(&self) -> u64 {
         self.put_sum
     }
@@ -141,7 +141,7 @@ impl Mvcc {
         self.current
     }
 
-    /// The revision below which nothing can be read; -1 if nothing was ever compacted.
+    /// The compact revision, below which reads fail; -1 if there has been no compaction.
     pub fn compact_revision(&self) -> i64 {
         self.compact
     }
@@ -155,22 +155,22 @@ impl Mvcc {
         Revisions { current: self.current, compact: self.compact, removed: self.removed }
     }
 
-    /// Reads what `view` shows, which must be the state that this `Mvcc` is in.
+    /// A reader for `view`, which must show the same state as this `Mvcc`.
     pub fn reader<'a>(&'a self, view: View<'a>) -> Reader<'a> {
         self.reader_at(view, self.revisions())
     }
 
-    /// Reads a pinned state, with the [`Revisions`] that it had.
+    /// A reader for a read view. `revisions` must be the values from when the view was taken.
     pub fn reader_at<'a>(&'a self, view: View<'a>, revisions: Revisions) -> Reader<'a> {
         Reader { pages: Some(&self.pages), ..Reader::new(view, revisions) }
     }
 
-    /// The same for another thread.
+    /// Like [`Mvcc::reader_at`], but for use on another thread, through a read guard.
     pub fn lend(&self, loan: Loan, revisions: Revisions) -> Lent {
         Lent { loan, revisions, pages: self.pages.clone() }
     }
 
-    /// Answers a range from `view`; see [`Reader::range`].
+    /// Executes a range request on `view`; see [`Reader::range`].
     pub fn range(
         &self,
         view: View<'_>,
@@ -180,7 +180,7 @@ impl Mvcc {
         self.reader(view).range(request, out)
     }
 
-    /// Answers a range from `view` if it is not large; see [`Reader::range_up_to`].
+    /// Executes a range request on `view`, unless the response is large; see [`Reader::range_up_to`].
     pub fn range_up_to(
         &self,
         view: View<'_>,

@@ -1,12 +1,12 @@
-//! How many keys are left of lists that clients read in pages.
+//! Caches the number of remaining keys for paginated range requests.
 //!
-//! A page behind the first is asked for at the revision of the first, from the key behind the last one that
-//! came. Its answer says how many keys there are from there on, and to find that takes a walk over all of
-//! them, or over all changes since. But it is what the page before has said, less the keys that it had: the
-//! state at a revision does not change. So that is kept, for the last pages that were answered. What nobody waits
-//! for any more goes first: a list that goes on does not come back to it.
+//! A client requests each later page at the first page's revision, starting after the last key it received. The
+//! response's `count` is the number of keys from there on. Computing it takes a scan of all those keys, or of all
+//! changes since that revision. But a revision never changes, so the count equals the previous page's count minus the
+//! keys on that page. This cache keeps that number for recent pages. Entries that were already used are evicted first,
+//! because a list never returns to them.
 //!
-//! Invariant: what is kept is exact for as long as its revision can be read, which whoever asks has checked.
+//! Invariant: a cached count is exact as long as its revision is readable, which the caller has checked.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -14,24 +14,25 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::keys::{End, Interval};
 
-/// Lists that are being read. Chosen: a page of each request that ten busy connections have in flight.
+/// Maximum number of cached counts: one for each request that ten busy connections can have in flight.
 const REMEMBERED_MAX: usize = 512;
-/// Intervals with longer bounds are not kept: all together take a megabyte.
+/// Ranges whose start and end keys are longer than this are not cached, so the whole cache takes about a megabyte.
 const BOUNDS_BYTES_MAX: usize = 2_048;
 
-/// Clones share the counts: the pages of one list may be made on different threads.
+/// The cache of remaining key counts. Clones share it, because the pages of one list may be served on different
+/// threads.
 #[derive(Clone, Debug, Default)]
 pub struct PageCounts(Arc<Mutex<VecDeque<Rest>>>);
 
-/// What is left behind a page.
+/// The key range that remains after a page, and its number of keys.
 #[derive(Debug)]
 struct Rest {
     revision: i64,
     keys: u64,
-    /// Lists that have not asked for the page behind it yet.
+    /// Number of lists that have yet to request this remainder.
     lists: Cell<u32>,
     start: Box<[u8]>,
-    /// None if the end is open.
+    /// `None` if the range has no upper bound.
     end: Option<Box<[u8]>>,
 }
 
@@ -51,7 +52,7 @@ impl PageCounts {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The number of keys in `interval` at `revision`, if a page has ended before it.
+    /// The cached number of keys in `interval` at `revision`, if an earlier page ended just before that range.
     pub(super) fn find(&self, interval: Interval<'_>, revision: i64) -> Option<u64> {
         let kept = self.kept();
         let rest = kept.iter().find(|rest| rest.is(interval, revision))?;
@@ -59,7 +60,7 @@ impl PageCounts {
         Some(rest.keys)
     }
 
-    /// A page at `revision` has ended, and so many keys are left in `interval`, which begins behind it.
+    /// Records that `keys` keys remain in `interval`, the range after a page that was read at `revision`.
     pub(super) fn note(&self, interval: Interval<'_>, revision: i64, keys: u64) {
         let Interval { start, end } = interval;
         let end_bytes = if let End::Before(end) = end { end.len() } else { 0 };
@@ -92,7 +93,7 @@ mod tests {
     #[test]
     fn lists_that_go_on_are_remembered_however_many_pages_others_have_had() {
         let counts = PageCounts::default();
-        // Half as many lists as are kept: one of them is read now and then, and the others all the time.
+        // Use half as many lists as the cache holds. One advances rarely, and the others constantly.
         let lists = REMEMBERED_MAX as i64 / 2;
         for page in 0..1_000_u64 {
             for list in 1..=lists {

@@ -1,7 +1,7 @@
-//! Records that would waste much of their pages are cut into pieces, which fill the leaves of PIECES completely.
+//! Splits records that would waste much of a page into chunks, which fill the leaves of the PIECES tree completely.
 //!
-//! REV keeps such a record up to the end of its key, so a walk that needs no values reads no pieces. Where the cuts are
-//! is a local matter: hashes, backups and other members see whole records.
+//! The REV tree keeps such a record up to the end of its key, so a scan that needs no values reads no chunks. Chunking
+//! is local to a member: hashes, backups and other members see whole records.
 
 use std::borrow::Cow;
 
@@ -12,12 +12,13 @@ use super::revision::{REVISION_LEN, Revision};
 use super::wire::{put_varint, tag_bytes, take_bytes};
 use crate::store::{self, Store, Tree, View};
 
-/// The lengths of records that may be cut. Shorter ones gain too little, and longer ones waste little.
+/// Length range of the records that may be split into chunks. Shorter ones gain too little, and longer ones waste
+/// little.
 const CUT_BYTES_MIN: usize = 1_600;
 pub(super) const CUT_BYTES_MAX: usize = u16::MAX as usize;
-/// A record is cut if it would waste more than this part of its length.
+/// A record is split if storing it whole would waste more than 1/`WASTE_SHARE` of its length.
 const WASTE_SHARE: usize = 7;
-/// A leaf with less room counts as full.
+/// Minimum size of a first chunk. A leaf with less free space counts as full.
 const PIECE_BYTES_MIN: usize = 64;
 const PIECE_KEY_LEN: usize = REVISION_LEN + 1;
 
@@ -32,7 +33,7 @@ fn is_wasteful(len: usize) -> bool {
         && store::space_for(REVISION_LEN, len) > len + len / WASTE_SHARE
 }
 
-/// Writes the record of the newest change.
+/// Writes the record of the newest change, split into chunks if that is allowed and saves space.
 pub(super) fn write(
     store: &mut Store,
     revision: Revision,
@@ -53,14 +54,14 @@ fn write_cut(store: &mut Store, revision: Revision, whole: &[u8]) -> Result<(), 
         let mut rest = record.head.get(1..)?;
         take_bytes(&mut rest).map(|_| rest)
     });
-    // Cutting does not help if the key is what makes the record long.
+    // Splitting does not help if the key makes up most of the record.
     let Some(mut bytes) = behind_key.filter(|rest| rest.len() > whole.len() / 2) else {
         return Ok(store.put(REV, &revision.to_bytes(), whole, false)?);
     };
     let mut rest = Rest { len: bytes.len() as u16, pieces: 0 };
     while !bytes.is_empty() {
         let key = piece_key(revision, rest.pieces);
-        // Only the first and the last piece may be short: that limits their number, wherever in the tree they go.
+        // Only the first and last chunk may be short. That bounds the number of chunks, wherever in the tree they go.
         let least = if rest.pieces == 0 { PIECE_BYTES_MIN } else { CUT_BYTES_MAX / 128 };
         let room = store.view().room_at_end(PIECES, &key, least)?;
         let (piece, behind) = bytes.split_at(room.min(bytes.len()));
@@ -72,7 +73,7 @@ fn write_cut(store: &mut Store, revision: Revision, whole: &[u8]) -> Result<(), 
     Ok(store.put_with(REV, &revision.to_bytes(), len, false, |place| rest.encode(head, place))?)
 }
 
-/// Removes a record. False if it was not there.
+/// Removes a record and its chunks. Returns false if it did not exist.
 pub(super) fn remove(store: &mut Store, revision: Revision) -> Result<bool, MvccError> {
     if store.view().entries(PIECES) > 0 {
         let record = store.view().get(REV, &revision.to_bytes())?.and_then(Record::decode);
@@ -83,10 +84,10 @@ pub(super) fn remove(store: &mut Store, revision: Revision) -> Result<bool, Mvcc
     Ok(store.delete(REV, &revision.to_bytes())?)
 }
 
-/// The encoded `mvccpb.KeyValue` of a change. Its pieces are read only when they are needed.
+/// The encoded `mvccpb.KeyValue` of a change. If it is chunked, the chunks are read on demand.
 #[derive(Clone, Copy)]
 pub struct Stored<'a> {
-    /// All of it, or the key if it is cut.
+    /// The whole message, or only its key field if it is chunked.
     pub(super) head: &'a [u8],
     rest: Option<Rest>,
     view: View<'a>,
@@ -99,7 +100,7 @@ impl<'a> Stored<'a> {
         Stored { head: record.head, rest: record.rest, view, revision, reads_ahead: false }
     }
 
-    /// Announces that the following changes will be read, too.
+    /// Enables read-ahead, for callers that will also read the following changes.
     pub(super) fn in_order(self) -> Stored<'a> {
         Stored { reads_ahead: true, ..self }
     }
@@ -112,7 +113,7 @@ impl<'a> Stored<'a> {
         key_of(self.head).ok_or_else(malformed)
     }
 
-    /// Shows all its bytes, in one or more slices.
+    /// Passes the encoded message to `visit`, in one or more parts.
     #[inline]
     pub(super) fn visit(&self, mut visit: impl FnMut(&[u8])) -> Result<(), MvccError> {
         visit(self.head);
@@ -126,7 +127,7 @@ impl<'a> Stored<'a> {
                 true => self.view.get_in_order(PIECES, &key),
                 false => self.view.get(PIECES, &key),
             };
-            // It goes on after an error, so that a trial finds all missing pages at once.
+            // Continue after an error, so that a residency probe finds all missing pages at once.
             result = result.and(piece.map(Option::unwrap_or_default).map(|piece| {
                 len += piece.len();
                 visit(piece);
@@ -140,7 +141,7 @@ impl<'a> Stored<'a> {
         }
     }
 
-    /// Appends it as message field `field`.
+    /// Appends the message to `out` as protobuf field `field`.
     #[inline]
     pub(super) fn put(&self, out: &mut Vec<u8>, field: u8) -> Result<(), MvccError> {
         out.push(tag_bytes(field));
@@ -171,7 +172,7 @@ fn malformed() -> MvccError {
     MvccError::damaged("a stored message is malformed")
 }
 
-/// The number and the bytes of a tree's entries, as they would be if no record were cut.
+/// The number of entries and bytes that a tree would have if no record were chunked.
 pub fn uncut_size(view: View<'_>, tree: Tree) -> (u64, u64) {
     let bookkeeping =
         view.entries(PIECES) * PIECE_KEY_LEN as u64 + view.weight(PIECES) * REST_BYTES as u64;
@@ -184,7 +185,7 @@ pub fn uncut_size(view: View<'_>, tree: Tree) -> (u64, u64) {
     }
 }
 
-/// The value of an entry of any tree, as it would be if no record were cut.
+/// The value of an entry of any tree. A chunked record is reassembled.
 pub fn uncut<'a>(
     view: View<'a>,
     tree: Tree,
@@ -203,7 +204,8 @@ pub fn uncut<'a>(
     Ok(value.into())
 }
 
-/// Puts an entry that [`uncut`] gave, if it is a record that should be cut. False: the caller has to put it.
+/// Stores an entry from [`uncut`] in chunks, if it is a record that should be chunked. Otherwise returns false, and the
+/// caller must put the entry itself.
 pub fn put_cut(store: &mut Store, tree: Tree, key: &[u8], value: &[u8]) -> Result<bool, MvccError> {
     let revision = Revision::from_bytes(key).filter(|_| tree == REV && is_wasteful(value.len()));
     revision.map_or(Ok(false), |revision| write_cut(store, revision, value).map(|()| true))

@@ -1,16 +1,14 @@
-//! Range requests: which keys, in which order, how many, and how they are written.
+//! Range requests: selecting, sorting, limiting and encoding the keys.
 //!
-//! etcd's rules (`server/etcdserver/txn/range.go`, `mvcc/index.go` of 3.7.1), as they show:
+//! etcd's observable rules (`server/etcdserver/txn/range.go`, `mvcc/index.go` of 3.7.1):
 //!
-//! - `count` is the number of keys in the interval at the revision, whatever limit and filters say.
-//! - `more` says that the limit cut something off that would have been answered otherwise.
-//! - A sort order (other than none, and than ascending keys) or any filter by revision makes the
-//!   limit count after filtering and sorting. A sort target without an order sorts ascending, but
-//!   what it sorts is what the limit and one more let through in the order of keys.
-//! - Without values, the index answers, which knows no leases; only if sorted by value they show.
+//! - `count` is the number of keys in the range at the revision, regardless of limit and filters.
+//! - `more` is set if the limit dropped a key that would otherwise have been returned.
+//! - With a sort order (other than none or ascending by key) or any revision filter, the limit applies after filtering
+//!   and sorting. A sort target without an order sorts ascending, but only the first `limit + 1` keys in key order.
+//! - etcd serves `keys_only` from its index, which has no leases. Leases appear only when sorting by value.
 //!
-//! Keys that compare equal keep the order of keys. etcd's sort leaves their order open, and agrees
-//! up to twelve of them.
+//! Keys that compare equal stay in key order. etcd's sort is unstable, but agrees for up to twelve keys.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -31,18 +29,18 @@ pub const KVS: u8 = 2;
 pub const MORE: u8 = 3;
 pub const COUNT: u8 = 4;
 
-/// What a range answers beside its keys.
+/// The result of a range request, apart from the key-value pairs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RangeOutcome {
     pub count: i64,
     pub more: bool,
-    /// The current revision, also where an old one was read.
+    /// The current revision, even if the request read an older one.
     pub revision: i64,
     /// The number of keys that were written.
     pub written: i64,
 }
 
-/// Whether the keys come in their own order, so that a limit can end the walk.
+/// Whether the request wants ascending key order, so that the scan can stop at the limit.
 pub fn is_default_order(request: &RangeRequest) -> bool {
     request.sort_order == SortOrder::None as i32
         || (request.sort_target == SortTarget::Key as i32
@@ -53,16 +51,16 @@ pub fn has_revision_filters(request: &RangeRequest) -> bool {
     Filter::of(request) != Filter::default()
 }
 
-/// How far the count must be right.
+/// Whether the caller needs the exact `count`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Counting {
     Exact,
-    /// Nobody asks: the number of keys that were looked at.
+    /// The exact count is not needed, so return the number of keys scanned.
     Seen,
 }
 
 impl<'a> Reader<'a> {
-    /// Answers `request`: appends the keys to `out`, as the `kvs` of a `RangeResponse`.
+    /// Executes `request`, and appends the key-value pairs to `out` as the `kvs` of a `RangeResponse`.
     pub fn range(
         &self,
         request: &RangeRequest,
@@ -71,22 +69,22 @@ impl<'a> Reader<'a> {
         Ok(self.range_counting(request, Counting::Exact, out)?.0)
     }
 
-    /// Answers `request` if that takes neither more than about `bytes_max` bytes nor a long walk. `None`
-    /// otherwise, with `out` as it was: the answer is then to be made by a [`super::LargeRange`].
+    /// Executes `request` if that needs at most about `bytes_max` bytes and no long scan. Otherwise returns `None` and
+    /// leaves `out` unchanged; the caller must then use a [`super::LargeRange`].
     pub fn range_up_to(
         &self,
         request: &RangeRequest,
         bytes_max: usize,
         out: &mut Vec<u8>,
     ) -> Result<Option<RangeOutcome>, MvccError> {
-        // A single key is answered at once, whatever its size.
+        // A single key is always returned immediately, whatever its size.
         let bytes = if request.range_end.is_empty() { usize::MAX } else { bytes_max };
         let answered = self.range_within(request, Bounds { bytes, keys: KEYS_AT_ONCE_MAX }, out)?;
         Ok(answered.map(|(outcome, _)| outcome))
     }
 
-    /// Answers `request`, and returns also how many keys were looked at. `None`, with `out` unchanged, if that would
-    /// exceed `bounds`.
+    /// Executes `request`, and also returns the number of keys scanned. If that would exceed `bounds`, returns `None`
+    /// and leaves `out` unchanged.
     pub(super) fn range_within(
         &self,
         request: &RangeRequest,
@@ -120,7 +118,7 @@ impl<'a> Reader<'a> {
         Ok(count.map(|count| (self.outcome(count, found.more, found.written), looked_at)))
     }
 
-    /// A page of a list has ended: the list goes on with the key `next`, and so many keys are left of it.
+    /// Caches the count for the next page of a paginated list, which starts at `next` and has `left` keys remaining.
     pub(super) fn note_page(
         &self,
         request: &RangeRequest,
@@ -157,7 +155,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Also tells where in `out` the last key begins.
+    /// Like [`Reader::range`], but also returns the offset in `out` at which the last key-value pair starts.
     pub(super) fn range_counting(
         &self,
         request: &RangeRequest,
@@ -179,8 +177,8 @@ impl<'a> Reader<'a> {
         Ok((self.outcome(count, found.more, found.written), found.last))
     }
 
-    /// Appends all keys of `interval` that exist now, as message fields `field`. False, with `out` unchanged, if that
-    /// would exceed `bounds`.
+    /// Appends all current key-value pairs in `interval` as protobuf field `field`. If that would exceed `bounds`,
+    /// returns false and leaves `out` unchanged.
     pub(super) fn write_all(
         &self,
         interval: Interval<'_>,
@@ -203,7 +201,7 @@ impl<'a> Reader<'a> {
         Ok(true)
     }
 
-    /// One key; neither limit nor order can matter.
+    /// Reads a single key, for which limit and sort order do not matter.
     fn single(&self, query: &Query<'_>, out: &mut Vec<u8>) -> Result<Found, MvccError> {
         let mut key = KeyBuf::of(query.interval.start);
         let Some(version) = self.visible(&mut key, query.revision)? else {
@@ -241,7 +239,7 @@ impl<'a> Reader<'a> {
             }
             gather.add(query, &entry, out)?;
             if written == PAGE_SAMPLE_KEYS && query.limit <= KEYS_AT_ONCE_MAX {
-                // A page of a list is mostly full. A growing buffer would be copied several times.
+                // A page of a list is usually full, so reserve its size now instead of growing the buffer repeatedly.
                 let expected = query.written_len(&entry).saturating_mul(query.limit as usize);
                 out.reserve(expected.min(BYTES_AT_ONCE_MAX));
             }
@@ -259,7 +257,7 @@ impl<'a> Reader<'a> {
     }
 
     fn sorted(&self, query: &Query<'_>, sort: Sort, out: &mut Vec<u8>) -> Result<Found, MvccError> {
-        // etcd limits what it fetches before it sorts, if only a target was given.
+        // With a sort target but no order, etcd applies the limit before it sorts.
         let fetch_max = if sort.implied && query.filter == Filter::default() {
             query.limit.saturating_add(1)
         } else {
@@ -301,47 +299,47 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// The key of a key-value pair that was written as a field of a message.
+/// Extracts the key from a `KeyValue` that is encoded as a protobuf field.
 fn written_key(mut field: &[u8]) -> Option<&[u8]> {
     field.split_off_first()?;
     key_of(take_bytes(&mut field)?)
 }
 
-/// A range request, made ready.
+/// A range request with its revision resolved and its options decoded.
 pub(super) struct Query<'r> {
     pub interval: Interval<'r>,
     pub revision: i64,
-    /// The greatest number of keys to answer.
+    /// Maximum number of keys to return.
     pub limit: u64,
     pub filter: Filter,
     pub values: Values,
-    /// Number of the answer's field that holds the keys.
+    /// Protobuf field number under which the key-value pairs are written.
     pub field: u8,
     pub bounds: Bounds,
 }
 
-/// Beyond these an answer is given up and nothing is written.
+/// The budget of a single-step read. A read that exceeds it is abandoned, and writes nothing.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Bounds {
     pub bytes: usize,
-    /// Keys looked at.
+    /// Maximum number of keys to scan.
     pub keys: u64,
 }
 
 pub(super) const UNBOUNDED: Bounds = Bounds { bytes: usize::MAX, keys: u64::MAX };
 
 impl Bounds {
-    /// Bytes of values that may be sorted at once. To compare more takes longer than to look at the keys.
+    /// Maximum bytes of values to sort in one step. Comparing more would take longer than scanning the keys.
     fn compared_bytes(self) -> u64 {
         if self.keys == u64::MAX { u64::MAX } else { COMPARED_AT_ONCE_MAX_BYTES }
     }
 }
 
-/// Keys that one call looks at, where it can be asked for the rest later: some milliseconds.
+/// Maximum number of keys that one step of a resumable read scans. That takes a few milliseconds.
 pub(super) const KEYS_AT_ONCE_MAX: u64 = 10_000;
-/// After so many keys, the size of a page is estimated.
+/// After this many keys, the size of the whole page is estimated and reserved.
 const PAGE_SAMPLE_KEYS: u64 = 32;
-/// Bytes of values that one call compares with each other.
+/// Maximum bytes of values that one step of a sort by value compares.
 pub(super) const COMPARED_AT_ONCE_MAX_BYTES: u64 = 4 << 20;
 
 impl<'r> Query<'r> {
@@ -362,7 +360,7 @@ impl<'r> Query<'r> {
         }
     }
 
-    /// Appends a key.
+    /// Appends one key-value pair to `out`.
     pub fn write(
         &self,
         messages: &Messages<'_>,
@@ -386,7 +384,7 @@ impl<'r> Query<'r> {
         Ok(())
     }
 
-    /// The length of what [`Query::write`] appends for a key.
+    /// Number of bytes that [`Query::write`] appends for this entry.
     pub fn written_len(&self, entry: &Entry<'_>) -> usize {
         let (value_len, lease) = match self.values {
             Values::Whole => (entry.meta.value_len, entry.meta.lease),
@@ -402,7 +400,7 @@ pub(super) enum Values {
     None { leases: bool },
 }
 
-/// Bounds of revisions; 0 is no bound.
+/// The request's filters on mod and create revision. 0 means no bound.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Filter {
     min_mod: i64,
@@ -434,9 +432,9 @@ struct Found {
     seen: Seen,
     more: bool,
     written: u64,
-    /// Where the last key begins in what was written.
+    /// Offset in the output at which the last key-value pair starts.
     last: usize,
-    /// It was given up because of its bounds.
+    /// The read was abandoned because it exceeded its budget.
     cut: bool,
 }
 
@@ -450,7 +448,7 @@ impl Found {
     }
 }
 
-/// The number of keys that a walk met before filtering.
+/// Number of keys that a scan found, before filtering.
 enum Seen {
     All(u64),
     AtLeast(u64),
@@ -460,12 +458,12 @@ enum Seen {
 pub(super) struct Sort {
     pub target: SortTarget,
     pub descending: bool,
-    /// Only a target was given.
+    /// The request gave a sort target but no sort order.
     pub implied: bool,
 }
 
 impl Sort {
-    /// `None` if the order of keys is what is wanted.
+    /// The request's sort, or `None` for ascending key order.
     pub fn of(request: &RangeRequest) -> Option<Sort> {
         let target = SortTarget::try_from(request.sort_target).ok()?;
         let order = SortOrder::try_from(request.sort_order).ok()?;
@@ -495,9 +493,9 @@ impl Sort {
     }
 }
 
-/// A key that waits to be sorted.
+/// A key-value pair to be sorted.
 struct Row<'a> {
-    /// Without the value.
+    /// The key and its metadata, without the value.
     message: KeyValue<'a>,
     /// Empty unless the sort is by value.
     value: Cow<'a, [u8]>,

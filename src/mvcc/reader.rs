@@ -1,8 +1,7 @@
-//! Reading at one state of the store: the revisions that can be asked for, single versions, and
-//! the walk over the keys that exist in an interval at a revision.
+//! Reads one version of the store: revision checks, single key lookups, and scans of a key range at a revision.
 //!
-//! A reader is a few words and a view. It neither locks nor remembers anything: all that a resumable
-//! read keeps between its slices are a key and a revision.
+//! A reader is only a view and a few numbers. It takes no locks and keeps no state. A resumable read keeps just a key
+//! and a revision between its steps.
 
 use super::changes::Change;
 use super::error::MvccError;
@@ -15,33 +14,33 @@ use super::record::{KeyMeta, Record};
 use super::revision::Revision;
 use crate::store::{Cursor, Loan, Lookup, Opening, View};
 
-/// How many versions of a key a walk steps over one by one before it searches for the end of
-/// them: a step is cheaper than a search, and most keys have few versions.
+/// Number of a key's versions that a scan steps over before it seeks past them. A step is cheaper than a seek, and most
+/// keys have few versions.
 const STEPS_MAX: u32 = 2;
 
-/// The bounds of the history at some state of the store.
+/// The current and compact revisions of one version of the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Revisions {
     /// The newest revision; 1 in an empty store.
     pub current: i64,
-    /// Revisions below this one cannot be read any more; -1 if nothing was ever compacted.
+    /// The compact revision, below which reads fail; -1 if there has been no compaction.
     pub compact: i64,
-    /// What compactions up to this revision made superfluous has also been removed.
+    /// The revision of the last compaction that has finished removing history.
     pub removed: i64,
 }
 
-/// The store as of `revisions`, which must be those of `view`'s state.
+/// Reads keys and history from a view of the store. `revisions` must match that view.
 #[derive(Clone, Copy)]
 pub struct Reader<'a> {
     pub(super) view: View<'a>,
     pub(super) revisions: Revisions,
-    /// Where the counts of pages are kept, if the state is a committed one.
+    /// The cache of remaining key counts for paginated lists. Only set for a committed state.
     pub(super) pages: Option<&'a PageCounts>,
-    /// The newest change that the reader sees. `None` for the newest one of the view.
+    /// The newest change that this reader sees. `None` means all changes in the view.
     pub(super) until: Option<Revision>,
 }
 
-/// A state that another thread can read.
+/// A read guard with its revisions, from which another thread creates a [`Reader`].
 pub struct Lent {
     pub loan: Loan,
     pub(super) revisions: Revisions,
@@ -54,15 +53,15 @@ impl Lent {
     }
 }
 
-/// A point in the history between two changes, which may belong to the same transaction.
+/// A point in the history between two changes, possibly in the middle of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Moment {
-    /// The newest revision at that point.
+    /// The current revision at that point.
     pub current: i64,
     pub last_change: Revision,
 }
 
-/// One version of a key, as the KEY tree has it.
+/// One version of a key, as stored in the KEY tree.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Version {
     pub revision: Revision,
@@ -74,13 +73,13 @@ impl<'a> Reader<'a> {
         Reader { view, revisions, pages: None, until: None }
     }
 
-    /// A reader of the state at an earlier moment. The history that it needs must not have been removed since.
+    /// A reader that sees the state at an earlier `moment`. Compaction must not have removed that history.
     pub(super) fn at(self, moment: Moment) -> Reader<'a> {
         let revisions = Revisions { current: moment.current, ..self.revisions };
         Reader { revisions, pages: None, until: Some(moment.last_change), ..self }
     }
 
-    /// The newest change that a read at `revision` sees. `None` for the newest one of the view.
+    /// The newest change that a read at `revision` sees. `None` means all changes in the view.
     pub(super) fn newest_at(&self, revision: i64) -> Option<Revision> {
         if revision < self.revisions.current {
             return Some(Revision::new(revision, u32::MAX));
@@ -96,7 +95,7 @@ impl<'a> Reader<'a> {
         self.revisions
     }
 
-    /// The revision to read at when `revision` was asked for: 0 and below mean the current one.
+    /// Validates a requested revision, and maps 0 or less to the current one.
     pub fn resolve(&self, revision: i64) -> Result<i64, MvccError> {
         if revision > self.revisions.current {
             return Err(MvccError::FutureRevision);
@@ -108,34 +107,34 @@ impl<'a> Reader<'a> {
         Ok(revision)
     }
 
-    /// The record of the change `revision`; `None` if there is none, or none any more.
+    /// The REV record at `revision`, or `None` if it never existed or was compacted.
     pub(super) fn record(&self, revision: Revision) -> Result<Option<Record<'a>>, MvccError> {
         self.view.get(REV, &revision.to_bytes())?.map(decode_record).transpose()
     }
 
-    /// The stored message of a version that the KEY tree names.
+    /// The encoded `KeyValue` of a version that was found in the KEY tree.
     pub(super) fn stored(&self, revision: Revision) -> Result<Stored<'a>, MvccError> {
         self.messages().stored(revision)
     }
 
-    /// For the stored messages of many versions.
+    /// Returns a handle for looking up the encoded `KeyValue`s of many versions.
     pub(super) fn messages(&self) -> Messages<'a> {
         Messages(self.view.lookup(REV))
     }
 
-    /// The same for a long walk: the store reads ahead from the disk.
+    /// Like `messages`, with disk read-ahead for long scans.
     pub(super) fn messages_ahead(&self) -> Messages<'a> {
         Messages(self.view.lookup(REV).read_ahead())
     }
 
-    /// The newest version of a key, be it a deletion.
+    /// The newest version of a key, which may be a tombstone.
     pub(super) fn newest(&self, key: &KeyBuf) -> Result<Option<Version>, MvccError> {
         let mut cursor = self.view.cursor(KEY);
         let found = cursor.seek(key.prefix())?;
         version_under(&cursor, found, key)
     }
 
-    /// The version of a key that is visible at `revision`, if the key exists there.
+    /// The version of a key that is visible at `revision`, or `None` if the key does not exist at that revision.
     pub(super) fn visible(
         &self,
         key: &mut KeyBuf,
@@ -149,12 +148,12 @@ impl<'a> Reader<'a> {
         Ok(version_under(&cursor, found, key)?.filter(|version| !version.meta.tombstone))
     }
 
-    /// Walks the keys that exist in `interval` at `revision`, which must be readable.
+    /// Scans the keys that exist in `interval` at `revision`, which must be readable.
     pub(super) fn scan(&self, interval: Interval<'_>, revision: i64) -> Scan<'a> {
         Scan::new(self.view, interval, self.newest_at(revision))
     }
 
-    /// The same for a long walk: the store reads ahead from the disk.
+    /// Like `scan`, with disk read-ahead for long scans.
     pub(super) fn scan_ahead(&self, interval: Interval<'_>, revision: i64) -> Scan<'a> {
         let mut scan = self.scan(interval, revision);
         scan.cursor.read_ahead();
@@ -171,16 +170,16 @@ fn decode_record(bytes: &[u8]) -> Result<Record<'_>, MvccError> {
     Record::decode(bytes).ok_or_else(|| MvccError::damaged("a record of a change is malformed"))
 }
 
-/// Stored messages by their revisions: those that were written one after the other are found quickly.
+/// Looks up encoded `KeyValue` messages by revision. It is fastest for consecutive revisions.
 pub(super) struct Messages<'a>(Lookup<'a>);
 
 impl<'a> Messages<'a> {
-    /// The stored message of a version that the KEY tree names.
+    /// The encoded `KeyValue` of a version that was found in the KEY tree.
     pub fn stored(&self, revision: Revision) -> Result<Stored<'a>, MvccError> {
         self.decode(revision, self.0.get(&revision.to_bytes())?)
     }
 
-    /// The same for versions that lie far apart, each given with the length that is expected.
+    /// Batched form of `stored` for scattered versions, each given with its expected length.
     pub fn together(
         &self,
         versions: &[(Revision, usize)],
@@ -203,14 +202,14 @@ impl<'a> Messages<'a> {
         }
     }
 
-    /// A change, if it is still there.
+    /// The change at `revision`, or `None` if it was compacted.
     pub fn change(&self, revision: Revision) -> Result<Option<Change<'a>>, MvccError> {
         let Some(bytes) = self.0.get(&revision.to_bytes())? else { return Ok(None) };
         Change::of(self.0.view(), revision, decode_record(bytes)?).map(Some)
     }
 }
 
-/// The version that `cursor` stands on, if it is one of `key`.
+/// The version at the cursor, if it belongs to `key`.
 fn version_under(
     cursor: &Cursor<'_>,
     found: bool,
@@ -223,7 +222,7 @@ fn version_under(
     Ok(Some(Version { revision: entry.revision, meta: entry.meta }))
 }
 
-/// The newest version of `key`, of which the next one is to be put into `opening`.
+/// The newest existing version of `key`, which directly follows the insertion point of its next version.
 pub(super) fn version_behind(
     opening: &Opening<'_, '_>,
     key: &KeyBuf,
@@ -246,7 +245,7 @@ fn malformed_entry() -> MvccError {
     MvccError::damaged("an entry of the key tree is malformed")
 }
 
-/// A version of a key where a walk stands.
+/// The key version at a scan's current position.
 pub(super) struct Entry<'c> {
     /// The escaped and terminated user key.
     pub prefix: &'c [u8],
@@ -264,15 +263,15 @@ fn split_key<'c>(cursor: &'c Cursor<'_>) -> Result<(&'c [u8], Revision), MvccErr
     split(cursor.key()).ok_or_else(malformed_key)
 }
 
-/// A walk over the keys that exist in an interval, in ascending order, each at its visible version.
+/// Scans the keys of a range in ascending order, and yields the visible version of each.
 pub(super) struct Scan<'a> {
     cursor: Cursor<'a>,
-    /// The newest change that is seen, if it is not that of the view.
+    /// The newest visible change. `None` means all changes in the view.
     at: Option<Revision>,
     start: KeyBuf,
     end: Option<KeyBuf>,
     started: bool,
-    /// The key whose versions are being stepped over.
+    /// The key whose versions are being skipped.
     group: KeyBuf,
 }
 
@@ -299,8 +298,8 @@ impl<'a> Scan<'a> {
         self.end.as_ref().is_none_or(|end| self.cursor.key() < end.prefix())
     }
 
-    /// At the current revision exactly the entries with weight exist: neither older versions nor
-    /// deletions are touched.
+    /// At the current revision, the live keys are exactly the weighted entries. So this skips old versions and
+    /// tombstones without reading them.
     fn next_current(&mut self) -> Result<bool, MvccError> {
         let found = if self.started {
             self.cursor.next_weighted()?
@@ -340,7 +339,7 @@ impl<'a> Scan<'a> {
         Ok(false)
     }
 
-    /// Moves past all versions of the key that the cursor stands on.
+    /// Moves past all versions of the cursor's current key.
     fn leave_key(&mut self) -> Result<bool, MvccError> {
         let (prefix, _) = split_key(&self.cursor)?;
         self.group.set_prefix(prefix);
@@ -356,11 +355,11 @@ impl<'a> Scan<'a> {
     }
 }
 
-/// The keys attached to a lease.
+/// An iterator over the keys attached to a lease.
 pub struct LeaseKeys<'a> {
     cursor: Cursor<'a>,
     lease: i64,
-    /// Where the next step goes, if not to the entry behind.
+    /// The key that the next call seeks to. `None` means it advances by one entry.
     from: Option<LeaseKey>,
 }
 
@@ -375,7 +374,7 @@ impl LeaseKeys<'_> {
         Ok(if found { key_of_lease(self.cursor.key(), self.lease) } else { None })
     }
 
-    /// Goes on from `user_key`, be it attached to the lease or not.
+    /// Makes the iteration resume at or after `user_key`, which need not be attached to the lease.
     pub fn go_to(&mut self, user_key: &[u8]) {
         self.from = Some(lease_key(self.lease, user_key));
     }

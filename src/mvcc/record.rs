@@ -1,4 +1,4 @@
-//! The records of the KEY and REV trees, byte by byte.
+//! The byte layout of the values in the KEY and REV trees.
 //!
 //! ```text
 //! KEY value   flags (1)                                  a deletion ends here
@@ -10,10 +10,10 @@
 //! flags       1 deletion; 2 the put begins a life of the key; 4 the message continues in PIECES
 //! ```
 //!
-//! The message has etcd's bytes exactly: fields in ascending order, zeros left out, and of a
-//! deletion only the key. Replies, events and hashes copy it as it is.
+//! The message is byte for byte what etcd stores: fields in ascending order, zero values omitted, and only the key for
+//! a delete. Responses, events and hashes copy it unchanged.
 //!
-//! The change before may have been compacted since; its record is then gone, or on its way.
+//! The previous change may have been compacted. Its record is then gone, or about to be removed.
 
 use super::revision::Revision;
 use super::wire::{
@@ -33,7 +33,7 @@ const VERSION: u8 = 4;
 const VALUE: u8 = 5;
 const LEASE: u8 = 6;
 
-/// What the KEY tree says of one version of a key, beside its revision.
+/// The metadata that the KEY tree stores for one version of a key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyMeta {
     pub tombstone: bool,
@@ -43,7 +43,7 @@ pub struct KeyMeta {
     pub value_len: u64,
 }
 
-/// Flags and four varints of up to ten bytes.
+/// Maximum encoded size: the flags byte and four varints of up to ten bytes each.
 const KEY_META_MAX: usize = 41;
 
 impl KeyMeta {
@@ -84,20 +84,20 @@ impl KeyMeta {
     }
 }
 
-/// One change as the REV tree keeps it, beside its revision.
+/// One change, as stored in the REV tree under its revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record<'a> {
     pub tombstone: bool,
     /// The key did not exist before this put.
     pub create: bool,
-    /// The key's change before this one.
+    /// The revision of the key's previous change.
     pub prev: Option<Revision>,
-    /// The encoded `mvccpb.KeyValue`, or its key if there is a `rest`.
+    /// The encoded `mvccpb.KeyValue`, or only its key field if the `rest` is stored in chunks.
     pub head: &'a [u8],
     pub rest: Option<Rest>,
 }
 
-/// The part of a record that is in PIECES.
+/// Length and number of a record's chunks in the PIECES tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rest {
     pub len: u16,
@@ -107,14 +107,15 @@ pub struct Rest {
 pub const REST_BYTES: usize = 3;
 
 impl Rest {
-    /// Writes the record that consists of the beginning of a whole one and this.
+    /// Encodes the REV entry of a chunked record into `place`. `beginning` is the whole record up to the end of its
+    /// key.
     pub fn encode(self, beginning: &[u8], place: &mut [u8]) {
         let [low, high] = self.len.to_le_bytes();
         place[..=REST_BYTES].copy_from_slice(&[beginning[0] | CUT, low, high, self.pieces]);
         place[1 + REST_BYTES..].copy_from_slice(&beginning[1..]);
     }
 
-    /// The opposite of `encode`.
+    /// The inverse of `encode`: returns the record's beginning without the chunk information.
     pub fn strip(self, record: &[u8]) -> Vec<u8> {
         let mut beginning = Vec::with_capacity(record.len() + usize::from(self.len));
         beginning.push(record[0] & !CUT);
@@ -150,7 +151,7 @@ pub fn key_of(kv: &[u8]) -> Option<&[u8]> {
     (tag == tag_bytes(KEY)).then(|| take_bytes(&mut rest))?
 }
 
-/// The value in an encoded `mvccpb.KeyValue`; empty if the field is left out.
+/// The value in an encoded `mvccpb.KeyValue`; empty if the field is omitted.
 pub fn value_of(kv: &[u8]) -> Option<&[u8]> {
     let mut rest = kv;
     while let Some((&tag, after)) = rest.split_first() {
@@ -181,7 +182,7 @@ impl NewRecord<'_> {
         1 + self.prev().into_iter().map(varint_len).sum::<usize>() + self.kv.encoded_len()
     }
 
-    /// Writes to a slice of [`NewRecord::encoded_len`] bytes.
+    /// Encodes the record into a slice of exactly [`NewRecord::encoded_len`] bytes.
     pub fn encode(&self, slice: &mut [u8]) {
         let mut writer = SliceWriter::new(slice);
         writer.byte(match self.kv {
@@ -195,7 +196,7 @@ impl NewRecord<'_> {
     }
 }
 
-/// An `mvccpb.KeyValue` by its fields. Version 0 is a deletion.
+/// A decoded `mvccpb.KeyValue` that borrows its bytes. Version 0 means a tombstone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyValue<'a> {
     pub key: &'a [u8],
@@ -207,7 +208,7 @@ pub struct KeyValue<'a> {
 }
 
 impl<'a> KeyValue<'a> {
-    /// Decodes a message. `None` if it has unknown fields or is cut off.
+    /// Decodes a message. Returns `None` if it is truncated or has unknown fields.
     pub fn decode(mut bytes: &'a [u8]) -> Option<KeyValue<'a>> {
         let mut kv = KeyValue::default();
         while let Some((&tag, rest)) = bytes.split_first() {
@@ -272,8 +273,8 @@ fn int_len(value: i64) -> usize {
     if value == 0 { 0 } else { 1 + varint_len(value as u64) }
 }
 
-/// The length of an `mvccpb.KeyValue` as a message field, from what the KEY tree knows: with a value of
-/// `value_len` bytes and `lease`, either 0 where it is left out.
+/// Encoded length of an `mvccpb.KeyValue` as a protobuf field, computed from the KEY tree alone. Pass 0 for `value_len`
+/// or `lease` if the response omits that field.
 pub fn field_len(
     prefix: &[u8],
     modified: i64,
@@ -287,8 +288,8 @@ pub fn field_len(
     delimited_len(key_len + value_len + ints.into_iter().map(int_len).sum::<usize>())
 }
 
-/// Appends the `mvccpb.KeyValue` of a key without its value, as message field `field`.
-/// `prefix` is the escaped key, `lease` is 0 where etcd leaves it out.
+/// Appends a key's `mvccpb.KeyValue` without its value, as protobuf field `field`. `prefix` is the escaped key. Pass 0
+/// for `lease` where etcd omits it.
 pub fn put_key_only(
     out: &mut Vec<u8>,
     field: u8,
@@ -314,8 +315,8 @@ pub fn put_key_only(
     ints.into_iter().for_each(|(field, value)| super::wire::put_int(out, field, value));
 }
 
-/// Appends the `mvccpb.KeyValue` that an event of a deletion carries, as message field `field`:
-/// the stored message has no revision, the event's has.
+/// Appends the `mvccpb.KeyValue` of a delete event, as protobuf field `field`. It adds `mod_revision`, which the stored
+/// tombstone lacks.
 pub fn put_deleted(out: &mut Vec<u8>, field: u8, kv: &[u8], modified: i64) {
     out.push(tag_bytes(field));
     put_varint(out, deleted_len(kv, modified) as u64);
@@ -323,7 +324,7 @@ pub fn put_deleted(out: &mut Vec<u8>, field: u8, kv: &[u8], modified: i64) {
     super::wire::put_int(out, MOD_REVISION, modified);
 }
 
-/// Length of that message.
+/// Length of the message that [`put_deleted`] writes, without tag and length prefix.
 pub fn deleted_len(kv: &[u8], modified: i64) -> usize {
     kv.len() + int_len(modified)
 }
@@ -452,7 +453,7 @@ mod tests {
             let bytes: Vec<u8> = (0..round % 24)
                 .map(|_| {
                     state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-                    // Mostly what occurs in records.
+                    // Mostly bytes that occur in real records.
                     if state >> 30 == 0 { (state >> 16) as u8 } else { (state >> 16) as u8 & 0x3b }
                 })
                 .collect();

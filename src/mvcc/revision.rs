@@ -1,25 +1,25 @@
-//! Revisions: which transaction changed a key, and as its how manyeth change.
+//! Revisions, which identify a change by its transaction and its position in that transaction.
 
-/// The place of one change in the history: the transaction (`main`), and within it the change
-/// (`sub`), counted from 0. Later changes are greater.
+/// Identifies one change in the history. `main` is the transaction's revision, and `sub` counts its changes from 0.
+/// Later changes compare greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Revision {
     pub main: i64,
     pub sub: u32,
 }
 
-/// Length of a revision in a key of the store: main (8 bytes) and sub (4 bytes).
+/// Encoded length of a revision in a tree key: main (8 bytes) and sub (4 bytes).
 pub const REVISION_LEN: usize = 12;
 
 impl Revision {
-    /// Highest revision that is accepted from a file. It leaves room for all later writes.
+    /// Highest revision that an import accepts. It leaves enough headroom for all later writes.
     pub const IMPORTED_MAX: i64 = i64::MAX / 2;
 
     pub const fn new(main: i64, sub: u32) -> Revision {
         Revision { main, sub }
     }
 
-    /// Big-endian, so that bytes sort as revisions do. Revisions are never negative.
+    /// Encodes the revision big-endian, so that byte order equals revision order. Revisions are never negative.
     pub fn to_bytes(self) -> [u8; REVISION_LEN] {
         let mut bytes = [0; REVISION_LEN];
         bytes[..8].copy_from_slice(&self.main.to_be_bytes());
@@ -34,7 +34,7 @@ impl Revision {
         (main >= 0).then_some(Revision { main, sub })
     }
 
-    /// The complement of [`Revision::to_bytes`]: bytes sort newest first.
+    /// The bitwise complement of [`Revision::to_bytes`], which sorts newest first.
     pub fn to_bytes_newest_first(self) -> [u8; REVISION_LEN] {
         self.to_bytes().map(|byte| !byte)
     }
@@ -54,7 +54,7 @@ impl Revision {
         &out[..if tombstone { 18 } else { 17 }]
     }
 
-    /// Parses a key of that bucket: the revision, and whether the change is a deletion.
+    /// Parses a key of etcd's `key` bucket. Returns the revision, and whether the change is a delete.
     pub fn from_bucket_key(key: &[u8]) -> Option<(Revision, bool)> {
         let (main, rest) = key.split_first_chunk::<8>()?;
         let (sub, mark) = rest.strip_prefix(b"_")?.split_first_chunk::<8>()?;
@@ -70,7 +70,7 @@ impl Revision {
         }
     }
 
-    /// The least revision above this one.
+    /// The smallest revision after this one.
     pub fn next(self) -> Revision {
         match self.sub.checked_add(1) {
             Some(sub) => Revision { main: self.main, sub },

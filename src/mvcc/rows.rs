@@ -1,8 +1,8 @@
-//! The keys of a range that is answered in another order than key order.
+//! Sorts the keys of a large range request that does not use key order.
 //!
-//! This is a merge sort in slices. The keys arrive in key order, some at a time are sorted into a run, and the runs are
-//! merged as far as the answer needs them. A sort by value looks up the values in each slice anew: the state is pinned,
-//! but no reference into it can be kept between two slices.
+//! This is an incremental merge sort. Keys arrive in key order and are sorted in batches into runs, which are merged
+//! only as far as the response needs. A sort by value looks the values up again in each step: the read view is pinned,
+//! but no reference into it can be kept between steps.
 //!
 //! Keys that compare equal stay in key order.
 
@@ -15,23 +15,23 @@ use super::reader::{Entry, Messages, Reader};
 use super::revision::Revision;
 use crate::proto::etcdserverpb::range_request::SortTarget;
 
-/// A run has at most two to this power rows. The place of a row has its index within the run in these low bits, and the
-/// number of the run above them. Less in tests, which have few keys.
+/// A sorted run has at most `2^RUN_BITS` rows. A row's position stores its index within the run in these low bits, and
+/// the run's number above them. Smaller in tests, which have few keys.
 const RUN_BITS: u32 = if cfg!(test) { 2 } else { 11 };
 const RUN_ROWS: usize = 1 << RUN_BITS;
-/// Bytes of a compared value that cost as much as looking at one more key.
+/// Comparing this many value bytes costs as much as scanning one key.
 const BYTES_PER_STEP: u64 = 4 << 10;
 
 /// A key to be sorted.
 #[derive(Clone, Copy, Debug)]
 pub struct Row {
-    /// The number that it is sorted by, negated in descending order. 0 in a sort by value.
+    /// The integer sort key, negated for descending order. 0 when sorting by value.
     rank: i64,
     ordinal: u32,
-    /// The version that is answered.
+    /// The revision of the version to return.
     main: i64,
     sub: u32,
-    /// Length of its entry in the answer.
+    /// Encoded length of its entry in the response.
     pub len: u32,
 }
 
@@ -44,15 +44,15 @@ impl Row {
 #[derive(Clone, Debug)]
 pub struct Rows {
     sort: Sort,
-    /// The limit of the request: no more rows are needed.
+    /// The request's limit, beyond which no rows are needed.
     wanted: usize,
-    /// The rows of the next run, and the bytes of their values if these are compared.
+    /// The unsorted rows of the next run, and the total size of their values when sorting by value.
     open: Vec<Row>,
     open_bytes: u64,
     runs: Vec<Run>,
-    /// The runs that have rows left, as a min-heap by their next rows.
+    /// The runs that have rows left, as a min-heap ordered by each run's next row.
     heap: Vec<u32>,
-    /// The places of the rows that are merged so far, in the order of the answer.
+    /// Positions of the rows merged so far, in response order.
     merged: Vec<u32>,
 }
 
@@ -78,7 +78,7 @@ impl Rows {
         }
     }
 
-    /// Adds the `ordinal`th key of the walk. Returns the cost in steps, without the one step for looking at the key.
+    /// Adds the `ordinal`th key of the scan. Returns the cost in steps, excluding the one step for scanning the key.
     pub fn add(
         &mut self,
         reader: &Reader<'_>,
@@ -147,7 +147,7 @@ impl Rows {
         Ok((row, value(self.sort, messages, &row)?))
     }
 
-    /// Merges about `steps_max` more rows. True once all rows that are needed are merged.
+    /// Merges about `steps_max` more rows. Returns true once all needed rows are merged.
     pub fn merge(&mut self, reader: &Reader<'_>, steps_max: u64) -> Result<bool, MvccError> {
         let messages = reader.messages();
         // The next row of each run. Its value is looked up once per slice.
@@ -155,7 +155,7 @@ impl Rows {
         for run in &self.heap {
             heads[*run as usize] = Some(self.head(&messages, *run)?);
         }
-        // A slice that has looked up many values merges at least as many rows.
+        // Loading the heads cost one lookup per run, so merge at least that many rows.
         let steps_max = steps_max.max(self.heap.len() as u64);
         let mut steps = 0;
         while self.merged.len() < self.wanted && steps < steps_max {
@@ -199,7 +199,7 @@ impl Rows {
         }
     }
 
-    /// The rows that are probably merged next: the first ones of all runs.
+    /// The rows that will probably be merged next: the first few of each run.
     pub fn upcoming(&self) -> impl Iterator<Item = &Row> {
         let depths = 0..=RUN_ROWS / self.runs.len().max(1);
         depths.flat_map(|depth| {
@@ -212,7 +212,7 @@ impl Rows {
         self.merged.len()
     }
 
-    /// The row at index `at` of the answer.
+    /// The row at index `at` of the response.
     pub fn get(&self, at: usize) -> Option<&Row> {
         let place = *self.merged.get(at)? as usize;
         self.runs.get(place >> RUN_BITS)?.rows.get(place & (RUN_ROWS - 1))

@@ -1,9 +1,9 @@
-//! RangeStream: a range in chunks, all at the revision that was current when it began.
+//! RangeStream: returns a range in chunks, all read at the revision that was current when the stream started.
 //!
-//! etcd's rules (`server/etcdserver/v3_server.go` of 3.7.1): the first chunk has up to ten keys; a
-//! chunk far below the wanted size doubles that number for the next, one far above it halves it.
-//! Only the last message has a header, `more` and the count, which also counts what the limit cut
-//! off. Sort orders and filters by revision are refused before (see [`super::range`]).
+//! etcd's rules (`server/etcdserver/v3_server.go` of 3.7.1): the first chunk has up to ten keys. A chunk far below the
+//! target size doubles that number for the next chunk, and one far above halves it. Only the last message has a header,
+//! `more` and the count, which includes the keys beyond the limit. Sort orders and revision filters are rejected
+//! earlier (see [`super::range`]).
 
 use bytes::BytesMut;
 
@@ -20,26 +20,26 @@ use crate::proto::etcdserverpb::RangeRequest;
 /// etcd's `initialStreamChunkLimit`.
 const FIRST_CHUNK_KEYS: i64 = 10;
 
-/// A stream between its messages: a request that begins where the last chunk ended.
+/// The state of a RangeStream between messages: a request that starts where the last chunk ended.
 #[derive(Clone, Debug)]
 pub struct RangeStream {
     request: RangeRequest,
-    /// The number of keys wanted in all.
+    /// The client's limit for the whole stream.
     limit: i64,
     written: i64,
     chunk_size_bytes: usize,
     header_revision: Option<i64>,
-    /// The count of the keys that are not sent, if it takes several calls.
+    /// Counts the keys that are not sent, if that takes several calls.
     counting: Option<LargeRange>,
 }
 
-/// One message of a stream.
+/// The result of [`RangeStream::next_chunk`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Chunk {
     More,
-    /// Not a message: keys are being counted, and the next call continues with that.
+    /// No message yet: keys are still being counted, and the next call continues.
     Counting,
-    /// The last message, with what stands in its header and behind its keys.
+    /// The last message, with its header revision, `more` and `count`.
     Last {
         revision: i64,
         more: bool,
@@ -48,7 +48,7 @@ pub enum Chunk {
 }
 
 impl RangeStream {
-    /// `chunk_size_bytes` is the size that chunks approach; etcd takes its limit of requests.
+    /// `chunk_size_bytes` is the target size of a chunk. etcd uses its maximum request size.
     pub fn new(mut request: RangeRequest, chunk_size_bytes: usize) -> RangeStream {
         let limit = if request.limit == 0 { i64::MAX } else { request.limit };
         request.limit = FIRST_CHUNK_KEYS.min(limit);
@@ -57,7 +57,7 @@ impl RangeStream {
         RangeStream { request, limit, written: 0, chunk_size_bytes, header_revision, counting }
     }
 
-    /// Tries what the next message will read.
+    /// Residency probe: touches the pages that the next chunk will read.
     pub fn try_chunk(&self, reader: Reader<'_>) {
         let mut trial = Trial::of_slice(reader, KEYS_AT_ONCE_MAX, self.chunk_size_bytes);
         match &self.counting {
@@ -66,8 +66,8 @@ impl RangeStream {
         }
     }
 
-    /// Appends the next message's keys to `out`, as the `kvs` of a `RangeResponse`. The store may
-    /// have moved on since the last one; [`MvccError::Compacted`] if it moved too far.
+    /// Appends the next chunk's key-value pairs to `out`, as the `kvs` of a `RangeResponse`. The store may change
+    /// between chunks. Fails with [`MvccError::Compacted`] if the stream's revision has been compacted.
     pub fn next_chunk(
         &mut self,
         reader: &Reader<'_>,
@@ -96,8 +96,8 @@ impl RangeStream {
 }
 
 impl RangeStream {
-    /// Counts the remaining keys, one slice per call, as that may take a walk over all of them. Returns the end of the
-    /// last message once the count is known.
+    /// Counts the remaining keys in bounded steps, because that may need a scan of all of them. Returns `Chunk::Last`
+    /// once the count is known.
     fn count(&mut self, reader: &Reader<'_>, revision: i64) -> Result<Option<Chunk>, MvccError> {
         let at = reader.resolve(self.request.revision)?;
         let rest = match &mut self.counting {
@@ -145,14 +145,14 @@ impl RangeStream {
     }
 }
 
-/// The content of the message field at the front of `bytes`.
+/// The content of the length-delimited protobuf field at the start of `bytes`.
 fn field_of(bytes: &[u8]) -> Option<&[u8]> {
     let mut rest = bytes.get(1..)?;
     take_bytes(&mut rest)
 }
 
-/// The length of the `RangeResponse` that etcd would have made of a chunk, by which it sets the
-/// next one: its keys, `more`, a header with the revision, and the count of what it looked at.
+/// Length of the `RangeResponse` that etcd would build for this chunk, which determines the size of the next one. It
+/// covers the keys, `more`, a header with the revision, and the count of scanned keys.
 fn response_len(outcome: &RangeOutcome, kvs_len: usize) -> usize {
     let int_len = |value: i64| 1 + varint_len(value as u64);
     2 + int_len(outcome.revision) + kvs_len + 2 * usize::from(outcome.more) + int_len(outcome.count)

@@ -1,5 +1,5 @@
-//! Reads what a request will read, without an answer, to find the pages that are not in memory
-//! ([`crate::store::Store::missing`]). Errors are ignored: the request itself meets the real ones.
+//! Residency probes: dry runs of a request's reads, which find the pages that are not in memory
+//! ([`crate::store::Store::missing`]). Errors are ignored, because the real request will report them.
 
 use super::error::MvccError;
 use super::keys::{End, Interval, KeyBuf};
@@ -10,10 +10,10 @@ use crate::proto::etcdserverpb::compare::CompareTarget;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
 
-/// One trial looks at so many keys and bytes of values at most: a page of a Kubernetes list, in about a millisecond.
+/// Maximum keys and value bytes of one probe. This covers a page of a Kubernetes list, and takes about a millisecond.
 const KEYS_MAX: u64 = 1_000;
 const BYTES_MAX: u64 = 4 << 20;
-/// Values that are loaded together for a long walk. Other requests wait behind them for a few milliseconds.
+/// Bytes of values that are loaded together for a long scan. Other requests wait a few milliseconds behind such a load.
 const AHEAD_BYTES: u64 = 512 << 10;
 
 pub struct Trial<'a> {
@@ -29,12 +29,13 @@ impl<'a> Trial<'a> {
         Trial::of_slice(reader, KEYS_MAX, BYTES_MAX as usize)
     }
 
-    /// For one slice of a long walk. If that lacks values, the trial looks further, so that one load serves many slices.
+    /// A probe for one step of a long scan. If values are missing, it probes further ahead, so that one load serves
+    /// many steps.
     pub fn of_slice(reader: Reader<'a>, keys_max: u64, bytes_max: usize) -> Trial<'a> {
         Trial { reader, keys: 0, bytes: 0, keys_max, bytes_max: bytes_max as u64 }
     }
 
-    /// The changes from `from` on.
+    /// Probes the changes from `from` on.
     pub fn history(&mut self, from: Revision) {
         let mut changes = self.reader.changes(from);
         while self.has_budget()
@@ -42,12 +43,12 @@ impl<'a> Trial<'a> {
         {
             self.keys += 1;
             self.bytes += (REVISION_LEN + change.kv.encoded_len()) as u64;
-            // The store reads ahead by itself.
+            // The store does its own read-ahead here.
             let _ = change.kv.visit(|_| {});
         }
     }
 
-    /// The changes from `from` on, and the versions that they have replaced.
+    /// Probes the reads of a compaction step: `count` changes from `from` on, and the versions that they replaced.
     pub(super) fn compaction(&mut self, from: Revision, count: u64) {
         let (mut changes, messages) = (self.reader.changes(from), self.reader.messages());
         for _ in 0..count {
@@ -100,7 +101,7 @@ impl<'a> Trial<'a> {
         let _ = self.read(Interval::new(&request.key, &request.range_end), 0, 0, request.prev_kv);
     }
 
-    /// Both branches: the state may change before the transaction runs.
+    /// Probes the compares and both branches, because the state may change before the transaction runs.
     pub fn txn(&mut self, request: &TxnRequest) {
         for compare in &request.compare {
             let values = compare.target() == CompareTarget::Value;

@@ -1,14 +1,12 @@
-//! Transactions of a client: conditions, then one of two lists of requests, nested as deep as it
-//! likes.
+//! Client transactions: a list of compares selects one of two lists of requests, which may nest to any depth.
 //!
-//! In three passes, as etcd does: all conditions, those of nested transactions included, are
-//! decided on the state before; then the requests that will run are checked, on the same state;
-//! then they run, each seeing what the former ones did. The third pass cannot fail.
+//! As in etcd, there are three passes. First, all compares, including nested ones, are evaluated on the state before
+//! the transaction. Second, the requests that will run are validated on that same state. Third, they run, and each sees
+//! the writes before it. The third pass cannot fail.
 //!
-//! Headers inside the response have only a revision; that of a nested transaction is there, empty.
+//! Headers inside the response contain only a revision. A nested transaction's header is present but empty.
 //!
-//! The part of a response that is too large to be made at once is made later ([`super::LargeAnswer`]). The changes are
-//! all made at once.
+//! All writes are applied at once, but the encoding of a large response may be deferred ([`super::LargeAnswer`]).
 
 use smallvec::SmallVec;
 
@@ -35,13 +33,13 @@ const OP_PUT: u8 = 2;
 const OP_DELETE_RANGE: u8 = 3;
 const OP_TXN: u8 = 4;
 
-/// Whether both branches consist of ranges: then nothing needs to be agreed upon. A nested
-/// transaction makes it a write, whatever is in there.
+/// Whether both branches contain only range requests, so that the transaction need not go through Raft. A nested
+/// transaction always counts as a write.
 pub fn is_read_only(request: &TxnRequest) -> bool {
     operations(request).all(|op| matches!(op.request, Some(Request::RequestRange(_))))
 }
 
-/// Whether a read-only transaction may be answered from this member's state as it is.
+/// Whether all requests are serializable ranges, so that the member may serve the transaction from its local state.
 pub fn is_serializable(request: &TxnRequest) -> bool {
     operations(request).all(|op| match &op.request {
         Some(Request::RequestRange(range)) => range.serializable,
@@ -54,9 +52,9 @@ fn operations(request: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
 }
 
 impl Mvcc {
-    /// Runs a transaction. The body of the reply is what a `TxnResponse` has behind its header.
+    /// Runs a transaction. The reply's body is the `TxnResponse` without its header.
     ///
-    /// Errors leave everything as it was: [`MvccError::LeaseNotFound`], [`MvccError::KeyNotFound`],
+    /// These errors leave the store unchanged: [`MvccError::LeaseNotFound`], [`MvccError::KeyNotFound`],
     /// [`MvccError::Compacted`], [`MvccError::FutureRevision`].
     pub fn txn(
         &mut self,
@@ -67,8 +65,8 @@ impl Mvcc {
         self.run_txn(store, request, lease_exists, true)
     }
 
-    /// Runs a transaction as [`Mvcc::txn`] does, where nobody waits for the answer: the ranges in
-    /// it are not carried out, and the body of the reply is empty.
+    /// Like [`Mvcc::txn`], for when no client waits for the response. Skips the range requests, and returns an empty
+    /// body.
     pub fn txn_unanswered(
         &mut self,
         store: &mut Store,
@@ -101,15 +99,15 @@ impl Mvcc {
 }
 
 impl Reader<'_> {
-    /// Runs a transaction for which [`is_read_only`] holds; of any other, only the ranges.
+    /// Runs a read-only transaction ([`is_read_only`]). Any request other than a range is skipped.
     pub fn read_txn(&self, request: &TxnRequest) -> Result<Reply, MvccError> {
         let mut body = Answer::unbounded();
         self.read_branch(request, self.all_hold(&request.compare)?, &mut body)?;
         Ok(Reply::of(self.revisions.current, body))
     }
 
-    /// The same if it takes neither more than about `bytes_max` bytes nor a long walk. `None` otherwise: the answer is
-    /// then to be made by a [`super::LargeAnswer`].
+    /// Like [`Reader::read_txn`], if that needs at most about `bytes_max` bytes and no long scan. Otherwise returns
+    /// `None`; the caller must then use a [`super::LargeAnswer`].
     pub fn read_txn_up_to(
         &self,
         request: &TxnRequest,
@@ -124,7 +122,7 @@ impl Reader<'_> {
         Ok(is_whole.then(|| Reply::of(self.revisions.current, body)))
     }
 
-    /// Answers the ranges of one branch.
+    /// Executes the range requests of one branch.
     pub(super) fn read_branch(
         &self,
         request: &TxnRequest,
@@ -142,8 +140,7 @@ impl Reader<'_> {
     }
 }
 
-/// Which branch each transaction takes: the outermost first, then the nested ones of its branch in
-/// their order, each followed by its own nested ones. The passes walk in the same order.
+/// The branch that each transaction takes, in depth-first order starting with the outermost. All passes use this order.
 struct Path(SmallVec<[bool; 8]>);
 
 struct Steps<'p>(std::slice::Iter<'p, bool>);
@@ -178,7 +175,7 @@ impl Steps<'_> {
     }
 }
 
-/// Finds out whether everything that will run can.
+/// Validates every request that will run, so that execution cannot fail.
 fn check(
     reader: &Reader<'_>,
     request: &TxnRequest,
@@ -201,7 +198,7 @@ fn check(
     Ok(())
 }
 
-/// Unlike in a range by itself, a negative revision is one of the past.
+/// Unlike in a standalone range request, a negative revision counts as a past revision here.
 fn check_range(reader: &Reader<'_>, range: &RangeRequest) -> Result<(), MvccError> {
     let revisions = reader.revisions();
     match range.revision {
@@ -212,7 +209,7 @@ fn check_range(reader: &Reader<'_>, range: &RangeRequest) -> Result<(), MvccErro
     }
 }
 
-/// Takes the next step of the path and notes where it leads.
+/// Returns the requests of the branch that this transaction takes, and writes `succeeded` to the response.
 fn branch<'r>(request: &'r TxnRequest, steps: &mut Steps<'_>, out: &mut Answer) -> &'r [RequestOp] {
     let (succeeded, branch) = steps.take(request);
     put_int(&mut out.bytes, TXN_SUCCEEDED, i64::from(succeeded));
@@ -246,7 +243,7 @@ fn execute_op(
             txn.put(put, Some(out))
         }),
         Some(Request::RequestDeleteRange(delete)) => out.delimited(OP_DELETE_RANGE, |out| {
-            // The header comes first and depends on whether anything is deleted.
+            // The header is written first, and its revision depends on whether anything is deleted.
             let deletes = txn.reader().count(Interval::new(&delete.key, &delete.range_end), 0)? > 0;
             put_header(out, if deletes { txn.main() } else { txn.revision() });
             txn.delete_range(delete, Some(out)).map(drop)

@@ -1,5 +1,4 @@
-//! The little of the protobuf encoding that this layer writes and reads by hand: it stores
-//! messages as they go on the wire, and answers by copying them.
+//! Hand-written protobuf helpers. This layer stores messages in wire format, and builds responses by copying them.
 
 /// Tags (field number and wire type) of the fields written here. All field numbers are below 16,
 /// so a tag is one byte.
@@ -13,7 +12,7 @@ pub const fn tag_bytes(field: u8) -> u8 {
 
 pub const fn varint_len(value: u64) -> usize {
     match value {
-        // Most lengths and versions: counting bits is slow on some processors.
+        // Fast path for most lengths and versions, because counting bits is slow on some CPUs.
         0..0x4000 => 1 + (value >= 0x80) as usize,
         _ => (value.ilog2() / 7 + 1) as usize,
     }
@@ -32,7 +31,7 @@ pub fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     out.push(value as u8);
 }
 
-/// An integer field; proto3 leaves out a zero.
+/// Appends an integer field, unless it is zero, which proto3 omits.
 pub fn put_int(out: &mut Vec<u8>, field: u8, value: i64) {
     if value != 0 {
         out.push(tag_varint(field));
@@ -40,15 +39,15 @@ pub fn put_int(out: &mut Vec<u8>, field: u8, value: i64) {
     }
 }
 
-/// A field of bytes or of an encoded message, written even if it is empty.
+/// Appends a bytes or message field, even if it is empty.
 pub fn put_bytes(out: &mut Vec<u8>, field: u8, bytes: &[u8]) {
     out.push(tag_bytes(field));
     put_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 
-/// A field whose bytes `write` appends. The length goes in front afterwards: room is left for one
-/// byte, and what is longer than 127 bytes is moved up.
+/// Appends a length-delimited field whose content `write` produces. One byte is reserved for the length, and content
+/// longer than 127 bytes is shifted afterwards.
 pub fn put_delimited<R>(out: &mut Vec<u8>, field: u8, write: impl FnOnce(&mut Vec<u8>) -> R) -> R {
     out.push(tag_bytes(field));
     let at = out.len();
@@ -58,7 +57,7 @@ pub fn put_delimited<R>(out: &mut Vec<u8>, field: u8, write: impl FnOnce(&mut Ve
     result
 }
 
-/// Puts the length of all that follows the byte at `at` in the place of that byte.
+/// Replaces the placeholder byte at `at` with the varint length of everything after it.
 pub fn end_delimited(out: &mut Vec<u8>, at: usize) {
     let start = at + 1;
     let len = out.len() - start;
@@ -75,8 +74,8 @@ pub fn end_delimited(out: &mut Vec<u8>, at: usize) {
     out[start + more - 1] &= 0x7f;
 }
 
-/// Writes into a slice whose length was computed beforehand. Writing past its end, or leaving a
-/// rest, is an error of this program; the asserts keep it from becoming a damaged record.
+/// Writes into a slice of precomputed length. Writing too much or too little is a bug, and panics instead of producing
+/// a corrupt record.
 pub struct SliceWriter<'a> {
     rest: &'a mut [u8],
 }

@@ -1,12 +1,10 @@
-//! Changing keys: one transaction, whose changes share a main revision.
+//! The write path: one transaction, whose changes share a main revision.
 //!
-//! The caller's store transaction is open all the while and takes the changes in; there is no way
-//! back. So whatever a client can do wrong is found out before the first change, and an error
-//! here means a store that cannot be trusted.
+//! Changes go straight into the caller's open store transaction, and cannot be rolled back. So all client errors are
+//! detected before the first change, and any later error means that the store is corrupt.
 //!
-//! Each change writes one entry to KEY and one to REV, and moves the weight of the key from the
-//! former version to the new one. LEASE_KEYS always holds exactly the leases of the versions that
-//! have weight.
+//! Each change writes one entry to KEY and one to REV, and moves the key's weight flag from the previous version to the
+//! new one. LEASE_KEYS always holds exactly the lease attachments of the live versions.
 
 use super::Mvcc;
 use super::answer::{Answer, LargeAnswer};
@@ -27,24 +25,24 @@ const PUT_PREV_KV: u8 = 2;
 const DELETED: u8 = 2;
 const DELETED_PREV_KVS: u8 = 3;
 
-/// A transaction that may change keys. The revision moves on only if it did ([`WriteTxn::finish`]).
+/// A write transaction. The revision advances only if it changes a key ([`WriteTxn::finish`]).
 pub(super) struct WriteTxn<'m> {
     mvcc: &'m mut Mvcc,
     store: &'m mut Store,
     changes: u32,
-    /// The end of the REV tree, where many deletions append their records. `None` after any other write.
+    /// The cached last leaf of the REV tree, to which bulk deletes append their records. Any other write resets it.
     edge: Option<Edge>,
 }
 
-/// From `MANY` deletions on, all keys of a leaf are deleted together. After a leaf with less than `FEW` keys of a
-/// lease, the next `MANY` are deleted one by one again. Both are smaller in tests, which have few keys.
+/// A delete of at least `MANY` keys works a whole leaf at a time. If a leaf has fewer than `FEW` keys of a revoked
+/// lease, the next `MANY` keys are deleted one by one again. Both are smaller in tests, which have few keys.
 const MANY: u64 = if cfg!(test) { 2 } else { 16 };
 const FEW: u64 = if cfg!(test) { 2 } else { 4 };
 
-/// What was deleted in one leaf.
+/// The keys that were deleted in one leaf.
 #[derive(Default)]
 struct Deletions {
-    /// For each deletion: the former version, its lease, and the end of the user key in `keys`.
+    /// For each delete: the previous version, its lease, and the end offset of the user key in `keys`.
     changes: Vec<(Revision, i64, usize)>,
     keys: Vec<u8>,
 }
@@ -76,24 +74,24 @@ impl<'m> WriteTxn<'m> {
         WriteTxn { mvcc, store, changes: 0, edge: None }
     }
 
-    /// The revision that the changes get.
+    /// The main revision of this transaction's changes.
     pub fn main(&self) -> i64 {
         self.mvcc.current + 1
     }
 
-    /// The revision that shows what was changed so far.
+    /// The current revision as seen inside the transaction. It advances with the first change.
     pub fn revision(&self) -> i64 {
         if self.changes > 0 { self.main() } else { self.mvcc.current }
     }
 
-    /// Sees the changes made so far.
+    /// A reader that sees this transaction's changes so far.
     pub fn reader(&self) -> Reader<'_> {
         let mut revisions = self.mvcc.revisions();
         revisions.current = self.revision();
         Reader::new(self.store.view(), revisions)
     }
 
-    /// The moment that [`WriteTxn::reader`] shows, for reading the same state later.
+    /// The current point in the history, with which a deferred read can later see the same state.
     pub fn moment(&self) -> Moment {
         let last_change = match self.changes.checked_sub(1) {
             Some(last) => Revision::new(self.main(), last),
@@ -102,7 +100,7 @@ impl<'m> WriteTxn<'m> {
         Moment { current: self.revision(), last_change }
     }
 
-    /// Makes the changes the newest revision, and returns the newest revision.
+    /// Ends the transaction, and returns the new current revision.
     pub fn finish(self) -> i64 {
         self.mvcc.current = self.revision();
         self.mvcc.current
@@ -115,7 +113,7 @@ impl<'m> WriteTxn<'m> {
         revision
     }
 
-    /// Whether [`WriteTxn::put`] can do what `request` wants.
+    /// Validates a put: `ignore_value` and `ignore_lease` require that the key exists.
     pub fn check_put(reader: &Reader<'_>, request: &PutRequest) -> Result<(), MvccError> {
         if !request.ignore_value && !request.ignore_lease {
             return Ok(());
@@ -126,10 +124,10 @@ impl<'m> WriteTxn<'m> {
         }
     }
 
-    /// Puts a key. Appends to `out`, if given, what a `PutResponse` has behind its header.
+    /// Puts a key. If `out` is given, appends the `PutResponse` without its header.
     ///
-    /// A value or lease that is to be kept, of a key that does not exist any more (a deletion from
-    /// a key on, earlier in the same transaction, is not seen by the validation), is empty.
+    /// With `ignore_value` or `ignore_lease`, the key may have been deleted earlier in the same transaction, because
+    /// validation misses open-ended deletes. The kept value or lease is then empty.
     pub fn put(&mut self, request: &PutRequest, out: Option<&mut Answer>) -> Result<(), MvccError> {
         self.edge = None;
         self.mvcc.counts.puts += 1;
@@ -139,6 +137,7 @@ impl<'m> WriteTxn<'m> {
         let mut key = KeyBuf::of(&request.key);
         key.version(revision);
         let wants_former = request.ignore_value || (request.prev_kv && out.is_some());
+        // Unless the previous value is needed, one descent both finds the previous version and inserts the new one.
         let opening = match wants_former {
             true => None,
             false => self.store.opening(KEY, key.full())?,
@@ -192,8 +191,8 @@ impl<'m> WriteTxn<'m> {
         Ok(())
     }
 
-    /// Deletes what is in the interval. Appends to `out`, if given, what a `DeleteRangeResponse`
-    /// has behind its header, and returns the number of deleted keys.
+    /// Deletes the keys in a range, and returns their number. If `out` is given, appends the `DeleteRangeResponse`
+    /// without its header.
     pub fn delete_range(
         &mut self,
         request: &DeleteRangeRequest,
@@ -242,7 +241,8 @@ impl<'m> WriteTxn<'m> {
         }
     }
 
-    /// Deletes what is in one leaf of KEY from `from` on and before `until`: all keys there, or those of a lease.
+    /// Deletes the keys in `from..until` that are in one leaf of the KEY tree. With `only_of_lease`, deletes only that
+    /// lease's keys.
     fn delete_in_leaf(
         &mut self,
         deletions: &mut Deletions,
@@ -275,7 +275,7 @@ impl<'m> WriteTxn<'m> {
             return Err(MvccError::damaged("an entry of the key tree is malformed"));
         }
         if swept == Swept::Long {
-            // The store has changed nothing.
+            // The store changed nothing, so discard the collected deletes.
             *deletions = Deletions::default();
             return Ok(swept);
         }
@@ -305,7 +305,7 @@ impl<'m> WriteTxn<'m> {
         let mut user_key = Vec::new();
         let mut deleted = 0;
         loop {
-            // A deleted key has no weight, so the same search finds the one behind it.
+            // A deleted key loses its weight flag, so the same seek finds the next live key.
             let mut cursor = self.store.view().cursor(KEY);
             let found = cursor.seek_weighted(key.prefix())?;
             if !found || end.as_ref().is_some_and(|end| cursor.key() >= end.prefix()) {
@@ -329,10 +329,10 @@ impl<'m> WriteTxn<'m> {
         let mut user_key = Vec::new();
         let mut deletions = Deletions::default();
         let mut deleted = 0;
-        // Keys still to be deleted one by one before a whole leaf is tried: few leases have many keys.
+        // Number of keys to delete one by one before trying a whole leaf. Few leases have many keys.
         let mut one_by_one = MANY;
         loop {
-            // A deletion detaches the key, so the same search finds the next one.
+            // A delete detaches the key, so the same seek finds the next one.
             let mut cursor = self.store.view().cursor(LEASE_KEYS);
             if !cursor.seek(&first)? {
                 return Ok(deleted);
@@ -347,7 +347,7 @@ impl<'m> WriteTxn<'m> {
                 _ => return Err(damaged()),
             };
             if one_by_one == 0 {
-                // The lease's other keys in the same leaf are deleted with it.
+                // Also delete the lease's other keys in the same leaf.
                 let swept = self.delete_in_leaf(&mut deletions, key.prefix(), None, Some(lease))?;
                 if let Some(last) = deletions.last().filter(|_| swept != Swept::Long) {
                     let behind = [&lease_key(lease, last)[..], b"\0"].concat();
@@ -380,7 +380,7 @@ impl<'m> WriteTxn<'m> {
         self.detach(live.meta.lease, user_key)
     }
 
-    /// A change's entry of KEY. `live`: the version from which the weight moves on.
+    /// Writes a change's entry in the KEY tree, and clears the weight flag of the previous live version `live`.
     fn write_version(
         &mut self,
         key: &mut KeyBuf,
@@ -404,7 +404,7 @@ impl<'m> WriteTxn<'m> {
         Ok(())
     }
 
-    /// A change's entry of REV.
+    /// Writes a change's record in the REV tree.
     fn write_record(
         &mut self,
         former: Option<Version>,
@@ -423,12 +423,12 @@ impl<'m> WriteTxn<'m> {
     }
 }
 
-/// The newest version of a key, if the key exists.
+/// The newest version of a key, unless it is a tombstone.
 fn live(newest: Option<Version>) -> Option<Version> {
     newest.filter(|version| !version.meta.tombstone)
 }
 
-/// Appends what a put's answer says of the value before, and returns that value if it is to be kept.
+/// Appends `prev_kv` to a put's response if requested. Returns the previous value if `ignore_value` is set.
 fn former_value(
     reader: &Reader<'_>,
     moment: Moment,
@@ -447,10 +447,10 @@ fn former_value(
 }
 
 impl Mvcc {
-    /// Puts a key. Whether the lease exists is the caller's to find out. The body of the reply is
-    /// what a `PutResponse` has behind its header.
+    /// Puts a key. The caller must check that the lease exists. The reply's body is the `PutResponse` without its
+    /// header.
     ///
-    /// Errors: [`MvccError::KeyNotFound`] if a value or lease is to be kept that is not there.
+    /// Errors: [`MvccError::KeyNotFound`] if `ignore_value` or `ignore_lease` is set and the key does not exist.
     pub fn put(&mut self, store: &mut Store, request: &PutRequest) -> Result<Reply, MvccError> {
         WriteTxn::check_put(&self.reader(store.view()), request)?;
         let mut body = Answer::at_once(self.at_once_bytes);
@@ -459,8 +459,8 @@ impl Mvcc {
         Ok(Reply::of(txn.finish(), body))
     }
 
-    /// Deletes the keys of an interval. The body of the reply is what a `DeleteRangeResponse` has
-    /// behind its header. Nothing deleted, no new revision.
+    /// Deletes the keys in a range. The reply's body is the `DeleteRangeResponse` without its header. The revision
+    /// advances only if a key is deleted.
     pub fn delete_range(
         &mut self,
         store: &mut Store,
@@ -482,15 +482,15 @@ impl Mvcc {
     }
 }
 
-/// The answer to a write, or to a transaction.
+/// The result of a write or a transaction.
 #[derive(Debug)]
 pub struct Reply {
-    /// For the header of the response.
+    /// The revision for the response header.
     pub revision: i64,
-    /// The encoded fields of the response behind its header.
+    /// The encoded response fields, without the header.
     pub body: Vec<u8>,
-    /// Makes the fields instead of `body` if they are too large to be made at once. It must read the state of the next
-    /// commit, or any later one from which no history has been removed since.
+    /// Produces the fields in place of `body` if they are too large to encode at once. It must read the next commit, or
+    /// a later one from which compaction has removed no history since.
     pub large: Option<Box<LargeAnswer>>,
 }
 

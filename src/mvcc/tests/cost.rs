@@ -1,4 +1,5 @@
-//! What reading costs, in pages looked at and not in time: a count is the same few pages however many keys it counts.
+//! The cost of reads, measured in page lookups instead of time. For example, a count reads the same few pages for any
+//! number of keys.
 
 use crate::mvcc::{Interval, Mvcc};
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
@@ -6,7 +7,7 @@ use crate::store::{MemoryDisk, Options, Store};
 use prost::Message;
 
 const KEYS: u64 = 60_000;
-/// Levels of the trees of so many keys, and more than that.
+/// Upper bound of the tree height with `KEYS` keys.
 const HEIGHT_MAX: u64 = 4;
 
 fn key(number: u64) -> Vec<u8> {
@@ -29,7 +30,7 @@ fn put(store: &mut Store, mvcc: &mut Mvcc, key: Vec<u8>) {
     mvcc.put(store, &request).unwrap();
 }
 
-/// The number of keys in an interval at a revision, and how many pages it took to know it.
+/// Returns the number of keys in a range at a revision, and the number of page lookups that counting took.
 fn count(store: &Store, mvcc: &Mvcc, interval: (&[u8], &[u8]), revision: i64) -> (u64, u64) {
     let before = store.page_lookups();
     let reader = mvcc.reader(store.view());
@@ -68,7 +69,7 @@ fn a_count_of_a_little_while_ago_costs_the_changes_since_and_not_the_keys() {
             mvcc.delete_range(&mut store, &request).unwrap();
         }
         put(&mut store, &mut mvcc, key(2 * KEYS));
-        // Records of about 80 bytes, of which a page holds 60 at the least.
+        // Records take about 80 bytes, so a page holds at least 60.
         let pages_max = 3 * HEIGHT_MAX + (changes + 1) / 60 + 1;
         for (from, to, expected) in INTERVALS {
             let (count, pages) = count(&store, &mvcc, (from, to), revision);
@@ -95,7 +96,7 @@ fn a_read_of_one_key_looks_at_one_path_of_each_tree() {
     }
 }
 
-/// A list in pages while others change keys: how many keys are left is known from the page before.
+/// Pages through a list while keys change. Each page gets its `count` from the previous page.
 #[test]
 fn a_page_of_a_list_costs_its_keys_whatever_has_happened_since_its_first_page() {
     const LIMIT: u64 = 500;
@@ -116,14 +117,14 @@ fn a_page_of_a_list_costs_its_keys_whatever_has_happened_since_its_first_page() 
         let pages = store.page_lookups() - before;
         let outcome = outcome.expect("a page of this size is made in one piece");
         assert_eq!((outcome.count as u64, outcome.more), (left, left > LIMIT));
-        // A path for the value of each key.
+        // Allow one tree descent for each key's value.
         assert!(pages <= (LIMIT + 10) * HEIGHT_MAX, "{pages} pages");
         let answer = crate::proto::etcdserverpb::RangeResponse::decode(&bytes[..]).unwrap();
         left -= answer.kvs.len() as u64;
         from = [&answer.kvs.last().unwrap().key[..], b"\0"].concat();
         if request.revision == 0 {
             request.revision = revision;
-            // More changes than a count undoes, most of them elsewhere.
+            // Make more changes than a count would undo, most of them outside the range.
             for number in 0..15_000 {
                 put(&mut store, &mut mvcc, key(20 + number % 1_000 * 50));
             }

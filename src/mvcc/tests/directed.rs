@@ -1,4 +1,4 @@
-//! One test for each rule of etcd that is easily got wrong.
+//! One test for each etcd rule that is easy to get wrong.
 
 use prost::Message;
 
@@ -211,7 +211,7 @@ fn a_transaction_that_cannot_run_to_its_end_does_not_begin() {
         assert_eq!(bed.mvcc.current_revision(), 4);
         assert_eq!(bed.get("other"), None);
     }
-    // What will not run is not checked.
+    // The branch that is not taken is not validated.
     let skipped = branching(vec![], vec![], vec![op_put(keep_value)]);
     assert!(bed.txn(&skipped).unwrap().succeeded);
 }
@@ -238,7 +238,7 @@ fn a_deletion_from_a_key_on_may_meet_a_put_in_the_same_transaction() {
     let kv = bed.get("a").unwrap();
     assert_eq!((kv.create_revision, kv.version, &kv.value[..]), (3, 1, &b"2"[..]));
 
-    // The key outlives a compaction at this revision, which has a deletion and a put of it.
+    // The key survives a compaction at this revision, which both deletes and puts it.
     bed.compact_wholly(3);
     assert_eq!(bed.get("a").unwrap().value, "2");
     assert_eq!(bed.history().len(), 1);
@@ -399,7 +399,7 @@ fn the_past_is_the_same_however_much_was_changed_since() {
         } else {
             bed.put(key, "later");
         }
-        // Far changes, near ones, and more of them than are undone one by one.
+        // Check after few changes, after many, and after more than a count would undo one by one.
         if [10, 500, 1_100, 2_999].contains(&i) {
             let response = bed.range(&at_past).unwrap();
             assert_eq!(response.kvs, expected);
@@ -535,7 +535,7 @@ fn a_stream_counts_what_its_limit_cut_off() {
     assert!(bytes.is_empty());
 }
 
-/// A count in one go would walk over all keys, or all changes since, and delay all other requests.
+/// Counting in one step would scan all keys or all later changes, and delay every other request.
 #[test]
 fn a_stream_of_the_past_counts_in_slices() {
     let mut bed = Bed::new();
@@ -661,7 +661,7 @@ fn reads_and_hashes_do_not_show_how_far_the_removal_has_come() {
     let hashes: Vec<_> = [17, 19, 0].map(|revision| bed.hash_kv(revision, 3).unwrap()).into();
     loop {
         let progress = bed.mvcc.compact_step(&mut bed.store, 1).unwrap();
-        // A crash here comes back with the state of some step.
+        // A crash here restores the state after one of the steps.
         bed.reopen();
         assert_eq!(bed.range(&all).unwrap(), expected);
         let now: Vec<_> = [17, 19, 0].map(|revision| bed.hash_kv(revision, 2).unwrap()).into();
@@ -683,15 +683,15 @@ fn a_new_bound_during_the_removal_takes_over_what_the_old_one_left() {
     bed.put("c", "1");
     bed.put("c", "2");
     bed.compact(4).unwrap();
-    // Looks at both puts and at the first of the two deletions at the bound.
+    // This step scans both puts, and the first of the two deletes at the compact revision.
     assert_eq!(bed.mvcc.compact_step(&mut bed.store, 3).unwrap(), Progress::More);
     bed.compact_wholly(6);
     let left: Vec<_> = bed.history().into_iter().map(|(revision, ..)| revision.main).collect();
     assert_eq!(left, [6]);
 }
 
-/// The figures are what etcd 3.7.1 answered to the same requests. (Asked after a restart, as it
-/// answers from memory at a revision that it was compacted to.)
+/// The expected hashes come from etcd 3.7.1 for the same requests. etcd was restarted first, because it caches the hash
+/// at a compact revision.
 #[test]
 fn hashes_are_those_of_a_real_etcd() {
     let mut bed = Bed::new();

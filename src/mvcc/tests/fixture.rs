@@ -1,4 +1,4 @@
-//! A store in memory with keys in it, and short ways to say requests.
+//! An in-memory MVCC store for tests, and shorthands for building requests.
 
 use bytes::Bytes;
 use prost::Message;
@@ -35,7 +35,7 @@ impl Bed {
         self.disk.checkpoint(&mut self.store);
     }
 
-    /// Comes back with the state of the last checkpoint.
+    /// Simulates a crash: reopens the store at its last checkpoint.
     pub fn crash(&mut self) {
         self.store = self.disk.open().unwrap();
         self.mvcc = Mvcc::open(&self.store).unwrap();
@@ -75,7 +75,7 @@ impl Bed {
         self.mvcc.compact(&mut self.store, revision)
     }
 
-    /// Compacts and removes all that is superfluous.
+    /// Compacts, and removes all obsolete versions.
     pub fn compact_wholly(&mut self, revision: i64) {
         self.compact(revision).unwrap();
         while self.mvcc.compact_step(&mut self.store, 3).unwrap() == Progress::More {}
@@ -100,7 +100,7 @@ impl Bed {
         }
     }
 
-    /// All that the history has: revision, whether it is a deletion, key and value.
+    /// All remaining changes, each as its revision, whether it is a delete, and its key-value pair.
     pub fn history(&self) -> Vec<(Revision, bool, mvccpb::KeyValue)> {
         let mut changes = self.reader().changes(Revision::default());
         let mut history = Vec::new();
@@ -123,7 +123,7 @@ impl Bed {
     }
 }
 
-/// The whole `RangeResponse`, its header having only the revision.
+/// The encoded `RangeResponse`, with only the revision in its header.
 pub fn range_bytes(reader: &Reader<'_>, request: &RangeRequest) -> Result<Vec<u8>, MvccError> {
     let mut kvs = Vec::new();
     let outcome = reader.range(request, &mut kvs)?;
@@ -134,7 +134,7 @@ pub fn range_bytes(reader: &Reader<'_>, request: &RangeRequest) -> Result<Vec<u8
     Ok(bytes)
 }
 
-/// A whole response, its header having only the revision.
+/// The complete encoded response, with only the revision in its header.
 pub fn with_header(reader: &Reader<'_>, reply: Reply) -> Vec<u8> {
     let mut bytes = header_bytes(reply.revision);
     bytes.extend_from_slice(&reply.body);
@@ -145,7 +145,7 @@ pub fn with_header(reader: &Reader<'_>, reply: Reply) -> Vec<u8> {
     bytes
 }
 
-/// An answer that is made in slices of so many keys and bytes.
+/// Encodes a large response in steps of `keys_max` keys and `bytes_max` bytes.
 pub fn in_slices(
     reader: &Reader<'_>,
     mut answer: LargeAnswer,

@@ -1,5 +1,5 @@
-//! The whole layer against a model that keeps every change in a list and answers by going
-//! through it, and one test for each rule of etcd that is easily got wrong.
+//! Tests of the MVCC layer: random comparisons with a simple model, and one test for each etcd rule that is easy to get
+//! wrong.
 
 mod cost;
 mod directed;

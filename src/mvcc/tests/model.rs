@@ -1,5 +1,5 @@
-//! What the layer must do, said as simply as possible: a list of all changes that ever were, gone
-//! through from its beginning for every question. Structured as etcd's code is, not as ours.
+//! A deliberately simple reference model: a list of all changes, replayed from the start for every request. It follows
+//! the structure of etcd's code, not ringd's.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ use crate::proto::mvccpb::KeyValue;
 pub struct Change {
     pub revision: Revision,
     pub delete: bool,
-    /// Of a deletion, only the key.
+    /// For a delete, only the key is set.
     pub kv: KeyValue,
 }
 
@@ -56,7 +56,7 @@ impl Model {
         Model { changes: Vec::new(), current: 1, compact: -1 }
     }
 
-    /// The keys that exist after all changes of the transactions up to `main`.
+    /// The keys that exist at revision `main`.
     pub fn keys_at(&self, main: i64) -> Keys {
         let mut keys = Keys::new();
         for change in self.changes.iter().filter(|change| change.revision.main <= main) {
@@ -122,7 +122,7 @@ impl Model {
             SortTarget::Value => kvs.sort_by_key(|kv| kv.value.clone()),
         }
         if request.sort_order == SortOrder::Descend as i32 {
-            // Equal ones keep the order of keys.
+            // Equal elements stay in key order.
             kvs.reverse();
             match SortTarget::try_from(request.sort_target).unwrap() {
                 SortTarget::Key => {}
@@ -150,7 +150,7 @@ impl Model {
         Ok(response)
     }
 
-    /// The messages of a stream: how many keys each has is not promised, so all in one.
+    /// All messages of a RangeStream merged into one, because the chunk sizes are unspecified.
     pub fn stream(&self, request: &RangeRequest) -> Result<RangeResponse, Refused> {
         let whole = RangeRequest { limit: request.limit.max(0), ..request.clone() };
         self.range(&whole)
@@ -212,8 +212,8 @@ impl Model {
         keys.filter(|kv| kv.lease == lease).map(|kv| kv.key.to_vec()).collect()
     }
 
-    /// What is left of the history when a compaction is through: what came after it, and of each
-    /// key the last change before, if it is a put, or a deletion exactly at the bound.
+    /// The history after a finished compaction: all later changes, plus each key's last change up to the compact
+    /// revision if that is a put, or a delete exactly at that revision.
     pub fn history(&self) -> Vec<Change> {
         let is_last = |change: &Change| {
             !self.changes.iter().any(|other| {
@@ -232,7 +232,7 @@ impl Model {
             .collect()
     }
 
-    /// What an event of a change shows as the value before.
+    /// The `prev_kv` of the event for `change`.
     pub fn prev_kv(&self, change: &Change) -> Option<KeyValue> {
         let is_create = change.kv.create_revision == change.revision.main;
         let before = change.revision.main - 1;
@@ -242,7 +242,7 @@ impl Model {
         self.keys_at(before).remove(&change.kv.key)
     }
 
-    /// HashKV: the hash, and the bound that it was computed with.
+    /// The HashKV at `revision`, and the compact revision that it was computed with.
     pub fn hash_kv(&self, revision: i64) -> Result<(u32, i64), Refused> {
         let revision = self.resolve(revision, self.current)?;
         let keep: BTreeSet<Revision> = self

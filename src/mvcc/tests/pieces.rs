@@ -1,4 +1,4 @@
-//! Values that are stored in pieces. The random tests have such values, too.
+//! Values that are stored in chunks. The random tests also cover such values.
 
 use super::fixture::Bed;
 use crate::mvcc::keys::{PIECES, REV};

@@ -1,4 +1,4 @@
-//! Random histories: everything the layer can be asked, compared with the model.
+//! Runs random histories, and compares every kind of request with the model.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ use crate::proto::mvccpb::{self, event::EventType};
 /// SplitMix64 (Steele et al. 2014): a sequence for each seed, the same on every machine.
 struct Random {
     state: u64,
-    /// So many bytes are the same in nearly all keys.
+    /// Length of a prefix that nearly all keys share.
     alike: usize,
 }
 
@@ -47,7 +47,7 @@ impl Random {
         choices[self.below(choices.len() as u64) as usize]
     }
 
-    /// Few keys that differ in what an encoding may stumble over.
+    /// A key from a small set, made of bytes that are tricky for the key encoding.
     fn key(&mut self) -> Bytes {
         let len = 1 + self.below(3);
         let alike = if self.alike > 0 && self.one_in(8) { 0 } else { self.alike };
@@ -140,8 +140,8 @@ impl Random {
         }
     }
 
-    /// `puts` has the keys put so far: a validated transaction puts none of them twice. It may
-    /// well delete what it puts, in either order.
+    /// A random transaction. `puts` holds the keys put so far, because a valid transaction puts no key twice. It may
+    /// put and delete the same key, in either order.
     fn txn(&mut self, model: &Model, depth: u32, puts: &mut BTreeSet<Bytes>) -> TxnRequest {
         let compare = (0..self.below(3)).map(|_| self.compare(model)).collect();
         let mut branch = || {
@@ -175,18 +175,18 @@ fn refused(error: MvccError) -> Refused {
     }
 }
 
-/// A model and two members of a cluster: one that answers, one that only follows and that removes
-/// its garbage at another pace.
+/// A model and two members. One member builds responses. The other only applies the writes, and removes compacted
+/// history at a different pace.
 struct Trial {
     random: Random,
     model: Model,
-    /// What the model was at the last checkpoint.
+    /// The model at the last checkpoint.
     durable: Model,
     answering: Bed,
     following: Bed,
 }
 
-/// Whether the store is still the one it was.
+/// Whether a step kept the store or reopened it, which invalidates read views.
 #[derive(PartialEq)]
 enum Wrote {
     On,
@@ -208,7 +208,7 @@ impl Trial {
 
     fn write(&mut self) -> Wrote {
         let mut wrote = Wrote::On;
-        // The part of an answer beyond this is read after the write.
+        // Response bytes beyond this limit are encoded after the write.
         self.answering.mvcc.at_once_bytes = self.random.pick(&[0, 40, 100, 1 << 20]);
         match self.random.below(20) {
             0..8 => {
@@ -397,7 +397,7 @@ fn compare_reads(random: &mut Random, reader: &Reader<'_>, model: &Model) {
     }
 }
 
-/// A transaction that only reads, answered at once and in slices.
+/// Checks a read-only transaction, both in one step and incrementally.
 fn compare_read_txn(
     random: &mut Random,
     reader: &Reader<'_>,
@@ -424,7 +424,7 @@ fn compare_read_txn(
     assert_eq!(slices.map_err(refused), expected, "in slices: {request:?}");
 }
 
-/// The answer made in two walks, each in slices of random size.
+/// The response from [`LargeRange`], measured and written in steps of random size.
 fn large_range_bytes(
     random: &mut Random,
     reader: &Reader<'_>,
@@ -446,7 +446,7 @@ fn large_range_bytes(
     Ok(RangeResponse { header: header(revision), kvs, more, count }.encode_to_vec())
 }
 
-/// An answer under a bound is the whole answer or none.
+/// Checks that a size-limited range returns either the complete response or nothing.
 fn compare_bounded(random: &mut Random, reader: &Reader<'_>, request: &RangeRequest) {
     let mut whole = b"before".to_vec();
     let Ok(outcome) = reader.range(request, &mut whole) else { return };
@@ -463,7 +463,7 @@ fn compare_bounded(random: &mut Random, reader: &Reader<'_>, request: &RangeRequ
     }
 }
 
-/// The page behind a page says the same whether or not it is known what that one has left.
+/// Checks that the next page is the same with and without the cached count.
 fn compare_next_page(reader: &Reader<'_>, request: &RangeRequest, page: &[u8]) {
     let page = RangeResponse::decode(page).unwrap();
     let Some(last) = page.kvs.last() else { return };
@@ -546,7 +546,7 @@ fn random_histories_agree_with_the_model() {
     }
 }
 
-/// Keys about as long as nodes hold them, and longer ones: what the store has in their places shows in nothing.
+/// Uses keys around and above the store's inline key limit. Their stand-ins must not affect any result.
 #[test]
 fn random_histories_of_long_keys_agree_with_the_model() {
     for seed in 0..12 {

@@ -1,13 +1,13 @@
-//! A watcher that is far behind can have its events read and encoded on another thread, one response at a time.
+//! Lets another thread read and encode the events of a watcher that is far behind, one response at a time.
 //!
-//! The watcher stays in the hub meanwhile, on no walk, and the hub sends the result. So nothing is sent to a watcher
-//! that has ended. A walk covers the last stretch to the present, and revisions that are too large for one response.
+//! Meanwhile the watcher stays in the hub, outside any catch-up scan. The hub sends the result, so a cancelled watcher
+//! receives nothing. A catch-up scan handles the last few revisions, and revisions that are too large for one response.
 
 use super::events::EVENTS_FIELD;
 use super::{KeyRange, Limits, Sink, WatchHub, WatcherSlot};
 use crate::mvcc::{MvccError, Reader, Revision, Trial};
 
-/// The order for one response, and its result.
+/// A read job for one response to an unsynced watcher, and the job's result.
 pub struct Backlog {
     slot: WatcherSlot,
     range: KeyRange,
@@ -15,25 +15,25 @@ pub struct Backlog {
     no_delete: bool,
     prev_kv: bool,
     limits: Limits,
-    /// The first revision that is not read yet, and the last one that may be read.
+    /// The first revision not yet read, and the last revision that may be read.
     next: i64,
     until: i64,
-    /// Encoded events, and where each one ends.
+    /// The encoded events, and the end offset of each.
     bytes: Vec<u8>,
     ends: Vec<usize>,
 }
 
 impl Backlog {
-    /// Tries the first of its reads.
+    /// Residency probe: touches the first pages that `read` needs.
     pub fn try_read(&self, reader: Reader<'_>) {
         Trial::of_slice(reader, 64, 64 << 10).history(Revision::new(self.next, 0));
     }
 
-    /// Reads whole revisions. `reader` must show the state in which the hub gave out the order.
+    /// Reads and encodes whole revisions. `reader` must show the state in which the hub created this job.
     pub fn read(&mut self, reader: Reader<'_>) -> Result<(), MvccError> {
         let limits = self.limits;
         let mut changes = reader.changes(Revision::new(self.next, 0));
-        // Changes that were looked at, revisions with events, and the events of revisions below `next`.
+        // Changes scanned, revisions with events, and the number of events in revisions below `next`.
         let (mut seen, mut revisions, mut whole) = (0, 0, 0);
         while let Some(change) = changes.next()?.filter(|it| it.revision.main <= self.until) {
             if change.revision.main > self.next {
@@ -61,7 +61,8 @@ impl Backlog {
 }
 
 impl<S: Copy> WatchHub<S> {
-    /// Gives the sink the order for the next response of a waiting watcher. False if the watcher needs a walk.
+    /// Offers the sink a read job for a waiting watcher's next response. Returns false if the watcher needs a catch-up
+    /// scan instead.
     pub(super) fn hand_out(&mut self, slot: WatcherSlot, sink: &mut dyn Sink<S>) -> bool {
         let watcher = &self.watchers[slot.index as usize];
         let is_far = self.notified - watcher.next >= self.limits.far_revisions;
@@ -82,14 +83,15 @@ impl<S: Copy> WatchHub<S> {
         })
     }
 
-    /// Sends what another thread has read, if the watcher is still there and its stream takes it.
+    /// Sends the events that another thread has read, if the watcher still exists and its stream is ready.
     pub fn take_back(&mut self, backlog: Backlog, sink: &mut dyn Sink<S>) {
         let Backlog { slot, next, until, bytes, ends, .. } = backlog;
         let Some(to) = self.get(slot).map(|watcher| watcher.recipient(slot)) else { return };
         self.walks.wait(slot);
         let watcher = &mut self.watchers[slot.index as usize];
         let is_ready = sink.ready(to.stream);
-        // If other watchers keep the stream full, each result would be lost like this one.
+        // Fall back to a catch-up scan. If other watchers keep the stream full, every job's result would be dropped
+        // like this one.
         watcher.needs_walk = !is_ready || next == watcher.next || next > until;
         if !is_ready {
             return;

@@ -1,8 +1,7 @@
-//! Events of some revisions, each encoded once for all watchers that get it.
+//! A buffer of watch events, each encoded once for all watchers that receive it.
 //!
-//! A revision can delete a million keys, and the values before may take more memory than there is. So beyond a bound the
-//! values before are read when an event is sent, and a response that is too large for one piece becomes
-//! [`LongEvents`](super::LongEvents).
+//! One revision can delete a million keys, and their previous values may not fit in memory. So beyond a size limit,
+//! `prev_kv` is read only when the event is sent, and an oversized response becomes [`LongEvents`](super::LongEvents).
 
 use std::ops::Range;
 
@@ -16,15 +15,15 @@ use crate::mvcc::revision::Revision;
 
 /// The field of `WatchResponse` that holds events.
 pub(super) const EVENTS_FIELD: u8 = 11;
-/// A response for which more values have to be read than these is made in slices.
+/// A response that needs more `prev_kv` lookups than this is encoded incrementally.
 const READ_AT_ONCE_MAX: usize = 1_000;
 
-/// Kept between uses for its buffers.
+/// Encoded events that are shared between watchers. Reused to avoid reallocating its buffers.
 #[derive(Default)]
 pub(super) struct Events {
     bytes: Vec<u8>,
     events: Vec<Encoded>,
-    /// Index of the current change's event. `None` as long as no watcher gets it.
+    /// Index of the current change's event. `None` until a watcher needs it.
     current: Option<u32>,
 }
 
@@ -34,25 +33,26 @@ struct Encoded {
     with_prev: WithPrev,
 }
 
-/// An event together with the value before.
+/// The state of an event's encoding with `prev_kv`.
 enum WithPrev {
-    /// No watcher has wanted it so far.
+    /// No watcher has asked for `prev_kv` yet.
     Unwanted,
-    /// There is no value before.
+    /// There is no previous value, so the plain encoding applies.
     Same,
     There(Range<usize>),
-    /// It is made when it is sent.
+    /// Encoding is deferred until the event is sent.
     Later,
 }
 
-/// Events of one response that are made when it is sent. `None` where the value before is compacted by then.
+/// The events of one response whose encoding with `prev_kv` was deferred. `None` for a change that has since been
+/// compacted.
 #[derive(Default)]
 pub(super) struct Late {
     bytes: Vec<u8>,
     events: SmallVec<[Option<Range<usize>>; 4]>,
 }
 
-/// The events of a response, each a whole field.
+/// The events of a response, each a complete protobuf field.
 pub(super) type Fields<'e> = SmallVec<[&'e [u8]; 8]>;
 
 impl Events {
@@ -71,8 +71,8 @@ impl Events {
         self.current = None;
     }
 
-    /// Returns the index of the event of `change`. The event is encoded for the first watcher that gets it, and once
-    /// more for the first watcher that wants the previous value, unless there are `bytes_max` bytes already.
+    /// Returns the index of the event for `change`, and encodes it on first use. The variant with `prev_kv` is also
+    /// encoded on first use, unless the buffer already holds `bytes_max` bytes.
     pub fn add(
         &mut self,
         reader: Reader<'_>,
@@ -123,12 +123,12 @@ impl Events {
         self.events[event as usize].revision
     }
 
-    /// The most bytes that the event takes in a response, as far as it is encoded.
+    /// Size of the event's largest encoding so far.
     pub fn size(&self, event: u32) -> usize {
         self.field(event, true).len()
     }
 
-    /// A whole field `events`, tag and length included, as far as it is encoded.
+    /// The event as a complete `events` field, with tag and length. Includes `prev_kv` only if that is already encoded.
     fn field(&self, event: u32, prev_kv: bool) -> &[u8] {
         let event = &self.events[event as usize];
         match &event.with_prev {
@@ -137,7 +137,8 @@ impl Events {
         }
     }
 
-    /// Makes what is missing in a response. Returns its size, or `None` if it is larger than `bytes_max`.
+    /// Encodes a response's deferred events into `late`. Returns the response's size, or `None` if it is too large to
+    /// encode at once.
     pub fn complete(
         &self,
         reader: Reader<'_>,
@@ -180,7 +181,7 @@ impl Events {
         Ok(Some(bytes))
     }
 
-    /// The fields of a response that is complete.
+    /// The encoded events of a response, after [`Events::complete`] has filled `late`.
     pub fn fields<'e>(
         &'e self,
         events: impl Iterator<Item = u32>,

@@ -1,7 +1,7 @@
-//! Delivery of new revisions to the synced watchers.
+//! Live delivery: sends new revisions to the synced watchers.
 //!
-//! Most calls offer all that is new. What is too much for one call is read, and then sent, in several. Until all
-//! watchers have been offered it, it does not count as notified, and later revisions wait.
+//! Most calls deliver all new revisions. A larger batch is read, and then sent, over several calls. `notified` advances
+//! only once all watchers have been offered the batch, and later revisions wait until then.
 
 use std::collections::hash_map::IntoIter;
 
@@ -17,35 +17,36 @@ use crate::mvcc::revision::Revision;
 /// Indices of a watcher's events in [`Events`].
 type Numbers = SmallVec<[u32; 4]>;
 
-/// After this many calls in a row that have left new revisions for the next, a call does twice as much.
+/// After this many consecutive calls that leave new revisions undelivered, a call's budget has doubled.
 const HASTE_CALLS: usize = 32;
 
-/// Events that have been read and not delivered. Empty between revisions, unless they are being sent.
+/// Events that were read for synced watchers but not yet delivered. Empty between revisions, unless a send is in
+/// progress.
 #[derive(Default)]
 pub(super) struct Front {
-    /// The change to go on with, if a revision was read in part.
+    /// The change to resume from, if a revision was only partly read.
     at: Option<Revision>,
     events: Events,
-    /// Pairs of watcher and event, to be sorted.
+    /// The (watcher, event) pairs of this call, not yet sorted by watcher.
     pairs: Vec<(WatcherSlot, u32)>,
-    /// The pairs of earlier calls, by watcher, and their number.
+    /// The pairs from earlier calls, grouped by watcher, and their total number.
     set_aside: FxHashMap<WatcherSlot, Numbers>,
     set_aside_len: usize,
     sending: Option<Sending>,
-    /// How often in a row a call has left new revisions for the next. Each makes the next do more, so that changes are
-    /// offered faster than they are made.
+    /// Number of consecutive calls that left new revisions undelivered. Each raises the next call's budget, so that
+    /// delivery outpaces the writes.
     haste: usize,
 }
 
 /// A delivery that takes several calls.
 struct Sending {
-    /// The last revision that is delivered.
+    /// The last revision in this delivery.
     up_to: i64,
     rest: IntoIter<WatcherSlot, Numbers>,
 }
 
 impl Front {
-    /// The revision that only some of the synced watchers have been offered, or that was read only in part.
+    /// The revision that is only partly read, or has been offered to only some of the synced watchers.
     pub fn part_of(&self) -> Option<i64> {
         let sending = self.sending.as_ref().map(|sending| sending.up_to);
         sending.or_else(|| self.at.map(|at| at.main))
@@ -78,7 +79,7 @@ impl Front {
 }
 
 impl<S: Copy> WatchHub<S> {
-    /// Offers new revisions to the synced watchers. Where they are many, the rest is for the next call: see
+    /// Offers new revisions to the synced watchers. Work beyond one call's budget is left for the next call; see
     /// [`WatchHub::catch_up`].
     pub fn notify(&mut self, reader: Reader<'_>, sink: &mut dyn Sink<S>) -> Result<(), MvccError> {
         let current = reader.revisions().current;
@@ -158,8 +159,8 @@ impl<S: Copy> WatchHub<S> {
         Ok(())
     }
 
-    /// Sends what was read, up to revision `up_to`: all of it if it is little, else as much as this call may send. True
-    /// once all is sent.
+    /// Sends the buffered events up to revision `up_to`, within this call's byte budget. Returns true once all are
+    /// sent.
     fn deliver(
         &mut self,
         reader: Reader<'_>,
@@ -190,7 +191,7 @@ impl<S: Copy> WatchHub<S> {
         self.send_on(reader, front, bytes_left, sink)
     }
 
-    /// Goes on with what earlier calls have begun to send. True when all is sent.
+    /// Continues a delivery that an earlier call started. Returns true once it is complete.
     fn send_on(
         &mut self,
         reader: Reader<'_>,
@@ -214,8 +215,8 @@ impl<S: Copy> WatchHub<S> {
         Ok(false)
     }
 
-    /// Sends a synced watcher its events, and answers with their size. It is told the revision of the last one; if its
-    /// stream takes no more, it falls behind.
+    /// Sends a synced watcher its events under the revision of the last one, and returns their size. If the watcher's
+    /// stream is full, the watcher becomes unsynced instead.
     fn offer_to(
         &mut self,
         reader: Reader<'_>,
@@ -249,7 +250,7 @@ impl<S: Copy> WatchHub<S> {
         Ok(bytes.unwrap_or(bytes_max))
     }
 
-    /// Drops the pending events when there are too many: their watchers fall behind and catch up, some at a time.
+    /// Drops the pending events when there are too many. Their watchers become unsynced, and catch up in batches.
     fn shed(&mut self, front: &mut Front) {
         front.put_aside();
         for (slot, events) in std::mem::take(&mut front.set_aside) {

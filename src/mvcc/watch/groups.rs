@@ -1,9 +1,8 @@
-//! Which watchers watch a key: watchers of the same range form a group, and the groups are found
-//! by the key of an event.
+//! Finds the watchers of a key. Watchers of the same range form a group, and groups are looked up by an event's key.
 //!
-//! Three kinds of ranges, because of how clients watch: a single key (a hash look-up), a prefix (a
-//! hash look-up for each length of prefix that somebody watches), and any other range (a sorted
-//! array with the greatest end so far, rebuilt when it has changed).
+//! There are three kinds of ranges, to match how clients watch: a single key (one hash lookup), a prefix (one hash
+//! lookup per watched prefix length), and any other range (a sorted array with the running maximum of the ends, rebuilt
+//! after a change).
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault};
@@ -14,20 +13,20 @@ use rustc_hash::FxHasher;
 use slab::Slab;
 use smallvec::SmallVec;
 
-/// A key that owns exactly its bytes.
+/// A key without spare capacity.
 type Key = Box<[u8]>;
 
-/// The keys that a watcher wants. Owns exactly the bytes of its keys: there may be millions.
+/// The key range of a watcher. Its keys are exact-size copies, because there may be millions of watchers.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum KeyRange {
     Single(Key),
-    /// From the first key up to, and without, the second.
+    /// From the first key (inclusive) to the second (exclusive).
     Between(Key, Key),
     From(Key),
 }
 
 impl KeyRange {
-    /// The range of a request: no end means one key, the end `"\0"` means all keys from the first.
+    /// The range of a watch request. An empty `end` means a single key, and `"\0"` means all keys from `key` on.
     pub fn new(key: Bytes, end: Bytes) -> KeyRange {
         let own = |bytes: Bytes| Key::from(&bytes[..]);
         if end.is_empty() {
@@ -66,7 +65,7 @@ impl KeyRange {
     }
 }
 
-/// How the groups of a range are found.
+/// The kind of a range, which determines how its group is looked up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Kind {
     Single,
@@ -91,8 +90,8 @@ pub struct Group {
     pub members: SmallVec<[u32; 4]>,
 }
 
-/// Ranges that are neither single keys nor prefixes, sorted by start. `reach[i]` is the greatest
-/// end among the first `i + 1`; none stands for no end.
+/// The ranges that are neither single keys nor prefixes, sorted by start. `reach[i]` is the greatest end among the
+/// first `i + 1` ranges, and `None` means unbounded.
 #[derive(Default)]
 struct Ordered {
     stale: bool,
@@ -103,10 +102,9 @@ struct Ordered {
 #[derive(Default)]
 pub struct Groups {
     groups: Slab<Group>,
-    /// All groups by kind and start of their range. The keys are those in `groups`, so that an entry costs
-    /// a few bytes.
+    /// Indexes all groups by range kind and start key. The keys stay in `groups`, so an entry takes only a few bytes.
     table: HashTable<GroupId>,
-    /// How many groups watch a prefix of so many bytes.
+    /// Number of prefix groups for each prefix length.
     prefix_lengths: BTreeMap<usize, usize>,
     ordered: Ordered,
 }
@@ -120,7 +118,7 @@ impl Groups {
         &self.groups[id.0 as usize]
     }
 
-    /// Adds a member; answers with its group and its place there.
+    /// Adds a watcher to the group for `range`. Returns the group, and the watcher's index in it.
     pub fn join(&mut self, range: KeyRange, member: u32) -> (GroupId, u32) {
         let kind = range.kind();
         let groups = &self.groups;
@@ -137,8 +135,8 @@ impl Groups {
         (id, members.len() as u32 - 1)
     }
 
-    /// Removes the member at `place`. The member that takes that place is returned, so that its
-    /// owner can note it.
+    /// Removes the member at index `place`. Returns the member that was moved to that index, so that the caller can
+    /// update it.
     pub fn leave(&mut self, id: GroupId, place: u32) -> Option<u32> {
         let group = &mut self.groups[id.0 as usize];
         group.members.swap_remove(place as usize);
@@ -185,7 +183,7 @@ impl Groups {
         }
     }
 
-    /// Appends the groups whose range holds `key`.
+    /// Appends the groups whose range contains `key`.
     pub fn matching(&mut self, key: &[u8], found: &mut Vec<GroupId>) {
         found.extend(self.find(Kind::Single, key));
         for len in self.prefix_lengths.range(..=key.len()).map(|(len, _)| *len) {
@@ -197,7 +195,7 @@ impl Groups {
         self.ordered.stab(key, found);
     }
 
-    /// The group of a single key or of a prefix.
+    /// Looks up the group of a single key or of a prefix.
     fn find(&self, kind: Kind, start: &[u8]) -> Option<GroupId> {
         let is_it = |id: &GroupId| {
             let group = &self.groups[id.0 as usize];

@@ -1,5 +1,5 @@
-//! The events of a response that is too large for one piece. Only their revisions are kept: the events are read once more
-//! to find out their length, and then to send them, in slices and from a pinned state.
+//! Watch responses that are too large to encode at once. Only the events' revisions are kept. The events are reread
+//! from a read view in bounded steps: once to measure the response, and once to send it.
 
 use super::events::EVENTS_FIELD;
 use crate::mvcc::changes::Change;
@@ -8,11 +8,11 @@ use crate::mvcc::pieces::Stored;
 use crate::mvcc::reader::Reader;
 use crate::mvcc::revision::Revision;
 
-/// Events of one watcher.
+/// The events of one oversized watch response, which are encoded incrementally.
 pub struct LongEvents {
     changes: Vec<Revision>,
     prev_kv: bool,
-    /// The next event of the present walk, and the length of those that were measured.
+    /// Index of the next event in the current pass, and the total length measured so far.
     next: usize,
     len: u64,
 }
@@ -40,8 +40,8 @@ impl LongEvents {
         Ok(is_over.then_some(self.len))
     }
 
-    /// Appends up to `events_max` more events, and at least one: whole fields of a `WatchResponse`, of no more than
-    /// `bytes_max` bytes together if they are several. True after the last one.
+    /// Appends up to `events_max` more events, as complete fields of a `WatchResponse`. Stops before exceeding
+    /// `bytes_max`, but always writes at least one. Returns true after the last event.
     pub fn write(
         &mut self,
         reader: &Reader<'_>,
@@ -60,7 +60,7 @@ impl LongEvents {
         })
     }
 
-    /// Shows events to `take` until it does not take one. True after the last one.
+    /// Passes up to `events_max` events to `take`, until it returns false. Returns true after the last event.
     fn walk(
         &mut self,
         reader: &Reader<'_>,

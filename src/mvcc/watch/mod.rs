@@ -1,20 +1,19 @@
-//! The watch hub: every watcher is a cursor into the one revision-ordered history.
+//! The watch hub. Every watcher is a cursor into the shared, revision-ordered history.
 //!
-//! Nothing is queued for a watcher. One that has seen everything (`synced`) is handed the events of
-//! each new batch of revisions ([`front`]); one that has not, because it began in the past or because its
-//! stream does not take more, has a revision to go on from and catches up in slices ([`walk`]).
+//! Nothing is queued per watcher. A *synced* watcher receives the events of each new batch of revisions ([`front`]). A
+//! watcher is *unsynced* if it started in the past or its stream was full. It keeps the revision to resume from, and
+//! catches up in bounded steps ([`walk`]).
 //!
 //! Invariants:
-//! - A synced watcher has been offered every event up to `notified`; one that is not, every event
-//!   below its `next`. So each event is sent once, in order, and whole revisions at a time.
-//! - A progress revision is never ahead of the events: it is `notified`, and only told to synced
-//!   watchers.
-//! - A call reads and sends a bounded part of the history, however large a revision is. A compaction waits until the
-//!   revisions that it removes have been offered.
-//! - A [`WatcherSlot`] names one watcher for ever. What is done with the slot of a watcher that has gone has no
-//!   effect, and what was sent to it can be told from what its successor gets.
+//! - A synced watcher has been offered every event up to `notified`, and an unsynced one every event below its `next`.
+//!   So each event is sent once, in order, and in whole revisions.
+//! - A progress notification is never ahead of the events: it carries `notified`, and goes only to synced watchers.
+//! - A call reads and sends a bounded amount, however large a revision is. A compaction waits until the revisions that
+//!   it removes have been offered.
+//! - A [`WatcherSlot`] always identifies the same watcher. Using the slot of a removed watcher has no effect, and that
+//!   watcher's responses can be told apart from those of a later watcher at the same index.
 //!
-//! Knows nothing of gRPC: a `Sink` takes events and tells which streams take more.
+//! The hub knows nothing of gRPC. A `Sink` accepts events, and reports which streams are ready for more.
 
 mod backlog;
 mod events;
@@ -40,31 +39,31 @@ pub use backlog::Backlog;
 pub use groups::KeyRange;
 pub use long::LongEvents;
 
-/// How much is done at a time. Chosen: a millisecond or two in each call of the hub.
+/// Work and memory limits, chosen so that each call of the hub takes a millisecond or two.
 #[derive(Clone, Copy, Debug)]
 struct Limits {
-    /// Changes that a call reads, in the unit of [`work`].
+    /// Read budget of one call, in the units of [`work`].
     work: usize,
-    /// Bytes that a call sends; a response counts for [`RESPONSE_COST_BYTES`] at least.
+    /// Maximum bytes that one call sends. Each response counts as at least [`RESPONSE_COST_BYTES`].
     sent_bytes: usize,
-    /// Watchers that a call looks at to see whether they can go on.
+    /// Maximum number of waiting unsynced watchers that one call checks.
     looks: usize,
-    /// Bytes of events that are read before they are sent, at the end of a revision.
+    /// Once this many bytes of events are buffered, they are sent at the next revision boundary.
     read_bytes: usize,
-    /// The largest response that is made in one piece. With so many bytes of events, the values before are not added to
-    /// them.
+    /// Maximum size of a response that is encoded at once. Once this many bytes of events are buffered, reading
+    /// `prev_kv` is deferred.
     response_bytes: usize,
-    /// Events, counted for each watcher that gets them, that are sorted and sent at once.
+    /// Batch size, in (watcher, event) pairs, that is sorted and sent at once.
     pairs_at_once: usize,
-    /// The same for events that are kept in memory. Beyond this, some watchers have to wait.
+    /// Maximum number of (watcher, event) pairs in memory. Beyond this, some watchers have to catch up later.
     pairs: usize,
-    /// Revisions in one response to a watcher that catches up (etcd: `watchBatchMaxRevs`).
+    /// Maximum number of revisions in one response to an unsynced watcher (etcd: `watchBatchMaxRevs`).
     revisions: u32,
-    /// Walks at the same time: one for watchers that start at the oldest revision, some for others. `members` is the
-    /// most watchers on one walk.
+    /// Maximum number of concurrent catch-up scans: one for watchers that start at the oldest revision, and a few for
+    /// others. `members` is the maximum number of watchers per scan.
     walks: usize,
     members: usize,
-    /// From this distance on, it is worth asking another thread to read for a watcher.
+    /// A watcher that is at least this many revisions behind has its events read on another thread.
     far_revisions: i64,
 }
 
@@ -84,18 +83,18 @@ const LIMITS: Limits = Limits {
 
 const RESPONSE_COST_BYTES: usize = 1_000;
 
-/// Cost of a change that `watchers` get, out of `looked_at` that were checked.
+/// Cost of one change that is sent to `watchers` watchers, out of `looked_at` that were checked.
 fn work(watchers: usize, looked_at: usize) -> usize {
     4 + (watchers + looked_at) / 8
 }
 
-/// What a watcher asks for. `S` is the sink's name for a stream, which no other stream ever has.
+/// The parameters of a new watcher. `S` is the sink's stream id, which is never reused.
 #[derive(Clone, Debug)]
 pub struct NewWatcher<S> {
     pub stream: S,
     pub id: i64,
     pub range: KeyRange,
-    /// The first revision wanted; 0 means from now on.
+    /// The first revision to deliver; 0 means from now on.
     pub start_revision: i64,
     pub no_put: bool,
     pub no_delete: bool,
@@ -112,44 +111,46 @@ pub struct Recipient<S> {
     pub fragment: bool,
 }
 
-/// Where events go.
+/// Receives the hub's output, and sends it on the watch streams.
 pub trait Sink<S> {
-    /// Whether the stream takes more.
+    /// Whether the stream can accept more responses.
     fn ready(&mut self, stream: S) -> bool;
-    /// Events of a watcher, each a whole field `events` of a `WatchResponse`, tag and length
-    /// included. Whole revisions, in order; the watcher has been sent all that it wants up to `revision`.
+    /// Sends a watcher's events, each encoded as a complete `events` field of a `WatchResponse`. They are whole
+    /// revisions, in order, and the watcher has now received all its events up to `revision`.
     fn events(&mut self, to: Recipient<S>, revision: i64, events: &[&[u8]]);
-    /// The same for a watcher that catches up.
+    /// Like [`Sink::events`], for an unsynced watcher that is catching up.
     fn late_events(&mut self, to: Recipient<S>, revision: i64, events: &[&[u8]]) {
         self.events(to, revision, events);
     }
-    /// The same for events that are too many for one piece. Until they have been sent, the stream takes no others.
+    /// Like [`Sink::events`], for a response that is too large to encode at once. The stream is not ready again until
+    /// that response is sent.
     fn long_events(&mut self, to: Recipient<S>, revision: i64, is_late: bool, events: LongEvents);
-    /// Whether another thread reads the events of a watcher of this stream. If so, the sink calls `order`, and returns
-    /// the result with [`WatchHub::take_back`].
+    /// Asks whether another thread can read the events of a watcher on this stream. If so, the sink creates the read
+    /// job with `order`, and later passes the result to [`WatchHub::take_back`].
     fn read_elsewhere(&mut self, _stream: S, _order: &dyn Fn() -> Backlog) -> bool {
         false
     }
-    /// The watcher wanted what is compacted; it is gone.
+    /// Reports that the watcher was cancelled because its next revision is compacted.
     fn compacted(&mut self, to: Recipient<S>, compact_revision: i64);
 }
 
-/// Names a watcher in the hub, and never its successor in the same place: a compaction can end a watcher whose slot is
-/// still held elsewhere.
+/// A generational handle of a watcher. It never matches a later watcher at the same index, which matters because a
+/// compaction can cancel a watcher whose handle is still held elsewhere.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WatcherSlot {
     index: u32,
     generation: Generation,
 }
 
-/// Serial number of a watcher. It wraps around after four billion: no slot of an ended watcher is kept for so long.
+/// Serial number of a watcher. It wraps after four billion watchers, and no stale handle lives that long.
 type Generation = NonZeroU32;
 
 struct Watcher<S> {
     stream: S,
     id: i64,
     start_revision: i64,
-    /// The first revision that it was not offered; for a synced one, the first that it wants.
+    /// For an unsynced watcher, the first revision not yet offered. For a synced one, the lowest revision that it
+    /// accepts.
     next: i64,
     group: GroupId,
     place: u32,
@@ -158,9 +159,9 @@ struct Watcher<S> {
     no_delete: bool,
     prev_kv: bool,
     fragment: bool,
-    /// Something was sent since the last look at its progress.
+    /// Whether events were sent since the last periodic progress check.
     active: bool,
-    /// Its next events are not to be read by another thread.
+    /// The next events must come from a catch-up scan, not from a read job on another thread.
     needs_walk: bool,
     generation: Generation,
 }
@@ -169,18 +170,18 @@ pub struct WatchHub<S> {
     watchers: Slab<Watcher<S>>,
     groups: Groups,
     unsynced: usize,
-    /// Serial number of the last watcher.
+    /// Serial number of the most recently created watcher.
     generation: u32,
     notified: i64,
     front: Front,
     walks: Walks,
     limits: Limits,
-    /// Events sent, for the metric.
+    /// Number of events sent, for metrics.
     pub events_total: u64,
 }
 
 impl<S: Copy> WatchHub<S> {
-    /// A hub that takes up where the history stands.
+    /// Creates an empty hub that delivers the revisions after `current_revision`.
     pub fn new(current_revision: i64) -> WatchHub<S> {
         WatchHub {
             watchers: Slab::new(),
@@ -207,13 +208,13 @@ impl<S: Copy> WatchHub<S> {
         self.unsynced
     }
 
-    /// The revision up to which synced watchers have been offered everything.
+    /// The revision up to which all events have been offered to the synced watchers.
     pub fn notified(&self) -> i64 {
         self.notified
     }
 
-    /// `current`: the revision that the watcher's client is told. It can be ahead of `notified`, since the
-    /// state of another member is there before the hub hears of it.
+    /// Registers a watcher. `current` is the revision reported to its client. It can be ahead of `notified`, because a
+    /// Raft snapshot is installed before the hub learns of it.
     pub fn create(&mut self, new: NewWatcher<S>, current: i64) -> WatcherSlot {
         let index = self.watchers.vacant_key() as u32;
         let (group, place) = self.groups.join(new.range, index);
@@ -252,13 +253,13 @@ impl<S: Copy> WatchHub<S> {
         slot
     }
 
-    /// The watcher that got this slot, if it is still there.
+    /// The watcher with this handle, unless it has been removed.
     fn get(&self, slot: WatcherSlot) -> Option<&Watcher<S>> {
         let watcher = self.watchers.get(slot.index as usize)?;
         (watcher.generation == slot.generation).then_some(watcher)
     }
 
-    /// Ends a watcher. Does nothing if it has ended already.
+    /// Removes a watcher. Does nothing if it was already removed.
     pub fn cancel(&mut self, slot: WatcherSlot) {
         let place = slot.index as usize;
         let takes_any =
@@ -275,7 +276,7 @@ impl<S: Copy> WatchHub<S> {
         }
     }
 
-    /// Makes a synced watcher catch up: it gets the events from revision `next` on from the history.
+    /// Marks a synced watcher as unsynced. It will catch up from the history, starting at revision `next`.
     fn fall_behind(&mut self, slot: WatcherSlot, next: i64) {
         let watcher = &mut self.watchers[slot.index as usize];
         (watcher.synced, watcher.next) = (false, next);
@@ -283,8 +284,8 @@ impl<S: Copy> WatchHub<S> {
         self.walks.wait(slot);
     }
 
-    /// Whether a progress revision may be told for these watchers: all of them are there, have
-    /// seen it, and have not been told a later one.
+    /// Whether a progress notification may be sent for these watchers: all exist, are synced, and have a start revision
+    /// of at most `notified`.
     pub fn all_synced(&self, slots: impl IntoIterator<Item = WatcherSlot>) -> bool {
         let is_sending = self.front.is_sending();
         slots.into_iter().all(|slot| {
@@ -295,14 +296,14 @@ impl<S: Copy> WatchHub<S> {
         })
     }
 
-    /// For a periodic progress notification: whether nothing was sent since the last call.
+    /// Whether the watcher was sent no events since the last call. Used for periodic progress notifications.
     pub fn was_quiet(&mut self, slot: WatcherSlot) -> bool {
         let is_there = self.get(slot).is_some();
         is_there && !std::mem::take(&mut self.watchers[slot.index as usize].active)
     }
 
-    /// The state was replaced by a later one, at revision `current`: watchers catch up with it, and
-    /// those who have missed what is compacted there hear so.
+    /// Reports that a Raft snapshot replaced the state with a newer one at revision `current`. Watchers become unsynced
+    /// and catch up, or are cancelled if the revisions that they missed are compacted.
     pub fn replaced(&mut self, current: i64) {
         if current <= self.notified {
             return;
@@ -320,12 +321,12 @@ impl<S: Copy> WatchHub<S> {
 }
 
 impl<S: Copy> Watcher<S> {
-    /// Its slot. `index` is its place in the hub.
+    /// The watcher's handle, given its `index` in the hub.
     fn slot(&self, index: u32) -> WatcherSlot {
         WatcherSlot { index, generation: self.generation }
     }
 
-    /// What a sink has to know of it.
+    /// The fields that a sink needs to address a response to this watcher.
     fn recipient(&self, slot: WatcherSlot) -> Recipient<S> {
         Recipient { slot, stream: self.stream, id: self.id, fragment: self.fragment }
     }
@@ -336,7 +337,7 @@ impl<S: Copy> Watcher<S> {
     }
 }
 
-/// Keys of watch requests: an empty key stands for the smallest.
+/// Normalises the key of a watch request: an empty key means the smallest key, `"\0"`.
 pub fn watch_key(key: Bytes) -> Bytes {
     if key.is_empty() { Bytes::from_static(b"\0") } else { key }
 }

@@ -1,4 +1,4 @@
-//! The hub against the history: what each watcher was sent is what the history says it should be.
+//! Checks that the hub sends each watcher exactly the events that the history contains for it.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -11,26 +11,26 @@ use crate::proto::etcdserverpb::WatchResponse;
 use crate::proto::mvccpb::event::EventType;
 use crate::proto::mvccpb::{Event, KeyValue};
 
-/// Responses of one watcher, each with the revision told.
+/// The responses that one watcher received, each with its header revision.
 type Sent = Vec<(i64, Vec<Event>)>;
 
-/// A response that is behind a long one of the same stream, or is one itself.
+/// An oversized response, or a response that is queued behind one on the same stream.
 enum Held {
     Events(Vec<Event>),
     Long(LongEvents),
 }
 
-/// Streams that take what they are sent, or do not.
+/// A sink that records responses, and whose streams can be blocked.
 #[derive(Default)]
 struct Recorder {
     blocked: HashSet<u64>,
-    /// Streams with a long response, and all that was sent to them since.
+    /// For each stream with an oversized response: that response and all later ones.
     held: BTreeMap<u64, Vec<(i64, i64, Held)>>,
     long_total: usize,
-    /// Orders for another thread, if there is one, and their results.
+    /// Pending read jobs for another thread (`None` disables them), and the finished jobs.
     ordered: Option<Vec<Backlog>>,
     read: Vec<Backlog>,
-    /// By stream and id.
+    /// Responses by stream and watch id.
     sent: BTreeMap<(u64, i64), Sent>,
     compacted: BTreeMap<(u64, i64), i64>,
 }
@@ -81,7 +81,7 @@ impl Random {
     }
 }
 
-/// A change as the test noted it when it was made.
+/// The expected event for a change, recorded when the test made it.
 struct Noted {
     revision: i64,
     event: Event,
@@ -100,7 +100,7 @@ struct Bench {
     sink: Recorder,
     random: Random,
     history: Vec<Noted>,
-    /// Each watcher with the first revision that it wants.
+    /// Each watcher, with its first expected revision.
     watchers: BTreeMap<(u64, i64), (WatcherSlot, NewWatcher<u64>, i64)>,
     next_id: i64,
 }
@@ -108,7 +108,7 @@ struct Bench {
 const KEYS: [&str; 6] = ["a", "a\0", "ab", "b", "ba", "c"];
 
 impl Limits {
-    /// So small that what is one call's otherwise takes many.
+    /// Random limits so small that one call's usual work takes many calls.
     fn tiny(random: &mut Random) -> Limits {
         let mut up_to = |most: u64| 1 + random.below(most) as usize;
         Limits {
@@ -142,7 +142,7 @@ impl Bench {
         }
     }
 
-    /// Some deletions at one revision.
+    /// Deletes a key range in one revision.
     fn delete_some(&mut self) {
         let (from, to) = [("a", "b"), ("a", "c"), ("ab", "d")][self.random.below(3) as usize];
         let range = KeyRange::new(from.into(), to.into());
@@ -159,7 +159,7 @@ impl Bench {
         }
     }
 
-    /// Until everybody has heard all.
+    /// Runs the hub until every watcher has received all its events.
     fn feed_all(&mut self) {
         let current = self.bed.mvcc.current_revision();
         while self.hub.unsynced() > 0 || self.hub.notified() < current {
@@ -240,7 +240,7 @@ impl Bench {
         }
     }
 
-    /// Makes the long responses from the present state, in slices, and sends what is behind them.
+    /// Encodes the oversized responses in small steps, and then delivers the responses queued behind them.
     fn end_long_responses(&mut self) {
         for (stream, held) in std::mem::take(&mut self.sink.held) {
             for (id, revision, held) in held {
@@ -282,7 +282,7 @@ impl Bench {
                     assert!(new.prev_kv || event.prev_kv.is_none(), "{name:?}");
                     assert!(noted.revision <= *told, "an event is ahead of what is told");
                 }
-                // A bookmark: nothing at or below what was told is still to come.
+                // The header revision acts as a bookmark: no event at or below it may follow.
                 let next = expected.clone().next();
                 assert!(next.is_none_or(|noted| noted.revision > *told), "{name:?}");
             }
@@ -324,7 +324,7 @@ fn each_watcher_gets_each_event_once_and_in_order_whatever_its_stream_takes() {
                     let current = bench.bed.mvcc.current_revision();
                     let revision = 1 + bench.random.below(current as u64) as i64;
                     if bench.bed.mvcc.compact_revision() < revision {
-                        // It removes nothing before everybody has been offered it.
+                        // The compaction removes nothing until all watchers have been offered it.
                         bench.bed.compact(revision).unwrap();
                         bench.feed();
                         while bench.bed.mvcc.compact_step(&mut bench.bed.store, 3).unwrap()
@@ -534,7 +534,8 @@ fn a_slice_of_catching_up_ends_between_revisions() {
     bench.check_sent(true);
 }
 
-/// `cargo test --lib mutants`
+/// Checks that a test detects a compaction that drops the tombstone at the compact revision. Run with `cargo test --lib
+/// mutants`.
 #[test]
 fn mutants_of_compaction_are_found() {
     use crate::mutants::{Mutant, set};

@@ -1,7 +1,7 @@
-//! Watchers that have not seen all revisions walk over the history until they have.
+//! Catch-up scans: unsynced watchers read the history until they are synced.
 //!
-//! Many watchers share a walk, which reads each change once for all of them, in slices. Watchers that are far behind
-//! and those that have nearly caught up are on different walks.
+//! Many watchers share one scan, which reads each change once for all of them, in bounded steps. Watchers that are far
+//! behind and watchers that have nearly caught up use different scans.
 
 use std::collections::VecDeque;
 
@@ -16,50 +16,50 @@ use crate::mvcc::error::MvccError;
 use crate::mvcc::reader::Reader;
 use crate::mvcc::revision::Revision;
 
-/// A watcher joins a walk that is at most this many revisions behind it, rather than begin a new one.
+/// A watcher joins an existing scan that is at most this many revisions behind it, instead of starting a new one.
 const NEAR_REVISIONS: i64 = 10_000;
 
-/// A response of at most this size is sent even if its stream takes no more: to keep it costs less than to read the
-/// history again. `SMALL_TOGETHER_BYTES` bounds all such responses of one walk.
+/// A response up to this size is sent even if its stream is full, because buffering it is cheaper than reading the
+/// history again. `SMALL_TOGETHER_BYTES` limits the total of such responses per scan.
 pub(super) const SMALL_BYTES: usize = 4 << 10;
 const SMALL_TOGETHER_BYTES: usize = 32 << 20;
 
 #[derive(Default)]
 pub(super) struct Walks {
-    /// Watchers that are on no walk; the slots of those that have gone stay until they are looked at.
+    /// Unsynced watchers that are not in any scan. Handles of removed watchers stay until they are checked.
     waiting: VecDeque<WatcherSlot>,
-    /// How many of them are still to be looked at in this round.
+    /// Number of waiting watchers that remain to be checked in this round.
     unlooked: usize,
     walks: VecDeque<Walk>,
-    /// Bytes that were sent to streams that took no more, since a walk began to send.
+    /// Bytes sent to full streams since a scan last started sending.
     small_bytes: usize,
 }
 
 struct Walk {
-    /// The change to be read next.
+    /// The next change to read.
     at: Revision,
     members: Vec<Member>,
-    /// Members by their group. The number of a group that has gone may have passed to another group; the slots of the
-    /// members tell them apart.
+    /// Indices into `members`, by group. A group id may have been reused, so the members' handles must still be
+    /// checked.
     by_group: FxHashMap<GroupId, SmallVec<[u32; 2]>>,
     events: Events,
-    /// How many events all members have together.
+    /// Total number of buffered events over all members.
     pairs: usize,
-    /// The next member to be sent its events. The walk reads nothing meanwhile.
+    /// Index of the next member to send to. The scan does not read while it is sending.
     sending: Option<usize>,
-    /// The compact revision when the walk began to send. No member that stays needs anything below it.
+    /// The compact revision when the scan started sending. No remaining member needs anything below it.
     compact: i64,
-    /// The walk has not begun to read: more watchers may join first.
+    /// The scan has not started reading, so that more watchers can join first.
     is_new: bool,
 }
 
 struct Member {
     slot: WatcherSlot,
-    /// The events of its next response, the number of their revisions, and the last of these.
+    /// The events of the watcher's next response, the number of revisions they cover, and the last of those revisions.
     events: Vec<u32>,
     revisions: u32,
     last: i64,
-    /// It has left the walk: it is synced, it waits, or it has ended.
+    /// The watcher has left the scan: it is synced, waiting or removed.
     has_left: bool,
 }
 
@@ -68,8 +68,8 @@ impl Walks {
         self.waiting.push_back(slot);
     }
 
-    /// Puts a watcher on a walk that has yet to reach revision `next`, or on a new one. False if there is no such walk
-    /// and no room for a new one.
+    /// Adds a watcher to a scan that has not yet passed revision `next`, or to a new scan. Returns false if no scan
+    /// fits and the scan limit is reached.
     fn join(&mut self, slot: WatcherSlot, group: GroupId, next: i64, limits: Limits) -> bool {
         let start = Revision::new(next, 0);
         let comes_by = |walk: &Walk| {
@@ -120,8 +120,8 @@ impl Walk {
 }
 
 impl<S: Copy> WatchHub<S> {
-    /// One slice of catching up. Tells whether more could be done at once, here or by [`WatchHub::notify`]; watchers
-    /// whose stream takes no more are not counted.
+    /// Runs one step of catch-up for unsynced watchers. Returns whether this method or [`WatchHub::notify`] has more
+    /// work right now. Watchers with a full stream do not count as work.
     pub fn catch_up(
         &mut self,
         reader: Reader<'_>,
@@ -144,8 +144,8 @@ impl<S: Copy> WatchHub<S> {
         Ok(!is_notified || !self.walks.walks.is_empty() || self.walks.unlooked > 0)
     }
 
-    /// Watchers that wait and can go on join a walk, those that waited longest first. Those whose revision is compacted
-    /// are told so and removed.
+    /// Assigns waiting watchers whose stream is ready to a scan or read job, oldest first. Cancels those whose next
+    /// revision is compacted.
     fn look_around(&mut self, compact: i64, sink: &mut dyn Sink<S>) {
         if self.walks.unlooked == 0 {
             self.walks.unlooked = self.walks.waiting.len();
@@ -186,8 +186,7 @@ impl<S: Copy> WatchHub<S> {
             return Ok(());
         }
         if walk.sending.is_none() && walk.at.main < compact {
-            // The next change may have been removed. Members that need it leave the walk, and are told of the
-            // compaction.
+            // The next change may have been compacted. Members that need it leave the scan, and are then cancelled.
             walk.begin_to_send(compact);
         }
         if walk.sending.is_none() {
@@ -196,7 +195,7 @@ impl<S: Copy> WatchHub<S> {
         self.send(reader, walk, sink)
     }
 
-    /// Reads on until the slice is full, or it is time to send.
+    /// Reads changes until the step's budget is used up, or it is time to send.
     fn read(
         &mut self,
         walk: &mut Walk,
@@ -211,7 +210,7 @@ impl<S: Copy> WatchHub<S> {
             let notified = self.notified;
             let Some(change) = changes.next()?.filter(|next| next.revision.main <= notified) else {
                 walk.at = walk.at.max(Revision::new(notified + 1, 0));
-                // While the next revision is offered in part, no watcher can become synced.
+                // No watcher can become synced while the next revision is only partly delivered.
                 if self.front.part_of().is_none() || walk.pairs > 0 {
                     walk.begin_to_send(compact);
                 }
@@ -243,7 +242,7 @@ impl<S: Copy> WatchHub<S> {
         }
     }
 
-    /// Notes a change for the members of a group, and answers with how many want it.
+    /// Buffers a change for the scan's members in `group`. Returns the number of members that receive it.
     fn collect(
         &mut self,
         walk: &mut Walk,
@@ -282,8 +281,8 @@ impl<S: Copy> WatchHub<S> {
         Ok(watchers)
     }
 
-    /// Sends a member its events of the revisions below `next`, from where it goes on. Returns whether its stream takes
-    /// more, and how many bytes were sent.
+    /// Sends a member its buffered events below revision `next`, and advances it to `next`. Returns whether its stream
+    /// is ready for more, and the bytes sent.
     fn respond(
         &mut self,
         reader: Reader<'_>,
@@ -314,7 +313,7 @@ impl<S: Copy> WatchHub<S> {
         }
         let compact = reader.revisions().compact;
         if bytes.is_none() && got.first().is_some_and(|event| events.revision(*event) < compact) {
-            // They cannot be read once more. It will be told of the compaction.
+            // These events are compacted and cannot be reread, so the watcher will be cancelled.
             return Ok(NOTHING);
         }
         let watcher = &mut self.watchers[member.slot.index as usize];
@@ -332,14 +331,15 @@ impl<S: Copy> WatchHub<S> {
         Ok((is_ready, bytes.unwrap_or(bytes_max)))
     }
 
-    /// Takes a member off the walk. It waits until its stream takes more, or until it is told of a compaction.
+    /// Removes a member from the scan. It waits until its stream is ready, and then resumes or is cancelled as
+    /// compacted.
     fn leave(&mut self, member: &mut Member) {
         member.has_left = true;
         member.events = Vec::new();
         self.walks.wait(member.slot);
     }
 
-    /// Sends members their events, as far as this call may. Members that have seen all revisions become synced.
+    /// Sends the members their events, within this call's byte budget. Members that have caught up become synced.
     fn send(
         &mut self,
         reader: Reader<'_>,
@@ -381,7 +381,7 @@ impl<S: Copy> WatchHub<S> {
         Ok(())
     }
 
-    /// Frees memory when one revision has too many events for the members: the first member stays, others leave and
+    /// Frees memory when one revision has too many events for all members. The first member stays, and others leave to
     /// catch up later.
     fn relieve(
         &mut self,
@@ -405,7 +405,7 @@ impl<S: Copy> WatchHub<S> {
 }
 
 impl Walk {
-    /// Ends the sending: drops the events, and the members that have left.
+    /// Finishes a send phase: drops the buffered events, and the members that have left.
     fn rest(&mut self) {
         self.events.clear();
         self.pairs = 0;
