@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn the_length_of_a_key_is_found_wherever_it_has_a_zero() {
+    fn unescaped_len_handles_zero_bytes_at_any_position() {
         for (len, zero) in (0..40).flat_map(|len| (0..=len).map(move |zero| (len, zero))) {
             let key: Vec<u8> =
                 (0..len).map(|at| if at == zero { 0 } else { [1, 0x80, 0xff][at % 3] }).collect();
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn escaped_keys_come_back() {
+    fn key_escaping_round_trips() {
         for key in awkward_keys() {
             let revision = Revision::new(77, 3);
             let mut buffer = KeyBuf::of(&key);
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_up_to_a_transaction_begin_with_its_last_change() {
+    fn seek_to_a_revision_starts_at_its_last_sub_revision() {
         let mut buffer = KeyBuf::of(b"k");
         let from = buffer.version(Revision::new(10, u32::MAX)).to_vec();
         assert!(buffer.version(Revision::new(11, 0)) < &from[..]);
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_bytes_are_no_version() {
+    fn split_rejects_malformed_keys() {
         assert_eq!(split(b""), None);
         assert_eq!(split(&[0; 13]), None);
         assert_eq!(split(b"a\0\x01\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff"), None);
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interval_is_what_its_range_end_says() {
+    fn range_end_selects_single_key_bounded_or_open_range() {
         assert_eq!(Interval::new(b"a", b"").end, End::Single);
         assert_eq!(Interval::new(b"a", b"\0").end, End::Open);
         let backwards = Interval::new(b"b", b"a");

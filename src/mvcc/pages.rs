@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_that_go_on_are_remembered_however_many_pages_others_have_had() {
+    fn slow_list_stays_cached_while_other_lists_paginate() {
         let counts = PageCounts::default();
         // Use half as many lists as the cache holds. One advances rarely, and the others constantly.
         let lists = REMEMBERED_MAX as i64 / 2;
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn two_lists_of_one_revision_are_both_remembered() {
+    fn count_shared_by_two_lists_stays_cached_for_both() {
         let counts = PageCounts::default();
         counts.note(behind(b"k"), 1, 7);
         counts.note(behind(b"k"), 1, 7);
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_list_is_forgotten_when_there_are_too_many() {
+    fn full_cache_evicts_the_oldest_count() {
         let counts = PageCounts::default();
         for list in 1..=REMEMBERED_MAX as i64 + 1 {
             counts.note(behind(b"k"), list, 7);

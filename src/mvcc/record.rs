@@ -377,7 +377,7 @@ mod tests {
     ];
 
     #[test]
-    fn a_stored_message_is_byte_for_byte_what_a_protobuf_library_writes() {
+    fn stored_key_value_matches_prost_encoding() {
         for (key, value, ints) in SAMPLES {
             let kv = kv(key, value, ints);
             for prev in [None, Some(Revision::new(5, 0)), Some(Revision::new(1 << 50, u32::MAX))] {
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_without_its_value_is_the_message_without_it() {
+    fn keys_only_encoding_omits_the_value() {
         for (key, value, ints) in SAMPLES {
             let kv = kv(key, value, ints);
             let meta = KeyMeta {
@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deletions_event_has_the_key_and_the_revision() {
+    fn delete_event_has_key_and_mod_revision() {
         let kv = mvccpb::KeyValue { key: Bytes::from_static(b"gone"), ..Default::default() };
         let mut out = Vec::new();
         put_deleted(&mut out, 2, &kv.encode_to_vec(), 300);
@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_key_entry_says_comes_back() {
+    fn key_meta_round_trips() {
         let mut buffer = KeyMeta::buffer();
         let bytes = KeyMeta::TOMBSTONE.encode(&mut buffer);
         assert_eq!(KeyMeta::decode(bytes), Some(KeyMeta::TOMBSTONE));
@@ -447,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn arbitrary_bytes_are_read_without_harm() {
+    fn decoding_arbitrary_bytes_never_panics() {
         let mut state = 1u32;
         for round in 0..20_000 {
             let bytes: Vec<u8> = (0..round % 24)

@@ -94,7 +94,7 @@ mod tests {
     ];
 
     #[test]
-    fn bytes_go_there_and_back_and_sort_as_revisions_do() {
+    fn revision_encoding_round_trips_and_preserves_order() {
         for (i, a) in SAMPLES.into_iter().enumerate() {
             assert_eq!(Revision::from_bytes(&a.to_bytes()), Some(a));
             assert_eq!(Revision::from_bytes_newest_first(&a.to_bytes_newest_first()), Some(a));
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_of_another_length_or_sign_are_no_revision() {
+    fn decoding_rejects_wrong_length_and_negative_revisions() {
         for len in [0, 7, 8, 11, 13] {
             assert_eq!(Revision::from_bytes(&vec![0; len]), None);
             assert_eq!(Revision::from_bytes_newest_first(&vec![0xff; len]), None);
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bucket_key_is_etcds() {
+    fn bucket_key_matches_etcd_format() {
         let mut buffer = [0; 18];
         let key = Revision::new(0x102, 3).write_bucket_key(false, &mut buffer);
         assert_eq!(key, b"\0\0\0\0\0\0\x01\x02_\0\0\0\0\0\0\0\x03");

@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn varints_have_the_computed_length_and_come_back() {
+    fn varints_round_trip_with_the_predicted_length() {
         let powers = (0..64).flat_map(|bit| [(1u64 << bit) - 1, 1 << bit]);
         for value in powers.chain([u64::MAX]) {
             let mut out = Vec::new();
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_truncated_or_endless_varint_is_none() {
+    fn truncated_or_overlong_varint_is_rejected() {
         assert_eq!(take_varint(&mut &[][..]), None);
         assert_eq!(take_varint(&mut &[0x80, 0x80][..]), None);
         assert_eq!(take_varint(&mut &[0x80; 11][..]), None);
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_written_afterwards_is_minimal_at_any_size() {
+    fn length_prefix_is_minimal_at_any_size() {
         for len in [0, 1, 127, 128, 129, 16_383, 16_384, 70_000] {
             let content: Vec<u8> = (0..len).map(|i| i as u8).collect();
             let mut expected = vec![9];

@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_bit_below_a_number_is_found() {
+    fn last_below_finds_the_highest_set_bit() {
         let mut bits = Bits::default();
         for page in [3, 64, 200, 640] {
             bits.set(page, true);

@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn what_fits_has_room_however_much_of_the_prefix_goes() {
+    fn entry_fits_after_rebuild_with_any_shorter_prefix() {
         let mut rebuilt = 0;
         for prefix in 1..=20 {
             for shared in 0..prefix {

@@ -291,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_come_and_go_and_memory_is_given_back() {
+    fn removing_frames_releases_their_memory() {
         let mut frames = Frames::default();
         let mut given = 0;
         let ids: Vec<FrameId> = (0..20_000)

@@ -308,7 +308,7 @@ mod tests {
     /// Inserts labels at random, at either end, after the first, alternately left and right of the previous one, and
     /// before the last. Labels stay ordered, and only the alternating pattern makes them long.
     #[test]
-    fn there_is_a_label_between_any_two() {
+    fn new_labels_stay_ordered_and_short() {
         for (pattern, words_max) in [(0, 8), (1, 3), (2, 3), (3, 3), (4, 110), (5, 3)] {
             let mut random = Random::new(5);
             let mut labels: Vec<Label> = Vec::new();
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_that_are_spread_are_labels_in_order_between_their_bounds() {
+    fn spread_labels_are_valid_ordered_and_within_bounds() {
         let longest = [7; SPREAD_WORDS_MAX - 2];
         let beyond = [7; SPREAD_WORDS_MAX];
         let above = |label: &[u64], last| extended(label, last);
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_label_is_stands_for_nothing() {
+    fn malformed_stand_in_keys_are_rejected() {
         let key = vec![b'k'; KEY_INLINE_MAX + 9];
         assert!(stands_for(&stand_in(&key, &[7, 0, 9]), &key));
         for label in [&[][..], &[0], &[u64::MAX], &[7, 0], &[1; LABEL_WORDS_MAX + 1]] {

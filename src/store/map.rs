@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_read_is_in_memory() {
+    fn pages_are_resident_after_being_read() {
         let file = tempfile::tempfile().unwrap();
         file.set_len(4 << 20).unwrap();
         let map = Map::open(&file, 1 << 30).unwrap();

@@ -47,7 +47,7 @@ const INTERVALS: [(&[u8], &[u8], u64); 5] = [
 ];
 
 #[test]
-fn a_count_of_now_looks_at_two_paths_however_many_keys_it_counts() {
+fn count_at_current_revision_costs_two_tree_descents() {
     let (store, mvcc) = filled();
     for (from, to, expected) in INTERVALS {
         let (count, pages) = count(&store, &mvcc, (from, to), 0);
@@ -57,7 +57,7 @@ fn a_count_of_now_looks_at_two_paths_however_many_keys_it_counts() {
 }
 
 #[test]
-fn a_count_of_a_little_while_ago_costs_the_changes_since_and_not_the_keys() {
+fn count_at_recent_revision_scales_with_changes_not_keys() {
     let (mut store, mut mvcc) = filled();
     for changes in [1, 30, 1_000] {
         let revision = mvcc.current_revision();
@@ -82,7 +82,7 @@ fn a_count_of_a_little_while_ago_costs_the_changes_since_and_not_the_keys() {
 }
 
 #[test]
-fn a_read_of_one_key_looks_at_one_path_of_each_tree() {
+fn single_key_read_costs_one_descent_per_tree() {
     let (store, mvcc) = filled();
     for number in (0..KEYS).step_by(997) {
         let before = store.page_lookups();
@@ -98,7 +98,7 @@ fn a_read_of_one_key_looks_at_one_path_of_each_tree() {
 
 /// Pages through a list while keys change. Each page gets its `count` from the previous page.
 #[test]
-fn a_page_of_a_list_costs_its_keys_whatever_has_happened_since_its_first_page() {
+fn pagination_cost_is_independent_of_later_writes() {
     const LIMIT: u64 = 500;
     let (mut store, mut mvcc) = filled();
     let revision = mvcc.current_revision();

@@ -77,7 +77,7 @@ fn an_empty_store_is_at_revision_one_and_was_never_compacted() {
 }
 
 #[test]
-fn only_what_changes_something_makes_a_revision() {
+fn no_op_requests_do_not_advance_the_revision() {
     let mut bed = Bed::new();
     bed.put("a", "1");
     assert_eq!(bed.put("a", "1"), 3, "the same value is a change");
@@ -91,7 +91,7 @@ fn only_what_changes_something_makes_a_revision() {
 }
 
 #[test]
-fn changes_of_one_transaction_share_the_revision_and_are_counted() {
+fn txn_changes_share_a_revision_with_increasing_sub_revisions() {
     let mut bed = Bed::new();
     bed.put("old", "");
     let ops = vec![
@@ -112,7 +112,7 @@ fn changes_of_one_transaction_share_the_revision_and_are_counted() {
 }
 
 #[test]
-fn headers_inside_a_transaction_say_what_had_happened_by_then() {
+fn txn_op_headers_reflect_preceding_writes() {
     let mut bed = Bed::new();
     bed.put("a", "1");
     let nested = then(vec![op_range(range("a", ""))]);
@@ -134,7 +134,7 @@ fn headers_inside_a_transaction_say_what_had_happened_by_then() {
 }
 
 #[test]
-fn a_key_that_was_deleted_begins_a_new_life() {
+fn recreated_key_resets_version_and_create_revision() {
     let mut bed = Bed::new();
     bed.put("a", "1");
     bed.put("a", "2");
@@ -147,7 +147,7 @@ fn a_key_that_was_deleted_begins_a_new_life() {
 }
 
 #[test]
-fn conditions_are_decided_on_the_state_before_also_in_nested_transactions() {
+fn nested_compares_see_the_state_before_the_txn() {
     let mut bed = Bed::new();
     let exists = || vec![compare("a", GREATER, TargetUnion::Version(0))];
     let nested = branching(exists(), vec![op_put(put("b", "yes"))], vec![op_put(put("b", "no"))]);
@@ -156,7 +156,7 @@ fn conditions_are_decided_on_the_state_before_also_in_nested_transactions() {
 }
 
 #[test]
-fn a_condition_on_an_interval_holds_for_every_key_or_not_at_all() {
+fn range_compare_must_hold_for_every_key() {
     let mut bed = Bed::new();
     bed.put("a1", "x");
     bed.put("a2", "x");
@@ -186,7 +186,7 @@ fn a_condition_on_an_interval_holds_for_every_key_or_not_at_all() {
 }
 
 #[test]
-fn a_transaction_that_cannot_run_to_its_end_does_not_begin() {
+fn txn_with_a_failing_op_changes_nothing() {
     let mut bed = Bed::new();
     bed.put("a", "1");
     bed.put("a", "2");
@@ -217,7 +217,7 @@ fn a_transaction_that_cannot_run_to_its_end_does_not_begin() {
 }
 
 #[test]
-fn a_negative_revision_in_a_transaction_is_compacted_only_after_a_compaction() {
+fn txn_range_at_negative_revision_fails_below_compact_revision() {
     let mut bed = Bed::new();
     bed.put("a", "1");
     let at = |revision| then(vec![op_range(RangeRequest { revision, ..range("a", "") })]);
@@ -230,7 +230,7 @@ fn a_negative_revision_in_a_transaction_is_compacted_only_after_a_compaction() {
 }
 
 #[test]
-fn a_deletion_from_a_key_on_may_meet_a_put_in_the_same_transaction() {
+fn open_ended_delete_may_overlap_a_put_in_one_txn() {
     let mut bed = Bed::new();
     bed.put("a", "1");
     let ops = vec![op_delete(delete("a", "\0")), op_put(put("a", "2"))];
@@ -264,7 +264,7 @@ fn a_deletion_from_a_key_on_may_meet_a_put_in_the_same_transaction() {
 }
 
 #[test]
-fn what_is_read_only_and_what_is_serializable() {
+fn txns_are_classified_as_read_only_or_serializable() {
     let serializable = || op_range(RangeRequest { serializable: true, ..range("a", "") });
     let linearizable = || op_range(range("a", ""));
     let cases = [
@@ -281,7 +281,7 @@ fn what_is_read_only_and_what_is_serializable() {
 }
 
 #[test]
-fn the_end_of_an_interval_can_be_open() {
+fn range_end_can_be_unbounded() {
     let mut bed = Bed::new();
     for key in ["\0", "a", "a\0", "b", "c"] {
         bed.put(key, "");
@@ -296,7 +296,7 @@ fn the_end_of_an_interval_can_be_open() {
 }
 
 #[test]
-fn a_limit_changes_more_but_not_the_count() {
+fn limit_sets_more_but_does_not_change_count() {
     let mut bed = Bed::new();
     for key in ["a", "b", "c"] {
         bed.put(key, "");
@@ -311,7 +311,7 @@ fn a_limit_changes_more_but_not_the_count() {
 }
 
 #[test]
-fn a_limit_counts_after_sorting_unless_only_a_target_is_given() {
+fn limit_applies_after_sorting_only_with_explicit_sort_order() {
     let mut bed = Bed::new();
     for (key, value) in [("a", "3"), ("b", "2"), ("c", "1"), ("d", "0")] {
         bed.put(key, value);
@@ -331,7 +331,7 @@ fn a_limit_counts_after_sorting_unless_only_a_target_is_given() {
 }
 
 #[test]
-fn keys_that_compare_equal_stay_in_order() {
+fn sort_ties_stay_in_key_order() {
     let mut bed = Bed::new();
     for key in ["a", "b", "c"] {
         bed.put(key, "");
@@ -344,7 +344,7 @@ fn keys_that_compare_equal_stay_in_order() {
 }
 
 #[test]
-fn filters_come_before_the_limit_and_do_not_touch_the_count() {
+fn filters_apply_before_limit_and_do_not_change_count() {
     let mut bed = Bed::new();
     for key in ["a", "b", "c", "d"] {
         bed.put(key, "");
@@ -363,7 +363,7 @@ fn filters_come_before_the_limit_and_do_not_touch_the_count() {
 }
 
 #[test]
-fn old_revisions_are_readable_down_to_the_bound_and_the_header_stays_current() {
+fn uncompacted_revisions_are_readable_with_current_header_revision() {
     let mut bed = Bed::new();
     for value in ["1", "2", "3", "4"] {
         bed.put("a", value);
@@ -380,7 +380,7 @@ fn old_revisions_are_readable_down_to_the_bound_and_the_header_stays_current() {
 }
 
 #[test]
-fn the_past_is_the_same_however_much_was_changed_since() {
+fn historical_reads_are_unaffected_by_later_writes() {
     let mut bed = Bed::new();
     for key in ["a", "b", "c", "gone"] {
         bed.put(key, "first");
@@ -412,7 +412,7 @@ fn the_past_is_the_same_however_much_was_changed_since() {
 }
 
 #[test]
-fn without_values_the_lease_is_missing_too_unless_sorted_by_value() {
+fn keys_only_omits_lease_unless_sorted_by_value() {
     let mut bed = Bed::new();
     bed.put_request(&put_with_lease("a", "v", 7)).unwrap();
     for (key, range_end) in [("a", ""), ("a", "\0")] {
@@ -447,7 +447,7 @@ fn a_lease_belongs_to_the_newest_version_only() {
 }
 
 #[test]
-fn the_keys_of_a_lease_go_in_one_revision_and_in_order() {
+fn lease_keys_are_deleted_in_one_revision_in_key_order() {
     let mut bed = Bed::new();
     for key in ["b", "a\0", "a", "c"] {
         bed.put_request(&put_with_lease(key, "v", 7)).unwrap();
@@ -465,7 +465,7 @@ fn the_keys_of_a_lease_go_in_one_revision_and_in_order() {
 }
 
 #[test]
-fn a_stream_begins_with_ten_keys_and_doubles() {
+fn range_stream_chunks_start_at_ten_keys_and_double() {
     let mut bed = Bed::new();
     for i in 0..100 {
         bed.put(&format!("k{i:03}"), "value");
@@ -489,7 +489,7 @@ fn a_stream_begins_with_ten_keys_and_doubles() {
 }
 
 #[test]
-fn a_stream_of_large_values_halves_its_chunks_but_never_to_nothing() {
+fn range_stream_halves_oversized_chunks_down_to_one_key() {
     let mut bed = Bed::new();
     for i in 0..20 {
         bed.put(&format!("k{i:03}"), &"x".repeat(1000));
@@ -508,7 +508,7 @@ fn a_stream_of_large_values_halves_its_chunks_but_never_to_nothing() {
 }
 
 #[test]
-fn a_stream_counts_what_its_limit_cut_off() {
+fn range_stream_count_includes_keys_beyond_the_limit() {
     let mut bed = Bed::new();
     for i in 0..50 {
         bed.put(&format!("k{i:03}"), "");
@@ -537,7 +537,7 @@ fn a_stream_counts_what_its_limit_cut_off() {
 
 /// Counting in one step would scan all keys or all later changes, and delay every other request.
 #[test]
-fn a_stream_of_the_past_counts_in_slices() {
+fn range_stream_at_old_revision_counts_incrementally() {
     let mut bed = Bed::new();
     for i in 0..50 {
         bed.put(&format!("k{i:03}"), "");
@@ -565,7 +565,7 @@ fn a_stream_of_the_past_counts_in_slices() {
 }
 
 #[test]
-fn a_stream_stays_at_its_revision_and_ends_when_that_is_compacted() {
+fn range_stream_keeps_its_revision_and_fails_once_compacted() {
     let mut bed = Bed::new();
     for i in 0..40 {
         bed.put(&format!("k{i:03}"), "old");
@@ -590,7 +590,7 @@ fn a_stream_stays_at_its_revision_and_ends_when_that_is_compacted() {
 }
 
 #[test]
-fn the_bound_of_compaction_only_rises_and_never_passes_the_present() {
+fn compact_rejects_already_compacted_and_future_revisions() {
     let mut bed = Bed::new();
     assert!(matches!(bed.compact(-1), Err(MvccError::Compacted)));
     assert!(bed.compact(0).is_ok(), "a fresh store can be compacted to 0, once");
@@ -604,7 +604,7 @@ fn the_bound_of_compaction_only_rises_and_never_passes_the_present() {
 }
 
 #[test]
-fn a_deletion_at_the_bound_stays_until_the_next_one_and_is_not_hashed() {
+fn tombstone_at_compact_revision_is_kept_but_not_hashed() {
     let mut bed = Bed::new();
     bed.put("a", "1");
     bed.put("b", "1");
@@ -637,7 +637,7 @@ fn the_revision_does_not_go_back_when_everything_is_deleted_and_compacted() {
 }
 
 #[test]
-fn the_revision_is_not_below_the_bound_even_if_no_change_is_left() {
+fn empty_history_reopens_at_the_compact_revision() {
     let mut bed = Bed::new();
     bed.store.put(META, meta::COMPACT_SCHEDULED, &10i64.to_be_bytes(), false).unwrap();
     bed.reopen();
@@ -647,7 +647,7 @@ fn the_revision_is_not_below_the_bound_even_if_no_change_is_left() {
 }
 
 #[test]
-fn reads_and_hashes_do_not_show_how_far_the_removal_has_come() {
+fn reads_and_hashes_are_independent_of_compaction_progress() {
     let mut bed = Bed::new();
     for round in 0..4 {
         for key in ["a", "b", "c", "d"] {
@@ -675,7 +675,7 @@ fn reads_and_hashes_do_not_show_how_far_the_removal_has_come() {
 }
 
 #[test]
-fn a_new_bound_during_the_removal_takes_over_what_the_old_one_left() {
+fn new_compaction_completes_an_unfinished_one() {
     let mut bed = Bed::new();
     bed.put("a", "1");
     bed.put("b", "1");
@@ -693,7 +693,7 @@ fn a_new_bound_during_the_removal_takes_over_what_the_old_one_left() {
 /// The expected hashes come from etcd 3.7.1 for the same requests. etcd was restarted first, because it caches the hash
 /// at a compact revision.
 #[test]
-fn hashes_are_those_of_a_real_etcd() {
+fn hash_kv_matches_etcd() {
     let mut bed = Bed::new();
     let check = |bed: &Bed, compact_revision, hashes: &[(i64, u32)]| {
         for &(revision, hash) in hashes {
@@ -753,7 +753,7 @@ fn a_hash_in_progress_survives_writes_and_compactions() {
 }
 
 #[test]
-fn an_event_shows_the_value_before_only_if_that_revision_can_be_read() {
+fn event_omits_prev_kv_if_previous_revision_is_compacted() {
     let mut bed = Bed::new();
     bed.put("a", "1");
     bed.put("a", "2");

@@ -18,7 +18,7 @@ fn filled(len: usize, count: usize, may_cut: bool) -> Bed {
 }
 
 #[test]
-fn no_value_above_a_kibibyte_and_a_half_takes_a_quarter_more_than_its_size() {
+fn values_above_1600_bytes_have_at_most_25_percent_space_overhead() {
     for len in (1_600..9_000).step_by(230).chain((9_000..70_000).step_by(3_700)) {
         let count = (1 << 20) / len;
         let each = filled(len, count, true).store.in_use_bytes() as usize / count;
@@ -27,7 +27,7 @@ fn no_value_above_a_kibibyte_and_a_half_takes_a_quarter_more_than_its_size() {
 }
 
 #[test]
-fn other_members_see_the_same_records_whether_they_are_cut_or_not() {
+fn chunked_records_reassemble_to_the_original_bytes() {
     for len in [1_700, 2_900, 4_100, 8_200, 20_000, 49_200] {
         let (mut cut, whole, mut copy) =
             (filled(len, 20, true), filled(len, 20, false), Bed::new());
@@ -47,7 +47,7 @@ fn other_members_see_the_same_records_whether_they_are_cut_or_not() {
 }
 
 #[test]
-fn a_compaction_removes_the_pieces() {
+fn compaction_removes_value_chunks() {
     let mut bed = filled(5_000, 50, true);
     let revision = bed.delete("key/000000000001", "key0");
     bed.compact(revision).unwrap();
@@ -56,7 +56,7 @@ fn a_compaction_removes_the_pieces() {
 }
 
 #[test]
-fn a_missing_piece_is_damage() {
+fn missing_value_chunk_is_reported_as_corruption() {
     let mut bed = filled(5_000, 1, true);
     let revision = Revision::new(2, 0);
     assert_eq!(bed.reader().stored(revision).unwrap().value().unwrap(), value(5_000, 0).as_bytes());

@@ -557,7 +557,7 @@ fn random_histories_of_long_keys_agree_with_the_model() {
 }
 
 #[test]
-fn intervals_of_the_model_and_of_the_layer_are_the_same() {
+fn interval_contains_matches_the_model() {
     let mut random = Random { state: 7, alike: 0 };
     for _ in 0..2_000 {
         let (key, start, end) = (random.key(), random.key(), random.range_end());

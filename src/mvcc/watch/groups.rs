@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn the_groups_found_are_those_whose_range_holds_the_key() {
+    fn lookup_finds_exactly_the_watchers_whose_range_contains_the_key() {
         let mut seed = 0x5eed;
         let mut groups = Groups::default();
         let mut places: Vec<Option<(GroupId, u32)>> = Vec::new();

@@ -295,7 +295,7 @@ impl Bench {
 }
 
 #[test]
-fn each_watcher_gets_each_event_once_and_in_order_whatever_its_stream_takes() {
+fn events_arrive_once_and_in_order_under_backpressure() {
     let (mut parts, mut long, mut backlogs) = (0, 0, 0);
     for seed in 0..200 {
         let mut bench = Bench::new(seed);
@@ -368,7 +368,7 @@ fn watch_of(id: i64, key: &'static str, start_revision: i64) -> NewWatcher<u64> 
 }
 
 #[test]
-fn the_slot_of_a_watcher_that_has_gone_means_nobody() {
+fn stale_watcher_handle_does_not_affect_a_new_watcher() {
     let mut bench = Bench::new(5);
     bench.bed.put("a", "1");
     let compacted = bench.bed.put("a", "2");
@@ -387,7 +387,7 @@ fn the_slot_of_a_watcher_that_has_gone_means_nobody() {
 }
 
 #[test]
-fn watchers_of_one_large_revision_get_it_in_several_calls_and_whole() {
+fn large_revision_is_delivered_completely_over_several_calls() {
     let mut bench = Bench::new(6);
     bench.hub.limits = Limits { work: 50, sent_bytes: 3_000, pairs_at_once: 10, ..LIMITS };
     KEYS.into_iter().for_each(|key| _ = bench.bed.put(key, "x"));
@@ -419,7 +419,7 @@ fn watchers_of_one_large_revision_get_it_in_several_calls_and_whole() {
 }
 
 #[test]
-fn a_compaction_removes_nothing_before_everybody_has_been_offered_it() {
+fn compaction_waits_for_delivery_to_synced_watchers() {
     let mut bench = Bench::new(7);
     bench.hub.limits = Limits { work: 10, ..LIMITS };
     let current = bench.bed.mvcc.current_revision();
@@ -446,7 +446,7 @@ fn a_compaction_removes_nothing_before_everybody_has_been_offered_it() {
 }
 
 #[test]
-fn a_watch_from_the_compacted_revision_sees_the_deletion_at_it() {
+fn watch_from_compact_revision_sees_delete_at_that_revision() {
     let mut bench = Bench::new(1);
     bench.bed.put("a", "x");
     let deleted = bench.bed.delete("a", "");
@@ -474,7 +474,7 @@ fn a_watch_from_the_compacted_revision_sees_the_deletion_at_it() {
 }
 
 #[test]
-fn from_now_on_is_from_what_the_client_is_told_even_if_the_hub_has_not_heard_of_it() {
+fn new_watch_starts_after_reported_revision_even_if_hub_lags() {
     for is_replaced in [false, true] {
         let mut bench = Bench::new(3);
         bench.bed.put("a", "before");
@@ -504,7 +504,7 @@ fn from_now_on_is_from_what_the_client_is_told_even_if_the_hub_has_not_heard_of_
 }
 
 #[test]
-fn a_slice_of_catching_up_ends_between_revisions() {
+fn catch_up_responses_end_at_revision_boundaries() {
     let mut bench = Bench::new(2);
     for _ in 0..3 * LIMITS.revisions {
         bench.write();
@@ -537,11 +537,11 @@ fn a_slice_of_catching_up_ends_between_revisions() {
 /// Checks that a test detects a compaction that drops the tombstone at the compact revision. Run with `cargo test --lib
 /// mutants`.
 #[test]
-fn mutants_of_compaction_are_found() {
+fn compaction_mutants_are_detected() {
     use crate::mutants::{Mutant, set};
     set(Some(Mutant::CompactionTakesTombstone));
     let outcome =
-        std::panic::catch_unwind(a_watch_from_the_compacted_revision_sees_the_deletion_at_it);
+        std::panic::catch_unwind(watch_from_compact_revision_sees_delete_at_that_revision);
     set(None);
     assert!(outcome.is_err(), "the deletion is gone, and nobody notices");
 }

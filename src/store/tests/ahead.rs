@@ -35,7 +35,7 @@ fn look_up(lookup: Lookup<'_>) {
 }
 
 #[test]
-fn leaves_that_nobody_has_looked_at_are_read_ahead_once() {
+fn scan_reads_ahead_each_cold_leaf_once() {
     let (_disk, store) = started();
     let leaves = store.in_use_bytes() / PAGE_SIZE as u64;
     let most = leaves * 9 / 10..=leaves;
@@ -63,7 +63,7 @@ fn leaves_that_nobody_has_looked_at_are_read_ahead_once() {
 }
 
 #[test]
-fn who_wants_a_single_entry_reads_nothing_ahead() {
+fn point_lookups_do_not_read_ahead() {
     let (_disk, store) = started();
     let asked = asked_by(&store, |view| {
         for number in (0..KEYS).step_by(1_000) {
@@ -75,7 +75,7 @@ fn who_wants_a_single_entry_reads_nothing_ahead() {
 }
 
 #[test]
-fn the_slices_of_a_walk_ask_for_each_leaf_once() {
+fn resumed_scan_does_not_repeat_read_ahead() {
     let (_disk, store) = started();
     let asked = asked_by(&store, |view| {
         for number in (0..KEYS).step_by(20) {
@@ -89,7 +89,7 @@ fn the_slices_of_a_walk_ask_for_each_leaf_once() {
 }
 
 #[test]
-fn a_walk_that_lacks_a_long_value_asks_for_the_next_ones_too() {
+fn uncached_large_value_triggers_read_ahead_of_next_values() {
     let (disk, mut store) = started();
     (0..20u8).for_each(|key| store.put(Tree(1), &[key], &[key; 8_000], false).unwrap());
     store.commit(2);

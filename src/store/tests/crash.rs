@@ -25,7 +25,7 @@ fn for_each_seed(default: std::ops::Range<u64>, mut test: impl FnMut(u64)) {
 }
 
 #[test]
-pub fn random_runs_with_random_crashes_lose_nothing_durable_and_reuse_nothing_pinned() {
+pub fn random_crashes_lose_no_durable_data_and_reuse_no_pinned_page() {
     let [mut checkpoints, mut cuts, mut moved, mut packed] = [0; 4];
     for_each_seed(0..40, |seed| {
         let mut random = Random::new(seed + 1_000_000);
@@ -54,7 +54,7 @@ pub fn random_runs_with_random_crashes_lose_nothing_durable_and_reuse_nothing_pi
 /// After each transaction, every page is exactly one of reachable, free and pending. No page of a reader, of the
 /// running checkpoint or of the durable checkpoint is ever allocated. Set `STORE_TXNS` for a longer run.
 #[test]
-fn pages_are_conserved_by_every_transaction_and_pinned_ones_never_handed_out() {
+fn transactions_leak_no_page_and_reuse_no_pinned_page() {
     let asked = std::env::var("STORE_TXNS").map(|txns| txns.parse().expect("a number"));
     let txns_wanted: u64 = asked.unwrap_or(6000);
     let (mut txns, mut checkpoints, mut seed) = (0, 0, 0);
@@ -106,7 +106,7 @@ fn step(simulation: &mut Simulation, nth: u32) {
 }
 
 #[test]
-pub fn a_crash_after_every_event_of_the_disk_is_survived() {
+pub fn store_recovers_from_a_crash_after_any_disk_event() {
     let mix = script();
     let mut crashes = 0;
     for mode in Loss::USUAL {
@@ -144,7 +144,7 @@ pub fn a_crash_after_every_event_of_the_disk_is_survived() {
 }
 
 #[test]
-pub fn a_full_disk_stops_checkpoints_and_nothing_else() {
+pub fn full_disk_blocks_only_checkpoints() {
     for_each_seed(0..10, |seed| {
         let mut random = Random::new(seed + 2_000_000);
         let mut mix = Mix::draw(&mut random);
@@ -176,7 +176,7 @@ pub fn a_full_disk_stops_checkpoints_and_nothing_else() {
 /// A failed operation ends the process, which never retries it. The next process finds the last durable checkpoint or
 /// the one in flight. This holds with and without power loss, and whether or not the disk keeps failing.
 #[test]
-pub fn an_error_at_every_operation_of_the_disk_ends_the_process_and_loses_nothing_durable() {
+pub fn io_error_at_any_operation_loses_no_durable_data() {
     let mix = script();
     let mut failures = 0;
     'kinds: for (for_ever, power_goes) in
@@ -218,7 +218,7 @@ pub fn an_error_at_every_operation_of_the_disk_ends_the_process_and_loses_nothin
 /// Fills the disk at each operation, either once or until space is freed. The only effect is that checkpoints are
 /// postponed.
 #[test]
-pub fn a_full_disk_at_every_operation_puts_off_checkpoints_and_loses_nothing() {
+pub fn full_disk_at_any_operation_only_delays_checkpoints() {
     let mix = script();
     let mut shortages = 0;
     'kinds: for (for_ever, power_goes) in

@@ -49,7 +49,7 @@ fn assert_short(store: &Store) {
 }
 
 #[test]
-fn a_reader_pinned_at_any_step_of_a_defragmentation_sees_what_it_has_pinned() {
+fn read_view_is_stable_during_defragmentation() {
     const STEPS: u64 = 120;
     for pin_at in 0..STEPS {
         let (disk, mut store, mut model) = sparse();

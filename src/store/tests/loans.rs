@@ -33,7 +33,7 @@ fn lend(store: &mut Store) -> Loan {
 }
 
 #[test]
-fn borrowed_values_outlast_checkpoints_and_the_store() {
+fn read_guard_survives_checkpoints_and_store_drop() {
     let disk = MemoryDisk::new(64 << 20, &Options::default());
     let mut store = disk.open().unwrap();
     write(&mut store, 1);
@@ -53,7 +53,7 @@ fn borrowed_values_outlast_checkpoints_and_the_store() {
 }
 
 #[test]
-fn frames_come_back_although_there_is_always_a_loan() {
+fn overlapping_read_guards_do_not_leak_memory() {
     let disk = MemoryDisk::new(64 << 20, &Options::default());
     let mut store = disk.open().unwrap();
     let mut loan = None;
@@ -71,7 +71,7 @@ fn frames_come_back_although_there_is_always_a_loan() {
 }
 
 #[test]
-fn another_thread_reads_its_state_while_the_store_goes_on() {
+fn reader_thread_sees_its_version_during_writes() {
     let disk = MemoryDisk::new(64 << 20, &Options::default());
     let mut store = disk.open().unwrap();
     let (loans, borrowed) = sync_channel::<(Loan, u64)>(0);
@@ -94,7 +94,7 @@ fn another_thread_reads_its_state_while_the_store_goes_on() {
 /// The reader thread holds its values while their frames are retired and the store is dropped. It then frees the frames
 /// itself.
 #[test]
-fn another_thread_keeps_its_values_while_the_store_ends() {
+fn reader_thread_keeps_its_values_when_store_is_dropped() {
     let disk = MemoryDisk::new(64 << 20, &Options::default());
     let mut store = disk.open().unwrap();
     write(&mut store, 1);

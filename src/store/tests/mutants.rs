@@ -6,15 +6,12 @@ use crate::mutants::{Mutant, set};
 use std::panic::catch_unwind;
 
 const LOOPS: &[(&str, fn())] = &[
-    ("a crash after every event", crash::a_crash_after_every_event_of_the_disk_is_survived),
-    (
-        "random runs",
-        crash::random_runs_with_random_crashes_lose_nothing_durable_and_reuse_nothing_pinned,
-    ),
+    ("a crash after every event", crash::store_recovers_from_a_crash_after_any_disk_event),
+    ("random runs", crash::random_crashes_lose_no_durable_data_and_reuse_no_pinned_page),
 ];
 
 #[test]
-fn every_mutant_of_the_store_is_found() {
+fn crash_tests_detect_every_injected_store_bug() {
     for mutant in [
         Mutant::ReuseDurablePages,
         Mutant::ReuseCheckpointPages,

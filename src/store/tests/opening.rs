@@ -22,7 +22,7 @@ fn with_meta(change: impl FnOnce(&mut [u8])) -> Vec<u8> {
 }
 
 #[test]
-fn a_new_store_is_empty_and_in_order() {
+fn new_store_is_empty_and_consistent() {
     let store = open(&initial_image(&Options { store_id: 3 })).unwrap();
     let report = store.check().unwrap();
     assert_eq!((report.live_pages, report.available_pages, report.pending_pages), (3, 0, 0));
@@ -30,7 +30,7 @@ fn a_new_store_is_empty_and_in_order() {
 }
 
 #[test]
-fn what_is_not_a_store_is_refused_with_the_place_and_the_reason() {
+fn invalid_file_is_rejected_with_offset_and_reason() {
     let image = initial_image(&Options { store_id: 3 });
     let cases = [
         (Vec::new(), "store: the file is 0 bytes long, which no store is"),
@@ -83,7 +83,7 @@ fn what_is_not_a_store_is_refused_with_the_place_and_the_reason() {
 }
 
 #[test]
-fn a_map_that_is_too_small_is_refused() {
+fn open_rejects_a_map_smaller_than_the_file() {
     let disk = MemoryDisk::new(1 << 22, &Options { store_id: 3 });
     let mut store = disk.open().unwrap();
     store.put(Tree(0), b"key", &[1; 100_000], false).unwrap();
@@ -95,7 +95,7 @@ fn a_map_that_is_too_small_is_refused() {
 }
 
 #[test]
-fn a_store_in_a_real_file_is_written_and_opened_again() {
+fn store_round_trips_through_a_real_file() {
     use std::io::{Seek, SeekFrom, Write};
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(&initial_image(&Options { store_id: 12 })).unwrap();
@@ -134,7 +134,7 @@ fn a_store_in_a_real_file_is_written_and_opened_again() {
 
 /// If this fails, the file format has changed. Raise the format version, or users' stores become unreadable.
 #[test]
-fn the_format_is_that_of_version_1() {
+fn file_format_version_1_is_unchanged() {
     let disk = MemoryDisk::new(1 << 22, &Options { store_id: 0x1234_5678 });
     assert_eq!(crc32c::crc32c(&disk.image()), INITIAL_IMAGE);
     let mut store = disk.open().unwrap();

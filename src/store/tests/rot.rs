@@ -104,7 +104,7 @@ impl Sample {
 }
 
 #[test]
-fn no_flipped_bit_is_served() {
+fn bit_flips_never_return_corrupt_data() {
     // Each flip reads the whole store. Flipping every bit would take hours, so use a sample.
     let sample = Sample::new(150);
     assert!(!sample.is_damage_found());
@@ -170,7 +170,7 @@ impl Sample {
 /// Any read that needs a corrupt page must detect the corruption. After each bit flip, the test opens the store and
 /// reads one entry in or below that page. `STORE_EXHAUSTIVE=1` flips every bit of every live page instead of a sample.
 #[test]
-fn no_flipped_bit_of_a_page_is_served_to_who_needs_it() {
+fn point_read_detects_bit_flips_in_its_pages() {
     let all = std::env::var_os("STORE_EXHAUSTIVE").is_some();
     let sample = Sample::new(3900);
     let witnesses = sample.witnesses();
@@ -190,7 +190,7 @@ fn no_flipped_bit_of_a_page_is_served_to_who_needs_it() {
 }
 
 #[test]
-fn every_bit_of_a_header_matters() {
+fn any_bit_flip_in_a_page_header_is_detected() {
     let sample = Sample::new(150);
     let live = sample.live_pages();
     for page in live.into_iter().filter(|page| *page >= 2) {
@@ -204,7 +204,7 @@ fn every_bit_of_a_header_matters() {
 }
 
 #[test]
-fn a_lost_write_is_found() {
+fn lost_write_is_detected() {
     // Simulate the page's previous content: valid checksum and page number, but an older transaction.
     let old = Sample::new(150);
     let seed = crate::store::meta::seed_of(99);
@@ -223,7 +223,7 @@ fn a_lost_write_is_found() {
 }
 
 #[test]
-fn a_misdirected_write_is_found() {
+fn misdirected_write_is_detected() {
     let sample = Sample::new(150);
     let live = sample.live_pages();
     for page in live.iter().copied().filter(|page| *page >= 2) {
@@ -238,7 +238,7 @@ fn a_misdirected_write_is_found() {
 }
 
 #[test]
-fn a_page_of_another_store_is_found() {
+fn page_from_another_store_is_detected() {
     let sample = Sample::new(150);
     for page in sample.live_pages().into_iter().filter(|page| *page >= 2) {
         let mut content = sample.page(page).to_vec();
@@ -281,7 +281,7 @@ fn read_all(store: &Store) {
 }
 
 #[test]
-fn pages_made_up_with_the_right_checksum_never_panic() {
+fn corrupt_pages_with_valid_checksums_never_panic() {
     let sample = Sample::new(150);
     let seed = crate::store::meta::seed_of(99);
     let live = sample.live_pages();
@@ -310,7 +310,7 @@ fn pages_made_up_with_the_right_checksum_never_panic() {
 }
 
 #[test]
-fn a_scrub_finds_damage_in_what_has_been_read_before() {
+fn scrub_detects_corruption_in_already_verified_pages() {
     let sample = Sample::new(150);
     let store = sample.open().unwrap();
     store.check().unwrap();
@@ -338,7 +338,7 @@ fn a_scrub_finds_damage_in_what_has_been_read_before() {
 }
 
 #[test]
-fn runs_are_verified_whole() {
+fn checksum_covers_all_overflow_pages() {
     let sample = Sample::new(10);
     let run_at = sample
         .live_pages()

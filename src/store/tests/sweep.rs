@@ -32,7 +32,7 @@ fn successor(key: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn what_is_superseded_leaf_by_leaf_is_what_is_superseded_one_by_one() {
+fn bulk_supersede_matches_individual_puts() {
     for seed in 0..40 {
         let mut random = Random::new(seed);
         let keys = [3, 300, 4_000][seed as usize % 3];
@@ -92,7 +92,7 @@ fn what_is_superseded_leaf_by_leaf_is_what_is_superseded_one_by_one() {
 }
 
 #[test]
-fn a_range_is_deleted_with_all_that_is_in_it() {
+fn delete_range_removes_exactly_the_keys_in_range() {
     for seed in 0..40 {
         let mut random = Random::new(seed);
         let keys = [3, 300, 4_000][seed as usize % 3];
@@ -112,7 +112,7 @@ fn a_range_is_deleted_with_all_that_is_in_it() {
 }
 
 #[test]
-fn entries_are_appended_as_they_are_put() {
+fn append_gives_the_same_result_as_put() {
     let mut random = Random::new(7);
     let (mut store, mut model) = filled(&mut random, 300, false);
     let mut edge = Store::edge(Tree(0));

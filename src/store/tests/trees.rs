@@ -90,7 +90,7 @@ fn random_steps(seed: u64, steps: u32, keys: u64) {
 }
 
 #[test]
-fn random_steps_agree_with_a_btree_map() {
+fn random_operations_match_a_btree_map() {
     for seed in 0..6 {
         random_steps(seed, 6000, [50, 400, 4000][seed as usize % 3]);
     }
@@ -124,7 +124,7 @@ fn values_of_up_to_half_a_page_share_their_pages() {
 }
 
 #[test]
-fn a_key_is_replaced_by_shorter_and_longer_values() {
+fn value_can_be_overwritten_with_any_length() {
     let (_, mut store) = new_store();
     for length in [0, 10, 5, 2000, 30, 4051, 4052, 100_000, 1, 8160, 8161, 0] {
         store.put(Tree(3), b"key", &vec![length as u8; length], true).unwrap();
@@ -152,7 +152,7 @@ fn midpoint(a: &[u8], b: &[u8]) -> Vec<u8> {
 
 /// A key can always be inserted between two others: labels get longer, and eventually some keys are relabelled.
 #[test]
-fn long_keys_that_begin_alike_keep_their_order_wherever_the_next_one_is_put() {
+fn long_keys_with_common_prefix_stay_sorted_for_any_insert_order() {
     for pattern in 0..4 {
         let mut random = Random::new(6);
         let (disk, mut store) = new_store();
@@ -208,7 +208,7 @@ fn long_keys_that_begin_alike_keep_their_order_wherever_the_next_one_is_put() {
 /// Uses keys just below, at and above the inline limit, which share prefixes or are prefixes of each other, including
 /// all-0xff keys. Deletes, page moves and reopens happen in between.
 #[test]
-fn long_keys_agree_with_a_btree_map_whatever_they_have_in_common() {
+fn long_keys_with_shared_prefixes_match_a_btree_map() {
     for seed in 0..6 {
         let mut random = Random::new(seed);
         let (disk, mut store) = new_store();
@@ -321,7 +321,7 @@ fn a_put_of_a_long_key_relabels_a_bounded_number_of_others() {
 }
 
 #[test]
-fn packing_fills_the_leaves_and_changes_nothing_else() {
+fn packing_fills_leaves_and_preserves_content() {
     for (seed, value_len) in [(1, 24), (2, 250), (3, 1000), (4, 1800)] {
         let mut random = Random::new(seed);
         let (_, mut store) = new_store();
@@ -363,7 +363,7 @@ fn packing_fills_the_leaves_and_changes_nothing_else() {
 }
 
 #[test]
-fn defragmentation_makes_the_file_short_again() {
+fn defragmentation_shrinks_the_file() {
     let (disk, mut store) = new_store();
     let mut random = Random::new(4);
     for number in 0..30_000u64 {
@@ -408,7 +408,7 @@ fn defragmentation_makes_the_file_short_again() {
 }
 
 #[test]
-fn a_reader_holds_what_defragmentation_waits_for() {
+fn defragmentation_waits_for_open_read_views() {
     let (disk, mut store) = new_store();
     for number in 0..10_000u64 {
         store.put(Tree(0), &number.to_be_bytes(), &[1; 300], false).unwrap();
@@ -444,7 +444,7 @@ fn a_reader_holds_what_defragmentation_waits_for() {
 }
 
 #[test]
-fn parts_of_keys_compare_like_slices() {
+fn key_comparison_matches_slice_ordering() {
     let mut random = Random::new(1);
     for _ in 0..100_000 {
         let [a, b] = [(); 2].map(|()| -> Vec<u8> {
