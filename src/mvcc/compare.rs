@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::error::MvccError;
 use super::keys::{End, Interval, KeyBuf};
-use super::large::key_behind;
+use super::large_range::key_behind;
 use super::reader::{Entry, Reader};
 use super::record::KeyMeta;
 use super::revision::Revision;

@@ -4,9 +4,9 @@
 //! revision on, and changes can be iterated in revision order.
 //!
 //! - [`keys`], [`record`], [`revision`]: the byte layout of the trees.
-//! - [`reader`], [`range`], [`large`], [`rows`], [`stream`], [`count`], [`pages`], [`compare`], [`changes`], [`hash`],
+//! - [`reader`], [`range`], [`large_range`], [`merge_sort`], [`stream`], [`count`], [`pagination`], [`compare`], [`changes`], [`hash`],
 //!   [`export`]: reads.
-//! - [`answer`]: response bodies, parts of which may be encoded later.
+//! - [`response`]: response bodies, parts of which may be encoded later.
 //! - [`write`], [`txn`], [`compact`]: writes. [`import`]: importing a history from etcd.
 //!
 //! Invariants:
@@ -22,7 +22,7 @@
 //! harm, but its response is unspecified. This layer knows nothing of Raft, permissions or lease lifetimes, and sees
 //! the store as keys and values, not pages.
 
-mod answer;
+mod batched_lookup;
 pub(crate) mod bump;
 mod changes;
 mod compact;
@@ -30,21 +30,21 @@ mod compare;
 mod count;
 mod error;
 pub mod export;
-mod gather;
 mod hash;
 mod import;
 mod keys;
-mod large;
+mod large_range;
 mod leased;
-mod pages;
+mod merge_sort;
+mod pagination;
 pub mod pieces;
 mod range;
 mod reader;
 mod record;
+mod residency_probe;
+mod response;
 mod revision;
-mod rows;
 mod stream;
-mod trial;
 mod txn;
 pub mod watch;
 mod wire;
@@ -53,20 +53,20 @@ mod write;
 #[cfg(test)]
 mod tests;
 
-pub use answer::LargeAnswer;
 pub use changes::{Change, Changes};
 pub use compact::Progress;
 pub use error::MvccError;
 pub use hash::{HashBucket, HashKv, HashKvValue};
 pub use import::{Import, ImportError};
 pub use keys::{End, Interval};
-pub use large::{LargeRange, Measured};
+pub use large_range::{LargeRange, Measured};
 pub use range::{RangeOutcome, has_revision_filters, is_default_order};
 pub use reader::{LeaseKeys, Lent, Reader, Revisions};
 pub use record::key_of as key_in_message;
+pub use residency_probe::Trial;
+pub use response::LargeAnswer;
 pub use revision::Revision;
 pub use stream::{Chunk, RangeStream};
-pub use trial::Trial;
 pub use txn::{is_read_only, is_serializable};
 pub use write::Reply;
 
@@ -84,7 +84,7 @@ pub struct Mvcc {
     /// All changes up to this revision have been offered to the synced watchers. Compaction removes nothing until this
     /// reaches the compact revision.
     pub offered: i64,
-    pages: pages::PageCounts,
+    pages: pagination::PageCounts,
     pub counts: Counts,
     put_sum: u64,
     /// Whether new records may be split into chunks. The first release cannot read chunked records.
@@ -123,11 +123,11 @@ impl Mvcc {
             removed: revisions.removed,
             compact_cursor,
             offered: i64::MAX,
-            pages: pages::PageCounts::default(),
+            pages: pagination::PageCounts::default(),
             counts: Counts::default(),
             put_sum: 0,
             may_cut: true,
-            at_once_bytes: answer::BYTES_AT_ONCE_MAX,
+            at_once_bytes: response::BYTES_AT_ONCE_MAX,
         })
     }
 

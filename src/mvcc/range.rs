@@ -13,13 +13,13 @@
 use std::borrow::Cow;
 use std::cmp::Reverse;
 
-use super::answer::BYTES_AT_ONCE_MAX;
+use super::batched_lookup::Gather;
 use super::error::MvccError;
-use super::gather::Gather;
 use super::keys::{End, Interval, KeyBuf};
 use super::pieces::Stored;
 use super::reader::{Entry, Messages, Reader};
 use super::record::{KeyValue, field_len, key_of, put_key_only, put_message};
+use super::response::BYTES_AT_ONCE_MAX;
 use super::wire::take_bytes;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};

@@ -8,7 +8,7 @@ use super::error::MvccError;
 use super::keys::{
     Interval, KEY, KeyBuf, LEASE_KEYS, LeaseKey, REV, key_of_lease, lease_key, split,
 };
-use super::pages::PageCounts;
+use super::pagination::PageCounts;
 use super::pieces::Stored;
 use super::record::{KeyMeta, Record};
 use super::revision::Revision;

@@ -9,11 +9,11 @@ use bytes::BytesMut;
 
 use super::error::MvccError;
 use super::keys::Interval;
-use super::large::LargeRange;
+use super::large_range::LargeRange;
 use super::range::{Counting, KEYS_AT_ONCE_MAX, RangeOutcome};
 use super::reader::Reader;
 use super::record::key_of;
-use super::trial::Trial;
+use super::residency_probe::Trial;
 use super::wire::{take_bytes, varint_len};
 use crate::proto::etcdserverpb::RangeRequest;
 

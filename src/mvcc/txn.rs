@@ -11,12 +11,12 @@
 use smallvec::SmallVec;
 
 use super::Mvcc;
-use super::answer::Answer;
 use super::compare::Compared;
 use super::error::MvccError;
 use super::keys::Interval;
 use super::range::KEYS_AT_ONCE_MAX;
 use super::reader::{Moment, Reader};
+use super::response::Answer;
 use super::wire::{put_bytes, put_delimited, put_int};
 use super::write::{Reply, WriteTxn};
 use crate::proto::etcdserverpb::request_op::Request;

@@ -7,7 +7,6 @@
 //! new one. LEASE_KEYS always holds exactly the lease attachments of the live versions.
 
 use super::Mvcc;
-use super::answer::{Answer, LargeAnswer};
 use super::error::MvccError;
 use super::keys::{
     End, Interval, KEY, KeyBuf, LEASE_KEYS, REV, key_of_lease, lease_key, split, unescape,
@@ -15,6 +14,7 @@ use super::keys::{
 use super::pieces;
 use super::reader::{Moment, Reader, Version, entry, version_behind};
 use super::record::{KeyMeta, KeyValue, NewRecord};
+use super::response::{Answer, LargeAnswer};
 use super::revision::Revision;
 use super::wire::put_int;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest};

@@ -3,11 +3,11 @@
 
 use super::Store;
 use super::limits::TREES;
-use super::long::{is_long, stands_for};
+use super::long_key::{is_long, stands_for};
 use super::meta::Root;
 use super::node::{FLAG_RUN, Node};
+use super::overflow::{self, RunRef};
 use super::page::{Corruption, PageId, Tree};
-use super::run::{self, RunRef};
 use super::view::View;
 use rustc_hash::FxHashSet;
 
@@ -181,7 +181,7 @@ impl<'a> Walk<'a> {
     fn run(&mut self, tree: Tree, reference: RunRef, stored: &[u8]) -> Result<u64, Corruption> {
         let bad = |what| Corruption::new(reference.page, what);
         let pages = self.view.pages.run(reference)?;
-        let key = run::key(pages);
+        let key = overflow::key(pages);
         let is_of_key = if is_long(stored) { stands_for(stored, key) } else { stored == key };
         if pages[0].tree() != tree || !is_of_key {
             return Err(bad("a run is of another key"));

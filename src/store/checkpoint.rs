@@ -31,9 +31,9 @@ use super::limits::{
 };
 use super::meta::Meta;
 use super::node::Node;
+use super::overflow;
 use super::page::{KIND_INNER, KIND_LEAF, Page, PageId, TxnId, seal};
-use super::run;
-use super::snapshot::Committed;
+use super::read_view::Committed;
 use crate::mutants::{self, Mutant};
 use smallvec::SmallVec;
 use std::ops::Range;
@@ -431,7 +431,7 @@ impl Store {
             let room = (WRITE_BYTES_MAX - data.len()) / PAGE_SIZE;
             let count = frame.unwritten.min(room as u32);
             let pages = &self.pages.dirty_run(id)[begun as usize..(begun + count) as usize];
-            data.extend_from_slice(run::bytes(pages));
+            data.extend_from_slice(overflow::bytes(pages));
             if all == 1 {
                 // Zero the unused part of the node, so that stale memory does not end up in the file.
                 let gap = gap_of(self.pages.dirty(id));

@@ -3,13 +3,13 @@
 //! A cursor is before the first entry, on an entry, or after the last. It holds the path to its leaf. The tree cannot
 //! change meanwhile, because the cursor borrows the store.
 
-use super::long::{is_long, search_key};
+use super::long_key::{is_long, search_key};
 use super::meta::Root;
 use super::node::{FLAG_RUN, Node, Parts, Slot};
+use super::overflow::{self, RunRef};
 use super::page::Corruption;
 use super::page::Tree;
 use super::pages::Pages;
-use super::run::{self, RunRef};
 use super::view::{View, value_of};
 use smallvec::SmallVec;
 
@@ -394,7 +394,7 @@ impl<'a> Cursor<'a> {
         let run = self.pages.run(RunRef::read(leaf.payload(slot)))?;
         self.has_long_key = true;
         self.key.clear();
-        self.key.extend_from_slice(run::key(run));
+        self.key.extend_from_slice(overflow::key(run));
         Ok(())
     }
 }

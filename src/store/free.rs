@@ -33,7 +33,7 @@ use super::page::{
     read_u32, read_u64, seal, write_u32, write_u64,
 };
 use super::pages::Pages;
-use super::snapshot::Committed;
+use super::read_view::Committed;
 use crate::mutants::{self, Mutant};
 use std::sync::Arc;
 

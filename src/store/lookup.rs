@@ -1,7 +1,7 @@
 //! Point lookups that remember their position. Keys that are looked up in order are found in the same or the next leaf,
 //! without a descent from the root.
 
-use super::long::is_long;
+use super::long_key::is_long;
 use super::node::{Node, SLOT_BYTES, prefetch_bytes};
 use super::page::{Corruption, Page, Tree};
 use super::view::{View, value_of};

@@ -17,7 +17,7 @@
 //!        leaf:  payload length u16, suffix, payload (the value, or the reference of a run)
 //!        inner: child u32, its txn u32 (low half), its weight u64, suffix
 //! ```
-//! A key is prefix + suffix; a long key is stored as its stand-in ([`super::long`]). Entry 0 of an inner node has an
+//! A key is prefix + suffix; a long key is stored as its stand-in ([`super::long_key`]). Entry 0 of an inner node has an
 //! empty suffix and covers all keys below entry 1. The prefix applies to the other entries.
 //!
 //! **Invariant.** A [`Node`] wraps a page that passed [`validate`] or that this process built, so all its offsets and

@@ -7,7 +7,7 @@ use super::map::Map;
 use super::meta::{Meta, Roots, Unusable, seed_of};
 use super::page::{Corruption, PageId, TxnId};
 use super::pages::Pages;
-use super::snapshot::Committed;
+use super::read_view::Committed;
 use super::{Store, page::Page};
 use std::sync::Arc;
 

@@ -7,14 +7,14 @@
 use super::bits::PageSet;
 use super::frames::{Frame, FrameId, FrameMemory, Frames};
 use super::limits::{LEAVES_AHEAD, PAGE_SIZE, RUN_AHEAD_PAGES, SPARE_BUFFERS_MAX};
-use super::loan::{Lender, Period};
 use super::map::{Map, Warmer};
 use super::node::{self, Node};
+use super::overflow::{self, RunRef};
 use super::page::{
     Corruption, HEADER_BYTES, Header, KIND_INNER, KIND_LEAF, KIND_RUN, Page, PageId, TxnId,
     is_sealed,
 };
-use super::run::{self, RunRef};
+use super::read_guard::{Lender, Period};
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
 use std::sync::Arc;
@@ -288,16 +288,19 @@ impl Pages {
     /// All pages of an overflow run. A residency probe checks only those that hold the value.
     pub fn run(&self, reference: RunRef) -> Result<&[Page], Corruption> {
         if self.is_trial.get() {
-            self.expect_in_memory(reference.page, run::pages_for(reference.value_len as usize, 0))?;
+            self.expect_in_memory(
+                reference.page,
+                overflow::pages_for(reference.value_len as usize, 0),
+            )?;
         }
         let first = self.read(reference.page)?;
         if first.txn() != reference.txn
             || first.kind() != KIND_RUN
-            || run::value_len(first) != reference.value_len as usize
+            || overflow::value_len(first) != reference.value_len as usize
         {
             return Err(Corruption::new(reference.page, "a run is not the one its leaf names"));
         }
-        let count = run::page_count(first);
+        let count = overflow::page_count(first);
         match self.table.get(reference.page) {
             UNSEEN | SEEN => {
                 let pages = reference.page.0..reference.page.0 + count;
@@ -339,7 +342,7 @@ impl Pages {
         let mut asked = 0;
         for slot in slots.filter(|slot| slot.flags() & node::FLAG_RUN != 0) {
             let RunRef { page, value_len, .. } = RunRef::read(leaf.payload(slot));
-            let pages = page.0..page.0.saturating_add(run::pages_for(value_len as usize, 0));
+            let pages = page.0..page.0.saturating_add(overflow::pages_for(value_len as usize, 0));
             let is_in_file = pages.end <= self.file_pages && self.frame_of(page).is_none();
             if !is_in_file || asked >= 2 * LEAVES_AHEAD || self.map.is_in_memory(pages.clone()) {
                 return;
@@ -408,13 +411,13 @@ impl Pages {
         if page.kind() == KIND_RUN {
             // The length is untrusted until the checksum is verified, but it determines which bytes to checksum. So
             // check its bounds first.
-            let count = run::page_count(page);
-            if count == 0 || count > self.file_pages - id.0 || !run::is_consistent(page) {
+            let count = overflow::page_count(page);
+            if count == 0 || count > self.file_pages - id.0 || !overflow::is_consistent(page) {
                 return Err(bad("the header of a run is damaged"));
             }
             self.map.read_ahead(id.0..id.0 + count);
             let pages = self.map.pages(id.0, count as usize);
-            if !is_sealed(self.seed, run::bytes(pages)) {
+            if !is_sealed(self.seed, overflow::bytes(pages)) {
                 return Err(bad("checksum mismatch in a run"));
             }
             if page.header().page != id {

@@ -2,15 +2,15 @@
 
 use super::cursor::Cursor;
 use super::limits::{LEAVES_AHEAD, LOOKUPS_TOGETHER, PAGE_SIZE};
-use super::long::search_key;
+use super::long_key::search_key;
 use super::lookup::Lookup;
 use super::meta::{Root, Roots};
 use super::node::{
     ENTRY_BYTES_MAX, FLAG_RUN, LEAF_HEAD, Node, PAYLOAD, SLOT_BYTES, Slot, prefetch_bytes,
 };
+use super::overflow::{self, RunRef};
 use super::page::{Corruption, PageId, Tree};
 use super::pages::Pages;
-use super::run::{self, RunRef};
 use smallvec::SmallVec;
 
 /// Read access to one version of the store. It borrows the store, and is cheap to copy.
@@ -180,13 +180,13 @@ pub(super) fn value_of<'a>(
     if slot.flags() & FLAG_RUN == 0 {
         return Ok(payload);
     }
-    Ok(run::value(pages.run(RunRef::read(payload))?))
+    Ok(overflow::value(pages.run(RunRef::read(payload))?))
 }
 
 /// File bytes per entry in a tree whose entries all have this size.
 pub fn space_for(key_len: usize, value_len: usize) -> usize {
     match SLOT_BYTES + LEAF_HEAD + key_len + value_len {
         bytes @ ..=ENTRY_BYTES_MAX => PAGE_SIZE / (PAYLOAD / bytes),
-        _ => run::pages_for(value_len, key_len) as usize * PAGE_SIZE,
+        _ => overflow::pages_for(value_len, key_len) as usize * PAGE_SIZE,
     }
 }

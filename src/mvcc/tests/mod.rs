@@ -1,9 +1,9 @@
 //! Tests of the MVCC layer: random comparisons with a simple model, and one test for each etcd rule that is easy to get
 //! wrong.
 
+mod chunks;
 mod cost;
 mod directed;
 pub mod fixture;
 mod model;
-mod pieces;
 mod random;

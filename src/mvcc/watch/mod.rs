@@ -1,8 +1,8 @@
 //! The watch hub. Every watcher is a cursor into the shared, revision-ordered history.
 //!
-//! Nothing is queued per watcher. A *synced* watcher receives the events of each new batch of revisions ([`front`]). A
+//! Nothing is queued per watcher. A *synced* watcher receives the events of each new batch of revisions ([`live_delivery`]). A
 //! watcher is *unsynced* if it started in the past or its stream was full. It keeps the revision to resume from, and
-//! catches up in bounded steps ([`walk`]).
+//! catches up in bounded steps ([`catch_up`]).
 //!
 //! Invariants:
 //! - A synced watcher has been offered every event up to `notified`, and an unsynced one every event below its `next`.
@@ -16,13 +16,13 @@
 //! The hub knows nothing of gRPC. A `Sink` accepts events, and reports which streams are ready for more.
 
 mod backlog;
+mod catch_up;
 mod events;
-mod front;
 mod groups;
-mod long;
+mod live_delivery;
+mod long_events;
 #[cfg(test)]
 mod tests;
-mod walk;
 
 use std::num::NonZeroU32;
 
@@ -31,13 +31,13 @@ use slab::Slab;
 
 use super::changes::Change;
 use crate::mutants::{self, Mutant};
-use front::Front;
+use catch_up::Walks;
 use groups::{GroupId, Groups};
-use walk::Walks;
+use live_delivery::Front;
 
 pub use backlog::Backlog;
 pub use groups::KeyRange;
-pub use long::LongEvents;
+pub use long_events::LongEvents;
 
 /// Work and memory limits, chosen so that each call of the hub takes a millisecond or two.
 #[derive(Clone, Copy, Debug)]

@@ -42,7 +42,8 @@ impl Sink<u64> for Recorder {
 
     fn events(&mut self, to: Recipient<u64>, revision: i64, events: &[&[u8]]) {
         let Recipient { stream, id, .. } = to;
-        let is_small = events.iter().map(|event| event.len()).sum::<usize>() <= walk::SMALL_BYTES;
+        let is_small =
+            events.iter().map(|event| event.len()).sum::<usize>() <= catch_up::SMALL_BYTES;
         assert!(is_small || !self.blocked.contains(&stream), "a blocked stream was sent much");
         let response = WatchResponse::decode(&events.concat()[..]).unwrap();
         assert_eq!(response.events.len(), events.len());

@@ -1,15 +1,15 @@
 //! Tests of the whole store.
 
-mod ahead;
+mod bulk;
 mod crash;
 mod defrag;
 mod disk;
-mod loans;
 mod mutants;
-mod opening;
+mod open;
+mod read_ahead;
+mod read_guards;
 mod rot;
 mod simulation;
-mod sweep;
 mod trees;
 
 use super::*;

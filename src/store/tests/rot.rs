@@ -2,8 +2,8 @@
 //! harmless. A read returns correct data or an error.
 
 use super::*;
+use crate::store::overflow;
 use crate::store::page::{read_u32, seal};
-use crate::store::run;
 
 /// A small store with every kind of page, and two valid checkpoints.
 struct Sample {
@@ -352,5 +352,5 @@ fn checksum_covers_all_overflow_pages() {
         assert!(sample.is_damage_found());
         sample.memory.write(at as u64, &sample.image[at..at + 1]);
     }
-    assert_eq!(run::pages_for(9000, 4), 2);
+    assert_eq!(overflow::pages_for(9000, 4), 2);
 }

@@ -4,18 +4,18 @@
 //! location (once per pin). A page allocated since the newest pin is modified in place. So when the write reaches the
 //! leaf, the whole path is writable.
 
+mod bulk;
 mod delete;
-mod long;
-mod opening;
+mod insertion_point;
+mod long_key;
 mod pack;
 mod relocate;
 mod split;
-mod sweep;
 mod write;
 
-pub use opening::Opening;
+pub use bulk::{Edge, Swept};
+pub use insertion_point::Opening;
 pub use pack::{PackPosition, PackProgress};
-pub use sweep::{Edge, Swept};
 
 use super::Store;
 use super::edit::{NodeMut, kind_of};

@@ -3,8 +3,8 @@
 use super::super::Store;
 use super::super::free::Freed;
 use super::super::node::{FLAG_RUN, Node};
+use super::super::overflow::{self, RunRef};
 use super::super::page::{Corruption, KIND_INNER, KIND_LEAF, KIND_RUN, PageId};
-use super::super::run::{self, RunRef};
 use super::Path;
 
 impl Store {
@@ -74,14 +74,14 @@ impl Store {
 
     fn relocate_run(&mut self, page: PageId) -> Result<u32, Corruption> {
         let first = self.pages.read(page)?;
-        let (tree, txn, count) = (first.tree(), first.txn(), run::page_count(first));
-        let value_len = run::value_len(first);
+        let (tree, txn, count) = (first.tree(), first.txn(), overflow::page_count(first));
+        let value_len = overflow::value_len(first);
         if !self.space.has_run_below(page, count) {
             return Ok(0);
         }
         let reference = RunRef { page, value_len: value_len as u32, txn };
         let mut copy = self.pages.run(reference)?.to_vec().into_boxed_slice();
-        let key = run::key(&copy).to_vec();
+        let key = overflow::key(&copy).to_vec();
         let owned = self.view().roots.get(usize::from(tree.0)).is_some()
             && self.view().contains(tree, &key)?;
         self.expect_owner(owned, page)?;
@@ -99,7 +99,7 @@ impl Store {
             return Ok(0);
         }
         let to = self.space.allocate_run(&mut self.pages, count);
-        run::finish(&mut copy, to, self.txn, self.pages.seed());
+        overflow::finish(&mut copy, to, self.txn, self.pages.seed());
         self.pages.add_run(to, self.txn, copy);
         self.space.release(&mut self.pages, reference.freed(key.len(), self.txn));
         let moved = RunRef { page: to, txn: self.txn, ..reference };

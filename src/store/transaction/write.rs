@@ -4,12 +4,12 @@ use super::super::Store;
 use super::super::edit::{Fit, NewEntry, NewKind, fit};
 use super::super::frames::FrameId;
 use super::super::limits::{KEY_BYTES_MAX, KEY_STORED_MAX, VALUE_BYTES_MAX};
-use super::super::long::is_long;
+use super::super::long_key::is_long;
 use super::super::node::{
     ENTRY_BYTES_MAX, FLAG_RUN, FLAG_WEIGHT, LEAF_HEAD, RUN_REF_BYTES, SLOT_BYTES,
 };
+use super::super::overflow::{self, RunRef};
 use super::super::page::{Corruption, Tree};
-use super::super::run::{self, RunRef};
 use super::Path;
 use std::ops::Range;
 
@@ -214,11 +214,11 @@ impl Store {
         value_len: usize,
         fill: impl FnOnce(&mut [u8]),
     ) -> RunRef {
-        let count = run::pages_for(value_len, key.len());
+        let count = overflow::pages_for(value_len, key.len());
         let page = self.space.allocate_run(&mut self.pages, count);
-        let (mut pages, place) = run::build(page, self.txn, tree, key, value_len);
-        fill(&mut run::bytes_mut(&mut pages)[place]);
-        run::finish(&mut pages, page, self.txn, self.pages.seed());
+        let (mut pages, place) = overflow::build(page, self.txn, tree, key, value_len);
+        fill(&mut overflow::bytes_mut(&mut pages)[place]);
+        overflow::finish(&mut pages, page, self.txn, self.pages.seed());
         self.pages.add_run(page, self.txn, pages);
         RunRef { page, value_len: value_len as u32, txn: self.txn }
     }

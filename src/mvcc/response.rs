@@ -13,12 +13,12 @@ use bytes::Bytes;
 use super::compare::Compared;
 use super::error::MvccError;
 use super::keys::Interval;
-use super::large::{LargeRange, Measured};
+use super::large_range::{LargeRange, Measured};
 use super::leased::LeasedKeys;
 use super::pieces::Stored;
 use super::range::{Bounds, COUNT, KEYS_AT_ONCE_MAX, MORE, UNBOUNDED};
 use super::reader::{Moment, Reader};
-use super::trial::Trial;
+use super::residency_probe::Trial;
 use super::wire::{end_delimited, put_int, put_varint, tag_bytes, varint_len};
 use crate::proto::etcdserverpb::{RangeRequest, TxnRequest};
 

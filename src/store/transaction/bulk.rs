@@ -4,7 +4,7 @@ use super::super::Store;
 use super::super::edit::{NewEntry, NewKind};
 use super::super::frames::FrameId;
 use super::super::limits::KEY_INLINE_MAX;
-use super::super::long::is_long;
+use super::super::long_key::is_long;
 use super::super::node::{FLAG_RUN, FLAG_WEIGHT, Node, PAYLOAD, Parts};
 use super::super::page::{Corruption, Tree};
 use super::Path;

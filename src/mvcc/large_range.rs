@@ -13,12 +13,12 @@ use bytes::Bytes;
 
 use super::error::MvccError;
 use super::keys::{End, Interval, KeyBuf, unescape};
+use super::merge_sort::Rows;
 use super::range::{Filter, KEYS_AT_ONCE_MAX, KVS, Query, RangeOutcome, Sort, Values};
 use super::reader::{Entry, Messages, Reader};
 use super::record::{KeyMeta, put_key_only};
+use super::residency_probe::Trial;
 use super::revision::Revision;
-use super::rows::Rows;
-use super::trial::Trial;
 use crate::proto::etcdserverpb::RangeRequest;
 
 /// Cost, in steps, of reading a value that does not follow the previous one in the REV tree, and so misses the CPU

@@ -9,7 +9,7 @@
 //! 32  value, key, zeros to the end of the last page
 //! ```
 //! The key and the header's tree id lead back to the leaf that refers to the run, which defragmentation needs. A long
-//! key ([`super::long`]) is stored only here, so its entry always has an overflow run.
+//! key ([`super::long_key`]) is stored only here, so its entry always has an overflow run.
 
 use super::free::Freed;
 use super::limits::{KEY_BYTES_MAX, PAGE_SIZE, VALUE_BYTES_MAX};

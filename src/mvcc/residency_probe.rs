@@ -3,9 +3,9 @@
 
 use super::error::MvccError;
 use super::keys::{End, Interval, KeyBuf};
+use super::merge_sort::Row;
 use super::reader::{Messages, Reader};
 use super::revision::{REVISION_LEN, Revision};
-use super::rows::Row;
 use crate::proto::etcdserverpb::compare::CompareTarget;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};

@@ -4,7 +4,7 @@ use super::super::Store;
 use super::super::cursor::Cursor;
 use super::super::edit::{NewEntry, NewKind};
 use super::super::limits::{KEY_INLINE_MAX, RELABEL_REACH};
-use super::super::long::{Label, find, is_long, label_of, spread, stand_in};
+use super::super::long_key::{Label, find, is_long, label_of, spread, stand_in};
 use super::super::node::{FLAG_WEIGHT, Parts, RUN_REF_BYTES};
 use super::super::page::{Corruption, Tree};
 use std::borrow::Cow;

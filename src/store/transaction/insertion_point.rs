@@ -2,7 +2,7 @@
 
 use super::super::Store;
 use super::super::limits::{KEY_INLINE_MAX, VALUE_BYTES_MAX};
-use super::super::long::is_long;
+use super::super::long_key::is_long;
 use super::super::node::{FLAG_WEIGHT, Node, Parts, Slot};
 use super::super::page::{Corruption, Tree};
 use super::super::view::value_of;
