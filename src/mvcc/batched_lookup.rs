@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 
 use super::error::MvccError;
 use super::range::{Query, Values};
-use super::reader::{Entry, Messages};
+use super::reader::{Entry, MessageLookup};
 use super::revision::Revision;
 use crate::store::limits::LOOKUPS_TOGETHER;
 
@@ -16,18 +16,18 @@ const NEAR_REVISIONS: u64 = 4;
 /// Longer values are not batched. They gain nothing, and would let a response far exceed its size limit.
 const VALUE_BYTES_MAX: u64 = 4_096;
 
-pub(super) struct Gather<'a> {
-    messages: Messages<'a>,
+pub(super) struct BatchedLookup<'a> {
+    messages: MessageLookup<'a>,
     /// The revisions of the pending lookups, each with the approximate length of its message.
-    waiting: SmallVec<[(Revision, usize); LOOKUPS_TOGETHER]>,
+    pending: SmallVec<[(Revision, usize); LOOKUPS_TOGETHER]>,
     previous: i64,
     /// Offset in the response at which the last key-value pair starts.
     last: usize,
 }
 
-impl<'a> Gather<'a> {
-    pub fn new(messages: Messages<'a>, out: &[u8]) -> Gather<'a> {
-        Gather { messages, waiting: SmallVec::new(), previous: 0, last: out.len() }
+impl<'a> BatchedLookup<'a> {
+    pub fn new(messages: MessageLookup<'a>, out: &[u8]) -> BatchedLookup<'a> {
+        BatchedLookup { messages, pending: SmallVec::new(), previous: 0, last: out.len() }
     }
 
     /// Appends a key-value pair to `out`, either now or with a later batch.
@@ -43,11 +43,11 @@ impl<'a> Gather<'a> {
             >= NEAR_REVISIONS;
         let can_wait =
             is_far && matches!(query.values, Values::Whole) && meta.value_len <= VALUE_BYTES_MAX;
-        if !can_wait || self.waiting.len() == LOOKUPS_TOGETHER {
+        if !can_wait || self.pending.len() == LOOKUPS_TOGETHER {
             self.flush(query, out)?;
         }
         if can_wait {
-            self.waiting.push((*revision, prefix.len() + meta.value_len as usize));
+            self.pending.push((*revision, prefix.len() + meta.value_len as usize));
             return Ok(());
         }
         self.last = out.len();
@@ -57,12 +57,12 @@ impl<'a> Gather<'a> {
     /// Appends the pending key-value pairs. Returns the offset in `out` at which the last pair starts.
     #[inline]
     pub fn flush(&mut self, query: &Query<'_>, out: &mut Vec<u8>) -> Result<usize, MvccError> {
-        if !self.waiting.is_empty() {
-            self.messages.together(&self.waiting, |stored| {
+        if !self.pending.is_empty() {
+            self.messages.together(&self.pending, |stored| {
                 self.last = out.len();
                 stored.put(out, query.field)
             })?;
-            self.waiting.clear();
+            self.pending.clear();
         }
         Ok(self.last)
     }

@@ -3,7 +3,7 @@
 //! A compare on a key range holds if it holds for every key in the range. If no key exists, it is evaluated against a
 //! key whose fields are all zero, except that a value compare then always fails.
 //!
-//! A range can have many keys, so compares can be evaluated incrementally. `Compared` records where to resume.
+//! A range can have many keys, so compares can be evaluated incrementally. `CompareProgress` records where to resume.
 
 use std::cmp::Ordering;
 
@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::error::MvccError;
 use super::keys::{End, Interval, KeyBuf};
-use super::large_range::key_behind;
+use super::large_range::key_after;
 use super::reader::{Entry, Reader};
 use super::record::KeyMeta;
 use super::revision::Revision;
@@ -20,7 +20,7 @@ use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUn
 
 /// Progress of evaluating a transaction's compares.
 #[derive(Debug, Default)]
-pub(super) struct Compared {
+pub(super) struct CompareProgress {
     /// Number of compares that are known to hold.
     conditions: usize,
     /// Where to resume the next compare. It holds for all keys before this one, and at least one such key exists.
@@ -31,23 +31,23 @@ impl Reader<'_> {
     /// Whether all compares hold at the current revision. True for an empty list.
     pub(super) fn all_hold(&self, compares: &[Compare]) -> Result<bool, MvccError> {
         let mut steps = u64::MAX;
-        let result = self.hold_from(compares, &mut Compared::default(), &mut steps)?;
+        let result = self.hold_from(compares, &mut CompareProgress::default(), &mut steps)?;
         Ok(result.unwrap_or(false))
     }
 
-    /// Like `all_hold`, but resumes from `compared`. Returns `None` if `steps` keys were not enough to decide.
+    /// Like `all_hold`, but resumes from `progress`. Returns `None` if `steps` keys were not enough to decide.
     pub(super) fn hold_from(
         &self,
         compares: &[Compare],
-        compared: &mut Compared,
+        progress: &mut CompareProgress,
         steps: &mut u64,
     ) -> Result<Option<bool>, MvccError> {
-        while let Some(compare) = compares.get(compared.conditions) {
-            match self.holds(compare, &mut compared.keys, steps)? {
-                Some(true) => compared.conditions += 1,
+        while let Some(compare) = compares.get(progress.conditions) {
+            match self.holds(compare, &mut progress.keys, steps)? {
+                Some(true) => progress.conditions += 1,
                 undecided_or_not => return Ok(undecided_or_not),
             }
-            compared.keys = None;
+            progress.keys = None;
         }
         Ok(Some(true))
     }
@@ -83,7 +83,7 @@ impl Reader<'_> {
                 return Ok(Some(false));
             }
             if *steps == 0 {
-                *from = Some(key_behind(entry.prefix));
+                *from = Some(key_after(entry.prefix));
                 return Ok(None);
             }
             *steps -= 1;

@@ -40,7 +40,7 @@ impl MvccError {
     pub fn into_corruption(self) -> Corruption {
         match self {
             MvccError::Corruption(corruption) => corruption,
-            error => unreachable!("no request, and yet: {error}"),
+            error => unreachable!("client error in background work: {error}"),
         }
     }
 

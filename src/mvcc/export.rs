@@ -3,12 +3,12 @@
 use super::bump::Bump;
 use super::error::MvccError;
 use super::keys::REV;
-use super::pieces::{CUT_BYTES_MAX, Stored};
+use super::pieces::{CHUNKED_BYTES_MAX, Stored};
 use super::record::Record;
 use super::revision::Revision;
 use crate::store::View;
 
-static ZEROS: [u8; CUT_BYTES_MAX] = [0; CUT_BYTES_MAX];
+static ZEROS: [u8; CHUNKED_BYTES_MAX] = [0; CHUNKED_BYTES_MAX];
 
 /// Calls `visit` with the etcd bucket key and value of each change from `from` on, until `budget` bytes were read.
 /// Returns the revision to resume from, or `None` at the end. With `lengths_only`, a value may be replaced by zeros of

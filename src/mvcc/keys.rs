@@ -235,7 +235,7 @@ mod tests {
             assert_eq!(found, revision);
             assert_eq!(unescaped_len(prefix), key.len());
             let mut back = Vec::new();
-            unescape(prefix, |piece| back.extend_from_slice(piece));
+            unescape(prefix, |chunk| back.extend_from_slice(chunk));
             assert_eq!(back, key);
         }
     }

@@ -15,7 +15,7 @@ use super::error::MvccError;
 use super::keys::{End, Interval, KeyBuf, unescape};
 use super::merge_sort::Rows;
 use super::range::{Filter, KEYS_AT_ONCE_MAX, KVS, Query, RangeOutcome, Sort, Values};
-use super::reader::{Entry, Messages, Reader};
+use super::reader::{Entry, MessageLookup, Reader};
 use super::record::{KeyMeta, put_key_only};
 use super::residency_probe::Trial;
 use super::revision::Revision;
@@ -41,7 +41,7 @@ pub struct LargeRange {
     len: u64,
     more: bool,
     /// The key just after the last returned key, if the limit ended a scan in key order.
-    behind: Bytes,
+    after_last: Bytes,
     /// The rows being sorted. `None` if the response is in key order.
     rows: Option<Rows>,
     /// Number of keys that the second pass has written.
@@ -100,7 +100,7 @@ impl LargeRange {
             chosen: 0,
             len: 0,
             more: false,
-            behind: Bytes::new(),
+            after_last: Bytes::new(),
             rows: sort.map(|sort| Rows::new(sort, limit)),
             written: 0,
             steps: 0,
@@ -109,7 +109,7 @@ impl LargeRange {
     }
 
     /// Frees the sorted rows, if there are any. The range must then be measured again before it is written.
-    pub(super) fn forget_order(&mut self) {
+    pub(super) fn drop_sorted_rows(&mut self) {
         if self.rows.is_some() {
             *self = LargeRange::begin(self.field, self.request.clone(), self.revision);
         }
@@ -126,20 +126,20 @@ impl LargeRange {
     }
 
     /// Residency probe: touches the pages that the next step will read.
-    pub(super) fn try_slice(&self, trial: &mut Trial<'_>) {
+    pub(super) fn try_slice(&self, probe: &mut Trial<'_>) {
         let values = match (self.stage, &self.rows) {
             (Stage::Sorting, Some(rows)) if self.sorts_by_value() => {
-                return trial.versions(rows.upcoming());
+                return probe.versions(rows.upcoming());
             }
             (Stage::Sorting, _) => return,
             (Stage::Writing, Some(rows)) => {
-                return trial.versions((self.written as usize..).map_while(|at| rows.get(at)));
+                return probe.versions((self.written as usize..).map_while(|at| rows.get(at)));
             }
             (Stage::Writing, None) => !self.request.keys_only,
             (Stage::Measuring, _) => self.sorts_by_value(),
             (Stage::Counting, _) => false,
         };
-        let _ = trial.read(rest_of(&self.request, &self.next), self.revision, 0, values);
+        let _ = probe.read(rest_of(&self.request, &self.next), self.revision, 0, values);
     }
 
     /// Runs one step of the first pass, over about `keys_max` keys. Returns the result once the pass is complete.
@@ -149,7 +149,7 @@ impl LargeRange {
         keys_max: u64,
     ) -> Result<Option<Measured>, MvccError> {
         if matches!(self.stage, Stage::Measuring | Stage::Counting) {
-            if !self.walk(reader, keys_max)? {
+            if !self.measure_keys(reader, keys_max)? {
                 return Ok(None);
             }
             self.stage = Stage::Sorting;
@@ -174,14 +174,19 @@ impl LargeRange {
         self.stage = Stage::Writing;
         if self.more && self.rows.is_none() {
             let query = Query::of(&self.request, self.revision);
-            reader.note_page(&self.request, &query, &self.behind, self.seen - self.chosen);
+            reader.cache_remaining_count(
+                &self.request,
+                &query,
+                &self.after_last,
+                self.seen - self.chosen,
+            );
         }
         let outcome = reader.outcome(self.seen, self.more, self.chosen);
         Ok(Some(Measured { kvs_len: self.len, outcome }))
     }
 
     /// Continues the first pass. Returns true at the end of the range.
-    fn walk(&mut self, reader: &Reader<'_>, keys_max: u64) -> Result<bool, MvccError> {
+    fn measure_keys(&mut self, reader: &Reader<'_>, keys_max: u64) -> Result<bool, MvccError> {
         let request = self.request.clone();
         let query = Query::of(&request, self.revision);
         let mut scan = reader.scan_ahead(rest_of(&request, &self.next), self.revision);
@@ -215,7 +220,7 @@ impl LargeRange {
                 return Ok(true);
             }
             if steps >= keys_max {
-                self.next = key_behind(entry.prefix);
+                self.next = key_after(entry.prefix);
                 return Ok(false);
             }
         }
@@ -243,7 +248,7 @@ impl LargeRange {
         self.chosen += 1;
         self.len += len;
         if self.chosen == query.limit {
-            self.behind = key_behind(entry.prefix);
+            self.after_last = key_after(entry.prefix);
         }
         Ok(true)
     }
@@ -294,7 +299,7 @@ impl LargeRange {
                 self.written += 1;
             }
             if out.len() >= end || looked_at >= KEYS_AT_ONCE_MAX {
-                self.next = key_behind(entry.prefix);
+                self.next = key_after(entry.prefix);
                 return Ok(());
             }
         }
@@ -335,7 +340,7 @@ impl LargeRange {
 
 fn write_key_only(
     reader: &Reader<'_>,
-    messages: &Messages<'_>,
+    messages: &MessageLookup<'_>,
     revision: Revision,
     field: u8,
     leases: bool,
@@ -361,9 +366,9 @@ fn rest_of<'r>(request: &'r RangeRequest, next: &'r [u8]) -> Interval<'r> {
 }
 
 /// The smallest user key that sorts after the escaped key `prefix`.
-pub(super) fn key_behind(prefix: &[u8]) -> Bytes {
+pub(super) fn key_after(prefix: &[u8]) -> Bytes {
     let mut key = Vec::with_capacity(prefix.len());
-    unescape(prefix, |piece| key.extend_from_slice(piece));
+    unescape(prefix, |chunk| key.extend_from_slice(chunk));
     key.push(0);
     key.into()
 }

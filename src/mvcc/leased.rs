@@ -24,7 +24,7 @@ impl LeasedKeys {
     /// Measures up to `keys_max` more keys. Returns true after the last one.
     pub fn measure(&mut self, reader: &Reader<'_>, keys_max: u64) -> Result<bool, MvccError> {
         let mut len = if self.next.is_empty() { 0 } else { self.len };
-        let is_over = self.walk(reader, keys_max, |key| {
+        let is_over = self.for_each(reader, keys_max, |key| {
             len += (1 + varint_len(key.len() as u64) + key.len()) as u64;
             true
         })?;
@@ -42,14 +42,14 @@ impl LeasedKeys {
         out: &mut Vec<u8>,
     ) -> Result<bool, MvccError> {
         let (field, end) = (self.field, out.len().saturating_add(bytes_max));
-        self.walk(reader, keys_max, |key| {
+        self.for_each(reader, keys_max, |key| {
             put_bytes(out, field, key);
             out.len() < end
         })
     }
 
     /// Passes up to `keys_max` keys to `take`, until it returns false. Returns true after the last key.
-    fn walk(
+    fn for_each(
         &mut self,
         reader: &Reader<'_>,
         keys_max: u64,

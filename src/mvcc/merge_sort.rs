@@ -11,7 +11,7 @@ use std::cmp::Ordering;
 
 use super::error::MvccError;
 use super::range::{COMPARED_AT_ONCE_MAX_BYTES, Sort};
-use super::reader::{Entry, Messages, Reader};
+use super::reader::{Entry, MessageLookup, Reader};
 use super::revision::Revision;
 use crate::proto::etcdserverpb::range_request::SortTarget;
 
@@ -141,7 +141,7 @@ impl Rows {
         Ok(())
     }
 
-    fn head<'a>(&self, messages: &Messages<'a>, run: u32) -> Result<Keyed<'a>, MvccError> {
+    fn head<'a>(&self, messages: &MessageLookup<'a>, run: u32) -> Result<Keyed<'a>, MvccError> {
         let run = &self.runs[run as usize];
         let row = run.rows[run.next];
         Ok((row, value(self.sort, messages, &row)?))
@@ -219,7 +219,11 @@ impl Rows {
     }
 }
 
-fn value<'a>(sort: Sort, messages: &Messages<'a>, row: &Row) -> Result<Cow<'a, [u8]>, MvccError> {
+fn value<'a>(
+    sort: Sort,
+    messages: &MessageLookup<'a>,
+    row: &Row,
+) -> Result<Cow<'a, [u8]>, MvccError> {
     if !sort.by_value() {
         return Ok(Cow::default());
     }

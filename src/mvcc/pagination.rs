@@ -15,18 +15,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::keys::{End, Interval};
 
 /// Maximum number of cached counts: one for each request that ten busy connections can have in flight.
-const REMEMBERED_MAX: usize = 512;
+const CACHED_MAX: usize = 512;
 /// Ranges whose start and end keys are longer than this are not cached, so the whole cache takes about a megabyte.
 const BOUNDS_BYTES_MAX: usize = 2_048;
 
 /// The cache of remaining key counts. Clones share it, because the pages of one list may be served on different
 /// threads.
 #[derive(Clone, Debug, Default)]
-pub struct PageCounts(Arc<Mutex<VecDeque<Rest>>>);
+pub struct PageCounts(Arc<Mutex<VecDeque<Remainder>>>);
 
 /// The key range that remains after a page, and its number of keys.
 #[derive(Debug)]
-struct Rest {
+struct Remainder {
     revision: i64,
     keys: u64,
     /// Number of lists that have yet to request this remainder.
@@ -36,7 +36,7 @@ struct Rest {
     end: Option<Box<[u8]>>,
 }
 
-impl Rest {
+impl Remainder {
     fn is(&self, interval: Interval<'_>, revision: i64) -> bool {
         let end = match interval.end {
             End::Single => return false,
@@ -48,14 +48,14 @@ impl Rest {
 }
 
 impl PageCounts {
-    fn kept(&self) -> MutexGuard<'_, VecDeque<Rest>> {
+    fn entries(&self) -> MutexGuard<'_, VecDeque<Remainder>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The cached number of keys in `interval` at `revision`, if an earlier page ended just before that range.
     pub(super) fn find(&self, interval: Interval<'_>, revision: i64) -> Option<u64> {
-        let kept = self.kept();
-        let rest = kept.iter().find(|rest| rest.is(interval, revision))?;
+        let entries = self.entries();
+        let rest = entries.iter().find(|rest| rest.is(interval, revision))?;
         rest.lists.set(rest.lists.get().saturating_sub(1));
         Some(rest.keys)
     }
@@ -68,17 +68,23 @@ impl PageCounts {
             return;
         }
         let end = if let End::Before(end) = end { Some(end.into()) } else { None };
-        let mut kept = self.kept();
-        if let Some(known) = kept.iter().find(|rest| rest.is(interval, revision)) {
+        let mut entries = self.entries();
+        if let Some(known) = entries.iter().find(|rest| rest.is(interval, revision)) {
             known.lists.set(known.lists.get() + 1);
             return;
         }
-        if kept.len() == REMEMBERED_MAX {
+        if entries.len() == CACHED_MAX {
             let oldest =
-                kept.iter().rposition(|rest| rest.lists.get() == 0).unwrap_or(kept.len() - 1);
-            kept.remove(oldest);
+                entries.iter().rposition(|rest| rest.lists.get() == 0).unwrap_or(entries.len() - 1);
+            entries.remove(oldest);
         }
-        kept.push_front(Rest { revision, keys, lists: Cell::new(1), start: start.into(), end });
+        entries.push_front(Remainder {
+            revision,
+            keys,
+            lists: Cell::new(1),
+            start: start.into(),
+            end,
+        });
     }
 }
 
@@ -86,7 +92,7 @@ impl PageCounts {
 mod tests {
     use super::*;
 
-    fn behind(start: &[u8]) -> Interval<'_> {
+    fn from_key(start: &[u8]) -> Interval<'_> {
         Interval { start, end: End::Open }
     }
 
@@ -94,7 +100,7 @@ mod tests {
     fn slow_list_stays_cached_while_other_lists_paginate() {
         let counts = PageCounts::default();
         // Use half as many lists as the cache holds. One advances rarely, and the others constantly.
-        let lists = REMEMBERED_MAX as i64 / 2;
+        let lists = CACHED_MAX as i64 / 2;
         for page in 0..1_000_u64 {
             for list in 1..=lists {
                 if list == 1 && page % 500 != 0 {
@@ -102,35 +108,35 @@ mod tests {
                 }
                 if page > 0 {
                     let before = if list == 1 { page - 500 } else { page - 1 };
-                    let found = counts.find(behind(&before.to_be_bytes()), list);
+                    let found = counts.find(from_key(&before.to_be_bytes()), list);
                     assert_eq!(found, Some(before), "list {list}, page {page}");
                 }
-                counts.note(behind(&page.to_be_bytes()), list, page);
+                counts.note(from_key(&page.to_be_bytes()), list, page);
             }
         }
-        assert_eq!(counts.kept().len(), REMEMBERED_MAX);
+        assert_eq!(counts.entries().len(), CACHED_MAX);
     }
 
     #[test]
     fn count_shared_by_two_lists_stays_cached_for_both() {
         let counts = PageCounts::default();
-        counts.note(behind(b"k"), 1, 7);
-        counts.note(behind(b"k"), 1, 7);
-        assert_eq!(counts.find(behind(b"k"), 1), Some(7));
-        for list in 2..=2 * REMEMBERED_MAX as i64 {
-            counts.note(behind(b"k"), list, 7);
-            assert_eq!(counts.find(behind(b"k"), list), Some(7));
+        counts.note(from_key(b"k"), 1, 7);
+        counts.note(from_key(b"k"), 1, 7);
+        assert_eq!(counts.find(from_key(b"k"), 1), Some(7));
+        for list in 2..=2 * CACHED_MAX as i64 {
+            counts.note(from_key(b"k"), list, 7);
+            assert_eq!(counts.find(from_key(b"k"), list), Some(7));
         }
-        assert_eq!(counts.find(behind(b"k"), 1), Some(7));
+        assert_eq!(counts.find(from_key(b"k"), 1), Some(7));
     }
 
     #[test]
     fn full_cache_evicts_the_oldest_count() {
         let counts = PageCounts::default();
-        for list in 1..=REMEMBERED_MAX as i64 + 1 {
-            counts.note(behind(b"k"), list, 7);
+        for list in 1..=CACHED_MAX as i64 + 1 {
+            counts.note(from_key(b"k"), list, 7);
         }
-        assert_eq!(counts.find(behind(b"k"), 1), None);
-        assert_eq!(counts.find(behind(b"k"), 2), Some(7));
+        assert_eq!(counts.find(from_key(b"k"), 1), None);
+        assert_eq!(counts.find(from_key(b"k"), 2), Some(7));
     }
 }

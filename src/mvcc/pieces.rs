@@ -14,22 +14,22 @@ use crate::store::{self, Store, Tree, View};
 
 /// Length range of the records that may be split into chunks. Shorter ones gain too little, and longer ones waste
 /// little.
-const CUT_BYTES_MIN: usize = 1_600;
-pub(super) const CUT_BYTES_MAX: usize = u16::MAX as usize;
+const CHUNKED_BYTES_MIN: usize = 1_600;
+pub(super) const CHUNKED_BYTES_MAX: usize = u16::MAX as usize;
 /// A record is split if storing it whole would waste more than 1/`WASTE_SHARE` of its length.
 const WASTE_SHARE: usize = 7;
 /// Minimum size of a first chunk. A leaf with less free space counts as full.
-const PIECE_BYTES_MIN: usize = 64;
-const PIECE_KEY_LEN: usize = REVISION_LEN + 1;
+const CHUNK_BYTES_MIN: usize = 64;
+const CHUNK_KEY_LEN: usize = REVISION_LEN + 1;
 
-fn piece_key(revision: Revision, number: u8) -> [u8; PIECE_KEY_LEN] {
-    let mut key = [number; PIECE_KEY_LEN];
+fn chunk_key(revision: Revision, number: u8) -> [u8; CHUNK_KEY_LEN] {
+    let mut key = [number; CHUNK_KEY_LEN];
     key[..REVISION_LEN].copy_from_slice(&revision.to_bytes());
     key
 }
 
 fn is_wasteful(len: usize) -> bool {
-    (CUT_BYTES_MIN..=CUT_BYTES_MAX).contains(&len)
+    (CHUNKED_BYTES_MIN..=CHUNKED_BYTES_MAX).contains(&len)
         && store::space_for(REVISION_LEN, len) > len + len / WASTE_SHARE
 }
 
@@ -44,29 +44,29 @@ pub(super) fn write(
     if may_cut && is_wasteful(len) {
         let mut whole = vec![0; len];
         record.encode(&mut whole);
-        return write_cut(store, revision, &whole);
+        return write_chunked(store, revision, &whole);
     }
     Ok(store.put_with(REV, &revision.to_bytes(), len, false, |place| record.encode(place))?)
 }
 
-fn write_cut(store: &mut Store, revision: Revision, whole: &[u8]) -> Result<(), MvccError> {
-    let behind_key = Record::decode(whole).filter(|it| it.rest.is_none()).and_then(|record| {
+fn write_chunked(store: &mut Store, revision: Revision, whole: &[u8]) -> Result<(), MvccError> {
+    let after_key = Record::decode(whole).filter(|it| it.rest.is_none()).and_then(|record| {
         let mut rest = record.head.get(1..)?;
         take_bytes(&mut rest).map(|_| rest)
     });
     // Splitting does not help if the key makes up most of the record.
-    let Some(mut bytes) = behind_key.filter(|rest| rest.len() > whole.len() / 2) else {
+    let Some(mut bytes) = after_key.filter(|rest| rest.len() > whole.len() / 2) else {
         return Ok(store.put(REV, &revision.to_bytes(), whole, false)?);
     };
     let mut rest = Rest { len: bytes.len() as u16, pieces: 0 };
     while !bytes.is_empty() {
-        let key = piece_key(revision, rest.pieces);
+        let key = chunk_key(revision, rest.pieces);
         // Only the first and last chunk may be short. That bounds the number of chunks, wherever in the tree they go.
-        let least = if rest.pieces == 0 { PIECE_BYTES_MIN } else { CUT_BYTES_MAX / 128 };
-        let room = store.view().room_at_end(PIECES, &key, least)?;
-        let (piece, behind) = bytes.split_at(room.min(bytes.len()));
-        store.put(PIECES, &key, piece, rest.pieces == 0)?;
-        (bytes, rest.pieces) = (behind, rest.pieces + 1);
+        let least = if rest.pieces == 0 { CHUNK_BYTES_MIN } else { CHUNKED_BYTES_MAX / 128 };
+        let free_space = store.view().room_at_end(PIECES, &key, least)?;
+        let (chunk, remainder) = bytes.split_at(free_space.min(bytes.len()));
+        store.put(PIECES, &key, chunk, rest.pieces == 0)?;
+        (bytes, rest.pieces) = (remainder, rest.pieces + 1);
     }
     let head = &whole[..whole.len() - usize::from(rest.len)];
     let len = head.len() + REST_BYTES;
@@ -78,7 +78,7 @@ pub(super) fn remove(store: &mut Store, revision: Revision) -> Result<bool, Mvcc
     if store.view().entries(PIECES) > 0 {
         let record = store.view().get(REV, &revision.to_bytes())?.and_then(Record::decode);
         for number in 0..record.and_then(|record| record.rest).map_or(0, |rest| rest.pieces) {
-            store.delete(PIECES, &piece_key(revision, number))?;
+            store.delete(PIECES, &chunk_key(revision, number))?;
         }
     }
     Ok(store.delete(REV, &revision.to_bytes())?)
@@ -117,20 +117,20 @@ impl<'a> Stored<'a> {
     #[inline]
     pub(super) fn visit(&self, mut visit: impl FnMut(&[u8])) -> Result<(), MvccError> {
         visit(self.head);
-        self.rest.map_or(Ok(()), |rest| self.visit_pieces(rest, &mut visit))
+        self.rest.map_or(Ok(()), |rest| self.visit_chunks(rest, &mut visit))
     }
 
-    fn visit_pieces(&self, rest: Rest, visit: &mut dyn FnMut(&[u8])) -> Result<(), MvccError> {
+    fn visit_chunks(&self, rest: Rest, visit: &mut dyn FnMut(&[u8])) -> Result<(), MvccError> {
         let (mut len, mut result) = (0, Ok(()));
-        for key in (0..rest.pieces).map(|number| piece_key(self.revision, number)) {
-            let piece = match self.reads_ahead {
+        for key in (0..rest.pieces).map(|number| chunk_key(self.revision, number)) {
+            let chunk = match self.reads_ahead {
                 true => self.view.get_in_order(PIECES, &key),
                 false => self.view.get(PIECES, &key),
             };
             // Continue after an error, so that a residency probe finds all missing pages at once.
-            result = result.and(piece.map(Option::unwrap_or_default).map(|piece| {
-                len += piece.len();
-                visit(piece);
+            result = result.and(chunk.map(Option::unwrap_or_default).map(|chunk| {
+                len += chunk.len();
+                visit(chunk);
             }));
         }
         result?;
@@ -175,7 +175,7 @@ fn malformed() -> MvccError {
 /// The number of entries and bytes that a tree would have if no record were chunked.
 pub fn uncut_size(view: View<'_>, tree: Tree) -> (u64, u64) {
     let bookkeeping =
-        view.entries(PIECES) * PIECE_KEY_LEN as u64 + view.weight(PIECES) * REST_BYTES as u64;
+        view.entries(PIECES) * CHUNK_KEY_LEN as u64 + view.weight(PIECES) * REST_BYTES as u64;
     match tree {
         PIECES => (0, 0),
         REV => {
@@ -198,7 +198,7 @@ pub fn uncut<'a>(
     {
         let mut whole = rest.strip(value);
         let stored = Stored::new(view, revision, &record).in_order();
-        stored.visit_pieces(rest, &mut |piece| whole.extend_from_slice(piece))?;
+        stored.visit_chunks(rest, &mut |chunk| whole.extend_from_slice(chunk))?;
         return Ok(whole.into());
     }
     Ok(value.into())
@@ -208,5 +208,5 @@ pub fn uncut<'a>(
 /// caller must put the entry itself.
 pub fn put_cut(store: &mut Store, tree: Tree, key: &[u8], value: &[u8]) -> Result<bool, MvccError> {
     let revision = Revision::from_bytes(key).filter(|_| tree == REV && is_wasteful(value.len()));
-    revision.map_or(Ok(false), |revision| write_cut(store, revision, value).map(|()| true))
+    revision.map_or(Ok(false), |revision| write_chunked(store, revision, value).map(|()| true))
 }

@@ -13,11 +13,11 @@
 use std::borrow::Cow;
 use std::cmp::Reverse;
 
-use super::batched_lookup::Gather;
+use super::batched_lookup::BatchedLookup;
 use super::error::MvccError;
 use super::keys::{End, Interval, KeyBuf};
 use super::pieces::Stored;
-use super::reader::{Entry, Messages, Reader};
+use super::reader::{Entry, MessageLookup, Reader};
 use super::record::{KeyValue, field_len, key_of, put_key_only, put_message};
 use super::response::BYTES_AT_ONCE_MAX;
 use super::wire::take_bytes;
@@ -79,8 +79,8 @@ impl<'a> Reader<'a> {
     ) -> Result<Option<RangeOutcome>, MvccError> {
         // A single key is always returned immediately, whatever its size.
         let bytes = if request.range_end.is_empty() { usize::MAX } else { bytes_max };
-        let answered = self.range_within(request, Bounds { bytes, keys: KEYS_AT_ONCE_MAX }, out)?;
-        Ok(answered.map(|(outcome, _)| outcome))
+        let result = self.range_within(request, Bounds { bytes, keys: KEYS_AT_ONCE_MAX }, out)?;
+        Ok(result.map(|(outcome, _)| outcome))
     }
 
     /// Executes `request`, and also returns the number of keys scanned. If that would exceed `bounds`, returns `None`
@@ -101,7 +101,7 @@ impl<'a> Reader<'a> {
         let found = self.find(request, &query, out)?;
         let (Seen::All(looked_at) | Seen::AtLeast(looked_at)) = found.seen;
         let count = match found.seen {
-            _ if found.cut => None,
+            _ if found.over_budget => None,
             Seen::All(count) => Some(count),
             Seen::AtLeast(_) => self.count_within(query.interval, revision, bounds.keys)?,
         };
@@ -110,7 +110,7 @@ impl<'a> Reader<'a> {
             Some(count) if found.more => {
                 if let Some(last) = written_key(out.get(found.last..).unwrap_or_default()) {
                     let next = [last, b"\0"].concat();
-                    self.note_page(request, &query, &next, count - found.written);
+                    self.cache_remaining_count(request, &query, &next, count - found.written);
                 }
             }
             Some(_) => {}
@@ -119,7 +119,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Caches the count for the next page of a paginated list, which starts at `next` and has `left` keys remaining.
-    pub(super) fn note_page(
+    pub(super) fn cache_remaining_count(
         &self,
         request: &RangeRequest,
         query: &Query<'_>,
@@ -213,15 +213,15 @@ impl<'a> Reader<'a> {
             query.write(&self.messages(), &entry, out)?;
             written = 1;
             if out.len() - last > query.bounds.bytes {
-                return Ok(Found::cut());
+                return Ok(Found::over_budget());
             }
         }
-        Ok(Found { seen: Seen::All(1), more: false, written, last, cut: false })
+        Ok(Found { seen: Seen::All(1), more: false, written, last, over_budget: false })
     }
 
     fn in_key_order(&self, query: &Query<'_>, out: &mut Vec<u8>) -> Result<Found, MvccError> {
         let mut scan = self.scan(query.interval, query.revision);
-        let mut gather = Gather::new(self.messages(), out);
+        let mut batch = BatchedLookup::new(self.messages(), out);
         let start = out.len();
         let (mut seen, mut written, mut more) = (0, 0, false);
         while scan.next()? {
@@ -229,7 +229,7 @@ impl<'a> Reader<'a> {
             let entry = scan.entry()?;
             if !query.filter.admits(&entry) {
                 if seen > query.bounds.keys {
-                    return Ok(Found::cut());
+                    return Ok(Found::over_budget());
                 }
                 continue;
             }
@@ -237,7 +237,7 @@ impl<'a> Reader<'a> {
                 more = true;
                 break;
             }
-            gather.add(query, &entry, out)?;
+            batch.add(query, &entry, out)?;
             if written == PAGE_SAMPLE_KEYS && query.limit <= KEYS_AT_ONCE_MAX {
                 // A page of a list is usually full, so reserve its size now instead of growing the buffer repeatedly.
                 let expected = query.written_len(&entry).saturating_mul(query.limit as usize);
@@ -245,15 +245,15 @@ impl<'a> Reader<'a> {
             }
             written += 1;
             if out.len() - start > query.bounds.bytes || seen > query.bounds.keys {
-                return Ok(Found::cut());
+                return Ok(Found::over_budget());
             }
         }
-        let last = gather.flush(query, out)?;
+        let last = batch.flush(query, out)?;
         if out.len() - start > query.bounds.bytes {
-            return Ok(Found::cut());
+            return Ok(Found::over_budget());
         }
         let seen = if more { Seen::AtLeast(seen) } else { Seen::All(seen) };
-        Ok(Found { seen, more, written, last, cut: false })
+        Ok(Found { seen, more, written, last, over_budget: false })
     }
 
     fn sorted(&self, query: &Query<'_>, sort: Sort, out: &mut Vec<u8>) -> Result<Found, MvccError> {
@@ -276,7 +276,7 @@ impl<'a> Reader<'a> {
                 compared_bytes += if sort.by_value() { entry.meta.value_len } else { 0 };
             }
             if fetched > query.bounds.keys || compared_bytes > query.bounds.compared_bytes() {
-                return Ok(Found::cut());
+                return Ok(Found::over_budget());
             }
             if fetched == fetch_max {
                 seen = Seen::AtLeast(fetched);
@@ -292,10 +292,10 @@ impl<'a> Reader<'a> {
             last = out.len();
             row.write(query.values, out)?;
             if out.len() - start > query.bounds.bytes {
-                return Ok(Found::cut());
+                return Ok(Found::over_budget());
             }
         }
-        Ok(Found { seen, more, written: rows.len() as u64, last, cut: false })
+        Ok(Found { seen, more, written: rows.len() as u64, last, over_budget: false })
     }
 }
 
@@ -363,7 +363,7 @@ impl<'r> Query<'r> {
     /// Appends one key-value pair to `out`.
     pub fn write(
         &self,
-        messages: &Messages<'_>,
+        messages: &MessageLookup<'_>,
         entry: &Entry<'_>,
         out: &mut Vec<u8>,
     ) -> Result<(), MvccError> {
@@ -435,16 +435,16 @@ struct Found {
     /// Offset in the output at which the last key-value pair starts.
     last: usize,
     /// The read was abandoned because it exceeded its budget.
-    cut: bool,
+    over_budget: bool,
 }
 
 impl Found {
     fn none(at: usize) -> Found {
-        Found { seen: Seen::All(0), more: false, written: 0, last: at, cut: false }
+        Found { seen: Seen::All(0), more: false, written: 0, last: at, over_budget: false }
     }
 
-    fn cut() -> Found {
-        Found { cut: true, ..Found::none(0) }
+    fn over_budget() -> Found {
+        Found { over_budget: true, ..Found::none(0) }
     }
 }
 
@@ -503,7 +503,11 @@ struct Row<'a> {
 }
 
 impl<'a> Row<'a> {
-    fn new(messages: &Messages<'a>, entry: &Entry<'_>, sort: Sort) -> Result<Row<'a>, MvccError> {
+    fn new(
+        messages: &MessageLookup<'a>,
+        entry: &Entry<'_>,
+        sort: Sort,
+    ) -> Result<Row<'a>, MvccError> {
         let stored = messages.stored(entry.revision)?;
         let message = KeyValue {
             key: stored.key()?,

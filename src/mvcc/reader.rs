@@ -118,13 +118,13 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns a handle for looking up the encoded `KeyValue`s of many versions.
-    pub(super) fn messages(&self) -> Messages<'a> {
-        Messages(self.view.lookup(REV))
+    pub(super) fn messages(&self) -> MessageLookup<'a> {
+        MessageLookup(self.view.lookup(REV))
     }
 
     /// Like `messages`, with disk read-ahead for long scans.
-    pub(super) fn messages_ahead(&self) -> Messages<'a> {
-        Messages(self.view.lookup(REV).read_ahead())
+    pub(super) fn messages_ahead(&self) -> MessageLookup<'a> {
+        MessageLookup(self.view.lookup(REV).read_ahead())
     }
 
     /// The newest version of a key, which may be a tombstone.
@@ -171,9 +171,9 @@ fn decode_record(bytes: &[u8]) -> Result<Record<'_>, MvccError> {
 }
 
 /// Looks up encoded `KeyValue` messages by revision. It is fastest for consecutive revisions.
-pub(super) struct Messages<'a>(Lookup<'a>);
+pub(super) struct MessageLookup<'a>(Lookup<'a>);
 
-impl<'a> Messages<'a> {
+impl<'a> MessageLookup<'a> {
     /// The encoded `KeyValue` of a version that was found in the KEY tree.
     pub fn stored(&self, revision: Revision) -> Result<Stored<'a>, MvccError> {
         self.decode(revision, self.0.get(&revision.to_bytes())?)
@@ -223,7 +223,7 @@ fn version_under(
 }
 
 /// The newest existing version of `key`, which directly follows the insertion point of its next version.
-pub(super) fn version_behind(
+pub(super) fn version_after(
     opening: &Opening<'_, '_>,
     key: &KeyBuf,
 ) -> Result<Option<Version>, MvccError> {

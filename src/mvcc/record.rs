@@ -23,7 +23,7 @@ use super::wire::{
 
 const TOMBSTONE: u8 = 1;
 const CREATE: u8 = 2;
-const CUT: u8 = 4;
+const CHUNKED: u8 = 4;
 
 /// Field numbers of `mvccpb.KeyValue`.
 const KEY: u8 = 1;
@@ -111,14 +111,14 @@ impl Rest {
     /// key.
     pub fn encode(self, beginning: &[u8], place: &mut [u8]) {
         let [low, high] = self.len.to_le_bytes();
-        place[..=REST_BYTES].copy_from_slice(&[beginning[0] | CUT, low, high, self.pieces]);
+        place[..=REST_BYTES].copy_from_slice(&[beginning[0] | CHUNKED, low, high, self.pieces]);
         place[1 + REST_BYTES..].copy_from_slice(&beginning[1..]);
     }
 
     /// The inverse of `encode`: returns the record's beginning without the chunk information.
     pub fn strip(self, record: &[u8]) -> Vec<u8> {
         let mut beginning = Vec::with_capacity(record.len() + usize::from(self.len));
-        beginning.push(record[0] & !CUT);
+        beginning.push(record[0] & !CHUNKED);
         beginning.extend_from_slice(&record[1 + REST_BYTES..]);
         beginning
     }
@@ -128,7 +128,7 @@ impl<'a> Record<'a> {
     pub fn decode(bytes: &'a [u8]) -> Option<Record<'a>> {
         let (&flags, mut rest) = bytes.split_first()?;
         let mut cut = None;
-        if flags & CUT != 0 {
+        if flags & CHUNKED != 0 {
             let (&[low, high, pieces], behind) = rest.split_first_chunk()?;
             (cut, rest) = (Some(Rest { len: u16::from_le_bytes([low, high]), pieces }), behind);
         }
@@ -311,7 +311,7 @@ pub fn put_key_only(
     put_varint(out, len as u64);
     out.push(tag_bytes(KEY));
     put_varint(out, key_len as u64);
-    super::keys::unescape(prefix, |piece| out.extend_from_slice(piece));
+    super::keys::unescape(prefix, |chunk| out.extend_from_slice(chunk));
     ints.into_iter().for_each(|(field, value)| super::wire::put_int(out, field, value));
 }
 

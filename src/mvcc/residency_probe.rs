@@ -4,7 +4,7 @@
 use super::error::MvccError;
 use super::keys::{End, Interval, KeyBuf};
 use super::merge_sort::Row;
-use super::reader::{Messages, Reader};
+use super::reader::{MessageLookup, Reader};
 use super::revision::{REVISION_LEN, Revision};
 use crate::proto::etcdserverpb::compare::CompareTarget;
 use crate::proto::etcdserverpb::request_op::Request;
@@ -70,7 +70,7 @@ impl<'a> Trial<'a> {
         }
     }
 
-    fn value(&mut self, messages: &Messages<'_>, revision: Revision, len: u64) {
+    fn value(&mut self, messages: &MessageLookup<'_>, revision: Revision, len: u64) {
         self.bytes += len;
         if messages.stored(revision).and_then(|stored| stored.visit(|_| {})).is_err() {
             self.bytes_max = self.bytes_max.max(AHEAD_BYTES);

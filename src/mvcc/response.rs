@@ -10,7 +10,7 @@
 
 use bytes::Bytes;
 
-use super::compare::Compared;
+use super::compare::CompareProgress;
 use super::error::MvccError;
 use super::keys::Interval;
 use super::large_range::{LargeRange, Measured};
@@ -27,10 +27,10 @@ pub(super) const BYTES_AT_ONCE_MAX: usize = 1 << 20;
 
 /// A response body under construction.
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(super) struct ResponseBuilder {
     pub bytes: Vec<u8>,
     gaps: Vec<Gap>,
-    room: Bounds,
+    budget: Bounds,
 }
 
 /// A deferred part of the response.
@@ -38,11 +38,11 @@ pub(super) struct Answer {
 struct Gap {
     /// Offset in the encoded bytes at which the part belongs.
     at: usize,
-    what: Missing,
+    what: Deferred,
 }
 
 #[derive(Debug)]
-enum Missing {
+enum Deferred {
     /// A message's length prefix, for which one byte is reserved. The message ends at `end` and contains `gaps` gaps.
     Length {
         end: usize,
@@ -63,25 +63,25 @@ struct Keys {
     measured: Option<Measured>,
 }
 
-impl Answer {
-    pub fn new(room: Bounds) -> Answer {
-        Answer { bytes: Vec::new(), gaps: Vec::new(), room }
+impl ResponseBuilder {
+    pub fn new(budget: Bounds) -> ResponseBuilder {
+        ResponseBuilder { bytes: Vec::new(), gaps: Vec::new(), budget }
     }
 
-    pub fn unbounded() -> Answer {
-        Answer::new(UNBOUNDED)
+    pub fn unbounded() -> ResponseBuilder {
+        ResponseBuilder::new(UNBOUNDED)
     }
 
-    pub fn at_once(bytes: usize) -> Answer {
-        Answer::new(Bounds { bytes, keys: KEYS_AT_ONCE_MAX })
+    pub fn at_once(bytes: usize) -> ResponseBuilder {
+        ResponseBuilder::new(Bounds { bytes, keys: KEYS_AT_ONCE_MAX })
     }
 
-    pub fn is_whole(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.gaps.is_empty()
     }
 
     /// Appends a length-delimited field, whose content `write` produces.
-    pub fn delimited<R>(&mut self, field: u8, write: impl FnOnce(&mut Answer) -> R) -> R {
+    pub fn delimited<R>(&mut self, field: u8, write: impl FnOnce(&mut ResponseBuilder) -> R) -> R {
         self.bytes.push(tag_bytes(field));
         let (at, gaps) = (self.bytes.len(), self.gaps.len());
         self.bytes.push(0);
@@ -90,7 +90,7 @@ impl Answer {
             end_delimited(&mut self.bytes, at);
         } else {
             let (end, inside) = (self.bytes.len(), self.gaps.len() - gaps);
-            let what = Missing::Length { end, gaps: inside, len: 0 };
+            let what = Deferred::Length { end, gaps: inside, len: 0 };
             self.gaps.insert(gaps, Gap { at, what });
         }
         result
@@ -104,8 +104,8 @@ impl Answer {
         request: &RangeRequest,
     ) -> Result<(), MvccError> {
         let before = self.bytes.len();
-        let answered = reader.range_within(request, self.room, &mut self.bytes)?;
-        if let Some((outcome, looked_at)) = answered {
+        let result = reader.range_within(request, self.budget, &mut self.bytes)?;
+        if let Some((outcome, looked_at)) = result {
             put_int(&mut self.bytes, MORE, i64::from(outcome.more));
             put_int(&mut self.bytes, COUNT, outcome.count);
             // Counting at a past revision costs one step per change since then, not one per key.
@@ -115,7 +115,7 @@ impl Answer {
             return Ok(());
         }
         let range = LargeRange::new(request, reader)?;
-        self.leave(Keys { range, moment, has_tail: true, measured: None });
+        self.defer(Keys { range, moment, has_tail: true, measured: None });
         Ok(())
     }
 
@@ -129,7 +129,7 @@ impl Answer {
     ) -> Result<(), MvccError> {
         let before = self.bytes.len();
         let interval = Interval::new(key, range_end);
-        if reader.write_all(interval, field, self.room, &mut self.bytes)? {
+        if reader.write_all(interval, field, self.budget, &mut self.bytes)? {
             let len = self.bytes.len() - before;
             self.spend(before, 1 + len as u64 / 64);
             return Ok(());
@@ -137,7 +137,7 @@ impl Answer {
         let request =
             RangeRequest { key: key.clone(), range_end: range_end.clone(), ..Default::default() };
         let range = LargeRange::of_field(field, &request, reader)?;
-        self.leave(Keys { range, moment, has_tail: false, measured: None });
+        self.defer(Keys { range, moment, has_tail: false, measured: None });
         Ok(())
     }
 
@@ -151,7 +151,7 @@ impl Answer {
         key: &Bytes,
         stored: Stored<'_>,
     ) -> Result<(), MvccError> {
-        if stored.encoded_len() > self.room.bytes {
+        if stored.encoded_len() > self.budget.bytes {
             return self.keys(reader, Some(moment), field, (key, &Bytes::new()));
         }
         let before = self.bytes.len();
@@ -161,22 +161,22 @@ impl Answer {
     }
 
     fn spend(&mut self, before: usize, keys: u64) {
-        if self.room.bytes != usize::MAX {
+        if self.budget.bytes != usize::MAX {
             let len = self.bytes.len() - before;
-            self.room.bytes = self.room.bytes.saturating_sub(len);
-            self.room.keys = self.room.keys.saturating_sub(keys);
+            self.budget.bytes = self.budget.bytes.saturating_sub(len);
+            self.budget.keys = self.budget.keys.saturating_sub(keys);
         }
     }
 
-    fn leave(&mut self, keys: Keys) {
-        self.gaps.push(Gap { at: self.bytes.len(), what: Missing::Keys(Box::new(keys)) });
+    fn defer(&mut self, keys: Keys) {
+        self.gaps.push(Gap { at: self.bytes.len(), what: Deferred::Keys(Box::new(keys)) });
         // Once one part is deferred, all later parts can be deferred too.
-        self.room = Bounds { bytes: 0, keys: 0 };
+        self.budget = Bounds { bytes: 0, keys: 0 };
     }
 
     /// Returns the complete body, or an empty one and a [`LargeAnswer`] if any part was deferred.
     pub fn finish(self) -> (Vec<u8>, Option<Box<LargeAnswer>>) {
-        if self.is_whole() {
+        if self.is_complete() {
             return (self.bytes, None);
         }
         let large = LargeAnswer { bytes: self.bytes, gaps: self.gaps, ..LargeAnswer::default() };
@@ -188,7 +188,7 @@ impl Answer {
 #[derive(Debug, Default)]
 pub struct LargeAnswer {
     /// A read-only transaction whose compares are still being evaluated.
-    undecided: Option<(TxnRequest, Compared)>,
+    undecided: Option<(TxnRequest, CompareProgress)>,
     bytes: Vec<u8>,
     gaps: Vec<Gap>,
     /// Progress of the current pass (measuring or writing): the next gap, and the offset in `bytes`.
@@ -203,19 +203,19 @@ impl LargeAnswer {
     pub fn of_range(request: &RangeRequest, reader: &Reader<'_>) -> Result<LargeAnswer, MvccError> {
         let range = LargeRange::new(request, reader)?;
         let keys = Keys { range, moment: None, has_tail: true, measured: None };
-        let gaps = vec![Gap { at: 0, what: Missing::Keys(Box::new(keys)) }];
+        let gaps = vec![Gap { at: 0, what: Deferred::Keys(Box::new(keys)) }];
         Ok(LargeAnswer { gaps, ..LargeAnswer::default() })
     }
 
     /// The response to a read-only transaction ([`super::is_read_only`]), without its header.
     pub fn of_txn(request: TxnRequest) -> LargeAnswer {
-        let undecided = Some((request, Compared::default()));
+        let undecided = Some((request, CompareProgress::default()));
         LargeAnswer { undecided, ..LargeAnswer::default() }
     }
 
     /// A `LeaseTimeToLive` response without its header: `body`, followed by the lease's keys as field `field`.
     pub fn of_lease(body: Vec<u8>, field: u8, lease: i64) -> LargeAnswer {
-        let what = Missing::LeasedKeys(LeasedKeys::new(field, lease));
+        let what = Deferred::LeasedKeys(LeasedKeys::new(field, lease));
         let gaps = vec![Gap { at: body.len(), what }];
         LargeAnswer { bytes: body, gaps, ..LargeAnswer::default() }
     }
@@ -234,7 +234,7 @@ impl LargeAnswer {
     /// Whether the next step is several times slower than usual, because it sorts by value or evaluates compares.
     pub fn is_laborious(&self) -> bool {
         match self.gaps.get(self.gap).map(|gap| &gap.what) {
-            Some(Missing::Keys(keys)) => keys.range.sorts_by_value(),
+            Some(Deferred::Keys(keys)) => keys.range.sorts_by_value(),
             _ => self.undecided.is_some(),
         }
     }
@@ -242,7 +242,8 @@ impl LargeAnswer {
     /// Residency probe: touches the pages that the next step will read, up to `keys_max` keys and `bytes_max` bytes.
     pub fn try_slice(&self, reader: &Reader<'_>, keys_max: u64, bytes_max: usize) {
         let mut gaps = self.gaps.iter().skip(self.gap).map(|gap| &gap.what);
-        if let Some(Missing::Keys(keys)) = gaps.find(|what| !matches!(what, Missing::Length { .. }))
+        if let Some(Deferred::Keys(keys)) =
+            gaps.find(|what| !matches!(what, Deferred::Length { .. }))
         {
             keys.range.try_slice(&mut Trial::of_slice(keys.reader(reader), keys_max, bytes_max));
         }
@@ -254,56 +255,56 @@ impl LargeAnswer {
         reader: &Reader<'_>,
         keys_max: u64,
     ) -> Result<Option<u64>, MvccError> {
-        if let Some((request, compared)) = &mut self.undecided {
+        if let Some((request, progress)) = &mut self.undecided {
             let mut steps = keys_max;
-            let Some(succeeded) = reader.hold_from(&request.compare, compared, &mut steps)? else {
+            let Some(succeeded) = reader.hold_from(&request.compare, progress, &mut steps)? else {
                 return Ok(None);
             };
-            let mut answer = Answer::new(Bounds { bytes: 0, keys: 0 });
-            reader.read_branch(request, succeeded, &mut answer)?;
-            (self.bytes, self.gaps) = (answer.bytes, answer.gaps);
+            let mut builder = ResponseBuilder::new(Bounds { bytes: 0, keys: 0 });
+            reader.read_branch(request, succeeded, &mut builder)?;
+            (self.bytes, self.gaps) = (builder.bytes, builder.gaps);
             self.undecided = None;
         }
-        let ranges = self.gaps.iter().filter(|gap| matches!(gap.what, Missing::Keys(_))).count();
+        let ranges = self.gaps.iter().filter(|gap| matches!(gap.what, Deferred::Keys(_))).count();
         while let Some(gap) = self.gaps.get_mut(self.gap) {
             match &mut gap.what {
-                Missing::Keys(keys) => {
+                Deferred::Keys(keys) => {
                     let Some(measured) = keys.range.measure(&keys.reader(reader), keys_max)? else {
                         return Ok(None);
                     };
                     keys.measured = Some(measured);
                     if ranges > 1 {
-                        keys.range.forget_order();
+                        keys.range.drop_sorted_rows();
                     }
                     self.gap += 1;
                     if self.gap < self.gaps.len() {
                         return Ok(None);
                     }
                 }
-                Missing::LeasedKeys(keys) => {
+                Deferred::LeasedKeys(keys) => {
                     if !keys.measure(reader, keys_max)? {
                         return Ok(None);
                     }
                     self.gap += 1;
                 }
-                Missing::Length { .. } => self.gap += 1,
+                Deferred::Length { .. } => self.gap += 1,
             }
         }
         self.gap = 0;
-        Ok(Some(self.settle()))
+        Ok(Some(self.resolve_lengths()))
     }
 
     /// Computes the length prefix of each message that contains gaps, and returns the total response length.
-    fn settle(&mut self) -> u64 {
+    fn resolve_lengths(&mut self) -> u64 {
         // For each gap, the bytes that its content adds beyond the space reserved for it.
         let mut longer = vec![0; self.gaps.len()];
         // Go backwards, so that nested gaps are resolved before the message that contains them.
         for index in (0..self.gaps.len()).rev() {
             let gap = &mut self.gaps[index];
             longer[index] = match &mut gap.what {
-                Missing::Keys(keys) => keys.len(),
-                Missing::LeasedKeys(keys) => keys.len,
-                Missing::Length { end, gaps, len } => {
+                Deferred::Keys(keys) => keys.len(),
+                Deferred::LeasedKeys(keys) => keys.len,
+                Deferred::Length { end, gaps, len } => {
                     let inside = longer[index + 1..][..*gaps].iter().sum::<u64>();
                     *len = (*end - gap.at - 1) as u64 + inside;
                     varint_len(*len) as u64 - 1
@@ -333,22 +334,22 @@ impl LargeAnswer {
             }
             let Some(gap) = self.gaps.get_mut(self.gap) else { return Ok(true) };
             match &mut gap.what {
-                Missing::Length { len, .. } => {
+                Deferred::Length { len, .. } => {
                     put_varint(out, *len);
                     self.position += 1;
                 }
-                Missing::Keys(keys) => {
-                    let room = end.saturating_sub(out.len());
-                    let is_over = keys.write(reader, keys_max, room, out)?;
+                Deferred::Keys(keys) => {
+                    let budget = end.saturating_sub(out.len());
+                    let is_over = keys.write(reader, keys_max, budget, out)?;
                     self.steps += std::mem::take(&mut keys.range.steps);
                     if !is_over {
                         return Ok(false);
                     }
-                    keys.range.forget_order();
+                    keys.range.drop_sorted_rows();
                 }
-                Missing::LeasedKeys(keys) => {
-                    let room = end.saturating_sub(out.len());
-                    if !keys.write(reader, keys_max, room, out)? {
+                Deferred::LeasedKeys(keys) => {
+                    let budget = end.saturating_sub(out.len());
+                    if !keys.write(reader, keys_max, budget, out)? {
                         return Ok(false);
                     }
                 }

@@ -59,10 +59,10 @@ impl RangeStream {
 
     /// Residency probe: touches the pages that the next chunk will read.
     pub fn try_chunk(&self, reader: Reader<'_>) {
-        let mut trial = Trial::of_slice(reader, KEYS_AT_ONCE_MAX, self.chunk_size_bytes);
+        let mut probe = Trial::of_slice(reader, KEYS_AT_ONCE_MAX, self.chunk_size_bytes);
         match &self.counting {
-            Some(counting) => counting.try_slice(&mut trial),
-            None => trial.range(&self.request),
+            Some(counting) => counting.try_slice(&mut probe),
+            None => probe.range(&self.request),
         }
     }
 
@@ -86,7 +86,7 @@ impl RangeStream {
         if !outcome.more {
             return Ok(Chunk::Last { revision, more: false, count: self.written });
         }
-        self.continue_behind(&out[last_kv..])?;
+        self.continue_after(&out[last_kv..])?;
         if self.written == self.limit {
             return Ok(self.count(reader, revision)?.unwrap_or(Chunk::More));
         }
@@ -121,7 +121,7 @@ impl RangeStream {
         Ok(None)
     }
 
-    fn continue_behind(&mut self, last_kv: &[u8]) -> Result<(), MvccError> {
+    fn continue_after(&mut self, last_kv: &[u8]) -> Result<(), MvccError> {
         let key = field_of(last_kv)
             .and_then(key_of)
             .ok_or_else(|| MvccError::damaged("a stored message has no key"))?;

@@ -11,12 +11,12 @@
 use smallvec::SmallVec;
 
 use super::Mvcc;
-use super::compare::Compared;
+use super::compare::CompareProgress;
 use super::error::MvccError;
 use super::keys::Interval;
 use super::range::KEYS_AT_ONCE_MAX;
 use super::reader::{Moment, Reader};
-use super::response::Answer;
+use super::response::ResponseBuilder;
 use super::wire::{put_bytes, put_delimited, put_int};
 use super::write::{Reply, WriteTxn};
 use crate::proto::etcdserverpb::request_op::Request;
@@ -81,18 +81,18 @@ impl Mvcc {
         store: &mut Store,
         request: &TxnRequest,
         lease_exists: &dyn Fn(i64) -> bool,
-        answer: bool,
+        wants_response: bool,
     ) -> Result<Reply, MvccError> {
         let reader = self.reader(store.view());
         let path = Path::decide(&reader, request)?;
         check(&reader, request, lease_exists, &mut path.steps())?;
-        let mut body = Answer::at_once(self.at_once_bytes);
+        let mut body = ResponseBuilder::at_once(self.at_once_bytes);
         let mut txn = WriteTxn::begin(self, store);
         let mut steps = path.steps();
-        if answer {
+        if wants_response {
             execute(&mut txn, request, &mut steps, &mut body)?;
         } else {
-            execute_unanswered(&mut txn, request, &mut steps)?;
+            execute_without_response(&mut txn, request, &mut steps)?;
         }
         Ok(Reply::of(txn.finish(), body))
     }
@@ -101,7 +101,7 @@ impl Mvcc {
 impl Reader<'_> {
     /// Runs a read-only transaction ([`is_read_only`]). Any request other than a range is skipped.
     pub fn read_txn(&self, request: &TxnRequest) -> Result<Reply, MvccError> {
-        let mut body = Answer::unbounded();
+        let mut body = ResponseBuilder::unbounded();
         self.read_branch(request, self.all_hold(&request.compare)?, &mut body)?;
         Ok(Reply::of(self.revisions.current, body))
     }
@@ -114,12 +114,13 @@ impl Reader<'_> {
         bytes_max: usize,
     ) -> Result<Option<Reply>, MvccError> {
         let mut steps = KEYS_AT_ONCE_MAX;
-        let succeeded = self.hold_from(&request.compare, &mut Compared::default(), &mut steps)?;
+        let succeeded =
+            self.hold_from(&request.compare, &mut CompareProgress::default(), &mut steps)?;
         let Some(succeeded) = succeeded else { return Ok(None) };
-        let mut body = Answer::at_once(bytes_max);
+        let mut body = ResponseBuilder::at_once(bytes_max);
         self.read_branch(request, succeeded, &mut body)?;
-        let is_whole = body.is_whole();
-        Ok(is_whole.then(|| Reply::of(self.revisions.current, body)))
+        let is_complete = body.is_complete();
+        Ok(is_complete.then(|| Reply::of(self.revisions.current, body)))
     }
 
     /// Executes the range requests of one branch.
@@ -127,13 +128,13 @@ impl Reader<'_> {
         &self,
         request: &TxnRequest,
         succeeded: bool,
-        out: &mut Answer,
+        out: &mut ResponseBuilder,
     ) -> Result<(), MvccError> {
         let path = Path(SmallVec::from_slice(&[succeeded]));
         check(self, request, &|_| true, &mut path.steps())?;
         for op in branch(request, &mut path.steps(), out) {
             if let Some(Request::RequestRange(range)) = &op.request {
-                out.delimited(TXN_RESPONSES, |out| answer_range(self, None, range, out))?;
+                out.delimited(TXN_RESPONSES, |out| write_range_response(self, None, range, out))?;
             }
         }
         Ok(())
@@ -210,7 +211,11 @@ fn check_range(reader: &Reader<'_>, range: &RangeRequest) -> Result<(), MvccErro
 }
 
 /// Returns the requests of the branch that this transaction takes, and writes `succeeded` to the response.
-fn branch<'r>(request: &'r TxnRequest, steps: &mut Steps<'_>, out: &mut Answer) -> &'r [RequestOp] {
+fn branch<'r>(
+    request: &'r TxnRequest,
+    steps: &mut Steps<'_>,
+    out: &mut ResponseBuilder,
+) -> &'r [RequestOp] {
     let (succeeded, branch) = steps.take(request);
     put_int(&mut out.bytes, TXN_SUCCEEDED, i64::from(succeeded));
     branch
@@ -220,7 +225,7 @@ fn execute(
     txn: &mut WriteTxn<'_>,
     request: &TxnRequest,
     steps: &mut Steps<'_>,
-    out: &mut Answer,
+    out: &mut ResponseBuilder,
 ) -> Result<(), MvccError> {
     for op in branch(request, steps, out) {
         out.delimited(TXN_RESPONSES, |out| execute_op(txn, op, steps, out))?;
@@ -232,11 +237,11 @@ fn execute_op(
     txn: &mut WriteTxn<'_>,
     op: &RequestOp,
     steps: &mut Steps<'_>,
-    out: &mut Answer,
+    out: &mut ResponseBuilder,
 ) -> Result<(), MvccError> {
     match &op.request {
         Some(Request::RequestRange(range)) => {
-            answer_range(&txn.reader(), Some(txn.moment()), range, out)
+            write_range_response(&txn.reader(), Some(txn.moment()), range, out)
         }
         Some(Request::RequestPut(put)) => out.delimited(OP_PUT, |out| {
             put_header(out, txn.main());
@@ -256,7 +261,7 @@ fn execute_op(
     }
 }
 
-fn execute_unanswered(
+fn execute_without_response(
     txn: &mut WriteTxn<'_>,
     request: &TxnRequest,
     steps: &mut Steps<'_>,
@@ -265,7 +270,7 @@ fn execute_unanswered(
         match &op.request {
             Some(Request::RequestPut(put)) => txn.put(put, None)?,
             Some(Request::RequestDeleteRange(delete)) => drop(txn.delete_range(delete, None)?),
-            Some(Request::RequestTxn(nested)) => execute_unanswered(txn, nested, steps)?,
+            Some(Request::RequestTxn(nested)) => execute_without_response(txn, nested, steps)?,
             Some(Request::RequestRange(_)) | None => {}
         }
     }
@@ -273,11 +278,11 @@ fn execute_unanswered(
 }
 
 /// Appends the `ResponseOp` of a range.
-fn answer_range(
+fn write_range_response(
     reader: &Reader<'_>,
     moment: Option<Moment>,
     range: &RangeRequest,
-    out: &mut Answer,
+    out: &mut ResponseBuilder,
 ) -> Result<(), MvccError> {
     out.delimited(OP_RANGE, |out| {
         put_header(out, reader.revisions().current);
@@ -285,6 +290,6 @@ fn answer_range(
     })
 }
 
-fn put_header(out: &mut Answer, revision: i64) {
+fn put_header(out: &mut ResponseBuilder, revision: i64) {
     put_delimited(&mut out.bytes, HEADER, |out| put_int(out, HEADER_REVISION, revision));
 }

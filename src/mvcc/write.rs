@@ -12,9 +12,9 @@ use super::keys::{
     End, Interval, KEY, KeyBuf, LEASE_KEYS, REV, key_of_lease, lease_key, split, unescape,
 };
 use super::pieces;
-use super::reader::{Moment, Reader, Version, entry, version_behind};
+use super::reader::{Moment, Reader, Version, entry, version_after};
 use super::record::{KeyMeta, KeyValue, NewRecord};
-use super::response::{Answer, LargeAnswer};
+use super::response::{LargeAnswer, ResponseBuilder};
 use super::revision::Revision;
 use super::wire::put_int;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
@@ -54,7 +54,7 @@ impl Deletions {
     }
 
     fn add(&mut self, prefix: &[u8], former: Revision, lease: i64) {
-        unescape(prefix, |piece| self.keys.extend_from_slice(piece));
+        unescape(prefix, |chunk| self.keys.extend_from_slice(chunk));
         self.changes.push((former, lease, self.keys.len()));
     }
 
@@ -128,7 +128,11 @@ impl<'m> WriteTxn<'m> {
     ///
     /// With `ignore_value` or `ignore_lease`, the key may have been deleted earlier in the same transaction, because
     /// validation misses open-ended deletes. The kept value or lease is then empty.
-    pub fn put(&mut self, request: &PutRequest, out: Option<&mut Answer>) -> Result<(), MvccError> {
+    pub fn put(
+        &mut self,
+        request: &PutRequest,
+        out: Option<&mut ResponseBuilder>,
+    ) -> Result<(), MvccError> {
         self.edge = None;
         self.mvcc.counts.puts += 1;
         self.mvcc.counts.put_bytes += (request.key.len() + request.value.len()) as u64;
@@ -143,7 +147,7 @@ impl<'m> WriteTxn<'m> {
             false => self.store.opening(KEY, key.full())?,
         };
         let (newest, kept_value, opening) = match opening {
-            Some(opening) => (version_behind(&opening, &key)?, Vec::new(), Some(opening)),
+            Some(opening) => (version_after(&opening, &key)?, Vec::new(), Some(opening)),
             None => {
                 let reader = self.reader();
                 let newest = reader.newest(&key)?;
@@ -196,7 +200,7 @@ impl<'m> WriteTxn<'m> {
     pub fn delete_range(
         &mut self,
         request: &DeleteRangeRequest,
-        out: Option<&mut Answer>,
+        out: Option<&mut ResponseBuilder>,
     ) -> Result<u64, MvccError> {
         self.mvcc.counts.deletes += 1;
         let interval = Interval::new(&request.key, &request.range_end);
@@ -229,7 +233,7 @@ impl<'m> WriteTxn<'m> {
                     if !scan.next()? {
                         return Ok(deleted);
                     }
-                    unescape(scan.entry()?.prefix, |piece| user_key.extend_from_slice(piece));
+                    unescape(scan.entry()?.prefix, |chunk| user_key.extend_from_slice(chunk));
                     drop(scan);
                     let one = Interval { start: &user_key, end: End::Single };
                     deleted += self.delete_one_by_one(one)?;
@@ -314,7 +318,7 @@ impl<'m> WriteTxn<'m> {
             let entry = entry(&cursor)?;
             key.set_prefix(entry.prefix);
             user_key.clear();
-            unescape(entry.prefix, |piece| user_key.extend_from_slice(piece));
+            unescape(entry.prefix, |chunk| user_key.extend_from_slice(chunk));
             let live = Version { revision: entry.revision, meta: entry.meta };
             drop(cursor);
             self.write_delete(&user_key, &mut key, live)?;
@@ -434,7 +438,7 @@ fn former_value(
     moment: Moment,
     request: &PutRequest,
     live: Version,
-    out: Option<&mut Answer>,
+    out: Option<&mut ResponseBuilder>,
 ) -> Result<Vec<u8>, MvccError> {
     let stored = reader.stored(live.revision)?;
     if let Some(out) = out.filter(|_| request.prev_kv) {
@@ -453,7 +457,7 @@ impl Mvcc {
     /// Errors: [`MvccError::KeyNotFound`] if `ignore_value` or `ignore_lease` is set and the key does not exist.
     pub fn put(&mut self, store: &mut Store, request: &PutRequest) -> Result<Reply, MvccError> {
         WriteTxn::check_put(&self.reader(store.view()), request)?;
-        let mut body = Answer::at_once(self.at_once_bytes);
+        let mut body = ResponseBuilder::at_once(self.at_once_bytes);
         let mut txn = WriteTxn::begin(self, store);
         txn.put(request, Some(&mut body))?;
         Ok(Reply::of(txn.finish(), body))
@@ -466,7 +470,7 @@ impl Mvcc {
         store: &mut Store,
         request: &DeleteRangeRequest,
     ) -> Result<Reply, MvccError> {
-        let mut body = Answer::at_once(self.at_once_bytes);
+        let mut body = ResponseBuilder::at_once(self.at_once_bytes);
         let mut txn = WriteTxn::begin(self, store);
         txn.delete_range(request, Some(&mut body))?;
         Ok(Reply::of(txn.finish(), body))
@@ -499,7 +503,7 @@ impl Reply {
         Reply { revision, body, large: None }
     }
 
-    pub(super) fn of(revision: i64, answer: Answer) -> Reply {
+    pub(super) fn of(revision: i64, answer: ResponseBuilder) -> Reply {
         let (body, large) = answer.finish();
         Reply { revision, body, large }
     }

@@ -114,7 +114,7 @@ impl PageSet {
     }
 
     /// Start and length of the next sequence of consecutive members `>= from`. The length is capped at `enough`.
-    pub fn next_stretch(&self, from: u32, enough: u32) -> Option<(u32, u32)> {
+    pub fn next_consecutive(&self, from: u32, enough: u32) -> Option<(u32, u32)> {
         let first = self.next(from)?;
         let words = &self.levels[0];
         let mut end = first as usize;
@@ -228,7 +228,7 @@ mod tests {
                             (*first..).take(20).take_while(|page| model.contains(page)).count();
                         (*first, length as u32)
                     });
-                    assert_eq!(set.next_stretch(page, 20), wanted);
+                    assert_eq!(set.next_consecutive(page, 20), wanted);
                 }
             }
             assert_eq!(set.len(), model.len());

@@ -3,10 +3,10 @@
 
 use super::Store;
 use super::limits::TREES;
-use super::long_key::{is_long, stands_for};
+use super::long_key::{is_long, is_stand_in_for};
 use super::meta::Root;
-use super::node::{FLAG_RUN, Node};
-use super::overflow::{self, RunRef};
+use super::node::{FLAG_OVERFLOW, Node};
+use super::overflow::{self, OverflowRef};
 use super::page::{Corruption, PageId, Tree};
 use super::view::View;
 use rustc_hash::FxHashSet;
@@ -29,7 +29,7 @@ pub struct CheckReport {
 }
 
 /// A traversal of the trees that collects the reachable pages and statistics.
-pub(super) struct Walk<'a> {
+pub(super) struct Traversal<'a> {
     view: View<'a>,
     /// The last long key seen in the current tree, to check their order.
     last_long: Option<&'a [u8]>,
@@ -40,9 +40,9 @@ pub(super) struct Walk<'a> {
 impl Store {
     /// Checks the consistency of the current state, including uncommitted changes.
     pub fn check(&self) -> Result<CheckReport, Corruption> {
-        let mut walk = Walk::new(self.view());
+        let mut walk = Traversal::new(self.view());
         walk.all_trees()?;
-        let Walk { mut reached, mut report, .. } = walk;
+        let Traversal { mut reached, mut report, .. } = walk;
         for page in [PageId(0), PageId(1)].into_iter().chain(self.space.space_pages()) {
             if !reached.insert(page) {
                 return Err(Corruption::new(page, "a page is used twice"));
@@ -80,9 +80,9 @@ impl Store {
     }
 }
 
-impl<'a> Walk<'a> {
-    pub fn new(view: View<'a>) -> Walk<'a> {
-        Walk {
+impl<'a> Traversal<'a> {
+    pub fn new(view: View<'a>) -> Traversal<'a> {
+        Traversal {
             view,
             last_long: None,
             reached: FxHashSet::default(),
@@ -149,8 +149,8 @@ impl<'a> Walk<'a> {
             self.report.leaf_bytes += node.used() as u64;
             for (index, key) in keys.iter().enumerate() {
                 let slot = node.slot(index);
-                self.report.bytes[usize::from(tree.0)] += if slot.flags() & FLAG_RUN != 0 {
-                    self.run(tree, RunRef::read(node.payload(slot)), key)?
+                self.report.bytes[usize::from(tree.0)] += if slot.flags() & FLAG_OVERFLOW != 0 {
+                    self.run(tree, OverflowRef::read(node.payload(slot)), key)?
                 } else {
                     (key.len() + node.payload(slot).len()) as u64
                 };
@@ -178,11 +178,16 @@ impl<'a> Walk<'a> {
     }
 
     /// Checks an overflow run, and returns the length of its key and value. `stored` is the key as stored in the leaf.
-    fn run(&mut self, tree: Tree, reference: RunRef, stored: &[u8]) -> Result<u64, Corruption> {
+    fn run(
+        &mut self,
+        tree: Tree,
+        reference: OverflowRef,
+        stored: &[u8],
+    ) -> Result<u64, Corruption> {
         let bad = |what| Corruption::new(reference.page, what);
         let pages = self.view.pages.run(reference)?;
         let key = overflow::key(pages);
-        let is_of_key = if is_long(stored) { stands_for(stored, key) } else { stored == key };
+        let is_of_key = if is_long(stored) { is_stand_in_for(stored, key) } else { stored == key };
         if pages[0].tree() != tree || !is_of_key {
             return Err(bad("a run is of another key"));
         }

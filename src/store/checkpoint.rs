@@ -162,7 +162,7 @@ impl Checkpoints {
         self.durable_no
     }
 
-    fn hand_out(&mut self, kind: Kind, op: Op) -> Option<(OpId, Op)> {
+    fn issue(&mut self, kind: Kind, op: Op) -> Option<(OpId, Op)> {
         self.last_op += 1;
         let id = OpId(self.last_op);
         let bytes = if let Op::Write { data, .. } = &op { data.len() } else { 0 };
@@ -295,20 +295,20 @@ impl Store {
                         continue;
                     }
                     let len = (needs + slack).min(most).max(needs);
-                    return self.checkpoints.hand_out(Kind::Grow { len }, Op::Grow { len });
+                    return self.checkpoints.issue(Kind::Grow { len }, Op::Grow { len });
                 }
-                Phase::SyncPages => return self.checkpoints.hand_out(Kind::SyncPages, Op::Sync),
+                Phase::SyncPages => return self.checkpoints.issue(Kind::SyncPages, Op::Sync),
                 Phase::Meta => {
                     let offset = PageId((running.checkpoint_no % 2) as u32).offset();
                     let data = running.meta.0.to_vec();
-                    return self.checkpoints.hand_out(Kind::Meta, Op::Write { offset, data });
+                    return self.checkpoints.issue(Kind::Meta, Op::Write { offset, data });
                 }
-                Phase::SyncMeta => return self.checkpoints.hand_out(Kind::SyncMeta, Op::Sync),
-                Phase::Truncate => match self.length_to_cut_to() {
+                Phase::SyncMeta => return self.checkpoints.issue(Kind::SyncMeta, Op::Sync),
+                Phase::Truncate => match self.truncation_target() {
                     Some(len) => {
                         // From now on, no page beyond the new end may be read through the map.
                         self.pages.set_file_pages((len / PAGE_SIZE as u64) as u32);
-                        return self.checkpoints.hand_out(Kind::Truncate, Op::Truncate { len });
+                        return self.checkpoints.issue(Kind::Truncate, Op::Truncate { len });
                     }
                     None => {
                         self.checkpoints.running = None;
@@ -351,7 +351,7 @@ impl Store {
                 if self.pages.dirty_pages() == 0 {
                     self.pages.expect_dirty(0);
                 }
-                if self.length_to_cut_to().is_none() {
+                if self.truncation_target().is_none() {
                     self.checkpoints.running = None;
                 }
             }
@@ -366,7 +366,7 @@ impl Store {
     /// If the operation is not in flight, or is not a `Grow`.
     pub fn no_space(&mut self, id: OpId) {
         let kind = self.take_in_flight(id);
-        assert!(matches!(kind, Kind::Grow { .. }), "only growing may meet a full disk");
+        assert!(matches!(kind, Kind::Grow { .. }), "only a Grow may fail with a full disk");
         self.checkpoints.short_of_space = true;
         let file_len = self.file_len();
         if self.checkpoints.running.as_ref().is_some_and(|run| run.needs_bytes <= file_len) {
@@ -379,7 +379,7 @@ impl Store {
     fn take_in_flight(&mut self, id: OpId) -> Kind {
         let in_flight = &mut self.checkpoints.in_flight;
         let index =
-            in_flight.iter().position(|op| op.id == id).expect("an operation not handed out");
+            in_flight.iter().position(|op| op.id == id).expect("the operation is not in flight");
         let done = in_flight.swap_remove(index);
         self.checkpoints.in_flight_bytes -= done.bytes;
         done.kind
@@ -428,8 +428,8 @@ impl Store {
             } else if start != offset + data.len() as u64 {
                 break;
             }
-            let room = (WRITE_BYTES_MAX - data.len()) / PAGE_SIZE;
-            let count = frame.unwritten.min(room as u32);
+            let free_pages = (WRITE_BYTES_MAX - data.len()) / PAGE_SIZE;
+            let count = frame.unwritten.min(free_pages as u32);
             let pages = &self.pages.dirty_run(id)[begun as usize..(begun + count) as usize];
             data.extend_from_slice(overflow::bytes(pages));
             if all == 1 {
@@ -451,12 +451,12 @@ impl Store {
             return None;
         }
         running.handed_out_bytes += data.len() as u64;
-        self.checkpoints.hand_out(Kind::Pages(frames), Op::Write { offset, data })
+        self.checkpoints.issue(Kind::Pages(frames), Op::Write { offset, data })
     }
 
     /// The length to truncate the file to, or `None` if too little would be freed. The durable checkpoint and the
     /// current version keep all their pages.
-    fn length_to_cut_to(&self) -> Option<u64> {
+    fn truncation_target(&self) -> Option<u64> {
         let needs = self.extent_bytes();
         let slack = self.checkpoints.slack(needs);
         (self.file_len() > needs + 2 * slack).then_some(needs + slack)

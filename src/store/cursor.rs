@@ -5,8 +5,8 @@
 
 use super::long_key::{is_long, search_key};
 use super::meta::Root;
-use super::node::{FLAG_RUN, Node, Parts, Slot};
-use super::overflow::{self, RunRef};
+use super::node::{FLAG_OVERFLOW, Node, Parts, Slot};
+use super::overflow::{self, OverflowRef};
 use super::page::Corruption;
 use super::page::Tree;
 use super::pages::Pages;
@@ -19,7 +19,7 @@ pub struct Cursor<'a> {
     root: &'a Root,
     /// Inner nodes from the root down, each with the index of the child on the path.
     path: SmallVec<[(Node<'a>, usize); 6]>,
-    place: Place<'a>,
+    position: Position<'a>,
     /// The full key of the current entry: the leaf's prefix plus the suffix, or a long key from its overflow run.
     key: SmallVec<[u8; 96]>,
     has_long_key: bool,
@@ -29,10 +29,10 @@ pub struct Cursor<'a> {
 }
 
 #[derive(Clone, Copy)]
-enum Place<'a> {
+enum Position<'a> {
     BeforeFirst,
     On { leaf: Node<'a>, index: usize, slot: Slot },
-    BehindLast,
+    AfterLast,
 }
 
 /// Which child to take on the way down.
@@ -52,7 +52,7 @@ impl<'a> Cursor<'a> {
             pages,
             root,
             path: SmallVec::new(),
-            place: Place::BeforeFirst,
+            position: Position::BeforeFirst,
             key: SmallVec::new(),
             has_long_key: false,
             reads_ahead: false,
@@ -69,11 +69,12 @@ impl<'a> Cursor<'a> {
     /// Starts read-ahead, if needed, when the scan reaches child `index` of `node`. `is_new` means that the scan has
     /// just descended into `node`.
     #[inline]
-    fn come_to(&mut self, node: Node<'a>, index: usize, is_new: bool) {
+    fn read_ahead_at(&mut self, node: Node<'a>, index: usize, is_new: bool) {
         if is_new {
             self.ahead_until = 0;
         }
-        if node.0.level() == 1 && (self.reads_ahead || self.pages.is_unseen(node.child(index).page))
+        if node.0.level() == 1
+            && (self.reads_ahead || self.pages.is_unverified(node.child(index).page))
         {
             self.ahead_until = self.pages.read_leaves_ahead(node, index, self.ahead_until);
         }
@@ -87,12 +88,12 @@ impl<'a> Cursor<'a> {
 
     /// Like [`Cursor::seek`], for a key above the current one. Faster if the entry is in the current leaf.
     pub fn seek_forward(&mut self, key: &[u8]) -> Result<bool, Corruption> {
-        if let Place::On { leaf, .. } = self.place
+        if let Position::On { leaf, .. } = self.position
             && !is_long(key)
         {
             let (index, _) = leaf.search(key);
             if index < leaf.count() {
-                return self.stay(leaf, index).map(|()| true);
+                return self.move_within_leaf(leaf, index).map(|()| true);
             }
         }
         self.seek(key)
@@ -116,7 +117,7 @@ impl<'a> Cursor<'a> {
     pub(super) fn seek_stored(&mut self, stored: &[u8]) -> Result<bool, Corruption> {
         let Some((leaf, index)) = self.descend(stored)? else { return Ok(false) };
         if index < leaf.count() {
-            self.enter(leaf, index)?;
+            self.enter_leaf(leaf, index)?;
             return Ok(true);
         }
         self.step_to_leaf(Edge::First)
@@ -125,11 +126,11 @@ impl<'a> Cursor<'a> {
     /// Like [`Cursor::seek_before`], but takes the key in its stored form (the stand-in, for a long key).
     pub(super) fn seek_before_stored(&mut self, stored: &[u8]) -> Result<bool, Corruption> {
         let Some((leaf, index)) = self.descend(stored)? else {
-            self.place = Place::BeforeFirst;
+            self.position = Position::BeforeFirst;
             return Ok(false);
         };
         if index > 0 {
-            self.enter(leaf, index - 1)?;
+            self.enter_leaf(leaf, index - 1)?;
             return Ok(true);
         }
         self.step_to_leaf(Edge::Last)
@@ -137,17 +138,17 @@ impl<'a> Cursor<'a> {
 
     /// The current key as stored in the leaf (the stand-in, for a long key).
     pub(super) fn stored(&self) -> Option<Parts<'a>> {
-        match self.place {
-            Place::On { leaf, index, .. } => Some(leaf.key(index)),
-            Place::BeforeFirst | Place::BehindLast => None,
+        match self.position {
+            Position::On { leaf, index, .. } => Some(leaf.key(index)),
+            Position::BeforeFirst | Position::AfterLast => None,
         }
     }
 
     /// Flags and payload of the current entry, as stored in the leaf.
     pub(super) fn stored_entry(&self) -> Option<(u8, &'a [u8])> {
-        match self.place {
-            Place::On { leaf, slot, .. } => Some((slot.flags(), leaf.payload(slot))),
-            Place::BeforeFirst | Place::BehindLast => None,
+        match self.position {
+            Position::On { leaf, slot, .. } => Some((slot.flags(), leaf.payload(slot))),
+            Position::BeforeFirst | Position::AfterLast => None,
         }
     }
 
@@ -163,59 +164,59 @@ impl<'a> Cursor<'a> {
     #[expect(clippy::should_implement_trait, reason = "an iterator cannot lend its key")]
     #[inline]
     pub fn next(&mut self) -> Result<bool, Corruption> {
-        match self.place {
-            Place::On { leaf, index, .. } => {
+        match self.position {
+            Position::On { leaf, index, .. } => {
                 if index + 1 < leaf.count() {
-                    self.stay(leaf, index + 1)?;
+                    self.move_within_leaf(leaf, index + 1)?;
                     return Ok(true);
                 }
                 self.step_to_leaf(Edge::First)
             }
-            Place::BeforeFirst => self.first(),
-            Place::BehindLast => Ok(false),
+            Position::BeforeFirst => self.first(),
+            Position::AfterLast => Ok(false),
         }
     }
 
     /// Moves to the previous entry; a cursor past the end moves to the last. Returns false at the start of the tree.
     #[inline]
     pub fn prev(&mut self) -> Result<bool, Corruption> {
-        match self.place {
-            Place::On { leaf, index, .. } => {
+        match self.position {
+            Position::On { leaf, index, .. } => {
                 if index > 0 {
-                    self.stay(leaf, index - 1)?;
+                    self.move_within_leaf(leaf, index - 1)?;
                     return Ok(true);
                 }
                 self.step_to_leaf(Edge::Last)
             }
-            Place::BeforeFirst => Ok(false),
-            Place::BehindLast => self.last(),
+            Position::BeforeFirst => Ok(false),
+            Position::AfterLast => self.last(),
         }
     }
 
     /// Moves to the next entry whose weight flag is set. Skips subtrees without such entries.
     pub fn next_weighted(&mut self) -> Result<bool, Corruption> {
-        match self.place {
-            Place::On { leaf, index, .. } => {
+        match self.position {
+            Position::On { leaf, index, .. } => {
                 match (index + 1..leaf.count()).find(|index| leaf.slot(*index).has_weight()) {
-                    Some(index) => self.stay(leaf, index).map(|()| true),
+                    Some(index) => self.move_within_leaf(leaf, index).map(|()| true),
                     None => self.weighted_from(leaf, leaf.count()),
                 }
             }
-            Place::BeforeFirst => {
+            Position::BeforeFirst => {
                 self.path.clear();
                 if self.root.weight == 0 {
-                    self.place = Place::BehindLast;
+                    self.position = Position::AfterLast;
                     return Ok(false);
                 }
                 let root = self.pages.node(self.root.page, self.root.stamp, self.root.level)?;
                 self.weighted_below(root, self.root.level)
             }
-            Place::BehindLast => Ok(false),
+            Position::AfterLast => Ok(false),
         }
     }
 
     pub fn is_on_entry(&self) -> bool {
-        matches!(self.place, Place::On { .. })
+        matches!(self.position, Position::On { .. })
     }
 
     /// The key of the current entry; empty if there is none.
@@ -227,27 +228,27 @@ impl<'a> Cursor<'a> {
     /// The value of the current entry; empty if there is none.
     #[inline]
     pub fn value(&self) -> Result<&'a [u8], Corruption> {
-        match self.place {
-            Place::On { leaf, index, slot } => {
-                if self.reads_ahead && slot.flags() & FLAG_RUN != 0 {
-                    self.pages.read_runs_ahead(leaf, index);
+        match self.position {
+            Position::On { leaf, index, slot } => {
+                if self.reads_ahead && slot.flags() & FLAG_OVERFLOW != 0 {
+                    self.pages.read_overflow_ahead(leaf, index);
                 }
                 value_of(self.pages, leaf, slot)
             }
-            Place::BeforeFirst | Place::BehindLast => Ok(&[]),
+            Position::BeforeFirst | Position::AfterLast => Ok(&[]),
         }
     }
 
     /// Whether the current entry's weight flag is set, so that subtree counts include it.
     pub fn weight(&self) -> bool {
-        matches!(self.place, Place::On { slot, .. } if slot.has_weight())
+        matches!(self.position, Position::On { slot, .. } if slot.has_weight())
     }
 
     /// Descends to the leaf that covers `key`. Returns the leaf and the index of its first entry `>= key`. In an empty
     /// tree, returns `None` and stops after the last entry.
     fn descend(&mut self, key: &[u8]) -> Result<Option<(Node<'a>, usize)>, Corruption> {
         self.path.clear();
-        self.place = Place::BehindLast;
+        self.position = Position::AfterLast;
         if self.root.is_empty() {
             return Ok(None);
         }
@@ -256,7 +257,7 @@ impl<'a> Cursor<'a> {
             let index = node.child_index(key);
             self.path.push((node, index));
             if self.reads_ahead {
-                self.come_to(node, index, true);
+                self.read_ahead_at(node, index, true);
             }
             let child = node.child(index);
             node = self.pages.node(child.page, child.stamp, level)?;
@@ -266,9 +267,9 @@ impl<'a> Cursor<'a> {
 
     fn start(&mut self, edge: Edge) -> Result<bool, Corruption> {
         self.path.clear();
-        self.place = match edge {
-            Edge::First => Place::BehindLast,
-            Edge::Last => Place::BeforeFirst,
+        self.position = match edge {
+            Edge::First => Position::AfterLast,
+            Edge::Last => Position::BeforeFirst,
         };
         if self.root.is_empty() {
             return Ok(false);
@@ -291,7 +292,7 @@ impl<'a> Cursor<'a> {
             };
             self.path.push((node, index));
             if matches!(edge, Edge::First) {
-                self.come_to(node, index, true);
+                self.read_ahead_at(node, index, true);
             }
             let child = node.child(index);
             node = self.pages.node(child.page, child.stamp, level)?;
@@ -300,7 +301,7 @@ impl<'a> Cursor<'a> {
             Edge::First => 0,
             Edge::Last => node.count() - 1,
         };
-        self.enter(node, index)?;
+        self.enter_leaf(node, index)?;
         Ok(true)
     }
 
@@ -316,14 +317,14 @@ impl<'a> Cursor<'a> {
             let child = node.child(index);
             let level = node.0.level() - 1;
             if matches!(edge, Edge::First) {
-                self.come_to(node, index, false);
+                self.read_ahead_at(node, index, false);
             }
             let below = self.pages.node(child.page, child.stamp, level)?;
             return self.edge_below(below, level, edge);
         }
-        self.place = match edge {
-            Edge::First => Place::BehindLast,
-            Edge::Last => Place::BeforeFirst,
+        self.position = match edge {
+            Edge::First => Position::AfterLast,
+            Edge::Last => Position::BeforeFirst,
         };
         Ok(false)
     }
@@ -332,7 +333,7 @@ impl<'a> Cursor<'a> {
     /// to.
     fn weighted_from(&mut self, leaf: Node<'a>, index: usize) -> Result<bool, Corruption> {
         if let Some(index) = (index..leaf.count()).find(|i| leaf.slot(*i).has_weight()) {
-            self.enter(leaf, index)?;
+            self.enter_leaf(leaf, index)?;
             return Ok(true);
         }
         while let Some((node, index)) = self.path.pop() {
@@ -341,11 +342,11 @@ impl<'a> Cursor<'a> {
             self.path.push((node, index));
             let child = node.child(index);
             let level = node.0.level() - 1;
-            self.come_to(node, index, false);
+            self.read_ahead_at(node, index, false);
             let below = self.pages.node(child.page, child.stamp, level)?;
             return self.weighted_below(below, level);
         }
-        self.place = Place::BehindLast;
+        self.position = Position::AfterLast;
         Ok(false)
     }
 
@@ -356,42 +357,42 @@ impl<'a> Cursor<'a> {
                 return Err(missing_weight(node));
             };
             self.path.push((node, index));
-            self.come_to(node, index, true);
+            self.read_ahead_at(node, index, true);
             let child = node.child(index);
             node = self.pages.node(child.page, child.stamp, level)?;
         }
         let Some(index) = (0..node.count()).find(|index| node.slot(*index).has_weight()) else {
             return Err(missing_weight(node));
         };
-        self.enter(node, index)?;
+        self.enter_leaf(node, index)?;
         Ok(true)
     }
 
     /// Moves to an entry of any leaf, and reloads the key prefix.
-    fn enter(&mut self, leaf: Node<'a>, index: usize) -> Result<(), Corruption> {
+    fn enter_leaf(&mut self, leaf: Node<'a>, index: usize) -> Result<(), Corruption> {
         self.has_long_key = false;
         self.key.clear();
         self.key.extend_from_slice(leaf.prefix());
-        self.stay(leaf, index)
+        self.move_within_leaf(leaf, index)
     }
 
     /// Moves to another entry of the current leaf.
     #[inline]
-    fn stay(&mut self, leaf: Node<'a>, index: usize) -> Result<(), Corruption> {
+    fn move_within_leaf(&mut self, leaf: Node<'a>, index: usize) -> Result<(), Corruption> {
         if self.has_long_key {
-            return self.enter(leaf, index);
+            return self.enter_leaf(leaf, index);
         }
         let slot = leaf.slot(index);
         self.key.truncate(leaf.prefix_len());
         self.key.extend_from_slice(leaf.leaf_suffix(slot));
-        self.place = Place::On { leaf, index, slot };
+        self.position = Position::On { leaf, index, slot };
         if is_long(&self.key) { self.take_long_key(leaf, slot) } else { Ok(()) }
     }
 
     /// Replaces the current stand-in key with the full key from the entry's overflow run.
     #[cold]
     fn take_long_key(&mut self, leaf: Node<'a>, slot: Slot) -> Result<(), Corruption> {
-        let run = self.pages.run(RunRef::read(leaf.payload(slot)))?;
+        let run = self.pages.run(OverflowRef::read(leaf.payload(slot)))?;
         self.has_long_key = true;
         self.key.clear();
         self.key.extend_from_slice(overflow::key(run));

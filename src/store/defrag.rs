@@ -30,7 +30,7 @@ impl Store {
     /// Moves about `budget_pages` pages from the end of the file to its start. If the open
     /// transaction had no changes, the moves are committed under the mark of the last commit.
     pub fn defrag_step(&mut self, budget_pages: u32) -> Result<DefragProgress, Corruption> {
-        let open_before = self.uncommitted;
+        let had_changes = self.uncommitted;
         self.space.drop_readers(&mut self.pages);
         let (mut moved_pages, mut tried_pages) = (0, 0);
         let mut below = self.space.end();
@@ -53,7 +53,7 @@ impl Store {
                 tried_pages += moved.max(1);
             }
         };
-        self.commit_moves(open_before);
+        self.commit_moves(had_changes);
         Ok(DefragProgress { moved_pages, state })
     }
 

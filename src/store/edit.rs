@@ -137,7 +137,7 @@ impl NodeMut<'_> {
     fn open(&mut self, index: usize, bytes: usize) -> usize {
         let node = self.node();
         let (count, heap) = (node.count(), node.heap());
-        assert!(index <= count && node.gap() >= bytes + SLOT_BYTES, "no room for an entry");
+        assert!(index <= count && node.gap() >= bytes + SLOT_BYTES, "no free space for an entry");
         let at = heap - bytes;
         let slots = node.slots_at();
         if index < count {
@@ -256,7 +256,7 @@ impl NodeMut<'_> {
     pub fn remove(&mut self, index: usize) {
         let node = self.node();
         let count = node.count();
-        assert!(index < count, "an entry that is not there is removed");
+        assert!(index < count, "removing an entry that does not exist");
         let slot = node.slot(index);
         let cell = node.entry_bytes(index) - SLOT_BYTES;
         let (heap, dead, keyed_from) = (node.heap(), node.dead(), node.keyed_from());

@@ -91,18 +91,18 @@ impl Drop for Chunk {
 
 /// Addresses of the chunks and overflow runs, which is all that a reader needs. Each read guard has a copy.
 #[derive(Clone, Default)]
-struct Places {
+struct Addresses {
     chunks: Vec<*mut Page>,
     runs: Vec<Option<NonNull<[Page]>>>,
 }
 
 // SAFETY: the memory belongs to no thread. Other threads read only pinned pages, which are never modified, and whose
 // frames outlive the read guard (`read_guard.rs`).
-unsafe impl Send for Places {}
+unsafe impl Send for Addresses {}
 // SAFETY: as above; a shared reference only reads.
-unsafe impl Sync for Places {}
+unsafe impl Sync for Addresses {}
 
-impl Places {
+impl Addresses {
     #[inline]
     fn single(&self, id: FrameId) -> *mut Page {
         self.chunks[id.0 as usize / CHUNK_PAGES].wrapping_add(id.0 as usize % CHUNK_PAGES)
@@ -111,7 +111,7 @@ impl Places {
 
 #[derive(Default)]
 pub struct Frames {
-    places: Places,
+    addresses: Addresses,
     chunks: Vec<Chunk>,
     /// Number of vacant frames to keep instead of returning their memory to the kernel.
     spare: usize,
@@ -128,7 +128,7 @@ pub struct Frames {
 impl Frames {
     /// Returns a read-only handle for a read guard. It can read only the frames that exist now.
     pub fn lend(&self) -> Frames {
-        Frames { places: self.places.clone(), ..Frames::default() }
+        Frames { addresses: self.addresses.clone(), ..Frames::default() }
     }
 
     /// Total number of pages in all frames.
@@ -152,7 +152,7 @@ impl Frames {
     /// Keeps enough memory for `pages` dirty pages, which the caller expects soon, and releases the rest.
     pub fn expect(&mut self, pages: usize) {
         self.spare = pages;
-        self.give_back_memory();
+        self.release_spare_chunks();
     }
 
     fn run(&self, id: FrameId) -> &Run {
@@ -169,7 +169,7 @@ impl Frames {
     pub fn page_mut(&mut self, id: FrameId) -> &mut Page {
         assert!(id.0 & RUN == 0, "a run is never changed");
         // SAFETY: as in `all_pages`. The borrow is exclusive, and pages that read guards can reach are never modified.
-        unsafe { &mut *self.places.single(id) }
+        unsafe { &mut *self.addresses.single(id) }
     }
 
     /// All pages of a frame.
@@ -178,9 +178,10 @@ impl Frames {
         if id.0 & RUN == 0 {
             // SAFETY: the address is a multiple of a page's size into a chunk, which is aligned more strictly than a
             // `Page` and stays while one of its frames is in use; every content is a valid `Page`.
-            return std::slice::from_ref(unsafe { &*self.places.single(id) });
+            return std::slice::from_ref(unsafe { &*self.addresses.single(id) });
         }
-        let run = self.places.runs[(id.0 & !RUN) as usize].expect("a frame that has been dropped");
+        let run =
+            self.addresses.runs[(id.0 & !RUN) as usize].expect("a frame that has been dropped");
         // SAFETY: the pages of a run neither change nor move until its frame is removed.
         unsafe { run.as_ref() }
     }
@@ -206,7 +207,7 @@ impl Frames {
             None => {
                 let place = (self.chunks.len() * CHUNK_PAGES) as u32;
                 let chunk = Chunk::new(self.ready.pop());
-                self.places.chunks.push(chunk.memory.as_mut_ptr().cast());
+                self.addresses.chunks.push(chunk.memory.as_mut_ptr().cast());
                 self.chunks.push(chunk);
                 for vacant in place..place + CHUNK_PAGES as u32 {
                     self.vacant.insert(vacant);
@@ -216,7 +217,7 @@ impl Frames {
             }
         };
         self.vacant.remove(place);
-        poison::set(self.places.single(FrameId(place)), 1, false);
+        poison::set(self.addresses.single(FrameId(place)), 1, false);
         self.chunks[place as usize / CHUNK_PAGES].in_use += 1;
         self.singles[place as usize] = Frame::new(first, 1, allocated);
         self.pages += 1;
@@ -238,8 +239,8 @@ impl Frames {
                 self.runs.len() as u32 - 1
             }
         };
-        self.places.runs.resize(self.runs.len(), None);
-        self.places.runs[number as usize] = Some(place);
+        self.addresses.runs.resize(self.runs.len(), None);
+        self.addresses.runs[number as usize] = Some(place);
         FrameId(RUN | number)
     }
 
@@ -247,28 +248,28 @@ impl Frames {
         if id.0 & RUN != 0 {
             let number = id.0 & !RUN;
             let run = self.runs[number as usize].take().expect("a frame is dropped twice");
-            self.places.runs[number as usize] = None;
+            self.addresses.runs[number as usize] = None;
             self.vacant_runs.push(number);
             self.pages -= run.pages.len();
             return run.frame;
         }
         assert!(self.vacant.insert(id.0), "a frame is dropped twice");
-        poison::set(self.places.single(id), 1, true);
+        poison::set(self.addresses.single(id), 1, true);
         let frame = self.singles[id.0 as usize];
         self.chunks[id.0 as usize / CHUNK_PAGES].in_use -= 1;
         self.pages -= 1;
-        self.give_back_memory();
+        self.release_spare_chunks();
         frame
     }
 
     /// Frees empty chunks at the end, while enough vacant frames remain. Frames are allocated from the front, so the
     /// last chunks empty first.
-    fn give_back_memory(&mut self) {
+    fn release_spare_chunks(&mut self) {
         while self.chunks.last().is_some_and(|chunk| chunk.in_use == 0)
             && self.vacant.len() >= self.spare.max(SPARE_FRAMES_MIN) + CHUNK_PAGES
         {
             self.chunks.pop();
-            self.places.chunks.pop();
+            self.addresses.chunks.pop();
             self.ready.clear();
             let end = self.chunks.len() * CHUNK_PAGES;
             self.singles.truncate(end);

@@ -84,7 +84,7 @@ struct Group {
 }
 
 /// Maximum number of unpinned pages that are processed in one step, which takes about 100 microseconds.
-const UNPINNED_SLICE: usize = 2048;
+const UNPINNED_BATCH: usize = 2048;
 
 pub struct Space {
     /// Size of the store in pages, including free pages and the meta pages.
@@ -146,7 +146,7 @@ impl Space {
             Some(page) => page,
             None => self.extend(pages, 1),
         };
-        self.hand_out(pages, page, 1)
+        self.mark_allocated(pages, page, 1)
     }
 
     /// The page that [`allocate`](Self::allocate) would return, or `None` if the store would have to grow.
@@ -157,7 +157,7 @@ impl Space {
     /// Whether `count` consecutive pages below `page` are available.
     pub fn has_run_below(&self, page: PageId, count: u32) -> bool {
         let mut from = 0;
-        while let Some((first, length)) = self.available.next_stretch(from, count) {
+        while let Some((first, length)) = self.available.next_consecutive(from, count) {
             if first >= page.0 {
                 return false;
             }
@@ -215,24 +215,24 @@ impl Space {
     /// Allocates `count` consecutive pages.
     pub fn allocate_run(&mut self, pages: &mut Pages, count: u32) -> PageId {
         let mut from = 0;
-        while let Some((first, length)) = self.available.next_stretch(from, count) {
+        while let Some((first, length)) = self.available.next_consecutive(from, count) {
             if length == count {
-                return self.hand_out(pages, first, count);
+                return self.mark_allocated(pages, first, count);
             }
             from = first + length;
             // These free pages end at the end of the store, so only the remainder must be added.
             if from == self.page_count {
                 self.extend(pages, count - length);
-                return self.hand_out(pages, first, count);
+                return self.mark_allocated(pages, first, count);
             }
         }
         let first = self.extend(pages, count);
-        self.hand_out(pages, first, count)
+        self.mark_allocated(pages, first, count)
     }
 
     fn extend(&mut self, pages: &Pages, count: u32) -> u32 {
         let first = self.page_count;
-        let end = first.checked_add(count).expect("more pages than a number can name");
+        let end = first.checked_add(count).expect("the page number overflows");
         assert!(
             end as usize <= pages.reserved_pages()
                 && u64::from(end) <= u64::from(GROUP_PAGES) * GROUPS_MAX as u64,
@@ -246,10 +246,10 @@ impl Space {
         first
     }
 
-    fn hand_out(&mut self, pages: &mut Pages, first: u32, count: u32) -> PageId {
+    fn mark_allocated(&mut self, pages: &mut Pages, first: u32, count: u32) -> PageId {
         for page in first..first + count {
-            assert!(self.available.remove(page), "a page is handed out that is not available");
-            assert!(!self.live.get(page), "a live page is handed out");
+            assert!(self.available.remove(page), "allocating a page that is not available");
+            assert!(!self.live.get(page), "allocating a live page");
             pages.forget(PageId(page));
             #[cfg(test)]
             self.handed_out.push(PageId(page));
@@ -275,7 +275,7 @@ impl Space {
     /// Frees a page or overflow run in transaction `freed.freed`.
     pub fn release(&mut self, pages: &mut Pages, freed: Freed) {
         for page in freed.first.0..freed.first.0 + freed.pages {
-            assert!(self.live.get(page), "a page is freed that is not live");
+            assert!(self.live.get(page), "freeing a page that is not live");
             self.mark(page, false, false);
         }
         if let Some(frame) = pages.frame_of(freed.first) {
@@ -291,7 +291,7 @@ impl Space {
             Some(Blocker::Durable) => self.durable.blocked.push(freed),
             Some(Blocker::Checkpoint) => match &mut self.checkpoint {
                 Some(pin) => pin.blocked.push(freed),
-                None => unreachable!("blocked by a checkpoint that is not there"),
+                None => unreachable!("blocked by a checkpoint that is not running"),
             },
             Some(Blocker::Reader(index)) => {
                 pages.keep(freed.first);
@@ -312,7 +312,7 @@ impl Space {
     /// Rechecks one batch of the pages whose pin was released. Batching matters because an old reader may have pinned
     /// much of the store. The delay is safe: later pins do not contain these pages.
     fn route_unpinned(&mut self, pages: &mut Pages) {
-        let rest = self.unpinned.len().saturating_sub(UNPINNED_SLICE);
+        let rest = self.unpinned.len().saturating_sub(UNPINNED_BATCH);
         for freed in self.unpinned.split_off(rest) {
             self.route(pages, freed);
         }
@@ -379,7 +379,7 @@ impl Space {
     pub fn pin_checkpoint(&mut self) {
         assert!(self.checkpoint.is_none(), "two checkpoints at once");
         assert!(self.uncommitted.is_empty(), "a checkpoint within a transaction");
-        assert!(self.last_commit > self.durable.txn, "a checkpoint of nothing new");
+        assert!(self.last_commit > self.durable.txn, "a checkpoint without a new commit");
         self.checkpoint = Some(Pin { txn: self.last_commit, blocked: Vec::new() });
     }
 
@@ -390,7 +390,7 @@ impl Space {
 
     /// Marks the running checkpoint as durable, and unpins the previous one.
     pub fn checkpoint_durable(&mut self, pages: &mut Pages) {
-        let pin = self.checkpoint.take().expect("a checkpoint that has not begun is done");
+        let pin = self.checkpoint.take().expect("no running checkpoint to mark as durable");
         let before = std::mem::replace(&mut self.durable, pin);
         self.unpin(before.blocked);
         self.route_unpinned(pages);
@@ -398,7 +398,7 @@ impl Space {
 
     /// Abandons the running checkpoint, which must not have written anything.
     pub fn checkpoint_abandoned(&mut self, pages: &mut Pages) {
-        let pin = self.checkpoint.take().expect("a checkpoint that has not begun is given up");
+        let pin = self.checkpoint.take().expect("no running checkpoint to abandon");
         self.unpin(pin.blocked);
         self.route_unpinned(pages);
     }

@@ -42,7 +42,7 @@ const STEP: u64 = 1 << 32;
 /// A new label takes `2^-SHARE_BITS` of the gap between its neighbours.
 const SHARE_BITS: u32 = 16;
 /// Minimum usable width of a two-word gap. A narrower gap needs a longer label.
-const ROOM: u128 = 1 << (SHARE_BITS + 1);
+const GAP_MIN: u128 = 1 << (SHARE_BITS + 1);
 /// Maximum label length after relabelling. The words up to [`LABEL_WORDS_MAX`] are left for later inserts.
 const SPREAD_WORDS_MAX: usize = LABEL_WORDS_MAX - 8;
 
@@ -73,7 +73,7 @@ pub fn label_of(stored: Parts<'_>) -> Label {
 }
 
 /// Whether `stored` is a well-formed stand-in for the long key `key`.
-pub fn stands_for(stored: &[u8], key: &[u8]) -> bool {
+pub fn is_stand_in_for(stored: &[u8], key: &[u8]) -> bool {
     let Some((beginning, label)) = stored.split_at_checked(KEY_INLINE_MAX) else { return false };
     let words = label_of(Parts(stored, &[]));
     is_long(key)
@@ -88,7 +88,7 @@ pub fn stands_for(stored: &[u8], key: &[u8]) -> bool {
 /// Result of searching a tree for a long key.
 pub struct Found {
     /// The key exists, and `above` is its label.
-    pub is_there: bool,
+    pub exists: bool,
     /// Labels of the neighbouring keys that have the same prefix.
     pub below: Option<Label>,
     pub above: Option<Label>,
@@ -120,20 +120,20 @@ pub fn search_key<'k>(
         return Ok((Cow::Borrowed(key), true));
     }
     let found = find(pages, root, key)?;
-    Ok((Cow::Owned(found.bound(key)), found.is_there))
+    Ok((Cow::Owned(found.bound(key)), found.exists))
 }
 
 /// Finds a long key among the keys with the same prefix. A separator is not a full key and cannot be compared with it,
 /// but the first entry after the separator can. So this is a binary search over each node's children, and then over the
 /// leaf's entries.
 pub fn find(pages: &Pages, root: &Root, key: &[u8]) -> Result<Found, Corruption> {
-    let mut alike = Alike { cursor: Cursor::over(pages, root), key };
-    let nothing = Found { is_there: false, below: None, above: None };
-    let Some((first, order)) = alike.first()? else { return Ok(nothing) };
+    let mut same_prefix = SamePrefix { cursor: Cursor::over(pages, root), key };
+    let nothing = Found { exists: false, below: None, above: None };
+    let Some((first, order)) = same_prefix.first()? else { return Ok(nothing) };
     if order != Ordering::Less {
-        return Ok(Found { is_there: order.is_eq(), above: Some(first), ..nothing });
+        return Ok(Found { exists: order.is_eq(), above: Some(first), ..nothing });
     }
-    let Some((last, order)) = alike.last()? else { return Ok(nothing) };
+    let Some((last, order)) = same_prefix.last()? else { return Ok(nothing) };
     if order == Ordering::Less {
         return Ok(Found { below: Some(last), ..nothing });
     }
@@ -147,7 +147,7 @@ pub fn find(pages: &Pages, root: &Root, key: &[u8]) -> Result<Found, Corruption>
         while low < high {
             let middle = low + (high - low).div_ceil(2);
             let separator: Vec<u8> = node.key(middle).bytes().collect();
-            match alike.from(&separator)? {
+            match same_prefix.from(&separator)? {
                 Some((label, Ordering::Less)) => (below, low) = (label, middle),
                 Some(found) => (above, high) = (found, middle - 1),
                 None => high = middle - 1,
@@ -161,18 +161,18 @@ pub fn find(pages: &Pages, root: &Root, key: &[u8]) -> Result<Found, Corruption>
     while low < high {
         let middle = low + (high - low) / 2;
         let stored: Vec<u8> = node.key(middle).bytes().collect();
-        match alike.from(&stored)? {
+        match same_prefix.from(&stored)? {
             Some((label, Ordering::Less)) => (below, low) = (label, middle + 1),
             Some(found) => (above, high) = (found, middle),
             None => high = middle,
         }
     }
     let (above, order) = above;
-    Ok(Found { is_there: order.is_eq(), below: Some(below), above: Some(above) })
+    Ok(Found { exists: order.is_eq(), below: Some(below), above: Some(above) })
 }
 
 /// A cursor over the long keys that share their first [`KEY_INLINE_MAX`] bytes with `key`.
-struct Alike<'a, 'k> {
+struct SamePrefix<'a, 'k> {
     cursor: Cursor<'a>,
     key: &'k [u8],
 }
@@ -180,7 +180,7 @@ struct Alike<'a, 'k> {
 /// An entry's label, and how its key compares with the search key.
 type Probe = Option<(Label, Ordering)>;
 
-impl Alike<'_, '_> {
+impl SamePrefix<'_, '_> {
     fn first(&mut self) -> Result<Probe, Corruption> {
         let mut bound = stand_in(self.key, &[]);
         // This sorts after the bare prefix, and before all stand-ins with that prefix.
@@ -235,7 +235,7 @@ impl Gap {
             .find(|at| word(low, *at) != word(high, *at))
             .expect("a label does not end with 0");
         let mut width = pair(high, shared) - pair(low, shared);
-        while width / (count as u128 + 1) < ROOM {
+        while width / (count as u128 + 1) < GAP_MIN {
             // Go one word deeper under the word of `low`, where only `low` bounds the gap.
             shared += 1;
             width = u128::MAX - pair(low, shared);
@@ -362,12 +362,12 @@ mod tests {
     #[test]
     fn malformed_stand_in_keys_are_rejected() {
         let key = vec![b'k'; KEY_INLINE_MAX + 9];
-        assert!(stands_for(&stand_in(&key, &[7, 0, 9]), &key));
+        assert!(is_stand_in_for(&stand_in(&key, &[7, 0, 9]), &key));
         for label in [&[][..], &[0], &[u64::MAX], &[7, 0], &[1; LABEL_WORDS_MAX + 1]] {
-            assert!(!stands_for(&stand_in(&key, label), &key), "{label:?}");
+            assert!(!is_stand_in_for(&stand_in(&key, label), &key), "{label:?}");
         }
-        assert!(!stands_for(&stand_in(&key, &[7]), &key[..KEY_INLINE_MAX]));
-        assert!(!stands_for(&stand_in(&key, &[7]), &vec![b'l'; KEY_INLINE_MAX + 9]));
-        assert!(!stands_for(&stand_in(&key, &[7])[..KEY_INLINE_MAX + 7], &key));
+        assert!(!is_stand_in_for(&stand_in(&key, &[7]), &key[..KEY_INLINE_MAX]));
+        assert!(!is_stand_in_for(&stand_in(&key, &[7]), &vec![b'l'; KEY_INLINE_MAX + 9]));
+        assert!(!is_stand_in_for(&stand_in(&key, &[7])[..KEY_INLINE_MAX + 7], &key));
     }
 }

@@ -12,12 +12,12 @@ use std::cmp::Ordering;
 pub struct Lookup<'a> {
     view: View<'a>,
     tree: Tree,
-    place: Cell<Option<Place<'a>>>,
+    position: Cell<Option<Position<'a>>>,
     reads_ahead: bool,
 }
 
 #[derive(Clone, Copy)]
-struct Place<'a> {
+struct Position<'a> {
     /// The leaf's parent, and the leaf's index in it.
     above: Option<(Node<'a>, usize)>,
     leaf: Node<'a>,
@@ -31,7 +31,7 @@ struct Place<'a> {
 
 impl<'a> Lookup<'a> {
     pub(super) fn new(view: View<'a>, tree: Tree) -> Lookup<'a> {
-        Lookup { view, tree, place: Cell::new(None), reads_ahead: false }
+        Lookup { view, tree, position: Cell::new(None), reads_ahead: false }
     }
 
     /// Enables read-ahead of the following leaves whenever the lookups move from one leaf to the next. Leaves that have
@@ -50,19 +50,19 @@ impl<'a> Lookup<'a> {
         if is_long(key) {
             return self.view.get(self.tree, key);
         }
-        let near = match self.place.get() {
-            Some(place) => self.near(place, key)?,
+        let near = match self.position.get() {
+            Some(position) => self.near(position, key)?,
             None => None,
         };
-        let place = match near {
-            Some(place) => place,
+        let position = match near {
+            Some(position) => position,
             None => match self.descend(key)? {
-                Some(place) => place,
+                Some(position) => position,
                 None => return Ok(None),
             },
         };
-        self.place.set(Some(place));
-        let Place { leaf, index, ahead, .. } = place;
+        self.position.set(Some(position));
+        let Position { leaf, index, ahead, .. } = position;
         if index < leaf.count() && leaf.key(index).is(key) {
             if let Some(ahead) = ahead {
                 prefetch(ahead, leaf, index);
@@ -75,13 +75,13 @@ impl<'a> Lookup<'a> {
 
     /// Finds the key's position in the current leaf, or in its next sibling. Returns `None` if the key may be
     /// elsewhere.
-    fn near(&self, place: Place<'a>, key: &[u8]) -> Result<Option<Place<'a>>, Corruption> {
-        let Place { above, leaf, index, .. } = place;
+    fn near(&self, position: Position<'a>, key: &[u8]) -> Result<Option<Position<'a>>, Corruption> {
+        let Position { above, leaf, index, .. } = position;
         let next = index + 1;
         if next < leaf.count() {
             return Ok(match leaf.key(next).cmp(key) {
-                Ordering::Equal => Some(Place { index: next, ..place }),
-                _ => self.within(place, key),
+                Ordering::Equal => Some(Position { index: next, ..position }),
+                _ => self.within(position, key),
             });
         }
         if let Some((node, child)) = above
@@ -91,26 +91,26 @@ impl<'a> Lookup<'a> {
         {
             let child = child + 1;
             let reference = node.child(child);
-            let mut ahead_until = place.ahead_until;
-            if self.reads_ahead || self.view.pages.is_unseen(reference.page) {
+            let mut ahead_until = position.ahead_until;
+            if self.reads_ahead || self.view.pages.is_unverified(reference.page) {
                 ahead_until = self.view.pages.read_leaves_ahead(node, child, ahead_until);
             }
             let leaf = self.view.pages.node(reference.page, reference.stamp, 0)?;
             let index = leaf.search(key).0;
             let ahead = self.view.pages.peek(node.child(child + 1).page);
             let above = Some((node, child));
-            return Ok(Some(Place { above, leaf, index, ahead, ahead_until }));
+            return Ok(Some(Position { above, leaf, index, ahead, ahead_until }));
         }
-        Ok(self.within(place, key))
+        Ok(self.within(position, key))
     }
 
-    fn within(&self, place: Place<'a>, key: &[u8]) -> Option<Place<'a>> {
-        let (index, found) = place.leaf.search(key);
-        let is_inside = found || (index > 0 && index < place.leaf.count());
-        is_inside.then_some(Place { index, ..place })
+    fn within(&self, position: Position<'a>, key: &[u8]) -> Option<Position<'a>> {
+        let (index, found) = position.leaf.search(key);
+        let is_inside = found || (index > 0 && index < position.leaf.count());
+        is_inside.then_some(Position { index, ..position })
     }
 
-    fn descend(&self, key: &[u8]) -> Result<Option<Place<'a>>, Corruption> {
+    fn descend(&self, key: &[u8]) -> Result<Option<Position<'a>>, Corruption> {
         let root = self.view.root(self.tree);
         if root.is_empty() {
             return Ok(None);
@@ -124,7 +124,7 @@ impl<'a> Lookup<'a> {
             node = self.view.pages.node(child.page, child.stamp, level)?;
         }
         let index = node.search(key).0;
-        Ok(Some(Place { above, leaf: node, index, ahead: None, ahead_until: 0 }))
+        Ok(Some(Position { above, leaf: node, index, ahead: None, ahead_until: 0 }))
     }
 }
 

@@ -111,9 +111,9 @@ impl Store {
     }
 
     /// Commits page moves, which are invisible to readers, unless the transaction already had other changes
-    /// (`open_before`).
-    fn commit_moves(&mut self, open_before: bool) {
-        if self.uncommitted && !open_before {
+    /// (`had_changes`).
+    fn commit_moves(&mut self, had_changes: bool) {
+        if self.uncommitted && !had_changes {
             self.commit(self.committed.mark);
         }
     }
@@ -138,7 +138,7 @@ impl Store {
     /// the disk. Returns the missing file ranges. Once those are loaded, the same reads may miss further pages deeper
     /// in the tree.
     pub fn missing(&self, read: impl FnOnce()) -> Missing {
-        self.pages.trial(read)
+        self.pages.probe(read)
     }
 
     /// Records that this file range was just loaded, so that `missing` need not ask the kernel about it.

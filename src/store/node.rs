@@ -55,7 +55,7 @@ const _: () = assert!(KEY_STORED_MAX + SLOT_BYTES + INNER_HEAD <= ENTRY_BYTES_MA
 const _: () = assert!(KEY_STORED_MAX < 1 << 12);
 
 pub const FLAG_WEIGHT: u8 = 1;
-pub const FLAG_RUN: u8 = 2;
+pub const FLAG_OVERFLOW: u8 = 2;
 
 /// Bytes that a key prefix of this length takes, including padding.
 #[inline]
@@ -457,10 +457,13 @@ pub fn validate(page: &Page) -> Result<(), &'static str> {
         if slot.head() != head_of(node.suffix_at(slot, head)) {
             return Err("a slot's head is not that of its key");
         }
-        if leaf && prefix + suffix > KEY_INLINE_MAX && slot.flags() & FLAG_RUN == 0 {
+        if leaf && prefix + suffix > KEY_INLINE_MAX && slot.flags() & FLAG_OVERFLOW == 0 {
             return Err("a long key without a run");
         }
-        if leaf && slot.flags() & FLAG_RUN != 0 && node.payload(slot).len() != RUN_REF_BYTES {
+        if leaf
+            && slot.flags() & FLAG_OVERFLOW != 0
+            && node.payload(slot).len() != OVERFLOW_REF_BYTES
+        {
             return Err("the reference of a run has a wrong length");
         }
         if !leaf {
@@ -483,4 +486,4 @@ pub fn validate(page: &Page) -> Result<(), &'static str> {
 }
 
 /// Size in bytes of a leaf's reference to an overflow run.
-pub const RUN_REF_BYTES: usize = 16;
+pub const OVERFLOW_REF_BYTES: usize = 16;

@@ -14,8 +14,8 @@
 use super::free::Freed;
 use super::limits::{KEY_BYTES_MAX, PAGE_SIZE, VALUE_BYTES_MAX};
 use super::page::{
-    HEADER_BYTES, Header, KIND_RUN, Page, PageId, Tree, TxnId, read_u32, read_u64, seal, write_u32,
-    write_u64,
+    HEADER_BYTES, Header, KIND_OVERFLOW, Page, PageId, Tree, TxnId, read_u32, read_u64, seal,
+    write_u32, write_u64,
 };
 use std::ops::Range;
 
@@ -26,15 +26,15 @@ const _: () = assert!(AT_PAGES + 4 == HEADER_BYTES);
 
 /// A leaf's reference to an overflow run. Encoded as page u32, value_len u32, txn u64.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct RunRef {
+pub struct OverflowRef {
     pub page: PageId,
     pub value_len: u32,
     pub txn: TxnId,
 }
 
-impl RunRef {
-    pub fn read(payload: &[u8]) -> RunRef {
-        RunRef {
+impl OverflowRef {
+    pub fn read(payload: &[u8]) -> OverflowRef {
+        OverflowRef {
             page: PageId(read_u32(payload, 0)),
             value_len: read_u32(payload, 4),
             txn: TxnId(read_u64(payload, 8)),
@@ -113,7 +113,7 @@ pub fn build(
 ) -> (Box<[Page]>, Range<usize>) {
     let count = pages_for(value_len, key.len());
     let mut pages = vec![Page::ZERO; count as usize].into_boxed_slice();
-    pages[0].set_header(&Header { page, txn, kind: KIND_RUN, level: 0, tree });
+    pages[0].set_header(&Header { page, txn, kind: KIND_OVERFLOW, level: 0, tree });
     write_u32(&mut pages[0].0, AT_KEY_LEN, key.len() as u32);
     write_u32(&mut pages[0].0, AT_VALUE_LEN, value_len as u32);
     write_u32(&mut pages[0].0, AT_PAGES, count);

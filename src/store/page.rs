@@ -114,7 +114,7 @@ pub const KIND_META: u8 = 1;
 pub const KIND_SPACE: u8 = 2;
 pub const KIND_LEAF: u8 = 3;
 pub const KIND_INNER: u8 = 4;
-pub const KIND_RUN: u8 = 5;
+pub const KIND_OVERFLOW: u8 = 5;
 
 pub const AT_CHECKSUM: usize = 0;
 pub const AT_PAGE: usize = AT_CHECKSUM + 4;

@@ -9,20 +9,20 @@ use super::frames::{Frame, FrameId, FrameMemory, Frames};
 use super::limits::{LEAVES_AHEAD, PAGE_SIZE, RUN_AHEAD_PAGES, SPARE_BUFFERS_MAX};
 use super::map::{Map, Warmer};
 use super::node::{self, Node};
-use super::overflow::{self, RunRef};
+use super::overflow::{self, OverflowRef};
 use super::page::{
-    Corruption, HEADER_BYTES, Header, KIND_INNER, KIND_LEAF, KIND_RUN, Page, PageId, TxnId,
+    Corruption, HEADER_BYTES, Header, KIND_INNER, KIND_LEAF, KIND_OVERFLOW, Page, PageId, TxnId,
     is_sealed,
 };
-use super::read_guard::{Lender, Period};
+use super::read_guard::{Epoch, Reclaimer};
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
-const UNSEEN: u32 = 0;
-const SEEN: u32 = 1;
+const UNVERIFIED: u32 = 0;
+const VERIFIED: u32 = 1;
 const FRAMES: u32 = 2;
 
 /// The page table. It is chunked, so that growing copies nothing. Read guards share the chunks.
@@ -38,7 +38,7 @@ impl Table {
     fn get(&self, page: PageId) -> u32 {
         match self.cell(page) {
             Some(cell) => cell.load(Acquire),
-            None => UNSEEN,
+            None => UNVERIFIED,
         }
     }
 
@@ -50,7 +50,7 @@ impl Table {
     fn set(&mut self, page: PageId, value: u32) {
         let chunk = page.0 as usize / CHUNK;
         while self.chunks.len() <= chunk {
-            self.chunks.push((0..CHUNK).map(|_| AtomicU32::new(UNSEEN)).collect());
+            self.chunks.push((0..CHUNK).map(|_| AtomicU32::new(UNVERIFIED)).collect());
         }
         self.chunks[chunk][page.0 as usize % CHUNK].store(value, Release);
     }
@@ -71,7 +71,7 @@ pub struct Pages {
     seed: u32,
     table: Table,
     frames: Frames,
-    lender: Lender,
+    reclaimer: Reclaimer,
     /// Number of pages that stay on the heap only for readers.
     kept_pages: usize,
     /// The first page number of each frame.
@@ -79,7 +79,7 @@ pub struct Pages {
     /// Cached buffers for temporary page copies.
     spare: Vec<Box<Page>>,
     /// Set during a residency probe, which records uncached pages in `missing` instead of reading them.
-    is_trial: Cell<bool>,
+    is_probing: Cell<bool>,
     missing: RefCell<Missing>,
     /// Pages that recent residency probes found in memory. Asking the kernel each time would dominate a probe's cost.
     found: RefCell<PageSet>,
@@ -97,7 +97,7 @@ impl Pages {
     pub fn new(map: Map, file_pages: u32, seed: u32) -> Pages {
         let mut table = Table::default();
         if file_pages > 0 {
-            table.set(PageId(file_pages - 1), UNSEEN);
+            table.set(PageId(file_pages - 1), UNVERIFIED);
         }
         Pages {
             map,
@@ -105,11 +105,11 @@ impl Pages {
             seed,
             table,
             frames: Frames::default(),
-            lender: Lender::default(),
+            reclaimer: Reclaimer::default(),
             kept_pages: 0,
             dirty_first: PageSet::default(),
             spare: Vec::new(),
-            is_trial: Cell::new(false),
+            is_probing: Cell::new(false),
             missing: RefCell::default(),
             found: RefCell::default(),
             asked: Arc::new([const { AtomicU32::new(PageId::NONE.0) }; _]),
@@ -122,16 +122,16 @@ impl Pages {
 
     /// Returns a read-only handle for another thread. That thread must hold the returned epoch, and may read only
     /// versions that are pinned now.
-    pub fn lend(&self) -> (Pages, Arc<Period>) {
+    pub fn lend(&self) -> (Pages, Arc<Epoch>) {
         let mut lent = Pages::new(self.map.clone(), 0, self.seed);
         (lent.file_pages, lent.table) = (self.file_pages, self.table.clone());
         (lent.frames, lent.asked) = (self.frames.lend(), self.asked.clone());
-        (lent, self.lender.period())
+        (lent, self.reclaimer.epoch())
     }
 
     /// Frees the retired frames that no read guard can reach any more.
     pub fn reclaim(&mut self) {
-        while let Some(frames) = self.lender.reclaim() {
+        while let Some(frames) = self.reclaimer.reclaim() {
             frames.into_iter().for_each(|id| self.remove_frame(id));
         }
     }
@@ -187,8 +187,8 @@ impl Pages {
     /// Updates the file length. Call it after the file has grown, or before it is truncated.
     pub fn set_file_pages(&mut self, pages: u32) {
         for cut in pages..self.file_pages {
-            if self.table.get(PageId(cut)) == SEEN {
-                self.table.set(PageId(cut), UNSEEN);
+            if self.table.get(PageId(cut)) == VERIFIED {
+                self.table.set(PageId(cut), UNVERIFIED);
             }
         }
         self.file_pages = pages;
@@ -200,8 +200,8 @@ impl Pages {
         #[cfg(test)]
         self.lookups.set(self.lookups.get() + 1);
         match self.table.get(page) {
-            SEEN => Ok(&self.map.pages(page.0, 1)[0]),
-            UNSEEN => self.first_look(page),
+            VERIFIED => Ok(&self.map.pages(page.0, 1)[0]),
+            UNVERIFIED => self.verify_first_read(page),
             frame => Ok(self.frames.page(FrameId(frame - FRAMES))),
         }
     }
@@ -210,22 +210,22 @@ impl Pages {
     #[inline]
     pub fn peek(&self, page: PageId) -> Option<&Page> {
         match self.table.get(page) {
-            SEEN => Some(&self.map.pages(page.0, 1)[0]),
-            UNSEEN => None,
+            VERIFIED => Some(&self.map.pages(page.0, 1)[0]),
+            UNVERIFIED => None,
             frame => Some(self.frames.page(FrameId(frame - FRAMES))),
         }
     }
 
     /// See [`super::Store::missing`].
-    pub fn trial(&self, read: impl FnOnce()) -> Missing {
-        self.is_trial.set(true);
+    pub fn probe(&self, read: impl FnOnce()) -> Missing {
+        self.is_probing.set(true);
         read();
-        self.is_trial.set(false);
+        self.is_probing.set(false);
         self.missing.take()
     }
 
     pub fn read_missing_ahead(&self, read: impl FnOnce()) {
-        let Missing { needed, ahead } = self.trial(read);
+        let Missing { needed, ahead } = self.probe(read);
         let page = |offset: u64| (offset / PAGE_SIZE as u64) as u32;
         for bytes in needed.iter().chain(&ahead) {
             self.read_ahead(page(bytes.start)..page(bytes.end));
@@ -269,7 +269,7 @@ impl Pages {
     #[inline]
     pub fn node(&self, page: PageId, stamp: u32, level: u8) -> Result<Node<'_>, Corruption> {
         // Nodes two or more levels above the leaves are used too often to be evicted, so verified ones are not probed.
-        if self.is_trial.get() && (level < 2 || self.is_unseen(page)) {
+        if self.is_probing.get() && (level < 2 || self.is_unverified(page)) {
             self.expect_in_memory(page, 1)?;
         }
         let found = Node(self.read(page)?);
@@ -286,8 +286,8 @@ impl Pages {
     }
 
     /// All pages of an overflow run. A residency probe checks only those that hold the value.
-    pub fn run(&self, reference: RunRef) -> Result<&[Page], Corruption> {
-        if self.is_trial.get() {
+    pub fn run(&self, reference: OverflowRef) -> Result<&[Page], Corruption> {
+        if self.is_probing.get() {
             self.expect_in_memory(
                 reference.page,
                 overflow::pages_for(reference.value_len as usize, 0),
@@ -295,14 +295,14 @@ impl Pages {
         }
         let first = self.read(reference.page)?;
         if first.txn() != reference.txn
-            || first.kind() != KIND_RUN
+            || first.kind() != KIND_OVERFLOW
             || overflow::value_len(first) != reference.value_len as usize
         {
             return Err(Corruption::new(reference.page, "a run is not the one its leaf names"));
         }
         let count = overflow::page_count(first);
         match self.table.get(reference.page) {
-            UNSEEN | SEEN => {
+            UNVERIFIED | VERIFIED => {
                 let pages = reference.page.0..reference.page.0 + count;
                 if count >= RUN_AHEAD_PAGES && !self.map.is_in_memory(pages.clone()) {
                     self.read_ahead(pages);
@@ -315,8 +315,8 @@ impl Pages {
 
     /// Whether this page has not been read since startup, and so is probably not cached.
     #[inline]
-    pub fn is_unseen(&self, page: PageId) -> bool {
-        self.table.get(page) == UNSEEN
+    pub fn is_unverified(&self, page: PageId) -> bool {
+        self.table.get(page) == UNVERIFIED
     }
 
     fn read_ahead(&self, pages: Range<u32>) {
@@ -325,7 +325,7 @@ impl Pages {
         }
         #[cfg(test)]
         self.asked_ahead.set(self.asked_ahead.get() + pages.len() as u64);
-        if !self.is_trial.get() {
+        if !self.is_probing.get() {
             self.map.read_ahead(pages);
         } else if !self.map.is_in_memory(pages.clone()) {
             self.missing
@@ -337,11 +337,11 @@ impl Pages {
 
     /// If the overflow run of leaf entry `index` is not cached, starts read-ahead for it and for those of the next
     /// entries.
-    pub fn read_runs_ahead(&self, leaf: Node<'_>, index: usize) {
+    pub fn read_overflow_ahead(&self, leaf: Node<'_>, index: usize) {
         let slots = (index..leaf.count()).map(|index| leaf.slot(index));
         let mut asked = 0;
-        for slot in slots.filter(|slot| slot.flags() & node::FLAG_RUN != 0) {
-            let RunRef { page, value_len, .. } = RunRef::read(leaf.payload(slot));
+        for slot in slots.filter(|slot| slot.flags() & node::FLAG_OVERFLOW != 0) {
+            let OverflowRef { page, value_len, .. } = OverflowRef::read(leaf.payload(slot));
             let pages = page.0..page.0.saturating_add(overflow::pages_for(value_len as usize, 0));
             let is_in_file = pages.end <= self.file_pages && self.frame_of(page).is_none();
             if !is_in_file || asked >= 2 * LEAVES_AHEAD || self.map.is_in_memory(pages.clone()) {
@@ -388,15 +388,15 @@ impl Pages {
     }
 
     #[cold]
-    fn first_look(&self, id: PageId) -> Result<&Page, Corruption> {
-        if id.0 < self.file_pages && !self.is_trial.get() {
+    fn verify_first_read(&self, id: PageId) -> Result<&Page, Corruption> {
+        if id.0 < self.file_pages && !self.is_probing.get() {
             // A store page spans several kernel pages. Load them in one request.
             self.map.read_ahead(id.0..id.0 + 1);
         }
         self.verify_in_map(id)?;
         if let Some(cell) = self.table.cell(id) {
             // Ignore failure: another thread may have verified the page first.
-            let _ = cell.compare_exchange(UNSEEN, SEEN, Release, Relaxed);
+            let _ = cell.compare_exchange(UNVERIFIED, VERIFIED, Release, Relaxed);
         }
         Ok(&self.map.pages(id.0, 1)[0])
     }
@@ -408,7 +408,7 @@ impl Pages {
             return Err(bad("a page beyond the end of the file is referred to"));
         }
         let page = &self.map.pages(id.0, 1)[0];
-        if page.kind() == KIND_RUN {
+        if page.kind() == KIND_OVERFLOW {
             // The length is untrusted until the checksum is verified, but it determines which bytes to checksum. So
             // check its bounds first.
             let count = overflow::page_count(page);
@@ -527,12 +527,12 @@ impl Pages {
     pub fn drop_frame(&mut self, id: FrameId, written: bool) {
         let frame = *self.frames.get(id);
         assert!(frame.in_flight == 0, "a page is dropped while it is being written");
-        if written && self.lender.retires(id) {
+        if written && self.reclaimer.retire(id) {
             self.keep(frame.first);
         } else {
             self.remove_frame(id);
         }
-        self.table.set(frame.first, if written { SEEN } else { UNSEEN });
+        self.table.set(frame.first, if written { VERIFIED } else { UNVERIFIED });
         self.dirty_first.remove(frame.first.0);
     }
 
@@ -552,7 +552,7 @@ impl Pages {
         frame.allocated = allocated;
         let page = self.frames.page_mut(id);
         page.set_header(&Header { page: to, txn: allocated, ..page.header() });
-        self.table.set(from, UNSEEN);
+        self.table.set(from, UNVERIFIED);
         self.table.set(to, id.0 + FRAMES);
         self.dirty_first.remove(from.0);
         self.dirty_first.insert(to.0);
@@ -560,8 +560,8 @@ impl Pages {
 
     /// Marks a page as unverified, because it is about to be reused.
     pub fn forget(&mut self, page: PageId) {
-        assert!(self.frame_of(page).is_none(), "a page on the heap is forgotten");
-        self.table.set(page, UNSEEN);
+        assert!(self.frame_of(page).is_none(), "reusing a page that is still dirty");
+        self.table.set(page, UNVERIFIED);
     }
 
     /// The first dirty page `>= from`.
@@ -572,7 +572,7 @@ impl Pages {
 
 impl Drop for Pages {
     fn drop(&mut self) {
-        self.lender.bequeath(std::mem::take(&mut self.frames));
+        self.reclaimer.adopt_frames(std::mem::take(&mut self.frames));
     }
 }
 

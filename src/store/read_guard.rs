@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 pub struct Loan {
     pages: Pages,
     snapshot: Snapshot,
-    _period: Arc<Period>,
+    _epoch: Arc<Epoch>,
 }
 
 impl Loan {
@@ -37,52 +37,52 @@ impl Store {
     /// If the read view belongs to another store.
     pub fn lend(&self, snapshot: Snapshot) -> Loan {
         assert!(Arc::ptr_eq(&snapshot.store, &self.identity), "a snapshot of another store");
-        let (pages, period) = self.pages.lend();
-        Loan { pages, snapshot, _period: period }
+        let (pages, epoch) = self.pages.lend();
+        Loan { pages, snapshot, _epoch: epoch }
     }
 }
 
 /// A reclamation epoch. All read guards created in the same epoch hold a reference to it.
 #[derive(Default)]
-pub struct Period {
+pub struct Epoch {
     /// Keeps the frames alive after the store is dropped. All epochs share this field.
     orphans: Arc<OnceLock<Frames>>,
 }
 
 /// Defers freeing frames until no read guard can be reading them.
 #[derive(Default)]
-pub struct Lender {
-    period: Arc<Period>,
+pub struct Reclaimer {
+    epoch: Arc<Epoch>,
     retired: Vec<FrameId>,
     /// The previous epoch, and the frames that were retired until it ended.
-    before: Option<(Arc<Period>, Vec<FrameId>)>,
+    previous: Option<(Arc<Epoch>, Vec<FrameId>)>,
 }
 
-impl Lender {
-    pub fn period(&self) -> Arc<Period> {
-        self.period.clone()
+impl Reclaimer {
+    pub fn epoch(&self) -> Arc<Epoch> {
+        self.epoch.clone()
     }
 
     /// Retires the frame if a read guard may be reading it. Returns false if the caller can free it at once.
-    pub fn retires(&mut self, frame: FrameId) -> bool {
-        let is_lent = self.before.is_some() || Arc::get_mut(&mut self.period).is_none();
-        self.retired.extend(is_lent.then_some(frame));
-        is_lent
+    pub fn retire(&mut self, frame: FrameId) -> bool {
+        let has_guards = self.previous.is_some() || Arc::get_mut(&mut self.epoch).is_none();
+        self.retired.extend(has_guards.then_some(frame));
+        has_guards
     }
 
     /// Returns a batch of retired frames that no read guard can reach any more.
     pub fn reclaim(&mut self) -> Option<Vec<FrameId>> {
-        if self.before.is_none() && !self.retired.is_empty() {
-            let next = Arc::new(Period { orphans: self.period.orphans.clone() });
-            let ended = std::mem::replace(&mut self.period, next);
-            self.before = Some((ended, std::mem::take(&mut self.retired)));
+        if self.previous.is_none() && !self.retired.is_empty() {
+            let next = Arc::new(Epoch { orphans: self.epoch.orphans.clone() });
+            let ended = std::mem::replace(&mut self.epoch, next);
+            self.previous = Some((ended, std::mem::take(&mut self.retired)));
         }
-        let (_, frames) = self.before.take_if(|(period, _)| Arc::get_mut(period).is_some())?;
+        let (_, frames) = self.previous.take_if(|(epoch, _)| Arc::get_mut(epoch).is_some())?;
         Some(frames)
     }
 
     /// Takes over the frames of a store that is being dropped, and keeps them until the last read guard is gone.
-    pub fn bequeath(&self, frames: Frames) {
-        self.period.orphans.get_or_init(|| frames);
+    pub fn adopt_frames(&self, frames: Frames) {
+        self.epoch.orphans.get_or_init(|| frames);
     }
 }

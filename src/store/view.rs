@@ -6,9 +6,9 @@ use super::long_key::search_key;
 use super::lookup::Lookup;
 use super::meta::{Root, Roots};
 use super::node::{
-    ENTRY_BYTES_MAX, FLAG_RUN, LEAF_HEAD, Node, PAYLOAD, SLOT_BYTES, Slot, prefetch_bytes,
+    ENTRY_BYTES_MAX, FLAG_OVERFLOW, LEAF_HEAD, Node, PAYLOAD, SLOT_BYTES, Slot, prefetch_bytes,
 };
-use super::overflow::{self, RunRef};
+use super::overflow::{self, OverflowRef};
 use super::page::{Corruption, PageId, Tree};
 use super::pages::Pages;
 use smallvec::SmallVec;
@@ -27,8 +27,8 @@ impl<'a> View<'a> {
 
     /// The value of a key. Allocates nothing and copies nothing.
     pub fn get(self, tree: Tree, key: &[u8]) -> Result<Option<&'a [u8]>, Corruption> {
-        let (key, can_be) = search_key(self.pages, self.root(tree), key)?;
-        let Some(leaf) = self.leaf_of(tree, &key)?.filter(|_| can_be) else { return Ok(None) };
+        let (key, may_exist) = search_key(self.pages, self.root(tree), key)?;
+        let Some(leaf) = self.leaf_of(tree, &key)?.filter(|_| may_exist) else { return Ok(None) };
         match leaf.search(&key) {
             (index, true) => value_of(self.pages, leaf, leaf.slot(index)).map(Some),
             (_, false) => Ok(None),
@@ -96,8 +96,8 @@ impl<'a> View<'a> {
 
     /// Whether the key exists.
     pub fn contains(self, tree: Tree, key: &[u8]) -> Result<bool, Corruption> {
-        let (key, can_be) = search_key(self.pages, self.root(tree), key)?;
-        Ok(can_be && self.leaf_of(tree, &key)?.is_some_and(|leaf| leaf.search(&key).1))
+        let (key, may_exist) = search_key(self.pages, self.root(tree), key)?;
+        Ok(may_exist && self.leaf_of(tree, &key)?.is_some_and(|leaf| leaf.search(&key).1))
     }
 
     /// The leaf that covers a key, or `None` in an empty tree.
@@ -177,10 +177,10 @@ pub(super) fn value_of<'a>(
     slot: Slot,
 ) -> Result<&'a [u8], Corruption> {
     let payload = leaf.payload(slot);
-    if slot.flags() & FLAG_RUN == 0 {
+    if slot.flags() & FLAG_OVERFLOW == 0 {
         return Ok(payload);
     }
-    Ok(overflow::value(pages.run(RunRef::read(payload))?))
+    Ok(overflow::value(pages.run(OverflowRef::read(payload))?))
 }
 
 /// File bytes per entry in a tree whose entries all have this size.

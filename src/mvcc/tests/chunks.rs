@@ -1,6 +1,6 @@
 //! Values that are stored in chunks. The random tests also cover such values.
 
-use super::fixture::Bed;
+use super::fixture::Fixture;
 use crate::mvcc::keys::{PIECES, REV};
 use crate::mvcc::{Progress, Revision, pieces};
 
@@ -8,13 +8,13 @@ fn value(len: usize, seed: usize) -> String {
     (0..len).map(|at| char::from(b'!' + ((at + seed) % 89) as u8)).collect()
 }
 
-fn filled(len: usize, count: usize, may_cut: bool) -> Bed {
-    let mut bed = Bed::new();
-    bed.mvcc.may_cut = may_cut;
+fn filled(len: usize, count: usize, may_cut: bool) -> Fixture {
+    let mut fixture = Fixture::new();
+    fixture.mvcc.may_cut = may_cut;
     for number in 0..count {
-        bed.put(&format!("key/{number:012}"), &value(len, number));
+        fixture.put(&format!("key/{number:012}"), &value(len, number));
     }
-    bed
+    fixture
 }
 
 #[test]
@@ -30,7 +30,7 @@ fn values_above_1600_bytes_have_at_most_25_percent_space_overhead() {
 fn chunked_records_reassemble_to_the_original_bytes() {
     for len in [1_700, 2_900, 4_100, 8_200, 20_000, 49_200] {
         let (mut cut, whole, mut copy) =
-            (filled(len, 20, true), filled(len, 20, false), Bed::new());
+            (filled(len, 20, true), filled(len, 20, false), Fixture::new());
         cut.reopen();
         let (cut, whole) = (cut.store.view(), whole.store.view());
         assert_eq!((cut.weight(PIECES), whole.entries(PIECES)), (20, 0), "{len}");
@@ -48,18 +48,21 @@ fn chunked_records_reassemble_to_the_original_bytes() {
 
 #[test]
 fn compaction_removes_value_chunks() {
-    let mut bed = filled(5_000, 50, true);
-    let revision = bed.delete("key/000000000001", "key0");
-    bed.compact(revision).unwrap();
-    while bed.mvcc.compact_step(&mut bed.store, 7).unwrap() == Progress::More {}
-    assert_eq!((bed.store.view().weight(PIECES), bed.store.view().entries(PIECES)), (1, 2));
+    let mut fixture = filled(5_000, 50, true);
+    let revision = fixture.delete("key/000000000001", "key0");
+    fixture.compact(revision).unwrap();
+    while fixture.mvcc.compact_step(&mut fixture.store, 7).unwrap() == Progress::More {}
+    assert_eq!((fixture.store.view().weight(PIECES), fixture.store.view().entries(PIECES)), (1, 2));
 }
 
 #[test]
 fn missing_value_chunk_is_reported_as_corruption() {
-    let mut bed = filled(5_000, 1, true);
+    let mut fixture = filled(5_000, 1, true);
     let revision = Revision::new(2, 0);
-    assert_eq!(bed.reader().stored(revision).unwrap().value().unwrap(), value(5_000, 0).as_bytes());
-    assert!(bed.store.delete(PIECES, &[&revision.to_bytes()[..], &[1]].concat()).unwrap());
-    assert!(bed.reader().stored(revision).unwrap().whole().is_err());
+    assert_eq!(
+        fixture.reader().stored(revision).unwrap().value().unwrap(),
+        value(5_000, 0).as_bytes()
+    );
+    assert!(fixture.store.delete(PIECES, &[&revision.to_bytes()[..], &[1]].concat()).unwrap());
+    assert!(fixture.reader().stored(revision).unwrap().whole().is_err());
 }

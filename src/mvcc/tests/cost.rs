@@ -115,7 +115,7 @@ fn pagination_cost_is_independent_of_later_writes() {
         let mut bytes = Vec::new();
         let outcome = mvcc.range_up_to(store.view(), &request, usize::MAX, &mut bytes).unwrap();
         let pages = store.page_lookups() - before;
-        let outcome = outcome.expect("a page of this size is made in one piece");
+        let outcome = outcome.expect("a page of this size is built in one step");
         assert_eq!((outcome.count as u64, outcome.more), (left, left > LIMIT));
         // Allow one tree descent for each key's value.
         assert!(pages <= (LIMIT + 10) * HEIGHT_MAX, "{pages} pages");

@@ -3,7 +3,7 @@
 use prost::Message;
 
 use super::fixture::{
-    Bed, delete, op_delete, op_put, op_range, op_txn, put, put_with_lease, range, range_bytes,
+    Fixture, delete, op_delete, op_put, op_range, op_txn, put, put_with_lease, range, range_bytes,
 };
 use crate::mvcc::keys::{META, meta};
 use crate::mvcc::{
@@ -70,51 +70,51 @@ fn keys(response: &RangeResponse) -> Vec<String> {
 
 #[test]
 fn an_empty_store_is_at_revision_one_and_was_never_compacted() {
-    let mut bed = Bed::new();
-    assert_eq!(bed.mvcc.current_revision(), 1);
-    assert_eq!(bed.mvcc.compact_revision(), -1);
-    assert_eq!(bed.put("a", "1"), 2);
+    let mut fixture = Fixture::new();
+    assert_eq!(fixture.mvcc.current_revision(), 1);
+    assert_eq!(fixture.mvcc.compact_revision(), -1);
+    assert_eq!(fixture.put("a", "1"), 2);
 }
 
 #[test]
 fn no_op_requests_do_not_advance_the_revision() {
-    let mut bed = Bed::new();
-    bed.put("a", "1");
-    assert_eq!(bed.put("a", "1"), 3, "the same value is a change");
-    assert_eq!(bed.delete("missing", ""), 3);
-    assert_eq!(bed.delete("b", "a"), 3, "an interval that ends before it begins");
+    let mut fixture = Fixture::new();
+    fixture.put("a", "1");
+    assert_eq!(fixture.put("a", "1"), 3, "the same value is a change");
+    assert_eq!(fixture.delete("missing", ""), 3);
+    assert_eq!(fixture.delete("b", "a"), 3, "the range ends before it starts");
     let read_only = then(vec![op_range(range("a", "")), op_delete(delete("missing", ""))]);
-    assert_eq!(bed.txn(&read_only).unwrap().header.unwrap().revision, 3);
-    assert_eq!(bed.mvcc.current_revision(), 3);
-    assert_eq!(bed.mvcc.delete_lease_keys(&mut bed.store, 7).unwrap(), 0);
-    assert_eq!(bed.mvcc.current_revision(), 3);
+    assert_eq!(fixture.txn(&read_only).unwrap().header.unwrap().revision, 3);
+    assert_eq!(fixture.mvcc.current_revision(), 3);
+    assert_eq!(fixture.mvcc.delete_lease_keys(&mut fixture.store, 7).unwrap(), 0);
+    assert_eq!(fixture.mvcc.current_revision(), 3);
 }
 
 #[test]
 fn txn_changes_share_a_revision_with_increasing_sub_revisions() {
-    let mut bed = Bed::new();
-    bed.put("old", "");
+    let mut fixture = Fixture::new();
+    fixture.put("old", "");
     let ops = vec![
         op_put(put("a", "1")),
         op_range(range("a", "")),
         op_delete(delete("old", "")),
         op_put(put("b", "2")),
     ];
-    bed.txn(&then(ops)).unwrap();
+    fixture.txn(&then(ops)).unwrap();
     let made: Vec<_> =
-        bed.history().into_iter().skip(1).map(|(r, delete, _)| (r, delete)).collect();
+        fixture.history().into_iter().skip(1).map(|(r, delete, _)| (r, delete)).collect();
     let expected = [(0, false), (1, true), (2, false)];
     assert_eq!(made, expected.map(|(sub, delete)| (Revision::new(3, sub), delete)));
     for key in ["a", "b"] {
-        let kv = bed.get(key).unwrap();
+        let kv = fixture.get(key).unwrap();
         assert_eq!((kv.create_revision, kv.mod_revision, kv.version), (3, 3, 1));
     }
 }
 
 #[test]
 fn txn_op_headers_reflect_preceding_writes() {
-    let mut bed = Bed::new();
-    bed.put("a", "1");
+    let mut fixture = Fixture::new();
+    fixture.put("a", "1");
     let nested = then(vec![op_range(range("a", ""))]);
     let ops = vec![
         op_range(range("a", "")),
@@ -124,7 +124,7 @@ fn txn_op_headers_reflect_preceding_writes() {
         op_range(range("a", "")),
         op_txn(nested),
     ];
-    let response = bed.txn(&then(ops)).unwrap();
+    let response = fixture.txn(&then(ops)).unwrap();
     assert_eq!(response.header.as_ref().unwrap().revision, 3);
     assert_eq!(revisions(&response), [2, 2, 3, 3, 3, 0]);
     let Some(Response::ResponseTxn(nested)) = &response.responses[5].response else { panic!() };
@@ -135,32 +135,32 @@ fn txn_op_headers_reflect_preceding_writes() {
 
 #[test]
 fn recreated_key_resets_version_and_create_revision() {
-    let mut bed = Bed::new();
-    bed.put("a", "1");
-    bed.put("a", "2");
-    assert_eq!(bed.get("a").unwrap().version, 2);
-    assert_eq!(bed.get("a").unwrap().create_revision, 2);
-    bed.delete("a", "");
-    bed.put("a", "3");
-    let kv = bed.get("a").unwrap();
+    let mut fixture = Fixture::new();
+    fixture.put("a", "1");
+    fixture.put("a", "2");
+    assert_eq!(fixture.get("a").unwrap().version, 2);
+    assert_eq!(fixture.get("a").unwrap().create_revision, 2);
+    fixture.delete("a", "");
+    fixture.put("a", "3");
+    let kv = fixture.get("a").unwrap();
     assert_eq!((kv.create_revision, kv.mod_revision, kv.version), (5, 5, 1));
 }
 
 #[test]
 fn nested_compares_see_the_state_before_the_txn() {
-    let mut bed = Bed::new();
+    let mut fixture = Fixture::new();
     let exists = || vec![compare("a", GREATER, TargetUnion::Version(0))];
     let nested = branching(exists(), vec![op_put(put("b", "yes"))], vec![op_put(put("b", "no"))]);
-    bed.txn(&then(vec![op_put(put("a", "1")), op_txn(nested)])).unwrap();
-    assert_eq!(bed.get("b").unwrap().value, "no");
+    fixture.txn(&then(vec![op_put(put("a", "1")), op_txn(nested)])).unwrap();
+    assert_eq!(fixture.get("b").unwrap().value, "no");
 }
 
 #[test]
 fn range_compare_must_hold_for_every_key() {
-    let mut bed = Bed::new();
-    bed.put("a1", "x");
-    bed.put("a2", "x");
-    bed.put("a3", "y");
+    let mut fixture = Fixture::new();
+    fixture.put("a1", "x");
+    fixture.put("a2", "x");
+    fixture.put("a3", "y");
     let on = |key: &str, end: &str, result, union| Compare {
         range_end: end.to_owned().into(),
         ..compare(key, result, union)
@@ -180,18 +180,18 @@ fn range_compare_must_hold_for_every_key() {
         (Compare { target_union: None, ..compare("a1", EQUAL, value("x")) }, false),
     ];
     for (compare, expected) in cases {
-        let response = bed.txn(&branching(vec![compare.clone()], vec![], vec![])).unwrap();
+        let response = fixture.txn(&branching(vec![compare.clone()], vec![], vec![])).unwrap();
         assert_eq!(response.succeeded, expected, "{compare:?}");
     }
 }
 
 #[test]
 fn txn_with_a_failing_op_changes_nothing() {
-    let mut bed = Bed::new();
-    bed.put("a", "1");
-    bed.put("a", "2");
-    bed.put("a", "3");
-    bed.compact_wholly(3);
+    let mut fixture = Fixture::new();
+    fixture.put("a", "1");
+    fixture.put("a", "2");
+    fixture.put("a", "3");
+    fixture.compact_fully(3);
     let at = |revision| op_range(RangeRequest { revision, ..range("a", "") });
     let keep_value = PutRequest { ignore_value: true, ..put("missing", "") };
     let keep_lease = PutRequest { ignore_lease: true, ..put("missing", "v") };
@@ -206,61 +206,61 @@ fn txn_with_a_failing_op_changes_nothing() {
         (nested(op_put(keep_value.clone())), "InvalidArgument etcdserver: key not found"),
     ];
     for (op, expected) in cases {
-        let error = bed.txn(&then(vec![op_put(put("other", "1")), op])).unwrap_err();
+        let error = fixture.txn(&then(vec![op_put(put("other", "1")), op])).unwrap_err();
         assert_eq!(format!("{} {error}", error.code().1), expected);
-        assert_eq!(bed.mvcc.current_revision(), 4);
-        assert_eq!(bed.get("other"), None);
+        assert_eq!(fixture.mvcc.current_revision(), 4);
+        assert_eq!(fixture.get("other"), None);
     }
     // The branch that is not taken is not validated.
     let skipped = branching(vec![], vec![], vec![op_put(keep_value)]);
-    assert!(bed.txn(&skipped).unwrap().succeeded);
+    assert!(fixture.txn(&skipped).unwrap().succeeded);
 }
 
 #[test]
 fn txn_range_at_negative_revision_fails_below_compact_revision() {
-    let mut bed = Bed::new();
-    bed.put("a", "1");
+    let mut fixture = Fixture::new();
+    fixture.put("a", "1");
     let at = |revision| then(vec![op_range(RangeRequest { revision, ..range("a", "") })]);
-    assert_eq!(bed.txn(&at(-1)).unwrap().responses.len(), 1);
-    assert!(matches!(bed.txn(&at(-2)), Err(MvccError::Compacted)));
-    bed.compact(0).unwrap();
-    assert!(matches!(bed.txn(&at(-1)), Err(MvccError::Compacted)));
+    assert_eq!(fixture.txn(&at(-1)).unwrap().responses.len(), 1);
+    assert!(matches!(fixture.txn(&at(-2)), Err(MvccError::Compacted)));
+    fixture.compact(0).unwrap();
+    assert!(matches!(fixture.txn(&at(-1)), Err(MvccError::Compacted)));
     let alone = RangeRequest { revision: -5, ..range("a", "") };
-    assert_eq!(bed.range(&alone).unwrap().count, 1, "by itself it means the current revision");
+    assert_eq!(fixture.range(&alone).unwrap().count, 1, "by itself it means the current revision");
 }
 
 #[test]
 fn open_ended_delete_may_overlap_a_put_in_one_txn() {
-    let mut bed = Bed::new();
-    bed.put("a", "1");
+    let mut fixture = Fixture::new();
+    fixture.put("a", "1");
     let ops = vec![op_delete(delete("a", "\0")), op_put(put("a", "2"))];
-    bed.txn(&then(ops)).unwrap();
-    let kv = bed.get("a").unwrap();
+    fixture.txn(&then(ops)).unwrap();
+    let kv = fixture.get("a").unwrap();
     assert_eq!((kv.create_revision, kv.version, &kv.value[..]), (3, 1, &b"2"[..]));
 
     // The key survives a compaction at this revision, which both deletes and puts it.
-    bed.compact_wholly(3);
-    assert_eq!(bed.get("a").unwrap().value, "2");
-    assert_eq!(bed.history().len(), 1);
-    assert_eq!(bed.hash_kv(3, 100).unwrap().compact_revision, 3);
+    fixture.compact_fully(3);
+    assert_eq!(fixture.get("a").unwrap().value, "2");
+    assert_eq!(fixture.history().len(), 1);
+    assert_eq!(fixture.hash_kv(3, 100).unwrap().compact_revision, 3);
 
     let keep_value = PutRequest { ignore_value: true, ..put("a", "") };
-    bed.txn(&then(vec![op_delete(delete("a", "\0")), op_put(keep_value)])).unwrap();
-    assert_eq!(bed.get("a").unwrap().value, "");
+    fixture.txn(&then(vec![op_delete(delete("a", "\0")), op_put(keep_value)])).unwrap();
+    assert_eq!(fixture.get("a").unwrap().value, "");
 
     let ops = vec![op_put(put("b", "3")), op_delete(delete("a", "\0"))];
-    bed.txn(&then(ops)).unwrap();
-    assert_eq!(bed.get("a"), None);
-    assert_eq!(bed.get("b"), None);
-    assert_eq!(bed.range(&range("\0", "\0")).unwrap().count, 0);
+    fixture.txn(&then(ops)).unwrap();
+    assert_eq!(fixture.get("a"), None);
+    assert_eq!(fixture.get("b"), None);
+    assert_eq!(fixture.range(&range("\0", "\0")).unwrap().count, 0);
     let before = RangeRequest { revision: 3, ..range("a", "\0") };
-    assert_eq!(bed.range(&before).unwrap().kvs[0].value, "2");
+    assert_eq!(fixture.range(&before).unwrap().kvs[0].value, "2");
 
-    bed.compact_wholly(5);
-    assert_eq!(bed.hash_kv(5, 100).unwrap().compact_revision, 5);
-    bed.put("c", "");
-    bed.compact_wholly(6);
-    assert_eq!(bed.history().len(), 1);
+    fixture.compact_fully(5);
+    assert_eq!(fixture.hash_kv(5, 100).unwrap().compact_revision, 5);
+    fixture.put("c", "");
+    fixture.compact_fully(6);
+    assert_eq!(fixture.history().len(), 1);
 }
 
 #[test]
@@ -282,11 +282,11 @@ fn txns_are_classified_as_read_only_or_serializable() {
 
 #[test]
 fn range_end_can_be_unbounded() {
-    let mut bed = Bed::new();
+    let mut fixture = Fixture::new();
     for key in ["\0", "a", "a\0", "b", "c"] {
-        bed.put(key, "");
+        fixture.put(key, "");
     }
-    let found = |key, end| keys(&bed.range(&range(key, end)).unwrap());
+    let found = |key, end| keys(&fixture.range(&range(key, end)).unwrap());
     assert_eq!(found("a", ""), ["a"]);
     assert_eq!(found("a", "b"), ["a", "a\0"]);
     assert_eq!(found("a\0", "\0"), ["a\0", "b", "c"]);
@@ -297,14 +297,14 @@ fn range_end_can_be_unbounded() {
 
 #[test]
 fn limit_sets_more_but_does_not_change_count() {
-    let mut bed = Bed::new();
+    let mut fixture = Fixture::new();
     for key in ["a", "b", "c"] {
-        bed.put(key, "");
+        fixture.put(key, "");
     }
     for (limit, expected, more) in [(0, 3, false), (2, 2, true), (3, 3, false), (-1, 3, false)] {
         for revision in [0, 4] {
             let request = RangeRequest { limit, revision, ..range("a", "\0") };
-            let response = bed.range(&request).unwrap();
+            let response = fixture.range(&request).unwrap();
             assert_eq!((response.kvs.len(), response.more, response.count), (expected, more, 3));
         }
     }
@@ -312,9 +312,9 @@ fn limit_sets_more_but_does_not_change_count() {
 
 #[test]
 fn limit_applies_after_sorting_only_with_explicit_sort_order() {
-    let mut bed = Bed::new();
+    let mut fixture = Fixture::new();
     for (key, value) in [("a", "3"), ("b", "2"), ("c", "1"), ("d", "0")] {
-        bed.put(key, value);
+        fixture.put(key, value);
     }
     let sorted = |order| RangeRequest {
         sort_target: BY_VALUE,
@@ -322,9 +322,9 @@ fn limit_applies_after_sorting_only_with_explicit_sort_order() {
         limit: 2,
         ..range("a", "\0")
     };
-    assert_eq!(keys(&bed.range(&sorted(ASCENDING)).unwrap()), ["d", "c"]);
-    assert_eq!(keys(&bed.range(&sorted(DESCENDING)).unwrap()), ["a", "b"]);
-    let response = bed.range(&sorted(0)).unwrap();
+    assert_eq!(keys(&fixture.range(&sorted(ASCENDING)).unwrap()), ["d", "c"]);
+    assert_eq!(keys(&fixture.range(&sorted(DESCENDING)).unwrap()), ["a", "b"]);
+    let response = fixture.range(&sorted(0)).unwrap();
     assert_eq!(keys(&response), ["c", "b"], "the least two of the first three keys");
     assert!(response.more);
     assert_eq!(response.count, 4);
@@ -332,44 +332,44 @@ fn limit_applies_after_sorting_only_with_explicit_sort_order() {
 
 #[test]
 fn sort_ties_stay_in_key_order() {
-    let mut bed = Bed::new();
+    let mut fixture = Fixture::new();
     for key in ["a", "b", "c"] {
-        bed.put(key, "");
+        fixture.put(key, "");
     }
-    bed.put("b", "");
+    fixture.put("b", "");
     for (sort_order, expected) in [(ASCENDING, ["a", "c", "b"]), (DESCENDING, ["b", "a", "c"])] {
         let request = RangeRequest { sort_target: BY_VERSION, sort_order, ..range("a", "\0") };
-        assert_eq!(keys(&bed.range(&request).unwrap()), expected);
+        assert_eq!(keys(&fixture.range(&request).unwrap()), expected);
     }
 }
 
 #[test]
 fn filters_apply_before_limit_and_do_not_change_count() {
-    let mut bed = Bed::new();
+    let mut fixture = Fixture::new();
     for key in ["a", "b", "c", "d"] {
-        bed.put(key, "");
+        fixture.put(key, "");
     }
     let filtered = RangeRequest { min_mod_revision: 3, limit: 2, ..range("a", "\0") };
-    let response = bed.range(&filtered).unwrap();
+    let response = fixture.range(&filtered).unwrap();
     assert_eq!(keys(&response), ["b", "c"]);
     assert_eq!((response.more, response.count), (true, 4));
     let filtered = RangeRequest { max_create_revision: 3, limit: 2, ..range("a", "\0") };
-    let response = bed.range(&filtered).unwrap();
+    let response = fixture.range(&filtered).unwrap();
     assert_eq!(keys(&response), ["a", "b"]);
     assert_eq!((response.more, response.count), (false, 4));
     let counted = RangeRequest { count_only: true, ..filtered };
-    let response = bed.range(&counted).unwrap();
+    let response = fixture.range(&counted).unwrap();
     assert_eq!((response.kvs.len(), response.more, response.count), (0, false, 4));
 }
 
 #[test]
 fn uncompacted_revisions_are_readable_with_current_header_revision() {
-    let mut bed = Bed::new();
+    let mut fixture = Fixture::new();
     for value in ["1", "2", "3", "4"] {
-        bed.put("a", value);
+        fixture.put("a", value);
     }
-    bed.compact(3).unwrap();
-    let at = |revision| bed.range(&RangeRequest { revision, ..range("a", "") });
+    fixture.compact(3).unwrap();
+    let at = |revision| fixture.range(&RangeRequest { revision, ..range("a", "") });
     assert!(matches!(at(2), Err(MvccError::Compacted)));
     assert!(matches!(at(6), Err(MvccError::FutureRevision)));
     for (revision, value) in [(3, "2"), (4, "3"), (5, "4"), (0, "4"), (-1, "4")] {
@@ -381,94 +381,94 @@ fn uncompacted_revisions_are_readable_with_current_header_revision() {
 
 #[test]
 fn historical_reads_are_unaffected_by_later_writes() {
-    let mut bed = Bed::new();
+    let mut fixture = Fixture::new();
     for key in ["a", "b", "c", "gone"] {
-        bed.put(key, "first");
+        fixture.put(key, "first");
     }
-    bed.delete("gone", "");
-    bed.put("d", "first");
-    let past = bed.mvcc.current_revision();
+    fixture.delete("gone", "");
+    fixture.put("d", "first");
+    let past = fixture.mvcc.current_revision();
     let at_past = RangeRequest { revision: past, ..range("a", "\0") };
-    let expected = bed.range(&at_past).unwrap().kvs;
-    assert_eq!(keys(&bed.range(&at_past).unwrap()), ["a", "b", "c", "d"]);
-    bed.delete("c", "");
+    let expected = fixture.range(&at_past).unwrap().kvs;
+    assert_eq!(keys(&fixture.range(&at_past).unwrap()), ["a", "b", "c", "d"]);
+    fixture.delete("c", "");
     for i in 0..3_000 {
         let key = ["a", "b", "new", "gone"][i % 4];
         if i % 100 == 2 {
-            bed.delete(key, "");
+            fixture.delete(key, "");
         } else {
-            bed.put(key, "later");
+            fixture.put(key, "later");
         }
         // Check after few changes, after many, and after more than a count would undo one by one.
         if [10, 500, 1_100, 2_999].contains(&i) {
-            let response = bed.range(&at_past).unwrap();
+            let response = fixture.range(&at_past).unwrap();
             assert_eq!(response.kvs, expected);
             assert_eq!(response.count, 4);
             let limited = RangeRequest { limit: 2, ..at_past.clone() };
-            assert_eq!(bed.range(&limited).unwrap().count, 4);
-            assert_eq!(bed.range(&range("a", "b\0")).unwrap().count, 2);
+            assert_eq!(fixture.range(&limited).unwrap().count, 4);
+            assert_eq!(fixture.range(&range("a", "b\0")).unwrap().count, 2);
         }
     }
 }
 
 #[test]
 fn keys_only_omits_lease_unless_sorted_by_value() {
-    let mut bed = Bed::new();
-    bed.put_request(&put_with_lease("a", "v", 7)).unwrap();
+    let mut fixture = Fixture::new();
+    fixture.put_request(&put_with_lease("a", "v", 7)).unwrap();
     for (key, range_end) in [("a", ""), ("a", "\0")] {
         let keys_only = RangeRequest { keys_only: true, ..range(key, range_end) };
-        let kv = bed.range(&keys_only).unwrap().kvs.remove(0);
+        let kv = fixture.range(&keys_only).unwrap().kvs.remove(0);
         assert_eq!((&kv.value[..], kv.lease, kv.version), (&b""[..], 0, 1));
         let by_mod = RangeRequest { sort_target: BY_MOD, ..keys_only.clone() };
-        assert_eq!(bed.range(&by_mod).unwrap().kvs[0].lease, 0);
+        assert_eq!(fixture.range(&by_mod).unwrap().kvs[0].lease, 0);
         let by_value = RangeRequest { sort_target: BY_VALUE, ..keys_only };
-        let kv = bed.range(&by_value).unwrap().kvs.remove(0);
+        let kv = fixture.range(&by_value).unwrap().kvs.remove(0);
         assert_eq!((&kv.value[..], kv.lease), (&b""[..], 7));
     }
 }
 
 #[test]
 fn a_lease_belongs_to_the_newest_version_only() {
-    let mut bed = Bed::new();
-    bed.put_request(&put_with_lease("a", "v", 7)).unwrap();
-    bed.put_request(&put_with_lease("b", "v", 7)).unwrap();
-    bed.put_request(&put_with_lease("b", "v", 8)).unwrap();
-    bed.put_request(&put_with_lease("c", "v", -1)).unwrap();
+    let mut fixture = Fixture::new();
+    fixture.put_request(&put_with_lease("a", "v", 7)).unwrap();
+    fixture.put_request(&put_with_lease("b", "v", 7)).unwrap();
+    fixture.put_request(&put_with_lease("b", "v", 8)).unwrap();
+    fixture.put_request(&put_with_lease("c", "v", -1)).unwrap();
     assert_eq!(
-        (bed.keys_of_lease(7), bed.keys_of_lease(8)),
+        (fixture.keys_of_lease(7), fixture.keys_of_lease(8)),
         (vec![b"a".into()], vec![b"b".into()])
     );
-    assert_eq!(bed.keys_of_lease(-1), [b"c"]);
-    bed.put_request(&PutRequest { ignore_lease: true, ..put("a", "w") }).unwrap();
-    assert_eq!(bed.keys_of_lease(7), [b"a"]);
-    bed.put("a", "x");
-    bed.delete("b", "");
-    assert_eq!(bed.keys_of_lease(7).len() + bed.keys_of_lease(8).len(), 0);
+    assert_eq!(fixture.keys_of_lease(-1), [b"c"]);
+    fixture.put_request(&PutRequest { ignore_lease: true, ..put("a", "w") }).unwrap();
+    assert_eq!(fixture.keys_of_lease(7), [b"a"]);
+    fixture.put("a", "x");
+    fixture.delete("b", "");
+    assert_eq!(fixture.keys_of_lease(7).len() + fixture.keys_of_lease(8).len(), 0);
 }
 
 #[test]
 fn lease_keys_are_deleted_in_one_revision_in_key_order() {
-    let mut bed = Bed::new();
+    let mut fixture = Fixture::new();
     for key in ["b", "a\0", "a", "c"] {
-        bed.put_request(&put_with_lease(key, "v", 7)).unwrap();
+        fixture.put_request(&put_with_lease(key, "v", 7)).unwrap();
     }
-    bed.put("c", "kept");
-    assert_eq!(bed.mvcc.delete_lease_keys(&mut bed.store, 7).unwrap(), 3);
-    let deleted: Vec<_> = bed.history().into_iter().skip(5).collect();
+    fixture.put("c", "kept");
+    assert_eq!(fixture.mvcc.delete_lease_keys(&mut fixture.store, 7).unwrap(), 3);
+    let deleted: Vec<_> = fixture.history().into_iter().skip(5).collect();
     let expected = ["a", "a\0", "b"];
     for (sub, (revision, delete, kv)) in deleted.iter().enumerate() {
         assert_eq!((*revision, *delete), (Revision::new(7, sub as u32), true));
         assert_eq!(kv.key, expected[sub]);
     }
-    assert_eq!(bed.mvcc.current_revision(), 7);
-    assert_eq!(bed.keys_of_lease(7).len(), 0);
+    assert_eq!(fixture.mvcc.current_revision(), 7);
+    assert_eq!(fixture.keys_of_lease(7).len(), 0);
 }
 
 #[test]
 fn range_stream_chunks_start_at_ten_keys_and_double() {
-    let mut bed = Bed::new();
+    let mut fixture = Fixture::new();
     for i in 0..100 {
-        bed.put(&format!("k{i:03}"), "value");
+        fixture.put(&format!("k{i:03}"), "value");
     }
     let all = range("k", "l");
     let mut stream = RangeStream::new(all.clone(), 1 << 20);
@@ -476,7 +476,7 @@ fn range_stream_chunks_start_at_ten_keys_and_double() {
     let mut bytes = Vec::new();
     let last = loop {
         let from = bytes.len();
-        let chunk = stream.next_chunk(&bed.reader(), &mut bytes).unwrap();
+        let chunk = stream.next_chunk(&fixture.reader(), &mut bytes).unwrap();
         chunks.push(RangeResponse::decode(&bytes[from..]).unwrap().kvs.len());
         if chunk != Chunk::More {
             break chunk;
@@ -484,21 +484,21 @@ fn range_stream_chunks_start_at_ten_keys_and_double() {
     };
     assert_eq!(chunks, [10, 20, 40, 30]);
     assert_eq!(last, Chunk::Last { revision: 101, more: false, count: 100 });
-    let whole = range_bytes(&bed.reader(), &all).unwrap();
+    let whole = range_bytes(&fixture.reader(), &all).unwrap();
     assert!(whole.windows(bytes.len()).any(|window| window == bytes));
 }
 
 #[test]
 fn range_stream_halves_oversized_chunks_down_to_one_key() {
-    let mut bed = Bed::new();
+    let mut fixture = Fixture::new();
     for i in 0..20 {
-        bed.put(&format!("k{i:03}"), &"x".repeat(1000));
+        fixture.put(&format!("k{i:03}"), &"x".repeat(1000));
     }
     let mut stream = RangeStream::new(range("k", "l"), 400);
     let mut chunks = Vec::new();
     loop {
         let mut bytes = Vec::new();
-        let chunk = stream.next_chunk(&bed.reader(), &mut bytes).unwrap();
+        let chunk = stream.next_chunk(&fixture.reader(), &mut bytes).unwrap();
         chunks.push(RangeResponse::decode(&bytes[..]).unwrap().kvs.len());
         if chunk != Chunk::More {
             break;
@@ -509,9 +509,9 @@ fn range_stream_halves_oversized_chunks_down_to_one_key() {
 
 #[test]
 fn range_stream_count_includes_keys_beyond_the_limit() {
-    let mut bed = Bed::new();
+    let mut fixture = Fixture::new();
     for i in 0..50 {
-        bed.put(&format!("k{i:03}"), "");
+        fixture.put(&format!("k{i:03}"), "");
     }
     for (limit, messages) in [(5, 1), (10, 1), (12, 2)] {
         let request = RangeRequest { limit, ..range("k", "l") };
@@ -519,7 +519,7 @@ fn range_stream_count_includes_keys_beyond_the_limit() {
         let mut bytes = Vec::new();
         let mut count = 1;
         let last = loop {
-            match stream.next_chunk(&bed.reader(), &mut bytes).unwrap() {
+            match stream.next_chunk(&fixture.reader(), &mut bytes).unwrap() {
                 Chunk::More => count += 1,
                 last => break last,
             }
@@ -530,7 +530,7 @@ fn range_stream_count_includes_keys_beyond_the_limit() {
     }
     let counting = RangeRequest { count_only: true, limit: 3, ..range("k", "l") };
     let mut bytes = Vec::new();
-    let only = RangeStream::new(counting, 100).next_chunk(&bed.reader(), &mut bytes).unwrap();
+    let only = RangeStream::new(counting, 100).next_chunk(&fixture.reader(), &mut bytes).unwrap();
     assert_eq!(only, Chunk::Last { revision: 51, more: false, count: 50 });
     assert!(bytes.is_empty());
 }
@@ -538,12 +538,12 @@ fn range_stream_count_includes_keys_beyond_the_limit() {
 /// Counting in one step would scan all keys or all later changes, and delay every other request.
 #[test]
 fn range_stream_at_old_revision_counts_incrementally() {
-    let mut bed = Bed::new();
+    let mut fixture = Fixture::new();
     for i in 0..50 {
-        bed.put(&format!("k{i:03}"), "");
+        fixture.put(&format!("k{i:03}"), "");
     }
     for i in 0..10_100 {
-        bed.put(&format!("k{:03}", i % 100), "later");
+        fixture.put(&format!("k{:03}", i % 100), "later");
     }
     for (count_only, limit) in [(false, 7), (true, 0)] {
         let request = RangeRequest { revision: 51, limit, count_only, ..range("k", "l") };
@@ -551,11 +551,11 @@ fn range_stream_at_old_revision_counts_incrementally() {
         let mut bytes = Vec::new();
         let mut met = Vec::new();
         let last = loop {
-            match stream.next_chunk(&bed.reader(), &mut bytes).unwrap() {
+            match stream.next_chunk(&fixture.reader(), &mut bytes).unwrap() {
                 last @ Chunk::Last { .. } => break last,
                 chunk => met.push(chunk),
             }
-            bed.put("k000", "still later");
+            fixture.put("k000", "still later");
         };
         assert_eq!(met, [if count_only { Chunk::Counting } else { Chunk::More }]);
         let revision = if count_only { 10_152 } else { 10_151 };
@@ -566,127 +566,129 @@ fn range_stream_at_old_revision_counts_incrementally() {
 
 #[test]
 fn range_stream_keeps_its_revision_and_fails_once_compacted() {
-    let mut bed = Bed::new();
+    let mut fixture = Fixture::new();
     for i in 0..40 {
-        bed.put(&format!("k{i:03}"), "old");
+        fixture.put(&format!("k{i:03}"), "old");
     }
     let mut stream = RangeStream::new(range("k", "l"), 1 << 20);
     let mut doomed = stream.clone();
     let mut bytes = Vec::new();
-    assert_eq!(stream.next_chunk(&bed.reader(), &mut bytes).unwrap(), Chunk::More);
-    doomed.next_chunk(&bed.reader(), &mut Vec::new()).unwrap();
-    bed.put("k000", "new");
-    bed.put("k039", "new");
-    bed.put("k039a", "new");
-    bed.delete("k020", "");
-    stream.next_chunk(&bed.reader(), &mut bytes).unwrap();
-    let last = stream.next_chunk(&bed.reader(), &mut bytes).unwrap();
+    assert_eq!(stream.next_chunk(&fixture.reader(), &mut bytes).unwrap(), Chunk::More);
+    doomed.next_chunk(&fixture.reader(), &mut Vec::new()).unwrap();
+    fixture.put("k000", "new");
+    fixture.put("k039", "new");
+    fixture.put("k039a", "new");
+    fixture.delete("k020", "");
+    stream.next_chunk(&fixture.reader(), &mut bytes).unwrap();
+    let last = stream.next_chunk(&fixture.reader(), &mut bytes).unwrap();
     assert_eq!(last, Chunk::Last { revision: 41, more: false, count: 40 });
     let kvs = RangeResponse::decode(&bytes[..]).unwrap().kvs;
     assert!(kvs.len() == 40 && kvs.iter().all(|kv| kv.value == "old"));
-    bed.compact(42).unwrap();
-    let error = doomed.next_chunk(&bed.reader(), &mut Vec::new()).unwrap_err();
+    fixture.compact(42).unwrap();
+    let error = doomed.next_chunk(&fixture.reader(), &mut Vec::new()).unwrap_err();
     assert!(matches!(error, MvccError::Compacted));
 }
 
 #[test]
 fn compact_rejects_already_compacted_and_future_revisions() {
-    let mut bed = Bed::new();
-    assert!(matches!(bed.compact(-1), Err(MvccError::Compacted)));
-    assert!(bed.compact(0).is_ok(), "a fresh store can be compacted to 0, once");
-    assert!(matches!(bed.compact(0), Err(MvccError::Compacted)));
-    assert!(matches!(bed.compact(2), Err(MvccError::FutureRevision)));
-    bed.put("a", "1");
-    assert!(bed.compact(2).is_ok(), "the current revision is allowed");
-    assert!(matches!(bed.compact(1), Err(MvccError::Compacted)));
-    bed.reopen();
-    assert_eq!(bed.mvcc.compact_revision(), 2);
+    let mut fixture = Fixture::new();
+    assert!(matches!(fixture.compact(-1), Err(MvccError::Compacted)));
+    assert!(fixture.compact(0).is_ok(), "a fresh store can be compacted to 0, once");
+    assert!(matches!(fixture.compact(0), Err(MvccError::Compacted)));
+    assert!(matches!(fixture.compact(2), Err(MvccError::FutureRevision)));
+    fixture.put("a", "1");
+    assert!(fixture.compact(2).is_ok(), "the current revision is allowed");
+    assert!(matches!(fixture.compact(1), Err(MvccError::Compacted)));
+    fixture.reopen();
+    assert_eq!(fixture.mvcc.compact_revision(), 2);
 }
 
 #[test]
 fn tombstone_at_compact_revision_is_kept_but_not_hashed() {
-    let mut bed = Bed::new();
-    bed.put("a", "1");
-    bed.put("b", "1");
-    bed.delete("a", "");
-    let before = bed.hash_kv(4, 10).unwrap();
-    bed.compact_wholly(4);
-    let left: Vec<_> = bed.history().into_iter().map(|(r, delete, _)| (r.main, delete)).collect();
+    let mut fixture = Fixture::new();
+    fixture.put("a", "1");
+    fixture.put("b", "1");
+    fixture.delete("a", "");
+    let before = fixture.hash_kv(4, 10).unwrap();
+    fixture.compact_fully(4);
+    let left: Vec<_> =
+        fixture.history().into_iter().map(|(r, delete, _)| (r.main, delete)).collect();
     assert_eq!(left, [(3, false), (4, true)]);
-    let after = bed.hash_kv(4, 10).unwrap();
+    let after = fixture.hash_kv(4, 10).unwrap();
     assert_ne!(before.hash, after.hash);
     let mut only_b = b"key\0\0\0\0\0\0\0\x03_\0\0\0\0\0\0\0\0".to_vec();
-    only_b.extend(bed.get("b").unwrap().encode_to_vec());
+    only_b.extend(fixture.get("b").unwrap().encode_to_vec());
     assert_eq!(after.hash, crc32c::crc32c(&only_b));
-    bed.put("c", "1");
-    bed.compact_wholly(5);
-    let left: Vec<_> = bed.history().into_iter().map(|(r, delete, _)| (r.main, delete)).collect();
+    fixture.put("c", "1");
+    fixture.compact_fully(5);
+    let left: Vec<_> =
+        fixture.history().into_iter().map(|(r, delete, _)| (r.main, delete)).collect();
     assert_eq!(left, [(3, false), (5, false)]);
 }
 
 #[test]
 fn the_revision_does_not_go_back_when_everything_is_deleted_and_compacted() {
-    let mut bed = Bed::new();
-    bed.put("a", "1");
-    bed.delete("a", "");
-    bed.compact_wholly(3);
-    bed.reopen();
-    assert_eq!(bed.mvcc.current_revision(), 3);
-    assert_eq!(bed.put("a", "1"), 4);
-    assert_eq!(bed.get("a").unwrap().version, 1);
+    let mut fixture = Fixture::new();
+    fixture.put("a", "1");
+    fixture.delete("a", "");
+    fixture.compact_fully(3);
+    fixture.reopen();
+    assert_eq!(fixture.mvcc.current_revision(), 3);
+    assert_eq!(fixture.put("a", "1"), 4);
+    assert_eq!(fixture.get("a").unwrap().version, 1);
 }
 
 #[test]
 fn empty_history_reopens_at_the_compact_revision() {
-    let mut bed = Bed::new();
-    bed.store.put(META, meta::COMPACT_SCHEDULED, &10i64.to_be_bytes(), false).unwrap();
-    bed.reopen();
-    assert_eq!(bed.mvcc.current_revision(), 10);
-    assert_eq!(bed.mvcc.compact_step(&mut bed.store, 1).unwrap(), Progress::Done);
-    assert_eq!(bed.put("a", ""), 11);
+    let mut fixture = Fixture::new();
+    fixture.store.put(META, meta::COMPACT_SCHEDULED, &10i64.to_be_bytes(), false).unwrap();
+    fixture.reopen();
+    assert_eq!(fixture.mvcc.current_revision(), 10);
+    assert_eq!(fixture.mvcc.compact_step(&mut fixture.store, 1).unwrap(), Progress::Done);
+    assert_eq!(fixture.put("a", ""), 11);
 }
 
 #[test]
 fn reads_and_hashes_are_independent_of_compaction_progress() {
-    let mut bed = Bed::new();
+    let mut fixture = Fixture::new();
     for round in 0..4 {
         for key in ["a", "b", "c", "d"] {
-            bed.put(key, &round.to_string());
+            fixture.put(key, &round.to_string());
         }
-        bed.delete("b", "");
+        fixture.delete("b", "");
     }
-    bed.compact(17).unwrap();
+    fixture.compact(17).unwrap();
     let all = RangeRequest { revision: 17, ..range("\0", "\0") };
-    let expected = bed.range(&all).unwrap();
-    let hashes: Vec<_> = [17, 19, 0].map(|revision| bed.hash_kv(revision, 3).unwrap()).into();
+    let expected = fixture.range(&all).unwrap();
+    let hashes: Vec<_> = [17, 19, 0].map(|revision| fixture.hash_kv(revision, 3).unwrap()).into();
     loop {
-        let progress = bed.mvcc.compact_step(&mut bed.store, 1).unwrap();
+        let progress = fixture.mvcc.compact_step(&mut fixture.store, 1).unwrap();
         // A crash here restores the state after one of the steps.
-        bed.reopen();
-        assert_eq!(bed.range(&all).unwrap(), expected);
-        let now: Vec<_> = [17, 19, 0].map(|revision| bed.hash_kv(revision, 2).unwrap()).into();
+        fixture.reopen();
+        assert_eq!(fixture.range(&all).unwrap(), expected);
+        let now: Vec<_> = [17, 19, 0].map(|revision| fixture.hash_kv(revision, 2).unwrap()).into();
         assert_eq!(now, hashes);
         if progress == Progress::Done {
             break;
         }
     }
-    let kept: Vec<_> = bed.history().iter().map(|(revision, ..)| revision.main).collect();
+    let kept: Vec<_> = fixture.history().iter().map(|(revision, ..)| revision.main).collect();
     assert_eq!(kept, [14, 15, 17, 18, 19, 20, 21]);
 }
 
 #[test]
 fn new_compaction_completes_an_unfinished_one() {
-    let mut bed = Bed::new();
-    bed.put("a", "1");
-    bed.put("b", "1");
-    bed.delete("\0", "\0");
-    bed.put("c", "1");
-    bed.put("c", "2");
-    bed.compact(4).unwrap();
+    let mut fixture = Fixture::new();
+    fixture.put("a", "1");
+    fixture.put("b", "1");
+    fixture.delete("\0", "\0");
+    fixture.put("c", "1");
+    fixture.put("c", "2");
+    fixture.compact(4).unwrap();
     // This step scans both puts, and the first of the two deletes at the compact revision.
-    assert_eq!(bed.mvcc.compact_step(&mut bed.store, 3).unwrap(), Progress::More);
-    bed.compact_wholly(6);
-    let left: Vec<_> = bed.history().into_iter().map(|(revision, ..)| revision.main).collect();
+    assert_eq!(fixture.mvcc.compact_step(&mut fixture.store, 3).unwrap(), Progress::More);
+    fixture.compact_fully(6);
+    let left: Vec<_> = fixture.history().into_iter().map(|(revision, ..)| revision.main).collect();
     assert_eq!(left, [6]);
 }
 
@@ -694,25 +696,25 @@ fn new_compaction_completes_an_unfinished_one() {
 /// at a compact revision.
 #[test]
 fn hash_kv_matches_etcd() {
-    let mut bed = Bed::new();
-    let check = |bed: &Bed, compact_revision, hashes: &[(i64, u32)]| {
+    let mut fixture = Fixture::new();
+    let check = |fixture: &Fixture, compact_revision, hashes: &[(i64, u32)]| {
         for &(revision, hash) in hashes {
             for budget in [1, 3, 100] {
-                let value = bed.hash_kv(revision, budget).unwrap();
+                let value = fixture.hash_kv(revision, budget).unwrap();
                 assert_eq!(value.hash, hash, "at {revision}");
                 assert_eq!(value.compact_revision, compact_revision);
                 assert_eq!(value.hash_revision, if revision == 0 { 1 } else { revision });
             }
         }
     };
-    check(&bed, -1, &[(0, 0x40a4756d)]);
-    bed.put("a", "1");
-    bed.put_request(&put_with_lease("b", "2", 7)).unwrap();
-    bed.put("a", "3");
-    bed.delete("a", "");
-    bed.put("c", "4");
-    bed.delete("\0", "\0");
-    bed.put("a", "5");
+    check(&fixture, -1, &[(0, 0x40a4756d)]);
+    fixture.put("a", "1");
+    fixture.put_request(&put_with_lease("b", "2", 7)).unwrap();
+    fixture.put("a", "3");
+    fixture.delete("a", "");
+    fixture.put("c", "4");
+    fixture.delete("\0", "\0");
+    fixture.put("a", "5");
     let hashes = [
         (2, 0x9a396dd7),
         (4, 0xa212cb7d),
@@ -721,46 +723,46 @@ fn hash_kv_matches_etcd() {
         (7, 0x2523bade),
         (8, 0xd3748e1e),
     ];
-    check(&bed, -1, &hashes);
-    bed.compact_wholly(5);
-    check(&bed, 5, &[(5, 0x7bee3824), (6, 0x705aaa5d), (7, 0x7a7089fd), (8, 0x5c0962b2)]);
-    bed.compact_wholly(7);
-    check(&bed, 7, &[(7, 0x40a4756d), (8, 0x6536f9aa)]);
+    check(&fixture, -1, &hashes);
+    fixture.compact_fully(5);
+    check(&fixture, 5, &[(5, 0x7bee3824), (6, 0x705aaa5d), (7, 0x7a7089fd), (8, 0x5c0962b2)]);
+    fixture.compact_fully(7);
+    check(&fixture, 7, &[(7, 0x40a4756d), (8, 0x6536f9aa)]);
 }
 
 #[test]
 fn a_hash_in_progress_survives_writes_and_compactions() {
-    let mut bed = Bed::new();
+    let mut fixture = Fixture::new();
     for i in 0..20 {
-        bed.put(&format!("k{}", i % 5), &i.to_string());
+        fixture.put(&format!("k{}", i % 5), &i.to_string());
     }
-    let expected = bed.hash_kv(15, 100).unwrap();
-    let mut hash = HashKv::begin(&bed.reader(), 15).unwrap();
+    let expected = fixture.hash_kv(15, 100).unwrap();
+    let mut hash = HashKv::begin(&fixture.reader(), 15).unwrap();
     let mut doomed = hash.clone();
-    assert_eq!(hash.step(&bed.reader(), 8).unwrap(), None);
-    bed.put("k0", "later");
-    assert_eq!(hash.step(&bed.reader(), 100).unwrap(), Some(expected));
+    assert_eq!(hash.step(&fixture.reader(), 8).unwrap(), None);
+    fixture.put("k0", "later");
+    assert_eq!(hash.step(&fixture.reader(), 100).unwrap(), Some(expected));
 
-    let mut hash = HashKv::begin(&bed.reader(), 15).unwrap();
-    assert_eq!(hash.step(&bed.reader(), 8).unwrap(), None);
-    bed.compact_wholly(15);
-    let value = hash.step(&bed.reader(), 100).unwrap().unwrap();
-    assert_eq!(value, bed.hash_kv(15, 100).unwrap());
+    let mut hash = HashKv::begin(&fixture.reader(), 15).unwrap();
+    assert_eq!(hash.step(&fixture.reader(), 8).unwrap(), None);
+    fixture.compact_fully(15);
+    let value = hash.step(&fixture.reader(), 100).unwrap().unwrap();
+    assert_eq!(value, fixture.hash_kv(15, 100).unwrap());
     assert_eq!((value.compact_revision, value.hash_revision), (15, 15));
-    bed.compact(16).unwrap();
-    assert!(matches!(doomed.step(&bed.reader(), 8), Err(MvccError::Compacted)));
-    assert!(matches!(bed.hash_kv(99, 8), Err(MvccError::FutureRevision)));
+    fixture.compact(16).unwrap();
+    assert!(matches!(doomed.step(&fixture.reader(), 8), Err(MvccError::Compacted)));
+    assert!(matches!(fixture.hash_kv(99, 8), Err(MvccError::FutureRevision)));
 }
 
 #[test]
 fn event_omits_prev_kv_if_previous_revision_is_compacted() {
-    let mut bed = Bed::new();
-    bed.put("a", "1");
-    bed.put("a", "2");
-    bed.delete("a", "");
-    bed.put("a", "3");
-    let prev_values = |bed: &Bed| {
-        let reader = bed.reader();
+    let mut fixture = Fixture::new();
+    fixture.put("a", "1");
+    fixture.put("a", "2");
+    fixture.delete("a", "");
+    fixture.put("a", "3");
+    let prev_values = |fixture: &Fixture| {
+        let reader = fixture.reader();
         let mut changes = reader.changes(Revision::new(3, 0));
         let mut values = Vec::new();
         while let Some(change) = changes.next().unwrap() {
@@ -771,32 +773,32 @@ fn event_omits_prev_kv_if_previous_revision_is_compacted() {
         }
         values
     };
-    assert_eq!(prev_values(&bed), [Some("1".into()), Some("2".into()), None]);
-    bed.compact(3).unwrap();
-    assert_eq!(prev_values(&bed), [None, Some("2".into()), None]);
+    assert_eq!(prev_values(&fixture), [Some("1".into()), Some("2".into()), None]);
+    fixture.compact(3).unwrap();
+    assert_eq!(prev_values(&fixture), [None, Some("2".into()), None]);
 }
 
 #[test]
 fn a_key_may_be_as_long_as_a_request() {
-    let mut bed = Bed::new();
+    let mut fixture = Fixture::new();
     let (long, longer, zeros) = ("x".repeat(4000), "x".repeat(500_000), "\0".repeat(100_000));
     for (nth, key) in [&long, &longer, &zeros].into_iter().enumerate() {
-        assert_eq!(bed.put(key, "1"), 2 + 2 * nth as i64);
-        assert_eq!(bed.put(key, "2"), 3 + 2 * nth as i64);
-        assert_eq!(bed.get(key).unwrap().value, "2");
+        assert_eq!(fixture.put(key, "1"), 2 + 2 * nth as i64);
+        assert_eq!(fixture.put(key, "2"), 3 + 2 * nth as i64);
+        assert_eq!(fixture.get(key).unwrap().value, "2");
     }
     let longest = "x".repeat(500_001);
-    assert_eq!(bed.get(&longest), None);
-    assert_eq!(bed.range(&range("a", &longest)).unwrap().count, 2);
-    assert_eq!(bed.range(&range(&longer, "\0")).unwrap().count, 1);
-    assert_eq!(bed.range(&range(&longest, "\0")).unwrap().count, 0);
+    assert_eq!(fixture.get(&longest), None);
+    assert_eq!(fixture.range(&range("a", &longest)).unwrap().count, 2);
+    assert_eq!(fixture.range(&range(&longer, "\0")).unwrap().count, 1);
+    assert_eq!(fixture.range(&range(&longest, "\0")).unwrap().count, 0);
     let before = RangeRequest { revision: 4, ..range("a", &longest) };
-    let kvs = bed.range(&before).unwrap().kvs;
+    let kvs = fixture.range(&before).unwrap().kvs;
     assert_eq!(kvs.iter().map(|kv| kv.key.len()).collect::<Vec<_>>(), [4000, 500_000]);
     assert!(kvs[0].value == "2" && kvs[1].value == "1");
-    assert_eq!(bed.delete(&longest, "\0"), 7);
-    assert_eq!(bed.delete("a", &longest), 8);
-    assert_eq!(bed.get(&longer), None);
-    bed.compact_wholly(8);
-    assert_eq!(bed.history().len(), 3);
+    assert_eq!(fixture.delete(&longest, "\0"), 7);
+    assert_eq!(fixture.delete("a", &longest), 8);
+    assert_eq!(fixture.get(&longer), None);
+    fixture.compact_fully(8);
+    assert_eq!(fixture.history().len(), 3);
 }

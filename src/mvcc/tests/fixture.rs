@@ -16,18 +16,18 @@ use crate::store::{MemoryDisk, Options, Store};
 
 const RESERVE_BYTES: u64 = 8 << 20;
 
-pub struct Bed {
+pub struct Fixture {
     disk: MemoryDisk,
     pub store: Store,
     pub mvcc: Mvcc,
 }
 
-impl Bed {
-    pub fn new() -> Bed {
+impl Fixture {
+    pub fn new() -> Fixture {
         let disk = MemoryDisk::new(RESERVE_BYTES, &Options::default());
         let store = disk.open().unwrap();
         let mvcc = Mvcc::open(&store).unwrap();
-        Bed { disk, store, mvcc }
+        Fixture { disk, store, mvcc }
     }
 
     pub fn checkpoint(&mut self) {
@@ -76,7 +76,7 @@ impl Bed {
     }
 
     /// Compacts, and removes all obsolete versions.
-    pub fn compact_wholly(&mut self, revision: i64) {
+    pub fn compact_fully(&mut self, revision: i64) {
         self.compact(revision).unwrap();
         while self.mvcc.compact_step(&mut self.store, 3).unwrap() == Progress::More {}
     }
@@ -140,13 +140,13 @@ pub fn with_header(reader: &Reader<'_>, reply: Reply) -> Vec<u8> {
     bytes.extend_from_slice(&reply.body);
     if let Some(large) = reply.large {
         assert!(reply.body.is_empty());
-        bytes.extend(in_slices(reader, *large, 3, 50).unwrap());
+        bytes.extend(in_steps(reader, *large, 3, 50).unwrap());
     }
     bytes
 }
 
 /// Encodes a large response in steps of `keys_max` keys and `bytes_max` bytes.
-pub fn in_slices(
+pub fn in_steps(
     reader: &Reader<'_>,
     mut answer: LargeAnswer,
     keys_max: u64,

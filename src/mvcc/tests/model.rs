@@ -27,7 +27,7 @@ pub struct Change {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refused {
+pub enum Rejected {
     Compacted,
     FutureRevision,
     LeaseNotFound,
@@ -69,20 +69,20 @@ impl Model {
         keys
     }
 
-    fn resolve(&self, revision: i64, current: i64) -> Result<i64, Refused> {
+    fn resolve(&self, revision: i64, current: i64) -> Result<i64, Rejected> {
         match revision {
-            revision if revision > current => Err(Refused::FutureRevision),
+            revision if revision > current => Err(Rejected::FutureRevision),
             revision if revision <= 0 => Ok(current),
-            revision if revision < self.compact => Err(Refused::Compacted),
+            revision if revision < self.compact => Err(Rejected::Compacted),
             revision => Ok(revision),
         }
     }
 
-    pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Refused> {
+    pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Rejected> {
         self.range_when(request, self.current)
     }
 
-    fn range_when(&self, request: &RangeRequest, current: i64) -> Result<RangeResponse, Refused> {
+    fn range_when(&self, request: &RangeRequest, current: i64) -> Result<RangeResponse, Rejected> {
         let at = self.resolve(request.revision, current)?;
         let all: Vec<KeyValue> = self
             .keys_at(at)
@@ -151,12 +151,12 @@ impl Model {
     }
 
     /// All messages of a RangeStream merged into one, because the chunk sizes are unspecified.
-    pub fn stream(&self, request: &RangeRequest) -> Result<RangeResponse, Refused> {
+    pub fn stream(&self, request: &RangeRequest) -> Result<RangeResponse, Rejected> {
         let whole = RangeRequest { limit: request.limit.max(0), ..request.clone() };
         self.range(&whole)
     }
 
-    pub fn put(&mut self, request: &PutRequest) -> Result<PutResponse, Refused> {
+    pub fn put(&mut self, request: &PutRequest) -> Result<PutResponse, Rejected> {
         let mut txn = Txn::begin(self);
         txn.check_put(request, &|_| true)?;
         let response = txn.put(request);
@@ -186,7 +186,7 @@ impl Model {
         &mut self,
         request: &TxnRequest,
         lease_exists: &dyn Fn(i64) -> bool,
-    ) -> Result<TxnResponse, Refused> {
+    ) -> Result<TxnResponse, Rejected> {
         let mut txn = Txn::begin(self);
         let before = txn.model.clone();
         txn.check(request, lease_exists, &before)?;
@@ -196,12 +196,12 @@ impl Model {
         Ok(response)
     }
 
-    pub fn compact(&mut self, revision: i64) -> Result<(), Refused> {
+    pub fn compact(&mut self, revision: i64) -> Result<(), Rejected> {
         if revision <= self.compact {
-            return Err(Refused::Compacted);
+            return Err(Rejected::Compacted);
         }
         if revision > self.current {
-            return Err(Refused::FutureRevision);
+            return Err(Rejected::FutureRevision);
         }
         self.compact = revision;
         Ok(())
@@ -243,7 +243,7 @@ impl Model {
     }
 
     /// The HashKV at `revision`, and the compact revision that it was computed with.
-    pub fn hash_kv(&self, revision: i64) -> Result<(u32, i64), Refused> {
+    pub fn hash_kv(&self, revision: i64) -> Result<(u32, i64), Rejected> {
         let revision = self.resolve(revision, self.current)?;
         let keep: BTreeSet<Revision> = self
             .keys_at(revision)
@@ -328,13 +328,13 @@ impl<'m> Txn<'m> {
         &self,
         request: &PutRequest,
         lease_exists: &dyn Fn(i64) -> bool,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), Rejected> {
         if request.lease != 0 && !lease_exists(request.lease) {
-            return Err(Refused::LeaseNotFound);
+            return Err(Rejected::LeaseNotFound);
         }
         let keeps = request.ignore_value || request.ignore_lease;
         if keeps && !self.keys().contains_key(&request.key) {
-            return Err(Refused::KeyNotFound);
+            return Err(Rejected::KeyNotFound);
         }
         Ok(())
     }
@@ -373,17 +373,17 @@ impl<'m> Txn<'m> {
         request: &TxnRequest,
         lease_exists: &dyn Fn(i64) -> bool,
         before: &Model,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), Rejected> {
         let succeeded = request.compare.iter().all(|compare| before.holds(compare));
         for op in if succeeded { &request.success } else { &request.failure } {
             match op.request.as_ref().unwrap() {
                 Request::RequestRange(range) if range.revision > before.current => {
-                    return Err(Refused::FutureRevision);
+                    return Err(Rejected::FutureRevision);
                 }
                 Request::RequestRange(range)
                     if range.revision != 0 && range.revision < before.compact =>
                 {
-                    return Err(Refused::Compacted);
+                    return Err(Rejected::Compacted);
                 }
                 Request::RequestPut(put) => self.check_put(put, lease_exists)?,
                 Request::RequestTxn(nested) => self.check(nested, lease_exists, before)?,

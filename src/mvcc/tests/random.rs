@@ -6,9 +6,9 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::fixture::{
-    Bed, header, in_slices, op_delete, op_put, op_range, op_txn, range_bytes, with_header,
+    Fixture, header, in_steps, op_delete, op_put, op_range, op_txn, range_bytes, with_header,
 };
-use super::model::{Change, Model, Refused, in_interval};
+use super::model::{Change, Model, Rejected, in_interval};
 use crate::mvcc::{
     Chunk, HashKv, Import, Interval, LargeAnswer, LargeRange, Mvcc, MvccError, Progress,
     RangeOutcome, RangeStream, Reader, Reply, Revision, Revisions, export, is_read_only,
@@ -165,66 +165,66 @@ impl Random {
     }
 }
 
-fn refused(error: MvccError) -> Refused {
+fn rejected(error: MvccError) -> Rejected {
     match error {
-        MvccError::Compacted => Refused::Compacted,
-        MvccError::FutureRevision => Refused::FutureRevision,
-        MvccError::LeaseNotFound => Refused::LeaseNotFound,
-        MvccError::KeyNotFound => Refused::KeyNotFound,
+        MvccError::Compacted => Rejected::Compacted,
+        MvccError::FutureRevision => Rejected::FutureRevision,
+        MvccError::LeaseNotFound => Rejected::LeaseNotFound,
+        MvccError::KeyNotFound => Rejected::KeyNotFound,
         other => panic!("{other}"),
     }
 }
 
 /// A model and two members. One member builds responses. The other only applies the writes, and removes compacted
 /// history at a different pace.
-struct Trial {
+struct Simulation {
     random: Random,
     model: Model,
     /// The model at the last checkpoint.
     durable: Model,
-    answering: Bed,
-    following: Bed,
+    responder: Fixture,
+    follower: Fixture,
 }
 
 /// Whether a step kept the store or reopened it, which invalidates read views.
 #[derive(PartialEq)]
-enum Wrote {
-    On,
-    Anew,
+enum StoreState {
+    Kept,
+    Reopened,
 }
 
 const LEASES: [i64; 3] = [1, 2, -3];
 
-impl Trial {
-    fn new(seed: u64, alike: usize) -> Trial {
-        Trial {
+impl Simulation {
+    fn new(seed: u64, alike: usize) -> Simulation {
+        Simulation {
             random: Random { state: seed, alike },
             model: Model::new(),
             durable: Model::new(),
-            answering: Bed::new(),
-            following: Bed::new(),
+            responder: Fixture::new(),
+            follower: Fixture::new(),
         }
     }
 
-    fn write(&mut self) -> Wrote {
-        let mut wrote = Wrote::On;
+    fn write(&mut self) -> StoreState {
+        let mut wrote = StoreState::Kept;
         // Response bytes beyond this limit are encoded after the write.
-        self.answering.mvcc.at_once_bytes = self.random.pick(&[0, 40, 100, 1 << 20]);
+        self.responder.mvcc.at_once_bytes = self.random.pick(&[0, 40, 100, 1 << 20]);
         match self.random.below(20) {
             0..8 => {
                 let request = self.random.put();
-                let reply = self.answering.put_request(&request);
-                let reply = reply.map(|reply| with_header(&self.answering.reader(), reply));
-                self.following.put_request(&request).ok();
+                let reply = self.responder.put_request(&request);
+                let reply = reply.map(|reply| with_header(&self.responder.reader(), reply));
+                self.follower.put_request(&request).ok();
                 let expected = self.model.put(&request).map(|response| response.encode_to_vec());
-                assert_eq!(reply.map_err(refused), expected, "{request:?}");
+                assert_eq!(reply.map_err(rejected), expected, "{request:?}");
             }
             8..11 => {
                 let request = self.random.delete();
-                let reply = self.answering.delete_request(&request).unwrap();
-                self.following.delete_request(&request).unwrap();
+                let reply = self.responder.delete_request(&request).unwrap();
+                self.follower.delete_request(&request).unwrap();
                 let expected = self.model.delete_range(&request).encode_to_vec();
-                let reply = with_header(&self.answering.reader(), reply);
+                let reply = with_header(&self.responder.reader(), reply);
                 assert_eq!(reply, expected, "{request:?}");
             }
             11..16 => {
@@ -235,17 +235,17 @@ impl Trial {
                     let expected = expected.map(|response| response.encode_to_vec());
                     compare_read_txn(
                         &mut self.random,
-                        &self.answering.reader(),
+                        &self.responder.reader(),
                         &request,
                         expected,
                     );
                 }
-                let Bed { store, mvcc, .. } = &mut self.answering;
+                let Fixture { store, mvcc, .. } = &mut self.responder;
                 let reply = mvcc.txn(store, &request, &lease_exists);
-                let Bed { store, mvcc, .. } = &mut self.following;
+                let Fixture { store, mvcc, .. } = &mut self.follower;
                 mvcc.txn_unanswered(store, &request, &lease_exists).ok();
-                let reader = self.answering.reader();
-                let reply = reply.map(|reply| with_header(&reader, reply)).map_err(refused);
+                let reader = self.responder.reader();
+                let reply = reply.map(|reply| with_header(&reader, reply)).map_err(rejected);
                 let expected = self.model.txn(&request, &lease_exists);
                 let expected = expected.map(|response| response.encode_to_vec());
                 assert_eq!(reply, expected, "{request:?}");
@@ -253,8 +253,9 @@ impl Trial {
             16 => {
                 let lease = self.random.pick(&LEASES);
                 let expected = self.model.delete_lease_keys(lease);
-                for bed in [&mut self.answering, &mut self.following] {
-                    let deleted = bed.mvcc.delete_lease_keys(&mut bed.store, lease).unwrap();
+                for fixture in [&mut self.responder, &mut self.follower] {
+                    let deleted =
+                        fixture.mvcc.delete_lease_keys(&mut fixture.store, lease).unwrap();
                     assert_eq!(deleted, expected);
                 }
             }
@@ -262,76 +263,76 @@ impl Trial {
                 let newest = self.model.current + 1;
                 let least = self.model.compact - 1;
                 let revision = least + self.random.below((newest - least) as u64 + 1) as i64;
-                let result = self.answering.compact(revision).map_err(refused);
-                assert_eq!(self.following.compact(revision).map_err(refused), result);
+                let result = self.responder.compact(revision).map_err(rejected);
+                assert_eq!(self.follower.compact(revision).map_err(rejected), result);
                 assert_eq!(result, self.model.compact(revision), "compact {revision}");
             }
             18 => {
-                let bed = &mut self.answering;
+                let fixture = &mut self.responder;
                 let budget = self.random.below(20) as usize;
-                bed.mvcc.compact_step(&mut bed.store, budget).unwrap();
+                fixture.mvcc.compact_step(&mut fixture.store, budget).unwrap();
             }
             _ if self.random.one_in(4) => {
-                self.answering.crash();
-                self.following.crash();
+                self.responder.crash();
+                self.follower.crash();
                 self.model = self.durable.clone();
-                wrote = Wrote::Anew;
+                wrote = StoreState::Reopened;
             }
             _ => {
-                self.answering.reopen();
-                self.following.checkpoint();
+                self.responder.reopen();
+                self.follower.checkpoint();
                 if self.random.one_in(3) {
-                    self.move_following();
+                    self.reimport_follower();
                 }
                 self.durable = self.model.clone();
-                wrote = Wrote::Anew;
+                wrote = StoreState::Reopened;
             }
         }
-        for bed in [&self.answering, &self.following] {
-            assert_eq!(bed.mvcc.current_revision(), self.model.current);
-            assert_eq!(bed.mvcc.compact_revision(), self.model.compact);
+        for fixture in [&self.responder, &self.follower] {
+            assert_eq!(fixture.mvcc.current_revision(), self.model.current);
+            assert_eq!(fixture.mvcc.compact_revision(), self.model.compact);
         }
         wrote
     }
 
     /// Exports the history of the follower in etcd's format, and imports it into a new store.
-    fn move_following(&mut self) {
-        let mut moved = Bed::new();
+    fn reimport_follower(&mut self) {
+        let mut moved = Fixture::new();
         let mut import = Import::default();
-        let view = self.following.store.view();
+        let view = self.follower.store.view();
         let end = export::walk(view, Revision::default(), usize::MAX, false, &mut |key, change| {
             import.change(&mut moved.store, key, change).unwrap();
         });
         assert_eq!(end.unwrap(), None);
-        let Revisions { compact, removed, .. } = self.following.mvcc.revisions();
+        let Revisions { compact, removed, .. } = self.follower.mvcc.revisions();
         import.finish(&mut moved.store, compact, removed).unwrap();
         moved.mvcc = Mvcc::open(&moved.store).unwrap();
         moved.checkpoint();
-        self.following = moved;
+        self.follower = moved;
     }
 
     fn finish_compactions(&mut self) {
-        for bed in [&mut self.answering, &mut self.following] {
-            while bed.mvcc.compact_step(&mut bed.store, 7).unwrap() == Progress::More {}
+        for fixture in [&mut self.responder, &mut self.follower] {
+            while fixture.mvcc.compact_step(&mut fixture.store, 7).unwrap() == Progress::More {}
         }
     }
 
     fn read(&mut self) {
-        for bed in [&self.answering, &self.following] {
-            let reader = bed.reader();
+        for fixture in [&self.responder, &self.follower] {
+            let reader = fixture.reader();
             compare_reads(&mut self.random, &reader, &self.model);
             compare_hash(&mut self.random, &reader, &self.model);
             for lease in LEASES {
-                assert_eq!(bed.keys_of_lease(lease), self.model.keys_of_lease(lease));
+                assert_eq!(fixture.keys_of_lease(lease), self.model.keys_of_lease(lease));
             }
         }
     }
 
     fn compare_history(&self) {
         let expected = self.model.history();
-        for bed in [&self.answering, &self.following] {
+        for fixture in [&self.responder, &self.follower] {
             let mut events = Vec::new();
-            let reader = bed.reader();
+            let reader = fixture.reader();
             let mut changes = reader.changes(Revision::default());
             let mut seen = Vec::new();
             while let Some(change) = changes.next().unwrap() {
@@ -370,15 +371,15 @@ impl Trial {
 fn compare_reads(random: &mut Random, reader: &Reader<'_>, model: &Model) {
     for _ in 0..8 {
         let request = random.range(model);
-        let bytes = range_bytes(reader, &request).map_err(refused);
+        let bytes = range_bytes(reader, &request).map_err(rejected);
         let expected = model.range(&request).map(|response| response.encode_to_vec());
         assert_eq!(bytes, expected, "{request:?}");
-        let in_slices = large_range_bytes(random, reader, &request).map_err(refused);
-        assert_eq!(in_slices, expected, "in slices: {request:?}");
+        let in_steps = large_range_bytes(random, reader, &request).map_err(rejected);
+        assert_eq!(in_steps, expected, "in slices: {request:?}");
         compare_bounded(random, reader, &request);
 
         let interval = Interval::new(&request.key, &request.range_end);
-        let count = reader.count(interval, request.revision).map_err(refused);
+        let count = reader.count(interval, request.revision).map_err(rejected);
         let whole = RangeRequest { count_only: true, ..request.clone() };
         assert_eq!(count.map(|count| count as i64), model.range(&whole).map(|all| all.count));
 
@@ -392,7 +393,7 @@ fn compare_reads(random: &mut Random, reader: &Reader<'_>, model: &Model) {
             ..request
         };
         let expected = model.stream(&plain);
-        let streamed = stream(random, reader, plain.clone()).map_err(refused);
+        let streamed = stream(random, reader, plain.clone()).map_err(rejected);
         assert_eq!(streamed, expected, "{plain:?}");
     }
 }
@@ -402,12 +403,12 @@ fn compare_read_txn(
     random: &mut Random,
     reader: &Reader<'_>,
     request: &TxnRequest,
-    expected: Result<Vec<u8>, Refused>,
+    expected: Result<Vec<u8>, Rejected>,
 ) {
     let whole = reader.read_txn(request).map(|reply| with_header(reader, reply));
-    assert_eq!(whole.map_err(refused), expected, "{request:?}");
+    assert_eq!(whole.map_err(rejected), expected, "{request:?}");
     let bytes_max = random.below(200) as usize;
-    match reader.read_txn_up_to(request, bytes_max).map_err(refused) {
+    match reader.read_txn_up_to(request, bytes_max).map_err(rejected) {
         Ok(None) => {}
         Ok(Some(reply)) => {
             assert!(reply.large.is_none());
@@ -415,13 +416,13 @@ fn compare_read_txn(
         }
         Err(error) => assert_eq!(Err(error), expected, "{request:?}"),
     }
-    let answer = LargeAnswer::of_txn(request.clone());
+    let response = LargeAnswer::of_txn(request.clone());
     let sizes = (random.pick(&[1, 2, 1_000]), random.pick(&[0, 1, 60, 10_000]));
-    let slices = in_slices(reader, answer, sizes.0, sizes.1).map(|body| {
+    let slices = in_steps(reader, response, sizes.0, sizes.1).map(|body| {
         let revision = reader.revisions().current;
         with_header(reader, Reply::new(revision, body))
     });
-    assert_eq!(slices.map_err(refused), expected, "in slices: {request:?}");
+    assert_eq!(slices.map_err(rejected), expected, "in slices: {request:?}");
 }
 
 /// The response from [`LargeRange`], measured and written in steps of random size.
@@ -471,11 +472,11 @@ fn compare_next_page(reader: &Reader<'_>, request: &RangeRequest, page: &[u8]) {
     let key = [&last.key[..], b"\0"].concat().into();
     let request = RangeRequest { key, revision, ..request.clone() };
     let forgetful = Reader { pages: None, ..*reader };
-    let answer = |reader: &Reader<'_>| {
+    let response = |reader: &Reader<'_>| {
         let mut bytes = Vec::new();
         reader.range_up_to(&request, usize::MAX, &mut bytes).unwrap().map(|found| (found, bytes))
     };
-    assert_eq!(answer(reader), answer(&forgetful), "{request:?}");
+    assert_eq!(response(reader), response(&forgetful), "{request:?}");
 }
 
 fn stream(
@@ -503,39 +504,43 @@ fn compare_hash(random: &mut Random, reader: &Reader<'_>, model: &Model) {
             }
         }
     });
-    assert_eq!(hash.map_err(refused), model.hash_kv(revision), "hash at {revision}");
+    assert_eq!(hash.map_err(rejected), model.hash_kv(revision), "hash at {revision}");
 }
 
 fn run(seed: u64, alike: usize, steps: usize) {
-    let mut trial = Trial::new(seed, alike);
+    let mut simulation = Simulation::new(seed, alike);
     let mut pinned = None;
     for step in 0..steps {
-        if trial.write() == Wrote::Anew {
+        if simulation.write() == StoreState::Reopened {
             pinned = None;
         }
         if step % 3 == 0 {
-            trial.read();
+            simulation.read();
         }
-        if trial.random.one_in(40) {
-            trial.finish_compactions();
-            trial.compare_history();
+        if simulation.random.one_in(40) {
+            simulation.finish_compactions();
+            simulation.compare_history();
         }
-        if trial.random.one_in(25) {
-            let bed = &mut trial.answering;
-            bed.store.commit(step as u64);
-            pinned = Some((bed.store.snapshot(), bed.mvcc.revisions(), trial.model.clone()));
+        if simulation.random.one_in(25) {
+            let fixture = &mut simulation.responder;
+            fixture.store.commit(step as u64);
+            pinned = Some((
+                fixture.store.snapshot(),
+                fixture.mvcc.revisions(),
+                simulation.model.clone(),
+            ));
         }
         if let Some((snapshot, revisions, model)) = &pinned {
-            let bed = &trial.answering;
-            let reader = bed.mvcc.reader_at(bed.store.view_at(snapshot), *revisions);
-            compare_reads(&mut trial.random, &reader, model);
+            let fixture = &simulation.responder;
+            let reader = fixture.mvcc.reader_at(fixture.store.view_at(snapshot), *revisions);
+            compare_reads(&mut simulation.random, &reader, model);
         }
     }
-    trial.finish_compactions();
-    trial.compare_history();
-    trial.answering.reopen();
-    trial.compare_history();
-    trial.read();
+    simulation.finish_compactions();
+    simulation.compare_history();
+    simulation.responder.reopen();
+    simulation.compare_history();
+    simulation.read();
 }
 
 #[test]

@@ -63,10 +63,10 @@ impl Backlog {
 impl<S: Copy> WatchHub<S> {
     /// Offers the sink a read job for a waiting watcher's next response. Returns false if the watcher needs a catch-up
     /// scan instead.
-    pub(super) fn hand_out(&mut self, slot: WatcherSlot, sink: &mut dyn Sink<S>) -> bool {
+    pub(super) fn start_read_job(&mut self, slot: WatcherSlot, sink: &mut dyn Sink<S>) -> bool {
         let watcher = &self.watchers[slot.index as usize];
         let is_far = self.notified - watcher.next >= self.limits.far_revisions;
-        if !is_far || watcher.needs_walk {
+        if !is_far || watcher.needs_scan {
             return false;
         }
         sink.read_elsewhere(watcher.stream, &|| Backlog {
@@ -87,12 +87,12 @@ impl<S: Copy> WatchHub<S> {
     pub fn take_back(&mut self, backlog: Backlog, sink: &mut dyn Sink<S>) {
         let Backlog { slot, next, until, bytes, ends, .. } = backlog;
         let Some(to) = self.get(slot).map(|watcher| watcher.recipient(slot)) else { return };
-        self.walks.wait(slot);
+        self.scans.wait(slot);
         let watcher = &mut self.watchers[slot.index as usize];
         let is_ready = sink.ready(to.stream);
         // Fall back to a catch-up scan. If other watchers keep the stream full, every job's result would be dropped
         // like this one.
-        watcher.needs_walk = !is_ready || next == watcher.next || next > until;
+        watcher.needs_scan = !is_ready || next == watcher.next || next > until;
         if !is_ready {
             return;
         }

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
-use super::events::{Events, Late};
+use super::events::{DeferredEvents, Events};
 use super::groups::GroupId;
 use super::{Limits, LongEvents, RESPONSE_COST_BYTES, Sink, WatchHub, WatcherSlot, work};
 use crate::mvcc::changes::Change;
@@ -25,17 +25,17 @@ pub(super) const SMALL_BYTES: usize = 4 << 10;
 const SMALL_TOGETHER_BYTES: usize = 32 << 20;
 
 #[derive(Default)]
-pub(super) struct Walks {
+pub(super) struct CatchUp {
     /// Unsynced watchers that are not in any scan. Handles of removed watchers stay until they are checked.
     waiting: VecDeque<WatcherSlot>,
     /// Number of waiting watchers that remain to be checked in this round.
-    unlooked: usize,
-    walks: VecDeque<Walk>,
+    unchecked: usize,
+    scans: VecDeque<CatchUpScan>,
     /// Bytes sent to full streams since a scan last started sending.
     small_bytes: usize,
 }
 
-struct Walk {
+struct CatchUpScan {
     /// The next change to read.
     at: Revision,
     members: Vec<Member>,
@@ -63,7 +63,7 @@ struct Member {
     has_left: bool,
 }
 
-impl Walks {
+impl CatchUp {
     pub fn wait(&mut self, slot: WatcherSlot) {
         self.waiting.push_back(slot);
     }
@@ -72,20 +72,20 @@ impl Walks {
     /// fits and the scan limit is reached.
     fn join(&mut self, slot: WatcherSlot, group: GroupId, next: i64, limits: Limits) -> bool {
         let start = Revision::new(next, 0);
-        let comes_by = |walk: &Walk| {
-            walk.at <= start && walk.sending.is_none() && walk.members.len() < limits.members
+        let will_reach = |scan: &CatchUpScan| {
+            scan.at <= start && scan.sending.is_none() && scan.members.len() < limits.members
         };
-        let fitting = self.walks.iter().enumerate().filter(|(_, walk)| comes_by(walk));
-        let nearest = fitting.max_by_key(|(_, walk)| walk.at).map(|(nth, walk)| (nth, walk.at));
-        let may_begin = self.walks.len() < limits.walks;
+        let fitting = self.scans.iter().enumerate().filter(|(_, scan)| will_reach(scan));
+        let nearest = fitting.max_by_key(|(_, scan)| scan.at).map(|(nth, scan)| (nth, scan.at));
+        let may_begin = self.scans.len() < limits.scans;
         match nearest {
             Some((nth, at)) if !may_begin || next - at.main <= NEAR_REVISIONS => {
-                self.walks[nth].add(slot, group);
+                self.scans[nth].add(slot, group);
             }
             _ if may_begin => {
-                let mut walk = Walk::new(start);
-                walk.add(slot, group);
-                self.walks.push_back(walk);
+                let mut scan = CatchUpScan::new(start);
+                scan.add(slot, group);
+                self.scans.push_back(scan);
             }
             _ => return false,
         }
@@ -93,9 +93,9 @@ impl Walks {
     }
 }
 
-impl Walk {
-    fn new(at: Revision) -> Walk {
-        Walk {
+impl CatchUpScan {
+    fn new(at: Revision) -> CatchUpScan {
+        CatchUpScan {
             at,
             members: Vec::new(),
             by_group: FxHashMap::default(),
@@ -129,115 +129,115 @@ impl<S: Copy> WatchHub<S> {
     ) -> Result<bool, MvccError> {
         let is_notified = self.notified >= reader.revisions().current;
         if self.unsynced == 0 {
-            self.walks = Walks::default();
+            self.scans = CatchUp::default();
             return Ok(!is_notified);
         }
-        self.look_around(reader.revisions().compact, sink);
-        if let Some(nth) = self.walks.walks.iter().position(|walk| !walk.is_new)
-            && let Some(mut walk) = self.walks.walks.remove(nth)
+        self.schedule_waiting(reader.revisions().compact, sink);
+        if let Some(nth) = self.scans.scans.iter().position(|scan| !scan.is_new)
+            && let Some(mut scan) = self.scans.scans.remove(nth)
         {
-            self.go_on(&mut walk, reader, sink)?;
-            if !walk.members.is_empty() {
-                self.walks.walks.push_back(walk);
+            self.advance_scan(&mut scan, reader, sink)?;
+            if !scan.members.is_empty() {
+                self.scans.scans.push_back(scan);
             }
         }
-        Ok(!is_notified || !self.walks.walks.is_empty() || self.walks.unlooked > 0)
+        Ok(!is_notified || !self.scans.scans.is_empty() || self.scans.unchecked > 0)
     }
 
     /// Assigns waiting watchers whose stream is ready to a scan or read job, oldest first. Cancels those whose next
     /// revision is compacted.
-    fn look_around(&mut self, compact: i64, sink: &mut dyn Sink<S>) {
-        if self.walks.unlooked == 0 {
-            self.walks.unlooked = self.walks.waiting.len();
+    fn schedule_waiting(&mut self, compact: i64, sink: &mut dyn Sink<S>) {
+        if self.scans.unchecked == 0 {
+            self.scans.unchecked = self.scans.waiting.len();
         }
-        for _ in 0..self.walks.unlooked.min(self.limits.looks) {
-            self.walks.unlooked -= 1;
-            let Some(slot) = self.walks.waiting.pop_front() else { break };
+        for _ in 0..self.scans.unchecked.min(self.limits.checks) {
+            self.scans.unchecked -= 1;
+            let Some(slot) = self.scans.waiting.pop_front() else { break };
             let Some(watcher) = self.get(slot) else { continue };
             let (to, next, group) = (watcher.recipient(slot), watcher.next, watcher.group);
             if !sink.ready(to.stream) {
-                self.walks.wait(slot);
+                self.scans.wait(slot);
             } else if next < compact {
                 self.cancel(slot);
                 sink.compacted(to, compact);
-            } else if self.hand_out(slot, sink) {
+            } else if self.start_read_job(slot, sink) {
                 continue;
-            } else if self.walks.join(slot, group, next, self.limits) {
-                self.watchers[slot.index as usize].needs_walk = false;
+            } else if self.scans.join(slot, group, next, self.limits) {
+                self.watchers[slot.index as usize].needs_scan = false;
             } else {
-                self.walks.wait(slot);
+                self.scans.wait(slot);
             }
         }
-        if self.walks.unlooked == 0 {
-            self.walks.walks.iter_mut().for_each(|walk| walk.is_new = false);
+        if self.scans.unchecked == 0 {
+            self.scans.scans.iter_mut().for_each(|scan| scan.is_new = false);
         }
     }
 
-    fn go_on(
+    fn advance_scan(
         &mut self,
-        walk: &mut Walk,
+        scan: &mut CatchUpScan,
         reader: Reader<'_>,
         sink: &mut dyn Sink<S>,
     ) -> Result<(), MvccError> {
         let compact = reader.revisions().compact;
-        let is_there = |member: &Member| !member.has_left && self.get(member.slot).is_some();
-        if !walk.members.iter().any(is_there) {
-            walk.members.clear();
+        let exists = |member: &Member| !member.has_left && self.get(member.slot).is_some();
+        if !scan.members.iter().any(exists) {
+            scan.members.clear();
             return Ok(());
         }
-        if walk.sending.is_none() && walk.at.main < compact {
+        if scan.sending.is_none() && scan.at.main < compact {
             // The next change may have been compacted. Members that need it leave the scan, and are then cancelled.
-            walk.begin_to_send(compact);
+            scan.begin_to_send(compact);
         }
-        if walk.sending.is_none() {
-            self.read(walk, reader, sink)?;
+        if scan.sending.is_none() {
+            self.read(scan, reader, sink)?;
         }
-        self.send(reader, walk, sink)
+        self.send(reader, scan, sink)
     }
 
     /// Reads changes until the step's budget is used up, or it is time to send.
     fn read(
         &mut self,
-        walk: &mut Walk,
+        scan: &mut CatchUpScan,
         reader: Reader<'_>,
         sink: &mut dyn Sink<S>,
     ) -> Result<(), MvccError> {
         let (limits, compact) = (self.limits, reader.revisions().compact);
         let mut left = limits.work;
-        let mut changes = reader.changes(walk.at);
+        let mut changes = reader.changes(scan.at);
         let mut found = Vec::new();
         loop {
             let notified = self.notified;
             let Some(change) = changes.next()?.filter(|next| next.revision.main <= notified) else {
-                walk.at = walk.at.max(Revision::new(notified + 1, 0));
+                scan.at = scan.at.max(Revision::new(notified + 1, 0));
                 // No watcher can become synced while the next revision is only partly delivered.
-                if self.front.part_of().is_none() || walk.pairs > 0 {
-                    walk.begin_to_send(compact);
+                if self.live.partial_revision().is_none() || scan.pairs > 0 {
+                    scan.begin_to_send(compact);
                 }
                 return Ok(());
             };
             let main = change.revision.main;
-            if main > walk.at.main && walk.events.bytes() >= limits.read_bytes {
-                walk.at = Revision::new(main, 0);
-                walk.begin_to_send(compact);
+            if main > scan.at.main && scan.events.bytes() >= limits.read_bytes {
+                scan.at = Revision::new(main, 0);
+                scan.begin_to_send(compact);
                 return Ok(());
             }
             if left == 0 {
-                walk.at = change.revision;
+                scan.at = change.revision;
                 return Ok(());
             }
-            walk.at = change.revision.next();
-            walk.events.next();
+            scan.at = change.revision.next();
+            scan.events.next();
             self.groups.matching(change.key, &mut found);
             let (mut watchers, mut looked_at) = (0, 0);
             for group in found.drain(..) {
-                let Some(members) = walk.by_group.get(&group) else { continue };
+                let Some(members) = scan.by_group.get(&group) else { continue };
                 looked_at += members.len();
-                watchers += self.collect(walk, group, reader, &change, sink)?;
+                watchers += self.collect(scan, group, reader, &change, sink)?;
             }
             left = left.saturating_sub(work(watchers, looked_at));
-            if walk.pairs >= limits.pairs {
-                self.relieve(reader, walk, sink)?;
+            if scan.pairs >= limits.pairs {
+                self.shed_members(reader, scan, sink)?;
             }
         }
     }
@@ -245,13 +245,13 @@ impl<S: Copy> WatchHub<S> {
     /// Buffers a change for the scan's members in `group`. Returns the number of members that receive it.
     fn collect(
         &mut self,
-        walk: &mut Walk,
+        scan: &mut CatchUpScan,
         group: GroupId,
         reader: Reader<'_>,
         change: &Change<'_>,
         sink: &mut dyn Sink<S>,
     ) -> Result<usize, MvccError> {
-        let Walk { members, by_group, events, pairs, .. } = walk;
+        let CatchUpScan { members, by_group, events, pairs, .. } = scan;
         let mut watchers = 0;
         let revision = change.revision.main;
         for nth in by_group.get(&group).into_iter().flatten() {
@@ -299,15 +299,15 @@ impl<S: Copy> WatchHub<S> {
         got.truncate(got.partition_point(|event| events.revision(*event) < next));
         let numbers = || got.iter().copied();
         let bytes_max = self.limits.response_bytes;
-        let mut late = Late::default();
-        let bytes = events.complete(reader, numbers(), prev_kv, bytes_max, &mut late)?;
+        let mut deferred = DeferredEvents::default();
+        let bytes = events.complete(reader, numbers(), prev_kv, bytes_max, &mut deferred)?;
         let is_ready = sink.ready(to.stream);
         if !is_ready {
             let Some(bytes) = bytes.filter(|bytes| *bytes <= SMALL_BYTES) else {
                 return Ok(NOTHING);
             };
-            self.walks.small_bytes += bytes;
-            if self.walks.small_bytes > SMALL_TOGETHER_BYTES {
+            self.scans.small_bytes += bytes;
+            if self.scans.small_bytes > SMALL_TOGETHER_BYTES {
                 return Ok(NOTHING);
             }
         }
@@ -322,7 +322,7 @@ impl<S: Copy> WatchHub<S> {
             watcher.active = true;
             self.events_total += got.len() as u64;
             if bytes.is_some() {
-                sink.late_events(to, next - 1, &events.fields(numbers(), prev_kv, &late));
+                sink.late_events(to, next - 1, &events.fields(numbers(), prev_kv, &deferred));
             } else {
                 let changes = numbers().map(|number| events.change(number));
                 sink.long_events(to, next - 1, true, LongEvents::new(changes, prev_kv));
@@ -336,41 +336,41 @@ impl<S: Copy> WatchHub<S> {
     fn leave(&mut self, member: &mut Member) {
         member.has_left = true;
         member.events = Vec::new();
-        self.walks.wait(member.slot);
+        self.scans.wait(member.slot);
     }
 
     /// Sends the members their events, within this call's byte budget. Members that have caught up become synced.
     fn send(
         &mut self,
         reader: Reader<'_>,
-        walk: &mut Walk,
+        scan: &mut CatchUpScan,
         sink: &mut dyn Sink<S>,
     ) -> Result<(), MvccError> {
         let compact = reader.revisions().compact;
         let mut left = self.limits.sent_bytes;
-        if walk.sending == Some(0) {
-            self.walks.small_bytes = 0;
+        if scan.sending == Some(0) {
+            self.scans.small_bytes = 0;
         }
-        while let Some(nth) = walk.sending {
-            let Some(member) = walk.members.get_mut(nth) else {
-                walk.sending = None;
-                walk.at = walk.at.max(Revision::new(walk.compact, 0));
-                walk.rest();
+        while let Some(nth) = scan.sending {
+            let Some(member) = scan.members.get_mut(nth) else {
+                scan.sending = None;
+                scan.at = scan.at.max(Revision::new(scan.compact, 0));
+                scan.finish_sending();
                 return Ok(());
             };
             if left == 0 {
                 return Ok(());
             }
-            walk.sending = Some(nth + 1);
+            scan.sending = Some(nth + 1);
             if member.has_left || self.get(member.slot).is_none() {
                 member.has_left = true;
                 continue;
             }
-            let next = walk.at.main;
-            let (is_ready, bytes) = self.respond(reader, member, &walk.events, next, sink)?;
+            let next = scan.at.main;
+            let (is_ready, bytes) = self.respond(reader, member, &scan.events, next, sink)?;
             left = left.saturating_sub(bytes.max(RESPONSE_COST_BYTES));
             let watcher = &mut self.watchers[member.slot.index as usize];
-            if watcher.next > self.notified && self.front.part_of().is_none() {
+            if watcher.next > self.notified && self.live.partial_revision().is_none() {
                 watcher.synced = true;
                 self.unsynced -= 1;
                 member.has_left = true;
@@ -383,20 +383,20 @@ impl<S: Copy> WatchHub<S> {
 
     /// Frees memory when one revision has too many events for all members. The first member stays, and others leave to
     /// catch up later.
-    fn relieve(
+    fn shed_members(
         &mut self,
         reader: Reader<'_>,
-        walk: &mut Walk,
+        scan: &mut CatchUpScan,
         sink: &mut dyn Sink<S>,
     ) -> Result<(), MvccError> {
-        let next = walk.at.main;
-        for member in walk.members.iter_mut().filter(|member| !member.events.is_empty()).skip(1) {
-            if walk.pairs < self.limits.pairs / 2 {
+        let next = scan.at.main;
+        for member in scan.members.iter_mut().filter(|member| !member.events.is_empty()).skip(1) {
+            if scan.pairs < self.limits.pairs / 2 {
                 break;
             }
-            walk.pairs -= member.events.len();
+            scan.pairs -= member.events.len();
             if self.get(member.slot).is_some() {
-                self.respond(reader, member, &walk.events, next, sink)?;
+                self.respond(reader, member, &scan.events, next, sink)?;
                 self.leave(member);
             }
         }
@@ -404,9 +404,9 @@ impl<S: Copy> WatchHub<S> {
     }
 }
 
-impl Walk {
+impl CatchUpScan {
     /// Finishes a send phase: drops the buffered events, and the members that have left.
-    fn rest(&mut self) {
+    fn finish_sending(&mut self) {
         self.events.clear();
         self.pairs = 0;
         if !self.members.iter().any(|member| member.has_left) {

@@ -39,15 +39,15 @@ enum WithPrev {
     Unwanted,
     /// There is no previous value, so the plain encoding applies.
     Same,
-    There(Range<usize>),
+    Encoded(Range<usize>),
     /// Encoding is deferred until the event is sent.
-    Later,
+    Deferred,
 }
 
 /// The events of one response whose encoding with `prev_kv` was deferred. `None` for a change that has since been
 /// compacted.
 #[derive(Default)]
-pub(super) struct Late {
+pub(super) struct DeferredEvents {
     bytes: Vec<u8>,
     events: SmallVec<[Option<Range<usize>>; 4]>,
 }
@@ -93,10 +93,10 @@ impl Events {
             let with_prev = if change.create {
                 WithPrev::Same
             } else if self.bytes.len() >= bytes_max {
-                WithPrev::Later
+                WithPrev::Deferred
             } else {
                 match reader.prev_kv(change)? {
-                    Some(kv) => WithPrev::There(self.encode(change, Some(kv))?),
+                    Some(kv) => WithPrev::Encoded(self.encode(change, Some(kv))?),
                     None => WithPrev::Same,
                 }
             };
@@ -132,12 +132,12 @@ impl Events {
     fn field(&self, event: u32, prev_kv: bool) -> &[u8] {
         let event = &self.events[event as usize];
         match &event.with_prev {
-            WithPrev::There(with_prev) if prev_kv => &self.bytes[with_prev.clone()],
+            WithPrev::Encoded(with_prev) if prev_kv => &self.bytes[with_prev.clone()],
             _ => &self.bytes[event.plain.clone()],
         }
     }
 
-    /// Encodes a response's deferred events into `late`. Returns the response's size, or `None` if it is too large to
+    /// Encodes a response's deferred events into `deferred`. Returns the response's size, or `None` if it is too large to
     /// encode at once.
     pub fn complete(
         &self,
@@ -145,15 +145,15 @@ impl Events {
         events: impl Iterator<Item = u32>,
         prev_kv: bool,
         bytes_max: usize,
-        late: &mut Late,
+        deferred: &mut DeferredEvents,
     ) -> Result<Option<usize>, MvccError> {
-        late.bytes.clear();
-        late.events.clear();
+        deferred.bytes.clear();
+        deferred.events.clear();
         let (mut bytes, mut records) = (0, None);
         for number in events {
             let event = &self.events[number as usize];
-            if prev_kv && matches!(event.with_prev, WithPrev::Later) {
-                if late.events.len() == READ_AT_ONCE_MAX {
+            if prev_kv && matches!(event.with_prev, WithPrev::Deferred) {
+                if deferred.events.len() == READ_AT_ONCE_MAX {
                     return Ok(None);
                 }
                 let records = records.get_or_insert_with(|| reader.messages());
@@ -163,14 +163,14 @@ impl Events {
                         if bytes + change.event_len(prev_kv) > bytes_max {
                             return Ok(None);
                         }
-                        let start = late.bytes.len();
-                        change.put_event(&mut late.bytes, EVENTS_FIELD, prev_kv)?;
-                        Some(start..late.bytes.len())
+                        let start = deferred.bytes.len();
+                        change.put_event(&mut deferred.bytes, EVENTS_FIELD, prev_kv)?;
+                        Some(start..deferred.bytes.len())
                     }
                     None => None,
                 };
                 bytes += made.as_ref().map_or(event.plain.len(), |made| made.len());
-                late.events.push(made);
+                deferred.events.push(made);
             } else {
                 bytes += self.field(number, prev_kv).len();
             }
@@ -181,19 +181,19 @@ impl Events {
         Ok(Some(bytes))
     }
 
-    /// The encoded events of a response, after [`Events::complete`] has filled `late`.
+    /// The encoded events of a response, after [`Events::complete`] has filled `deferred`.
     pub fn fields<'e>(
         &'e self,
         events: impl Iterator<Item = u32>,
         prev_kv: bool,
-        late: &'e Late,
+        deferred: &'e DeferredEvents,
     ) -> Fields<'e> {
-        let mut made = late.events.iter();
+        let mut made = deferred.events.iter();
         let field = |number: u32| {
             let event = &self.events[number as usize];
-            let is_late = prev_kv && matches!(event.with_prev, WithPrev::Later);
+            let is_late = prev_kv && matches!(event.with_prev, WithPrev::Deferred);
             let made = if is_late { made.next().and_then(Option::as_ref) } else { None };
-            made.map_or_else(|| self.field(number, prev_kv), |made| &late.bytes[made.clone()])
+            made.map_or_else(|| self.field(number, prev_kv), |made| &deferred.bytes[made.clone()])
         };
         events.map(field).collect()
     }

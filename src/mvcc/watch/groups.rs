@@ -135,16 +135,16 @@ impl Groups {
         (id, members.len() as u32 - 1)
     }
 
-    /// Removes the member at index `place`. Returns the member that was moved to that index, so that the caller can
+    /// Removes the member at `index`. Returns the member that was moved to that index, so that the caller can
     /// update it.
-    pub fn leave(&mut self, id: GroupId, place: u32) -> Option<u32> {
+    pub fn leave(&mut self, id: GroupId, index: u32) -> Option<u32> {
         let group = &mut self.groups[id.0 as usize];
-        group.members.swap_remove(place as usize);
+        group.members.swap_remove(index as usize);
         if group.members.is_empty() {
             self.remove(id);
             return None;
         }
-        group.members.get(place as usize).copied()
+        group.members.get(index as usize).copied()
     }
 
     fn insert(&mut self, range: KeyRange, kind: Kind) -> GroupId {

@@ -8,46 +8,46 @@ use std::collections::hash_map::IntoIter;
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
-use super::events::{Events, Late};
+use super::events::{DeferredEvents, Events};
 use super::{LongEvents, RESPONSE_COST_BYTES, Sink, WatchHub, WatcherSlot, work};
 use crate::mvcc::error::MvccError;
 use crate::mvcc::reader::Reader;
 use crate::mvcc::revision::Revision;
 
 /// Indices of a watcher's events in [`Events`].
-type Numbers = SmallVec<[u32; 4]>;
+type EventIndices = SmallVec<[u32; 4]>;
 
 /// After this many consecutive calls that leave new revisions undelivered, a call's budget has doubled.
-const HASTE_CALLS: usize = 32;
+const BOOST_CALLS: usize = 32;
 
 /// Events that were read for synced watchers but not yet delivered. Empty between revisions, unless a send is in
 /// progress.
 #[derive(Default)]
-pub(super) struct Front {
+pub(super) struct LiveDelivery {
     /// The change to resume from, if a revision was only partly read.
     at: Option<Revision>,
     events: Events,
     /// The (watcher, event) pairs of this call, not yet sorted by watcher.
     pairs: Vec<(WatcherSlot, u32)>,
     /// The pairs from earlier calls, grouped by watcher, and their total number.
-    set_aside: FxHashMap<WatcherSlot, Numbers>,
+    set_aside: FxHashMap<WatcherSlot, EventIndices>,
     set_aside_len: usize,
     sending: Option<Sending>,
     /// Number of consecutive calls that left new revisions undelivered. Each raises the next call's budget, so that
     /// delivery outpaces the writes.
-    haste: usize,
+    boost: usize,
 }
 
 /// A delivery that takes several calls.
 struct Sending {
     /// The last revision in this delivery.
     up_to: i64,
-    rest: IntoIter<WatcherSlot, Numbers>,
+    rest: IntoIter<WatcherSlot, EventIndices>,
 }
 
-impl Front {
+impl LiveDelivery {
     /// The revision that is only partly read, or has been offered to only some of the synced watchers.
-    pub fn part_of(&self) -> Option<i64> {
+    pub fn partial_revision(&self) -> Option<i64> {
         let sending = self.sending.as_ref().map(|sending| sending.up_to);
         sending.or_else(|| self.at.map(|at| at.main))
     }
@@ -87,56 +87,56 @@ impl<S: Copy> WatchHub<S> {
             return Ok(());
         }
         if self.watchers.len() == self.unsynced {
-            self.front.clear();
+            self.live.clear();
             self.notified = current;
             return Ok(());
         }
-        let mut front = std::mem::take(&mut self.front);
-        let result = self.offer(reader, &mut front, sink);
-        self.front = front;
+        let mut live = std::mem::take(&mut self.live);
+        let result = self.offer(reader, &mut live, sink);
+        self.live = live;
         result
     }
 
     fn offer(
         &mut self,
         reader: Reader<'_>,
-        front: &mut Front,
+        live: &mut LiveDelivery,
         sink: &mut dyn Sink<S>,
     ) -> Result<(), MvccError> {
         let (limits, current) = (self.limits, reader.revisions().current);
-        let haste = front.haste;
-        let allowed = |of| of + of * haste / HASTE_CALLS;
+        let boost = live.boost;
+        let allowed = |of| of + of * boost / BOOST_CALLS;
         let (mut left, mut bytes_left) = (allowed(limits.work), allowed(limits.sent_bytes));
-        if !self.send_on(reader, front, &mut bytes_left, sink)? {
-            front.haste += usize::from(front.part_of().is_some_and(|part| part < current));
+        if !self.resume_sending(reader, live, &mut bytes_left, sink)? {
+            live.boost += usize::from(live.partial_revision().is_some_and(|part| part < current));
             return Ok(());
         }
-        let mut last = front.part_of().unwrap_or(self.notified);
-        let from = front.at.take().unwrap_or(Revision::new(self.notified + 1, 0));
+        let mut last = live.partial_revision().unwrap_or(self.notified);
+        let from = live.at.take().unwrap_or(Revision::new(self.notified + 1, 0));
         let mut changes = reader.changes(from);
         let mut found = Vec::new();
         while let Some(change) = changes.next()? {
             let main = change.revision.main;
             let is_next = main > last;
-            let is_much = front.events.bytes() >= limits.read_bytes
-                || front.pairs.len() >= 4 * limits.pairs_at_once;
+            let is_much = live.events.bytes() >= limits.read_bytes
+                || live.pairs.len() >= 4 * limits.pairs_at_once;
             let is_due = is_next && (left == 0 || is_much);
-            if is_due && !self.deliver(reader, front, main - 1, &mut bytes_left, sink)? {
-                front.haste += 1;
+            if is_due && !self.deliver(reader, live, main - 1, &mut bytes_left, sink)? {
+                live.boost += 1;
                 return Ok(());
             }
             if left == 0 {
-                front.haste += usize::from(is_next);
+                live.boost += usize::from(is_next);
                 if !is_next {
-                    front.at = Some(change.revision);
-                    front.put_aside();
+                    live.at = Some(change.revision);
+                    live.put_aside();
                 }
                 return Ok(());
             }
             last = main;
-            front.events.next();
+            live.events.next();
             self.groups.matching(change.key, &mut found);
-            let (before, mut looked_at) = (front.pairs.len(), 0);
+            let (before, mut looked_at) = (live.pairs.len(), 0);
             for group in found.drain(..) {
                 let members = &self.groups.get(group).members;
                 looked_at += members.len();
@@ -144,18 +144,18 @@ impl<S: Copy> WatchHub<S> {
                     let watcher = &self.watchers[*index as usize];
                     if watcher.synced && watcher.wants(&change) {
                         let (prev_kv, bytes_max) = (watcher.prev_kv, limits.response_bytes);
-                        let event = front.events.add(reader, &change, prev_kv, bytes_max)?;
-                        front.pairs.push((watcher.slot(*index), event));
+                        let event = live.events.add(reader, &change, prev_kv, bytes_max)?;
+                        live.pairs.push((watcher.slot(*index), event));
                     }
                 }
             }
-            left = left.saturating_sub(work(front.pairs.len() - before, looked_at));
-            if front.pairs.len() + front.set_aside_len >= limits.pairs {
-                self.shed(front);
+            left = left.saturating_sub(work(live.pairs.len() - before, looked_at));
+            if live.pairs.len() + live.set_aside_len >= limits.pairs {
+                self.shed(live);
             }
         }
-        front.haste = 0;
-        self.deliver(reader, front, current, &mut bytes_left, sink)?;
+        live.boost = 0;
+        self.deliver(reader, live, current, &mut bytes_left, sink)?;
         Ok(())
     }
 
@@ -164,52 +164,52 @@ impl<S: Copy> WatchHub<S> {
     fn deliver(
         &mut self,
         reader: Reader<'_>,
-        front: &mut Front,
+        live: &mut LiveDelivery,
         up_to: i64,
         bytes_left: &mut usize,
         sink: &mut dyn Sink<S>,
     ) -> Result<bool, MvccError> {
-        let is_little = front.set_aside.is_empty()
-            && front.pairs.len() < 2 * self.limits.pairs_at_once
-            && front.events.bytes() < self.limits.response_bytes;
-        let bytes = || front.pairs.iter().map(|(_, event)| front.events.size(*event)).sum();
+        let is_little = live.set_aside.is_empty()
+            && live.pairs.len() < 2 * self.limits.pairs_at_once
+            && live.events.bytes() < self.limits.response_bytes;
+        let bytes = || live.pairs.iter().map(|(_, event)| live.events.size(*event)).sum();
         if let Some(left) = is_little.then(bytes).and_then(|bytes| bytes_left.checked_sub(bytes)) {
             *bytes_left = left;
-            front.pairs.sort_unstable();
-            let mut late = Late::default();
-            for run in front.pairs.chunk_by(|a, b| a.0 == b.0) {
+            live.pairs.sort_unstable();
+            let mut deferred = DeferredEvents::default();
+            for run in live.pairs.chunk_by(|a, b| a.0 == b.0) {
                 let events = run.iter().map(|(_, event)| *event);
-                self.offer_to(reader, run[0].0, &front.events, events, &mut late, sink)?;
+                self.offer_to(reader, run[0].0, &live.events, events, &mut deferred, sink)?;
             }
-            front.forget();
+            live.forget();
             self.notified = up_to;
             return Ok(true);
         }
-        front.put_aside();
-        let rest = std::mem::take(&mut front.set_aside).into_iter();
-        front.sending = Some(Sending { up_to, rest });
-        self.send_on(reader, front, bytes_left, sink)
+        live.put_aside();
+        let rest = std::mem::take(&mut live.set_aside).into_iter();
+        live.sending = Some(Sending { up_to, rest });
+        self.resume_sending(reader, live, bytes_left, sink)
     }
 
     /// Continues a delivery that an earlier call started. Returns true once it is complete.
-    fn send_on(
+    fn resume_sending(
         &mut self,
         reader: Reader<'_>,
-        front: &mut Front,
+        live: &mut LiveDelivery,
         bytes_left: &mut usize,
         sink: &mut dyn Sink<S>,
     ) -> Result<bool, MvccError> {
-        let Some(sending) = &mut front.sending else { return Ok(true) };
-        let mut late = Late::default();
+        let Some(sending) = &mut live.sending else { return Ok(true) };
+        let mut deferred = DeferredEvents::default();
         while *bytes_left > 0 {
             let Some((slot, events)) = sending.rest.next() else {
                 self.notified = sending.up_to;
-                front.sending = None;
-                front.forget();
+                live.sending = None;
+                live.forget();
                 return Ok(true);
             };
             let events = events.iter().copied();
-            let bytes = self.offer_to(reader, slot, &front.events, events, &mut late, sink)?;
+            let bytes = self.offer_to(reader, slot, &live.events, events, &mut deferred, sink)?;
             *bytes_left = bytes_left.saturating_sub(bytes.max(RESPONSE_COST_BYTES));
         }
         Ok(false)
@@ -223,18 +223,18 @@ impl<S: Copy> WatchHub<S> {
         slot: WatcherSlot,
         events: &Events,
         numbers: impl Iterator<Item = u32> + Clone,
-        late: &mut Late,
+        deferred: &mut DeferredEvents,
         sink: &mut dyn Sink<S>,
     ) -> Result<usize, MvccError> {
         let Some(first) = numbers.clone().next() else { return Ok(0) };
         let Some(watcher) = self.get(slot).filter(|watcher| watcher.synced) else { return Ok(0) };
         let (to, prev_kv) = (watcher.recipient(slot), watcher.prev_kv);
         if !sink.ready(to.stream) {
-            self.fall_behind(slot, events.revision(first));
+            self.mark_unsynced(slot, events.revision(first));
             return Ok(0);
         }
         let bytes_max = self.limits.response_bytes;
-        let bytes = events.complete(reader, numbers.clone(), prev_kv, bytes_max, late)?;
+        let bytes = events.complete(reader, numbers.clone(), prev_kv, bytes_max, deferred)?;
         let (count, last) = numbers.clone().fold((0, first), |(count, _), last| (count + 1, last));
         let revision = events.revision(last);
         let watcher = &mut self.watchers[slot.index as usize];
@@ -242,7 +242,7 @@ impl<S: Copy> WatchHub<S> {
         watcher.next = revision + 1;
         self.events_total += count;
         if bytes.is_some() {
-            sink.events(to, revision, &events.fields(numbers, prev_kv, late));
+            sink.events(to, revision, &events.fields(numbers, prev_kv, deferred));
         } else {
             let changes = numbers.map(|number| events.change(number));
             sink.long_events(to, revision, false, LongEvents::new(changes, prev_kv));
@@ -251,13 +251,13 @@ impl<S: Copy> WatchHub<S> {
     }
 
     /// Drops the pending events when there are too many. Their watchers become unsynced, and catch up in batches.
-    fn shed(&mut self, front: &mut Front) {
-        front.put_aside();
-        for (slot, events) in std::mem::take(&mut front.set_aside) {
+    fn shed(&mut self, live: &mut LiveDelivery) {
+        live.put_aside();
+        for (slot, events) in std::mem::take(&mut live.set_aside) {
             if self.get(slot).is_some_and(|watcher| watcher.synced) {
-                self.fall_behind(slot, front.events.revision(events[0]));
+                self.mark_unsynced(slot, live.events.revision(events[0]));
             }
         }
-        front.forget();
+        live.forget();
     }
 }

@@ -29,7 +29,7 @@ impl LongEvents {
         events_max: usize,
     ) -> Result<Option<u64>, MvccError> {
         let mut len = 0;
-        let is_over = self.walk(reader, events_max, |change, prev_kv| {
+        let is_over = self.for_each(reader, events_max, |change, prev_kv| {
             len += change.event_len(prev_kv) as u64;
             Ok(true)
         })?;
@@ -50,7 +50,7 @@ impl LongEvents {
         out: &mut Vec<u8>,
     ) -> Result<bool, MvccError> {
         let start = out.len();
-        self.walk(reader, events_max, |change, prev_kv| {
+        self.for_each(reader, events_max, |change, prev_kv| {
             let written = out.len() - start;
             let fits = written == 0 || written + change.event_len(prev_kv) <= bytes_max;
             if fits {
@@ -61,7 +61,7 @@ impl LongEvents {
     }
 
     /// Passes up to `events_max` events to `take`, until it returns false. Returns true after the last event.
-    fn walk(
+    fn for_each(
         &mut self,
         reader: &Reader<'_>,
         events_max: usize,

@@ -31,9 +31,9 @@ use slab::Slab;
 
 use super::changes::Change;
 use crate::mutants::{self, Mutant};
-use catch_up::Walks;
+use catch_up::CatchUp;
 use groups::{GroupId, Groups};
-use live_delivery::Front;
+use live_delivery::LiveDelivery;
 
 pub use backlog::Backlog;
 pub use groups::KeyRange;
@@ -47,7 +47,7 @@ struct Limits {
     /// Maximum bytes that one call sends. Each response counts as at least [`RESPONSE_COST_BYTES`].
     sent_bytes: usize,
     /// Maximum number of waiting unsynced watchers that one call checks.
-    looks: usize,
+    checks: usize,
     /// Once this many bytes of events are buffered, they are sent at the next revision boundary.
     read_bytes: usize,
     /// Maximum size of a response that is encoded at once. Once this many bytes of events are buffered, reading
@@ -61,7 +61,7 @@ struct Limits {
     revisions: u32,
     /// Maximum number of concurrent catch-up scans: one for watchers that start at the oldest revision, and a few for
     /// others. `members` is the maximum number of watchers per scan.
-    walks: usize,
+    scans: usize,
     members: usize,
     /// A watcher that is at least this many revisions behind has its events read on another thread.
     far_revisions: i64,
@@ -70,13 +70,13 @@ struct Limits {
 const LIMITS: Limits = Limits {
     work: 8_000,
     sent_bytes: 6 << 20,
-    looks: 2_000,
+    checks: 2_000,
     read_bytes: 2 << 20,
     response_bytes: 4 << 20,
     pairs_at_once: 10_000,
     pairs: 4 << 20,
     revisions: 1_000,
-    walks: 4,
+    scans: 4,
     members: 1 << 16,
     far_revisions: 32,
 };
@@ -153,7 +153,7 @@ struct Watcher<S> {
     /// accepts.
     next: i64,
     group: GroupId,
-    place: u32,
+    group_index: u32,
     synced: bool,
     no_put: bool,
     no_delete: bool,
@@ -162,7 +162,7 @@ struct Watcher<S> {
     /// Whether events were sent since the last periodic progress check.
     active: bool,
     /// The next events must come from a catch-up scan, not from a read job on another thread.
-    needs_walk: bool,
+    needs_scan: bool,
     generation: Generation,
 }
 
@@ -173,8 +173,8 @@ pub struct WatchHub<S> {
     /// Serial number of the most recently created watcher.
     generation: u32,
     notified: i64,
-    front: Front,
-    walks: Walks,
+    live: LiveDelivery,
+    scans: CatchUp,
     limits: Limits,
     /// Number of events sent, for metrics.
     pub events_total: u64,
@@ -189,8 +189,8 @@ impl<S: Copy> WatchHub<S> {
             unsynced: 0,
             generation: 0,
             notified: current_revision,
-            front: Front::default(),
-            walks: Walks::default(),
+            live: LiveDelivery::default(),
+            scans: CatchUp::default(),
             limits: LIMITS,
             events_total: 0,
         }
@@ -217,8 +217,8 @@ impl<S: Copy> WatchHub<S> {
     /// Raft snapshot is installed before the hub learns of it.
     pub fn create(&mut self, new: NewWatcher<S>, current: i64) -> WatcherSlot {
         let index = self.watchers.vacant_key() as u32;
-        let (group, place) = self.groups.join(new.range, index);
-        let offered = self.front.part_of().unwrap_or(self.notified);
+        let (group, group_index) = self.groups.join(new.range, index);
+        let offered = self.live.partial_revision().unwrap_or(self.notified);
         let synced = new.start_revision == 0 || new.start_revision > offered;
         let gets_all = synced && mutants::is_on(Mutant::FutureWatchGetsAll);
         let start_revision = if gets_all { 0 } else { new.start_revision };
@@ -235,20 +235,20 @@ impl<S: Copy> WatchHub<S> {
             start_revision: new.start_revision,
             next,
             group,
-            place,
+            group_index,
             synced,
             no_put: new.no_put,
             no_delete: new.no_delete,
             prev_kv: new.prev_kv,
             fragment: new.fragment,
             active: false,
-            needs_walk: false,
+            needs_scan: false,
             generation,
         });
         let slot = WatcherSlot { index, generation };
         if !synced {
             self.unsynced += 1;
-            self.walks.wait(slot);
+            self.scans.wait(slot);
         }
         slot
     }
@@ -261,15 +261,15 @@ impl<S: Copy> WatchHub<S> {
 
     /// Removes a watcher. Does nothing if it was already removed.
     pub fn cancel(&mut self, slot: WatcherSlot) {
-        let place = slot.index as usize;
+        let index = slot.index as usize;
         let takes_any =
-            mutants::is_on(Mutant::CancelTakesSuccessor) && self.watchers.contains(place);
+            mutants::is_on(Mutant::CancelTakesSuccessor) && self.watchers.contains(index);
         if self.get(slot).is_none() && !takes_any {
             return;
         }
-        let watcher = self.watchers.remove(place);
-        if let Some(moved) = self.groups.leave(watcher.group, watcher.place) {
-            self.watchers[moved as usize].place = watcher.place;
+        let watcher = self.watchers.remove(index);
+        if let Some(moved) = self.groups.leave(watcher.group, watcher.group_index) {
+            self.watchers[moved as usize].group_index = watcher.group_index;
         }
         if !watcher.synced {
             self.unsynced -= 1;
@@ -277,17 +277,17 @@ impl<S: Copy> WatchHub<S> {
     }
 
     /// Marks a synced watcher as unsynced. It will catch up from the history, starting at revision `next`.
-    fn fall_behind(&mut self, slot: WatcherSlot, next: i64) {
+    fn mark_unsynced(&mut self, slot: WatcherSlot, next: i64) {
         let watcher = &mut self.watchers[slot.index as usize];
         (watcher.synced, watcher.next) = (false, next);
         self.unsynced += 1;
-        self.walks.wait(slot);
+        self.scans.wait(slot);
     }
 
     /// Whether a progress notification may be sent for these watchers: all exist, are synced, and have a start revision
     /// of at most `notified`.
     pub fn all_synced(&self, slots: impl IntoIterator<Item = WatcherSlot>) -> bool {
-        let is_sending = self.front.is_sending();
+        let is_sending = self.live.is_sending();
         slots.into_iter().all(|slot| {
             let Some(watcher) = self.get(slot) else { return false };
             let told_early = mutants::is_on(Mutant::ProgressBeforeEvents);
@@ -298,8 +298,8 @@ impl<S: Copy> WatchHub<S> {
 
     /// Whether the watcher was sent no events since the last call. Used for periodic progress notifications.
     pub fn was_quiet(&mut self, slot: WatcherSlot) -> bool {
-        let is_there = self.get(slot).is_some();
-        is_there && !std::mem::take(&mut self.watchers[slot.index as usize].active)
+        let exists = self.get(slot).is_some();
+        exists && !std::mem::take(&mut self.watchers[slot.index as usize].active)
     }
 
     /// Reports that a Raft snapshot replaced the state with a newer one at revision `current`. Watchers become unsynced
@@ -308,14 +308,14 @@ impl<S: Copy> WatchHub<S> {
         if current <= self.notified {
             return;
         }
-        self.front.clear();
+        self.live.clear();
         let notified = std::mem::replace(&mut self.notified, current);
         let behind = self.watchers.iter().filter_map(|(index, watcher)| {
             let next = watcher.next.max(notified + 1);
             (watcher.synced && next <= current).then(|| (watcher.slot(index as u32), next))
         });
         for (slot, next) in behind.collect::<Vec<_>>() {
-            self.fall_behind(slot, next);
+            self.mark_unsynced(slot, next);
         }
     }
 }

@@ -6,7 +6,7 @@ use prost::Message;
 
 use super::*;
 use crate::mvcc::Progress;
-use crate::mvcc::tests::fixture::Bed;
+use crate::mvcc::tests::fixture::Fixture;
 use crate::proto::etcdserverpb::WatchResponse;
 use crate::proto::mvccpb::event::EventType;
 use crate::proto::mvccpb::{Event, KeyValue};
@@ -44,7 +44,10 @@ impl Sink<u64> for Recorder {
         let Recipient { stream, id, .. } = to;
         let is_small =
             events.iter().map(|event| event.len()).sum::<usize>() <= catch_up::SMALL_BYTES;
-        assert!(is_small || !self.blocked.contains(&stream), "a blocked stream was sent much");
+        assert!(
+            is_small || !self.blocked.contains(&stream),
+            "a large response was sent to a blocked stream"
+        );
         let response = WatchResponse::decode(&events.concat()[..]).unwrap();
         assert_eq!(response.events.len(), events.len());
         match self.held.get_mut(&stream) {
@@ -55,7 +58,7 @@ impl Sink<u64> for Recorder {
 
     fn long_events(&mut self, to: Recipient<u64>, revision: i64, _: bool, events: LongEvents) {
         let Recipient { stream, id, .. } = to;
-        assert!(self.ready(stream), "a stream that takes nothing was sent much");
+        assert!(self.ready(stream), "an oversized response was sent to a stream that is not ready");
         self.long_total += 1;
         self.held.insert(stream, vec![(id, revision, Held::Long(events))]);
     }
@@ -83,24 +86,24 @@ impl Random {
 }
 
 /// The expected event for a change, recorded when the test made it.
-struct Noted {
+struct Recorded {
     revision: i64,
     event: Event,
 }
 
-fn wanted(new: &NewWatcher<u64>, first: i64, noted: &Noted) -> bool {
-    let kv = noted.event.kv.as_ref().unwrap();
-    let delete = noted.event.r#type() == EventType::Delete;
+fn wanted(new: &NewWatcher<u64>, first: i64, recorded: &Recorded) -> bool {
+    let kv = recorded.event.kv.as_ref().unwrap();
+    let delete = recorded.event.r#type() == EventType::Delete;
     let filtered = if delete { new.no_delete } else { new.no_put };
-    noted.revision >= first && !filtered && new.range.contains(&kv.key)
+    recorded.revision >= first && !filtered && new.range.contains(&kv.key)
 }
 
 struct Bench {
-    bed: Bed,
+    fixture: Fixture,
     hub: WatchHub<u64>,
     sink: Recorder,
     random: Random,
-    history: Vec<Noted>,
+    history: Vec<Recorded>,
     /// Each watcher, with its first expected revision.
     watchers: BTreeMap<(u64, i64), (WatcherSlot, NewWatcher<u64>, i64)>,
     next_id: i64,
@@ -115,13 +118,13 @@ impl Limits {
         Limits {
             work: up_to(40),
             sent_bytes: up_to(3_000),
-            looks: up_to(4),
+            checks: up_to(4),
             read_bytes: up_to(400),
             response_bytes: [up_to(300), 4 << 20][up_to(2) - 1],
             pairs_at_once: up_to(10),
             pairs: [up_to(20), 1_000][up_to(2) - 1],
             revisions: up_to(5) as u32,
-            walks: up_to(3),
+            scans: up_to(3),
             members: up_to(4),
             far_revisions: up_to(4) as i64,
         }
@@ -130,10 +133,10 @@ impl Limits {
 
 impl Bench {
     fn new(seed: u64) -> Bench {
-        let bed = Bed::new();
-        let hub = WatchHub::new(bed.mvcc.current_revision());
+        let fixture = Fixture::new();
+        let hub = WatchHub::new(fixture.mvcc.current_revision());
         Bench {
-            bed,
+            fixture,
             hub,
             sink: Recorder::default(),
             random: Random(seed),
@@ -148,11 +151,11 @@ impl Bench {
         let (from, to) = [("a", "b"), ("a", "c"), ("ab", "d")][self.random.below(3) as usize];
         let range = KeyRange::new(from.into(), to.into());
         let keys = KEYS.into_iter().filter(|key| range.contains(key.as_bytes()));
-        let gone: Vec<KeyValue> = keys.filter_map(|key| self.bed.get(key)).collect();
+        let gone: Vec<KeyValue> = keys.filter_map(|key| self.fixture.get(key)).collect();
         if gone.is_empty() {
             return;
         }
-        let revision = self.bed.delete(from, to);
+        let revision = self.fixture.delete(from, to);
         for before in gone {
             let key = before.key.clone();
             let kv = KeyValue { key, mod_revision: revision, ..Default::default() };
@@ -162,7 +165,7 @@ impl Bench {
 
     /// Runs the hub until every watcher has received all its events.
     fn feed_all(&mut self) {
-        let current = self.bed.mvcc.current_revision();
+        let current = self.fixture.mvcc.current_revision();
         while self.hub.unsynced() > 0 || self.hub.notified() < current {
             self.feed();
         }
@@ -170,12 +173,12 @@ impl Bench {
 
     fn write(&mut self) {
         let key = KEYS[self.random.below(6) as usize];
-        let before = self.bed.get(key);
+        let before = self.fixture.get(key);
         if self.random.one_in(4) {
             if before.is_none() {
                 return;
             }
-            let revision = self.bed.delete(key, "");
+            let revision = self.fixture.delete(key, "");
             let kv = KeyValue {
                 key: key.as_bytes().to_vec().into(),
                 mod_revision: revision,
@@ -183,19 +186,19 @@ impl Bench {
             };
             self.note(revision, EventType::Delete, kv, before);
         } else {
-            let revision = self.bed.put(key, &format!("v{}", self.history.len()));
-            let kv = self.bed.get(key).unwrap();
+            let revision = self.fixture.put(key, &format!("v{}", self.history.len()));
+            let kv = self.fixture.get(key).unwrap();
             self.note(revision, EventType::Put, kv, before);
         }
     }
 
     fn note(&mut self, revision: i64, kind: EventType, kv: KeyValue, prev_kv: Option<KeyValue>) {
         let event = Event { r#type: kind as i32, kv: Some(kv), prev_kv };
-        self.history.push(Noted { revision, event });
+        self.history.push(Recorded { revision, event });
     }
 
     fn watch(&mut self) {
-        let current = self.bed.mvcc.current_revision();
+        let current = self.fixture.mvcc.current_revision();
         let (key, end) =
             [("a", ""), ("a", "b"), ("a", "\0"), ("a\0", "bb"), ("b", "c"), ("\0", "\0")]
                 [self.random.below(6) as usize];
@@ -221,7 +224,7 @@ impl Bench {
     }
 
     fn feed(&mut self) {
-        let reader = self.bed.mvcc.reader(self.bed.store.view());
+        let reader = self.fixture.mvcc.reader(self.fixture.store.view());
         self.hub.notify(reader, &mut self.sink).unwrap();
         for backlog in std::mem::take(&mut self.sink.read) {
             self.hub.take_back(backlog, &mut self.sink);
@@ -231,7 +234,7 @@ impl Bench {
             backlog.read(reader).unwrap();
             self.sink.read.push(backlog);
         }
-        self.bed.mvcc.offered = self.hub.notified();
+        self.fixture.mvcc.offered = self.hub.notified();
         self.end_long_responses();
         let gone = std::mem::take(&mut self.sink.compacted);
         for (name, compact_revision) in gone {
@@ -248,7 +251,7 @@ impl Bench {
                 let events = match held {
                     Held::Events(events) => events,
                     Held::Long(mut long) => {
-                        let reader = self.bed.mvcc.reader(self.bed.store.view());
+                        let reader = self.fixture.mvcc.reader(self.fixture.store.view());
                         let len = loop {
                             if let Some(len) = long.measure(&reader, 3).unwrap() {
                                 break len;
@@ -268,27 +271,33 @@ impl Bench {
     fn check_sent(&self, finished: bool) {
         for (name, (slot, new, first)) in &self.watchers {
             let sent = self.sink.sent.get(name).map_or(&[][..], |sent| sent);
-            let mut expected = self.history.iter().filter(|noted| wanted(new, *first, noted));
-            let mut told_before = 0;
-            for (told, events) in sent {
-                assert!(!events.is_empty() && *told > told_before, "{name:?}");
-                told_before = *told;
+            let mut expected = self.history.iter().filter(|recorded| wanted(new, *first, recorded));
+            let mut previous_revision = 0;
+            for (header_revision, events) in sent {
+                assert!(!events.is_empty() && *header_revision > previous_revision, "{name:?}");
+                previous_revision = *header_revision;
                 for event in events {
-                    let noted = expected.next().expect("no event is made up");
-                    assert_eq!(event.kv, noted.event.kv, "{name:?}");
-                    assert_eq!(event.r#type, noted.event.r#type, "{name:?}");
+                    let recorded = expected.next().expect("no event is made up");
+                    assert_eq!(event.kv, recorded.event.kv, "{name:?}");
+                    assert_eq!(event.r#type, recorded.event.r#type, "{name:?}");
                     if new.prev_kv && event.prev_kv.is_some() {
-                        assert_eq!(event.prev_kv, noted.event.prev_kv, "{name:?}");
+                        assert_eq!(event.prev_kv, recorded.event.prev_kv, "{name:?}");
                     }
                     assert!(new.prev_kv || event.prev_kv.is_none(), "{name:?}");
-                    assert!(noted.revision <= *told, "an event is ahead of what is told");
+                    assert!(
+                        recorded.revision <= *header_revision,
+                        "an event is ahead of the header revision"
+                    );
                 }
                 // The header revision acts as a bookmark: no event at or below it may follow.
                 let next = expected.clone().next();
-                assert!(next.is_none_or(|noted| noted.revision > *told), "{name:?}");
+                assert!(
+                    next.is_none_or(|recorded| recorded.revision > *header_revision),
+                    "{name:?}"
+                );
             }
             if self.hub.all_synced([*slot]) || finished {
-                let missed = expected.find(|noted| noted.revision <= self.hub.notified());
+                let missed = expected.find(|recorded| recorded.revision <= self.hub.notified());
                 assert!(missed.is_none(), "{name:?} missed something");
             }
         }
@@ -322,13 +331,13 @@ fn events_arrive_once_and_in_order_under_backpressure() {
                     }
                 }
                 3 if bench.random.one_in(8) => {
-                    let current = bench.bed.mvcc.current_revision();
+                    let current = bench.fixture.mvcc.current_revision();
                     let revision = 1 + bench.random.below(current as u64) as i64;
-                    if bench.bed.mvcc.compact_revision() < revision {
+                    if bench.fixture.mvcc.compact_revision() < revision {
                         // The compaction removes nothing until all watchers have been offered it.
-                        bench.bed.compact(revision).unwrap();
+                        bench.fixture.compact(revision).unwrap();
                         bench.feed();
-                        while bench.bed.mvcc.compact_step(&mut bench.bed.store, 3).unwrap()
+                        while bench.fixture.mvcc.compact_step(&mut bench.fixture.store, 3).unwrap()
                             == Progress::More
                         {
                             bench.feed();
@@ -339,7 +348,7 @@ fn events_arrive_once_and_in_order_under_backpressure() {
                     bench.feed();
                     bench.check_sent(false);
                     backlogs += bench.sink.read.len();
-                    parts += u32::from(bench.hub.front.part_of().is_some());
+                    parts += u32::from(bench.hub.live.partial_revision().is_some());
                 }
                 6 => bench.delete_some(),
                 _ => bench.write(),
@@ -352,7 +361,7 @@ fn events_arrive_once_and_in_order_under_backpressure() {
     }
     assert!(parts > 100, "revisions that were offered in several calls: {parts}");
     assert!(backlogs > 100, "responses that another thread has read: {backlogs}");
-    assert!(long > 100, "responses that were too large for one piece: {long}");
+    assert!(long > 100, "oversized responses: {long}");
 }
 
 fn watch_of(id: i64, key: &'static str, start_revision: i64) -> NewWatcher<u64> {
@@ -371,16 +380,16 @@ fn watch_of(id: i64, key: &'static str, start_revision: i64) -> NewWatcher<u64> 
 #[test]
 fn stale_watcher_handle_does_not_affect_a_new_watcher() {
     let mut bench = Bench::new(5);
-    bench.bed.put("a", "1");
-    let compacted = bench.bed.put("a", "2");
+    bench.fixture.put("a", "1");
+    let compacted = bench.fixture.put("a", "2");
     let gone = bench.hub.create(watch_of(1, "a", 1), compacted);
-    bench.bed.compact_wholly(compacted);
-    let reader = bench.bed.mvcc.reader(bench.bed.store.view());
+    bench.fixture.compact_fully(compacted);
+    let reader = bench.fixture.mvcc.reader(bench.fixture.store.view());
     bench.hub.notify(reader, &mut bench.sink).unwrap();
     bench.hub.catch_up(reader, &mut bench.sink).unwrap();
     assert_eq!(bench.sink.compacted, BTreeMap::from([((0, 1), compacted)]));
     let next = bench.hub.create(watch_of(2, "a", 0), compacted);
-    assert_eq!(gone.index, next.index, "it has got the place");
+    assert_eq!(gone.index, next.index, "the index is reused");
     bench.hub.cancel(gone);
     assert_eq!(bench.hub.len(), 1);
     assert!(!bench.hub.all_synced([gone]) && !bench.hub.was_quiet(gone));
@@ -391,16 +400,16 @@ fn stale_watcher_handle_does_not_affect_a_new_watcher() {
 fn large_revision_is_delivered_completely_over_several_calls() {
     let mut bench = Bench::new(6);
     bench.hub.limits = Limits { work: 50, sent_bytes: 3_000, pairs_at_once: 10, ..LIMITS };
-    KEYS.into_iter().for_each(|key| _ = bench.bed.put(key, "x"));
-    let current = bench.bed.mvcc.current_revision();
+    KEYS.into_iter().for_each(|key| _ = bench.fixture.put(key, "x"));
+    let current = bench.fixture.mvcc.current_revision();
     bench.hub = WatchHub { limits: bench.hub.limits, ..WatchHub::new(current) };
     for id in 0..60 {
         bench.hub.create(watch_of(id, KEYS[id as usize % 6], 0), current);
     }
-    let deleted = bench.bed.delete("a", "d");
+    let deleted = bench.fixture.delete("a", "d");
     let mut calls = 0;
     while bench.hub.notified() < deleted {
-        let reader = bench.bed.mvcc.reader(bench.bed.store.view());
+        let reader = bench.fixture.mvcc.reader(bench.fixture.store.view());
         bench.hub.notify(reader, &mut bench.sink).unwrap();
         assert!(
             bench.hub.catch_up(reader, &mut bench.sink).unwrap()
@@ -413,7 +422,9 @@ fn large_revision_is_delivered_completely_over_several_calls() {
     assert_eq!(bench.sink.sent.len(), 60);
     for sent in bench.sink.sent.values() {
         assert_eq!(
-            sent.iter().map(|(told, events)| (*told, events.len())).collect::<Vec<_>>(),
+            sent.iter()
+                .map(|(header_revision, events)| (*header_revision, events.len()))
+                .collect::<Vec<_>>(),
             [(deleted, 1)]
         );
     }
@@ -423,25 +434,28 @@ fn large_revision_is_delivered_completely_over_several_calls() {
 fn compaction_waits_for_delivery_to_synced_watchers() {
     let mut bench = Bench::new(7);
     bench.hub.limits = Limits { work: 10, ..LIMITS };
-    let current = bench.bed.mvcc.current_revision();
+    let current = bench.fixture.mvcc.current_revision();
     bench.hub.create(watch_of(1, "a", 0), current);
     for n in 0..40 {
-        bench.bed.put("a", &n.to_string());
+        bench.fixture.put("a", &n.to_string());
     }
-    let last = bench.bed.delete("a", "");
-    bench.bed.compact(last).unwrap();
+    let last = bench.fixture.delete("a", "");
+    bench.fixture.compact(last).unwrap();
     let mut waits = 0;
     while bench.hub.notified() < last {
         bench.feed();
-        let compacted = bench.bed.mvcc.counts.compacted;
-        let progress = bench.bed.mvcc.compact_step(&mut bench.bed.store, 100).unwrap();
+        let compacted = bench.fixture.mvcc.counts.compacted;
+        let progress = bench.fixture.mvcc.compact_step(&mut bench.fixture.store, 100).unwrap();
         if bench.hub.notified() < last {
-            assert_eq!((progress, bench.bed.mvcc.counts.compacted), (Progress::More, compacted));
+            assert_eq!(
+                (progress, bench.fixture.mvcc.counts.compacted),
+                (Progress::More, compacted)
+            );
             waits += 1;
         }
     }
     assert!(waits > 2, "{waits}");
-    assert!(bench.bed.mvcc.counts.compacted > 0);
+    assert!(bench.fixture.mvcc.counts.compacted > 0);
     let heard = bench.sink.sent[&(0, 1)].iter().map(|(_, events)| events.len());
     assert_eq!(heard.sum::<usize>(), 41);
 }
@@ -449,9 +463,9 @@ fn compaction_waits_for_delivery_to_synced_watchers() {
 #[test]
 fn watch_from_compact_revision_sees_delete_at_that_revision() {
     let mut bench = Bench::new(1);
-    bench.bed.put("a", "x");
-    let deleted = bench.bed.delete("a", "");
-    bench.bed.compact_wholly(deleted);
+    bench.fixture.put("a", "x");
+    let deleted = bench.fixture.delete("a", "");
+    bench.fixture.compact_fully(deleted);
     let new = NewWatcher {
         stream: 0,
         id: 7,
@@ -464,22 +478,22 @@ fn watch_from_compact_revision_sees_delete_at_that_revision() {
     };
     bench.hub = WatchHub::new(deleted);
     bench.hub.create(new, deleted);
-    bench.hub.catch_up(bench.bed.reader(), &mut bench.sink).unwrap();
+    bench.hub.catch_up(bench.fixture.reader(), &mut bench.sink).unwrap();
     let sent = &bench.sink.sent[&(0, 7)];
     assert_eq!(sent.len(), 1);
-    let (told, events) = &sent[0];
-    assert_eq!((*told, events.len()), (deleted, 1));
+    let (header_revision, events) = &sent[0];
+    assert_eq!((*header_revision, events.len()), (deleted, 1));
     assert_eq!(events[0].r#type(), EventType::Delete);
     assert_eq!(events[0].kv.as_ref().unwrap().mod_revision, deleted);
-    assert_eq!(events[0].prev_kv, None, "the value before is compacted");
+    assert_eq!(events[0].prev_kv, None, "the previous value is compacted");
 }
 
 #[test]
 fn new_watch_starts_after_reported_revision_even_if_hub_lags() {
     for is_replaced in [false, true] {
         let mut bench = Bench::new(3);
-        bench.bed.put("a", "before");
-        let current = bench.bed.mvcc.current_revision();
+        bench.fixture.put("a", "before");
+        let current = bench.fixture.mvcc.current_revision();
         assert!(bench.hub.notified() < current);
         let new = NewWatcher {
             stream: 0,
@@ -497,7 +511,7 @@ fn new_watch_starts_after_reported_revision_even_if_hub_lags() {
         }
         bench.feed();
         assert!(bench.sink.sent.is_empty(), "{:?}", bench.sink.sent);
-        bench.bed.put("a", "after");
+        bench.fixture.put("a", "after");
         bench.feed();
         let sent = &bench.sink.sent[&(0, 1)];
         assert_eq!(sent[0].1[0].kv.as_ref().unwrap().value, "after");
@@ -510,7 +524,7 @@ fn catch_up_responses_end_at_revision_boundaries() {
     for _ in 0..3 * LIMITS.revisions {
         bench.write();
     }
-    let reader = bench.bed.mvcc.reader(bench.bed.store.view());
+    let reader = bench.fixture.mvcc.reader(bench.fixture.store.view());
     bench.hub.notify(reader, &mut bench.sink).unwrap();
     let new = NewWatcher {
         stream: 0,
@@ -522,7 +536,7 @@ fn catch_up_responses_end_at_revision_boundaries() {
         prev_kv: false,
         fragment: false,
     };
-    let current = bench.bed.mvcc.current_revision();
+    let current = bench.fixture.mvcc.current_revision();
     let slot = bench.hub.create(new.clone(), current);
     bench.watchers.insert((0, 1), (slot, new, 1));
     let mut slices = 0;
@@ -544,5 +558,5 @@ fn compaction_mutants_are_detected() {
     let outcome =
         std::panic::catch_unwind(watch_from_compact_revision_sees_delete_at_that_revision);
     set(None);
-    assert!(outcome.is_err(), "the deletion is gone, and nobody notices");
+    assert!(outcome.is_err(), "the lost tombstone was not detected");
 }

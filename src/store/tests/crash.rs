@@ -26,7 +26,7 @@ fn for_each_seed(default: std::ops::Range<u64>, mut test: impl FnMut(u64)) {
 
 #[test]
 pub fn random_crashes_lose_no_durable_data_and_reuse_no_pinned_page() {
-    let [mut checkpoints, mut cuts, mut moved, mut packed] = [0; 4];
+    let [mut checkpoints, mut truncations, mut moved, mut packed] = [0; 4];
     for_each_seed(0..40, |seed| {
         let mut random = Random::new(seed + 1_000_000);
         let mix = Mix::draw(&mut random);
@@ -43,12 +43,12 @@ pub fn random_crashes_lose_no_durable_data_and_reuse_no_pinned_page() {
         }
         simulation.check();
         checkpoints += simulation.checkpoints;
-        cuts += simulation.cuts;
+        truncations += simulation.truncations;
         moved += simulation.moved_pages;
         packed += simulation.packed_pages;
     });
-    println!("{checkpoints} checkpoints, {cuts} cuts, {moved} pages moved, {packed} saved");
-    assert!(checkpoints > 100 && cuts > 10 && moved > 100 && packed > 20);
+    println!("{checkpoints} checkpoints, {truncations} cuts, {moved} pages moved, {packed} saved");
+    assert!(checkpoints > 100 && truncations > 10 && moved > 100 && packed > 20);
 }
 
 /// After each transaction, every page is exactly one of reachable, free and pending. No page of a reader, of the
@@ -124,8 +124,8 @@ pub fn store_recovers_from_a_crash_after_any_disk_event() {
             }
             if !crashed {
                 // Check that the run covered every kind of operation.
-                let Simulation { growths, cuts, moved_pages, packed_pages, .. } = simulation;
-                let all = [growths, cuts, moved_pages, packed_pages, simulation.checkpoints];
+                let Simulation { growths, truncations, moved_pages, packed_pages, .. } = simulation;
+                let all = [growths, truncations, moved_pages, packed_pages, simulation.checkpoints];
                 assert!(all.iter().all(|count| *count > 0), "{all:?}");
             }
             // The store keeps working normally.

@@ -5,7 +5,7 @@ use super::*;
 const KEYS: u64 = 50_000;
 
 /// A freshly opened store, none of whose pages has been read.
-fn started() -> (MemoryDisk, Store) {
+fn reopened_store() -> (MemoryDisk, Store) {
     let disk = MemoryDisk::new(64 << 20, &Options::default());
     let mut store = disk.open().unwrap();
     for number in 0..KEYS {
@@ -18,13 +18,13 @@ fn started() -> (MemoryDisk, Store) {
 }
 
 /// Number of pages for which `read` requests read-ahead.
-fn asked_by(store: &Store, read: impl FnOnce(View<'_>)) -> u64 {
+fn pages_read_ahead_by(store: &Store, read: impl FnOnce(View<'_>)) -> u64 {
     let before = store.pages.asked_ahead.get();
     read(store.view());
     store.pages.asked_ahead.get() - before
 }
 
-fn walk(mut cursor: Cursor<'_>) {
+fn scan(mut cursor: Cursor<'_>) {
     while cursor.next().unwrap() {}
 }
 
@@ -36,36 +36,36 @@ fn look_up(lookup: Lookup<'_>) {
 
 #[test]
 fn scan_reads_ahead_each_cold_leaf_once() {
-    let (_disk, store) = started();
+    let (_disk, store) = reopened_store();
     let leaves = store.in_use_bytes() / PAGE_SIZE as u64;
     let most = leaves * 9 / 10..=leaves;
-    let asked = asked_by(&store, |view| walk(view.cursor(Tree(0))));
+    let asked = pages_read_ahead_by(&store, |view| scan(view.cursor(Tree(0))));
     assert!(most.contains(&asked), "{asked} of {leaves}");
-    assert_eq!(asked_by(&store, |view| walk(view.cursor(Tree(0)))), 0);
-    let asked = asked_by(&store, |view| {
+    assert_eq!(pages_read_ahead_by(&store, |view| scan(view.cursor(Tree(0)))), 0);
+    let asked = pages_read_ahead_by(&store, |view| {
         let mut cursor = view.cursor(Tree(0));
         cursor.read_ahead();
-        walk(cursor);
+        scan(cursor);
     });
-    assert!(most.contains(&asked), "{asked} of {leaves}, for who knows that he will need them");
+    assert!(most.contains(&asked), "{asked} of {leaves}, with explicit read-ahead");
 
-    let (_disk, store) = started();
-    let asked = asked_by(&store, |view| {
+    let (_disk, store) = reopened_store();
+    let asked = pages_read_ahead_by(&store, |view| {
         let mut cursor = view.cursor(Tree(0));
         while cursor.next_weighted().unwrap() {}
     });
-    assert!(most.contains(&asked), "{asked} of {leaves}, with weight");
+    assert!(most.contains(&asked), "{asked} of {leaves}, weighted scan");
 
-    let (_disk, store) = started();
-    let asked = asked_by(&store, |view| look_up(view.lookup(Tree(0))));
+    let (_disk, store) = reopened_store();
+    let asked = pages_read_ahead_by(&store, |view| look_up(view.lookup(Tree(0))));
     assert!(most.contains(&asked), "{asked} of {leaves}, looked up");
-    assert_eq!(asked_by(&store, |view| look_up(view.lookup(Tree(0)))), 0);
+    assert_eq!(pages_read_ahead_by(&store, |view| look_up(view.lookup(Tree(0)))), 0);
 }
 
 #[test]
 fn point_lookups_do_not_read_ahead() {
-    let (_disk, store) = started();
-    let asked = asked_by(&store, |view| {
+    let (_disk, store) = reopened_store();
+    let asked = pages_read_ahead_by(&store, |view| {
         for number in (0..KEYS).step_by(1_000) {
             assert!(view.get(Tree(0), &number.to_be_bytes()).unwrap().is_some());
             assert!(view.cursor(Tree(0)).seek(&number.to_be_bytes()).unwrap());
@@ -76,8 +76,8 @@ fn point_lookups_do_not_read_ahead() {
 
 #[test]
 fn resumed_scan_does_not_repeat_read_ahead() {
-    let (_disk, store) = started();
-    let asked = asked_by(&store, |view| {
+    let (_disk, store) = reopened_store();
+    let asked = pages_read_ahead_by(&store, |view| {
         for number in (0..KEYS).step_by(20) {
             let mut cursor = view.cursor(Tree(0));
             cursor.read_ahead();
@@ -90,7 +90,7 @@ fn resumed_scan_does_not_repeat_read_ahead() {
 
 #[test]
 fn uncached_large_value_triggers_read_ahead_of_next_values() {
-    let (disk, mut store) = started();
+    let (disk, mut store) = reopened_store();
     (0..20u8).for_each(|key| store.put(Tree(1), &[key], &[key; 8_000], false).unwrap());
     store.commit(2);
     disk.checkpoint(&mut store);
@@ -99,7 +99,7 @@ fn uncached_large_value_triggers_read_ahead_of_next_values() {
         cursor.read_ahead();
         assert!(cursor.first().unwrap() && cursor.value().is_ok());
     };
-    assert_eq!(asked_by(&store, first_value), 0);
+    assert_eq!(pages_read_ahead_by(&store, first_value), 0);
     disk.set_cached(0..store.file_len(), false);
-    assert_eq!(asked_by(&store, first_value), 20);
+    assert_eq!(pages_read_ahead_by(&store, first_value), 20);
 }

@@ -19,15 +19,15 @@ fn write(store: &mut Store, round: u64) {
     store.commit(round);
 }
 
-fn read(loan: &Loan) -> Vec<&[u8]> {
-    (0..KEYS).map(|key| loan.view().get(TREE, &key.to_be_bytes()).unwrap().unwrap()).collect()
+fn read(guard: &Loan) -> Vec<&[u8]> {
+    (0..KEYS).map(|key| guard.view().get(TREE, &key.to_be_bytes()).unwrap().unwrap()).collect()
 }
 
-fn are_of(values: &[&[u8]], round: u64) -> bool {
+fn match_round(values: &[&[u8]], round: u64) -> bool {
     (0..KEYS).all(|key| values[key as usize] == value(key, round))
 }
 
-fn lend(store: &mut Store) -> Loan {
+fn read_guard(store: &mut Store) -> Loan {
     let snapshot = store.snapshot();
     store.lend(snapshot)
 }
@@ -37,35 +37,35 @@ fn read_guard_survives_checkpoints_and_store_drop() {
     let disk = MemoryDisk::new(64 << 20, &Options::default());
     let mut store = disk.open().unwrap();
     write(&mut store, 1);
-    let loan = lend(&mut store);
-    let values = read(&loan);
+    let guard = read_guard(&mut store);
+    let values = read(&guard);
     for round in 2..6 {
         disk.checkpoint(&mut store);
         store.let_go();
         write(&mut store, round);
-        assert!(are_of(&values, 1) && are_of(&read(&loan), 1));
+        assert!(match_round(&values, 1) && match_round(&read(&guard), 1));
     }
-    let last = lend(&mut store);
+    let last = read_guard(&mut store);
     drop(store);
-    assert!(are_of(&values, 1));
-    drop(loan);
-    assert!(are_of(&read(&last), 5));
+    assert!(match_round(&values, 1));
+    drop(guard);
+    assert!(match_round(&read(&last), 5));
 }
 
 #[test]
 fn overlapping_read_guards_do_not_leak_memory() {
     let disk = MemoryDisk::new(64 << 20, &Options::default());
     let mut store = disk.open().unwrap();
-    let mut loan = None;
+    let mut guard = None;
     for round in 1..30 {
         write(&mut store, round);
         let of_one_round = store.dirty_bytes();
-        loan = Some(lend(&mut store));
+        guard = Some(read_guard(&mut store));
         disk.checkpoint(&mut store);
         store.let_go();
         assert!((1..3 * of_one_round).contains(&store.kept_bytes()), "round {round}");
     }
-    drop(loan);
+    drop(guard);
     store.let_go();
     assert_eq!((store.kept_bytes(), store.dirty_bytes()), (0, 0));
 }
@@ -74,20 +74,20 @@ fn overlapping_read_guards_do_not_leak_memory() {
 fn reader_thread_sees_its_version_during_writes() {
     let disk = MemoryDisk::new(64 << 20, &Options::default());
     let mut store = disk.open().unwrap();
-    let (loans, borrowed) = sync_channel::<(Loan, u64)>(0);
-    let borrower = std::thread::spawn(move || {
-        borrowed.iter().all(|(loan, round)| (0..5).all(|_| are_of(&read(&loan), round)))
+    let (guards, received) = sync_channel::<(Loan, u64)>(0);
+    let reader = std::thread::spawn(move || {
+        received.iter().all(|(guard, round)| (0..5).all(|_| match_round(&read(&guard), round)))
     });
     for round in 1..300 {
         write(&mut store, round);
-        loans.send((lend(&mut store), round)).unwrap();
+        guards.send((read_guard(&mut store), round)).unwrap();
         if round % 3 != 0 {
             disk.checkpoint(&mut store);
         }
         store.let_go();
     }
-    drop(loans);
-    assert!(borrower.join().unwrap());
+    drop(guards);
+    assert!(reader.join().unwrap());
     store.check().unwrap();
 }
 
@@ -98,20 +98,20 @@ fn reader_thread_keeps_its_values_when_store_is_dropped() {
     let disk = MemoryDisk::new(64 << 20, &Options::default());
     let mut store = disk.open().unwrap();
     write(&mut store, 1);
-    let loan = lend(&mut store);
+    let guard = read_guard(&mut store);
     // Relaxed, so that the test adds no synchronisation: the sanitizer must find all ordering in the store itself.
     let (has_read, has_ended) = (AtomicBool::new(false), AtomicBool::new(false));
     std::thread::scope(|scope| {
-        let borrower = scope.spawn(|| {
-            let values = read(&loan);
+        let reader = scope.spawn(|| {
+            let values = read(&guard);
             has_read.store(true, Relaxed);
             while !has_ended.load(Relaxed) {
-                assert!(are_of(&values, 1));
+                assert!(match_round(&values, 1));
             }
-            assert!(are_of(&values, 1) && are_of(&read(&loan), 1));
-            drop(loan);
+            assert!(match_round(&values, 1) && match_round(&read(&guard), 1));
+            drop(guard);
         });
-        while !has_read.load(Relaxed) && !borrower.is_finished() {
+        while !has_read.load(Relaxed) && !reader.is_finished() {
             std::thread::yield_now();
         }
         let writer = scope.spawn(move || {

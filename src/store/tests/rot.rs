@@ -55,7 +55,7 @@ impl Sample {
 
     /// Reads the whole store, and returns whether corruption was detected. Asserts that all data read until then is
     /// correct.
-    fn is_damage_found(&self) -> bool {
+    fn is_corruption_detected(&self) -> bool {
         let Ok(store) = self.open() else { return true };
         let model = match store.durable_mark() {
             3 => &self.states[1],
@@ -107,7 +107,7 @@ impl Sample {
 fn bit_flips_never_return_corrupt_data() {
     // Each flip reads the whole store. Flipping every bit would take hours, so use a sample.
     let sample = Sample::new(150);
-    assert!(!sample.is_damage_found());
+    assert!(!sample.is_corruption_detected());
     let live = sample.live_pages();
     let mut flips = 0;
     for page in 0..sample.pages() {
@@ -115,14 +115,14 @@ fn bit_flips_never_return_corrupt_data() {
             flips += 1;
             let at = page * PAGE_SIZE + bit / 8;
             sample.memory.write(at as u64, &[sample.image[at] ^ 1 << (bit % 8)]);
-            let found = sample.is_damage_found();
+            let found = sample.is_corruption_detected();
             // The other meta page covers for a corrupt one, and free pages do not matter.
             assert!(page < 2 || found == live.contains(&page), "page {page}, bit {bit}: {found}");
             sample.memory.write(at as u64, &sample.image[at..at + 1]);
         }
     }
     println!("{flips} bits in {} pages, {} of them in use", sample.pages(), live.len());
-    assert!(!sample.is_damage_found());
+    assert!(!sample.is_corruption_detected());
 }
 
 /// A page, and a key whose lookup has to read that page.
@@ -154,7 +154,7 @@ impl Sample {
 
     /// Opens the store and reads one key. Returns whether either step fails, and otherwise asserts that the value is
     /// correct.
-    fn is_refused(&self, key: &[u8]) -> bool {
+    fn is_rejected(&self, key: &[u8]) -> bool {
         let Ok(store) = self.open() else { return true };
         let model = match store.durable_mark() {
             3 => &self.states[1],
@@ -181,12 +181,12 @@ fn point_read_detects_bit_flips_in_its_pages() {
             flips += 1;
             let at = page * PAGE_SIZE + bit / 8;
             sample.memory.write(at as u64, &[sample.image[at] ^ 1 << (bit % 8)]);
-            assert!(sample.is_refused(key) || *page < 2, "page {page}, bit {bit}");
+            assert!(sample.is_rejected(key) || *page < 2, "page {page}, bit {bit}");
             sample.memory.write(at as u64, &sample.image[at..at + 1]);
         }
     }
     println!("{flips} bits of {} pages in use", witnesses.len());
-    assert!(witnesses.iter().all(|witness| !sample.is_refused(witness.key)));
+    assert!(witnesses.iter().all(|witness| !sample.is_rejected(witness.key)));
 }
 
 #[test]
@@ -197,7 +197,7 @@ fn any_bit_flip_in_a_page_header_is_detected() {
         for bit in 0..40 * 8 {
             let at = page * PAGE_SIZE + bit / 8;
             sample.memory.write(at as u64, &[sample.image[at] ^ 1 << (bit % 8)]);
-            assert!(sample.is_damage_found(), "page {page}, bit {bit}");
+            assert!(sample.is_corruption_detected(), "page {page}, bit {bit}");
             sample.memory.write(at as u64, &sample.image[at..at + 1]);
         }
     }
@@ -211,13 +211,13 @@ fn lost_write_is_detected() {
     for page in old.live_pages().into_iter().filter(|page| *page >= 2) {
         let mut content = old.page(page).to_vec();
         let txn = read_u32(&content, 8);
-        if content[16] == crate::store::page::KIND_RUN || txn == 0 {
+        if content[16] == crate::store::page::KIND_OVERFLOW || txn == 0 {
             continue;
         }
         content[8..12].copy_from_slice(&(txn - 1).to_le_bytes());
         seal(seed, &mut content);
         old.write_page(page, &content);
-        assert!(old.is_damage_found(), "page {page}");
+        assert!(old.is_corruption_detected(), "page {page}");
         old.restore_page(page);
     }
 }
@@ -229,10 +229,10 @@ fn misdirected_write_is_detected() {
     for page in live.iter().copied().filter(|page| *page >= 2) {
         for other in live.iter().copied().filter(|other| *other != page) {
             sample.write_page(page, sample.page(other));
-            assert!(sample.is_damage_found(), "page {other} in the place of {page}");
+            assert!(sample.is_corruption_detected(), "page {other} in the place of {page}");
         }
         sample.write_page(page, &[0; PAGE_SIZE]);
-        assert!(sample.is_damage_found(), "zeros in the place of {page}");
+        assert!(sample.is_corruption_detected(), "zeros in the place of {page}");
         sample.restore_page(page);
     }
 }
@@ -244,7 +244,7 @@ fn page_from_another_store_is_detected() {
         let mut content = sample.page(page).to_vec();
         seal(crate::store::meta::seed_of(98), &mut content);
         sample.write_page(page, &content);
-        assert!(sample.is_damage_found(), "page {page}");
+        assert!(sample.is_corruption_detected(), "page {page}");
         sample.restore_page(page);
     }
 }
@@ -343,13 +343,13 @@ fn checksum_covers_all_overflow_pages() {
     let run_at = sample
         .live_pages()
         .into_iter()
-        .find(|page| *page >= 2 && sample.page(*page)[16] == crate::store::page::KIND_RUN)
+        .find(|page| *page >= 2 && sample.page(*page)[16] == crate::store::page::KIND_OVERFLOW)
         .unwrap();
     // The last byte of the value, and the last of the padding, both in the second page.
     for at in [32 + 8999, 2 * PAGE_SIZE - 1] {
         let at = run_at * PAGE_SIZE + at;
         sample.memory.write(at as u64, &[sample.image[at] ^ 0x10]);
-        assert!(sample.is_damage_found());
+        assert!(sample.is_corruption_detected());
         sample.memory.write(at as u64, &sample.image[at..at + 1]);
     }
     assert_eq!(overflow::pages_for(9000, 4), 2);

@@ -6,7 +6,7 @@
 
 use super::disk::{Loss, Outcome, SimDisk};
 use super::*;
-use crate::store::check::Walk;
+use crate::store::check::Traversal;
 use rustc_hash::FxHashSet;
 
 const TREES_USED: usize = 3;
@@ -75,7 +75,7 @@ pub struct Simulation {
     /// A disk operation failed, which ends the simulated process.
     pub failed: bool,
     pub growths: u64,
-    pub cuts: u64,
+    pub truncations: u64,
     pub moved_pages: u64,
     pub packed_pages: u64,
     pack_position: PackPosition,
@@ -103,7 +103,7 @@ impl Simulation {
             full_disks: 0,
             failed: false,
             growths: 0,
-            cuts: 0,
+            truncations: 0,
             moved_pages: 0,
             packed_pages: 0,
             pack_position: PackPosition::default(),
@@ -227,7 +227,7 @@ impl Simulation {
                 let overwritten = (first.max(2)..end).find(|page| durable.contains(&PageId(*page)));
                 assert_eq!(overwritten, None, "a page of the durable checkpoint is overwritten");
             }
-            self.cuts += u64::from(matches!(op, Op::Truncate { .. }));
+            self.truncations += u64::from(matches!(op, Op::Truncate { .. }));
             self.growths += u64::from(matches!(op, Op::Grow { .. }));
             disk.submit(id, op, &mut self.random);
             return true;
@@ -269,7 +269,7 @@ impl Simulation {
             let reached = self.durable.pages.contains(&page)
                 || self.checkpoint.as_ref().is_some_and(|pinned| pinned.pages.contains(&page))
                 || self.readers.iter().any(|reader| reader.pages.contains(&page));
-            assert!(!reached, "page {page} is handed out and in use");
+            assert!(!reached, "page {page} is allocated while still in use");
         }
     }
 
@@ -316,11 +316,15 @@ impl Simulation {
         {
             self.durable = pinned;
         }
-        assert_eq!(found, self.durable.mark, "a state that never was is found after a crash");
+        assert_eq!(found, self.durable.mark, "the recovered state matches no checkpoint");
         self.models = self.durable.models.clone();
         self.committed = self.durable.models.clone();
         self.mark = self.mark.max(found);
-        assert_eq!(pages_of(&store, None), self.durable.pages, "other pages than were written");
+        assert_eq!(
+            pages_of(&store, None),
+            self.durable.pages,
+            "the recovered pages differ from the written ones"
+        );
         self.store = Some(store);
         self.check();
     }
@@ -345,7 +349,7 @@ fn pages_of(store: &Store, snapshot: Option<&Snapshot>) -> PageIds {
         Some(snapshot) => store.view_at(snapshot),
         None => store.view(),
     };
-    let mut walk = Walk::new(view);
+    let mut walk = Traversal::new(view);
     walk.all_trees().unwrap();
     let mut reached = walk.reached;
     if snapshot.is_none() {

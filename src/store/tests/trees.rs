@@ -79,7 +79,7 @@ fn random_steps(seed: u64, steps: u32, keys: u64) {
             }
         }
     }
-    assert!(openings > steps / 50, "{openings} keys had an opening");
+    assert!(openings > steps / 50, "{openings} keys had an insertion point");
     for (index, model) in models.iter().enumerate() {
         for key in model.keys() {
             assert!(store.delete(Tree(index as u8), key).unwrap());
@@ -393,7 +393,7 @@ fn defragmentation_shrinks_the_file() {
         }
         disk.checkpoint(&mut store);
         checkpoints += 1;
-        assert!(checkpoints < 20, "it does not end");
+        assert!(checkpoints < 20, "defragmentation does not finish");
     }
     for mark in 3..6 {
         store.commit(mark);

@@ -5,7 +5,7 @@ use super::super::edit::{NewEntry, NewKind};
 use super::super::frames::FrameId;
 use super::super::limits::KEY_INLINE_MAX;
 use super::super::long_key::is_long;
-use super::super::node::{FLAG_RUN, FLAG_WEIGHT, Node, PAYLOAD, Parts};
+use super::super::node::{FLAG_OVERFLOW, FLAG_WEIGHT, Node, PAYLOAD, Parts};
 use super::super::page::{Corruption, Tree};
 use super::Path;
 use super::split::Key;
@@ -78,7 +78,8 @@ impl Store {
         let node = Node(&copy);
         let is_usual = |index: usize| {
             let slot = node.slot(index);
-            slot.flags() & FLAG_RUN == 0 && node.prefix_len() + slot.suffix_len() <= KEY_INLINE_MAX
+            slot.flags() & FLAG_OVERFLOW == 0
+                && node.prefix_len() + slot.suffix_len() <= KEY_INLINE_MAX
         };
         if !(0..node.count()).all(is_usual) {
             self.pages.give_buffer(copy);
@@ -220,7 +221,7 @@ impl Store {
                 let node = self.dirty(path.leaf);
                 let key_len = node.key(index).len();
                 weight += i64::from(node.slot(index).has_weight());
-                bytes += key_len + self.free_run(path.leaf, index, key_len);
+                bytes += key_len + self.free_overflow_run(path.leaf, index, key_len);
                 self.dirty_mut(path.leaf).remove(index);
             }
             self.add_weight(tree, &path, -weight);
@@ -269,7 +270,7 @@ impl Store {
         let leaf = self.dirty(path.leaf);
         let is_last = leaf.search(key) == (leaf.count() - 1, true)
             && path.steps.iter().all(|step| step.index + 1 == self.dirty(step.frame).count());
-        assert!(is_last, "an entry is appended that is not the last");
+        assert!(is_last, "the appended key is not the last in the tree");
         edge.leaf = Some(path.leaf);
         Ok(())
     }

@@ -19,7 +19,7 @@ impl Store {
         if self.root_mut(tree).is_empty() {
             return Ok(false);
         }
-        let Some(stored) = self.stored_if_there(tree, key)? else { return Ok(false) };
+        let Some(stored) = self.stored_if_present(tree, key)? else { return Ok(false) };
         self.uncommitted = true;
         let path = self.path_for_write(tree, &stored)?;
         let (index, found) = self.dirty(path.leaf).search(&stored);
@@ -27,7 +27,7 @@ impl Store {
             return Ok(false);
         }
         let weight = self.dirty(path.leaf).slot(index).has_weight();
-        let value_len = self.free_run(path.leaf, index, key.len());
+        let value_len = self.free_overflow_run(path.leaf, index, key.len());
         self.dirty_mut(path.leaf).remove(index);
         self.add_weight(tree, &path, -i64::from(weight));
         let root = self.root_mut(tree);
@@ -49,7 +49,7 @@ impl Store {
                 self.dirty_mut(step.frame).remove(step.index);
                 continue;
             }
-            if node.used() >= MERGE_BELOW || !self.join(step.frame, step.index)? {
+            if node.used() >= MERGE_BELOW || !self.merge_with_sibling(step.frame, step.index)? {
                 return Ok(());
             }
         }
@@ -77,9 +77,9 @@ impl Store {
     }
 
     /// Merges child `index` of a dirty node with its left or right sibling. Returns false if neither fits.
-    fn join(&mut self, parent: FrameId, index: usize) -> Result<bool, Corruption> {
+    fn merge_with_sibling(&mut self, parent: FrameId, index: usize) -> Result<bool, Corruption> {
         for left in [index.checked_sub(1), Some(index)].into_iter().flatten() {
-            if left + 1 < self.dirty(parent).count() && self.join_pair(parent, left, MERGED_MAX)? {
+            if left + 1 < self.dirty(parent).count() && self.merge_pair(parent, left, MERGED_MAX)? {
                 return Ok(true);
             }
         }
@@ -87,7 +87,7 @@ impl Store {
     }
 
     /// Merges the children `at` and `at + 1` of a dirty node, if the result takes at most `bytes_max`.
-    pub(super) fn join_pair(
+    pub(super) fn merge_pair(
         &mut self,
         parent: FrameId,
         at: usize,
@@ -117,22 +117,22 @@ impl Store {
         let left_node = Node(&left_copy);
         let separator: Vec<u8> = self.dirty(parent).key(at + 1).bytes().collect();
         let separator = Parts(&separator, &[]);
-        let mut joined = self.dirty_mut(frame);
-        joined.clear();
+        let mut merged = self.dirty_mut(frame);
+        merged.clear();
         let first = if left_node.keyed_from() < left_node.count() {
             left_node.key(left_node.keyed_from())
         } else {
             separator
         };
-        joined.set_prefix(first, prefix_len);
+        merged.set_prefix(first, prefix_len);
         for index in 0..left_node.count() {
             let keyless = index < left_node.keyed_from();
-            joined.append(left_node, index, left_node.key(index), keyless);
+            merged.append(left_node, index, left_node.key(index), keyless);
         }
         for index in 0..right_node.count() {
             let keyless = index < right_node.keyed_from();
             let key = if keyless { separator } else { right_node.key(index) };
-            joined.append(right_node, index, key, false);
+            merged.append(right_node, index, key, false);
         }
         self.pages.give_buffer(left_copy);
         self.pages.give_buffer(right_copy);

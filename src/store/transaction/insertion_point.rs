@@ -7,7 +7,7 @@ use super::super::node::{FLAG_WEIGHT, Node, Parts, Slot};
 use super::super::page::{Corruption, Tree};
 use super::super::view::value_of;
 use super::Path;
-use super::write::Spot;
+use super::write::PutPosition;
 
 /// The insertion point of a missing key. Its path is already writable, so the put needs no second search.
 pub struct Opening<'s, 'k> {
@@ -31,14 +31,14 @@ impl Store {
         }
         let path = self.path_for_put(tree, key, 0)?;
         let leaf = self.dirty(path.leaf);
-        let (index, is_there) = leaf.search(key);
+        let (index, exists) = leaf.search(key);
         let is_last =
             || path.steps.iter().all(|step| step.index + 1 == self.dirty(step.frame).count());
         let is_known = match index < leaf.count() {
             true => leaf.key(index).len() <= KEY_INLINE_MAX,
             false => is_last(),
         };
-        if is_there || !is_known {
+        if exists || !is_known {
             return Ok(None);
         }
         Ok(Some(Opening { store: self, tree, key, path, index }))
@@ -50,13 +50,13 @@ impl Opening<'_, '_> {
         self.store.dirty(self.path.leaf)
     }
 
-    fn behind(&self) -> Option<Slot> {
+    fn next_slot(&self) -> Option<Slot> {
         (self.index < self.leaf().count()).then(|| self.leaf().slot(self.index))
     }
 
     /// The next key after the insertion point, as prefix and suffix. Empty at the end of the tree.
     pub fn next_key(&self) -> (&[u8], &[u8]) {
-        match self.behind() {
+        match self.next_slot() {
             Some(_) => {
                 let Parts(first, second) = self.leaf().key(self.index);
                 (first, second)
@@ -67,7 +67,7 @@ impl Opening<'_, '_> {
 
     /// The value of the next entry after the insertion point. Empty at the end of the tree.
     pub fn next_value(&self) -> Result<&[u8], Corruption> {
-        match self.behind() {
+        match self.next_slot() {
             Some(slot) => value_of(&self.store.pages, self.leaf(), slot),
             None => Ok(&[]),
         }
@@ -85,16 +85,17 @@ impl Opening<'_, '_> {
     /// As [`Store::put`], or if `takes_weight` is set and there is no next entry.
     pub fn put(self, value: &[u8], weight: bool, takes_weight: bool) {
         assert!(value.len() <= VALUE_BYTES_MAX, "a value of {} bytes", value.len());
-        let mut weight_gone = 0;
+        let mut weight_removed = 0;
         if takes_weight {
-            let slot = self.behind().expect("an entry behind the place");
-            weight_gone = i64::from(slot.has_weight());
+            let slot = self.next_slot().expect("an entry after the insertion point");
+            weight_removed = i64::from(slot.has_weight());
             let mut leaf = self.store.dirty_mut(self.path.leaf);
             leaf.set_flags(self.index, slot.flags() & !FLAG_WEIGHT);
         }
         let Opening { store, tree, key, path, index } = self;
-        let spot = Spot { path: &path, stored: key, index, found: false, weight_gone };
+        let position =
+            PutPosition { path: &path, stored: key, index, found: false, weight_removed };
         let fill = |place: &mut [u8]| place.copy_from_slice(value);
-        store.put_at(tree, spot, key, value.len(), weight, fill);
+        store.put_at(tree, position, key, value.len(), weight, fill);
     }
 }

@@ -5,7 +5,7 @@ use super::super::cursor::Cursor;
 use super::super::edit::{NewEntry, NewKind};
 use super::super::limits::{KEY_INLINE_MAX, RELABEL_REACH};
 use super::super::long_key::{Label, find, is_long, label_of, spread, stand_in};
-use super::super::node::{FLAG_WEIGHT, Parts, RUN_REF_BYTES};
+use super::super::node::{FLAG_WEIGHT, OVERFLOW_REF_BYTES, Parts};
 use super::super::page::{Corruption, Tree};
 use std::borrow::Cow;
 
@@ -13,7 +13,7 @@ use std::borrow::Cow;
 struct Entry {
     stored: Vec<u8>,
     flags: u8,
-    run: [u8; RUN_REF_BYTES],
+    run: [u8; OVERFLOW_REF_BYTES],
 }
 
 /// Consecutive long keys with the same prefix. `low` and `high` are the labels of the entries just outside, if those
@@ -49,7 +49,7 @@ impl Store {
         }
         loop {
             let found = find(&self.pages, &self.roots[usize::from(tree.0)], key)?;
-            if found.is_there {
+            if found.exists {
                 return Ok(Cow::Owned(found.bound(key)));
             }
             if let Some(label) = found.new_label() {
@@ -61,7 +61,7 @@ impl Store {
 
     /// The stored form of a key, or `None` for a long key that does not exist. A short key is returned without checking
     /// that it exists.
-    pub(super) fn stored_if_there<'k>(
+    pub(super) fn stored_if_present<'k>(
         &mut self,
         tree: Tree,
         key: &'k [u8],
@@ -70,7 +70,7 @@ impl Store {
             return Ok(Some(Cow::Borrowed(key)));
         }
         let found = find(&self.pages, &self.roots[usize::from(tree.0)], key)?;
-        Ok(found.is_there.then(|| Cow::Owned(found.bound(key))))
+        Ok(found.exists.then(|| Cow::Owned(found.bound(key))))
     }
 
     /// Spreads the labels around a new long key evenly, to free up a label for it. Relabels only as many neighbours as
@@ -94,7 +94,7 @@ impl Store {
         for entry in &entries {
             let path = self.path_for_write(tree, &entry.stored)?;
             let (index, found) = self.dirty(path.leaf).search(&entry.stored);
-            assert!(found, "an entry has gone");
+            assert!(found, "an entry to relabel is missing");
             self.dirty_mut(path.leaf).remove(index);
             self.add_weight(tree, &path, -i64::from(entry.flags & FLAG_WEIGHT));
             self.shrink_path(tree, &path)?;
@@ -105,7 +105,7 @@ impl Store {
             let (index, found) = self.dirty(path.leaf).search(&stored);
             assert!(!found, "a label is used twice");
             self.add_weight(tree, &path, i64::from(entry.flags & FLAG_WEIGHT));
-            let kind = NewKind::Leaf { payload_len: RUN_REF_BYTES };
+            let kind = NewKind::Leaf { payload_len: OVERFLOW_REF_BYTES };
             let new = NewEntry { key: &stored, kind, flags: entry.flags };
             let (leaf, place) = self.insert(tree, &path, path.steps.len(), index, &new);
             self.pages.dirty_mut(leaf).0[place].copy_from_slice(&entry.run);

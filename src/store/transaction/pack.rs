@@ -34,7 +34,7 @@ pub struct PackProgress {
 /// Result of filling a leaf from its right sibling.
 enum ToppedUp {
     /// The two leaves were merged.
-    Joined,
+    Merged,
     /// The right sibling now starts at this key.
     Moved(Key),
     /// The leaf has no right sibling.
@@ -49,12 +49,12 @@ impl Store {
         at: &mut PackPosition,
         budget_pages: u32,
     ) -> Result<PackProgress, Corruption> {
-        let open_before = self.uncommitted;
+        let had_changes = self.uncommitted;
         let mut progress = PackProgress::default();
         while progress.visited_pages < budget_pages && !progress.wrapped {
             self.pack_at(at, &mut progress)?;
         }
-        self.commit_moves(open_before);
+        self.commit_moves(had_changes);
         Ok(progress)
     }
 
@@ -123,7 +123,7 @@ impl Store {
         for node in nodes {
             for index in 0..node.count() {
                 let bytes = node.entry_bytes(index) + node.prefix_len().saturating_sub(shared);
-                if !has_room(filled, bytes) {
+                if !entry_fits(filled, bytes) {
                     needed += 1;
                     filled = prefix_bytes(shared);
                 }
@@ -144,7 +144,7 @@ impl Store {
         self.uncommitted = true;
         for _ in 1..leaves {
             match self.top_up(tree, &at.key)? {
-                ToppedUp::Joined => progress.saved_pages += 1,
+                ToppedUp::Merged => progress.saved_pages += 1,
                 ToppedUp::Moved(key) => at.key = key.to_vec(),
                 ToppedUp::Last => break,
             }
@@ -163,9 +163,9 @@ impl Store {
         if index + 1 >= self.dirty(parent).count() {
             return Ok(ToppedUp::Last);
         }
-        if self.join_pair(parent, index, FILL)? {
+        if self.merge_pair(parent, index, FILL)? {
             self.shrink_path(tree, &path)?;
-            return Ok(ToppedUp::Joined);
+            return Ok(ToppedUp::Merged);
         }
         let left = self.writable_child(parent, index, 1)?;
         let right = self.writable_child(parent, index + 1, 1)?;
@@ -218,7 +218,7 @@ fn next_tree(at: &mut PackPosition, progress: &mut PackProgress) {
 
 /// Whether an entry fits into a leaf that holds `filled` bytes. The space above [`FILL`] stays free, unless the entry
 /// is larger than that space.
-fn has_room(filled: usize, entry_bytes: usize) -> bool {
+fn entry_fits(filled: usize, entry_bytes: usize) -> bool {
     let filled = filled + entry_bytes;
     filled <= FILL || (filled <= PAYLOAD && entry_bytes > PAYLOAD - FILL)
 }
@@ -234,7 +234,7 @@ fn entries_that_fit(left: Node<'_>, right: Node<'_>) -> (usize, usize) {
         let entry_bytes = right.entry_bytes(index) + right.prefix_len();
         let prefix = first.common_prefix(right.key(index));
         let before = full - prefix * left.count() - prefix * index + prefix_bytes(prefix);
-        if !has_room(before, entry_bytes - prefix) {
+        if !entry_fits(before, entry_bytes - prefix) {
             break;
         }
         full += entry_bytes;

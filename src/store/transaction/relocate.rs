@@ -2,9 +2,9 @@
 
 use super::super::Store;
 use super::super::free::Freed;
-use super::super::node::{FLAG_RUN, Node};
-use super::super::overflow::{self, RunRef};
-use super::super::page::{Corruption, KIND_INNER, KIND_LEAF, KIND_RUN, PageId};
+use super::super::node::{FLAG_OVERFLOW, Node};
+use super::super::overflow::{self, OverflowRef};
+use super::super::page::{Corruption, KIND_INNER, KIND_LEAF, KIND_OVERFLOW, PageId};
 use super::Path;
 
 impl Store {
@@ -13,7 +13,7 @@ impl Store {
     pub(in super::super) fn relocate(&mut self, page: PageId) -> Result<u32, Corruption> {
         match self.pages.read(page)?.kind() {
             KIND_LEAF | KIND_INNER => self.relocate_node(page),
-            KIND_RUN => self.relocate_run(page),
+            KIND_OVERFLOW => self.relocate_overflow_run(page),
             _ => Err(Corruption::new(page, "a live page is of no kind that can be moved")),
         }
     }
@@ -72,20 +72,20 @@ impl Store {
         Ok(node.key(0).bytes().collect())
     }
 
-    fn relocate_run(&mut self, page: PageId) -> Result<u32, Corruption> {
+    fn relocate_overflow_run(&mut self, page: PageId) -> Result<u32, Corruption> {
         let first = self.pages.read(page)?;
         let (tree, txn, count) = (first.tree(), first.txn(), overflow::page_count(first));
         let value_len = overflow::value_len(first);
         if !self.space.has_run_below(page, count) {
             return Ok(0);
         }
-        let reference = RunRef { page, value_len: value_len as u32, txn };
+        let reference = OverflowRef { page, value_len: value_len as u32, txn };
         let mut copy = self.pages.run(reference)?.to_vec().into_boxed_slice();
         let key = overflow::key(&copy).to_vec();
         let owned = self.view().roots.get(usize::from(tree.0)).is_some()
             && self.view().contains(tree, &key)?;
         self.expect_owner(owned, page)?;
-        let stored = self.stored_if_there(tree, &key)?;
+        let stored = self.stored_if_present(tree, &key)?;
         self.expect_owner(stored.is_some(), page)?;
         let stored = stored.unwrap_or_default();
         self.uncommitted = true;
@@ -93,7 +93,8 @@ impl Store {
         let node = self.dirty(path.leaf);
         let (index, _) = node.search(&stored);
         let slot = node.slot(index);
-        let refers = slot.flags() & FLAG_RUN != 0 && RunRef::read(node.payload(slot)) == reference;
+        let refers =
+            slot.flags() & FLAG_OVERFLOW != 0 && OverflowRef::read(node.payload(slot)) == reference;
         self.expect_owner(refers, page)?;
         if !self.space.has_run_below(page, count) {
             return Ok(0);
@@ -102,10 +103,10 @@ impl Store {
         overflow::finish(&mut copy, to, self.txn, self.pages.seed());
         self.pages.add_run(to, self.txn, copy);
         self.space.release(&mut self.pages, reference.freed(key.len(), self.txn));
-        let moved = RunRef { page: to, txn: self.txn, ..reference };
+        let moved = OverflowRef { page: to, txn: self.txn, ..reference };
         let place = self.dirty_mut(path.leaf).replace(
             index,
-            super::super::node::RUN_REF_BYTES,
+            super::super::node::OVERFLOW_REF_BYTES,
             slot.flags(),
         );
         moved.write(&mut self.pages.dirty_mut(path.leaf).0[place]);

@@ -6,9 +6,9 @@ use super::super::frames::FrameId;
 use super::super::limits::{KEY_BYTES_MAX, KEY_STORED_MAX, VALUE_BYTES_MAX};
 use super::super::long_key::is_long;
 use super::super::node::{
-    ENTRY_BYTES_MAX, FLAG_RUN, FLAG_WEIGHT, LEAF_HEAD, RUN_REF_BYTES, SLOT_BYTES,
+    ENTRY_BYTES_MAX, FLAG_OVERFLOW, FLAG_WEIGHT, LEAF_HEAD, OVERFLOW_REF_BYTES, SLOT_BYTES,
 };
-use super::super::overflow::{self, RunRef};
+use super::super::overflow::{self, OverflowRef};
 use super::super::page::{Corruption, Tree};
 use super::Path;
 use std::ops::Range;
@@ -45,8 +45,9 @@ impl Store {
         let stored = self.stored_for_put(tree, key)?;
         let path = self.path_for_put(tree, &stored, value_len)?;
         let (index, found) = self.dirty(path.leaf).search(&stored);
-        let spot = Spot { path: &path, stored: &stored, index, found, weight_gone: 0 };
-        self.put_at(tree, spot, key, value_len, weight, fill);
+        let position =
+            PutPosition { path: &path, stored: &stored, index, found, weight_removed: 0 };
+        self.put_at(tree, position, key, value_len, weight, fill);
         Ok(())
     }
 
@@ -97,7 +98,7 @@ impl Store {
     pub(super) fn put_at(
         &mut self,
         tree: Tree,
-        spot: Spot<'_>,
+        position: PutPosition<'_>,
         key: &[u8],
         value_len: usize,
         weight: bool,
@@ -105,12 +106,13 @@ impl Store {
     ) {
         let weight_flag = if weight { FLAG_WEIGHT } else { 0 };
         if is_inline(key, value_len) {
-            let (frame, place) = self.place(tree, spot, key, value_len, value_len, weight_flag);
+            let (frame, place) = self.place(tree, position, key, value_len, value_len, weight_flag);
             fill(&mut self.pages.dirty_mut(frame).0[place]);
         } else {
-            let reference = self.new_run(tree, key, value_len, fill);
-            let flags = weight_flag | FLAG_RUN;
-            let (frame, place) = self.place(tree, spot, key, value_len, RUN_REF_BYTES, flags);
+            let reference = self.new_overflow_run(tree, key, value_len, fill);
+            let flags = weight_flag | FLAG_OVERFLOW;
+            let (frame, place) =
+                self.place(tree, position, key, value_len, OVERFLOW_REF_BYTES, flags);
             reference.write(&mut self.pages.dirty_mut(frame).0[place]);
         }
     }
@@ -120,7 +122,7 @@ impl Store {
         if self.root_mut(tree).is_empty() {
             return Ok(false);
         }
-        let Some(key) = self.stored_if_there(tree, key)? else { return Ok(false) };
+        let Some(key) = self.stored_if_present(tree, key)? else { return Ok(false) };
         self.uncommitted = true;
         let path = self.path_for_write(tree, &key)?;
         let (index, found) = self.dirty(path.leaf).search(&key);
@@ -139,20 +141,20 @@ impl Store {
     fn place(
         &mut self,
         tree: Tree,
-        spot: Spot<'_>,
+        position: PutPosition<'_>,
         key: &[u8],
         value_len: usize,
         payload_len: usize,
         flags: u8,
     ) -> (FrameId, Range<usize>) {
-        let Spot { path, stored, index, found, weight_gone } = spot;
-        let mut change = i64::from(flags & FLAG_WEIGHT != 0) - weight_gone;
+        let PutPosition { path, stored, index, found, weight_removed } = position;
+        let mut change = i64::from(flags & FLAG_WEIGHT != 0) - weight_removed;
         if found {
             let node = self.dirty(path.leaf);
             let slot = node.slot(index);
             change -= i64::from(slot.has_weight());
             let old_len = node.payload(slot).len();
-            let old_value_len = self.free_run(path.leaf, index, key.len());
+            let old_value_len = self.free_overflow_run(path.leaf, index, key.len());
             let root = self.root_mut(tree);
             root.bytes = root.bytes - old_value_len as u64 + value_len as u64;
             if payload_len <= old_len {
@@ -171,13 +173,18 @@ impl Store {
     }
 
     /// Frees the overflow run, if any, of a leaf entry that is being removed. Returns the length of the entry's value.
-    pub(super) fn free_run(&mut self, leaf: FrameId, index: usize, key_len: usize) -> usize {
+    pub(super) fn free_overflow_run(
+        &mut self,
+        leaf: FrameId,
+        index: usize,
+        key_len: usize,
+    ) -> usize {
         let node = self.dirty(leaf);
         let slot = node.slot(index);
-        if slot.flags() & FLAG_RUN == 0 {
+        if slot.flags() & FLAG_OVERFLOW == 0 {
             return node.payload(slot).len();
         }
-        let reference = RunRef::read(node.payload(slot));
+        let reference = OverflowRef::read(node.payload(slot));
         self.space.release(&mut self.pages, reference.freed(key_len, self.txn));
         reference.value_len as usize
     }
@@ -207,26 +214,26 @@ impl Store {
         self.pages.give_buffer(copy);
     }
 
-    fn new_run(
+    fn new_overflow_run(
         &mut self,
         tree: Tree,
         key: &[u8],
         value_len: usize,
         fill: impl FnOnce(&mut [u8]),
-    ) -> RunRef {
+    ) -> OverflowRef {
         let count = overflow::pages_for(value_len, key.len());
         let page = self.space.allocate_run(&mut self.pages, count);
         let (mut pages, place) = overflow::build(page, self.txn, tree, key, value_len);
         fill(&mut overflow::bytes_mut(&mut pages)[place]);
         overflow::finish(&mut pages, page, self.txn, self.pages.seed());
         self.pages.add_run(page, self.txn, pages);
-        RunRef { page, value_len: value_len as u32, txn: self.txn }
+        OverflowRef { page, value_len: value_len as u32, txn: self.txn }
     }
 }
 
 /// The position in a leaf at which an entry is put.
 #[derive(Clone, Copy)]
-pub(super) struct Spot<'p> {
+pub(super) struct PutPosition<'p> {
     pub path: &'p Path,
     /// The key in its stored form (the stand-in, for a long key).
     pub stored: &'p [u8],
@@ -234,7 +241,7 @@ pub(super) struct Spot<'p> {
     /// The key already exists, and its entry is replaced.
     pub found: bool,
     /// Number of weight flags cleared in the leaf that the ancestors' subtree counts do not reflect yet.
-    pub weight_gone: i64,
+    pub weight_removed: i64,
 }
 
 /// Whether the value is stored in the leaf, which requires that key and value take at most half a page. An overflow run
@@ -243,4 +250,5 @@ pub(super) fn is_inline(key: &[u8], value_len: usize) -> bool {
     !is_long(key) && SLOT_BYTES + LEAF_HEAD + key.len() + value_len <= ENTRY_BYTES_MAX
 }
 
-const _: () = assert!(SLOT_BYTES + LEAF_HEAD + KEY_STORED_MAX + RUN_REF_BYTES <= ENTRY_BYTES_MAX);
+const _: () =
+    assert!(SLOT_BYTES + LEAF_HEAD + KEY_STORED_MAX + OVERFLOW_REF_BYTES <= ENTRY_BYTES_MAX);
