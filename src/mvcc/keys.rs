@@ -1,11 +1,11 @@
 //! The MVCC trees and the encoding of their keys. No other module knows this encoding.
 //!
 //! ```text
-//! KEY    escaped user key, terminator, !main (8), !sub (4)    -> what is known of the version
+//! KEY    escaped user key, terminator, !main (8), !sub (4)    -> the version's metadata
 //! REV    main (8), sub (4)                                    -> the change
-//! META   a name                                               -> see there
+//! META   a name                                               -> depends on the name
 //! LEASE_KEYS  lease id (8), user key                          -> empty
-//! PIECES main (8), sub (4), number (1)                        -> a piece of a change; the first one has weight
+//! PIECES main (8), sub (4), number (1)                        -> a chunk of a change; the first has the weight flag
 //! ```
 //!
 //! Integers are big-endian. In an escaped user key, each zero byte is followed by `0xff`, and the terminator is two

@@ -150,7 +150,7 @@ impl Rows {
     /// Merges about `steps_max` more rows. Returns true once all needed rows are merged.
     pub fn merge(&mut self, reader: &Reader<'_>, steps_max: u64) -> Result<bool, MvccError> {
         let messages = reader.messages();
-        // The next row of each run. Its value is looked up once per slice.
+        // The next row of each run. Its value is looked up once per call.
         let mut heads: Vec<Option<Keyed<'_>>> = vec![None; self.runs.len()];
         for run in &self.heap {
             heads[*run as usize] = Some(self.head(&messages, *run)?);

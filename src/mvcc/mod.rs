@@ -4,8 +4,8 @@
 //! revision on, and changes can be iterated in revision order.
 //!
 //! - [`keys`], [`record`], [`revision`]: the byte layout of the trees.
-//! - [`reader`], [`range`], [`large_range`], [`merge_sort`], [`stream`], [`count`], [`pagination`], [`compare`], [`changes`], [`hash`],
-//!   [`export`]: reads.
+//! - [`reader`], [`range`], [`large_range`], [`merge_sort`], [`stream`], [`count`], [`pagination`], [`compare`],
+//!   [`changes`], [`hash`], [`export`]: reads.
 //! - [`response`]: response bodies, parts of which may be encoded later.
 //! - [`write`], [`txn`], [`compact`]: writes. [`import`]: importing a history from etcd.
 //!

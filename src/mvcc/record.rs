@@ -4,10 +4,10 @@
 //! KEY value   flags (1)                                  a deletion ends here
 //!             create main, version, lease, value length  varints
 //! REV value   flags (1)
-//!             with flag 4: bytes in PIECES (2, LE), number of pieces (1)
-//!             main and sub of the key's change before    varints, both 0 if there is none
+//!             with flag 4: bytes in PIECES (2, LE), number of chunks (1)
+//!             main and sub of the key's previous change  varints, both 0 if there is none
 //!             mvccpb.KeyValue                            the rest; with flag 4 only its first field
-//! flags       1 deletion; 2 the put begins a life of the key; 4 the message continues in PIECES
+//! flags       1 deletion; 2 the put creates the key; 4 the message continues in PIECES
 //! ```
 //!
 //! The message is byte for byte what etcd stores: fields in ascending order, zero values omitted, and only the key for

@@ -2,8 +2,8 @@
 //!
 //! # The reuse rule
 //!
-//! A page allocated by transaction A and freed by transaction K belongs to the tree of transaction t if and only if `A
-//! <= t < K`. (A page may be *modified in place* after A, but only while no t with `A <= t` is pinned; see
+//! A page allocated by transaction A and freed by transaction K belongs to the tree of transaction t iff `A <= t < K`.
+//! (A page may be *modified in place* after A, but only while no t with `A <= t` is pinned; see
 //! [`Space::writable_above`].)
 //!
 //! Trees that must stay intact are **pinned**:

@@ -1,16 +1,16 @@
 //! The meta page: the root of a checkpoint. Checkpoint n is in slot n % 2.
 //!
 //! ```text
-//!   0  header of all pages: kind 1, page = slot, txn that of the checkpoint; checksum not seeded
+//!   0  common header: kind 1, page = slot, txn = the checkpoint's; checksum not seeded
 //!  20  zeros
 //!  32  magic          "RINGDSTO"
 //!  40  version        u32  1; 2 if tree 5 has entries
 //!  44  page_size      u32
 //!  48  store_id       u64  seeds the checksums of all other pages
 //!  56  checkpoint_no  u64
-//!  64  mark           u64  the caller's number of the last commit in it
+//!  64  mark           u64  log index of the checkpoint's last commit
 //!  72  page_count     u32  pages of the store; the file is at least this long
-//!  76  groups         u32  space pages
+//!  76  groups         u32  number of space pages (allocation bitmaps)
 //!  80  space_checksum u32  crc32c over the checksums of the space pages, in order
 //!  84  zero           u32
 //!  88  roots          8 x 40: page u32 (0: empty), txn u32 (low half), entries u64, weight u64,

@@ -3,22 +3,22 @@
 //! ```text
 //! header, continued
 //! 20  count       u16   entries
-//! 22  heap        u16   offset of the lowest cell; cells lie from here to the end, unordered
-//! 24  dead        u16   bytes behind `heap` that belong to no cell
-//! 26  prefix      u16   length of what every key of the node starts with
+//! 22  heap        u16   offset of the lowest cell; cells fill the page from here, unordered
+//! 24  dead        u16   bytes after `heap` that belong to no cell
+//! 26  prefix      u16   length of the prefix common to all keys of the node
 //! 28  zero        u32
-//! 32  prefix, zero-filled to a multiple of 8: here, as every search begins with it
+//! 32  prefix, zero-filled to a multiple of 8; it comes first because every search reads it first
 //!     slots       u64 x count, in key order:
 //!        bits  0..16 offset of the cell     bits 16..28 length of the key's suffix
-//!        bit  28 weight, bit 29 run         bits 30..32 zero
+//!        bit  28 weight, bit 29 overflow    bits 30..32 zero
 //!        bits 32..64 head: first four bytes of the suffix, big-endian, zero-filled
 //!     free, zeros in the file
 //!     cells, up to the end of the page
-//!        leaf:  payload length u16, suffix, payload (the value, or the reference of a run)
-//!        inner: child u32, its txn u32 (low half), its weight u64, suffix
+//!        leaf:  payload length u16, suffix, payload (the value, or a reference to its overflow run)
+//!        inner: child u32, its txn u32 (low half), its subtree count u64, suffix
 //! ```
-//! A key is prefix + suffix; a long key is stored as its stand-in ([`super::long_key`]). Entry 0 of an inner node has an
-//! empty suffix and covers all keys below entry 1. The prefix applies to the other entries.
+//! A key is prefix + suffix; a long key is stored as its stand-in ([`super::long_key`]). Entry 0 of an inner node has
+//! an empty suffix and covers all keys below entry 1. The prefix applies to the other entries.
 //!
 //! **Invariant.** A [`Node`] wraps a page that passed [`validate`] or that this process built, so all its offsets and
 //! lengths are inside the page. Only `validate` has to handle corrupt bytes.

@@ -1,14 +1,14 @@
 //! Pages: their ids, the header common to all kinds, and the checksum.
 //!
 //! ```text
-//!  0  checksum u32   crc32c of all behind it (of the whole run, for a run), seeded by the store's id
-//!  4  page     u32   its own number: a misdirected write is seen
+//!  0  checksum u32   crc32c of the rest of the page (or overflow run), seeded by the store id
+//!  4  page     u32   its own number, to detect a misdirected write
 //!  8  txn      u64   the transaction that allocated it
-//! 16  kind     u8    1 meta, 2 space, 3 leaf, 4 inner, 5 run
+//! 16  kind     u8    1 meta, 2 space, 3 leaf, 4 inner, 5 overflow run
 //! 17  level    u8    0 for leaves, height above the leaves for inner nodes, else 0
-//! 18  tree     u8    the tree it belongs to (nodes and runs), else 0
+//! 18  tree     u8    the tree it belongs to (nodes and overflow runs), else 0
 //! 19  zero     u8
-//! 20  ...            by kind
+//! 20  ...            depends on the kind
 //! 32  payload
 //! ```
 //! All integers are little-endian.

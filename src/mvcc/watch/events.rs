@@ -137,7 +137,7 @@ impl Events {
         }
     }
 
-    /// Encodes a response's deferred events into `deferred`. Returns the response's size, or `None` if it is too large to
+    /// Encodes the events whose `prev_kv` was deferred. Returns the response's size, or `None` if it is too large to
     /// encode at once.
     pub fn complete(
         &self,

@@ -1,8 +1,8 @@
 //! The watch hub. Every watcher is a cursor into the shared, revision-ordered history.
 //!
-//! Nothing is queued per watcher. A *synced* watcher receives the events of each new batch of revisions ([`live_delivery`]). A
-//! watcher is *unsynced* if it started in the past or its stream was full. It keeps the revision to resume from, and
-//! catches up in bounded steps ([`catch_up`]).
+//! Nothing is queued per watcher. A *synced* watcher receives the events of each new batch of revisions
+//! ([`live_delivery`]). A watcher is *unsynced* if it started in the past or its stream was full. It keeps the revision
+//! to resume from, and catches up in bounded steps ([`catch_up`]).
 //!
 //! Invariants:
 //! - A synced watcher has been offered every event up to `notified`, and an unsynced one every event below its `next`.
