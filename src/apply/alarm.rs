@@ -1,4 +1,4 @@
-//! The alarms of the cluster: which member raised which, kept in memory and in the store.
+//! The active alarms of the cluster and the members that raised them, kept in memory and in the store.
 
 use crate::mvcc::MvccError;
 use crate::proto::etcdserverpb::{AlarmMember, AlarmResponse, AlarmType};
@@ -10,7 +10,7 @@ pub(super) const PREFIX: &[u8] = b"alarm/";
 
 #[derive(Default)]
 pub struct Alarms {
-    /// In the order of member id and alarm.
+    /// Sorted by member ID, then by alarm type.
     raised: Vec<AlarmMember>,
 }
 
@@ -18,7 +18,7 @@ fn record_key(member_id: u64, alarm: i32) -> Vec<u8> {
     [PREFIX, &member_id.to_be_bytes(), &alarm.to_be_bytes()].concat()
 }
 
-/// Reads what stands behind the prefix of a record's key.
+/// Decodes an alarm from its record key, without the prefix.
 pub(super) fn decode(key: &[u8]) -> Result<AlarmMember, MvccError> {
     let damaged = || MvccError::damaged("an alarm record");
     let (member, alarm) = key.split_first_chunk::<8>().ok_or_else(damaged)?;
@@ -54,7 +54,7 @@ impl Alarms {
             .any(|raised| raised.member_id == member_id && raised.alarm == alarm as i32)
     }
 
-    /// The alarms of one kind; all of them for `NONE`.
+    /// The alarms of one type, or all alarms for `NONE`.
     pub fn get(&self, alarm: i32) -> AlarmResponse {
         let wanted =
             |raised: &&AlarmMember| alarm == AlarmType::None as i32 || raised.alarm == alarm;
@@ -62,7 +62,7 @@ impl Alarms {
         AlarmResponse { header: None, alarms }
     }
 
-    /// Raising an alarm that is raised already answers with it, as etcd does.
+    /// Raises an alarm. As in etcd, the response includes the alarm even if it was already active.
     pub fn activate(
         &mut self,
         store: &mut Store,

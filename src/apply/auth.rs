@@ -1,7 +1,7 @@
-//! Permissions of entries, and the requests that change them.
+//! Permission checks for entries, and applying auth requests.
 //!
-//! An entry is checked when it is applied, as of then: whoever proposed it has only said on whose behalf. What was
-//! permitted when it was proposed and is not any more does not happen.
+//! An entry only names the user who made the request. Permissions are checked when the entry is applied, against the
+//! state at that time. So a request fails if its permission was revoked after it was proposed.
 
 use super::envelope::{self, Request};
 use super::omitted::Omitted;
@@ -13,8 +13,8 @@ use crate::mvcc::MvccError;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::store::Store;
 
-/// So many permitted keys of a lease are passed one by one before the search for the first one behind them. Less in tests,
-/// which have few keys.
+/// When checking a lease's keys, this many permitted keys are stepped over before seeking past the permitted range.
+/// Lower in tests, which have few keys.
 const PASSED_MAX: u32 = if cfg!(test) { 1 } else { 8 };
 
 pub(super) fn load(store: &Store) -> Result<Auth, MvccError> {
@@ -31,7 +31,7 @@ pub(super) fn load(store: &Store) -> Result<Auth, MvccError> {
 }
 
 impl Applier {
-    /// Whether somebody may have all that a request needs, which `walk` tells.
+    /// Checks that the user `who` has every permission that a request needs. `walk` enumerates those permissions.
     pub fn permits<'r>(
         &self,
         who: &Identity,
@@ -46,12 +46,12 @@ impl Applier {
                 Ok(self.auth.permits(who, right, key, range_end)?)
             }
             Need::Lease { right, lease } => {
-                // etcd asks an administrator nothing here, not even for a new token.
+                // etcd skips this check for an administrator, even if the token is outdated.
                 if !self.lessor.contains(LeaseId(lease)) || self.auth.require_admin(who).is_ok() {
                     return Ok(());
                 }
                 let mut keys = self.mvcc.reader(self.store.view()).keys_of_lease(lease);
-                // Keys before this one are permitted; and how many were passed since it was found.
+                // Keys before `until` are known to be permitted. `passed` counts those stepped over so far.
                 let (mut until, mut passed) = (&b""[..], 0);
                 while let Some(key) = keys.next()? {
                     self.lease_keys_checked.update(|count| count + 1);
@@ -72,7 +72,7 @@ impl Applier {
         }
     }
 
-    /// Checks all permissions for a request that is not proposed yet. `field` is its kind.
+    /// Checks all permissions for a request before it is proposed. `field` is its field number in an entry.
     pub(crate) fn authorize_early(
         &self,
         who: &Identity,
@@ -85,7 +85,7 @@ impl Applier {
         }
     }
 
-    /// Whether an entry may take effect.
+    /// Checks that the user `who` may make the request in an entry.
     pub(super) fn authorize(
         &self,
         who: &Identity,
@@ -112,8 +112,8 @@ impl Applier {
                 self.permits(who, |visit| access::lease_revoke(request.id, visit))
             }
             Request::Auth(request) => Ok(self.auth.admit(who, request)?),
-            // The member that was asked has seen to it, before these were proposed; and members themselves
-            // propose them.
+            // The member that received these requests checked them before proposing. Members also propose them
+            // themselves.
             Request::Compaction(_) | Request::LeaseGrant(_) | Request::Alarm(_) => Ok(()),
             Request::LeaseCheckpoint(_) | Request::Level(_) => Ok(()),
             Request::MemberAttributes(_)

@@ -1,13 +1,13 @@
-//! Passes the record of a bumped revision (`src/mvcc/bump.rs`) on to members whose import has dropped it, as releases
-//! before 0.3.0 did. Without it, their hashes differ from those of etcd members.
+//! Replicates the record of a revision bump (`src/mvcc/bump.rs`) to members that dropped it during import, as releases
+//! before 0.3.0 did. Without the record, their hashes differ from those of etcd members.
 
 use super::Applier;
 use super::envelope::{self, BUMP_FIELD, Kind};
 use crate::mvcc::{MvccError, bump};
 
 impl Applier {
-    /// An entry that names the bumped revision, if this state has one. etcd and earlier releases see a request to list the
-    /// alarms.
+    /// An entry that carries the bumped revision, if this store has one. To etcd and earlier releases it looks like a
+    /// request to list the alarms.
     pub(crate) fn bump_entry(&self) -> Option<Vec<u8>> {
         let revision = bump::load(self.store.view()).ok()??;
         let mut entry = envelope::wrap(0, Kind::Alarm, &[]);

@@ -1,7 +1,7 @@
 //! A running checksum of the effects of applied entries. `node::checksum` compares it between members.
 //!
-//! It is stored with the applied index, so it also covers entries from before a restart, and travels with snapshots. It
-//! begins anew at each history mark, and in a store that an earlier release has changed.
+//! The checksum is stored with the applied index, so it survives restarts and is included in snapshots. It is reset at
+//! each history marker, and if an earlier release has changed the store.
 
 use super::Applier;
 use super::state::META;
@@ -9,7 +9,7 @@ use crate::store::{Corruption, Store};
 
 pub(super) const RECORD: &[u8] = b"checksum";
 
-/// The sum of the effects of all applied entries behind the index `base`.
+/// The sum of the effects of all applied entries after index `base`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Running {
     pub base: u64,
@@ -33,8 +33,8 @@ impl Running {
     }
 }
 
-/// Counters that entries advance alike on all members. Only their changes count: data of etcd may begin with different
-/// auth revisions.
+/// Counters that each entry advances by the same amount on all members. Only the increments are compared, because data
+/// imported from etcd may start at different auth revisions.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Counters([u64; 6]);
 
@@ -54,10 +54,10 @@ impl Applier {
         ])
     }
 
-    /// Adds the entry that was just applied. `id` names its proposal, and so stands for its content.
+    /// Adds the entry that was just applied to the checksum. Its proposal ID `id` stands in for its content.
     pub(super) fn add_effect(&mut self, before: Counters, id: u64) {
         let now = self.counters();
-        // Entries without an effect may differ: etcd members get some of them as empty ones.
+        // Entries without an effect may differ between members: etcd members receive some of them as empty entries.
         if now != before {
             let changes = now.0.iter().zip(before.0).map(|(now, before)| now.wrapping_sub(before));
             let effect = changes.fold(mix(mix(0, self.applied_index), id), mix);

@@ -1,8 +1,8 @@
-//! The bytes of an entry: etcd's `InternalRaftRequest` around a request as the client sent it.
+//! The encoding of an entry: etcd's `InternalRaftRequest`, wrapped around the request as the client sent it.
 //!
-//! The client's bytes go in as they are, under the field number of their kind, and come out as
-//! slices of the entry; nothing is decoded and encoded again on the way into the log. The whole
-//! `InternalRaftRequest` is never built: it has a place for every kind of request there is.
+//! The client's bytes are copied in unchanged, under the field number of their request type, and are decoded as slices
+//! of the entry. Nothing is re-encoded on the way into the log. The `InternalRaftRequest` struct is never built,
+//! because it has a field for every request type.
 
 use bytes::{Buf, Bytes};
 use prost::Message;
@@ -35,11 +35,11 @@ pub enum Kind {
     ClusterVersion = 1300,
     MemberAttributes = 1301,
     Downgrade = 1302,
-    /// ringd's own: etcd has no field of this number.
+    /// A ringd extension: etcd has no field with this number.
     Level = 2000,
 }
 
-/// Raises the level of the cluster (`version::LEVELS`).
+/// Raises the cluster level (`version::LEVELS`).
 #[derive(Clone, PartialEq, Message)]
 pub struct LevelSetRequest {
     #[prost(uint32, tag = "1")]
@@ -50,19 +50,19 @@ pub struct LevelSetRequest {
 }
 
 const HEADER_FIELD: u32 = 100;
-/// ringd's own: the request of etcd's v2 API that an entry was converted from. It has no effect.
+/// A ringd extension: the etcd v2 API request that an entry was converted from. It has no effect.
 const ORIGINAL_FIELD: u32 = 2001;
-/// ringd's own: the mark of a history, beside a request without effect.
+/// A ringd extension: a history marker, sent together with a no-op request.
 pub(super) const HISTORY_FIELD: u32 = 2002;
-/// ringd's own: the checks that etcd members omit for the request in the entry.
+/// A ringd extension: the checks that etcd members omit for the request in the entry.
 pub(super) const OMITTED_FIELD: u32 = 2003;
-/// ringd's own: a bumped revision, beside a request without effect.
+/// A ringd extension: a bumped revision, sent together with a no-op request.
 pub(super) const BUMP_FIELD: u32 = 2004;
 
-/// Whose requests are those of nobody in particular.
+/// The identity of requests that have no authenticated user.
 pub const NOBODY: &auth::Identity = &auth::Identity { user: String::new(), revision: 0 };
 
-/// A request that was wrapped.
+/// The decoded request of an entry.
 #[derive(Debug, PartialEq)]
 pub enum Request {
     Put(PutRequest),
@@ -78,11 +78,11 @@ pub enum Request {
     Auth(Box<auth::Request>),
     Downgrade(DowngradeInfoSetRequest),
     Level(LevelSetRequest),
-    /// A kind that changes nothing here.
+    /// Any other request type. It has no effect.
     Other,
 }
 
-/// An entry: who proposed it under which id, on whose behalf, and what.
+/// A decoded entry: its proposal ID, the user who made the request, and the request.
 #[derive(Debug, PartialEq)]
 pub struct Unwrapped {
     pub id: u64,
@@ -90,7 +90,7 @@ pub struct Unwrapped {
     pub request: Request,
 }
 
-/// Bytes that no member proposes.
+/// The bytes are not a valid entry.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Undecodable;
 
@@ -106,12 +106,12 @@ impl From<prost::DecodeError> for Undecodable {
     }
 }
 
-/// Wraps `request`, an encoded message of `kind`. `id` names the proposal for its proposer.
+/// Builds an entry from `request`, an encoded message of type `kind`, and its proposal ID.
 pub fn wrap(id: u64, kind: Kind, request: &[u8]) -> Vec<u8> {
     wrap_for(NOBODY, id, kind as u32, request)
 }
 
-/// The same for a request in the field `kind`, on somebody's behalf.
+/// Like `wrap`, on behalf of the user `who`. `kind` is the field number of the request.
 pub fn wrap_for(who: &auth::Identity, id: u64, kind: u32, request: &[u8]) -> Vec<u8> {
     let auth::Identity { user, revision } = who;
     let header = RequestHeader { id, username: user.clone(), auth_revision: *revision };
@@ -126,7 +126,7 @@ pub fn wrap_for(who: &auth::Identity, id: u64, kind: u32, request: &[u8]) -> Vec
     entry
 }
 
-/// Wraps a request of etcd's v2 API, together with the request that has the same effect, if there is one.
+/// Builds an entry from an etcd v2 API request, together with the equivalent v3 request if there is one.
 pub fn wrap_converted(id: u64, original: &[u8], converted: Option<(Kind, Vec<u8>)>) -> Vec<u8> {
     let mut entry = wrap_for(NOBODY, id, ORIGINAL_FIELD, original);
     if let Some((kind, request)) = converted {
@@ -151,12 +151,12 @@ pub fn is_compaction(entry: &[u8]) -> bool {
     request_of(entry, Kind::Compaction).is_some()
 }
 
-/// The lease that an entry grants, if it asks for one of its own choice.
+/// The ID of the lease that an entry grants. `None` for any other entry.
 pub fn granted_lease(entry: &[u8]) -> Option<i64> {
     LeaseGrantRequest::decode(request_of(entry, Kind::LeaseGrant)?).ok().map(|request| request.id)
 }
 
-/// The request in an entry that raises the level of the cluster. `None` for any other entry.
+/// The request in an entry that raises the cluster level. `None` for any other entry.
 pub fn level_of(entry: &[u8]) -> Option<LevelSetRequest> {
     LevelSetRequest::decode(request_of(entry, Kind::Level)?).ok()
 }
@@ -166,7 +166,7 @@ pub(crate) fn member_attributes_of(entry: &[u8]) -> Option<ClusterMemberAttrSetR
     ClusterMemberAttrSetRequest::decode(request_of(entry, Kind::MemberAttributes)?).ok()
 }
 
-/// The proposal id in the header of an entry; 0 if there is none.
+/// The proposal ID in the header of an entry; 0 if there is none.
 pub fn id_of(entry: &[u8]) -> u64 {
     let header = field_of(entry, HEADER_FIELD).map(RequestHeader::decode);
     header.and_then(Result::ok).map_or(0, |header| header.id)
@@ -196,7 +196,7 @@ pub(super) fn fields(mut entry: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     })
 }
 
-/// Takes an entry apart. Byte strings are slices of `entry`.
+/// Decodes an entry. Byte strings in the result are slices of `entry`.
 pub fn unwrap(mut entry: Bytes) -> Result<Unwrapped, Undecodable> {
     let mut header = RequestHeader::default();
     let mut request = Request::Other;

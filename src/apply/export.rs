@@ -1,8 +1,9 @@
-//! The applied state of one moment as the buckets of an etcd backend (`server/storage/schema` of
-//! 3.7.1), for a snapshot that etcd's tools read.
+//! Exports the applied state as the buckets of an etcd backend (`server/storage/schema` of 3.7.1), for backups and for
+//! snapshots that are sent to etcd members.
 //!
-//! The state is pinned: the member goes on meanwhile. It is walked in slices, and as often as the
-//! caller likes; each walk gives the same entries. The first one is for their layout: it may show zeros instead of values.
+//! The export uses a read view, so the member keeps running meanwhile. It is scanned in slices, and can be scanned
+//! repeatedly with the same entries. The first scan is only for planning the layout, and may return zeros instead of
+//! values.
 
 use super::state::{LEASE, META};
 use super::{Applier, state};
@@ -14,7 +15,7 @@ use crate::proto::leasepb;
 use crate::store::{Snapshot, Store, View};
 use prost::Message;
 
-/// In the order of a backend: by name.
+/// The buckets of an etcd backend, sorted by name as in the file.
 const BUCKETS: [&str; 10] = [
     "alarm",
     "auth",
@@ -34,14 +35,14 @@ const AUTH_REVISION: u64 = 1;
 /// Keys and values of a bucket.
 type Entries = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// What a walk meets.
+/// An item that a scan of the export yields.
 pub enum Item<'a> {
     /// The entries that follow are in this bucket.
     Bucket(&'static str),
     Entry(&'a [u8], &'a [u8]),
 }
 
-/// A pinned state, and how far it is walked.
+/// An export in progress: a read view and the position of the scan.
 pub struct Export {
     pinned: Snapshot,
     revisions: Revisions,
@@ -49,15 +50,15 @@ pub struct Export {
     versions: Versions,
     at: Place,
     is_first_walk: bool,
-    /// Below that level, imported checkpoints of leases are not ended by a renewal.
+    /// The cluster level supports lease checkpoints. If not, imported ones are stale, and are not exported.
     has_checkpoints: bool,
 }
 
-/// What the backend says of versions.
+/// The versions to record in the exported backend.
 #[derive(Clone)]
 pub struct Versions {
     pub cluster: String,
-    /// What the cluster is on its way down to.
+    /// The target version of a downgrade in progress.
     pub downgrade: Option<String>,
 }
 
@@ -69,7 +70,7 @@ enum Place {
 }
 
 impl Export {
-    /// Pins the present state, which must be committed.
+    /// Pins a read view of the store, which must have no uncommitted changes.
     pub fn begin(applier: &mut Applier, versions: Versions) -> Export {
         Export {
             pinned: applier.store.snapshot(),
@@ -91,13 +92,13 @@ impl Export {
         entries
     }
 
-    /// The next walk begins at the start.
+    /// Restarts the scan from the beginning.
     pub fn rewind(&mut self) {
         self.at = Place::Before(0);
         self.is_first_walk = false;
     }
 
-    /// Goes on for about `budget` bytes. False at the end.
+    /// Passes about `budget` more bytes to `visit`. Returns false when the scan is complete.
     pub fn step(
         &mut self,
         store: &Store,
@@ -111,7 +112,7 @@ impl Export {
         (self.pinned.clone(), self.revisions)
     }
 
-    /// The same as `step`, with a view of the state that `pinned` returns.
+    /// Like `step`, given a view of the read view that `pinned` returns.
     pub fn step_in(
         &mut self,
         view: View<'_>,
@@ -229,7 +230,7 @@ impl Export {
     }
 }
 
-/// Whether auth is enabled, once it was, and its revision.
+/// The `auth` bucket: the auth revision and, if auth was ever enabled, the enabled flag.
 fn auth_state(view: View<'_>) -> Result<Entries, MvccError> {
     let record = |name: &[u8]| view.get(META, &[state::AUTH, name].concat());
     let revision = record(auth::REVISION)?.map(<[u8]>::to_vec);
@@ -241,7 +242,7 @@ fn auth_state(view: View<'_>) -> Result<Entries, MvccError> {
     Ok(entries)
 }
 
-/// Users or roles: the records are etcd's, byte by byte.
+/// The bucket of users or of roles. ringd stores these records in etcd's format, so they are copied unchanged.
 fn named(view: View<'_>, kind: &[u8]) -> Result<Entries, MvccError> {
     let prefix = [state::AUTH, kind].concat();
     let mut entries = Vec::new();
@@ -254,7 +255,7 @@ fn named(view: View<'_>, kind: &[u8]) -> Result<Entries, MvccError> {
     Ok(entries)
 }
 
-/// In etcd's bucket the message is the key, and there is no value.
+/// The `alarm` bucket. etcd uses the encoded message as the key, with an empty value.
 fn alarms(view: View<'_>) -> Result<Entries, MvccError> {
     let mut entries = Vec::new();
     let mut cursor = view.cursor(META);

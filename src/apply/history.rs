@@ -1,4 +1,5 @@
-//! The identity of the history that a state belongs to, and the log entry that sets it. `node::history` uses both.
+//! The stored history ID, which tells apart clusters that were bootstrapped with the same flags, and the log entry that
+//! sets it. See `node::history`.
 
 use prost::Message;
 
@@ -10,10 +11,10 @@ use crate::store::{Corruption, Store};
 
 const RECORD: &[u8] = b"history";
 
-/// The origin of a cluster that was founded without data.
+/// The origin of a cluster that was bootstrapped empty, not from a backup.
 pub(crate) const EMPTY_ORIGIN: u64 = 0;
 
-/// The content of the entry that gives a history its ID.
+/// The history marker: the content of the entry that gives a cluster's history its ID.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct Mark {
     /// Random, and never 0.
@@ -21,14 +22,14 @@ pub(crate) struct Mark {
     pub id: u64,
     #[prost(fixed64, tag = "2")]
     pub origin: u64,
-    /// The ID of the history that `--force-new-cluster` has left; otherwise 0.
+    /// The previous history ID, if `--force-new-cluster` replaces it; otherwise 0.
     #[prost(fixed64, tag = "3")]
     pub replaces: u64,
 }
 
 impl Mark {
-    /// The entry is a request to list the alarms, with the mark in a field of its own. etcd and earlier releases skip
-    /// that field, so the entry needs no cluster level.
+    /// Encodes the marker as an entry: a request to list the alarms, with the marker in an extra field. etcd and
+    /// earlier releases skip that field, so the entry needs no cluster level.
     pub fn entry(&self) -> Vec<u8> {
         let mut entry = envelope::wrap(0, Kind::Alarm, &[]);
         prost::encoding::message::encode(envelope::HISTORY_FIELD, self, &mut entry);
@@ -41,14 +42,15 @@ impl Mark {
     }
 }
 
-/// The identity in the store. Stores of earlier releases and of etcd have no such record until they apply a mark.
+/// The history's origin and ID as stored. Stores from earlier releases or from etcd have no such record until they
+/// apply a history marker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Record {
-    /// The data that the cluster was founded from: [`EMPTY_ORIGIN`], or the digest of a backup.
+    /// The data that the cluster was bootstrapped from: [`EMPTY_ORIGIN`], or the digest of a backup.
     pub origin: u64,
-    /// 0 until a mark is applied.
+    /// 0 until a history marker is applied.
     pub id: u64,
-    /// The index of the mark. Before that, the index up to which only empty entries were applied.
+    /// The index of the history marker. While `id` is 0, the index up to which only empty entries were applied.
     pub index: u64,
 }
 
@@ -68,7 +70,7 @@ impl Record {
     }
 }
 
-/// Records what a new cluster is founded from.
+/// Records the data that a new cluster is bootstrapped from.
 pub(crate) fn set_origin(store: &mut Store, origin: u64) -> Result<Record, Corruption> {
     Record { origin, id: 0, index: FOUNDING_INDEX }.save(store)
 }
@@ -85,7 +87,7 @@ impl Applier {
         self.history
     }
 
-    /// An empty entry is being applied. It keeps a new cluster new.
+    /// Applies an empty entry. A cluster that has applied only empty entries still counts as new.
     pub(super) fn apply_empty(&mut self) -> Result<(), Corruption> {
         let index = self.applied_index;
         if let Some(record) = self.history.filter(|it| it.id == 0 && it.index + 1 == index) {
@@ -97,7 +99,7 @@ impl Applier {
     pub(super) fn apply_mark(&mut self, mark: Mark) -> Result<(), Corruption> {
         let is_free =
             self.history.is_none_or(|record| record.id == 0 || record.id == mark.replaces);
-        // A member that replays the log from before it was added must not take an ID that was replaced since.
+        // A member that replays entries from before it was added must not adopt an ID that was replaced since.
         if is_free && self.cluster.member(self.member_id).is_some() {
             let record = Record { origin: mark.origin, id: mark.id, index: self.applied_index };
             self.history = Some(record.save(&mut self.store)?);

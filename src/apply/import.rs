@@ -1,8 +1,8 @@
 //! Imports an etcd backend as the state of a member: the inverse of `export.rs`.
 //!
-//! The caller hands over the entries bucket by bucket, in the order of their keys. They come from an untrusted
-//! file. [`Origin`] describes the member that the backend belonged to; [`Becomes`] names the member that gets the
-//! state, which may be another one.
+//! The caller passes in the entries bucket by bucket, in key order. They come from an untrusted file. [`Origin`]
+//! describes the member that the backend belonged to. [`Becomes`] describes the member that gets the state, which may
+//! be a different one.
 
 use prost::Message;
 
@@ -16,7 +16,7 @@ use crate::proto::etcdserverpb::AlarmMember;
 use crate::proto::leasepb;
 use crate::store::{Corruption, Store};
 
-/// Why an entry cannot be part of a backend.
+/// Why an etcd backend cannot be imported.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
     #[error(transparent)]
@@ -66,7 +66,7 @@ pub struct Versions {
     pub downgrade: Option<String>,
 }
 
-/// The member that gets the state.
+/// The identity and log position of the member that gets the imported state.
 #[derive(Debug)]
 pub struct Becomes<'a> {
     pub cluster: &'a Cluster,
@@ -145,8 +145,7 @@ impl Import {
         self.history.revision().max(self.scheduled).max(1)
     }
 
-    /// Raises the current revision to `revision` and compacts all revisions before it, so that clients must list
-    /// again.
+    /// Raises the current revision to `revision` and compacts all earlier revisions, so that clients must list again.
     pub fn give_up_before(&mut self, revision: i64) {
         self.scheduled = revision;
         self.history.note_bump(revision);
@@ -175,7 +174,7 @@ impl Import {
         let (index, term) = becomes.position;
         state::set_applied(store, index, term)?;
         store.commit(index);
-        // The member reads these when it starts. Damage in them must be an error here.
+        // The member reads these records at startup, so corruption in them must fail the import instead.
         auth::load(store)?;
         state::leases(store, &mut |_| {})?;
         let mvcc = mvcc::Mvcc::open(store)?;

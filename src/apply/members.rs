@@ -1,6 +1,5 @@
-//! Changes of the members: entries that Raft understands as well. What it makes of them, the
-//! configuration, is written in the same transaction as the members and the applied index, so that
-//! a start finds one truth.
+//! Applies membership changes. The resulting Raft configuration is written in the same transaction as the members and
+//! the applied index, so all three are consistent after a restart.
 
 use super::{Applier, ApplyError, Notice, Outcome, state};
 use crate::membership::{ChangeError, Cluster, ProposedChange};
@@ -8,13 +7,13 @@ use crate::mvcc::MvccError;
 use crate::store::Corruption;
 
 impl Applier {
-    /// The configuration in effect, as Raft encodes it; none before the first change.
+    /// The current Raft configuration, encoded. `None` before the first membership change.
     pub fn configuration(&self) -> Result<Option<&[u8]>, MvccError> {
         Ok(state::configuration(&self.store)?)
     }
 
-    /// Applies a change that was found possible by the members (`Cluster::check`) and by Raft,
-    /// whose configuration after it is `configuration`.
+    /// Applies a change that both `Cluster::check` and Raft have accepted. `configuration` is the encoded Raft
+    /// configuration after the change.
     pub fn apply_change(
         &mut self,
         index: u64,
@@ -35,7 +34,7 @@ impl Applier {
         Ok(Outcome { id: proposed.proposal, result: Ok(self.reply(Vec::new())) })
     }
 
-    /// Applies an entry that changes the configuration only: the end of a joint one.
+    /// Applies an entry that leaves a joint configuration. It changes only the Raft configuration, not the members.
     pub fn apply_configuration(
         &mut self,
         index: u64,
@@ -47,7 +46,8 @@ impl Applier {
         Ok(Outcome { id: 0, result: Ok(self.reply(Vec::new())) })
     }
 
-    /// Forgets the members that a member which joins was given as hints, before it applies the first entry of all.
+    /// Forgets the members that a joining member was given as hints. Called before it applies the cluster's first
+    /// entry.
     pub fn forget_members(&mut self) -> Result<(), Corruption> {
         let ids: Vec<u64> = self.cluster.members().map(|member| member.id).collect();
         ids.into_iter().try_for_each(|id| state::forget_member(&mut self.store, id))?;
@@ -55,7 +55,7 @@ impl Applier {
         Ok(())
     }
 
-    /// Takes note of a change that is not possible.
+    /// Skips the entry of an invalid membership change, and returns the error as its outcome.
     pub fn refuse_change(
         &mut self,
         index: u64,

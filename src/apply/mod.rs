@@ -1,13 +1,12 @@
-//! One committed entry in, one outcome out.
+//! The replicated state machine: applies one committed entry and returns its outcome.
 //!
-//! The applier owns the replicated state: the store with its revisions, the leases, the alarms and
-//! the membership. An entry's data is etcd's `InternalRaftRequest`. Applying is deterministic: the
-//! same entries in the same order give the same state on every member; the only inputs beside the
-//! entry are the time (for the local deadlines of leases, which are not part of the state) and the
-//! alarms, which are.
+//! The applier owns the replicated state: the store with its revisions, the leases, the alarms and the membership. An
+//! entry's data is etcd's `InternalRaftRequest`. Applying is deterministic: the same entries in the same order give the
+//! same state on every member. The only other inputs are the alarms, which are part of the state, and the time, which
+//! only sets the local lease deadlines.
 //!
-//! Invariant: the applied index and term are written in the same store transaction as the changes
-//! of the entries up to it (`commit`). Nothing here knows Raft, the log or the network.
+//! Invariant: the applied index and term are written in the same store transaction as the changes of the entries up to
+//! that index (`commit`). This module knows nothing about Raft, the log or the network.
 
 mod alarm;
 mod auth;
@@ -23,7 +22,7 @@ mod state;
 
 use prost::Message;
 
-/// The answer to the proposer of an entry.
+/// The response to the proposer of an entry.
 pub use crate::mvcc::Reply;
 pub use alarm::Alarms;
 pub use state::{adopt, identity, touch};
@@ -47,14 +46,14 @@ use crate::version::{self, CLUSTER_VERSION, TooOld};
 use envelope::{LevelSetRequest, Request, Unwrapped};
 use omitted::Omitted;
 
-/// Where the log of a new cluster begins.
+/// The index of the implicit first entry of a new cluster. It stands for the initial members, and no log contains it.
 pub const FOUNDING_INDEX: u64 = 1;
 const FOUNDING_TERM: u64 = 1;
 
-/// The store holds an upper bound of the used proposal ids, which is raised in steps of this size.
+/// The store holds an upper bound of the used proposal IDs, which is raised in steps of this size.
 const PROPOSALS_STEP: u64 = 1 << 16;
 
-/// Why an entry changed nothing.
+/// Why an applied entry failed. A failed entry changes nothing.
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
     #[error(transparent)]
@@ -75,14 +74,14 @@ pub enum ApplyError {
     Auth(#[from] AuthError),
 }
 
-/// The outcome of one entry. `id` is the proposer's, 0 for an entry that nobody waits for.
+/// The outcome of one applied entry. `id` is its proposal ID, or 0 if no caller waits for it.
 #[derive(Debug)]
 pub struct Outcome {
     pub id: u64,
     pub result: Result<Reply, ApplyError>,
 }
 
-/// What an applied entry changed beside keys, for whoever keeps waiters.
+/// A change other than to keys, reported to the layers that have requests waiting for it.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Notice {
     LeaseGranted {
@@ -90,37 +89,36 @@ pub enum Notice {
     },
     LeaseRevoked(LeaseId),
     AlarmsChanged,
-    /// Members have come or gone, or are reached elsewhere.
+    /// A member was added, removed or updated.
     MembersChanged,
-    /// What the members speak with each other, as a downgrade or its end has it.
+    /// The cluster version has changed, for example in a downgrade.
     ClusterVersionChanged {
         from: String,
     },
-    /// All state is another member's now: much may have happened at once.
+    /// A snapshot has replaced the whole state, so anything may have changed.
     StateReplaced,
 }
 
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The least time to live that a lease is given, in seconds (etcd: a function of the election timeout).
+    /// Minimum lease TTL in seconds. etcd derives it from the election timeout.
     pub lease_ttl_min_s: i64,
-    /// A new store is that of a member which joins a cluster that is there already: it begins with
-    /// nothing and gets the state from the others. The members it is given are hints where to find
-    /// them. Without effect on a store that has an identity.
+    /// This member joins an existing cluster, so a new store starts empty and gets its state from the leader. The given
+    /// members are only hints for finding the cluster. Ignored if the store already has a member identity.
     pub joins: bool,
-    /// The highest level that this member supports: `version::LEVEL`, or a lower one to simulate an earlier release.
+    /// The highest cluster level that this member supports: `version::LEVEL`, or less to simulate an earlier release.
     pub level_max: u16,
 }
 
-/// All users and roles, as a hash.
+/// A hash of all users and roles, with their auth revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UsersValue {
-    /// The auth revision, which each change of a user or a role raises.
+    /// The auth revision, which increases with each change of a user or role.
     pub revision: u64,
     pub hash: u32,
 }
 
-/// What was applied since the start, for metrics.
+/// Counters of applied requests since startup, for metrics.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counts {
     pub txns: u64,
@@ -137,26 +135,26 @@ pub struct Applier {
     pub alarms: Alarms,
     pub cluster: Cluster,
     pub auth: Auth,
-    /// The version that the cluster is on its way down to.
+    /// The target version of a downgrade in progress.
     pub downgrade: Option<String>,
-    /// What the members have agreed to speak.
+    /// The cluster version: the etcd version whose behaviour all members have agreed on.
     pub cluster_version: String,
     /// The version to which an operator has allowed the cluster to rise.
     pub(crate) version_goal: Option<String>,
-    /// The level of the cluster, which decides what entries do (`version::LEVELS`).
+    /// The cluster level: the feature version that decides how entries are applied (`version::LEVELS`).
     pub level: u16,
     /// The first release that supports this level.
     release: String,
     history: Option<history::Record>,
     checksum: checksum::Running,
     member_id: u64,
-    /// The last proposal id that this member has used.
+    /// The last proposal ID that this member has used.
     pub last_proposal: u64,
-    /// Upper bound of the proposal ids that this member has used, as the store holds it.
+    /// Upper bound of the proposal IDs that this member has used, as saved in the store.
     proposals: u64,
     pub notices: Vec<Notice>,
     pub counts: Counts,
-    /// Keys of leases that a permission was looked up for.
+    /// Number of lease keys that permission checks have visited.
     pub lease_keys_checked: Cell<u64>,
     options: Options,
     applied_index: u64,
@@ -164,9 +162,9 @@ pub struct Applier {
 }
 
 impl Applier {
-    /// Takes up the state that the store holds. Leases start anew with their full time to live.
+    /// Loads the applied state from the store. Leases restart with their full TTL.
     ///
-    /// `cluster` and `member_id` are what `identity` says, or in a new store those of a new member.
+    /// `cluster` and `member_id` are the result of `identity`, or the initial values for a new store.
     pub fn open(
         mut store: Store,
         cluster: Cluster,
@@ -188,7 +186,7 @@ impl Applier {
         let cluster_version = cluster_version.unwrap_or_else(|| CLUSTER_VERSION.to_owned());
         if state::identity(&store)?.is_none() {
             state::set_identity(&mut store, &cluster, member_id)?;
-            // The founding members are a first entry that no log holds.
+            // The initial members count as a first entry, which no log contains.
             let (index, term) =
                 if options.joins { (0, 0) } else { (FOUNDING_INDEX, FOUNDING_TERM) };
             state::set_applied(&mut store, index, term)?;
@@ -253,18 +251,18 @@ impl Applier {
         self.member_id
     }
 
-    /// Fails if this release does not support the level of the cluster. The state must not be used then.
+    /// Fails if this release does not support the cluster level. The state must not be used in that case.
     pub fn expect_support(&self) -> Result<(), TooOld> {
         let is_known = self.level <= self.options.level_max;
         if is_known { Ok(()) } else { Err(TooOld { release: self.release.clone() }) }
     }
 
-    /// Upper bound of the proposal ids that this member has used.
+    /// Upper bound of the proposal IDs that this member has used.
     pub fn proposals(&self) -> u64 {
         self.proposals
     }
 
-    /// Stores an upper bound of the used proposal ids. It is far beyond them, so that it is seldom written.
+    /// Saves an upper bound of the used proposal IDs. The bound is far ahead of them, so it is rarely rewritten.
     fn save_proposals(&mut self) -> Result<(), Corruption> {
         let last_id = self.last_proposal;
         if last_id > self.proposals || self.proposals - last_id > 2 * PROPOSALS_STEP {
@@ -274,7 +272,7 @@ impl Applier {
         Ok(())
     }
 
-    /// Applies one entry. `Err` means that the store is damaged: the member must stop.
+    /// Applies one entry. `Err` means that the store is corrupt, and the member must stop.
     pub fn apply(
         &mut self,
         index: u64,
@@ -284,11 +282,11 @@ impl Applier {
     ) -> Result<Outcome, Corruption> {
         self.advance(index, term);
         if data.is_empty() {
-            // The entry by which a new leader learns what is committed.
+            // The empty entry that a new leader appends to find out what is committed.
             self.apply_empty()?;
             return Ok(Outcome { id: 0, result: Ok(self.reply(Vec::new())) });
         }
-        // A request that does not decode never becomes an entry, and the log's checksums hold.
+        // A request that does not decode never becomes an entry, and checksums protect the log.
         let Unwrapped { id, who, request } =
             envelope::unwrap(data.clone()).expect("an entry was decoded before it was proposed");
         if matches!(request, Request::Alarm(_))
@@ -312,7 +310,7 @@ impl Applier {
         self.applied_term = term;
     }
 
-    /// Ends the store transaction: everything applied so far becomes one state with its index.
+    /// Commits the store transaction: all entries applied so far, atomically with the applied index.
     pub fn commit(&mut self) -> Result<(), Corruption> {
         if !mutants::is_on(Mutant::IndexInItsOwnCommit) || self.applied_index.is_multiple_of(2) {
             state::set_applied(&mut self.store, self.applied_index, self.applied_term)?;
@@ -328,9 +326,8 @@ impl Applier {
         self.mvcc.reader(self.store.view()).count(Interval::new(b"\0", b"\0"), 0)
     }
 
-    /// A hash of all that members must agree on at the same applied index. Reads the whole state;
-    /// for the tests of several members. How far a compaction has come is left out: each removes
-    /// what was given up in its own time.
+    /// A hash of all state that must be equal on members at the same applied index. It reads the whole store, and is
+    /// meant for cluster tests. It excludes compaction progress, because each member compacts at its own pace.
     pub fn digest(&self) -> Result<u64, MvccError> {
         let view = self.store.view();
         let reader = self.mvcc.reader(view);
@@ -358,18 +355,18 @@ impl Applier {
         Ok(u64::from(value.hash) << 32 | u64::from(state))
     }
 
-    /// What members of one auth revision must agree on.
+    /// The hash of users and roles, which must be equal on members at the same auth revision.
     pub fn users(&self) -> Result<UsersValue, Corruption> {
         let hash = state::hash_of_users(self.store.view())?;
         Ok(UsersValue { revision: self.auth.revision(), hash })
     }
 
-    /// Bytes that the store takes: its file, or what the next checkpoint makes of it.
+    /// The size of the store in bytes: its file length, or the length after the next checkpoint if that is larger.
     pub fn size_bytes(&self) -> u64 {
         self.store.file_len().max(self.store.extent_bytes())
     }
 
-    /// One slice of removing what compactions gave up.
+    /// Removes up to `budget` compacted changes from the store.
     pub fn compact_step(&mut self, budget: usize) -> Result<(), Corruption> {
         let was_pending = self.mvcc.compaction_pending();
         let step = self.mvcc.compact_step(&mut self.store, budget);
@@ -431,7 +428,7 @@ impl Applier {
         }
     }
 
-    /// What the alarms forbid.
+    /// Rejects a request that an active CORRUPT or NOSPACE alarm forbids.
     fn admit(&mut self, request: &Request, entry: &[u8]) -> Result<(), ApplyError> {
         let writes = !matches!(
             request,
@@ -459,8 +456,8 @@ impl Applier {
         Ok(())
     }
 
-    /// A cancellation by ringd names the version to which the cluster may rise. etcd's names none, and also stands for the
-    /// end of a successful downgrade.
+    /// Starts or ends a downgrade. A cancellation by ringd names the version to which the cluster may rise. One by etcd
+    /// names no version, and is also used to end a successful downgrade.
     fn set_downgrade(&mut self, request: &DowngradeInfoSetRequest) -> Result<Reply, ApplyError> {
         self.downgrade = request.enabled.then(|| request.ver.clone());
         state::set_downgrade(&mut self.store, self.downgrade.as_deref())
@@ -483,11 +480,10 @@ impl Applier {
         Ok(self.reply(Vec::new()))
     }
 
-    /// Raises the level of the cluster. It is never lowered, and an entry that was proposed twice has no effect the
-    /// second time.
+    /// Raises the cluster level. The level is never lowered, so a duplicate entry has no effect.
     fn set_level(&mut self, request: &LevelSetRequest) -> Result<Reply, ApplyError> {
         let level = u16::try_from(request.level).unwrap_or(u16::MAX);
-        // An entry with a higher level is refused when it is received, and when the log is read.
+        // An entry with an unsupported level is rejected earlier: when it is received, or read from the log.
         assert!(level <= self.options.level_max, "the cluster needs ringd {}", request.release);
         if level > self.level {
             if self.level < version::LEASE_CHECKPOINTS && level >= version::LEASE_CHECKPOINTS {
@@ -501,7 +497,7 @@ impl Applier {
         Ok(self.reply(Vec::new()))
     }
 
-    /// Removes lease checkpoints that came with the data of another server. Below this level they have no effect and
+    /// Clears lease checkpoints that were imported from etcd. Below the level that supports them, they are ignored and
     /// renewals do not reset them, so they are out of date.
     fn forget_lease_checkpoints(&mut self) -> Result<(), ApplyError> {
         let mut marked = Vec::new();
@@ -566,8 +562,8 @@ impl Applier {
         Ok(self.reply(response.encode_to_vec()))
     }
 
-    /// Stores how much time leases have left, as the leader says, so that the next leader does not give them their
-    /// full time again. 0: the lease was renewed.
+    /// Stores the remaining TTLs that the leader has measured, so that the next leader does not reset these leases to
+    /// their full TTL. 0 means that the lease was renewed.
     fn lease_checkpoint(&mut self, request: &LeaseCheckpointRequest) -> Result<Reply, ApplyError> {
         if self.level < version::LEASE_CHECKPOINTS {
             return Ok(self.reply(Vec::new()));
@@ -596,7 +592,7 @@ impl Applier {
         Ok(self.reply(Vec::new()))
     }
 
-    /// A member tells its name and where clients find it.
+    /// Stores the name and client URLs that a member has published.
     fn set_member_attributes(
         &mut self,
         request: &ClusterMemberAttrSetRequest,

@@ -1,8 +1,9 @@
-//! Checks of requests that older releases of etcd omit.
+//! Request checks that older etcd releases omit.
 //!
-//! Such members apply a request that ringd would refuse, and acknowledge it. To stay equal, ringd must apply it too.
-//! The omitted checks are written into the entry when it comes from such a member or is proposed beside one. So all ringd
-//! members apply it alike, also after a restart and when the etcd members have gone.
+//! Such an etcd member applies and acknowledges a request that ringd would reject. To keep the same state, ringd must
+//! apply it too. So the set of omitted checks is written into each entry that comes from such a member, or is proposed
+//! while one is in the cluster. All ringd members then apply the entry in the same way, even after a restart or after
+//! the etcd members have left.
 
 use bytes::Bytes;
 
@@ -11,7 +12,7 @@ use super::{Applier, state};
 use crate::auth;
 use crate::mvcc::MvccError;
 
-/// A set of checks. The bits are part of the format of entries.
+/// A set of request checks that an etcd release omits. The bit values are part of the entry format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Omitted(pub u8);
 
@@ -20,12 +21,12 @@ impl Omitted {
     pub const NESTED_PERMISSIONS: Omitted = Omitted(1);
     /// Permissions for the lease and the `prev_kv` of a put.
     pub const PUT_OPTIONS: Omitted = Omitted(2);
-    /// The alarm NOSPACE for puts in a nested transaction.
+    /// The NOSPACE check for puts in a nested transaction.
     pub const NESTED_QUOTA: Omitted = Omitted(4);
-    /// All permissions, from the alarm NOSPACE until a member of etcd restarts.
+    /// All permission checks, from a NOSPACE alarm until an etcd member restarts.
     pub const PERMISSIONS_WITHOUT_SPACE: Omitted = Omitted(8);
 
-    /// For a version such as `3.5.21`.
+    /// The checks that an etcd version, such as `3.5.21`, omits.
     pub fn by_etcd(version: &str) -> Omitted {
         let mut numbers = version.split(['.', '-', '+']).map(|part| part.parse::<u16>().ok());
         let [major, minor, patch] = [(); 3].map(|()| numbers.next().flatten());
@@ -61,7 +62,7 @@ impl Omitted {
         Omitted(bits.copied().unwrap_or_default())
     }
 
-    /// Whether the set can matter for the request in this field of an entry.
+    /// Whether these omitted checks can affect a request with this field number.
     pub fn concerns(self, field: u32) -> bool {
         let is_allowed_without_space = [Kind::DeleteRange, Kind::LeaseRevoke, Kind::Alarm]
             .iter()
@@ -71,7 +72,7 @@ impl Omitted {
             || (self.contains(Omitted::PERMISSIONS_WITHOUT_SPACE) && is_allowed_without_space)
     }
 
-    /// Writes the set into an entry that it concerns, unless that has one.
+    /// Writes the set into an entry, if it affects the entry's request and the entry has no such set yet.
     pub fn mark(self, entry: &mut Bytes) {
         if self != Omitted::default()
             && envelope::fields(entry).any(|(field, _)| self.concerns(field))
@@ -91,7 +92,7 @@ impl Applier {
             && self.store.view().get(state::META, state::UNCHECKED)?.is_some())
     }
 
-    /// Notes that etcd members stop checking permissions, or check them again.
+    /// Records that etcd members have stopped, or resumed, checking permissions.
     pub(super) fn set_unchecked(&mut self, is_unchecked: bool) -> Result<(), MvccError> {
         if is_unchecked {
             self.store.put(state::META, state::UNCHECKED, &[1], false)?;

@@ -1,27 +1,27 @@
-//! What the applier keeps in the store beside keys: one place for each kind of record.
+//! The records that the applier keeps in the store besides the keys, with accessors for each.
 //!
 //! ```text
 //! META tree   "apply/index"            applied index, u64 BE ++ its term, u64 BE
 //!             "cluster"                cluster id, u64 BE ++ this member's id, u64 BE
 //!             "member/" ++ member id, lower-case hexadecimal    JSON, as in etcd's members bucket
-//!             "removed/" ++ id, as above           empty: it was a member once
-//!             "raft/configuration"     who votes and who learns, as encoded by raft; not there
-//!                                      before the first change: then the members above
-//!             "downgrade"              the version that a downgrade goes to; not there without one
-//!             "cluster-version"        what members speak with each other; not there before a
-//!                                      downgrade or an import set it: then this server's own
-//!             "version-goal"           the version that the cluster may rise to; not there before
-//!                                      a downgrade was cancelled
-//!             "unchecked"              there while etcd 3.5 members check no permissions, after NOSPACE
-//!             "level"                  the level of the cluster (src/version.rs), u16 BE; not there: 1
+//!             "removed/" ++ id, as above           empty; marks a removed member
+//!             "raft/configuration"     voters and learners, as encoded by raft; absent before the
+//!                                      first change, when the members above apply
+//!             "downgrade"              target version of a downgrade; absent without one
+//!             "cluster-version"        the cluster version; absent until a downgrade or an import
+//!                                      sets it (default: this server's version)
+//!             "version-goal"           the version that the cluster may rise to; absent until
+//!                                      a downgrade is cancelled
+//!             "unchecked"              present while etcd 3.5 members check no permissions, after NOSPACE
+//!             "level"                  the cluster level (src/version.rs), u16 BE; default 1
 //!             "release"                the first release of ringd that supports this level
 //!             "proposals"              upper bound of the proposal ids that this member has used, u64 BE
-//!             "history"                origin ++ history id ++ index of its mark, u64 BE each. With id 0:
+//!             "history"                origin ++ history id ++ index of its marker, u64 BE each. With id 0:
 //!                                      the index up to which only empty entries were applied
-//!             "checksum"               index behind which it begins ++ applied index ++ sum, u64 BE each
+//!             "checksum"               base index ++ applied index ++ sum, u64 BE each
 //!             "alarm/" ++ member BE ++ alarm BE    empty
-//!             "auth/enabled"           1 or 0, one byte; not there before auth was first enabled
-//!             "auth/revision"          u64 BE; not there before the first change: then 1
+//!             "auth/enabled"           1 or 0, one byte; absent until auth is first enabled
+//!             "auth/revision"          u64 BE; absent before the first change (default 1)
 //!             "auth/user/" ++ name     authpb.User
 //!             "auth/role/" ++ name     authpb.Role
 //! LEASE tree  lease id, 8 bytes BE     leasepb.Lease
@@ -62,7 +62,7 @@ pub fn set_applied(store: &mut Store, index: u64, term: u64) -> Result<(), Corru
     store.put(META, APPLIED, &two_words(index, term), false)
 }
 
-/// Writes the applied index once more: a change without effect, after which there can be a checkpoint.
+/// Rewrites the applied index. This changes nothing, but dirties the store so that a checkpoint can run.
 pub fn touch(store: &mut Store) -> Result<(), MvccError> {
     let (index, term) = applied(store)?;
     Ok(set_applied(store, index, term)?)
@@ -77,7 +77,7 @@ fn words(record: &[u8]) -> Option<(u64, u64)> {
     Some(((both >> 64) as u64, both as u64))
 }
 
-/// The membership and this member's id; none in a new store.
+/// The membership and this member's ID. `None` in a new store.
 pub fn identity(store: &Store) -> Result<Option<(Cluster, u64)>, MvccError> {
     let Some(record) = store.view().get(META, CLUSTER)? else { return Ok(None) };
     let (id, own) = words(record).ok_or_else(|| MvccError::damaged("the cluster's id"))?;
@@ -85,7 +85,7 @@ pub fn identity(store: &Store) -> Result<Option<(Cluster, u64)>, MvccError> {
     Ok(Some((Cluster::restore(id, members(view)?).with_removed(removed(view)?), own)))
 }
 
-/// The members that a state of the store has.
+/// The members stored in a view.
 pub fn members(view: View<'_>) -> Result<Vec<Member>, MvccError> {
     let mut members = Vec::new();
     let mut cursor = view.cursor(META);
@@ -98,7 +98,7 @@ pub fn members(view: View<'_>) -> Result<Vec<Member>, MvccError> {
     Ok(members)
 }
 
-/// The ids that were members once.
+/// The IDs of removed members.
 pub fn removed(view: View<'_>) -> Result<Vec<u64>, MvccError> {
     let mut removed = Vec::new();
     let mut cursor = view.cursor(META);
@@ -111,9 +111,8 @@ pub fn removed(view: View<'_>) -> Result<Vec<u64>, MvccError> {
     Ok(removed)
 }
 
-/// Turns a copy of another member's state into the state of member `own`, whose last proposal id is `last_proposal`.
-/// All else stays the same. False if it is not a state of this cluster, or not the one with `at` as its last applied
-/// index and term.
+/// Turns a snapshot from another member into the store of member `own`, by replacing the member ID and the last
+/// proposal ID. Returns false if the snapshot belongs to another cluster, or its applied (index, term) is not `at`.
 pub fn adopt(
     store: &mut Store,
     cluster: u64,
@@ -127,16 +126,15 @@ pub fn adopt(
         && set_proposals(store, last_proposal).is_ok()
 }
 
-/// Whether a record is the same on all members at the same applied index. All are, except the member's own id, the
-/// bound of its proposal ids, the start of its checksum, its progress in removing compacted history, and what it has seen
-/// of etcd's checks.
+/// Whether a record is the same on all members at the same applied index. The exceptions are the member's own ID, the
+/// bound of its proposal IDs, its checksum, its compaction progress, and the flag for etcd's omitted permission checks.
 pub fn is_replicated(tree: Tree, key: &[u8]) -> bool {
     tree != META
         || (![CLUSTER, PROPOSALS, UNCHECKED, super::checksum::RECORD].contains(&key)
             && !key.starts_with(b"mvcc/"))
 }
 
-/// The level of the cluster, and the first release that supports it.
+/// The cluster level, and the first release that supports it.
 pub fn level(store: &Store) -> Result<(u16, String), MvccError> {
     let Some(record) = store.view().get(META, LEVEL)? else { return Ok((1, String::new())) };
     let level = record.try_into().map_err(|_| MvccError::damaged("the cluster's level"))?;
@@ -149,7 +147,7 @@ pub fn set_level(store: &mut Store, level: u16, release: &str) -> Result<(), Cor
     store.put(META, RELEASE, release.as_bytes(), false)
 }
 
-/// Upper bound of the proposal ids that this member has used.
+/// Upper bound of the proposal IDs that this member has used.
 pub fn proposals(store: &Store) -> Result<u64, MvccError> {
     let Some(record) = store.view().get(META, PROPOSALS)? else { return Ok(0) };
     let bytes = record.try_into().map_err(|_| MvccError::damaged("the ids of proposals"))?;
@@ -160,7 +158,7 @@ pub fn set_proposals(store: &mut Store, last_id: u64) -> Result<(), Corruption> 
     store.put(META, PROPOSALS, &last_id.to_be_bytes(), false)
 }
 
-/// The version that the cluster is on its way down to.
+/// The target version of a downgrade in progress.
 pub fn downgrade(store: &Store) -> Result<Option<String>, MvccError> {
     let record = store.view().get(META, DOWNGRADE)?;
     Ok(record.map(|version| String::from_utf8_lossy(version).into_owned()))
@@ -182,8 +180,8 @@ pub(super) fn set_version_goal(store: &mut Store, version: &str) -> Result<(), C
     store.put(META, VERSION_GOAL, version.as_bytes(), false)
 }
 
-/// A hash of all users and roles. That there are few of them is why it is not made in slices: all are
-/// in memory, too. Passwords are left out, because each member of etcd 3.4 has salted them differently.
+/// A hash of all users and roles. They are few enough to be held in memory, so they are not hashed in slices. Passwords
+/// are excluded, because each etcd 3.4 member has salted them differently.
 pub fn hash_of_users(view: View<'_>) -> Result<u32, Corruption> {
     const USERS: &[u8] = b"auth/user/";
     let mut hash = 0;
@@ -204,7 +202,7 @@ pub fn hash_of_users(view: View<'_>) -> Result<u32, Corruption> {
     Ok(hash)
 }
 
-/// What the members have agreed to speak, if that was ever another version than their own.
+/// The cluster version, if a downgrade or an import has ever set it.
 pub fn cluster_version(store: &Store) -> Result<Option<String>, MvccError> {
     let record = store.view().get(META, CLUSTER_VERSION)?;
     Ok(record.map(|version| String::from_utf8_lossy(version).into_owned()))
@@ -214,8 +212,7 @@ pub fn set_cluster_version(store: &mut Store, version: &str) -> Result<(), Corru
     store.put(META, CLUSTER_VERSION, version.as_bytes(), false)
 }
 
-/// The configuration in effect at the applied index, as raft encodes it; none before the first
-/// change.
+/// The encoded Raft configuration at the applied index. `None` before the first membership change.
 pub fn configuration(store: &Store) -> Result<Option<&[u8]>, Corruption> {
     store.view().get(META, CONFIGURATION)
 }
@@ -229,7 +226,7 @@ pub fn remove_member(store: &mut Store, id: u64) -> Result<(), Corruption> {
     put_removed(store, id)
 }
 
-/// Removes the record of a member that may come again.
+/// Deletes a member record without marking the ID as removed, so that the member can be added again.
 pub fn forget_member(store: &mut Store, id: u64) -> Result<(), Corruption> {
     store.delete(META, &[MEMBER, Member::key(id).as_bytes()].concat()).map(drop)
 }
@@ -257,7 +254,7 @@ pub fn delete_lease(store: &mut Store, id: i64) -> Result<(), Corruption> {
     store.delete(LEASE, &id.to_be_bytes()).map(drop)
 }
 
-/// Hands every persisted lease to `visit`.
+/// Calls `visit` for every persisted lease.
 pub fn leases(store: &Store, visit: &mut dyn FnMut(leasepb::Lease)) -> Result<(), MvccError> {
     let mut cursor = store.view().cursor(LEASE);
     let mut more = cursor.first()?;

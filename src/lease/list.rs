@@ -1,7 +1,8 @@
-//! All leases in the order of their expiry. There may be millions, so the list is made in slices: each slice is sorted, and
-//! in the end the slices are merged.
+//! Lists all leases in order of expiry. There may be millions, so the list is built in slices: each slice is sorted,
+//! and the slices are merged at the end.
 //!
-//! A lease that is there all the while is in the list once. One that comes or goes meanwhile may be in it or not.
+//! A lease that exists throughout appears exactly once. A lease that is granted or revoked meanwhile may or may not
+//! appear.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -12,21 +13,22 @@ type Entry = (u64, LeaseId);
 
 #[derive(Default)]
 pub struct LeaseList {
-    /// The place from which the next slice looks at leases.
+    /// The slab key at which the next slice begins.
     next: usize,
     is_complete: bool,
-    /// Slices without their first entries, which are in the heap. In descending order, so that the next one is the last.
+    /// The sorted slices, without their first entries, which are in the heap. Each is in descending order, so that
+    /// `pop` gives its next entry.
     slices: Vec<Vec<Entry>>,
     heap: BinaryHeap<Reverse<(Entry, usize)>>,
 }
 
 impl LeaseList {
-    /// Whether all leases have been looked at.
+    /// Whether all leases have been collected.
     pub fn is_complete(&self) -> bool {
         self.is_complete
     }
 
-    /// Looks at up to `max` more leases, and returns those that it has found.
+    /// Collects up to `max` more leases, and returns their IDs.
     pub fn collect(&mut self, lessor: &Lessor, max: usize) -> Vec<LeaseId> {
         let end = lessor.leases.capacity().min(self.next.saturating_add(max));
         let leases = (self.next..end).filter_map(|token| lessor.leases.get(token));
@@ -41,7 +43,7 @@ impl LeaseList {
         found
     }
 
-    /// The next lease of a complete list.
+    /// The next lease in order of expiry. The list must be complete.
     #[expect(clippy::should_implement_trait, reason = "before it is complete, it has no next one")]
     pub fn next(&mut self) -> Option<LeaseId> {
         let Reverse(((_, id), slice)) = self.heap.pop()?;

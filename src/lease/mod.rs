@@ -1,18 +1,18 @@
-//! Leases: which there are, how long they live, and which have expired.
+//! The lessor: tracks leases, their TTLs, and their expiry.
 //!
-//! A lease's record is persisted by `apply`, and its keys are found in the store: nothing here grows with
-//! the number of keys. Expiry is decided by the leader's clock alone. Every member keeps the wheel, only
-//! the leader asks it, and a new leader first gives all leases their full time again
-//! ([`Lessor::extend_all`]), since it does not know when they were last renewed.
+//! `apply` persists the lease records, and a lease's keys are found in the store, so memory use here does not depend on
+//! the number of keys. Only the leader's clock decides expiry. Every member maintains the timing wheel, but only the
+//! leader polls it. A new leader first resets all leases to their full TTL ([`Lessor::extend_all`]), because it does
+//! not know when they were last renewed.
 //!
-//! Invariants
-//! * Each lease is in the wheel exactly once, at a time not after the one at which it has to be looked at:
-//!   its expiry, or the retry once it was handed out. A renewal moves the expiry only; the wheel finds out
-//!   when it gets there. So renewing costs one look-up.
-//! * An expired lease is never renewed. It ends when its revocation is applied, or with a new leader.
+//! Invariants:
+//! - Each lease is in the wheel exactly once, no later than its next deadline: its expiry, or the retry after it was
+//!   reported as expired. A renewal only updates the expiry, and the lease is rescheduled when the wheel reaches the
+//!   old time. So a renewal costs one lookup.
+//! - An expired lease is never renewed. It stays expired until its revocation is applied, or a new leader extends it.
 //!
-//! It does not know who leads, how a revocation is proposed, nor the clock: time is an argument, in
-//! milliseconds, and never goes back.
+//! This module knows nothing about leadership, proposals or clocks. Time is an argument, in milliseconds, and never
+//! goes backwards.
 
 mod list;
 mod wheel;
@@ -24,21 +24,21 @@ use slab::Slab;
 use self::wheel::Wheel;
 pub use list::LeaseList;
 
-/// An expired lease that has not been revoked by then is handed out again: the proposal may have been
-/// lost. etcd's interval.
+/// An expired lease that is still not revoked after this time is reported again, because the proposal may have been
+/// lost. Same as in etcd.
 pub const EXPIRED_RETRY_MS: u64 = 3000;
 
-/// Largest time to live, in seconds. etcd's limit; callers refuse more.
+/// Maximum TTL in seconds, as in etcd. Callers reject larger values.
 pub const TTL_MAX_S: i64 = 9_000_000_000;
 
-/// Leases looked at in one call of [`Lessor::expired`] that turn out not to be due, or have to move
-/// in the wheel. At some 20 ns each well under a millisecond.
+/// Maximum number of leases that one call of [`Lessor::expired`] reschedules in the wheel. At about 20 ns each, that
+/// takes well under a millisecond.
 const MOVES_PER_CALL_MAX: u32 = 4096;
 
-/// Leases that one call of [`Lessor::checkpoints`] looks at, and so the most in one entry. etcd's limit.
+/// Leases that one call of [`Lessor::checkpoints`] inspects, and so the maximum per entry. Same as in etcd.
 const CHECKPOINTS_PER_CALL: usize = 1000;
 
-/// Chosen by the client, or by the server and then positive. Never 0.
+/// A lease ID, never 0. The client may choose it; IDs that the server chooses are positive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LeaseId(pub i64);
 
@@ -46,21 +46,21 @@ struct Lease {
     id: LeaseId,
     ttl_s: i64,
     expiry_ms: u64,
-    /// Not to be handed out before. 0 until it is handed out.
+    /// Earliest time to report the lease as expired again. 0 until it is first reported.
     retry_ms: u64,
-    /// Seconds left at the last checkpoint; 0 if there was none since the last renewal.
+    /// Seconds left at the last lease checkpoint; 0 if there was none since the last renewal.
     remaining_s: i64,
-    /// A checkpoint is proposed and not applied yet.
+    /// A lease checkpoint is proposed but not applied yet.
     is_marked: bool,
 }
 
 pub struct Lessor {
-    /// A lease's key here is its token in the wheel.
+    /// A lease's slab key is also its token in the wheel.
     leases: Slab<Lease>,
-    /// Clients choose ids, so the hash is keyed. Its order is never looked at.
+    /// Clients choose the IDs, so this uses a keyed hash. Its iteration order is never used.
     by_id: HashMap<LeaseId, usize>,
     wheel: Wheel,
-    /// Where the next call of [`Lessor::checkpoints`] begins, and when it has something to do.
+    /// The slab key at which the next call of [`Lessor::checkpoints`] resumes, and when that call is due.
     checkpoint_from: usize,
     checkpoint_ms: u64,
 }
@@ -84,8 +84,8 @@ impl Lessor {
         self.leases.is_empty()
     }
 
-    /// Adds a lease that is granted now, or read back from its record. The caller has checked that the id
-    /// is new, and brought the time to live within its limits.
+    /// Adds a lease that was just granted or loaded from the store. The caller has checked that the ID is new and that
+    /// the TTL is within its limits.
     pub fn grant(&mut self, id: LeaseId, ttl_s: i64, now_ms: u64) {
         let Entry::Vacant(place) = self.by_id.entry(id) else { panic!("lease {} exists", id.0) };
         let expiry_ms = expiry_ms(ttl_s, now_ms);
@@ -95,7 +95,7 @@ impl Lessor {
         self.wheel.insert(as_token(token), expiry_ms);
     }
 
-    /// Ends a lease. False if there is none.
+    /// Removes a lease. Returns false if it does not exist.
     pub fn revoke(&mut self, id: LeaseId) -> bool {
         let Some(token) = self.by_id.remove(&id) else { return false };
         self.leases.remove(token);
@@ -103,9 +103,8 @@ impl Lessor {
         true
     }
 
-    /// Gives a lease its full time again and returns its time to live in seconds. `None` if there is no
-    /// such lease, or if it has expired: then its revocation is on its way, and the caller who asked
-    /// [`Lessor::is_expired`] first waits for that.
+    /// Resets a lease to its full TTL, and returns that TTL in seconds. Returns `None` if the lease does not exist or
+    /// has expired. Callers check [`Lessor::is_expired`] first, and wait for the revocation in that case.
     pub fn renew(&mut self, id: LeaseId, now_ms: u64) -> Option<i64> {
         let token = *self.by_id.get(&id)?;
         let lease = self.leases.get(token)?;
@@ -126,19 +125,19 @@ impl Lessor {
         self.lease(id).map(|lease| lease.ttl_s)
     }
 
-    /// Seconds left, without fractions; below 0 for a lease that expired a second ago or earlier.
+    /// Remaining TTL in whole seconds. Negative if the lease expired at least a second ago.
     pub fn remaining_s(&self, id: LeaseId, now_ms: u64) -> Option<i64> {
         let left_ms = self.lease(id)?.expiry_ms as i64 - now_ms as i64;
         Some(left_ms / 1000)
     }
 
-    /// Whether the lease is there and its time is over.
+    /// Whether the lease exists and has expired.
     pub fn is_expired(&self, id: LeaseId, now_ms: u64) -> bool {
         self.lease(id).is_some_and(|lease| lease.expiry_ms <= now_ms)
     }
 
-    /// At most `max` leases whose time is over, in the order of their expiry. Each is handed out once, and
-    /// again whenever [`EXPIRED_RETRY_MS`] have passed and it is still there.
+    /// Returns at most `max` expired leases, in order of expiry. Each is reported once, and then again every
+    /// [`EXPIRED_RETRY_MS`] until it is revoked.
     pub fn expired(&mut self, now_ms: u64, max: usize) -> Vec<LeaseId> {
         let mut expired = Vec::new();
         let mut moves = MOVES_PER_CALL_MAX;
@@ -158,7 +157,7 @@ impl Lessor {
         expired
     }
 
-    /// A new leader's first act: all leases, expired ones too, get their full time and `extra_ms` more.
+    /// Resets all leases, including expired ones, to their full TTL plus `extra_ms`. A new leader calls this first.
     pub fn extend_all(&mut self, now_ms: u64, extra_ms: u64) {
         for token in 0..self.leases.capacity() {
             let Some(lease) = self.leases.get_mut(token) else { continue };
@@ -168,7 +167,7 @@ impl Lessor {
         }
     }
 
-    /// Applies a checkpoint: the lease had `remaining_s` seconds left. 0: it was renewed.
+    /// Applies a lease checkpoint: the lease had `remaining_s` seconds left. 0 means that it was renewed.
     pub fn checkpoint(&mut self, id: LeaseId, remaining_s: i64) {
         let Some(lease) = self.by_id.get(&id).and_then(|token| self.leases.get_mut(*token)) else {
             return;
@@ -176,13 +175,14 @@ impl Lessor {
         (lease.remaining_s, lease.is_marked) = (remaining_s, false);
     }
 
-    /// Whether the next leader may give a lease less than its full time.
+    /// Whether a lease checkpoint is proposed or applied, so that the next leader may give the lease less than its full
+    /// TTL.
     pub fn is_checkpointed(&self, id: LeaseId) -> bool {
         self.lease(id).is_some_and(|lease| lease.is_marked || lease.remaining_s > 0)
     }
 
-    /// Gives each lease with a checkpoint the time that it had left, and `extra_ms` more. For a new leader that has
-    /// applied all checkpoints.
+    /// Sets each checkpointed lease to its recorded remaining TTL plus `extra_ms`. A new leader calls this once it has
+    /// applied all lease checkpoints.
     pub fn resume(&mut self, now_ms: u64, extra_ms: u64) {
         for token in 0..self.leases.capacity() {
             let remaining_s = self.leases.get(token).map_or(0, |lease| lease.remaining_s);
@@ -192,8 +192,8 @@ impl Lessor {
         }
     }
 
-    /// Leases that were not renewed for `interval_ms` or longer, with the seconds that they have left. One call looks
-    /// at some of them, and all are looked at once in each interval.
+    /// The leases that need a lease checkpoint because they were not renewed for `interval_ms`, with their remaining
+    /// seconds. Each call scans only some leases; all are scanned once per interval.
     pub fn checkpoints(&mut self, now_ms: u64, interval_ms: u64) -> Vec<(LeaseId, i64)> {
         let mut due = Vec::new();
         if now_ms < self.checkpoint_ms {
@@ -217,7 +217,7 @@ impl Lessor {
         due
     }
 
-    /// All leases, those that expire first coming first.
+    /// All leases, in order of expiry.
     pub fn list(&self) -> Vec<LeaseId> {
         let slice = if cfg!(test) { 3 } else { self.leases.capacity() };
         let mut list = LeaseList::default();
@@ -227,7 +227,7 @@ impl Lessor {
         std::iter::from_fn(|| list.next()).collect()
     }
 
-    /// When [`Lessor::expired`] has something to do next. It may turn out that nothing has expired then.
+    /// When [`Lessor::expired`] should be called next. It may turn out that nothing has expired by then.
     pub fn next_deadline(&self) -> Option<u64> {
         self.wheel.next_deadline()
     }
@@ -236,7 +236,7 @@ impl Lessor {
         self.leases.get(*self.by_id.get(&id)?)
     }
 
-    /// The wheel is only touched if it would look too late.
+    /// Updates a lease's expiry. The wheel is changed only if its timer would otherwise fire too late.
     fn set_expiry(&mut self, token: usize, expiry_ms: u64) {
         let Some(lease) = self.leases.get_mut(token) else { return };
         lease.expiry_ms = expiry_ms;

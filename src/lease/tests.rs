@@ -102,7 +102,7 @@ fn a_new_leader_gives_all_leases_their_full_time() {
     assert!(!lessor.is_expired(A, 12_999) && lessor.is_expired(A, 13_000));
     assert_eq!(lessor.expired(7400, 100), []);
     assert_eq!(lessor.remaining_s(B, 7000), Some(101));
-    // A renewal takes the extra time away again, and the wheel must not look too late.
+    // A renewal removes the extra time again, and the wheel must not fire too late.
     assert_eq!(lessor.renew(A, 7500), Some(5));
     assert_eq!(lessor.expired(12_499, 100), []);
     assert_eq!(lessor.expired(12_500, 100), [A]);
@@ -129,7 +129,7 @@ fn the_longest_lease_fits() {
     assert_eq!(lessor.expired((1 << 40) + 9_000_000_000_000, 1), [A]);
 }
 
-/// The same in the plainest way: every lease is looked at every time.
+/// A naive model of the lessor, which scans every lease on every call.
 #[derive(Default)]
 struct Model(BTreeMap<LeaseId, (i64, u64, u64)>);
 

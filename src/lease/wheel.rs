@@ -1,4 +1,4 @@
-//! A hierarchical timing wheel: tokens that are due at a time in milliseconds.
+//! A hierarchical timing wheel. It holds integer tokens, each due at a time in milliseconds.
 //!
 //! ```text
 //! level 0    64 slots of     1 ms   one token list per millisecond of the current 64 ms
@@ -8,29 +8,29 @@
 //! level 7    64 slots of   139 years
 //! ```
 //!
-//! A time is eight digits of six bits. A token lies on the level of the highest digit in which its time
-//! differs from the wheel's, in the slot of that digit. When the wheel's time enters a slot of a higher
-//! level, its tokens move down, each to the level of the next digit that differs.
+//! A time is treated as eight digits of six bits. A token is stored on the level of the highest digit in which its time
+//! differs from the wheel's time, in the slot for that digit. When the wheel's time enters a slot of a higher level,
+//! the tokens in that slot cascade down, each to the level of its next differing digit.
 //!
-//! Invariants
-//! * On each level, tokens lie in slots from the wheel's own digit on: no slot wraps around.
-//! * A slot of a higher level that is the wheel's own is being emptied; nothing is put into it.
+//! Invariants:
+//! - On each level, tokens are only in slots at or after the wheel's current digit: slots never wrap around.
+//! - The current slot of a higher level is being emptied, and nothing is inserted into it.
 //!
-//! Setting and removing cost a few instructions, and a token moves at most seven times. How many move in
-//! one call is the caller's to say, so that a million tokens of one slot do not hold up the thread.
+//! Inserting and removing cost a few instructions, and a token cascades at most seven times. The caller limits the
+//! moves per call, so that a million tokens in one slot do not block the thread.
 
-/// No token.
+/// Sentinel for "no token" in the linked lists.
 const NONE: u32 = u32::MAX;
-/// Of a token that is not in the wheel.
+/// The slot number of a token that is not in the wheel.
 const NO_SLOT: u16 = u16::MAX;
 
 const DIGIT_BITS: u32 = 6;
 const SLOTS: usize = 1 << DIGIT_BITS;
 const LEVELS: usize = 8;
-/// Later times wait as long as this one: 8,900 years.
+/// The latest time that the wheel can represent, about 8,900 years. Later times are clamped to it.
 const TIME_MAX: u64 = (1 << (DIGIT_BITS * LEVELS as u32)) - 1;
 
-/// A token's place: in the circular list of its slot.
+/// A token's node in the circular linked list of its slot.
 #[derive(Clone, Copy)]
 struct Node {
     when_ms: u64,
@@ -41,11 +41,11 @@ struct Node {
 
 pub struct Wheel {
     now_ms: u64,
-    /// By token.
+    /// Indexed by token.
     nodes: Vec<Node>,
-    /// First token of each slot, `level * SLOTS + digit`.
+    /// The first token of each slot, indexed by `level * SLOTS + digit`.
     heads: Box<[u32; LEVELS * SLOTS]>,
-    /// One bit for each slot of a level that has tokens.
+    /// For each level, a bitmap of the slots that contain tokens.
     occupied: [u64; LEVELS],
 }
 
@@ -59,7 +59,7 @@ impl Wheel {
         }
     }
 
-    /// Adds a token that is not in the wheel. Tokens are small numbers: memory is held up to the largest.
+    /// Adds a token that is not in the wheel. Tokens should be small, because memory grows with the largest one.
     pub fn insert(&mut self, token: u32, when_ms: u64) {
         let index = token as usize;
         if index >= self.nodes.len() {
@@ -84,7 +84,7 @@ impl Wheel {
         self.nodes[index] = Node { when_ms, prev, next, slot: slot as u16 };
     }
 
-    /// Takes a token out. False if it is not in the wheel.
+    /// Removes a token. Returns false if it is not in the wheel.
     pub fn remove(&mut self, token: u32) -> bool {
         let Some(node) = self.nodes.get_mut(token as usize) else { return false };
         let Node { prev, next, slot, .. } = *node;
@@ -111,8 +111,8 @@ impl Wheel {
         self.nodes.get(token as usize).filter(|node| node.slot != NO_SLOT).map(|node| node.when_ms)
     }
 
-    /// Takes out a token that is due at `now_ms`, the earliest first. Moves at most `moves` tokens on the
-    /// way and counts them down; with none left the answer may be `None` too early.
+    /// Removes and returns the earliest token that is due at `now_ms`. Each token that cascades decrements `moves`.
+    /// When `moves` reaches 0, this may return `None` although a token is due.
     pub fn pop(&mut self, now_ms: u64, moves: &mut u32) -> Option<u32> {
         loop {
             let Some((slot, start_ms)) =
@@ -134,13 +134,13 @@ impl Wheel {
         }
     }
 
-    /// No token is due before this time. It may be early, when tokens have to move first.
+    /// A lower bound for the time at which the next token is due. It is earlier if tokens have to cascade first.
     pub fn next_deadline(&self) -> Option<u64> {
         self.earliest().map(|(_, start_ms)| start_ms)
     }
 
-    /// The slot with the earliest start, and of several the one on the highest level: what is still to move
-    /// down was there before what came to the lower level since.
+    /// The occupied slot that starts first, and its start time. On a tie the highest level wins, because its tokens
+    /// were inserted before those on lower levels.
     fn earliest(&self) -> Option<(usize, u64)> {
         let mut earliest = None;
         for (level, occupied) in self.occupied.iter().enumerate() {
@@ -190,7 +190,7 @@ mod tests {
         }
     }
 
-    /// Takes all that is due in both, and compares.
+    /// Pops all due tokens from the wheel and from the model, and compares them.
     fn pop_all(
         wheel: &mut Wheel,
         model: &mut BTreeMap<(u64, u32), ()>,
@@ -234,7 +234,7 @@ mod tests {
                 let token = rng.below(300) as u32;
                 match rng.below(8) {
                     0..4 => {
-                        // Never in the past, so that the order of what is popped is that of the times.
+                        // Never in the past, so that tokens are popped in the order of their times.
                         let when_ms = now_ms + rng.span_ms();
                         if let Some(before_ms) = wheel.when_ms(token) {
                             assert!(model.remove(&(before_ms, token)).is_some());

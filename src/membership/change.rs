@@ -1,16 +1,15 @@
-//! Changes of the membership as the log carries them, and what is wrong with one.
+//! Membership changes: their encoding in the log, and their validation.
 //!
-//! Invariant: whether a change is possible depends on the members alone, so that all members that
-//! apply it agree.
+//! Invariant: whether a change is valid depends only on the current members, so all members that apply it agree.
 
 use serde::{Deserialize, Serialize};
 
 use super::{Cluster, Member};
 
-/// One change. At most one voter comes or goes with it.
+/// A membership change. It adds or removes at most one voter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// As a voter, or as a learner if the record says so.
+    /// Adds a voter, or a learner if `is_learner` is set.
     Add(Member),
     /// A learner becomes a voter.
     Promote(u64),
@@ -21,14 +20,14 @@ pub enum Change {
     },
 }
 
-/// A change with the number by which its proposer knows it again.
+/// A membership change with its proposal ID.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProposedChange {
     pub proposal: u64,
     pub change: Change,
 }
 
-/// Why a change cannot be. The texts are etcd's.
+/// Why a membership change is invalid. The messages are the same as etcd's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
     #[error("member not found")]
@@ -43,33 +42,33 @@ pub enum ChangeError {
     NotLearner,
     #[error("too many learner members in cluster")]
     TooManyLearners,
-    /// Nobody would be left to vote, or there are more members than a cluster can have.
+    /// No voter would remain, or the cluster would exceed the maximum number of members.
     #[error("re-configuration failed due to not enough started members")]
     Impossible,
 }
 
 const VERSION: u8 = 1;
-/// The same, of a cluster with etcd members: they apply no change that makes more learners than `--max-learners`.
+/// The encoding version for clusters with etcd members, which reject a change that exceeds `--max-learners`.
 const VERSION_LIMITED: u8 = 2;
 
 impl ProposedChange {
-    /// `version 1 | proposal u64 LE | JSON of the change`
+    /// Encodes the change as `version 1 | proposal u64 LE | JSON of the change`.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![VERSION];
         out.extend_from_slice(&self.proposal.to_le_bytes());
-        // As of a member: there is nothing in it that JSON cannot say.
+        // This cannot fail: all fields are strings, numbers or lists of strings.
         out.extend(serde_json::to_vec(&self.change).unwrap_or_default());
         out
     }
 
-    /// As `encode`, for a cluster with etcd members.
+    /// Like `encode`, for a cluster with etcd members: the change is subject to `--max-learners`.
     pub fn encode_limited(&self) -> Vec<u8> {
         let mut out = self.encode();
         out[0] = VERSION_LIMITED;
         out
     }
 
-    /// Whether encoded bytes are those of `encode_limited`.
+    /// Whether `bytes` were produced by `encode_limited`.
     pub fn is_limited(bytes: &[u8]) -> bool {
         bytes.first() == Some(&VERSION_LIMITED)
     }
@@ -84,7 +83,7 @@ impl ProposedChange {
 }
 
 impl Cluster {
-    /// Whether a change is possible.
+    /// Checks whether a change is valid for the current members.
     pub fn check(&self, change: &Change) -> Result<(), ChangeError> {
         let (id, urls) = match change {
             Change::Add(member) => (member.id, member.peer_urls.as_slice()),
@@ -112,7 +111,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Makes a change that was found possible. Gives the member that has changed or come.
+    /// Applies a change that has passed `check`. Returns the added or updated member.
     pub fn change(&mut self, change: &Change) -> Option<&Member> {
         let id = match change {
             Change::Add(member) => {

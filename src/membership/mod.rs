@@ -1,12 +1,12 @@
-//! Who belongs to the cluster: members, their IDs, and how both are stored.
+//! Cluster membership: the members, their IDs, and their stored form.
 //!
-//! IDs are computed as etcd computes them, so that a cluster made with the same flags has the same
-//! IDs, and data can be moved in either direction. A record is the JSON of etcd's `members` bucket.
+//! IDs are computed as in etcd, so that a cluster started with the same flags has the same IDs, and data can be moved
+//! in either direction. A member record is the JSON of etcd's `members` bucket.
 //!
-//! Invariants: no two members have the same ID; the ID of a member that was removed is never one
-//! again; the cluster's ID is made once, of the members it starts with, and never changes afterwards.
+//! Invariants: member IDs are unique, and the ID of a removed member is never reused. The cluster ID is computed once,
+//! from the initial members, and never changes.
 //!
-//! Knows nothing of Raft's view of the members, of the store's trees, or of the network.
+//! This module knows nothing about the Raft configuration, the store's trees, or the network.
 
 mod change;
 mod registry;
@@ -21,7 +21,7 @@ use sha1::{Digest, Sha1};
 #[cfg(test)]
 mod tests;
 
-/// One member as it is stored. The order of the fields and what is left out are etcd's.
+/// A member record. The order of the JSON fields, and which ones are omitted, are the same as in etcd.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     pub id: u64,
@@ -29,7 +29,7 @@ pub struct Member {
     pub peer_urls: Vec<String>,
     #[serde(rename = "isLearner", default, skip_serializing_if = "is_false")]
     pub is_learner: bool,
-    /// Empty until the member has started once and told its attributes.
+    /// Empty until the member has started once and published its attributes.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
     #[serde(
@@ -45,12 +45,12 @@ fn is_false(b: &bool) -> bool {
     !b
 }
 
-/// Go writes an empty list as `null`.
+/// Deserializes a list, accepting the `null` that Go writes for an empty one.
 fn list<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
     Option::<Vec<String>>::deserialize(from).map(Option::unwrap_or_default)
 }
 
-/// A record of a member that cannot be read.
+/// Why a member record cannot be decoded.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
     #[error("member record is not etcd's JSON: {0}")]
@@ -66,16 +66,16 @@ impl Member {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        // Strings, numbers and lists of strings: there is nothing in it that JSON cannot say.
+        // This cannot fail: all fields are strings, numbers or lists of strings.
         serde_json::to_vec(self).unwrap_or_default()
     }
 
-    /// A record without its key, as members send it to each other.
+    /// Decodes a record without a key, as members send it to each other.
     pub fn read(record: &[u8]) -> Result<Self, DecodeError> {
         Ok(serde_json::from_slice(record)?)
     }
 
-    /// `key` is the record's key, which must agree with what the record says.
+    /// Decodes a stored record, and checks that `key` matches the member ID in it.
     pub fn decode(key: &[u8], record: &[u8]) -> Result<Self, DecodeError> {
         let member = Self::read(record)?;
         if Self::key(member.id).as_bytes() != key {
@@ -86,7 +86,7 @@ impl Member {
     }
 }
 
-/// The members, by ID.
+/// The cluster ID, the current members, and the IDs of removed members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cluster {
     pub id: u64,
@@ -94,7 +94,7 @@ pub struct Cluster {
     removed: BTreeSet<u64>,
 }
 
-/// Two members whose IDs are the same, which takes the same peer URLs.
+/// Two initial members have the same ID, because they have the same peer URLs.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("members {first:?} and {second:?} have the same ID {id:x}")]
 pub struct SameId {
@@ -104,7 +104,7 @@ pub struct SameId {
 }
 
 impl Cluster {
-    /// A cluster that starts for the first time: name and peer URLs of each member.
+    /// Creates a new cluster from the name and peer URLs of each initial member.
     pub fn bootstrap(members: &[(String, Vec<String>)], token: &str) -> Result<Self, SameId> {
         let mut cluster = Self::default();
         for (name, peer_urls) in members {
@@ -123,28 +123,28 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// A cluster that was stored: its ID, and its members in any order.
+    /// Rebuilds a stored cluster from its ID and its members, in any order.
     pub fn restore(id: u64, members: impl IntoIterator<Item = Member>) -> Self {
         let members = members.into_iter().map(|m| (m.id, m)).collect();
         Self { id, members, removed: BTreeSet::new() }
     }
 
-    /// The same with the IDs that were members once.
+    /// Sets the IDs of removed members.
     pub fn with_removed(self, removed: impl IntoIterator<Item = u64>) -> Self {
         Self { removed: removed.into_iter().collect(), ..self }
     }
 
-    /// Whether the ID was that of a member. It never is one again.
+    /// Whether the ID belongs to a removed member. Such an ID is never reused.
     pub fn is_removed(&self, id: u64) -> bool {
         self.removed.contains(&id)
     }
 
-    /// The IDs that were members once, in ascending order.
+    /// The IDs of removed members, in ascending order.
     pub fn removed(&self) -> impl Iterator<Item = u64> {
         self.removed.iter().copied()
     }
 
-    /// In ascending order of the IDs, which is the order of etcd's member list.
+    /// The members in ascending order of ID, which is the order of etcd's member list.
     pub fn members(&self) -> impl ExactSizeIterator<Item = &Member> {
         self.members.values()
     }
@@ -157,12 +157,12 @@ impl Cluster {
         self.members.get_mut(&id)
     }
 
-    /// Replaces the member of that ID, if there is one.
+    /// Adds a member, or replaces and returns the member with the same ID.
     pub fn insert(&mut self, member: Member) -> Option<Member> {
         self.members.insert(member.id, member)
     }
 
-    /// Removes a member for ever.
+    /// Removes a member permanently.
     pub fn remove(&mut self, id: u64) -> Option<Member> {
         let member = self.members.remove(&id)?;
         self.removed.insert(id);
@@ -178,8 +178,8 @@ impl Cluster {
     }
 }
 
-/// The ID of a member: of its peer URLs and the cluster's token, and for a member that joins
-/// later also of the time, in seconds since 1970.
+/// Computes a member ID from its peer URLs and the cluster token. For a member that joins later, the hash also covers
+/// the time, in seconds since 1970.
 pub fn member_id(peer_urls: &[String], token: &str, joined_at_s: Option<u64>) -> u64 {
     let mut urls: Vec<_> = peer_urls.iter().map(String::as_str).collect();
     urls.sort_unstable();
@@ -192,7 +192,7 @@ pub fn member_id(peer_urls: &[String], token: &str, joined_at_s: Option<u64>) ->
     first_eight_bytes(sha)
 }
 
-/// The ID of a cluster: of the IDs of the members it starts with.
+/// Computes a cluster ID from the IDs of the initial members.
 pub fn cluster_id(members: impl IntoIterator<Item = u64>) -> u64 {
     let mut ids: Vec<_> = members.into_iter().collect();
     ids.sort_unstable();

@@ -1,11 +1,11 @@
-//! What the v3 discovery service knows of a cluster that is about to be founded.
+//! The state of the v3 discovery service for a cluster that is being bootstrapped.
 //!
-//! The service is an ordinary etcd. Under a token that only this cluster uses it holds how many members there are to
-//! be, written by whoever made the token, and a key for each member that has reported. Who comes first, by the
-//! revision at which its key was created, belongs to it; who comes too late does not. All members see the same order,
-//! so they found the same cluster.
+//! The service is an ordinary etcd. Under a token that is unique to the cluster, it stores the expected cluster size,
+//! which the operator writes, and one key for each member that has registered. The first members to register, by create
+//! revision, form the cluster; later ones are left out. All members see the same order, so they bootstrap the same
+//! cluster.
 
-/// Why no cluster can be founded from what is there.
+/// Why a cluster cannot be bootstrapped from the discovery service's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RegistryError {
     #[error("discovery: size key not found")]
@@ -16,7 +16,7 @@ pub enum RegistryError {
     Full,
 }
 
-/// Why a key of a member is passed over.
+/// Why a member's key in the discovery service is ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unusable {
     #[error("invalid peer registry key")]
@@ -29,15 +29,15 @@ pub enum Unusable {
 
 struct Registered {
     key: String,
-    /// As in `--initial-cluster`: `name=url`, with commas between them.
+    /// The member's peer URLs as in `--initial-cluster`: comma-separated `name=url` pairs.
     urls: String,
     created: i64,
 }
 
-/// The members that have reported.
+/// The members that have registered with the discovery service.
 pub struct Registry {
     prefix: String,
-    /// By the revision at which they were created.
+    /// Sorted by create revision.
     members: Vec<Registered>,
 }
 
@@ -46,12 +46,12 @@ impl Registry {
         Registry { prefix: path(token, "members"), members: Vec::new() }
     }
 
-    /// The key that holds how many members there are to be.
+    /// The key that holds the expected cluster size.
     pub fn size_key(token: &str) -> String {
         path(token, "_config/size")
     }
 
-    /// What the keys of all members begin with.
+    /// The common prefix of all member keys.
     pub fn prefix(&self) -> &str {
         &self.prefix
     }
@@ -81,21 +81,21 @@ impl Registry {
         self.members.len()
     }
 
-    /// Whether a cluster of this size has a place for a member, or has given it one.
+    /// Fails if `size` other members have registered before member `id`.
     pub fn expect_place(&self, id: u64, size: usize) -> Result<(), RegistryError> {
         let key = self.key_of(id);
         let has_place = self.members.iter().take(size).any(|member| member.key == key);
         if has_place || self.members.len() < size { Ok(()) } else { Err(RegistryError::Full) }
     }
 
-    /// The text of an `--initial-cluster` of the members that came first.
+    /// The `--initial-cluster` value for the first `size` members that registered.
     pub fn initial_cluster(&self, size: usize) -> String {
         let urls: Vec<&str> = self.members.iter().take(size).map(|m| m.urls.as_str()).collect();
         urls.join(",")
     }
 }
 
-/// How many members there are to be, by the value of [`Registry::size_key`].
+/// Parses the expected cluster size from the value of [`Registry::size_key`].
 pub fn registered_size(value: Option<&[u8]>) -> Result<usize, RegistryError> {
     let value = value.ok_or(RegistryError::NoSize)?;
     let text = std::str::from_utf8(value).map_err(|_| RegistryError::BadSize)?;
@@ -105,7 +105,7 @@ pub fn registered_size(value: Option<&[u8]>) -> Result<usize, RegistryError> {
     }
 }
 
-/// A key under a token, in which `.`, `..` and empty parts mean what they mean in the path of a file.
+/// Builds a key under a token. `.`, `..` and empty segments are resolved as in a file path.
 fn path(token: &str, rest: &str) -> String {
     let mut parts = Vec::new();
     for part in ["_etcd", "registry"].into_iter().chain(token.split('/')).chain(rest.split('/')) {

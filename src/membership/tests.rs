@@ -22,7 +22,7 @@ fn ids_depend_on_urls_and_token_and_time_but_not_on_the_order_of_urls() {
     assert_ne!(one, id(&["http://a:1", "http://b:2"], "u", None));
     let later = id(&["http://a:1", "http://b:2"], "t", Some(1_700_000_000));
     assert_ne!(one, later);
-    // The parts are strung together, so this is what the time means.
+    // The inputs are concatenated, so the time is equivalent to a suffix of the token.
     assert_eq!(later, id(&["http://a:1", "http://b:2"], "t1700000000", None));
     assert_eq!(cluster_id([2, 1]), cluster_id([1, 2]));
     assert_ne!(cluster_id([1]), cluster_id([1, 2]));

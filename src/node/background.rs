@@ -1,13 +1,11 @@
-//! The work that nobody waits for: removing history, defragmentation, checkpoints, looking for
-//! damage.
+//! Background work: compaction, defragmentation, checkpoints and scrubbing.
 //!
-//! Under a load it gets one slice in a millisecond, each far shorter than that; without one it
-//! takes what there is. It stops where it would make more pages dirty than a checkpoint can write
-//! beside the load.
+//! Under load, the work gets one slice per millisecond, and each slice is far shorter than that. When the node is idle,
+//! slices run back to back. The work pauses before it dirties more pages than a checkpoint can write under load.
 //!
-//! Compaction is the exception: it keeps pace with the writes. For each change that is written during a compaction,
-//! it processes one and a half, in the same turn if there are not too many. Its backlog is bounded: beyond the bound,
-//! nothing is read from clients until it has caught up.
+//! Compaction is the exception: it keeps pace with the writes. For each change that is written during a compaction, it
+//! processes 1.5 changes, in the same event-loop iteration if there are not too many. If its backlog exceeds a limit,
+//! the server stops reading from clients until the compaction has caught up.
 
 use std::ops::Range;
 
@@ -23,19 +21,20 @@ use crate::apply::envelope::Kind;
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
 use crate::store::{Corruption, PageId};
 
-/// There is no load if nothing has been applied for so long.
+/// The node counts as idle when it has applied nothing for this long.
 const IDLE_AFTER_MS: u64 = 50;
-/// Changes that a compaction processes in one turn, beyond its slices: as many as have just been written, within
-/// these bounds. Chosen: a turn hardly ever applies more changes than the upper bound, which takes some milliseconds.
+/// Bounds on the changes that a compaction processes per event-loop iteration, in addition to its slices. Within the
+/// bounds it processes as many as were just written. An iteration rarely applies more changes than the upper bound,
+/// which takes a few milliseconds.
 const COMPACTION_PACE: Range<u64> = 2_048..8_192;
-/// Backlog of a compaction, in changes, beyond which nothing is read from clients. At most twice as many are counted,
-/// however many a single entry has made.
+/// Compaction backlog, in changes, above which the server stops reading from clients. The backlog is capped at twice
+/// this value, however many changes a single entry makes.
 const COMPACTION_BEHIND_MAX: u64 = 32_768;
-/// Bytes of heap pages that only readers hold, from which on a checkpoint has to write them.
+/// A checkpoint is requested when read views alone keep this many bytes of pages on the heap.
 const KEPT_BYTES_MAX: u64 = 96 << 20;
-/// The alarm for damage is proposed so often until it is raised.
+/// Retry interval for proposing the CORRUPT alarm.
 const ALARM_RETRY_MS: u64 = 1_000;
-/// Damaged pages that are remembered.
+/// Maximum number of corrupt pages to remember.
 const DAMAGED_PAGES_MAX: usize = 64;
 
 pub(super) struct Background {
@@ -46,24 +45,24 @@ pub(super) struct Background {
     last_load_ms: u64,
     pace: Pace,
     compaction_pages: PageWait,
-    /// Damage that was found, while the alarm for it is not raised.
+    /// Corruption that was found and for which the alarm has not been raised yet.
     damage: Option<Corruption>,
-    /// Pages that were found damaged, in the order in which they were.
+    /// Corrupt pages, in the order in which they were found.
     damaged_pages: Vec<PageId>,
     propose_alarm_ms: u64,
 }
 
-/// How a compaction keeps pace with the changes that are written meanwhile.
+/// Makes a compaction keep pace with concurrent writes.
 #[derive(Default)]
 struct Pace {
     /// Changes written so far.
     written: u64,
-    /// Changes that the compaction still has to process because of them.
+    /// Backlog: changes that the compaction still has to process to keep up with those writes.
     behind: u64,
 }
 
 impl Pace {
-    /// Takes the number of all changes written so far. Returns how many the compaction has to process now.
+    /// Given the total number of changes written, returns how many changes the compaction has to process now.
     fn step(&mut self, written: u64) -> u64 {
         let new = written.saturating_sub(std::mem::replace(&mut self.written, written));
         self.behind = (self.behind + new + new / 2).min(2 * COMPACTION_BEHIND_MAX);
@@ -91,14 +90,14 @@ impl Background {
         }
     }
 
-    /// Something has been applied.
+    /// Records that entries were applied, so the node is not idle.
     pub fn loaded(&mut self, now_ms: u64) {
         self.last_load_ms = now_ms;
     }
 
-    /// The store is another one, with pages of its own.
+    /// Resets the per-store state after a snapshot has replaced the store.
     pub fn store_replaced(&mut self, now_ms: u64) {
-        // A checkpoint of the former store ends with it.
+        // A running checkpoint of the old store will never complete.
         self.checkpoint.finished(now_ms);
         self.damage = None;
         self.damaged_pages.clear();
@@ -114,8 +113,8 @@ impl Background {
 }
 
 impl Node {
-    /// One slice. To be called after the watchers were offered what `turn` has applied: a compaction
-    /// takes away what they have not seen.
+    /// Runs one slice of background work. Call it only after the watchers have been offered the events that `turn`
+    /// applied, because a compaction removes events that they have not seen.
     pub fn background(&mut self, now_ms: u64) -> Result<(), Corruption> {
         self.applier.store.let_go();
         self.raise_corrupt(now_ms);
@@ -123,7 +122,7 @@ impl Node {
         let idle = self.proposals.len() == 0 && self.background.is_idle(now_ms);
         self.keep_pace()?;
         let background = &mut self.background;
-        // What changes the store reads it first, and damage met there ends the process.
+        // Skip a corrupt store: changing it reads pages first, and a corrupt page found there ends the process.
         if (idle || now_ms > background.last_slice_ms) && !background.is_damaged() {
             background.last_slice_ms = now_ms;
             if self.applier.mvcc.compaction_pending() {
@@ -144,8 +143,8 @@ impl Node {
         Ok(())
     }
 
-    /// Lets a compaction process its share for the changes that were written. It makes pages dirty in proportion to
-    /// them, so it waits for the disk when they do.
+    /// Advances a running compaction in proportion to the changes that were written. It dirties pages at a proportional
+    /// rate, so it is throttled by the disk together with the writes.
     fn keep_pace(&mut self) -> Result<(), Corruption> {
         let mvcc = &self.applier.mvcc;
         let is_damaged = self.background.is_damaged();
@@ -161,7 +160,7 @@ impl Node {
         Ok(())
     }
 
-    /// False if it has to wait for pages.
+    /// Compacts up to `changes` changes. Returns false if it has to wait for pages to be loaded.
     fn compact(&mut self, changes: usize) -> Result<bool, Corruption> {
         let mut wait = self.background.compaction_pages;
         let waits =
@@ -201,30 +200,30 @@ impl Node {
         deadline
     }
 
-    /// The process may use so many bytes of memory.
+    /// Sets how many bytes of memory the process may use.
     pub fn set_memory(&mut self, bytes: u64) {
         self.background.checkpoint.set_memory(bytes);
     }
 
-    /// Whether pages get dirty faster than the disk takes them, or changes are written faster than a compaction can
-    /// follow: then nothing should be read from clients until it has caught up.
+    /// Whether the server should stop reading from clients: pages get dirty faster than the disk writes them, or
+    /// changes are written faster than a compaction can follow.
     pub fn is_choked(&self) -> bool {
         let background = &self.background;
         background.pace.is_far_behind() || background.checkpoint.is_choked(&self.applier.store)
     }
 
-    /// Whether it is so far behind that what other members forward has to wait, too.
+    /// Whether so many pages are dirty that proposals forwarded by other members have to wait, too.
     pub(super) fn is_overrun(&self) -> bool {
         self.background.checkpoint.is_overrun(&self.applier.store)
     }
 
-    /// Asks the store to give back what it can. The ticket is for `defragmented`.
+    /// Requests a defragmentation. Returns a ticket to pass to `defragmented`.
     pub fn start_defragment(&mut self) -> u64 {
         self.background.defrag.demand()
     }
 
     pub fn defragmented(&self, ticket: u64) -> bool {
-        // On damage there will be none; nobody should wait for it.
+        // A corrupt store is never defragmented, so do not keep the caller waiting.
         self.background.defrag.is_past(ticket) || self.background.is_damaged()
     }
 
@@ -236,31 +235,30 @@ impl Node {
         self.background.scrub.counts
     }
 
-    /// The end has come: a last checkpoint spares the next start the replaying of the log.
+    /// Begins shutdown with a final checkpoint, so that the next start need not replay the log.
     pub fn stop(&mut self) {
         self.background.checkpoint.hurry();
     }
 
-    /// Whether the last checkpoint is durable, or there cannot be one.
+    /// Whether the final checkpoint is durable or impossible.
     pub fn is_stopped(&self) -> bool {
         let settled = self.background.checkpoint.is_settled(&self.applier.store);
         settled || self.background.is_damaged()
     }
 
-    /// Bytes of the store's file to be read on another thread, before `scrub` is called for them.
+    /// The byte range of the store file that another thread should read before `scrub` is called.
     pub(super) fn scrub_window(&mut self, now_ms: u64) -> Option<Range<u64>> {
         self.background.scrub.window(&self.applier.store, now_ms)
     }
 
-    /// Looks at a window that has been read.
+    /// Verifies the checksums of the scrub window that has just been read.
     pub fn scrub(&mut self, now_ms: u64) {
         if let Err(corruption) = self.background.scrub.verify(&self.applier.store, now_ms) {
             self.report_damage(corruption);
         }
     }
 
-    /// A damaged page was met by a read, which is refused. The alarm is raised, and no write comes
-    /// near the page any more.
+    /// Reports a corrupt page that made a read fail. Raises the CORRUPT alarm, which keeps writes away from the page.
     pub fn report_damage(&mut self, corruption: Corruption) {
         tracing::error!(
             page = corruption.page.0,
@@ -279,8 +277,8 @@ impl Node {
         }
     }
 
-    /// The alarm was taken back: who did so may have mended the page, or not have known. What is still
-    /// damaged raises it again; else the work in the background goes on.
+    /// Checks the corrupt pages again after the alarm was disarmed, as the operator may or may not have repaired them.
+    /// A page that is still corrupt raises the alarm again; otherwise background work resumes.
     fn look_again_at_damage(&mut self) {
         for page in std::mem::take(&mut self.background.damaged_pages) {
             if let Err(corruption) = self.applier.store.scrub_step(page, 1) {
@@ -309,7 +307,7 @@ impl Node {
             member_id,
             alarm: AlarmType::Corrupt as i32,
         };
-        // Proposed again as long as it is not raised: it may find no leader.
+        // Retry until the alarm is raised: there may be no leader.
         let _ = self.propose(Kind::Alarm, &request.encode_to_vec());
         self.background.propose_alarm_ms = now_ms + ALARM_RETRY_MS;
     }

@@ -1,58 +1,56 @@
-//! When the store is made durable, and how fast.
+//! Decides when a checkpoint makes the store durable, and how fast it writes.
 //!
-//! When: often enough that little of the log is replayed at the next start and that dirty pages stay
-//! bounded, and seldom enough that a page that changes all the time is written once for many
-//! changes. So it depends on what there is to write. Where keys are added, pages are written once
-//! whenever that happens, and few of them are left dirty. Where the same pages change again and again,
-//! a checkpoint later is a page not written, and that is worth the memory.
+//! When: often enough to keep log replay short and dirty pages bounded, but rarely enough that a hot page is written
+//! once for many changes. The best time depends on the workload. If keys are added, each page is written only once
+//! anyway, so checkpoints start early and few pages stay dirty. If the same pages change repeatedly, a later checkpoint
+//! saves writes, which is worth the memory.
 //!
-//! How fast: the disk is the log's first. What a checkpoint writes is in the way of the log's next
-//! write, so it is spread over seconds: in proportion to the time, or faster if pages get dirty
-//! faster. Whoever writes waits for none of it, unless the disk cannot keep up. Then no more is
-//! taken in than the checkpoint has written: intake slows down to what the disk bears, in steps of
-//! a write, in place of stopping at a bound.
+//! How fast: the log has priority on the disk. Checkpoint writes delay the next log write, so they are spread over
+//! seconds: evenly over time, or faster if pages get dirty faster. Clients do not wait for a checkpoint unless the disk
+//! cannot keep up. In that case the server accepts only as much as the checkpoint has written, so it slows down to the
+//! speed of the disk, write by write, instead of stalling at a limit.
 //!
-//! Replay of the log after a start has nobody to spare and no intake to slow down: it is as fast as the
-//! thread, and the memory for its pages would be as large as what they come to. So it begins checkpoints
-//! sooner, writes them as fast as the disk can, and waits for them where it is ahead.
+//! Log replay at startup is different: there are no clients to protect or to throttle. It runs at CPU speed, and would
+//! otherwise keep all pages that it changes in memory. So it begins checkpoints sooner, writes them at full speed, and
+//! pauses when it gets ahead of them.
 
 use crate::store::Store;
 
-/// Where few of the dirty pages were written before: one in this many.
+/// Dirty pages count as mostly new if at most one in this many was written by an earlier checkpoint.
 const REWRITTEN_SHARE: u64 = 16;
 const NEW: Bounds = Bounds { begin: 40 << 20, at_once: 32 << 20, total: 72 << 20 };
 const CHANGED: Bounds = Bounds { begin: 104 << 20, at_once: 40 << 20, total: 144 << 20 };
-/// Writes all over a large tree change a whole page each, unless so many pages may be dirty that writes share them. So
-/// the bounds rise by a quarter of what the store has beyond `LARGE_BYTES`, up to `EXTRA_BYTES_MAX`.
+/// Random writes to a large tree dirty a whole page each, unless so many pages may be dirty that writes share them. So
+/// the bounds rise by a quarter of the store's size beyond `LARGE_BYTES`, up to `EXTRA_BYTES_MAX`.
 const LARGE_BYTES: u64 = 1 << 30;
 const EXTRA_BYTES_MAX: u64 = 768 << 20;
-/// What has been read and not proposed yet, and what other members forward, comes on top.
+/// Extra dirty bytes allowed for requests that were already read from clients, and for forwarded proposals.
 const OVERRUN_BYTES: u64 = 24 << 20;
 /// Time after which a changed store is checkpointed in any case.
 const INTERVAL_MS: u64 = 10_000;
-/// Time until a checkpoint that found no room on the disk is tried again.
+/// Retry interval for a checkpoint that failed because the disk was full.
 const RETRY_MS: u64 = 1_000;
-/// Time over which the writes of a checkpoint are spread; when there is no load, or somebody waits.
+/// Time over which the writes of a checkpoint are spread, under load and when idle.
 const SPREAD_MS: u64 = 8_000;
 const SPREAD_IDLE_MS: u64 = 500;
-/// A checkpoint of no more than this is in nobody's way.
+/// A checkpoint up to this size does not disturb the log, so it is not paced.
 const SMALL_BYTES: u64 = 1 << 20;
-/// A paced checkpoint is looked at so often.
+/// Polling interval while a checkpoint is being paced.
 const PACE_MS: u64 = 2;
-/// All of them, with the pages that are on the heap for readers only.
+/// Limit on all heap pages: dirty ones and those that only read views keep.
 const HEAP_BYTES_MAX: u64 = 384 << 20;
-/// Dirty pages of the work in the background, which must not slow down anybody.
+/// Limit on the dirty bytes of background work during a checkpoint, so that it does not slow down clients.
 const BACKGROUND_DIRTY_BYTES: u64 = 64 << 20;
 
-/// Dirty pages, in bytes. So many are enough to have the next checkpoint begin when one ends; more would be
-/// memory for nothing.
+/// Thresholds for dirty pages, in bytes. They are just large enough for the next checkpoint to begin when one ends;
+/// larger ones would waste memory.
 #[derive(Clone, Copy)]
 struct Bounds {
-    /// They start a checkpoint.
+    /// A checkpoint begins at this many dirty bytes.
     begin: u64,
-    /// By the time that so many more have got dirty, all of it is handed out for writing.
+    /// All writes of a checkpoint are issued by the time that this many more bytes have become dirty.
     at_once: u64,
-    /// With so many, what it has not written yet among them, whoever writes waits for the disk.
+    /// Clients wait for the disk above this many dirty bytes, including those the checkpoint has not written yet.
     total: u64,
 }
 
@@ -60,27 +58,27 @@ pub struct CheckpointPolicy {
     not_before_ms: u64,
     due_ms: u64,
     demanded: bool,
-    /// Demands up to this one are part of the checkpoint that is running, or of the last one.
+    /// The highest ticket that the running checkpoint, or else the last one, covers.
     begun: u64,
-    /// Demands up to this one are durable, or had nothing to make durable.
+    /// The highest ticket whose checkpoint is durable, or had nothing to write.
     ended: u64,
     wanted: u64,
     started_ms: u64,
-    /// Bytes of the running checkpoint that may have been handed out by now.
+    /// How many bytes the running checkpoint may have issued for writing by now.
     allowed_bytes: u64,
     hurry: bool,
-    /// Checkpoints begin at once and are not spread until this mark is durable.
+    /// Until this applied index is durable, checkpoints begin immediately and are not paced.
     hurry_mark: u64,
-    /// The mark of the running checkpoint, or of the last one.
+    /// The applied index that the running checkpoint, or else the last one, covers.
     begun_mark: u64,
     /// The pages of the running checkpoint are mostly new.
     of_new: bool,
-    /// Dirty pages that start a checkpoint in any case, as long as the log is replayed.
+    /// During log replay: the dirty bytes at which a checkpoint begins at the latest.
     replay_bytes: Option<u64>,
-    /// How far the bounds may rise, and how far they had risen when the last checkpoint began.
+    /// How far the bounds may rise for a large store, and how far they had risen when the last checkpoint began.
     extra_max: u64,
     extra_at_begin: u64,
-    /// [`LARGE_BYTES`], but in tests.
+    /// [`LARGE_BYTES`], except in tests.
     large_bytes: u64,
 }
 
@@ -106,19 +104,19 @@ impl CheckpointPolicy {
         }
     }
 
-    /// The process may use so much memory. A large store gets up to an eighth of it for more dirty pages.
+    /// Sets how much memory the process may use. A large store may use up to an eighth of it for extra dirty pages.
     pub fn set_memory(&mut self, bytes: u64) {
         self.extra_max = (bytes / 8).min(EXTRA_BYTES_MAX);
     }
 
-    /// How far the bounds have risen. New pages gain nothing from that, so it follows the pages that are written again.
+    /// How many bytes to add to the bounds for a large store. Only rewritten pages benefit, so their size limits it.
     fn extra(&self, store: &Store) -> u64 {
         let by_size = store.extent_bytes().saturating_sub(self.large_bytes) / 4;
         let now = by_size.min(self.extra_max).min(4 * store.rewritten_bytes());
         if store.checkpoint_running() { now.max(self.extra_at_begin) } else { now }
     }
 
-    /// Whether work in the background may make more pages dirty.
+    /// Whether background work may dirty more pages.
     pub fn has_room_for_background(&self, store: &Store) -> bool {
         let cramped =
             store.is_short_of_space() && store.extent_bytes() + PAGES_LEFT > store.file_len();
@@ -129,7 +127,7 @@ impl CheckpointPolicy {
         new_dirty_bytes(store) < bound + self.extra(store) / 2
     }
 
-    /// The log is replayed until `replayed`: a checkpoint begins at so many dirty pages.
+    /// Enters replay mode until `replayed` is called: a checkpoint begins at `dirty_bytes`.
     pub fn replay(&mut self, dirty_bytes: u64) {
         self.replay_bytes = Some(dirty_bytes);
     }
@@ -138,21 +136,20 @@ impl CheckpointPolicy {
         self.replay_bytes = None;
     }
 
-    /// Whether replay has to wait for the disk. On a full one it does not: what it applies had room
-    /// before the start as well, and a member that waited would never serve the deletions that free some.
+    /// Whether log replay has to wait for the disk. It never waits for a full disk: the replayed entries fitted before
+    /// the restart, and a waiting member could never serve the deletions that free space.
     pub fn holds_replay(&self, store: &Store) -> bool {
         let is_ahead =
             self.replay_bytes.is_some_and(|bytes| store.dirty_bytes() >= bytes + bytes / 2);
         is_ahead && !store.is_short_of_space()
     }
 
-    /// Whether pages get dirty faster than the disk takes them, so that nothing more should be read from
-    /// clients for the moment.
+    /// Whether the server should pause reading from clients, because pages get dirty faster than the disk writes them.
     pub fn is_choked(&self, store: &Store) -> bool {
         self.is_beyond(store, 0)
     }
 
-    /// Whether so many are dirty that what has been read has to be refused.
+    /// Whether so many pages are dirty that even requests that were already read have to be rejected.
     pub fn is_overrun(&self, store: &Store) -> bool {
         self.is_beyond(store, OVERRUN_BYTES)
     }
@@ -170,7 +167,7 @@ impl CheckpointPolicy {
 
     /// Bytes of dirty pages beyond which writers wait for the disk.
     fn total(&self, store: &Store) -> u64 {
-        // A checkpoint that is not running begins at once, or there is no room on the disk.
+        // If no checkpoint is running, one is about to begin or the disk is full.
         let Some(progress) = store.checkpoint_progress() else {
             return HEAP_BYTES_MAX + self.extra(store);
         };
@@ -186,7 +183,7 @@ impl CheckpointPolicy {
         total + share as u64
     }
 
-    /// While a checkpoint is running, what it writes counts as well.
+    /// Chooses the bounds by whether the dirty pages are mostly new, including those of a running checkpoint.
     fn bounds(&self, store: &Store) -> Bounds {
         let of_changed = store.checkpoint_running() && !self.of_new;
         if !of_changed && is_mostly_new(store) {
@@ -200,20 +197,20 @@ impl CheckpointPolicy {
         }
     }
 
-    /// Asks for a checkpoint that begins from now on; the ticket is for `is_past`.
+    /// Requests a checkpoint that begins after this call. Returns a ticket to pass to `is_past`.
     pub fn demand(&mut self) -> u64 {
         self.demanded = true;
         self.wanted += 1;
         self.wanted
     }
 
-    /// The end has come: whatever is written from now on is not spread.
+    /// Requests the final checkpoint at shutdown, and turns pacing off.
     pub fn hurry(&mut self) {
         self.hurry = true;
         self.demand();
     }
 
-    /// Has a mark that is committed made durable as fast as the disk can.
+    /// Makes the store durable up to the applied index `mark` at full disk speed. The store must have committed it.
     pub fn hurry_to(&mut self, mark: u64) {
         self.hurry_mark = self.hurry_mark.max(mark);
     }
@@ -222,23 +219,22 @@ impl CheckpointPolicy {
         store.durable_mark() < self.hurry_mark
     }
 
-    /// Whether the running checkpoint will make this mark durable.
+    /// Whether the running checkpoint covers the applied index `mark`.
     pub fn is_running_to(&self, store: &Store, mark: u64) -> bool {
         store.checkpoint_running() && self.begun_mark >= mark
     }
 
-    /// Whether a checkpoint that was asked for is durable.
+    /// Whether the checkpoint that was requested with this ticket is durable.
     pub fn is_past(&self, ticket: u64) -> bool {
         self.ended >= ticket
     }
 
-    /// Whether everything that was asked for is durable, or cannot be made so.
+    /// Whether all requested checkpoints are durable, or impossible because the disk is full.
     pub fn is_settled(&self, store: &Store) -> bool {
         self.ended >= self.wanted || store.is_short_of_space()
     }
 
-    /// Begins a checkpoint if one is due, and lets a running one go on. `idle`: nobody else has
-    /// anything to write.
+    /// Begins a checkpoint if one is due, or advances the running one. `idle` means that no client is writing.
     pub fn run(&mut self, store: &mut Store, now_ms: u64, idle: bool) {
         if store.checkpoint_running() {
             return self.pace(store, now_ms, idle);
@@ -264,7 +260,7 @@ impl CheckpointPolicy {
 
     fn is_due(&self, store: &Store, now_ms: u64) -> bool {
         let changed = !store.is_durable();
-        // On a full disk the pages that a checkpoint frees are all there is to write to.
+        // On a full disk, new writes can only use the pages that a checkpoint frees.
         let cramped = store.is_short_of_space() && store.dirty_bytes() > store.reserve_bytes() / 2;
         let dirty = store.dirty_bytes();
         let begin = self.bounds(store).begin;
@@ -307,7 +303,7 @@ impl CheckpointPolicy {
         self.due_ms = now_ms + INTERVAL_MS;
     }
 
-    /// The checkpoint was given up. What it was asked for is asked for again.
+    /// Reports that the checkpoint was aborted. It is retried after `RETRY_MS`, for the same tickets.
     pub fn postponed(&mut self, now_ms: u64) {
         self.begun = self.ended;
         self.not_before_ms = now_ms + RETRY_MS;
@@ -330,7 +326,7 @@ impl CheckpointPolicy {
     }
 }
 
-/// Bytes that got dirty since the running checkpoint began; all of them if there is none.
+/// Bytes that became dirty since the running checkpoint began, or all dirty bytes if none is running.
 fn new_dirty_bytes(store: &Store) -> u64 {
     let pinned = store.checkpoint_progress().map_or(0, |progress| {
         if progress.writing {
@@ -342,12 +338,12 @@ fn new_dirty_bytes(store: &Store) -> u64 {
     store.dirty_bytes().saturating_sub(pinned)
 }
 
-/// Whether few of the dirty pages are pages that a checkpoint has written before.
+/// Whether the dirty pages are mostly new, rather than pages that an earlier checkpoint has written.
 fn is_mostly_new(store: &Store) -> bool {
     store.rewritten_bytes() <= new_dirty_bytes(store) / REWRITTEN_SHARE
 }
 
-/// Bytes that one slice of the work in the background may need on top.
+/// Extra file space that one slice of background work may need, in bytes.
 const PAGES_LEFT: u64 = 1 << 20;
 
 #[cfg(test)]
@@ -382,7 +378,7 @@ mod tests {
             self.store.commit(self.mark);
         }
 
-        /// Puts small values that fill these MiB of leaves.
+        /// Puts small values that fill the given range of leaf pages, counted in MiB.
         fn put(&mut self, mib: Range<u64>) {
             const PER_MIB: u64 = 128 * 4;
             for key in mib.start * PER_MIB..mib.end * PER_MIB {
@@ -396,7 +392,7 @@ mod tests {
             self.policy.is_choked(&self.store)
         }
 
-        /// Carries out what is permitted; the MiB of pages written.
+        /// Executes the store operations that the policy permits. Returns the MiB written.
         fn run(&mut self, idle: bool) -> usize {
             self.policy.run(&mut self.store, self.now_ms, idle);
             let mut bytes = 0;
@@ -466,7 +462,7 @@ mod tests {
         bed.run(false);
         assert_eq!((mib(&bed), bed.store.rewritten_bytes()), (0, 0));
 
-        // The first four are changed again, and sixteen times as many have to come for it.
+        // The first 4 MiB are rewritten, so a checkpoint now needs sixteen times as many dirty bytes.
         bed.put(0..4);
         let changed = bed.store.rewritten_bytes();
         bed.put(0..4);
@@ -480,7 +476,7 @@ mod tests {
         bed.now_ms += SPREAD_MS;
         bed.run(false);
 
-        // Where more than one in sixteen is, they may become many.
+        // If more than one page in sixteen is rewritten, the higher bounds apply.
         bed.put(0..10);
         bed.put(142..230);
         bed.policy.run(&mut bed.store, bed.now_ms, false);
@@ -520,8 +516,8 @@ mod tests {
         }
     }
 
-    /// Compaction and defragmentation change the store when nothing has been applied: under the mark of the
-    /// commit before. They stop when too many pages are dirty, so a checkpoint must come for them, too.
+    /// Compaction and defragmentation change the store without advancing the applied index. They pause when too many
+    /// pages are dirty, so their changes must trigger a checkpoint, too.
     #[test]
     fn what_was_changed_under_an_old_mark_is_checkpointed_as_well() {
         for (mib, after_ms) in [(1, INTERVAL_MS), (130, 0)] {
@@ -559,7 +555,7 @@ mod tests {
         assert!(bed.store.checkpoint_running() && !bed.is_choked());
         bed.write(3);
         assert!(bed.is_choked(), "nothing has been written");
-        // A MiB that is written lets some in, not all and not none.
+        // Each MiB that is written admits some new writes, but not an unlimited amount.
         bed.policy.run(&mut bed.store, 0, false);
         let mut let_in = 0;
         for _ in 0..16 {
@@ -587,7 +583,7 @@ mod tests {
             bed.disk.apply(&op);
             bed.store.op_done(id);
             assert!(writes == 0 || !bed.is_choked(), "after {writes} writes");
-            // Half a page for every eight that are written.
+            // Dirty half a page for every eight writes.
             if writes % 8 == 7 {
                 bed.mark += 1;
                 bed.store.put(Tree(2), &bed.mark.to_be_bytes(), &[7; 4000], false).unwrap();
@@ -597,7 +593,7 @@ mod tests {
         assert!(writes > 3_000, "{writes}");
     }
 
-    /// The most that is dirty, MiB, when a MiB is put again and again and the disk is slower.
+    /// Puts 1 MiB at a time, faster than the disk writes. Returns the peak of dirty pages in MiB.
     fn most_dirty(bed: &mut Bed, mut place: impl FnMut(u64) -> u64) -> u64 {
         let (mut puts, mut most, mut idle) = (0, 0, 0);
         while puts < 400 {
@@ -609,7 +605,7 @@ mod tests {
             }
             most = most.max(bed.store.dirty_bytes() / MIB as u64);
             bed.policy.run(&mut bed.store, bed.now_ms, false);
-            // An eighth as fast: two writes of 64 KiB for a MiB.
+            // The disk is an eighth as fast: two writes of 64 KiB per MiB put.
             for _ in 0..2 {
                 let next = bed.policy.permits(&bed.store).then(|| bed.store.next_op());
                 let Some((id, op)) = next.flatten() else { break };
@@ -704,7 +700,7 @@ mod tests {
         bed.policy.hurry();
         bed.run(true);
         let file = bed.store.file_len();
-        // Less than the reserve is left now, so more is asked for, and refused.
+        // Less than the reserve is left now, so the store tries to grow the file, and fails.
         let reserve = bed.store.reserve_bytes();
         while bed.store.extent_bytes() + reserve / 2 < file {
             bed.mark += 1;

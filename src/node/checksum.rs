@@ -1,9 +1,10 @@
-//! Finds entries that have different effects on two members, within seconds and at any size of the store.
+//! Detects entries that have different effects on two members, within seconds and regardless of the store's size.
 //!
-//! Each member keeps a running checksum of the effects of its entries (`apply::checksum`), and remembers it and the revision
-//! for each of the latest ones. The leader regularly compares them with each follower at one index, and raises CORRUPT for
-//! members that differ from the majority. If two checksums begin at different indexes, only the entries since the last
-//! comparison are compared. `hash_check` finds what this cannot: differences in data that no entry touches.
+//! Each member keeps a running checksum of the effects of its entries (`apply::checksum`), and remembers the checksum
+//! and the revision after each recent entry. The leader regularly compares them with each follower at one index, and
+//! raises CORRUPT for members that differ from the majority. If two checksums begin at different indexes, only the
+//! entries since the last comparison are compared. `hash_check` covers the remaining case: differences in data that no
+//! entry touches.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -23,17 +24,17 @@ use crate::raft::{NodeId, Term};
 pub struct Checksum {
     pub from: u64,
     pub to: u64,
-    /// Of the entries behind `from`.
+    /// Checksum of the entries after index `from`.
     pub sum: u32,
-    /// The low half of the revision.
+    /// The low 32 bits of the revision.
     pub revision: u32,
     pub base: u64,
-    /// Of the entries behind `base`. It has no meaning if `base` is beyond `to`.
+    /// Checksum of the entries after index `base`. Meaningless if `base` is greater than `to`.
     pub total: u32,
 }
 
 impl Checksum {
-    /// Compares what both cover. They must end at the same index.
+    /// Compares the parts that both checksums cover. Both must end at the same index.
     fn agrees_with(&self, other: &Checksum) -> bool {
         self.revision == other.revision
             && (self.from != other.from || self.sum == other.sum)
@@ -41,10 +42,10 @@ impl Checksum {
     }
 }
 
-/// A sum that no mark resets, and the revision, after each of the latest entries.
+/// The cumulative checksum and the revision after each recent entry. History markers do not reset this checksum.
 struct Window {
     last_index: u64,
-    /// The applier's checksum at that index.
+    /// The applier's checksum at `last_index`.
     running: Running,
     after: VecDeque<(u32, u32)>,
 }
@@ -54,7 +55,7 @@ impl Window {
         self.last_index + 1 - self.after.len() as u64
     }
 
-    /// The checksum of the part of this range that the window has.
+    /// The checksum of the entries from `from` to `to`, limited to the entries in the window.
     fn checksum(&self, from: u64, to: u64) -> Option<Checksum> {
         let (first, to) = (self.first_index(), to.min(self.last_index));
         let (end, revision) = *self.after.get(to.checked_sub(first)? as usize)?;
@@ -69,14 +70,14 @@ impl Window {
 /// The result of the comparisons with one follower.
 #[derive(Default)]
 struct Compared {
-    /// Both are equal up to this index.
+    /// The follower and the leader agree up to this index.
     equal_to: u64,
     history: History,
-    /// Where its checksum begins.
+    /// The index at which the follower's checksum begins.
     base: u64,
-    /// The index by which they differ, and when that was found.
+    /// The index at which a mismatch was found, and the time at which it was found.
     differs: Option<(u64, u64)>,
-    /// CORRUPT was raised for that difference.
+    /// CORRUPT was raised for that mismatch.
     is_raised: bool,
 }
 
@@ -85,7 +86,7 @@ pub(super) struct Checksums {
     /// The term that `compared` and `marked_to` belong to.
     term: Term,
     compared: BTreeMap<NodeId, Compared>,
-    /// No history mark is in the log behind this index.
+    /// The log has no history marker after this index.
     marked_to: u64,
     next_ms: u64,
 }
@@ -119,7 +120,7 @@ impl Checksums {
 }
 
 impl Node {
-    /// At the leader: judges the last responses, and asks again.
+    /// On the leader: evaluates the followers' last checksums, and requests new ones.
     pub(super) fn compare_checksums(&mut self) {
         if self.now_ms < self.checksums.next_ms || !self.raft.is_accepting() {
             return;
@@ -151,7 +152,7 @@ impl Node {
     }
 
     pub(super) fn send_checksum(&mut self, leader: NodeId, from: u64, to: u64) {
-        // A member that joins has no state yet.
+        // A joining member has no data yet.
         if let Some(checksum) = self.checksums.window.checksum(from, to).filter(|it| it.to > 0) {
             let history = self.history();
             self.messages.push((leader, PeerMessage::ChecksumIs { checksum, history }));
@@ -222,7 +223,7 @@ impl Node {
         let histories: Vec<History> = equal.map(|it| it.history).collect();
         if self.mark_old_history(&histories, is_unaligned) {
             self.checksums.marked_to = self.raft.last_index().0;
-            // No checksum has covered the data that these members began with.
+            // No checksum covers the data that these members started with, so compare hashes soon.
             self.hash_check.hasten(self.now_ms);
         }
     }

@@ -1,11 +1,11 @@
-//! Data that is not in memory: other threads load the pages that requests need, so that the event loop does not wait for
+//! Prefetches cold pages. Other threads load the pages that a request needs, so that the event loop does not wait for
 //! the disk.
 //!
-//! A request is tried before it is served ([`Trial`]). The pages that it lacks become part of the next load, and it is
-//! tried again after that. Entries are tried when they go to the log, so their pages arrive while it is written. All of
-//! this is only a hint: a page that is still missing is read when it is needed.
+//! Before a request is served, a residency probe ([`Trial`]) finds which of its pages are not in memory. They join the
+//! next load, and the request is probed again afterwards. Entries are probed when they are appended to the log, so
+//! their pages load during the log write. All of this is only a hint: a page that is still missing is read on demand.
 //!
-//! A trial costs some microseconds. So only one request in `COLD_SAMPLE_MS` is tried, until a page is missing.
+//! A probe costs a few microseconds. So only one request per `COLD_SAMPLE_MS` is probed, until a page is missing.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -22,7 +22,7 @@ use crate::mvcc::Trial;
 use crate::raft::{Entry, EntryKind, LogIndex};
 use crate::store::Missing;
 
-/// Parts of the store's file that are to be read into memory. `Node::pages_loaded` gets the number afterwards.
+/// Byte ranges of the store file to read into memory. Pass `number` to `Node::pages_loaded` afterwards.
 #[derive(Debug)]
 pub struct PageLoad {
     pub number: u64,
@@ -31,17 +31,17 @@ pub struct PageLoad {
 
 #[derive(Default)]
 pub(super) struct Cold {
-    /// Until then all requests are tried.
+    /// Until this time, every request is probed.
     until_ms: u64,
     sample_ms: u64,
     forget_ms: u64,
-    /// The parts of the next load, and its number.
+    /// The byte ranges of the next load, and the number of that load.
     wanted: Vec<Range<u64>>,
     next: u64,
     in_flight: BTreeMap<u64, Vec<Range<u64>>>,
-    /// Somebody asks for loads. Commands that do not serve never do.
+    /// The driver polls for loads. Offline commands never do.
     has_loader: bool,
-    /// Entries that are not applied before their pages are loaded.
+    /// Entries that must not be applied until their pages are loaded.
     entries: BTreeMap<LogIndex, Waiting>,
 }
 
@@ -51,7 +51,7 @@ struct Waiting {
     since_ms: u64,
 }
 
-/// The load that a long piece of work waits for, and since when it has waited.
+/// The page load that a long-running job is waiting for, and when the wait began.
 #[derive(Clone, Copy, Default)]
 pub struct PageWait(Option<(u64, u64)>);
 
@@ -62,14 +62,16 @@ impl Cold {
 }
 
 impl Node {
-    /// The number of the load that a request should wait for, if it lacks pages. It has waited since `since_ms`.
+    /// Probes a request that has been waiting since `since_ms`. If it needs pages that are not in memory, returns the
+    /// number of the load to wait for.
     pub fn load_for(&mut self, since_ms: u64, request: impl FnOnce(&mut Trial<'_>)) -> Option<u64> {
         self.load_missing(since_ms, |applier| {
             request(&mut Trial::new(applier.mvcc.reader(applier.store.view())))
         })
     }
 
-    /// Whether the next slice of some long work has to wait for pages. `slice` tries it. A turn follows each load.
+    /// Whether the next slice of a long-running job has to wait for pages. The closure `slice` probes it. The driver
+    /// calls `turn` after each load.
     pub fn waits_for_pages(&mut self, wait: &mut PageWait, slice: impl FnOnce(&Applier)) -> bool {
         if self.cold.has_loader && !self.is_loading(*wait) {
             let since_ms = wait.0.map_or(self.now_ms, |(_, since_ms)| since_ms);
@@ -78,7 +80,7 @@ impl Node {
         wait.0.is_some()
     }
 
-    /// Whether pages were missing lately.
+    /// Whether a recent probe found a page that was not in memory.
     pub fn is_cold(&self) -> bool {
         self.now_ms < self.cold.until_ms
     }
@@ -133,14 +135,14 @@ impl Node {
         }
     }
 
-    /// These entries go to the log now.
+    /// Prefetches the pages for entries that are being appended to the log.
     pub(super) fn load_for_entries(&mut self, entries: &[Entry]) {
         for entry in entries.iter().filter(|entry| entry.kind == EntryKind::Normal) {
             self.try_entry(entry.index, &entry.data, self.now_ms);
         }
     }
 
-    /// These entries are committed. Those that the log held at the start have not been tried yet.
+    /// Prefetches the pages for committed entries that are replayed from the log, and so were never probed.
     pub(super) fn load_for_replay(&mut self, entries: &[Entry]) {
         if let Some(last) = self.replays_to.filter(|_| self.cold.has_loader) {
             self.load_for_entries(

@@ -1,6 +1,6 @@
-//! Auto-compaction: which revision is old enough to be compacted, by time or by number.
+//! Auto-compaction: decides which revision is old enough to be compacted, by age or by revision count.
 //!
-//! Runs on the leader only; what it decides is proposed like a client's Compact.
+//! Only the leader compacts. It proposes the compaction like a client's Compact request.
 
 use std::collections::VecDeque;
 
@@ -10,28 +10,28 @@ use super::events::log_auto_compaction;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retention {
     Off,
-    /// Keep what is younger than so many milliseconds.
+    /// Keep the revisions of the last `retention_ms` milliseconds.
     Periodic {
         retention_ms: u64,
     },
-    /// Keep so many revisions.
+    /// Keep this many revisions.
     Revision {
         revisions: i64,
     },
 }
 
-/// etcd compacts by number every five minutes.
+/// In revision mode, etcd compacts every five minutes.
 const REVISION_INTERVAL_MS: u64 = 5 * 60 * 1000;
-/// etcd looks at the revision ten times an interval, and an interval is an hour at most.
+/// etcd samples the revision ten times per interval, and an interval is at most an hour.
 const SAMPLES_PER_INTERVAL: u64 = 10;
 const INTERVAL_MAX_MS: u64 = 60 * 60 * 1000;
 
 pub struct Compactor {
     retention: Retention,
     next_ms: u64,
-    /// The revision at each look, oldest first: time and revision.
+    /// Samples of (time, current revision), oldest first.
     samples: VecDeque<(u64, i64)>,
-    /// The last revision that was due, until it is compacted.
+    /// The revision whose compaction was proposed last, until that compaction is applied.
     proposed: Option<i64>,
 }
 
@@ -57,8 +57,8 @@ impl Compactor {
         (self.retention != Retention::Off).then_some(self.next_ms)
     }
 
-    /// The revision to compact now, if it is time for one. `leads` is false on a follower, which
-    /// only watches the clock.
+    /// Returns the revision to compact, if a compaction is due. On a follower, `leads` is false: it takes samples but
+    /// always gets `None`.
     pub fn due(&mut self, now_ms: u64, current: i64, compacted: i64, leads: bool) -> Option<i64> {
         if let Some(revision) = self.proposed.take_if(|revision| *revision <= compacted) {
             log_auto_compaction("completed", self.retention, revision);

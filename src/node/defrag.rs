@@ -1,59 +1,57 @@
-//! Defragmentation: leaves that deletions have left half empty are filled up, pages move from the end
-//! of the store's file to free places nearer its start, and checkpoints make the file shorter. A
-//! slice at a time; nobody waits for it but who asked.
+//! Online defragmentation. It repacks leaves that deletions have left half empty, moves pages from the end of the store
+//! file to free pages near the start, and lets checkpoints truncate the file. It runs in slices, and blocks only the
+//! client that requested it.
 //!
-//! It runs when it is asked for, and by itself when more of the file lies idle than the threshold
-//! says. A run that has got stuck is not begun again before things have changed, or some time has
-//! passed: what it left, no further run would find to do.
+//! A run starts on request, or automatically when the unused share of the file exceeds the threshold. After a run, the
+//! next automatic one waits until the store has changed or some time has passed, because it could not free what the
+//! last run left behind.
 
 use crate::apply::Applier;
 use crate::store::{Corruption, DefragState, PackPosition, Store};
 
 use super::checkpoint::CheckpointPolicy;
 
-/// Leaves that a slice looks at or fills, and pages that it moves: about 200 microseconds.
+/// Leaves that one slice inspects or repacks, and pages that it moves. A slice takes about 200 microseconds.
 const LEAVES_PER_SLICE: u32 = 24;
 const PAGES_PER_SLICE: u32 = 16;
-/// Checkpoints that one run may take. A page that was moved frees its former place two checkpoints
-/// later, which lets others move; after some of that the rest is not worth it.
+/// Maximum number of checkpoints per run. A moved page frees its old location two checkpoints later, which lets more
+/// pages move. After a few rounds the remaining gain is small.
 const ROUNDS_MAX: u32 = 12;
-/// The first frees the places of the pages that moved last, the second has a shorter file.
+/// The first checkpoint frees the old locations of the last moved pages, and the second one truncates the file.
 const CHECKPOINTS_TO_SHRINK: u32 = 2;
-/// A run waits for readers that hold pages for so long.
+/// How long a run waits for read views that pin pages.
 const PINNED_MAX_MS: u64 = 10_000;
-/// Less than this that lies idle is not worth a run.
+/// Minimum unused space that justifies a run.
 const IDLE_BYTES_MIN: u64 = 4 << 20;
-/// How often it is looked whether a run is due; the node's ticks bring it here.
+/// Interval for checking whether a run is due. The node's ticks trigger the check, so it needs no timer.
 const LOOK_MS: u64 = 500;
-/// Time after which a run is tried again although nothing seems to have changed.
+/// Time after which a run is retried even if the store seems unchanged.
 const AGAIN_MS: u64 = 60_000;
-/// Leaves are filled up while there is a load only if this much more of them is empty than the
-/// threshold says: what is full now is soon split again.
+/// Under load, the threshold for repacking leaves is multiplied by this factor, because full leaves soon split again.
 const PACK_UNDER_LOAD: u64 = 3;
 
 enum Stage {
     Idle,
     Packing(PackPosition),
     Moving,
-    /// Until the checkpoint with this ticket is durable.
+    /// Waiting until the checkpoint with this ticket is durable.
     Settling {
         ticket: u64,
         done: bool,
     },
 }
 
-/// What defragmentation has done since the start.
+/// Defragmentation counters since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DefragCounts {
     pub moved_pages: u64,
     pub packed_pages: u64,
     pub returned_bytes: u64,
-    /// Runs that ended because there was nothing more to do, because they had taken as many
-    /// checkpoints as a run may, and because readers held pages.
+    /// Finished runs, by reason: nothing left to do, checkpoint limit reached, or pages pinned by read views.
     pub done: u64,
     pub exhausted: u64,
     pub pinned: u64,
-    /// For how long readers have kept the present run from going on.
+    /// How long read views have been blocking the current run.
     pub pinned_ms: u64,
 }
 
@@ -64,7 +62,7 @@ enum Reason {
     Pinned,
 }
 
-/// How much of the store lies idle, as a run left it.
+/// The unused space that the last run left in the store, and when that run ended.
 #[derive(Clone, Copy)]
 struct Left {
     holes_bytes: u64,
@@ -76,17 +74,17 @@ pub struct Defrag {
     stage: Stage,
     rounds: u32,
     wanted: u64,
-    /// Demands up to this one are met.
+    /// The highest ticket whose run has finished.
     met: u64,
     running_for: u64,
-    /// Checkpoints since there was nothing more to move.
+    /// Checkpoints completed since the last page was moved.
     settled: u32,
     file_before: u64,
-    /// Since when readers have been all that is waited for.
+    /// Since when the run has been waiting only for read views.
     pinned_since_ms: Option<u64>,
     next_look_ms: u64,
     left: Option<Left>,
-    /// Bytes of entries in a million bytes of pages, after leaves were filled up.
+    /// The result of `fill` right after leaves were last repacked.
     packed_fill: Option<u64>,
     pub counts: DefragCounts,
 }
@@ -110,7 +108,7 @@ impl Defrag {
         }
     }
 
-    /// Asks for a run that begins from now on; the ticket is for `is_past`.
+    /// Requests a run that begins after this call. Returns a ticket to pass to `is_past`.
     pub fn demand(&mut self) -> u64 {
         self.wanted += 1;
         self.wanted
@@ -120,7 +118,7 @@ impl Defrag {
         self.met >= ticket
     }
 
-    /// Whether a slice would do something, without waiting for a checkpoint.
+    /// Whether the next slice has work to do without waiting for a checkpoint.
     pub fn is_moving(&self) -> bool {
         match self.stage {
             Stage::Packing(_) | Stage::Moving => true,
@@ -129,7 +127,7 @@ impl Defrag {
         }
     }
 
-    /// One slice. `idle`: there is no load.
+    /// Runs one slice. `idle` means that there is no client load.
     pub fn run(
         &mut self,
         applier: &mut Applier,
@@ -181,7 +179,7 @@ impl Defrag {
                     self.end(&applier.store, Reason::Pinned, now_ms);
                     return Ok(());
                 }
-                // Without a change there is no checkpoint, and without one nothing shrinks.
+                // The file shrinks only in a checkpoint, and a checkpoint needs a committed change.
                 applier.commit()?;
                 self.stage = Stage::Settling { ticket: checkpoints.demand(), done };
             }
@@ -249,15 +247,15 @@ impl Defrag {
     }
 }
 
-/// How full leaves are taken to have been when it is not known how full they can be.
+/// Assumed fill factor of packed leaves, in parts per million, until a run has measured it.
 const FILL_UNKNOWN: u64 = 850_000;
 
-/// Bytes of entries in a million bytes of pages in use.
+/// Fill factor of the pages in use, in parts per million.
 fn fill(store: &Store) -> u64 {
     store.entry_bytes().saturating_mul(1_000_000) / store.in_use_bytes().max(1)
 }
 
-/// Bytes of the pages up to the last one in use that are not in use themselves.
+/// Bytes of free pages before the last page in use.
 fn holes_bytes(store: &Store) -> u64 {
     store.extent_bytes().saturating_sub(store.in_use_bytes())
 }

@@ -1,5 +1,5 @@
-//! Log lines about members, leaders and automatic compactions. They have etcd's messages and fields, because scripts wait
-//! for them.
+//! Log lines about members, leaders and automatic compactions. They use etcd's messages and fields, because scripts
+//! wait for them.
 
 use super::Node;
 use super::compactor::Retention;
@@ -10,7 +10,7 @@ fn hex(id: u64) -> String {
     format!("{id:x}")
 }
 
-/// The value of a field whose name ends in `[]`.
+/// Formats URLs as a JSON array, for a log field whose name ends in `[]`.
 fn list(urls: &[String]) -> String {
     serde_json::to_string(urls).unwrap_or_else(|_| "[]".to_owned())
 }
@@ -27,7 +27,7 @@ impl Node {
         );
     }
 
-    /// To be called before a change is applied, while a removed member is still known.
+    /// Logs a membership change. Call it before the change is applied, while a removed member is still known.
     pub(super) fn log_change(&self, change: &Change) {
         let (cluster, own) = (self.options.metadata.cluster_id, self.options.metadata.member_id);
         let known = |id: u64| self.applier.cluster.member(id);
@@ -81,7 +81,7 @@ impl Node {
     }
 }
 
-/// `stage` is `starting` or `completed`.
+/// Logs an automatic compaction. `stage` is `starting` or `completed`.
 pub(super) fn log_auto_compaction(stage: &str, retention: Retention, revision: i64) {
     match retention {
         Retention::Off => {}

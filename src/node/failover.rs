@@ -1,26 +1,28 @@
-//! An election without the usual wait, when the transport has seen that the leader's process has ended.
+//! Fast failover: starts an election without waiting for the election timeout, when the transport detects that the
+//! leader's process has exited.
 //!
-//! The member stops following, so it grants votes, and campaigns itself. Campaigns begin with a pre-vote, which members
-//! that still hear the leader ignore: a wrong report to a minority changes nothing. Voters begin in the order of their
-//! IDs, so that they rarely split the vote. They try again after short random pauses, because the others may notice a
-//! little later. After one election timeout only the usual rules apply.
+//! The member forgets its leader, so that it can grant votes, and then campaigns. A campaign begins with a pre-vote,
+//! which members ignore while they still hear the leader, so a false report to a minority changes nothing. Voters
+//! campaign in the order of their IDs, so that they rarely split the vote. They retry after short random pauses,
+//! because the others may notice the failure a little later. After one election timeout, only the usual rules apply.
 
 use super::Node;
 use crate::raft::{NodeId, Term};
 
-/// Campaigns of two members are this part of a heartbeat interval apart: 20 ms by default, which is enough for two round
-/// trips and two log writes.
+/// Campaigns of two members are one heartbeat interval divided by this value apart: 20 ms by default, which is enough
+/// for two round trips and two log writes.
 const STEPS_PER_HEARTBEAT: u64 = 5;
 
 pub(super) struct Failover {
-    /// The term of the leader that has ended.
+    /// The term of the failed leader.
     term: Term,
     pub(super) campaign_ms: u64,
     until_ms: u64,
 }
 
 impl Node {
-    /// All connections with a member are closed, and its host refuses new ones, while a majority can be reached.
+    /// Reports that a member's process has exited: all its connections are closed and its host refuses new ones, while
+    /// a quorum is still reachable. Starts a fast failover if that member was the leader.
     pub fn has_ended(&mut self, id: NodeId, now_ms: u64) {
         let own = self.raft.id();
         if id == own || self.raft.leader() != Some(id) {
@@ -40,9 +42,10 @@ impl Node {
         });
     }
 
-    /// Whether there is a leader, or less than an election timeout ago the last one has ended or was deposed here.
+    /// Whether there is a leader or one is expected soon: within the last election timeout, the leader has exited or
+    /// this member was deposed.
     pub fn expects_leader(&self) -> bool {
-        // A message of a later term is noted only in the next turn.
+        // `leadership` reflects a message of a higher term only after the next `turn`.
         let is_deposed =
             self.leadership.leader == Some(self.raft.id()) || self.now_ms < self.deposed_until_ms;
         self.raft.leader().is_some() || self.failover.is_some() || is_deposed

@@ -1,17 +1,18 @@
-//! Members of etcd in the cluster, and what they do differently:
+//! Interoperation with etcd members in a mixed cluster. They differ from ringd members as follows:
 //!
-//! - The leader of etcd 3.7 sends each batch of appends in reverse order. Those that come too early wait here for the
-//!   ones before them. To reject them would make the leader send everything again.
-//! - An etcd leader goes on slowly with a member until an append is answered, also one that brings no entries.
-//! - Proposals and questions for a read index bear no term; whoever leads takes them, and others pass proposals on.
-//! - An etcd leader appends every change of the members. The proposer has to check it, and to ask for a promotion.
-//! - An etcd founder begins its log with one committed entry for each member, and ringd with a single one. It cannot
-//!   follow a log that a ringd leader has begun.
-//! - They end when the cluster's version becomes higher than their own.
-//! - Older releases omit checks of requests (`src/apply/omitted.rs`).
-//! - Simple tokens name another index (`src/auth/tokens.rs`).
+//! - An etcd 3.7 leader sends each batch of appends in reverse order. Out-of-order appends are buffered here until
+//!   their predecessors arrive, because a rejection would make the leader resend everything.
+//! - An etcd leader throttles a follower until it responds to an append, even an append without entries.
+//! - Proposals and read index requests carry no term. Any leader accepts them, and followers forward proposals.
+//! - An etcd leader appends every membership change unchecked. So the proposer has to check the change, and has to use
+//!   a separate request for a promotion.
+//! - An initial etcd member begins its log with one committed entry per member, and ringd with a single entry. So it
+//!   cannot follow a log that a ringd leader has begun.
+//! - etcd members exit when the cluster version becomes higher than their own.
+//! - Older releases omit some request checks (`src/apply/omitted.rs`).
+//! - Simple tokens contain a different Raft index (`src/auth/tokens.rs`).
 //!
-//! That they support no level of the cluster (`level.rs`) needs no rule: they never say that they do.
+//! Cluster levels (`level.rs`) need no special rule: etcd members never announce support for one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,10 +27,10 @@ use crate::raft::{
     Body, ConfChange, Entry, EntryKind, LogIndex, MEMBERS_MAX, Message, NodeId, Term,
 };
 
-/// Appends that wait for earlier ones, and their bytes; etcd has at most 512 on their way.
+/// Limits on buffered out-of-order appends, by count and by bytes. etcd has at most 512 appends in flight.
 const EARLY_MAX: usize = 1_024;
 const EARLY_BYTES_MAX: usize = 32 << 20;
-/// For how many heartbeat intervals.
+/// How many heartbeat intervals an out-of-order append waits for its predecessors.
 const PATIENCE_HEARTBEATS: u64 = 2;
 
 /// Major and minor version.
@@ -41,18 +42,19 @@ const LEARNERS_MAX: usize = 1;
 pub(super) struct Foreign {
     pub(super) learners_max: usize,
     releases: BTreeMap<NodeId, Release>,
-    /// For those of them that omit checks.
+    /// The request checks that each etcd member omits, if it omits any.
     omitted: BTreeMap<NodeId, Omitted>,
-    /// Members whose last hash of the history was another one than ours.
+    /// Members whose last KV hash differed from this member's.
     doubted: BTreeSet<NodeId>,
-    /// Founders that this member has refused as their leader.
+    /// Initial etcd members that this leader ignores; see `Node::refuses_founder`.
     stranded: BTreeSet<NodeId>,
-    /// Promotions that this member proposes, by proposal: the learner, and the token of the client.
+    /// Learner promotions that this member has proposed: proposal ID to (learner ID, client's auth token).
     promotions: BTreeMap<u64, (u64, String)>,
-    /// Appends of the leader that came too early, by the index before their first entry.
+    /// Out-of-order appends from the leader, keyed by the index before their first entry.
     early: BTreeMap<LogIndex, Message>,
     early_bytes: usize,
-    /// When they are given up, and the leader has to hear what is missing, unless some of them can be used before.
+    /// Deadline for the buffered appends. Unless some become usable by then, they are dropped and the leader gets a
+    /// rejection.
     early_until_ms: u64,
 }
 
@@ -73,8 +75,8 @@ impl Default for Foreign {
 }
 
 impl Foreign {
-    /// Whether a member's hash differs, and did not the last time. While it compacts, an etcd member can give a hash that
-    /// means nothing, so one alone raises no alarm.
+    /// Records whether a member's hash differs, and returns true for the first mismatch in a row. An etcd member can
+    /// return a meaningless hash while it compacts, so a single mismatch raises no alarm.
     pub(super) fn is_first_doubt(&mut self, id: NodeId, differs: bool) -> bool {
         let was_equal = !self.doubted.remove(&id);
         if differs {
@@ -88,7 +90,8 @@ impl Foreign {
         self.early_bytes = 0;
     }
 
-    /// Keeps an append that begins behind `before`. Of two that begin there, one may only bring a commit index.
+    /// Buffers an append whose entries follow index `before`. Two appends at the same index are merged, because one of
+    /// them may carry only a commit index.
     fn keep(&mut self, before: LogIndex, message: Message) {
         self.early_bytes += append_bytes(&message);
         let Some(other) = self.early.insert(before, message) else { return };
@@ -113,27 +116,27 @@ fn append_bytes(message: &Message) -> usize {
 }
 
 impl Node {
-    /// How many learners a cluster with etcd members may have.
+    /// Sets the maximum number of learners in a cluster with etcd members.
     pub fn limit_learners(&mut self, max: usize) {
         self.foreign.learners_max = max;
     }
 
-    /// Whether a member is one of etcd.
+    /// Whether the member runs etcd.
     pub fn is_etcd(&self, id: NodeId) -> bool {
         self.foreign.releases.contains_key(&id)
     }
 
-    /// How many members are of etcd.
+    /// The number of members that run etcd.
     pub fn etcd_members(&self) -> usize {
         self.foreign.releases.len()
     }
 
-    /// Whether a member is etcd 3.6 or older.
+    /// Whether any member runs etcd 3.6 or older.
     pub fn has_older_etcd(&self) -> bool {
         self.foreign.releases.values().any(|release| *release < (3, 7))
     }
 
-    /// The keys of a lease, which an etcd follower expects from its leader. `None` if the store is damaged.
+    /// The keys attached to a lease, which an etcd follower expects from its leader. `None` if the store is corrupt.
     pub fn keys_of_lease(&self, lease: i64) -> Option<Vec<Vec<u8>>> {
         let mut keys = self.applier.mvcc.reader(self.applier.store.view()).keys_of_lease(lease);
         let mut all = Vec::new();
@@ -145,7 +148,7 @@ impl Node {
 
     pub(super) fn handle_is_etcd(&mut self, from: NodeId, release: Release) {
         let cluster = &self.applier.cluster;
-        // A member that joins, or is behind, may not know its leader yet.
+        // A joining or lagging member may not have its leader in the member list yet.
         let may_be = !cluster.is_removed(from.0) && self.etcd_members() < MEMBERS_MAX;
         if cluster.member(from.0).is_none() && !may_be {
             return;
@@ -174,11 +177,11 @@ impl Node {
         Omitted(self.foreign.omitted.values().fold(0, |all, omitted| all | omitted.0))
     }
 
-    /// The same, including the checks that a member may omit if this one has not heard it since its start.
+    /// Like `omitted_by_etcd`, but assumes the worst about members that have not been heard from since startup.
     pub(crate) fn possibly_omitted(&self) -> Omitted {
         let known = self.omitted_by_etcd();
         let version = &self.applier.cluster_version;
-        // etcd 3.7 omits no permissions.
+        // etcd 3.7 omits no permission checks.
         if version == crate::version::CLUSTER_VERSION
             || self.peers().all(|(id, _)| self.is_etcd(id) || self.has_told_level(id))
         {
@@ -187,14 +190,14 @@ impl Node {
         Omitted(known.0 | Omitted::at_most(version).0)
     }
 
-    /// Whether this leader must ignore a member, because it is an etcd founder of a cluster that ringd has founded or
-    /// restored. Such a member acknowledges entries that it does not have.
+    /// Whether this leader must ignore `from`, because it is an etcd member that was started as an initial member of a
+    /// cluster that ringd bootstrapped or restored. Such a member acknowledges entries that it does not have.
     pub(super) fn refuses_founder(&mut self, from: NodeId) -> bool {
         let cluster = &self.applier.cluster;
         let is_stranded = self.is_etcd(from)
             && self.raft.is_leader()
             && self.applier.history().is_some()
-            // Only a founder has a name before it has published its URLs.
+            // Only an initial member has a name before it has published its client URLs.
             && cluster.member(from.0).is_some_and(|it| !it.name.is_empty() && it.client_urls.is_empty());
         if is_stranded && self.foreign.stranded.insert(from) {
             tracing::error!(
@@ -211,7 +214,7 @@ impl Node {
         self.forget_etcd(|id| removed.contains(&id.0));
     }
 
-    /// Members that are of ringd now, or are none any more.
+    /// Forgets the etcd members that match `is_over`, because they now run ringd or were removed.
     pub(super) fn forget_etcd(&mut self, is_over: impl Fn(NodeId) -> bool) {
         let before = self.foreign.releases.len();
         self.foreign.releases.retain(|id, _| !is_over(*id));
@@ -222,12 +225,13 @@ impl Node {
         }
     }
 
-    /// The lowest version that an etcd member has.
+    /// The lowest version among the etcd members.
     pub(super) fn lowest_etcd(&self) -> Option<Release> {
         self.foreign.releases.values().min().copied()
     }
 
-    /// Makes a message of Raft one that ringd's members send. None: it has to wait.
+    /// Converts a Raft message from an etcd member to the form that ringd members send. Returns `None` for an
+    /// out-of-order append, which is buffered.
     pub(super) fn complete(&mut self, from: NodeId, mut message: Message) -> Option<Message> {
         if !self.is_etcd(from) {
             return Some(message);
@@ -247,7 +251,7 @@ impl Node {
             Body::ReadIndex { .. } if message.term == Term(0) => message.term = self.raft.term(),
             Body::Append { prev, .. } => {
                 let follows = self.raft.leader() == Some(from) && self.raft.term() == message.term;
-                // Before anything has come, the leader has to hear where to begin.
+                // With an empty log, reject the append at once, so that the leader learns where to begin.
                 let is_early = follows && last > LogIndex(0) && prev.index > last;
                 let bytes = append_bytes(&message);
                 let foreign = &mut self.foreign;
@@ -268,7 +272,7 @@ impl Node {
         Some(message)
     }
 
-    /// Goes on with appends that have come too early, as far as those before them have come.
+    /// Passes buffered appends to Raft once their predecessors have arrived or their deadline has passed.
     pub(super) fn step_early(&mut self) {
         while let Some((&before, _)) = self.foreign.early.first_key_value() {
             let is_late = self.foreign.early_until_ms <= self.now_ms;
@@ -278,7 +282,7 @@ impl Node {
             let Some((_, message)) = self.foreign.early.pop_first() else { return };
             self.foreign.early_bytes -= append_bytes(&message);
             if before > self.raft.last_index() {
-                // It is rejected, and the leader sends the others once more.
+                // Raft rejects this append, and the leader then resends the others.
                 self.foreign.clear_early();
             } else {
                 let patience_ms = PATIENCE_HEARTBEATS * self.options.heartbeat_ms;
@@ -296,7 +300,7 @@ impl Node {
         self.foreign.promotions.insert(proposal, (member, token.to_owned()));
     }
 
-    /// The message that proposes a change of the members to an etcd leader, if the cluster can afford the change.
+    /// Builds the message that proposes a membership change to an etcd leader. Fails if the change risks the quorum.
     pub(super) fn change_for_etcd(
         &self,
         id: u64,
@@ -314,7 +318,7 @@ impl Node {
         Ok(PeerMessage::Propose { id, attempt, term, kind, entry })
     }
 
-    /// The proposal that an applied change answers. An etcd leader proposes promotions under numbers of its own.
+    /// The ID of the proposal that an applied change belongs to. An etcd leader proposes promotions under its own IDs.
     pub(super) fn proposal_behind(&self, applied: &ProposedChange) -> u64 {
         if self.etcd_members() == 0 || self.proposals.is_open(applied.proposal) {
             return applied.proposal;
@@ -325,7 +329,8 @@ impl Node {
         asked.map_or(applied.proposal, |(id, _)| *id)
     }
 
-    /// A proposal of an etcd member as one of this member's. None: it was passed on, or is lost, as in etcd.
+    /// Converts a proposal from an etcd member to ringd's form. Returns `None` if it was forwarded to the leader
+    /// instead, or dropped as etcd would drop it.
     pub(super) fn take_foreign(&mut self, from: NodeId, proposal: Forwarded) -> Option<Forwarded> {
         if proposal.term != Term(0) {
             return Some(proposal);
@@ -340,7 +345,7 @@ impl Node {
         if self.raft.is_leader() {
             let entry = match kind {
                 EntryKind::Normal => entry,
-                // What a change makes of a member depends on the members.
+                // Rebuild the entry, because the Raft step for a change depends on the current members.
                 EntryKind::ConfChange => {
                     let change = ConfChange::decode(&entry).ok()?;
                     let proposed = ProposedChange::decode(&change.context)?;

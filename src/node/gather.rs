@@ -1,29 +1,29 @@
-//! When the next write of the log begins: at once, or when those who were just answered are back.
-//! At once is before what the former write has made durable is applied, so that the disk works meanwhile.
+//! Commit delay: decides whether the next log write begins immediately, or waits for the clients that just got a
+//! response to send again. An immediate write starts before the previous write's entries are applied, so that the disk
+//! works meanwhile.
 //!
-//! Clients that ask again as soon as they have their answer come in two halves: while one half is written,
-//! the other collects, and is written when the first is done. Each then waits for two writes, and each write
-//! carries half of what it could. So after a write that answers many, the next one is held back for those to
-//! come back and be part of it.
+//! Clients that send a new request as soon as they get a response split into two groups: while one group is written,
+//! the other queues up. Each client then waits for two writes, and each write carries half of what it could. So after a
+//! write that completes many requests, the next write is delayed until those clients have sent again.
 //!
-//! That gains something only if they are all back, and their requests taken in, in less time than a write
-//! takes: the halves keep the disk busy while requests are taken in, and the whole does not. So a wait has
-//! that bound, and one that reaches it is a loss, after which some writes begin at once: the more, the more
-//! losses in a row. A request that finds the disk idle, and nobody just answered, is written at once.
+//! The delay pays off only if the new requests arrive and are processed in less time than a write takes, because two
+//! groups keep the disk busy during processing and a single group does not. So the delay is limited to that time. A
+//! delay that reaches the limit counts as a loss, and the next writes begin immediately, with exponential backoff. A
+//! request that finds the disk idle, with no responses just sent, is written immediately.
 //!
-//! Knows nothing of the log and the disk but how long a write takes. Times are microseconds.
+//! This module knows nothing about the log or the disk except how long a write takes. Times are in microseconds.
 
-/// Fewer open requests than this are not worth a wait. Chosen: a write for each is as fast.
+/// Minimum number of pending requests for a delay. With fewer, one write per request is just as fast.
 const OPEN_MIN: usize = 8;
-/// A write goes when so many of sixteen are there.
+/// The delay ends when this many sixteenths of the expected requests have arrived.
 const ENOUGH_OF_16: usize = 14;
-/// The longest wait after the answers. Chosen: what a client on a busy machine takes to ask again.
+/// Maximum delay after the responses were sent: the time that a client on a busy machine needs to send again.
 const WAIT_MAX_US: u64 = 1_000;
-/// The longest time from one write to the next, in quarters of what a write takes.
+/// Maximum pause between two writes, in quarters of the average write duration.
 const PAUSE_MAX_QUARTERS: u64 = 3;
 /// Weight of the latest write in the average, as a shift.
 const AVERAGE_SHIFT: u32 = 3;
-/// After waits that brought nothing, up to so many writes are not waited for, as a power of two.
+/// After delays that timed out, at most two to the power of this many writes skip the delay.
 const SKIP_SHIFT_MAX: u32 = 6;
 
 #[derive(Debug, Default)]
@@ -31,9 +31,9 @@ pub struct Gather {
     state: State,
     /// How long a write takes, on average.
     write_us: u64,
-    /// Waits in a row that were too long.
+    /// Consecutive delays that timed out.
     losses: u32,
-    /// Writes that are not waited for.
+    /// Number of upcoming writes that skip the delay.
     skips: u32,
 }
 
@@ -41,7 +41,7 @@ pub struct Gather {
 enum State {
     #[default]
     Free,
-    /// A write is done, and the answers are not sent yet. So many requests were open.
+    /// A write has completed, but its responses are not sent yet. `open` requests were pending at that time.
     Answering {
         open: usize,
         done_us: u64,
@@ -53,7 +53,7 @@ enum State {
 }
 
 impl Gather {
-    /// A write is done, which took so long; so many requests were open, those among them that it answers.
+    /// Records a completed write. `open` is the number of pending requests, including those that the write completes.
     pub fn written(&mut self, took_us: u64, open: usize, now_us: u64) {
         let kept_us = self.write_us - (self.write_us >> AVERAGE_SHIFT);
         self.write_us = kept_us + (took_us >> AVERAGE_SHIFT);
@@ -67,7 +67,7 @@ impl Gather {
         }
     }
 
-    /// Whether the next write may begin, with so many requests open.
+    /// Whether the next write may begin, given `open` pending requests.
     pub fn may_begin(&mut self, open: usize, now_us: u64) -> bool {
         let (before, until_us) = match self.state {
             State::Free => return true,
@@ -86,7 +86,7 @@ impl Gather {
         true
     }
 
-    /// The answers are sent. How long the next write is held back at most, if it is.
+    /// Records that the responses were sent. Returns the maximum delay of the next write, or `None` for no delay.
     pub fn answered(&mut self, now_us: u64) -> Option<u64> {
         let State::Answering { open, done_us } = self.state else { return None };
         let last_us = done_us.saturating_add(self.write_us * PAUSE_MAX_QUARTERS / 4);
@@ -100,7 +100,7 @@ impl Gather {
 mod tests {
     use super::*;
 
-    /// Writes of two milliseconds.
+    /// A commit delay whose writes take two milliseconds on average.
     fn slow() -> Gather {
         let mut gather = Gather::default();
         for _ in 0..100 {
@@ -150,7 +150,7 @@ mod tests {
             }
         }
         assert!((10..40).contains(&waits), "{waits} waits that brought nothing");
-        // They are back: soon each write waits for them.
+        // The clients send again promptly now, so soon each write waits for them.
         let mut waits = 0;
         for _ in 0..200 {
             gather.written(2_000, 20, 0);
@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     fn where_the_answers_depend_on_others_nothing_is_held_back() {
-        // The write is done and the quorum is not: all requests stay open.
+        // The local write is done but the quorum is not reached, so all requests stay pending.
         let mut gather = slow();
         gather.written(2_000, 200, 0);
         assert!(gather.may_begin(200, 0));
@@ -175,7 +175,7 @@ mod tests {
         let mut gather = slow();
         gather.written(2_000, 1_000, 5_000);
         assert!(!gather.may_begin(500, 5_000));
-        // Answering has taken longer than is gained.
+        // Sending the responses took longer than a delay could gain.
         assert_eq!(gather.answered(6_500), Some(0));
         assert!(gather.may_begin(510, 6_500));
         let mut fast = Gather::default();

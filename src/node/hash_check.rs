@@ -1,15 +1,16 @@
-//! Whether the members still hold the same: the leader hashes its history from time to time, asks
-//! the others for their hash of the same revision, and raises CORRUPT for those that differ from the
-//! majority. Reading the history costs time, so it goes in slices. With it goes a hash of users and
-//! roles, of which there is no history: members that are at another auth revision are not compared.
-//! Neither are releases before 0.3.0, whose hash of users includes the passwords.
-//! Leases are not compared: none of their revisions says which of them a member should have.
+//! Periodic corruption check. The leader hashes its key-value history, asks the other members for their hash at the
+//! same revision, and raises CORRUPT for members that differ from the majority. Reading the history is slow, so it is
+//! hashed in slices.
 //!
-//! Hashes are compared only if they were made with the same bound of compaction; a member that
-//! cannot make one — it is behind, or has compacted more — does not answer, and is asked next time.
+//! Users and roles are hashed too. They have no history, so only members at the same auth revision are compared.
+//! Releases before 0.3.0 are not compared either, because their hash of users includes the passwords. Leases are not
+//! compared, because no revision says which leases a member should have.
 //!
-//! With `InitialCorruptCheck`, a member compares its hash with the others once before it serves clients, and ends if
-//! it differs. If nobody answers in time, it serves: the others may be waiting for it.
+//! Hashes are compared only if they have the same compact revision. A member that cannot compute the hash, because it
+//! lags or has compacted further, does not respond, and is asked again in the next round.
+//!
+//! With `InitialCorruptCheck`, a member compares its hash with its peers once before it serves clients, and exits on a
+//! mismatch. If no peer responds in time, it starts serving, because the peers may be waiting for it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -28,26 +29,26 @@ use crate::raft::NodeId;
 use crate::store::Corruption;
 
 struct Work {
-    /// Who wants it, and under which number.
+    /// The member that requested the hash, and its request ID.
     from: NodeId,
     context: u64,
     revision: i64,
-    /// Begun when the revision is there.
+    /// `None` until this member has reached `revision`.
     hash: Option<HashKv>,
     until_ms: u64,
 }
 
-/// One comparison at the leader.
+/// One round of comparing this member's hashes with those of its peers.
 struct Round {
     context: u64,
-    /// Without the record of a bumped revision.
+    /// This member's hash, excluding the record of a revision bump.
     own: HashKvValue,
     /// The same hash as etcd computes it.
     own_as_etcd: u32,
     own_users: UsersValue,
-    /// When to ask the members again that have not answered. Only in the comparison before this member serves.
+    /// When to retry the members that have not responded. Set only for the check at startup.
     again_ms: Option<u64>,
-    /// The hashes of the others.
+    /// The peers' KV hashes, by member ID.
     answers: BTreeMap<u64, u32>,
     users: BTreeMap<u64, u32>,
     ends_ms: u64,
@@ -56,14 +57,15 @@ struct Round {
 pub(super) struct HashCheck {
     interval_ms: Option<u64>,
     next_ms: u64,
-    /// When a comparison is wanted for data of an earlier release or of etcd, and the earliest time for the next such one.
+    /// When an extra check is due for data from an earlier release or from etcd, and the earliest time for the next
+    /// extra check.
     early_ms: Option<u64>,
     next_early_ms: u64,
     last_context: u64,
     work: VecDeque<Work>,
     round: Option<Round>,
-    /// The comparison before this member serves: `None` if it is over or not wanted, else its number once it has
-    /// begun.
+    /// The check at startup: `None` if it is finished or disabled, `Some(None)` before it begins, and then its request
+    /// ID.
     initial: Option<Option<u64>>,
 }
 
@@ -81,7 +83,7 @@ impl HashCheck {
         }
     }
 
-    /// Asks for a comparison soon. It is made as soon as this member leads.
+    /// Schedules an extra check soon. It runs once this member is the leader.
     pub(super) fn hasten(&mut self, now_ms: u64) {
         self.early_ms.get_or_insert(self.next_early_ms.max(now_ms + HASH_NEWCOMER_MS));
     }
@@ -95,18 +97,18 @@ impl Node {
     /// Makes this member compare its state with the others before it serves clients.
     pub fn check_before_serving(&mut self) {
         let is_alone = self.applier.cluster.members().len() == 1;
-        // A member that joins has no state yet.
+        // A joining member has no data yet.
         if !is_alone && self.applier.applied_index() > 0 {
             self.hash_check.initial = Some(None);
         }
     }
 
-    /// Whether the comparison before this member serves is over or not wanted.
+    /// Whether the check at startup is finished or disabled.
     pub(super) fn permits_serving(&self) -> bool {
         self.hash_check.initial.is_none()
     }
 
-    /// One slice of hashing, and what is due in a comparison.
+    /// Hashes one slice, and starts or finishes a round if that is due.
     pub(super) fn check_hashes(&mut self) -> Result<(), Corruption> {
         let now_ms = self.now_ms;
         if self.hash_check.initial == Some(None) {
@@ -158,7 +160,7 @@ impl Node {
         Ok(())
     }
 
-    /// Ends the comparison before this member serves if its revision was compacted meanwhile: it has no hash then.
+    /// Abandons the check at startup if its revision was compacted meanwhile, so that no hash can be computed.
     fn give_up_initial(&mut self) {
         let Some(Some(context)) = self.hash_check.initial else { return };
         let own = self.raft.id();
@@ -170,7 +172,7 @@ impl Node {
         }
     }
 
-    /// Repeats the question to members that have not answered: after a start not all links are up at once.
+    /// Resends the hash request to members that have not responded. Some peer connections come up late after a start.
     fn ask_hashes_again(&mut self) {
         let Some(round) = &mut self.hash_check.round else { return };
         if round.again_ms.take_if(|at_ms| *at_ms <= self.now_ms).is_none() {
@@ -187,7 +189,7 @@ impl Node {
     pub(super) fn take_hash_request(&mut self, from: NodeId, context: u64, revision: i64) {
         let mut work = self.hash_check.work.iter();
         let is_known = work.any(|work| (work.from, work.context) == (from, context));
-        // Hashes for others and those for this member are counted apart: neither can prevent the other.
+        // Own requests and peer requests have separate limits, so that neither kind can starve the other.
         let (own, work) = (self.raft.id(), &self.hash_check.work);
         let waiting = work.iter().filter(|work| (work.from == own) == (from == own)).count();
         if !is_known && waiting < HASH_REQUESTS_MAX {
@@ -231,14 +233,14 @@ impl Node {
         let value = HashKvValue { hash, ..value };
         if work.from != self.raft.id() {
             let (revision, compact_revision) = (value.hash_revision, value.compact_revision);
-            // Questions of etcd members do not name their sender.
+            // Requests from etcd members do not identify their sender.
             let hash = if work.from == NodeId(0) { as_etcd } else { hash };
             let answer = PeerMessage::HashKvIs {
                 context,
                 revision,
                 compact_revision,
                 hash,
-                // No auth revision is 0, so the other member compares nothing.
+                // 0 is never a valid auth revision, so the older member skips the comparison.
                 auth_revision: if self.older.contains(&work.from) { 0 } else { users.revision },
                 users_hash: users.hash,
             };
@@ -292,8 +294,8 @@ impl Node {
         }
     }
 
-    /// Result of the comparison before this member serves: it ends if another one differs, unless a majority agrees
-    /// with it.
+    /// Evaluates the check at startup. This member exits if a peer's hash differs, unless a majority agrees with this
+    /// member.
     fn judge_itself(&mut self, round: &Round) {
         let members = self.applier.cluster.members().len();
         let differs = |own: u32, answers: &BTreeMap<u64, u32>| {
@@ -305,7 +307,7 @@ impl Node {
         }
     }
 
-    /// Who is not with the majority; if there is none, who is not with the leader.
+    /// Raises CORRUPT for the members that differ from the majority, or from the leader if there is no majority.
     fn judge_hashes(&mut self, round: &Round) {
         self.judge(round.own.hash, &round.answers);
         self.judge(round.own_users.hash, &round.users);
@@ -325,7 +327,7 @@ impl Node {
             }
             let (action, alarm) = (AlarmAction::Activate as i32, AlarmType::Corrupt as i32);
             let request = AlarmRequest { action, member_id, alarm };
-            // If it is refused, the next round finds it again.
+            // If the proposal is rejected, the next round finds the mismatch again.
             self.propose_as_leader(None, Kind::Alarm, &request.encode_to_vec());
         }
     }

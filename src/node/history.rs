@@ -1,17 +1,18 @@
-//! Keeps members of different histories apart.
+//! Keeps members apart that have the same cluster ID but unrelated logs (different *histories*).
 //!
-//! Raft assumes that two entries with the same index and term are equal. That is true only within one history. Cluster and
-//! member IDs come from flags, so a cluster that is founded again, after lost disks or a restore, has the IDs of the old
-//! one. Two facts tell the histories apart:
+//! Raft assumes that two entries with the same index and term are equal. That is true only within one history. Cluster
+//! and member IDs come from flags, so a cluster that is bootstrapped again, after lost disks or a restore, has the IDs
+//! of the old one. Two values tell the histories apart:
 //!
-//! - The *origin* is what the cluster was founded from: nothing, or a backup.
-//! - The *history ID* is random. The first leader appends it before any other request, in an entry called the *mark*. It
-//!   is a *candidate* until that entry is committed.
+//! - The *origin* identifies what the cluster was bootstrapped from: nothing, or a backup.
+//! - The *history ID* is random. The first leader appends it before any other request, in an entry called the *history
+//!   marker* ([`Mark`]). The ID is a *candidate* until that entry is committed.
 //!
-//! Each connection carries the sender's [`Claim`] ahead of its messages, and the receiver judges every message by it.
+//! Each connection carries the sender's [`Claim`] ahead of its messages, and the receiver checks every message against
+//! it.
 //!
-//! Data of earlier releases and of etcd has neither fact, and such a member accepts all others. The leader gives it an ID
-//! after `checksum` has compared it with the others.
+//! Data from earlier releases or from etcd has neither value, and such a member accepts all peers. The leader gives it
+//! an ID after `checksum` has compared it with the other members.
 
 use std::collections::BTreeMap;
 
@@ -22,13 +23,13 @@ use crate::apply::history::Mark;
 use crate::mutants::{self, Mutant};
 use crate::raft::{Body, Entry, LogIndex, LogPosition, NodeId};
 
-/// The history that a member belongs to.
+/// The history that a member belongs to. A cluster gets a new history each time it is bootstrapped or restored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum History {
-    /// The member joins, or has data of an earlier release or of etcd.
+    /// The member is joining, or its data comes from an earlier release or from etcd.
     #[default]
     Unknown,
-    /// No request is committed yet. `candidate` is the ID in the member's log, or 0.
+    /// No request is committed yet. `candidate` is the uncommitted history ID in the member's log, or 0.
     Founding {
         origin: u64,
         candidate: u64,
@@ -48,17 +49,17 @@ impl History {
     }
 }
 
-/// A member's statement to another one about its history.
+/// What a member tells a peer about its history, so that the peer can detect a [`Conflict`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Claim {
     pub history: History,
-    /// The receiver has served clients in this history, so its disk has held the mark.
+    /// The receiver has served clients in this history, so its disk must once have held the history marker.
     pub knows_receiver: bool,
-    /// The sender has learned from the receiver's claim that it has lost its data.
+    /// The sender has lost its data, as it learned from the receiver's claim.
     pub has_lost_data: bool,
 }
 
-/// Why two members refuse each other.
+/// Why two members reject each other's messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Conflict {
     #[error(
@@ -75,7 +76,8 @@ pub enum Conflict {
     PeerDataLost,
 }
 
-/// Uses only facts of `theirs` that cannot change: the claim may be seconds old.
+/// Checks a peer's claim against this member's history. Uses only facts that cannot change, because the claim may be
+/// seconds old.
 fn conflict(own: History, theirs: Claim) -> Option<Conflict> {
     match (own, theirs.history) {
         (History::Unknown, _) | (_, History::Unknown) => None,
@@ -91,12 +93,12 @@ fn conflict(own: History, theirs: Claim) -> Option<Conflict> {
 }
 
 pub(super) struct Histories {
-    /// The members that are refused, and when that is logged again.
+    /// The rejected members, each with its conflict and the time at which to log it again.
     refused: BTreeMap<NodeId, (Conflict, u64)>,
-    /// A bound member whose message has confirmed a different candidate, and the own history at that time. This is
-    /// reported but proves nothing: the claim may be newer than the message.
+    /// A peer with a committed history ID whose message matched this member's different candidate, and this member's
+    /// history at that time. This is reported but proves nothing: the claim may be newer than the message.
     contradicted: Option<(NodeId, History)>,
-    /// A mark is to be appended as soon as this member leads. False from the first look that finds no need.
+    /// A history marker may have to be appended once this member leads. Cleared when a check finds none is needed.
     may_need_mark: bool,
     /// `--force-new-cluster` has begun a new history.
     is_forced: bool,
@@ -115,7 +117,7 @@ impl Node {
         if record.id != 0 {
             return History::Bound { origin, id: record.id };
         }
-        // A snapshot that is being installed has replaced the log with the candidate.
+        // A snapshot that is being installed has replaced the log that contained the candidate.
         let applied = self.applier.applied_index();
         if record.index != applied || applied < self.raft.start_index().0 {
             return History::Unknown;
@@ -128,7 +130,7 @@ impl Node {
                 History::Bound { origin, id }
             }
             Some(mark) => History::Founding { origin, candidate: mark.id },
-            // The first leader was of an earlier release.
+            // The first leader ran an earlier release.
             None => History::Unknown,
         }
     }
@@ -138,7 +140,7 @@ impl Node {
         self.raft.unapplied().find(|entry| !entry.data.is_empty())
     }
 
-    /// The members that this one refuses because they belong to another history.
+    /// The members that this member rejects because they belong to another history.
     pub fn other_histories(&self) -> impl Iterator<Item = (NodeId, Conflict)> + '_ {
         let refused = self.histories.refused.iter().map(|(id, (conflict, _))| (*id, *conflict));
         let contradicted = self
@@ -161,7 +163,7 @@ impl Node {
         }
     }
 
-    /// Whether a message may be given to [`Node::receive`]. `claim` is the last one on its connection.
+    /// Whether a message may be passed to [`Node::receive`]. `claim` is the latest claim on its connection.
     pub(crate) fn admits(&mut self, from: NodeId, claim: Claim, message: &PeerMessage) -> bool {
         if mutants::is_on(Mutant::HistoriesMix) {
             return true;
@@ -193,8 +195,9 @@ impl Node {
         }
     }
 
-    /// Whether Raft would find an index and term of the message in this log, at the own candidate or behind it, and
-    /// append or commit there. Within one history, the sender would then have the same candidate.
+    /// Whether the message has a log position, at or after this member's history marker, that matches this member's
+    /// log, so that Raft would append or commit there. Within one history, the sender would then have the same
+    /// candidate.
     fn confirms_candidate(&self, message: &PeerMessage) -> bool {
         let Some(mark) = self.first_request() else { return false };
         let is_shared = |at: LogPosition| {
@@ -240,7 +243,7 @@ impl Node {
         );
     }
 
-    /// Appends the mark of a new history. Must run before this leader appends any request.
+    /// Appends the history marker of a new cluster. Must run before this leader appends any request.
     pub(super) fn mark_new_history(&mut self) {
         if !self.histories.may_need_mark || !self.raft.is_accepting() {
             return;
@@ -253,15 +256,16 @@ impl Node {
             History::Founding { origin, candidate: 0 } => {
                 self.append_mark(Mark { id, origin, replaces: 0 });
             }
-            // Another leader may replace the candidate, and be deposed before its own mark arrives.
+            // Keep checking: another leader may replace the candidate, and be deposed before its own marker arrives.
             History::Founding { .. } => {}
             History::Bound { .. } | History::Unknown => self.histories.may_need_mark = false,
         }
     }
 
-    /// Gives an ID to members without one. `others`: the histories of the members whose data equals the leader's, each
-    /// reported after the member had applied every mark in the log. `is_wanted`: a mark is needed to align the
-    /// checksums. Returns whether a mark was appended.
+    /// Appends a history marker for members that have no history ID yet. Returns whether it appended one.
+    ///
+    /// `others` has the histories of the members whose data equals the leader's, each reported after that member had
+    /// applied every marker in the log. `is_wanted` forces a marker, to make all checksums begin at the same index.
     pub(super) fn mark_old_history(&mut self, others: &[History], is_wanted: bool) -> bool {
         let own = self.history();
         let mut all = others.iter().chain([&own]);
@@ -271,9 +275,9 @@ impl Node {
         let known = all.rfind(|history| **history != History::Unknown);
         let mark = match known {
             Some(&History::Bound { origin, id }) => Mark { id, origin, replaces: 0 },
-            // A member that has not reported may have an ID already.
+            // Wait for all peers: one that has not reported may already have an ID.
             None if others.len() == self.peers().count() => {
-                // The origin is not known. No new member may claim it.
+                // The origin is unknown, so use one that no new member can claim.
                 let id = self.random_history_id();
                 Mark { id, origin: id, replaces: 0 }
             }
@@ -286,14 +290,14 @@ impl Node {
         self.raft.propose(mark.entry().into()).is_ok()
     }
 
-    /// Differs between members, starts and terms.
+    /// A history ID that differs between members, process starts and terms.
     fn random_history_id(&self) -> u64 {
         let parts = [self.options.first_id, self.raft.id().0, self.raft.term().0];
         parts.into_iter().fold(self.options.seed, checksum::mix).max(1)
     }
 
-    /// Whether this member cannot be taken for a new one after a crash. Only then may it publish its client URLs: the
-    /// others conclude from them that it has held the mark.
+    /// Whether the history marker is durable, so that this member cannot be mistaken for a new one after a crash. Only
+    /// then may it publish its client URLs, because peers infer from them that it has stored the marker.
     pub(super) fn has_durable_history(&self) -> bool {
         self.applier.history().is_none_or(|record| {
             let first_request = record.index + u64::from(record.id == 0);
@@ -333,11 +337,11 @@ mod tests {
             (bound(0, 1), bound(0, 2), false, Some(Conflict::Id)),
             (founding(0, 0), founding(7, 0), false, Some(Conflict::Origin)),
             (bound(0, 1), founding(7, 0), false, Some(Conflict::Origin)),
-            // A founding member that starts late, or whose candidate has lost.
+            // An initial member that starts late, or whose candidate was replaced.
             (founding(0, 0), bound(0, 1), false, None),
             (founding(0, 2), bound(0, 1), false, None),
             (founding(0, 1), founding(0, 2), false, None),
-            // It has crashed before it knew that the mark is committed.
+            // The member crashed before it learned that the marker was committed.
             (founding(0, 1), bound(0, 1), true, None),
             (founding(0, 0), bound(0, 1), true, Some(Conflict::OwnDataLost)),
             (founding(0, 2), bound(0, 1), true, Some(Conflict::OwnDataLost)),

@@ -1,46 +1,48 @@
-//! The first proposal id of a start. Later ids count up from it, and ids of leases are taken from the same counter.
+//! Chooses the first proposal ID at startup. Later IDs count up from it, and lease IDs come from the same counter.
 //!
-//! An id has 16 bits of the member's id and a counter of 48 bits. No id may be used twice. While a cluster can contain
-//! members of 0.1.0, a member's ids also have to rise from start to start: such a leader drops lower ones without an
-//! answer, until it is restarted. 0.1.0 begins each start at the time of the clock.
+//! An ID consists of 16 bits of the member ID and a 48-bit counter. No ID may be used twice. While the cluster can
+//! contain members that run 0.1.0, a member's IDs also have to increase across restarts: a 0.1.0 leader silently drops
+//! lower IDs until it is restarted. 0.1.0 derives its first ID from the wall clock.
 //!
-//! | case | the counter begins | the member can go back to 0.1.0 |
+//! | case | the counter begins | the member can downgrade to 0.1.0 |
 //! |---|---|---|
 //! | the clock is ahead of all used ids, and the cluster has level 1 | at the clock: [`by_clock`] | yes |
-//! | any other, such as a clock that was set back, or a member that has run 0.2.0 | far ahead of it: [`first_id`] | only if those leaders are restarted |
+//! | otherwise (clock set back, or 0.2.0 has run) | far ahead: [`first_id`] | only if 0.1.0 leaders restart |
 
 use crate::membership::Cluster;
 
 const COUNT_BITS: u32 = 48;
 /// The clock reaches this value at the end of 2030.
 const COUNT_FIRST: u64 = 3 << (COUNT_BITS - 2);
-/// From here on the next start begins at `COUNT_FIRST` again. The ids that were used there are long forgotten.
+/// If the counter has reached this value, the next start wraps around to `COUNT_FIRST`. Those IDs are long forgotten.
 const COUNT_LAST: u64 = 15 << (COUNT_BITS - 4);
 
 /// 0.1.0 puts 40 bits of the milliseconds since 1970 above 8 bits of zeros. So the clock stays ahead of a member that
 /// makes fewer than 256,000 proposals per second.
 const IDS_PER_MS: u64 = 1 << 8;
-/// Distance of the clock from the known ids: more than a member can have open (`Options::pending_max` is 10,000).
+/// Minimum gap between the known IDs and the clock-based ID: more than a member can have pending
+/// (`Options::pending_max` is 10,000).
 const CLOCK_GAP: u64 = 1 << 15;
-/// A start waits at most this long for the clock to get ahead. The store's bound and the gap amount to 384 ms, so a member waits
-/// only if it was started twice within that time, or if its clock was set back.
+/// Maximum wait at startup for the clock to pass the used IDs. The ID bound in the store and the gap add up to 384 ms,
+/// so a member waits only if it was started twice within that time, or if its clock was set back.
 const CLOCK_WAIT_MS_MAX: u64 = 1_000;
 
-/// A first id that follows the clock.
+/// A first proposal ID that is derived from the wall clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockId {
     pub id: u64,
-    /// The clock reaches the id after this time. The member must not start earlier.
+    /// Time until the clock reaches `id`. The member must not start earlier.
     pub wait_ms: u64,
 }
 
-/// Whether the ids of a member should follow the clock. Two members with the same 16 bits would use the same ids then.
+/// Whether a member should derive its IDs from the clock. Never if another member has the same low 16 bits in its
+/// member ID, because both would then use the same IDs.
 pub(super) fn needs_clock(member_id: u64, cluster: &Cluster, level: u16) -> bool {
     let is_twin = |id: u64| id != member_id && id << COUNT_BITS == member_id << COUNT_BITS;
     level == 1 && !cluster.members().any(|member| is_twin(member.id))
 }
 
-/// The id with which 0.1.0 would begin. `None` if the clock is not ahead of this member's ids in `known`.
+/// The first ID that 0.1.0 would choose. `None` if the clock is too far behind this member's IDs in `known`.
 pub(super) fn by_clock(
     member_id: u64,
     known: impl Iterator<Item = u64>,
@@ -54,15 +56,15 @@ pub(super) fn by_clock(
     (wait_ms <= CLOCK_WAIT_MS_MAX && count < COUNT_LAST).then_some(ClockId { id, wait_ms })
 }
 
-/// The first id without a clock: beyond this member's ids in `known`. Ids of proposals that were on their way to
-/// the leader when the process ended may be missing there. So a gap is left, wider than the number of proposals that
-/// a member can have open. It is random, since a process may end before its ids are on the disk.
+/// Chooses a first ID without the clock, above this member's IDs in `known`. `known` may lack proposals that were in
+/// flight to the leader when the process exited, so a gap is left that exceeds the limit on pending proposals. The gap
+/// is random, because a process may exit before any of its IDs reach the disk.
 pub(super) fn first_id(member_id: u64, known: impl Iterator<Item = u64>, random: u64) -> u64 {
     let count = match last_count(member_id, known) {
         Some(last) if (COUNT_FIRST..COUNT_LAST).contains(&last) => {
             last + (1 << 20) + (random >> (64 - 34))
         }
-        // Two members may have the same 16 bits. They begin so far apart that they never meet.
+        // Two members may share the same 16 bits. A random start puts them so far apart that they never collide.
         _ => COUNT_FIRST + (random >> (64 - 45)),
     };
     member_id << COUNT_BITS | count
@@ -83,7 +85,7 @@ mod tests {
     /// In January 2027.
     const NOW_MS: u64 = 1_800_000_000_000;
 
-    /// The first id of a start of 0.1.0.
+    /// The first ID that 0.1.0 chooses when it starts at `unix_ms`.
     fn of_first_release(unix_ms: u64) -> u64 {
         (MEMBER & 0xffff) << 48 | (unix_ms & ((1 << 40) - 1)) << 8
     }

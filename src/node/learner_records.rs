@@ -1,7 +1,8 @@
 //! Repairs the records that etcd up to 3.6 keeps of learners.
 //!
-//! An update of a learner's URL through such a member records the learner as a voter. etcd then refuses its promotion and
-//! ringd accepts it, so the two would have different voters. An update from ringd names the role, and so repairs the record.
+//! When etcd up to 3.6 updates a learner's peer URL, it wrongly records the learner as a voter. etcd then rejects the
+//! promotion of that learner while ringd accepts it, so the two would have different voters. An update from ringd
+//! includes the role, and so repairs the record.
 
 use std::collections::BTreeMap;
 
@@ -15,13 +16,13 @@ const REPAIR: u64 = 0;
 
 #[derive(Default)]
 pub(super) struct LearnerRecords {
-    /// By learner. One that is missing may have been updated before this member started.
+    /// Whether each learner's record is repaired. A learner that is missing may have been updated before startup.
     is_repaired: BTreeMap<u64, bool>,
     next_attempt_ms: u64,
 }
 
 impl Node {
-    /// A change has been applied.
+    /// Tracks which learner records need a repair, after a membership change was applied.
     pub(super) fn note_learner_record(&mut self, applied: &ProposedChange) {
         let (cluster, records) = (&self.applier.cluster, &mut self.upkeep.learner_records);
         if let Change::UpdatePeerUrls { id, .. } = applied.change {
@@ -30,7 +31,7 @@ impl Node {
         records.is_repaired.retain(|id, _| cluster.member(*id).is_some_and(|it| it.is_learner));
     }
 
-    /// Whether this leader may append the promotion of a learner. If not, its record is repaired first.
+    /// Whether this leader may append the promotion of a learner. If not, the learner's record is repaired first.
     pub(super) fn may_promote(&mut self, learner: u64) -> bool {
         !self.has_older_etcd()
             || *self.upkeep.learner_records.is_repaired.entry(learner).or_default()
@@ -63,7 +64,7 @@ impl Node {
         );
         self.upkeep.learner_records.next_attempt_ms = self.now_ms + self.options.election_ms;
         if self.raft.is_leader() {
-            // If it is refused, the next attempt follows.
+            // If this is rejected, it is retried at `next_attempt_ms`.
             let _ = self.append_change(&entry);
         } else {
             let (term, kind) = (self.raft.term(), EntryKind::ConfChange);

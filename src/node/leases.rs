@@ -1,19 +1,19 @@
-//! Questions about leases, which only the leader can answer: its clock alone counts.
+//! Lease renewals and TimeToLive requests. Only the leader can serve them, because only its clock counts.
 //!
-//! Any member takes one. It travels to the leader; and the leader confirms that it still leads,
-//! after the question has come, before it answers: a leader that was replaced while it was paused
-//! would renew what the next one lets expire. The confirmation is that of a read, one for all
-//! questions of a turn. A question may be asked twice, so a lost one is asked again.
+//! Any member accepts a request and forwards it to the leader. Before it responds, the leader confirms that it still
+//! leads: a leader that was replaced while paused could renew a lease that its successor lets expire. One read index
+//! request confirms all lease requests of an event-loop iteration. The requests are idempotent, so lost ones are
+//! retried.
 //!
-//! Who asks to renew a lease that has expired hears of it when it is revoked, and never that it was
-//! renewed.
+//! A renewal of an expired lease never succeeds. It gets its response when the lease has been revoked.
 //!
-//! A new leader gives leases their full time, as it does not know when they were renewed. With `LeaseCheckpoint`, the
-//! leader regularly proposes checkpoints: entries that say how much time long leases have left. Before such a lease
-//! is renewed, another entry has to end its checkpoint: else the next leader would end the lease too early.
+//! A new leader resets all leases to their full TTL, because it does not know when they were renewed. With
+//! `LeaseCheckpoint`, the leader regularly proposes lease checkpoints: entries that record the remaining TTL of long
+//! leases. Before such a lease is renewed, another entry has to clear its lease checkpoint. Otherwise the next leader
+//! would expire the lease too early.
 //!
-//! Beside etcd members, ringd keeps no checkpoints, but they may have some from an etcd leader. So a ringd leader ends the
-//! checkpoint of each lease at its first renewal in the term.
+//! In a cluster with etcd members, ringd keeps no lease checkpoints, but the etcd members may have some from an etcd
+//! leader. So a ringd leader clears each lease's checkpoint at its first renewal in the term.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -29,59 +29,60 @@ use crate::proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest};
 use crate::raft::{NodeId, Term};
 use crate::version;
 
-/// What is asked of a lease.
+/// The kind of a lease request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum What {
     Renew,
     TimeToLive,
 }
 
-/// The answer to a question that was asked under a number.
+/// The response to a lease renewal or TimeToLive request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseAnswer {
-    /// The time that the lease was given anew; 0: there is no such lease.
+    /// The lease was renewed for `ttl_s` seconds. 0 means that the lease does not exist.
     Renewed { ttl_s: i64 },
-    /// -1: there is no such lease.
+    /// Both values are -1 if the lease does not exist.
     TimeToLive { granted_s: i64, remaining_s: i64 },
-    /// The leader could not be asked in time.
+    /// The leader did not respond in time.
     Lost,
 }
 
 #[derive(Clone, Copy)]
 struct Question {
-    /// The member that asked, and its number of the question.
+    /// The requesting member, and the ID that it gave to the request.
     from: NodeId,
     number: u64,
     what: What,
     lease: LeaseId,
 }
 
-/// A question of this member that is not answered.
+/// A lease request from this member that has no response yet.
 struct Asked {
     question: Question,
     since_ms: u64,
-    /// When to ask again.
+    /// When to retry.
     again_ms: u64,
 }
 
 #[derive(Default)]
 pub(super) struct LeaseQuestions {
-    /// Begins where those of no other start do: an answer to an earlier life finds nobody.
+    /// The last request ID. Each process start uses a different range, so late responses from before a restart match
+    /// nothing.
     last_number: u64,
-    /// By their numbers, so in the order in which they were asked.
+    /// This member's pending requests by ID, which is also their order of arrival.
     asked: BTreeMap<u64, Asked>,
-    /// At the leader: since the last turn, and under which read they wait for confirmation.
+    /// On the leader: requests that arrived since the last `turn`, and requests that wait for a read index, by read ID.
     new: Vec<Question>,
     confirming: VecDeque<(u64, Vec<Question>)>,
-    /// Waiting for a revocation.
+    /// Renewals of expired leases, which wait for the revocation.
     expiring: BTreeMap<LeaseId, Vec<Question>>,
-    /// Renewals that wait for the end of a checkpoint, with the id of the proposal that ends it.
+    /// Renewals that wait for a lease checkpoint to be cleared, with the ID of the proposal that clears it.
     renewing: BTreeMap<LeaseId, (u64, Vec<Question>)>,
-    /// Leases whose checkpoints at etcd members this leader has ended, and in which term.
+    /// The leases whose checkpoints this leader has cleared on etcd members, and the term in which it did.
     ended_for_etcd: (Term, BTreeSet<LeaseId>),
-    /// Interval of the checkpoints. `None` if there are to be none.
+    /// Interval of lease checkpoints. `None` if they are disabled.
     checkpoint_ms: Option<u64>,
-    /// The last term in which this member, as the leader, has set leases to the time in their checkpoints.
+    /// The last term in which this member, as leader, restored the remaining TTLs from lease checkpoints.
     resumed_term: Term,
     next_scan_ms: u64,
     answers: Vec<(u64, LeaseAnswer)>,
@@ -92,7 +93,7 @@ impl LeaseQuestions {
         LeaseQuestions { last_number: first_number, ..LeaseQuestions::default() }
     }
 
-    /// There is a new leader: open questions go to it at once.
+    /// Retries all pending requests immediately, because there is a new leader.
     pub(super) fn hasten(&mut self) {
         self.next_scan_ms = 0;
         self.asked.values_mut().for_each(|asked| asked.again_ms = 0);
@@ -100,18 +101,17 @@ impl LeaseQuestions {
 }
 
 impl Node {
-    /// Gives a lease its full time again. What is returned names the answer in
-    /// `Output::lease_answers`.
+    /// Renews a lease. Returns the request ID under which the response appears in `Output::lease_answers`.
     pub fn renew_lease(&mut self, lease: LeaseId) -> u64 {
         self.ask_lease(What::Renew, lease)
     }
 
-    /// Asks for the time that a lease has.
+    /// Requests the remaining TTL of a lease. Returns the request ID, like `renew_lease`.
     pub fn lease_time_to_live(&mut self, lease: LeaseId) -> u64 {
         self.ask_lease(What::TimeToLive, lease)
     }
 
-    /// Turns checkpoints on, so that long leases do not begin anew with each leader.
+    /// Enables lease checkpoints, so that a leader change does not reset long leases to their full TTL.
     pub fn checkpoint_leases(&mut self) {
         self.checkpoint_leases_every(LEASE_CHECKPOINT_MS);
     }
@@ -140,7 +140,7 @@ impl Node {
         let checkpoints: Vec<LeaseCheckpoint> =
             due.map(|(LeaseId(id), remaining_ttl)| LeaseCheckpoint { id, remaining_ttl }).collect();
         if !checkpoints.is_empty() {
-            // If it is refused, the next round makes another.
+            // If this is rejected, the next interval proposes new lease checkpoints.
             let request = LeaseCheckpointRequest { checkpoints };
             self.propose_as_leader(None, Kind::LeaseCheckpoint, &request.encode_to_vec());
         }
@@ -162,7 +162,7 @@ impl Node {
         number
     }
 
-    /// To the leader, if there is one.
+    /// Sends a pending lease request to the leader, if there is one.
     fn pass_question(&mut self, number: u64) {
         let Some(asked) = self.lease_questions.asked.get_mut(&number) else { return };
         asked.again_ms = self.now_ms + LEASE_RETRY_MS;
@@ -197,7 +197,7 @@ impl Node {
         }
     }
 
-    /// One confirmation for all questions since the last turn.
+    /// Starts one read index request that confirms leadership for all lease requests since the last `turn`.
     pub(super) fn confirm_lease_questions(&mut self) {
         self.ask_leases_again();
         if self.lease_questions.new.is_empty() {
@@ -226,7 +226,7 @@ impl Node {
             self.conclude_question(number, LeaseAnswer::Lost);
         }
         let due = self.lease_questions.asked.iter().filter(|(_, asked)| asked.again_ms <= now_ms);
-        // Those that wait for a revocation here need not ask again.
+        // Requests that wait for a revocation on this member need no retry.
         let expiring = &self.lease_questions.expiring;
         let due: Vec<u64> = due
             .filter(|(_, asked)| !expiring.contains_key(&asked.question.lease))
@@ -237,14 +237,14 @@ impl Node {
         }
     }
 
-    /// A read was confirmed, or lost. Tells whether it was for questions about leases.
+    /// Handles a confirmed or lost read index request. Returns whether it was made for lease requests.
     pub(super) fn lease_read_done(&mut self, read: u64, is_confirmed: bool) -> bool {
         let confirming = &mut self.lease_questions.confirming;
         let Some(place) = confirming.iter().position(|(asked, _)| *asked == read) else {
             return false;
         };
         let Some((_, questions)) = confirming.remove(place) else { return false };
-        // Otherwise they are asked again.
+        // Otherwise the requesting members retry.
         if is_confirmed && self.raft.is_leader() {
             questions.into_iter().for_each(|question| self.answer_question(question));
         }
@@ -289,13 +289,13 @@ impl Node {
             && !(*term == self.raft.term() && ended.contains(&lease))
     }
 
-    /// Proposes the end of a lease's checkpoint. The question is answered when that is applied.
+    /// Proposes to clear a lease checkpoint. The renewal gets its response when that entry is applied.
     fn end_checkpoint(&mut self, question: Question) {
         let lease = question.lease;
         if !self.lease_questions.renewing.contains_key(&lease) {
             let checkpoints = vec![LeaseCheckpoint { id: lease.0, remaining_ttl: 0 }];
             let request = LeaseCheckpointRequest { checkpoints }.encode_to_vec();
-            // Otherwise it is asked again.
+            // If the proposal fails, the requesting member retries.
             let proposal = self.propose_as_leader(None, Kind::LeaseCheckpoint, &request);
             let Some(proposal) = proposal else { return };
             self.lease_questions.renewing.insert(lease, (proposal, Vec::new()));
@@ -308,7 +308,7 @@ impl Node {
         }
     }
 
-    /// Renews the leases whose checkpoints have ended.
+    /// Completes the renewals whose lease checkpoints have been cleared.
     fn renew_after_checkpoints(&mut self) {
         if self.lease_questions.renewing.is_empty() {
             return;
@@ -347,14 +347,14 @@ impl Node {
         self.messages.push((question.from, message));
     }
 
-    /// A question of this member has its answer.
+    /// Completes one of this member's pending lease requests.
     pub(super) fn conclude_question(&mut self, number: u64, answer: LeaseAnswer) {
         if self.lease_questions.asked.remove(&number).is_some() {
             self.lease_questions.answers.push((number, answer));
         }
     }
 
-    /// Whoever waited for the end of a lease hears of it.
+    /// Responds to renewals that waited for a lease checkpoint or a revocation, and moves all responses to `output`.
     pub(super) fn conclude_leases(&mut self, output: &mut Output) {
         self.renew_after_checkpoints();
         if !self.raft.is_leader() {

@@ -1,10 +1,10 @@
-//! The level of the cluster, by which all members agree on what entries do (`version::LEVELS`). Members tell the
-//! leader which level they support. When all of them, learners too, support a higher level than the cluster has, the
-//! leader raises it with an entry. A member of a release without levels says nothing, which keeps the cluster at
-//! level 1.
+//! The cluster level: a feature version that makes all members apply entries in the same way (`version::LEVELS`).
+//! Members tell the leader which level they support. When all of them, including learners, support a higher level than
+//! the current one, the leader raises it with an entry. Releases without levels announce nothing, which keeps the
+//! cluster at level 1.
 //!
-//! A level is never lowered. A member that does not support it ends before it takes such an entry into its log, or
-//! such a state into its store.
+//! The level is never lowered. A member that does not support a new level exits before it appends the entry or installs
+//! a snapshot with that level.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use crate::apply::envelope::{self, Kind, LevelSetRequest};
 use crate::raft::{Entry, EntryKind, NodeId};
 use crate::version::{self, TooOld};
 
-/// The highest level that this release supports. Members say so to each other when they connect.
+/// The highest cluster level that this release supports. Members announce it to each other when they connect.
 pub const SUPPORTED_LEVEL: u16 = version::LEVEL;
 
 #[derive(Default)]
@@ -25,7 +25,7 @@ pub(super) struct Levels {
     next_ms: u64,
     /// The leader that this member last saw. A new one has to be told which level this member supports.
     leader: Option<NodeId>,
-    /// The level that each other member supports, and when it said so.
+    /// The level that each peer supports, and when the peer announced it.
     supported: BTreeMap<NodeId, (u16, u64)>,
 }
 
@@ -35,20 +35,20 @@ impl Node {
         version::peer_protocol_min(self.applier.level)
     }
 
-    /// Another member says which level it supports.
+    /// Records which cluster level a peer supports.
     pub(super) fn handle_supports(&mut self, from: NodeId, level: u16) {
         self.forget_etcd(|id| id == from);
         if self.applier.cluster.member(from.0).is_some() {
             let levels = &mut self.upkeep.levels;
             let before = levels.supported.insert(from, (level, self.now_ms));
             if before.is_none_or(|(before, _)| before != level) {
-                // It may be the last member that the leader has waited for.
+                // Check right away: this may be the last member that the leader was waiting for.
                 levels.next_ms = self.now_ms;
             }
         }
     }
 
-    /// The member has been replaced by one of etcd.
+    /// Forgets a member's supported level, because the member now runs etcd.
     pub(super) fn forget_support(&mut self, id: NodeId) {
         self.upkeep.levels.supported.remove(&id);
     }
@@ -72,7 +72,8 @@ impl Node {
         }
     }
 
-    /// False during a change of the members, too: a member that is being added has not said yet what it supports.
+    /// Whether this leader may raise the level now. Not during a membership change: a new member has not announced its
+    /// level yet.
     fn may_raise_level(&self) -> bool {
         let is_changing = || self.raft.unapplied().any(|entry| entry.kind == EntryKind::ConfChange);
         self.raft.is_accepting() && self.is_caught_up() && !is_changing()
@@ -94,17 +95,17 @@ impl Node {
             "all members support a higher cluster level; raising it"
         );
         let request = LevelSetRequest { level: level.into(), release: release.to_owned() };
-        // If it is refused, the next look finds it again.
+        // If this is rejected, the next check proposes it again.
         self.propose_as_leader(None, Kind::Level, &request.encode_to_vec());
     }
 
-    /// Whether a member has named its level, as only members of ringd do.
+    /// Whether a member has announced its level. Only ringd members do.
     pub(super) fn has_told_level(&self, id: NodeId) -> bool {
         self.upkeep.levels.supported.contains_key(&id)
     }
 
-    /// The highest level that a member supports. 0 if it has not said so, or was silent for a while since: it may
-    /// have been started again with an earlier release.
+    /// The highest level that a member supports. 0 if it has announced none, or has been unreachable since then: it may
+    /// have restarted with an earlier release.
     fn supported_by(&self, id: NodeId) -> u16 {
         if id == self.raft.id() {
             return self.applier.options().level_max;
@@ -114,8 +115,8 @@ impl Node {
         supported.map_or(0, |(level, _)| *level)
     }
 
-    /// Whether entries of another member may be appended to the log. Once there, they are applied without a check, at
-    /// each start.
+    /// Whether entries from a peer may be appended to the log. They must be checked now, because entries in the log are
+    /// applied without a check, also at every restart.
     pub(super) fn can_take(&mut self, from: NodeId, entries: &[Entry]) -> bool {
         if !entries.iter().all(members::is_readable) {
             if !std::mem::replace(&mut self.met_unreadable, true) {

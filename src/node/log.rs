@@ -1,4 +1,5 @@
-//! The node's use of the write-ahead log: what goes into it, when a write begins, and what Raft is told when it is durable.
+//! The node's use of the write-ahead log: what goes into it, when a write begins, and what Raft is told when the write
+//! is durable.
 
 use super::Node;
 use super::limits::LOG_KEPT_BYTES_MAX;
@@ -6,16 +7,16 @@ use super::record::{self, ENTRY, HARD_STATE, SNAPSHOT};
 use crate::mutants::{self, Mutant};
 use crate::raft::{HardState, LogIndex, Persist, Token};
 
-/// A batch of the log that Raft waits for.
+/// A log batch that is not durable yet, and that Raft is waiting for.
 pub(super) struct InLog {
     batch: wal::BatchSeq,
     token: Token,
-    /// The commit index that is durable with it.
+    /// The commit index that becomes durable with this batch.
     commit: LogIndex,
 }
 
 impl Node {
-    /// Writes into the log what Raft wants persisted, and tells it when that is durable.
+    /// Appends Raft's new entries and hard state to the log. Raft is told when they are durable.
     pub(super) fn write_persist(&mut self, persist: Persist) {
         let mut batch = None;
         if let Some(snapshot) = &persist.snapshot {
@@ -56,7 +57,7 @@ impl Node {
         batch
     }
 
-    /// Forgets applied entries that no follower is likely to want. One that does gets a snapshot.
+    /// Drops applied entries from memory that no follower is likely to need. A follower that does gets a snapshot.
     pub(super) fn compact_log(&mut self) {
         let applied = self.applier.applied_index();
         let start = self.raft.start_index().0;
@@ -96,8 +97,8 @@ impl Node {
         self.log.next_write_ahead().inspect(|(id, _)| self.log_write_ahead = Some(*id))
     }
 
-    /// The proposals that stay open in this turn. In a cluster the answers of a turn are those of an
-    /// earlier write than the one that is just done, so that they do not count.
+    /// The number of proposals that stay pending after this event-loop iteration. Only a sole voter subtracts the
+    /// committed entries: in a cluster, they belong to an earlier write than the one that just completed.
     fn unanswered(&self) -> usize {
         let is_alone = self.raft.configuration().is_sole_voter(self.raft.id());
         let answered = if is_alone { self.committed.len() } else { 0 };
@@ -114,7 +115,7 @@ impl Node {
         if let Some((_, began_us)) = self.log_write.take_if(|(id, _)| *id == op) {
             let took_us = now_us.saturating_sub(began_us);
             self.log_write = self.log_write_ahead.take().map(|id| (id, now_us));
-            // A write that has begun cannot be held back for anybody.
+            // A write that has already begun cannot be delayed.
             let open = if self.log_write.is_some() { 0 } else { self.proposals.len() };
             self.gather.written(took_us, open, now_us);
         }

@@ -1,8 +1,8 @@
 //! Frees space when the log finds the disk full.
 //!
 //! Old segments stay until a checkpoint covers their entries, which may take many seconds. So the log first frees its
-//! own space: segments that are held for members that are behind, then those that a checkpoint can cover. Only if that
-//! does not help, the member raises NOSPACE, which stops the writes of the whole cluster until an operator disarms it.
+//! own space: segments that are kept for lagging members, then segments that a checkpoint can cover. Only if that does
+//! not help does the member raise NOSPACE, which stops writes in the whole cluster until an operator disarms it.
 
 use super::Node;
 use super::limits::{LOG_CHECKPOINT_WAIT_MS, LOG_RETRY_MS, LOG_ROOM_SHARE};
@@ -11,26 +11,26 @@ use super::limits::{LOG_CHECKPOINT_WAIT_MS, LOG_RETRY_MS, LOG_ROOM_SHARE};
 pub(super) struct LogSpace {
     /// When to try again to create a segment.
     pub retry_ms: Option<u64>,
-    /// The removal of a segment has begun since the last creation failed.
+    /// A segment removal has begun since the last failed attempt to create a segment.
     pub has_removed: bool,
-    /// The alarm is put off while a checkpoint frees a segment.
+    /// Set while the NOSPACE alarm is postponed for a checkpoint that frees a segment.
     wait: Option<Wait>,
 }
 
 #[derive(Clone, Copy)]
 struct Wait {
-    /// The last entry of that segment.
+    /// The last entry of the segment that the checkpoint will free.
     index: u64,
     until_ms: u64,
 }
 
 impl Node {
-    /// The disk has no room for another segment of the log.
+    /// Reports that a log segment could not be created because the disk is full.
     pub fn log_no_space(&mut self, op: wal::OpId) {
         self.log.no_space(op);
         self.log_space.retry_ms = Some(self.now_ms + LOG_RETRY_MS);
         if std::mem::take(&mut self.log_space.has_removed) {
-            // The creation may have come before the end of that removal.
+            // The creation may have been attempted before that removal finished.
             return self.log.retry_space();
         }
         if self.give_up_held_log() {
@@ -45,8 +45,9 @@ impl Node {
         }
     }
 
-    /// A write into an existing segment waits for room: the file shares its blocks with a copy, or the file system never
-    /// overwrites in place. No alarm is raised, as it could not be written either.
+    /// Reports that a write to an existing segment is waiting for disk space. That happens if the file shares its
+    /// blocks with a copy, or on a copy-on-write file system. No alarm is raised, because it could not be written
+    /// either.
     pub(crate) fn log_write_no_space(&mut self) {
         if !self.give_up_held_log() {
             self.checkpoint_oldest_segment();
@@ -68,7 +69,7 @@ impl Node {
         })
     }
 
-    /// Repeats a creation that has failed, and raises the alarm if the checkpoint takes too long.
+    /// Retries a failed segment creation, and raises NOSPACE if the checkpoint takes too long.
     pub(super) fn check_log_space(&mut self) {
         if self.log_space.retry_ms.take_if(|at_ms| *at_ms <= self.now_ms).is_some() {
             self.log.retry_space();
@@ -79,7 +80,8 @@ impl Node {
             self.log_space.wait = None;
             return;
         }
-        // A checkpoint that has not begun may find no space itself. The alarm and deletions need room in the log then.
+        // A checkpoint that has not begun may itself run out of space. The alarm and deletions then need space in the
+        // log.
         let is_unsure = !self.background.checkpoint.is_running_to(store, index);
         if self.now_ms >= until_ms || (is_unsure && self.is_log_nearly_full()) {
             self.raise_nospace();

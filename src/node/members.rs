@@ -1,9 +1,8 @@
-//! Changes of the members: proposed at any of them, appended by the leader if that does not put the
-//! quorum at risk, applied by all in the same way.
+//! Membership changes. Any member can propose one, the leader appends it unless it puts the quorum at risk, and all
+//! members apply it in the same way.
 //!
-//! Two opinions are asked of each change: that of the membership (does the member exist, is its
-//! address free) and that of Raft (does anybody remain to vote). Both are functions of the state at
-//! the entry, so all members come to the same result.
+//! Each change is validated twice: by the membership (does the member exist, is its address free) and by Raft (does a
+//! voter remain). Both checks depend only on the state at that entry, so all members reach the same result.
 
 use bytes::Bytes;
 use smallvec::smallvec;
@@ -19,7 +18,7 @@ use crate::raft::{
 };
 use crate::store::Corruption;
 
-/// For how long a member has to be heard from to count as connected. etcd's.
+/// How long a member must have been in contact to count as connected. Same as in etcd.
 const HEALTH_MS: u64 = 5_000;
 
 fn majority(voters: usize) -> usize {
@@ -31,7 +30,7 @@ pub(super) fn configuration(applier: &Applier) -> Result<Configuration, OpenErro
     applier.expect_support()?;
     let cluster = &applier.cluster;
     if applier.applied_index() == 0 {
-        // A member that joins knows nothing before it gets the state.
+        // A joining member has no configuration until it receives a snapshot.
         return Ok(Configuration::default());
     }
     let Some(encoded) = applier.configuration()? else {
@@ -52,14 +51,14 @@ pub fn change_entry(cluster: &Cluster, proposed: &ProposedChange) -> Bytes {
     ConfChange { steps: smallvec![step], context, ..ConfChange::default() }.encode()
 }
 
-/// The same with a limit for learners, which etcd members have.
+/// Like `change_entry`, but the change is subject to the learner limit that etcd members enforce.
 pub fn limited_change_entry(cluster: &Cluster, proposed: &ProposedChange) -> Bytes {
     let step = step_of(cluster, &proposed.change);
     let context = proposed.encode_limited().into();
     ConfChange { steps: smallvec![step], context, ..ConfChange::default() }.encode()
 }
 
-/// What a change is to Raft.
+/// The Raft configuration step for a membership change.
 fn step_of(cluster: &Cluster, change: &Change) -> ChangeStep {
     match change {
         Change::Add(member) if member.is_learner => ChangeStep::AddLearner(NodeId(member.id)),
@@ -67,7 +66,7 @@ fn step_of(cluster: &Cluster, change: &Change) -> ChangeStep {
         Change::Promote(id) => ChangeStep::AddVoter(NodeId(*id)),
         Change::Remove(id) => ChangeStep::Remove(NodeId(*id)),
         Change::UpdatePeerUrls { id, .. } => {
-            // It stays what it is.
+            // The member keeps its role.
             let is_learner = cluster.member(*id).is_some_and(|member| member.is_learner);
             let step = if is_learner { ChangeStep::AddLearner } else { ChangeStep::AddVoter };
             step(NodeId(*id))
@@ -75,7 +74,7 @@ fn step_of(cluster: &Cluster, change: &Change) -> ChangeStep {
     }
 }
 
-/// Whether an entry says what can be applied. Of what clients ask for, a refusal can come of it.
+/// Whether an entry can be decoded, and thus applied. Applying it may still return an error to the client.
 pub(super) fn is_readable(entry: &Entry) -> bool {
     match entry.kind {
         EntryKind::Normal => entry.data.is_empty() || envelope::unwrap(entry.data.clone()).is_ok(),
@@ -103,13 +102,13 @@ pub(super) fn proposal_of(entry: &Entry) -> u64 {
 }
 
 impl Node {
-    /// Proposes a change of the members. The outcome carries the id that is returned; a refusal by
-    /// the leader comes in `Output::refusals`.
+    /// Proposes a membership change. Returns the proposal ID, which appears later in the outcome, or in
+    /// `Output::refusals` if the leader rejects the change.
     pub fn propose_change(&mut self, change: Change) -> Result<u64, ProposeError> {
         self.propose_change_for("", change)
     }
 
-    /// The same for the client with this token, which an etcd leader asks for.
+    /// Like `propose_change`, with the client's auth token, which an etcd leader requires.
     pub fn propose_change_for(&mut self, token: &str, change: Change) -> Result<u64, ProposeError> {
         self.check_room()?;
         let id = self.fresh_id();
@@ -122,7 +121,7 @@ impl Node {
         Ok(id)
     }
 
-    /// Appends a change if this member leads, and the cluster can afford it.
+    /// Appends a membership change if this member is the leader and the change does not risk the quorum.
     pub(super) fn append_change(&mut self, entry: &Bytes) -> Result<(), Refusal> {
         if entry.len() > super::limits::CHANGE_BYTES_MAX {
             return Err(Refusal::Invalid);
@@ -136,7 +135,7 @@ impl Node {
             return Err(Refusal::NotLeader);
         }
         if change.steps.as_slice() != [step_of(&self.applier.cluster, &proposed.change)] {
-            // Its proposer knows less than we do, or more.
+            // The proposer's member list is older or newer than this leader's.
             return Err(Refusal::Later);
         }
         if self.applier.cluster.check(&proposed.change).is_ok() {
@@ -158,7 +157,7 @@ impl Node {
         }
     }
 
-    /// etcd's rules, by default on, which keep an operator from changing a cluster to death. A
+    /// etcd's strict reconfiguration check, on by default: rejects a change that could cost the cluster its quorum. A
     /// member counts as started when its name is known.
     pub(super) fn check_quorum_after(&self, change: &Change) -> Result<(), Refusal> {
         let cluster = &self.applier.cluster;
@@ -176,7 +175,7 @@ impl Node {
         };
         match change {
             Change::Add(member) => {
-                // From one to two: the second cannot have been started before it is added.
+                // Exception for growing from one member to two: the second cannot have started before it is added.
                 if !member.is_learner && (voters, started) != (1, 1) {
                     enough(voters + 1, started)?;
                 }
@@ -190,7 +189,7 @@ impl Node {
             Change::Remove(id) => {
                 let named = cluster.member(*id).is_some_and(|member| !member.name.is_empty());
                 enough(voters - 1, started - usize::from(named))?;
-                // A member that is down may always go: it is not part of the majority.
+                // A member that is down may always be removed, since it is not part of the quorum.
                 let is_up = self.is_connected_since(NodeId(*id), self.now_ms);
                 if is_up && self.voters_connected() <= majority(voters - 1) {
                     return Err(Refusal::Unhealthy);
@@ -201,15 +200,15 @@ impl Node {
         Ok(())
     }
 
-    /// From the moment at which it has a vote, writes may wait for this member. etcd asks for 90 % of the log, of
-    /// which the rest can be minutes.
+    /// Rejects the promotion of a learner that has not caught up, because writes may have to wait for it once it votes.
+    /// etcd requires only 90 % of the log, but the rest can take minutes.
     fn check_learner_ready(&self, id: NodeId) -> Result<(), Refusal> {
         let is_ready = self.is_heard(id) && self.raft.is_following(id);
         if is_ready { Ok(()) } else { Err(Refusal::LearnerNotReady) }
     }
 
-    /// Voters that have been heard from for `HEALTH_MS` without a break, this member among them. For a new leader the
-    /// time begins an election timeout after its election.
+    /// The number of voters, including this member, that have been in contact for `HEALTH_MS` without a break. For a
+    /// new leader, that period begins one election timeout after its election.
     fn voters_connected(&self) -> usize {
         let listens_ms = self.leadership.since_ms + self.options.election_ms;
         let since_ms = self.now_ms.saturating_sub(HEALTH_MS).max(listens_ms).min(self.now_ms);
@@ -217,8 +216,7 @@ impl Node {
         voters.filter(|member| self.is_connected_since(NodeId(member.id), since_ms)).count()
     }
 
-    /// Whether it is certain that no member can be added: this one has no leader and does not hear enough others to
-    /// elect one.
+    /// Whether adding a member is certain to fail: this member has no leader, and hears too few peers to elect one.
     pub fn is_cut_off(&self) -> bool {
         if !self.options.strict_reconfig_check || self.hears_leader() {
             return false;
@@ -226,8 +224,8 @@ impl Node {
         let cluster = &self.applier.cluster;
         let voters = cluster.voters().count();
         let heard = cluster.voters().filter(|member| self.is_heard(NodeId(member.id))).count();
-        // With more than three voters, a member can be added although one of them is absent. The others are heard when
-        // they elect another leader.
+        // With more than three voters, a member can be added although one voter is absent. The other voters are heard
+        // only once they start an election, so wait for that.
         let Leadership { leader, since_ms, .. } = self.leadership;
         let may_elect = leader.is_some() || self.now_ms < since_ms + 2 * self.options.election_ms;
         heard < majority(voters) && !(voters > 3 && may_elect)
@@ -255,7 +253,7 @@ impl Node {
         let ProposedChange { proposal, change: of_members } = &proposed;
         let mut change = change;
         if let Change::UpdatePeerUrls { .. } = of_members {
-            // It stays what it is. One that came from an etcd member does not say what that is.
+            // The member keeps its role. An update from an etcd member does not include the role.
             change.steps = smallvec![step_of(&self.applier.cluster, of_members)];
         }
         let possible = self.applier.cluster.check(of_members).and_then(|()| {
@@ -283,7 +281,8 @@ impl Node {
         Ok(Outcome { id: self.proposal_behind(&proposed), ..outcome })
     }
 
-    /// What etcd members ask when they apply a change. `--max-learners` has to be the same on all members.
+    /// The learner limit that etcd members check when they apply a change. `--max-learners` has to be the same on all
+    /// members.
     fn check_learners(&self, context: &[u8], change: &Change) -> Result<(), ChangeError> {
         let is_learner = matches!(change, Change::Add(member) if member.is_learner);
         let learners = self.applier.cluster.members().filter(|member| member.is_learner).count();
@@ -294,19 +293,18 @@ impl Node {
         Ok(())
     }
 
-    /// Makes this member the only one of its cluster, for when the others are lost for ever. As etcd
-    /// does it: what is known to be committed is applied, what follows in the log is dropped, and
-    /// changes that remove the others are taken for committed. Those of them that come back are told
-    /// that they were removed.
+    /// Makes this member the only one in its cluster, for when the others are permanently lost. Like etcd, it applies
+    /// the entries known to be committed, drops the rest of the log, and commits the removal of all other members. If
+    /// one of them comes back, it is told that it was removed.
     pub(super) fn force_new_cluster(&mut self) -> Result<(), Corruption> {
         let id = self.raft.id();
         if self.applier.applied_index() == 0 {
-            // It has not joined any cluster yet.
+            // This member has not joined a cluster yet.
             return Ok(());
         }
         self.apply_all()?;
         if self.raft.configuration().is_sole_voter(id) {
-            // Nobody else was asked for anything in this log: all of it is committed.
+            // A sole voter needs no acknowledgements, so its whole log is committed.
             self.raft.commit_all();
             self.apply_all()?;
         }
@@ -337,7 +335,7 @@ impl Node {
         Ok(())
     }
 
-    /// Applies what is committed, at a start at which nobody waits for anything.
+    /// Applies all committed entries and discards their outcomes. Only for startup, when no client is waiting.
     fn apply_all(&mut self) -> Result<(), Corruption> {
         let mut output = Output::default();
         loop {
@@ -349,15 +347,15 @@ impl Node {
         }
     }
 
-    /// The entry that removed a member last, if it will be known after a crash as well that it is
-    /// committed. Before that no member is told that it was removed: it may be the only other one that
-    /// knows, and its vote the one that is missing to find out again.
+    /// The index of the last member removal, or `None` until the durable commit index covers it. Until then the removed
+    /// member must not be told: after a crash, it may be the only one that knows of the commit, and its vote may be
+    /// needed to commit the removal again.
     pub fn settled_removal(&self) -> Option<LogIndex> {
         (self.durable_commit >= self.last_removal).then_some(self.last_removal)
     }
 
-    /// A member that finds itself removed stays, for those who need to hear it from this one, until it
-    /// is told so. It asks as if for votes, which carries along what is committed.
+    /// A member that has applied its own removal keeps running until a peer confirms it, because peers may need to
+    /// learn of the commit from this member. It asks by sending vote requests, which carry its commit index.
     pub(super) fn ask_whether_removed(&mut self) {
         let id = self.options.metadata.member_id;
         if self.applier.cluster.is_removed(id) && !self.raft.is_leader() {
@@ -365,14 +363,14 @@ impl Node {
         }
     }
 
-    /// The members beside this one, with the URLs where they listen to members.
+    /// The other members, with their peer URLs.
     pub fn peers(&self) -> impl Iterator<Item = (NodeId, &[String])> {
         let own = self.options.metadata.member_id;
         let others = self.applier.cluster.members().filter(move |member| member.id != own);
         others.map(|member| (NodeId(member.id), member.peer_urls.as_slice()))
     }
 
-    /// How far a member's log is known to equal this leader's.
+    /// The match index of a follower: its log is known to equal this leader's up to that index.
     pub fn matched(&self, id: NodeId) -> Option<LogIndex> {
         self.raft.matched(id)
     }

@@ -1,5 +1,5 @@
-//! What members say to each other. One-way messages: an answer is a message of its own, and any may
-//! be lost, repeated, reordered or late; who needs an answer asks again or gives up.
+//! The messages between members. All are one-way: a response is a separate message. Any message may be lost,
+//! duplicated, reordered or delayed, so a sender that needs a response retries or gives up.
 
 use bytes::Bytes;
 
@@ -10,10 +10,9 @@ use crate::raft::{self, EntryKind, SnapshotMeta};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerMessage {
     Raft(raft::Message),
-    /// A proposal of a member that does not lead, for the leader to append. `entry` is what the log
-    /// gets; the sender finds its outcome when it applies it itself, by `id`. Only who leads in
-    /// `term` may take it, and no more than once: so a late or doubled one has no effect when the
-    /// sender has tried again elsewhere.
+    /// A proposal that a follower forwards for the leader to append. The sender learns the outcome, by `id`, when it
+    /// applies `entry` itself. Only the leader of `term` may accept the proposal, and only once. So a late or duplicate
+    /// message has no effect after the sender has retried with another leader.
     Propose {
         id: u64,
         attempt: u64,
@@ -21,29 +20,29 @@ pub enum PeerMessage {
         kind: EntryKind,
         entry: Bytes,
     },
-    /// The proposal `id` was not appended by this attempt, and will not be.
+    /// This attempt of proposal `id` was not appended, and never will be.
     Refused {
         id: u64,
         attempt: u64,
         refusal: Refusal,
     },
-    /// A keep-alive that a client sent to a member that does not lead.
+    /// A lease keep-alive that a follower forwards to the leader.
     LeaseRenew {
         context: u64,
         lease: i64,
     },
-    /// `ttl_s` is what the lease has been given anew; 0: there is no such lease.
+    /// Response to `LeaseRenew`. `ttl_s` is the new TTL, or 0 if the lease does not exist.
     LeaseRenewed {
         context: u64,
         lease: i64,
         ttl_s: i64,
     },
-    /// How long has a lease? Only the leader's clock counts.
+    /// Asks the leader for the remaining TTL of a lease. Only the leader's clock counts.
     LeaseTimeToLive {
         context: u64,
         lease: i64,
     },
-    /// `granted_s` and `remaining_s` are -1 when there is no such lease.
+    /// Response to `LeaseTimeToLive`. `granted_s` and `remaining_s` are -1 if the lease does not exist.
     LeaseTimeToLiveIs {
         context: u64,
         lease: i64,
@@ -51,81 +50,83 @@ pub enum PeerMessage {
         remaining_s: i64,
     },
     Snapshot(SnapshotMessage),
-    /// What is the hash of the history up to `revision`?
+    /// Requests the hash of the key-value history up to `revision`.
     HashKv {
         context: u64,
         revision: i64,
     },
-    /// Comparable only with one made with the same bound of compaction.
+    /// Response to `HashKv`. Two hashes are comparable only if they have the same `compact_revision`.
     HashKvIs {
         context: u64,
         revision: i64,
         compact_revision: i64,
         hash: u32,
-        /// Users and roles as they are now, comparable with those of the same auth revision.
+        /// The current auth revision. `users_hash` covers users and roles, and is comparable only at the same auth
+        /// revision.
         auth_revision: u64,
         users_hash: u32,
     },
-    /// The receiver has been removed from the cluster, for ever.
+    /// The receiver has been permanently removed from the cluster.
     Gone,
     /// The newest cluster level whose entries the sender can apply.
     Supports {
         level: u16,
     },
-    /// Asks an etcd leader to promote a learner, on behalf of the client with `token`. Only the leader knows whether the
-    /// learner is ready, and it does not check proposals. `Refused` may come back, as for `Propose`.
+    /// Asks an etcd leader to promote a learner, on behalf of the client with `token`. A plain `Propose` would not do:
+    /// only the leader knows whether the learner is ready, and it does not check proposals. The response may be
+    /// `Refused`, as for `Propose`.
     Promote {
         id: u64,
         attempt: u64,
         member: u64,
         token: String,
     },
-    /// The sender is a member of etcd. The transport has found that out; nobody says it.
+    /// The sender runs etcd. The local transport generates this message; it is never sent over the network.
     IsEtcd {
         /// Major and minor version.
         release: (u16, u16),
     },
-    /// Follows `IsEtcd` if that release omits checks of requests. The bits are those of field 2003 of an entry.
+    /// Follows `IsEtcd` if that etcd release omits request checks. The bits are the same as in field 2003 of an entry.
     EtcdOmits(u8),
-    /// Applies to all later messages on the connection. The transport sends it and keeps it.
+    /// The sender's history, valid for all later messages on the connection. The transport sends and stores it.
     History(Claim),
-    /// Asks for the checksum of the entries behind index `from` up to `to`.
+    /// Requests the checksum of the entries after index `from` up to `to`.
     Checksum {
         from: u64,
         to: u64,
     },
-    /// Covers as much of that range as the sender has.
+    /// Response to `Checksum`. Covers as much of the requested range as the sender has.
     ChecksumIs {
         checksum: Checksum,
         history: History,
     },
 }
 
-/// Why the leader did not append a proposal, or the receiver is not one.
+/// Why a proposal was not appended to the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
     NotLeader,
-    /// Not now: leadership is on its way to another member, or a change of the members is under way.
+    /// Retry later: for example, a leadership transfer or a membership change is in progress.
     Later,
     TooManyRequests,
-    /// It can never become an entry.
+    /// The proposal is malformed, so a retry cannot succeed.
     Invalid,
-    /// The change of the members could cost the cluster its quorum: not all members are heard from.
+    /// The membership change could cost the cluster its quorum, because too few members are connected.
     Unhealthy,
-    /// The change of the members could cost the cluster its quorum: some have never been started.
+    /// The membership change could cost the cluster its quorum, because some members have never been started.
     NotEnoughStarted,
     /// The learner to be promoted is too far behind.
     LearnerNotReady,
-    /// From an etcd leader: the member to be promoted does not exist, or is no learner.
+    /// From an etcd leader: the member to be promoted does not exist, or is not a learner.
     NoMember,
     NoLearner,
 }
 
-/// The state of a member on its way to another, in pieces that are acknowledged. `transfer` names
-/// one transfer of one sender. What is not acknowledged for a while is sent again.
+/// The messages of a snapshot transfer. The snapshot is sent in chunks, and chunks that stay unacknowledged for a while
+/// are resent. `transfer` identifies the transfer among those of one sender.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotMessage {
-    /// `length` bytes follow, which stand for `meta`. `term` is that of the sender.
+    /// Announces a snapshot of `length` bytes, described by `meta`. `term` is the sender's term.
     Offer {
         transfer: u64,
         term: raft::Term,
@@ -137,22 +138,22 @@ pub enum SnapshotMessage {
         offset: u64,
         data: Bytes,
     },
-    /// All before `offset` has arrived, and as much as is in a window may follow. Said again, it keeps
-    /// the sender waiting.
+    /// Acknowledges all bytes before `offset`, and allows one more window of bytes. The receiver repeats it as a
+    /// keep-alive while the sender has to wait.
     Received {
         transfer: u64,
         offset: u64,
     },
-    /// All of it has arrived and will be installed.
+    /// The whole snapshot has arrived and will be installed.
     Complete {
         transfer: u64,
     },
-    /// The receiver knows nothing of this transfer, or the sender cannot go on with it.
+    /// The transfer is aborted: the receiver does not know it, or the sender cannot continue.
     Over {
         transfer: u64,
     },
-    /// As `Offer`, for an etcd member: a bbolt file follows. etcd up to 3.6 finds the members and the cluster's version
-    /// beside it.
+    /// Like `Offer`, but for an etcd member: a bbolt file follows. etcd up to 3.6 also needs the members and the
+    /// cluster version outside of that file.
     OfferDatabase {
         transfer: u64,
         term: raft::Term,
@@ -161,28 +162,28 @@ pub enum SnapshotMessage {
         cluster: Cluster,
         version: String,
     },
-    /// An etcd member has sent its state, and all of it is in a file. `cluster` counts if the file has no members.
+    /// A snapshot from an etcd member has been saved to a file completely. `cluster` is used if the file lists no
+    /// members.
     Database {
         transfer: u64,
         meta: SnapshotMeta,
         cluster: Cluster,
     },
-    /// So many bytes beyond what was acknowledged may be on their way to the sender of this. Without it they are
-    /// `SNAPSHOT_WINDOW_BYTES`.
+    /// From the receiver: how many unacknowledged bytes may be in flight. The default is `SNAPSHOT_WINDOW_BYTES`.
     Window {
         transfer: u64,
         bytes: u64,
     },
 }
 
-/// In which order a link that is behind sends, and what it may drop first.
+/// The priority of a message. It decides what a congested peer connection sends first, and what it may drop first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Class {
-    /// Elections, heartbeats, reads: small, and never behind the rest.
+    /// Elections, heartbeats and reads: small messages that never queue behind the other classes.
     Urgent,
     /// Entries and proposals.
     Data,
-    /// Pieces of snapshots.
+    /// Snapshot chunks.
     Bulk,
 }
 

@@ -1,17 +1,16 @@
 //! One member: Raft, the log, the applied state and the reads, composed into one state machine.
 //!
-//! What drives it (`shell` in production, the simulator in tests) hands in the time, requests and
-//! the completions of disk operations, and carries out the operations that it hands out. It knows
-//! no files, sockets or clocks.
+//! The driver (`shell` in production, the simulator in tests) passes in the time, requests and disk completions, and
+//! executes the disk operations that the node returns. The node uses no files, sockets or clocks.
 //!
-//! Order of things, on which durability rests:
-//! 1. `propose` wraps a request into an entry and gives it to Raft.
-//! 2. `turn` writes what Raft wants persisted into the log's collecting batch.
-//! 3. When the log says that the batch is durable (`log_op_done`), Raft is told (`persisted`), and
-//!    only that can move the commit index.
-//! 4. Committed entries are applied in one store transaction with the applied index.
-//! 5. Outcomes and readable reads are collected for `rpc`.
-//! 6. A checkpoint makes the store durable; only then the log lets go of what it covers.
+//! Durability depends on this order:
+//! 1. `propose` wraps a request in an entry and gives it to Raft.
+//! 2. `turn` appends the entries and hard state that Raft wants persisted to the log's open batch.
+//! 3. When the log reports that the batch is durable (`log_op_done`), the node tells Raft (`persisted`). Only that can
+//!    advance the commit index.
+//! 4. Committed entries are applied in one store transaction together with the applied index.
+//! 5. Outcomes and confirmed reads are collected for `rpc`.
+//! 6. A checkpoint makes the store durable. Only then does the log release the entries that it covers.
 
 mod background;
 mod checkpoint;
@@ -114,7 +113,7 @@ use upkeep::Upkeep;
 #[derive(Clone, Debug)]
 pub struct Options {
     pub metadata: Metadata,
-    /// What this member tells the others of itself.
+    /// The name that this member publishes to the cluster, together with `client_urls`.
     pub name: String,
     pub client_urls: Vec<String>,
     pub heartbeat_ms: u64,
@@ -122,77 +121,75 @@ pub struct Options {
     pub quota_bytes: Option<u64>,
     pub request_bytes_max: usize,
     pub pending_max: usize,
-    /// After so long without an outcome nothing is known of a proposal any more.
+    /// Request timeout. A proposal without an outcome after this time is no longer tracked.
     pub patience_ms: u64,
     pub retention: Retention,
-    /// Idle share of the store's file that starts a defragmentation; 0 for none.
+    /// Percentage of unused space in the store file that starts a defragmentation; 0 disables it.
     pub defrag_threshold_percent: u32,
-    /// Applied entries between two cuts of the log in memory, and how many stay behind one for
-    /// followers that are slow (`--snapshot-count`, `--snapshot-catchup-entries`).
+    /// Applied entries between two compactions of the in-memory log, and entries that a compaction keeps for slow
+    /// followers (`--snapshot-count`, `--snapshot-catchup-entries`).
     pub snapshot_count: u64,
     pub catch_up_entries: u64,
-    /// Dirty pages that replay of the log after a start leaves unwritten ([`REPLAY_DIRTY_BYTES`], but in
-    /// tests of small stores), and half as many more while some are being written.
+    /// Dirty bytes at which log replay at startup begins a checkpoint. Replay pauses at 1.5 times this value.
+    /// [`REPLAY_DIRTY_BYTES`], except in tests with small stores.
     pub replay_dirty_bytes: u64,
-    /// Dirty bytes of a store that arrives from another member, at which it is checkpointed; at twice as many the
-    /// sender has to wait.
+    /// Dirty bytes at which an incoming snapshot is checkpointed. At twice this value the sender has to wait.
     pub snapshot_dirty_bytes: u64,
-    /// How often the members compare hashes of their history.
+    /// Interval at which the members compare hashes of their key-value history.
     pub corrupt_check_ms: Option<u64>,
-    /// Refuse changes of the members that put the quorum at risk.
+    /// Reject membership changes that put the quorum at risk.
     pub strict_reconfig_check: bool,
-    /// Start of the ids of proposals and leases: differs from one start of a process to the next,
-    /// and from one member to the other.
+    /// First value of the counter for proposal and lease IDs. It differs between process starts and between members.
     pub first_id: u64,
-    /// Messages with entries on their way to one follower.
+    /// Maximum number of append messages in flight to one follower.
     pub inflight_appends_max: usize,
     /// Seed of the randomized election timeouts.
     pub seed: u64,
 }
 
 impl Options {
-    /// What `Recovered::new` is to keep of the log for followers that are behind: entries, bytes. Who is the
-    /// only one of `members` has none.
+    /// How much of the log `Recovered::new` should keep for lagging followers, as (entries, bytes). A single-member
+    /// cluster has no followers, and keeps one entry.
     pub fn kept_log(&self, members: usize) -> (usize, usize) {
         let entries = if members == 1 { 1 } else { self.catch_up_entries };
         (usize::try_from(entries).unwrap_or(usize::MAX), LOG_KEPT_BYTES_MAX / 2)
     }
 }
 
-/// Why a member must end.
+/// Why a member must shut down.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StopReason {
     #[error("the member has been permanently removed from the cluster")]
     Removed,
-    /// What members hold contradicts what they have acknowledged.
+    /// A member's Raft state contradicts what it has acknowledged earlier.
     #[error("{0}")]
     Contradiction(StepError),
     /// The cluster is at a level that this release does not support.
     #[error(transparent)]
     TooOld(TooOld),
-    /// The state of this member at its start differs from that of the others.
+    /// The corruption check at startup found that this member's data differs from that of its peers.
     #[error("found data inconsistency with peers")]
     Inconsistent,
 }
 
-/// What the node wants the outside to know after a turn.
+/// The results of [`Node::turn`], for the driver to act on.
 #[derive(Default)]
 pub struct Output {
     pub outcomes: Vec<Outcome>,
-    /// Contexts of reads that may be answered from the applied state now.
+    /// IDs of linearizable reads that may now be served from the applied state.
     pub reads: Vec<u64>,
-    /// Contexts of reads that have to be asked for again.
+    /// IDs of linearizable reads whose read index request was lost. The caller has to retry them.
     pub lost_reads: Vec<u64>,
     pub notices: Vec<Notice>,
-    /// Answers to questions about leases, by their numbers.
+    /// Responses to lease requests, with their request IDs.
     pub lease_answers: Vec<(u64, LeaseAnswer)>,
-    /// Proposals that will never become entries.
+    /// Rejected proposals, which will never become entries.
     pub refusals: Vec<(u64, Refusal)>,
-    /// States that have arrived at their other end, or here.
+    /// Completed snapshot transfers, both sent and received.
     pub transferred: Vec<Transferred>,
-    /// To be sent at once. Each may be lost; those to one member should keep their order.
+    /// Messages to send immediately. Any may be lost, but messages to the same member should stay in order.
     pub messages: Vec<(NodeId, PeerMessage)>,
-    /// Bytes of the store's file to be read on another thread, before `Node::scrub` is called.
+    /// Byte range of the store file that another thread should read before `Node::scrub` is called.
     pub scrub_window: Option<Range<u64>>,
 }
 
@@ -201,28 +198,29 @@ pub struct Node {
     raft: Raft,
     log: wal::Writer,
     options: Options,
-    /// When the log's next write begins, and since when the one in flight is.
+    /// Decides when the next log write begins.
     gather: Gather,
+    // The log write in flight, and its start time in microseconds.
     log_write: Option<(wal::OpId, u64)>,
-    /// The write that waits behind it.
+    /// The log write that is queued behind the one in flight.
     log_write_ahead: Option<wal::OpId>,
-    /// Batches of the log that Raft waits for, oldest first.
+    /// Log batches that are not durable yet and that Raft is waiting for, oldest first.
     in_log: VecDeque<InLog>,
-    /// The commit index that was written into the log last, and the one that is durable.
+    /// The last commit index that was written to the log, and the last one that is durable.
     written_commit: LogIndex,
     durable_commit: LogIndex,
-    /// The entry that removed a member last, of those applied since the start.
+    /// Index of the last member removal that was applied since startup.
     last_removal: LogIndex,
-    /// The last entry that `--force-new-cluster` has committed without a quorum. No checkpoint is written before the
-    /// log has it: after a crash, the store would tell of an entry that was never anywhere else.
+    /// The last entry that `--force-new-cluster` committed without a quorum. No checkpoint is written until this entry
+    /// is durable in the log. Otherwise, after a crash, the store would contain an entry that no log ever had.
     forced_to: LogIndex,
-    /// Entries that cannot be applied have come, and that was said.
+    /// A peer has sent entries that this release cannot decode, and the error has been logged.
     met_unreadable: bool,
-    /// Not before that time is leadership left again for a disk that stands still.
+    /// Earliest time of the next leadership transfer that is caused by a slow disk.
     next_handover_ms: u64,
     /// Committed entries that were not applied yet.
     committed: VecDeque<Entry>,
-    /// The last entry that the log held at the start, while not all of these are applied.
+    /// Index of the last entry that was in the log at startup. `None` once replay has applied it.
     replays_to: Option<u64>,
     /// Reads that wait for an applied index.
     reads: VecDeque<(u64, LogIndex)>,
@@ -232,13 +230,13 @@ pub struct Node {
     taken: Taken,
     refusals: Vec<(u64, Refusal)>,
     messages: Vec<(NodeId, PeerMessage)>,
-    /// The other members, as they were heard.
+    /// When each peer was last heard from.
     heard: Vec<Heard>,
     /// Members that could not be reached and have not been heard from since.
     unreached: Vec<NodeId>,
-    /// Members of a release before 0.3.0.
+    /// Members that run a ringd release before 0.3.0.
     older: BTreeSet<NodeId>,
-    /// Members to which a link is up, and since when.
+    /// Members with an open peer connection, and the time at which it was established.
     linked: Vec<(NodeId, u64)>,
     foreign: Foreign,
     next_id: u64,
@@ -246,46 +244,46 @@ pub struct Node {
     next_tick_ms: u64,
     leadership: Leadership,
     failover: Option<Failover>,
-    /// Until when this member expects the successor that has deposed it.
+    /// After being deposed as leader, this member expects a new leader until this time.
     deposed_until_ms: u64,
-    /// States on their way to other members, and one on its way here.
     lease_questions: LeaseQuestions,
     hash_check: HashCheck,
     histories: Histories,
     checksums: Checksums,
     upkeep: Upkeep,
+    // Snapshots that are being sent to other members, and the one that is being received.
     outgoing: Outgoing,
     incoming: Option<Incoming>,
     transferred: Vec<Transferred>,
     read_back: ReadBack,
     cold: Cold,
-    /// Operations of the store that are not done.
+    /// Number of store operations in flight.
     store_ops_out: usize,
-    /// Another member said that this one was removed.
+    /// Another member has reported that this member was removed from the cluster.
     is_gone: bool,
     stop_reason: Option<StopReason>,
     compactor: Compactor,
     background: Background,
-    /// Not to be proposed again before.
+    /// Earliest times for proposing the NOSPACE alarm and this member's attributes again.
     nospace_retry_ms: u64,
     publish_retry_ms: u64,
     log_space: LogSpace,
-    /// Leases whose revocation this leader has proposed, for metrics.
+    /// Number of expired leases that this member has proposed to revoke as leader, for metrics.
     expired_leases: u64,
     appends: AppendCounts,
 }
 
-/// Who led when, for operators and for the errors of requests that took too long.
+/// The current leader and past leader changes, for operators and for choosing timeout errors.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
     pub leader: Option<NodeId>,
-    /// Since when it is so.
+    /// When `leader` last changed.
     pub since_ms: u64,
     /// When a leader was last elected.
     pub elected_ms: u64,
-    /// Leaders seen.
+    /// Number of leader changes that this member has seen.
     pub changes: u64,
-    /// The last term in which this member led and knew it.
+    /// The last term in which this member noticed that it was the leader.
     pub led_term: Term,
 }
 
@@ -313,7 +311,7 @@ impl Node {
         let (start, entries) = recovered.into_log()?;
         let applied = applier.applied_index();
         let replays_to = entries.last().map(|last| last.index.0).filter(|last| *last > applied);
-        // A commit index may be behind what a checkpoint has made durable: it is written lazily.
+        // The commit index is written lazily, so it may be behind the applied index of the last checkpoint.
         hard_state.commit = LogIndex(hard_state.commit.0.max(applied));
         if applied == FOUNDING_INDEX {
             hard_state.term = Term(hard_state.term.0.max(applier.applied_term()));
@@ -322,6 +320,7 @@ impl Node {
         log.set_preamble(METADATA, 0, &record::encode_metadata(options.metadata));
         log.set_preamble(HARD_STATE, 0, &record::encode_hard_state(&hard_state));
         if is_given_up {
+            // The old entries do not lead to the store's state. This record makes the next recovery skip them.
             log.append(SNAPSHOT, 0, &[&record::encode_snapshot(start)]);
         }
 
@@ -348,10 +347,10 @@ impl Node {
         }
         let mut background = Background::new(options.defrag_threshold_percent, now_ms);
         if applier.store.durable_mark() == 0 {
-            // Who this member is should not depend on the command line any longer.
+            // Make the member's identity durable, so that it no longer depends on the command line.
             background.checkpoint.demand();
         }
-        // Where a new cluster is forced, all is applied before anybody could carry out what a checkpoint wants.
+        // `--force-new-cluster` applies all entries before the driver runs, so replay cannot wait for a checkpoint.
         let replays_to = replays_to.filter(|_| !forces_new_cluster);
         if replays_to.is_some() {
             background.checkpoint.replay(options.replay_dirty_bytes);
@@ -429,46 +428,46 @@ impl Node {
         self.options.metadata
     }
 
-    /// The time of the last turn or message.
+    /// The time that was passed to the last call of `turn` or `receive`.
     pub fn now_ms(&self) -> u64 {
         self.now_ms
     }
 
-    /// Who led when.
+    /// The current leader and past leader changes.
     pub fn leadership(&self) -> Leadership {
         self.leadership
     }
 
-    /// Why this member has to end, if it has.
+    /// Why this member must shut down, or `None` if it can keep running.
     pub fn stop_reason(&self) -> Option<StopReason> {
         self.stop_reason.clone().or_else(|| self.is_gone.then_some(StopReason::Removed))
     }
 
-    /// Hands leadership to another voter, who is brought up to date first. Proposals that come
-    /// meanwhile wait for the next leader.
+    /// Transfers leadership to another voter, after bringing that voter up to date. Proposals that arrive meanwhile
+    /// wait for the next leader.
     pub fn transfer_leadership(&mut self, to: NodeId) -> Result<(), raft::TransferError> {
         self.raft.transfer_leadership(to)
     }
 
-    /// The voter to whom leadership can be handed soonest.
+    /// The best target for a leadership transfer: the reachable voter with the most up-to-date log.
     pub fn successor(&self) -> Option<NodeId> {
         self.voters_there().max_by_key(|id| self.raft.matched(*id))
     }
 
-    /// The other voters that are heard from.
+    /// The other voters that this member has heard from recently.
     fn voters_there(&self) -> impl Iterator<Item = NodeId> + '_ {
         let others = self.peers().map(|(id, _)| id);
         others.filter(|id| self.raft.configuration().is_voter(*id) && self.is_heard(*id))
     }
 
-    /// An id that no other proposal and no lease of this start has.
+    /// Returns an ID that no other proposal or lease has used since startup.
     pub fn fresh_id(&mut self) -> u64 {
         self.next_id += 1;
         self.next_id
     }
 
-    /// Asks for a linearizable read. What is returned names it: it comes back in `Output::reads`,
-    /// or in `Output::lost_reads` when it has to be asked for again.
+    /// Requests a linearizable read and returns its ID. The ID appears later in `Output::reads`, or in
+    /// `Output::lost_reads` if the read has to be retried.
     pub fn read(&mut self) -> u64 {
         self.last_read += 1;
         if self.raft.read_index(self.last_read).is_err() {
@@ -477,14 +476,14 @@ impl Node {
         self.last_read
     }
 
-    /// Whether requests can be served: a leader is known, if it is this member, it knows what is
-    /// committed, and all of that is applied. Otherwise a serializable read right after a start
-    /// would go back behind what was read before it.
+    /// Whether this member can serve requests. That requires a known leader and that all committed entries are applied;
+    /// if this member is the leader, it must also have committed an entry in its term. Otherwise a serializable read
+    /// right after a restart could return older data than a read before the restart.
     pub fn is_ready(&self) -> bool {
         self.is_caught_up() && self.is_published() && self.permits_serving()
     }
 
-    /// Whether the members know this one's name and addresses, so that clients are told them.
+    /// Whether the member list has this member's current name and client URLs, so that clients can discover them.
     pub(crate) fn is_published(&self) -> bool {
         let Options { metadata, name, client_urls, .. } = &self.options;
         let known = self.applier.cluster.member(metadata.member_id);
@@ -494,7 +493,7 @@ impl Node {
     fn is_caught_up(&self) -> bool {
         let commit = self.raft.commit_index();
         let knows = || self.raft.term_at(commit) == Some(self.raft.term());
-        // A member that joins begins with nothing.
+        // A joining member starts with an empty store.
         let is_founded = self.applier.applied_index() > 0;
         is_founded
             && self.raft.leader().is_some()
@@ -502,7 +501,7 @@ impl Node {
             && self.applier.applied_index() >= commit.0
     }
 
-    /// Whether the quota leaves room for `cost` more bytes. The first refusal raises the alarm.
+    /// Whether `cost` more bytes fit into the storage quota. If not, raises the NOSPACE alarm.
     pub fn admit(&mut self, cost: u64) -> bool {
         let Some(quota) = self.options.quota_bytes else { return true };
         if cost == 0 || self.applier.store.in_use_bytes() + cost < quota {
@@ -541,8 +540,8 @@ impl Node {
         }
     }
 
-    /// The part of a turn that others wait for: what is new for the disk and for other members.
-    /// Nothing is applied. Whoever drives may see to both before it calls `turn`.
+    /// Runs the first part of [`Node::turn`]: produces new log writes and peer messages, but applies nothing. The
+    /// driver may start both before it calls `turn`, so that the disk and the peers need not wait for the apply.
     pub fn begin_turn(&mut self, now_ms: u64, messages: &mut Vec<(NodeId, PeerMessage)>) {
         self.now_ms = self.now_ms.max(now_ms);
         self.tick(now_ms);
@@ -551,7 +550,7 @@ impl Node {
         messages.append(&mut self.messages);
     }
 
-    /// Moves everything forward as far as it goes without the disk.
+    /// Does all work that is possible without waiting for the disk. Called once per event-loop iteration.
     pub fn turn(&mut self, now_ms: u64, output: &mut Output) -> Result<(), Corruption> {
         self.begin_turn(now_ms, &mut output.messages);
         self.check_log_space();
@@ -565,15 +564,16 @@ impl Node {
         self.advance_raft();
         let applied_term = self.applier.applied_term();
         let history = self.applier.history();
-        // What is behind a change of the members is handed out when that is applied.
+        // Raft releases the entries after a membership change only when that change has been applied.
         while self.apply_committed(now_ms, output)? {
             self.advance_raft();
         }
         if history.is_some_and(|before| before.id != 0) && self.applier.history() != history {
-            // An earlier release would replay the log without this mark, and keep the ID that it replaces.
+            // An earlier release would ignore this history marker during replay, and keep the old history ID.
             self.background.checkpoint.demand();
         }
         if self.applier.applied_term() > applied_term {
+            // Pending proposals of earlier terms can no longer be committed, so it is safe to retry them.
             self.retry_proposals();
             self.advance_raft();
         }
@@ -593,13 +593,13 @@ impl Node {
         Ok(())
     }
 
-    /// When `turn` has to be called at the latest.
+    /// The latest time at which `turn` has to be called again.
     pub fn next_deadline(&self, now_ms: u64) -> u64 {
         if self.can_apply() || self.hash_check.is_busy() || self.is_sending() || self.has_read() {
             return now_ms;
         }
         let mut deadline = self.next_tick_ms.min(self.background_deadline(now_ms));
-        // Others only watch their leases: they would look for ever at one that has expired.
+        // Only the leader revokes leases. Other members would busy-loop on the deadline of an expired lease.
         let leases = self.applier.lessor.next_deadline().filter(|_| self.may_expire_leases());
         let campaign = self.failover.as_ref().map(|failover| failover.campaign_ms);
         for other in [self.compactor.next_deadline(), leases, self.log_space.retry_ms, campaign] {
@@ -612,12 +612,12 @@ impl Node {
         if now_ms < self.next_tick_ms {
             return;
         }
-        // A late turn counts as one tick: a burst of them would look like a lost leader.
+        // A late call counts as one tick. A burst of catch-up ticks would look like a lost leader.
         self.next_tick_ms = now_ms + self.options.heartbeat_ms;
         self.raft.tick();
         self.step_early();
         let (configuration, id) = (self.raft.configuration(), self.raft.id());
-        // Who is alone has committed all that is in its log, and will know so at its next start.
+        // A sole voter need not save its commit index: at its next start, its whole log counts as committed.
         let knows_alone = configuration.is_sole_voter(id) && self.settled_removal().is_some();
         if self.in_log.is_empty() && !knows_alone {
             self.raft.save_commit();
@@ -625,10 +625,11 @@ impl Node {
         self.ask_whether_removed();
     }
 
-    /// While the others are a majority, a leader needs no disk of its own to commit. But what it has
-    /// not written piles up, and one more member that fails would stop the cluster: after an election
-    /// timeout it gives way, if there is a member whose disk is clearly faster. Where all disks are slow,
-    /// another leader would only cost time.
+    /// Transfers leadership if this leader's log disk lags by an election timeout and another voter's disk is clearly
+    /// faster.
+    ///
+    /// While the followers form a quorum, a leader can commit without its own disk. But its unwritten entries pile up,
+    /// and one more failed member would stop the cluster. If all disks are slow, a transfer would only cost time.
     fn leave_a_slow_disk(&mut self) {
         if self.now_ms < self.next_handover_ms || !self.raft.is_accepting() {
             return;
@@ -654,8 +655,9 @@ impl Node {
         }
     }
 
-    /// A new leader gives leases more time before it looks at any. And what another leader would append
-    /// for this one could end a lease that it has renewed.
+    /// Whether this member may revoke expired leases. A new leader must extend all leases first. A leader that no
+    /// longer accepts proposals must not revoke: the next leader could append the revocation after it has renewed the
+    /// lease.
     fn may_expire_leases(&self) -> bool {
         self.raft.is_accepting() && self.leadership.led_term == self.raft.term()
     }
@@ -668,8 +670,8 @@ impl Node {
         if expired.is_empty() {
             return;
         }
-        // Who ends a lease, or has ended it, can grant its id anew before that is applied here. To
-        // revoke the id behind that would end another lease.
+        // An unapplied entry may grant the same lease ID again, after a client has revoked the old lease. A revocation
+        // after that entry would hit the new lease.
         let unapplied = self.raft.unapplied();
         let granted: BTreeSet<i64> =
             unapplied.filter_map(|entry| envelope::granted_lease(&entry.data)).collect();
@@ -677,12 +679,12 @@ impl Node {
         for LeaseId(id) in expired.into_iter().filter(|lease| !granted.contains(&lease.0)) {
             let request = LeaseRevokeRequest { id }.encode_to_vec();
             let root = self.applier.auth.root();
-            // A refused proposal is made again: the lessor hands the lease out once more.
+            // If the proposal is rejected, the lessor reports the lease as expired again later.
             self.propose_as_leader(root.as_ref(), Kind::LeaseRevoke, &request);
         }
     }
 
-    /// Tells the cluster this member's name and addresses, if it knows others.
+    /// Proposes this member's name and client URLs if the member list has different ones.
     fn publish(&mut self) {
         let is_due = self.publish_retry_ms <= self.now_ms && self.is_caught_up();
         if !is_due || self.is_published() || !self.has_durable_history() {
@@ -741,8 +743,8 @@ impl Node {
     fn note_leadership(&mut self, state: SoftState) {
         let now_ms = self.now_ms;
         if state.role == Role::Leader && self.leadership.led_term != state.term {
-            // It does not know when leases were last renewed. A former leader that has not noticed
-            // may renew some for another election timeout.
+            // A new leader does not know when leases were last renewed. A deposed leader that has not noticed yet may
+            // keep renewing them for another election timeout.
             self.leadership.led_term = state.term;
             self.applier.lessor.extend_all(now_ms, self.options.election_ms);
         }
@@ -763,11 +765,10 @@ impl Node {
         }
     }
 
-    /// Returns whether a change of the configuration was applied, which ends what is applied at
-    /// once.
+    /// Applies one batch of committed entries. Returns whether the batch ended with a configuration change.
     fn apply_committed(&mut self, now_ms: u64, output: &mut Output) -> Result<bool, Corruption> {
         let (mut applied, mut bytes) = (0, 0);
-        // In a large batch, the first clients get their answers and ask again while the rest is applied.
+        // Split large batches, so that the first clients get their responses and send again while the rest is applied.
         let open = self.proposals.len().max(self.committed.len());
         let most = (open / APPLY_SHARE).clamp(APPLY_ENTRIES_MIN, APPLY_ENTRIES_MAX);
         let mut is_changed = false;
@@ -775,14 +776,14 @@ impl Node {
             && self.can_apply()
             && let Some(entry) = self.committed.pop_front()
         {
-            // Watchers are offered what came before a compaction before it is applied.
+            // A compaction starts a new batch, so that watchers get the earlier events before they are compacted.
             let is_enough = applied == most || bytes >= APPLY_BYTES_MAX;
             if is_enough || (applied > 0 && envelope::is_compaction(&entry.data)) {
                 self.committed.push_front(entry);
                 break;
             }
             if self.applier.applied_index() == 0 {
-                // The log of an etcd cluster begins with its founding members.
+                // The log of an etcd cluster begins with entries that add its initial members.
                 self.applier.forget_members()?;
             }
             applied += 1;
@@ -812,13 +813,13 @@ impl Node {
         Ok(is_changed)
     }
 
-    /// Whether there is a committed entry that does not wait for the disk.
+    /// Whether the next committed entry can be applied without waiting for the disk.
     fn can_apply(&self) -> bool {
         self.committed.front().is_some_and(|entry| !self.cold.holds(entry.index))
             && !self.holds_replay()
     }
 
-    /// Whether what the log held at the start makes pages dirty faster than the disk takes them.
+    /// Whether log replay has to pause because it dirties pages faster than the disk writes them.
     fn holds_replay(&self) -> bool {
         self.background.checkpoint.holds_replay(&self.applier.store)
     }
@@ -837,12 +838,12 @@ impl Node {
         }
     }
 
-    /// Entries that `turn` will apply.
+    /// Number of committed entries that are waiting to be applied.
     pub fn unapplied(&self) -> usize {
         self.committed.len()
     }
 
-    /// The disk is full. Only if nothing can be spared, it is the cluster's business.
+    /// Handles a full disk: frees the log segments kept for lagging members, or raises NOSPACE if there are none.
     fn make_room(&mut self) {
         if !self.give_up_held_log() {
             self.raise_nospace();
@@ -878,7 +879,7 @@ impl Node {
         }
     }
 
-    /// The disk has no room for the store to grow.
+    /// Reports that the store file could not grow because the disk is full.
     pub fn store_no_space(&mut self, op: store::OpId, now_ms: u64) {
         self.store_ops_out -= 1;
         self.applier.store.no_space(op);

@@ -1,4 +1,4 @@
-//! What other members say, and when they were last heard.
+//! Dispatches messages from other members, and tracks when each member was last heard from.
 
 use super::message::{PeerMessage, SnapshotMessage};
 use super::proposals::Forwarded;
@@ -9,7 +9,7 @@ use crate::apply::omitted::Omitted;
 use crate::mvcc::HashKvValue;
 use crate::raft::{self, Body, NodeId};
 
-/// When a member was heard from without a silence of an election timeout.
+/// The period in which a member has been heard from, with no gap longer than an election timeout.
 pub(super) struct Heard {
     id: NodeId,
     since_ms: u64,
@@ -20,23 +20,23 @@ pub(super) struct Heard {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct AppendCounts {
     pub received: u64,
-    /// Entries before them were missing or different.
+    /// Appends that were rejected because the preceding entries were missing or different.
     pub rejected: u64,
 }
 
-/// Why a request may have taken too long.
+/// The likely cause of a request timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Late {
     Unknown,
-    /// It came when the leader before this one was lost.
+    /// The request arrived around the time when the previous leader failed.
     LeaderFailure,
     ConnectionLost,
-    /// There was no leader during the whole time.
+    /// There was no leader for the whole duration of the request.
     NoLeader,
 }
 
 impl Node {
-    /// Takes a message of another member, which the transport has seen to come from there.
+    /// Handles a message from another member. The transport has verified that `from` is the sender.
     pub fn receive(&mut self, from: NodeId, message: PeerMessage, now_ms: u64) {
         self.now_ms = self.now_ms.max(now_ms);
         if self.refuses_founder(from) {
@@ -53,9 +53,9 @@ impl Node {
             PeerMessage::Supports { level } => self.handle_supports(from, level),
             PeerMessage::IsEtcd { release } => self.handle_is_etcd(from, release),
             PeerMessage::EtcdOmits(bits) => self.handle_etcd_omits(from, Omitted(bits)),
-            // Only etcd members take it.
+            // Only etcd members handle this message.
             PeerMessage::Promote { .. } => {}
-            // The transport keeps it.
+            // The transport handles this message.
             PeerMessage::History(_) => {}
             PeerMessage::Checksum { from: after, to } => self.send_checksum(from, after, to),
             PeerMessage::ChecksumIs { checksum, history } => {
@@ -93,19 +93,19 @@ impl Node {
         }
     }
 
-    /// What was sent to a member may be lost, and it is not known to live before it is heard from again.
+    /// Reports that messages to a member may have been lost. The member counts as down until it is heard from again.
     pub fn unreachable(&mut self, id: NodeId) {
         self.heard.retain(|heard| heard.id != id);
         self.raft.unreachable(id);
     }
 
-    /// The link for urgent messages to a member has come up, or has broken.
+    /// Reports that the peer connection for urgent messages to a member has been established or lost.
     pub fn set_linked(&mut self, id: NodeId, is_linked: bool) {
         self.linked.retain(|(other, _)| *other != id);
         self.linked.extend(is_linked.then_some((id, self.now_ms)));
     }
 
-    /// A ringd member has connected. `is_older`: its release knows neither histories nor checksums.
+    /// Reports that a ringd member has connected. `is_older` means that its release has no history IDs or checksums.
     pub(crate) fn note_release(&mut self, id: NodeId, is_older: bool) {
         if is_older && self.applier.cluster.member(id.0).is_some() {
             self.older.insert(id);
@@ -116,12 +116,13 @@ impl Node {
         }
     }
 
-    /// Whether a member is of etcd, or of a release before 0.3.0.
+    /// Whether any member runs etcd, or a ringd release before 0.3.0.
     pub(crate) fn has_older_members(&self) -> bool {
         !self.older.is_empty() || self.etcd_members() > 0
     }
 
-    /// Whether a member has been connected all the time since. Followers say nothing to each other, so they go by links.
+    /// Whether a member has been connected continuously since `since_ms`. Followers exchange no messages, so they use
+    /// the state of the peer connection instead.
     pub(super) fn is_connected_since(&self, id: NodeId, since_ms: u64) -> bool {
         if self.raft.is_leader() || id == self.raft.id() {
             return self.is_heard_since(id, since_ms);
@@ -129,14 +130,14 @@ impl Node {
         self.linked.iter().any(|(other, up_ms)| *other == id && *up_ms <= since_ms)
     }
 
-    /// A member could not be reached at any of its addresses.
+    /// Reports that a member could not be reached at any of its addresses.
     pub fn cannot_reach(&mut self, id: NodeId) {
         if !self.unreached.contains(&id) {
             self.unreached.push(id);
         }
     }
 
-    /// Whether so many members cannot be reached that the others are no majority.
+    /// Whether the reachable voters are too few for a quorum.
     pub fn lacks_majority(&self) -> bool {
         let voters = self.applier.cluster.voters();
         let reached = voters.filter(|member| !self.unreached.contains(&NodeId(member.id))).count();
@@ -154,7 +155,8 @@ impl Node {
         let asks_for_votes =
             matches!(message.body, Body::PreVoteRequest { .. } | Body::VoteRequest { .. });
         if asks_for_votes && self.applier.cluster.is_removed(from.0) {
-            // Whether it was away or waits for just that: nobody else tells it.
+            // A removed member learns of its removal only from this response, whether it was offline or is asking on
+            // purpose.
             if self.settled_removal().is_some() {
                 self.messages.push((from, PeerMessage::Gone));
             }
@@ -166,7 +168,7 @@ impl Node {
             return;
         }
         if matches!(message.body, Body::Snapshot { .. }) {
-            // Only `snapshot` hands these to Raft, with the state that they stand for.
+            // Only the `snapshot` module passes these to Raft, once it has received the data.
             return;
         }
         self.appends.received += u64::from(matches!(message.body, Body::Append { .. }));
@@ -196,7 +198,7 @@ impl Node {
             SnapshotMessage::Database { transfer, meta, cluster } => {
                 self.handle_database(from, transfer, meta, cluster);
             }
-            // Only etcd members take it.
+            // Only etcd members handle this message.
             SnapshotMessage::OfferDatabase { .. } => {}
             SnapshotMessage::Window { transfer, bytes } => {
                 self.handle_snapshot_window(from, transfer, bytes);
@@ -229,14 +231,13 @@ impl Node {
         }
     }
 
-    /// Whether no leader has been known for so long (three election timeouts) that streams which need
-    /// one are to end.
+    /// Whether there has been no leader for three election timeouts, so that streams that require a leader must end.
     pub fn is_leaderless(&self) -> bool {
         self.leadership.leader.is_none()
             && self.leadership.since_ms + 3 * self.options.election_ms <= self.now_ms
     }
 
-    /// Why a request that came at `since_ms` may have taken too long.
+    /// The likely cause of the timeout of a request that arrived at `since_ms`.
     pub fn why_late(&self, since_ms: u64) -> Late {
         let elected_ms = self.leadership.elected_ms;
         let lost_ms = elected_ms.saturating_sub(2 * self.options.election_ms);
@@ -256,7 +257,7 @@ impl Node {
         if is_connected { Late::Unknown } else { Late::ConnectionLost }
     }
 
-    /// Forgets what is remembered of members that are none any more.
+    /// Drops the per-peer state of removed members.
     pub(super) fn forget_strangers(&mut self) {
         let configuration = self.raft.configuration();
         self.heard.retain(|heard| configuration.contains(heard.id));
@@ -267,12 +268,12 @@ impl Node {
         self.forget_removed_etcd();
     }
 
-    /// Whether a member is heard from; this one always is.
+    /// Whether a member was heard from within the last election timeout. Always true for this member.
     pub fn is_heard(&self, id: NodeId) -> bool {
         self.is_heard_since(id, self.now_ms)
     }
 
-    /// Whether a member has been heard from all the time since.
+    /// Whether a member has been heard from continuously since `since_ms`.
     pub fn is_heard_since(&self, id: NodeId, since_ms: u64) -> bool {
         id == self.raft.id()
             || self.heard.iter().any(|heard| {

@@ -1,17 +1,17 @@
-//! Proposals on their way: from whoever asks on this member, through the leader, whoever that is,
-//! to the outcome that this member finds when it applies the entry.
+//! Tracks pending proposals: from the local caller, through the current leader, to the outcome that this member gets
+//! when it applies the entry.
 //!
-//! A proposal that nobody can have appended — there is no leader, or the leader said no — is made
-//! again. One that was sent to a ringd leader can become an entry only in that leader's term. So it is
-//! made again, too, when an entry of a later term is applied before it. That conclusion is impossible
-//! with an etcd leader, and after this member has skipped entries by receiving a whole state. If no
-//! outcome comes, its time ends here, and the client does not know what became of it.
+//! A proposal is retried if it cannot have been appended, because there was no leader or the leader rejected it. A
+//! proposal that was sent to a ringd leader can become an entry only in that leader's term. So it is also retried when
+//! an entry of a later term is applied first. That conclusion is not valid with an etcd leader, or after this member
+//! has skipped entries by installing a snapshot. If no outcome arrives, the proposal times out, and the client does not
+//! know whether it took effect.
 //!
-//! A proposal is never sent again once its caller has gone or its deadline has passed: the client may have made a newer
-//! write at another member since. An attempt that is already on its way can still be committed, as in etcd.
+//! A proposal is never resent once its caller has gone or its deadline has passed: the client may have made a newer
+//! write at another member since. An attempt that is already in flight can still be committed, as in etcd.
 //!
-//! Invariant: each open proposal is here once, with its bytes as long as it may have to be made
-//! again; their number and their bytes are bounded.
+//! Invariant: each pending proposal is stored exactly once, with its bytes for as long as it may be retried. The number
+//! and the total size of pending proposals are bounded.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -39,37 +39,38 @@ pub enum ProposeError {
 struct Open {
     id: u64,
     since_ms: u64,
-    /// Answered, and only still here since an older one is not.
+    /// Completed, and still in the queue only because an older proposal is pending.
     is_closed: bool,
-    /// To be made again.
+    /// Waiting for a retry.
     is_waiting: bool,
-    /// Which one is under way; a refusal of an earlier one says nothing any more.
+    /// Number of the current attempt. A rejection of an earlier attempt is ignored.
     attempt: u64,
-    /// The only term in which this attempt can become an entry, if this member would see that entry.
+    /// The only term in which this attempt can become an entry. `None` if that is unknown, or if this member might not
+    /// see the entry.
     term: Option<Term>,
-    /// The entry, as long as it may be sent again.
+    /// The entry, kept for as long as it may be resent.
     entry: Option<(EntryKind, Bytes)>,
-    /// The entry is not sent again from this time on.
+    /// The entry is not resent from this time on.
     deadline_ms: u64,
     /// `Proposals::attempts_sent` when this attempt was sent to a ringd leader; 0 if it was not.
     sent_as: u64,
-    /// This attempt was sent twice. A member that does not lead may then refuse it although it is in a log.
+    /// This attempt was sent twice. A former leader may then reject the duplicate although the original is in a log.
     is_doubled: bool,
-    /// Only a refused attempt is followed by another one.
+    /// Retry only after a rejection, never after a lost attempt.
     is_once: bool,
 }
 
 #[derive(Default)]
 pub(super) struct Proposals {
-    /// In rising order of their ids, which is that of their age.
+    /// Sorted by ID, which also means oldest first.
     queue: VecDeque<Open>,
     open: usize,
     bytes: usize,
-    /// Ids of those to be made again.
+    /// IDs of the proposals that wait for a retry.
     waiting: Vec<u64>,
-    /// Not before.
+    /// Earliest time of the next retry.
     retry_ms: u64,
-    /// Attempts of terms before this one were made again.
+    /// Attempts from terms before this one have already been scheduled for a retry.
     checked_term: Term,
     /// Counts the attempts that were sent to leaders.
     attempts_sent: u64,
@@ -111,7 +112,7 @@ impl Proposals {
         place.is_ok_and(|place| !self.queue[place].is_closed)
     }
 
-    /// Whether the id is that of an open proposal, which it is no longer.
+    /// Completes a proposal. Returns whether it was pending.
     pub(super) fn close(&mut self, id: u64) -> bool {
         let Some(open) = self.find(id) else { return false };
         open.is_closed = true;
@@ -133,24 +134,25 @@ impl Proposals {
         self.open
     }
 
-    /// There is a new leader: waiting proposals go to it at once.
+    /// Retries waiting proposals immediately, because there is a new leader.
     pub(super) fn hasten(&mut self) {
         self.retry_ms = 0;
     }
 
-    /// A state of another member may contain the open proposals.
+    /// Stops treating pending proposals as lost after a term change, because an installed snapshot may contain them.
     pub(super) fn lose_track(&mut self) {
         self.queue.iter_mut().for_each(|open| open.term = None);
     }
 
-    /// An entry of `applied` is applied: attempts of earlier terms that are still open will never be committed.
+    /// Schedules a retry for attempts from terms before `applied`. Once an entry of that term is applied, they can
+    /// never be committed.
     fn repeat_lost(&mut self, applied: Term) {
         if std::mem::replace(&mut self.checked_term, applied) == applied {
             return;
         }
         for open in self.queue.iter_mut().filter(|open| !open.is_closed && !open.is_waiting) {
             if open.term.is_none() {
-                // It may be lost with the former leader, and must not hold other large writes back.
+                // The proposal may have been lost with the former leader, and must not block other large writes.
                 self.large.remove(open.id);
             }
             if open.term.is_some_and(|term| term < applied) {
@@ -161,7 +163,7 @@ impl Proposals {
         }
     }
 
-    /// Ends what is older than `since_ms`.
+    /// Times out the proposals that were made before `since_ms`.
     fn expire(&mut self, since_ms: u64) {
         let before = self.open;
         while let Some(id) = self.queue.front().filter(|o| o.since_ms < since_ms).map(|o| o.id) {
@@ -175,7 +177,7 @@ impl Proposals {
     }
 }
 
-/// A proposal as another member sent it.
+/// A proposal that another member has forwarded.
 pub(super) struct Forwarded {
     pub id: u64,
     pub attempt: u64,
@@ -184,11 +186,12 @@ pub(super) struct Forwarded {
     pub entry: Bytes,
 }
 
-/// The proposals that this member saw while it led, in any term, by the member that sent them. The
-/// network may double a message: no attempt is taken twice. A sender makes another attempt only when it
-/// knows that the one before has failed.
-/// Only the latest proposals are remembered: a connection keeps the order, so that doubles
-/// come soon. The order of the ids does not matter: a member may begin anew with lower ones.
+/// Deduplicates forwarded proposals: remembers, per sender, the attempts that this member accepted as leader in any
+/// term. The network may duplicate a message, but no attempt is accepted twice. A sender starts a new attempt only when
+/// it knows that the previous one has failed.
+///
+/// Only recent proposals are remembered, because a connection preserves order and so duplicates arrive soon. IDs need
+/// not increase: a member may restart with lower ones.
 #[derive(Default)]
 pub(super) struct Taken {
     by: BTreeMap<NodeId, Seen>,
@@ -197,22 +200,22 @@ pub(super) struct Taken {
 #[derive(Default)]
 struct Seen {
     by_id: BTreeMap<u64, Known>,
-    /// Ids in the order in which they came, each with a running number. An id that was taken twice is here twice.
+    /// Proposal IDs in order of arrival, each with a sequence number. An ID that was accepted twice appears twice.
     order: VecDeque<(u64, u64)>,
     last_number: u64,
-    /// Of a removed member: ids up to here count as doubled.
+    /// For a removed member: all IDs up to this one count as duplicates.
     floor: u64,
 }
 
 struct Known {
-    /// The last attempt that was taken.
+    /// The last attempt that was accepted.
     attempt: u64,
-    /// Its running number when it was last taken.
+    /// The sequence number of that attempt in `Seen::order`.
     number: u64,
 }
 
 impl Taken {
-    /// Whether an answer to the attempt was given, or will come of itself.
+    /// Whether this attempt or a later one was already accepted, so that it needs no further response.
     fn is_known(&self, from: NodeId, id: u64, attempt: u64) -> bool {
         // The entry that passes on a bumped revision has ID 0 every time. Applying it twice is harmless.
         id != 0
@@ -222,7 +225,7 @@ impl Taken {
             })
     }
 
-    /// Whether the proposal may be appended.
+    /// Records an attempt. Returns false if it is a duplicate, which must not be appended.
     fn take(&mut self, from: NodeId, id: u64, attempt: u64) -> bool {
         if self.is_known(from, id, attempt) {
             return false;
@@ -242,8 +245,7 @@ impl Taken {
         true
     }
 
-    /// Of those who are no members any more only one number stays: what they sent before counts as
-    /// doubled.
+    /// Keeps only the highest proposal ID of each removed member. All IDs up to it count as duplicates.
     pub(super) fn forget_strangers(&mut self, is_member: impl Fn(NodeId) -> bool) {
         for (_, seen) in self.by.iter_mut().filter(|(id, _)| !is_member(**id)) {
             if let Some((last, _)) = seen.by_id.pop_last() {
@@ -258,18 +260,19 @@ impl Node {
         self.proposals.len()
     }
 
-    /// Proposals that failed since the start.
+    /// The number of proposals that have failed since startup.
     pub fn failed_proposals(&self) -> u64 {
         self.proposals.failed_total
     }
 
-    /// Proposes an encoded message of `kind`, at whichever member leads. The outcome carries the id
-    /// that is returned; without one in `Options::patience_ms` it counts as failed, but may still come.
+    /// Proposes an encoded request of type `kind` through the current leader. Returns the ID that its outcome will
+    /// carry. Without an outcome within `Options::patience_ms`, the proposal counts as failed, but it may still be
+    /// applied.
     pub fn propose(&mut self, kind: Kind, request: &[u8]) -> Result<u64, ProposeError> {
         self.propose_for(None, kind as u32, request)
     }
 
-    /// The same for a request in the field `kind` of an entry, on somebody's behalf.
+    /// Like `propose`, on behalf of the user `who`. `kind` is the field number of the request in the entry.
     pub fn propose_for(
         &mut self,
         who: Option<&Identity>,
@@ -291,7 +294,8 @@ impl Node {
         Ok(id)
     }
 
-    /// Proposes what this member has decided as the leader. No other leader gets it: by then the decision may be wrong.
+    /// Proposes a decision that this member made as leader. It is never retried with another leader, because it may be
+    /// outdated by then.
     pub(super) fn propose_as_leader(
         &mut self,
         who: Option<&Identity>,
@@ -303,7 +307,7 @@ impl Node {
         }
         let id = self.propose_for(who, kind as u32, request).ok()?;
         if self.proposals.find(id)?.is_waiting {
-            // The log has no room for it.
+            // The log has no capacity for the entry.
             self.proposals.close(id);
             return None;
         }
@@ -320,14 +324,14 @@ impl Node {
         }
     }
 
-    /// A proposal waits for a leader as usual, but is not sent again if it is lost.
+    /// Disables the retry of a proposal that may have been lost. It still waits for a leader as usual.
     pub(crate) fn propose_only_once(&mut self, id: u64) {
         if let Some(open) = self.proposals.find(id) {
             (open.is_once, open.term) = (true, None);
         }
     }
 
-    /// Prevents further attempts of proposals whose callers have gone, and takes back those that have not left yet.
+    /// Prevents further attempts of proposals whose callers have gone, and removes their unsent messages.
     pub(crate) fn abandon_proposals(&mut self, ids: impl Iterator<Item = u64>) {
         if mutants::is_on(Mutant::AbandonedWriteRepeated) {
             return;
@@ -362,7 +366,7 @@ impl Node {
         let is_taken =
             kind == EntryKind::Normal && self.raft.is_accepting() && !self.is_log_behind();
         if is_taken && self.raft.propose(entry.clone()).is_ok() {
-            // If this leader is deposed before the entry is committed, the next one gets it.
+            // Keep the entry: if this leader is deposed before the commit, it is retried with the next leader.
             self.proposals.insert(id, self.now_ms, Some((kind, entry))).term =
                 Some(self.raft.term());
             return Ok(());
@@ -376,7 +380,7 @@ impl Node {
         Ok(())
     }
 
-    /// Gives an open proposal to the leader, or keeps it until there is one.
+    /// Sends a pending proposal to the leader, or keeps it until there is one.
     fn pass_on(&mut self, id: u64) {
         let keeps_term = self.raft.leader().is_some_and(|leader| !self.is_etcd(leader));
         let Some(open) = self.proposals.find(id) else { return };
@@ -391,7 +395,7 @@ impl Node {
         let attempt = open.attempt;
         let Some((kind, entry)) = open.entry.clone() else { return };
         let refusal = match self.raft.leader() {
-            // A change of the members that is sent to a failed leader would be lost without an answer.
+            // A membership change that is sent to a failed leader would be lost without a response.
             Some(_) if kind == EntryKind::ConfChange && !self.hears_leader() => Refusal::NotLeader,
             Some(leader) if kind == EntryKind::ConfChange && self.is_etcd(leader) => {
                 match self.change_for_etcd(id, attempt, entry) {
@@ -419,8 +423,8 @@ impl Node {
         self.refused(id, attempt, refusal);
     }
 
-    /// A new connection for proposals to `to` is up. If that is the leader, it gets the open attempts again: they may
-    /// have been lost with the former connection. It ignores those that it has seen, as long as it remembers them.
+    /// Resends the pending attempts after a reconnect to `to`, if it is the leader. They may have been lost with the
+    /// old connection. The leader ignores duplicates for as long as it remembers them.
     pub(crate) fn resend_proposals(&mut self, to: NodeId) {
         if self.raft.leader() != Some(to) || self.is_etcd(to) {
             return;
@@ -429,7 +433,7 @@ impl Node {
         let forgotten = self.proposals.attempts_sent.saturating_sub(TAKEN_IDS_MAX as u64 / 2);
         for open in &mut self.proposals.queue {
             if open.entry.is_none() || open.deadline_ms <= self.now_ms {
-                // It is probably lost, and must not hold other large writes back.
+                // The proposal is probably lost, and must not block other large writes.
                 self.proposals.large.remove(open.id);
             }
             let is_sent = !open.is_waiting && open.term == Some(term) && open.sent_as > forgotten;
@@ -444,7 +448,7 @@ impl Node {
         }
     }
 
-    /// Appends a proposal of any member to the log, if this one leads.
+    /// Appends a proposal from any member to the log, if this member is the leader.
     fn append(&mut self, kind: EntryKind, entry: Bytes) -> Result<(), Refusal> {
         self.mark_new_history();
         match kind {
@@ -454,18 +458,18 @@ impl Node {
         }
     }
 
-    /// Whether this member's disk is so far behind that nothing more may wait for it. A majority of
-    /// the others may commit without it; but all that is not written here is kept in memory.
+    /// Whether this member's disk is too far behind to accept more entries. The followers may commit without it, but
+    /// all unwritten entries stay in memory.
     fn is_log_behind(&self) -> bool {
         self.log.pending_bytes() > LOG_PENDING_BYTES_MAX
     }
 
-    /// A proposal of another member.
+    /// Handles a proposal that another member has forwarded.
     pub(super) fn handle_propose(&mut self, from: NodeId, proposal: Forwarded) {
         let Some(proposal) = self.take_foreign(from, proposal) else { return };
         let Forwarded { id, attempt, term, kind, entry } = proposal;
         let is_sound = match kind {
-            // What is in the log is applied on all members without a question.
+            // Validate now: all members apply entries in the log without further checks.
             EntryKind::Normal => {
                 // Only the leader itself may propose a level.
                 let is_fit = |found: Unwrapped| {
@@ -477,7 +481,7 @@ impl Node {
             EntryKind::ConfChange => true,
         };
         let result = if !self.raft.is_leader() || self.raft.term() != term {
-            // The double of one that was taken says nothing of that one: it may be in a log.
+            // Do not reject a duplicate of an accepted attempt: the original may be in a log.
             if self.taken.is_known(from, id, attempt) {
                 return;
             }
@@ -487,7 +491,7 @@ impl Node {
         } else if !is_sound {
             Err(Refusal::Invalid)
         } else if self.is_overrun() || !self.has_room_for_forwarded(from, entry.len(), attempt) {
-            // The sender's clients wait for the disk, like this member's own.
+            // Throttle the sender's clients to the speed of the disk, like this member's own clients.
             Err(Refusal::Later)
         } else {
             self.append(kind, entry)
@@ -497,7 +501,7 @@ impl Node {
         }
     }
 
-    /// A proposal was not appended by one of the attempts.
+    /// Handles the rejection of an attempt: schedules a retry, or fails the proposal.
     pub(super) fn refused(&mut self, id: u64, attempt: u64, refusal: Refusal) {
         let Some(open) = self.proposals.find(id) else { return };
         if open.attempt != attempt {
@@ -507,12 +511,12 @@ impl Node {
             return self.proposals.large.remove(id);
         }
         if open.is_doubled && refusal == Refusal::NotLeader {
-            // It may have taken the first copy before a restart. The first entry of a later term decides.
+            // The peer may have accepted the first copy before a restart. Wait for the first entry of a later term.
             return;
         }
         if matches!(refusal, Refusal::NotLeader | Refusal::Later) {
             if !std::mem::replace(&mut open.is_waiting, true) {
-                // Later refusals must not postpone the first one for ever.
+                // Later rejections must not postpone the first retry indefinitely.
                 if self.proposals.waiting.is_empty() {
                     self.proposals.retry_ms = self.now_ms + self.options.heartbeat_ms;
                 }
@@ -525,7 +529,7 @@ impl Node {
         self.refusals.push((id, refusal));
     }
 
-    /// Refuses proposals to add a member that no leader has taken yet.
+    /// Fails the proposals to add a member that are still waiting for a leader.
     pub(super) fn refuse_additions(&mut self) {
         let proposals = &mut self.proposals;
         for id in std::mem::take(&mut proposals.waiting) {
@@ -541,7 +545,7 @@ impl Node {
         }
     }
 
-    /// Makes proposals again that nobody has taken, and ends those that took too long.
+    /// Times out old proposals, and retries those that no leader has accepted.
     pub(super) fn retry_proposals(&mut self) {
         self.proposals.expire(self.now_ms.saturating_sub(self.options.patience_ms));
         let proposals = &mut self.proposals;
@@ -557,7 +561,7 @@ impl Node {
         }
     }
 
-    /// An entry was applied: tells the outcome if it is one of ours, even if its time is over.
+    /// Reports the outcome of an applied entry if this member proposed it, even if the proposal has timed out.
     pub(super) fn conclude(&mut self, outcome: Outcome, output: &mut Output) {
         if self.is_own(outcome.id) {
             self.proposals.close(outcome.id);
@@ -565,7 +569,7 @@ impl Node {
         }
     }
 
-    /// Whether an id may be that of a proposal of this start of this process.
+    /// Whether `id` is in the range of IDs that this process has issued since it started.
     fn is_own(&self, id: u64) -> bool {
         id > self.options.first_id && id <= self.next_id
     }
@@ -620,7 +624,7 @@ mod tests {
         assert!(taken.take(from, 7, 1));
         (100..200).for_each(|id| assert!(taken.take(from, id, 1)));
         assert!(taken.take(from, 7, 2));
-        // The first time is forgotten, the second is not.
+        // The first attempt is evicted, but the second is still remembered.
         (200..100 + TAKEN_IDS_MAX as u64).for_each(|id| assert!(taken.take(from, id, 1)));
         assert!(!taken.take(from, 7, 2) && taken.take(from, 100, 1));
         assert!(taken.by[&from].by_id.len() <= TAKEN_IDS_MAX);

@@ -1,11 +1,11 @@
-//! Old entries for members that have fallen behind, read back from the log's segments.
+//! Reads old entries back from the log segments on disk, for lagging members.
 //!
-//! While a large state is on its way, the log gets further ahead than memory can hold. So the segments stay
-//! until the receiver has caught up, and what it needs of them is read again. That has bounds: a member that
-//! falls silent holds nothing, and when the segments take more room than [`held_bytes_max`], or the disk is
-//! full, they go, and the member gets another state.
+//! While a large snapshot is being sent, the log grows beyond what memory can hold. So the segments are kept until the
+//! receiver has caught up, and the entries that it needs are read from disk. There are limits: nothing is kept for a
+//! member that stops responding. And if the segments exceed [`held_bytes_max`] or the disk is full, they are removed,
+//! and the member gets another snapshot.
 //!
-//! The segments may hold several entries of one index; Raft knows the term of the one that counts.
+//! The segments may contain several entries with the same index. Raft knows the term of the valid one.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -19,7 +19,7 @@ use super::record::{self, ENTRY};
 use crate::raft::limits::APPEND_BYTES_MAX;
 use crate::raft::{Entry, LogIndex, NodeId, Raft};
 
-/// A part of a segment that is to be read. Its file may end before.
+/// A request to read part of a log segment. The file may end before the requested range does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogRead {
     pub segment: SegmentId,
@@ -27,9 +27,9 @@ pub struct LogRead {
     pub bytes: usize,
 }
 
-/// Where the reads are fetched, and what they gave is left. There is one at a time.
+/// Passes log reads to the driver, and their results back to the node. At most one read is in flight.
 ///
-/// Whoever never asks for one is taken to be unable to read; then states are sent instead.
+/// If the driver never calls `next`, the node assumes that it cannot read, and sends snapshots instead.
 #[derive(Default)]
 pub struct LogReads {
     is_served: Cell<bool>,
@@ -43,7 +43,7 @@ impl LogReads {
         self.next.take()
     }
 
-    /// What was read; `None` if it could not be. To be seen in the next turn.
+    /// Delivers the data that was read, or `None` if the read failed. The next `turn` processes it.
     pub fn done(&self, data: Option<Bytes>) {
         self.done.replace(Some(data));
     }
@@ -57,31 +57,31 @@ impl LogReads {
 pub(super) struct ReadBack {
     reads: LogReads,
     walks: Vec<Walk>,
-    /// For whom the read under way is, or the last one was.
+    /// The member for which the current read, or else the last one, was made.
     reader: Option<NodeId>,
     is_reading: bool,
-    /// The log has let go of entries up to here.
+    /// The log has released all entries up to this index.
     cut: u64,
 }
 
-/// The way through the segments for one member.
+/// A sequential scan of the log segments for one lagging member.
 struct Walk {
     to: NodeId,
-    /// Read, and not sent yet.
+    /// Entries that were read but not sent yet.
     entries: VecDeque<Entry>,
-    /// The entry to be found next, from here on.
+    /// The index of the next entry to find, and the position at which the search continues.
     next: LogIndex,
     at: Position,
-    /// The batch before. `None` where the walk begins.
+    /// The sequence number of the previous batch. `None` at the start of the scan.
     last: Option<BatchSeq>,
-    /// How much is to be read from there.
+    /// Size of the next read.
     bytes: usize,
-    /// All up to here was on the disk when the read under way began. What lies behind it may be torn in what
-    /// was read, and whole by now.
+    /// All entries up to this index were on disk when the current read began. Later entries may be torn in the data
+    /// that was read, although they are complete by now.
     durable: LogIndex,
 }
 
-/// Why a walk ends without having found its entries.
+/// The scan failed to find its entries in the log segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Lost;
 
@@ -93,13 +93,13 @@ impl Walk {
         Some(Walk { to, entries, next, at, last, bytes, durable: LogIndex(0) })
     }
 
-    /// Goes on through what was read from where it stands.
+    /// Continues the scan with `data`, which was read from the current position.
     fn take(&mut self, data: &Bytes, raft: &Raft, log: &wal::Writer) -> Result<(), Lost> {
         let is_end = data.len() < self.bytes;
         let mut rest = &data[..];
         self.bytes = LOG_READ_BYTES;
         while self.next <= self.durable {
-            // What an earlier life of the file has left is no batch of this segment.
+            // Leftovers from an earlier use of the file do not count as batches of this segment.
             match wal::read_batch(self.at, BatchSeq::NONE, rest) {
                 Ok(Step::Batch(batch)) if self.continues(batch.sequence()) => {
                     self.take_batch(&batch, raft);
@@ -137,7 +137,7 @@ impl Walk {
     fn enter_next_segment(&mut self, log: &wal::Writer) -> Result<(), Lost> {
         let next = self.at.segment.next();
         let is_there = log.segments().any(|info| info.segment == next);
-        // A segment begins with a batch.
+        // Every segment begins with a batch, so finding none at offset 0 is an error.
         if self.at.offset == 0 || !is_there {
             return Err(Lost);
         }
@@ -145,7 +145,7 @@ impl Walk {
         Ok(())
     }
 
-    /// The member turns out to have more than was thought.
+    /// Skips the entries before `first`, because the member turned out to have them already.
     fn skip_to(&mut self, first: LogIndex) {
         while self.entries.pop_front_if(|entry| entry.index < first).is_some() {}
         if self.entries.is_empty() {
@@ -153,7 +153,7 @@ impl Walk {
         }
     }
 
-    /// The next entries for one message.
+    /// Removes and returns the entries for the next append message.
     fn page(&mut self) -> Vec<Entry> {
         let mut bytes = 0;
         let fits = |entry: &&Entry| {
@@ -170,7 +170,7 @@ impl Node {
         &self.read_back.reads
     }
 
-    /// Takes what was read, sends it, and asks for more.
+    /// Processes a completed log read, sends its entries, and requests the next read.
     pub(super) fn read_back(&mut self) {
         let ReadBack { reads, walks, reader, is_reading, .. } = &mut self.read_back;
         self.raft.set_reads_back(reads.is_served.get());
@@ -191,7 +191,7 @@ impl Node {
         self.ask_for_entries();
     }
 
-    /// Whether there was anything to send.
+    /// Passes the entries that were read to Raft for sending. Returns whether there were any.
     fn send_read(&mut self) -> bool {
         let mut sends = false;
         for walk in &mut self.read_back.walks {
@@ -212,7 +212,7 @@ impl Node {
         if *is_reading {
             return;
         }
-        // In turns, if there are several.
+        // Serve several members round-robin.
         let wanted = self.raft.wanted_pages();
         let Some((to, first)) = wanted.min_by_key(|(to, _)| (Some(*to) <= *reader, *to)) else {
             return;
@@ -226,14 +226,14 @@ impl Node {
             walks.push(walk);
         }
         let Some(walk) = walks.iter_mut().find(|walk| walk.to == to) else { return };
-        // A leader compacts only what its own disk has.
+        // A leader compacts only entries that are on its own disk.
         walk.durable = self.raft.start_index();
         let Position { segment, offset } = walk.at;
         reads.next.set(Some(LogRead { segment, offset, bytes: walk.bytes }));
         (*reader, *is_reading) = (Some(to), true);
     }
 
-    /// Nothing more is read back of what is out of memory now. Whoever needs it gets the state.
+    /// Gives up reading the entries that are no longer in memory. A member that needs them gets a snapshot.
     fn lose_past(&mut self, at: Position) {
         self.raft.forget_past(self.raft.start_index());
         self.read_back.walks.clear();
@@ -246,21 +246,21 @@ impl Node {
         }
     }
 
-    /// Whether the next turn has something to do here.
+    /// Whether a completed log read is waiting to be processed.
     pub(super) fn has_read(&self) -> bool {
         self.read_back.reads.is_done()
     }
 
-    /// Lets the log forget what nobody needs: the store has it, and no member that is there is to get it.
+    /// Releases the log entries that the durable store contains and that no responsive member still needs.
     pub(super) fn release_log(&mut self, durable: u64) {
-        // What followers may want after a restart stays as well.
+        // Also keep the entries that are still in memory: followers may need them after a restart.
         let unneeded = durable.min(self.raft.start_index().0);
         let cut = if self.may_hold_log() { unneeded.min(self.needed_log()) } else { unneeded };
         self.cut_log(cut);
     }
 
-    /// The disk is full. Members that are behind have to do without what is held for them: they get another state,
-    /// and clients go on. False if that makes no room.
+    /// On a full disk, releases the segments kept for lagging members, so that clients can keep writing. Those members
+    /// get a snapshot instead. Returns false if that frees no segment.
     pub(super) fn give_up_held_log(&mut self) -> bool {
         let before = self.read_back.cut;
         self.cut_log(self.applier.store.durable_mark().min(self.raft.start_index().0));
@@ -268,7 +268,7 @@ impl Node {
         self.log.segments().any(|segment| gone.contains(&segment.index_max))
     }
 
-    /// Lets the log forget entries up to this one.
+    /// Releases the log entries up to and including `cut`.
     pub(super) fn cut_log(&mut self, cut: u64) {
         // The newest entry stays: without it the log would look like one whose end was lost.
         let cut = (cut + 1).min(self.raft.persisted_index().0).saturating_sub(1);
@@ -277,7 +277,7 @@ impl Node {
         self.read_back.cut = self.read_back.cut.max(cut);
     }
 
-    /// The last entry that no member needs which is behind and there.
+    /// The highest index up to which no lagging but responsive member needs the log.
     fn needed_log(&self) -> u64 {
         let silence_ticks = SNAPSHOT_SILENCE_MS / self.options.heartbeat_ms.max(1);
         self.raft.oldest_needed(silence_ticks).map_or(u64::MAX, |index| index.0)
@@ -291,8 +291,8 @@ impl Node {
     }
 }
 
-/// How much room the segments may take for members that are behind: as much as the state has. Who gets less
-/// through the network than is written meanwhile would not catch up with more either.
+/// Maximum disk space for segments kept for lagging members: the size of the store. A member whose network is slower
+/// than the write rate would not catch up with a higher limit either.
 fn held_bytes_max(state_bytes: u64) -> u64 {
     state_bytes.max(LOG_HELD_BYTES_MIN)
 }

@@ -1,14 +1,14 @@
-//! What the member writes into its log, and how it reads it back.
+//! The encoding of the records in the write-ahead log.
 //!
 //! ```text
 //! kind 1  ENTRY       record index = the entry's index
 //!                     term u64 LE | entry kind u8 (0 normal, 1 configuration change) | data
-//! kind 2  HARD STATE  record index = 0; also repeated at the head of each segment
+//! kind 2  HARD STATE  record index = 0; also repeated at the start of each segment
 //!                     term u64 LE | vote u64 LE (0: none) | commit u64 LE
-//! kind 3  METADATA    record index = 0; at the head of each segment
+//! kind 3  METADATA    record index = 0; at the start of each segment
 //!                     cluster id u64 LE | member id u64 LE
-//! kind 4  SNAPSHOT    record index = 0; all entries before it are void: the store holds what it
-//!                     stands for, the log goes on behind its position
+//! kind 4  SNAPSHOT    record index = 0; invalidates all earlier entries: the store contains the
+//!                     snapshot, and the log continues after its position
 //!                     index u64 LE | term u64 LE
 //! ```
 
@@ -23,7 +23,7 @@ pub const SNAPSHOT: u8 = 4;
 
 const ENTRY_HEAD: usize = 9;
 
-/// The bytes in front of an entry's data.
+/// The header that precedes an entry's data in its log record.
 pub fn entry_head(entry: &Entry) -> [u8; ENTRY_HEAD] {
     let mut head = [0; ENTRY_HEAD];
     head[..8].copy_from_slice(&entry.term.0.to_le_bytes());

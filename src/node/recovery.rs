@@ -1,13 +1,13 @@
-//! What a member finds on its disk when it starts: the log's records, taken one by one, and what
-//! keeps them from being used.
+//! Recovery at startup: collects the log's records one by one, and reports why they cannot be used.
 //!
-//! A snapshot that was installed replaces the log. Its record says so in the log; but the store gets
-//! its name before that record is durable. So a crash between the two leaves a store that the log
-//! knows nothing of, and what follows the store's applied index in the log is of a history that was
-//! given up. It is told by the entry at that very index: another term, or none at all. The same is
-//! found where the store has applied, and made durable, what others have and the own log has not yet.
-//! Then a new record says where the log goes on, before anything is appended behind the old end:
-//! else the next start would take what was given up and what came after for one history.
+//! An installed snapshot replaces the log, and a SNAPSHOT record says so. But the new store file is renamed into place
+//! before that record is durable. A crash between the two leaves a store that the log does not know about, and the
+//! log's entries after the store's applied index are stale. Recovery detects this from the entry at the applied index,
+//! which is missing or has a different term. The same happens if the store has checkpointed entries that other members
+//! had persisted but this member's log had not.
+//!
+//! In both cases a new SNAPSHOT record is written before anything else is appended. Otherwise the next start would
+//! treat the stale entries and the new ones as one log.
 
 use std::collections::VecDeque;
 
@@ -20,7 +20,7 @@ use crate::mvcc::MvccError;
 use crate::raft::{Entry, HardState, LogIndex, LogPosition, RestoreError, Term};
 use crate::version::{self, TooOld};
 
-/// Why a member cannot start from what its disk holds.
+/// Why a member cannot start from the data on its disk.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error("{0}")]
@@ -45,28 +45,28 @@ pub enum OpenError {
     TooOld(#[from] TooOld),
 }
 
-/// What was read from the log, collected record by record while it is recovered.
+/// The contents of the log, collected record by record during recovery.
 pub struct Recovered {
     applied: LogPosition,
-    /// How many applied entries to keep for followers that are behind, and how many bytes.
+    /// Limits on the applied entries to keep for lagging followers, as (entries, bytes).
     keep: (usize, usize),
     kept_bytes: usize,
     pub(super) metadata: Option<Metadata>,
     hard_state: HardState,
-    /// Without a gap; some of them applied.
+    /// Consecutive entries. The first ones may already be applied.
     entries: VecDeque<Entry>,
-    /// The entry at the applied index is not the one that was applied.
+    /// The log's entry at the applied index has a different term than the entry that the store applied.
     is_void: bool,
-    /// The other members are lost for ever: this one is to go on without them.
+    /// `--force-new-cluster`: the other members are permanently lost, and this member continues alone.
     pub(super) forces_new_cluster: bool,
-    /// The newest entry or snapshot.
+    /// Index of the newest entry or snapshot record.
     last: u64,
     error: Option<OpenError>,
 }
 
 impl Recovered {
-    /// `applied` is the last entry whose effect the store holds. Up to `keep_entries` and
-    /// `keep_bytes` before it are kept.
+    /// `applied` is the (index, term) of the last entry that the store has applied. At most `keep_entries` applied
+    /// entries, of at most `keep_bytes` in total, are kept for lagging followers.
     pub fn new(applied: (u64, u64), keep_entries: usize, keep_bytes: usize) -> Recovered {
         Recovered {
             applied: LogPosition { index: LogIndex(applied.0), term: Term(applied.1) },
@@ -82,7 +82,7 @@ impl Recovered {
         }
     }
 
-    /// The member is to be the only one of its cluster from now on (`--force-new-cluster`).
+    /// Makes this member the only one in its cluster (`--force-new-cluster`).
     pub fn forcing_new_cluster(self) -> Recovered {
         Recovered { forces_new_cluster: true, ..self }
     }
@@ -92,13 +92,12 @@ impl Recovered {
         self.last
     }
 
-    /// The first proposal id of this start, for `Options::first_id`. `random` has to differ from that of any other
-    /// start.
+    /// The first proposal ID for this process, for `Options::first_id`. `random` must differ at each start.
     pub fn first_id(&self, applier: &Applier, random: u64) -> u64 {
         ids::first_id(applier.member_id(), self.known_ids(applier), random)
     }
 
-    /// A first proposal id that lets the member go back to 0.1.0. If there is one, it is to be used in place of
+    /// A first proposal ID that lets the member downgrade to 0.1.0. If there is one, use it instead of
     /// [`Recovered::first_id`].
     pub fn first_id_by_clock(&self, applier: &Applier, unix_ms: u64) -> Option<ids::ClockId> {
         ids::needs_clock(applier.member_id(), &applier.cluster, applier.level)
@@ -109,16 +108,16 @@ impl Recovered {
         self.entries.iter().map(members::proposal_of).chain([applier.proposals()])
     }
 
-    /// Index of the first entry that the store has not got, if there is one.
+    /// Index of the first entry that the store has not applied, if there is one.
     pub fn first_needed(&self) -> Option<u64> {
         let mut entries = self.entries.iter();
         entries.find(|entry| entry.index > self.applied.index).map(|entry| entry.index.0)
     }
 
-    /// Whether the end of the log is there. A lost last write looks like one that was interrupted,
-    /// which recovery cuts; a checkpoint that has its entries gives it away.
+    /// Fails if the end of the log was lost. A lost last write looks like a torn write, which recovery truncates. The
+    /// loss shows only when the store contains entries that the log lacks.
     ///
-    /// Only of a sole voter it must be there: with others, the store may have come from one of them.
+    /// This check is valid only for a sole voter. Otherwise the store may have come from another member.
     pub(super) fn expect_end(&self) -> Result<(), OpenError> {
         let (last, applied) = (self.last, self.applied.index.0);
         if applied > FOUNDING_INDEX && last < applied {
@@ -127,7 +126,7 @@ impl Recovered {
         Ok(())
     }
 
-    /// Takes one record.
+    /// Processes the next log record.
     pub fn visit(&mut self, kind: u8, index: u64, data: Bytes) {
         if self.error.is_some() {
             return;
@@ -157,7 +156,7 @@ impl Recovered {
         self.is_void = false;
     }
 
-    /// A later entry with an index that is already there replaces it and what follows it.
+    /// Adds an entry. If its index is already present, it replaces that entry and all later ones.
     fn entry(&mut self, entry: Entry) {
         self.last = entry.index.0;
         let applied = self.applied.index;
@@ -200,15 +199,15 @@ impl Recovered {
         self.entries.push_back(entry);
     }
 
-    /// Term, vote and commit index. This one covers entries before it in the log, some of which may have been
-    /// given up since.
+    /// The term, vote and commit index. The commit index is capped at the last recovered entry, because some of the
+    /// entries that it covered may have been discarded.
     pub(super) fn hard_state(&self) -> HardState {
         let end = self.entries.back().map_or(self.applied.index, |last| last.index);
         HardState { commit: self.hard_state.commit.min(end), ..self.hard_state }
     }
 
-    /// Whether the log holds entries, and they do not lead to the store's state: where the log goes on
-    /// after it has to be written down first.
+    /// Whether the log has entries that do not lead to the store's state. If so, a SNAPSHOT record has to be written
+    /// before any new entry.
     pub(super) fn is_given_up(&self) -> bool {
         self.is_void || (!self.entries.is_empty() && !self.reaches_applied())
     }
@@ -217,7 +216,7 @@ impl Recovered {
         self.entries.back().is_some_and(|last| last.index >= self.applied.index)
     }
 
-    /// The log as Raft takes it up: where it begins, and what it holds.
+    /// Returns the log for Raft: its start position, and the entries after it.
     pub(super) fn into_log(mut self) -> Result<(LogPosition, Vec<Entry>), OpenError> {
         if let Some(error) = self.error {
             return Err(error);

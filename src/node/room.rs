@@ -1,7 +1,7 @@
-//! Decides when there is room for a large proposal.
+//! Admission control for large proposals.
 //!
-//! Large proposals stop well before the limits that would refuse a write or stop reading from clients. The rest of
-//! each limit is left to small ones.
+//! Large proposals are held back well before the limits that would reject a write or stop reading from clients. The
+//! rest of each limit is reserved for small proposals.
 
 use std::collections::BTreeMap;
 
@@ -30,14 +30,14 @@ impl LargeProposals {
         self.bytes -= self.open.remove(&id).map_or(0, |(bytes, _)| bytes);
     }
 
-    /// Whether the oldest one is slow enough for later ones to time out behind it.
+    /// Whether the oldest large proposal is so slow that later ones could time out behind it.
     fn is_slow(&self, now_ms: u64) -> bool {
         let oldest = self.open.first_key_value();
         oldest.is_some_and(|(_, (_, since_ms))| since_ms + LARGE_OPEN_SLOW_MS <= now_ms)
     }
 }
 
-/// Whether `more` bytes fit beside `used` ones. A single proposal always fits, however large it is.
+/// Whether `more` bytes fit in addition to `used` bytes. A single proposal always fits, however large it is.
 fn fits(used: usize, more: usize, max: usize) -> bool {
     used == 0 || used + more <= max
 }
@@ -62,9 +62,9 @@ impl Node {
             && self.backlog_allows(bytes, BACKLOG_BYTES_MAX)
     }
 
-    /// Whether this leader takes a proposal of another member now. Otherwise that member sends it again.
+    /// Whether this leader accepts a forwarded proposal now. If not, the sender retries.
     pub(super) fn has_room_for_forwarded(&self, from: NodeId, bytes: usize, attempt: u64) -> bool {
-        // An etcd member hears of no refusal, and would not send it again.
+        // An etcd member is not told about rejections, so it would not retry.
         if bytes <= LARGE_REQUEST_BYTES || self.is_etcd(from) {
             return true;
         }
@@ -76,10 +76,10 @@ impl Node {
             && self.backlog_allows(bytes, max)
     }
 
-    /// Whether the entries that wait for their commit or for this member's disk leave room for `bytes`.
+    /// Whether `bytes` more fit into the backlog of entries that are uncommitted or not yet on this member's disk.
     fn backlog_allows(&self, bytes: usize, max: usize) -> bool {
         let backlog = self.raft.uncommitted_bytes().max(self.log.pending_bytes());
-        // Small writes may keep the backlog above zero for ever.
+        // Small writes may keep the backlog above zero indefinitely, so a small backlog always admits a proposal.
         backlog < BACKLOG_BYTES_MIN || backlog + bytes <= max
     }
 

@@ -1,19 +1,19 @@
-//! Looking for damage before somebody needs the page: the whole store is verified again and again, a
-//! window of the file at a time. A window is first read on another thread ([`Scrub::window`]), so
-//! that looking at its pages does not wait for the disk.
+//! The scrubber finds corrupt pages before a request needs them. It verifies the whole store repeatedly, one window of
+//! the file at a time. Another thread reads each window first ([`Scrub::window`]), so that verification does not wait
+//! for the disk.
 
 use std::ops::Range;
 
 use crate::store::{Corruption, PAGE_SIZE, PageId, Store};
 
-/// Pages of a window: about 200 microseconds of checksums.
+/// Pages per window. Verifying their checksums takes about 200 microseconds.
 const WINDOW_PAGES: u32 = 64;
 /// Time between two windows: 5 MiB a second, a tenth of a percent of a core.
 const WINDOW_MS: u64 = 100;
-/// Time between two passes.
+/// Pause between two passes over the store.
 const PASS_MS: u64 = 10 * 60_000;
 
-/// What the scrubber has done since the start.
+/// Scrubber counters since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ScrubCounts {
     pub verified_pages: u64,
@@ -42,8 +42,7 @@ impl Scrub {
         if self.reading { u64::MAX } else { self.due_ms }
     }
 
-    /// The bytes of the file that are to be read into the page cache before [`Scrub::verify`] is
-    /// called, if it is time.
+    /// If a window is due, returns the byte range to read into the page cache before [`Scrub::verify`] is called.
     pub fn window(&mut self, store: &Store, now_ms: u64) -> Option<Range<u64>> {
         if self.reading || now_ms < self.due_ms {
             return None;
@@ -55,7 +54,7 @@ impl Scrub {
         Some(start..end.min(store.file_len()))
     }
 
-    /// Verifies a window. An error is a damaged page; the next window begins behind it.
+    /// Verifies the current window. On a corrupt page it returns an error, and the next window begins after that page.
     pub fn verify(&mut self, store: &Store, now_ms: u64) -> Result<(), Corruption> {
         self.reading = false;
         self.due_ms = now_ms + WINDOW_MS;

@@ -1,5 +1,5 @@
-//! The member on disks that crash: what was acknowledged is there afterwards, at its revision. And,
-//! below, several members with a network between them.
+//! Tests of a single member on disks that crash: acknowledged writes must survive at their revision. The submodules
+//! also test several members connected by a simulated network.
 
 mod bed;
 mod behind;
@@ -35,12 +35,12 @@ use wal::{SegmentId, SegmentSource};
 
 const SECTOR: usize = 512;
 
-/// The log's files, with at most one write that is neither done nor lost.
+/// In-memory log segment files, with at most one write in flight.
 #[derive(Default)]
 struct LogDisk {
     files: BTreeMap<SegmentId, Vec<u8>>,
     in_flight: Option<(wal::OpId, SegmentId, u64, Vec<u8>)>,
-    /// No further file can be made, and so many times one was asked for.
+    /// The disk is full, so creating a segment fails. `refused` counts the failed attempts.
     is_full: bool,
     refused: u32,
 }
@@ -61,7 +61,7 @@ impl LogDisk {
         file[offset as usize..][..data.len()].copy_from_slice(data);
     }
 
-    /// Of the write in flight, any sectors may have arrived.
+    /// Simulates a crash: any subset of the sectors of the write in flight may have reached the disk.
     fn crash(&mut self, random: &mut Random) {
         let Some((_, segment, offset, data)) = self.in_flight.take() else { return };
         let kind = random.below(3);
@@ -85,22 +85,22 @@ impl Random {
 struct Bed {
     log: LogDisk,
     store: MemoryDisk,
-    /// The store that arrives from another member.
+    /// The disk for an incoming snapshot.
     incoming: Option<MemoryDisk>,
     node: Option<Node>,
     output: Output,
     now_ms: u64,
     starts: u64,
     id: u64,
-    /// What a new store begins with.
+    /// The initial members for a new store.
     founding: Cluster,
     joins: bool,
-    /// Applied entries between two cuts of the log, and those that stay.
+    /// The values of `Options::snapshot_count` and `Options::catch_up_entries`.
     log_kept: (u64, u64),
     snapshot_dirty_bytes: u64,
     forces_new_cluster: bool,
     defrag_threshold_percent: u32,
-    /// The segments of the log can be read while it is in use.
+    /// Serve the node's reads of log segments for lagging members.
     reads_log: bool,
 }
 
@@ -137,7 +137,7 @@ impl Bed {
         }
     }
 
-    /// Reads what the member wants of its log.
+    /// Serves the node's pending read of a log segment, if any.
     fn read_log(&mut self) {
         let Bed { node, log, .. } = self;
         let reads = node.as_ref().expect("started").log_reads();
@@ -156,7 +156,7 @@ impl Bed {
         }
     }
 
-    /// Looks at the whole store once.
+    /// Runs one full pass of the scrubber.
     fn scrub(&mut self) {
         let passes = self.node().scrub_counts().passes;
         while self.node().scrub_counts().passes == passes {
@@ -230,14 +230,14 @@ impl Bed {
         node.background(*now_ms).unwrap();
     }
 
-    /// Begins what the log wants; a write stays in flight.
+    /// Starts the pending log operations. A write stays in flight.
     fn start_log_ops(&mut self) {
         while let Some((id, op)) = self.node().next_log_op(u64::MAX) {
             self.begin_log_op(id, op);
         }
     }
 
-    /// Begins the next write of the log, if there is one to begin at this time.
+    /// Starts the next log write, if the node has one ready at `now_us`.
     fn begin_log_write(&mut self, now_us: u64) -> bool {
         while let Some((id, op)) = self.node().next_log_op(now_us) {
             self.begin_log_op(id, op);
@@ -288,7 +288,7 @@ impl Bed {
         }
     }
 
-    /// The next operation on the store that arrives. False if there is none.
+    /// Executes the next operation for an incoming snapshot. Returns false if there is none.
     fn snapshot_op(&mut self) -> bool {
         let now_ms = self.now_ms;
         let Some(op) = self.node().next_snapshot_op() else { return false };
@@ -324,7 +324,7 @@ impl Bed {
         self.start();
     }
 
-    /// Until nothing is left to do.
+    /// Runs ten event-loop iterations with their log writes, which is enough to become idle.
     fn settle(&mut self) {
         for _ in 0..10 {
             self.turn();
@@ -389,9 +389,8 @@ fn nothing_is_acknowledged_before_the_log_is_durable() {
     assert_eq!(bed.get("k", 0).as_deref(), Some("v"));
 }
 
-/// Although no checkpoint of the store and no removal of a segment has made room.
-/// A member whose writes of the log took `write_us`, and that has made 200 puts durable, which it did not apply
-/// yet, while 100 more have come.
+/// Sets up a member whose log writes take `write_us`. 200 puts are durable but not applied yet, and 100 more are
+/// pending. Also returns the current time in microseconds.
 fn between_two_writes(write_us: u64) -> (Bed, u64) {
     let mut bed = Bed::new();
     bed.settle();
@@ -431,7 +430,7 @@ fn the_next_write_waits_for_those_who_are_answered_and_for_no_longer_than_a_writ
 #[test]
 fn where_nobody_is_waited_for_the_next_write_begins_before_the_former_one_is_applied() {
     let (mut bed, mut now_us) = between_two_writes(80);
-    // Nobody comes back in so little time: a wait that is lost.
+    // No client sends again in so short a time, so this delay times out.
     bed.turn();
     assert_eq!(bed.node().unapplied(), 72, "a large batch takes more than one turn");
     bed.turn();
@@ -647,7 +646,7 @@ fn the_file_gets_shorter_by_itself_when_much_of_it_lies_idle() {
     assert!(file < before / 2, "{file} of {before} bytes are left");
     assert!(file <= live * 6 / 5 + (2 << 20), "{file} bytes for {live} in use");
     assert!(counts.moved_pages > 0, "{counts:?}");
-    // And it is content with that.
+    // No further run starts.
     for _ in 0..2_000 {
         bed.turn();
         bed.store_op();
@@ -757,7 +756,7 @@ fn damage_is_found_before_it_is_needed_and_raises_the_alarm() {
     }
     bed.scrub();
     assert_eq!(bed.node().scrub_counts().damaged_pages, 0);
-    // A byte of a leaf that nobody has looked at since the start.
+    // Flip a bit in a leaf that has not been read since the restart.
     let mut image = bed.store.image();
     let at = image.windows(500).position(|bytes| bytes == [b'x'; 500]).unwrap() + 100;
     image[at] ^= 4;
@@ -769,7 +768,7 @@ fn damage_is_found_before_it_is_needed_and_raises_the_alarm() {
     assert_eq!(bed.node().scrub_counts().damaged_pages, 1);
     bed.settle();
     assert!(bed.node().applier.alarms.active(AlarmType::Corrupt));
-    // The page is not served; all others are.
+    // Reads of the corrupt page fail, and all others succeed.
     let mut refused = 0;
     for round in 0..2_000 {
         let applier = &bed.node().applier;
@@ -788,7 +787,7 @@ fn damage_is_found_before_it_is_needed_and_raises_the_alarm() {
     bed.settle();
     let refusal = bed.output.outcomes.last().unwrap().result.as_ref();
     assert!(matches!(refusal, Err(crate::apply::ApplyError::Corrupt)), "{refusal:?}");
-    // Whoever takes the alarm back without mending the page sees it again.
+    // Disarming the alarm without repairing the page raises it again.
     let disarm = |bed: &mut Bed| {
         let request = crate::proto::etcdserverpb::AlarmRequest {
             action: crate::proto::etcdserverpb::alarm_request::AlarmAction::Deactivate as i32,
@@ -805,7 +804,7 @@ fn damage_is_found_before_it_is_needed_and_raises_the_alarm() {
     assert!(!bed.node().applier.alarms.active(AlarmType::Corrupt));
     bed.settle();
     assert!(bed.node().applier.alarms.active(AlarmType::Corrupt));
-    // A page that was mended is served, and the work in the background goes on.
+    // After a repair, the page is served and background work resumes.
     bed.store.apply(&store::Op::Write { offset: at as u64, data: vec![b'x'] });
     disarm(&mut bed);
     bed.put("k0000", "new");
@@ -820,7 +819,7 @@ fn damage_is_found_before_it_is_needed_and_raises_the_alarm() {
     assert!(bed.node().defrag_counts().done > 0 && bed.node().defragmented(ticket));
 }
 
-/// A history of 400 changes of 30 keys, and what the newest revisions of it show.
+/// Makes 400 changes to 30 keys. Returns the expected (key, revision, value) for the newest revisions.
 fn history(bed: &mut Bed) -> Vec<(String, i64, Option<String>)> {
     let mut model: BTreeMap<String, String> = BTreeMap::new();
     let mut shown = Vec::new();
@@ -882,7 +881,7 @@ fn a_crash_at_any_point_of_a_compaction_is_survived() {
             bed.crash(&mut Random(crash_at as u64));
             bed.settle();
             if bed.node().applier.mvcc.compact_revision() != COMPACTED {
-                // It had not got to the disk.
+                // The compaction entry had not reached the disk.
                 bed.node().propose(Kind::Compaction, &request.encode_to_vec()).unwrap();
                 bed.settle();
             }

@@ -1,5 +1,5 @@
-//! Regular checks of a member, once in each turn: versions and level of the cluster, checksums, the quota of its own store,
-//! additions of members that are impossible, etcd's records of learners, and lease checkpoints.
+//! Periodic checks that run once per event-loop iteration: cluster version and level, checksums, the storage quota,
+//! member additions that cannot succeed, etcd's learner records, and lease checkpoints.
 
 use super::Node;
 use super::history::History;
@@ -14,11 +14,11 @@ pub(super) struct Upkeep {
     pub versions: VersionCheck,
     pub levels: Levels,
     pub learner_records: LearnerRecords,
-    /// `Counts::growing` when the quota was last looked at.
+    /// The value of `Counts::growing` at the last quota check.
     grown: u64,
-    /// When to look again for additions of members that are impossible.
+    /// When to check again for member additions that cannot succeed.
     additions_ms: u64,
-    /// The term in which this member has last told the others its bumped revision.
+    /// The last term in which this member announced its revision bump to the others.
     pub bump_told: Term,
 }
 
@@ -35,7 +35,8 @@ impl Node {
         self.tell_bump();
     }
 
-    /// Proposes the entry of `src/apply/bump.rs` once in each term, and when a member has connected. Nobody waits for it.
+    /// Proposes the revision bump entry (`src/apply/bump.rs`) once per term, and again when a member connects. Its
+    /// outcome is ignored.
     fn tell_bump(&mut self) {
         let (term, kind) = (self.raft.term(), EntryKind::Normal);
         if self.upkeep.bump_told == term || !self.hears_leader() || !self.is_caught_up() {
@@ -45,7 +46,8 @@ impl Node {
         let (Some(entry), Some(leader)) = (self.applier.bump_entry(), self.raft.leader()) else {
             return;
         };
-        // The first request of a new cluster must be the mark of its history. All its members have the same record.
+        // The first request of a new cluster must be its history marker. Its members all have the same bump record
+        // anyway.
         if matches!(self.history(), History::Founding { .. }) || self.peers().next().is_none() {
             return;
         }
@@ -59,9 +61,9 @@ impl Node {
         }
     }
 
-    /// Raises NOSPACE if the store of this member has reached its quota. The member that takes a client's write
-    /// checks only its own quota (`admit`), and the store of another one may be larger, or its quota smaller. The
-    /// check comes only after new writes, so that an alarm that an operator has disarmed is not raised again at once.
+    /// Raises NOSPACE if this member's store has reached its quota. The member that receives a client's write checks
+    /// only its own quota (`admit`), but another member may have a larger store or a smaller quota. The check runs only
+    /// after new writes, so that a disarmed alarm is not raised again immediately.
     fn check_quota(&mut self) {
         let Some(quota) = self.options.quota_bytes else { return };
         let grown = self.applier.counts.growing;
@@ -71,7 +73,7 @@ impl Node {
         }
     }
 
-    /// Refuses additions of members at once if there is no majority.
+    /// Fails pending member additions early if there is no quorum.
     fn check_additions(&mut self) {
         if self.now_ms >= self.upkeep.additions_ms {
             self.upkeep.additions_ms = self.now_ms + self.options.heartbeat_ms;

@@ -1,8 +1,8 @@
-//! The cluster version, which the leader changes as etcd's does: some seconds after its cause, and only while every member
-//! is heard from.
+//! Updates the cluster version. As in etcd, the leader does so a few seconds after the cause, and only while all
+//! members are reachable.
 //!
-//! With etcd members it rises to the lowest version among them. Without them it stays, so that the former etcd can join
-//! again and read the backups, until an operator raises it with `etcdctl downgrade cancel`.
+//! With etcd members, the version rises to the lowest version among them. Without them it stays unchanged, so that the
+//! previous etcd release can rejoin and read the backups, until an operator raises it with `etcdctl downgrade cancel`.
 
 use prost::Message;
 
@@ -16,7 +16,7 @@ use crate::version::{CLUSTER_VERSION, OLDEST_ETCD, minor_of};
 #[derive(Default)]
 pub(super) struct VersionCheck {
     next_ms: u64,
-    /// The last term in which this member has looked.
+    /// The term of the last check.
     term: Term,
 }
 
@@ -38,17 +38,17 @@ impl Node {
             to = wanted,
             "updating cluster version using v3 API"
         );
-        // If it is refused, the next look finds it again.
+        // If this is rejected, the next check proposes it again.
         self.propose_as_leader(None, Kind::ClusterVersion, &request.encode_to_vec());
     }
 
-    /// The version that the cluster should have, if it has another one.
+    /// The version that the cluster should change to, or `None` if the current one is right.
     fn wanted_version(&self) -> Option<String> {
         let applier = &self.applier;
         let current = minor_of(&applier.cluster_version);
         let wanted = match (&applier.downgrade, self.lowest_etcd()) {
             (Some(target), _) => minor_of(target),
-            // etcd members end if the version is above their own.
+            // etcd members exit if the cluster version is above their own.
             (None, Some(lowest)) => current.max(Some(lowest)),
             (None, None) => {
                 let goal = applier.version_goal.as_deref().and_then(minor_of);

@@ -1,6 +1,6 @@
-//! The state on its way to an etcd member: as a bbolt file, which etcd takes as its database.
+//! Produces a snapshot for an etcd member: a bbolt file, which etcd uses as its database.
 //!
-//! The pinned state is walked twice, in slices: once to lay the file out, which tells its length, and once to make it.
+//! The read view is scanned twice, in slices: first to plan the file's layout and length, then to produce its bytes.
 
 use bytes::BytesMut;
 
@@ -13,7 +13,7 @@ use crate::store::{Corruption, Store};
 pub struct Database {
     export: Export,
     stage: Stage,
-    /// Made, and not given out.
+    /// Bytes that were produced but not yet returned by `read`.
     ready: Vec<u8>,
 }
 
@@ -24,7 +24,7 @@ enum Stage {
 }
 
 impl Database {
-    /// Pins the present state, which must be committed.
+    /// Pins a read view of the store, which must have no uncommitted changes.
     pub fn begin(applier: &mut Applier) -> Database {
         let versions = Versions {
             cluster: applier.cluster_version.clone(),
@@ -34,7 +34,7 @@ impl Database {
         Database { export, stage: Stage::Planning(Box::default()), ready: Vec::new() }
     }
 
-    /// Goes on with the layout for about `budget` bytes. Gives the length of the file when it is done.
+    /// Plans the layout for about `budget` more bytes. Returns the length of the file when planning is complete.
     pub fn plan(&mut self, store: &Store, budget: usize) -> Result<Option<u64>, Corruption> {
         let Stage::Planning(planner) = &mut self.stage else { return Ok(None) };
         let step = self.export.step(store, budget, &mut |item| match item {
@@ -51,7 +51,7 @@ impl Database {
         Ok(Some(plan.bytes))
     }
 
-    /// Whether the length is known, and bytes can be read.
+    /// Whether planning is complete, so that the length is known and `read` can be called.
     pub fn is_planned(&self) -> bool {
         !matches!(self.stage, Stage::Planning(_))
     }
@@ -60,7 +60,7 @@ impl Database {
         matches!(self.stage, Stage::Made) && self.ready.is_empty()
     }
 
-    /// Appends the next bytes of the file: about `bytes`, if so many are left.
+    /// Appends the next `bytes` bytes of the file to `out`, or fewer at the end of the file.
     pub fn read(
         &mut self,
         store: &Store,

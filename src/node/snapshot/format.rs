@@ -1,13 +1,12 @@
-//! The bytes of a state on its way.
+//! The wire format of a snapshot.
 //!
 //! ```text
 //! entry   tree u8 | weight u8 (0 or 1) | key length u32 LE | value length u32 LE | key | value
 //! end     crc32c of all before, u32 LE
 //! ```
 //!
-//! Entries stand in the order of the trees' numbers, and in a tree in the order of the keys. So the
-//! length is known before: it is that of all keys and values, and a fixed part for each entry. Records that the
-//! sender keeps in pieces travel whole.
+//! Entries are sorted by tree number, and by key within a tree. The total length is known in advance: the size of all
+//! keys and values, plus a fixed header per entry. Records that the sender stores in chunks are sent whole.
 
 use bytes::{Buf, BytesMut};
 
@@ -16,10 +15,10 @@ use crate::store::{Corruption, Snapshot, Store, TREES, Tree, View};
 
 pub const ENTRY_HEAD_BYTES: usize = 10;
 pub const END_BYTES: usize = 4;
-/// A value longer than this was never put: it bounds what a receiver collects for one entry.
+/// No store has a longer value. This limits how much a receiver buffers for one entry.
 const FIELD_BYTES_MAX: usize = crate::store::VALUE_BYTES_MAX;
 
-/// Length of what `Reader` gives.
+/// The total number of bytes that `Reader` produces for this view.
 pub fn length(view: View<'_>) -> u64 {
     let of_tree = |tree: u8| {
         let (entries, bytes) = pieces::uncut_size(view, Tree(tree));
@@ -28,10 +27,10 @@ pub fn length(view: View<'_>) -> u64 {
     (0..TREES as u8).map(of_tree).sum::<u64>() + END_BYTES as u64
 }
 
-/// Reads a pinned state, some at a time.
+/// Serializes a read view incrementally.
 pub struct Reader {
     snapshot: Snapshot,
-    /// The last entry read: its tree, and its key if there was one in it.
+    /// The position of the last entry read: its tree, and its key (`None` at the start of a tree).
     tree: u8,
     key: Option<Vec<u8>>,
     crc: u32,
@@ -47,7 +46,7 @@ impl Reader {
         self.is_done
     }
 
-    /// Appends entries to `out` until there are `bytes` more or nothing is left.
+    /// Appends entries to `out` until it has grown by at least `bytes`, or the snapshot is complete.
     pub fn read(
         &mut self,
         store: &Store,
@@ -108,19 +107,19 @@ impl Reader {
     }
 }
 
-/// Puts what a `Reader` gave into a store.
+/// Decodes the bytes from a `Reader`, and puts the entries into a store.
 #[derive(Default)]
 pub struct Writer {
-    /// An entry that has not arrived as a whole.
+    /// The bytes of an entry that has only partly arrived.
     rest: BytesMut,
     crc: u32,
-    /// The length of all, and of what came.
+    /// The total length of the snapshot, and the bytes received so far.
     length: u64,
     taken: u64,
     may_cut: bool,
 }
 
-/// Bytes that no `Reader` gives.
+/// The bytes are not a valid snapshot.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Malformed;
 
@@ -141,7 +140,7 @@ impl Writer {
         self.taken == self.length
     }
 
-    /// Takes the next bytes. After an error, nothing of it can be used.
+    /// Decodes the next bytes into `store`. After an error, the store must be discarded.
     pub fn take(&mut self, store: &mut Store, data: &[u8]) -> Result<(), Malformed> {
         if data.len() as u64 > self.length - self.taken {
             return Err(Malformed);
@@ -161,7 +160,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Whether there was a whole entry.
+    /// Puts the first buffered entry into `store`. Returns false if that entry is incomplete.
     fn put_one(&mut self, store: &mut Store) -> Result<bool, Malformed> {
         let mut head = &self.rest[..];
         if head.len() < ENTRY_HEAD_BYTES {
@@ -234,7 +233,7 @@ mod tests {
             let total = length(store.view());
             while !reader.is_done() {
                 reader.read(&store, read_bytes, &mut bytes).unwrap();
-                // The state goes on meanwhile.
+                // The store keeps changing during the transfer.
                 store.put(Tree(1), &(bytes.len() as u32).to_le_bytes(), b"later", false).unwrap();
                 store.commit(8);
             }

@@ -1,23 +1,21 @@
-//! The state of a member on its way to another.
+//! Snapshot transfer from the leader to a lagging member.
 //!
-//! The leader pins a committed root and reads it entry by entry, in the order of its trees; the
-//! receiver puts the entries into a new store of its own. So no page travels: the receiver's
-//! checksums are seeded by its own number, its file has no holes, and what is this member's alone
-//! (its id) is never overwritten by another's.
+//! The leader pins a read view and sends it entry by entry, tree by tree. The receiver puts the entries into a new
+//! store. Because no pages are copied, the receiver's checksums are seeded with its own store ID, its file has no
+//! holes, and its member ID is never overwritten with the sender's.
 //!
-//! Steps at the receiver, each of which may be the last before a crash:
-//! 1. A new file, beside the store's. A start removes one that it finds.
-//! 2. Entries arrive and are put; checkpoints bound what is dirty, and while the disk is behind with
-//!    these, pieces are taken and not acknowledged, so that the sender waits at the end of its
-//!    window. The rule of credit: what is acknowledged may not be durable, since a crash begins anew.
-//! 3. All has arrived, its checksum is right, the own id is put in place of the sender's, and a last
-//!    checkpoint makes it durable. It is opened: what cannot be read is discarded here.
-//! 4. Raft says whether it is still wanted.
-//! 5. The file gets the store's name, by one rename that is made durable. From here on the new state
-//!    is the one.
-//! 6. The log gets a record which says so; only then Raft is told that it is persisted.
+//! The receiver may crash after any of these steps:
+//! 1. It creates a new file next to the store file. Startup removes a leftover one.
+//! 2. It puts the arriving entries into the new store. Checkpoints limit the dirty pages. While the disk is behind,
+//!    chunks are accepted but not acknowledged, so the sender stops at the end of its window. Acknowledged chunks need
+//!    not be durable, because a crash restarts the transfer.
+//! 3. When everything has arrived and the checksum matches, it replaces the sender's member ID with its own, and makes
+//!    the store durable with a final checkpoint. It then opens the store, and discards it if it is unreadable.
+//! 4. Raft decides whether the snapshot is still needed.
+//! 5. A durable rename replaces the store file with the new file. From here on the snapshot is in effect.
+//! 6. A SNAPSHOT record is appended to the log. Only then is Raft told that the snapshot is persisted.
 //!
-//! Between 5 and 6 the log knows nothing of the snapshot; `recovery` finds that out.
+//! After a crash between steps 5 and 6, the log does not know about the snapshot. `recovery` detects that.
 
 mod database;
 mod format;
@@ -34,33 +32,34 @@ use std::fmt;
 use crate::raft::NodeId;
 use crate::store;
 
-/// What is to be done to the file of a store that arrives.
+/// A file operation on the store that is being built from an incoming snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SnapshotOp {
-    /// Make the file of an empty store beside the store in use, replacing any of that name, and hand
-    /// in the opened store: `Node::snapshot_created`.
+    /// Create an empty store file next to the one in use, replacing any leftover, and pass the opened store to
+    /// `Node::snapshot_created`.
     Create,
-    /// The same with the state that an etcd member has sent. What is not usable: `Node::snapshot_unusable`.
+    /// Like `Create`, but import the database that an etcd member has sent. If it is unusable, call
+    /// `Node::snapshot_unusable`.
     Import(Box<Becoming>),
-    /// As `store::Op`, on that file.
+    /// Execute a `store::Op` on the new file.
     Store(store::OpId, store::Op),
-    /// Give the file the name of the store in use, and sync the directory:
-    /// `Node::snapshot_installed`. Nothing is under way on either.
+    /// Rename the new file over the store in use, sync the directory, and call `Node::snapshot_installed`. No operation
+    /// is in flight on either file.
     Install,
-    /// Remove the file: `Node::snapshot_discarded`.
+    /// Remove the new file, and call `Node::snapshot_discarded`.
     Discard,
 }
 
-/// A state on its way to this member.
+/// The progress of an incoming snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Arriving {
     pub from: NodeId,
-    /// Bytes that are here, of so many. When all are, the state becomes durable and takes the place of the old one.
+    /// Bytes received so far, out of `length`. When all have arrived, the snapshot is made durable and installed.
     pub received: u64,
     pub length: u64,
 }
 
-/// For operators.
+/// A progress message for operators.
 impl fmt::Display for Arriving {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Arriving { from, received, length } = self;
@@ -69,18 +68,18 @@ impl fmt::Display for Arriving {
     }
 }
 
-/// The state of one member has become that of another.
+/// A completed snapshot transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Transferred {
     /// The member at the other end.
     pub other: NodeId,
-    /// From here to there.
+    /// True if this member sent the snapshot, false if it received it.
     pub is_sent: bool,
-    /// From the offer on.
+    /// Duration of the transfer, measured from the offer.
     pub took_ms: u64,
 }
 
-/// What the transfers of this start of the process came to.
+/// Snapshot transfer counters since startup.
 #[derive(Clone, Copy, Default, Debug, PartialEq, Eq)]
 pub struct SnapshotCounts {
     pub sent: u64,

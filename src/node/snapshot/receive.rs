@@ -1,4 +1,4 @@
-//! Receiving: from the offer of a state to the moment at which it is this member's.
+//! The receiving side of a snapshot transfer, from the offer to the installation.
 
 use std::collections::VecDeque;
 
@@ -16,59 +16,60 @@ use crate::store::{self, Store};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
-    /// The file is asked for, or being made.
+    /// The new store file is being created. `asked` means that the operation was handed to the driver.
     Creating {
         asked: bool,
     },
     Receiving,
-    /// All is there, and becomes durable.
+    /// All data has arrived, and the final checkpoint is running.
     Finishing,
-    /// It is durable, and waits for a leader to say what it is worth.
+    /// The snapshot is durable. It is passed to Raft as soon as a leader is known.
     Whole,
-    /// Raft wants it. The file is to get its name, or is getting it.
+    /// Raft has accepted the snapshot, and the file is being renamed into place.
     Installing {
         asked: bool,
     },
-    /// It is of no use.
+    /// The snapshot is invalid or not needed, and the file is being removed.
     Discarding {
         asked: bool,
     },
 }
 
-/// What is to be made of the state of an etcd member.
+/// Parameters for importing an etcd member's snapshot as this member's store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Becoming {
-    /// Of the member that gets the state.
+    /// The cluster and member IDs of the receiving member.
     pub cluster_id: u64,
     pub member_id: u64,
-    /// The last entry in it, and the configuration there, encoded.
+    /// The (index, term) of the last entry in the snapshot, and the encoded Raft configuration at that entry.
     pub position: (u64, u64),
     pub configuration: Bytes,
-    /// The members, if the state does not have them.
+    /// The members to use if the snapshot lists none.
     pub cluster: Cluster,
 }
 
-/// A state on its way to this member.
+/// A snapshot that this member is receiving.
 pub struct Incoming {
     from: NodeId,
     number: u64,
     meta: SnapshotMeta,
     writer: Writer,
-    /// The state is that of an etcd member, and all of it is there.
+    /// Set if the snapshot comes from an etcd member. Such a snapshot is already complete in a file.
     becoming: Option<Box<Becoming>>,
-    /// How much of what is taken the sender may know of, and send as much more.
+    /// Bytes acknowledged to the sender, which may send one window beyond them.
     acknowledged: u64,
-    /// While it arrives.
+    /// The new store, until it is durable.
     store: Option<Store>,
-    /// From when it is whole.
+    /// The new store, after it became durable and was opened.
     applier: Option<Applier>,
     stage: Stage,
-    /// Operations on its file that are not done.
+    /// Number of operations in flight on the new file.
     ops_out: usize,
     begun_ms: u64,
     heard_ms: u64,
     say_ms: u64,
-    /// What Raft wants persisted since, the snapshot first: not before it is installed.
+    /// Log writes that Raft has requested since it accepted the snapshot, starting with the SNAPSHOT record. They are
+    /// deferred until the snapshot is installed.
     pub(in super::super) deferred: VecDeque<Persist>,
 }
 
@@ -91,14 +92,14 @@ impl Incoming {
 }
 
 impl Node {
-    /// How far a state is that another member is sending to this one.
+    /// The progress of the snapshot that this member is receiving, if any.
     pub fn arriving(&self) -> Option<Arriving> {
         let incoming = self.incoming.as_ref()?;
         let (received, length) = (incoming.writer.taken(), incoming.writer.length());
         Some(Arriving { from: incoming.from, received, length })
     }
 
-    /// A leader offers its state.
+    /// Handles a leader's offer of a snapshot.
     pub(in super::super) fn handle_offer(
         &mut self,
         from: NodeId,
@@ -118,8 +119,8 @@ impl Node {
                 }
                 return;
             }
-            // Another one is on its way. It has its chance, unless it has fallen silent, its sender has
-            // begun anew, or it is not the leader's: who leads no more sends no more.
+            // Another transfer is in progress. Keep it, unless it has stalled, its sender has restarted it, or the new
+            // offer comes from the leader: a former leader stops sending.
             let is_silent = incoming.heard_ms + SNAPSHOT_SILENCE_MS < self.now_ms;
             let is_open = matches!(incoming.stage, Stage::Creating { .. } | Stage::Receiving);
             if is_open && (is_silent || leads || incoming.from == from) {
@@ -131,7 +132,7 @@ impl Node {
             from,
             number,
             meta,
-            // A new member has no earlier release to return to.
+            // A new member never downgrades to an earlier release, so it may store large values in chunks.
             writer: Writer::new(
                 length,
                 self.applier.mvcc.may_cut || self.applier.applied_index() == 0,
@@ -149,7 +150,7 @@ impl Node {
         });
     }
 
-    /// An etcd leader has sent its state.
+    /// Handles a complete snapshot file from an etcd leader.
     pub(in super::super) fn handle_database(
         &mut self,
         from: NodeId,
@@ -174,7 +175,7 @@ impl Node {
         }
     }
 
-    /// What an etcd member has sent is no state of this cluster.
+    /// Reports that the snapshot from an etcd member could not be imported.
     pub fn snapshot_unusable(&mut self) {
         if let Some(incoming) = &mut self.incoming {
             incoming.ops_out -= 1;
@@ -214,7 +215,8 @@ impl Node {
         }
     }
 
-    /// All entries are there. What is this member's alone is put in place of the sender's.
+    /// Runs when all entries have arrived: replaces the sender's member-specific records with this member's, and begins
+    /// the final checkpoint.
     fn finish_receiving(&mut self) {
         let (own, last_proposal) = (self.options.metadata, self.next_id);
         let Some(incoming) = &mut self.incoming else { return };
@@ -232,7 +234,7 @@ impl Node {
         }
     }
 
-    /// What arrived is not what was sent.
+    /// Discards the incoming snapshot as failed, and tells the sender.
     fn reject_snapshot(&mut self) {
         let Some(incoming) = &mut self.incoming else { return };
         incoming.discard();
@@ -241,7 +243,7 @@ impl Node {
         self.say_snapshot(from, SnapshotMessage::Over { transfer });
     }
 
-    /// One turn of what arrives.
+    /// Advances the incoming snapshot. Called once per event-loop iteration.
     pub(in super::super) fn receive_snapshot(&mut self) {
         let (now_ms, heartbeat_ms) = (self.now_ms, self.options.heartbeat_ms);
         let dirty_bytes = self.options.snapshot_dirty_bytes;
@@ -253,7 +255,7 @@ impl Node {
                 let has_room = has_room(store, dirty_bytes);
                 if has_room {
                     incoming.acknowledged = incoming.writer.taken();
-                    // Until now it was told to wait.
+                    // The sender was told to wait, so its silence does not count towards the timeout.
                     incoming.heard_ms = now_ms;
                 }
                 if has_room || !waits {
@@ -275,7 +277,7 @@ impl Node {
                 if is_durable && !store.checkpoint_running() {
                     self.open_received();
                 } else if !store.checkpoint_running() {
-                    // One was running that held less.
+                    // The checkpoint that just finished began before the last entries arrived.
                     store.begin_checkpoint();
                 } else if !waits {
                     incoming.say_ms = now_ms + heartbeat_ms;
@@ -287,8 +289,7 @@ impl Node {
         self.judge_snapshot();
     }
 
-    /// All is durable. It has to be a state that this member can live with before it takes the place of
-    /// one that is.
+    /// Opens the received store once it is durable. It must be proven usable before it replaces the working one.
     fn open_received(&mut self) {
         let (now_ms, member_id) = (self.now_ms, self.options.metadata.member_id);
         let options = self.applier.options().clone();
@@ -314,8 +315,8 @@ impl Node {
         }
     }
 
-    /// Hands a state that is whole to Raft. What is committed is so for every leader, whoever sent
-    /// it.
+    /// Passes a complete snapshot to Raft as if the current leader had sent it. That is safe whoever sent it, because
+    /// committed entries are the same for every leader.
     fn judge_snapshot(&mut self) {
         let Some(incoming) = self.incoming.as_mut().filter(|i| i.stage == Stage::Whole) else {
             return;
@@ -333,7 +334,7 @@ impl Node {
         let is_wanted = self.raft.start_index() == position.index && before != position.index;
         if let Some(incoming) = &mut self.incoming {
             if is_wanted {
-                // What was handed out before is part of it.
+                // The snapshot includes the committed entries that were waiting to be applied.
                 self.committed.clear();
                 incoming.stage = Stage::Installing { asked: false };
             } else {
@@ -342,7 +343,7 @@ impl Node {
         }
     }
 
-    /// The next thing to do to the file of a state that arrives.
+    /// The next file operation for the incoming snapshot.
     pub fn next_snapshot_op(&mut self) -> Option<SnapshotOp> {
         let store_ops_out = self.store_ops_out;
         let incoming = self.incoming.as_mut()?;
@@ -374,7 +375,7 @@ impl Node {
         }
     }
 
-    /// The file was made, and this is the store in it.
+    /// Reports that the file for the incoming snapshot was created. `store` is the store in that file.
     pub fn snapshot_created(&mut self, store: Store) {
         let Some(incoming) = &mut self.incoming else { return };
         incoming.ops_out -= 1;
@@ -394,8 +395,8 @@ impl Node {
         }
     }
 
-    /// The disk has no room for the file, or for it to grow (`op`). The transfer ends; the sender
-    /// tries again later.
+    /// Reports that the disk is too full to create the snapshot file, or to grow it (`op`). The transfer is aborted,
+    /// and the sender retries later.
     pub fn snapshot_no_space(&mut self, op: Option<store::OpId>) {
         let Some(incoming) = &mut self.incoming else { return };
         incoming.ops_out -= 1;
@@ -410,7 +411,7 @@ impl Node {
         self.incoming = None;
     }
 
-    /// The new store has the old one's name, durably: it is this member's state from here on.
+    /// Reports that the new store file has durably replaced the old one, and switches to it.
     pub fn snapshot_installed(&mut self, now_ms: u64) {
         let incoming = self.incoming.take().expect("a snapshot is being installed");
         let Incoming { applier, deferred, from, begun_ms, .. } = incoming;
@@ -450,7 +451,7 @@ impl Node {
     }
 }
 
-/// Reads what a member needs of a received state.
+/// Opens a received store, and checks that this member can run on it.
 fn open_member(
     store: Store,
     member_id: u64,
@@ -463,7 +464,7 @@ fn open_member(
     Ok(applier)
 }
 
-/// Whether more may arrive. From `dirty_bytes` on, what has arrived is made durable.
+/// Whether the store can accept more chunks. Begins a checkpoint when more than `dirty_bytes` are dirty.
 fn has_room(store: &mut Store, dirty_bytes: u64) -> bool {
     if store.dirty_bytes() > dirty_bytes && !store.checkpoint_running() {
         store.commit(0);

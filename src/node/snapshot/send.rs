@@ -1,7 +1,7 @@
-//! Sending: a window of pieces that are not acknowledged, from a root that stays pinned.
+//! The sending side of a snapshot transfer: streams a read view in chunks, with a window of unacknowledged bytes.
 //!
-//! A pin keeps pages from being used again, so a transfer that does not get on is given up, and
-//! none lasts for ever. After that Raft finds the member still behind, and a younger one begins.
+//! A read view prevents pages from being reused, so a transfer is aborted if it stalls or takes too long. Raft then
+//! finds that the member still lags, and a transfer of a newer snapshot begins.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -25,28 +25,28 @@ struct Transfer {
     meta: SnapshotMeta,
     length: u64,
     source: Source,
-    /// Read from the state, and not cut into pieces yet.
+    /// Bytes that were read from the source but not yet split into chunks.
     uncut: BytesMut,
-    /// Not acknowledged; the first `sent` of them are on their way.
+    /// Unacknowledged chunks. The first `sent` of them are in flight.
     pieces: VecDeque<Piece>,
     sent: usize,
     window: Window,
-    /// All before has arrived.
+    /// The receiver has acknowledged all bytes before this offset.
     acknowledged: u64,
-    /// The offset of the next piece to be cut.
+    /// The offset of the next new chunk.
     cut: u64,
-    /// The receiver has said that it takes it.
+    /// The receiver has accepted the offer.
     is_taken: bool,
     begun_ms: u64,
-    /// When something was last acknowledged, and when to send again what was not.
+    /// When the last acknowledgement arrived, and when to resend the unacknowledged chunks.
     progress_ms: u64,
     resend_ms: u64,
 }
 
-/// What makes the bytes.
+/// Produces the bytes of a snapshot, in the format that the receiver needs.
 enum Source {
     State(Reader),
-    /// For an etcd member.
+    /// A bbolt file, for an etcd member.
     Database(Box<Database>),
 }
 
@@ -69,8 +69,8 @@ impl Source {
 struct Piece {
     offset: u64,
     data: Bytes,
-    /// When it was first sent. If it is sent again, a late answer to the first copy must not look like a fast one to
-    /// the second.
+    /// When the chunk was first sent. A resend does not update it, so that a late acknowledgement of the first copy
+    /// does not look like a fast one of the second.
     sent_ms: u64,
 }
 
@@ -80,14 +80,14 @@ impl Piece {
     }
 }
 
-/// The transfers to members that are behind.
+/// The outgoing snapshot transfers to lagging members.
 #[derive(Default)]
 pub struct Outgoing {
     transfers: Vec<Transfer>,
-    /// Members that wait for their turn.
+    /// Members that wait for a free transfer slot.
     waiting: VecDeque<NodeId>,
     last_number: u64,
-    /// By the other end.
+    /// Counters of sent and received snapshots, per peer.
     counts: BTreeMap<NodeId, SnapshotCounts>,
 }
 
@@ -109,7 +109,7 @@ impl Outgoing {
 }
 
 impl Transfer {
-    /// Bytes that are not acknowledged.
+    /// Bytes in unacknowledged chunks.
     fn open_bytes(&self) -> u64 {
         self.cut - self.acknowledged
     }
@@ -126,7 +126,7 @@ impl Transfer {
 }
 
 impl Node {
-    /// Raft wants the state sent to a member.
+    /// Queues a snapshot for a member at Raft's request, replacing any running transfer to it.
     pub(in super::super) fn want_snapshot(&mut self, to: NodeId) {
         let outgoing = &mut self.outgoing;
         outgoing.transfers.retain(|transfer| transfer.to != to);
@@ -135,7 +135,7 @@ impl Node {
         }
     }
 
-    /// One slice of sending.
+    /// Starts queued transfers, and sends at most one chunk of each running transfer.
     pub(in super::super) fn send_snapshots(&mut self) -> Result<(), Corruption> {
         self.end_snapshots();
         while self.outgoing.transfers.len() < SNAPSHOTS_SENT_MAX
@@ -153,7 +153,7 @@ impl Node {
             if let Source::Database(database) = &mut transfer.source
                 && !database.is_planned()
             {
-                // How long a file is shows when it is laid out.
+                // The offer needs the file's length, which is known only after planning.
                 let length = database.plan(&self.applier.store, SNAPSHOT_PIECE_BYTES)?;
                 transfer.length = length.unwrap_or_default();
                 (transfer.progress_ms, transfer.resend_ms) = (now_ms, now_ms);
@@ -208,7 +208,7 @@ impl Node {
         Ok(())
     }
 
-    /// Gives up what is of no use any more, or does not get on.
+    /// Drops the transfers that Raft no longer needs, and aborts those that have stalled or taken too long.
     fn end_snapshots(&mut self) {
         let now_ms = self.now_ms;
         let raft = &self.raft;
@@ -243,7 +243,7 @@ impl Node {
         *(if arrived { &mut counts.sent } else { &mut counts.send_failed }) += 1;
     }
 
-    /// Pins the state as it is now. It may be younger than what Raft asked for.
+    /// Starts a transfer of the current applied state, which may be newer than the one Raft asked for.
     fn begin_snapshot(&mut self, to: NodeId) {
         let index = LogIndex(self.applier.applied_index());
         let position = LogPosition { index, term: crate::raft::Term(self.applier.applied_term()) };
@@ -276,7 +276,7 @@ impl Node {
         });
     }
 
-    /// What a receiver says of a transfer from here.
+    /// Handles the receiver's response in an outgoing transfer.
     pub(in super::super) fn handle_snapshot_answer(
         &mut self,
         from: NodeId,
@@ -287,7 +287,7 @@ impl Node {
         let Some(transfer) = self.outgoing.transfer(from, number) else { return };
         match answer {
             Answer::Received(offset) => {
-                // Said again, it means that the receiver waits for its disk.
+                // A repeated offset is valid: it means that the receiver is waiting for its disk.
                 if offset > transfer.cut || offset < transfer.acknowledged {
                     return;
                 }
@@ -310,12 +310,12 @@ impl Node {
         self.outgoing.in_window()
     }
 
-    /// To be added to.
+    /// The transfer counters for a peer, for updating.
     pub(super) fn count_snapshot(&mut self, other: NodeId) -> &mut SnapshotCounts {
         self.outgoing.counts.entry(other).or_default()
     }
 
-    /// What the transfers of this start came to, by the member at the other end.
+    /// Snapshot transfer counters since startup, per peer.
     pub fn snapshot_counts_by_member(&self) -> BTreeMap<NodeId, SnapshotCounts> {
         let mut counts = self.outgoing.counts.clone();
         for transfer in &self.outgoing.transfers {
@@ -327,7 +327,7 @@ impl Node {
         counts
     }
 
-    /// What they came to together.
+    /// Snapshot transfer counters since startup, summed over all peers.
     pub fn snapshot_counts(&self) -> SnapshotCounts {
         let mut all = SnapshotCounts::default();
         for counts in self.snapshot_counts_by_member().values() {
@@ -342,7 +342,7 @@ impl Node {
     }
 }
 
-/// What a receiver says.
+/// A receiver's response in a snapshot transfer.
 pub enum Answer {
     Received(u64),
     Complete,

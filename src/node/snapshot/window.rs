@@ -1,9 +1,9 @@
-//! The window of a snapshot transfer: how many bytes may be on their way to the receiver.
+//! The flow-control window of a snapshot transfer: how many unacknowledged bytes may be in flight.
 //!
-//! A long round trip needs a large window. With a short one, a large window would only fill queues in which writes
-//! wait, too. So the window grows while answers take hardly longer than the fastest one: the later they come, the
-//! less it grows, and beyond `SNAPSHOT_QUEUE_MS` it shrinks. This is LEDBAT (RFC 6817), measured by the
-//! acknowledgements of the transfer.
+//! A long round trip needs a large window. With a short round trip, a large window would only fill network queues and
+//! delay client writes. So the window grows while acknowledgements take little longer than the fastest one. It grows
+//! more slowly as the delay rises, and shrinks above `SNAPSHOT_QUEUE_MS`. This is LEDBAT (RFC 6817), using the
+//! transfer's acknowledgements to measure the delay.
 
 use super::super::Node;
 use super::super::limits::{
@@ -15,7 +15,7 @@ pub(super) struct Window {
     bytes: usize,
     /// The largest window that the receiver accepts.
     max: usize,
-    /// The shortest time to an answer, and the last one.
+    /// The shortest and the most recent acknowledgement delay.
     shortest_ms: u64,
     last_ms: u64,
 }
@@ -32,13 +32,13 @@ impl Window {
         self.bytes as u64
     }
 
-    /// Time without an answer after which pieces are sent again, as they have probably been lost.
+    /// Retransmission timeout: after this long without an acknowledgement, chunks count as lost and are resent.
     pub(super) fn patience_ms(&self, heartbeat_ms: u64) -> u64 {
-        // A receiver that waits for its disk answers late.
+        // A receiver that waits for its disk acknowledges late.
         2 * heartbeat_ms + (2 * self.last_ms).min(SNAPSHOT_SILENCE_MS / 4)
     }
 
-    /// The receiver accepts a window of so many bytes.
+    /// Sets the maximum window that the receiver accepts.
     pub(super) fn allow(&mut self, bytes: u64) {
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
         self.max = bytes.clamp(SNAPSHOT_WINDOW_BYTES, SNAPSHOT_WINDOW_BYTES_MAX);
@@ -58,7 +58,7 @@ impl Window {
 }
 
 impl Node {
-    /// The receiver of a transfer from here says how many bytes beyond what it has acknowledged it takes.
+    /// Handles the receiver's announcement of its maximum window.
     pub(in super::super) fn handle_snapshot_window(
         &mut self,
         from: NodeId,
@@ -75,14 +75,14 @@ impl Node {
 mod tests {
     use super::*;
 
-    /// Sends for 10 s over a line with this round trip and rate. Returns the bytes that arrive in a millisecond, and
-    /// the longest time in the queue.
+    /// Simulates 10 s of sending over a link with the given round trip and rate. Returns the throughput in bytes per
+    /// millisecond, and the longest queueing delay.
     fn rate(allowed: bool, trip_ms: u64, line_bytes_per_ms: usize) -> (usize, usize) {
         let mut window = Window::default();
         if allowed {
             window.allow(u64::MAX);
         }
-        // What is on the line and in the queue before it, with when it was sent.
+        // The send times of the chunks that are queued or in flight.
         let mut sent = std::collections::VecDeque::new();
         let (mut on_its_way, mut arrived, mut longest_queue) = (0, 0, 0);
         let piece = line_bytes_per_ms;

@@ -1,4 +1,4 @@
-//! A member with log and store on one simulated disk, which delays, loses, fails and fills up.
+//! A test member whose log and store share one simulated disk, which can delay or lose writes, fail, and fill up.
 
 use std::io;
 use std::rc::Rc;
@@ -14,10 +14,10 @@ use crate::mutants::Mutant;
 use crate::proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
 use crate::store::{Map, Store};
 
-/// The store's file on the simulated disk. Segments of the log have their own numbers.
+/// The store's file on the simulated disk. Log segments use their segment IDs as file IDs.
 const STORE: FileId = FileId(0);
 
-/// What recovery reads of the log.
+/// Gives recovery access to the log segments on the simulated disk.
 struct Log<'a>(&'a Disk);
 
 impl SegmentSource for Log<'_> {
@@ -31,16 +31,16 @@ impl SegmentSource for Log<'_> {
     }
 }
 
-/// Applied entries between two cuts of the log, and those that stay.
+/// The values of `Options::snapshot_count` and `Options::catch_up_entries`.
 const LOG_KEPT: (u64, u64) = (20, 10);
 
 pub struct Bed {
     pub disk: Disk,
     pub random: Random,
     pub segment_bytes: u64,
-    /// Dirty pages that replay of the log leaves unwritten: from the next start on.
+    /// The value of `Options::replay_dirty_bytes` for the next start.
     pub replay_dirty_bytes: u64,
-    /// An operation of the disk has failed: the process has ended.
+    /// A disk operation has failed, which ends the process.
     pub failed: bool,
     pub node: Option<Node>,
     pub output: Output,
@@ -140,7 +140,7 @@ impl Bed {
         node.background(*now_ms).unwrap();
     }
 
-    /// Begins something that the log wants.
+    /// Starts the next log operation. Returns false if there is none.
     pub fn begin_log_op(&mut self) -> bool {
         let Some((id, op)) = self.node().next_log_op(u64::MAX) else { return false };
         let op = match op {
@@ -158,7 +158,7 @@ impl Bed {
         true
     }
 
-    /// Begins something that the store wants.
+    /// Starts the next store operation. Returns false if there is none.
     pub fn begin_store_op(&mut self) -> bool {
         let Some((id, op)) = self.node().next_store_op() else { return false };
         let file = STORE;
@@ -179,7 +179,7 @@ impl Bed {
         disk.start(disk::Token(id), op, &mut |n| random.below(n));
     }
 
-    /// Ends one of the operations that the disk is busy with, and tells the member.
+    /// Completes the `nth` disk operation in flight, and reports the result to the node.
     pub fn end_op(&mut self, nth: usize) {
         let Bed { disk, random, now_ms, .. } = self;
         let now_ms = *now_ms;
@@ -196,7 +196,7 @@ impl Bed {
         }
     }
 
-    /// Ends all operations in flight that `which` says.
+    /// Completes all operations in flight that match `which`.
     pub fn end_ops(&mut self, which: impl Fn(&disk::Op) -> bool) {
         loop {
             let nth = self.disk.outstanding().position(|(_, op)| which(op));
@@ -209,7 +209,7 @@ impl Bed {
         self.disk.outstanding().any(|(_, op)| is_log_write(op))
     }
 
-    /// Does what the log wants; a write stays in flight.
+    /// Executes the pending log operations. A write stays in flight.
     pub fn start_log_ops(&mut self) {
         while self.begin_log_op() {
             self.end_ops(|op| op.file() != STORE && !is_log_write(op));
@@ -225,7 +225,7 @@ impl Bed {
         self.end_ops(|op| op.file() == STORE);
     }
 
-    /// The power goes.
+    /// Simulates a power failure, and restarts the member.
     pub fn crash_with(&mut self, loss: Loss) {
         self.node = None;
         self.output = Output::default();
@@ -234,7 +234,7 @@ impl Bed {
         self.start();
     }
 
-    /// The process ends, and another one begins.
+    /// Restarts the process without a power failure.
     pub fn restart(&mut self) {
         self.node = None;
         self.output = Output::default();
@@ -243,7 +243,7 @@ impl Bed {
         self.start();
     }
 
-    /// Until nothing is left to do.
+    /// Runs ten event-loop iterations with their log writes, which is enough to become idle.
     pub fn settle(&mut self) {
         for _ in 0..10 {
             self.turn();
@@ -252,7 +252,7 @@ impl Bed {
         }
     }
 
-    /// Everything is in a checkpoint then.
+    /// Runs a defragmentation, after which all applied entries are checkpointed.
     pub fn defragment(&mut self) {
         let ticket = self.node().start_defragment();
         while !self.node().defragmented(ticket) {

@@ -1,4 +1,4 @@
-//! Members that are behind while the others go on: how they catch up, and what that holds.
+//! Lagging members: how they catch up under write load, and how much of the log is kept for them.
 
 use super::cluster::{Net, member};
 use super::disasters::checkpoint;
@@ -6,7 +6,7 @@ use super::*;
 use crate::membership::{Change, Member};
 use crate::raft::NodeId;
 
-/// A cluster of three that holds a state of some megabytes.
+/// A three-member cluster with a few megabytes of data.
 fn loaded() -> Net {
     let mut net = Net::of(3);
     net.members.iter_mut().for_each(|bed| bed.reads_log = true);
@@ -19,7 +19,7 @@ fn loaded() -> Net {
 }
 
 impl Net {
-    /// Steps with so many writes in each.
+    /// Runs `steps` steps, with `writes` puts at member `at` in each.
     fn write_on(&mut self, at: u64, steps: usize, writes: usize) {
         for _ in 0..steps {
             for n in 0..writes {
@@ -30,7 +30,7 @@ impl Net {
         }
     }
 
-    /// What a member's log takes when its store has all that was written.
+    /// The size of a member's log segments after a checkpoint of all writes.
     fn log_bytes(&mut self, id: u64) -> u64 {
         self.put_now(id, "last", "v");
         checkpoint(self, id);
@@ -38,7 +38,7 @@ impl Net {
         self.node(id).log.segments().map(|segment| segment.bytes).sum()
     }
 
-    /// Adds a learner, which is started.
+    /// Adds a learner and starts it.
     fn add_learner(&mut self, id: u64) {
         let leader = self.leader();
         let learner = Member { is_learner: true, ..member(id) };
@@ -72,7 +72,7 @@ fn a_member_joins_with_one_state_however_far_the_log_gets_ahead_meanwhile() {
     net.settle();
     let digests = [leader, 9].map(|id| net.node(id).applier.digest().unwrap());
     assert_eq!(digests[0], digests[1]);
-    // It holds nothing any more.
+    // The leader keeps no more segments for the learner.
     let (with, without) = (net.log_bytes(leader), net.log_bytes(9));
     assert!(with <= without + (512 << 10), "{with} bytes of log, and {without} elsewhere");
 }
@@ -90,7 +90,7 @@ fn who_falls_silent_while_it_joins_does_not_hold_the_log() {
     net.run(10_000);
     let left = net.log_bytes(leader);
     assert!(left < held / 2, "{left} of {held} bytes");
-    // It can still join, with another state.
+    // The learner can still join, with a new snapshot.
     net.start(9);
     net.until("it follows", |net| net.node(leader).raft().is_following(NodeId(9)));
 }

@@ -1,11 +1,12 @@
-//! Entries that have different effects on two members.
+//! Tests that checksums detect entries that have different effects on two members.
 
 use super::cluster::Net;
 use super::*;
 use crate::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::{Compare, DeleteRangeRequest, RequestOp, TxnRequest, request_op};
 
-/// Changes the data of all members behind the log, to the same revision: `odd` gets `wrong`, and the others `right`.
+/// Writes directly to each member's store, bypassing Raft: member `odd` gets `wrong`, and the others get `right`. All
+/// stay at the same revision.
 pub(super) fn plant(net: &mut Net, odd: u64, right: (&str, &str), wrong: (&str, &str)) {
     for bed in &mut net.members {
         let (key, value) = if bed.id == odd { wrong } else { right };
@@ -24,7 +25,7 @@ fn corrupt_members(net: &mut Net, at: u64) -> Vec<u64> {
     alarms.iter().map(|alarm| alarm.member_id).collect()
 }
 
-/// Puts `a` if `k` is `right`, and otherwise `b`.
+/// A transaction that puts `a` if `k` has the value `right`, and otherwise `b`.
 fn branching() -> TxnRequest {
     let put = |key: &'static str| {
         let put = PutRequest { key: key.into(), ..Default::default() };
@@ -93,7 +94,7 @@ fn a_member_that_starts_with_another_revision_raises_corrupt() {
 fn a_difference_from_before_a_restart_raises_corrupt() {
     let (mut net, leader, follower) = Net::with_value("before", "v");
     plant(&mut net, follower, ("k", "right"), ("k", "wrong"));
-    // The leader asks for no checksum meanwhile.
+    // Keep the leader from requesting checksums before the restart.
     net.node(leader).checksums.pause();
     net.node(leader).propose(Kind::Txn, &branching().encode_to_vec()).unwrap();
     net.run(200);
@@ -112,7 +113,7 @@ fn restarts_snapshots_and_new_leaders_raise_no_alarm() {
         let away = round % 3 + 1;
         net.stop(away);
         let leader = net.leader();
-        // Every second time the member misses more than the log keeps.
+        // In every second round the member misses so many entries that it needs a snapshot.
         for n in 0..20 + round % 2 * 300 {
             net.put(leader, &format!("k{}", n % 7), "v");
             net.step();

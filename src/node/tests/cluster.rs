@@ -1,4 +1,4 @@
-//! Several members, a network that can be cut, and disks that do at once what they are told.
+//! Tests of several members, with a network that can be partitioned and disks that complete operations immediately.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -10,15 +10,15 @@ use crate::raft::NodeId;
 pub(super) struct Net {
     pub members: Vec<Bed>,
     wires: VecDeque<(NodeId, NodeId, PeerMessage)>,
-    /// Directions in which nothing arrives.
+    /// The (from, to) pairs between which all messages are dropped.
     cut: BTreeSet<(u64, u64)>,
-    /// Members whose log is written to a disk that does not answer.
+    /// Members whose log writes never complete.
     pub stalled: BTreeSet<u64>,
-    /// Members whose log is written to a slow disk, and how long a write takes at most, in milliseconds.
+    /// Members with a slow log disk, and the maximum duration of a write in milliseconds.
     pub slow: BTreeMap<u64, u64>,
-    /// When the write that such a disk is busy with will be done.
+    /// When the write in flight on each slow disk will complete.
     slow_until_ms: BTreeMap<u64, u64>,
-    /// The offsets of all pieces of states that were sent.
+    /// The offsets of all snapshot chunks that were sent.
     pieces: Vec<u64>,
     now_ms: u64,
 }
@@ -27,7 +27,7 @@ pub(super) fn member(id: u64) -> Member {
     Member { id, peer_urls: vec![format!("http://m{id}")], ..Member::default() }
 }
 
-/// A member that is to be added.
+/// The record of a member that is about to be added.
 pub(super) fn newcomer(id: u64, is_learner: bool) -> Member {
     Member { is_learner, ..member(id) }
 }
@@ -51,7 +51,7 @@ impl Net {
         net
     }
 
-    /// Three members that all hold this value, with the leader and a follower.
+    /// A three-member cluster in which all members have this key and value. Also returns the leader and a follower.
     pub fn with_value(key: &str, value: &str) -> (Net, u64, u64) {
         let mut net = Net::of(3);
         let leader = net.leader();
@@ -69,7 +69,7 @@ impl Net {
         self.bed(id).node()
     }
 
-    /// Adds a machine that has not been started.
+    /// Starts a new member with empty disks that joins the cluster.
     pub fn join(&mut self, id: u64) {
         let leader = self.leader();
         let known = self.node(leader).applier.cluster.clone();
@@ -101,7 +101,7 @@ impl Net {
         bed.start();
     }
 
-    /// One turn of all, and all disk operations, and everything that is on the wires.
+    /// Runs one event-loop iteration and the disk operations of each member, then delivers all messages.
     pub fn step(&mut self) {
         self.now_ms += 10;
         for bed in &mut self.members {
@@ -113,7 +113,7 @@ impl Net {
                     self.slow_until_ms.remove(&bed.id);
                 }
                 let is_busy = self.slow.get(&bed.id).is_some_and(|max_ms| {
-                    // Between half of the longest time and all of it.
+                    // Between half of `max_ms` and all of it.
                     let takes_ms = max_ms * (10 + (self.now_ms / 10 + bed.id) * 7 % 11) / 20;
                     let until_ms = self.slow_until_ms.entry(bed.id);
                     *until_ms.or_insert(self.now_ms + takes_ms) > self.now_ms
@@ -152,7 +152,7 @@ impl Net {
         (0..ms / 10).for_each(|_| self.step());
     }
 
-    /// Runs until something is so, for at most 20 seconds.
+    /// Runs until the condition holds. Panics after 20 simulated seconds.
     pub fn until(&mut self, what: &str, mut is_so: impl FnMut(&mut Net) -> bool) {
         for _ in 0..2000 {
             if is_so(self) {
@@ -163,7 +163,7 @@ impl Net {
         panic!("{what}: it never came to that");
     }
 
-    /// The member that leads the newest term.
+    /// Waits for a ready leader in the newest term, and returns its ID.
     pub fn leader(&mut self) -> u64 {
         self.until("a leader", |net| net.find_leader().is_some());
         self.find_leader().expect("found before")
@@ -224,7 +224,7 @@ impl Net {
         digests[0]
     }
 
-    /// All running members have applied the same.
+    /// Runs until all running members have applied the same entries.
     pub fn settle(&mut self) {
         self.until("all members are equal", |net| {
             let mut applied = Vec::new();
@@ -290,7 +290,7 @@ fn a_doubled_proposal_is_not_refused_by_a_leader_of_before_that_took_it() {
     let leader = net.leader();
     let follower = net.follower();
     net.put(follower, "a", "1");
-    // It is taken, its copy is still on its way, and no answer gets back.
+    // The leader accepts the proposal, a duplicate is still in flight, and no response gets back.
     net.cut.extend([(leader, 1), (leader, 2), (leader, 3)]);
     net.bed(follower).turn();
     let sent = &net.bed(follower).output.messages;
@@ -406,7 +406,7 @@ fn a_member_that_lags_behind_the_log_gets_the_state_and_goes_on_with_the_log() {
     assert_eq!(net.node(follower).metadata().member_id, follower);
     let text = net.bed(leader).get("k7", 0);
     assert!(text.is_some() && net.bed(follower).get("k7", 0) == text);
-    // It is this member's own from here on: after a start as well, and with what came since.
+    // The snapshot and the later entries survive a restart.
     net.put_now(follower, "after", "v");
     net.settle();
     net.stop(follower);
@@ -421,7 +421,7 @@ fn a_member_that_lags_behind_the_log_gets_the_state_and_goes_on_with_the_log() {
 
 #[test]
 fn a_state_arrives_although_its_values_are_more_than_may_be_dirty() {
-    // Whether a value arrives while there is a checkpoint, and how far that is, depends on how much may be dirty.
+    // The dirty limit decides whether a value arrives during a checkpoint, and at which stage of it.
     (1..40).for_each(|n| arrives_with(n * (8 << 10)));
 }
 
@@ -438,7 +438,7 @@ fn arrives_with(snapshot_dirty_bytes: u64) {
     net.stop(follower);
     net.bed(follower).snapshot_dirty_bytes = snapshot_dirty_bytes;
     net.start(follower);
-    // Damage of the state that is replaced is none of the new one's.
+    // Corruption of the old store must not be attributed to the new one.
     let page = crate::store::PageId(5);
     let damage = Corruption::new(page, "a test says so");
     net.node(follower).report_damage(damage);
@@ -446,7 +446,7 @@ fn arrives_with(snapshot_dirty_bytes: u64) {
     net.heal();
     net.until("a snapshot", |net| net.node(follower).snapshot_counts().received == 1);
     assert!(!net.node(follower).background.is_damaged());
-    // It waits for the disk, and nothing is sent again meanwhile.
+    // No chunk was resent while the receiver waited for its disk.
     let once: BTreeSet<u64> = net.pieces.iter().copied().collect();
     assert!(once.len() > 16, "more than a window");
     assert_eq!(once.len(), net.pieces.len(), "{:?}", net.pieces);
@@ -486,7 +486,7 @@ fn the_state_of_a_new_leader_does_not_wait_for_that_of_one_that_is_gone() {
     net.run(500);
     net.start(follower);
     net.until("a part of a snapshot", |net| net.node(follower).snapshot_counts().receiving == 1);
-    // Writes need the one who lags: there is no other majority.
+    // The lagging member is now needed for a quorum.
     net.isolate(leader);
     let gone_ms = net.now_ms;
     net.until("another leader", |net| net.find_leader().is_some_and(|found| found != leader));
@@ -555,7 +555,7 @@ fn a_learner_joins_with_nothing_catches_up_and_is_promoted() {
     net.settle();
     assert_eq!(net.bed(9).get("k", 0).as_deref(), Some("v"));
     assert!(net.node(9).is_learner());
-    // The leader has heard of it.
+    // Let the leader learn that the learner has caught up.
     net.run(300);
     let follower = net.follower();
     assert_eq!(net.change(follower, Change::Promote(9)), Ok(()));
@@ -580,7 +580,7 @@ fn after_each_change_of_the_members_a_restart_finds_the_same() {
     for change in changes {
         let leader = net.leader();
         if net.change(leader, change.clone()).is_err() {
-            // The one that was not started can be counted on by nobody.
+            // Only the promotion may be rejected: a member that was not started does not count for the quorum.
             assert!(matches!(change, Change::Promote(5)));
         }
         if matches!(change, Change::Add(_)) {
@@ -619,8 +619,8 @@ fn a_removed_leader_hands_over_and_hears_that_it_is_out() {
     net.put_now(next, "k", "v");
 }
 
-/// Of two members one removes itself or the other. After so many steps the disk of who remains stands
-/// still; then who remains crashes, or both, or who is removed. Those that end stay away.
+/// Removes the leader or the follower of a two-member cluster. After `steps` steps the remaining member's disk stalls.
+/// Then `crashes` says whether the remaining and the removed member crash. A member that exits stays down.
 fn one_of_two_is_removed(is_leader: bool, steps: usize, crashes: [bool; 2]) {
     let mut net = Net::of(2);
     let leader = net.leader();
@@ -645,7 +645,7 @@ fn one_of_two_is_removed(is_leader: bool, steps: usize, crashes: [bool; 2]) {
     for _ in 0..steps {
         has_ended |= step(&mut net);
     }
-    // What it does from here on is lost with the crash.
+    // All writes of the remaining member from here on are lost in the crash.
     net.stalled.insert(remains);
     for _ in 0..30 {
         has_ended |= step(&mut net);
@@ -750,7 +750,7 @@ fn a_lease_outlives_its_leader_and_then_expires() {
     grant(&mut net, follower, 77, 5);
     net.run(4_000);
     net.stop(leader);
-    // The next one does not know when it was renewed: the whole time counts from its election.
+    // The next leader does not know when the lease was renewed, so the full TTL counts from its election.
     let next = net.leader();
     net.run(4_500);
     let asked = net.node(next).lease_time_to_live(LeaseId(77));
@@ -821,7 +821,7 @@ fn a_member_that_differs_is_found_and_raises_an_alarm() {
     let (mut net, leader, follower) = Net::with_value("k", "right");
     net.run(61_000);
     assert!(!net.node(leader).applier.alarms.active(AlarmType::Corrupt), "all are equal");
-    // No entry touches the key, so only the hashes can show it.
+    // No entry touches the key, so only the hash check can find the difference.
     super::checksums::plant(&mut net, follower, ("k", "right"), ("k", "wrong"));
     net.put_now(leader, "other", "more");
     net.run(61_000);
@@ -852,7 +852,7 @@ fn members_have_one_digest_whatever_the_way_they_came_by_their_state() {
 }
 
 impl Net {
-    /// One step in which messages are lost, doubled and late, and disks are slow.
+    /// Like `step`, but messages are randomly lost, duplicated and delayed, and disks are slow.
     fn rough_step(&mut self, random: &mut Random) {
         self.now_ms += 10;
         for bed in &mut self.members {
@@ -986,7 +986,7 @@ fn whatever_happens_to_members_and_messages_what_was_acknowledged_stays() {
     assert!(done > 1000 && leaders > 20, "{done} puts, {leaders} leaders, {snapshots} snapshots");
 }
 
-/// The stores write 6 MB per second here.
+/// The simulated stores write 6 MB per second, which is slower than these puts.
 #[test]
 fn writes_through_a_follower_wait_for_the_store_of_the_leader_and_do_not_fail() {
     let (mut net, leader, follower) = Net::with_value("k", "v");

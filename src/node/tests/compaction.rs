@@ -1,4 +1,4 @@
-//! Removing history beside a load.
+//! Compaction under write load.
 
 use prost::Message;
 
@@ -11,7 +11,7 @@ use crate::store::Tree;
 
 const KEYS: usize = 50;
 
-/// A transaction that puts all keys anew.
+/// A transaction that overwrites all keys.
 fn rewrite(number: usize) -> Vec<u8> {
     let puts = (0..KEYS).map(|key| {
         let value = format!("{number}").into();
@@ -21,7 +21,7 @@ fn rewrite(number: usize) -> Vec<u8> {
     TxnRequest { success: puts.collect(), ..Default::default() }.encode_to_vec()
 }
 
-/// How many changes the history has at the end of each of the intervals between compactions.
+/// Runs a write load with regular compactions. Returns the number of stored changes before each compaction.
 fn history(txns_per_turn: usize) -> Vec<u64> {
     let mut bed = Bed::new();
     bed.settle();
@@ -43,7 +43,7 @@ fn history(txns_per_turn: usize) -> Vec<u64> {
     sizes
 }
 
-/// Each compaction is through before the next one comes.
+/// Each compaction finishes before the next one is requested.
 #[test]
 fn a_compaction_keeps_pace_with_the_changes_that_are_written() {
     for txns_per_turn in [1, 10, 60] {

@@ -1,6 +1,5 @@
-//! Log and store together on the simulated disk: a crash, an error and a full disk at every
-//! operation of a scripted run, and what must be there afterwards, by a model that knows the
-//! requests in their order and nothing else.
+//! Fault injection for log and store together. A scripted run is hit by a crash, an I/O error or a full disk at every
+//! operation. The result is checked against a model that knows only the sequence of requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -12,13 +11,13 @@ use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use prost::Message;
 use simdisk::{self as disk, Fault, FileId, Loss};
 
-/// Requests of the run.
+/// Number of requests in a run.
 const REQUESTS: usize = 200;
 const KEYS: u64 = 12;
-/// Dirty pages that replay leaves unwritten: the run makes more.
+/// Dirty bytes at which replay begins a checkpoint. A run dirties more than this.
 const REPLAY_BYTES: u64 = 32 << 10;
 
-/// `RINGD_EXHAUSTIVE=1` tries each kind of loss at each point, in place of one after the other.
+/// With `RINGD_EXHAUSTIVE=1`, every kind of data loss is tried at every point, instead of rotating through them.
 fn is_exhaustive() -> bool {
     std::env::var_os("RINGD_EXHAUSTIVE").is_some()
 }
@@ -35,15 +34,15 @@ type State = BTreeMap<String, String>;
 struct Run {
     bed: Bed,
     random: Random,
-    /// What was proposed and may have been applied, in the order of the log.
+    /// The proposed requests that may have been applied, in log order.
     requests: Vec<(u64, Request)>,
     asked: usize,
-    /// The newest revision that was told to anybody.
+    /// The highest revision in any response.
     told: i64,
-    /// What was acknowledged: the key, its value, and the revision at which it was so.
+    /// Acknowledged writes, as (key, value, revision).
     acknowledged: Vec<(String, Option<String>, i64)>,
     compacted: i64,
-    /// The alarm of a full disk makes the member refuse puts; then only what was acknowledged is known.
+    /// NOSPACE may make the member reject puts. The model can then check only the acknowledged writes.
     may_refuse: bool,
 }
 
@@ -68,14 +67,14 @@ impl Run {
         self.asked >= REQUESTS && self.bed.disk.is_idle()
     }
 
-    /// One thing happens.
+    /// Performs one random action.
     fn step(&mut self) {
         match self.random.below(16) {
             0 | 1 if self.asked < REQUESTS && self.bed.node().is_ready() => self.ask(),
             2 if self.random.below(8) == 0 => {
                 self.bed.node().start_defragment();
             }
-            // Checkpoints are made by the clock.
+            // Advance the clock to trigger a periodic checkpoint.
             3 if self.random.below(10) == 0 => self.bed.now_ms += 11_000,
             0..=6 => self.bed.turn(),
             7..=9 => {
@@ -119,19 +118,19 @@ impl Run {
                 (Kind::Put, message.encode_to_vec(), Request::Put(key, value))
             }
         };
-        // A full disk or a full log may refuse it.
+        // A full disk or a full log may make the proposal fail.
         if let Ok(id) = self.bed.node().propose(kind, &bytes) {
             self.requests.push((id, request));
         }
     }
 
-    /// Takes note of what is acknowledged.
+    /// Records the acknowledged requests.
     fn hear(&mut self) {
         for outcome in std::mem::take(&mut self.bed.output.outcomes) {
             let request = self.requests.iter().find(|(id, _)| *id == outcome.id);
-            // The member's own are the alarm of a full disk.
+            // Skip the member's own proposals, which raise NOSPACE.
             let Some((_, request)) = request.cloned() else { continue };
-            // A compaction may find that there was one already, and the quota may refuse a put.
+            // A compaction may already have happened, and NOSPACE may reject a put.
             let Ok(reply) = outcome.result else { continue };
             assert!(reply.revision >= self.told, "{} after {}", reply.revision, self.told);
             self.told = reply.revision;
@@ -145,8 +144,8 @@ impl Run {
         }
     }
 
-    /// Whatever has happened, the member is in order, has all it has acknowledged, and its state is
-    /// what the first so many requests make.
+    /// Checks that the store is consistent, contains all acknowledged writes, and equals the result of a prefix of the
+    /// requests.
     fn check(&mut self) {
         let applier = &self.bed.node().applier;
         applier.store.check().unwrap();
@@ -170,7 +169,7 @@ impl Run {
         }
     }
 
-    /// The state at a revision; requests that would lead beyond it are lost.
+    /// The model's state at revision `current`. Drops the requests after that revision, which were lost.
     fn forget_what_came_later(&mut self, current: i64) -> State {
         let mut state = State::new();
         let mut revision = 1;
@@ -210,7 +209,7 @@ impl Run {
         assert!(self.bed.node().is_ready(), "the member is not ready");
     }
 
-    /// After a start: what came back, and that it goes on and comes back once more.
+    /// After a restart: checks the recovered state, runs more requests, then crashes and checks again.
     fn check_and_go_on(&mut self) {
         self.settle();
         self.check();
@@ -225,7 +224,7 @@ impl Run {
     }
 }
 
-/// Says on a panic what was tried.
+/// Prints the fault being tested if the test panics.
 struct Trying(String);
 
 impl Drop for Trying {
@@ -236,7 +235,7 @@ impl Drop for Trying {
     }
 }
 
-/// The run as it is without any fault: how many events the disk sees.
+/// Does the run without faults, and returns the numbers of disk events and disk operations.
 fn length_of_run(seed: u64) -> (u64, u64) {
     let mut run = Run::new(seed);
     let (mut cut, mut grown) = (false, false);
@@ -253,7 +252,7 @@ fn length_of_run(seed: u64) -> (u64, u64) {
     (run.bed.disk.events(), run.bed.disk.started())
 }
 
-/// What the disk can lose while it writes whole sectors, which is all that is assumed of it.
+/// The kinds of data loss that a crash can cause. The only assumption about the disk is atomic sector writes.
 const LOSSES: [Loss; 4] = [Loss::Sectors, Loss::All, Loss::None, Loss::Whole];
 
 #[test]
@@ -300,7 +299,7 @@ pub fn an_error_at_every_operation_of_a_run_ends_the_process_and_loses_nothing()
         }
     }
     println!("{failures} failed operations of {operations}");
-    // The last ones belong to settling, behind the run.
+    // The last few operations belong to settling after the run, so their faults never trigger.
     assert!(failures + 10 > operations, "{failures} of {operations}");
 }
 
@@ -328,7 +327,7 @@ pub fn a_full_disk_at_every_operation_of_a_run_loses_nothing() {
                 run.bed.crash_with(Loss::Sectors);
             }
             run.bed.disk.fill(None);
-            // The next durable checkpoint makes the log try again.
+            // The next durable checkpoint makes the log retry.
             run.bed.node().start_defragment();
             run.bed.now_ms += 20_000;
             run.check_and_go_on();
@@ -338,7 +337,7 @@ pub fn a_full_disk_at_every_operation_of_a_run_loses_nothing() {
     assert!(shortages > operations / 2);
 }
 
-/// A crash before any of the run's requests is in a checkpoint: its first half is to be replayed.
+/// Does the first half of a run and crashes before any checkpoint, so that all its requests must be replayed.
 fn before_replay(seed: u64) -> Run {
     let mut run = Run::new(seed);
     run.settle();
@@ -355,7 +354,7 @@ fn before_replay(seed: u64) -> Run {
     run
 }
 
-/// Replay as it is without any fault: the events and the operations of the disk behind those of the run.
+/// Replays without faults, and returns the ranges of disk events and disk operations that the replay covers.
 fn length_of_replay(seed: u64) -> (RangeInclusive<u64>, RangeInclusive<u64>) {
     let mut run = before_replay(seed);
     let (events, operations) = (run.bed.disk.events(), run.bed.disk.started());
@@ -406,7 +405,7 @@ pub fn an_error_at_every_operation_of_replay_ends_the_process_and_loses_nothing(
     println!("errors at {} operations", operations.count());
 }
 
-/// Deletions are what frees a full disk, so a member comes to serve them on one as well.
+/// Deletions are how a full disk gets freed, so a member must finish replay and serve them even on a full disk.
 #[test]
 pub fn a_full_disk_at_any_operation_of_replay_does_not_hold_it_up() {
     let (_, operations) = length_of_replay(10);
@@ -423,7 +422,7 @@ pub fn a_full_disk_at_any_operation_of_replay_does_not_hold_it_up() {
 #[test]
 fn replay_leaves_no_more_pages_unwritten_than_it_may() {
     const BOUND: u64 = 256 << 10;
-    /// One entry may be applied where there is hardly room.
+    /// Allows for one more entry being applied just below the limit.
     const SLACK: u64 = 64 << 10;
     let replay = |bound| {
         let mut bed = Bed::new();
@@ -446,7 +445,7 @@ fn replay_leaves_no_more_pages_unwritten_than_it_may() {
             bed.start_log_ops();
             bed.finish_log_write();
             if bed.begin_store_op() && bed.node().holds_replay() {
-                // The disk's answer is what it waits for.
+                // The node must wait for the disk instead of busy-looping.
                 let now_ms = bed.now_ms;
                 waited += u32::from(bed.node().next_deadline(now_ms) > now_ms);
             }
@@ -463,8 +462,8 @@ fn replay_leaves_no_more_pages_unwritten_than_it_may() {
     assert!(most > 4 * BOUND, "{most} bytes were to be replayed");
 }
 
-/// A last batch whose sectors are lost after it was acknowledged looks like one that never was. What
-/// a checkpoint had of it gives it away.
+/// If the last batch is lost after it was acknowledged, the log looks as if it was never written. Only a checkpoint
+/// that contains its entries reveals the loss.
 #[test]
 fn a_lost_end_of_the_log_is_noticed_if_a_checkpoint_had_it() {
     let mut bed = Bed::new();
@@ -495,9 +494,8 @@ fn a_lost_end_of_the_log_is_noticed_if_a_checkpoint_had_it() {
     panic!("four lost batches are not noticed");
 }
 
-/// A checkpoint has all entries, so that all segments may go, and a full disk leaves of what comes next
-/// only term and commit index in a new one. Were the newest entry gone, that would look like a log
-/// whose end was lost.
+/// A checkpoint covers all entries, so all segments could be removed. A full disk then leaves only the hard state in
+/// the new segment. Without the newest entry, that would look like a log whose end was lost.
 #[test]
 fn the_newest_entry_stays_in_the_log_whatever_follows_it() {
     let mut alone = 0;

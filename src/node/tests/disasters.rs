@@ -1,18 +1,18 @@
-//! Disks that stand still, and members that are lost for ever.
+//! Stalled disks, and members that are permanently lost.
 
 use super::cluster::Net;
 use super::*;
 use crate::membership::{Change, Member};
 use crate::proto::etcdserverpb::LeaseGrantRequest;
 
-/// The power goes at a member; what was on its way to the disk of the log is lost.
+/// Simulates a power failure at a member. Its log write in flight is lost.
 fn lose_power(net: &mut Net, id: u64) {
     net.stop(id);
     net.bed(id).log.in_flight = None;
     net.stalled.remove(&id);
 }
 
-/// Has a member's store made durable as it is.
+/// Checkpoints a member's store, and waits until the checkpoint is durable.
 pub(super) fn checkpoint(net: &mut Net, id: u64) {
     net.node(id).background.checkpoint.demand();
     let applied = net.node(id).applier.applied_index();
@@ -26,7 +26,7 @@ fn a_leader_whose_disk_stands_still_goes_on_and_then_gives_way() {
     let term = net.node(leader).raft().term();
     net.put_now(leader, "k", "before");
     net.stalled.insert(leader);
-    // The others are a majority, and the leader answers before its own write is done.
+    // The followers form a quorum, so the leader responds before its own write completes.
     for round in 0..10 {
         net.put_now(leader, "k", &format!("{round}"));
         let read = net.node(leader).read();
@@ -47,8 +47,8 @@ fn a_leader_whose_disk_stands_still_goes_on_and_then_gives_way() {
 
 #[test]
 fn a_state_that_is_durable_ahead_of_its_log_is_where_the_log_goes_on() {
-    // The disk of the log of one member does nothing, that of its store all; then the power goes, and once
-    // more after the log has gone on.
+    // One member's log disk stalls while its store disk keeps working. Then the member loses power, and loses it again
+    // after its log has continued.
     for by_leader in [true, false] {
         let mut net = Net::of(3);
         let leader = net.leader();
@@ -112,7 +112,7 @@ fn a_file_that_is_being_made_for_a_state_is_not_removed_before_it_is_there() {
     net.start(follower);
     net.until("an offer", |net| net.node(follower).snapshot_counts().receiving == 1);
     assert_eq!(net.node(follower).next_snapshot_op(), Some(SnapshotOp::Create));
-    // The disk takes its time, and meanwhile the transfer is given up.
+    // The transfer times out while the disk is still creating the file.
     net.isolate(follower);
     net.run(15_000);
     assert_eq!(net.node(follower).snapshot_counts().receive_failed, 1);
@@ -145,7 +145,7 @@ fn a_damaged_state_does_not_replace_one_that_is_sound() {
     store.commit(store.committed_mark());
     net.start(follower);
     net.until("a refusal", |net| net.node(follower).snapshot_counts().receive_failed > 0);
-    // It has what it had, and a start finds that.
+    // The follower keeps its old store, also after a restart.
     net.isolate(follower);
     net.stop(follower);
     net.start(follower);
@@ -170,8 +170,8 @@ fn a_lease_is_not_ended_with_the_former_one_of_its_id() {
     };
     let id = grant(&mut net, 2);
     net.until("the lease", |net| net.outcome(leader, id).is_some_and(|result| result.is_ok()));
-    // Nothing is committed for long enough that the lease expires, is granted again, and would be looked at
-    // once more.
+    // Stall commits until the lease has expired, has been granted again, and would be reported as expired a second
+    // time.
     net.stalled.extend([1, 2, 3]);
     net.until("its end", |net| {
         let now_ms = net.node(leader).now_ms();
@@ -187,7 +187,7 @@ fn a_lease_is_not_ended_with_the_former_one_of_its_id() {
     assert_eq!(net.node(leader).applier.lessor.ttl(LeaseId(5)), Some(600));
 }
 
-/// Two of three are lost, and `survivor` starts alone.
+/// All members lose power, and `survivor` restarts alone with `--force-new-cluster`.
 fn force(net: &mut Net, survivor: u64) {
     for id in net.members.iter().map(|bed| bed.id).collect::<Vec<_>>() {
         lose_power(net, id);
@@ -206,7 +206,7 @@ fn one_member_goes_on_alone_when_it_is_told_to() {
         net.put_now(leader, "k", "acknowledged");
         net.settle();
         net.run(500);
-        // What no majority has is not part of it.
+        // A write that never reached a quorum must be dropped.
         for other in (1..=3).filter(|id| *id != survivor) {
             net.isolate(other);
         }
@@ -218,7 +218,7 @@ fn one_member_goes_on_alone_when_it_is_told_to() {
         assert_eq!(cluster.members().map(|member| member.id).collect::<Vec<_>>(), [survivor]);
         net.put_now(survivor, "k", "alone");
 
-        // An ordinary start finds the same, before and after a checkpoint.
+        // A restart without the flag finds the same data, before and after a checkpoint.
         for _ in 0..2 {
             lose_power(&mut net, survivor);
             net.start(survivor);
@@ -226,13 +226,13 @@ fn one_member_goes_on_alone_when_it_is_told_to() {
             assert_eq!(net.bed(survivor).get("k", 0).as_deref(), Some("alone"));
             checkpoint(&mut net, survivor);
         }
-        // Who was lost and comes back is told that it was removed.
+        // A lost member that comes back is told that it was removed.
         net.heal();
         let lost = (1..=3).find(|id| *id != survivor).unwrap();
         net.start(lost);
         net.until("it is told", |net| net.node(lost).stop_reason() == Some(StopReason::Removed));
         net.stop(lost);
-        // And the cluster grows again.
+        // The cluster can grow again.
         let member = Member { id: 9, peer_urls: vec!["http://m9".into()], ..Default::default() };
         net.change(survivor, Change::Add(member)).unwrap();
         net.join(9);
@@ -277,7 +277,7 @@ fn a_crash_at_any_moment_of_forcing_leaves_a_member_that_can_be_forced_again() {
         for _ in 0..steps {
             net.step();
         }
-        // Whoever starts it without the flag finds the old cluster, or the new one.
+        // A restart without the flag finds either the old cluster or the new one.
         lose_power(&mut net, leader);
         net.start(leader);
         force(&mut net, leader);

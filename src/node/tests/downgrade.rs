@@ -1,4 +1,4 @@
-//! The version that members speak, on its way down and up again.
+//! Lowering the cluster version in a downgrade, and raising it again.
 
 use prost::Message;
 
@@ -33,13 +33,13 @@ fn the_leader_lowers_the_cluster_version_when_it_hears_all_members_and_raises_it
 
     net.heal();
     net.until("the lower version", |net| all_speak(net, "3.6.0"));
-    // It is part of the state, and a member that starts anew knows it.
+    // The cluster version is part of the replicated state, so it survives a restart.
     net.stop(follower);
     net.start(follower);
     net.until("the same after a start", |net| all_speak(net, "3.6.0"));
     net.common_digest();
 
-    // Another leader goes on with it.
+    // A new leader keeps the lower version.
     let leader = net.leader();
     net.node(leader).transfer_leadership(NodeId(follower)).unwrap();
     net.until("the other leader", |net| net.find_leader() == Some(follower));

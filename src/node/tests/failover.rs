@@ -1,4 +1,4 @@
-//! The leader ends: how soon there is another one, and what becomes of the requests that were on their way to it.
+//! Leader failure: how fast a new leader is elected, and what happens to the requests in flight.
 
 use prost::Message;
 
@@ -61,7 +61,7 @@ fn a_leader_that_has_ended_is_replaced_before_the_election_timeout() {
         let leader = net.leader();
         net.run(500);
         net.stop(leader);
-        // In this order their campaigns collide.
+        // Notify the members in reverse order, so that their campaigns collide.
         for id in (1..=count).rev().filter(|id| *id != leader) {
             report_end(&mut net, id, leader);
             net.run(apart_ms);
@@ -83,7 +83,7 @@ fn wrong_reports_to_a_minority_cause_no_election() {
     assert_eq!((net.leader(), net.node(follower).raft().term()), (leader, term));
 }
 
-/// Cuts the leader off, and has the others elect a successor at once.
+/// Isolates the leader, and makes the others elect a new one immediately.
 fn depose(net: &mut Net, leader: u64) {
     net.isolate(leader);
     (1..=3).filter(|id| *id != leader).for_each(|id| report_end(net, id, leader));

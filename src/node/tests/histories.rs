@@ -1,11 +1,11 @@
-//! How a history gets its ID. `tests/sim/` and `tests/crash/histories.rs` show members that refuse each other.
+//! How a cluster gets its history ID. `tests/sim/` and `tests/crash/histories.rs` test members that reject each other.
 
 use super::cluster::Net;
 use super::disasters::checkpoint;
 use super::*;
 use crate::raft::{Body, LogPosition, Message as RaftMessage};
 
-/// The history of the members 1 to 3, which must be the same and bound.
+/// Asserts that members 1 to 3 have the same committed history ID, and returns it.
 fn common_history(net: &mut Net) -> History {
     let histories = [1, 2, 3].map(|id| net.node(id).history());
     assert!(matches!(histories[0], History::Bound { .. }), "{histories:?}");
@@ -13,7 +13,7 @@ fn common_history(net: &mut Net) -> History {
     histories[0]
 }
 
-/// Gives a member the store of an earlier release.
+/// Removes a member's history record, as if its store came from an earlier release.
 fn forget_history(net: &mut Net, id: u64) {
     let applier = &mut net.node(id).applier;
     applier.store.delete(store::Tree(2), b"history").unwrap();
@@ -44,7 +44,7 @@ fn the_first_request_of_a_new_cluster_is_its_mark() {
 fn an_old_cluster_gets_an_id_when_all_members_are_there() {
     let (mut net, ..) = Net::with_value("k", "v");
     let before = common_history(&mut net);
-    // Nobody can pass on the old ID.
+    // Delete the old ID on all members, so that none can pass it on.
     for id in 1..=3 {
         let applier = &mut net.node(id).applier;
         applier.store.delete(store::Tree(2), b"history").unwrap();

@@ -1,4 +1,4 @@
-//! The ids of proposals: what was used before a restart is not used again, and what comes after it is taken.
+//! Proposal IDs across restarts: old IDs are not reused, and the leader accepts the new ones.
 
 use super::super::limits::TAKEN_IDS_MAX;
 use super::cluster::Net;
@@ -9,7 +9,7 @@ fn writes_through_a_member_go_on_when_its_ids_begin_lower_than_before() {
     let mut net = Net::of(3);
     net.leader();
     let follower = net.follower();
-    // Ids are made of the number of the start here.
+    // In these tests, the first ID is derived from the number of starts.
     net.stop(follower);
     net.bed(follower).starts = 10;
     net.start(follower);
@@ -39,7 +39,7 @@ fn ids_of_a_start_are_beyond_all_that_were_used() {
         net.settle();
         net.run(100);
         last = id;
-        // Whether the store has them, or only the log.
+        // The bound in the store is enough, even without the log.
         let node = net.node(follower);
         assert!(node.applier.proposals() >= id);
         let recovered = Recovered::new((1, 1), 10, 1 << 20);

@@ -1,4 +1,4 @@
-//! The level of the cluster: when it rises, and who cannot follow.
+//! The cluster level: when it rises, and what happens to members that do not support it.
 
 use super::super::limits::VERSION_CHECK_MS;
 use super::cluster::{Net, newcomer};
@@ -19,7 +19,7 @@ pub(super) fn is_raised(net: &Net) -> bool {
 #[test]
 fn the_level_rises_when_all_members_support_it() {
     let mut net = Net::of(3);
-    // Who is not heard from may be of an earlier release.
+    // A member that is not heard from might run an earlier release.
     let follower = 3;
     net.isolate(follower);
     let leader = net.leader();
@@ -71,7 +71,7 @@ fn exported_values(applier: &mut Applier) -> Vec<Vec<u8>> {
     values
 }
 
-/// Below that level renewals do not reset them, so they are out of date.
+/// Below the level that supports lease checkpoints, renewals do not reset them, so they are out of date.
 #[test]
 fn lease_checkpoints_that_came_from_etcd_are_forgotten_when_the_level_rises() {
     let mut net = Net::of(3);

@@ -7,7 +7,7 @@ use super::bed::Bed;
 use crate::apply::envelope::Kind;
 use crate::proto::etcdserverpb::{AlarmType, DeleteRangeRequest};
 
-/// Writes an entry that takes a twelfth of a segment, and nothing in the store.
+/// Writes an entry that fills a twelfth of a segment and adds nothing to the store.
 fn write(bed: &mut Bed) {
     let range_end = vec![b'z'; 16_000].into();
     let request = DeleteRangeRequest { key: "z".into(), range_end, prev_kv: false };

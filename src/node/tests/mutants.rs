@@ -1,5 +1,5 @@
-//! The bugs of `mutants` that only log and store together show are found by their loops.
-//! `cargo test --lib mutants`
+//! Checks that the fault-injection tests catch the `mutants` that involve both log and store. Run with `cargo test
+//! --lib mutants`.
 
 use std::panic::catch_unwind;
 

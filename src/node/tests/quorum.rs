@@ -1,10 +1,10 @@
-//! Changes of the members that would put the quorum at risk.
+//! Membership changes that would put the quorum at risk.
 
 use super::cluster::{Net, newcomer};
 use super::*;
 use crate::membership::Change;
 
-/// All links of `from` to these have just broken.
+/// Stops the `lost` members, and tells member `from` that they are unreachable.
 fn lose(net: &mut Net, from: u64, lost: &[u64]) {
     for id in lost {
         net.stop(*id);

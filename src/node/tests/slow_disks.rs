@@ -1,11 +1,11 @@
-//! Disks that do all they are told, and take their time: who leads then, and what becomes of requests.
+//! Slow but working disks: which member ends up as leader, and whether requests still succeed.
 
 use super::cluster::Net;
 
 /// The longest time of a log write on a slow disk. Together with the write before it, it exceeds an election timeout.
 const SLOW_MS: u64 = 900;
 
-/// Puts at all members for half a minute, each of which must be answered. Returns the leaders during that time.
+/// Puts keys through all members for 30 seconds, and checks that each put succeeds. Returns the sequence of leaders.
 fn write_through_all(net: &mut Net) -> Vec<u64> {
     let mut leaders = vec![net.leader()];
     let mut open = Vec::new();
@@ -42,7 +42,7 @@ fn a_leader_with_the_only_slow_disk_gives_way_once_and_everybody_is_answered() {
     net.slow.insert(leader, 2 * SLOW_MS);
     let leaders = write_through_all(&mut net);
     assert_eq!(leaders.len(), 2, "{leaders:?}");
-    // It does not come back to it.
+    // Leadership does not return to the slow member.
     assert_eq!(leaders[0], leader);
     let leaders = write_through_all(&mut net);
     assert_eq!(leaders.len(), 1, "{leaders:?}");

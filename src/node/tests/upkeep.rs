@@ -1,4 +1,4 @@
-//! Regular checks of a member: its quota, lease checkpoints, and the comparison with the others before it serves.
+//! A member's periodic checks: its quota, lease checkpoints, and the corruption check at startup.
 
 use super::super::limits::HASH_REQUESTS_MAX;
 use super::cluster::{Net, grant};
@@ -40,7 +40,7 @@ fn with_checkpoints_a_lease_does_not_begin_anew_with_each_leader() {
     grant(&mut net, leader, 8, 60);
     net.run(30_000);
     assert!(net.node(leader).applier.lessor.is_checkpointed(LeaseId(7)));
-    // What was renewed counts in full, also for a leader that comes right after it.
+    // A renewed lease keeps its full TTL, even if the leader changes right after the renewal.
     let asked = net.node(leader).renew_lease(LeaseId(8));
     net.until("it is renewed", |net| {
         let answers = &net.bed(leader).output.lease_answers;
@@ -75,12 +75,12 @@ fn a_member_that_differs_does_not_serve_if_it_has_to_compare_first() {
         net.stop(follower);
         net.start(follower);
         net.node(follower).check_before_serving();
-        // Questions that it cannot answer yet do not prevent the comparison.
+        // Hash requests that the member cannot serve yet must not block its own check.
         for context in 0..HASH_REQUESTS_MAX as u64 {
             net.node(follower).take_hash_request(NodeId(leader), context, i64::MAX);
         }
         assert!(!net.node(follower).permits_serving());
-        // It is one revision ahead: the others can say more when they have come so far.
+        // The follower is one revision ahead, so the others can respond only after another write.
         net.put(leader, "k", "again");
         net.until("it has compared", |net| net.node(follower).permits_serving());
         let reason = net.node(follower).stop_reason();
@@ -91,7 +91,7 @@ fn a_member_that_differs_does_not_serve_if_it_has_to_compare_first() {
 #[test]
 fn beside_etcd_members_the_first_renewal_in_a_term_ends_their_checkpoint() {
     let mut net = Net::of(3);
-    // The silent member keeps the level down, as an etcd member does.
+    // The isolated member keeps the cluster level down, as an etcd member does.
     net.isolate(3);
     let leader = net.leader();
     let now_ms = net.bed(leader).now_ms;

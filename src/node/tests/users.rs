@@ -1,4 +1,4 @@
-//! Users, roles and tokens in a cluster: the same on all members, however each came by them.
+//! Users, roles and tokens are the same on all members, whether they came from the log or from a snapshot.
 
 use super::cluster::Net;
 use super::*;
@@ -6,7 +6,7 @@ use crate::apply::ApplyError;
 use crate::auth::{self, AuthError, Identity};
 use crate::proto::etcdserverpb as pb;
 
-/// Proposes a request in a field of an entry at a member, and waits for its outcome.
+/// Proposes a request with the given field number at member `at`, and waits for its outcome.
 fn ask(
     net: &mut Net,
     at: u64,
@@ -37,7 +37,7 @@ fn add_user(net: &mut Net, at: u64, name: &str, role: &str) {
     change(net, at, auth::Kind::UserGrantRole, &grant);
 }
 
-/// A token, made at a member.
+/// Authenticates a user at member `at`, and returns the token.
 fn log_in(net: &mut Net, at: u64, name: &str) -> String {
     let request = pb::InternalAuthenticateRequest {
         name: name.to_owned(),
@@ -53,7 +53,7 @@ fn put(net: &mut Net, at: u64, who: Option<&Identity>, lease: i64) -> Result<(),
     ask(net, at, who, Kind::Put as u32, &request).map(drop)
 }
 
-/// Root, who has made himself one, with auth enabled.
+/// Creates the root user and enables auth. Returns the leader and a follower.
 fn enabled(net: &mut Net) -> (u64, u64) {
     let (leader, follower) = (net.leader(), net.follower());
     add_user(net, follower, "root", "root");
@@ -164,7 +164,7 @@ fn a_member_that_differs_in_a_user_is_found_and_raises_an_alarm() {
     let meta = crate::store::Tree(2);
     applier.store.put(meta, b"auth/user/clerk", &user.encode_to_vec(), false).unwrap();
     applier.commit().unwrap();
-    // Who is at another revision may be behind, or ahead.
+    // A member at another auth revision may just be behind or ahead, so it is not compared.
     let revision = applier.auth.revision();
     applier.auth.load(b"revision", &(revision + 1).to_be_bytes()).unwrap();
     net.run(61_000);
