@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_says_on_whose_behalf_it_was_proposed() {
+    fn entry_header_carries_the_user() {
         let who = auth::Identity { user: "alice".to_owned(), revision: 9 };
         let request = AuthUserGetRequest { name: "bob".to_owned() };
         let kind = auth::Kind::UserGet as u32;
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_of_a_kind_that_is_not_known_changes_nothing() {
+    fn unknown_request_type_decodes_as_a_no_op() {
         let request = InternalRaftRequest {
             header: Some(RequestHeader { id: 9, ..Default::default() }),
             range: Some(Default::default()),
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_raised_level_is_told_from_other_entries() {
+    fn cluster_level_entry_is_recognized_and_is_a_no_op_for_old_releases() {
         let request = LevelSetRequest { level: 2, release: "0.2.0".to_owned() };
         let entry = wrap(7, Kind::Level, &request.encode_to_vec());
         assert_eq!((id_of(&entry), level_of(&entry)), (7, Some(request.clone())));
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn compactions_are_told_from_other_entries() {
+    fn is_compaction_matches_only_compaction_entries() {
         let compaction = CompactionRequest { revision: 5, physical: true }.encode_to_vec();
         let entry = wrap(u64::MAX, Kind::Compaction, &compaction);
         assert!(is_compaction(&entry));
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_entries_are_errors() {
+    fn truncated_entry_never_decodes_to_a_request() {
         let put = PutRequest { key: "k".into(), ..Default::default() };
         let entry = wrap(1, Kind::Put, &put.encode_to_vec());
         for len in 1..entry.len() {

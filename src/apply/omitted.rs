@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn only_transactions_are_marked_and_the_first_mark_stays() {
+    fn omitted_checks_are_recorded_once_and_only_in_transactions() {
         let [mut txn, mut put] = [Kind::Txn, Kind::Put].map(|it| envelope::wrap(1, it, b"").into());
         for omitted in [Omitted(6), Omitted(7)] {
             omitted.mark(&mut txn);

@@ -6,7 +6,7 @@ const A: LeaseId = LeaseId(7);
 const B: LeaseId = LeaseId(-3);
 
 #[test]
-fn a_lease_expires_when_its_time_is_over_and_is_handed_out_once() {
+fn lease_expires_after_its_ttl_and_is_reported_once() {
     let mut lessor = Lessor::new(500);
     lessor.grant(A, 10, 1000);
     assert_eq!(lessor.expired(10_999, 100), []);
@@ -21,7 +21,7 @@ fn a_lease_expires_when_its_time_is_over_and_is_handed_out_once() {
 }
 
 #[test]
-fn a_lease_that_is_not_revoked_is_handed_out_again() {
+fn expired_lease_is_reported_again_until_revoked() {
     let mut lessor = Lessor::new(0);
     lessor.grant(A, 2, 0);
     assert_eq!(lessor.expired(2000, 100), [A]);
@@ -31,7 +31,7 @@ fn a_lease_that_is_not_revoked_is_handed_out_again() {
 }
 
 #[test]
-fn a_renewed_lease_lives_on() {
+fn renewal_postpones_expiry() {
     let mut lessor = Lessor::new(0);
     lessor.grant(A, 5, 0);
     assert_eq!(lessor.renew(A, 4000), Some(5));
@@ -52,7 +52,7 @@ fn an_expired_lease_is_not_renewed() {
 }
 
 #[test]
-fn remaining_time_is_told_in_whole_seconds() {
+fn remaining_ttl_is_in_whole_seconds() {
     let mut lessor = Lessor::new(0);
     lessor.grant(A, 5, 100);
     for (now_ms, remaining_s) in [(100, 5), (101, 4), (4101, 0), (5100, 0), (6099, 0), (6100, -1)] {
@@ -62,7 +62,7 @@ fn remaining_time_is_told_in_whole_seconds() {
 }
 
 #[test]
-fn at_most_so_many_are_handed_out_at_once_and_none_is_forgotten() {
+fn expired_leases_are_reported_in_bounded_batches() {
     let mut lessor = Lessor::new(0);
     for id in 1..=1000 {
         lessor.grant(LeaseId(id), 10, 0);
@@ -77,7 +77,7 @@ fn at_most_so_many_are_handed_out_at_once_and_none_is_forgotten() {
 }
 
 #[test]
-fn a_crowd_of_leases_is_looked_at_in_steps() {
+fn mass_expiry_is_spread_over_several_calls() {
     let count = 5 * i64::from(MOVES_PER_CALL_MAX);
     let mut lessor = Lessor::new(0);
     for id in 1..=count {
@@ -93,7 +93,7 @@ fn a_crowd_of_leases_is_looked_at_in_steps() {
 }
 
 #[test]
-fn a_new_leader_gives_all_leases_their_full_time() {
+fn new_leader_resets_all_leases_to_their_full_ttl() {
     let mut lessor = Lessor::new(0);
     lessor.grant(A, 5, 0);
     lessor.grant(B, 100, 0);
@@ -110,7 +110,7 @@ fn a_new_leader_gives_all_leases_their_full_time() {
 }
 
 #[test]
-fn the_list_is_ordered_by_expiry() {
+fn lease_list_is_ordered_by_expiry() {
     let mut lessor = Lessor::new(0);
     for (id, ttl_s) in [(1, 30), (2, 10), (3, 20), (5, 20), (4, 20)] {
         lessor.grant(LeaseId(id), ttl_s, 0);
@@ -121,7 +121,7 @@ fn the_list_is_ordered_by_expiry() {
 }
 
 #[test]
-fn the_longest_lease_fits() {
+fn maximum_ttl_does_not_overflow() {
     let mut lessor = Lessor::new(0);
     lessor.grant(A, TTL_MAX_S, 1 << 40);
     assert_eq!(lessor.remaining_s(A, 1 << 40), Some(TTL_MAX_S));
@@ -151,7 +151,7 @@ impl Model {
 }
 
 #[test]
-fn the_lessor_agrees_with_a_list_of_all_leases() {
+fn lessor_agrees_with_a_naive_model() {
     for seed in 0..20u64 {
         let mut state = seed;
         let mut below = |n: u64| {
@@ -212,7 +212,7 @@ fn the_lessor_agrees_with_a_list_of_all_leases() {
 }
 
 #[test]
-fn a_lease_that_is_not_renewed_is_told_of_once_in_each_interval() {
+fn unrenewed_lease_is_checkpointed_once_per_interval() {
     let mut lessor = Lessor::new(0);
     lessor.grant(A, 100, 0);
     lessor.grant(B, 100, 0);
@@ -230,7 +230,7 @@ fn a_lease_that_is_not_renewed_is_told_of_once_in_each_interval() {
 }
 
 #[test]
-fn many_leases_are_looked_at_in_several_calls() {
+fn lease_checkpoint_scan_is_spread_over_several_calls() {
     let mut lessor = Lessor::new(0);
     (1..=2_500).for_each(|id| lessor.grant(LeaseId(id), 100, 0));
     let mut found = Vec::new();
@@ -243,7 +243,7 @@ fn many_leases_are_looked_at_in_several_calls() {
 }
 
 #[test]
-fn a_new_leader_goes_by_the_checkpoints() {
+fn new_leader_restores_remaining_ttls_from_lease_checkpoints() {
     let mut lessor = Lessor::new(0);
     lessor.grant(A, 100, 0);
     lessor.grant(B, 100, 0);

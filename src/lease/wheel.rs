@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_due_in_the_past_is_due_at_once() {
+    fn token_due_in_the_past_pops_immediately() {
         let mut wheel = Wheel::new(1_000_000);
         wheel.insert(3, 5);
         assert_eq!(wheel.next_deadline(), Some(1_000_000));
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_due_after_the_end_of_time_waits_until_then() {
+    fn due_time_is_clamped_to_the_maximum() {
         let mut wheel = Wheel::new(0);
         wheel.insert(0, u64::MAX);
         assert_eq!(wheel.pop(TIME_MAX - 1, &mut 100), None);
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crowded_slot_is_emptied_in_steps() {
+    fn large_slot_cascades_over_several_calls() {
         let mut wheel = Wheel::new(0);
         for token in 0..1000 {
             wheel.insert(token, 70_000 + u64::from(token));
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_of_one_millisecond_come_in_the_order_they_were_set() {
+    fn tokens_due_at_the_same_time_pop_in_insertion_order() {
         let mut wheel = Wheel::new(0);
         for token in [5, 1, 9, 3] {
             wheel.insert(token, 5000);

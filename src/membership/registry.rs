@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_those_of_etcd() {
+    fn discovery_keys_match_etcd() {
         assert_eq!(Registry::size_key("t"), "/_etcd/registry/t/_config/size");
         assert_eq!(Registry::new("t").prefix(), "/_etcd/registry/t/members");
         let key = Registry::new("t").key_of(0x00ab_cdef);
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_size_is_a_number_above_0() {
+    fn cluster_size_must_be_a_positive_number() {
         assert_eq!(registered_size(Some(b"3")), Ok(3));
         assert_eq!(registered_size(None), Err(RegistryError::NoSize));
         for bad in [&b""[..], b"0", b"-1", b"3 ", b"x", b"\xff", b"99999999999999999999"] {
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn who_reports_first_belongs_to_the_cluster() {
+    fn first_members_to_register_form_the_cluster() {
         let registry = registry(&[(1, 30), (2, 10), (3, 20)]);
         let [first, second] = ["m2=http://10.0.0.2:2380", "m3=http://10.0.0.3:2380"];
         assert_eq!(registry.initial_cluster(2), format!("{first},{second}"));
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_member_is_passed_over() {
+    fn invalid_and_duplicate_registrations_are_ignored() {
         let mut registry = registry(&[(1, 30)]);
         let mut add = |key: &str, value: &str| registry.add(key.as_bytes(), value.as_bytes(), 1);
         let prefix = "/_etcd/registry/t/members";

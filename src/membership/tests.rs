@@ -5,7 +5,7 @@ fn urls(urls: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn a_lone_default_member_has_the_ids_that_etcd_gives_it() {
+fn default_member_and_cluster_ids_match_etcd() {
     let members = [("default".to_owned(), urls(&["http://localhost:2380"]))];
     let cluster = Cluster::bootstrap(&members, "etcd-cluster").unwrap();
     assert_eq!(cluster.id, 0xcdf8_1819_4e3a_8c32);
@@ -29,7 +29,7 @@ fn ids_depend_on_urls_and_token_and_time_but_not_on_the_order_of_urls() {
 }
 
 #[test]
-fn members_with_the_same_urls_cannot_be_told_apart() {
+fn bootstrap_rejects_members_with_the_same_peer_urls() {
     let members =
         [("a".to_owned(), urls(&["http://x:1"])), ("b".to_owned(), urls(&["http://x:1"]))];
     let error = Cluster::bootstrap(&members, "t").unwrap_err();
@@ -37,7 +37,7 @@ fn members_with_the_same_urls_cannot_be_told_apart() {
 }
 
 #[test]
-fn a_record_is_the_json_that_etcd_writes() {
+fn member_record_matches_etcds_json() {
     let full = Member {
         id: 0x8e9e_05c5_2164_694d,
         name: "m".into(),
@@ -58,7 +58,7 @@ fn a_record_is_the_json_that_etcd_writes() {
 }
 
 #[test]
-fn a_record_that_is_damaged_or_in_the_wrong_place_is_an_error() {
+fn malformed_member_record_or_wrong_key_is_an_error() {
     for bad in
         [&b""[..], b"{", b"[]", b"{\"id\":-1,\"peerURLs\":[]}", b"{\"peerURLs\":[]}", b"\xff"]
     {
@@ -69,7 +69,7 @@ fn a_record_that_is_damaged_or_in_the_wrong_place_is_an_error() {
 }
 
 #[test]
-fn members_come_in_the_order_of_their_ids() {
+fn members_are_listed_in_id_order() {
     let member =
         |id, is_learner| Member { id, is_learner, name: id.to_string(), ..Member::default() };
     let mut cluster = Cluster::restore(7, [member(3, false), member(1, true), member(2, false)]);

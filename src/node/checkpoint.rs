@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn the_writes_of_a_checkpoint_are_spread_over_time() {
+    fn checkpoint_writes_are_spread_over_time() {
         let mut bed = Bed::new();
         bed.write(32);
         let ticket = bed.policy.demand();
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn a_checkpoint_keeps_up_with_the_pages_that_get_dirty_beside_it() {
+    fn checkpoint_speeds_up_as_more_pages_get_dirty() {
         let mut bed = Bed::new();
         bed.write(32);
         bed.policy.demand();
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn new_pages_are_written_soon_and_pages_that_change_again_later() {
+    fn checkpoint_starts_earlier_for_new_pages_than_for_rewritten_pages() {
         let mut bed = Bed::new();
         let mib = |bed: &Bed| bed.store.dirty_bytes() / MIB as u64;
         bed.put(0..20);
@@ -487,7 +487,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_checkpoint_keeps_nobody_waiting_who_adds_less_than_it_has_written() {
+    fn large_checkpoint_does_not_throttle_writers_slower_than_the_disk() {
         let mut bed = Bed::new();
         bed.write(128);
         bed.policy.run(&mut bed.store, 0, false);
@@ -499,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_that_only_readers_hold_do_not_call_for_checkpoints() {
+    fn pages_kept_only_by_read_views_do_not_count_as_dirty() {
         let mut bed = Bed::new();
         bed.put(0..10);
         let reader = bed.store.snapshot();
@@ -519,7 +519,7 @@ mod tests {
     /// Compaction and defragmentation change the store without advancing the applied index. They pause when too many
     /// pages are dirty, so their changes must trigger a checkpoint, too.
     #[test]
-    fn what_was_changed_under_an_old_mark_is_checkpointed_as_well() {
+    fn background_changes_are_checkpointed_without_new_entries() {
         for (mib, after_ms) in [(1, INTERVAL_MS), (130, 0)] {
             let mut bed = Bed::new();
             bed.write(1);
@@ -547,7 +547,7 @@ mod tests {
     }
 
     #[test]
-    fn intake_slows_down_to_what_the_disk_bears() {
+    fn writes_are_throttled_to_the_speed_of_the_disk() {
         let mut bed = Bed::new();
         bed.write(40);
         bed.policy.run(&mut bed.store, 0, false);
@@ -573,7 +573,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_single_entry_has_made_dirty_lets_others_in_as_it_is_written() {
+    fn checkpoint_of_one_huge_entry_does_not_block_small_writes() {
         let mut bed = Bed::new();
         bed.put(0..200);
         bed.policy.run(&mut bed.store, 0, false);
@@ -619,7 +619,7 @@ mod tests {
     }
 
     #[test]
-    fn dirty_pages_do_not_pile_up_when_the_disk_is_slower_than_who_writes() {
+    fn dirty_pages_stay_bounded_on_a_slow_disk() {
         let mut bed = Bed::new();
         let most = most_dirty(&mut bed, |puts| puts);
         assert!((64..76).contains(&most), "{most} MiB of new pages");
@@ -631,7 +631,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_store_has_more_dirty_pages_if_they_change_again_and_there_is_memory() {
+    fn large_store_allows_more_dirty_pages_when_pages_are_rewritten() {
         let mut bed = Bed::new();
         bed.policy.large_bytes = 0;
         bed.policy.set_memory(8 * (50 << 20));
@@ -645,7 +645,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_read_already_is_taken_until_far_more_is_dirty() {
+    fn backpressure_on_clients_starts_before_proposals_are_rejected() {
         let mut bed = Bed::new();
         let is_overrun = |bed: &Bed| bed.policy.is_overrun(&bed.store);
         bed.put(0..60);
@@ -663,7 +663,7 @@ mod tests {
     }
 
     #[test]
-    fn work_in_the_background_leaves_room_for_others() {
+    fn background_work_pauses_at_its_dirty_page_limit() {
         let mut bed = Bed::new();
         bed.write(32);
         bed.policy.demand();
@@ -675,7 +675,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_asked_for_during_a_checkpoint_that_finds_no_space_is_done_later() {
+    fn requested_checkpoints_are_retried_after_a_full_disk() {
         let mut bed = Bed::new();
         bed.write(8);
         let first = bed.policy.demand();
@@ -694,7 +694,7 @@ mod tests {
     }
 
     #[test]
-    fn a_checkpoint_for_which_the_file_is_long_enough_does_not_need_the_disk_to_have_more() {
+    fn checkpoint_that_fits_in_the_file_succeeds_on_a_full_disk() {
         let mut bed = Bed::new();
         bed.write(8);
         bed.policy.hurry();

@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn by_time_it_compacts_what_was_current_one_retention_ago() {
+    fn periodic_mode_compacts_the_revision_from_one_retention_ago() {
         let mut compactor = Compactor::new(Retention::Periodic { retention_ms: 1000 }, 0);
         let mut compacted = -1;
         let mut done = Vec::new();
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn by_number_it_keeps_so_many_revisions_and_never_goes_back() {
+    fn revision_mode_keeps_the_newest_revisions_and_skips_compacted_ones() {
         let mut compactor = Compactor::new(Retention::Revision { revisions: 100 }, 0);
         assert_eq!(compactor.due(REVISION_INTERVAL_MS - 1, 500, -1, true), None);
         assert_eq!(compactor.due(REVISION_INTERVAL_MS, 500, -1, true), Some(400));
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_proposes_nothing() {
+    fn follower_does_not_auto_compact() {
         let mut compactor = Compactor::new(Retention::Revision { revisions: 1 }, 0);
         assert_eq!(compactor.due(REVISION_INTERVAL_MS, 500, -1, false), None);
         assert_eq!(Compactor::new(Retention::Off, 0).next_deadline(), None);

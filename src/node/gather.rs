@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lone_client_never_waits() {
+    fn single_client_gets_no_commit_delay() {
         let mut gather = slow();
         for _ in 0..100 {
             assert!(gather.may_begin(1, 0));
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_waits_for_those_who_were_just_answered_and_not_for_the_last_of_them() {
+    fn commit_delay_ends_when_most_clients_have_sent_again() {
         let mut gather = slow();
         for _ in 0..100 {
             gather.written(2_000, 200, 0);
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_come_back_is_not_waited_for_again_and_again() {
+    fn commit_delay_backs_off_when_clients_do_not_send_again() {
         let mut gather = slow();
         let mut waits = 0;
         for _ in 0..1_000 {
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn where_the_answers_depend_on_others_nothing_is_held_back() {
+    fn no_commit_delay_while_requests_wait_for_the_quorum() {
         // The local write is done but the quorum is not reached, so all requests stay pending.
         let mut gather = slow();
         gather.written(2_000, 200, 0);
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn no_wait_makes_the_pause_between_writes_as_long_as_a_write() {
+    fn commit_delay_is_shorter_than_a_write() {
         let mut gather = slow();
         gather.written(2_000, 1_000, 5_000);
         assert!(!gather.may_begin(500, 5_000));

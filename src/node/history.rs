@@ -327,7 +327,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn conflicts_follow_from_origins_ids_and_lost_data() {
+    fn history_conflict_is_detected_for_different_origin_or_id_or_lost_data() {
         let founding = |origin, candidate| History::Founding { origin, candidate };
         let bound = |origin, id| History::Bound { origin, id };
         let cases = [

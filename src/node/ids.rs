@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_rise_through_upgrades_and_returns_to_the_first_release() {
+    fn proposal_ids_increase_across_upgrades_and_downgrades() {
         let (mut now_ms, mut last) = (NOW_MS, 0);
         for is_upgraded in [false, true, true, false, true, false] {
             let first = if is_upgraded {
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_waits_for_a_clock_that_is_slightly_behind() {
+    fn startup_waits_if_the_clock_is_slightly_behind_the_used_ids() {
         let last = of_first_release(NOW_MS);
         let ClockId { id, wait_ms } = at(NOW_MS - 500, &[last]).unwrap();
         assert!(id > last + 10_000);
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn the_clock_is_used_only_at_level_one_and_with_distinct_member_bits() {
+    fn clock_based_ids_need_cluster_level_one_and_distinct_member_id_bits() {
         let cluster = |other| {
             Cluster::restore(1, [MEMBER, other].map(|id| Member { id, ..Default::default() }))
         };
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_begins_beyond_all_ids_that_were_used() {
+    fn first_proposal_id_is_above_all_used_ids() {
         let of = |known: &[u64], random| first_id(0xabcd_1234, known.iter().copied(), random);
         let first = of(&[], 0);
         assert_eq!(first >> 48, 0x1234);

@@ -590,7 +590,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leader_takes_a_proposal_once_and_a_refused_one_when_it_is_made_again() {
+    fn leader_ignores_duplicate_proposals_but_accepts_retries() {
         let mut taken = Taken::default();
         let from = NodeId(1);
         assert!(taken.take(from, 7, 1) && !taken.take(from, 7, 1));
@@ -618,7 +618,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_taken_again_is_remembered_from_then_on() {
+    fn retried_proposal_stays_deduplicated_after_its_first_attempt_is_evicted() {
         let mut taken = Taken::default();
         let from = NodeId(1);
         assert!(taken.take(from, 7, 1));

@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_of_record_comes_back_as_it_went_in() {
+    fn every_record_kind_round_trips() {
         let entry = Entry {
             term: Term(7),
             index: LogIndex(9),
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn records_of_a_wrong_shape_are_refused() {
+    fn malformed_records_are_rejected() {
         assert_eq!(decode_entry(1, Bytes::from_static(b"short")), None);
         assert_eq!(decode_entry(1, Bytes::from_static(b"12345678\x02")), None);
         assert_eq!(decode_hard_state(b"short"), None);

@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_index_whose_entries_a_crash_took_is_that_of_what_is_left() {
+    fn commit_index_is_capped_at_the_last_recovered_entry() {
         let mut recovered = Recovered::new((1, 1), 100, 1 << 20);
         (2..=4).for_each(|index| visit(&mut recovered, index, 1));
         let state = HardState { term: Term(1), vote: None, commit: LogIndex(6) };
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn some_applied_entries_stay_for_followers_that_are_behind() {
+    fn recovery_keeps_recent_applied_entries_for_lagging_followers() {
         let mut recovered = Recovered::new((10, 1), 4, 1 << 20);
         (1..=12).for_each(|index| visit(&mut recovered, index, 1));
         let (start, entries) = log(recovered);
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_suffix_that_was_replaced_is_gone_whether_it_is_applied_or_not() {
+    fn recovery_drops_overwritten_log_suffixes() {
         let mut recovered = Recovered::new((3, 2), 100, 1 << 20);
         [(1, 1), (2, 1), (3, 1), (4, 1), (3, 2), (4, 2), (5, 2), (4, 3)]
             .into_iter()
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_another_entry_than_the_applied_one_is_of_another_history() {
+    fn log_is_discarded_if_it_does_not_contain_the_applied_entry() {
         let mut recovered = Recovered::new((3, 5), 100, 1 << 20);
         (1..=6).for_each(|index| visit(&mut recovered, index, 4));
         assert_eq!(log(recovered), (3, vec![]));
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn the_record_of_a_snapshot_ends_the_log_before_it() {
+    fn snapshot_record_discards_earlier_entries() {
         let mut recovered = Recovered::new((30, 5), 100, 1 << 20);
         (1..=6).for_each(|index| visit(&mut recovered, index, 4));
         let position = LogPosition { index: LogIndex(30), term: Term(5) };
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_given_up_is_told_from_what_came_after_by_a_record_between_them() {
+    fn snapshot_record_separates_stale_entries_from_new_ones() {
         for others in [1..=6, 1..=40] {
             let applied = (30, 5);
             let mut recovered = Recovered::new(applied, 100, 1 << 20);
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_of_a_later_release_is_refused_with_its_name() {
+    fn log_from_a_newer_release_fails_with_the_required_version() {
         let raise = |level: u16| {
             let release = "9.8.7".to_owned();
             let request = envelope::LevelSetRequest { level: level.into(), release };
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_is_an_error() {
+    fn gap_in_the_log_is_an_error() {
         let mut recovered = Recovered::new((3, 1), 100, 1 << 20);
         visit(&mut recovered, 5, 1);
         assert!(matches!(

@@ -417,7 +417,7 @@ fn between_two_writes(write_us: u64) -> (Bed, u64) {
 }
 
 #[test]
-fn the_next_write_waits_for_those_who_are_answered_and_for_no_longer_than_a_write_takes() {
+fn next_log_write_waits_for_clients_until_the_commit_delay_ends() {
     let (mut bed, now_us) = between_two_writes(2_000);
     assert!(!bed.begin_log_write(now_us), "200 are answered in this turn");
     bed.turn();
@@ -428,7 +428,7 @@ fn the_next_write_waits_for_those_who_are_answered_and_for_no_longer_than_a_writ
 }
 
 #[test]
-fn where_nobody_is_waited_for_the_next_write_begins_before_the_former_one_is_applied() {
+fn without_commit_delay_next_log_write_starts_before_apply() {
     let (mut bed, mut now_us) = between_two_writes(80);
     // No client sends again in so short a time, so this delay times out.
     bed.turn();
@@ -447,7 +447,7 @@ fn where_nobody_is_waited_for_the_next_write_begins_before_the_former_one_is_app
 }
 
 #[test]
-fn a_full_disk_is_asked_again_for_a_segment_of_the_log() {
+fn log_segment_creation_is_retried_on_a_full_disk() {
     let mut bed = Bed::new();
     bed.settle();
     bed.log.is_full = true;
@@ -486,7 +486,7 @@ fn a_read_does_not_wait_for_a_write_in_flight() {
 }
 
 #[test]
-fn before_its_own_entry_is_durable_a_leader_answers_no_read() {
+fn leader_serves_no_read_until_its_first_entry_is_durable() {
     let mut bed = Bed::new();
     bed.turn();
     bed.start_log_ops();
@@ -501,7 +501,7 @@ fn before_its_own_entry_is_durable_a_leader_answers_no_read() {
 }
 
 #[test]
-fn what_was_acknowledged_survives_any_crash_at_its_revision() {
+fn acknowledged_writes_survive_random_crashes() {
     for seed in 0..40 {
         let mut random = Random(seed);
         let mut bed = Bed::new();
@@ -552,7 +552,7 @@ fn what_was_acknowledged_survives_any_crash_at_its_revision() {
 }
 
 #[test]
-fn defragmentation_returns_what_a_compaction_has_freed() {
+fn defragmentation_shrinks_the_file_after_a_compaction() {
     let mut bed = Bed::new();
     bed.settle();
     for round in 0..8000 {
@@ -590,7 +590,7 @@ fn defragmentation_returns_what_a_compaction_has_freed() {
 }
 
 #[test]
-fn the_log_is_cut_behind_the_durable_checkpoint_only() {
+fn log_segments_are_removed_only_after_a_durable_checkpoint() {
     let mut bed = Bed::new();
     bed.settle();
     for round in 0..200 {
@@ -617,7 +617,7 @@ fn the_log_is_cut_behind_the_durable_checkpoint_only() {
 }
 
 #[test]
-fn the_file_gets_shorter_by_itself_when_much_of_it_lies_idle() {
+fn auto_defragmentation_shrinks_a_mostly_unused_file() {
     let mut bed = Bed::new();
     bed.defrag_threshold_percent = 10;
     bed.crash(&mut Random(1));
@@ -661,7 +661,7 @@ fn the_file_gets_shorter_by_itself_when_much_of_it_lies_idle() {
 }
 
 #[test]
-fn a_run_that_a_reader_keeps_from_going_on_says_so_and_ends() {
+fn defragmentation_gives_up_when_a_read_view_pins_pages() {
     let mut bed = Bed::new();
     bed.settle();
     for round in 0..8_000 {
@@ -695,7 +695,7 @@ fn a_run_that_a_reader_keeps_from_going_on_says_so_and_ends() {
 }
 
 #[test]
-fn a_member_on_its_own_starts_with_nothing_but_what_it_has_to_replay() {
+fn single_member_loads_only_unapplied_entries_at_startup() {
     let mut bed = Bed::new();
     bed.settle();
     for round in 0..40 {
@@ -720,7 +720,7 @@ fn a_member_on_its_own_starts_with_nothing_but_what_it_has_to_replay() {
 }
 
 #[test]
-fn after_a_stop_nothing_is_left_to_replay() {
+fn clean_shutdown_leaves_nothing_to_replay() {
     let mut bed = Bed::new();
     bed.settle();
     for round in 0..300 {
@@ -739,7 +739,7 @@ fn after_a_stop_nothing_is_left_to_replay() {
 }
 
 #[test]
-fn damage_is_found_before_it_is_needed_and_raises_the_alarm() {
+fn scrubber_finds_a_corrupt_page_and_raises_the_alarm() {
     let mut bed = Bed::new();
     bed.settle();
     for round in 0..2_000 {
@@ -851,7 +851,7 @@ fn history(bed: &mut Bed) -> Vec<(String, i64, Option<String>)> {
 }
 
 #[test]
-fn a_crash_at_any_point_of_a_compaction_is_survived() {
+fn compaction_survives_a_crash_at_any_point() {
     const COMPACTED: i64 = 350;
     let mut left_without_a_crash = None;
     for crash_at in (0..).map(|step| if step == 0 { usize::MAX } else { step }) {

@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_arrives_as_it_was_pinned_in_whatever_pieces() {
+    fn snapshot_round_trips_for_any_chunk_size() {
         for (read_bytes, piece_bytes) in [(1, 1), (100, 7), (5000, 4096), (1 << 20, 1 << 20)] {
             let (_disk, mut store) = state(60);
             let snapshot = store.snapshot();
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bit_that_was_flipped_on_the_way_is_found() {
+    fn bit_flip_in_a_snapshot_is_detected() {
         let (_disk, mut store) = state(9);
         let mut reader = Reader::new(store.snapshot());
         let mut bytes = BytesMut::new();

@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_line_is_used_if_the_receiver_allows_it_and_no_queue_is_filled() {
+    fn window_saturates_a_high_latency_link_without_long_queues() {
         // 100 MB/s over 50 ms.
         let line = 100 << 10;
         assert!(rate(false, 50, line).0 < line / 4, "1 MiB a round trip");

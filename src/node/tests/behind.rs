@@ -49,7 +49,7 @@ impl Net {
 }
 
 #[test]
-fn a_member_joins_with_one_state_however_far_the_log_gets_ahead_meanwhile() {
+fn joining_member_needs_only_one_snapshot_under_write_load() {
     let mut net = loaded();
     let leader = net.leader();
     net.add_learner(9);
@@ -78,7 +78,7 @@ fn a_member_joins_with_one_state_however_far_the_log_gets_ahead_meanwhile() {
 }
 
 #[test]
-fn who_falls_silent_while_it_joins_does_not_hold_the_log() {
+fn log_is_not_kept_for_an_unresponsive_joining_member() {
     let mut net = loaded();
     let leader = net.leader();
     net.add_learner(9);
@@ -96,7 +96,7 @@ fn who_falls_silent_while_it_joins_does_not_hold_the_log() {
 }
 
 #[test]
-fn a_full_disk_lets_go_of_what_is_held() {
+fn full_disk_releases_segments_kept_for_lagging_members() {
     let mut net = loaded();
     let leader = net.leader();
     net.add_learner(9);
@@ -116,7 +116,7 @@ fn a_full_disk_lets_go_of_what_is_held() {
 }
 
 #[test]
-fn a_log_that_cannot_be_read_back_costs_another_state_and_nothing_else() {
+fn unreadable_log_segment_falls_back_to_another_snapshot() {
     let mut net = loaded();
     let leader = net.leader();
     net.add_learner(9);

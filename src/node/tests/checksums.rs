@@ -62,7 +62,7 @@ fn an_entry_with_different_effects_raises_corrupt_within_five_seconds() {
 }
 
 #[test]
-fn a_difference_raises_corrupt_while_the_third_member_is_down() {
+fn checksum_mismatch_raises_corrupt_while_the_third_member_is_down() {
     let (mut net, leader, follower) = Net::with_value("before", "v");
     plant(&mut net, follower, ("k", "right"), ("k", "wrong"));
     net.stop(6 - leader - follower);
@@ -72,7 +72,7 @@ fn a_difference_raises_corrupt_while_the_third_member_is_down() {
 }
 
 #[test]
-fn a_member_that_starts_with_another_revision_raises_corrupt() {
+fn revision_mismatch_after_a_restart_raises_corrupt() {
     let (mut net, leader, follower) = Net::with_value("before", "v");
     let applier = &mut net.node(follower).applier;
     applier
@@ -91,7 +91,7 @@ fn a_member_that_starts_with_another_revision_raises_corrupt() {
 }
 
 #[test]
-fn a_difference_from_before_a_restart_raises_corrupt() {
+fn checksum_mismatch_from_before_a_restart_raises_corrupt() {
     let (mut net, leader, follower) = Net::with_value("before", "v");
     plant(&mut net, follower, ("k", "right"), ("k", "wrong"));
     // Keep the leader from requesting checksums before the restart.

@@ -240,7 +240,7 @@ impl Net {
 }
 
 #[test]
-fn any_member_takes_a_put_and_all_apply_it() {
+fn put_through_any_member_is_applied_on_all() {
     let mut net = Net::of(3);
     let leader = net.leader();
     let follower = net.follower();
@@ -255,7 +255,7 @@ fn any_member_takes_a_put_and_all_apply_it() {
 }
 
 #[test]
-fn a_linearizable_read_at_a_follower_sees_what_the_leader_has_acknowledged() {
+fn linearizable_read_on_a_follower_sees_acknowledged_writes() {
     let mut net = Net::of(3);
     let leader = net.leader();
     let follower = net.follower();
@@ -269,7 +269,7 @@ fn a_linearizable_read_at_a_follower_sees_what_the_leader_has_acknowledged() {
 }
 
 #[test]
-fn without_a_leader_a_put_waits_for_the_next_one() {
+fn put_without_a_leader_waits_for_the_election() {
     let mut net = Net::of(3);
     let leader = net.leader();
     net.put_now(leader, "k", "old");
@@ -285,7 +285,7 @@ fn without_a_leader_a_put_waits_for_the_next_one() {
 }
 
 #[test]
-fn a_doubled_proposal_is_not_refused_by_a_leader_of_before_that_took_it() {
+fn former_leader_does_not_reject_a_duplicate_of_an_accepted_proposal() {
     let mut net = Net::of(3);
     let leader = net.leader();
     let follower = net.follower();
@@ -308,7 +308,7 @@ fn a_doubled_proposal_is_not_refused_by_a_leader_of_before_that_took_it() {
 }
 
 #[test]
-fn a_proposal_that_was_lost_with_its_leader_does_not_stay_for_ever() {
+fn proposal_lost_with_its_leader_does_not_stay_pending() {
     let mut net = Net::of(3);
     let leader = net.leader();
     let follower = net.follower();
@@ -327,7 +327,7 @@ fn a_proposal_that_was_lost_with_its_leader_does_not_stay_for_ever() {
 }
 
 #[test]
-fn a_member_that_was_cut_off_comes_back_without_a_new_term() {
+fn partitioned_follower_rejoins_without_an_election() {
     let mut net = Net::of(3);
     let leader = net.leader();
     let follower = net.follower();
@@ -344,7 +344,7 @@ fn a_member_that_was_cut_off_comes_back_without_a_new_term() {
 }
 
 #[test]
-fn a_restarted_cluster_has_what_was_acknowledged() {
+fn acknowledged_writes_survive_a_full_cluster_restart() {
     let mut net = Net::of(3);
     for round in 0..5 {
         let follower = net.follower();
@@ -360,7 +360,7 @@ fn a_restarted_cluster_has_what_was_acknowledged() {
 }
 
 #[test]
-fn what_others_wait_for_goes_out_before_anything_is_applied() {
+fn commit_index_is_sent_to_followers_before_entries_are_applied() {
     let mut net = Net::of(3);
     let leader = net.leader();
     net.settle();
@@ -386,7 +386,7 @@ fn what_others_wait_for_goes_out_before_anything_is_applied() {
 }
 
 #[test]
-fn a_member_that_lags_behind_the_log_gets_the_state_and_goes_on_with_the_log() {
+fn lagging_member_catches_up_by_snapshot_and_then_by_log() {
     let mut net = Net::of(3);
     let leader = net.leader();
     let follower = net.follower();
@@ -420,7 +420,7 @@ fn a_member_that_lags_behind_the_log_gets_the_state_and_goes_on_with_the_log() {
 }
 
 #[test]
-fn a_state_arrives_although_its_values_are_more_than_may_be_dirty() {
+fn snapshot_with_values_above_the_dirty_limit_is_installed() {
     // The dirty limit decides whether a value arrives during a checkpoint, and at which stage of it.
     (1..40).for_each(|n| arrives_with(n * (8 << 10)));
 }
@@ -453,7 +453,7 @@ fn arrives_with(snapshot_dirty_bytes: u64) {
 }
 
 #[test]
-fn entries_that_cannot_be_applied_do_not_get_into_the_log() {
+fn undecodable_entries_are_not_appended() {
     let (mut net, leader, follower) = Net::with_value("before", "v");
     let now_ms = net.bed(follower).now_ms;
     let node = net.node(follower);
@@ -471,7 +471,7 @@ fn entries_that_cannot_be_applied_do_not_get_into_the_log() {
 }
 
 #[test]
-fn the_state_of_a_new_leader_does_not_wait_for_that_of_one_that_is_gone() {
+fn snapshot_from_a_new_leader_replaces_a_stalled_transfer() {
     let mut net = Net::of(3);
     let leader = net.leader();
     let follower = net.follower();
@@ -496,7 +496,7 @@ fn the_state_of_a_new_leader_does_not_wait_for_that_of_one_that_is_gone() {
 }
 
 #[test]
-fn a_crash_at_any_step_of_receiving_a_state_leaves_the_old_or_the_new() {
+fn crash_while_receiving_a_snapshot_leaves_the_old_or_the_new_store() {
     let mut crashes = 0;
     for step in 0.. {
         let (mut net, leader, follower) = Net::with_value("before", "v");
@@ -540,7 +540,7 @@ fn a_crash_at_any_step_of_receiving_a_state_leaves_the_old_or_the_new() {
 }
 
 #[test]
-fn a_learner_joins_with_nothing_catches_up_and_is_promoted() {
+fn new_learner_catches_up_and_is_promoted() {
     let mut net = Net::of(3);
     let leader = net.leader();
     net.put_now(leader, "k", "v");
@@ -567,7 +567,7 @@ fn a_learner_joins_with_nothing_catches_up_and_is_promoted() {
 }
 
 #[test]
-fn after_each_change_of_the_members_a_restart_finds_the_same() {
+fn membership_changes_survive_restarts() {
     let mut net = Net::of(3);
     let leader = net.leader();
     let (mut four, mut five) = (member(4), member(5));
@@ -607,7 +607,7 @@ fn after_each_change_of_the_members_a_restart_finds_the_same() {
 }
 
 #[test]
-fn a_removed_leader_hands_over_and_hears_that_it_is_out() {
+fn removed_leader_hands_over_leadership_and_stops() {
     let mut net = Net::of(3);
     let leader = net.leader();
     net.settle();
@@ -677,7 +677,7 @@ fn one_of_two_is_removed(is_leader: bool, steps: usize, crashes: [bool; 2]) {
 }
 
 #[test]
-fn a_removed_member_stays_until_those_who_remain_can_do_without_it() {
+fn removed_member_keeps_running_until_its_removal_is_durable() {
     for is_leader in [false, true] {
         for crashes in [[true, false], [false, true], [true, true]] {
             (0..25).for_each(|steps| one_of_two_is_removed(is_leader, steps, crashes));
@@ -686,7 +686,7 @@ fn a_removed_member_stays_until_those_who_remain_can_do_without_it() {
 }
 
 #[test]
-fn a_member_that_was_removed_while_it_was_away_is_told() {
+fn member_removed_while_partitioned_learns_of_its_removal() {
     let mut net = Net::of(3);
     let leader = net.leader();
     let follower = net.follower();
@@ -701,7 +701,7 @@ fn a_member_that_was_removed_while_it_was_away_is_told() {
 }
 
 #[test]
-fn a_change_that_could_cost_the_quorum_is_refused() {
+fn membership_change_that_risks_the_quorum_is_rejected() {
     let mut net = Net::of(3);
     let leader = net.leader();
     let follower = net.follower();
@@ -763,7 +763,7 @@ fn a_lease_outlives_its_leader_and_then_expires() {
 }
 
 #[test]
-fn keep_alives_and_questions_about_leases_are_answered_by_the_leader_wherever_they_come() {
+fn follower_forwards_lease_keep_alive_and_time_to_live_to_the_leader() {
     let mut net = Net::of(3);
     net.leader();
     let follower = net.follower();
@@ -789,7 +789,7 @@ fn keep_alives_and_questions_about_leases_are_answered_by_the_leader_wherever_th
 }
 
 #[test]
-fn a_leader_that_was_replaced_renews_no_lease() {
+fn partitioned_leader_does_not_renew_leases() {
     let mut net = Net::of(3);
     let leader = net.leader();
     grant(&mut net, leader, 77, 5);
@@ -799,7 +799,7 @@ fn a_leader_that_was_replaced_renews_no_lease() {
 }
 
 #[test]
-fn an_alarm_is_the_whole_clusters() {
+fn alarm_from_one_member_applies_to_the_whole_cluster() {
     let mut net = Net::of(3);
     let leader = net.leader();
     let follower = net.follower();
@@ -817,7 +817,7 @@ fn an_alarm_is_the_whole_clusters() {
 }
 
 #[test]
-fn a_member_that_differs_is_found_and_raises_an_alarm() {
+fn hash_check_raises_corrupt_for_a_diverged_member() {
     let (mut net, leader, follower) = Net::with_value("k", "right");
     net.run(61_000);
     assert!(!net.node(leader).applier.alarms.active(AlarmType::Corrupt), "all are equal");
@@ -830,7 +830,7 @@ fn a_member_that_differs_is_found_and_raises_an_alarm() {
 }
 
 #[test]
-fn members_have_one_digest_whatever_the_way_they_came_by_their_state() {
+fn digest_is_equal_after_catching_up_by_log_or_by_snapshot() {
     let mut net = Net::of(3);
     let leader = net.leader();
     let follower = net.follower();
@@ -904,7 +904,7 @@ impl Net {
 }
 
 #[test]
-fn whatever_happens_to_members_and_messages_what_was_acknowledged_stays() {
+fn acknowledged_writes_survive_random_crashes_and_network_faults() {
     let (mut snapshots, mut leaders, mut done) = (0, 0, 0);
     for seed in 0..12 {
         let mut random = Random(seed * 77 + 5);
@@ -988,7 +988,7 @@ fn whatever_happens_to_members_and_messages_what_was_acknowledged_stays() {
 
 /// The simulated stores write 6 MB per second, which is slower than these puts.
 #[test]
-fn writes_through_a_follower_wait_for_the_store_of_the_leader_and_do_not_fail() {
+fn forwarded_writes_wait_for_a_slow_leader_store_instead_of_failing() {
     let (mut net, leader, follower) = Net::with_value("k", "v");
     let (value, mut ids, mut late) = ("v".repeat(500_000), Vec::new(), 0);
     while late < 5 {

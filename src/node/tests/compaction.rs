@@ -45,7 +45,7 @@ fn history(txns_per_turn: usize) -> Vec<u64> {
 
 /// Each compaction finishes before the next one is requested.
 #[test]
-fn a_compaction_keeps_pace_with_the_changes_that_are_written() {
+fn compaction_keeps_pace_with_writes() {
     for txns_per_turn in [1, 10, 60] {
         let interval = (20 * txns_per_turn * KEYS) as u64;
         let sizes = history(txns_per_turn);

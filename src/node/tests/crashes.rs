@@ -256,7 +256,7 @@ fn length_of_run(seed: u64) -> (u64, u64) {
 const LOSSES: [Loss; 4] = [Loss::Sectors, Loss::All, Loss::None, Loss::Whole];
 
 #[test]
-pub fn a_crash_at_every_event_of_a_run_loses_nothing_that_was_acknowledged() {
+pub fn crash_at_any_disk_event_loses_no_acknowledged_write() {
     let (events, _) = length_of_run(5);
     let mut crashes = 0;
     for crash_at in 1..=events {
@@ -276,7 +276,7 @@ pub fn a_crash_at_every_event_of_a_run_loses_nothing_that_was_acknowledged() {
 }
 
 #[test]
-pub fn an_error_at_every_operation_of_a_run_ends_the_process_and_loses_nothing() {
+pub fn io_error_at_any_disk_operation_stops_the_member_without_data_loss() {
     let (_, operations) = length_of_run(6);
     let mut failures = 0;
     for at in 1..=operations {
@@ -304,7 +304,7 @@ pub fn an_error_at_every_operation_of_a_run_ends_the_process_and_loses_nothing()
 }
 
 #[test]
-pub fn a_full_disk_at_every_operation_of_a_run_loses_nothing() {
+pub fn full_disk_at_any_disk_operation_loses_no_data() {
     let (_, operations) = length_of_run(7);
     let mut shortages = 0;
     for at in 1..=operations {
@@ -368,7 +368,7 @@ fn length_of_replay(seed: u64) -> (RangeInclusive<u64>, RangeInclusive<u64>) {
 }
 
 #[test]
-pub fn a_crash_at_every_event_of_replay_loses_nothing_that_was_acknowledged() {
+pub fn crash_during_replay_loses_no_acknowledged_write() {
     let (events, _) = length_of_replay(8);
     for crash_at in events.clone() {
         let losses = if is_exhaustive() { &LOSSES[..] } else { &[LOSSES[crash_at as usize % 4]] };
@@ -386,7 +386,7 @@ pub fn a_crash_at_every_event_of_replay_loses_nothing_that_was_acknowledged() {
 }
 
 #[test]
-pub fn an_error_at_every_operation_of_replay_ends_the_process_and_loses_nothing() {
+pub fn io_error_during_replay_stops_the_member_without_data_loss() {
     let (_, operations) = length_of_replay(9);
     for at in operations.clone() {
         let _trying = Trying(format!("an error at operation {at} of {operations:?}"));
@@ -407,7 +407,7 @@ pub fn an_error_at_every_operation_of_replay_ends_the_process_and_loses_nothing(
 
 /// Deletions are how a full disk gets freed, so a member must finish replay and serve them even on a full disk.
 #[test]
-pub fn a_full_disk_at_any_operation_of_replay_does_not_hold_it_up() {
+pub fn full_disk_does_not_block_replay() {
     let (_, operations) = length_of_replay(10);
     for at in operations.clone() {
         let _trying = Trying(format!("a full disk from operation {at} of {operations:?} on"));
@@ -420,7 +420,7 @@ pub fn a_full_disk_at_any_operation_of_replay_does_not_hold_it_up() {
 }
 
 #[test]
-fn replay_leaves_no_more_pages_unwritten_than_it_may() {
+fn replay_respects_the_dirty_page_limit() {
     const BOUND: u64 = 256 << 10;
     /// Allows for one more entry being applied just below the limit.
     const SLACK: u64 = 64 << 10;
@@ -465,7 +465,7 @@ fn replay_leaves_no_more_pages_unwritten_than_it_may() {
 /// If the last batch is lost after it was acknowledged, the log looks as if it was never written. Only a checkpoint
 /// that contains its entries reveals the loss.
 #[test]
-fn a_lost_end_of_the_log_is_noticed_if_a_checkpoint_had_it() {
+fn lost_log_tail_is_detected_if_a_checkpoint_covered_it() {
     let mut bed = Bed::new();
     bed.settle();
     for round in 0..5 {
@@ -497,7 +497,7 @@ fn a_lost_end_of_the_log_is_noticed_if_a_checkpoint_had_it() {
 /// A checkpoint covers all entries, so all segments could be removed. A full disk then leaves only the hard state in
 /// the new segment. Without the newest entry, that would look like a log whose end was lost.
 #[test]
-fn the_newest_entry_stays_in_the_log_whatever_follows_it() {
+fn segment_with_the_newest_entry_is_never_removed() {
     let mut alone = 0;
     for puts in 1..12 {
         let mut bed = Bed::with_segments(16 << 10);

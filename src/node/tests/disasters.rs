@@ -20,7 +20,7 @@ pub(super) fn checkpoint(net: &mut Net, id: u64) {
 }
 
 #[test]
-fn a_leader_whose_disk_stands_still_goes_on_and_then_gives_way() {
+fn leader_with_a_stalled_disk_keeps_serving_then_transfers_leadership() {
     let mut net = Net::of(3);
     let leader = net.leader();
     let term = net.node(leader).raft().term();
@@ -46,7 +46,7 @@ fn a_leader_whose_disk_stands_still_goes_on_and_then_gives_way() {
 }
 
 #[test]
-fn a_state_that_is_durable_ahead_of_its_log_is_where_the_log_goes_on() {
+fn member_recovers_when_its_checkpoint_is_ahead_of_its_log() {
     // One member's log disk stalls while its store disk keeps working. Then the member loses power, and loses it again
     // after its log has continued.
     for by_leader in [true, false] {
@@ -99,7 +99,7 @@ fn the_commit_index_is_durable_soon_after_the_last_write() {
 }
 
 #[test]
-fn a_file_that_is_being_made_for_a_state_is_not_removed_before_it_is_there() {
+fn aborted_snapshot_file_is_removed_only_after_its_creation_completes() {
     let mut net = Net::of(3);
     let leader = net.leader();
     let follower = net.follower();
@@ -129,7 +129,7 @@ fn a_file_that_is_being_made_for_a_state_is_not_removed_before_it_is_there() {
 }
 
 #[test]
-fn a_damaged_state_does_not_replace_one_that_is_sound() {
+fn corrupt_snapshot_does_not_replace_the_store() {
     const META: store::Tree = store::Tree(2);
     const DAMAGE: &[u8] = b"alarm/with half a key";
     let (mut net, leader, follower) = Net::with_value("before", "v");
@@ -161,7 +161,7 @@ fn a_damaged_state_does_not_replace_one_that_is_sound() {
 }
 
 #[test]
-fn a_lease_is_not_ended_with_the_former_one_of_its_id() {
+fn expiry_does_not_revoke_a_new_lease_with_the_same_id() {
     let mut net = Net::of(3);
     let leader = net.leader();
     let grant = |net: &mut Net, ttl| {
@@ -199,7 +199,7 @@ fn force(net: &mut Net, survivor: u64) {
 }
 
 #[test]
-fn one_member_goes_on_alone_when_it_is_told_to() {
+fn force_new_cluster_continues_with_a_single_survivor() {
     for survivor in 1..=3 {
         let mut net = Net::of(3);
         let leader = net.leader();
@@ -242,7 +242,7 @@ fn one_member_goes_on_alone_when_it_is_told_to() {
 }
 
 #[test]
-fn a_learner_that_is_left_alone_becomes_a_voter() {
+fn force_new_cluster_promotes_a_surviving_learner() {
     let mut net = Net::of(3);
     let leader = net.leader();
     let member = Member { id: 9, is_learner: true, ..Member::default() };
@@ -259,7 +259,7 @@ fn a_learner_that_is_left_alone_becomes_a_voter() {
 }
 
 #[test]
-fn a_crash_at_any_moment_of_forcing_leaves_a_member_that_can_be_forced_again() {
+fn force_new_cluster_can_be_repeated_after_a_crash() {
     for steps in 0..12 {
         let mut net = Net::of(3);
         let leader = net.leader();

@@ -21,7 +21,7 @@ fn all_speak(net: &Net, version: &str) -> bool {
 }
 
 #[test]
-fn the_leader_lowers_the_cluster_version_when_it_hears_all_members_and_raises_it_again() {
+fn downgrade_waits_for_all_members_and_can_be_cancelled() {
     let mut net = Net::of(3);
     let leader = net.leader();
     let follower = net.follower();

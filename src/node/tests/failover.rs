@@ -13,7 +13,7 @@ fn revision(net: &mut Net, id: u64) -> i64 {
 }
 
 #[test]
-fn a_write_takes_effect_once_wherever_the_leader_ends() {
+fn write_applies_exactly_once_if_the_leader_crashes() {
     for steps in 0..8 {
         let (mut net, leader, follower) = Net::with_value("k", "old");
         let before = revision(&mut net, follower);
@@ -28,7 +28,7 @@ fn a_write_takes_effect_once_wherever_the_leader_ends() {
 }
 
 #[test]
-fn a_write_is_not_made_again_if_a_received_state_may_contain_it() {
+fn write_is_not_retried_if_a_received_snapshot_may_contain_it() {
     let (mut net, leader, follower) = Net::with_value("k", "old");
     net.members.iter_mut().for_each(|bed| bed.reads_log = false);
     let third = 6 - leader - follower;
@@ -55,7 +55,7 @@ fn report_end(net: &mut Net, to: u64, of: u64) {
 
 /// Each message and each log write takes 10 ms here, and the election timeout is 1,000 ms.
 #[test]
-fn a_leader_that_has_ended_is_replaced_before_the_election_timeout() {
+fn crashed_leader_is_replaced_before_the_election_timeout() {
     for (count, apart_ms) in [3, 5].into_iter().flat_map(|n| [0, 10, 20, 30].map(|ms| (n, ms))) {
         let mut net = Net::of(count);
         let leader = net.leader();
@@ -72,7 +72,7 @@ fn a_leader_that_has_ended_is_replaced_before_the_election_timeout() {
 }
 
 #[test]
-fn wrong_reports_to_a_minority_cause_no_election() {
+fn false_leader_crash_report_to_a_minority_causes_no_election() {
     let (mut net, leader, follower) = Net::with_value("k", "v");
     let term = net.node(leader).raft().term();
     for round in 0..100 {
@@ -92,7 +92,7 @@ fn depose(net: &mut Net, leader: u64) {
 }
 
 #[test]
-fn a_write_at_a_deposed_leader_takes_effect_once() {
+fn write_at_a_deposed_leader_applies_exactly_once() {
     for steps in 0..4 {
         let (mut net, leader, _) = Net::with_value("k", "old");
         let before = revision(&mut net, leader);
@@ -109,7 +109,7 @@ fn a_write_at_a_deposed_leader_takes_effect_once() {
 }
 
 #[test]
-fn a_deposed_leader_does_not_pass_on_the_expiry_of_a_lease() {
+fn deposed_leader_does_not_forward_a_lease_expiry() {
     let (mut net, leader, _) = Net::with_value("k", "v");
     let grant = LeaseGrantRequest { id: 1, ttl: 2 };
     net.node(leader).propose(Kind::LeaseGrant, &grant.encode_to_vec()).unwrap();
@@ -122,7 +122,7 @@ fn a_deposed_leader_does_not_pass_on_the_expiry_of_a_lease() {
 }
 
 #[test]
-fn a_write_that_is_sent_again_after_a_reconnect_takes_effect_once() {
+fn write_resent_after_a_reconnect_applies_exactly_once() {
     for (steps, restarts) in (0..4).flat_map(|steps| [(steps, false), (steps, true)]) {
         let (mut net, leader, follower) = Net::with_value("k", "old");
         let before = revision(&mut net, follower);
@@ -143,7 +143,7 @@ fn a_write_that_is_sent_again_after_a_reconnect_takes_effect_once() {
 }
 
 #[test]
-fn a_lost_large_write_without_a_caller_holds_no_other_back() {
+fn abandoned_large_write_does_not_block_other_large_writes() {
     let (mut net, leader, follower) = Net::with_value("k", "v");
     net.isolate(follower);
     let id = net.put(follower, "k", &"v".repeat(1_000_000));

@@ -26,7 +26,7 @@ fn forget_history(net: &mut Net, id: u64) {
 }
 
 #[test]
-fn the_first_request_of_a_new_cluster_is_its_mark() {
+fn new_cluster_commits_its_history_id_before_any_request() {
     let mut net = Net::of(3);
     net.stop(3);
     assert_eq!(net.node(1).history(), History::Founding { origin: 0, candidate: 0 });
@@ -41,7 +41,7 @@ fn the_first_request_of_a_new_cluster_is_its_mark() {
 }
 
 #[test]
-fn an_old_cluster_gets_an_id_when_all_members_are_there() {
+fn upgraded_cluster_gets_a_history_id_once_all_members_are_up() {
     let (mut net, ..) = Net::with_value("k", "v");
     let before = common_history(&mut net);
     // Delete the old ID on all members, so that none can pass it on.
@@ -62,7 +62,7 @@ fn an_old_cluster_gets_an_id_when_all_members_are_there() {
 }
 
 #[test]
-fn a_member_that_has_missed_the_mark_gets_the_same_id() {
+fn member_without_a_history_id_adopts_the_id_of_its_cluster() {
     for leads in [false, true] {
         let (mut net, leader, follower) = Net::with_value("k", "v");
         let before = common_history(&mut net);
@@ -79,7 +79,7 @@ fn a_member_that_has_missed_the_mark_gets_the_same_id() {
 }
 
 #[test]
-fn old_data_is_compared_when_it_gets_an_id() {
+fn upgraded_member_is_hash_checked_when_it_gets_a_history_id() {
     let (mut net, leader, follower) = Net::with_value("k", "v");
     super::checksums::plant(&mut net, follower, ("old", "right"), ("old", "wrong"));
     forget_history(&mut net, follower);
@@ -88,7 +88,7 @@ fn old_data_is_compared_when_it_gets_an_id() {
 }
 
 #[test]
-fn force_new_cluster_begins_a_new_history() {
+fn force_new_cluster_assigns_a_new_history_id() {
     let (mut net, _, follower) = Net::with_value("k", "v");
     let before = common_history(&mut net);
     net.run(500);
@@ -111,7 +111,7 @@ fn append_from(from: u64, to: u64, prev: LogPosition) -> PeerMessage {
 }
 
 #[test]
-fn a_member_with_an_id_follows_no_leader_that_lacks_it() {
+fn member_rejects_a_leader_that_lacks_its_history_id() {
     let (mut net, leader, follower) = Net::with_value("k", "v");
     let History::Bound { origin, id } = common_history(&mut net) else { unreachable!() };
     let append = append_from(leader, follower, LogPosition::default());
@@ -122,7 +122,7 @@ fn a_member_with_an_id_follows_no_leader_that_lacks_it() {
 }
 
 #[test]
-fn a_candidate_is_replaced_but_never_confirmed_by_another_history() {
+fn unrelated_cluster_can_overwrite_but_not_commit_an_uncommitted_history_id() {
     let mut net = Net::of(3);
     let has_candidate = |net: &mut Net, id| {
         matches!(net.node(id).history(), History::Founding { candidate: 1.., .. })

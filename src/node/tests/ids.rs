@@ -5,7 +5,7 @@ use super::cluster::Net;
 use super::*;
 
 #[test]
-fn writes_through_a_member_go_on_when_its_ids_begin_lower_than_before() {
+fn leader_accepts_lower_proposal_ids_after_a_follower_restarts() {
     let mut net = Net::of(3);
     net.leader();
     let follower = net.follower();
@@ -28,7 +28,7 @@ fn writes_through_a_member_go_on_when_its_ids_begin_lower_than_before() {
 }
 
 #[test]
-fn ids_of_a_start_are_beyond_all_that_were_used() {
+fn proposal_ids_after_a_restart_are_above_all_used_ids() {
     let mut net = Net::of(3);
     let leader = net.leader();
     let follower = net.follower();

@@ -17,7 +17,7 @@ pub(super) fn is_raised(net: &Net) -> bool {
 }
 
 #[test]
-fn the_level_rises_when_all_members_support_it() {
+fn cluster_level_rises_when_all_members_support_it() {
     let mut net = Net::of(3);
     // A member that is not heard from might run an earlier release.
     let follower = 3;
@@ -38,7 +38,7 @@ fn the_level_rises_when_all_members_support_it() {
 }
 
 #[test]
-fn a_learner_that_was_never_started_keeps_the_level_down() {
+fn unstarted_learner_keeps_the_cluster_level_from_rising() {
     let mut net = Net::of(3);
     let leader = net.leader();
     net.change(leader, Change::Add(newcomer(9, true))).unwrap();
@@ -49,7 +49,7 @@ fn a_learner_that_was_never_started_keeps_the_level_down() {
 }
 
 #[test]
-fn a_cluster_of_one_begins_with_the_newest_level() {
+fn single_member_cluster_starts_at_the_newest_cluster_level() {
     let mut net = Net::of(1);
     assert_eq!(net.node(1).applier.level, version::LEVEL);
     net.leader();
@@ -73,7 +73,7 @@ fn exported_values(applier: &mut Applier) -> Vec<Vec<u8>> {
 
 /// Below the level that supports lease checkpoints, renewals do not reset them, so they are out of date.
 #[test]
-fn lease_checkpoints_that_came_from_etcd_are_forgotten_when_the_level_rises() {
+fn imported_lease_checkpoints_are_cleared_when_the_cluster_level_rises() {
     let mut net = Net::of(3);
     let lease = Lease { id: 7, ttl: 600, remaining_ttl: 5 };
     for member in 1..=3 {
@@ -107,7 +107,7 @@ fn lease_checkpoints_that_came_from_etcd_are_forgotten_when_the_level_rises() {
 }
 
 #[test]
-fn a_member_that_is_too_old_ends_and_names_the_release_before_the_entry_is_in_its_log() {
+fn outdated_member_stops_before_appending_an_unsupported_cluster_level() {
     let (mut net, leader, follower) = Net::with_value("before", "v");
     let now_ms = net.bed(follower).now_ms;
     let node = net.node(follower);

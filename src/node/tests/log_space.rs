@@ -39,7 +39,7 @@ fn has_alarm(bed: &mut Bed) -> bool {
 }
 
 #[test]
-fn a_checkpoint_frees_a_segment_when_the_next_one_finds_no_space() {
+fn checkpoint_frees_a_log_segment_when_creation_hits_a_full_disk() {
     let mut bed = on_full_disk();
     for _ in 0..60 {
         write(&mut bed);
@@ -51,7 +51,7 @@ fn a_checkpoint_frees_a_segment_when_the_next_one_finds_no_space() {
 }
 
 #[test]
-fn the_alarm_is_raised_if_the_checkpoint_for_the_log_does_not_end() {
+fn nospace_is_raised_if_the_checkpoint_to_free_the_log_times_out() {
     let mut bed = on_full_disk();
     while !bed.node().log.is_short_of_space() {
         write(&mut bed);
@@ -64,7 +64,7 @@ fn the_alarm_is_raised_if_the_checkpoint_for_the_log_does_not_end() {
 }
 
 #[test]
-fn the_alarm_is_raised_in_time_if_the_checkpoint_for_the_log_cannot_begin() {
+fn nospace_is_raised_before_the_log_fills_if_no_checkpoint_can_start() {
     let mut bed = on_full_disk();
     let never_ms = bed.now_ms + 100 * LOG_CHECKPOINT_WAIT_MS;
     bed.node().background.checkpoint.postponed(never_ms);
@@ -75,7 +75,7 @@ fn the_alarm_is_raised_in_time_if_the_checkpoint_for_the_log_cannot_begin() {
 }
 
 #[test]
-fn a_checkpoint_frees_a_segment_when_a_write_finds_no_space() {
+fn checkpoint_frees_a_log_segment_when_a_write_hits_a_full_disk() {
     let mut bed = on_full_disk();
     write(&mut bed);
     bed.put("k", "v");

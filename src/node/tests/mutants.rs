@@ -9,16 +9,16 @@ use crate::mutants::{Mutant, set};
 const LOOPS: &[(&str, fn())] = &[
     (
         "a crash at every event",
-        crashes::a_crash_at_every_event_of_a_run_loses_nothing_that_was_acknowledged,
+        crashes::crash_at_any_disk_event_loses_no_acknowledged_write,
     ),
     (
         "an error at every operation",
-        crashes::an_error_at_every_operation_of_a_run_ends_the_process_and_loses_nothing,
+        crashes::io_error_at_any_disk_operation_stops_the_member_without_data_loss,
     ),
 ];
 
 #[test]
-fn every_mutant_of_log_and_store_together_is_found() {
+fn crash_tests_catch_all_log_and_store_mutants() {
     for mutant in [Mutant::IndexInItsOwnCommit, Mutant::LogCutBehindMemory, Mutant::FailedIsDone] {
         set(Some(mutant));
         let found = LOOPS.iter().find(|(_, run)| catch_unwind(run).is_err());

@@ -13,7 +13,7 @@ fn lose(net: &mut Net, from: u64, lost: &[u64]) {
 }
 
 #[test]
-fn members_come_and_go_by_etcds_rules() {
+fn member_add_and_remove_follow_etcds_quorum_rules() {
     // Voters, how many of them are down, whether a member may be added, and whether a live one may be removed. One
     // that is down may always be removed.
     let unhealthy = || Err("Unhealthy".to_owned());
@@ -54,7 +54,7 @@ fn members_come_and_go_by_etcds_rules() {
 }
 
 #[test]
-fn a_new_leader_accepts_a_change_without_waiting() {
+fn new_leader_accepts_a_membership_change_without_waiting() {
     for (down, expected) in [(0, Ok(())), (1, Err("Unhealthy".to_owned()))] {
         let mut net = Net::of(3);
         let leader = net.leader();
@@ -67,7 +67,7 @@ fn a_new_leader_accepts_a_change_without_waiting() {
 }
 
 #[test]
-fn a_link_that_was_broken_a_moment_ago_does_not_count() {
+fn recently_reconnected_member_does_not_count_as_healthy() {
     let mut net = Net::of(3);
     let leader = net.leader();
     let follower = net.follower();
@@ -81,7 +81,7 @@ fn a_link_that_was_broken_a_moment_ago_does_not_count() {
 }
 
 #[test]
-fn a_member_without_a_majority_knows_that_it_is_cut_off() {
+fn isolated_member_detects_that_it_has_no_quorum() {
     let mut net = Net::of(3);
     let leader = net.leader();
     assert!((1..=3).all(|id| !net.node(id).is_cut_off()));
@@ -92,7 +92,7 @@ fn a_member_without_a_majority_knows_that_it_is_cut_off() {
 }
 
 #[test]
-fn who_waits_to_add_a_member_hears_that_there_is_no_majority() {
+fn pending_member_add_fails_without_quorum() {
     let mut net = Net::of(5);
     let leader = net.leader();
     net.settle();

@@ -28,7 +28,7 @@ fn write_through_all(net: &mut Net) -> Vec<u64> {
 }
 
 #[test]
-fn where_all_disks_are_slow_the_leader_stays_and_answers_everybody() {
+fn leader_stays_and_writes_succeed_when_all_disks_are_slow() {
     let mut net = Net::of(3);
     let leader = net.leader();
     net.slow.extend([1, 2, 3].map(|id| (id, SLOW_MS)));
@@ -36,7 +36,7 @@ fn where_all_disks_are_slow_the_leader_stays_and_answers_everybody() {
 }
 
 #[test]
-fn a_leader_with_the_only_slow_disk_gives_way_once_and_everybody_is_answered() {
+fn leader_with_the_only_slow_disk_transfers_leadership_once() {
     let mut net = Net::of(3);
     let leader = net.leader();
     net.slow.insert(leader, 2 * SLOW_MS);

@@ -6,7 +6,7 @@ use super::levels::is_raised;
 use super::*;
 
 #[test]
-fn a_member_whose_own_store_is_full_raises_the_alarm() {
+fn follower_over_its_own_quota_raises_nospace() {
     let mut net = Net::of(3);
     let leader = net.leader();
     let follower = net.follower();
@@ -31,7 +31,7 @@ fn remaining_s(net: &mut Net, lease: i64) -> i64 {
 }
 
 #[test]
-fn with_checkpoints_a_lease_does_not_begin_anew_with_each_leader() {
+fn lease_checkpoints_preserve_the_remaining_ttl_across_a_leader_change() {
     let mut net = Net::of(3);
     let leader = net.leader();
     net.until("the level is raised", |net| is_raised(net));
@@ -59,7 +59,7 @@ fn with_checkpoints_a_lease_does_not_begin_anew_with_each_leader() {
 }
 
 #[test]
-fn a_member_that_differs_does_not_serve_if_it_has_to_compare_first() {
+fn initial_corrupt_check_stops_a_diverged_member() {
     let (mut net, leader, follower) = Net::with_value("k", "right");
     for is_damaged in [false, true] {
         if is_damaged {
@@ -89,7 +89,7 @@ fn a_member_that_differs_does_not_serve_if_it_has_to_compare_first() {
 }
 
 #[test]
-fn beside_etcd_members_the_first_renewal_in_a_term_ends_their_checkpoint() {
+fn first_renewal_in_a_term_clears_the_lease_checkpoint_on_etcd_members() {
     let mut net = Net::of(3);
     // The isolated member keeps the cluster level down, as an etcd member does.
     net.isolate(3);

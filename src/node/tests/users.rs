@@ -76,7 +76,7 @@ fn assert_equal(net: &mut Net) {
 }
 
 #[test]
-fn users_are_the_same_on_all_members_and_outlive_restarts() {
+fn users_are_replicated_and_survive_restarts() {
     let mut net = Net::of(3);
     let (leader, follower) = enabled(&mut net);
     assert_equal(&mut net);
@@ -101,7 +101,7 @@ fn users_are_the_same_on_all_members_and_outlive_restarts() {
 }
 
 #[test]
-fn what_was_permitted_when_it_was_proposed_and_is_not_any_more_does_not_happen() {
+fn request_with_a_stale_auth_revision_is_rejected_at_apply() {
     let mut net = Net::of(3);
     let (leader, follower) = enabled(&mut net);
     let before = net.node(follower).applier.auth.root().unwrap();
@@ -114,7 +114,7 @@ fn what_was_permitted_when_it_was_proposed_and_is_not_any_more_does_not_happen()
 }
 
 #[test]
-fn a_member_that_gets_the_state_gets_the_users_and_keeps_its_tokens() {
+fn installing_a_snapshot_updates_users_and_keeps_tokens() {
     let mut net = Net::of(3);
     let (leader, follower) = enabled(&mut net);
     let token = log_in(&mut net, leader, "root");
@@ -152,7 +152,7 @@ fn a_lease_expires_while_auth_is_enabled() {
 }
 
 #[test]
-fn a_member_that_differs_in_a_user_is_found_and_raises_an_alarm() {
+fn hash_check_raises_corrupt_for_a_diverged_user() {
     let mut net = Net::of(3);
     let (leader, follower) = enabled(&mut net);
     add_user(&mut net, leader, "clerk", "root");
