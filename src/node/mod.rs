@@ -12,22 +12,23 @@
 //! 5. Outcomes and confirmed reads are collected for `rpc`.
 //! 6. A checkpoint makes the store durable. Only then does the log release the entries that it covers.
 
+mod admission;
 mod background;
 mod checkpoint;
 mod checksum;
 mod cold;
+mod commit_delay;
 mod compactor;
 mod defrag;
+mod etcd_interop;
 mod events;
 mod failover;
-mod foreign;
 mod founding;
-mod gather;
 mod hash_check;
 mod history;
 mod ids;
 mod learner_records;
-mod leases;
+mod lease_requests;
 mod level;
 mod limits;
 mod log;
@@ -39,7 +40,6 @@ mod proposals;
 mod read_back;
 mod record;
 mod recovery;
-mod room;
 mod scrub;
 mod snapshot;
 #[cfg(test)]
@@ -60,7 +60,7 @@ pub use defrag::DefragCounts;
 pub use founding::FoundedLog;
 pub use history::{Claim, Conflict, History};
 pub use ids::ClockId;
-pub use leases::LeaseAnswer;
+pub use lease_requests::LeaseAnswer;
 pub use level::SUPPORTED_LEVEL;
 pub(crate) use limits::LARGE_REQUEST_BYTES;
 pub use limits::{COLD_LOADS_MAX, FORWARDED_BYTES_MAX, REPLAY_DIRTY_BYTES, SNAPSHOT_DIRTY_BYTES};
@@ -91,13 +91,13 @@ use crate::version::TooOld;
 use background::Background;
 use checksum::Checksums;
 use cold::Cold;
+use commit_delay::Gather;
 use compactor::Compactor;
+use etcd_interop::Foreign;
 use failover::Failover;
-use foreign::Foreign;
-use gather::Gather;
 use hash_check::HashCheck;
 use history::Histories;
-use leases::LeaseQuestions;
+use lease_requests::LeaseQuestions;
 use limits::{
     APPLY_BYTES_MAX, APPLY_ENTRIES_MAX, APPLY_ENTRIES_MIN, APPLY_SHARE, CLEARLY_FASTER,
     LEASE_REVOKES_PER_TURN, LOG_KEPT_BYTES_MAX,

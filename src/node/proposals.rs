@@ -17,11 +17,11 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
+use super::admission::LargeProposals;
 use super::limits::{
     FORWARDED_BYTES_MAX, LARGE_REQUEST_BYTES, LOG_PENDING_BYTES_MAX, TAKEN_IDS_MAX,
 };
 use super::message::{PeerMessage, Refusal};
-use super::room::LargeProposals;
 use super::{Node, Output, members};
 use crate::apply::Outcome;
 use crate::apply::envelope::{self, Kind, Request, Unwrapped};

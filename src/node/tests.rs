@@ -2,7 +2,7 @@
 //! also test several members connected by a simulated network.
 
 mod bed;
-mod behind;
+mod catch_up;
 mod checksums;
 mod cluster;
 mod compaction;

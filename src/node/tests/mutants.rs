@@ -7,10 +7,7 @@ use super::crashes;
 use crate::mutants::{Mutant, set};
 
 const LOOPS: &[(&str, fn())] = &[
-    (
-        "a crash at every event",
-        crashes::crash_at_any_disk_event_loses_no_acknowledged_write,
-    ),
+    ("a crash at every event", crashes::crash_at_any_disk_event_loses_no_acknowledged_write),
     (
         "an error at every operation",
         crashes::io_error_at_any_disk_operation_stops_the_member_without_data_loss,
