@@ -48,8 +48,8 @@ pub struct Export {
     revisions: Revisions,
     applied: (u64, u64),
     versions: Versions,
-    at: Place,
-    is_first_walk: bool,
+    at: Position,
+    is_first_scan: bool,
     /// The cluster level supports lease checkpoints. If not, imported ones are stale, and are not exported.
     has_checkpoints: bool,
 }
@@ -62,7 +62,7 @@ pub struct Versions {
     pub downgrade: Option<String>,
 }
 
-enum Place {
+enum Position {
     Before(usize),
     Changes(usize, Revision),
     Leases(usize, Vec<u8>),
@@ -77,8 +77,8 @@ impl Export {
             revisions: applier.mvcc.revisions(),
             applied: (applier.applied_index, applier.applied_term),
             versions,
-            at: Place::Before(0),
-            is_first_walk: true,
+            at: Position::Before(0),
+            is_first_scan: true,
             has_checkpoints: applier.level >= crate::version::LEASE_CHECKPOINTS,
         }
     }
@@ -94,8 +94,8 @@ impl Export {
 
     /// Restarts the scan from the beginning.
     pub fn rewind(&mut self) {
-        self.at = Place::Before(0);
-        self.is_first_walk = false;
+        self.at = Position::Before(0);
+        self.is_first_scan = false;
     }
 
     /// Passes about `budget` more bytes to `visit`. Returns false when the scan is complete.
@@ -125,29 +125,29 @@ impl Export {
             visit(Item::Entry(key, value));
         };
         self.at = match &self.at {
-            Place::End => return Ok(false),
-            Place::Before(index) if *index == BUCKETS.len() => Place::End,
-            Place::Before(index) => {
+            Position::End => return Ok(false),
+            Position::Before(index) if *index == BUCKETS.len() => Position::End,
+            Position::Before(index) => {
                 let (index, name) = (*index, BUCKETS[*index]);
                 visit(Item::Bucket(name));
                 match name {
-                    "key" => Place::Changes(index, Revision::default()),
-                    "lease" => Place::Leases(index, Vec::new()),
+                    "key" => Position::Changes(index, Revision::default()),
+                    "lease" => Position::Leases(index, Vec::new()),
                     _ => {
                         for (key, value) in self.small(view, name)? {
                             visit(Item::Entry(&key, &value));
                         }
-                        Place::Before(index + 1)
+                        Position::Before(index + 1)
                     }
                 }
             }
-            Place::Changes(index, from) => {
-                match export::walk(view, *from, budget, self.is_first_walk, &mut entry)? {
-                    Some(next) => Place::Changes(*index, next),
-                    None => Place::Before(index + 1),
+            Position::Changes(index, from) => {
+                match export::walk(view, *from, budget, self.is_first_scan, &mut entry)? {
+                    Some(next) => Position::Changes(*index, next),
+                    None => Position::Before(index + 1),
                 }
             }
-            Place::Leases(index, from) => {
+            Position::Leases(index, from) => {
                 let mut cursor = view.cursor(LEASE);
                 let mut more = cursor.seek(from)?;
                 let mut seen = 0;
@@ -164,12 +164,12 @@ impl Export {
                     more = cursor.next()?;
                 }
                 match more {
-                    true => Place::Leases(*index, cursor.key().to_vec()),
-                    false => Place::Before(index + 1),
+                    true => Position::Leases(*index, cursor.key().to_vec()),
+                    false => Position::Before(index + 1),
                 }
             }
         };
-        Ok(!matches!(self.at, Place::End))
+        Ok(!matches!(self.at, Position::End))
     }
 
     /// The entries of a bucket that is always small, in the order of their keys.

@@ -51,7 +51,7 @@ struct Lease {
     /// Seconds left at the last lease checkpoint; 0 if there was none since the last renewal.
     remaining_s: i64,
     /// A lease checkpoint is proposed but not applied yet.
-    is_marked: bool,
+    is_checkpoint_proposed: bool,
 }
 
 pub struct Lessor {
@@ -89,7 +89,14 @@ impl Lessor {
     pub fn grant(&mut self, id: LeaseId, ttl_s: i64, now_ms: u64) {
         let Entry::Vacant(place) = self.by_id.entry(id) else { panic!("lease {} exists", id.0) };
         let expiry_ms = expiry_ms(ttl_s, now_ms);
-        let lease = Lease { id, ttl_s, expiry_ms, retry_ms: 0, remaining_s: 0, is_marked: false };
+        let lease = Lease {
+            id,
+            ttl_s,
+            expiry_ms,
+            retry_ms: 0,
+            remaining_s: 0,
+            is_checkpoint_proposed: false,
+        };
         let token = self.leases.insert(lease);
         place.insert(token);
         self.wheel.insert(as_token(token), expiry_ms);
@@ -144,15 +151,15 @@ impl Lessor {
         while expired.len() < max && moves > 0 {
             let Some(token) = self.wheel.pop(now_ms, &mut moves) else { break };
             let Some(lease) = self.leases.get_mut(token as usize) else { continue };
-            let mut look_ms = lease.expiry_ms.max(lease.retry_ms);
-            if look_ms <= now_ms {
+            let mut due_ms = lease.expiry_ms.max(lease.retry_ms);
+            if due_ms <= now_ms {
                 expired.push(lease.id);
-                look_ms = now_ms + EXPIRED_RETRY_MS;
-                lease.retry_ms = look_ms;
+                due_ms = now_ms + EXPIRED_RETRY_MS;
+                lease.retry_ms = due_ms;
             } else {
                 moves -= 1;
             }
-            self.wheel.insert(token, look_ms);
+            self.wheel.insert(token, due_ms);
         }
         expired
     }
@@ -161,7 +168,7 @@ impl Lessor {
     pub fn extend_all(&mut self, now_ms: u64, extra_ms: u64) {
         for token in 0..self.leases.capacity() {
             let Some(lease) = self.leases.get_mut(token) else { continue };
-            (lease.retry_ms, lease.is_marked) = (0, false);
+            (lease.retry_ms, lease.is_checkpoint_proposed) = (0, false);
             let expiry_ms = expiry_ms(lease.ttl_s, now_ms) + extra_ms;
             self.set_expiry(token, expiry_ms);
         }
@@ -172,13 +179,13 @@ impl Lessor {
         let Some(lease) = self.by_id.get(&id).and_then(|token| self.leases.get_mut(*token)) else {
             return;
         };
-        (lease.remaining_s, lease.is_marked) = (remaining_s, false);
+        (lease.remaining_s, lease.is_checkpoint_proposed) = (remaining_s, false);
     }
 
     /// Whether a lease checkpoint is proposed or applied, so that the next leader may give the lease less than its full
     /// TTL.
     pub fn is_checkpointed(&self, id: LeaseId) -> bool {
-        self.lease(id).is_some_and(|lease| lease.is_marked || lease.remaining_s > 0)
+        self.lease(id).is_some_and(|lease| lease.is_checkpoint_proposed || lease.remaining_s > 0)
     }
 
     /// Sets each checkpointed lease to its recorded remaining TTL plus `extra_ms`. A new leader calls this once it has
@@ -206,7 +213,7 @@ impl Lessor {
             let left_s = left_ms.div_ceil(1000) as i64;
             let is_old = left_ms + interval_ms <= expiry_ms(lease.ttl_s, 0);
             if is_old && left_ms > 0 && (lease.remaining_s == 0 || left_s < lease.remaining_s) {
-                lease.is_marked = true;
+                lease.is_checkpoint_proposed = true;
                 due.push((lease.id, left_s));
             }
         }
@@ -240,11 +247,11 @@ impl Lessor {
     fn set_expiry(&mut self, token: usize, expiry_ms: u64) {
         let Some(lease) = self.leases.get_mut(token) else { return };
         lease.expiry_ms = expiry_ms;
-        let look_ms = expiry_ms.max(lease.retry_ms);
+        let due_ms = expiry_ms.max(lease.retry_ms);
         let token = as_token(token);
-        if self.wheel.when_ms(token).is_some_and(|when_ms| when_ms > look_ms) {
+        if self.wheel.when_ms(token).is_some_and(|when_ms| when_ms > due_ms) {
             self.wheel.remove(token);
-            self.wheel.insert(token, look_ms);
+            self.wheel.insert(token, due_ms);
         }
     }
 }

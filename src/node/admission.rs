@@ -55,7 +55,7 @@ impl Node {
     /// Whether a large request of this member's clients may be proposed now.
     pub(crate) fn has_room_for(&self, bytes: usize) -> bool {
         let room =
-            if self.proposals.large.is_slow(self.now_ms) { 0 } else { self.dirty_room_bytes() };
+            if self.proposals.large.is_slow(self.now_ms) { 0 } else { self.dirty_budget_bytes() };
         let open_max = room.clamp(LARGE_OPEN_BYTES_MIN, LARGE_OPEN_BYTES_MAX);
         !self.is_choked()
             && fits(self.large_proposal_bytes(), bytes, open_max)
@@ -63,7 +63,12 @@ impl Node {
     }
 
     /// Whether this leader accepts a forwarded proposal now. If not, the sender retries.
-    pub(super) fn has_room_for_forwarded(&self, from: NodeId, bytes: usize, attempt: u64) -> bool {
+    pub(super) fn has_capacity_for_forwarded(
+        &self,
+        from: NodeId,
+        bytes: usize,
+        attempt: u64,
+    ) -> bool {
         // An etcd member is not told about rejections, so it would not retry.
         if bytes <= LARGE_REQUEST_BYTES || self.is_etcd(from) {
             return true;
@@ -71,7 +76,7 @@ impl Node {
         if attempt > FORWARDED_ATTEMPTS_YIELDING {
             return self.backlog_allows(bytes, BACKLOG_RETRIED_BYTES_MAX);
         }
-        let max = self.dirty_room_bytes().clamp(BACKLOG_BYTES_MIN, BACKLOG_BYTES_MAX);
+        let max = self.dirty_budget_bytes().clamp(BACKLOG_BYTES_MIN, BACKLOG_BYTES_MAX);
         !self.background.checkpoint.is_choked(&self.applier.store)
             && self.backlog_allows(bytes, max)
     }
@@ -84,8 +89,8 @@ impl Node {
     }
 
     /// Bytes of pages that large proposals may still make dirty.
-    fn dirty_room_bytes(&self) -> usize {
-        let room = self.background.checkpoint.room_bytes(&self.applier.store);
+    fn dirty_budget_bytes(&self) -> usize {
+        let room = self.background.checkpoint.dirty_headroom_bytes(&self.applier.store);
         usize::try_from(room).unwrap_or(usize::MAX).saturating_sub(DIRTY_RESERVE_BYTES)
     }
 }

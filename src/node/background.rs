@@ -126,7 +126,7 @@ impl Node {
         if (idle || now_ms > background.last_slice_ms) && !background.is_damaged() {
             background.last_slice_ms = now_ms;
             if self.applier.mvcc.compaction_pending() {
-                if background.checkpoint.has_room_for_background(&self.applier.store) {
+                if background.checkpoint.allows_background_work(&self.applier.store) {
                     self.compact(COMPACTION_SLICE)?;
                 }
             } else {
@@ -188,7 +188,7 @@ impl Node {
         }
         if !background.is_damaged() && !is_loading {
             let works = compacts || background.defrag.is_moving();
-            if works && self.background.checkpoint.has_room_for_background(store) {
+            if works && self.background.checkpoint.allows_background_work(store) {
                 let idle = self.proposals.len() == 0 && background.is_idle(now_ms);
                 let slice_ms = if idle { now_ms } else { background.last_slice_ms + 1 };
                 deadline = deadline.min(slice_ms);
@@ -279,7 +279,7 @@ impl Node {
 
     /// Checks the corrupt pages again after the alarm was disarmed, as the operator may or may not have repaired them.
     /// A page that is still corrupt raises the alarm again; otherwise background work resumes.
-    fn look_again_at_damage(&mut self) {
+    fn recheck_corrupt_pages(&mut self) {
         for page in std::mem::take(&mut self.background.damaged_pages) {
             if let Err(corruption) = self.applier.store.scrub_step(page, 1) {
                 self.report_damage(corruption);
@@ -297,7 +297,7 @@ impl Node {
             return;
         }
         if self.background.damage.is_none() {
-            self.look_again_at_damage();
+            self.recheck_corrupt_pages();
         }
         if self.background.damage.is_none() || now_ms < self.background.propose_alarm_ms {
             return;

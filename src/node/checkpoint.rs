@@ -72,7 +72,7 @@ pub struct CheckpointPolicy {
     /// The applied index that the running checkpoint, or else the last one, covers.
     begun_mark: u64,
     /// The pages of the running checkpoint are mostly new.
-    of_new: bool,
+    writes_new_pages: bool,
     /// During log replay: the dirty bytes at which a checkpoint begins at the latest.
     replay_bytes: Option<u64>,
     /// How far the bounds may rise for a large store, and how far they had risen when the last checkpoint began.
@@ -96,7 +96,7 @@ impl CheckpointPolicy {
             hurry: false,
             hurry_mark: 0,
             begun_mark: 0,
-            of_new: true,
+            writes_new_pages: true,
             replay_bytes: None,
             extra_max: 0,
             extra_at_begin: 0,
@@ -117,10 +117,10 @@ impl CheckpointPolicy {
     }
 
     /// Whether background work may dirty more pages.
-    pub fn has_room_for_background(&self, store: &Store) -> bool {
-        let cramped =
-            store.is_short_of_space() && store.extent_bytes() + PAGES_LEFT > store.file_len();
-        if cramped && store.checkpoint_running() {
+    pub fn allows_background_work(&self, store: &Store) -> bool {
+        let is_low_on_space = store.is_short_of_space()
+            && store.extent_bytes() + SLICE_RESERVE_BYTES > store.file_len();
+        if is_low_on_space && store.checkpoint_running() {
             return false;
         }
         let bound = if store.checkpoint_running() { BACKGROUND_DIRTY_BYTES } else { CHANGED.begin };
@@ -155,7 +155,7 @@ impl CheckpointPolicy {
     }
 
     /// Bytes of pages that may get dirty before writers have to wait.
-    pub fn room_bytes(&self, store: &Store) -> u64 {
+    pub fn dirty_headroom_bytes(&self, store: &Store) -> u64 {
         self.total(store).saturating_sub(store.dirty_bytes())
     }
 
@@ -185,8 +185,8 @@ impl CheckpointPolicy {
 
     /// Chooses the bounds by whether the dirty pages are mostly new, including those of a running checkpoint.
     fn bounds(&self, store: &Store) -> Bounds {
-        let of_changed = store.checkpoint_running() && !self.of_new;
-        if !of_changed && is_mostly_new(store) {
+        let writes_changed_pages = store.checkpoint_running() && !self.writes_new_pages;
+        if !writes_changed_pages && is_mostly_new(store) {
             return NEW;
         }
         let extra = self.extra(store);
@@ -248,7 +248,7 @@ impl CheckpointPolicy {
         self.allowed_bytes = 0;
         self.begun = self.wanted;
         self.begun_mark = store.committed_mark();
-        self.of_new = is_mostly_new(store);
+        self.writes_new_pages = is_mostly_new(store);
         self.extra_at_begin = self.extra(store);
         if store.begin_checkpoint() {
             self.pace(store, now_ms, idle);
@@ -261,12 +261,14 @@ impl CheckpointPolicy {
     fn is_due(&self, store: &Store, now_ms: u64) -> bool {
         let changed = !store.is_durable();
         // On a full disk, new writes can only use the pages that a checkpoint frees.
-        let cramped = store.is_short_of_space() && store.dirty_bytes() > store.reserve_bytes() / 2;
+        let is_low_on_space =
+            store.is_short_of_space() && store.dirty_bytes() > store.reserve_bytes() / 2;
         let dirty = store.dirty_bytes();
         let begin = self.bounds(store).begin;
         let many = dirty >= self.replay_bytes.map_or(begin, |bytes| bytes.min(begin));
         self.demanded
-            || (changed && (many || cramped || self.is_urgent(store) || now_ms >= self.due_ms))
+            || (changed
+                && (many || is_low_on_space || self.is_urgent(store) || now_ms >= self.due_ms))
     }
 
     fn pace(&mut self, store: &Store, now_ms: u64, idle: bool) {
@@ -344,7 +346,7 @@ fn is_mostly_new(store: &Store) -> bool {
 }
 
 /// Extra file space that one slice of background work may need, in bytes.
-const PAGES_LEFT: u64 = 1 << 20;
+const SLICE_RESERVE_BYTES: u64 = 1 << 20;
 
 #[cfg(test)]
 mod tests {
@@ -533,14 +535,14 @@ mod tests {
             bed.store.put(Tree(1), b"in the background", &value, false).unwrap();
             bed.store.commit(bed.mark);
             assert_eq!(bed.store.committed_mark(), bed.store.durable_mark());
-            assert_eq!(bed.policy.has_room_for_background(&bed.store), mib == 1);
+            assert_eq!(bed.policy.allows_background_work(&bed.store), mib == 1);
             bed.now_ms += after_ms;
             assert!(bed.policy.next_deadline(&bed.store, bed.now_ms) < u64::MAX);
             bed.run(true);
             bed.now_ms += SPREAD_MS;
             bed.run(true);
             assert!(
-                bed.store.is_durable() && bed.policy.has_room_for_background(&bed.store),
+                bed.store.is_durable() && bed.policy.allows_background_work(&bed.store),
                 "{mib} MiB"
             );
         }
@@ -669,9 +671,9 @@ mod tests {
         bed.policy.demand();
         bed.policy.run(&mut bed.store, 0, false);
         bed.write(62);
-        assert!(bed.policy.has_room_for_background(&bed.store));
+        assert!(bed.policy.allows_background_work(&bed.store));
         bed.write(3);
-        assert!(!bed.policy.has_room_for_background(&bed.store));
+        assert!(!bed.policy.allows_background_work(&bed.store));
     }
 
     #[test]

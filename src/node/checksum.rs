@@ -139,7 +139,7 @@ impl Node {
                 *compared = Compared { equal_to, ..Compared::default() };
             }
         }
-        self.judge_checksums();
+        self.evaluate_checksums();
         self.share_history_id();
         let peers = self.peers().map(|(id, _)| id);
         let asked: Vec<NodeId> =
@@ -183,7 +183,7 @@ impl Node {
     }
 
     /// Raises CORRUPT for the leader if a majority differs from it, and otherwise for the followers that differ.
-    fn judge_checksums(&mut self) {
+    fn evaluate_checksums(&mut self) {
         let (cluster, compared) = (&self.applier.cluster, &self.checksums.compared);
         let half = cluster.members().len() / 2;
         let differing = compared.iter().filter_map(|(id, it)| Some((*id, it.differs?)));
@@ -224,7 +224,7 @@ impl Node {
         if self.mark_old_history(&histories, is_unaligned) {
             self.checksums.marked_to = self.raft.last_index().0;
             // No checksum covers the data that these members started with, so compare hashes soon.
-            self.hash_check.hasten(self.now_ms);
+            self.hash_check.expedite(self.now_ms);
         }
     }
 }

@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use super::Node;
 use super::limits::{
-    COLD_FOUND_MS, COLD_LOADS_MAX, COLD_MS, COLD_PARTS_MAX, COLD_PATIENCE_MS, COLD_SAMPLE_MS,
+    COLD_FOUND_MS, COLD_LOADS_MAX, COLD_MS, COLD_PARTS_MAX, COLD_SAMPLE_MS, COLD_TIMEOUT_MS,
 };
 use crate::apply::Applier;
 use crate::apply::envelope::{self, Request};
@@ -93,8 +93,10 @@ impl Node {
 
     fn load_missing(&mut self, since_ms: u64, read: impl FnOnce(&Applier)) -> Option<u64> {
         let (now_ms, cold) = (self.now_ms, &mut self.cold);
-        let is_tried = now_ms < cold.until_ms || now_ms >= cold.sample_ms;
-        if !is_tried || since_ms + COLD_PATIENCE_MS < now_ms || cold.wanted.len() >= COLD_PARTS_MAX
+        let should_probe = now_ms < cold.until_ms || now_ms >= cold.sample_ms;
+        if !should_probe
+            || since_ms + COLD_TIMEOUT_MS < now_ms
+            || cold.wanted.len() >= COLD_PARTS_MAX
         {
             return None;
         }
@@ -131,14 +133,14 @@ impl Node {
         let loaded: Vec<_> =
             self.cold.entries.extract_if(.., |_, entry| entry.load == number).collect();
         for (index, entry) in loaded {
-            self.try_entry(index, &entry.data, entry.since_ms);
+            self.probe_entry(index, &entry.data, entry.since_ms);
         }
     }
 
     /// Prefetches the pages for entries that are being appended to the log.
     pub(super) fn load_for_entries(&mut self, entries: &[Entry]) {
         for entry in entries.iter().filter(|entry| entry.kind == EntryKind::Normal) {
-            self.try_entry(entry.index, &entry.data, self.now_ms);
+            self.probe_entry(entry.index, &entry.data, self.now_ms);
         }
     }
 
@@ -151,7 +153,7 @@ impl Node {
         }
     }
 
-    fn try_entry(&mut self, index: LogIndex, data: &Bytes, since_ms: u64) {
+    fn probe_entry(&mut self, index: LogIndex, data: &Bytes, since_ms: u64) {
         let load = self.load_for(since_ms, |trial| {
             match envelope::unwrap(data.clone()).map(|it| it.request) {
                 Ok(Request::Put(put)) => trial.put(&put),

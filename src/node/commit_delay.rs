@@ -27,7 +27,7 @@ const AVERAGE_SHIFT: u32 = 3;
 const SKIP_SHIFT_MAX: u32 = 6;
 
 #[derive(Debug, Default)]
-pub struct Gather {
+pub struct CommitDelay {
     state: State,
     /// How long a write takes, on average.
     write_us: u64,
@@ -42,7 +42,7 @@ enum State {
     #[default]
     Free,
     /// A write has completed, but its responses are not sent yet. `open` requests were pending at that time.
-    Answering {
+    Responding {
         open: usize,
         done_us: u64,
     },
@@ -52,7 +52,7 @@ enum State {
     },
 }
 
-impl Gather {
+impl CommitDelay {
     /// Records a completed write. `open` is the number of pending requests, including those that the write completes.
     pub fn written(&mut self, took_us: u64, open: usize, now_us: u64) {
         let kept_us = self.write_us - (self.write_us >> AVERAGE_SHIFT);
@@ -63,7 +63,7 @@ impl Gather {
         }
         match self.skips.checked_sub(1) {
             Some(fewer) => self.skips = fewer,
-            None => self.state = State::Answering { open, done_us: now_us },
+            None => self.state = State::Responding { open, done_us: now_us },
         }
     }
 
@@ -71,7 +71,7 @@ impl Gather {
     pub fn may_begin(&mut self, open: usize, now_us: u64) -> bool {
         let (before, until_us) = match self.state {
             State::Free => return true,
-            State::Answering { open, .. } => (open, u64::MAX),
+            State::Responding { open, .. } => (open, u64::MAX),
             State::Waiting { open, until_us } => (open, until_us),
         };
         if open * 16 >= before * ENOUGH_OF_16 {
@@ -88,7 +88,7 @@ impl Gather {
 
     /// Records that the responses were sent. Returns the maximum delay of the next write, or `None` for no delay.
     pub fn answered(&mut self, now_us: u64) -> Option<u64> {
-        let State::Answering { open, done_us } = self.state else { return None };
+        let State::Responding { open, done_us } = self.state else { return None };
         let last_us = done_us.saturating_add(self.write_us * PAUSE_MAX_QUARTERS / 4);
         let until_us = last_us.min(now_us.saturating_add(WAIT_MAX_US));
         self.state = State::Waiting { open, until_us };
@@ -101,62 +101,62 @@ mod tests {
     use super::*;
 
     /// A commit delay whose writes take two milliseconds on average.
-    fn slow() -> Gather {
-        let mut gather = Gather::default();
+    fn slow() -> CommitDelay {
+        let mut commit_delay = CommitDelay::default();
         for _ in 0..100 {
-            gather.written(2_000, 1, 0);
+            commit_delay.written(2_000, 1, 0);
         }
-        gather
+        commit_delay
     }
 
     #[test]
     fn single_client_gets_no_commit_delay() {
-        let mut gather = slow();
+        let mut commit_delay = slow();
         for _ in 0..100 {
-            assert!(gather.may_begin(1, 0));
-            gather.written(2_000, 1, 0);
-            assert!(gather.may_begin(0, 0));
-            assert_eq!(gather.answered(0), None);
+            assert!(commit_delay.may_begin(1, 0));
+            commit_delay.written(2_000, 1, 0);
+            assert!(commit_delay.may_begin(0, 0));
+            assert_eq!(commit_delay.answered(0), None);
         }
     }
 
     #[test]
     fn commit_delay_ends_when_most_clients_have_sent_again() {
-        let mut gather = slow();
+        let mut commit_delay = slow();
         for _ in 0..100 {
-            gather.written(2_000, 200, 0);
+            commit_delay.written(2_000, 200, 0);
             assert!(
-                !gather.may_begin(100, 0),
+                !commit_delay.may_begin(100, 0),
                 "half is there, and the others are not answered yet"
             );
-            let wait_us = gather.answered(50).unwrap();
+            let wait_us = commit_delay.answered(50).unwrap();
             assert!((900..=WAIT_MAX_US).contains(&wait_us), "{wait_us}");
-            assert!(!gather.may_begin(170, 60));
-            assert!(gather.may_begin(175, 70));
-            assert!(gather.may_begin(1, 70), "once it has begun nothing is waited for");
+            assert!(!commit_delay.may_begin(170, 60));
+            assert!(commit_delay.may_begin(175, 70));
+            assert!(commit_delay.may_begin(1, 70), "once it has begun nothing is waited for");
         }
     }
 
     #[test]
     fn commit_delay_backs_off_when_clients_do_not_send_again() {
-        let mut gather = slow();
+        let mut commit_delay = slow();
         let mut waits = 0;
         for _ in 0..1_000 {
-            gather.written(2_000, 20, 0);
-            if let Some(wait_us) = gather.answered(0) {
+            commit_delay.written(2_000, 20, 0);
+            if let Some(wait_us) = commit_delay.answered(0) {
                 waits += 1;
-                assert!(!gather.may_begin(10, wait_us - 1));
-                assert!(gather.may_begin(10, wait_us));
+                assert!(!commit_delay.may_begin(10, wait_us - 1));
+                assert!(commit_delay.may_begin(10, wait_us));
             }
         }
         assert!((10..40).contains(&waits), "{waits} waits that brought nothing");
         // The clients send again promptly now, so soon each write waits for them.
         let mut waits = 0;
         for _ in 0..200 {
-            gather.written(2_000, 20, 0);
-            if gather.answered(0).is_some() {
+            commit_delay.written(2_000, 20, 0);
+            if commit_delay.answered(0).is_some() {
                 waits += 1;
-                assert!(gather.may_begin(20, 10));
+                assert!(commit_delay.may_begin(20, 10));
             }
         }
         assert!(waits > 100, "{waits}");
@@ -165,20 +165,20 @@ mod tests {
     #[test]
     fn no_commit_delay_while_requests_wait_for_the_quorum() {
         // The local write is done but the quorum is not reached, so all requests stay pending.
-        let mut gather = slow();
-        gather.written(2_000, 200, 0);
-        assert!(gather.may_begin(200, 0));
+        let mut commit_delay = slow();
+        commit_delay.written(2_000, 200, 0);
+        assert!(commit_delay.may_begin(200, 0));
     }
 
     #[test]
     fn commit_delay_is_shorter_than_a_write() {
-        let mut gather = slow();
-        gather.written(2_000, 1_000, 5_000);
-        assert!(!gather.may_begin(500, 5_000));
+        let mut commit_delay = slow();
+        commit_delay.written(2_000, 1_000, 5_000);
+        assert!(!commit_delay.may_begin(500, 5_000));
         // Sending the responses took longer than a delay could gain.
-        assert_eq!(gather.answered(6_500), Some(0));
-        assert!(gather.may_begin(510, 6_500));
-        let mut fast = Gather::default();
+        assert_eq!(commit_delay.answered(6_500), Some(0));
+        assert!(commit_delay.may_begin(510, 6_500));
+        let mut fast = CommitDelay::default();
         for _ in 0..100 {
             fast.written(80, 100, 0);
             assert!(fast.answered(0).is_none_or(|wait_us| wait_us < 80));

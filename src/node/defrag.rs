@@ -22,11 +22,11 @@ const CHECKPOINTS_TO_SHRINK: u32 = 2;
 /// How long a run waits for read views that pin pages.
 const PINNED_MAX_MS: u64 = 10_000;
 /// Minimum unused space that justifies a run.
-const IDLE_BYTES_MIN: u64 = 4 << 20;
+const UNUSED_BYTES_MIN: u64 = 4 << 20;
 /// Interval for checking whether a run is due. The node's ticks trigger the check, so it needs no timer.
-const LOOK_MS: u64 = 500;
+const CHECK_INTERVAL_MS: u64 = 500;
 /// Time after which a run is retried even if the store seems unchanged.
-const AGAIN_MS: u64 = 60_000;
+const RETRY_MS: u64 = 60_000;
 /// Under load, the threshold for repacking leaves is multiplied by this factor, because full leaves soon split again.
 const PACK_UNDER_LOAD: u64 = 3;
 
@@ -64,7 +64,7 @@ enum Reason {
 
 /// The unused space that the last run left in the store, and when that run ended.
 #[derive(Clone, Copy)]
-struct Left {
+struct LastRun {
     holes_bytes: u64,
     ended_ms: u64,
 }
@@ -82,8 +82,8 @@ pub struct Defrag {
     file_before: u64,
     /// Since when the run has been waiting only for read views.
     pinned_since_ms: Option<u64>,
-    next_look_ms: u64,
-    left: Option<Left>,
+    next_check_ms: u64,
+    left: Option<LastRun>,
     /// The result of `fill` right after leaves were last repacked.
     packed_fill: Option<u64>,
     pub counts: DefragCounts,
@@ -101,7 +101,7 @@ impl Defrag {
             settled: 0,
             file_before: 0,
             pinned_since_ms: None,
-            next_look_ms: now_ms + LOOK_MS,
+            next_check_ms: now_ms + CHECK_INTERVAL_MS,
             left: None,
             packed_fill: None,
             counts: DefragCounts::default(),
@@ -140,8 +140,8 @@ impl Defrag {
                 let demanded = self.wanted > self.met;
                 if demanded {
                     self.begin(&applier.store, true);
-                } else if self.threshold_percent > 0 && now_ms >= self.next_look_ms {
-                    self.next_look_ms = now_ms + LOOK_MS;
+                } else if self.threshold_percent > 0 && now_ms >= self.next_check_ms {
+                    self.next_check_ms = now_ms + CHECK_INTERVAL_MS;
                     let pack = self.wants_packing(&applier.store, idle);
                     if pack || self.wants_moving(&applier.store, now_ms, idle) {
                         self.begin(&applier.store, pack);
@@ -154,7 +154,7 @@ impl Defrag {
                     self.settle(&applier.store, done, now_ms);
                 }
             }
-            _ if !checkpoints.has_room_for_background(&applier.store) => {}
+            _ if !checkpoints.allows_background_work(&applier.store) => {}
             Stage::Packing(at) => {
                 let progress = applier.store.pack_step(at, LEAVES_PER_SLICE)?;
                 self.counts.packed_pages += u64::from(progress.saved_pages);
@@ -219,8 +219,8 @@ impl Defrag {
         self.counts.returned_bytes += self.file_before.saturating_sub(store.file_len());
         self.met = self.running_for;
         self.counts.pinned_ms = 0;
-        self.left = Some(Left { holes_bytes: holes_bytes(store), ended_ms: now_ms });
-        self.next_look_ms = now_ms + LOOK_MS;
+        self.left = Some(LastRun { holes_bytes: holes_bytes(store), ended_ms: now_ms });
+        self.next_check_ms = now_ms + CHECK_INTERVAL_MS;
         self.stage = Stage::Idle;
     }
 
@@ -228,17 +228,17 @@ impl Defrag {
         let holes = holes_bytes(store);
         let extent = store.extent_bytes();
         let threshold = if idle { self.threshold_percent } else { self.threshold_percent * 2 };
-        if holes < IDLE_BYTES_MIN || holes * 100 < extent * threshold {
+        if holes < UNUSED_BYTES_MIN || holes * 100 < extent * threshold {
             return false;
         }
         self.left.is_none_or(|left| {
             let more = left.holes_bytes + extent * self.threshold_percent / 200;
-            holes > more || now_ms >= left.ended_ms + AGAIN_MS
+            holes > more || now_ms >= left.ended_ms + RETRY_MS
         })
     }
 
     fn wants_packing(&self, store: &Store, idle: bool) -> bool {
-        if store.in_use_bytes() < IDLE_BYTES_MIN {
+        if store.in_use_bytes() < UNUSED_BYTES_MIN {
             return false;
         }
         let factor = if idle { 1 } else { PACK_UNDER_LOAD };

@@ -31,7 +31,7 @@ use crate::raft::{
 const EARLY_MAX: usize = 1_024;
 const EARLY_BYTES_MAX: usize = 32 << 20;
 /// How many heartbeat intervals an out-of-order append waits for its predecessors.
-const PATIENCE_HEARTBEATS: u64 = 2;
+const EARLY_TIMEOUT_HEARTBEATS: u64 = 2;
 
 /// Major and minor version.
 type Release = (u16, u16);
@@ -39,15 +39,15 @@ type Release = (u16, u16);
 /// etcd's default of `--max-learners`.
 const LEARNERS_MAX: usize = 1;
 
-pub(super) struct Foreign {
+pub(super) struct EtcdInterop {
     pub(super) learners_max: usize,
     releases: BTreeMap<NodeId, Release>,
     /// The request checks that each etcd member omits, if it omits any.
     omitted: BTreeMap<NodeId, Omitted>,
     /// Members whose last KV hash differed from this member's.
-    doubted: BTreeSet<NodeId>,
+    hash_mismatches: BTreeSet<NodeId>,
     /// Initial etcd members that this leader ignores; see `Node::refuses_founder`.
-    stranded: BTreeSet<NodeId>,
+    ignored_founders: BTreeSet<NodeId>,
     /// Learner promotions that this member has proposed: proposal ID to (learner ID, client's auth token).
     promotions: BTreeMap<u64, (u64, String)>,
     /// Out-of-order appends from the leader, keyed by the index before their first entry.
@@ -58,14 +58,14 @@ pub(super) struct Foreign {
     early_until_ms: u64,
 }
 
-impl Default for Foreign {
-    fn default() -> Foreign {
-        Foreign {
+impl Default for EtcdInterop {
+    fn default() -> EtcdInterop {
+        EtcdInterop {
             learners_max: LEARNERS_MAX,
             releases: BTreeMap::new(),
             omitted: BTreeMap::new(),
-            doubted: BTreeSet::new(),
-            stranded: BTreeSet::new(),
+            hash_mismatches: BTreeSet::new(),
+            ignored_founders: BTreeSet::new(),
             promotions: BTreeMap::new(),
             early: BTreeMap::new(),
             early_bytes: 0,
@@ -74,13 +74,13 @@ impl Default for Foreign {
     }
 }
 
-impl Foreign {
+impl EtcdInterop {
     /// Records whether a member's hash differs, and returns true for the first mismatch in a row. An etcd member can
     /// return a meaningless hash while it compacts, so a single mismatch raises no alarm.
-    pub(super) fn is_first_doubt(&mut self, id: NodeId, differs: bool) -> bool {
-        let was_equal = !self.doubted.remove(&id);
+    pub(super) fn is_first_mismatch(&mut self, id: NodeId, differs: bool) -> bool {
+        let was_equal = !self.hash_mismatches.remove(&id);
         if differs {
-            self.doubted.insert(id);
+            self.hash_mismatches.insert(id);
         }
         differs && was_equal
     }
@@ -118,22 +118,22 @@ fn append_bytes(message: &Message) -> usize {
 impl Node {
     /// Sets the maximum number of learners in a cluster with etcd members.
     pub fn limit_learners(&mut self, max: usize) {
-        self.foreign.learners_max = max;
+        self.interop.learners_max = max;
     }
 
     /// Whether the member runs etcd.
     pub fn is_etcd(&self, id: NodeId) -> bool {
-        self.foreign.releases.contains_key(&id)
+        self.interop.releases.contains_key(&id)
     }
 
     /// The number of members that run etcd.
     pub fn etcd_members(&self) -> usize {
-        self.foreign.releases.len()
+        self.interop.releases.len()
     }
 
     /// Whether any member runs etcd 3.6 or older.
     pub fn has_older_etcd(&self) -> bool {
-        self.foreign.releases.values().any(|release| *release < (3, 7))
+        self.interop.releases.values().any(|release| *release < (3, 7))
     }
 
     /// The keys attached to a lease, which an etcd follower expects from its leader. `None` if the store is corrupt.
@@ -153,8 +153,8 @@ impl Node {
         if cluster.member(from.0).is_none() && !may_be {
             return;
         }
-        self.foreign.omitted.remove(&from);
-        if self.foreign.releases.insert(from, release).is_none() {
+        self.interop.omitted.remove(&from);
+        if self.interop.releases.insert(from, release).is_none() {
             let (major, minor) = release;
             tracing::info!(
                 peer_id = %format_args!("{:x}", from.0),
@@ -168,13 +168,13 @@ impl Node {
 
     pub(super) fn handle_etcd_omits(&mut self, from: NodeId, omitted: Omitted) {
         if self.is_etcd(from) {
-            self.foreign.omitted.insert(from, omitted);
+            self.interop.omitted.insert(from, omitted);
         }
     }
 
     /// The checks that any etcd member omits.
     pub(crate) fn omitted_by_etcd(&self) -> Omitted {
-        Omitted(self.foreign.omitted.values().fold(0, |all, omitted| all | omitted.0))
+        Omitted(self.interop.omitted.values().fold(0, |all, omitted| all | omitted.0))
     }
 
     /// Like `omitted_by_etcd`, but assumes the worst about members that have not been heard from since startup.
@@ -183,7 +183,7 @@ impl Node {
         let version = &self.applier.cluster_version;
         // etcd 3.7 omits no permission checks.
         if version == crate::version::CLUSTER_VERSION
-            || self.peers().all(|(id, _)| self.is_etcd(id) || self.has_told_level(id))
+            || self.peers().all(|(id, _)| self.is_etcd(id) || self.has_announced_level(id))
         {
             return known;
         }
@@ -194,19 +194,19 @@ impl Node {
     /// cluster that ringd bootstrapped or restored. Such a member acknowledges entries that it does not have.
     pub(super) fn refuses_founder(&mut self, from: NodeId) -> bool {
         let cluster = &self.applier.cluster;
-        let is_stranded = self.is_etcd(from)
+        let must_ignore = self.is_etcd(from)
             && self.raft.is_leader()
             && self.applier.history().is_some()
             // Only an initial member has a name before it has published its client URLs.
             && cluster.member(from.0).is_some_and(|it| !it.name.is_empty() && it.client_urls.is_empty());
-        if is_stranded && self.foreign.stranded.insert(from) {
+        if must_ignore && self.interop.ignored_founders.insert(from) {
             tracing::error!(
                 peer_id = %format_args!("{:x}", from.0),
                 "an etcd member cannot be a founder of a cluster that ringd has founded or restored, and is ignored; \
                  remove it with `etcdctl member remove`, delete its data, and add it again with `etcdctl member add`"
             );
         }
-        is_stranded
+        must_ignore
     }
 
     pub(super) fn forget_removed_etcd(&mut self) {
@@ -216,10 +216,10 @@ impl Node {
 
     /// Forgets the etcd members that match `is_over`, because they now run ringd or were removed.
     pub(super) fn forget_etcd(&mut self, is_over: impl Fn(NodeId) -> bool) {
-        let before = self.foreign.releases.len();
-        self.foreign.releases.retain(|id, _| !is_over(*id));
-        self.foreign.omitted.retain(|id, _| !is_over(*id));
-        if before > 0 && self.foreign.releases.is_empty() {
+        let before = self.interop.releases.len();
+        self.interop.releases.retain(|id, _| !is_over(*id));
+        self.interop.omitted.retain(|id, _| !is_over(*id));
+        if before > 0 && self.interop.releases.is_empty() {
             tracing::info!("the last etcd member has left; all members are of ringd");
             self.applier.auth.tokens.names_index_before = false;
         }
@@ -227,12 +227,16 @@ impl Node {
 
     /// The lowest version among the etcd members.
     pub(super) fn lowest_etcd(&self) -> Option<Release> {
-        self.foreign.releases.values().min().copied()
+        self.interop.releases.values().min().copied()
     }
 
     /// Converts a Raft message from an etcd member to the form that ringd members send. Returns `None` for an
     /// out-of-order append, which is buffered.
-    pub(super) fn complete(&mut self, from: NodeId, mut message: Message) -> Option<Message> {
+    pub(super) fn normalize_etcd_message(
+        &mut self,
+        from: NodeId,
+        mut message: Message,
+    ) -> Option<Message> {
         if !self.is_etcd(from) {
             return Some(message);
         }
@@ -241,7 +245,7 @@ impl Node {
             *context = context.wrapping_sub(*incarnation);
         }
         if let Body::Append { entries, .. } = &mut message.body
-            && let Some(omitted) = self.foreign.omitted.get(&from)
+            && let Some(omitted) = self.interop.omitted.get(&from)
         {
             let requests = entries.iter_mut().filter(|entry| entry.kind == EntryKind::Normal);
             requests.for_each(|entry| omitted.mark(&mut entry.data));
@@ -254,15 +258,15 @@ impl Node {
                 // With an empty log, reject the append at once, so that the leader learns where to begin.
                 let is_early = follows && last > LogIndex(0) && prev.index > last;
                 let bytes = append_bytes(&message);
-                let foreign = &mut self.foreign;
-                let has_room = foreign.early.len() < EARLY_MAX
-                    && foreign.early_bytes + bytes <= EARLY_BYTES_MAX;
-                let patience_ms = PATIENCE_HEARTBEATS * self.options.heartbeat_ms;
-                if !is_early || foreign.early.is_empty() {
-                    foreign.early_until_ms = self.now_ms + patience_ms;
+                let interop = &mut self.interop;
+                let has_capacity = interop.early.len() < EARLY_MAX
+                    && interop.early_bytes + bytes <= EARLY_BYTES_MAX;
+                let timeout_ms = EARLY_TIMEOUT_HEARTBEATS * self.options.heartbeat_ms;
+                if !is_early || interop.early.is_empty() {
+                    interop.early_until_ms = self.now_ms + timeout_ms;
                 }
-                if is_early && has_room {
-                    foreign.keep(prev.index, message);
+                if is_early && has_capacity {
+                    interop.keep(prev.index, message);
                     return None;
                 }
                 self.raft.answer_next_append();
@@ -274,19 +278,19 @@ impl Node {
 
     /// Passes buffered appends to Raft once their predecessors have arrived or their deadline has passed.
     pub(super) fn step_early(&mut self) {
-        while let Some((&before, _)) = self.foreign.early.first_key_value() {
-            let is_late = self.foreign.early_until_ms <= self.now_ms;
+        while let Some((&before, _)) = self.interop.early.first_key_value() {
+            let is_late = self.interop.early_until_ms <= self.now_ms;
             if before > self.raft.last_index() && !is_late {
                 return;
             }
-            let Some((_, message)) = self.foreign.early.pop_first() else { return };
-            self.foreign.early_bytes -= append_bytes(&message);
+            let Some((_, message)) = self.interop.early.pop_first() else { return };
+            self.interop.early_bytes -= append_bytes(&message);
             if before > self.raft.last_index() {
                 // Raft rejects this append, and the leader then resends the others.
-                self.foreign.clear_early();
+                self.interop.clear_early();
             } else {
-                let patience_ms = PATIENCE_HEARTBEATS * self.options.heartbeat_ms;
-                self.foreign.early_until_ms = self.now_ms + patience_ms;
+                let timeout_ms = EARLY_TIMEOUT_HEARTBEATS * self.options.heartbeat_ms;
+                self.interop.early_until_ms = self.now_ms + timeout_ms;
             }
             if message.term == self.raft.term() {
                 self.raft.answer_next_append();
@@ -296,8 +300,8 @@ impl Node {
     }
 
     pub(super) fn note_promotion(&mut self, proposal: u64, member: u64, token: &str) {
-        self.foreign.promotions.retain(|id, _| self.proposals.is_open(*id));
-        self.foreign.promotions.insert(proposal, (member, token.to_owned()));
+        self.interop.promotions.retain(|id, _| self.proposals.is_open(*id));
+        self.interop.promotions.insert(proposal, (member, token.to_owned()));
     }
 
     /// Builds the message that proposes a membership change to an etcd leader. Fails if the change risks the quorum.
@@ -307,7 +311,7 @@ impl Node {
         attempt: u64,
         entry: Bytes,
     ) -> Result<PeerMessage, Refusal> {
-        if let Some((member, token)) = self.foreign.promotions.get(&id).cloned() {
+        if let Some((member, token)) = self.interop.promotions.get(&id).cloned() {
             return Ok(PeerMessage::Promote { id, attempt, member, token });
         }
         let change = members::proposed(&entry).ok_or(Refusal::Invalid)?.change;
@@ -319,25 +323,29 @@ impl Node {
     }
 
     /// The ID of the proposal that an applied change belongs to. An etcd leader proposes promotions under its own IDs.
-    pub(super) fn proposal_behind(&self, applied: &ProposedChange) -> u64 {
+    pub(super) fn proposal_id_for(&self, applied: &ProposedChange) -> u64 {
         if self.etcd_members() == 0 || self.proposals.is_open(applied.proposal) {
             return applied.proposal;
         }
         let mut open =
-            self.foreign.promotions.iter().filter(|(id, _)| self.proposals.is_open(**id));
+            self.interop.promotions.iter().filter(|(id, _)| self.proposals.is_open(**id));
         let asked = open.find(|(_, (member, _))| applied.change == Change::Promote(*member));
         asked.map_or(applied.proposal, |(id, _)| *id)
     }
 
     /// Converts a proposal from an etcd member to ringd's form. Returns `None` if it was forwarded to the leader
     /// instead, or dropped as etcd would drop it.
-    pub(super) fn take_foreign(&mut self, from: NodeId, proposal: Forwarded) -> Option<Forwarded> {
+    pub(super) fn convert_etcd_proposal(
+        &mut self,
+        from: NodeId,
+        proposal: Forwarded,
+    ) -> Option<Forwarded> {
         if proposal.term != Term(0) {
             return Some(proposal);
         }
         let Forwarded { id, attempt, kind, mut entry, .. } = proposal;
         if kind == EntryKind::Normal
-            && let Some(omitted) = self.foreign.omitted.get(&from)
+            && let Some(omitted) = self.interop.omitted.get(&from)
         {
             omitted.mark(&mut entry);
         }

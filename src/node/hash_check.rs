@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, VecDeque};
 use prost::Message;
 
 use super::limits::{
-    HASH_DOUBT_MS, HASH_NEWCOMER_MS, HASH_REQUESTS_MAX, HASH_RETRY_MS, HASH_SLICE,
+    HASH_EXTRA_CHECK_DELAY_MS, HASH_RECHECK_MS, HASH_REQUESTS_MAX, HASH_RETRY_MS, HASH_SLICE,
 };
 use super::message::PeerMessage;
 use super::{Node, StopReason};
@@ -47,9 +47,9 @@ struct Round {
     own_as_etcd: u32,
     own_users: UsersValue,
     /// When to retry the members that have not responded. Set only for the check at startup.
-    again_ms: Option<u64>,
+    retry_ms: Option<u64>,
     /// The peers' KV hashes, by member ID.
-    answers: BTreeMap<u64, u32>,
+    hashes: BTreeMap<u64, u32>,
     users: BTreeMap<u64, u32>,
     ends_ms: u64,
 }
@@ -84,8 +84,8 @@ impl HashCheck {
     }
 
     /// Schedules an extra check soon. It runs once this member is the leader.
-    pub(super) fn hasten(&mut self, now_ms: u64) {
-        self.early_ms.get_or_insert(self.next_early_ms.max(now_ms + HASH_NEWCOMER_MS));
+    pub(super) fn expedite(&mut self, now_ms: u64) {
+        self.early_ms.get_or_insert(self.next_early_ms.max(now_ms + HASH_EXTRA_CHECK_DELAY_MS));
     }
 
     pub(super) fn is_busy(&self) -> bool {
@@ -124,7 +124,7 @@ impl Node {
         {
             check.last_context += 1;
             let context = check.last_context;
-            check.next_early_ms = now_ms + HASH_DOUBT_MS;
+            check.next_early_ms = now_ms + HASH_RECHECK_MS;
             self.take_hash_request(self.raft.id(), context, self.applier.mvcc.current_revision());
         }
         if let Some(interval_ms) = self.hash_check.interval_ms
@@ -139,29 +139,29 @@ impl Node {
             }
         }
         self.hash_slice()?;
-        self.ask_hashes_again();
+        self.retry_hash_requests();
         if self.hash_check.round.as_ref().is_some_and(|round| {
             let members = self.applier.cluster.members().len();
             let is_initial = self.hash_check.initial == Some(Some(round.context));
-            let equal = round.answers.values().filter(|hash| **hash == round.own.hash).count();
+            let equal = round.hashes.values().filter(|hash| **hash == round.own.hash).count();
             round.ends_ms <= now_ms
-                || round.answers.len() + 1 >= members
+                || round.hashes.len() + 1 >= members
                 || (is_initial && equal >= members / 2)
         }) && let Some(round) = self.hash_check.round.take()
         {
             if self.hash_check.initial == Some(Some(round.context)) {
                 self.hash_check.initial = None;
-                self.judge_itself(&round);
+                self.evaluate_initial_check(&round);
             } else {
-                self.judge_hashes(&round);
+                self.evaluate_hashes(&round);
             }
         }
-        self.give_up_initial();
+        self.abandon_initial_check();
         Ok(())
     }
 
     /// Abandons the check at startup if its revision was compacted meanwhile, so that no hash can be computed.
-    fn give_up_initial(&mut self) {
+    fn abandon_initial_check(&mut self) {
         let Some(Some(context)) = self.hash_check.initial else { return };
         let own = self.raft.id();
         let mut work = self.hash_check.work.iter();
@@ -173,17 +173,17 @@ impl Node {
     }
 
     /// Resends the hash request to members that have not responded. Some peer connections come up late after a start.
-    fn ask_hashes_again(&mut self) {
+    fn retry_hash_requests(&mut self) {
         let Some(round) = &mut self.hash_check.round else { return };
-        if round.again_ms.take_if(|at_ms| *at_ms <= self.now_ms).is_none() {
+        if round.retry_ms.take_if(|at_ms| *at_ms <= self.now_ms).is_none() {
             return;
         }
-        round.again_ms = Some(self.now_ms + HASH_RETRY_MS);
+        round.retry_ms = Some(self.now_ms + HASH_RETRY_MS);
         let (context, revision) = (round.context, round.own.hash_revision);
         let others = self.applier.cluster.members().map(|member| member.id);
-        let silent = others.filter(|id| *id != self.raft.id().0 && !round.answers.contains_key(id));
-        let question = |id| (NodeId(id), PeerMessage::HashKv { context, revision });
-        self.messages.extend(silent.map(question));
+        let silent = others.filter(|id| *id != self.raft.id().0 && !round.hashes.contains_key(id));
+        let request = |id| (NodeId(id), PeerMessage::HashKv { context, revision });
+        self.messages.extend(silent.map(request));
     }
 
     pub(super) fn take_hash_request(&mut self, from: NodeId, context: u64, revision: i64) {
@@ -217,7 +217,7 @@ impl Node {
         };
         match step {
             Ok(None) => self.hash_check.work.push_back(work),
-            Ok(Some(value)) => self.hash_is(&work, value)?,
+            Ok(Some(value)) => self.finish_hash(&work, value)?,
             Err(MvccError::Corruption(corruption)) => return Err(corruption),
             // Compacted meanwhile.
             Err(_) => {}
@@ -225,7 +225,7 @@ impl Node {
         Ok(())
     }
 
-    fn hash_is(&mut self, work: &Work, value: HashKvValue) -> Result<(), Corruption> {
+    fn finish_hash(&mut self, work: &Work, value: HashKvValue) -> Result<(), Corruption> {
         let users = self.applier.users()?;
         let context = work.context;
         let as_etcd = value.hash;
@@ -235,7 +235,7 @@ impl Node {
             let (revision, compact_revision) = (value.hash_revision, value.compact_revision);
             // Requests from etcd members do not identify their sender.
             let hash = if work.from == NodeId(0) { as_etcd } else { hash };
-            let answer = PeerMessage::HashKvIs {
+            let response = PeerMessage::HashKvIs {
                 context,
                 revision,
                 compact_revision,
@@ -244,7 +244,7 @@ impl Node {
                 auth_revision: if self.older.contains(&work.from) { 0 } else { users.revision },
                 users_hash: users.hash,
             };
-            self.messages.push((work.from, answer));
+            self.messages.push((work.from, response));
             return Ok(());
         }
         let ends_ms = self.now_ms + self.options.patience_ms;
@@ -255,14 +255,14 @@ impl Node {
             own: value,
             own_as_etcd: as_etcd,
             own_users: users,
-            again_ms: is_initial.then_some(self.now_ms + HASH_RETRY_MS),
-            answers: BTreeMap::new(),
+            retry_ms: is_initial.then_some(self.now_ms + HASH_RETRY_MS),
+            hashes: BTreeMap::new(),
             users: BTreeMap::new(),
             ends_ms,
         });
         let peers: Vec<NodeId> = self.peers().map(|(id, _)| id).collect();
-        let question = |id| (id, PeerMessage::HashKv { context, revision });
-        self.messages.extend(peers.into_iter().map(question));
+        let request = |id| (id, PeerMessage::HashKv { context, revision });
+        self.messages.extend(peers.into_iter().map(request));
         Ok(())
     }
 
@@ -283,10 +283,11 @@ impl Node {
         {
             let hash = if value.hash == round.own_as_etcd { round.own.hash } else { value.hash };
             let differs = hash != round.own.hash;
-            if is_etcd && self.foreign.is_first_doubt(from, differs) {
-                self.hash_check.next_ms = self.hash_check.next_ms.min(self.now_ms + HASH_DOUBT_MS);
+            if is_etcd && self.interop.is_first_mismatch(from, differs) {
+                self.hash_check.next_ms =
+                    self.hash_check.next_ms.min(self.now_ms + HASH_RECHECK_MS);
             } else {
-                round.answers.insert(from.0, hash);
+                round.hashes.insert(from.0, hash);
             }
         }
         if round.own_users.revision == users.revision && !self.older.contains(&from) {
@@ -296,27 +297,27 @@ impl Node {
 
     /// Evaluates the check at startup. This member exits if a peer's hash differs, unless a majority agrees with this
     /// member.
-    fn judge_itself(&mut self, round: &Round) {
+    fn evaluate_initial_check(&mut self, round: &Round) {
         let members = self.applier.cluster.members().len();
-        let differs = |own: u32, answers: &BTreeMap<u64, u32>| {
-            let equal = answers.values().filter(|hash| **hash == own).count();
-            equal < answers.len() && equal < members / 2
+        let differs = |own: u32, hashes: &BTreeMap<u64, u32>| {
+            let equal = hashes.values().filter(|hash| **hash == own).count();
+            equal < hashes.len() && equal < members / 2
         };
-        if differs(round.own.hash, &round.answers) || differs(round.own_users.hash, &round.users) {
+        if differs(round.own.hash, &round.hashes) || differs(round.own_users.hash, &round.users) {
             self.stop_reason = Some(StopReason::Inconsistent);
         }
     }
 
     /// Raises CORRUPT for the members that differ from the majority, or from the leader if there is no majority.
-    fn judge_hashes(&mut self, round: &Round) {
-        self.judge(round.own.hash, &round.answers);
-        self.judge(round.own_users.hash, &round.users);
+    fn evaluate_hashes(&mut self, round: &Round) {
+        self.raise_corrupt_for_outliers(round.own.hash, &round.hashes);
+        self.raise_corrupt_for_outliers(round.own_users.hash, &round.users);
     }
 
-    fn judge(&mut self, own: u32, answers: &BTreeMap<u64, u32>) {
+    fn raise_corrupt_for_outliers(&mut self, own: u32, hashes: &BTreeMap<u64, u32>) {
         let own = (self.raft.id().0, own);
         let all: Vec<(u64, u32)> =
-            answers.iter().map(|(id, hash)| (*id, *hash)).chain([own]).collect();
+            hashes.iter().map(|(id, hash)| (*id, *hash)).chain([own]).collect();
         let share = |hash: u32| all.iter().filter(|(_, other)| *other == hash).count();
         let is_majority = |hash: u32| share(hash) > self.applier.cluster.members().len() / 2;
         let right = all.iter().map(|(_, hash)| *hash).find(|hash| is_majority(*hash));

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use prost::Message;
 
-use super::limits::{LEASE_CHECKPOINT_MS, LEASE_QUESTIONS_MAX, LEASE_RETRY_MS};
+use super::limits::{LEASE_CHECKPOINT_MS, LEASE_REQUESTS_MAX, LEASE_RETRY_MS};
 use super::message::PeerMessage;
 use super::{Node, Output};
 use crate::apply::Notice;
@@ -31,7 +31,7 @@ use crate::version;
 
 /// The kind of a lease request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum What {
+enum RequestKind {
     Renew,
     TimeToLive,
 }
@@ -48,36 +48,36 @@ pub enum LeaseAnswer {
 }
 
 #[derive(Clone, Copy)]
-struct Question {
+struct LeaseRequest {
     /// The requesting member, and the ID that it gave to the request.
     from: NodeId,
     number: u64,
-    what: What,
+    kind: RequestKind,
     lease: LeaseId,
 }
 
 /// A lease request from this member that has no response yet.
-struct Asked {
-    question: Question,
+struct Pending {
+    request: LeaseRequest,
     since_ms: u64,
     /// When to retry.
-    again_ms: u64,
+    retry_ms: u64,
 }
 
 #[derive(Default)]
-pub(super) struct LeaseQuestions {
+pub(super) struct LeaseRequests {
     /// The last request ID. Each process start uses a different range, so late responses from before a restart match
     /// nothing.
     last_number: u64,
     /// This member's pending requests by ID, which is also their order of arrival.
-    asked: BTreeMap<u64, Asked>,
+    pending: BTreeMap<u64, Pending>,
     /// On the leader: requests that arrived since the last `turn`, and requests that wait for a read index, by read ID.
-    new: Vec<Question>,
-    confirming: VecDeque<(u64, Vec<Question>)>,
+    new: Vec<LeaseRequest>,
+    confirming: VecDeque<(u64, Vec<LeaseRequest>)>,
     /// Renewals of expired leases, which wait for the revocation.
-    expiring: BTreeMap<LeaseId, Vec<Question>>,
+    expiring: BTreeMap<LeaseId, Vec<LeaseRequest>>,
     /// Renewals that wait for a lease checkpoint to be cleared, with the ID of the proposal that clears it.
-    renewing: BTreeMap<LeaseId, (u64, Vec<Question>)>,
+    renewing: BTreeMap<LeaseId, (u64, Vec<LeaseRequest>)>,
     /// The leases whose checkpoints this leader has cleared on etcd members, and the term in which it did.
     ended_for_etcd: (Term, BTreeSet<LeaseId>),
     /// Interval of lease checkpoints. `None` if they are disabled.
@@ -85,30 +85,30 @@ pub(super) struct LeaseQuestions {
     /// The last term in which this member, as leader, restored the remaining TTLs from lease checkpoints.
     resumed_term: Term,
     next_scan_ms: u64,
-    answers: Vec<(u64, LeaseAnswer)>,
+    responses: Vec<(u64, LeaseAnswer)>,
 }
 
-impl LeaseQuestions {
-    pub(super) fn new(first_number: u64) -> LeaseQuestions {
-        LeaseQuestions { last_number: first_number, ..LeaseQuestions::default() }
+impl LeaseRequests {
+    pub(super) fn new(first_number: u64) -> LeaseRequests {
+        LeaseRequests { last_number: first_number, ..LeaseRequests::default() }
     }
 
     /// Retries all pending requests immediately, because there is a new leader.
-    pub(super) fn hasten(&mut self) {
+    pub(super) fn expedite(&mut self) {
         self.next_scan_ms = 0;
-        self.asked.values_mut().for_each(|asked| asked.again_ms = 0);
+        self.pending.values_mut().for_each(|pending| pending.retry_ms = 0);
     }
 }
 
 impl Node {
     /// Renews a lease. Returns the request ID under which the response appears in `Output::lease_answers`.
     pub fn renew_lease(&mut self, lease: LeaseId) -> u64 {
-        self.ask_lease(What::Renew, lease)
+        self.start_lease_request(RequestKind::Renew, lease)
     }
 
     /// Requests the remaining TTL of a lease. Returns the request ID, like `renew_lease`.
     pub fn lease_time_to_live(&mut self, lease: LeaseId) -> u64 {
-        self.ask_lease(What::TimeToLive, lease)
+        self.start_lease_request(RequestKind::TimeToLive, lease)
     }
 
     /// Enables lease checkpoints, so that a leader change does not reset long leases to their full TTL.
@@ -117,24 +117,24 @@ impl Node {
     }
 
     pub fn checkpoint_leases_every(&mut self, interval_ms: u64) {
-        self.lease_questions.checkpoint_ms = Some(interval_ms);
+        self.lease_requests.checkpoint_ms = Some(interval_ms);
     }
 
-    pub(super) fn see_to_lease_checkpoints(&mut self) {
+    pub(super) fn propose_lease_checkpoints(&mut self) {
         if self.applier.level < version::LEASE_CHECKPOINTS || !self.may_expire_leases() {
             return;
         }
         let (now_ms, term) = (self.now_ms, self.raft.term());
-        if self.lease_questions.resumed_term != term {
+        if self.lease_requests.resumed_term != term {
             // A leader that is caught up has applied all checkpoints of former leaders.
             if self.is_caught_up() {
-                self.lease_questions.resumed_term = term;
+                self.lease_requests.resumed_term = term;
                 self.applier.lessor.resume(now_ms, self.options.election_ms);
             }
             return;
         }
-        let Some(interval_ms) = self.lease_questions.checkpoint_ms else { return };
-        let renewing = &self.lease_questions.renewing;
+        let Some(interval_ms) = self.lease_requests.checkpoint_ms else { return };
+        let renewing = &self.lease_requests.renewing;
         let due = self.applier.lessor.checkpoints(now_ms, interval_ms);
         let due = due.into_iter().filter(|(lease, _)| !renewing.contains_key(lease));
         let checkpoints: Vec<LeaseCheckpoint> =
@@ -146,34 +146,36 @@ impl Node {
         }
     }
 
-    fn ask_lease(&mut self, what: What, lease: LeaseId) -> u64 {
+    fn start_lease_request(&mut self, kind: RequestKind, lease: LeaseId) -> u64 {
         let (from, now_ms) = (self.raft.id(), self.now_ms);
-        let leases = &mut self.lease_questions;
+        let leases = &mut self.lease_requests;
         leases.last_number += 1;
         let number = leases.last_number;
-        if leases.asked.len() >= LEASE_QUESTIONS_MAX {
-            leases.answers.push((number, LeaseAnswer::Lost));
+        if leases.pending.len() >= LEASE_REQUESTS_MAX {
+            leases.responses.push((number, LeaseAnswer::Lost));
             return number;
         }
-        let question = Question { from, number, what, lease };
-        let asked = Asked { question, since_ms: now_ms, again_ms: now_ms };
-        leases.asked.insert(number, asked);
-        self.pass_question(number);
+        let request = LeaseRequest { from, number, kind, lease };
+        let pending = Pending { request, since_ms: now_ms, retry_ms: now_ms };
+        leases.pending.insert(number, pending);
+        self.forward_lease_request(number);
         number
     }
 
     /// Sends a pending lease request to the leader, if there is one.
-    fn pass_question(&mut self, number: u64) {
-        let Some(asked) = self.lease_questions.asked.get_mut(&number) else { return };
-        asked.again_ms = self.now_ms + LEASE_RETRY_MS;
-        let question = asked.question;
-        let LeaseId(lease) = question.lease;
+    fn forward_lease_request(&mut self, number: u64) {
+        let Some(pending) = self.lease_requests.pending.get_mut(&number) else { return };
+        pending.retry_ms = self.now_ms + LEASE_RETRY_MS;
+        let request = pending.request;
+        let LeaseId(lease) = request.lease;
         match self.raft.leader() {
-            Some(leader) if leader == self.raft.id() => self.lease_questions.new.push(question),
+            Some(leader) if leader == self.raft.id() => self.lease_requests.new.push(request),
             Some(leader) => {
-                let message = match question.what {
-                    What::Renew => PeerMessage::LeaseRenew { context: number, lease },
-                    What::TimeToLive => PeerMessage::LeaseTimeToLive { context: number, lease },
+                let message = match request.kind {
+                    RequestKind::Renew => PeerMessage::LeaseRenew { context: number, lease },
+                    RequestKind::TimeToLive => {
+                        PeerMessage::LeaseTimeToLive { context: number, lease }
+                    }
                 };
                 self.messages.push((leader, message));
             }
@@ -183,193 +185,201 @@ impl Node {
 
     pub(super) fn handle_lease_renew(&mut self, from: NodeId, number: u64, lease: i64) {
         let lease = LeaseId(lease);
-        self.take_question(Question { from, number, what: What::Renew, lease });
+        self.accept_lease_request(LeaseRequest { from, number, kind: RequestKind::Renew, lease });
     }
 
     pub(super) fn handle_lease_time_to_live(&mut self, from: NodeId, number: u64, lease: i64) {
         let lease = LeaseId(lease);
-        self.take_question(Question { from, number, what: What::TimeToLive, lease });
+        self.accept_lease_request(LeaseRequest {
+            from,
+            number,
+            kind: RequestKind::TimeToLive,
+            lease,
+        });
     }
 
-    fn take_question(&mut self, question: Question) {
-        if self.raft.is_leader() && self.lease_questions.new.len() < LEASE_QUESTIONS_MAX {
-            self.lease_questions.new.push(question);
+    fn accept_lease_request(&mut self, request: LeaseRequest) {
+        if self.raft.is_leader() && self.lease_requests.new.len() < LEASE_REQUESTS_MAX {
+            self.lease_requests.new.push(request);
         }
     }
 
     /// Starts one read index request that confirms leadership for all lease requests since the last `turn`.
-    pub(super) fn confirm_lease_questions(&mut self) {
-        self.ask_leases_again();
-        if self.lease_questions.new.is_empty() {
+    pub(super) fn confirm_lease_requests(&mut self) {
+        self.retry_lease_requests();
+        if self.lease_requests.new.is_empty() {
             return;
         }
-        let questions = std::mem::take(&mut self.lease_questions.new);
+        let requests = std::mem::take(&mut self.lease_requests.new);
         let read = self.read();
-        self.lease_questions.confirming.push_back((read, questions));
+        self.lease_requests.confirming.push_back((read, requests));
     }
 
-    fn ask_leases_again(&mut self) {
+    fn retry_lease_requests(&mut self) {
         let now_ms = self.now_ms;
-        if self.lease_questions.asked.is_empty() || now_ms < self.lease_questions.next_scan_ms {
+        if self.lease_requests.pending.is_empty() || now_ms < self.lease_requests.next_scan_ms {
             return;
         }
-        self.lease_questions.next_scan_ms = now_ms + self.options.heartbeat_ms;
+        self.lease_requests.next_scan_ms = now_ms + self.options.heartbeat_ms;
         let patience_ms = self.options.patience_ms;
-        let over: Vec<u64> = self
-            .lease_questions
-            .asked
+        let timed_out: Vec<u64> = self
+            .lease_requests
+            .pending
             .iter()
-            .take_while(|(_, asked)| asked.since_ms + patience_ms <= now_ms)
+            .take_while(|(_, pending)| pending.since_ms + patience_ms <= now_ms)
             .map(|(number, _)| *number)
             .collect();
-        for number in over {
-            self.conclude_question(number, LeaseAnswer::Lost);
+        for number in timed_out {
+            self.complete_lease_request(number, LeaseAnswer::Lost);
         }
-        let due = self.lease_questions.asked.iter().filter(|(_, asked)| asked.again_ms <= now_ms);
+        let due =
+            self.lease_requests.pending.iter().filter(|(_, pending)| pending.retry_ms <= now_ms);
         // Requests that wait for a revocation on this member need no retry.
-        let expiring = &self.lease_questions.expiring;
+        let expiring = &self.lease_requests.expiring;
         let due: Vec<u64> = due
-            .filter(|(_, asked)| !expiring.contains_key(&asked.question.lease))
+            .filter(|(_, pending)| !expiring.contains_key(&pending.request.lease))
             .map(|(number, _)| *number)
             .collect();
         for number in due {
-            self.pass_question(number);
+            self.forward_lease_request(number);
         }
     }
 
     /// Handles a confirmed or lost read index request. Returns whether it was made for lease requests.
     pub(super) fn lease_read_done(&mut self, read: u64, is_confirmed: bool) -> bool {
-        let confirming = &mut self.lease_questions.confirming;
-        let Some(place) = confirming.iter().position(|(asked, _)| *asked == read) else {
+        let confirming = &mut self.lease_requests.confirming;
+        let Some(index) = confirming.iter().position(|(id, _)| *id == read) else {
             return false;
         };
-        let Some((_, questions)) = confirming.remove(place) else { return false };
+        let Some((_, requests)) = confirming.remove(index) else { return false };
         // Otherwise the requesting members retry.
         if is_confirmed && self.raft.is_leader() {
-            questions.into_iter().for_each(|question| self.answer_question(question));
+            requests.into_iter().for_each(|request| self.serve_lease_request(request));
         }
         true
     }
 
-    fn answer_question(&mut self, question: Question) {
+    fn serve_lease_request(&mut self, request: LeaseRequest) {
         let now_ms = self.now_ms;
-        let lease = question.lease;
+        let lease = request.lease;
         let has_checkpoint = self.may_have_checkpoint(lease);
         let lessor = &mut self.applier.lessor;
-        let answer = match question.what {
-            What::Renew if lessor.is_expired(lease, now_ms) => {
-                let waiting = self.lease_questions.expiring.entry(lease).or_default();
-                if !waiting.iter().any(|w| (w.from, w.number) == (question.from, question.number))
-                    && waiting.len() < LEASE_QUESTIONS_MAX
+        let response = match request.kind {
+            RequestKind::Renew if lessor.is_expired(lease, now_ms) => {
+                let waiting = self.lease_requests.expiring.entry(lease).or_default();
+                if !waiting.iter().any(|w| (w.from, w.number) == (request.from, request.number))
+                    && waiting.len() < LEASE_REQUESTS_MAX
                 {
-                    waiting.push(question);
+                    waiting.push(request);
                 }
                 return;
             }
-            What::Renew if has_checkpoint => {
-                return self.end_checkpoint(question);
+            RequestKind::Renew if has_checkpoint => {
+                return self.clear_lease_checkpoint(request);
             }
-            What::Renew => LeaseAnswer::Renewed { ttl_s: lessor.renew(lease, now_ms).unwrap_or(0) },
-            What::TimeToLive => LeaseAnswer::TimeToLive {
+            RequestKind::Renew => {
+                LeaseAnswer::Renewed { ttl_s: lessor.renew(lease, now_ms).unwrap_or(0) }
+            }
+            RequestKind::TimeToLive => LeaseAnswer::TimeToLive {
                 granted_s: lessor.ttl(lease).unwrap_or(-1),
                 remaining_s: lessor.remaining_s(lease, now_ms).unwrap_or(-1),
             },
         };
-        self.give_answer(question, answer);
+        self.send_lease_response(request, response);
     }
 
     fn may_have_checkpoint(&self, lease: LeaseId) -> bool {
         if self.applier.level >= version::LEASE_CHECKPOINTS {
             return self.applier.lessor.is_checkpointed(lease);
         }
-        let (term, ended) = &self.lease_questions.ended_for_etcd;
-        self.lease_questions.checkpoint_ms.is_some()
+        let (term, ended) = &self.lease_requests.ended_for_etcd;
+        self.lease_requests.checkpoint_ms.is_some()
             && self.etcd_members() > 0
             && self.applier.lessor.contains(lease)
             && !(*term == self.raft.term() && ended.contains(&lease))
     }
 
     /// Proposes to clear a lease checkpoint. The renewal gets its response when that entry is applied.
-    fn end_checkpoint(&mut self, question: Question) {
-        let lease = question.lease;
-        if !self.lease_questions.renewing.contains_key(&lease) {
+    fn clear_lease_checkpoint(&mut self, request: LeaseRequest) {
+        let lease = request.lease;
+        if !self.lease_requests.renewing.contains_key(&lease) {
             let checkpoints = vec![LeaseCheckpoint { id: lease.0, remaining_ttl: 0 }];
-            let request = LeaseCheckpointRequest { checkpoints }.encode_to_vec();
+            let encoded = LeaseCheckpointRequest { checkpoints }.encode_to_vec();
             // If the proposal fails, the requesting member retries.
-            let proposal = self.propose_as_leader(None, Kind::LeaseCheckpoint, &request);
+            let proposal = self.propose_as_leader(None, Kind::LeaseCheckpoint, &encoded);
             let Some(proposal) = proposal else { return };
-            self.lease_questions.renewing.insert(lease, (proposal, Vec::new()));
+            self.lease_requests.renewing.insert(lease, (proposal, Vec::new()));
         }
-        let Some((_, waiting)) = self.lease_questions.renewing.get_mut(&lease) else { return };
-        if !waiting.iter().any(|w| (w.from, w.number) == (question.from, question.number))
-            && waiting.len() < LEASE_QUESTIONS_MAX
+        let Some((_, waiting)) = self.lease_requests.renewing.get_mut(&lease) else { return };
+        if !waiting.iter().any(|w| (w.from, w.number) == (request.from, request.number))
+            && waiting.len() < LEASE_REQUESTS_MAX
         {
-            waiting.push(question);
+            waiting.push(request);
         }
     }
 
     /// Completes the renewals whose lease checkpoints have been cleared.
     fn renew_after_checkpoints(&mut self) {
-        if self.lease_questions.renewing.is_empty() {
+        if self.lease_requests.renewing.is_empty() {
             return;
         }
-        let renewing = std::mem::take(&mut self.lease_questions.renewing);
+        let renewing = std::mem::take(&mut self.lease_requests.renewing);
         let (waiting, ended): (BTreeMap<_, _>, BTreeMap<_, _>) =
             renewing.into_iter().partition(|(lease, (proposal, _))| {
                 self.may_have_checkpoint(*lease) && self.proposals.is_open(*proposal)
             });
         if self.raft.is_leader() {
             if self.applier.level < version::LEASE_CHECKPOINTS {
-                let (term, leases) = &mut self.lease_questions.ended_for_etcd;
+                let (term, leases) = &mut self.lease_requests.ended_for_etcd;
                 if std::mem::replace(term, self.raft.term()) != *term {
                     leases.clear();
                 }
                 leases.extend(ended.keys());
             }
-            self.lease_questions.renewing = waiting;
-            let questions = ended.into_values().flat_map(|(_, questions)| questions);
-            questions.for_each(|question| self.answer_question(question));
+            self.lease_requests.renewing = waiting;
+            let requests = ended.into_values().flat_map(|(_, requests)| requests);
+            requests.for_each(|request| self.serve_lease_request(request));
         }
     }
 
-    fn give_answer(&mut self, question: Question, answer: LeaseAnswer) {
-        if question.from == self.raft.id() {
-            return self.conclude_question(question.number, answer);
+    fn send_lease_response(&mut self, request: LeaseRequest, response: LeaseAnswer) {
+        if request.from == self.raft.id() {
+            return self.complete_lease_request(request.number, response);
         }
-        let (context, LeaseId(lease)) = (question.number, question.lease);
-        let message = match answer {
+        let (context, LeaseId(lease)) = (request.number, request.lease);
+        let message = match response {
             LeaseAnswer::Renewed { ttl_s } => PeerMessage::LeaseRenewed { context, lease, ttl_s },
             LeaseAnswer::TimeToLive { granted_s, remaining_s } => {
                 PeerMessage::LeaseTimeToLiveIs { context, lease, granted_s, remaining_s }
             }
             LeaseAnswer::Lost => return,
         };
-        self.messages.push((question.from, message));
+        self.messages.push((request.from, message));
     }
 
     /// Completes one of this member's pending lease requests.
-    pub(super) fn conclude_question(&mut self, number: u64, answer: LeaseAnswer) {
-        if self.lease_questions.asked.remove(&number).is_some() {
-            self.lease_questions.answers.push((number, answer));
+    pub(super) fn complete_lease_request(&mut self, number: u64, response: LeaseAnswer) {
+        if self.lease_requests.pending.remove(&number).is_some() {
+            self.lease_requests.responses.push((number, response));
         }
     }
 
     /// Responds to renewals that waited for a lease checkpoint or a revocation, and moves all responses to `output`.
-    pub(super) fn conclude_leases(&mut self, output: &mut Output) {
+    pub(super) fn collect_lease_responses(&mut self, output: &mut Output) {
         self.renew_after_checkpoints();
         if !self.raft.is_leader() {
-            self.lease_questions.expiring.clear();
+            self.lease_requests.expiring.clear();
         }
-        let LeaseQuestions { expiring, ended_for_etcd: (_, ended), .. } = &self.lease_questions;
+        let LeaseRequests { expiring, ended_for_etcd: (_, ended), .. } = &self.lease_requests;
         if !expiring.is_empty() || !ended.is_empty() {
             for notice in &output.notices {
                 let Notice::LeaseRevoked(lease) = notice else { continue };
-                self.lease_questions.ended_for_etcd.1.remove(lease);
-                for question in self.lease_questions.expiring.remove(lease).unwrap_or_default() {
-                    self.give_answer(question, LeaseAnswer::Renewed { ttl_s: 0 });
+                self.lease_requests.ended_for_etcd.1.remove(lease);
+                for request in self.lease_requests.expiring.remove(lease).unwrap_or_default() {
+                    self.send_lease_response(request, LeaseAnswer::Renewed { ttl_s: 0 });
                 }
             }
         }
-        output.lease_answers.append(&mut self.lease_questions.answers);
+        output.lease_answers.append(&mut self.lease_requests.responses);
     }
 }

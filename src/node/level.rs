@@ -100,7 +100,7 @@ impl Node {
     }
 
     /// Whether a member has announced its level. Only ringd members do.
-    pub(super) fn has_told_level(&self, id: NodeId) -> bool {
+    pub(super) fn has_announced_level(&self, id: NodeId) -> bool {
         self.upkeep.levels.supported.contains_key(&id)
     }
 
@@ -117,9 +117,9 @@ impl Node {
 
     /// Whether entries from a peer may be appended to the log. They must be checked now, because entries in the log are
     /// applied without a check, also at every restart.
-    pub(super) fn can_take(&mut self, from: NodeId, entries: &[Entry]) -> bool {
-        if !entries.iter().all(members::is_readable) {
-            if !std::mem::replace(&mut self.met_unreadable, true) {
+    pub(super) fn can_append(&mut self, from: NodeId, entries: &[Entry]) -> bool {
+        if !entries.iter().all(members::is_decodable) {
+            if !std::mem::replace(&mut self.logged_undecodable_entries, true) {
                 tracing::error!(
                     member = %format_args!("{:x}", from.0),
                     "another member sends log entries that this release cannot apply"

@@ -69,13 +69,13 @@ pub const LOG_READ_BYTES: usize = 2 << 20;
 
 /// A leader with a slow disk transfers leadership only to a member whose recent lag is smaller by at least this factor.
 /// Disks of the same kind differ by less, and each leader change delays all clients.
-pub const CLEARLY_FASTER: u32 = 4;
+pub const SLOW_DISK_LAG_FACTOR: u32 = 4;
 
 /// Maximum number of snapshots being sent at once. Each one pins a read view, and they share the network.
 pub const SNAPSHOTS_SENT_MAX: usize = 2;
 
 /// Size of one snapshot chunk. Reading it takes about 100 microseconds.
-pub const SNAPSHOT_PIECE_BYTES: usize = 128 << 10;
+pub const SNAPSHOT_CHUNK_BYTES: usize = 128 << 10;
 
 /// Initial and minimum flow-control window of a snapshot transfer: 1 Gbit/s at a round trip of 8 ms. Members with
 /// version 1 of the peer protocol accept no more.
@@ -90,18 +90,18 @@ pub const SNAPSHOT_WINDOW_BYTES_MAX: usize = 16 << 20;
 pub const SNAPSHOT_QUEUE_MS: u64 = 20;
 
 /// A snapshot transfer is aborted after this long without a response.
-pub const SNAPSHOT_SILENCE_MS: u64 = 10_000;
+pub const SNAPSHOT_IDLE_TIMEOUT_MS: u64 = 10_000;
 
 /// Maximum duration of a snapshot transfer. 1 TiB at 100 MB/s takes three hours, during which the pages of the read
 /// view cannot be reused.
-pub const SNAPSHOT_PIN_MS: u64 = 3 * 60 * 60 * 1000;
+pub const SNAPSHOT_DURATION_MS_MAX: u64 = 3 * 60 * 60 * 1000;
 
 /// The value of `Options::snapshot_dirty_bytes` outside of tests.
 pub const SNAPSHOT_DIRTY_BYTES: u64 = 32 << 20;
 
 /// Maximum number of pending lease requests; further ones fail immediately. It covers ten seconds of renewals from
 /// 100,000 nodes with 60 s leases.
-pub const LEASE_QUESTIONS_MAX: usize = 65_536;
+pub const LEASE_REQUESTS_MAX: usize = 65_536;
 
 /// Retry interval for lease requests. etcd retries a read index request after the same time.
 pub const LEASE_RETRY_MS: u64 = 500;
@@ -123,11 +123,11 @@ pub const HASH_REQUESTS_MAX: usize = 4;
 pub const HASH_RETRY_MS: u64 = 1_000;
 
 /// If an etcd member's hash differs, the check is repeated after this time. Most compactions have finished by then.
-pub const HASH_DOUBT_MS: u64 = 60_000;
+pub const HASH_RECHECK_MS: u64 = 60_000;
 
 /// Delay before checking data from an earlier release or from etcd, after its member has connected or received a
-/// history ID. Such checks run at most once per `HASH_DOUBT_MS`.
-pub const HASH_NEWCOMER_MS: u64 = 3_000;
+/// history ID. Such checks run at most once per `HASH_RECHECK_MS`.
+pub const HASH_EXTRA_CHECK_DELAY_MS: u64 = 3_000;
 
 /// The leader compares checksums with its followers at this interval.
 pub const CHECKSUM_INTERVAL_MS: u64 = 500;
@@ -148,7 +148,7 @@ pub const CONFLICT_LOG_MS: u64 = 10_000;
 
 /// Proposal IDs that a leader remembers per member to detect duplicates. More than a member may have pending
 /// (`Options::pending_max` is 10,000).
-pub const TAKEN_IDS_MAX: usize = 16_384;
+pub const DEDUP_IDS_MAX: usize = 16_384;
 
 /// Retry interval for creating a log segment on a full disk. Space may have been freed, and nothing else would trigger
 /// a retry while the log is stalled.
@@ -159,7 +159,7 @@ pub const LOG_CHECKPOINT_WAIT_MS: u64 = 5_000;
 
 /// One in this many bytes of a segment is reserved for the NOSPACE alarm and for deletions. The next segment is
 /// requested when half of the current one is left.
-pub const LOG_ROOM_SHARE: u64 = 4;
+pub const LOG_RESERVE_SHARE: u64 = 4;
 
 /// While no page is missing, only one request per this interval is probed for cold pages. That takes far less than 1 %
 /// of the time.
@@ -167,7 +167,7 @@ pub const COLD_SAMPLE_MS: u64 = 2;
 /// After a page was missing from memory, all requests are probed for this long.
 pub const COLD_MS: u64 = 1_000;
 /// After this time a request stops waiting for page loads, because its pages may be evicted as fast as they arrive.
-pub const COLD_PATIENCE_MS: u64 = 1_000;
+pub const COLD_TIMEOUT_MS: u64 = 1_000;
 /// A page that was found in memory is assumed to stay there for this long. Linux also evicts pages that are in use.
 pub const COLD_FOUND_MS: u64 = 100;
 /// Concurrent page loads. The disk works on one while the requests of the other are served.

@@ -8,7 +8,7 @@ use crate::mutants::{self, Mutant};
 use crate::raft::{HardState, LogIndex, Persist, Token};
 
 /// A log batch that is not durable yet, and that Raft is waiting for.
-pub(super) struct InLog {
+pub(super) struct PendingBatch {
     batch: wal::BatchSeq,
     token: Token,
     /// The commit index that becomes durable with this batch.
@@ -40,7 +40,7 @@ impl Node {
             Some(_) if mutants::is_on(Mutant::DurableBeforeWritten) => {
                 self.raft.persisted(persist.token);
             }
-            Some(batch) => self.in_log.push_back(InLog {
+            Some(batch) => self.pending_batches.push_back(PendingBatch {
                 batch,
                 token: persist.token,
                 commit: self.written_commit,
@@ -79,7 +79,7 @@ impl Node {
     /// The next operation of the log. None while a write is held back for more to be part of it:
     /// `answers_sent` says for how long. At `u64::MAX` nothing is held back.
     pub fn next_log_op(&mut self, now_us: u64) -> Option<(wal::OpId, wal::Op)> {
-        if self.log_write.is_none() && !self.gather.may_begin(self.unanswered(), now_us) {
+        if self.log_write.is_none() && !self.commit_delay.may_begin(self.unanswered(), now_us) {
             return None;
         }
         let (id, op) = self.log.next_op()?;
@@ -108,7 +108,7 @@ impl Node {
     /// The answers have been sent. Returns in how many microseconds the next write of
     /// the log begins at the latest, if it is held back.
     pub fn answers_sent(&mut self, now_us: u64) -> Option<u64> {
-        self.gather.answered(now_us)
+        self.commit_delay.answered(now_us)
     }
 
     pub fn log_op_done(&mut self, op: wal::OpId, now_us: u64) {
@@ -117,10 +117,11 @@ impl Node {
             self.log_write = self.log_write_ahead.take().map(|id| (id, now_us));
             // A write that has already begun cannot be delayed.
             let open = if self.log_write.is_some() { 0 } else { self.proposals.len() };
-            self.gather.written(took_us, open, now_us);
+            self.commit_delay.written(took_us, open, now_us);
         }
         let Some(durable) = self.log.op_done(op) else { return };
-        while let Some(written) = self.in_log.pop_front_if(|first| first.batch <= durable) {
+        while let Some(written) = self.pending_batches.pop_front_if(|first| first.batch <= durable)
+        {
             self.durable_commit = written.commit;
             self.raft.persisted(written.token);
         }

@@ -5,7 +5,7 @@
 //! not help does the member raise NOSPACE, which stops writes in the whole cluster until an operator disarms it.
 
 use super::Node;
-use super::limits::{LOG_CHECKPOINT_WAIT_MS, LOG_RETRY_MS, LOG_ROOM_SHARE};
+use super::limits::{LOG_CHECKPOINT_WAIT_MS, LOG_RESERVE_SHARE, LOG_RETRY_MS};
 
 #[derive(Default)]
 pub(super) struct LogSpace {
@@ -33,7 +33,7 @@ impl Node {
             // The creation may have been attempted before that removal finished.
             return self.log.retry_space();
         }
-        if self.give_up_held_log() {
+        if self.release_held_log() {
             return;
         }
         match self.checkpoint_oldest_segment() {
@@ -49,7 +49,7 @@ impl Node {
     /// blocks with a copy, or on a copy-on-write file system. No alarm is raised, because it could not be written
     /// either.
     pub(crate) fn log_write_no_space(&mut self) {
-        if !self.give_up_held_log() {
+        if !self.release_held_log() {
             self.checkpoint_oldest_segment();
         }
     }
@@ -90,6 +90,6 @@ impl Node {
 
     fn is_log_nearly_full(&self) -> bool {
         let segment_bytes = self.log.segments().last().map_or(0, |segment| segment.bytes);
-        self.log.room_bytes() < self.log.pending_bytes() as u64 + segment_bytes / LOG_ROOM_SHARE
+        self.log.room_bytes() < self.log.pending_bytes() as u64 + segment_bytes / LOG_RESERVE_SHARE
     }
 }

@@ -75,7 +75,7 @@ fn step_of(cluster: &Cluster, change: &Change) -> ChangeStep {
 }
 
 /// Whether an entry can be decoded, and thus applied. Applying it may still return an error to the client.
-pub(super) fn is_readable(entry: &Entry) -> bool {
+pub(super) fn is_decodable(entry: &Entry) -> bool {
     match entry.kind {
         EntryKind::Normal => entry.data.is_empty() || envelope::unwrap(entry.data.clone()).is_ok(),
         EntryKind::ConfChange => ConfChange::decode(&entry.data).is_ok_and(|change| {
@@ -110,7 +110,7 @@ impl Node {
 
     /// Like `propose_change`, with the client's auth token, which an etcd leader requires.
     pub fn propose_change_for(&mut self, token: &str, change: Change) -> Result<u64, ProposeError> {
-        self.check_room()?;
+        self.check_pending_limit()?;
         let id = self.fresh_id();
         if let Change::Promote(member) = change {
             self.note_promotion(id, member, token);
@@ -276,9 +276,9 @@ impl Node {
             self.raft.save_commit();
         }
         let outcome = self.applier.apply_change(index, term, &proposed, &encoded)?;
-        self.forget_strangers();
+        self.forget_removed_members();
         self.note_learner_record(&proposed);
-        Ok(Outcome { id: self.proposal_behind(&proposed), ..outcome })
+        Ok(Outcome { id: self.proposal_id_for(&proposed), ..outcome })
     }
 
     /// The learner limit that etcd members check when they apply a change. `--max-learners` has to be the same on all
@@ -286,7 +286,7 @@ impl Node {
     fn check_learners(&self, context: &[u8], change: &Change) -> Result<(), ChangeError> {
         let is_learner = matches!(change, Change::Add(member) if member.is_learner);
         let learners = self.applier.cluster.members().filter(|member| member.is_learner).count();
-        let is_too_many = learners >= self.foreign.learners_max;
+        let is_too_many = learners >= self.interop.learners_max;
         if ProposedChange::is_limited(context) && is_learner && is_too_many {
             return Err(ChangeError::TooManyLearners);
         }

@@ -91,21 +91,21 @@ use crate::version::TooOld;
 use background::Background;
 use checksum::Checksums;
 use cold::Cold;
-use commit_delay::Gather;
+use commit_delay::CommitDelay;
 use compactor::Compactor;
-use etcd_interop::Foreign;
+use etcd_interop::EtcdInterop;
 use failover::Failover;
 use hash_check::HashCheck;
 use history::Histories;
-use lease_requests::LeaseQuestions;
+use lease_requests::LeaseRequests;
 use limits::{
-    APPLY_BYTES_MAX, APPLY_ENTRIES_MAX, APPLY_ENTRIES_MIN, APPLY_SHARE, CLEARLY_FASTER,
-    LEASE_REVOKES_PER_TURN, LOG_KEPT_BYTES_MAX,
+    APPLY_BYTES_MAX, APPLY_ENTRIES_MAX, APPLY_ENTRIES_MIN, APPLY_SHARE, LEASE_REVOKES_PER_TURN,
+    LOG_KEPT_BYTES_MAX, SLOW_DISK_LAG_FACTOR,
 };
-use log::InLog;
+use log::PendingBatch;
 use log_space::LogSpace;
 use peers::Heard;
-use proposals::{Proposals, Taken};
+use proposals::{Deduplicator, Proposals};
 use read_back::ReadBack;
 use snapshot::{Incoming, Outgoing};
 use upkeep::Upkeep;
@@ -199,13 +199,13 @@ pub struct Node {
     log: wal::Writer,
     options: Options,
     /// Decides when the next log write begins.
-    gather: Gather,
+    commit_delay: CommitDelay,
     // The log write in flight, and its start time in microseconds.
     log_write: Option<(wal::OpId, u64)>,
     /// The log write that is queued behind the one in flight.
     log_write_ahead: Option<wal::OpId>,
     /// Log batches that are not durable yet and that Raft is waiting for, oldest first.
-    in_log: VecDeque<InLog>,
+    pending_batches: VecDeque<PendingBatch>,
     /// The last commit index that was written to the log, and the last one that is durable.
     written_commit: LogIndex,
     durable_commit: LogIndex,
@@ -215,7 +215,7 @@ pub struct Node {
     /// is durable in the log. Otherwise, after a crash, the store would contain an entry that no log ever had.
     forced_to: LogIndex,
     /// A peer has sent entries that this release cannot decode, and the error has been logged.
-    met_unreadable: bool,
+    logged_undecodable_entries: bool,
     /// Earliest time of the next leadership transfer that is caused by a slow disk.
     next_handover_ms: u64,
     /// Committed entries that were not applied yet.
@@ -227,7 +227,7 @@ pub struct Node {
     lost_reads: Vec<u64>,
     last_read: u64,
     proposals: Proposals,
-    taken: Taken,
+    dedup: Deduplicator,
     refusals: Vec<(u64, Refusal)>,
     messages: Vec<(NodeId, PeerMessage)>,
     /// When each peer was last heard from.
@@ -238,7 +238,7 @@ pub struct Node {
     older: BTreeSet<NodeId>,
     /// Members with an open peer connection, and the time at which it was established.
     linked: Vec<(NodeId, u64)>,
-    foreign: Foreign,
+    interop: EtcdInterop,
     next_id: u64,
     now_ms: u64,
     next_tick_ms: u64,
@@ -246,7 +246,7 @@ pub struct Node {
     failover: Option<Failover>,
     /// After being deposed as leader, this member expects a new leader until this time.
     deposed_until_ms: u64,
-    lease_questions: LeaseQuestions,
+    lease_requests: LeaseRequests,
     hash_check: HashCheck,
     histories: Histories,
     checksums: Checksums,
@@ -260,7 +260,7 @@ pub struct Node {
     /// Number of store operations in flight.
     store_ops_out: usize,
     /// Another member has reported that this member was removed from the cluster.
-    is_gone: bool,
+    is_removal_confirmed: bool,
     stop_reason: Option<StopReason>,
     compactor: Compactor,
     background: Background,
@@ -307,7 +307,7 @@ impl Node {
             recovered.expect_end()?;
         }
         let mut hard_state = recovered.hard_state();
-        let is_given_up = recovered.is_given_up();
+        let has_stale_entries = recovered.has_stale_entries();
         let (start, entries) = recovered.into_log()?;
         let applied = applier.applied_index();
         let replays_to = entries.last().map(|last| last.index.0).filter(|last| *last > applied);
@@ -319,7 +319,7 @@ impl Node {
 
         log.set_preamble(METADATA, 0, &record::encode_metadata(options.metadata));
         log.set_preamble(HARD_STATE, 0, &record::encode_hard_state(&hard_state));
-        if is_given_up {
+        if has_stale_entries {
             // The old entries do not lead to the store's state. This record makes the next recovery skip them.
             log.append(SNAPSHOT, 0, &[&record::encode_snapshot(start)]);
         }
@@ -355,7 +355,7 @@ impl Node {
         if replays_to.is_some() {
             background.checkpoint.replay(options.replay_dirty_bytes);
         }
-        let lease_questions = LeaseQuestions::new(options.first_id);
+        let lease_requests = LeaseRequests::new(options.first_id);
         let hash_check = HashCheck::new(options.corrupt_check_ms, now_ms, options.first_id);
         let mut node = Node {
             compactor: Compactor::new(options.retention, now_ms),
@@ -368,15 +368,15 @@ impl Node {
             raft,
             log,
             options,
-            gather: Gather::default(),
+            commit_delay: CommitDelay::default(),
             log_write: None,
             log_write_ahead: None,
-            in_log: VecDeque::new(),
+            pending_batches: VecDeque::new(),
             written_commit: hard_state.commit,
             durable_commit: hard_state.commit,
             last_removal: LogIndex(0),
             forced_to: LogIndex(0),
-            met_unreadable: false,
+            logged_undecodable_entries: false,
             next_handover_ms: now_ms,
             committed: VecDeque::new(),
             replays_to,
@@ -384,19 +384,19 @@ impl Node {
             lost_reads: Vec::new(),
             last_read: 0,
             proposals: Proposals::default(),
-            taken: Taken::default(),
+            dedup: Deduplicator::default(),
             refusals: Vec::new(),
             messages: Vec::new(),
             heard: Vec::new(),
             unreached: Vec::new(),
             older: BTreeSet::new(),
             linked: Vec::new(),
-            foreign: Foreign::default(),
+            interop: EtcdInterop::default(),
             now_ms,
             leadership: Leadership { since_ms: now_ms, ..Leadership::default() },
             failover: None,
             deposed_until_ms: 0,
-            lease_questions,
+            lease_requests,
             hash_check,
             upkeep: Upkeep::default(),
             outgoing: Outgoing::default(),
@@ -405,7 +405,7 @@ impl Node {
             read_back: ReadBack::default(),
             cold: Cold::default(),
             store_ops_out: 0,
-            is_gone: false,
+            is_removal_confirmed: false,
             stop_reason: None,
             nospace_retry_ms: 0,
             publish_retry_ms: 0,
@@ -440,7 +440,9 @@ impl Node {
 
     /// Why this member must shut down, or `None` if it can keep running.
     pub fn stop_reason(&self) -> Option<StopReason> {
-        self.stop_reason.clone().or_else(|| self.is_gone.then_some(StopReason::Removed))
+        self.stop_reason
+            .clone()
+            .or_else(|| self.is_removal_confirmed.then_some(StopReason::Removed))
     }
 
     /// Transfers leadership to another voter, after bringing that voter up to date. Proposals that arrive meanwhile
@@ -451,11 +453,11 @@ impl Node {
 
     /// The best target for a leadership transfer: the reachable voter with the most up-to-date log.
     pub fn successor(&self) -> Option<NodeId> {
-        self.voters_there().max_by_key(|id| self.raft.matched(*id))
+        self.reachable_voters().max_by_key(|id| self.raft.matched(*id))
     }
 
     /// The other voters that this member has heard from recently.
-    fn voters_there(&self) -> impl Iterator<Item = NodeId> + '_ {
+    fn reachable_voters(&self) -> impl Iterator<Item = NodeId> + '_ {
         let others = self.peers().map(|(id, _)| id);
         others.filter(|id| self.raft.configuration().is_voter(*id) && self.is_heard(*id))
     }
@@ -554,13 +556,13 @@ impl Node {
     pub fn turn(&mut self, now_ms: u64, output: &mut Output) -> Result<(), Corruption> {
         self.begin_turn(now_ms, &mut output.messages);
         self.check_log_space();
-        self.leave_a_slow_disk();
+        self.transfer_if_disk_is_slow();
         self.publish();
-        self.see_to_cluster();
+        self.run_periodic_checks();
         self.expire_leases(now_ms);
         self.auto_compact(now_ms);
         self.retry_proposals();
-        self.confirm_lease_questions();
+        self.confirm_lease_requests();
         self.advance_raft();
         let applied_term = self.applier.applied_term();
         let history = self.applier.history();
@@ -582,7 +584,7 @@ impl Node {
         self.read_back();
         self.serve_reads(output);
         output.notices.append(&mut self.applier.notices);
-        self.conclude_leases(output);
+        self.collect_lease_responses(output);
         output.refusals.append(&mut self.refusals);
         output.messages.append(&mut self.messages);
         output.transferred.append(&mut self.transferred);
@@ -619,7 +621,7 @@ impl Node {
         let (configuration, id) = (self.raft.configuration(), self.raft.id());
         // A sole voter need not save its commit index: at its next start, its whole log counts as committed.
         let knows_alone = configuration.is_sole_voter(id) && self.settled_removal().is_some();
-        if self.in_log.is_empty() && !knows_alone {
+        if self.pending_batches.is_empty() && !knows_alone {
             self.raft.save_commit();
         }
         self.ask_whether_removed();
@@ -630,7 +632,7 @@ impl Node {
     ///
     /// While the followers form a quorum, a leader can commit without its own disk. But its unwritten entries pile up,
     /// and one more failed member would stop the cluster. If all disks are slow, a transfer would only cost time.
-    fn leave_a_slow_disk(&mut self) {
+    fn transfer_if_disk_is_slow(&mut self) {
         if self.now_ms < self.next_handover_ms || !self.raft.is_accepting() {
             return;
         }
@@ -639,10 +641,10 @@ impl Node {
             return;
         }
         let is_faster = |id: &NodeId| {
-            self.raft.slowest_lag(*id).is_some_and(|lag| lag * CLEARLY_FASTER <= own_lag)
+            self.raft.slowest_lag(*id).is_some_and(|lag| lag * SLOW_DISK_LAG_FACTOR <= own_lag)
         };
         let Some(to) =
-            self.voters_there().filter(is_faster).max_by_key(|id| self.raft.matched(*id))
+            self.reachable_voters().filter(is_faster).max_by_key(|id| self.raft.matched(*id))
         else {
             return;
         };
@@ -760,8 +762,8 @@ impl Node {
         if state.leader.is_some() {
             self.leadership.elected_ms = now_ms;
             self.leadership.changes += 1;
-            self.proposals.hasten();
-            self.lease_questions.hasten();
+            self.proposals.expedite();
+            self.lease_requests.expedite();
         }
     }
 
@@ -798,7 +800,7 @@ impl Node {
                 }
             };
             self.checksums.add(&self.applier);
-            self.conclude(outcome, output);
+            self.report_outcome(outcome, output);
         }
         if applied > 0 {
             self.background.loaded(now_ms);
@@ -844,8 +846,8 @@ impl Node {
     }
 
     /// Handles a full disk: frees the log segments kept for lagging members, or raises NOSPACE if there are none.
-    fn make_room(&mut self) {
-        if !self.give_up_held_log() {
+    fn handle_full_disk(&mut self) {
+        if !self.release_held_log() {
             self.raise_nospace();
         }
     }
@@ -886,6 +888,6 @@ impl Node {
         if !self.applier.store.checkpoint_running() {
             self.background.checkpoint.postponed(now_ms);
         }
-        self.make_room();
+        self.handle_full_disk();
     }
 }

@@ -2,7 +2,7 @@
 
 use super::message::{PeerMessage, SnapshotMessage};
 use super::proposals::Forwarded;
-use super::snapshot::Answer;
+use super::snapshot::Response;
 use super::{LeaseAnswer, Node, StopReason};
 use crate::apply::UsersValue;
 use crate::apply::omitted::Omitted;
@@ -49,7 +49,7 @@ impl Node {
                 self.handle_propose(from, Forwarded { id, attempt, term, kind, entry });
             }
             PeerMessage::Refused { id, attempt, refusal } => self.refused(id, attempt, refusal),
-            PeerMessage::Gone => self.is_gone = true,
+            PeerMessage::Gone => self.is_removal_confirmed = true,
             PeerMessage::Supports { level } => self.handle_supports(from, level),
             PeerMessage::IsEtcd { release } => self.handle_is_etcd(from, release),
             PeerMessage::EtcdOmits(bits) => self.handle_etcd_omits(from, Omitted(bits)),
@@ -66,14 +66,14 @@ impl Node {
                 self.handle_lease_renew(from, context, lease);
             }
             PeerMessage::LeaseRenewed { context, ttl_s, .. } => {
-                self.conclude_question(context, LeaseAnswer::Renewed { ttl_s });
+                self.complete_lease_request(context, LeaseAnswer::Renewed { ttl_s });
             }
             PeerMessage::LeaseTimeToLive { context, lease } => {
                 self.handle_lease_time_to_live(from, context, lease);
             }
             PeerMessage::LeaseTimeToLiveIs { context, granted_s, remaining_s, .. } => {
                 let answer = LeaseAnswer::TimeToLive { granted_s, remaining_s };
-                self.conclude_question(context, answer);
+                self.complete_lease_request(context, answer);
             }
             PeerMessage::HashKv { context, revision } => {
                 self.take_hash_request(from, context, revision);
@@ -109,10 +109,10 @@ impl Node {
     pub(crate) fn note_release(&mut self, id: NodeId, is_older: bool) {
         if is_older && self.applier.cluster.member(id.0).is_some() {
             self.older.insert(id);
-            self.hash_check.hasten(self.now_ms);
+            self.hash_check.expedite(self.now_ms);
         } else {
             self.older.remove(&id);
-            self.upkeep.bump_told = raft::Term(0);
+            self.upkeep.bump_announced_term = raft::Term(0);
         }
     }
 
@@ -163,7 +163,7 @@ impl Node {
             return;
         }
         if let Body::Append { entries, .. } = &message.body
-            && !self.can_take(from, entries)
+            && !self.can_append(from, entries)
         {
             return;
         }
@@ -172,7 +172,7 @@ impl Node {
             return;
         }
         self.appends.received += u64::from(matches!(message.body, Body::Append { .. }));
-        if let Some(message) = self.complete(from, message) {
+        if let Some(message) = self.normalize_etcd_message(from, message) {
             self.step(message);
             self.step_early();
         }
@@ -184,16 +184,16 @@ impl Node {
                 self.handle_offer(from, transfer, meta, length);
             }
             SnapshotMessage::Piece { transfer, offset, data } => {
-                self.handle_piece(from, transfer, offset, &data);
+                self.handle_chunk(from, transfer, offset, &data);
             }
             SnapshotMessage::Received { transfer, offset } => {
-                self.handle_snapshot_answer(from, transfer, Answer::Received(offset));
+                self.handle_snapshot_response(from, transfer, Response::Received(offset));
             }
             SnapshotMessage::Complete { transfer } => {
-                self.handle_snapshot_answer(from, transfer, Answer::Complete);
+                self.handle_snapshot_response(from, transfer, Response::Complete);
             }
             SnapshotMessage::Over { transfer } => {
-                self.handle_snapshot_answer(from, transfer, Answer::Over);
+                self.handle_snapshot_response(from, transfer, Response::Over);
             }
             SnapshotMessage::Database { transfer, meta, cluster } => {
                 self.handle_database(from, transfer, meta, cluster);
@@ -258,13 +258,13 @@ impl Node {
     }
 
     /// Drops the per-peer state of removed members.
-    pub(super) fn forget_strangers(&mut self) {
+    pub(super) fn forget_removed_members(&mut self) {
         let configuration = self.raft.configuration();
         self.heard.retain(|heard| configuration.contains(heard.id));
         self.unreached.retain(|id| configuration.contains(*id));
         self.older.retain(|id| configuration.contains(*id));
         self.linked.retain(|(id, _)| !self.applier.cluster.is_removed(id.0));
-        self.taken.forget_strangers(|id| configuration.contains(id));
+        self.dedup.forget_removed_members(|id| configuration.contains(id));
         self.forget_removed_etcd();
     }
 

@@ -19,7 +19,7 @@ use bytes::Bytes;
 
 use super::admission::LargeProposals;
 use super::limits::{
-    FORWARDED_BYTES_MAX, LARGE_REQUEST_BYTES, LOG_PENDING_BYTES_MAX, TAKEN_IDS_MAX,
+    DEDUP_IDS_MAX, FORWARDED_BYTES_MAX, LARGE_REQUEST_BYTES, LOG_PENDING_BYTES_MAX,
 };
 use super::message::{PeerMessage, Refusal};
 use super::{Node, Output, members};
@@ -36,7 +36,7 @@ pub enum ProposeError {
     TooLarge,
 }
 
-struct Open {
+struct Pending {
     id: u64,
     since_ms: u64,
     /// Completed, and still in the queue only because an older proposal is pending.
@@ -55,7 +55,7 @@ struct Open {
     /// `Proposals::attempts_sent` when this attempt was sent to a ringd leader; 0 if it was not.
     sent_as: u64,
     /// This attempt was sent twice. A former leader may then reject the duplicate although the original is in a log.
-    is_doubled: bool,
+    is_duplicated: bool,
     /// Retry only after a rejection, never after a lost attempt.
     is_once: bool,
 }
@@ -63,7 +63,7 @@ struct Open {
 #[derive(Default)]
 pub(super) struct Proposals {
     /// Sorted by ID, which also means oldest first.
-    queue: VecDeque<Open>,
+    queue: VecDeque<Pending>,
     open: usize,
     bytes: usize,
     /// IDs of the proposals that wait for a retry.
@@ -79,11 +79,11 @@ pub(super) struct Proposals {
 }
 
 impl Proposals {
-    fn insert(&mut self, id: u64, now_ms: u64, entry: Option<(EntryKind, Bytes)>) -> &mut Open {
+    fn insert(&mut self, id: u64, now_ms: u64, entry: Option<(EntryKind, Bytes)>) -> &mut Pending {
         self.bytes += entry.as_ref().map_or(0, |(_, data)| data.len());
         self.open += 1;
         let (is_closed, is_waiting, attempt) = (false, false, 0);
-        self.queue.push_back_mut(Open {
+        self.queue.push_back_mut(Pending {
             id,
             since_ms: now_ms,
             is_closed,
@@ -93,23 +93,23 @@ impl Proposals {
             entry,
             deadline_ms: u64::MAX,
             sent_as: 0,
-            is_doubled: false,
+            is_duplicated: false,
             is_once: false,
         })
     }
 
-    fn find(&mut self, id: u64) -> Option<&mut Open> {
-        let place = match self.queue.front() {
+    fn find(&mut self, id: u64) -> Option<&mut Pending> {
+        let index = match self.queue.front() {
             Some(first) if first.id == id => 0,
             _ if self.queue.back()?.id == id => self.queue.len() - 1,
             _ => self.queue.binary_search_by_key(&id, |open| open.id).ok()?,
         };
-        self.queue.get_mut(place).filter(|open| !open.is_closed)
+        self.queue.get_mut(index).filter(|open| !open.is_closed)
     }
 
     pub(super) fn is_open(&self, id: u64) -> bool {
-        let place = self.queue.binary_search_by_key(&id, |open| open.id);
-        place.is_ok_and(|place| !self.queue[place].is_closed)
+        let index = self.queue.binary_search_by_key(&id, |open| open.id);
+        index.is_ok_and(|index| !self.queue[index].is_closed)
     }
 
     /// Completes a proposal. Returns whether it was pending.
@@ -135,18 +135,18 @@ impl Proposals {
     }
 
     /// Retries waiting proposals immediately, because there is a new leader.
-    pub(super) fn hasten(&mut self) {
+    pub(super) fn expedite(&mut self) {
         self.retry_ms = 0;
     }
 
     /// Stops treating pending proposals as lost after a term change, because an installed snapshot may contain them.
-    pub(super) fn lose_track(&mut self) {
+    pub(super) fn forget_attempt_terms(&mut self) {
         self.queue.iter_mut().for_each(|open| open.term = None);
     }
 
     /// Schedules a retry for attempts from terms before `applied`. Once an entry of that term is applied, they can
     /// never be committed.
-    fn repeat_lost(&mut self, applied: Term) {
+    fn retry_lost(&mut self, applied: Term) {
         if std::mem::replace(&mut self.checked_term, applied) == applied {
             return;
         }
@@ -193,7 +193,7 @@ pub(super) struct Forwarded {
 /// Only recent proposals are remembered, because a connection preserves order and so duplicates arrive soon. IDs need
 /// not increase: a member may restart with lower ones.
 #[derive(Default)]
-pub(super) struct Taken {
+pub(super) struct Deduplicator {
     by: BTreeMap<NodeId, Seen>,
 }
 
@@ -214,7 +214,7 @@ struct Known {
     number: u64,
 }
 
-impl Taken {
+impl Deduplicator {
     /// Whether this attempt or a later one was already accepted, so that it needs no further response.
     fn is_known(&self, from: NodeId, id: u64, attempt: u64) -> bool {
         // The entry that passes on a bumped revision has ID 0 every time. Applying it twice is harmless.
@@ -235,7 +235,7 @@ impl Taken {
         let number = seen.last_number;
         seen.by_id.insert(id, Known { attempt, number });
         seen.order.push_back((id, number));
-        while seen.order.len() > TAKEN_IDS_MAX
+        while seen.order.len() > DEDUP_IDS_MAX
             && let Some((oldest, number)) = seen.order.pop_front()
         {
             if seen.by_id.get(&oldest).is_some_and(|known| known.number == number) {
@@ -246,7 +246,7 @@ impl Taken {
     }
 
     /// Keeps only the highest proposal ID of each removed member. All IDs up to it count as duplicates.
-    pub(super) fn forget_strangers(&mut self, is_member: impl Fn(NodeId) -> bool) {
+    pub(super) fn forget_removed_members(&mut self, is_member: impl Fn(NodeId) -> bool) {
         for (_, seen) in self.by.iter_mut().filter(|(id, _)| !is_member(**id)) {
             if let Some((last, _)) = seen.by_id.pop_last() {
                 *seen = Seen { floor: last, ..Seen::default() };
@@ -279,7 +279,7 @@ impl Node {
         kind: u32,
         request: &[u8],
     ) -> Result<u64, ProposeError> {
-        self.check_room()?;
+        self.check_pending_limit()?;
         let id = self.fresh_id();
         let entry = envelope::wrap_for(who.unwrap_or(envelope::NOBODY), id, kind, request);
         if entry.len() > self.options.request_bytes_max {
@@ -349,7 +349,7 @@ impl Node {
         });
     }
 
-    pub(super) fn check_room(&self) -> Result<(), ProposeError> {
+    pub(super) fn check_pending_limit(&self) -> Result<(), ProposeError> {
         if self.proposals.len() >= self.options.pending_max {
             return Err(ProposeError::TooManyRequests);
         }
@@ -376,12 +376,12 @@ impl Node {
             return Err(ProposeError::TooManyRequests);
         }
         self.proposals.insert(id, self.now_ms, Some((kind, entry)));
-        self.pass_on(id);
+        self.forward(id);
         Ok(())
     }
 
     /// Sends a pending proposal to the leader, or keeps it until there is one.
-    fn pass_on(&mut self, id: u64) {
+    fn forward(&mut self, id: u64) {
         let keeps_term = self.raft.leader().is_some_and(|leader| !self.is_etcd(leader));
         let Some(open) = self.proposals.find(id) else { return };
         if open.deadline_ms <= self.now_ms || open.entry.is_none() {
@@ -391,7 +391,7 @@ impl Node {
         open.term = (keeps_term && !open.is_once).then_some(self.raft.term());
         open.is_waiting = false;
         open.attempt += 1;
-        (open.sent_as, open.is_doubled) = (0, false);
+        (open.sent_as, open.is_duplicated) = (0, false);
         let attempt = open.attempt;
         let Some((kind, entry)) = open.entry.clone() else { return };
         let refusal = match self.raft.leader() {
@@ -430,7 +430,7 @@ impl Node {
             return;
         }
         let term = self.raft.term();
-        let forgotten = self.proposals.attempts_sent.saturating_sub(TAKEN_IDS_MAX as u64 / 2);
+        let forgotten = self.proposals.attempts_sent.saturating_sub(DEDUP_IDS_MAX as u64 / 2);
         for open in &mut self.proposals.queue {
             if open.entry.is_none() || open.deadline_ms <= self.now_ms {
                 // The proposal is probably lost, and must not block other large writes.
@@ -441,7 +441,7 @@ impl Node {
                 && self.now_ms < open.deadline_ms
                 && let Some((kind, entry)) = open.entry.clone()
             {
-                open.is_doubled = true;
+                open.is_duplicated = true;
                 let (id, attempt) = (open.id, open.attempt);
                 self.messages.push((to, PeerMessage::Propose { id, attempt, term, kind, entry }));
             }
@@ -466,31 +466,32 @@ impl Node {
 
     /// Handles a proposal that another member has forwarded.
     pub(super) fn handle_propose(&mut self, from: NodeId, proposal: Forwarded) {
-        let Some(proposal) = self.take_foreign(from, proposal) else { return };
+        let Some(proposal) = self.convert_etcd_proposal(from, proposal) else { return };
         let Forwarded { id, attempt, term, kind, entry } = proposal;
-        let is_sound = match kind {
+        let is_valid = match kind {
             // Validate now: all members apply entries in the log without further checks.
             EntryKind::Normal => {
                 // Only the leader itself may propose a level.
-                let is_fit = |found: Unwrapped| {
+                let is_acceptable = |found: Unwrapped| {
                     found.id == id && !matches!(found.request, Request::Level(_))
                 };
                 entry.len() <= self.options.request_bytes_max
-                    && envelope::unwrap(entry.clone()).is_ok_and(is_fit)
+                    && envelope::unwrap(entry.clone()).is_ok_and(is_acceptable)
             }
             EntryKind::ConfChange => true,
         };
         let result = if !self.raft.is_leader() || self.raft.term() != term {
             // Do not reject a duplicate of an accepted attempt: the original may be in a log.
-            if self.taken.is_known(from, id, attempt) {
+            if self.dedup.is_known(from, id, attempt) {
                 return;
             }
             Err(Refusal::NotLeader)
-        } else if !self.taken.take(from, id, attempt) {
+        } else if !self.dedup.take(from, id, attempt) {
             return;
-        } else if !is_sound {
+        } else if !is_valid {
             Err(Refusal::Invalid)
-        } else if self.is_overrun() || !self.has_room_for_forwarded(from, entry.len(), attempt) {
+        } else if self.is_overrun() || !self.has_capacity_for_forwarded(from, entry.len(), attempt)
+        {
             // Throttle the sender's clients to the speed of the disk, like this member's own clients.
             Err(Refusal::Later)
         } else {
@@ -510,7 +511,7 @@ impl Node {
         if open.entry.is_none() {
             return self.proposals.large.remove(id);
         }
-        if open.is_doubled && refusal == Refusal::NotLeader {
+        if open.is_duplicated && refusal == Refusal::NotLeader {
             // The peer may have accepted the first copy before a restart. Wait for the first entry of a later term.
             return;
         }
@@ -549,7 +550,7 @@ impl Node {
     pub(super) fn retry_proposals(&mut self) {
         self.proposals.expire(self.now_ms.saturating_sub(self.options.patience_ms));
         let proposals = &mut self.proposals;
-        proposals.repeat_lost(Term(self.applier.applied_term()));
+        proposals.retry_lost(Term(self.applier.applied_term()));
         if proposals.waiting.is_empty()
             || self.raft.leader().is_none()
             || self.now_ms < proposals.retry_ms
@@ -557,12 +558,12 @@ impl Node {
             return;
         }
         for id in std::mem::take(&mut proposals.waiting) {
-            self.pass_on(id);
+            self.forward(id);
         }
     }
 
     /// Reports the outcome of an applied entry if this member proposed it, even if the proposal has timed out.
-    pub(super) fn conclude(&mut self, outcome: Outcome, output: &mut Output) {
+    pub(super) fn report_outcome(&mut self, outcome: Outcome, output: &mut Output) {
         if self.is_own(outcome.id) {
             self.proposals.close(outcome.id);
             output.outcomes.push(outcome);
@@ -591,42 +592,42 @@ mod tests {
 
     #[test]
     fn leader_ignores_duplicate_proposals_but_accepts_retries() {
-        let mut taken = Taken::default();
+        let mut dedup = Deduplicator::default();
         let from = NodeId(1);
-        assert!(taken.take(from, 7, 1) && !taken.take(from, 7, 1));
-        assert!(taken.take(from, 8, 1));
-        assert!(!taken.take(from, 8, 1), "a late double of the refused attempt");
-        assert!(taken.take(from, 8, 2) && !taken.take(from, 8, 2) && !taken.take(from, 8, 1));
-        assert!(taken.take(NodeId(2), 7, 1), "another member's");
-        for id in 100..100 + TAKEN_IDS_MAX as u64 {
-            assert!(taken.take(from, id, 1));
+        assert!(dedup.take(from, 7, 1) && !dedup.take(from, 7, 1));
+        assert!(dedup.take(from, 8, 1));
+        assert!(!dedup.take(from, 8, 1), "a late double of the refused attempt");
+        assert!(dedup.take(from, 8, 2) && !dedup.take(from, 8, 2) && !dedup.take(from, 8, 1));
+        assert!(dedup.take(NodeId(2), 7, 1), "another member's");
+        for id in 100..100 + DEDUP_IDS_MAX as u64 {
+            assert!(dedup.take(from, id, 1));
         }
-        assert!(taken.take(from, 7, 1), "the member has begun anew, with lower ids");
-        assert!(taken.take(NodeId(2), 9, 1));
-        taken.forget_strangers(|id| id == from);
-        assert!(taken.by[&NodeId(2)].by_id.is_empty() && !taken.by[&from].by_id.is_empty());
-        assert!(!taken.take(NodeId(2), 7, 1) && !taken.take(NodeId(2), 9, 2));
-        assert!(taken.take(NodeId(2), 10, 1));
+        assert!(dedup.take(from, 7, 1), "the member has begun anew, with lower ids");
+        assert!(dedup.take(NodeId(2), 9, 1));
+        dedup.forget_removed_members(|id| id == from);
+        assert!(dedup.by[&NodeId(2)].by_id.is_empty() && !dedup.by[&from].by_id.is_empty());
+        assert!(!dedup.take(NodeId(2), 7, 1) && !dedup.take(NodeId(2), 9, 2));
+        assert!(dedup.take(NodeId(2), 10, 1));
     }
 
     #[test]
     fn proposals_without_an_id_are_never_duplicates() {
-        let mut taken = Taken::default();
+        let mut dedup = Deduplicator::default();
         let from = NodeId(1);
-        assert!(taken.take(from, 7, 1));
-        assert!(taken.take(from, 0, 1) && taken.take(from, 0, 1));
+        assert!(dedup.take(from, 7, 1));
+        assert!(dedup.take(from, 0, 1) && dedup.take(from, 0, 1));
     }
 
     #[test]
     fn retried_proposal_stays_deduplicated_after_its_first_attempt_is_evicted() {
-        let mut taken = Taken::default();
+        let mut dedup = Deduplicator::default();
         let from = NodeId(1);
-        assert!(taken.take(from, 7, 1));
-        (100..200).for_each(|id| assert!(taken.take(from, id, 1)));
-        assert!(taken.take(from, 7, 2));
+        assert!(dedup.take(from, 7, 1));
+        (100..200).for_each(|id| assert!(dedup.take(from, id, 1)));
+        assert!(dedup.take(from, 7, 2));
         // The first attempt is evicted, but the second is still remembered.
-        (200..100 + TAKEN_IDS_MAX as u64).for_each(|id| assert!(taken.take(from, id, 1)));
-        assert!(!taken.take(from, 7, 2) && taken.take(from, 100, 1));
-        assert!(taken.by[&from].by_id.len() <= TAKEN_IDS_MAX);
+        (200..100 + DEDUP_IDS_MAX as u64).for_each(|id| assert!(dedup.take(from, id, 1)));
+        assert!(!dedup.take(from, 7, 2) && dedup.take(from, 100, 1));
+        assert!(dedup.by[&from].by_id.len() <= DEDUP_IDS_MAX);
     }
 }

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use wal::{BatchSeq, Position, SegmentId, Step};
 
 use super::Node;
-use super::limits::{LOG_HELD_BYTES_MIN, LOG_READ_BYTES, SNAPSHOT_SILENCE_MS};
+use super::limits::{LOG_HELD_BYTES_MIN, LOG_READ_BYTES, SNAPSHOT_IDLE_TIMEOUT_MS};
 use super::record::{self, ENTRY};
 use crate::raft::limits::APPEND_BYTES_MAX;
 use crate::raft::{Entry, LogIndex, NodeId, Raft};
@@ -56,7 +56,7 @@ impl LogReads {
 #[derive(Default)]
 pub(super) struct ReadBack {
     reads: LogReads,
-    walks: Vec<Walk>,
+    scans: Vec<Scan>,
     /// The member for which the current read, or else the last one, was made.
     reader: Option<NodeId>,
     is_reading: bool,
@@ -65,7 +65,7 @@ pub(super) struct ReadBack {
 }
 
 /// A sequential scan of the log segments for one lagging member.
-struct Walk {
+struct Scan {
     to: NodeId,
     /// Entries that were read but not sent yet.
     entries: VecDeque<Entry>,
@@ -85,12 +85,12 @@ struct Walk {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Lost;
 
-impl Walk {
-    fn to(to: NodeId, next: LogIndex, log: &wal::Writer) -> Option<Walk> {
+impl Scan {
+    fn to(to: NodeId, next: LogIndex, log: &wal::Writer) -> Option<Scan> {
         let first = log.segments().find(|segment| segment.index_max >= next.0)?;
         let at = Position { segment: first.segment, offset: 0 };
         let (entries, last, bytes) = (VecDeque::new(), None, LOG_READ_BYTES);
-        Some(Walk { to, entries, next, at, last, bytes, durable: LogIndex(0) })
+        Some(Scan { to, entries, next, at, last, bytes, durable: LogIndex(0) })
     }
 
     /// Continues the scan with `data`, which was read from the current position.
@@ -136,9 +136,9 @@ impl Walk {
 
     fn enter_next_segment(&mut self, log: &wal::Writer) -> Result<(), Lost> {
         let next = self.at.segment.next();
-        let is_there = log.segments().any(|info| info.segment == next);
+        let exists = log.segments().any(|info| info.segment == next);
         // Every segment begins with a batch, so finding none at offset 0 is an error.
-        if self.at.offset == 0 || !is_there {
+        if self.at.offset == 0 || !exists {
             return Err(Lost);
         }
         self.at = Position { segment: next, offset: 0 };
@@ -172,17 +172,17 @@ impl Node {
 
     /// Processes a completed log read, sends its entries, and requests the next read.
     pub(super) fn read_back(&mut self) {
-        let ReadBack { reads, walks, reader, is_reading, .. } = &mut self.read_back;
+        let ReadBack { reads, scans, reader, is_reading, .. } = &mut self.read_back;
         self.raft.set_reads_back(reads.is_served.get());
         let (start, raft) = (self.raft.start_index(), &self.raft);
-        walks.retain(|walk| raft.matched(walk.to).is_some_and(|matched| matched < start));
+        scans.retain(|scan| raft.matched(scan.to).is_some_and(|matched| matched < start));
         if let Some(data) = reads.done.take() {
             *is_reading = false;
-            if let Some(walk) = walks.iter_mut().find(|walk| Some(walk.to) == *reader)
-                && data.is_none_or(|data| walk.take(&data, raft, &self.log).is_err())
+            if let Some(scan) = scans.iter_mut().find(|scan| Some(scan.to) == *reader)
+                && data.is_none_or(|data| scan.take(&data, raft, &self.log).is_err())
             {
-                let at = walk.at;
-                return self.lose_past(at);
+                let at = scan.at;
+                return self.abandon_read_back(at);
             }
         }
         if self.send_read() {
@@ -194,21 +194,21 @@ impl Node {
     /// Passes the entries that were read to Raft for sending. Returns whether there were any.
     fn send_read(&mut self) -> bool {
         let mut sends = false;
-        for walk in &mut self.read_back.walks {
-            while let Some(first) = self.raft.wanted_page(walk.to) {
-                walk.skip_to(first);
-                if walk.entries.front().is_none_or(|entry| entry.index != first) {
+        for scan in &mut self.read_back.scans {
+            while let Some(first) = self.raft.wanted_page(scan.to) {
+                scan.skip_to(first);
+                if scan.entries.front().is_none_or(|entry| entry.index != first) {
                     break;
                 }
-                let page = walk.page();
-                sends |= self.raft.give_page(walk.to, page);
+                let page = scan.page();
+                sends |= self.raft.give_page(scan.to, page);
             }
         }
         sends
     }
 
     fn ask_for_entries(&mut self) {
-        let ReadBack { reads, walks, reader, is_reading, .. } = &mut self.read_back;
+        let ReadBack { reads, scans, reader, is_reading, .. } = &mut self.read_back;
         if *is_reading {
             return;
         }
@@ -217,26 +217,26 @@ impl Node {
         let Some((to, first)) = wanted.min_by_key(|(to, _)| (Some(*to) <= *reader, *to)) else {
             return;
         };
-        let is_on_its_way = |walk: &Walk| walk.entries.is_empty() && walk.next == first;
-        if !walks.iter().any(|walk| walk.to == to && is_on_its_way(walk)) {
-            walks.retain(|walk| walk.to != to);
-            let Some(walk) = Walk::to(to, first, &self.log) else {
+        let is_positioned = |scan: &Scan| scan.entries.is_empty() && scan.next == first;
+        if !scans.iter().any(|scan| scan.to == to && is_positioned(scan)) {
+            scans.retain(|scan| scan.to != to);
+            let Some(scan) = Scan::to(to, first, &self.log) else {
                 return self.raft.forget_past(self.raft.start_index());
             };
-            walks.push(walk);
+            scans.push(scan);
         }
-        let Some(walk) = walks.iter_mut().find(|walk| walk.to == to) else { return };
+        let Some(scan) = scans.iter_mut().find(|scan| scan.to == to) else { return };
         // A leader compacts only entries that are on its own disk.
-        walk.durable = self.raft.start_index();
-        let Position { segment, offset } = walk.at;
-        reads.next.set(Some(LogRead { segment, offset, bytes: walk.bytes }));
+        scan.durable = self.raft.start_index();
+        let Position { segment, offset } = scan.at;
+        reads.next.set(Some(LogRead { segment, offset, bytes: scan.bytes }));
         (*reader, *is_reading) = (Some(to), true);
     }
 
     /// Gives up reading the entries that are no longer in memory. A member that needs them gets a snapshot.
-    fn lose_past(&mut self, at: Position) {
+    fn abandon_read_back(&mut self, at: Position) {
         self.raft.forget_past(self.raft.start_index());
-        self.read_back.walks.clear();
+        self.read_back.scans.clear();
         if self.log.segments().any(|info| info.segment == at.segment) {
             tracing::error!(
                 segment = %at.segment,
@@ -261,7 +261,7 @@ impl Node {
 
     /// On a full disk, releases the segments kept for lagging members, so that clients can keep writing. Those members
     /// get a snapshot instead. Returns false if that frees no segment.
-    pub(super) fn give_up_held_log(&mut self) -> bool {
+    pub(super) fn release_held_log(&mut self) -> bool {
         let before = self.read_back.cut;
         self.cut_log(self.applier.store.durable_mark().min(self.raft.start_index().0));
         let gone = before + 1..=self.read_back.cut;
@@ -279,7 +279,7 @@ impl Node {
 
     /// The highest index up to which no lagging but responsive member needs the log.
     fn needed_log(&self) -> u64 {
-        let silence_ticks = SNAPSHOT_SILENCE_MS / self.options.heartbeat_ms.max(1);
+        let silence_ticks = SNAPSHOT_IDLE_TIMEOUT_MS / self.options.heartbeat_ms.max(1);
         self.raft.oldest_needed(silence_ticks).map_or(u64::MAX, |index| index.0)
     }
 

@@ -56,7 +56,7 @@ pub struct Recovered {
     /// Consecutive entries. The first ones may already be applied.
     entries: VecDeque<Entry>,
     /// The log's entry at the applied index has a different term than the entry that the store applied.
-    is_void: bool,
+    is_diverged: bool,
     /// `--force-new-cluster`: the other members are permanently lost, and this member continues alone.
     pub(super) forces_new_cluster: bool,
     /// Index of the newest entry or snapshot record.
@@ -75,7 +75,7 @@ impl Recovered {
             metadata: None,
             hard_state: HardState::default(),
             entries: VecDeque::new(),
-            is_void: false,
+            is_diverged: false,
             forces_new_cluster: false,
             last: 0,
             error: None,
@@ -153,14 +153,14 @@ impl Recovered {
     fn forget(&mut self) {
         self.entries.clear();
         self.kept_bytes = 0;
-        self.is_void = false;
+        self.is_diverged = false;
     }
 
     /// Adds an entry. If its index is already present, it replaces that entry and all later ones.
     fn entry(&mut self, entry: Entry) {
         self.last = entry.index.0;
         let applied = self.applied.index;
-        if entry.index > applied && self.is_void {
+        if entry.index > applied && self.is_diverged {
             return;
         }
         while let Some(last) = self.entries.pop_back_if(|last| last.index >= entry.index) {
@@ -174,7 +174,7 @@ impl Recovered {
                 self.forget();
             }
             if entry.index == applied {
-                self.is_void = entry.term != self.applied.term;
+                self.is_diverged = entry.term != self.applied.term;
             }
             self.kept_bytes += entry.size_bytes();
             self.entries.push_back(entry);
@@ -208,8 +208,8 @@ impl Recovered {
 
     /// Whether the log has entries that do not lead to the store's state. If so, a SNAPSHOT record has to be written
     /// before any new entry.
-    pub(super) fn is_given_up(&self) -> bool {
-        self.is_void || (!self.entries.is_empty() && !self.reaches_applied())
+    pub(super) fn has_stale_entries(&self) -> bool {
+        self.is_diverged || (!self.entries.is_empty() && !self.reaches_applied())
     }
 
     fn reaches_applied(&self) -> bool {
@@ -221,7 +221,7 @@ impl Recovered {
         if let Some(error) = self.error {
             return Err(error);
         }
-        if self.is_void || !self.reaches_applied() {
+        if self.is_diverged || !self.reaches_applied() {
             return Ok((self.applied, Vec::new()));
         }
         let start = match self.entries.pop_front_if(|first| first.index <= self.applied.index) {
@@ -305,20 +305,20 @@ mod tests {
             let applied = (30, 5);
             let mut recovered = Recovered::new(applied, 100, 1 << 20);
             others.clone().for_each(|index| visit(&mut recovered, index, 4));
-            assert!(recovered.is_given_up());
+            assert!(recovered.has_stale_entries());
             let position = LogPosition { index: LogIndex(30), term: Term(5) };
             let record = record::encode_snapshot(position);
             let mut again = Recovered::new(applied, 100, 1 << 20);
             others.for_each(|index| visit(&mut again, index, 4));
             again.visit(SNAPSHOT, 0, Bytes::copy_from_slice(&record));
-            assert!(!again.is_given_up());
+            assert!(!again.has_stale_entries());
             visit(&mut again, 31, 5);
             assert_eq!(log(again), (30, vec![(31, 5)]));
         }
         let mut sound = Recovered::new((3, 1), 100, 1 << 20);
-        assert!(!sound.is_given_up());
+        assert!(!sound.has_stale_entries());
         (1..=3).for_each(|index| visit(&mut sound, index, 1));
-        assert!(!sound.is_given_up());
+        assert!(!sound.has_stale_entries());
     }
 
     #[test]

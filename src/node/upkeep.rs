@@ -19,11 +19,11 @@ pub(super) struct Upkeep {
     /// When to check again for member additions that cannot succeed.
     additions_ms: u64,
     /// The last term in which this member announced its revision bump to the others.
-    pub bump_told: Term,
+    pub bump_announced_term: Term,
 }
 
 impl Node {
-    pub(super) fn see_to_cluster(&mut self) {
+    pub(super) fn run_periodic_checks(&mut self) {
         self.applier.last_proposal = self.next_id;
         self.check_versions();
         self.check_level();
@@ -31,18 +31,18 @@ impl Node {
         self.check_quota();
         self.check_additions();
         self.repair_learner_records();
-        self.see_to_lease_checkpoints();
-        self.tell_bump();
+        self.propose_lease_checkpoints();
+        self.announce_bump();
     }
 
     /// Proposes the revision bump entry (`src/apply/bump.rs`) once per term, and again when a member connects. Its
     /// outcome is ignored.
-    fn tell_bump(&mut self) {
+    fn announce_bump(&mut self) {
         let (term, kind) = (self.raft.term(), EntryKind::Normal);
-        if self.upkeep.bump_told == term || !self.hears_leader() || !self.is_caught_up() {
+        if self.upkeep.bump_announced_term == term || !self.hears_leader() || !self.is_caught_up() {
             return;
         }
-        self.upkeep.bump_told = term;
+        self.upkeep.bump_announced_term = term;
         let (Some(entry), Some(leader)) = (self.applier.bump_entry(), self.raft.leader()) else {
             return;
         };

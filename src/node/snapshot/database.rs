@@ -19,8 +19,8 @@ pub struct Database {
 
 enum Stage {
     Planning(Box<Planner>),
-    Making(Leaves),
-    Made,
+    Producing(Leaves),
+    Done,
 }
 
 impl Database {
@@ -45,7 +45,7 @@ impl Database {
             return Ok(None);
         }
         let plan = std::mem::take(planner).finish();
-        self.stage = Stage::Making(Leaves::new(&plan));
+        self.stage = Stage::Producing(Leaves::new(&plan));
         self.export.rewind();
         self.ready = plan.head;
         Ok(Some(plan.bytes))
@@ -57,7 +57,7 @@ impl Database {
     }
 
     pub fn is_done(&self) -> bool {
-        matches!(self.stage, Stage::Made) && self.ready.is_empty()
+        matches!(self.stage, Stage::Done) && self.ready.is_empty()
     }
 
     /// Appends the next `bytes` bytes of the file to `out`, or fewer at the end of the file.
@@ -68,7 +68,7 @@ impl Database {
         out: &mut BytesMut,
     ) -> Result<(), Corruption> {
         let ready = &mut self.ready;
-        while let Stage::Making(leaves) = &mut self.stage
+        while let Stage::Producing(leaves) = &mut self.stage
             && ready.len() < bytes
         {
             let more = self.export.step(store, bytes, &mut |item| match item {
@@ -77,7 +77,7 @@ impl Database {
             });
             if !more.map_err(MvccError::into_corruption)? {
                 leaves.finish(ready);
-                self.stage = Stage::Made;
+                self.stage = Stage::Done;
             }
         }
         let count = ready.len().min(bytes);

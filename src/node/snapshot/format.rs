@@ -224,7 +224,7 @@ mod tests {
 
     #[test]
     fn snapshot_round_trips_for_any_chunk_size() {
-        for (read_bytes, piece_bytes) in [(1, 1), (100, 7), (5000, 4096), (1 << 20, 1 << 20)] {
+        for (read_bytes, chunk_bytes) in [(1, 1), (100, 7), (5000, 4096), (1 << 20, 1 << 20)] {
             let (_disk, mut store) = state(60);
             let snapshot = store.snapshot();
             let expected = all(&store, store.view());
@@ -241,9 +241,9 @@ mod tests {
             let disk = MemoryDisk::new(64 << 20, &Options { store_id: 2 });
             let mut copy = disk.open().unwrap();
             let mut writer = Writer::new(total, true);
-            for piece in bytes.chunks(piece_bytes) {
+            for chunk in bytes.chunks(chunk_bytes) {
                 assert!(!writer.is_complete());
-                writer.take(&mut copy, piece).unwrap();
+                writer.take(&mut copy, chunk).unwrap();
             }
             assert!(writer.is_complete());
             assert_eq!(all(&copy, copy.view()), expected);

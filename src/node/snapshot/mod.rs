@@ -25,7 +25,7 @@ mod window;
 
 pub use receive::Becoming;
 pub(super) use receive::Incoming;
-pub(super) use send::{Answer, Outgoing};
+pub(super) use send::{Outgoing, Response};
 
 use std::fmt;
 

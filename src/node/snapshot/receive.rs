@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::super::limits::{SNAPSHOT_SILENCE_MS, SNAPSHOT_WINDOW_BYTES_MAX};
+use super::super::limits::{SNAPSHOT_IDLE_TIMEOUT_MS, SNAPSHOT_WINDOW_BYTES_MAX};
 use super::super::message::{PeerMessage, SnapshotMessage};
 use super::super::{Node, OpenError, StopReason, members};
 use super::format::Writer;
@@ -24,7 +24,7 @@ enum Stage {
     /// All data has arrived, and the final checkpoint is running.
     Finishing,
     /// The snapshot is durable. It is passed to Raft as soon as a leader is known.
-    Whole,
+    Durable,
     /// Raft has accepted the snapshot, and the file is being renamed into place.
     Installing {
         asked: bool,
@@ -67,7 +67,7 @@ pub struct Incoming {
     ops_out: usize,
     begun_ms: u64,
     heard_ms: u64,
-    say_ms: u64,
+    next_ack_ms: u64,
     /// Log writes that Raft has requested since it accepted the snapshot, starting with the SNAPSHOT record. They are
     /// deferred until the snapshot is installed.
     pub(in super::super) deferred: VecDeque<Persist>,
@@ -108,20 +108,21 @@ impl Node {
         length: u64,
     ) {
         if meta.position.index <= self.raft.commit_index() {
-            return self.say_snapshot(from, SnapshotMessage::Complete { transfer: number });
+            return self
+                .send_snapshot_message(from, SnapshotMessage::Complete { transfer: number });
         }
         let leads = self.raft.leader() == Some(from);
         if let Some(incoming) = &mut self.incoming {
             if incoming.is(from, number) {
                 incoming.heard_ms = self.now_ms;
                 if incoming.stage == Stage::Receiving {
-                    self.ask_for_pieces();
+                    self.request_chunks();
                 }
                 return;
             }
             // Another transfer is in progress. Keep it, unless it has stalled, its sender has restarted it, or the new
             // offer comes from the leader: a former leader stops sending.
-            let is_silent = incoming.heard_ms + SNAPSHOT_SILENCE_MS < self.now_ms;
+            let is_silent = incoming.heard_ms + SNAPSHOT_IDLE_TIMEOUT_MS < self.now_ms;
             let is_open = matches!(incoming.stage, Stage::Creating { .. } | Stage::Receiving);
             if is_open && (is_silent || leads || incoming.from == from) {
                 incoming.discard();
@@ -145,7 +146,7 @@ impl Node {
             ops_out: 0,
             begun_ms: self.now_ms,
             heard_ms: self.now_ms,
-            say_ms: self.now_ms,
+            next_ack_ms: self.now_ms,
             deferred: VecDeque::new(),
         });
     }
@@ -159,7 +160,7 @@ impl Node {
         cluster: Cluster,
     ) {
         if self.incoming.is_some() {
-            return self.say_snapshot(from, SnapshotMessage::Over { transfer: number });
+            return self.send_snapshot_message(from, SnapshotMessage::Over { transfer: number });
         }
         let own = self.options.metadata;
         let becoming = Becoming {
@@ -183,7 +184,7 @@ impl Node {
         }
     }
 
-    pub(in super::super) fn handle_piece(
+    pub(in super::super) fn handle_chunk(
         &mut self,
         from: NodeId,
         number: u64,
@@ -193,7 +194,7 @@ impl Node {
         let (now_ms, dirty_bytes) = (self.now_ms, self.options.snapshot_dirty_bytes);
         let Some(incoming) = self.incoming.as_mut().filter(|incoming| incoming.is(from, number))
         else {
-            return self.say_snapshot(from, SnapshotMessage::Over { transfer: number });
+            return self.send_snapshot_message(from, SnapshotMessage::Over { transfer: number });
         };
         incoming.heard_ms = now_ms;
         let Some(store) = incoming.store.as_mut().filter(|_| incoming.stage == Stage::Receiving)
@@ -209,9 +210,9 @@ impl Node {
                 return self.finish_receiving();
             }
         }
-        if has_room(store, dirty_bytes) {
+        if has_capacity(store, dirty_bytes) {
             incoming.acknowledged = incoming.writer.taken();
-            self.say_received();
+            self.send_acknowledgement();
         }
     }
 
@@ -228,7 +229,7 @@ impl Node {
             store.begin_checkpoint();
             incoming.stage = Stage::Finishing;
             incoming.acknowledged = incoming.writer.taken();
-            self.say_received();
+            self.send_acknowledgement();
         } else {
             self.reject_snapshot();
         }
@@ -240,7 +241,7 @@ impl Node {
         incoming.discard();
         let (from, transfer) = (incoming.from, incoming.number);
         self.count_snapshot(from).receive_failed += 1;
-        self.say_snapshot(from, SnapshotMessage::Over { transfer });
+        self.send_snapshot_message(from, SnapshotMessage::Over { transfer });
     }
 
     /// Advances the incoming snapshot. Called once per event-loop iteration.
@@ -248,24 +249,24 @@ impl Node {
         let (now_ms, heartbeat_ms) = (self.now_ms, self.options.heartbeat_ms);
         let dirty_bytes = self.options.snapshot_dirty_bytes;
         let Some(incoming) = &mut self.incoming else { return };
-        let waits = now_ms < incoming.say_ms;
+        let waits = now_ms < incoming.next_ack_ms;
         match incoming.stage {
             Stage::Receiving if incoming.acknowledged < incoming.writer.taken() => {
                 let Some(store) = &mut incoming.store else { return };
-                let has_room = has_room(store, dirty_bytes);
-                if has_room {
+                let has_capacity = has_capacity(store, dirty_bytes);
+                if has_capacity {
                     incoming.acknowledged = incoming.writer.taken();
                     // The sender was told to wait, so its silence does not count towards the timeout.
                     incoming.heard_ms = now_ms;
                 }
-                if has_room || !waits {
-                    incoming.say_ms = now_ms + heartbeat_ms;
-                    self.say_received();
+                if has_capacity || !waits {
+                    incoming.next_ack_ms = now_ms + heartbeat_ms;
+                    self.send_acknowledgement();
                 }
             }
             Stage::Creating { .. } | Stage::Receiving
                 if incoming.becoming.is_none()
-                    && incoming.heard_ms + SNAPSHOT_SILENCE_MS < now_ms =>
+                    && incoming.heard_ms + SNAPSHOT_IDLE_TIMEOUT_MS < now_ms =>
             {
                 incoming.discard();
                 let from = incoming.from;
@@ -280,13 +281,13 @@ impl Node {
                     // The checkpoint that just finished began before the last entries arrived.
                     store.begin_checkpoint();
                 } else if !waits {
-                    incoming.say_ms = now_ms + heartbeat_ms;
-                    self.say_received();
+                    incoming.next_ack_ms = now_ms + heartbeat_ms;
+                    self.send_acknowledgement();
                 }
             }
             _ => {}
         }
-        self.judge_snapshot();
+        self.pass_snapshot_to_raft();
     }
 
     /// Opens the received store once it is durable. It must be proven usable before it replaces the working one.
@@ -298,7 +299,7 @@ impl Node {
         match open_member(store, member_id, options, now_ms) {
             Ok(applier) => {
                 incoming.applier = Some(applier);
-                incoming.stage = Stage::Whole;
+                incoming.stage = Stage::Durable;
             }
             Err(error) => {
                 if let OpenError::TooOld(too_old) = &error {
@@ -317,8 +318,8 @@ impl Node {
 
     /// Passes a complete snapshot to Raft as if the current leader had sent it. That is safe whoever sent it, because
     /// committed entries are the same for every leader.
-    fn judge_snapshot(&mut self) {
-        let Some(incoming) = self.incoming.as_mut().filter(|i| i.stage == Stage::Whole) else {
+    fn pass_snapshot_to_raft(&mut self) {
+        let Some(incoming) = self.incoming.as_mut().filter(|i| i.stage == Stage::Durable) else {
             return;
         };
         let Some(leader) = self.raft.leader() else { return };
@@ -330,7 +331,7 @@ impl Node {
         let before = self.raft.start_index();
         let (to, term) = (self.raft.id(), self.raft.term().max(Term(1)));
         self.step(Message { from: leader, to, term, body: Body::Snapshot { snapshot: meta } });
-        self.say_snapshot(from, SnapshotMessage::Complete { transfer });
+        self.send_snapshot_message(from, SnapshotMessage::Complete { transfer });
         let is_wanted = self.raft.start_index() == position.index && before != position.index;
         if let Some(incoming) = &mut self.incoming {
             if is_wanted {
@@ -383,7 +384,7 @@ impl Node {
             incoming.stage = Stage::Receiving;
             incoming.store = Some(store);
             let is_whole = incoming.becoming.is_some();
-            if is_whole { self.open_received() } else { self.ask_for_pieces() }
+            if is_whole { self.open_received() } else { self.request_chunks() }
         }
     }
 
@@ -419,12 +420,12 @@ impl Node {
         self.applier.auth.take_tokens(former.auth);
         self.applier.notices.extend([Notice::StateReplaced, Notice::MembersChanged]);
         self.background.store_replaced(now_ms);
-        self.proposals.lose_track();
+        self.proposals.forget_attempt_terms();
         self.checksums = super::super::Checksums::new(&self.applier);
         self.count_snapshot(from).received += 1;
         let took_ms = now_ms.saturating_sub(begun_ms);
         self.transferred.push(Transferred { other: from, is_sent: false, took_ms });
-        self.forget_strangers();
+        self.forget_removed_members();
         for persist in deferred {
             self.write_persist(persist);
         }
@@ -432,21 +433,21 @@ impl Node {
 
     /// Tells the sender the largest window and asks it to begin. A sender with version 1 of the peer protocol is not
     /// told the window.
-    fn ask_for_pieces(&mut self) {
+    fn request_chunks(&mut self) {
         let Some(incoming) = &self.incoming else { return };
         let (from, transfer) = (incoming.from, incoming.number);
         let bytes = SNAPSHOT_WINDOW_BYTES_MAX as u64;
-        self.say_snapshot(from, SnapshotMessage::Window { transfer, bytes });
-        self.say_received();
+        self.send_snapshot_message(from, SnapshotMessage::Window { transfer, bytes });
+        self.send_acknowledgement();
     }
 
-    fn say_received(&mut self) {
+    fn send_acknowledgement(&mut self) {
         let Some(incoming) = &self.incoming else { return };
         let (from, transfer, offset) = (incoming.from, incoming.number, incoming.acknowledged);
-        self.say_snapshot(from, SnapshotMessage::Received { transfer, offset });
+        self.send_snapshot_message(from, SnapshotMessage::Received { transfer, offset });
     }
 
-    fn say_snapshot(&mut self, to: NodeId, message: SnapshotMessage) {
+    fn send_snapshot_message(&mut self, to: NodeId, message: SnapshotMessage) {
         self.messages.push((to, PeerMessage::Snapshot(message)));
     }
 }
@@ -465,7 +466,7 @@ fn open_member(
 }
 
 /// Whether the store can accept more chunks. Begins a checkpoint when more than `dirty_bytes` are dirty.
-fn has_room(store: &mut Store, dirty_bytes: u64) -> bool {
+fn has_capacity(store: &mut Store, dirty_bytes: u64) -> bool {
     if store.dirty_bytes() > dirty_bytes && !store.checkpoint_running() {
         store.commit(0);
         store.begin_checkpoint();

@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::super::Node;
 use super::super::limits::{
-    SNAPSHOT_PIECE_BYTES, SNAPSHOT_PIN_MS, SNAPSHOT_SILENCE_MS, SNAPSHOTS_SENT_MAX,
+    SNAPSHOT_CHUNK_BYTES, SNAPSHOT_DURATION_MS_MAX, SNAPSHOT_IDLE_TIMEOUT_MS, SNAPSHOTS_SENT_MAX,
 };
 use super::super::message::{PeerMessage, SnapshotMessage};
 use super::database::Database;
@@ -26,17 +26,17 @@ struct Transfer {
     length: u64,
     source: Source,
     /// Bytes that were read from the source but not yet split into chunks.
-    uncut: BytesMut,
+    buffer: BytesMut,
     /// Unacknowledged chunks. The first `sent` of them are in flight.
-    pieces: VecDeque<Piece>,
+    chunks: VecDeque<Chunk>,
     sent: usize,
     window: Window,
     /// The receiver has acknowledged all bytes before this offset.
     acknowledged: u64,
     /// The offset of the next new chunk.
-    cut: u64,
+    next_offset: u64,
     /// The receiver has accepted the offer.
-    is_taken: bool,
+    is_accepted: bool,
     begun_ms: u64,
     /// When the last acknowledgement arrived, and when to resend the unacknowledged chunks.
     progress_ms: u64,
@@ -66,7 +66,7 @@ impl Source {
     }
 }
 
-struct Piece {
+struct Chunk {
     offset: u64,
     data: Bytes,
     /// When the chunk was first sent. A resend does not update it, so that a late acknowledgement of the first copy
@@ -74,7 +74,7 @@ struct Piece {
     sent_ms: u64,
 }
 
-impl Piece {
+impl Chunk {
     fn end(&self) -> u64 {
         self.offset + self.data.len() as u64
     }
@@ -92,9 +92,9 @@ pub struct Outgoing {
 }
 
 impl Outgoing {
-    fn in_window(&self) -> bool {
+    fn has_work(&self) -> bool {
         let is_busy = |transfer: &Transfer| {
-            !transfer.source.is_planned() || (transfer.is_taken && transfer.has_work())
+            !transfer.source.is_planned() || (transfer.is_accepted && transfer.has_work())
         };
         self.transfers.iter().any(is_busy)
     }
@@ -110,8 +110,8 @@ impl Outgoing {
 
 impl Transfer {
     /// Bytes in unacknowledged chunks.
-    fn open_bytes(&self) -> u64 {
-        self.cut - self.acknowledged
+    fn unacknowledged_bytes(&self) -> u64 {
+        self.next_offset - self.acknowledged
     }
 
     /// Whether a ringd member has acknowledged all bytes, and has not reported the result yet.
@@ -120,8 +120,9 @@ impl Transfer {
     }
 
     fn has_work(&self) -> bool {
-        let may_cut = !self.source.is_done() || !self.uncut.is_empty();
-        self.sent < self.pieces.len() || (may_cut && self.open_bytes() < self.window.bytes())
+        let has_more = !self.source.is_done() || !self.buffer.is_empty();
+        self.sent < self.chunks.len()
+            || (has_more && self.unacknowledged_bytes() < self.window.bytes())
     }
 }
 
@@ -148,23 +149,23 @@ impl Node {
         let term = self.raft.term();
         for transfer in &mut self.outgoing.transfers {
             let to = transfer.to;
-            let mut say = |message| self.messages.push((to, PeerMessage::Snapshot(message)));
+            let mut send = |message| self.messages.push((to, PeerMessage::Snapshot(message)));
             let number = transfer.number;
             if let Source::Database(database) = &mut transfer.source
                 && !database.is_planned()
             {
                 // The offer needs the file's length, which is known only after planning.
-                let length = database.plan(&self.applier.store, SNAPSHOT_PIECE_BYTES)?;
+                let length = database.plan(&self.applier.store, SNAPSHOT_CHUNK_BYTES)?;
                 transfer.length = length.unwrap_or_default();
                 (transfer.progress_ms, transfer.resend_ms) = (now_ms, now_ms);
                 continue;
             }
             if now_ms >= transfer.resend_ms {
-                transfer.resend_ms = now_ms + transfer.window.patience_ms(heartbeat_ms);
+                transfer.resend_ms = now_ms + transfer.window.resend_timeout_ms(heartbeat_ms);
                 transfer.sent = 0;
-                if !transfer.is_taken {
+                if !transfer.is_accepted {
                     let (meta, length) = (transfer.meta.clone(), transfer.length);
-                    say(match transfer.source {
+                    send(match transfer.source {
                         Source::State(_) => {
                             SnapshotMessage::Offer { transfer: number, term, meta, length }
                         }
@@ -180,30 +181,30 @@ impl Node {
                 } else if transfer.awaits_installation() {
                     // No chunk is left to resend, so a receiver that has restarted would stay silent until the
                     // timeout. It answers this empty chunk with `Over`; any other receiver ignores it.
-                    let (offset, data) = (transfer.cut, Bytes::new());
-                    say(SnapshotMessage::Piece { transfer: number, offset, data });
+                    let (offset, data) = (transfer.next_offset, Bytes::new());
+                    send(SnapshotMessage::Piece { transfer: number, offset, data });
                 }
             }
-            if !transfer.is_taken || !transfer.has_work() {
+            if !transfer.is_accepted || !transfer.has_work() {
                 continue;
             }
-            if transfer.sent == transfer.pieces.len() {
-                let missing = SNAPSHOT_PIECE_BYTES.saturating_sub(transfer.uncut.len());
-                let (store, out) = (&self.applier.store, &mut transfer.uncut);
+            if transfer.sent == transfer.chunks.len() {
+                let missing = SNAPSHOT_CHUNK_BYTES.saturating_sub(transfer.buffer.len());
+                let (store, out) = (&self.applier.store, &mut transfer.buffer);
                 match &mut transfer.source {
                     Source::State(reader) => reader.read(store, missing, out)?,
                     Source::Database(database) => database.read(store, missing, out)?,
                 }
-                let piece = transfer.uncut.len().min(SNAPSHOT_PIECE_BYTES);
-                let data = transfer.uncut.split_to(piece).freeze();
-                let offset = transfer.cut;
-                transfer.cut += data.len() as u64;
-                transfer.pieces.push_back(Piece { offset, data, sent_ms: now_ms });
+                let bytes = transfer.buffer.len().min(SNAPSHOT_CHUNK_BYTES);
+                let data = transfer.buffer.split_to(bytes).freeze();
+                let offset = transfer.next_offset;
+                transfer.next_offset += data.len() as u64;
+                transfer.chunks.push_back(Chunk { offset, data, sent_ms: now_ms });
             }
-            let piece = &transfer.pieces[transfer.sent];
-            let (offset, data) = (piece.offset, piece.data.clone());
+            let chunk = &transfer.chunks[transfer.sent];
+            let (offset, data) = (chunk.offset, chunk.data.clone());
             transfer.sent += 1;
-            say(SnapshotMessage::Piece { transfer: number, offset, data });
+            send(SnapshotMessage::Piece { transfer: number, offset, data });
         }
         Ok(())
     }
@@ -216,8 +217,8 @@ impl Node {
         self.outgoing.waiting.retain(|to| wants(*to));
         self.outgoing.transfers.retain(|transfer| wants(transfer.to));
         let is_over = |transfer: &Transfer| {
-            transfer.progress_ms + SNAPSHOT_SILENCE_MS < now_ms
-                || transfer.begun_ms + SNAPSHOT_PIN_MS < now_ms
+            transfer.progress_ms + SNAPSHOT_IDLE_TIMEOUT_MS < now_ms
+                || transfer.begun_ms + SNAPSHOT_DURATION_MS_MAX < now_ms
         };
         let over: Vec<NodeId> =
             self.outgoing.transfers.iter().filter(|t| is_over(t)).map(|t| t.to).collect();
@@ -263,13 +264,13 @@ impl Node {
             meta: SnapshotMeta { position, configuration },
             length,
             source,
-            uncut: BytesMut::new(),
-            pieces: VecDeque::new(),
+            buffer: BytesMut::new(),
+            chunks: VecDeque::new(),
             sent: 0,
             window: Window::default(),
             acknowledged: 0,
-            cut: 0,
-            is_taken: false,
+            next_offset: 0,
+            is_accepted: false,
             begun_ms: self.now_ms,
             progress_ms: self.now_ms,
             resend_ms: self.now_ms,
@@ -277,37 +278,37 @@ impl Node {
     }
 
     /// Handles the receiver's response in an outgoing transfer.
-    pub(in super::super) fn handle_snapshot_answer(
+    pub(in super::super) fn handle_snapshot_response(
         &mut self,
         from: NodeId,
         number: u64,
-        answer: Answer,
+        response: Response,
     ) {
         let (now_ms, heartbeat_ms) = (self.now_ms, self.options.heartbeat_ms);
         let Some(transfer) = self.outgoing.transfer(from, number) else { return };
-        match answer {
-            Answer::Received(offset) => {
+        match response {
+            Response::Received(offset) => {
                 // A repeated offset is valid: it means that the receiver is waiting for its disk.
-                if offset > transfer.cut || offset < transfer.acknowledged {
+                if offset > transfer.next_offset || offset < transfer.acknowledged {
                     return;
                 }
-                transfer.is_taken = true;
+                transfer.is_accepted = true;
                 transfer.acknowledged = offset;
-                while let Some(piece) = transfer.pieces.pop_front_if(|piece| piece.end() <= offset)
+                while let Some(chunk) = transfer.chunks.pop_front_if(|chunk| chunk.end() <= offset)
                 {
                     transfer.sent = transfer.sent.saturating_sub(1);
-                    transfer.window.acknowledged(piece.data.len(), now_ms - piece.sent_ms);
+                    transfer.window.acknowledged(chunk.data.len(), now_ms - chunk.sent_ms);
                 }
                 transfer.progress_ms = now_ms;
-                transfer.resend_ms = now_ms + transfer.window.patience_ms(heartbeat_ms);
+                transfer.resend_ms = now_ms + transfer.window.resend_timeout_ms(heartbeat_ms);
             }
-            Answer::Complete => self.end_snapshot(from, true),
-            Answer::Over => self.end_snapshot(from, false),
+            Response::Complete => self.end_snapshot(from, true),
+            Response::Over => self.end_snapshot(from, false),
         }
     }
 
     pub(in super::super) fn is_sending(&self) -> bool {
-        self.outgoing.in_window()
+        self.outgoing.has_work()
     }
 
     /// The transfer counters for a peer, for updating.
@@ -343,7 +344,7 @@ impl Node {
 }
 
 /// A receiver's response in a snapshot transfer.
-pub enum Answer {
+pub enum Response {
     Received(u64),
     Complete,
     Over,

@@ -7,7 +7,7 @@
 
 use super::super::Node;
 use super::super::limits::{
-    SNAPSHOT_QUEUE_MS, SNAPSHOT_SILENCE_MS, SNAPSHOT_WINDOW_BYTES, SNAPSHOT_WINDOW_BYTES_MAX,
+    SNAPSHOT_IDLE_TIMEOUT_MS, SNAPSHOT_QUEUE_MS, SNAPSHOT_WINDOW_BYTES, SNAPSHOT_WINDOW_BYTES_MAX,
 };
 use crate::raft::NodeId;
 
@@ -33,9 +33,9 @@ impl Window {
     }
 
     /// Retransmission timeout: after this long without an acknowledgement, chunks count as lost and are resent.
-    pub(super) fn patience_ms(&self, heartbeat_ms: u64) -> u64 {
+    pub(super) fn resend_timeout_ms(&self, heartbeat_ms: u64) -> u64 {
         // A receiver that waits for its disk acknowledges late.
-        2 * heartbeat_ms + (2 * self.last_ms).min(SNAPSHOT_SILENCE_MS / 4)
+        2 * heartbeat_ms + (2 * self.last_ms).min(SNAPSHOT_IDLE_TIMEOUT_MS / 4)
     }
 
     /// Sets the maximum window that the receiver accepts.
@@ -84,20 +84,20 @@ mod tests {
         }
         // The send times of the chunks that are queued or in flight.
         let mut sent = std::collections::VecDeque::new();
-        let (mut on_its_way, mut arrived, mut longest_queue) = (0, 0, 0);
-        let piece = line_bytes_per_ms;
+        let (mut in_flight, mut arrived, mut longest_queue) = (0, 0, 0);
+        let chunk = line_bytes_per_ms;
         for now_ms in 0..10_000 {
-            while on_its_way + piece <= window.bytes {
+            while in_flight + chunk <= window.bytes {
                 sent.push_back(now_ms);
-                on_its_way += piece;
+                in_flight += chunk;
             }
             if sent.front().is_some_and(|at_ms| at_ms + trip_ms <= now_ms)
                 && let Some(at_ms) = sent.pop_front()
             {
-                on_its_way -= piece;
-                window.acknowledged(piece, now_ms - at_ms);
+                in_flight -= chunk;
+                window.acknowledged(chunk, now_ms - at_ms);
                 if now_ms >= 5_000 {
-                    arrived += piece;
+                    arrived += chunk;
                     longest_queue = longest_queue.max((now_ms - at_ms - trip_ms) as usize);
                 }
             }

@@ -9,7 +9,7 @@ use crate::raft::NodeId;
 
 pub(super) struct Net {
     pub members: Vec<Bed>,
-    wires: VecDeque<(NodeId, NodeId, PeerMessage)>,
+    in_transit: VecDeque<(NodeId, NodeId, PeerMessage)>,
     /// The (from, to) pairs between which all messages are dropped.
     cut: BTreeSet<(u64, u64)>,
     /// Members whose log writes never complete.
@@ -19,7 +19,7 @@ pub(super) struct Net {
     /// When the write in flight on each slow disk will complete.
     slow_until_ms: BTreeMap<u64, u64>,
     /// The offsets of all snapshot chunks that were sent.
-    pieces: Vec<u64>,
+    chunk_offsets: Vec<u64>,
     now_ms: u64,
 }
 
@@ -39,12 +39,12 @@ impl Net {
         let members = (1..=count).map(|id| Bed::stopped(id, cluster.clone(), false)).collect();
         let mut net = Net {
             members,
-            wires: VecDeque::new(),
+            in_transit: VecDeque::new(),
             cut: BTreeSet::new(),
             stalled: BTreeSet::new(),
             slow: BTreeMap::new(),
             slow_until_ms: BTreeMap::new(),
-            pieces: Vec::new(),
+            chunk_offsets: Vec::new(),
             now_ms: 0,
         };
         net.members.iter_mut().for_each(Bed::start);
@@ -91,7 +91,7 @@ impl Net {
     /// Ends a member's process.
     pub fn stop(&mut self, id: u64) {
         self.bed(id).node = None;
-        self.wires.retain(|(from, to, _)| from.0 != id && to.0 != id);
+        self.in_transit.retain(|(from, to, _)| from.0 != id && to.0 != id);
     }
 
     pub fn start(&mut self, id: u64) {
@@ -128,13 +128,13 @@ impl Net {
                 }
                 let from = NodeId(bed.id);
                 let messages = bed.output.messages.drain(..);
-                self.wires.extend(messages.map(|(to, message)| (from, to, message)));
+                self.in_transit.extend(messages.map(|(to, message)| (from, to, message)));
             }
         }
-        for (from, to, message) in std::mem::take(&mut self.wires) {
+        for (from, to, message) in std::mem::take(&mut self.in_transit) {
             if let PeerMessage::Snapshot(message::SnapshotMessage::Piece { offset, .. }) = &message
             {
-                self.pieces.push(*offset);
+                self.chunk_offsets.push(*offset);
             }
             if self.cut.contains(&(from.0, to.0)) {
                 continue;
@@ -153,9 +153,9 @@ impl Net {
     }
 
     /// Runs until the condition holds. Panics after 20 simulated seconds.
-    pub fn until(&mut self, what: &str, mut is_so: impl FnMut(&mut Net) -> bool) {
+    pub fn until(&mut self, what: &str, mut condition: impl FnMut(&mut Net) -> bool) {
         for _ in 0..2000 {
-            if is_so(self) {
+            if condition(self) {
                 return;
             }
             self.step();
@@ -422,10 +422,10 @@ fn lagging_member_catches_up_by_snapshot_and_then_by_log() {
 #[test]
 fn snapshot_with_values_above_the_dirty_limit_is_installed() {
     // The dirty limit decides whether a value arrives during a checkpoint, and at which stage of it.
-    (1..40).for_each(|n| arrives_with(n * (8 << 10)));
+    (1..40).for_each(|n| install_snapshot_with(n * (8 << 10)));
 }
 
-fn arrives_with(snapshot_dirty_bytes: u64) {
+fn install_snapshot_with(snapshot_dirty_bytes: u64) {
     let mut net = Net::of(3);
     let leader = net.leader();
     let follower = net.follower();
@@ -447,9 +447,9 @@ fn arrives_with(snapshot_dirty_bytes: u64) {
     net.until("a snapshot", |net| net.node(follower).snapshot_counts().received == 1);
     assert!(!net.node(follower).background.is_damaged());
     // No chunk was resent while the receiver waited for its disk.
-    let once: BTreeSet<u64> = net.pieces.iter().copied().collect();
+    let once: BTreeSet<u64> = net.chunk_offsets.iter().copied().collect();
     assert!(once.len() > 16, "more than a window");
-    assert_eq!(once.len(), net.pieces.len(), "{:?}", net.pieces);
+    assert_eq!(once.len(), net.chunk_offsets.len(), "{:?}", net.chunk_offsets);
 }
 
 #[test]
@@ -492,7 +492,7 @@ fn snapshot_from_a_new_leader_replaces_a_stalled_transfer() {
     net.until("another leader", |net| net.find_leader().is_some_and(|found| found != leader));
     net.until("a snapshot", |net| net.node(follower).snapshot_counts().received == 1);
     let took_ms = net.now_ms - gone_ms;
-    assert!(took_ms < super::super::limits::SNAPSHOT_SILENCE_MS / 2, "{took_ms} ms");
+    assert!(took_ms < super::super::limits::SNAPSHOT_IDLE_TIMEOUT_MS / 2, "{took_ms} ms");
 }
 
 #[test]
@@ -531,7 +531,7 @@ fn crash_while_receiving_a_snapshot_leaves_the_old_or_the_new_store() {
         let restart_ms = net.now_ms;
         net.until("catch-up", |net| net.bed(follower).get("k49", 0).is_some());
         let took_ms = net.now_ms - restart_ms;
-        assert!(took_ms < limits::SNAPSHOT_SILENCE_MS / 4, "step {step}: waited {took_ms} ms");
+        assert!(took_ms < limits::SNAPSHOT_IDLE_TIMEOUT_MS / 4, "step {step}: waited {took_ms} ms");
         net.settle();
         assert!(net.bed(follower).get("before", 0).is_some(), "step {step}");
         assert!(net.bed(follower).get("k49", 0).is_some(), "step {step}");
@@ -732,11 +732,14 @@ pub(super) fn grant(net: &mut Net, at: u64, lease: i64, ttl: i64) {
     net.until("a lease", |net| net.outcome(at, id).is_some_and(|result| result.is_ok()));
 }
 
-fn answer(net: &mut Net, at: u64, number: u64) -> LeaseAnswer {
+fn lease_response(net: &mut Net, at: u64, number: u64) -> LeaseAnswer {
     let mut found = None;
     net.until("an answer about a lease", |net| {
         let answers = &net.bed(at).output.lease_answers;
-        found = answers.iter().find(|(asked, _)| *asked == number).map(|(_, answer)| *answer);
+        found = answers
+            .iter()
+            .find(|(asked, _)| *asked == number)
+            .map(|(_, lease_response)| *lease_response);
         found.is_some()
     });
     found.expect("found before")
@@ -754,7 +757,8 @@ fn a_lease_outlives_its_leader_and_then_expires() {
     let next = net.leader();
     net.run(4_500);
     let asked = net.node(next).lease_time_to_live(LeaseId(77));
-    let LeaseAnswer::TimeToLive { granted_s, remaining_s } = answer(&mut net, next, asked) else {
+    let LeaseAnswer::TimeToLive { granted_s, remaining_s } = lease_response(&mut net, next, asked)
+    else {
         panic!("another answer")
     };
     assert!(granted_s == 5 && remaining_s <= 1, "{granted_s} {remaining_s}");
@@ -771,10 +775,10 @@ fn follower_forwards_lease_keep_alive_and_time_to_live_to_the_leader() {
     for _ in 0..10 {
         net.run(2_000);
         let asked = net.node(follower).renew_lease(LeaseId(77));
-        assert_eq!(answer(&mut net, follower, asked), LeaseAnswer::Renewed { ttl_s: 5 });
+        assert_eq!(lease_response(&mut net, follower, asked), LeaseAnswer::Renewed { ttl_s: 5 });
         let asked = net.node(follower).lease_time_to_live(LeaseId(77));
         let LeaseAnswer::TimeToLive { granted_s: 5, remaining_s } =
-            answer(&mut net, follower, asked)
+            lease_response(&mut net, follower, asked)
         else {
             panic!("another answer")
         };
@@ -782,10 +786,10 @@ fn follower_forwards_lease_keep_alive_and_time_to_live_to_the_leader() {
     }
     net.run(6_000);
     let asked = net.node(follower).renew_lease(LeaseId(77));
-    assert_eq!(answer(&mut net, follower, asked), LeaseAnswer::Renewed { ttl_s: 0 });
+    assert_eq!(lease_response(&mut net, follower, asked), LeaseAnswer::Renewed { ttl_s: 0 });
     let asked = net.node(follower).lease_time_to_live(LeaseId(77));
     let none = LeaseAnswer::TimeToLive { granted_s: -1, remaining_s: -1 };
-    assert_eq!(answer(&mut net, follower, asked), none);
+    assert_eq!(lease_response(&mut net, follower, asked), none);
 }
 
 #[test]
@@ -795,7 +799,7 @@ fn partitioned_leader_does_not_renew_leases() {
     grant(&mut net, leader, 77, 5);
     net.isolate(leader);
     let asked = net.node(leader).renew_lease(LeaseId(77));
-    assert_eq!(answer(&mut net, leader, asked), LeaseAnswer::Lost);
+    assert_eq!(lease_response(&mut net, leader, asked), LeaseAnswer::Lost);
 }
 
 #[test]
@@ -853,7 +857,7 @@ fn digest_is_equal_after_catching_up_by_log_or_by_snapshot() {
 
 impl Net {
     /// Like `step`, but messages are randomly lost, duplicated and delayed, and disks are slow.
-    fn rough_step(&mut self, random: &mut Random) {
+    fn faulty_step(&mut self, random: &mut Random) {
         self.now_ms += 10;
         for bed in &mut self.members {
             bed.now_ms = self.now_ms - 10;
@@ -872,15 +876,15 @@ impl Net {
             }
             let from = NodeId(bed.id);
             let messages = bed.output.messages.drain(..);
-            self.wires.extend(messages.map(|(to, message)| (from, to, message)));
+            self.in_transit.extend(messages.map(|(to, message)| (from, to, message)));
         }
-        for (from, to, message) in std::mem::take(&mut self.wires) {
+        for (from, to, message) in std::mem::take(&mut self.in_transit) {
             match random.below(20) {
                 _ if self.cut.contains(&(from.0, to.0)) => continue,
                 0 => continue,
-                1 => self.wires.push_back((from, to, message.clone())),
+                1 => self.in_transit.push_back((from, to, message.clone())),
                 2 => {
-                    self.wires.push_front((from, to, message));
+                    self.in_transit.push_front((from, to, message));
                     continue;
                 }
                 _ => {}
@@ -895,7 +899,7 @@ impl Net {
     }
 
     fn crash(&mut self, id: u64, random: &mut Random) {
-        self.wires.retain(|(from, to, _)| from.0 != id && to.0 != id);
+        self.in_transit.retain(|(from, to, _)| from.0 != id && to.0 != id);
         let now_ms = self.now_ms;
         let bed = self.bed(id);
         bed.now_ms = now_ms;
@@ -917,7 +921,7 @@ fn acknowledged_writes_survive_random_crashes_and_network_faults() {
         let mut open: Vec<(u64, u64, String, String)> = Vec::new();
         let mut acknowledged: Vec<(String, String, i64)> = Vec::new();
         for step in 0..3000 {
-            net.rough_step(&mut random);
+            net.faulty_step(&mut random);
             match random.below(200) {
                 0..=60 => {
                     let at = 1 + random.below(3);

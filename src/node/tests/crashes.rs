@@ -36,9 +36,9 @@ struct Run {
     random: Random,
     /// The proposed requests that may have been applied, in log order.
     requests: Vec<(u64, Request)>,
-    asked: usize,
+    proposed: usize,
     /// The highest revision in any response.
-    told: i64,
+    highest_revision: i64,
     /// Acknowledged writes, as (key, value, revision).
     acknowledged: Vec<(String, Option<String>, i64)>,
     compacted: i64,
@@ -55,8 +55,8 @@ impl Run {
             bed,
             random: Random(seed),
             requests: Vec::new(),
-            asked: 0,
-            told: 1,
+            proposed: 0,
+            highest_revision: 1,
             acknowledged: Vec::new(),
             compacted: -1,
             may_refuse: false,
@@ -64,13 +64,15 @@ impl Run {
     }
 
     fn is_done(&self) -> bool {
-        self.asked >= REQUESTS && self.bed.disk.is_idle()
+        self.proposed >= REQUESTS && self.bed.disk.is_idle()
     }
 
     /// Performs one random action.
     fn step(&mut self) {
         match self.random.below(16) {
-            0 | 1 if self.asked < REQUESTS && self.bed.node().is_ready() => self.ask(),
+            0 | 1 if self.proposed < REQUESTS && self.bed.node().is_ready() => {
+                self.propose_random_request()
+            }
             2 if self.random.below(8) == 0 => {
                 self.bed.node().start_defragment();
             }
@@ -91,13 +93,13 @@ impl Run {
                 }
             }
         }
-        self.hear();
+        self.record_outcomes();
     }
 
-    fn ask(&mut self) {
+    fn propose_random_request(&mut self) {
         let key = format!("key-{}", self.random.below(KEYS));
-        let value = format!("{}-{}", self.asked, "x".repeat(self.random.below(3000) as usize));
-        self.asked += 1;
+        let value = format!("{}-{}", self.proposed, "x".repeat(self.random.below(3000) as usize));
+        self.proposed += 1;
         let (kind, bytes, request) = match self.random.below(12) {
             0 | 1 => {
                 let message = DeleteRangeRequest { key: key.clone().into(), ..Default::default() };
@@ -125,15 +127,20 @@ impl Run {
     }
 
     /// Records the acknowledged requests.
-    fn hear(&mut self) {
+    fn record_outcomes(&mut self) {
         for outcome in std::mem::take(&mut self.bed.output.outcomes) {
             let request = self.requests.iter().find(|(id, _)| *id == outcome.id);
             // Skip the member's own proposals, which raise NOSPACE.
             let Some((_, request)) = request.cloned() else { continue };
             // A compaction may already have happened, and NOSPACE may reject a put.
             let Ok(reply) = outcome.result else { continue };
-            assert!(reply.revision >= self.told, "{} after {}", reply.revision, self.told);
-            self.told = reply.revision;
+            assert!(
+                reply.revision >= self.highest_revision,
+                "{} after {}",
+                reply.revision,
+                self.highest_revision
+            );
+            self.highest_revision = reply.revision;
             match request {
                 Request::Put(key, value) => {
                     self.acknowledged.push((key, Some(value), reply.revision));
@@ -151,10 +158,14 @@ impl Run {
         applier.store.check().unwrap();
         let current = applier.mvcc.current_revision();
         let compacted = applier.mvcc.compact_revision();
-        assert!(current >= self.told, "{current} after {} was told", self.told);
+        assert!(
+            current >= self.highest_revision,
+            "{current} after {} was told",
+            self.highest_revision
+        );
         assert!(compacted >= self.compacted, "{compacted}: the one at {} is lost", self.compacted);
         if !self.may_refuse {
-            let state = self.forget_what_came_later(current);
+            let state = self.model_state_at(current);
             for key in 0..KEYS {
                 let key = format!("key-{key}");
                 let found = self.bed.get(&key, 0);
@@ -170,7 +181,7 @@ impl Run {
     }
 
     /// The model's state at revision `current`. Drops the requests after that revision, which were lost.
-    fn forget_what_came_later(&mut self, current: i64) -> State {
+    fn model_state_at(&mut self, current: i64) -> State {
         let mut state = State::new();
         let mut revision = 1;
         let mut kept = 0;
@@ -205,12 +216,12 @@ impl Run {
                 break;
             }
         }
-        self.hear();
+        self.record_outcomes();
         assert!(self.bed.node().is_ready(), "the member is not ready");
     }
 
     /// After a restart: checks the recovered state, runs more requests, then crashes and checks again.
-    fn check_and_go_on(&mut self) {
+    fn check_and_continue(&mut self) {
         self.settle();
         self.check();
         for _ in 0..60 {
@@ -269,7 +280,7 @@ pub fn crash_at_any_disk_event_loses_no_acknowledged_write() {
             }
             crashes += 1;
             run.bed.crash_with(*loss);
-            run.check_and_go_on();
+            run.check_and_continue();
         }
     }
     println!("{crashes} crashes at {events} events");
@@ -295,7 +306,7 @@ pub fn io_error_at_any_disk_operation_stops_the_member_without_data_loss() {
                 true => run.bed.crash_with(Loss::Sectors),
                 false => run.bed.restart(),
             }
-            run.check_and_go_on();
+            run.check_and_continue();
         }
     }
     println!("{failures} failed operations of {operations}");
@@ -330,7 +341,7 @@ pub fn full_disk_at_any_disk_operation_loses_no_data() {
             // The next durable checkpoint makes the log retry.
             run.bed.node().start_defragment();
             run.bed.now_ms += 20_000;
-            run.check_and_go_on();
+            run.check_and_continue();
         }
     }
     println!("{shortages} full disks at {operations} operations");
@@ -342,12 +353,12 @@ fn before_replay(seed: u64) -> Run {
     let mut run = Run::new(seed);
     run.settle();
     let founded = run.bed.node().applier.store.durable_mark();
-    while run.asked < REQUESTS / 2 {
-        run.ask();
+    while run.proposed < REQUESTS / 2 {
+        run.propose_random_request();
         run.bed.turn();
         run.bed.start_log_ops();
         run.bed.finish_log_write();
-        run.hear();
+        run.record_outcomes();
     }
     assert_eq!(run.bed.node().applier.store.durable_mark(), founded);
     run.bed.crash_with(Loss::All);
@@ -379,7 +390,7 @@ pub fn crash_during_replay_loses_no_acknowledged_write() {
                 run.step();
             }
             run.bed.crash_with(*loss);
-            run.check_and_go_on();
+            run.check_and_continue();
         }
     }
     println!("crashes at {} events", events.count());
@@ -400,7 +411,7 @@ pub fn io_error_during_replay_stops_the_member_without_data_loss() {
             0 => run.bed.restart(),
             _ => run.bed.crash_with(Loss::Sectors),
         }
-        run.check_and_go_on();
+        run.check_and_continue();
     }
     println!("errors at {} operations", operations.count());
 }

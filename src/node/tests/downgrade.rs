@@ -15,7 +15,7 @@ fn set_downgrade(net: &mut Net, enabled: bool, version: &str) {
     net.until("the outcome", |net| net.outcome(at, id).is_some());
 }
 
-fn all_speak(net: &Net, version: &str) -> bool {
+fn all_have_version(net: &Net, version: &str) -> bool {
     let nodes = net.members.iter().filter_map(|bed| bed.node.as_ref());
     nodes.into_iter().all(|node| node.applier.cluster_version == version)
 }
@@ -29,14 +29,17 @@ fn downgrade_waits_for_all_members_and_can_be_cancelled() {
     net.until("silence", |net| !net.node(leader).is_heard(NodeId(follower)));
     set_downgrade(&mut net, true, "3.6.0");
     net.run(3 * VERSION_CHECK_MS);
-    assert!(all_speak(&net, "3.7.0"), "a version was lowered that a silent member may speak");
+    assert!(
+        all_have_version(&net, "3.7.0"),
+        "a version was lowered that a silent member may speak"
+    );
 
     net.heal();
-    net.until("the lower version", |net| all_speak(net, "3.6.0"));
+    net.until("the lower version", |net| all_have_version(net, "3.6.0"));
     // The cluster version is part of the replicated state, so it survives a restart.
     net.stop(follower);
     net.start(follower);
-    net.until("the same after a start", |net| all_speak(net, "3.6.0"));
+    net.until("the same after a start", |net| all_have_version(net, "3.6.0"));
     net.common_digest();
 
     // A new leader keeps the lower version.
@@ -46,7 +49,7 @@ fn downgrade_waits_for_all_members_and_can_be_cancelled() {
     // This is how etcd ends a successful downgrade.
     set_downgrade(&mut net, false, "");
     net.run(3 * VERSION_CHECK_MS);
-    assert!(all_speak(&net, "3.6.0"));
+    assert!(all_have_version(&net, "3.6.0"));
     set_downgrade(&mut net, false, "3.7.0");
-    net.until("the version it had", |net| all_speak(net, "3.7.0"));
+    net.until("the version it had", |net| all_have_version(net, "3.7.0"));
 }

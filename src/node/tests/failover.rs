@@ -48,7 +48,7 @@ fn write_is_not_retried_if_a_received_snapshot_may_contain_it() {
     assert_eq!(net.bed(follower).get("k", 0).as_deref(), Some("newer"));
 }
 
-fn report_end(net: &mut Net, to: u64, of: u64) {
+fn report_crash(net: &mut Net, to: u64, of: u64) {
     let now_ms = net.node(to).now_ms();
     net.node(to).has_ended(NodeId(of), now_ms);
 }
@@ -63,7 +63,7 @@ fn crashed_leader_is_replaced_before_the_election_timeout() {
         net.stop(leader);
         // Notify the members in reverse order, so that their campaigns collide.
         for id in (1..=count).rev().filter(|id| *id != leader) {
-            report_end(&mut net, id, leader);
+            report_crash(&mut net, id, leader);
             net.run(apart_ms);
         }
         net.run(700);
@@ -76,7 +76,7 @@ fn false_leader_crash_report_to_a_minority_causes_no_election() {
     let (mut net, leader, follower) = Net::with_value("k", "v");
     let term = net.node(leader).raft().term();
     for round in 0..100 {
-        report_end(&mut net, follower, leader);
+        report_crash(&mut net, follower, leader);
         net.run(round % 20 * 10);
     }
     net.put_now(follower, "k", "new");
@@ -86,7 +86,7 @@ fn false_leader_crash_report_to_a_minority_causes_no_election() {
 /// Isolates the leader, and makes the others elect a new one immediately.
 fn depose(net: &mut Net, leader: u64) {
     net.isolate(leader);
-    (1..=3).filter(|id| *id != leader).for_each(|id| report_end(net, id, leader));
+    (1..=3).filter(|id| *id != leader).for_each(|id| report_crash(net, id, leader));
     net.until("another leader", |net| net.find_leader().is_some_and(|found| found != leader));
     net.heal();
 }

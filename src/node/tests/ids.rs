@@ -1,6 +1,6 @@
 //! Proposal IDs across restarts: old IDs are not reused, and the leader accepts the new ones.
 
-use super::super::limits::TAKEN_IDS_MAX;
+use super::super::limits::DEDUP_IDS_MAX;
 use super::cluster::Net;
 use super::*;
 
@@ -14,7 +14,7 @@ fn leader_accepts_lower_proposal_ids_after_a_follower_restarts() {
     net.bed(follower).starts = 10;
     net.start(follower);
     net.settle();
-    for _ in 0..=TAKEN_IDS_MAX / 500 {
+    for _ in 0..=DEDUP_IDS_MAX / 500 {
         for _ in 0..500 {
             net.put(follower, "k", "v");
         }
