@@ -12,6 +12,7 @@ mod downgrade;
 mod failover;
 mod histories;
 mod ids;
+mod leases;
 mod levels;
 mod log_space;
 mod mutants;
