@@ -44,7 +44,10 @@ impl LeaseList {
     }
 
     /// The next lease in order of expiry. The list must be complete.
-    #[expect(clippy::should_implement_trait, reason = "before it is complete, it has no next one")]
+    #[expect(
+        clippy::should_implement_trait,
+        reason = "it can only be iterated once it is complete"
+    )]
     pub fn next(&mut self) -> Option<LeaseId> {
         let Reverse(((_, id), slice)) = self.heap.pop()?;
         if let Some(next) = self.slices[slice].pop() {

@@ -46,7 +46,7 @@ fn renewal_postpones_expiry() {
 fn an_expired_lease_is_not_renewed() {
     let mut lessor = Lessor::new(0);
     lessor.grant(A, 5, 0);
-    assert_eq!(lessor.renew(A, 5000), None, "although nobody has asked for expired ones yet");
+    assert_eq!(lessor.renew(A, 5000), None, "even before it is reported as expired");
     assert_eq!(lessor.expired(5000, 100), [A]);
     assert_eq!(lessor.renew(A, 5001), None);
 }
@@ -221,7 +221,7 @@ fn unrenewed_lease_is_checkpointed_once_per_interval() {
     assert_eq!(lessor.checkpoints(9_999, 10_000), []);
     assert!(!lessor.is_checkpointed(A));
     assert_eq!(lessor.checkpoints(10_000, 10_000), [(A, 90)]);
-    assert!(lessor.is_checkpointed(A), "from when others may hear of it");
+    assert!(lessor.is_checkpointed(A), "as soon as the checkpoint is proposed");
     lessor.checkpoint(A, 90);
     assert_eq!(lessor.checkpoints(10_001, 10_000), []);
     assert_eq!(lessor.checkpoints(20_500, 10_000), [(A, 80), (B, 89)]);

@@ -215,8 +215,8 @@ mod tests {
             }
         }
         if let Some((&(when_ms, _), ())) = model.first_key_value() {
-            assert!(when_ms > now_ms, "none is forgotten");
-            let deadline = wheel.next_deadline().expect("there is one");
+            assert!(when_ms > now_ms, "a due token was not popped");
+            let deadline = wheel.next_deadline().expect("the wheel is not empty");
             assert!(deadline <= when_ms && deadline > now_ms);
         } else {
             assert_eq!(wheel.next_deadline(), None);

@@ -264,7 +264,7 @@ impl Node {
             page = corruption.page.0,
             offset = corruption.offset,
             error = %corruption,
-            "a page of the store is damaged and cannot be read; raising the alarm CORRUPT"
+            "found a corrupt store page; raising the CORRUPT alarm"
         );
         let background = &mut self.background;
         if !background.is_damaged() {

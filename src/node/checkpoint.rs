@@ -615,7 +615,7 @@ mod tests {
                 bed.store.op_done(id);
             }
             idle += 1;
-            assert!(idle < 1000, "nothing goes on at {most} MiB");
+            assert!(idle < 1000, "no progress at {most} MiB");
         }
         most
     }
@@ -687,7 +687,7 @@ mod tests {
         let second = bed.policy.demand();
         bed.store.no_space(id);
         bed.policy.postponed(0);
-        assert_eq!(bed.run(true), 0, "not at once again");
+        assert_eq!(bed.run(true), 0, "the retry must wait");
         bed.now_ms = RETRY_MS;
         bed.policy.hurry();
         bed.run(true);

@@ -127,13 +127,13 @@ mod tests {
             commit_delay.written(2_000, 200, 0);
             assert!(
                 !commit_delay.may_begin(100, 0),
-                "half is there, and the others are not answered yet"
+                "half have arrived, and the rest have no response yet"
             );
             let wait_us = commit_delay.answered(50).unwrap();
             assert!((900..=WAIT_MAX_US).contains(&wait_us), "{wait_us}");
             assert!(!commit_delay.may_begin(170, 60));
             assert!(commit_delay.may_begin(175, 70));
-            assert!(commit_delay.may_begin(1, 70), "once it has begun nothing is waited for");
+            assert!(commit_delay.may_begin(1, 70), "the delay has ended");
         }
     }
 
@@ -149,7 +149,7 @@ mod tests {
                 assert!(commit_delay.may_begin(10, wait_us));
             }
         }
-        assert!((10..40).contains(&waits), "{waits} waits that brought nothing");
+        assert!((10..40).contains(&waits), "{waits} delays timed out");
         // The clients send again promptly now, so soon each write waits for them.
         let mut waits = 0;
         for _ in 0..200 {

@@ -159,7 +159,7 @@ impl Node {
             tracing::info!(
                 peer_id = %format_args!("{:x}", from.0),
                 release = %format_args!("{major}.{minor}"),
-                "a member is of etcd"
+                "peer is an etcd member"
             );
             self.forget_support(from);
             self.applier.auth.tokens.names_index_before = true;

@@ -122,7 +122,7 @@ mod tests {
     #[test]
     fn the_clock_is_not_used_if_it_is_far_behind_the_used_ids() {
         let last = of_first_release(NOW_MS);
-        assert_eq!(at(NOW_MS - 60_000, &[last]), None, "it was set back");
+        assert_eq!(at(NOW_MS - 60_000, &[last]), None, "the clock was set back");
         let without_clock = first_id(MEMBER, [last].into_iter(), 0);
         assert!(without_clock > last);
         assert_eq!(at(NOW_MS + 60_000, &[last, without_clock]), None, "0.2.0 has run");
@@ -144,7 +144,7 @@ mod tests {
         let of = |known: &[u64], random| first_id(0xabcd_1234, known.iter().copied(), random);
         let first = of(&[], 0);
         assert_eq!(first >> 48, 0x1234);
-        assert!(of(&[], u64::MAX) - first > 1 << 44, "two members do not meet");
+        assert!(of(&[], u64::MAX) - first > 1 << 44, "two members must not collide");
         // An id that the first release derives from the clock in 2029.
         let by_clock = 0x1234 << 48 | (1_880_000_000_000 & ((1 << 40) - 1)) << 8;
         assert!(of(&[by_clock], 0) > by_clock);
@@ -155,6 +155,6 @@ mod tests {
             assert_eq!(next >> 48, 0x1234);
             last = next;
         }
-        assert_eq!(of(&[0x1234 << 48 | 0xffff_ffff_ffff], 0), first, "all are used up");
+        assert_eq!(of(&[0x1234 << 48 | 0xffff_ffff_ffff], 0), first, "the counter wraps around");
     }
 }

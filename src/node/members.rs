@@ -321,7 +321,7 @@ impl Node {
             commit_index = self.raft.commit_index().0,
             discarded_entries = discarded,
             removed_members = others.len(),
-            "forcing a new cluster of this member alone"
+            "forcing a new single-member cluster"
         );
         for change in promoted.into_iter().chain(others.into_iter().map(Change::Remove)) {
             let step = step_of(&self.applier.cluster, &change);

@@ -652,7 +652,7 @@ impl Node {
             self.next_handover_ms = self.now_ms + 2 * self.options.election_ms;
             tracing::warn!(
                 to = format!("{:x}", to.0),
-                "the log disk is slower than that of another member; handing leadership to it"
+                "log disk is slow; transferring leadership to a member with a faster disk"
             );
         }
     }

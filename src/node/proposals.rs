@@ -596,13 +596,13 @@ mod tests {
         let from = NodeId(1);
         assert!(dedup.take(from, 7, 1) && !dedup.take(from, 7, 1));
         assert!(dedup.take(from, 8, 1));
-        assert!(!dedup.take(from, 8, 1), "a late double of the refused attempt");
+        assert!(!dedup.take(from, 8, 1), "a late duplicate of the rejected attempt");
         assert!(dedup.take(from, 8, 2) && !dedup.take(from, 8, 2) && !dedup.take(from, 8, 1));
         assert!(dedup.take(NodeId(2), 7, 1), "another member's");
         for id in 100..100 + DEDUP_IDS_MAX as u64 {
             assert!(dedup.take(from, id, 1));
         }
-        assert!(dedup.take(from, 7, 1), "the member has begun anew, with lower ids");
+        assert!(dedup.take(from, 7, 1), "the member has restarted with lower IDs");
         assert!(dedup.take(NodeId(2), 9, 1));
         dedup.forget_removed_members(|id| id == from);
         assert!(dedup.by[&NodeId(2)].by_id.is_empty() && !dedup.by[&from].by_id.is_empty());

@@ -241,7 +241,7 @@ impl Node {
             tracing::error!(
                 segment = %at.segment,
                 offset = at.offset,
-                "cannot read the log back for a member that is behind; it is sent the state instead"
+                "cannot read old log entries for a lagging member; sending a snapshot instead"
             );
         }
     }

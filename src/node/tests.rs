@@ -294,7 +294,7 @@ impl Bed {
         let now_ms = self.now_ms;
         let Some(op) = self.node().next_snapshot_op() else { return false };
         match op {
-            SnapshotOp::Import(_) => unreachable!("no member is of etcd"),
+            SnapshotOp::Import(_) => unreachable!("there are no etcd members"),
             SnapshotOp::Create => {
                 let options = store::Options { store_id: self.id << 32 | now_ms };
                 let disk = MemoryDisk::new(64 << 20, &options);
@@ -400,7 +400,7 @@ fn between_two_writes(write_us: u64) -> (Bed, u64) {
         let is_last = round == 199;
         bed.puts(if is_last { 200 } else { 1 });
         bed.turn();
-        assert!(bed.begin_log_write(now_us), "nobody is to come back");
+        assert!(bed.begin_log_write(now_us), "no commit delay is expected");
         now_us += write_us;
         if is_last {
             bed.puts(100);
@@ -408,7 +408,7 @@ fn between_two_writes(write_us: u64) -> (Bed, u64) {
         bed.finish_log_write_at(now_us);
         if !is_last {
             bed.turn();
-            assert_eq!(bed.node().answers_sent(now_us), None, "a lone put is not waited for");
+            assert_eq!(bed.node().answers_sent(now_us), None, "a single put causes no delay");
         }
     }
     let now_ms = bed.now_ms;
@@ -420,10 +420,10 @@ fn between_two_writes(write_us: u64) -> (Bed, u64) {
 #[test]
 fn next_log_write_waits_for_clients_until_the_commit_delay_ends() {
     let (mut bed, now_us) = between_two_writes(2_000);
-    assert!(!bed.begin_log_write(now_us), "200 are answered in this turn");
+    assert!(!bed.begin_log_write(now_us), "200 responses are about to be sent");
     bed.turn();
-    assert!(!bed.begin_log_write(now_us + 100), "they are not back");
-    let wait_us = bed.node().answers_sent(now_us + 100).expect("a write that is held back");
+    assert!(!bed.begin_log_write(now_us + 100), "the clients have not sent again");
+    let wait_us = bed.node().answers_sent(now_us + 100).expect("a delayed write");
     assert!(!bed.begin_log_write(now_us + 99 + wait_us));
     assert!(bed.begin_log_write(now_us + 100 + wait_us));
 }
@@ -433,9 +433,9 @@ fn without_commit_delay_next_log_write_starts_before_apply() {
     let (mut bed, mut now_us) = between_two_writes(80);
     // No client sends again in so short a time, so this delay times out.
     bed.turn();
-    assert_eq!(bed.node().unapplied(), 72, "a large batch takes more than one turn");
+    assert_eq!(bed.node().unapplied(), 72, "a large batch is split");
     bed.turn();
-    let wait_us = bed.node().answers_sent(now_us).expect("a write that is held back");
+    let wait_us = bed.node().answers_sent(now_us).expect("a delayed write");
     now_us += wait_us;
     assert!(bed.begin_log_write(now_us), "the wait is over");
     bed.puts(100);
@@ -459,7 +459,7 @@ fn log_segment_creation_is_retried_on_a_full_disk() {
     let refused_at_ms = bed.now_ms;
     bed.settle();
     assert!(bed.node().applier.alarms.active(AlarmType::Nospace));
-    assert_eq!(bed.log.refused, 1, "it is not asked for again at once");
+    assert_eq!(bed.log.refused, 1, "the retry must wait");
     while bed.log.refused == 1 {
         bed.settle();
     }
@@ -541,7 +541,7 @@ fn acknowledged_writes_survive_random_crashes() {
             }
             for outcome in std::mem::take(&mut bed.output.outcomes) {
                 let (key, value) =
-                    proposed.remove(&outcome.id).expect("told once, to its proposer");
+                    proposed.remove(&outcome.id).expect("exactly one outcome per proposal");
                 let revision = outcome.result.unwrap().revision;
                 assert!(revision > newest, "revisions only grow");
                 newest = revision;
@@ -600,7 +600,7 @@ fn log_segments_are_removed_only_after_a_durable_checkpoint() {
         bed.start_log_ops();
         bed.finish_log_write();
         bed.turn();
-        assert!(bed.log.files.len() > round / 40, "a segment went before a checkpoint");
+        assert!(bed.log.files.len() > round / 40, "a segment was removed too early");
     }
     let before = bed.log.files.len();
     let ticket = bed.node().start_defragment();

@@ -309,7 +309,7 @@ impl Node {
                 tracing::error!(
                     member = %format_args!("{:x}", from.0),
                     %error,
-                    "the state received from another member is damaged and was discarded"
+                    "discarded a corrupt snapshot received from another member"
                 );
                 self.reject_snapshot();
             }
@@ -416,7 +416,8 @@ impl Node {
     pub fn snapshot_installed(&mut self, now_ms: u64) {
         let incoming = self.incoming.take().expect("a snapshot is being installed");
         let Incoming { applier, deferred, from, begun_ms, .. } = incoming;
-        let former = std::mem::replace(&mut self.applier, applier.expect("it is whole"));
+        let former =
+            std::mem::replace(&mut self.applier, applier.expect("the received store was opened"));
         self.applier.auth.take_tokens(former.auth);
         self.applier.notices.extend([Notice::StateReplaced, Notice::MembersChanged]);
         self.background.store_replaced(now_ms);
@@ -459,7 +460,8 @@ fn open_member(
     options: apply::Options,
     now_ms: u64,
 ) -> Result<Applier, OpenError> {
-    let (cluster, _) = apply::identity(&store)?.expect("it was put into it");
+    let (cluster, _) =
+        apply::identity(&store)?.expect("`adopt` or the import has written the identity");
     let applier = Applier::open(store, cluster, member_id, options, now_ms)?;
     members::configuration(&applier)?;
     Ok(applier)

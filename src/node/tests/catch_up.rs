@@ -82,11 +82,11 @@ fn log_is_not_kept_for_an_unresponsive_joining_member() {
     let mut net = loaded();
     let leader = net.leader();
     net.add_learner(9);
-    net.until("a part of the state", |net| net.node(9).arriving().is_some_and(|a| a.received > 0));
+    net.until("a snapshot chunk", |net| net.node(9).arriving().is_some_and(|a| a.received > 0));
     net.stop(9);
     net.write_on(leader, 500, 20);
     let held = net.log_bytes(leader);
-    assert!(held > 2 << 20, "{held} bytes: it was only away for a moment");
+    assert!(held > 2 << 20, "{held} bytes: too few after a short absence");
     net.run(10_000);
     let left = net.log_bytes(leader);
     assert!(left < held / 2, "{left} of {held} bytes");
@@ -100,7 +100,7 @@ fn full_disk_releases_segments_kept_for_lagging_members() {
     let mut net = loaded();
     let leader = net.leader();
     net.add_learner(9);
-    net.until("a part of the state", |net| net.node(9).arriving().is_some_and(|a| a.received > 0));
+    net.until("a snapshot chunk", |net| net.node(9).arriving().is_some_and(|a| a.received > 0));
     net.isolate(9);
     net.write_on(leader, 300, 20);
     let held = net.log_bytes(leader);
@@ -120,7 +120,7 @@ fn unreadable_log_segment_falls_back_to_another_snapshot() {
     let mut net = loaded();
     let leader = net.leader();
     net.add_learner(9);
-    net.until("a part of the state", |net| net.node(9).arriving().is_some_and(|a| a.received > 0));
+    net.until("a snapshot chunk", |net| net.node(9).arriving().is_some_and(|a| a.received > 0));
     net.write_on(leader, 50, 40);
     let segments: Vec<SegmentId> = net.node(leader).log.segments().map(|s| s.segment).collect();
     for segment in &segments[..segments.len() - 1] {

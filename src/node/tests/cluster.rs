@@ -62,7 +62,7 @@ impl Net {
     }
 
     pub fn bed(&mut self, id: u64) -> &mut Bed {
-        self.members.iter_mut().find(|bed| bed.id == id).expect("there is such a member")
+        self.members.iter_mut().find(|bed| bed.id == id).expect("the member exists")
     }
 
     pub fn node(&mut self, id: u64) -> &mut Node {
@@ -160,7 +160,7 @@ impl Net {
             }
             self.step();
         }
-        panic!("{what}: it never came to that");
+        panic!("timed out waiting for: {what}");
     }
 
     /// Waits for a ready leader in the newest term, and returns its ID.
@@ -214,7 +214,7 @@ impl Net {
             }
             result.is_some()
         });
-        result.expect("it ended so")
+        result.expect("the wait ended with a result")
     }
 
     /// The digest of the state, which must be the same at the members 1 to 3.
@@ -304,7 +304,7 @@ fn former_leader_does_not_reject_a_duplicate_of_an_accepted_proposal() {
     net.bed(leader).turn();
     let messages = &net.bed(leader).output.messages;
     let refused = messages.iter().any(|(_, m)| matches!(m, PeerMessage::Refused { .. }));
-    assert!(!refused, "it may be in the log of the one who refuses it");
+    assert!(!refused, "the proposal may be in the former leader's log");
 }
 
 #[test]
@@ -412,7 +412,7 @@ fn lagging_member_catches_up_by_snapshot_and_then_by_log() {
     net.stop(follower);
     net.start(follower);
     net.settle();
-    assert_eq!(net.node(follower).snapshot_counts().received, 0, "it needs no other");
+    assert_eq!(net.node(follower).snapshot_counts().received, 0, "no second snapshot");
     assert_eq!(net.bed(follower).get("after", 0).as_deref(), Some("v"));
     assert_eq!(net.node(leader).snapshot_counts().sent, 1);
     let by_member = net.node(leader).snapshot_counts_by_member();
@@ -668,7 +668,7 @@ fn one_of_two_is_removed(is_leader: bool, steps: usize, crashes: [bool; 2]) {
         net.find_leader().is_some()
     });
     if has_ended || net.node(remains).applier.cluster.is_removed(removed) {
-        net.until("who was removed is told", |net| {
+        net.until("the removed member stops", |net| {
             has_ended |= step(net);
             has_ended
         });
@@ -772,7 +772,7 @@ fn digest_is_equal_after_catching_up_by_log_or_by_snapshot() {
     net.run(500);
     net.heal();
     net.settle();
-    assert!(net.node(follower).snapshot_counts().received > 0, "it got the state");
+    assert!(net.node(follower).snapshot_counts().received > 0, "it got a snapshot");
     let digest = net.common_digest();
     net.put_now(follower, "k", "v");
     net.settle();

@@ -160,10 +160,14 @@ impl Run {
         let compacted = applier.mvcc.compact_revision();
         assert!(
             current >= self.highest_revision,
-            "{current} after {} was told",
+            "revision {current}, but {} was acknowledged",
             self.highest_revision
         );
-        assert!(compacted >= self.compacted, "{compacted}: the one at {} is lost", self.compacted);
+        assert!(
+            compacted >= self.compacted,
+            "{compacted}: the compaction at {} is lost",
+            self.compacted
+        );
         if !self.may_refuse {
             let state = self.model_state_at(current);
             for key in 0..KEYS {
@@ -202,7 +206,7 @@ impl Run {
             revision += i64::from(changed);
             kept += 1;
         }
-        assert_eq!(revision, current, "more has happened than was asked for");
+        assert_eq!(revision, current, "the store has more revisions than requests");
         self.requests.truncate(kept);
         state
     }
@@ -257,7 +261,10 @@ fn length_of_run(seed: u64) -> (u64, u64) {
         cut |= run.bed.disk.outstanding().any(|(_, op)| matches!(op, disk::Op::Remove { .. }));
         checkpoints.insert(run.bed.node().applier.store.durable_mark());
     }
-    assert!(cut && grown && checkpoints.len() > 4 && run.compacted > 1, "the run lacks something");
+    assert!(
+        cut && grown && checkpoints.len() > 4 && run.compacted > 1,
+        "the run does not cover all operations"
+    );
     run.settle();
     run.check();
     (run.bed.disk.events(), run.bed.disk.started())
@@ -532,5 +539,5 @@ fn segment_with_the_newest_entry_is_never_removed() {
         assert!(bed.node().raft().last_index().0 > durable);
         assert_eq!(bed.get("k", 0), Some(format!("{}", puts - 1)));
     }
-    assert!(alone > 0, "no segment in which only the state stands");
+    assert!(alone > 0, "no segment contained only the hard state");
 }

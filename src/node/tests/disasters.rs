@@ -124,7 +124,7 @@ fn aborted_snapshot_file_is_removed_only_after_its_creation_completes() {
     net.run(50);
     assert!(net.bed(follower).incoming.is_none(), "it is removed now");
     net.heal();
-    net.until("the state", |net| net.node(follower).snapshot_counts().received == 1);
+    net.until("a snapshot", |net| net.node(follower).snapshot_counts().received == 1);
     net.settle();
 }
 
@@ -155,7 +155,7 @@ fn corrupt_snapshot_does_not_replace_the_store() {
     store.delete(META, DAMAGE).unwrap();
     store.commit(store.committed_mark());
     net.heal();
-    net.until("the state", |net| net.node(follower).snapshot_counts().received == 1);
+    net.until("a snapshot", |net| net.node(follower).snapshot_counts().received == 1);
     net.settle();
     assert!(net.bed(follower).get("k7", 0).is_some());
 }

@@ -31,7 +31,7 @@ fn downgrade_waits_for_all_members_and_can_be_cancelled() {
     net.run(3 * VERSION_CHECK_MS);
     assert!(
         all_have_version(&net, "3.7.0"),
-        "a version was lowered that a silent member may speak"
+        "the version was lowered while a member was unreachable"
     );
 
     net.heal();
@@ -39,7 +39,7 @@ fn downgrade_waits_for_all_members_and_can_be_cancelled() {
     // The cluster version is part of the replicated state, so it survives a restart.
     net.stop(follower);
     net.start(follower);
-    net.until("the same after a start", |net| all_have_version(net, "3.6.0"));
+    net.until("the same after a restart", |net| all_have_version(net, "3.6.0"));
     net.common_digest();
 
     // A new leader keeps the lower version.
@@ -51,5 +51,5 @@ fn downgrade_waits_for_all_members_and_can_be_cancelled() {
     net.run(3 * VERSION_CHECK_MS);
     assert!(all_have_version(&net, "3.6.0"));
     set_downgrade(&mut net, false, "3.7.0");
-    net.until("the version it had", |net| all_have_version(net, "3.7.0"));
+    net.until("the original version", |net| all_have_version(net, "3.7.0"));
 }

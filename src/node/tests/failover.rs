@@ -42,7 +42,7 @@ fn write_is_not_retried_if_a_received_snapshot_may_contain_it() {
         net.run(50);
     });
     net.heal();
-    net.until("a state", |net| net.node(follower).snapshot_counts().received == 1);
+    net.until("a snapshot", |net| net.node(follower).snapshot_counts().received == 1);
     assert_eq!(net.node(follower).pending_proposals(), 1);
     net.run(8_000);
     assert_eq!(net.bed(follower).get("k", 0).as_deref(), Some("newer"));

@@ -12,7 +12,7 @@ pub(super) fn grant(net: &mut Net, at: u64, lease: i64, ttl: i64) {
 
 fn lease_response(net: &mut Net, at: u64, number: u64) -> LeaseAnswer {
     let mut found = None;
-    net.until("an answer about a lease", |net| {
+    net.until("a lease response", |net| {
         let answers = &net.bed(at).output.lease_answers;
         found = answers
             .iter()

@@ -130,7 +130,7 @@ fn installing_a_snapshot_updates_users_and_keeps_tokens() {
     net.run(500);
     net.heal();
     assert_equal(&mut net);
-    assert!(net.node(follower).snapshot_counts().received > 0, "it got the state");
+    assert!(net.node(follower).snapshot_counts().received > 0, "it got a snapshot");
     let now_ms = net.node(follower).now_ms();
     let auth = &mut net.node(follower).applier.auth;
     assert_eq!(auth.tokens.user_of(&token, now_ms), Some("root"));
