@@ -181,7 +181,7 @@ pub(super) fn field_of(entry: &[u8], wanted: u32) -> Option<&[u8]> {
     fields(entry).find(|(field, _)| *field == wanted).map(|(_, inner)| inner)
 }
 
-/// The messages in an entry, with their field numbers.
+/// The length-delimited fields of an entry, as (field number, bytes).
 pub(super) fn fields(mut entry: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     std::iter::from_fn(move || {
         while !entry.is_empty() {

@@ -51,7 +51,7 @@ pub struct Origin {
     /// Index and term of the last applied entry. etcd up to 3.4 does not store the term.
     pub index: u64,
     pub term: u64,
-    /// `None` up to etcd 3.5, which does not keep its members here.
+    /// `None` up to etcd 3.5, which does not keep its member list in the backend.
     pub storage_version: Option<String>,
     pub members: Vec<Member>,
     pub removed: Vec<u64>,

@@ -17,9 +17,9 @@ use crate::mvcc::MvccError;
 pub(crate) struct Omitted(pub u8);
 
 impl Omitted {
-    /// Permissions for anything in a nested transaction.
+    /// Permission checks inside a nested transaction.
     pub const NESTED_PERMISSIONS: Omitted = Omitted(1);
-    /// Permissions for the lease and the `prev_kv` of a put.
+    /// Permission checks for the lease and the `prev_kv` of a put.
     pub const PUT_OPTIONS: Omitted = Omitted(2);
     /// The NOSPACE check for puts in a nested transaction.
     pub const NESTED_QUOTA: Omitted = Omitted(4);

@@ -13,7 +13,7 @@ use super::limits::{
 };
 use crate::raft::NodeId;
 
-/// The sizes and times of this member's large proposals that may still become entries, or are not applied yet.
+/// This member's pending large proposals, with the size and start time of each.
 #[derive(Default)]
 pub(super) struct LargeProposals {
     open: BTreeMap<u64, (usize, u64)>,
@@ -43,7 +43,7 @@ fn fits(used: usize, more: usize, max: usize) -> bool {
 }
 
 impl Node {
-    /// `--max-request-bytes`.
+    /// The value of `--max-request-bytes`.
     pub(crate) fn request_bytes_max(&self) -> usize {
         self.options.request_bytes_max
     }

@@ -19,7 +19,7 @@ use crate::apply::envelope::Kind;
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
 use crate::raft::{NodeId, Term};
 
-/// A summary of the entries that a member has applied up to the index `to`.
+/// A checksum of the effects of the entries that a member has applied up to index `to`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Checksum {
     pub from: u64,

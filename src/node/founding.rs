@@ -9,7 +9,8 @@ pub struct FoundedLog {
 }
 
 impl FoundedLog {
-    /// `log` must be empty. The store includes all entries up to `position`.
+    /// Starts a log that continues after `position`. `log` must be empty, and the store must include all entries up to
+    /// `position`.
     pub fn begin(
         mut log: wal::Writer,
         metadata: Metadata,

@@ -43,7 +43,7 @@ struct Round {
     context: u64,
     /// This member's hash, excluding the record of a revision bump.
     own: HashKvValue,
-    /// The same hash as etcd computes it.
+    /// This member's hash as etcd would compute it.
     own_as_etcd: u32,
     own_users: UsersValue,
     /// When to retry the members that have not responded. Set only for the check at startup.
@@ -219,7 +219,7 @@ impl Node {
             Ok(None) => self.hash_check.work.push_back(work),
             Ok(Some(value)) => self.finish_hash(&work, value)?,
             Err(MvccError::Corruption(corruption)) => return Err(corruption),
-            // Compacted meanwhile.
+            // The revision was compacted meanwhile.
             Err(_) => {}
         }
         Ok(())

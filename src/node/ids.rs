@@ -12,12 +12,12 @@
 use crate::membership::Cluster;
 
 const COUNT_BITS: u32 = 48;
-/// The clock reaches this value at the end of 2030.
+/// Start of the counter range for IDs that do not follow the clock. Clock-based IDs reach it at the end of 2030.
 const COUNT_FIRST: u64 = 3 << (COUNT_BITS - 2);
 /// If the counter has reached this value, the next start wraps around to `COUNT_FIRST`. Those IDs are long forgotten.
 const COUNT_LAST: u64 = 15 << (COUNT_BITS - 4);
 
-/// 0.1.0 puts 40 bits of the milliseconds since 1970 above 8 bits of zeros. So the clock stays ahead of a member that
+/// 0.1.0 uses 40 bits of the milliseconds since 1970, shifted left by 8 bits. So the clock stays ahead of a member that
 /// makes fewer than 256,000 proposals per second.
 const IDS_PER_MS: u64 = 1 << 8;
 /// Minimum gap between the known IDs and the clock-based ID: more than a member can have pending

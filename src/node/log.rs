@@ -23,8 +23,8 @@ impl Node {
             let bytes = record::encode_snapshot(snapshot.position);
             batch = Some(self.log.append(SNAPSHOT, 0, &[&bytes]));
         }
-        // The state goes first: what follows may end up in a later batch, or be torn off by a crash, and an
-        // entry must not be durable without its term.
+        // The hard state goes first: what follows may end up in a later batch, or be torn off by a crash, and an entry
+        // must not be durable without its term.
         if let Some(state) = &persist.hard_state {
             batch = Some(self.write_hard_state(state));
         }
@@ -76,8 +76,8 @@ impl Node {
         self.raft.compact(LogIndex(until));
     }
 
-    /// The next operation of the log. None while a write is held back for more to be part of it:
-    /// `answers_sent` says for how long. At `u64::MAX` nothing is held back.
+    /// The next log operation. Returns `None` during a commit delay, in which more entries can join the write;
+    /// `answers_sent` returns its length. Passing `u64::MAX` as the time disables the delay.
     pub fn next_log_op(&mut self, now_us: u64) -> Option<(wal::OpId, wal::Op)> {
         if self.log_write.is_none() && !self.commit_delay.may_begin(self.unanswered(), now_us) {
             return None;
@@ -91,8 +91,8 @@ impl Node {
         Some((id, op))
     }
 
-    /// The write that is to follow the one in flight without a turn between them. Later entries cannot join it, so it
-    /// is worth asking for only before a long turn.
+    /// A write to queue behind the one in flight, so that it starts without waiting for the event loop. Later entries
+    /// cannot join it, so it is worth requesting only before a long event-loop iteration.
     pub fn next_log_write_ahead(&mut self) -> Option<(wal::OpId, wal::Op)> {
         self.log.next_write_ahead().inspect(|(id, _)| self.log_write_ahead = Some(*id))
     }
@@ -105,8 +105,8 @@ impl Node {
         self.proposals.len().saturating_sub(answered)
     }
 
-    /// The answers have been sent. Returns in how many microseconds the next write of
-    /// the log begins at the latest, if it is held back.
+    /// Reports that the responses were sent. If the next log write is delayed, returns the maximum delay in
+    /// microseconds.
     pub fn answers_sent(&mut self, now_us: u64) -> Option<u64> {
         self.commit_delay.answered(now_us)
     }

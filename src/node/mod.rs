@@ -1,4 +1,5 @@
-//! One member: Raft, the log, the applied state and the reads, composed into one state machine.
+//! One cluster member: Raft, the write-ahead log, the applied state and linearizable reads, composed into one state
+//! machine.
 //!
 //! The driver (`shell` in production, the simulator in tests) passes in the time, requests and disk completions, and
 //! executes the disk operations that the node returns. The node uses no files, sockets or clocks.
@@ -342,6 +343,7 @@ impl Node {
             entries,
             LogIndex(applied),
         )?;
+        // A sole voter need not wait for an election timeout.
         if is_alone && !forces_new_cluster {
             raft.campaign();
         }
@@ -589,6 +591,7 @@ impl Node {
         output.messages.append(&mut self.messages);
         output.transferred.append(&mut self.transferred);
         output.scrub_window = output.scrub_window.take().or_else(|| self.scrub_window(now_ms));
+        // After a disarm, NOSPACE may be raised again without waiting for the retry interval.
         if output.notices.contains(&Notice::AlarmsChanged) {
             self.nospace_retry_ms = 0;
         }
@@ -854,6 +857,7 @@ impl Node {
 
     pub fn next_store_op(&mut self) -> Option<(store::OpId, store::Op)> {
         let installing = self.incoming.as_ref().is_some_and(Incoming::is_installing);
+        // A checkpoint must not get ahead of entries that were committed by force; see `forced_to`.
         let is_forced = self.raft.persisted_index() < self.forced_to;
         if installing || is_forced || !self.background.checkpoint.permits(&self.applier.store) {
             return None;

@@ -430,6 +430,7 @@ impl Node {
             return;
         }
         let term = self.raft.term();
+        // The leader may have forgotten older attempts, and would append them twice.
         let forgotten = self.proposals.attempts_sent.saturating_sub(DEDUP_IDS_MAX as u64 / 2);
         for open in &mut self.proposals.queue {
             if open.entry.is_none() || open.deadline_ms <= self.now_ms {

@@ -107,6 +107,7 @@ impl Node {
         meta: SnapshotMeta,
         length: u64,
     ) {
+        // This member already has everything that the snapshot contains.
         if meta.position.index <= self.raft.commit_index() {
             return self
                 .send_snapshot_message(from, SnapshotMessage::Complete { transfer: number });
@@ -202,6 +203,7 @@ impl Node {
             return;
         };
         let window_end = incoming.acknowledged + SNAPSHOT_WINDOW_BYTES_MAX as u64;
+        // Ignore duplicate and out-of-order chunks. The sender resends what is not acknowledged.
         if offset == incoming.writer.taken() && offset < window_end {
             if incoming.writer.take(store, data).is_err() {
                 return self.reject_snapshot();

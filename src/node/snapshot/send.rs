@@ -162,6 +162,7 @@ impl Node {
             }
             if now_ms >= transfer.resend_ms {
                 transfer.resend_ms = now_ms + transfer.window.resend_timeout_ms(heartbeat_ms);
+                // Go back and resend all unacknowledged chunks.
                 transfer.sent = 0;
                 if !transfer.is_accepted {
                     let (meta, length) = (transfer.meta.clone(), transfer.length);
