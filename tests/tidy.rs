@@ -1,17 +1,16 @@
-//! Style that a machine can hold: who may import whom, what only the shell may name, and a few
-//! habits. The rules are the tables below; the checker is shown to fail on planted snippets first.
+//! Style rules that can be checked mechanically: allowed imports, I/O only in the shell, and a few habits. The rules
+//! are the tables below. The module `planted` proves that the checker finds violations.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fmt, fs, iter};
 
-/// Layer, and the layers it may name. A layer is a folder or file of `src/`, or the crate `wal`.
-/// Everything that is not here is forbidden; a new edge is a decision, to be made here.
+/// Each layer and the layers that it may import. A layer is a folder or file in `src/`, or the crate `wal`. All other
+/// imports are forbidden, so that a new dependency is a deliberate change to this table.
 const EDGES: &[(&str, &[&str])] = &[
-    // Leaves: they know none of the others, so that each can be tested, replaced and read alone.
+    // Leaves: they import no other layer, so each can be tested, replaced and read on its own.
     ("raft", &["mutants"]),
-    // Switches for known bugs, in whoever has one; compiled to nothing but for showing that tests find
-    // them.
+    // Switches that plant known bugs, to show that the tests find them. They compile to nothing in normal builds.
     ("mutants", &[]),
     ("store", &["mutants"]),
     ("h2", &[]),
@@ -21,16 +20,16 @@ const EDGES: &[(&str, &[&str])] = &[
     ("bbolt", &[]),
     ("tls", &[]),
     ("config", &["tls"]),
-    // JSON in the place of protobuf.
+    // JSON instead of protobuf.
     ("gateway", &["proto"]),
     ("version", &[]),
     ("membership", &[]),
-    // Meaning: revisions, leases, and what an entry does to them.
+    // Data model: revisions, leases, and applying entries to them.
     ("mvcc", &["store", "proto", "mutants"]),
     ("lease", &["store", "proto", "mutants"]),
     ("auth", &["proto"]),
     ("apply", &["mvcc", "lease", "auth", "membership", "store", "proto", "version", "mutants"]),
-    // Composition: what the simulator runs as well.
+    // The node combines these layers. The simulator runs it too.
     (
         "node",
         &[
@@ -45,11 +44,11 @@ const EDGES: &[(&str, &[&str])] = &[
             "proto",
             "version",
             "mutants",
-            // The state, for members of etcd.
+            // To send snapshots to etcd members.
             "bbolt",
         ],
     ),
-    // Services. The types of `wal`, `raft` and `store` only pass through, to the shell and back.
+    // Services. The types of `wal`, `raft` and `store` only pass through, to and from the shell.
     (
         "rpc",
         &[
@@ -71,18 +70,17 @@ const EDGES: &[(&str, &[&str])] = &[
             "mutants",
         ],
     ),
-    // The files of an etcd member, for moving in and out.
+    // etcd's file formats, for `adopt` and `export`.
     ("etcd", &["node", "apply", "membership", "raft", "proto"]),
-    // What members say to each other, in bytes, and the links on which they say it. With etcd members, also entries in
-    // etcd's form.
+    // The peer protocol and its connections. For etcd peers, it also converts entries to etcd's format.
     ("peer", &["node", "raft", "membership", "etcd", "version"]),
-    // The client side of HTTP/2 and gRPC, for all who call a server.
+    // The client side of HTTP/2 and gRPC.
     ("client", &["config", "h2", "grpc", "proto"]),
-    // The load generator: a client, which knows a server only from outside.
+    // The load generator, which is just a client of the server.
     ("bench", &["client", "config", "h2", "grpc", "proto"]),
-    // etcdctl: the meaning of its command line, and answers as text.
+    // etcdctl: argument parsing and output formatting.
     ("ctl", &["client", "config", "gateway", "proto", "version"]),
-    // The world: may name everything.
+    // The I/O layer may import everything.
     (
         "shell",
         &[
@@ -113,8 +111,8 @@ const EDGES: &[(&str, &[&str])] = &[
     ("main", &["shell", "config", "version"]),
 ];
 
-/// What only the shell may name, since all else is a plain state machine that is given its inputs
-/// and the time.
+/// I/O and clock APIs that only the shell may use. All other layers are pure state machines that receive their inputs
+/// and the time as arguments.
 const WORLD: &[&[&str]] = &[
     &["glommio"],
     &["std", "fs"],
@@ -128,27 +126,27 @@ const WORLD: &[&[&str]] = &[
     &["SystemTime", "now"],
 ];
 
-/// The only folder that may name glommio; the rest of the shell works through its interface.
+/// The only folder that may use glommio. The rest of the shell goes through its interface.
 const RUNTIME: &str = "src/shell/runtime/";
 
-/// Path of a file, and what it may name of the world although it is not in the shell.
+/// Files outside the shell that may use one of the [`WORLD`] APIs.
 const WORLD_EXCEPTIONS: &[(&str, &[&str])] = &[
-    // The map of the store needs the file that it maps.
+    // The store's memory map needs the file that it maps.
     ("src/store/map.rs", &["std", "fs"]),
-    // A test, whose expected bytes are in files that it can write anew.
+    // A test that can rewrite its golden files.
     ("src/peer/golden.rs", &["std", "fs"]),
 ];
 
-/// A file that is longer is doing two things.
+/// Maximum length of a file. A longer file is probably doing two things.
 const LINES_MAX: usize = 1000;
 
-/// Macros that say that something is not finished.
+/// Forbidden macros that mark unfinished code.
 const UNFINISHED: &[&str] = &["todo", "unimplemented", "dbg"];
 
-/// Attributes with which a test stops testing.
+/// Forbidden attributes that disable or invert a test.
 const SILENCED: &[&str] = &["ignore", "should_panic"];
 
-/// How many lines of code may stand between a `SAFETY:` comment and its `unsafe`.
+/// Maximum number of code lines between a `SAFETY:` comment and its `unsafe`.
 const SAFETY_DISTANCE_MAX: usize = 3;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -223,7 +221,7 @@ fn allowed(layer: &str) -> Option<&'static [&'static str]> {
     EDGES.iter().find(|(from, _)| *from == layer).map(|(_, to)| *to)
 }
 
-/// The layer of a file, and how many modules it lies below the root of its crate.
+/// The layer of a file, and the depth of its module below the crate root.
 fn layer(file: &str) -> Option<(&str, usize)> {
     if let Some(path) = file.strip_prefix("wal/src/") {
         return Some(("wal", module_depth(path)));
@@ -294,7 +292,7 @@ fn check_edge(from: &str, path: &[String], fault: impl FnOnce(String)) {
         fault(format!("`{}` hides who is imported", path.join("::")));
         return;
     }
-    // A macro or item of the root itself, `main` and `lib` have nothing else.
+    // Ignore imports within a layer, and macros or items at the crate root.
     if to == from || (allowed(to).is_none() && from != "wal" && part(0) != "wal") {
         return;
     }
@@ -319,8 +317,8 @@ fn check_world(file: &str, path: &[String], fault: impl FnOnce(String)) {
     }
 }
 
-/// On the line itself or in the comment above it; attributes and the start of the statement may
-/// stand between, a blank line may not.
+/// Whether the `unsafe` on `line` has a `SAFETY:` comment on the same line or above. Attributes and the start of the
+/// statement may come between them, but a blank line may not.
 fn has_safety_comment(lines: &[&str], line: usize) -> bool {
     let says = |text: &str| text.contains("// SAFETY:") || text.contains("/// # Safety");
     let here = lines.get(line - 1).copied().unwrap_or("");
@@ -342,14 +340,14 @@ fn has_safety_comment(lines: &[&str], line: usize) -> bool {
     false
 }
 
-/// An identifier, `::`, or one other character.
+/// A token: an identifier, `::`, or any other single character.
 #[derive(Debug, PartialEq, Eq)]
 struct Token {
     line: usize,
     text: String,
 }
 
-/// The code of a file without comments, strings, characters and lifetimes.
+/// Tokenizes a file, skipping comments, strings, character literals and the quotes of lifetimes.
 fn tokens(text: &str) -> Vec<Token> {
     let chars: Vec<char> = text.chars().collect();
     let mut out = Vec::new();
@@ -422,7 +420,8 @@ fn string(chars: &[char]) -> usize {
     chars.len()
 }
 
-/// Raw strings, byte strings and C strings, whose quote follows a word; `word` is its length.
+/// The length of the raw, byte or C string at the start of `chars`, if there is one. `word` is the length of its
+/// prefix.
 fn prefixed_string(chars: &[char], word: usize) -> Option<usize> {
     let prefix: String = chars[..word].iter().collect();
     let raw = match prefix.as_str() {
@@ -459,16 +458,15 @@ fn character_or_lifetime(chars: &[char]) -> usize {
     }
 }
 
-/// A path that the code names, from its first part on; `super` is resolved where it leaves the
-/// layer. `*` stands for all of a module.
+/// A path used in the code. `super` is resolved if it leaves the layer, and `*` stands for a glob import.
 #[derive(Debug, PartialEq, Eq)]
 struct Named {
     line: usize,
     path: Vec<String>,
 }
 
-/// All paths of at least two parts, and every use of a crate by its name alone. `depth` is how
-/// deep the file's own module lies.
+/// Finds all paths with at least two segments, and all imports of a bare crate name. `depth` is the depth of the file's
+/// module.
 fn paths(tokens: &[Token], depth: usize) -> Vec<Named> {
     let mut out = Vec::new();
     // For each open brace, whether it opened a module.
@@ -504,18 +502,18 @@ fn is_word(text: &str) -> bool {
     text.starts_with(|c: char| c.is_alphabetic() || c == '_')
 }
 
-/// Words after which a path may begin with `::`, and which are no part of it.
+/// Keywords that may precede a path with a leading `::` without being part of it.
 const BEFORE_PATHS: &[&str] =
     &["use", "return", "in", "as", "mut", "dyn", "impl", "for", "where", "match", "if", "else"];
 
-/// `a::<T>::b`, `<T>::b`: the `::` continues something.
+/// Whether the `::` at `at` continues a path, as in `a::<T>::b` or `<T>::b`.
 fn follows_a_part(tokens: &[Token], at: usize) -> bool {
     let Some(before) = at.checked_sub(1).and_then(|at| tokens.get(at)) else { return false };
     let is_part = is_word(&before.text) && !BEFORE_PATHS.contains(&before.text.as_str());
     is_part || matches!(before.text.as_str(), ">" | "]" | ")")
 }
 
-/// One tree as `use` has it, from the first part on. Returns where it ends.
+/// Parses one `use` tree starting at token `at`, and returns the index after it.
 fn tree(tokens: &[Token], mut at: usize, before: &[String], out: &mut Vec<Named>) -> usize {
     let mut path = before.to_vec();
     let line = tokens.get(at).map_or(0, |t| t.line);
@@ -548,7 +546,7 @@ fn tree(tokens: &[Token], mut at: usize, before: &[String], out: &mut Vec<Named>
                 }
                 at += 1;
             }
-            // The turbofish: what is in it is found on its own.
+            // A turbofish. The paths inside it are found separately.
             _ => break,
         }
     }
@@ -556,7 +554,7 @@ fn tree(tokens: &[Token], mut at: usize, before: &[String], out: &mut Vec<Named>
     at
 }
 
-/// `super::super::x` becomes `crate::x` where it climbs to the root.
+/// Rewrites `super::super::x` to `crate::x` if it climbs to the crate root.
 fn resolve(named: Named, depth: usize) -> Named {
     let climbs = named.path.iter().take_while(|part| *part == "super").count();
     if climbs == 0 || climbs < depth {
@@ -566,7 +564,7 @@ fn resolve(named: Named, depth: usize) -> Named {
     Named { line: named.line, path: iter::once("crate".to_owned()).chain(rest).collect() }
 }
 
-/// The checker itself, on planted snippets.
+/// Tests of the checker itself, on snippets with planted violations.
 mod planted {
     use super::*;
 

@@ -1,8 +1,7 @@
-//! The end of the process after a failure that must not be survived.
+//! Exits the process after an unrecoverable failure.
 //!
-//! After a failed write or sync the page cache may claim what the disk does not hold, and a second
-//! sync may succeed without having written anything. So nothing is retried and nothing is answered
-//! any more: one line, and the process is gone.
+//! After a failed write or sync, the page cache may hold data that is not on disk, and a second sync may succeed
+//! without writing anything. So nothing is retried and no more responses are sent: the process logs one line and exits.
 
 use crate::shell::log::{EXIT, FATAL};
 use std::fmt::Display;
@@ -11,7 +10,7 @@ use std::path::Path;
 /// etcd's exit code after a fatal error.
 pub const EXIT_FATAL: u8 = 1;
 
-/// A disk operation that failed: what, where, why.
+/// Logs a failed disk operation and exits.
 pub fn disk(operation: &str, path: &Path, offset: Option<u64>, error: &dyn Display) -> ! {
     match offset {
         Some(offset) => tracing::error!(
@@ -33,7 +32,7 @@ pub fn disk(operation: &str, path: &Path, offset: Option<u64>, error: &dyn Displ
     std::process::exit(EXIT_FATAL.into())
 }
 
-/// Committed data that fails its checksum: it must not be served, and cannot be repaired here.
+/// Logs that committed data failed its checksum, and exits. Such data must not be served and cannot be repaired here.
 pub fn corruption(what: &dyn Display) -> ! {
     tracing::error!(
         target: FATAL,
@@ -43,7 +42,7 @@ pub fn corruption(what: &dyn Display) -> ! {
     std::process::exit(EXIT_FATAL.into())
 }
 
-/// A listening socket that the event loop cannot take.
+/// Logs that a listener could not be registered with the event loop, and exits.
 pub fn socket(address: &str, error: &dyn Display) -> ! {
     tracing::error!(target: EXIT, address, error = %error, "cannot accept connections");
     std::process::exit(EXIT_FATAL.into())

@@ -1,13 +1,12 @@
-//! Log lines in the shape of etcd's, which is zap's: programs and people read them.
+//! Logging in the format of etcd's logger, zap, because tools parse these lines.
 //!
-//! `{"level":"info","ts":"2026-01-02T15:04:05.000000Z","caller":"shell/log.rs:12","msg":"…",…}`, or
-//! for `--log-format=console` the same with tabs between the parts. One line is one write, which a thread of its own
-//! makes (`queue.rs`): logging never waits for the reader of the log.
+//! A line is `{"level":"info","ts":"2026-01-02T15:04:05.000000Z","caller":"shell/log.rs:12","msg":"…",…}`, or the same
+//! parts separated by tabs for `--log-format=console`. A background thread (`queue.rs`) writes each line with a single
+//! call, so logging never blocks on the output.
 //!
-//! The rest of the program logs with `tracing`'s macros and knows nothing of this file. Two things
-//! that zap has and `tracing` has not are said with conventions: the levels above error are an
-//! `error!` with the target [`FATAL`] or [`PANIC`], and a field whose name ends in `[]` holds text
-//! that is JSON already ([`strings`]).
+//! The rest of the program uses `tracing`'s macros and does not depend on this file. Two conventions cover zap features
+//! that `tracing` lacks: the levels above error are an `error!` with the target [`FATAL`] or [`PANIC`], and a field
+//! whose name ends in `[]` holds preformatted JSON ([`strings`]).
 
 mod queue;
 mod rotate;
@@ -30,20 +29,20 @@ use queue::Queue;
 pub use queue::dropped;
 use rotate::RotatingFile;
 
-/// Where the lines of the process go.
+/// The process's log outputs, set by [`install`].
 static OUTPUTS: OnceLock<Arc<[Queue]>> = OnceLock::new();
 
-/// Target of an `error!` after which the process ends, because its data is damaged or its member was removed. Some
-/// scripts delete the data directory after such a line.
+/// Target of an `error!` before the process exits because its data is corrupt or its member was removed. Some scripts
+/// delete the data directory after such a line.
 pub const FATAL: &str = "fatal";
-/// Target of any other `error!` after which the process ends. Its line has the level `error`, but is never filtered out.
+/// Target of any other `error!` before the process exits. The line has the level `error`, but is never filtered out.
 pub(crate) const EXIT: &str = "exit";
 /// Keys that every line has.
 const RESERVED_KEYS: [&str; 4] = ["level", "ts", "caller", "msg"];
-/// Target of an `error!` that tells of a panic.
+/// Target of an `error!` that reports a panic.
 pub const PANIC: &str = "panic";
 
-/// A log file that cannot be opened.
+/// Error for a log file that cannot be opened.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot open {path:?} of --log-outputs: {error}")]
 pub struct OpenError {
@@ -51,8 +50,7 @@ pub struct OpenError {
     error: io::Error,
 }
 
-/// From here on, every event and every panic of the process is logged as `config` says. To be
-/// called once.
+/// Installs the global logger and a panic hook that logs panics. Call it only once.
 pub fn install(config: &Log) -> Result<(), OpenError> {
     let opened = config.outputs.iter().map(|output| open(output, config.rotation));
     let outputs = opened.collect::<Result<Vec<_>, _>>()?;
@@ -64,7 +62,7 @@ pub fn install(config: &Log) -> Result<(), OpenError> {
         let stderr = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
             tracing::error!(target: PANIC, panic = %panic, "panic");
-            // A pipe that nobody reads would keep the process from ending.
+            // Run the default hook only if the log was written: a full pipe would block it forever.
             if flush(Duration::ZERO) {
                 stderr(panic);
             }
@@ -73,19 +71,19 @@ pub fn install(config: &Log) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Waits up to `patience` until all lines are written, for the end of the process. False if some are left.
+/// Waits up to `timeout` for all queued lines to be written before the process exits. Returns false on timeout.
 pub fn flush(patience: Duration) -> bool {
     let until = Instant::now() + patience;
     OUTPUTS.get().is_none_or(|outputs| all_flushed(outputs, until))
 }
 
 fn all_flushed(outputs: &[Queue], until: Instant) -> bool {
-    // Every output is waited for, even if one before it has failed to finish.
+    // Wait for every output, even if an earlier one timed out.
     let left = outputs.iter().filter(|output| !output.flush(until)).count();
     left == 0
 }
 
-/// A list of strings as zap writes it, for a field whose name ends in `[]`.
+/// Formats strings as a JSON array, for a field whose name ends in `[]`.
 pub fn strings<T: AsRef<str>>(list: impl IntoIterator<Item = T>) -> String {
     let mut out = String::from("[");
     for (at, text) in list.into_iter().enumerate() {
@@ -127,7 +125,7 @@ fn micros_since_1970() -> u64 {
     since.map_or(0, |since| u64::try_from(since.as_micros()).unwrap_or(0))
 }
 
-/// Takes events, not spans: nothing here uses them.
+/// The `tracing` subscriber. It handles events only, because ringd does not use spans.
 struct Logger {
     level: LogLevel,
     format: LogFormat,
@@ -135,12 +133,12 @@ struct Logger {
     now_us: fn() -> u64,
 }
 
-/// A line without its time.
+/// The parts of a log line, except its timestamp.
 struct Said<'a> {
     level: &'a str,
     caller: &'a str,
     message: &'a str,
-    /// The inside of a JSON object.
+    /// The fields as the members of a JSON object, without braces.
     fields: &'a str,
 }
 
@@ -276,7 +274,7 @@ fn name(level: LogLevel) -> &'static str {
     }
 }
 
-/// Folder, file and line; for a file at the top of a crate, the crate takes the folder's place.
+/// The `caller` field: `folder/file:line`. For a file at the top of a crate, the crate name replaces the folder.
 fn caller(metadata: &Metadata<'_>) -> String {
     let mut parts = metadata.file().unwrap_or("").rsplit('/');
     let file = parts.next().unwrap_or("");
@@ -289,17 +287,17 @@ fn caller(metadata: &Metadata<'_>) -> String {
     format!("{folder}/{file}:{}", metadata.line().unwrap_or(0))
 }
 
-/// The fields of an event, as the inside of a JSON object.
+/// Collects an event's fields as the members of a JSON object.
 struct Fields {
     message: String,
     json: String,
-    /// The keys that the line has so far.
+    /// The keys used so far, for avoiding duplicates.
     keys: Vec<String>,
     format: LogFormat,
 }
 
 impl Fields {
-    /// The name and the colon; false if the value is not JSON yet.
+    /// Appends the field's key and colon. Returns whether its value is preformatted JSON.
     fn key(&mut self, field: &Field) -> bool {
         // zap's console encoder puts a space after commas and colons, its JSON encoder does not.
         let (comma, colon) = match self.format {
@@ -392,7 +390,7 @@ fn quote(out: &mut String, text: &str) {
     out.push('"');
 }
 
-/// `2026-01-02T15:04:05.000000Z`, always in UTC.
+/// Formats microseconds since the Unix epoch as `2026-01-02T15:04:05.000000Z`, always in UTC.
 fn timestamp(us: u64) -> String {
     let (seconds, micros) = (us / 1_000_000, us % 1_000_000);
     let (days, second) = (seconds / 86_400, seconds % 86_400);
@@ -449,7 +447,7 @@ mod tests {
         text.lines().map(str::to_owned).collect()
     }
 
-    /// The line's number in this file is not part of the shape.
+    /// Replaces the caller's line number with `N`, so that the tests do not depend on it.
     fn without_line_number(line: &str) -> String {
         let (head, tail) = line.split_once("log.rs:").unwrap();
         format!("{head}log.rs:N{}", tail.trim_start_matches(|c: char| c.is_ascii_digit()))

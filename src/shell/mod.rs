@@ -1,7 +1,7 @@
-//! The shell: the only part that names sockets, files and clocks.
+//! The shell: the only layer that uses sockets, files and clocks.
 //!
-//! It carries out what the state machine below decides and tells it what happened. One thread does
-//! all of it; beside it there are a few threads for work that blocks, and optional ones for connections.
+//! It executes the I/O commands of the state machine below it and reports their results. One thread does all of this,
+//! helped by a few threads for blocking work and by optional I/O workers for client connections.
 //!
 //! ```text
 //! reactor.rs    the turn
@@ -15,8 +15,8 @@
 //! log.rs, log/, process_metrics.rs
 //! ```
 //!
-//! Invariants: nothing here decides what a request means or what is durable enough. A failed write
-//! or sync ends the process. Only `runtime` names glommio.
+//! Invariants: the shell never interprets a request or decides what must be durable. A failed write or sync ends the
+//! process. Only `runtime` uses glommio.
 
 mod client;
 pub mod commands;
@@ -53,14 +53,14 @@ use std::rc::Rc;
 
 pub use process_metrics::render as process_metrics;
 
-/// The text of a configuration file, or one line that says why there is none.
+/// Reads and decodes a configuration file. The error is a one-line message.
 pub fn read_config(path: &Path) -> Result<String, String> {
     let read = std::fs::read(path).map_err(|error| error.to_string());
     read.and_then(|bytes| config::decode(&bytes))
         .map_err(|error| format!("cannot read the configuration file {}: {error}", path.display()))
 }
 
-/// Serves until a signal asks for the end. What keeps it from serving is one line.
+/// Runs the server until a signal stops it. A startup error is logged as one line.
 pub fn run(config: &Config) -> ExitCode {
     if let Err(error) = log::install(&config.log) {
         eprintln!("{error}");
@@ -75,7 +75,7 @@ pub fn run(config: &Config) -> ExitCode {
     let code = match serve(&config) {
         Ok(()) => ExitCode::SUCCESS,
         Err(line) => {
-            // After any other error the data may be good, or be the only copy.
+            // Only removal is logged as fatal. After any other error the data may be intact, or the only copy.
             if line == StopReason::Removed.to_string() {
                 tracing::error!(target: log::FATAL, "{line}");
             } else {
@@ -88,7 +88,7 @@ pub fn run(config: &Config) -> ExitCode {
     code
 }
 
-/// Start-up, in the order in which an operator's mistakes are cheapest to report; then the loop.
+/// Starts the server and runs the event loop. The steps are ordered so that configuration mistakes fail early.
 fn serve(config: &Config) -> Result<(), String> {
     let clock = Clock::start();
     for warning in &config.warnings {
@@ -112,7 +112,7 @@ fn serve(config: &Config) -> Result<(), String> {
     let (server, peers) = open::server(config, &data_dir, founding, &tls, clock)?;
     announce::loaded(config, server.node(), is_restart);
     let ended = event_loop.run(async {
-        // The loop has been seen to hang here on io_uring, probably after a lost wake-up. No other timer runs yet.
+        // The loop has been seen to hang here on io_uring, probably after a lost wake-up, so keep a timer running.
         let waking = runtime::spawn(async {
             loop {
                 runtime::sleep(limits::START_WAKE_INTERVAL).await;
@@ -161,14 +161,14 @@ async fn run_until_stopped(core: &Rc<Core>, bound: Vec<Bound>) -> Result<(), Str
             Serves::Peers => peers.push(bound),
         }
     }
-    // Members are heard to the end: leadership has to be handed over.
+    // Peer listeners stay open during shutdown, because leadership has to be transferred.
     let mut accepting_peers = Vec::new();
     for bound in peers {
         bound.listen()?;
         tracing::info!(address = bound.name, "serving peer traffic");
         accepting_peers.push(runtime::spawn(bound.accept_all(core.clone())));
     }
-    // Dropping a task closes its listener, which is how accepting ends.
+    // Dropping one of these tasks closes its listener.
     let accepting = RefCell::new(Vec::new());
     let accept = |bound: Bound| {
         accepting.borrow_mut().push(runtime::spawn(bound.accept_all(core.clone())));
@@ -182,7 +182,7 @@ async fn run_until_stopped(core: &Rc<Core>, bound: Vec<Bound>) -> Result<(), Str
     let mut outcome = Ok(());
     core.run(|core| {
         if let Some(reason) = core.stop_reason() {
-            // As etcd has it: 0 for who is removed while it serves, 1 for who finds it out at a start.
+            // As in etcd: exit with 0 if the member is removed while serving, and with 1 if it finds out at startup.
             if reason == StopReason::Removed && is_ready {
                 tracing::warn!(error = %reason, "server error");
                 tracing::warn!("data-dir used by this member must be removed");
@@ -209,7 +209,7 @@ async fn run_until_stopped(core: &Rc<Core>, bound: Vec<Bound>) -> Result<(), Str
             tracing::info!("ready to serve client requests");
             systemd::ready();
         }
-        // A member that joins, or that others refuse, can be asked for its status.
+        // Accept clients early while joining or rejected by peers, so that the status can be queried.
         let is_early = !is_ready && (core.is_sent_state() || core.has_met_other_history());
         if !clients.is_empty() && (is_ready || is_early) {
             core.serve_early(is_early);

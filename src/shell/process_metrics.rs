@@ -1,11 +1,11 @@
-//! The `process_*` metrics every Prometheus client library exposes, read from /proc when asked.
+//! The standard Prometheus `process_*` metrics, read from /proc on each scrape.
 
 use crate::shell::runtime::uring::soft_limit;
 use crate::shell::{log, refusals};
 use std::fmt::Write;
 use std::fs;
 
-/// What /proc said; `None` for what could not be read, which is then left out.
+/// Process statistics. A value that could not be read is `None`, and its metric is omitted.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct Process {
     cpu_seconds: Option<f64>,
@@ -21,11 +21,11 @@ struct Process {
     sent_bytes: Option<u64>,
 }
 
-/// Prometheus text of this process.
+/// Renders this process's metrics in Prometheus text format.
 pub fn render() -> String {
     let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let boot = fs::read_to_string("/proc/stat").unwrap_or_default();
-    // SAFETY: no memory is handed over; these only return numbers.
+    // SAFETY: no pointers are passed.
     let (ticks, page) =
         unsafe { (libc::sysconf(libc::_SC_CLK_TCK), libc::sysconf(libc::_SC_PAGESIZE)) };
     let mut process = parse(&stat, &boot, ticks.max(1) as f64, page.max(0) as u64);
@@ -40,7 +40,7 @@ pub fn render() -> String {
     text(&process)
 }
 
-/// A counter of the network namespace: names stand in one line, numbers in the next.
+/// Reads an `IpExt` counter from `/proc/self/net/netstat`, which has a line of names followed by a line of values.
 fn octets(net: &str, name: &str) -> Option<u64> {
     let mut lines = net.lines().filter(|line| line.starts_with("IpExt: "));
     let (names, numbers) = (lines.next()?, lines.next()?);
@@ -48,9 +48,9 @@ fn octets(net: &str, name: &str) -> Option<u64> {
     numbers.split(' ').nth(place)?.parse().ok()
 }
 
-/// Of the thread that asks, which is the loop's: others may wait for the disk.
+/// Major page faults of the calling thread, which runs the event loop. Other threads are allowed to wait for the disk.
 fn major_faults() -> Option<u64> {
-    // SAFETY: the structure may be all zeros, and is the caller's to be filled.
+    // SAFETY: all zeros is a valid `rusage`, and the struct outlives the call that fills it.
     let usage = unsafe {
         let mut usage: libc::rusage = std::mem::zeroed();
         (libc::getrusage(libc::RUSAGE_THREAD, &mut usage) == 0).then_some(usage)
@@ -62,10 +62,10 @@ fn major_faults() -> Option<u64> {
 }
 
 fn parse(stat: &str, boot: &str, ticks_per_second: f64, page_bytes: u64) -> Process {
-    // The second field is the program's name in parentheses, which may hold anything.
+    // The second field is the program name in parentheses, which may contain any character.
     let fields: Vec<&str> =
         stat.rsplit_once(") ").map_or("", |(_, rest)| rest).split_whitespace().collect();
-    // `proc_pid_stat(5)` counts from 1, and the third field is the first here.
+    // `proc_pid_stat(5)` numbers the fields from 1, and `fields` starts at the third.
     let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
     let boot_seconds = boot
         .lines()

@@ -1,4 +1,4 @@
-//! The core's turn: the one place where inputs, time, disks and sockets meet the server.
+//! The main event loop: the only place where network input, time and disk I/O meet the server.
 //!
 //! ```text
 //! readers ──receive──▶            ┌─ server.begin_turn(now), the log's write, other members
@@ -7,13 +7,13 @@
 //! timer ─────────────▶            └─ flush dirty connections, resume paused ones
 //! ```
 //!
-//! Why a turn is a batch: the runtime wakes the tasks of all completions it harvested in their order,
-//! and the core's task queues up behind those that woke it. So every request that has arrived when
-//! the turn begins is part of it, and while a log write is in flight, what arrives becomes the next
-//! one. When the log is idle the write of a lone request starts in the same turn.
+//! Each iteration (`turn`) is a batch. The runtime wakes tasks in the order of their completions, and the loop's task
+//! is queued behind the tasks that woke it. So an iteration handles every request that arrived before it began, and
+//! requests that arrive during a log write form the next write. If the log is idle, the write for a single request
+//! starts in the same iteration.
 //!
-//! Invariants: `server` is borrowed for one call at a time and never across an await.
-//! Nothing here decides anything about the bytes.
+//! Invariants: `server` is borrowed for one call at a time and never across an await. This file does not interpret
+//! requests or data.
 
 use crate::node::{LogRead, PageLoad, SnapshotOp, StopReason};
 use crate::rpc::{ListenerKind, Server, Timing};
@@ -44,7 +44,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// Everything the tasks of the core thread share.
+/// The state shared by all tasks of the main thread.
 pub struct Core {
     server: Rc<RefCell<Server>>,
     clock: Clock,
@@ -54,12 +54,12 @@ pub struct Core {
     peers: Peers,
     pub clients: Rc<Clients>,
     fronts: Fronts,
-    /// Other threads ask for a turn with it.
+    /// Lets other threads wake the event loop.
     bell: Bell,
     connections_max: usize,
     errands: Cell<usize>,
     stopping: Cell<bool>,
-    /// A thread makes memory ready for the store.
+    /// A blocking thread is allocating memory for the store.
     preparing: Cell<bool>,
 }
 
@@ -107,7 +107,7 @@ impl Core {
         &self.peers
     }
 
-    /// Where the state of an etcd member is kept until it is imported.
+    /// Path of the file that holds a snapshot from an etcd member until it is imported.
     pub fn database_path(&self) -> PathBuf {
         self.snapshot_disk.database()
     }
@@ -116,7 +116,7 @@ impl Core {
         &self.clients.tls
     }
 
-    /// Asks for another turn.
+    /// Schedules another event-loop iteration.
     pub fn wake(&self) {
         self.clients.wake.notify();
     }
@@ -125,7 +125,7 @@ impl Core {
         self.connections_max
     }
 
-    /// Whether another connection may be accepted: a descriptor is left for it. Files of the log need theirs.
+    /// Whether another connection may be accepted without using up the file descriptors reserved for the log.
     pub fn has_room(&self) -> bool {
         Socket::open() < self.connections_max
     }
@@ -139,17 +139,17 @@ impl Core {
         self.server.borrow().node().is_published()
     }
 
-    /// Whether another member is sending its state to this one.
+    /// Whether this member is receiving a snapshot.
     pub fn is_sent_state(&self) -> bool {
         self.server.borrow().node().arriving().is_some()
     }
 
-    /// Whether this member refuses another one because of its history.
+    /// Whether this member has rejected a peer because their histories have diverged.
     pub(crate) fn has_met_other_history(&self) -> bool {
         self.server.borrow().node().other_histories().next().is_some()
     }
 
-    /// Lets clients in before this member can serve them, or ends that.
+    /// Turns early mode on or off. In that mode, clients can connect before the member is ready to serve them.
     pub fn serve_early(&self, is_early: bool) {
         self.server.borrow_mut().serve_early(is_early);
     }
@@ -158,7 +158,7 @@ impl Core {
         self.server.borrow().is_early()
     }
 
-    /// Why the member has to end, if it has.
+    /// Why the member must exit, if it must.
     pub fn stop_reason(&self) -> Option<StopReason> {
         self.server.borrow().stop_reason()
     }
@@ -167,7 +167,7 @@ impl Core {
         self.stopping.get()
     }
 
-    /// Asks the server to come to an end. `is_drained` tells when it has.
+    /// Starts a graceful shutdown. It is complete when `is_drained` returns true.
     pub fn stop(&self) {
         if !self.stopping.replace(true) {
             self.server.borrow_mut().stop(self.clock.now_ms());
@@ -175,7 +175,7 @@ impl Core {
         }
     }
 
-    /// Nothing is left that a client or the disk still waits for.
+    /// Whether shutdown is complete: no pending request, log write or unsent response is left.
     pub fn is_drained(&self) -> bool {
         self.server.borrow().is_drained()
             && self.server.borrow().is_stopped()
@@ -183,11 +183,11 @@ impl Core {
             && self.clients.is_flushed()
     }
 
-    /// Runs turns until `ended` says so, which is asked after each. A turn comes after every wake and
-    /// every deadline; between them the thread sleeps.
+    /// Runs the event loop until `ended`, which is called after each iteration, returns [`Ended::Yes`]. The thread
+    /// sleeps between iterations until it is woken or a deadline passes.
     pub async fn run(self: &Rc<Self>, mut ended: impl FnMut(&Rc<Self>) -> Ended) {
         let mut alarm = Alarm::default();
-        // The node learns from this that it may ask for pages, before it replays its log.
+        // This call tells the node that page loads are available, before it replays its log.
         self.start_page_load();
         loop {
             self.turn().await;
@@ -217,7 +217,7 @@ impl Core {
         let committed = self.server.borrow_mut().begin_turn(now_ms);
         let mut writes_log = false;
         if committed > 0 || self.server.borrow().has_long_work() {
-            // The disk and other members work while this one applies.
+            // Start the log write and send to peers first, so that they overlap with applying.
             writes_log = self.start_log_operations();
             self.peers.send(self);
             if writes_log && committed >= FENCE_ENTRIES_MIN {
@@ -252,9 +252,9 @@ impl Core {
         self.server.borrow_mut().metrics().turned(busy.as_secs_f64());
     }
 
-    /// Gives an accepted socket to the thread that is to serve it.
+    /// Assigns an accepted client socket to the main thread or to an I/O worker.
     pub fn accept(&self, stream: Stream, door: Door) -> std::io::Result<()> {
-        // Probes and metrics must not wait behind the work of a front.
+        // Health probes and metrics must not queue behind an I/O worker's load.
         if self.fronts.is_empty() || door.kind == ListenerKind::Metrics {
             self.clients.accept(stream, door, Counted::new());
         } else {
@@ -263,9 +263,10 @@ impl Core {
         Ok(())
     }
 
-    // Disks.
+    // Disk I/O.
 
-    /// Returns whether the loop itself has begun a write.
+    /// Starts the log's pending I/O. Returns whether the event loop itself, rather than the log thread, started a
+    /// write.
     fn start_log_operations(self: &Rc<Self>) -> bool {
         let is_busy = self.server.borrow().has_long_work();
         let mut writes = false;
@@ -293,7 +294,7 @@ impl Core {
                 let started = Instant::now();
                 disk.write(segment, offset, &data).await;
                 let bytes = data.len();
-                // The log uses the buffer again if nobody else holds it by then.
+                // Release the buffer first, so that the log can reuse it.
                 drop(data);
                 self.log_written(id, bytes, started.elapsed());
             }
@@ -327,14 +328,14 @@ impl Core {
         metrics.wal_written(bytes);
     }
 
-    /// Entries that another member needs and this one has no longer in memory.
+    /// Starts reading log entries from disk that a lagging member needs and that are no longer in memory.
     fn start_log_read(self: &Rc<Self>) {
         let next = self.server.borrow().node().log_reads().next();
         let Some(LogRead { segment, offset, bytes }) = next else { return };
         let core = self.clone();
         let read = async move {
             let data = core.log_disk.read(segment, offset, bytes).await;
-            // A segment that went meanwhile is none to read.
+            // A segment that was removed meanwhile is not an error.
             if let Err(error) = &data
                 && error.kind() != std::io::ErrorKind::NotFound
             {
@@ -351,7 +352,7 @@ impl Core {
         let Some(PageLoad { number, parts }) = next else { return };
         let (core, map) = (self.clone(), self.server.borrow().node().applier.store.warmer());
         let load = async move {
-            // A page that cannot be loaded is read when it is needed, and its error is handled then.
+            // A page that fails to load is read again when it is needed, and the error is handled then.
             let _ = blocking(move || Ok(warm::for_requests(map, &parts))).await;
             core.server.borrow_mut().pages_loaded(number);
             core.wake();
@@ -381,7 +382,8 @@ impl Core {
         self.server.borrow_mut().log_op_done(id, self.clock.now_us());
     }
 
-    /// The next write of the log may be held back for a while, after which there is another turn.
+    /// Tells the server that its responses were sent. If it then delays the next log write (commit delay), schedules a
+    /// wake-up for the end of the delay.
     fn answers_sent(self: &Rc<Self>) {
         let wait_us = self.server.borrow_mut().answers_sent(self.clock.now_us());
         let Some(wait_us) = wait_us else { return };
@@ -410,7 +412,7 @@ impl Core {
             runtime::spawn(async move { core.store_operation(id, op).await }).detach();
         }
         if !writes.is_empty() {
-            // One pass through the other thread for all of them.
+            // Hand all writes to a blocking thread as one batch.
             let core = self.clone();
             runtime::spawn(async move { core.write_store(writes).await }).detach();
         }
@@ -427,7 +429,7 @@ impl Core {
         }
     }
 
-    /// The kernel takes its time to hand out memory in large pieces.
+    /// Allocates memory for the store on a blocking thread, because the kernel is slow to provide large allocations.
     fn prepare_store_memory(self: &Rc<Self>) {
         let wanted = self.server.borrow().node().applier.store.wants_memory();
         if !wanted || self.preparing.replace(true) {
@@ -435,7 +437,7 @@ impl Core {
         }
         let core = self.clone();
         let prepare = async move {
-            // What cannot be made ready is asked of the kernel when it is needed.
+            // If this fails, the store allocates the memory when it needs it.
             let memory = blocking(|| Ok(FrameMemory::prepare())).await;
             if let Ok(Some(memory)) = memory {
                 core.server.borrow_mut().give_store_memory(memory);
@@ -478,7 +480,8 @@ impl Core {
         self.wake();
     }
 
-    /// One after the other: nobody waits for an arriving state, and members may share their machine.
+    /// Starts the next snapshot operation. They run one at a time, because no client waits for an incoming snapshot and
+    /// other members may share the machine.
     fn start_snapshot_operations(self: &Rc<Self>) {
         if self.snapshot_disk.is_busy() {
             return;
@@ -518,7 +521,7 @@ impl Core {
         self.wake();
     }
 
-    // Passwords.
+    // Password hashing.
 
     fn start_password_operations(self: &Rc<Self>) {
         loop {
@@ -540,10 +543,10 @@ impl Core {
     }
 }
 
-/// Whether [`Core::run`] is to return.
+/// Whether [`Core::run`] should return.
 pub enum Ended {
     No,
-    /// Not yet, and it may become so at this time without anything else happening.
+    /// Not yet, but check again at this time even if nothing else happens.
     AskAgainAt(u64),
     Yes,
 }

@@ -1,5 +1,5 @@
-//! System calls that ringd can work without. A seccomp filter may refuse them, and a kernel or a file system may lack
-//! them. The first failure of each is logged, with what it costs.
+//! Optional system calls. A seccomp filter may deny them, and a kernel or file system may lack them. ringd then works
+//! without them, and logs the first failure of each together with its consequence.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -46,7 +46,7 @@ impl OptionalCall {
         OptionalCall { name, effect, is_logged: AtomicBool::new(false) }
     }
 
-    /// The call has failed, and the caller continues without it.
+    /// Logs a warning the first time that the call fails. The caller continues without it.
     pub fn failed(&self, error: &io::Error) {
         if !self.is_logged.swap(true, Ordering::Relaxed) {
             tracing::warn!(
@@ -59,7 +59,7 @@ impl OptionalCall {
     }
 }
 
-/// Whether this is one of the errors with which filters refuse a call.
+/// Whether the error is one that seccomp filters return for a denied call.
 pub fn is_refusal(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EPERM | libc::EACCES | libc::ENOSYS))
 }

@@ -1,6 +1,6 @@
 //! Connects to the first endpoint that completes a handshake.
 //!
-//! Endpoints are dialled in their order. The next one is dialled when the last has failed, or has been silent for a
+//! Endpoints are dialled in order. The next one is dialled as soon as the previous one fails or stays silent for a
 //! short time, so a frozen member delays a command only by that time.
 
 use std::sync::atomic::Ordering;
@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 use super::link::Link;
 use super::{Settings, WAIT_MAX};
 
-/// The time that an endpoint has for its handshake before the next one is dialled too.
+/// How long an endpoint gets for its handshake before the next endpoint is dialled in parallel.
 const HEAD_START: Duration = Duration::from_millis(100);
-/// Limit of one attempt if the settings have none, as in gRPC. Attempts are repeated.
+/// Timeout of one connection attempt if the settings give none, as in gRPC. Failed attempts are retried.
 const ATTEMPT_MAX: Duration = Duration::from_secs(20);
 
-/// Dials each endpoint at most once, beginning with the one at index `first`. Returns the index of the connected one.
-/// `on_failure` gets the endpoint and the reason of each failed attempt.
+/// Dials each endpoint at most once, starting at index `first`. Returns the first connection that succeeds and the
+/// index of its endpoint. `on_failure` is called with the endpoint and the reason of each failed attempt.
 pub(super) fn race(
     settings: &Settings,
     first: usize,
@@ -36,7 +36,7 @@ pub(super) fn race(
             let limit = now + attempt_timeout(settings);
             let deadline = until.map_or(limit, |until| until.min(limit));
             let (settings, sender) = (settings.clone(), sender.clone());
-            // The thread of a slower endpoint ends by its deadline, and closes its connection.
+            // The thread of a slower endpoint ends at its deadline at the latest, and closes its connection.
             std::thread::spawn(move || {
                 let link = Link::open(&settings, &settings.endpoints[index], deadline);
                 let _ = sender.send((index, link));
@@ -50,7 +50,7 @@ pub(super) fn race(
                 on_failure(format!("{}: {reason}", settings.endpoints[index].text));
                 (open, next_start) = (open - 1, now);
             }
-            // A lookup of a name has no deadline of its own.
+            // A DNS lookup has no timeout of its own, so stop waiting for it.
             Err(_) if until.is_some_and(|until| now >= until + WAIT_MAX) => return None,
             Err(_) => {}
         }
@@ -58,7 +58,7 @@ pub(super) fn race(
     None
 }
 
-/// Limit of one attempt to connect.
+/// Timeout of one connection attempt.
 pub(crate) fn attempt_timeout(settings: &Settings) -> Duration {
     if settings.dial_timeout.is_zero() { ATTEMPT_MAX } else { settings.dial_timeout }
 }

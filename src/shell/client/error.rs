@@ -1,4 +1,4 @@
-//! Why a call has failed, in the words of etcd's clients.
+//! Client errors, with the same texts as in etcd's clients.
 
 use std::{fmt, io};
 
@@ -6,7 +6,7 @@ use crate::client::Outcome;
 use crate::grpc::Code;
 use crate::h2::ErrorCode;
 
-/// What the system says, as Go words it: without a number, and in small letters.
+/// Formats an OS error as Go does: without the error number, and starting in lower case.
 pub fn reason(error: &io::Error) -> String {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();
@@ -17,17 +17,17 @@ pub fn reason(error: &io::Error) -> String {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
-    /// What the server says.
+    /// The server responded with an error status.
     Status { code: u32, message: String },
-    /// No answer came in time. With what stood in the way, as far as it is known.
+    /// The deadline passed without a response. Holds the last underlying failure, if there was one.
     Deadline(Option<String>),
-    /// The connection has ended after the request was sent: whether it took effect is not known.
+    /// The connection was lost after the request was sent. The request may or may not have taken effect.
     Lost(String),
-    /// The server was going away, and has not looked at the request.
+    /// The server was shutting down and did not process the request.
     Refused,
-    /// The server does not know this user, or did not answer when it was asked.
+    /// Authentication failed or timed out.
     Login(Box<Error>),
-    /// Somebody has asked this program to end.
+    /// The call was cancelled, for example by Ctrl-C.
     Interrupted,
 }
 
@@ -36,7 +36,7 @@ impl Error {
         Error::Status { code: code as u32, message: message.into() }
     }
 
-    /// How a call ended that did not end well.
+    /// Converts the outcome of a failed call into an error.
     pub fn of(outcome: Outcome, answer_bytes_max: usize) -> Error {
         match outcome {
             Outcome::Status(code, message) => Error::Status { code, message },
@@ -66,7 +66,7 @@ impl Error {
         }
     }
 
-    /// The request has certainly had no effect, and another member may take it.
+    /// Whether the request certainly had no effect, so that it can be retried on another member.
     pub fn is_refusal(&self) -> bool {
         *self == Error::Refused || self.says("etcdserver: no leader") || self.is_of_learner()
     }
@@ -75,7 +75,7 @@ impl Error {
         self.says("rpc not supported for learner")
     }
 
-    /// Time ran out, perhaps during the login.
+    /// Whether the deadline passed, possibly during authentication.
     pub fn is_deadline(&self) -> bool {
         match self {
             Error::Login(error) => error.is_deadline(),
@@ -83,19 +83,19 @@ impl Error {
         }
     }
 
-    /// The token is too old, or of a server that has forgotten it: a new one will do.
+    /// Whether the server rejected the auth token as outdated or unknown. Authenticating again fixes this.
     pub fn wants_new_token(&self) -> bool {
         let Error::Status { message, .. } = self else { return false };
         message.ends_with("invalid auth token")
             || message.ends_with("revision of auth store is old")
     }
 
-    /// What the server says is exactly this, but for the layer in front.
+    /// Whether this is a status error whose message ends with `text`. A prefix such as `etcdserver:` is ignored.
     pub fn says(&self, text: &str) -> bool {
         matches!(self, Error::Status { message, .. } if message.ends_with(text))
     }
 
-    /// What stood in the way, beyond the text.
+    /// The underlying failure that caused a timeout, such as a refused connection. It is not part of the error text.
     pub fn trouble(&self) -> Option<&str> {
         match self {
             Error::Deadline(trouble) => trouble.as_deref(),
@@ -108,7 +108,7 @@ impl Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            // etcd's own errors are shown bare.
+            // etcd's own errors are printed without the `rpc error` prefix.
             Error::Status { message, .. }
                 if message.starts_with("etcdserver:") || message.starts_with("etcdserver/") =>
             {

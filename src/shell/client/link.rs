@@ -1,4 +1,4 @@
-//! One connection to a server, with a socket that waits.
+//! One client connection to a server, over a blocking socket.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,11 +12,11 @@ use super::{Settings, WAIT_MAX};
 use crate::client::{Connection, Endpoint, Event, Method, Outcome, Want};
 use crate::tls::{describe, dial};
 
-/// One read takes so much.
+/// Size of the read buffer.
 const READ_BYTES: usize = 256 << 10;
-/// The number of a call, of which there is one at a time.
+/// Tag that identifies a call on its connection. One is enough, because calls run one at a time.
 const CALL: u32 = 0;
-/// gRPC's value for a keepalive timeout of zero.
+/// The keepalive timeout that gRPC uses if the configured one is zero.
 const PING_TIMEOUT_DEFAULT: Duration = Duration::from_secs(20);
 
 pub struct Link {
@@ -25,20 +25,20 @@ pub struct Link {
     wire: Box<dyn Wire + Send>,
     buffer: Vec<u8>,
     answer_bytes_max: usize,
-    /// After so much silence a ping is sent,
+    /// A keepalive ping is sent after the server has been silent for this long.
     silence: Duration,
-    /// and its answer is waited for this long.
+    /// Timeout for the response to a keepalive ping, and for writes.
     patience: Duration,
     heard: Instant,
     pinged: Option<Instant>,
 }
 
 impl Link {
-    /// Ends with the server's settings: it speaks HTTP/2.
+    /// Connects and waits for the server's SETTINGS frame, which proves that it speaks HTTP/2.
     pub fn open(settings: &Settings, endpoint: &Endpoint, until: Instant) -> Result<Link, String> {
         let left = until.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
         let socket = connect(None, &endpoint.address, left).map_err(|error| text(&error))?;
-        // Small requests are not held back; a socket of the file system knows no such thing.
+        // Send small requests without delay. This fails harmlessly on Unix sockets.
         let _ = socket.set_tcp_nodelay(true);
         let other = socket.try_clone().map_err(|error| text(&error))?;
         let wire: Box<dyn Wire + Send> = match (endpoint.is_tls, &settings.tls) {
@@ -71,13 +71,13 @@ impl Link {
         Ok(link)
     }
 
-    /// Time since the server has last sent something.
+    /// Time since data was last received from the server.
     pub fn idle_time(&self) -> Duration {
         self.heard.elapsed()
     }
 
-    /// One request, and every message of the answer. Without a deadline it takes as long as the server gives signs of
-    /// life.
+    /// Sends one request and passes each response message to `on_message`. Without a deadline, waits for as long as the
+    /// server responds to keepalive pings.
     pub fn call(
         &mut self,
         method: Method,
@@ -86,7 +86,7 @@ impl Link {
         stop: &AtomicBool,
         on_message: &mut dyn FnMut(&[u8]),
     ) -> Result<(), Error> {
-        // etcd's proxy ends a stream of renewals without an answer if the client closes its side first.
+        // etcd's proxy ends a keep-alive stream without a response if the client half-closes it first.
         let is_renewal = method == Method::LeaseKeepAlive;
         let stream = self.connection.open_stream(method, Want::Message, CALL);
         self.connection.send(stream, request, !is_renewal);
@@ -112,8 +112,8 @@ impl Link {
         }
     }
 
-    /// Sends what there is to be sent, and takes what comes within a short time. A server that is silent for long is
-    /// asked for a sign of life, and given up without one.
+    /// Sends pending output and waits briefly for input. Pings a server that has been silent for too long, and fails if
+    /// the ping times out.
     pub fn listen(
         &mut self,
         until: Option<Instant>,
@@ -143,7 +143,7 @@ impl Link {
         }
     }
 
-    /// One read at most.
+    /// Writes all pending output, then reads once.
     fn exchange(&mut self, until: Instant, on_event: &mut impl FnMut(Event<'_>)) -> io::Result<()> {
         let left = until.saturating_duration_since(Instant::now());
         if left.is_zero() {
@@ -153,7 +153,7 @@ impl Link {
         self.socket.set_read_timeout(Some(left.max(Duration::from_millis(1))))?;
         let output = self.connection.output();
         if !output.is_empty() {
-            // A part of a frame that was written cannot be taken back: this ends the connection.
+            // A partly written frame cannot be undone, so a write timeout ends the connection.
             self.socket.set_write_timeout(Some(self.patience))?;
             let written = self.wire.write_all(output).and_then(|()| self.wire.flush());
             written.map_err(|error| match error.kind() {
@@ -177,7 +177,7 @@ impl Link {
     }
 }
 
-/// In one line; errors of TLS as etcd's clients word them.
+/// Formats an I/O error as one line. TLS errors get the same text as in etcd's clients.
 fn text(error: &io::Error) -> String {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     inner.map_or_else(|| reason(error), describe)

@@ -1,16 +1,18 @@
-//! A client of ringd and etcd with sockets that wait: for `ringd ctl`, and for discovery.
+//! A blocking client for ringd and etcd, used by `ringd ctl` and by cluster discovery.
 //!
 //! ```text
 //! dial.rs     connects to the first endpoint that answers
 //! link.rs     one connection
-//! watch.rs    watchers that outlive their connections
+//! watch.rs    watches that resume after a lost connection
 //! session.rs  a lease that is kept alive beside other work
 //! socket.rs, tls.rs, error.rs
 //! ```
 //!
-//! What the bytes mean is `crate::client`. A [`Client`] tries its endpoints in turns until one answers or time is up.
-//! Invariant: a request that may have taken effect is sent a second time only if a repetition does no harm. One that no
-//! server has looked at is always sent again.
+//! The protocol itself is in `crate::client`. A [`Client`] tries its endpoints in rotation until one responds or the
+//! deadline passes.
+//!
+//! Invariant: a request that may have taken effect is retried only if a duplicate is harmless. A request that no server
+//! has processed is always retried.
 
 pub mod dial;
 pub mod error;
@@ -35,19 +37,19 @@ use crate::proto::etcdserverpb as pb;
 use error::Error;
 use link::Link;
 
-/// gRPC's clients do not ask more often for a sign of life, and servers send those away who do.
+/// Minimum keepalive interval. gRPC clients do not ping more often, and servers disconnect clients that do.
 pub const SILENCE_MIN: Duration = Duration::from_secs(10);
-/// However long something is waited for, it is looked this often whether the program is to end.
+/// Longest blocking wait between two checks of [`Settings::stop`].
 const WAIT_MAX: Duration = Duration::from_millis(200);
-/// Between two rounds through all endpoints: the first pause, and the longest.
+/// Initial and maximum backoff between two rounds through all endpoints.
 const PAUSE_MIN: Duration = Duration::from_millis(25);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// After this idle time, the member may be frozen or gone. A request that cannot be repeated gets a new connection,
-/// whose handshake shows that the member answers.
+/// After a connection has been idle this long, its member may be frozen or gone. A request that cannot be retried then
+/// gets a new connection, whose handshake proves that the member is responsive.
 const IDLE_MAX: Duration = Duration::from_millis(250);
-/// Limit of the first attempt of [`Client::call_anywhere`]. It doubles with each attempt.
+/// Timeout of the first attempt of [`Client::call_anywhere`]. It doubles after each attempt that times out.
 const FIRST_ATTEMPT: Duration = Duration::from_millis(500);
-/// It stops growing above the servers' own limit for a request.
+/// Upper bound for the timeout of an attempt. It is longer than the servers' own request timeout.
 const LAST_ATTEMPT: Duration = Duration::from_secs(8);
 
 /// How the client authenticates.
@@ -64,27 +66,27 @@ pub enum Login {
 
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// At least one.
+    /// The servers to try. Must not be empty.
     pub endpoints: Vec<Endpoint>,
-    /// Needed if an endpoint has TLS.
+    /// TLS configuration. Required if any endpoint uses TLS.
     pub tls: Option<Arc<ClientConfig>>,
     /// Host name that the servers' certificates must be valid for, if it is not the host of the endpoint.
     pub server_name: Option<String>,
     pub login: Login,
-    /// Limit of one attempt to connect; zero for none.
+    /// Timeout of one connection attempt. Zero selects gRPC's default.
     pub dial_timeout: Duration,
     pub keepalive_time: Duration,
     pub keepalive_timeout: Duration,
     pub request_bytes_max: usize,
     pub answer_bytes_max: usize,
-    /// Becomes true when all waiting is to end.
+    /// Setting this flag cancels all pending calls.
     pub stop: Arc<AtomicBool>,
-    /// Tells on the standard error what is done.
+    /// Print debug messages to standard error.
     pub is_chatty: bool,
 }
 
 impl Settings {
-    /// etcd's defaults, without TLS and for nobody.
+    /// Settings with etcd's defaults, without TLS or authentication.
     pub fn new(endpoints: Vec<Endpoint>) -> Settings {
         Settings {
             endpoints,
@@ -102,18 +104,18 @@ impl Settings {
     }
 }
 
-/// Files for TLS, as options name them.
+/// Paths of the client's TLS files, as given on the command line.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Files<'a> {
     pub cert: Option<&'a Path>,
     pub key: Option<&'a Path>,
     pub cacert: Option<&'a Path>,
-    /// Any certificate of a server is taken.
+    /// Skip verification of the server's certificate.
     pub takes_any: bool,
 }
 
 impl Files<'_> {
-    /// None if no endpoint has TLS.
+    /// Loads the files into a TLS configuration. Returns `None` if no endpoint uses TLS.
     pub fn read(&self, endpoints: &[Endpoint]) -> Result<Option<Arc<ClientConfig>>, String> {
         if !endpoints.iter().any(|endpoint| endpoint.is_tls) {
             return Ok(None);
@@ -122,21 +124,21 @@ impl Files<'_> {
     }
 }
 
-/// The failures after which a request is sent again.
+/// Which failures cause a request to be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Retry {
-    /// Only if no server has looked at it.
+    /// Retry only if no server has processed the request.
     Refused,
-    /// Also if its outcome is unknown.
+    /// Also retry if the outcome of the request is unknown.
     Unavailable,
-    /// Also if the answer is late.
+    /// Also retry if the response is slow to arrive.
     Slow,
 }
 
 impl Retry {
     fn of(method: Method) -> Retry {
         use Method::*;
-        // etcd's clients repeat these too. At worst, a lease without keys is left over until it expires.
+        // etcd's clients retry these too. At worst, a lease without keys is left over until it expires.
         let is_harmless = matches!(
             method,
             LeaseGrant | LeaseRevoke | LeaseKeepAlive | Alarm | Snapshot | Defragment | MoveLeader
@@ -147,15 +149,15 @@ impl Retry {
 
 pub struct Client {
     settings: Settings,
-    /// Index of the endpoint that is connected, or is dialled first.
+    /// Index of the connected endpoint, or of the one to dial first.
     current: usize,
     link: Option<Link>,
     token: Option<String>,
-    /// When the last request was last sent. A renewed lease counts from then.
+    /// When the latest attempt was sent. The TTL of a renewed lease counts from this time.
     last_attempt: Instant,
-    /// The last request was sent more than once.
+    /// Whether the latest request was sent more than once.
     was_repeated: bool,
-    /// The last failure.
+    /// The most recent failure, reported as the cause if the deadline passes.
     trouble: Option<String>,
 }
 
@@ -180,7 +182,7 @@ impl Client {
         &self.settings
     }
 
-    /// One request and its answer.
+    /// Makes a unary call, with the retries that are safe for `method`.
     pub fn call<R: Message + Default>(
         &mut self,
         method: Method,
@@ -190,8 +192,8 @@ impl Client {
         self.unary(method, request, until, Retry::of(method))
     }
 
-    /// The same for a small request that the caller knows to be safe to repeat. If a member does not answer soon, the
-    /// next one is asked.
+    /// Like [`Client::call`], for a small request that the caller knows is safe to retry. If a member is slow to
+    /// respond, the request is sent to the next one.
     pub fn call_anywhere<R: Message + Default>(
         &mut self,
         method: Method,
@@ -215,7 +217,7 @@ impl Client {
         R::decode(answer).map_err(|error| Error::status(Code::Internal, error.to_string()))
     }
 
-    /// A request with an answer of many messages. It begins anew only as long as there was none.
+    /// Makes a server-streaming call. It is retried only until the first message has arrived.
     pub fn stream(
         &mut self,
         method: Method,
@@ -249,20 +251,21 @@ impl Client {
         let (mut pause, mut attempt_max) = (PAUSE_MIN, FIRST_ATTEMPT);
         loop {
             let mut link = self.connect(until)?;
-            // A member that is cut off refuses at once then. If all do, the request waits at one for a leader.
+            // With this header, a partitioned member rejects the request at once. After all members have failed, the
+            // header is left out, so the request waits for a leader.
             if endpoints > 1 && failures < endpoints {
                 link.connection.require_leader();
             }
             self.last_attempt = Instant::now();
             self.was_repeated = failures > 0;
-            // An attempt is given up only if there is time for a longer one: all members may be slow.
+            // Abandon a slow attempt only if there is time left for a longer one: all members may be slow.
             let has_time = until.is_none_or(|until| self.last_attempt + 3 * attempt_max <= until);
             let attempt_end =
                 (retry == Retry::Slow && has_time).then(|| self.last_attempt + attempt_max);
             let deadline = until.into_iter().chain(attempt_end).min();
             let mut has_begun = false;
             let result = link.call(method, request, deadline, &stop, &mut |message| {
-                // The only message of such a call counts when the call has ended well.
+                // A call with `Retry::Slow` is unary, and its message only counts once the call has succeeded.
                 has_begun = retry != Retry::Slow;
                 on_message(message);
             });
@@ -292,7 +295,7 @@ impl Client {
                 });
             }
             self.pass_over(&error);
-            // The next member may not know the token of this one.
+            // The next member may not accept this member's token, so allow another login.
             (failures, has_new_token) = (failures + 1, false);
             if error.is_deadline() {
                 attempt_max = (attempt_max * 2).min(LAST_ATTEMPT);
@@ -303,15 +306,15 @@ impl Client {
         }
     }
 
-    /// The current endpoint has failed, so the next connection begins with the one after it.
+    /// Records a failure of the current endpoint and moves on to the next endpoint.
     fn pass_over(&mut self, error: &Error) {
         let endpoints = &self.settings.endpoints;
         self.trouble = Some(format!("{}: {error}", endpoints[self.current].text));
         self.current = (self.current + 1) % endpoints.len();
     }
 
-    /// A connection on which calls can be made, by the user if there is one: the last one if it is still good, else
-    /// to the next endpoint that can be reached.
+    /// Returns a connection that is ready for calls, authenticated if a user is configured. Reuses the previous
+    /// connection if it is still usable, and otherwise connects to the next reachable endpoint.
     pub fn connect(&mut self, until: Option<Instant>) -> Result<Link, Error> {
         if let Some(link) = self.link.take().filter(|link| !link.connection.is_ending()) {
             return Ok(link);
@@ -354,14 +357,14 @@ impl Client {
         Some(link)
     }
 
-    /// The token that authenticates requests; none if the servers require no user.
+    /// Logs in if necessary and returns the auth token. `None` if there is no user or authentication is disabled.
     pub fn token(&mut self, until: Instant) -> Result<Option<String>, Error> {
         let link = self.connect(Some(until))?;
         self.link = Some(link);
         Ok(self.token.clone())
     }
 
-    /// The next connection authenticates anew.
+    /// Drops the token and the connection, so that the next call logs in again. Does nothing without a password.
     pub fn forget_token(&mut self) {
         if self.has_password() {
             self.token = None;
@@ -392,7 +395,7 @@ impl Client {
                         .map_err(|error| Error::status(Code::Internal, error.to_string()))?;
                     self.token = Some(answer.token);
                 }
-                // Whoever it is may call.
+                // Authentication is disabled, so no token is needed.
                 Err(error) if error.says("authentication is not enabled") => {}
                 Err(error) => return Err(error),
             }
@@ -403,7 +406,7 @@ impl Client {
         Ok(())
     }
 
-    /// Waits before the next attempt, unless time is up.
+    /// Sleeps for `pause` and doubles it. Fails if the deadline passes or the client is stopped.
     fn rest(&mut self, pause: &mut Duration, until: Option<Instant>) -> Result<(), Error> {
         let wake = Instant::now() + *pause;
         *pause = (*pause * 2).min(PAUSE_MAX);

@@ -1,5 +1,4 @@
-//! A lease that is kept alive by a thread of its own, while its owner does something else: what locks and leaders hold
-//! their keys with.
+//! A session: a lease that a background thread keeps alive. Locks and elections attach their keys to it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,25 +9,25 @@ use super::{Client, FIRST_ATTEMPT, Settings, WAIT_MAX};
 use crate::client::Method;
 use crate::proto::etcdserverpb as pb;
 
-/// The longest time to live that etcd grants.
+/// The longest TTL that etcd grants, in seconds.
 const TTL_MAX_S: i64 = 9_000_000_000;
 
 pub struct Session {
     pub lease: i64,
     pub ttl: Duration,
     has_expired: Arc<AtomicBool>,
-    /// Becomes true when the owner is done.
+    /// Set when the session is ended or dropped. Stops the keep-alive thread.
     is_over: Arc<AtomicBool>,
 }
 
 impl Session {
-    /// Makes the lease.
+    /// Grants the lease and starts the keep-alive thread.
     pub fn start(client: &mut Client, ttl: i64, until: Instant) -> Result<Session, Error> {
         let request = pb::LeaseGrantRequest { ttl, id: 0 };
         let granted: pb::LeaseGrantResponse = client.call(Method::LeaseGrant, &request, until)?;
         let has_expired = Arc::new(AtomicBool::new(false));
         let is_over = Arc::new(AtomicBool::new(false));
-        // It goes on when the program is asked to end: the key is given back after that.
+        // Use a separate stop flag: after Ctrl-C, the lease must stay alive until the key is released.
         let settings = Settings { stop: is_over.clone(), ..client.settings().clone() };
         let (lease, ttl) =
             (granted.id, Duration::from_secs(granted.ttl.clamp(1, TTL_MAX_S) as u64));
@@ -44,14 +43,14 @@ impl Session {
         self.has_expired.load(Ordering::Relaxed)
     }
 
-    /// Ends the lease; its keys go with it.
+    /// Revokes the lease, which deletes its keys.
     pub fn end(self, client: &mut Client, until: Instant) -> Result<(), Error> {
         let has_expired = self.has_expired();
         self.is_over.store(true, Ordering::Relaxed);
         let request = pb::LeaseRevokeRequest { id: self.lease };
         match client.call_anywhere::<pb::LeaseRevokeResponse>(Method::LeaseRevoke, &request, until)
         {
-            // An earlier attempt has revoked it. Otherwise it has expired, and its owner must hear that.
+            // An earlier attempt has revoked the lease. In all other cases it expired, and the caller must be told.
             Err(error)
                 if error.says("requested lease not found")
                     && client.was_repeated
@@ -70,7 +69,7 @@ impl Drop for Session {
     }
 }
 
-/// Returns when the lease has ended, or is not needed any more.
+/// Keeps the lease alive. Returns when the lease has expired or the session has ended.
 fn keep(mut client: Client, lease: i64, ttl: Duration) {
     let mut renewals = Renewals::after(lease, Instant::now(), ttl);
     loop {
@@ -84,11 +83,11 @@ fn keep(mut client: Client, lease: i64, ttl: Duration) {
     }
 }
 
-/// Renews a lease after each third of its time to live, at whichever member answers.
+/// Renews a lease every third of its TTL, through any member that responds.
 pub struct Renewals {
     lease: i64,
     due: Instant,
-    /// Without a renewal until then, the lease has to be taken for expired.
+    /// The lease must be assumed expired if it is not renewed by this time.
     expires: Instant,
 }
 
@@ -102,7 +101,7 @@ impl Renewals {
         Renewals { lease, due: renewed + ttl / 3, expires: renewed + ttl }
     }
 
-    /// Waits for the next renewal, and makes it. A time of 0 in the response says that there is no such lease.
+    /// Waits until the next renewal is due, then sends it. A TTL of 0 in the response means that the lease is gone.
     pub fn next(&mut self, client: &mut Client) -> Result<pb::LeaseKeepAliveResponse, Error> {
         while let Some(left) = self.due.checked_duration_since(Instant::now()) {
             if client.settings().stop.load(Ordering::Relaxed) {
@@ -111,7 +110,7 @@ impl Renewals {
             std::thread::sleep(WAIT_MAX.min(left));
         }
         let request = pb::LeaseKeepAliveRequest { id: self.lease };
-        // After a pause of this process, the cluster is still asked whether the lease exists.
+        // Even if this process was suspended past the expiry time, ask the cluster whether the lease still exists.
         let until = self.expires.max(Instant::now() + FIRST_ATTEMPT);
         let response: pb::LeaseKeepAliveResponse =
             client.call_anywhere(Method::LeaseKeepAlive, &request, until)?;

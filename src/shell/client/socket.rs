@@ -1,4 +1,4 @@
-//! Sockets that wait, for who dials without an event loop.
+//! Blocking sockets, for code that connects without an event loop.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
@@ -9,18 +9,18 @@ use socket2::{Domain, SockAddr, Socket, Type};
 use crate::config::Address;
 use crate::shell::network::local_address;
 
-/// A socket, or what makes one of it.
+/// A byte stream: a plain socket, or a TLS stream on top of one.
 pub trait Wire: Read + Write {}
 
 impl<T: Read + Write> Wire for T {}
 
-/// `local` is the source address; none for any.
+/// Connects to `to`, trying each of its IP addresses. `local` is the source address, or `None` for any.
 pub fn connect(local: Option<IpAddr>, to: &Address, timeout: Duration) -> io::Result<Socket> {
     match to {
         Address::Tcp { host, port } => {
             let mut addresses: Vec<SocketAddr> =
                 (host.as_str(), *port).to_socket_addrs()?.collect();
-            // As the listener does: IPv4 when a name has both.
+            // Prefer IPv4 if a name has both kinds of address, as the listener does.
             addresses.sort_by_key(SocketAddr::is_ipv6);
             let mut failure = io::Error::other("the name has no address");
             for address in &addresses {

@@ -1,4 +1,4 @@
-//! What connections with TLS are made with, from files.
+//! Builds a client's TLS configuration from files.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -8,7 +8,8 @@ use rustls::ClientConfig;
 use super::error::reason;
 use crate::tls::{Content, Contents, Material, Pair, Policy, Rules};
 
-/// For a client with these files. Without authorities, those of the system are trusted; or anybody is.
+/// Loads a TLS client configuration. Without `cacert`, the system's CAs are trusted. With `insecure`, any server
+/// certificate is accepted.
 pub fn client(
     cert: Option<&Path>,
     key: Option<&Path>,

@@ -1,11 +1,10 @@
-//! Watchers that outlive their connections: after a loss they go on at another member, behind the last change that
-//! they have told.
+//! Watches that survive a lost connection: they resume on another member, after the last event that they delivered.
 //!
-//! All watchers share one stream. Their ids are their places in the list, counted from 1, so that they mean the same
-//! on every connection. etcd's proxy assigns ids of its own, which are noted when it confirms a watcher.
+//! All watches share one stream. A watch's id is its index in the list plus 1, so it is the same on every connection.
+//! etcd's proxy assigns its own ids, which are recorded when it confirms a watch.
 //!
-//! Invariant: each change is told once and in order, however often the connection is lost. What the server cannot tell
-//! any more, because it was compacted, ends the watcher with a response that says so.
+//! Invariant: each event is delivered exactly once and in order, however often the connection is lost. If the next
+//! event was compacted, the watch ends with a response that reports the compaction.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +18,7 @@ use crate::client::{Event, Method, Outcome, Want};
 use crate::proto::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
 
-/// The stream of all watchers, and the only one of its connection.
+/// Tag of the watch stream, which is the only stream on its connection.
 const STREAM: u32 = 1;
 const REOPEN_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -29,27 +28,27 @@ pub struct Watcher {
     open: Option<Open>,
     /// When the last connection was made.
     opened: Option<Instant>,
-    /// Why the last connection ended, until somebody asks.
+    /// Why the last connection was lost. Cleared by [`Watcher::take_loss`].
     lost: Option<String>,
 }
 
 struct Watch {
-    /// What is to be asked for on the next connection.
+    /// The request that recreates this watch on the next connection.
     create: pb::WatchCreateRequest,
-    /// The server has not said that this connection has it.
+    /// The server has not yet confirmed this watch on the current connection.
     is_awaited: bool,
-    /// Its id on this connection, once it is confirmed.
+    /// The watch id on the current connection, once the server has confirmed it.
     id: Option<i64>,
     has_ended: bool,
 }
 
 struct Open {
     link: Link,
-    /// Name of the stream, for sending.
+    /// Handle of the watch stream, for sending requests.
     stream: usize,
 }
 
-/// A response, and whose it is.
+/// A watch response and the index of the watch that it belongs to.
 pub struct Told {
     pub watch: usize,
     pub response: pb::WatchResponse,
@@ -66,7 +65,7 @@ impl Watcher {
         }
     }
 
-    /// Begins to watch; the number is that in [`Told`].
+    /// Adds a watch. Returns its index, which appears in [`Told::watch`].
     pub fn add(&mut self, mut create: pb::WatchCreateRequest) -> usize {
         let is_awaited = self.open.is_some();
         self.watches.push(Watch { create: create.clone(), is_awaited, id: None, has_ended: false });
@@ -75,23 +74,23 @@ impl Watcher {
         self.watches.len() - 1
     }
 
-    /// Asks up to which revision all has been told.
+    /// Requests a progress notification: the revision up to which all events have been delivered.
     pub fn ask_progress(&mut self) {
         self.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
     }
 
-    /// Every watcher was ended by the server.
+    /// Whether the server has cancelled all watches.
     pub fn has_ended(&self) -> bool {
         self.watches.iter().all(|watch| watch.has_ended)
     }
 
-    /// Why the connection was lost since this was last asked. The watchers go on.
+    /// Returns the reason if the connection was lost since the last call. The watches resume automatically.
     pub fn take_loss(&mut self) -> Option<String> {
         self.lost.take()
     }
 
-    /// What the server tells within a short time, and by `until` at the latest; nothing is no mistake. Without a
-    /// connection it takes as long as connecting may take.
+    /// Waits briefly for responses, at most until `until`. The result may be empty. If there is no connection, this
+    /// first reconnects, which can take up to the dial timeout.
     pub fn next(&mut self, until: Instant) -> Result<Vec<Told>, Error> {
         if self.open.is_none() && !self.reopen()? {
             return Ok(Vec::new());
@@ -129,7 +128,7 @@ impl Watcher {
                 self.lose(&error.to_string());
             }
             Some(error) if told.is_empty() => return Err(error),
-            // Said again when the next connection is asked.
+            // Deliver the responses first. The next connection will report the error again.
             Some(error) => self.lose(&error.to_string()),
         }
         Ok(told)
@@ -139,9 +138,9 @@ impl Watcher {
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         let only = |at: Option<usize>| at.map_or(0..0, |at| at..at + 1);
         let targets = match (response.watch_id, response.created) {
-            // Answers come in the order of the requests. A watcher that was refused has no id.
+            // Confirmations arrive in request order. A rejected watch has no id to match by.
             (_, true) => only(self.watches.iter().position(|watch| watch.is_awaited)),
-            // Progress that was asked for is everybody's.
+            // A requested progress notification applies to all watches.
             (-1, false) => 0..self.watches.len(),
             (id, false) => only(self.watches.iter().position(|watch| watch.id == Some(id))),
         };
@@ -154,12 +153,12 @@ impl Watcher {
             }
             if response.canceled {
                 if response.cancel_reason.ends_with("no leader") {
-                    // Another member may know one.
+                    // Another member may have a leader.
                     return self.lose(&response.cancel_reason);
                 }
                 watch.has_ended = true;
             } else if response.created {
-                // From here on a new connection begins, though nothing may have happened until then.
+                // Record the start revision, so that a reconnect misses no events even if none has arrived yet.
                 if watch.create.start_revision == 0 {
                     watch.create.start_revision = revision + 1;
                 }
@@ -182,9 +181,10 @@ impl Watcher {
         }
     }
 
-    /// False if there is no connection yet. A member that is far away needs more time to connect than to tell something.
+    /// Reconnects and recreates the watches. Returns false if no member was reachable. Uses the dial timeout rather
+    /// than the caller's deadline, because connecting to a distant member takes longer than receiving an event.
     fn reopen(&mut self) -> Result<bool, Error> {
-        // Members that accept connections and refuse the watch are not asked without a pause.
+        // Avoid a busy loop if members accept the connection but reject the watch.
         if let Some(opened) = self.opened {
             std::thread::sleep(REOPEN_INTERVAL.saturating_sub(opened.elapsed()));
         }
@@ -215,7 +215,7 @@ impl Watcher {
         Ok(true)
     }
 
-    /// Nothing is sent without a connection: all watchers are asked for when there is one.
+    /// Sends a request on the watch stream. Does nothing while disconnected, since reconnecting recreates all watches.
     fn send(&mut self, request: RequestUnion) {
         if let Some(Open { link, stream }) = &mut self.open {
             let request = pb::WatchRequest { request_union: Some(request) };

@@ -1,11 +1,11 @@
-//! `ringd check DATA-DIR`: is what the disk holds what was written to it?
+//! `ringd check DATA-DIR`: verifies that a member's files on disk are not corrupt.
 //!
-//! All of the log and of the store is read and verified, and the two are put together as at a start.
-//! Nothing is written, and no member can start meanwhile. The page cache is given back first where
-//! the system lets it, so that what is verified is what the disk holds.
+//! The whole log and the whole store are read and verified, and then loaded together as at startup. Nothing is written,
+//! and no member can start meanwhile. Where the system allows it, the files are first evicted from the page cache, so
+//! that the check sees the data on disk.
 //!
-//! This file reads and counts; what is sound is decided by `wal::verify`, the store's scrub and
-//! check, and `Node::new`. What it has found is printed by `report.rs`.
+//! This file reads and counts. The checks themselves are `wal::verify`, the store's scrub and check, and `Node::new`.
+//! `report.rs` prints the findings.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -28,7 +28,7 @@ use report::{Finding, Report};
 
 mod report;
 
-/// Nothing has been checked: the command line or the directory does not allow it.
+/// Exit code if nothing was checked, because the command line is invalid or the directory cannot be used.
 const EXIT_USAGE: u8 = 2;
 const EXIT_DAMAGED: u8 = 1;
 
@@ -41,7 +41,7 @@ be running; nothing is written. Exit code 0: sound; 1: damaged, with file and of
 2: nothing was checked.
 ";
 
-/// Pages verified between two looks at the progress bar.
+/// Pages verified between two updates of the progress bar.
 const PAGES_PER_STEP: u32 = 1024;
 
 struct Arguments {
@@ -50,7 +50,7 @@ struct Arguments {
     json: bool,
 }
 
-/// Checks, prints, and says how it went. `args`: what follows `check`.
+/// Runs the check, prints the report and returns the exit code. `args`: the arguments after `check`.
 pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     let arguments = match parse(args) {
         Ok(Some(arguments)) => arguments,
@@ -76,7 +76,7 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     }
 }
 
-/// None if help was asked for.
+/// Parses the command line. Returns `None` for `--help`.
 fn parse(args: impl Iterator<Item = OsString>) -> Result<Option<Arguments>, String> {
     let (mut data_dir, mut wal_dir, mut json) = (None, None, false);
     let mut args = args;
@@ -99,7 +99,7 @@ fn parse(args: impl Iterator<Item = OsString>) -> Result<Option<Arguments>, Stri
     Ok(Some(Arguments { data_dir, wal_dir, json }))
 }
 
-/// The error is one line: nothing has been checked.
+/// Checks the store and the log. An error means that the check could not run; corruption goes into the report.
 fn check(arguments: &Arguments) -> Result<Report, String> {
     let data_dir = DataDir::inspect(&arguments.data_dir, arguments.wal_dir.as_deref())
         .map_err(|error| error.to_string())?;
@@ -139,7 +139,7 @@ fn check(arguments: &Arguments) -> Result<Report, String> {
     Ok(report)
 }
 
-/// The store, if it is sound.
+/// Verifies the store file. Returns the opened store if it is not corrupt.
 fn check_store(
     path: &Path,
     file: &File,
@@ -148,7 +148,7 @@ fn check_store(
     report: &mut Report,
 ) -> Option<Store> {
     forget_cached(file);
-    // Read before it is mapped: an error of the medium is then a line, and not a signal.
+    // Read the file before mapping it, so that a disk error is reported as a finding instead of raising SIGBUS.
     if let Err((offset, error)) = read_through(file, bytes, bar) {
         report.finding(Finding::at(path, Some(offset), format!("cannot be read: {error}")));
         return None;
@@ -197,10 +197,9 @@ fn check_store(
     }
 }
 
-/// Has the kernel drop what it holds of a file, if nothing is to be written back.
+/// Asks the kernel to evict the file's clean pages from the page cache.
 fn forget_cached(file: &File) {
-    // SAFETY: only the descriptor is handed over, and it is open. The answer is not needed: it is
-    // advice.
+    // SAFETY: the only argument is an open descriptor. The call is a hint, so its result is ignored.
     unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
 }
 

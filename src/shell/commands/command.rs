@@ -1,4 +1,4 @@
-//! What `ringd adopt`, `ringd export` and `ringd snapshot restore` have in common: arguments and the closing line.
+//! Argument parsing and the summary line, shared by `ringd adopt`, `ringd export` and `ringd snapshot restore`.
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -31,7 +31,7 @@ pub fn run<A: Parser>(
     }
 }
 
-/// If there is nothing to run, prints the help or the mistake, and returns the exit code as the error.
+/// Parses the arguments. For `--help` or a usage error, prints the message and returns the exit code as `Err`.
 pub fn parse<A: Parser>(args: impl Iterator<Item = OsString>) -> Result<A, ExitCode> {
     let name = OsString::from(A::command().get_name());
     A::try_parse_from(std::iter::once(name).chain(args)).map_err(|error| {
@@ -44,7 +44,7 @@ pub fn parse<A: Parser>(args: impl Iterator<Item = OsString>) -> Result<A, ExitC
     })
 }
 
-/// Size of the data that a command has moved, for its closing line.
+/// Formats the revision and the numbers of keys and members for a command's summary line.
 pub fn summary(revision: i64, keys: u64, members: usize) -> String {
     let plural = if members == 1 { "" } else { "s" };
     format!("revision {revision}, {keys} keys, {members} member{plural}")

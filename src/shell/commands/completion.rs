@@ -6,7 +6,7 @@ use super::{adopt, ctl, export, migrate, utl};
 use crate::bench::Options;
 use crate::config::{self, UsageError};
 
-/// The script for bash, zsh or fish.
+/// Generates the completion script for bash, zsh or fish.
 pub fn script(shell: &str) -> Result<String, UsageError> {
     let check = Command::new("check")
         .arg(Arg::new("DATA-DIR").value_hint(ValueHint::DirPath))

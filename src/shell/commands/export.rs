@@ -24,7 +24,7 @@ use crate::shell::disk::data_dir::DataDir;
 use crate::shell::disk::files;
 use crate::version::minor_of;
 
-/// Bytes of the state that are exported at a time.
+/// Number of bytes exported per step.
 const SLICE_BYTES: usize = 1 << 20;
 /// Name of the directory until it is complete. etcd ignores it.
 const UNFINISHED: &str = "member.unfinished";
@@ -116,7 +116,8 @@ fn conf_state(node: &Node) -> ConfState {
     ConfState { voters: ids(false), learners: ids(true), auto_leave: false }
 }
 
-/// Writes the state as a bbolt file: one pass plans the pages, the next one writes them. `name` is for errors.
+/// Writes the store as a bbolt file in two passes: the first plans the pages, the second writes them. `name` is the
+/// file name for error messages.
 pub(super) fn write_database(node: &mut Node, mut out: &File, name: &str) -> Result<(), String> {
     let versions = Versions {
         cluster: node.applier.cluster_version.clone(),
@@ -154,7 +155,7 @@ pub(super) fn write_database(node: &mut Node, mut out: &File, name: &str) -> Res
     Ok(())
 }
 
-/// The log. It begins after the last applied entry.
+/// Encodes etcd's WAL file, with the entries after the last applied one.
 fn log_of(node: &Node, applied: (u64, u64), conf_state: &ConfState) -> Result<Vec<u8>, String> {
     let (index, term) = applied;
     let mut out = Vec::new();

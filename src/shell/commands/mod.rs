@@ -1,7 +1,8 @@
-//! The commands that do not serve: `ringd check`, `snapshot`, `adopt`, `export`, `migrate`, `bench`, `ctl` and `utl`.
+//! All commands other than the server: `ringd check`, `snapshot`, `adopt`, `export`, `migrate`, `bench`, `ctl` and
+//! `utl`.
 //!
-//! `offline.rs` loads a member without serving, and `store_file.rs` changes a store without it; `command.rs`, `out.rs` and
-//! `progress.rs` are their arguments and output.
+//! Shared code: `offline.rs` loads a member without serving, and `store_file.rs` modifies a store without an event
+//! loop. `command.rs`, `out.rs` and `progress.rs` handle arguments and output.
 
 pub mod adopt;
 pub mod bench;

@@ -1,4 +1,4 @@
-//! Loads a member from its data directory as a start would, but serves nobody and writes nothing.
+//! Loads a member from its data directory as at startup, but without serving requests or writing to disk.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -17,15 +17,15 @@ use crate::shell::disk::segments;
 use crate::shell::startup::open;
 use crate::store::Store;
 
-/// A member that is loaded from its store. The log follows.
+/// A partly loaded member: its store is open, but its log has not been read yet.
 pub struct Start {
     applier: Applier,
     options: node::Options,
 }
 
 impl Start {
-    /// `None` if the store does not name the member. That is so before the first checkpoint, when only the command line
-    /// knows it.
+    /// Opens the applier on `store`. Returns `None` if the store has no member identity yet, which is the case before
+    /// the first checkpoint.
     pub fn new(data_dir: &DataDir, store: Store) -> Result<Option<Start>, String> {
         let in_store =
             |error: &dyn std::fmt::Display| format!("{}: {error}", data_dir.store_path().display());
@@ -38,7 +38,7 @@ impl Start {
         let metadata = Metadata { cluster_id: cluster.id, member_id };
         let mut options = open::node_options(&config, metadata, 0);
         if let Some(own) = cluster.member(member_id) {
-            // With its stored name and URLs, the member has nothing to announce.
+            // Use the stored name and URLs, so that the member does not propose an update of them.
             options.name.clone_from(&own.name);
             options.client_urls.clone_from(&own.client_urls);
         }
@@ -117,7 +117,7 @@ pub fn member(data_dir: &DataDir) -> Result<Node, String> {
     Ok(node)
 }
 
-/// Size of the data, for the closing line of a command.
+/// Formats the revision and the numbers of keys and members for a command's summary line.
 pub fn summary(node: &Node) -> Result<String, String> {
     let applier = &node.applier;
     let keys = applier.key_count().map_err(|error| error.to_string())?;
@@ -125,7 +125,8 @@ pub fn summary(node: &Node) -> Result<String, String> {
     Ok(command::summary(revision, keys, applier.cluster.members().len()))
 }
 
-/// `last`: the newest entry in the log. It is committed if the member is the only voter.
+/// Runs the node until all committed entries are applied. `last` is the index of the last log entry, which counts as
+/// committed if the member is the only voter.
 fn catch_up(node: &mut Node, last: u64) -> Result<(), String> {
     let is_alone = node.raft().configuration().is_sole_voter(node.raft().id());
     let target = if is_alone { last } else { node.raft().commit_index().0 };
@@ -133,7 +134,7 @@ fn catch_up(node: &mut Node, last: u64) -> Result<(), String> {
     while node.applier.applied_index() < target {
         let before = node.applier.applied_index();
         node.turn(0, &mut Output::default()).map_err(|error| error.to_string())?;
-        // Treat log writes as done. Nobody gets an answer that would depend on them.
+        // Pretend that the log writes succeeded. No client gets a response that depends on them.
         while let Some((id, _)) = node.next_log_op(u64::MAX) {
             node.log_op_done(id, 0);
         }
@@ -145,5 +146,5 @@ fn catch_up(node: &mut Node, last: u64) -> Result<(), String> {
     Ok(())
 }
 
-/// Turns without progress before the load fails. A sole voter needs some to elect itself.
+/// Event-loop iterations without progress before loading fails. A sole voter needs a few to elect itself.
 const IDLE_TURNS_MAX: u32 = 100;

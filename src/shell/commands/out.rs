@@ -2,11 +2,11 @@
 
 use std::io::{self, Write};
 
-/// What shells report of a program that was ended by SIGPIPE.
+/// The exit code that shells report for a program killed by SIGPIPE.
 const EXIT_BROKEN_PIPE: i32 = 141;
 const EXIT_ERROR: i32 = 1;
 
-/// Writes everything at once. Whoever reads may have seen enough, as `head` does: then the program ends without a word.
+/// Writes and flushes `bytes`. Exits silently if the reader has closed the pipe, as `head` does.
 pub fn write(bytes: &[u8]) {
     let mut out = io::stdout().lock();
     if let Err(error) = out.write_all(bytes).and_then(|()| out.flush()) {
@@ -14,7 +14,7 @@ pub fn write(bytes: &[u8]) {
     }
 }
 
-/// The same for text.
+/// Like [`write()`], for text.
 pub fn print(text: impl AsRef<str>) {
     write(text.as_ref().as_bytes());
 }

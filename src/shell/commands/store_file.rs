@@ -1,4 +1,4 @@
-//! A store that one thread changes and writes to its file, without an event loop.
+//! A store with blocking file I/O on the calling thread, for commands that have no event loop.
 
 use crate::shell::disk::files;
 use crate::shell::startup::open;
@@ -8,15 +8,15 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// Changed pages in memory from which on [`StoreFile::is_full`].
+/// Size of the dirty pages at which [`StoreFile::is_full`] asks for a checkpoint.
 const DIRTY_BYTES_MAX: u64 = 48 << 20;
 
-/// When what was written is synced.
+/// When the store file is synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sync {
-    /// At the end. Before it, the file is of no use.
+    /// Only at the end. A crash before that leaves the file unusable.
     Once,
-    /// In the order of each checkpoint, so that a crash leaves the last complete one.
+    /// At every sync step of a checkpoint, so that a crash leaves the last complete checkpoint.
     Always,
 }
 
@@ -27,7 +27,8 @@ pub struct StoreFile {
 }
 
 impl StoreFile {
-    /// `unclean`: the process that had the file before may have met a failed write.
+    /// Opens the store at `path`. `unclean`: the previous process did not shut down cleanly, so a write may have
+    /// failed.
     pub fn open(path: &Path, unclean: bool, sync: Sync) -> Result<StoreFile, String> {
         let store = open::open_store(path, unclean)?;
         let file = File::options().read(true).write(true).open(path);
@@ -40,13 +41,13 @@ impl StoreFile {
         self.store.dirty_bytes() >= DIRTY_BYTES_MAX
     }
 
-    /// Writes the last commit.
+    /// Writes the last commit to the file.
     pub fn checkpoint(&mut self) -> io::Result<()> {
         self.store.begin_checkpoint();
         while let Some((id, op)) = self.store.next_op() {
             match op {
                 Op::Grow { len } => match files::extend(&self.file, len) {
-                    // The file may be long enough without the reserve.
+                    // The checkpoint may still fit if the store does without its spare space.
                     Err(error) if error.kind() == io::ErrorKind::StorageFull => {
                         self.store.no_space(id);
                         continue;

@@ -1,40 +1,38 @@
-//! The data directory: who may open it, and how it comes to be.
+//! The data directory: its layout, locking and initialization.
 //!
 //! ```text
 //! <data-dir>/member/lock              locked while a process uses the directory
 //! <data-dir>/member/snap              a file, where etcd has a directory: it keeps etcd from starting here
-//! <data-dir>/member/ringd.tmp/        first initialisation, before its rename
-//! <data-dir>/member/restoring         there while a backup is being restored; no member can start meanwhile
+//! <data-dir>/member/ringd.tmp/        the directory during initialization, before its rename
+//! <data-dir>/member/restoring         exists during a restore; no member can start meanwhile
 //! <data-dir>/member/ringd/format      version of the layout, identity of the directory
-//! <data-dir>/member/ringd/running     there while a process runs: its absence at start says that
-//!                                     the last one met no failed write
-//! <data-dir>/member/ringd/stopped     the same file after such an end
-//! <data-dir>/member/ringd/store       the tree
+//! <data-dir>/member/ringd/running     exists while a process runs; found at startup, it means an unclean stop
+//! <data-dir>/member/ringd/stopped     the same file, renamed by a clean stop (one without a failed write)
+//! <data-dir>/member/ringd/store       the B+tree
 //! <data-dir>/member/ringd/wal/        the log, or --wal-dir
-//! <wal>/format                        the same identity, so that a log and a store that do not
-//!                                     belong together are never opened together
+//! <wal>/format                        the same identity, so that a log and a store of different
+//!                                     members are never opened together
 //! <wal>/.wal                          with --wal-dir: keeps etcd from deleting the directory
 //! ```
 //!
-//! Invariants: `member/ringd` exists only whole, since it gets its name by one rename after
-//! everything in it is durable. Nothing is written into a directory that is refused, apart from the
-//! lock file.
+//! Invariants: `member/ringd` is always complete, because it is created by a single rename after all its content is
+//! durable. Nothing but the lock file is written into a directory that is rejected.
 //!
-//! This file knows names, not contents: the first image of the store is handed in, the log's
-//! segments are `segments.rs`.
+//! This file handles paths, not contents: the caller provides the initial store image, and `segments.rs` handles the
+//! log's segments.
 
 use crate::shell::disk::{files, segments};
 use std::fs::{File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Version of the layout and of the formats in it. Any change of either raises it. 1 was whatever was written
-/// before the first release, in more than one layout.
+/// Version of the directory layout and of the file formats. Any change to either increments it. Version 1 covers all
+/// layouts from before the first release.
 pub const FORMAT: u32 = 2;
 
 const FORMAT_HEAD: &str = "ringd data directory";
 
-/// Why a data directory cannot be used. Each is one line that says which and what to do.
+/// Why a data directory cannot be used. Each message is one line that names the directory and the remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
     #[error(
@@ -89,8 +87,8 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Opens the directory, or makes it when there is none. `initial_store` gives the content of
-    /// the store file of a new member, and is given a random number to be told from others by.
+    /// Opens and locks the data directory, initializing it if necessary. For a new member, `initial_store` is called
+    /// with a random store id and returns the content of the store file.
     pub fn open(
         data_dir: &Path,
         wal_dir: Option<&Path>,
@@ -111,7 +109,7 @@ impl DataDir {
         }
         let running = names.root.join("running");
         let unclean = running.exists();
-        // A full disk may have no room for a new file, not even for an empty one.
+        // Rename instead of creating: a full disk may have no space even for an empty file.
         if unclean || files::rename(&names.root.join("stopped"), &running).is_err() {
             files::write_synced(&running, b"").map_err(names.unusable(&running))?;
         }
@@ -126,8 +124,8 @@ impl DataDir {
         files::is_vacant(data_dir) || (names.restoring.exists() && !names.root.exists())
     }
 
-    /// The data directory of ringd that a path means: the directory itself, its `member`, or the path at which etcd has
-    /// its database.
+    /// Resolves a path to a ringd data directory. `path` may be the directory itself, its `member` subdirectory, or
+    /// `member/snap/db`, where etcd keeps its database.
     pub fn named_by(path: &Path) -> Option<&Path> {
         [("", 0), ("member", 1), ("member/snap/db", 3)].into_iter().find_map(|(end, depth)| {
             let dir = path.ancestors().nth(depth).filter(|_| path.ends_with(end))?;
@@ -136,8 +134,8 @@ impl DataDir {
         })
     }
 
-    /// Creates a directory with the store and the log that `fill` writes. No member can start in it until all of it is
-    /// durable.
+    /// Creates a data directory whose store and log are written by `fill`. No member can start in it until everything
+    /// is durable.
     pub fn restore<T, E: From<DataDirError>>(
         data_dir: &Path,
         wal_dir: Option<&Path>,
@@ -161,8 +159,7 @@ impl DataDir {
         filled
     }
 
-    /// Opens a directory that is there for reading alone: nothing is written, and no member can open
-    /// it meanwhile.
+    /// Opens an existing data directory read-only. A shared lock keeps members from starting meanwhile.
     pub fn inspect(data_dir: &Path, wal_dir: Option<&Path>) -> Result<DataDir, DataDirError> {
         let names = Names::new(data_dir, wal_dir);
         names.refuse_etcd()?;
@@ -182,13 +179,13 @@ impl DataDir {
         Ok(DataDir { root: names.root, wal: names.wal, unclean, _lock: lock })
     }
 
-    /// Whether a path below `<data-dir>/member` is needed for files other than the log.
+    /// Whether `path`, relative to `<data-dir>/member`, is reserved for ringd's files other than the log.
     pub(crate) fn uses_in_member(path: &Path) -> bool {
         let own = ["lock", "snap", "restoring", "ringd", "ringd.tmp"];
         path.iter().next().is_none_or(|first| own.iter().any(|name| first == *name))
     }
 
-    /// Whether a member has begun in this directory. Where none has, `open` makes it.
+    /// Whether the directory has been initialized for a ringd member.
     pub fn is_there(data_dir: &Path) -> bool {
         Names::new(data_dir, None).root.exists()
     }
@@ -201,39 +198,39 @@ impl DataDir {
         &self.wal
     }
 
-    /// Whether the last process ended without saying that it met no failed write.
+    /// Whether the previous process ended without a clean stop, so that one of its writes may have failed.
     pub fn was_unclean(&self) -> bool {
         self.unclean
     }
 
-    /// Says that this process ends without having met a failed write.
+    /// Records a clean stop: this process ends without any failed write.
     pub fn mark_stopped(&self) -> io::Result<()> {
         files::rename(&self.root.join("running"), &self.root.join("stopped"))?;
         files::sync_dir(&self.root)
     }
 }
 
-/// Paths in a directory that is being created.
+/// Paths of the store and the log in a data directory that is being created.
 #[derive(Debug)]
 pub struct Parts {
     pub store: PathBuf,
     pub wal: PathBuf,
 }
 
-/// The steps of the first initialisation. A crash after any of them leaves a directory that the
-/// next start initialises again from the first step, up to `Publish`, after which it is whole.
+/// The steps of initializing a data directory. After a crash before `Publish`, the next start begins again with the
+/// first step. After `Publish`, the directory is complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    /// Leftovers of an attempt that did not get to its end.
+    /// Remove the leftovers of an interrupted attempt.
     Clear,
     MakeRoot,
     WriteStore,
     MakeLog,
-    /// The log's identity; with --wal-dir this is outside of what is renamed, so it comes before.
+    /// Write the log's identity. With `--wal-dir` the final rename does not cover this file, so it must come first.
     WriteLogFormat,
     WriteFormat,
     SyncRoot,
-    /// The rename that makes all of it exist at once.
+    /// Rename the temporary directory, which makes everything visible atomically.
     Publish,
 }
 
@@ -257,7 +254,7 @@ struct Names {
     temp: PathBuf,
     restoring: PathBuf,
     root: PathBuf,
-    /// Where the log is once initialised.
+    /// The log directory after initialization.
     wal: PathBuf,
     wal_is_separate: bool,
 }
@@ -266,8 +263,8 @@ impl Names {
     fn new(data_dir: &Path, wal_dir: Option<&Path>) -> Names {
         let member = data_dir.join("member");
         let root = member.join("ringd");
-        // For etcd, `--wal-dir <data-dir>/member/wal` is the same as no flag. So a start may use either after
-        // an adoption with the other.
+        // For etcd, `--wal-dir <data-dir>/member/wal` is the same as no flag. So a member that was adopted with one
+        // form may be started with the other.
         let (own, of_etcd) = (root.join("wal"), member.join("wal"));
         let wal_dir = match wal_dir {
             None if !own.exists() && of_etcd.join("format").exists() => Some(of_etcd.as_path()),
@@ -291,7 +288,7 @@ impl Names {
         move |error| DataDirError::Unusable { dir, path, error }
     }
 
-    /// Makes sure that no other process uses the directory.
+    /// Takes the exclusive lock on the data directory. Fails if another process holds it.
     fn lock(&self) -> Result<File, DataDirError> {
         files::create_dir_durably(&self.member).map_err(self.unusable(&self.member))?;
         let lock = files::open_or_create(&self.lock).map_err(self.unusable(&self.lock))?;
@@ -304,7 +301,7 @@ impl Names {
         }
     }
 
-    /// The first initialisation. `fill` gets the empty store and the empty log.
+    /// Initializes a new data directory. `fill` is called with the paths of the empty store and the empty log.
     fn found<T, E: From<DataDirError>>(
         &self,
         initial_store: impl FnOnce(u64) -> Vec<u8>,
@@ -321,7 +318,7 @@ impl Names {
         Ok(filled)
     }
 
-    /// Where the log is during the first initialisation.
+    /// The log directory during initialization.
     fn new_wal(&self) -> PathBuf {
         if self.wal_is_separate { self.wal.clone() } else { self.temp.join("wal") }
     }
@@ -335,15 +332,16 @@ impl Names {
         if let Some(found) = first_etcd_log(&self.member.join("wal")) {
             return Err(DataDirError::Etcd { dir: dir(), found });
         }
-        // An adoption that was interrupted in its last step leaves the logs of etcd and of ringd there.
+        // An adoption that was interrupted in its last step leaves both etcd's and ringd's log there.
         match first_etcd_log(&self.wal).filter(|_| !self.wal.join("format").exists()) {
             Some(found) => Err(DataDirError::EtcdLog { dir: self.wal.clone(), found }),
             None => Ok(()),
         }
     }
 
-    /// An etcd that is started on this directory finds nothing that it knows, begins an empty cluster beside our data, and
-    /// says nothing. With a file in the place of its directory it ends with an error that names the file.
+    /// Creates the marker files that keep etcd from starting here. Without them, etcd would find none of its files and
+    /// silently start an empty cluster next to ringd's data. With a file in place of its `snap` directory, etcd exits
+    /// with an error that names the file.
     fn keep_etcd_out(&self) -> io::Result<()> {
         const TEXT: &[u8] = b"\
 This is the data directory of ringd. This file keeps etcd from starting here.
@@ -352,8 +350,8 @@ There is no member/snap/db to copy. To make a backup of a running member:
 To restore from the data directory of a stopped member, or from a copy of all of it:
     ringd snapshot restore DATA-DIR --data-dir NEW-DIR
 ";
-        // etcd deletes a log directory in which no name ends with `.wal`. With this name, it fails to find its log and
-        // ends. The name has no extension for `first_etcd_log`, so earlier releases of ringd do not mind it.
+        // etcd deletes a log directory in which no name ends with `.wal`. With this file, it fails to find its log and
+        // exits. `first_etcd_log` sees no extension in this name, so earlier ringd releases accept it too.
         let in_log = self.wal.join(".wal");
         if self.wal_is_separate && !in_log.exists() {
             const OF_LOG: &[u8] =
@@ -366,7 +364,7 @@ To restore from the data directory of a stopped member, or from a copy of all of
             // Earlier releases wrote a shorter text.
             Ok(found) if found.is_file() && found.len() < TEXT.len() as u64 => {}
             Ok(found) if !found.is_dir() => return Ok(()),
-            // What an etcd may have left that did not get far.
+            // An empty directory, left by an etcd that failed early in its start.
             Ok(_) => std::fs::remove_dir(&path)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
@@ -375,7 +373,7 @@ To restore from the data directory of a stopped member, or from a copy of all of
         files::sync_dir(&self.member)
     }
 
-    /// A new member needs a log directory without a log in it.
+    /// Fails if the `--wal-dir` of a new member already contains a log.
     fn refuse_foreign_log(&self) -> Result<(), DataDirError> {
         let used = self.wal_is_separate
             && std::fs::read_dir(&self.wal).is_ok_and(|mut entries| {
@@ -419,7 +417,8 @@ To restore from the data directory of a stopped member, or from a copy of all of
         })
     }
 
-    /// An initialised directory: format, files, and a log that belongs to it.
+    /// Validates an initialized directory: the format version matches, the store exists, and the log has the same
+    /// identity.
     fn check(&self) -> Result<(), DataDirError> {
         let path = self.root.join("format");
         let text = read_text(&path).map_err(|what| self.damaged(&path, what))?;
@@ -484,7 +483,7 @@ fn format_text(identity: Identity) -> String {
     format!("{FORMAT_HEAD}\nformat {FORMAT}\nidentity {:032x}\n", u128::from_be_bytes(identity))
 }
 
-/// Version and identity. Later versions may add lines; these three stay.
+/// Parses a `format` file into version and identity. Later versions may append lines, but keep the first three.
 fn parse_format(text: &str) -> Option<(u32, Identity)> {
     let mut lines = text.lines();
     if lines.next()? != FORMAT_HEAD {

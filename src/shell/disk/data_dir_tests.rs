@@ -13,7 +13,7 @@ fn write(path: PathBuf, content: &[u8]) {
     std::fs::write(path, content).unwrap();
 }
 
-/// One way a directory is unusable: what is done to it before it is opened, and what the line says.
+/// One kind of unusable data directory: how to prepare it, and the text that the error must contain.
 struct Case {
     name: &'static str,
     prepare: fn(data: &Path, wal: &Path),
@@ -159,9 +159,9 @@ fn a_directory_in_use_is_refused_until_it_is_let_go() {
 
 #[test]
 fn a_directory_that_may_not_be_written_is_refused() {
-    // SAFETY: no arguments, no memory; it only asks who we are.
+    // SAFETY: `geteuid` has no arguments and cannot fail.
     if unsafe { libc::geteuid() } == 0 {
-        // Permissions do not bind root; a path below a file fails in the same place for anyone.
+        // Permissions do not apply to root, but a path below a file fails at the same step for every user.
         let error = open(Path::new("/dev/null/data"), None).map(drop).unwrap_err().to_string();
         assert!(error.contains("cannot be used"), "{error}");
         return;
@@ -184,7 +184,7 @@ fn nothing_is_written_into_the_directory_of_an_etcd_member() {
 fn etcd_finds_a_file_where_it_wants_its_directory() {
     let temp = tempfile::tempdir().unwrap();
     let snap = temp.path().join("member/snap");
-    // A new directory, one of before the file was made, and one in which etcd has left its own.
+    // A new directory, one from a release without the marker file, and one where etcd has created its directory.
     let ways: [fn(&Path); 3] = [
         |_| {},
         |snap| std::fs::remove_file(snap).unwrap(),
@@ -235,7 +235,7 @@ fn only_a_stop_that_was_announced_counts_as_clean() {
     let second = open(temp.path(), None).unwrap();
     assert!(second.was_unclean());
     second.mark_stopped().unwrap();
-    // No new file is made for the next start, for which a full disk may have no room.
+    // The next start reuses the file, because a full disk may have no space for a new one.
     let root = second.root.clone();
     let mark = |name: &str| std::fs::metadata(root.join(name)).map(|found| found.ino()).ok();
     let stopped = mark("stopped");
@@ -256,9 +256,8 @@ fn the_format_file_reads_back_and_damage_is_noticed() {
     }
 }
 
-/// The power goes after any single operation of the first start, and of what was not synced any part is
-/// lost: the next start makes a whole directory of it, and finds the first one again if that start had
-/// come to its end.
+/// Simulates a power loss after each file operation of the first start, losing any part of the unsynced data. The next
+/// start must produce a complete directory, and must keep the first identity if initialization had finished.
 #[test]
 fn a_crash_at_any_operation_of_the_first_initialisation_is_made_good_by_the_next_start() {
     let mut crashes = 0;
@@ -280,7 +279,7 @@ fn a_crash_at_any_operation_of_the_first_initialisation_is_made_good_by_the_next
             for pattern in 0..48u64 {
                 let home = temp.path().join(format!("{separate}-{crash_at}-{pattern}"));
                 std::fs::create_dir(&home).unwrap();
-                // All kept, all lost, and mixtures.
+                // Keep all unsynced data, lose all of it, or a random mix.
                 let mut bits = match pattern {
                     0 => 0,
                     1 => u64::MAX,
@@ -296,7 +295,7 @@ fn a_crash_at_any_operation_of_the_first_initialisation_is_made_good_by_the_next
                     .unwrap_or_else(|error| panic!("{crash_at}, {pattern}: {error}"));
                 assert_eq!(std::fs::read(again.store_path()).unwrap(), IMAGE);
                 let found = std::fs::read(again.root.join("format")).unwrap();
-                // Behind the sync of the rename.
+                // The crash came after the rename was synced.
                 if crash_at >= published + 2 {
                     assert_eq!(found, format, "{crash_at}, {pattern}: another member");
                 }

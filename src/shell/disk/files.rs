@@ -1,5 +1,5 @@
-//! Small durable steps on files and directories, blocking: for start-up and for glommio's blocking
-//! thread, never for the loop.
+//! Durable file and directory operations. They block, so they are for startup and for the blocking threads, never for
+//! the event loop.
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -24,11 +24,11 @@ pub fn is_vacant(dir: &Path) -> bool {
 #[cfg(test)]
 pub mod journal;
 
-/// etcd's modes: the data of a cluster is nobody else's to read.
+/// Same permissions as in etcd: only the owner may read a cluster's data.
 const DIR_MODE: u32 = 0o700;
 const FILE_MODE: u32 = 0o600;
 
-/// Makes the names in `dir` durable.
+/// Syncs a directory, which makes the creation, renaming and removal of its entries durable.
 pub fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()?;
     #[cfg(test)]
@@ -36,7 +36,7 @@ pub fn sync_dir(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Gives a file or directory another name; durable after [`sync_dir`].
+/// Renames a file or directory. The new name is durable only after [`sync_dir`].
 pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
     std::fs::rename(from, to)?;
     #[cfg(test)]
@@ -44,7 +44,7 @@ pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Creates `dir` and what is missing above it; every new name is durable when this returns.
+/// Creates `dir` and any missing parents, and syncs each new directory entry.
 pub fn create_dir_durably(dir: &Path) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
@@ -63,7 +63,7 @@ pub fn create_dir_durably(dir: &Path) -> io::Result<()> {
     sync_dir(parent)
 }
 
-/// Writes a whole new file and syncs it; its name is durable only after [`sync_dir`].
+/// Writes a new file and syncs its content. Its name is durable only after [`sync_dir`].
 pub fn write_synced(path: &Path, content: &[u8]) -> io::Result<()> {
     let mut file = create(path)?;
     file.write_all(content)?;
@@ -75,7 +75,7 @@ pub fn write_synced(path: &Path, content: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Replaces the content of a file in one step: readers and crashes see the old or the new.
+/// Replaces a file atomically and durably. Readers, and a restart after a crash, see either the old or the new content.
 pub fn replace_durably(path: &Path, content: &[u8]) -> io::Result<()> {
     let temp = path.with_extension("tmp");
     write_synced(&temp, content)?;
@@ -83,7 +83,7 @@ pub fn replace_durably(path: &Path, content: &[u8]) -> io::Result<()> {
     sync_dir(path.parent().unwrap_or(Path::new(".")))
 }
 
-/// An empty file for writing, whatever was there.
+/// Creates or truncates a file and opens it for writing.
 pub fn create(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     let file = options.write(true).create(true).truncate(true).mode(FILE_MODE).open(path)?;
@@ -91,7 +91,7 @@ pub fn create(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// A file for reading and writing that stays as it is if it exists.
+/// Opens a file for reading and writing. Creates it if it is missing, and never truncates it.
 pub fn open_or_create(path: &Path) -> io::Result<File> {
     OpenOptions::new()
         .read(true)
@@ -102,20 +102,19 @@ pub fn open_or_create(path: &Path) -> io::Result<File> {
         .open(path)
 }
 
-/// Before the first read of a file: what an earlier process wrote and did not sync may be in the
-/// page cache only, and a power cut later would take it back.
+/// Syncs a file before it is first read. Unsynced writes of the previous process may exist only in the page cache, and
+/// a later power loss would undo them.
 ///
-/// First it waits until no write of that process is under way. One that was killed may be gone, its
-/// lock on the data directory with it, while the kernel still carries out a write that io_uring had
-/// taken: it would land on top of what we write after looking. Such a write keeps its open file
-/// alive, and with it the lock of [`hold`].
+/// First waits until the previous process has no write in flight. A killed process releases its lock on the data
+/// directory while the kernel may still be executing one of its io_uring writes, which could overwrite newer data. Such
+/// a write keeps its file open, and with it the lock taken by [`hold`].
 ///
-/// After an unclean stop the cache is not believed at all. A page whose write-back failed looks
-/// clean and newer than the disk, and the process that was told of it is gone.
+/// After an unclean stop, the file is also evicted from the page cache. A page whose writeback failed looks clean
+/// although it is newer than the disk, and only the previous process got the error.
 pub fn settle(file: &File, unclean: bool) -> io::Result<()> {
     match file.lock() {
         Ok(()) => file.unlock()?,
-        // No locks here, as on some network file systems; then there is no way to know.
+        // Some network file systems have no locks. Then in-flight writes cannot be detected.
         Err(error) if no_locks(&error) => refusals::FLOCK.failed(&error),
         Err(error) => return Err(error),
     }
@@ -126,18 +125,19 @@ pub fn settle(file: &File, unclean: bool) -> io::Result<()> {
     Ok(())
 }
 
-/// Has the kernel drop what it holds of a file, if nothing is to be written back.
+/// Asks the kernel to evict the file's clean pages from the page cache.
 fn forget_cached(file: &File) {
-    // SAFETY: only the descriptor is handed over, and it is open.
+    // SAFETY: the only argument is an open descriptor.
     let errno = unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
     if errno != 0 {
         refusals::FADVISE.failed(&io::Error::from_raw_os_error(errno));
     }
 }
 
-/// Marks an open file as one that writes are made through, for as long as it or a write is there.
+/// Locks a file that is used for writing. The lock lasts until the file is closed and its last write has completed, and
+/// [`settle`] waits for it.
 pub fn hold(file: &impl AsRawFd) -> io::Result<()> {
-    // SAFETY: only numbers are handed over, and the caller's file is open.
+    // SAFETY: no pointers are passed, and the caller's file is open.
     if unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } == 0 {
         return Ok(());
     }
@@ -149,8 +149,8 @@ fn no_locks(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOLCK | libc::EOPNOTSUPP | libc::ENOSYS))
 }
 
-/// Opens an existing file for reading, and for writing as well if that is permitted. On overlayfs the first open for
-/// writing copies a file of a lower layer, and whoever opened or mapped it before still sees the old one. On NFS only a
+/// Opens an existing file for reading, and also for writing if permitted. On overlayfs, the first open for writing
+/// copies the file up from a lower layer, and earlier descriptors and mappings keep seeing the old file. On NFS, only a
 /// file that is open for writing can be locked.
 pub fn open_to_read(path: &Path) -> io::Result<File> {
     let refused = |error: &io::Error| {
@@ -162,8 +162,8 @@ pub fn open_to_read(path: &Path) -> io::Result<File> {
     }
 }
 
-/// Makes a file `len` bytes long, with all blocks of the new part reserved; zeros are written where the file system has
-/// no call for that. The part that is there already is left alone: some file systems would reserve space for it again.
+/// Extends a file to `len` bytes and allocates the new blocks, by writing zeros if `fallocate` is unavailable. The
+/// existing part is left alone, because some file systems would reserve space for it a second time.
 pub fn extend(file: &File, len: u64) -> io::Result<()> {
     let start = file.metadata()?.len();
     if start >= len || reserve(file, start..len)? {
@@ -179,7 +179,8 @@ pub fn extend(file: &File, len: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Reserves space for a part of a file, which grows to its end. `Ok(false)` if the call is missing or refused.
+/// Allocates a byte range of a file, extending the file if necessary. `Ok(false)` if `fallocate` is unsupported or
+/// denied.
 pub fn reserve(file: &File, part: Range<u64>) -> io::Result<bool> {
     match fallocate(file, 0, part) {
         Ok(()) => Ok(true),
@@ -191,24 +192,24 @@ pub fn reserve(file: &File, part: Range<u64>) -> io::Result<bool> {
     }
 }
 
-/// Gives a file blocks of its own where it shares them with a copy, so that writing into it needs no more space.
-/// `false` if that could not be done, or there is no such call.
+/// Unshares the blocks of a file that has a reflink copy, so that overwriting it needs no free space. Returns false if
+/// that failed or is unsupported.
 pub fn unshare(file: &File) -> bool {
     let len = file.metadata().map_or(0, |metadata| metadata.len());
     fallocate(file, libc::FALLOC_FL_UNSHARE_RANGE, 0..len).and_then(|()| file.sync_all()).is_ok()
 }
 
-/// Calls `fallocate`, again if a signal interrupts it.
+/// Calls `fallocate`, retrying on `EINTR`.
 fn fallocate(file: &File, mode: libc::c_int, part: Range<u64>) -> io::Result<()> {
     let offset = |bytes| libc::off_t::try_from(bytes).map_err(|_| io::ErrorKind::FileTooLarge);
     let (start, len) = (offset(part.start)?, offset(part.end.saturating_sub(part.start))?);
     uninterrupted(|| {
-        // SAFETY: only numbers are handed over, and the file is open.
+        // SAFETY: no pointers are passed, and the file is open.
         unsafe { libc::fallocate(file.as_raw_fd(), mode, start, len) }
     })
 }
 
-/// Repeats a system call as long as signals interrupt it.
+/// Runs a system call that returns 0 on success, retrying on `EINTR`.
 pub fn uninterrupted(mut call: impl FnMut() -> libc::c_int) -> io::Result<()> {
     loop {
         if call() == 0 {
@@ -221,12 +222,12 @@ pub fn uninterrupted(mut call: impl FnMut() -> libc::c_int) -> io::Result<()> {
     }
 }
 
-/// Turns copy-on-write off for a new, empty file on btrfs. With it each write would need free space, and the file would
-/// become fragmented. Other file systems do not know the flag.
+/// Disables copy-on-write for a new, empty file on btrfs. Otherwise each write would need free space and fragment the
+/// file. Other file systems do not support the flag.
 fn write_in_place(file: &File) {
     const NO_COPY_ON_WRITE: libc::c_long = 0x0080_0000;
     let mut flags: libc::c_long = 0;
-    // SAFETY: the file is open, and the number outlives both calls. Whatever they answer, the file can be used.
+    // SAFETY: the file is open, and `flags` outlives both calls. The file stays usable whatever they return.
     let is_set = unsafe {
         libc::ioctl(file.as_raw_fd(), libc::FS_IOC_GETFLAGS, &raw mut flags) == 0 && {
             flags |= NO_COPY_ON_WRITE;
@@ -239,14 +240,14 @@ fn write_in_place(file: &File) {
     }
 }
 
-/// Bytes nobody can guess, for identities and seeds.
+/// Cryptographically random bytes, for identities and seeds.
 pub fn random<const LEN: usize>() -> io::Result<[u8; LEN]> {
     let mut bytes = [0; LEN];
     File::open("/dev/urandom")?.read_exact(&mut bytes)?;
     Ok(bytes)
 }
 
-/// The errors that mean a full disk, not a broken one: no space, or no quota.
+/// Whether the error means that the disk is full (`ENOSPC` or `EDQUOT`) rather than broken.
 pub fn is_no_space(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT))
 }
@@ -321,14 +322,14 @@ mod tests {
         std::fs::write(&path, b"data").unwrap();
         let writable = open_to_read(&path).unwrap();
         writable.write_all_at(b"D", 0).unwrap();
-        // Nobody may write to a directory's file of the kernel's, not even root.
+        // Not even root may write to this file.
         assert!(open_to_read(Path::new("/proc/self/status")).is_ok());
         assert!(open_to_read(&temp.path().join("missing")).is_err());
     }
 
     #[test]
     fn a_call_that_a_signal_interrupts_is_made_again() {
-        // SAFETY: the calling thread's own error number is set.
+        // SAFETY: this sets the calling thread's own `errno`.
         let fail = |errno| unsafe {
             *libc::__errno_location() = errno;
             -1

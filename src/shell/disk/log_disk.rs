@@ -1,13 +1,12 @@
-//! Carries out the operations of the log: creates, writes and removes segments.
+//! Executes the log's I/O commands: creates, writes and removes segments.
 //!
-//! A write is made by the log's thread (`log_thread.rs`), or by the event loop itself. io_uring can do that at less cost,
-//! but notices its end only between two turns.
+//! A write is issued either by the log thread (`log_thread.rs`) or by the event loop. io_uring makes the latter
+//! cheaper, but the loop only notices the completion between two iterations.
 //!
-//! Invariants: at most one write is in flight, which this file asserts; a second one waits on the thread. A
-//! write is reported done only when it is durable: one `O_DIRECT | O_DSYNC` write, or a buffered
-//! write and an fdatasync where the file system refuses O_DIRECT. A file becomes another segment only
-//! when its removal as the former one is durable. What fails ends the process, except a full disk at
-//! creation.
+//! Invariants: at most one write is in flight, which this file asserts; a second one is queued on the log thread. A
+//! write is reported as done only when it is durable: one `O_DIRECT | O_DSYNC` write, or a buffered write and an
+//! fdatasync if the file system rejects O_DIRECT. A file is reused for a new segment only after its removal as the old
+//! segment is durable. Any failure other than a full disk ends the process.
 
 use crate::shell::disk::files;
 use crate::shell::disk::log_thread::{LogThread, News, Target, Write, expect_no_space};
@@ -37,7 +36,7 @@ pub enum Durability {
     None,
 }
 
-/// Finds out which way the directory allows, with a file of its own that is gone afterwards.
+/// Determines the durability mode that `dir` supports, by trying O_DIRECT on a temporary file.
 pub fn probe(dir: &Path, no_fsync: bool, event_loop: &Loop) -> io::Result<Durability> {
     if no_fsync {
         return Ok(Durability::None);
@@ -48,7 +47,7 @@ pub fn probe(dir: &Path, no_fsync: bool, event_loop: &Loop) -> io::Result<Durabi
         tried
     });
     let tried = match probed {
-        // A member starts on a full disk, too. Then the log is asked, of which nothing is changed.
+        // A member must also start on a full disk. In that case, probe by reading an existing segment.
         Err(error) if files::is_no_space(&error) => match segments::list(dir)?.first() {
             Some((segment, _)) => try_direct_read(&dir.join(segment.file_name())),
             None => Err(error),
@@ -95,15 +94,15 @@ fn try_direct_read(path: &Path) -> io::Result<()> {
     with_block(|block| file.read_exact_at(block, 0))
 }
 
-/// Memory as O_DIRECT wants it.
+/// Calls `work` with a zeroed block that is aligned for O_DIRECT.
 fn with_block(work: impl FnOnce(&mut [u8]) -> io::Result<()>) -> io::Result<()> {
     let mut memory = [0; 2 * DIRECT_ALIGN];
     let skip = memory.as_ptr().align_offset(DIRECT_ALIGN);
     work(memory.get_mut(skip..skip + DIRECT_ALIGN).ok_or(io::ErrorKind::InvalidInput)?)
 }
 
-/// The spares that are as long as the next segments will be. Others are removed: they had no use, and would
-/// be in the way of those that have.
+/// Lists the spare segments that have the default segment size. Deletes the others, which could never be reused and
+/// would take the slots of useful spares.
 fn usable_spares(dir: &Path) -> io::Result<Vec<Spare>> {
     let (usable, other): (Vec<_>, Vec<_>) =
         segments::spares(dir)?.into_iter().partition(|spare| spare.bytes == SEGMENT_BYTES_DEFAULT);
@@ -116,17 +115,17 @@ pub struct LogDisk {
     dir: PathBuf,
     durability: Durability,
     open: RefCell<HashMap<SegmentId, (File, Arc<Target>)>>,
-    /// Files of segments that have gone, durably, for those to come.
+    /// Files of durably removed segments, kept for reuse as new segments.
     spares: RefCell<Vec<Spare>>,
     write_in_flight: Cell<bool>,
-    /// A write of the event loop has found the disk full, and `news` has not told of it yet.
+    /// A write by the event loop hit a full disk, and this has not been reported yet.
     is_write_refused: Cell<bool>,
     thread: LogThread,
-    /// Writes that it has not reported yet.
+    /// Number of writes sent to the log thread and not yet reported as durable.
     on_thread: Cell<usize>,
-    /// Rings when the thread has news.
+    /// Wakes the event loop when the log thread has an event to report.
     pub bell: Bell,
-    /// A full disk has been met and told of.
+    /// The disk was full at the last segment creation, and the warning has been logged.
     full: Cell<bool>,
     pub fence: Fence,
 }
@@ -149,7 +148,7 @@ impl LogDisk {
         })
     }
 
-    /// Returns when everything that was started before has been handed to the kernel.
+    /// Waits until all I/O started so far has been submitted to the kernel.
     pub async fn fence(&self) {
         self.fence.submitted().await;
     }
@@ -162,8 +161,8 @@ impl LogDisk {
         self.on_thread.get() > 0
     }
 
-    /// Gives a write to the thread. Returns the operation if it is for the event loop: it is no write, its segment is
-    /// not open yet, or the loop has time for it.
+    /// Hands `op` to the log thread if appropriate. Returns it if the event loop should run it instead: it is not a
+    /// write, its segment is not open yet, or the loop is not busy and can write the file itself.
     pub fn offer(&self, id: wal::OpId, op: wal::Op, is_loop_busy: bool) -> Option<wal::Op> {
         let open = self.open.borrow();
         match op {
@@ -189,8 +188,8 @@ impl LogDisk {
         Some(news)
     }
 
-    /// Creates a segment on the blocking thread, out of a spare if there is one of this length, and opens
-    /// it for the writes to come.
+    /// Creates a segment on a blocking thread, reusing a spare of the same length if possible, and opens it for
+    /// writing.
     pub async fn create(&self, segment: SegmentId, len: u64) -> Created {
         let dir = self.dir.clone();
         let direct = self.durability == Durability::Direct;
@@ -222,8 +221,8 @@ impl LogDisk {
         created
     }
 
-    /// Closes the files that nothing is written to any more, now that there is this new one: a long log would need
-    /// more descriptors than there are. To be over before any of them can become another segment.
+    /// Closes the segments that are no longer written to now that `newest` exists, so that a long log does not exhaust
+    /// the file descriptors. This must finish before any of those files is reused.
     async fn close_full(&self, newest: SegmentId) {
         let full = |segment: &SegmentId| segment.next() < newest;
         let full: Vec<_> = self.open.borrow_mut().extract_if(|segment, _| full(segment)).collect();
@@ -234,10 +233,10 @@ impl LogDisk {
 
     /// Writes `data` and returns when it is durable.
     ///
-    /// The blocks of all segments are reserved. A write still needs free space if a segment shares its blocks with a
-    /// copy, or if the file system writes nothing in place. On a full disk the spare segments are then removed, and
-    /// after that the write waits for room, which the node is asked to make. It can be repeated, as it was refused and
-    /// nothing of it is in a cache.
+    /// All segments are preallocated. A write still needs free space if the segment shares its blocks with a reflink
+    /// copy, or if the file system never overwrites in place. On a full disk, the spare segments are removed first.
+    /// After that the write waits, and the node is asked to free space. Retrying is safe because the write was rejected
+    /// and left nothing in the page cache.
     pub async fn write(&self, segment: SegmentId, offset: u64, data: &[u8]) {
         assert!(!self.write_in_flight(), "two log writes at once");
         self.write_in_flight.set(true);
@@ -256,7 +255,7 @@ impl LogDisk {
             }
         }
         if self.durability == Durability::Synced {
-            // After a failed sync the cache cannot be trusted, whatever the error is.
+            // After a failed sync the page cache cannot be trusted, whatever the error is.
             if let Err(error) = file.sync().await {
                 fatal::disk("sync log", &self.path(segment), Some(offset), &error);
             }
@@ -264,13 +263,13 @@ impl LogDisk {
         self.write_in_flight.set(false);
     }
 
-    /// Reads a part of a segment in use: of that, only what is durable can be relied on. It may be fewer bytes.
+    /// Reads up to `bytes` bytes of a live segment. Only the part that is already durable is reliable.
     pub async fn read(&self, segment: SegmentId, offset: u64, bytes: usize) -> io::Result<Bytes> {
         let (dir, direct) = (self.dir.clone(), self.durability == Durability::Direct);
         blocking(move || segments::read_part(&dir, segment, offset, bytes, direct)).await
     }
 
-    /// Removes a segment that nothing needs any more.
+    /// Removes an obsolete segment, keeping its file as a spare if possible.
     pub async fn remove(&self, segment: SegmentId) {
         let opened = self.open.borrow_mut().remove(&segment);
         if let Some((file, _)) = opened {
@@ -293,7 +292,7 @@ impl LogDisk {
         }
     }
 
-    /// Gives the space of all spares but so many back: somebody needs it more. False if there are no more.
+    /// Frees disk space by deleting all spare segments except `kept`. Returns false if there was none to delete.
     pub async fn drop_spares(&self, kept: usize) -> bool {
         let mut spares = self.spares.take();
         let stay = spares.split_off(spares.len().saturating_sub(kept));
@@ -303,14 +302,14 @@ impl LogDisk {
         }
         let removed =
             blocking(move || spares.iter().try_for_each(|spare| std::fs::remove_file(&spare.path)));
-        // What is still there is found by the next start.
+        // The next start finds any spares that remain.
         if let Err(error) = removed.await {
             tracing::warn!(path = %self.dir.display(), %error, "cannot remove a spare segment");
         }
         true
     }
 
-    /// A spare of this length, the one that was a segment longest ago.
+    /// Takes the oldest spare of length `len`.
     fn take_spare(&self, len: u64) -> Option<Spare> {
         let mut spares = self.spares.borrow_mut();
         let at = spares.iter().position(|spare| spare.bytes == len)?;
@@ -319,8 +318,7 @@ impl LogDisk {
 
     async fn segment(&self, segment: SegmentId) -> File {
         let path = self.path(segment);
-        // Best effort: a segment that shares blocks with a copy gets its own now, so that later writes need no free
-        // space.
+        // Best effort: unshare blocks from any reflink copy now, so that later writes need no free space.
         let own = path.clone();
         let _ = blocking(move || Ok(files::unshare(&files::open_to_read(&own)?))).await;
         let access = match self.durability {

@@ -1,8 +1,8 @@
-//! A thread for writes of the log. It begins each write the moment the one before is durable, while the event loop is
-//! busy with other things.
+//! A dedicated thread for log writes. It starts each write as soon as the previous one is durable, even while the event
+//! loop is busy.
 //!
-//! Invariants: writes are made and reported in their order, one at a time. None is skipped: a write that finds the disk
-//! full is repeated, and any other failure ends the process. The log hands out two writes at most.
+//! Invariants: writes are executed and reported in order, one at a time. None is skipped: a write that hits a full disk
+//! is retried, and any other failure ends the process. The log issues at most two writes at a time.
 
 use crate::shell::disk::files;
 use crate::shell::fatal;
@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::time::{Duration, Instant};
 
-/// An open segment. Without `needs_sync` it has `O_DSYNC`, or durability is not wanted.
+/// An open segment file. `needs_sync` is false if the file has `O_DSYNC` or if syncing is disabled.
 pub struct Target {
     pub file: File,
     pub path: PathBuf,
@@ -36,7 +36,7 @@ pub enum News {
         bytes: usize,
         took: Duration,
     },
-    /// A write waits for room on the disk.
+    /// A write is waiting for free disk space.
     NoSpace,
 }
 
@@ -46,12 +46,12 @@ pub struct LogThread {
 }
 
 impl LogThread {
-    /// `bell` rings when there is news.
+    /// Starts the thread. It rings `bell` after each event that it reports.
     pub fn start(bell: Bell) -> io::Result<LogThread> {
         let (writes, queue) = channel::<Write>();
         let (sender, news): (SyncSender<News>, _) = sync_channel(4);
         let tell = move |news: News| {
-            // Nobody listens when the process ends.
+            // The receiver is gone while the process exits.
             drop(sender.send(news));
             bell.ring();
         };
@@ -85,14 +85,14 @@ impl Write {
             no_space();
             std::thread::sleep(FULL_DISK_RETRY);
         }
-        // After a failed sync the cache cannot be trusted, whatever the error is.
+        // After a failed sync the page cache cannot be trusted, whatever the error is.
         if *needs_sync && let Err(error) = file.sync_data() {
             fatal::disk("sync log", path, Some(self.offset), &error);
         }
     }
 }
 
-/// Ends the process unless a write has failed for lack of space. That is logged once for each write.
+/// Handles a failed log write: ends the process unless the disk is full. A full disk is logged once per write.
 pub fn expect_no_space(error: &io::Error, path: &std::path::Path, offset: u64, is_told: &mut bool) {
     if !files::is_no_space(error) {
         fatal::disk("write log", path, Some(offset), error);
@@ -132,7 +132,7 @@ mod tests {
         assert!(thread.news.iter().take(2).all(|news| matches!(news, News::NoSpace)));
         assert_eq!(segment.metadata().unwrap().len(), 0);
 
-        // SAFETY: both descriptors are open: the write that owns the second one cannot end before this.
+        // SAFETY: both descriptors are open: the write that owns the second one cannot finish before this call.
         assert_eq!(unsafe { libc::dup2(segment.as_raw_fd(), full_fd) }, full_fd);
         let durable = thread.news.iter().filter_map(|news| match news {
             News::Durable { id, .. } => log.op_done(id),

@@ -1,14 +1,14 @@
-//! Memory that this process may use without taking it from others: what the machine has available, and what the control
-//! groups of the process allow. Each group may have a limit, not only the innermost.
+//! Estimates the free memory available to this process: the machine's available memory, capped by the process's
+//! cgroups. Every ancestor cgroup may have a limit, not only the innermost.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The files of a group and their fields, which have other names in the first version of control groups.
+/// Names of a cgroup's memory files and fields, which differ between cgroup v1 and v2.
 struct Names {
     limits: &'static [&'static str],
     used: &'static str,
-    /// Of `memory.stat`: memory that is given back before the limit is felt.
+    /// The field in `memory.stat` for cached memory that the kernel reclaims before it enforces the limit.
     cached: &'static str,
 }
 
@@ -37,7 +37,7 @@ fn available(meminfo: &str) -> Option<u64> {
     Some(kib << 10)
 }
 
-/// The folders of the groups that the process is in, from its own to the outermost visible one.
+/// The directories of the process's cgroups, from its own up to the outermost visible one.
 fn groups(cgroup: &str, mountinfo: &str) -> Vec<(&'static Names, PathBuf)> {
     let mut found = Vec::new();
     for line in cgroup.lines() {
@@ -53,7 +53,7 @@ fn groups(cgroup: &str, mountinfo: &str) -> Vec<(&'static Names, PathBuf)> {
             _ => continue,
         };
         let Some((root, mounted)) = mount(mountinfo, controllers.is_empty()) else { continue };
-        // A container may see its own group as the root of all, and still be told the path on the host.
+        // A container may have its own cgroup mounted as the root, while `/proc` still shows the host's path.
         let inner = Path::new(path).strip_prefix(root).unwrap_or(Path::new(""));
         let is_inside = !inner.components().any(|part| part.as_os_str() == "..");
         let own = match is_inside && inner != Path::new("") {
@@ -66,7 +66,7 @@ fn groups(cgroup: &str, mountinfo: &str) -> Vec<(&'static Names, PathBuf)> {
     found
 }
 
-/// Where the groups are mounted: the group at the root of the mount, and the folder.
+/// Finds the cgroup mount: the cgroup path at its root, and the mount point.
 fn mount(mountinfo: &str, is_version_2: bool) -> Option<(&str, PathBuf)> {
     mountinfo.lines().find_map(|line| {
         // `36 35 98:0 /root /mounted/at options… - type source more,options`
@@ -83,7 +83,7 @@ fn mount(mountinfo: &str, is_version_2: bool) -> Option<(&str, PathBuf)> {
     })
 }
 
-/// What a group may still take, if it has a limit.
+/// Bytes that a cgroup can still allocate, or `None` if it has no limit.
 fn left(names: &Names, group: &Path, read: &dyn Fn(&Path) -> Option<String>) -> Option<u64> {
     let number = |name: &str| read(&group.join(name))?.trim().parse::<u64>().ok();
     let limit = names.limits.iter().filter_map(|name| number(name)).min()?;
@@ -126,11 +126,11 @@ mod tests {
                 "/sys/fs/cgroup"
             ]
         );
-        // In a container with a view of its own, and in one that was entered from outside.
+        // In a container with its own cgroup namespace, and in one that was entered from outside.
         for path in ["/", "/../other"] {
             assert_eq!(shown(&format!("0::{path}\n"), MOUNTS_2), ["/sys/fs/cgroup"], "{path}");
         }
-        // In a container of the first version, which is told where it is on the host.
+        // In a cgroup v1 container, which sees its path on the host.
         let cgroup = "3:cpu:/docker/c1\n2:memory:/docker/c1/inner\n1:name=systemd:/docker/c1\n";
         assert_eq!(
             shown(cgroup, MOUNTS_1),

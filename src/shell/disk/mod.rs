@@ -1,4 +1,4 @@
-//! Files: the data directory, the log's segments, the store and its map, and states from other members.
+//! File I/O: the data directory, the log's segments, the store file, and snapshots received from other members.
 
 pub mod data_dir;
 pub mod files;

@@ -1,23 +1,22 @@
-//! The log's segment files: names, creation, removal, and reading at start-up. All of it blocking.
+//! The log's segment files: naming, creation, removal, and reading at startup. All calls block.
 //!
-//! Creation protocol. A segment gets its name only when it is whole:
+//! Creation protocol. A segment gets its final name only when it is complete:
 //!
-//! 1. A file under a temporary name, its space reserved (`fallocate`): a full disk shows here.
-//! 2. Zeros over all of it. The blocks become written blocks, so that a later `O_DSYNC` write into
-//!    them changes no metadata and needs no journal commit.
-//! 3. Sync of the file, rename, sync of the directory. Torn before: a temporary file, removed at
-//!    the next start. Torn between rename and the last sync: either name may be found; both are fine,
-//!    since nothing has been written into the segment yet.
+//! 1. Create a temporary file and preallocate it (`fallocate`). A full disk is detected here.
+//! 2. Fill it with zeros. The blocks then count as written, so a later `O_DSYNC` write changes no metadata and needs no
+//!    journal commit.
+//! 3. Sync the file, rename it, sync the directory. A crash before the rename leaves a temporary file, which the next
+//!    start removes. A crash after it leaves either name; both are fine, since the segment is still empty.
 //!
-//! The zeros are as many bytes as the log itself, so they are written for the first few segments only.
-//! A segment that nothing needs any more is kept, as a *spare* under another name, and becomes a later
-//! one. What is in it stays there: the log knows it by its stamps. The order:
+//! Zeroing would double the bytes written, so it is only done for the first few segments. An obsolete segment is
+//! renamed to a *spare* and later reused as a new segment. Its old content stays; the log recognizes stale data by its
+//! stamps. The order of reuse is:
 //!
-//! 1. Rename to the spare's name, sync of the directory. Torn: the segment is still the oldest, or
-//!    it is gone.
-//! 2. Only then it can be taken: rename to the new segment's name, sync of the directory. Torn: it is
-//!    a spare or a segment that nothing was written to.
-//! 3. Only then it is written to. Sooner, a crash could leave the new content under an old name.
+//! 1. Rename the segment to the spare's name and sync the directory. After a crash it is either still the oldest
+//!    segment, or gone from the log.
+//! 2. Only then rename the spare to the new segment's name and sync the directory. After a crash it is either a spare
+//!    or an unwritten segment.
+//! 3. Only then write to it. Otherwise a crash could leave new content under an old name.
 
 use crate::shell::disk::files;
 use crate::shell::fatal;
@@ -33,12 +32,12 @@ use std::time::Instant;
 use wal::{Content, SegmentId, SegmentSource};
 
 const SUFFIX: &str = ".log";
-/// What is not a segment yet; removed at start.
+/// Suffix of a segment that is still being created. Such files are removed at startup.
 const TEMP_SUFFIX: &str = ".log.tmp";
-/// What was a segment and will be one again.
+/// Suffix of an obsolete segment that is kept for reuse.
 const SPARE_SUFFIX: &str = ".log.spare";
 
-/// Segment of a file name; `None` for whatever else lies in the directory.
+/// Parses a segment's file name. Returns `None` for any other file.
 pub fn parse(name: &OsStr) -> Option<SegmentId> {
     let digits = name.to_str()?.strip_suffix(SUFFIX)?;
     let lower_hex = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
@@ -52,23 +51,23 @@ fn temp_name(segment: SegmentId) -> String {
     format!("{:016x}{TEMP_SUFFIX}", segment.0)
 }
 
-/// A file of `content` under a temporary name, for trying something out.
+/// Writes `content` to a temporary file, for probing what the file system supports.
 pub fn write_probe(dir: &Path, content: &[u8]) -> io::Result<PathBuf> {
     let path = dir.join(format!("probe{TEMP_SUFFIX}"));
     files::write_synced(&path, content)?;
     Ok(path)
 }
 
-/// Makes a segment of `len` zero bytes, durably. On any error the temporary file is gone again.
+/// Durably creates a segment of `len` zero bytes. Removes the temporary file on any error.
 pub fn create(dir: &Path, segment: SegmentId, len: u64, direct: bool) -> io::Result<()> {
     let temp = dir.join(temp_name(segment));
-    // Somebody waits for the first one only.
+    // Only the first segment is needed at once. Later ones are zeroed slowly, to leave the disk to log writes.
     let paced = segment != SegmentId::FIRST;
     let made = fill(&temp, len, direct, paced)
         .and_then(|()| std::fs::rename(&temp, dir.join(segment.file_name())))
         .and_then(|()| files::sync_dir(dir));
     if made.is_err() {
-        // Best effort: the next start removes what stays.
+        // Best effort: the next start removes any leftover.
         let _ = std::fs::remove_file(&temp);
     }
     made
@@ -88,7 +87,7 @@ fn fill(temp: &Path, len: u64, direct: bool, paced: bool) -> io::Result<()> {
 }
 
 fn write_zeros(file: &File, len: u64, paced: bool) -> io::Result<()> {
-    // O_DIRECT wants an aligned address, which a vector has somewhere in its first few KiB.
+    // O_DIRECT needs an aligned address, so allocate extra and skip to the first one.
     let memory = vec![0; ZERO_PIECE_BYTES + DIRECT_ALIGN];
     let skip = memory.as_ptr().align_offset(DIRECT_ALIGN);
     let mut offset = 0;
@@ -105,13 +104,13 @@ fn write_zeros(file: &File, len: u64, paced: bool) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes a segment out of a spare.
+/// Durably renames a spare file to be the new segment `segment`.
 pub fn reuse(dir: &Path, spare: &Path, segment: SegmentId) -> io::Result<()> {
     std::fs::rename(spare, dir.join(segment.file_name()))?;
     files::sync_dir(dir)
 }
 
-/// Makes a spare out of a segment that is not needed any more, durably.
+/// Durably turns an obsolete segment into a spare.
 pub fn retire(dir: &Path, segment: SegmentId) -> io::Result<Spare> {
     let path = dir.join(format!("{:016x}{SPARE_SUFFIX}", segment.0));
     std::fs::rename(dir.join(segment.file_name()), &path)?;
@@ -120,14 +119,14 @@ pub fn retire(dir: &Path, segment: SegmentId) -> io::Result<Spare> {
     Ok(Spare { path, bytes })
 }
 
-/// A file that was a segment and can be one again.
+/// The file of an obsolete segment, kept for reuse.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Spare {
     pub path: PathBuf,
     pub bytes: u64,
 }
 
-/// The spares in a directory, those of the oldest segments first.
+/// Lists the spares in a directory, oldest first.
 pub fn spares(dir: &Path) -> io::Result<Vec<Spare>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir)? {
@@ -140,26 +139,25 @@ pub fn spares(dir: &Path) -> io::Result<Vec<Spare>> {
     Ok(found)
 }
 
-/// The segment that a spare was, by its name.
+/// Parses a spare's file name into the id of the segment that it used to be.
 fn of_spare(name: &OsStr) -> Option<SegmentId> {
     parse(OsStr::new(&format!("{}{SUFFIX}", name.to_str()?.strip_suffix(SPARE_SUFFIX)?)))
 }
 
-/// Whether a file of this name belongs to a log.
+/// Whether `name` is the file name of a segment or a spare.
 pub fn is_of_log(name: &OsStr) -> bool {
     parse(name).or_else(|| of_spare(name)).is_some()
 }
 
-/// Removes a segment durably. The log has no gaps: were two removals to reach the disk in another
-/// order than they were made in, there would be one.
+/// Removes a segment durably. Each removal is synced, because removals that reach the disk out of order would leave a
+/// gap in the log.
 pub fn remove(dir: &Path, segment: SegmentId) -> io::Result<()> {
     std::fs::remove_file(dir.join(segment.file_name()))?;
     files::sync_dir(dir)
 }
 
-/// Removes what a crash left of unfinished creations, and spares that are not older than the log, as
-/// where somebody has put an older log in the place of a newer one: what is in them would not be known
-/// for what it is.
+/// Removes temporary files left by a crash, and spares that are not older than the log. The latter occur if the log was
+/// replaced with an older copy; their stale content could be mistaken for valid records.
 pub fn remove_leftovers(dir: &Path) -> io::Result<()> {
     let oldest = list(dir)?.into_iter().map(|(segment, _)| segment).min();
     for entry in std::fs::read_dir(dir)? {
@@ -175,8 +173,8 @@ pub fn remove_leftovers(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Up to `bytes` of a segment from `offset` on; fewer where it ends. Both are multiples of a block. `direct`: past the
-/// page cache, which has better uses than what is read once.
+/// Reads up to `bytes` bytes of a segment at `offset`; fewer at the end of the file. Both must be multiples of the
+/// block size. `direct` bypasses the page cache, which should not be filled with data that is read only once.
 pub fn read_part(
     dir: &Path,
     segment: SegmentId,
@@ -189,7 +187,7 @@ pub fn read_part(
         options.custom_flags(libc::O_DIRECT);
     }
     let file = options.read(true).open(dir.join(segment.file_name()))?;
-    // O_DIRECT wants an aligned address, which a vector has somewhere in its first few KiB.
+    // O_DIRECT needs an aligned address, so allocate extra and skip to the first one.
     let mut memory = vec![0; bytes + DIRECT_ALIGN];
     let skip = memory.as_ptr().align_offset(DIRECT_ALIGN);
     let mut end = skip;
@@ -204,7 +202,7 @@ pub fn read_part(
     Ok(Bytes::from(memory).slice(skip..end))
 }
 
-/// The segments in a directory, with their lengths.
+/// Lists the segments in a directory, with their lengths.
 pub fn list(dir: &Path) -> io::Result<Vec<(SegmentId, u64)>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir)? {
@@ -216,7 +214,7 @@ pub fn list(dir: &Path) -> io::Result<Vec<(SegmentId, u64)>> {
     Ok(found)
 }
 
-/// The segments as recovery reads them: settled first.
+/// The source of segments for log recovery. Each file is synced with [`files::settle`] before it is read.
 #[derive(Debug)]
 pub struct Segments {
     dir: PathBuf,
@@ -224,7 +222,7 @@ pub struct Segments {
 }
 
 impl Segments {
-    /// Clears leftovers, so that nothing but segments is there when recovery looks.
+    /// Opens the log directory for recovery, after removing the leftovers of a crash.
     pub fn open(dir: &Path, unclean: bool) -> io::Result<Segments> {
         remove_leftovers(dir)?;
         files::sync_dir(dir)?;
@@ -232,8 +230,8 @@ impl Segments {
     }
 }
 
-/// The content of a file, of which nothing is copied to the heap. It is read once before, so that what the disk
-/// cannot deliver is an error, and not the end of the process where it is looked at.
+/// Maps a file into memory. The file is read through once first, so that a disk error is returned here instead of
+/// raising SIGBUS later.
 fn content(file: &File) -> io::Result<Mmap> {
     let mut piece = vec![0; ZERO_PIECE_BYTES];
     let mut offset = 0;
@@ -243,8 +241,8 @@ fn content(file: &File) -> io::Result<Mmap> {
             read => offset += read as u64,
         }
     }
-    // SAFETY: the file stays as it is while it is mapped. The directory is this process's alone, and segments
-    // are written to when recovery is over, which lets go of what it has read.
+    // SAFETY: the file does not change while it is mapped. This process has locked the directory, and writes to
+    // segments only after recovery has dropped its mappings.
     unsafe { Mmap::map(file) }
 }
 
@@ -253,7 +251,7 @@ impl SegmentSource for Segments {
         list(&self.dir)
     }
 
-    /// The whole of one segment, after what an earlier process wrote into it has been made durable.
+    /// Maps a whole segment, after making the previous process's writes to it durable.
     fn read(&mut self, segment: SegmentId) -> io::Result<Content> {
         let path = self.dir.join(segment.file_name());
         let file = files::open_to_read(&path)?;
@@ -262,15 +260,14 @@ impl SegmentSource for Segments {
     }
 }
 
-/// What became of a creation on the blocking thread: a full disk is the caller's to survive, any
-/// other failure ends the process.
+/// Outcome of creating a segment. The caller must handle a full disk; any other failure ends the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Created {
     Done,
     NoSpace,
 }
 
-/// The outcome of a creation, or the end.
+/// Classifies the result of creating a segment. Ends the process on any error other than a full disk.
 pub fn judge(dir: &Path, segment: SegmentId, made: io::Result<()>) -> Created {
     match made {
         Ok(()) => Created::Done,
@@ -382,7 +379,7 @@ mod tests {
                 let end = (offset + bytes).min(content.len());
                 match read_part(temp.path(), SegmentId(1), offset as u64, bytes, direct) {
                     Ok(part) => assert!(part == content[offset..end], "{offset} {bytes} {direct}"),
-                    // Not every file system has such reads.
+                    // Not every file system supports O_DIRECT.
                     Err(error) => assert!(direct && error.raw_os_error() == Some(libc::EINVAL)),
                 }
             }
@@ -438,7 +435,7 @@ mod tests {
     #[test]
     fn a_creation_that_finds_no_space_leaves_nothing_and_is_survived() {
         let temp = tempfile::tempdir().unwrap();
-        // No file system has this much space, whatever errno it has for that.
+        // No file system has this much space, though the errno varies.
         create(temp.path(), SegmentId(1), 1 << 62, false).unwrap_err();
         assert_eq!(std::fs::read_dir(temp.path()).unwrap().count(), 0);
         let full = Err(io::Error::from_raw_os_error(libc::ENOSPC));

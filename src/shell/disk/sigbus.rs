@@ -1,6 +1,6 @@
-//! A part of the store's file that cannot be read through the map: the disk has failed, or somebody
-//! has cut the file. The kernel then sends SIGBUS, and all that is left to do is to say where, and to
-//! end: what was asked for cannot be had, and whoever asked has no way to be told.
+//! The SIGBUS handler. The kernel sends SIGBUS if a page of the mapped store file cannot be read, because the disk
+//! failed or the file was truncated. A memory access cannot return an error, so the handler prints the file offset and
+//! aborts.
 
 use crate::store::Warmer;
 use std::io;
@@ -9,13 +9,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 static BASE: AtomicUsize = AtomicUsize::new(0);
 static LEN: AtomicUsize = AtomicUsize::new(0);
 
-/// From here on a SIGBUS is told of with the offset in the store's file.
+/// Installs the handler for the store mapping `map`, replacing any earlier mapping.
 pub fn install(map: Warmer) {
     let (base, len) = map.addresses();
     BASE.store(base, Ordering::SeqCst);
     LEN.store(len, Ordering::SeqCst);
-    // SAFETY: the structure may be all zeros; the handler does only what is allowed in one: reading
-    // atomics, writing to a descriptor, and ending the process.
+    // SAFETY: all zeros is a valid `sigaction`. The handler is async-signal-safe: it only reads atomics, writes to a
+    // descriptor and aborts.
     let installed = unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();
         action.sa_sigaction = handle as *const () as usize;
@@ -29,7 +29,7 @@ pub fn install(map: Warmer) {
 }
 
 extern "C" fn handle(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut libc::c_void) {
-    // SAFETY: the kernel hands over a valid structure, and SIGBUS has an address in it.
+    // SAFETY: the kernel passes a valid `siginfo_t`, which has a fault address for SIGBUS.
     let address = unsafe { (*info).si_addr() } as usize;
     let offset = address.wrapping_sub(BASE.load(Ordering::SeqCst));
     let mut line = Line { bytes: [0; 128], len: 0 };
@@ -41,9 +41,9 @@ extern "C" fn handle(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut libc::c
         line.push(b"ringd: SIGBUS outside of the store's file\n");
     }
     let mut stderr = libc::pollfd { fd: libc::STDERR_FILENO, events: libc::POLLOUT, revents: 0 };
-    // SAFETY: buffers of our own; the process ends whatever becomes of them.
+    // SAFETY: the buffers are local and outlive the calls. The process aborts whatever they return.
     unsafe {
-        // A pipe that nobody reads would keep it from ending.
+        // Poll first, because writing to a full pipe would block forever.
         if libc::poll(&mut stderr, 1, 0) == 1 {
             libc::write(libc::STDERR_FILENO, line.bytes.as_ptr().cast(), line.len);
         }
@@ -51,7 +51,7 @@ extern "C" fn handle(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut libc::c
     }
 }
 
-/// Text without the allocator, which a handler may not use.
+/// A fixed-size text buffer, because a signal handler must not allocate.
 struct Line {
     bytes: [u8; 128],
     len: usize,

@@ -1,7 +1,7 @@
-//! Carries out what the node wants done to the file of a state that arrives from another member.
+//! Executes the node's I/O commands for a snapshot that is being received from another member.
 //!
-//! The file lies beside the store's and takes its name at the end, by one rename. One that is found
-//! at a start is what a crash has left, and goes.
+//! The snapshot is built in a file next to the store, and finally replaces the store by a single rename. A snapshot
+//! file found at startup is left over from a crash, and is removed.
 
 use crate::apply::import::Becomes;
 use crate::etcd::replay::{self, Members};
@@ -24,16 +24,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-/// What became of an operation, for the server.
+/// Outcome of a snapshot operation, to be reported to the server.
 pub enum Done {
     Created(Box<Store>),
     Store(store::OpId),
-    /// The former file is replaced by this one.
+    /// The snapshot file has replaced the store file.
     Installed(Rc<StoreDisk>),
     Discarded,
-    /// The state of an etcd member is not one of this cluster.
+    /// The snapshot from an etcd member could not be imported, for example because it is from another cluster.
     Unusable,
-    /// The disk is full; the file could not be made, or not grow.
+    /// The disk is full: the file could not be created or extended.
     NoSpace(Option<store::OpId>),
 }
 
@@ -42,7 +42,7 @@ pub struct SnapshotDisk {
     incoming: PathBuf,
     disk: RefCell<Option<Rc<StoreDisk>>>,
     no_fsync: bool,
-    /// An operation is under way.
+    /// An operation is in progress.
     busy: Cell<bool>,
 }
 
@@ -61,12 +61,12 @@ impl SnapshotDisk {
         self.busy.set(busy);
     }
 
-    /// The file with the state of an etcd member.
+    /// Path of the file that receives a snapshot (a bbolt database) from an etcd member.
     pub fn database(&self) -> PathBuf {
         self.store.with_extension("database")
     }
 
-    /// Removes what a crash has left beside the store.
+    /// Removes any unfinished snapshot files next to the store.
     pub fn clean(store: &Path) -> io::Result<()> {
         for extension in ["incoming", "database"] {
             match std::fs::remove_file(store.with_extension(extension)) {
@@ -77,7 +77,7 @@ impl SnapshotDisk {
         Ok(())
     }
 
-    /// On a full disk, spare segments of the log make room.
+    /// Executes one operation. On a full disk, it deletes spare log segments to free space.
     pub async fn run(&self, op: SnapshotOp, log: &LogDisk) -> Done {
         match op {
             SnapshotOp::Create => self.create(log).await,
@@ -95,7 +95,7 @@ impl SnapshotDisk {
         }
     }
 
-    /// Makes a store of the state of an etcd member. It takes a thread of its own, and as long as it takes.
+    /// Converts a snapshot from an etcd member into a store. This can take long, so it runs on its own thread.
     async fn import(&self, becoming: Becoming) -> Done {
         let (path, database) = (self.incoming.clone(), self.database());
         let work = move || match import(&path, &database, &becoming) {
@@ -127,7 +127,7 @@ impl SnapshotDisk {
     }
 
     async fn open(&self) -> Done {
-        // First read, then held: whoever opens a store waits for those who hold its file.
+        // Open the store first: `open_store` waits for the file lock that `StoreDisk::open` takes.
         let store = match open::open_store(&self.incoming, false) {
             Ok(store) => store,
             Err(line) => fatal::disk("open snapshot", &self.incoming, None, &line),
@@ -148,7 +148,7 @@ impl SnapshotDisk {
         }
     }
 
-    /// All of the file is durable already; what becomes so here is its name.
+    /// Renames the snapshot file over the store and syncs the directory. The file's content is already durable.
     async fn install(&self) -> Done {
         let disk = self.disk.take().expect("a state is installed after its file was made");
         let (from, to) = (self.incoming.clone(), self.store.clone());
@@ -164,17 +164,17 @@ impl SnapshotDisk {
     }
 }
 
-/// Makes the file of an empty store.
+/// Creates the file of an empty store.
 fn make(path: &Path) -> io::Result<()> {
     let image = open::initial_store(u64::from_be_bytes(files::random()?));
     files::write_synced(path, &image)
 }
 
-/// Fills a new store at `path` from the file `database`, which is removed.
+/// Fills a new store at `path` from the bbolt file `database`, then removes that file.
 fn import(path: &Path, database: &Path, becoming: &Becoming) -> Result<(), String> {
     let line = |error: io::Error| format!("{}: {error}", database.display());
     let file = File::open(database).map_err(line)?;
-    // SAFETY: nobody writes to the file any more: all of it has arrived, and the next one comes after this one is gone.
+    // SAFETY: the file no longer changes. It is complete, and the next snapshot is accepted only after it is removed.
     let map = unsafe { Mmap::map(&file) }.map_err(line)?;
     make(path).map_err(|error| format!("{}: {error}", path.display()))?;
     fill::take_in(path, &map, |import, store| {
@@ -186,7 +186,7 @@ fn import(path: &Path, database: &Path, becoming: &Becoming) -> Result<(), Strin
         let stored = Cluster::restore(*cluster_id, origin.members).with_removed(origin.removed);
         let sent = Cluster::restore(*cluster_id, cluster.members().cloned())
             .with_removed(cluster.removed());
-        // etcd up to 3.5 keeps the records beside its database.
+        // etcd 3.5 and older keep the member records outside of the database.
         let (records, others) =
             if origin.storage_version.is_some() { (&stored, &sent) } else { (&sent, &stored) };
         let raft = Configuration::decode(configuration).map_err(|error| error.to_string())?;

@@ -1,14 +1,12 @@
-//! Carries out the operations of the store's checkpoints on its file.
+//! Executes the I/O commands of the store's checkpoints.
 //!
-//! The file is read through a memory map elsewhere, so it is written through the page cache and
-//! never with O_DIRECT. The order of writes and syncs is the store's: it hands out a sync only when
-//! every write before it was reported done. What fails ends the process, except a full disk when the
-//! file grows.
+//! The file is read through a memory map, so it is written through the page cache and never with O_DIRECT. The store
+//! orders the writes and syncs: it issues a sync only after all earlier writes were reported as done. Any failure other
+//! than a full disk ends the process.
 //!
-//! The disk is shared with the log, whose next sync waits for everything that the disk was given
-//! before. So pages are not left in the cache for the sync at the end: a blocking thread writes some
-//! of them, begins their write-back at once, and waits for that of the ones before. The sync then
-//! finds next to nothing to do, and what is on its way to the disk at any time is small.
+//! The log shares the disk, and its next sync waits for all I/O queued before it. So dirty pages are not left for the
+//! final sync: a blocking thread writes a batch, starts its writeback at once, and waits for the writeback of the
+//! previous batch. This keeps the disk's queue short and leaves almost nothing for the sync.
 
 use crate::shell::disk::files;
 use crate::shell::disk::log_disk::LogDisk;
@@ -27,32 +25,32 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Spare segments that the store leaves to the log: on a full disk it is the only file that the log can go on in.
+/// Number of spare segments that the store never deletes. On a full disk, the log can only continue in a spare.
 pub const SPARES_LEFT: usize = 1;
 
-/// What became of a growth.
+/// Whether an operation succeeded or hit a full disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Grown {
     Done,
     NoSpace,
 }
 
-/// The store's file.
+/// The open store file and the state of its pending I/O.
 pub struct StoreDisk {
     path: RefCell<PathBuf>,
     file: file::File,
-    /// The same file, opened a second time for the blocking thread. The kernel reports a failed write-back once to each
-    /// opened file. So an error that `sync_file_range` gets here is reported to `fdatasync` there as well.
+    /// The same file, opened a second time for the blocking threads. The kernel reports a failed writeback once per
+    /// open file, so an error that `sync_file_range` gets here is also reported to `fdatasync` on `file`.
     shared: Arc<File>,
-    /// Of the map through which the file is read, if it is.
+    /// Handle for loading pages into the store's memory map, once the file is mapped.
     warmer: Cell<Option<Warmer>>,
     no_fsync: bool,
-    /// What was written last, and may be on its way to the disk.
+    /// Byte range of the previous batch of writes, whose writeback may still be in progress.
     written_last: Cell<Option<Range<u64>>>,
     in_flight: Cell<usize>,
-    /// The disk was full when the file had to grow, and the log tells of it.
+    /// The last attempt to grow the file hit a full disk, and the warning has been logged.
     full: Cell<bool>,
-    /// The same for a write that does not grow the file.
+    /// The last attempt to overwrite pages hit a full disk, and the warning has been logged.
     waits: Cell<bool>,
 }
 
@@ -74,17 +72,17 @@ impl StoreDisk {
         })
     }
 
-    /// The file has another name now.
+    /// Updates the path used in messages, after the file was renamed.
     pub fn renamed(&self, path: &Path) {
         self.path.replace(path.to_owned());
     }
 
-    /// The file is read through this map from now on.
+    /// Registers the file's memory map, so that written and prefetched pages are loaded into it.
     pub fn read_through(&self, map: Warmer) {
         self.warmer.set(Some(map));
     }
 
-    /// Operations started and not finished.
+    /// Number of operations that have started but not finished.
     pub fn in_flight(&self) -> usize {
         self.in_flight.get()
     }
@@ -97,7 +95,8 @@ impl StoreDisk {
         self.in_flight.set(self.in_flight.get() - 1);
     }
 
-    /// Carries out one operation. On a full disk, spare segments of the log make room. Only growing can come to nothing.
+    /// Executes one operation. On a full disk, it deletes spare log segments to free space. Only `Grow` can return
+    /// `NoSpace`.
     pub async fn run(&self, op: store::Op, log: &LogDisk) -> Grown {
         match op {
             store::Op::Grow { len } => {
@@ -114,8 +113,7 @@ impl StoreDisk {
         Grown::Done
     }
 
-    /// Writes pages that lie apart from each other, and begins to send them to the disk. On a full disk it waits for
-    /// room.
+    /// Writes a batch of `(offset, data)` chunks and starts their writeback. On a full disk, it waits for free space.
     pub async fn write(&self, pieces: Vec<(u64, Vec<u8>)>, log: &LogDisk) {
         let pieces = Arc::new(pieces);
         while self.try_write(&pieces).await == Grown::NoSpace {
@@ -125,10 +123,10 @@ impl StoreDisk {
         }
     }
 
-    /// Makes the file `len` bytes long with all blocks reserved, durably.
+    /// Durably extends the file to `len` bytes, with all blocks allocated.
     ///
-    /// A hole would be filled by the page fault or write-back that first needs it, and on a full
-    /// disk that is a SIGBUS instead of an error.
+    /// A hole would be allocated by the first page fault or writeback, and on a full disk that raises SIGBUS instead of
+    /// returning an error.
     async fn grow(&self, len: u64) -> Grown {
         let file = self.shared.clone();
         let reserved = blocking(move || files::extend(&file, len)).await;
@@ -150,16 +148,16 @@ impl StoreDisk {
         Grown::Done
     }
 
-    /// See [`StoreDisk::write`].
+    /// One attempt of [`StoreDisk::write`].
     ///
-    /// Their space was reserved when the file grew. The disk can still be full if the file shares its blocks with a
-    /// copy, or if the file system writes nothing in place. Then nothing is lost, and the caller writes all pieces
-    /// again.
+    /// The space was allocated when the file grew. The disk can still be full if the file shares its blocks with a
+    /// reflink copy, or if the file system never overwrites in place. Nothing is lost then: the caller retries the
+    /// whole batch.
     async fn try_write(&self, pieces: &Arc<Vec<(u64, Vec<u8>)>>) -> Grown {
         let first = pieces.first().map(|(offset, _)| *offset);
         let range = |(offset, data): &(u64, Vec<u8>)| *offset..*offset + data.len() as u64;
         let ranges: Vec<Range<u64>> = pieces.iter().map(range).collect();
-        // One write-back for all pieces hands them to the disk together. The pages between them are clean.
+        // One writeback call for the whole range submits all chunks together. The pages between them are clean.
         let span = ranges.iter().cloned().reduce(|a, b| a.start.min(b.start)..a.end.max(b.end));
         let before = self.written_last.replace(span.clone());
         let (file, warmer, no_fsync) = (self.shared.clone(), self.warmer.get(), self.no_fsync);
@@ -171,7 +169,7 @@ impl StoreDisk {
                     other => other?,
                 }
             }
-            // While they are being written back, an access that is the first one could wait.
+            // Map the pages now: during writeback, the first access to a page could block.
             if let Some(map) = warmer {
                 ranges.iter().for_each(|range| _ = map.populate(range));
             }
@@ -203,7 +201,7 @@ impl StoreDisk {
         }
     }
 
-    /// Reads a part of the file into the page cache. What cannot be read is found by who needs it.
+    /// Prefetches a byte range into the page cache. Errors are ignored here; a later read of the page reports them.
     pub async fn read_ahead(&self, range: Range<u64>) {
         let (file, warmer) = (self.shared.clone(), self.warmer.get());
         let read = blocking(move || {
@@ -242,12 +240,11 @@ impl StoreDisk {
     }
 }
 
-/// Begins the write-back of a range, or waits for it. It promises nothing about what a crash leaves;
-/// the sync does.
+/// Starts or waits for the writeback of a range. This does not make the range durable; only a sync does.
 fn write_back(file: &File, range: &Range<u64>, flags: libc::c_uint) -> io::Result<()> {
     let offset = libc::off64_t::try_from(range.start).map_err(io::Error::other)?;
     let len = libc::off64_t::try_from(range.end - range.start).map_err(io::Error::other)?;
-    // SAFETY: only numbers are handed over, and the file is open.
+    // SAFETY: no pointers are passed, and the file is open.
     if unsafe { libc::sync_file_range(file.as_raw_fd(), offset, len, flags) } == 0 {
         return Ok(());
     }
@@ -255,13 +252,13 @@ fn write_back(file: &File, range: &Range<u64>, flags: libc::c_uint) -> io::Resul
     if !lacks_call(&error) {
         return Err(error);
     }
-    // Without the call the sync does it all.
+    // Without this call, the final sync writes everything.
     refusals::SYNC_FILE_RANGE.failed(&error);
     Ok(())
 }
 
-/// Whether `sync_file_range` is not there, or forbidden, or not for this kind of file. All else is what became of
-/// the pages, in whatever word the device has for it: told once, so that no sync after it could be believed.
+/// Whether the error means that `sync_file_range` is missing, forbidden, or unsupported for this file. Any other errno
+/// is a writeback failure. It must not be ignored: it is reported only once, so later syncs cannot be trusted.
 fn lacks_call(error: &io::Error) -> bool {
     matches!(
         error.raw_os_error(),
@@ -295,15 +292,15 @@ mod tests {
         for errno in of_devices {
             assert!(!lacks_call(&io::Error::from_raw_os_error(errno)), "{errno}");
         }
-        // What a pipe answers, and a kernel without the call.
+        // The errors from a pipe and from a kernel without the call.
         let (pipe, _other) = io::pipe().unwrap();
         let pipe = File::from(std::os::fd::OwnedFd::from(pipe));
         write_back(&pipe, &(0..4096), libc::SYNC_FILE_RANGE_WRITE).unwrap();
         assert!(lacks_call(&io::Error::from_raw_os_error(libc::ENOSYS)));
     }
 
-    /// The kernel reports a failed write-back once to each opened file. With a single one, the sync would miss an error
-    /// that was reported to the write-back.
+    /// The kernel reports a failed writeback once per open file. With a shared descriptor, the sync would miss an error
+    /// that the writeback call had already consumed.
     #[test]
     fn the_write_back_and_the_sync_have_opened_the_file_each_for_itself() {
         let temp = tempfile::tempdir().unwrap();
@@ -312,7 +309,7 @@ mod tests {
         for io in [Io::Uring, Io::Epoll] {
             Loop::make(io).unwrap().run(async {
                 let disk = StoreDisk::open(&path, false).await.unwrap();
-                // A lock belongs to an opened file, and `open` has taken it for the other one.
+                // A lock belongs to one open file, and `open` has locked the other one.
                 assert!(matches!(disk.shared.try_lock(), Err(TryLockError::WouldBlock)));
                 disk.file.close().await;
             });

@@ -1,6 +1,6 @@
-//! Brings the store's file into memory after a start, on a thread of its own, so that the loop does not
-//! wait for the disk page by page. As much as a share of the memory that is free; the rest comes
-//! when it is needed. Requests come first: while they load pages, the thread leaves most of the disk's time to them.
+//! Preloads the store file into memory on a background thread after startup, so that the event loop does not wait for
+//! the disk page by page. It fills at most a fraction of the free memory; the rest is loaded on demand. Requests have
+//! priority: while they load pages, the thread leaves them most of the disk's time.
 
 use crate::shell::disk::memory;
 use crate::shell::limits::{WARM_PAUSES, WARM_PIECE_BYTES, WARM_SHARE};
@@ -10,16 +10,16 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-/// Requests have loaded pages since the thread last looked.
+/// Set when requests have loaded pages since the preload thread last checked.
 static IS_DISK_NEEDED: AtomicBool = AtomicBool::new(false);
 
-/// Loads pages that requests wait for.
+/// Loads pages that requests are waiting for, and tells the preload thread to slow down.
 pub fn for_requests(warmer: Warmer, parts: &[Range<u64>]) -> bool {
     IS_DISK_NEEDED.store(true, Ordering::Relaxed);
     warmer.warm_all(parts)
 }
 
-/// Begins to read `file_len` bytes. The thread ends by itself, at the latest with the process.
+/// Starts preloading up to `file_len` bytes. The thread exits when it is done.
 pub fn begin(warmer: Warmer, file_len: u64) {
     log_refusals(warmer);
     let end = file_len.min(memory::free_bytes() / WARM_SHARE);
@@ -37,11 +37,11 @@ pub fn begin(warmer: Warmer, file_len: u64) {
             }
         }
     };
-    // Without the thread it is only slower.
+    // Preloading is only an optimization, so ignore a failure to spawn.
     let _ = std::thread::Builder::new().name("ringd-warm".to_owned()).spawn(work);
 }
 
-/// The store continues silently without these calls, so they are tried here.
+/// Probes `mincore` and `madvise` and logs a warning if they are unavailable, since the store ignores their errors.
 fn log_refusals(warmer: Warmer) {
     if let Err(error) = warmer.try_mincore() {
         refusals::MINCORE.failed(&error);

@@ -1,8 +1,7 @@
-//! Queue of log lines for one output. A thread writes them, so that logging never waits for the output: a pipe that
-//! nobody reads, a stopped terminal, a slow disk.
+//! Queue of log lines for one output. A background thread writes them, so that logging never blocks on a full pipe, a
+//! stopped terminal or a slow disk.
 //!
-//! Lines that do not fit are dropped and counted. As soon as the output takes lines again, one tells how many are
-//! missing.
+//! Lines that do not fit are dropped and counted. When the output recovers, an extra line reports how many are missing.
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -18,7 +17,7 @@ pub fn dropped() -> u64 {
     DROPPED.load(Ordering::Relaxed)
 }
 
-/// The line that says how many are missing.
+/// Formats the warning about dropped lines, given their number.
 pub type Missing = Box<dyn Fn(u64) -> String + Send>;
 
 pub struct Queue {
@@ -29,9 +28,9 @@ pub struct Queue {
 
 struct Shared {
     state: Mutex<State>,
-    /// Signals that there is something to write, or that the queue ends.
+    /// Signalled when a line is queued or the queue is closed.
     filled: Condvar,
-    /// Signals that everything is written.
+    /// Signalled when all lines are written.
     emptied: Condvar,
 }
 
@@ -39,22 +38,22 @@ struct Shared {
 struct State {
     lines: VecDeque<Arc<str>>,
     bytes: usize,
-    /// Lines dropped since the output was last told of missing ones.
+    /// Number of dropped lines not yet reported in the output.
     missing: u64,
-    /// Lines are taken and not written yet.
+    /// The writer has dequeued a line and not finished writing it.
     is_writing: bool,
     has_ended: bool,
 }
 
 impl Shared {
-    /// A poisoned lock is taken as well: no panic leaves the state half changed.
+    /// Locks the state. Ignores poisoning, because no panic can leave the state inconsistent.
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Queue {
-    /// `bytes_max`: limit for the bytes of all waiting lines.
+    /// Starts the writer thread. `bytes_max` limits the total size of the queued lines.
     pub fn new(
         output: Box<dyn Write + Send>,
         bytes_max: usize,
@@ -70,8 +69,8 @@ impl Queue {
 
     pub fn push(&self, line: Arc<str>) {
         let mut state = self.shared.state();
-        // After a dropped line, all others are dropped until the output is told how many are missing. Otherwise that
-        // line would stand in the wrong place.
+        // After one dropped line, drop all others until the warning is written, so that it appears at the right
+        // position.
         if state.missing > 0 || state.bytes + line.len() > self.bytes_max {
             state.missing += 1;
             DROPPED.fetch_add(1, Ordering::Relaxed);
@@ -80,11 +79,11 @@ impl Queue {
             state.lines.push_back(line);
         }
         drop(state);
-        // After a dropped line as well: the writer sleeps if that line alone is over the limit.
+        // Notify after a dropped line too: if that line alone exceeded the limit, the writer is asleep.
         self.shared.filled.notify_one();
     }
 
-    /// Waits until all lines are written. False if some are left at `until`.
+    /// Waits until all lines are written. Returns false if the deadline `until` passes first.
     pub fn flush(&self, until: Instant) -> bool {
         let mut state = self.shared.state();
         while state.is_writing || !state.lines.is_empty() || state.missing > 0 {
@@ -100,7 +99,7 @@ impl Queue {
 }
 
 impl Drop for Queue {
-    /// Everything is written first, however long that takes. The queues of a server are never dropped.
+    /// Blocks until all lines are written. A server never drops its queues.
     fn drop(&mut self) {
         self.shared.state().has_ended = true;
         self.shared.filled.notify_one();
@@ -123,7 +122,7 @@ fn write_all(shared: &Shared, mut output: Box<dyn Write + Send>, missing: &Missi
             continue;
         }
         state.is_writing = true;
-        // One at a time, as a line that is taken does not count towards the limit.
+        // Dequeue one line at a time, because a dequeued line no longer counts towards the limit.
         let line = match state.lines.pop_front() {
             Some(line) => {
                 state.bytes -= line.len();
@@ -132,7 +131,7 @@ fn write_all(shared: &Shared, mut output: Box<dyn Write + Send>, missing: &Missi
             None => missing(std::mem::take(&mut state.missing)).into(),
         };
         drop(state);
-        // One line is one write. There is nowhere to complain to.
+        // One write per line. Errors are ignored, since there is nowhere to report them.
         let _ = output.write_all(line.as_bytes()).and_then(|()| output.flush());
         state = shared.state();
     }
@@ -143,7 +142,7 @@ mod tests {
     use super::*;
     use std::sync::mpsc::{Receiver, Sender, channel};
 
-    /// Takes a line whenever the test gives it leave.
+    /// An output that blocks each write until the test permits it.
     struct Gate {
         leave: Receiver<()>,
         lines: Sender<String>,
@@ -178,7 +177,7 @@ mod tests {
         while !queue.shared.state().lines.is_empty() {
             std::thread::yield_now();
         }
-        // One is being written and not read; two fit behind it.
+        // The first line is blocked in the writer, and two more fit in the queue.
         for line in ["a\n", "b\n", "too long\n", "c\n", "d\n"] {
             queue.push(line.into());
         }

@@ -1,5 +1,5 @@
-//! A log file that is put aside when it has become large, under the names of Go's `lumberjack`: of `ringd.log` it
-//! makes `ringd-2026-01-02T15-04-05.000.log`, or the same with `.gz`.
+//! Log file rotation by size, with the same file names as Go's `lumberjack`: `ringd.log` is renamed to
+//! `ringd-2026-01-02T15-04-05.000.log`, plus `.gz` if it is compressed.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -31,14 +31,14 @@ impl RotatingFile {
 
     fn rotate(&mut self) -> io::Result<()> {
         let stamp = timestamp((self.now_us)()).replace(':', "-");
-        // Milliseconds are enough.
+        // Truncate to milliseconds.
         let stamp = stamp.get(..23).unwrap_or(&stamp).to_owned();
         let (stem, extension) = parts(&self.path);
         let aside = self.path.with_file_name(format!("{stem}-{stamp}{extension}"));
         fs::rename(&self.path, &aside)?;
         self.file = append_to(&self.path)?;
         self.len = 0;
-        // Compressing a hundred megabytes is nothing that a line should wait for.
+        // Compress in the background, so that logging does not wait for it.
         let (path, rules) = (self.path.clone(), self.rules);
         std::thread::Builder::new().name("ringd-log".to_owned()).spawn(move || {
             if rules.compress {
@@ -54,7 +54,7 @@ impl Write for RotatingFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let max_bytes = self.rules.maxsize.saturating_mul(1 << 20);
         if self.len > 0 && self.len + bytes.len() as u64 > max_bytes {
-            // A file that cannot be put aside goes on growing: that is better than no log.
+            // If rotation fails, keep appending: a large log is better than none.
             let _ = self.rotate();
         }
         let written = self.file.write(bytes)?;
@@ -71,7 +71,7 @@ fn append_to(path: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).append(true).open(path)
 }
 
-/// The name without its extension, and the extension with its dot.
+/// Splits a file name into its stem and its extension, including the dot.
 fn parts(path: &Path) -> (String, String) {
     let text = |part: Option<&std::ffi::OsStr>| {
         part.map(|part| part.to_string_lossy().into_owned()).unwrap_or_default()
@@ -89,7 +89,7 @@ fn compress(aside: &Path) -> io::Result<()> {
     fs::remove_file(aside)
 }
 
-/// Removes what is too old, or too much.
+/// Deletes rotated files that exceed `maxage` or `maxbackups`.
 fn prune(path: &Path, rules: &LogRotation, now: SystemTime) -> io::Result<()> {
     let (stem, extension) = parts(path);
     let folder = match path.parent() {
@@ -108,7 +108,7 @@ fn prune(path: &Path, rules: &LogRotation, now: SystemTime) -> io::Result<()> {
             aside.push(entry.path());
         }
     }
-    // Names are in the order of time.
+    // The names sort by time.
     aside.sort();
     aside.reverse();
     for (at, path) in aside.iter().enumerate() {
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
     use std::sync::atomic::{AtomicU64, Ordering};
 
-    /// A second later whenever it is asked.
+    /// A fake clock that advances by one second on each call.
     fn clock() -> u64 {
         static SECONDS: AtomicU64 = AtomicU64::new(1_767_366_245);
         SECONDS.fetch_add(1, Ordering::Relaxed) * 1_000_000
@@ -159,7 +159,7 @@ mod tests {
         );
         assert_eq!(names[2], "a.log");
         assert_eq!(fs::metadata(&path).unwrap().len(), line.len() as u64);
-        // What was there before counts.
+        // The existing content counts towards the size limit.
         let reopened = RotatingFile::open(&path, rules, clock).unwrap();
         assert_eq!(reopened.len, line.len() as u64);
     }

@@ -1,5 +1,5 @@
-//! The state of an etcd member on its way into a file. It is a bbolt database, from which nothing can be read before
-//! all of it is there.
+//! Receives a snapshot from an etcd member into a file. The snapshot is a bbolt database, which cannot be read until it
+//! is complete.
 
 use crate::node::{PeerMessage, SnapshotMessage};
 use crate::peer::StateOf;
@@ -10,7 +10,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 
-/// What has come and is not written, and the file.
+/// An etcd snapshot being received: the chunks not yet written, and the file.
 #[derive(Default)]
 pub struct Arriving {
     pieces: Vec<Bytes>,
@@ -23,7 +23,7 @@ impl Arriving {
         self.pieces.push(piece);
     }
 
-    /// Nothing follows. `transfer` is the number of the connection.
+    /// Marks the snapshot as complete. `transfer` is the number of its connection.
     pub fn end(&mut self, transfer: u64, state: StateOf) {
         self.end = Some((transfer, state));
     }
@@ -32,21 +32,21 @@ impl Arriving {
         self.pieces.is_empty() && self.end.is_none()
     }
 
-    /// Writes what has come. When that is all, gives what the node is to be told.
+    /// Writes the buffered chunks to the file. If the snapshot is complete, also returns the message for the node.
     pub async fn write(self, path: &Path) -> io::Result<(Arriving, Option<(NodeId, PeerMessage)>)> {
         let Arriving { pieces, file, end } = self;
         let path = path.to_owned();
         let written = blocking(move || -> io::Result<File> {
             let mut file = match file {
                 Some(file) => file,
-                // What another connection has begun is of no use any more.
+                // Discard any partial file from another connection.
                 None => {
                     let _ = std::fs::remove_file(&path);
                     File::create_new(&path)?
                 }
             };
             let written = pieces.iter().try_for_each(|piece| file.write_all(piece));
-            // The log may need the space.
+            // Remove the file on error, because the log may need the space.
             written.inspect_err(|_| drop(std::fs::remove_file(&path))).map(|()| file)
         });
         let file = Some(written.await?);

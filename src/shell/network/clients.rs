@@ -1,4 +1,4 @@
-//! The client sockets of one thread: it takes them in, reads them, and sends what each turn has made.
+//! The client connections of one thread: accepts them, reads them, and sends the output of each event-loop iteration.
 //!
 //! Invariants: the endpoint is borrowed for one call at a time, and `disconnect` is called exactly once for every
 //! `connect`.
@@ -21,7 +21,7 @@ use std::rc::Rc;
 /// First byte of a TLS connection: a handshake record. No HTTP request begins with it.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// The protocols of a socket's listener. If it serves both TLS and plain text, the first byte decides.
+/// The protocols that a client listener accepts. If it accepts both TLS and plaintext, the first byte decides.
 #[derive(Clone, Copy)]
 pub struct Door {
     pub kind: ListenerKind,
@@ -33,11 +33,11 @@ pub struct Clients {
     endpoint: Rc<RefCell<dyn Endpoint>>,
     clock: Clock,
     pub tls: Tls,
-    /// Asks the thread for a turn.
+    /// Wakes this thread's event loop for another iteration.
     pub wake: Notify,
     connections: RefCell<FxHashMap<ConnId, Rc<Connection>>>,
     pub input: RefCell<Input>,
-    /// Connections with output, gathered for the next flush.
+    /// Connections that have output for the next flush.
     dirty: RefCell<Vec<ConnId>>,
     /// The send buffer. All connections share it, because they are flushed one at a time.
     output: RefCell<Gathered>,
@@ -59,7 +59,7 @@ impl Clients {
         })
     }
 
-    /// Takes an accepted socket in.
+    /// Starts serving an accepted socket, with a TLS handshake first if needed.
     pub fn accept(self: &Rc<Self>, stream: Stream, door: Door, counted: Counted) {
         let clients = self.clone();
         let greet = async move {
@@ -79,14 +79,15 @@ impl Clients {
         runtime::spawn(greet).detach();
     }
 
-    /// Starts to read a socket. `tls`: its session, and the common name of the client if that stands for a user.
+    /// Registers a connection with the endpoint and starts reading it. `tls` holds its TLS session and, if client
+    /// certificates identify users, the certificate's common name.
     fn connect(
         self: Rc<Self>,
         socket: Socket,
         kind: ListenerKind,
         tls: Option<(Session, Option<String>)>,
     ) {
-        // Without a number the socket is closed by being dropped.
+        // If the endpoint rejects the connection, dropping the socket closes it.
         let Some(id) = self.endpoint.borrow_mut().connect(kind, self.clock.now_ms()) else {
             return;
         };
@@ -117,7 +118,7 @@ impl Clients {
         self.paused.borrow_mut().push(connection.clone());
     }
 
-    /// The peer has closed its side. What is ready for it is still sent, in the next turn.
+    /// Handles EOF from the client. Pending responses are still sent, in the next iteration.
     pub fn half_closed(&self, connection: &Rc<Connection>) {
         if connection.is_open() {
             self.endpoint.borrow_mut().end_input(connection.id());
@@ -125,7 +126,7 @@ impl Clients {
         }
     }
 
-    /// The socket has failed, or was aborted.
+    /// Closes a connection whose socket has failed or was aborted.
     pub fn lost(&self, connection: &Connection) {
         if connection.is_open() {
             self.forget(connection);
@@ -133,7 +134,7 @@ impl Clients {
         }
     }
 
-    /// The socket has taken what it did not take at first.
+    /// Schedules another flush of a connection, after its previous output was fully written.
     pub fn written(&self, connection: &Connection) {
         if connection.is_open() {
             self.dirty.borrow_mut().push(connection.id());
@@ -147,15 +148,15 @@ impl Clients {
         self.wake.notify();
     }
 
-    // The end of a turn.
+    // The event loop calls the following methods at the end of each iteration.
 
-    /// Asks the endpoint which connections have output.
+    /// Collects the connections that have output, and returns their number.
     pub fn collect_dirty(&self) -> usize {
         self.endpoint.borrow_mut().drain_dirty(&mut self.dirty.borrow_mut());
         self.dirty.borrow().len()
     }
 
-    /// Whether the sockets have taken all output.
+    /// Whether all output has been written to the sockets.
     pub fn is_flushed(&self) -> bool {
         self.dirty.borrow().is_empty()
             && !self.connections.borrow().values().any(|connection| connection.is_stalled())
@@ -169,7 +170,7 @@ impl Clients {
                 self.flush(&connection);
             }
         }
-        // `self.dirty` now holds the connections deferred to the next turn. Both vectors keep their capacity.
+        // `self.dirty` now holds the connections deferred to the next iteration. Both vectors keep their capacity.
         let mut later = self.dirty.borrow_mut();
         dirty.append(&mut later);
         *later = dirty;
@@ -217,7 +218,7 @@ impl Clients {
     }
 }
 
-/// Leaves the byte in the socket. `None` if the client sends nothing in time.
+/// Peeks at the first byte without consuming it. Returns `None` if the client sends nothing in time.
 async fn first_byte(stream: &Stream) -> Option<u8> {
     let peek = async {
         let mut first = [0];

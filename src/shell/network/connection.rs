@@ -1,16 +1,15 @@
-//! One socket: its reader, its writes, its end.
+//! One client connection: reading, writing and closing its socket.
 //!
-//! Reading: one `recv` into a chunk that all connections share, handed on as a slice of it. While the
-//! server does not want to read a connection, nobody reads it, and TCP pushes back on the peer.
+//! Reading: one `recv` into a buffer that all connections share, passed on as a slice of it. While the server applies
+//! backpressure, the socket is not read, and TCP flow control slows the client down.
 //!
-//! Writing: the thread sends what a turn produced with one system call, without a task of the
-//! connection being involved. Only what the socket does not take at once is left to a task of its
-//! own (`write_rest`), and until that is through the server is not asked for more.
+//! Writing: the event loop sends each iteration's output directly, with one system call. If the socket is full, a task
+//! (`write_rest`) sends the remainder, and no more output is taken from the server until it is done.
 //!
-//! End: the server's last bytes, a FIN, then the peer's bytes are thrown away for a moment, since
-//! closing a socket with unread bytes resets it and may take the last bytes with it.
+//! Closing: after the last bytes and a FIN, input is discarded for a moment. Closing a socket with unread input resets
+//! the connection, which may lose the last bytes.
 //!
-//! This file knows nothing of what the bytes mean.
+//! This file does not interpret the bytes.
 
 use crate::h2::Gathered;
 use crate::rpc::ConnId;
@@ -26,18 +25,18 @@ use std::io;
 use std::net::Shutdown;
 use std::rc::Rc;
 
-/// A socket and the server's number for it.
+/// A client socket and its connection id in the server.
 #[derive(Debug)]
 pub struct Connection {
     id: ConnId,
     socket: Socket,
-    /// With TLS.
+    /// The TLS session, or `None` for plaintext.
     session: Option<RefCell<Session>>,
-    /// The server still knows this connection.
+    /// Whether the connection is still registered with the server.
     open: Cell<bool>,
-    /// A task is writing what the socket did not take.
+    /// The socket was full, and a task is writing the remaining output.
     stalled: Cell<bool>,
-    /// The server wants to read again.
+    /// Notified when a paused connection may be read again.
     resumed: Notify,
 }
 
@@ -73,8 +72,8 @@ impl Connection {
         &self.socket
     }
 
-    /// Sends what the socket takes now. With TLS, `data` is what goes over the wire afterwards, and so is
-    /// [`Sent::Part`] of it.
+    /// Sends as much as possible without blocking. With TLS, `data` is encrypted in place first, so [`Sent::Part`]
+    /// counts encrypted bytes.
     pub fn send(&self, data: &mut Gathered) -> Sent {
         if let Some(session) = &self.session
             && session.borrow_mut().seal(data.flatten()).is_err()
@@ -87,13 +86,13 @@ impl Connection {
         }
     }
 
-    /// Leaves `rest` to a task; it reports when it is written.
+    /// Spawns a task that writes `rest` when the socket has space, and then schedules the next flush.
     pub fn stall(self: &Rc<Self>, clients: &Rc<Clients>, rest: Vec<u8>) {
         self.stalled.set(true);
         runtime::spawn(write_rest(clients.clone(), self.clone(), rest)).detach();
     }
 
-    /// The server has given this connection up, and all its bytes are sent.
+    /// Closes the connection gracefully, after the server has ended it and all its output is sent.
     pub fn finish(self: &Rc<Self>) {
         self.open.set(false);
         self.resumed.notify();
@@ -101,7 +100,7 @@ impl Connection {
             let mut last = Vec::new();
             session.borrow_mut().close();
             session.borrow_mut().take_output(&mut last);
-            // If the socket does not take it, the other end sees the FIN alone.
+            // Best effort: if the socket is full, the client gets the FIN without a close_notify.
             self.socket.send(&last);
         }
         self.socket.shutdown(Shutdown::Write);
@@ -115,7 +114,7 @@ impl Connection {
         .detach();
     }
 
-    /// Ends both directions now; tasks that wait for the socket see its end.
+    /// Shuts down both directions immediately, which wakes the tasks waiting on the socket.
     pub fn abort(&self) {
         self.open.set(false);
         self.resumed.notify();
@@ -123,7 +122,7 @@ impl Connection {
     }
 }
 
-/// Reads until the peer or the server ends the connection.
+/// Reads a plaintext connection until the client or the server closes it.
 pub async fn read_all(clients: Rc<Clients>, connection: Rc<Connection>) {
     loop {
         if connection.is_open() && !clients.wants_read(&connection) {
@@ -145,7 +144,7 @@ pub async fn read_all(clients: Rc<Clients>, connection: Rc<Connection>) {
                     clients.received(&connection, data);
                 }
                 if filled {
-                    // There may be more at once. The others, and the turn, come first.
+                    // More data may be ready. Let other connections and the event loop run first.
                     futures_lite::future::yield_now().await;
                 }
             }
@@ -155,7 +154,7 @@ pub async fn read_all(clients: Rc<Clients>, connection: Rc<Connection>) {
     }
 }
 
-/// The same with TLS.
+/// Reads a TLS connection until the client or the server closes it.
 pub async fn read_sealed(clients: Rc<Clients>, connection: Rc<Connection>) {
     let Some(session) = &connection.session else { return };
     loop {

@@ -1,10 +1,10 @@
-//! The address of the interface with the default route, by which others reach this machine. etcd advertises it if it
-//! listens on all addresses and no other URL is configured.
+//! Finds this machine's address on the interface with the default route. etcd advertises that address if it listens on
+//! all addresses and no other URL is configured.
 
 use std::ffi::CStr;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// None where there is no default route, as on a machine without a network.
+/// The address of the default route's interface, preferring IPv4. `None` if there is no default route.
 pub fn default_host() -> Option<IpAddr> {
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
     let addresses = interface_addresses();
@@ -23,8 +23,8 @@ fn is_global_ipv6(address: &IpAddr) -> bool {
     matches!(address, IpAddr::V6(address) if !address.is_unicast_link_local())
 }
 
-/// The interface of the default route in `/proc/net/route`: name, destination, gateway, flags, two counters, metric,
-/// mask, more.
+/// Finds the interface of the default route in `/proc/net/route`. The columns are name, destination, gateway, flags,
+/// two counters, metric, mask and more.
 fn default_ipv4(routes: &str) -> Option<&str> {
     let defaults = routes.lines().skip(1).filter_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
@@ -36,8 +36,9 @@ fn default_ipv4(routes: &str) -> Option<&str> {
     defaults.min().map(|(_, name)| name)
 }
 
-/// The same in `/proc/net/ipv6_route`: destination and its prefix length, source and its, next hop, metric, two
-/// counters, flags, name; numbers are hexadecimal. Routes that only refuse are listed under `lo`.
+/// Finds the interface of the default route in `/proc/net/ipv6_route`. The columns are destination, its prefix length,
+/// source, its prefix length, next hop, metric, two counters, flags and name; numbers are hexadecimal. Reject routes
+/// are listed under `lo`.
 fn default_ipv6(routes: &str) -> Option<&str> {
     let defaults = routes.lines().filter_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
@@ -58,36 +59,36 @@ fn interface_addresses() -> Vec<(String, IpAddr)> {
         return found;
     }
     let mut next = first;
-    // SAFETY: the list is ours until it is freed below, and each `next` is null or one of it.
+    // SAFETY: the list stays valid until it is freed below, and each `next` is null or an entry of it.
     while let Some(entry) = unsafe { next.as_ref() } {
         next = entry.ifa_next;
-        // SAFETY: an address of the list is null, or as long as its family says, and aligned for it.
+        // SAFETY: each address in the list is null, or has the size and alignment of its family.
         let address = unsafe { address_of(entry.ifa_addr) };
         if let Some(address) = address {
-            // SAFETY: each entry has a name that ends in a zero.
+            // SAFETY: each entry has a NUL-terminated name.
             let name = unsafe { CStr::from_ptr(entry.ifa_name) };
             found.push((name.to_string_lossy().into_owned(), address));
         }
     }
-    // SAFETY: the list came from `getifaddrs`, and nothing above is kept of it.
+    // SAFETY: the list came from `getifaddrs`, and no reference into it remains.
     unsafe { libc::freeifaddrs(first) };
     found
 }
 
 /// # Safety
 ///
-/// `address` is null or points to a socket address that is as long as its family says.
+/// `address` must be null or point to a socket address that has the size of its family.
 unsafe fn address_of(address: *const libc::sockaddr) -> Option<IpAddr> {
-    // SAFETY: see above.
+    // SAFETY: guaranteed by the caller.
     let family = i32::from(unsafe { address.as_ref() }?.sa_family);
     match family {
         libc::AF_INET => {
-            // SAFETY: the family says so.
+            // SAFETY: the family is `AF_INET`.
             let address = unsafe { &*address.cast::<libc::sockaddr_in>() };
             Some(Ipv4Addr::from(u32::from_be(address.sin_addr.s_addr)).into())
         }
         libc::AF_INET6 => {
-            // SAFETY: the family says so.
+            // SAFETY: the family is `AF_INET6`.
             let address = unsafe { &*address.cast::<libc::sockaddr_in6>() };
             Some(Ipv6Addr::from(address.sin6_addr.s6_addr).into())
         }

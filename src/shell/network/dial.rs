@@ -1,7 +1,7 @@
-//! Connections out: from the URL of a member to a socket.
+//! Outgoing peer connections: from a member's URL to a connected socket.
 //!
-//! Names are looked up by a thread of their own, since the lookup of the C library waits as long as
-//! it likes, and the threads for blocking work make the log's segments.
+//! Each DNS lookup runs on its own thread. libc's resolver can block indefinitely, and the shared blocking threads must
+//! stay free for creating log segments.
 
 use crate::config::{Address, Url};
 use crate::shell::limits::NAME_KEPT;
@@ -26,8 +26,8 @@ pub struct Dialler {
     local: Option<IpAddr>,
 }
 
-/// What is known of names, and which are being looked up: a second thread for one would not be faster. What was
-/// found is kept for a while, since a lookup may take longer than the attempt that began it: the next one has it.
+/// DNS cache. It also tracks pending lookups, so that a name is not looked up twice at once. Results are kept briefly,
+/// because a lookup may outlast the dial attempt that started it and can then serve the next attempt.
 #[derive(Debug, Default)]
 struct Names {
     by_name: BTreeMap<(String, u16), Lookup>,
@@ -43,13 +43,13 @@ enum Lookup {
 enum Asked {
     Known(Vec<SocketAddr>),
     UnderWay,
-    /// To be looked up by who asked, who says by `found` how that went.
+    /// Not cached. The caller must look the name up and report the result with `found`.
     Unknown,
 }
 
 impl Names {
     fn ask(&mut self, host: &str, port: u16, now: Instant) -> Asked {
-        // Members come and go; of names that nobody asks for any more nothing stays.
+        // Evict expired results, so that the names of removed members do not accumulate.
         self.by_name.retain(|_, lookup| match lookup {
             Lookup::UnderWay => true,
             Lookup::Found { at, .. } => now.duration_since(*at) < NAME_KEPT,
@@ -74,7 +74,7 @@ impl Names {
         };
     }
 
-    /// One of these addresses cannot be reached: its name may mean others by now. What was found later stays.
+    /// Invalidates the cached addresses after a failed connect, since the name may have moved. A newer result is kept.
     fn doubt(&mut self, host: &str, port: u16, tried: &[SocketAddr]) {
         let name = (host.to_owned(), port);
         if let Some(Lookup::Found { addresses, .. }) = self.by_name.get(&name)
@@ -90,7 +90,8 @@ impl Dialler {
         Dialler { names: RefCell::default(), local }
     }
 
-    /// Connects to one of the addresses of `url`: to another one with each `choice`.
+    /// Connects to `url`, including the TLS handshake. If its host has several addresses, `choice` rotates through
+    /// them.
     pub async fn connect(
         &self,
         core: &Core,
@@ -151,8 +152,7 @@ async fn connect_from(
     Stream::connect(socket, &remote.into(), timeout).await
 }
 
-/// Between processes of one machine there is nothing to wait for but a full backlog, which is an
-/// error here.
+/// Connects to a Unix socket without blocking. Only a full backlog could make it wait, and that is an error here.
 fn connect_unix(path: &str) -> io::Result<socket2::Socket> {
     let socket = socket2::Socket::new(Domain::UNIX, Type::STREAM, None)?;
     socket.set_nonblocking(true)?;
@@ -161,13 +161,13 @@ fn connect_unix(path: &str) -> io::Result<socket2::Socket> {
     Ok(socket)
 }
 
-/// As text, since that goes through a pipe.
+/// Resolves a host name on a separate thread. The result is passed back as text, because it goes through a pipe.
 async fn look_up(host: String, port: u16) -> Result<Vec<SocketAddr>, String> {
     let work = move || match (host.as_str(), port).to_socket_addrs() {
         Ok(found) => {
             let mut found: Vec<_> = found.collect();
-            // As the listener does: IPv4 when a name has both. In one order, whatever that of the answer is, so that each
-            // attempt tries another one.
+            // Sort IPv4 first, as the listener does. The order must be stable, so that each attempt tries a different
+            // address.
             found.sort_unstable();
             found.iter().map(|address| format!("{address}\n")).collect()
         }
@@ -198,7 +198,7 @@ mod tests {
         let at = begin + Duration::from_millis(1_500);
         names.found("m1.example", 2380, Some(addresses.clone()), at);
         assert_eq!(ask(&mut names, 2_200), Asked::Known(addresses));
-        // What it means may change.
+        // The cached result expires.
         assert_eq!(ask(&mut names, 1_500 + NAME_KEPT.as_millis() as u64), Asked::Unknown);
         names.found("m1.example", 2380, None, at);
         assert_eq!(ask(&mut names, 9_000), Asked::Unknown, "a failure is not kept");
@@ -213,7 +213,7 @@ mod tests {
                 let remote = listener.local_addr().unwrap();
                 let local: IpAddr = [127, 0, 0, 9].into();
                 let stream = connect_from(Some(local), remote, second).await.unwrap();
-                // SAFETY: the stream is open for longer than the borrow lasts.
+                // SAFETY: the stream outlives the borrow.
                 let fd = unsafe { BorrowedFd::borrow_raw(stream.as_raw_fd()) };
                 let own = SockRef::from(&fd).local_addr().unwrap().as_socket().unwrap();
                 assert_eq!(own.ip(), local);

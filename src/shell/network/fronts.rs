@@ -1,7 +1,8 @@
-//! The additional threads of `--ringd-threads`. Each runs one [`Front`] with its sockets and TLS sessions.
+//! The I/O workers: the additional threads of `--ringd-threads`. Each runs one [`Front`] with its sockets and TLS
+//! sessions.
 //!
-//! The core's thread accepts all connections, and gives each to the thread that has the fewest. These threads use
-//! epoll: they touch no files, and so need none of io_uring's locked memory. They end with the process.
+//! The main thread accepts all connections, and assigns each to the worker that has the fewest. Workers use epoll: they
+//! do no file I/O, and so need none of io_uring's locked memory. They run until the process exits.
 
 use crate::rpc::{Front, Orders, Reports, Server};
 use crate::shell::limits::{CONNECTIONS_MAX, HEAP_KEPT_BYTES, LAST_FLUSH, MAILBOX_BATCHES_MAX};
@@ -22,22 +23,22 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-/// The state shared by a front's thread and the main thread.
+/// The state shared by an I/O worker and the main thread.
 struct Post {
     bell: Bell,
     sockets: Mailbox<(OwnedFd, Door, Counted)>,
     orders: Mailbox<Orders>,
     reports: Mailbox<Reports>,
-    /// Each of its sockets holds this.
+    /// Each of the worker's sockets holds a clone, so the reference count measures its load.
     load: Arc<()>,
-    /// Counts the turns in which it has sent its output.
+    /// Number of iterations in which the worker has flushed its output.
     flushes: AtomicU64,
 }
 
 pub struct Fronts(Vec<Arc<Post>>);
 
 impl Fronts {
-    /// Returns when all threads run. `core` wakes the core's thread.
+    /// Starts `count` I/O workers and waits until all are running. `core` wakes the main thread.
     pub fn start(
         count: usize,
         server: &mut Server,
@@ -65,7 +66,7 @@ impl Fronts {
                 Ok((event_loop, fence)) => {
                     drop(started.send(Ok(())));
                     let serving = || event_loop.run(serve(front, tls(), clock, &theirs, fence));
-                    // Only a panic ends it. Its clients would wait for ever.
+                    // Only a panic gets here. Abort, or the worker's clients would wait forever.
                     drop(catch_unwind(AssertUnwindSafe(serving)));
                     std::process::abort();
                 }
@@ -94,11 +95,13 @@ impl Fronts {
         }
     }
 
-    /// Blocks until the last answers were offered to their sockets. For a member that ends without an orderly stop.
+    /// Blocks until the workers have tried to send their last responses. Used when a member exits without a graceful
+    /// shutdown.
     pub fn finish(&self, server: &mut Server) {
         let deadline = Instant::now() + LAST_FLUSH;
         for post in &self.0 {
-            // One turn may be running, and the next one may only make room for the last orders.
+            // Wait for several iterations: one may be running already, and the next may only free mailbox space for the
+            // last commands.
             for _ in 0..4 {
                 let before = post.flushes.load(Ordering::SeqCst);
                 self.send(server);
@@ -117,24 +120,24 @@ impl Fronts {
     }
 }
 
-/// Batches and large answers are freed in bursts. By default glibc returns that memory to the kernel each time, and the
-/// next batch pays page faults for it.
+/// Tells glibc to keep freed memory. Batches and large responses are freed in bursts. By default glibc returns that
+/// memory to the kernel each time, and the next batch pays for it with page faults.
 fn keep_freed_memory() {
-    // SAFETY: the calls set two numbers of the allocator.
+    // SAFETY: the calls only set two allocator parameters.
     unsafe {
         libc::mallopt(libc::M_TRIM_THRESHOLD, HEAP_KEPT_BYTES);
         libc::mallopt(libc::M_MMAP_THRESHOLD, HEAP_KEPT_BYTES / 2);
     }
 }
 
-/// The turns of one thread.
+/// The event loop of one I/O worker.
 async fn serve(front: Front, tls: Tls, clock: Clock, post: &Post, fence: Fence) {
     let front = Rc::new(RefCell::new(front));
     let clients = Clients::new(front.clone(), tls, clock);
     let report = || post.reports.send_with(|| front.borrow_mut().take_reports());
     let mut alarm = Alarm::default();
     loop {
-        // The server can work on new requests while this thread sends.
+        // Forward new requests first, so that the server can work on them while this thread sends.
         report();
         for (socket, door, counted) in post.sockets.take_all() {
             match Stream::new(socket) {

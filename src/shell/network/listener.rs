@@ -1,8 +1,8 @@
-//! Listening sockets: bound before anything else is done, accepted from when the server is ready.
+//! Listeners. They are bound at the very start, but accept connections only when the server is ready.
 //!
-//! Binding early turns a port in use into an error at once. Until the server is ready, clients'
-//! connections wait in the backlog, which to them looks like a server that is slow to answer. Members
-//! are refused until the loop runs: two that start at once and ask each other must not both wait.
+//! Binding early reports a port in use immediately. Until the server is ready, client connections wait in the backlog,
+//! which looks like a slow server. Peer connections are refused until the event loop runs, so that two members that
+//! start together and query each other do not both wait.
 
 use crate::config::{Address, Config, Url};
 use crate::rpc::ListenerKind;
@@ -24,29 +24,29 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Who is expected to connect.
+/// The kind of traffic that a listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Serves {
     Rpc(ListenerKind),
     Peers,
 }
 
-/// A bound socket that nobody accepts from yet.
+/// A bound socket whose accept loop has not started yet.
 #[derive(Debug)]
 pub struct Bound {
     pub serves: Serves,
-    /// As etcd shows it in its log: `host:port`, or the path.
+    /// The address as etcd logs it: `host:port`, or the socket path.
     pub name: String,
     pub is_tls: bool,
-    /// Some URL of the address is without TLS. If `is_tls` is set too, the first byte of a client shows whether it
-    /// speaks TLS.
+    /// Whether any URL with this address is plaintext. If `is_tls` is set too, a client's first byte selects the
+    /// protocol.
     is_plain: bool,
     socket: OwnedFd,
 }
 
-/// Binds all addresses of the configuration. URLs for clients may share one, with TLS and without.
+/// Binds all configured addresses. A TLS and a plaintext client URL may share one address.
 pub fn bind_all(config: &Config) -> Result<Vec<Bound>, String> {
-    // If HTTP has URLs of its own, the others are for gRPC alone.
+    // If HTTP has its own URLs, the client URLs serve only gRPC.
     let clients = match config.listen_client_http_urls.is_empty() {
         true => ListenerKind::Client,
         false => ListenerKind::Grpc,
@@ -65,7 +65,7 @@ pub fn bind_all(config: &Config) -> Result<Vec<Bound>, String> {
     Ok(all)
 }
 
-/// Binds each address of the URLs once.
+/// Binds each distinct address in `urls` once.
 fn bind_shared(
     kind: ListenerKind,
     urls: &[Url],
@@ -85,10 +85,10 @@ fn bind_shared(
     Ok(all.into_iter().map(|(_, bound)| bound).collect())
 }
 
-/// Binds where `url` says. The error is one line that names the address.
+/// Binds the address of `url`. The error is one line that names the address.
 ///
-/// An address in use is tried again for `patience`: after a process was killed, the kernel takes
-/// down its io_uring in the background, and the accept that was pending there holds the socket.
+/// Retries an address in use for `timeout`. After a process is killed, the kernel tears down its io_uring in the
+/// background, and a pending accept keeps the socket bound until then.
 fn bind(serves: Serves, url: &Url, reuse_port: bool, patience: Duration) -> Result<Bound, String> {
     let mut tries_left = patience.as_millis() / BIND_RETRY.as_millis();
     loop {
@@ -113,7 +113,7 @@ fn bind(serves: Serves, url: &Url, reuse_port: bool, patience: Duration) -> Resu
     }
 }
 
-/// The name of the address, and the socket.
+/// One attempt to bind. Returns the address for messages, and the result.
 fn try_bind(url: &Url, reuse_port: bool) -> (String, io::Result<OwnedFd>) {
     match &url.address {
         Address::Tcp { host, port } => (
@@ -124,8 +124,8 @@ fn try_bind(url: &Url, reuse_port: bool) -> (String, io::Result<OwnedFd>) {
     }
 }
 
-/// On the loopback there is no congestion. Where the system's default is BBR, which paces, each send would
-/// set a timer, and a list would spend a part of its time on that. Reno does not, and is in every kernel.
+/// Congestion control for loopback listeners. Loopback has no congestion, but if the system default is BBR, its pacing
+/// arms a timer for each send, which slows down large range responses. Reno does not pace, and every kernel has it.
 const LOOPBACK_CONGESTION: &[u8] = b"reno";
 
 fn bind_tcp(host: &str, port: u16, reuse_port: bool) -> io::Result<OwnedFd> {
@@ -133,7 +133,7 @@ fn bind_tcp(host: &str, port: u16, reuse_port: bool) -> io::Result<OwnedFd> {
     if !address.ip().is_unspecified() {
         return bind_address(address, reuse_port);
     }
-    // As in Go: all addresses of one family means those of both, if the host has IPv6.
+    // As in Go, a wildcard address listens on both IPv4 and IPv6 if the host has IPv6.
     match bind_address((Ipv6Addr::UNSPECIFIED, port).into(), reuse_port) {
         Err(error) if address.is_ipv4() && lacks_ipv6(&error) => bind_address(address, reuse_port),
         bound => bound,
@@ -158,7 +158,7 @@ fn bind_address(address: SocketAddr, reuse_port: bool) -> io::Result<OwnedFd> {
     socket.bind(&address.into())?;
     prepare(socket.as_raw_fd())?;
     if address.ip().is_loopback() {
-        // Where it is not to be had, the usual one does.
+        // If Reno is unavailable, keep the default.
         let _ = set_option(
             socket.as_raw_fd(),
             libc::IPPROTO_TCP,
@@ -169,7 +169,7 @@ fn bind_address(address: SocketAddr, reuse_port: bool) -> io::Result<OwnedFd> {
     Ok(socket.into())
 }
 
-/// A socket file that is there already is taken for one that was left behind, as etcd does.
+/// Binds a Unix socket. As in etcd, an existing socket file is assumed to be stale and is removed.
 fn bind_unix(path: &Path) -> io::Result<OwnedFd> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -180,7 +180,7 @@ fn bind_unix(path: &Path) -> io::Result<OwnedFd> {
     Ok(socket.into())
 }
 
-/// The address a Go server would listen on: IPv4 when a name has both, and all without a name.
+/// Resolves a listen address as Go does: IPv4 is preferred, and an empty host means all addresses.
 fn resolve(host: &str, port: u16) -> io::Result<SocketAddr> {
     if host.is_empty() {
         return Ok((Ipv4Addr::UNSPECIFIED, port).into());
@@ -190,7 +190,7 @@ fn resolve(host: &str, port: u16) -> io::Result<SocketAddr> {
     first.copied().ok_or_else(|| io::Error::other("the name has no address"))
 }
 
-/// Options that accepted sockets inherit.
+/// Sets the socket options that accepted connections inherit.
 fn prepare(fd: RawFd) -> io::Result<()> {
     let options = [
         (libc::IPPROTO_TCP, libc::TCP_NODELAY, 1),
@@ -214,9 +214,9 @@ fn set_option(fd: RawFd, level: i32, option: i32, value: &[u8]) -> io::Result<()
     Ok(())
 }
 
-/// Two that are bound to one address are found out here, if they were not before.
+/// Calls `listen`. This also fails if another socket is bound to the same address and already listens.
 fn listen(fd: RawFd) -> io::Result<()> {
-    // SAFETY: only numbers are handed over. Listening again only changes the backlog.
+    // SAFETY: no pointers are passed. Listening a second time only changes the backlog.
     match unsafe { libc::listen(fd, LISTEN_BACKLOG) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
@@ -224,7 +224,7 @@ fn listen(fd: RawFd) -> io::Result<()> {
 }
 
 impl Bound {
-    /// What is served here, as etcd says it.
+    /// The `traffic` field of etcd's log line for this listener.
     pub fn traffic(&self) -> &'static str {
         match self.serves {
             Serves::Rpc(ListenerKind::Client) => "grpc+http",
@@ -234,13 +234,14 @@ impl Bound {
         }
     }
 
-    /// Lets others connect. Before, they are refused; who serves clients listens from the start.
+    /// Starts listening; until then, connections are refused. Only peer listeners need this, since the others listen as
+    /// soon as they are bound.
     pub fn listen(&self) -> Result<(), String> {
         listen(self.socket.as_raw_fd())
             .map_err(|error| format!("cannot listen on {}: {error}", self.name))
     }
 
-    /// Accepts for ever. Dropping the future closes the socket.
+    /// Runs the accept loop forever. Dropping the future closes the socket.
     pub async fn accept_all(self, core: Rc<Core>) {
         let Bound { serves, name, is_tls, is_plain, socket } = self;
         let listener = match net::Listener::new(socket) {
@@ -271,10 +272,10 @@ impl Bound {
             match accepted {
                 Ok(()) => {
                     complained = false;
-                    // A long backlog must not keep the connections that are there waiting.
+                    // Yield, so that a long backlog does not starve the existing connections.
                     futures_lite::future::yield_now().await;
                     if serves != Serves::Peers && core.is_early() {
-                        // Clients that are sent elsewhere connect again at once, for ever.
+                        // Throttle: clients that are turned away reconnect immediately, in an endless loop.
                         runtime::sleep(EARLY_ACCEPT_PAUSE).await;
                     }
                 }

@@ -1,5 +1,5 @@
-//! Source address of connections to other members. With etcd's feature gate `SetMemberLocalAddr` it is the one that
-//! this member advertises, so that the others' firewalls and certificate checks recognise it.
+//! Source address of connections to other members. With etcd's feature gate `SetMemberLocalAddr`, this is the member's
+//! advertised address, so that the peers' firewalls and certificate checks recognize it.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -8,13 +8,13 @@ use socket2::Socket;
 
 use crate::config::{Address, Config, Url};
 
-/// The source address by the configuration. `None` for any.
+/// The configured source address, or `None` for any.
 pub fn of(config: &Config) -> Option<IpAddr> {
     let advertised = &config.initial_advertise_peer_urls;
     config.gates.set_member_local_addr.then(|| among(advertised)).flatten()
 }
 
-/// The same, with a line in the log.
+/// Like [`of`], and also logs the result.
 pub fn announce(config: &Config) -> Option<IpAddr> {
     let local = of(config);
     match local {
@@ -27,7 +27,7 @@ pub fn announce(config: &Config) -> Option<IpAddr> {
     local
 }
 
-/// The first of the advertised addresses by which another host can know this one. Names are not looked up.
+/// The first advertised IP address that is neither loopback nor a wildcard. Host names are not resolved.
 fn among(advertised: &[Url]) -> Option<IpAddr> {
     let address = |url: &Url| match &url.address {
         Address::Tcp { host, .. } => host.parse::<IpAddr>().ok(),
@@ -37,9 +37,8 @@ fn among(advertised: &[Url]) -> Option<IpAddr> {
     addresses.find(|address| !address.is_loopback() && !address.is_unspecified())
 }
 
-/// Binds a socket that is about to connect to `remote` to the address `local`. If that is not possible, the socket
-/// connects from any address: IPv4 cannot reach IPv6, and behind a router that translates addresses no interface has
-/// the address that others see.
+/// Binds a socket to the source address `local` before it connects to `remote`. Leaves it unbound if the address
+/// families differ, or if no interface has that address, as behind a NAT.
 pub fn bind(socket: &Socket, local: Option<IpAddr>, remote: SocketAddr) -> io::Result<()> {
     let Some(local) = local.filter(|local| local.is_ipv4() == remote.is_ipv4()) else {
         return Ok(());

@@ -1,4 +1,5 @@
-//! Sockets: of clients (`listener`, `clients`, `connection`, `fronts`), between members (`peers`, `dial`), and TLS for both.
+//! Network I/O: client connections (`listener`, `clients`, `connection`, `fronts`), peer connections (`peers`, `dial`),
+//! and TLS for both.
 
 pub mod arriving;
 pub mod clients;

@@ -1,4 +1,4 @@
-//! What the network between members does, under etcd's names.
+//! Metrics of the peer network, with etcd's metric names.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -8,7 +8,7 @@ use prometheus::{
     exponential_buckets,
 };
 
-/// Counters of each member, by its id in hexadecimal.
+/// Per-member network metrics, labelled with the member id in hexadecimal.
 pub struct PeerMetrics {
     registry: Registry,
     local: String,
@@ -17,14 +17,14 @@ pub struct PeerMetrics {
     received_bytes: CounterVec,
     received_failures: CounterVec,
     active: GaugeVec,
-    /// Members whose `active` is 1. The metric itself cannot be asked: that would create it for a new member.
+    /// Members whose `active` gauge is 1. Reading the gauge instead would create a series for an unknown member.
     connected: RefCell<BTreeSet<String>>,
     disconnected: CounterVec,
     round_trip_seconds: HistogramVec,
     kind: GaugeVec,
 }
 
-/// What a member can be, as the label of a metric.
+/// Values of the `Kind` label: the implementation that a member runs.
 const KINDS: [&str; 2] = ["ringd", "etcd"];
 
 impl PeerMetrics {
@@ -98,7 +98,7 @@ impl PeerMetrics {
         self.sent_bytes.with_label_values(&[&format!("{to:x}")]).inc_by(bytes as f64);
     }
 
-    /// `count` in all, since the process was started.
+    /// Sets the total number of messages to member `to` that were dropped since the process started.
     pub fn dropped(&self, to: u64, count: u64) {
         let counter = self.sent_failures.with_label_values(&[&format!("{to:x}")]);
         counter.inc_by((count as f64 - counter.get()).max(0.0));
@@ -118,7 +118,7 @@ impl PeerMetrics {
         self.connected.borrow_mut().insert(remote);
     }
 
-    /// Has no effect on a member that does not count as connected.
+    /// Records a lost connection. Does nothing if the member was not marked as connected.
     pub fn disconnected(&self, remote: u64) {
         let remote = format!("{remote:x}");
         let labels = [self.local.as_str(), remote.as_str()];
@@ -128,7 +128,7 @@ impl PeerMetrics {
         }
     }
 
-    /// What a member is; `None` if it is none any more.
+    /// Records whether a member runs etcd or ringd. `None` removes its series, for a member that has left.
     pub fn is(&self, remote: u64, is_etcd: Option<bool>) {
         let remote = format!("{remote:x}");
         for (at, kind) in KINDS.into_iter().enumerate() {
@@ -136,7 +136,7 @@ impl PeerMetrics {
             if is_etcd.map(usize::from) == Some(at) {
                 self.kind.with_label_values(&labels).set(1.0);
             } else {
-                // There may be none, which is as good.
+                // The series may not exist, which is fine.
                 let _ = self.kind.remove_label_values(&labels);
             }
         }
@@ -146,7 +146,7 @@ impl PeerMetrics {
         self.round_trip_seconds.with_label_values(&[&format!("{to:x}")]).observe(seconds);
     }
 
-    /// Prometheus text.
+    /// Renders the metrics in Prometheus text format.
     pub fn render(&self) -> String {
         let mut text = Vec::new();
         TextEncoder::new()

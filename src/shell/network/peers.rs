@@ -1,12 +1,14 @@
-//! Sockets between members: what `peer` wants dialled is dialled, what it has to say is sent once a
-//! turn, and what arrives is handed to it.
+//! Peer connections. This file does the I/O for `peer::Transport`: it dials on request, sends the transport's output in
+//! each event-loop iteration, and passes it the received bytes.
 //!
-//! Sending: before the server applies what is committed, and again after its turn, while the log's own
-//! write is on its way and before clients are answered; urgent lanes first. What a socket does not take at once is left to a task.
-//! Receiving: each connection that brings messages reads into a chunk of its own. Entries stay in memory as
-//! slices of it, and so hold little besides entries.
+//! Sending happens before the server applies committed entries, and again afterwards, while the local log write is in
+//! flight and before clients get their responses. Urgent connections go first. If a socket is full, a task sends the
+//! remainder.
 //!
-//! This file decides nothing about the bytes.
+//! Receiving: each connection that carries messages has its own read buffer. Entries stay in memory as slices of that
+//! buffer, so they pin little unrelated data.
+//!
+//! This file does not interpret the bytes.
 
 use crate::node::Node;
 use crate::peer::limits::GREETING_TIMEOUT_MS;
@@ -35,31 +37,31 @@ pub struct Peers {
     transport: RefCell<Transport>,
     dialler: Dialler,
     sockets: RefCell<BTreeMap<End, Rc<Peer>>>,
-    /// The connection on which the state of an etcd member arrives. There is only one file for it.
+    /// The connection that is receiving a snapshot from an etcd member. Only one can, because there is only one file.
     brings_state: RefCell<Weak<Peer>>,
     /// One buffer for the output of all connections.
     output: RefCell<Vec<u8>>,
     metrics: Rc<PeerMetrics>,
 }
 
-/// One connection.
+/// One peer connection.
 struct Peer {
     socket: Socket,
-    /// With TLS.
+    /// The TLS session, or `None` for plaintext.
     session: Option<RefCell<Session>>,
     end: End,
     input: RefCell<Input>,
-    /// Whether what is read goes to `input`, and not where all connections read.
+    /// Whether this connection reads into its own buffer `input` instead of the shared one.
     brings_messages: Cell<bool>,
     open: Cell<bool>,
-    /// A task is writing what the socket did not take.
+    /// The socket was full, and a task is writing the remaining output.
     stalled: Cell<bool>,
-    /// The state of an etcd member.
+    /// The snapshot that an etcd member is sending on this connection, if any.
     arriving: RefCell<Arriving>,
 }
 
 impl Peers {
-    /// `local`: source address of connections to others. `None` for any.
+    /// `local` is the source address of outgoing connections, or `None` for any.
     pub fn new(own: Identity, metrics: Rc<PeerMetrics>, local: Option<IpAddr>) -> Peers {
         Peers {
             transport: RefCell::new(Transport::new(own)),
@@ -71,8 +73,8 @@ impl Peers {
         }
     }
 
-    /// Calls the transport with the node and the time in microseconds, and carries out the effects. Returns whether
-    /// the node has got a message.
+    /// Calls `call` with the transport, the node and the time in microseconds, then executes the transport's effects.
+    /// Returns whether the node received a message.
     fn drive(&self, core: &Rc<Core>, call: impl FnOnce(&mut Transport, &mut Node, u64)) -> bool {
         let now_us = core.clock().now_us();
         let mut has_message = false;
@@ -124,7 +126,7 @@ impl Peers {
         }
     }
 
-    /// Sends what the server has for other members, the urgent lanes first.
+    /// Sends the server's pending messages to other members, urgent connections first.
     pub fn send(&self, core: &Rc<Core>) {
         let messages = core.server().borrow_mut().take_messages();
         for (to, message) in messages {
@@ -136,7 +138,7 @@ impl Peers {
         }
     }
 
-    /// Sends what the server's turn has made, and keeps the links going.
+    /// Runs once per event-loop iteration: applies membership changes, ticks the transport and sends its output.
     pub fn turn(&self, core: &Rc<Core>) {
         let have_changed = core.server().borrow_mut().take_peers_changed();
         self.drive(core, |transport, node, now_us| {
@@ -153,15 +155,15 @@ impl Peers {
         }
     }
 
-    /// When `turn` has to be called at the latest, in milliseconds.
+    /// The time by which `turn` must be called again, in milliseconds.
     pub fn next_deadline_ms(&self) -> u64 {
         self.transport.borrow().next_deadline_ms()
     }
 
-    /// Another member, or one who asks, has dialled.
+    /// Starts serving a connection accepted on a peer listener.
     pub fn accept(&self, core: &Rc<Core>, socket: Socket, session: Option<Session>) {
         let end = self.transport.borrow_mut().accept(core.clock().now_us());
-        // Otherwise the socket is closed by being dropped.
+        // If the transport rejects the connection, dropping the socket closes it.
         if let Some(end) = end {
             self.open(core, Peer::new(socket, session, end));
         }
@@ -184,7 +186,7 @@ impl Peers {
         core.wake();
     }
 
-    /// Writes what has come of a state. Meanwhile no more is read.
+    /// Writes the received chunks of an etcd snapshot to disk. The connection is not read meanwhile.
     async fn keep_state(&self, core: &Rc<Core>, peer: &Rc<Peer>) {
         if peer.arriving.borrow().is_empty() {
             return;
@@ -192,7 +194,7 @@ impl Peers {
         let arriving = peer.arriving.take();
         let owner = self.brings_state.borrow().upgrade();
         if core.is_sent_state() || owner.is_some_and(|owner| !Rc::ptr_eq(&owner, peer)) {
-            // The sender tries again.
+            // Another snapshot is in progress. The sender will retry.
             return self.lost(core, peer, "");
         }
         self.brings_state.replace(Rc::downgrade(peer));
@@ -212,7 +214,7 @@ impl Peers {
         }
     }
 
-    /// The socket has failed, or must be given up.
+    /// Tells the transport that a connection has failed or must be closed.
     fn lost(&self, core: &Rc<Core>, peer: &Rc<Peer>, reason: &str) {
         if peer.open.get() {
             self.drive(core, |it, node, now_us| it.lost(node, peer.end, reason, now_us));
@@ -263,12 +265,12 @@ impl Peer {
         }
     }
 
-    /// Where it reads to.
+    /// The buffer that this connection reads into.
     fn input<'a>(&'a self, core: &'a Core) -> &'a RefCell<Input> {
         if self.brings_messages.get() { &self.input } else { &core.clients.input }
     }
 
-    /// Sends what the socket takes now. With TLS, `data` is what goes over the wire afterwards.
+    /// Sends as much as possible without blocking. With TLS, `data` is encrypted in place first.
     fn send(&self, data: &mut Vec<u8>) -> Sent {
         if let Some(session) = &self.session
             && session.borrow_mut().seal(data).is_err()
@@ -278,11 +280,11 @@ impl Peer {
         self.socket.send(data)
     }
 
-    /// Ends a connection whose last word has been sent.
+    /// Closes the connection gracefully, after all its output is sent.
     fn finish(self: &Rc<Peer>) {
         self.open.set(false);
         if let Some(session) = &self.session {
-            // Without the closing message of TLS, the answer looks cut off.
+            // Without a TLS close_notify, the response would look truncated.
             let (mut session, mut last) = (session.borrow_mut(), Vec::new());
             session.close();
             session.take_output(&mut last);
@@ -299,7 +301,7 @@ impl Peer {
         .detach();
     }
 
-    /// Ends both directions now; tasks that wait for the socket see its end.
+    /// Shuts down both directions immediately, which wakes the tasks waiting on the socket.
     fn abort(&self) {
         self.open.set(false);
         self.socket.shutdown(Shutdown::Both);

@@ -1,6 +1,6 @@
-//! Whether URLs that are written differently lead to the same places: one has a name where the other has its address.
+//! Compares URLs by the addresses that they resolve to, so that a host name matches its IP address.
 //!
-//! For the start of a member only, since it waits for the answers of name servers.
+//! Only for use at startup, because it blocks on DNS.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -9,11 +9,12 @@ use std::time::{Duration, Instant};
 
 use crate::config::{Address, Url};
 
-/// How long all names together are waited for (etcd: 30 s). That of a member may be known only a moment after its start.
+/// Total time to spend retrying failed lookups, as in etcd. A member's DNS name may appear only shortly after it
+/// starts.
 const PATIENCE: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The addresses of names, each looked up once.
+/// Compares URLs by resolving their host names. Each name is resolved once.
 pub struct Places {
     look_up: fn(&str) -> Vec<IpAddr>,
     patience: Cell<Duration>,
@@ -31,7 +32,7 @@ fn look_up(host: &str) -> Vec<IpAddr> {
     found.map_or_else(|_| Vec::new(), |found| found.map(|address| address.ip()).collect())
 }
 
-/// Whether two lists have the same URLs, in any order.
+/// Whether two lists contain the same URL strings, in any order.
 pub fn are_written_alike(one: &[String], other: &[String]) -> bool {
     let (one, other) = left_over(texts(one), texts(other), |one, other| one == other);
     one.is_empty() && other.is_empty()
@@ -41,7 +42,7 @@ fn texts(urls: &[String]) -> Vec<&str> {
     urls.iter().map(String::as_str).collect()
 }
 
-/// What has no partner on the other side.
+/// Pairs up equal URLs of two lists, and returns the unmatched rest of each.
 fn left_over<'a>(
     one: Vec<&'a str>,
     mut other: Vec<&'a str>,
@@ -62,8 +63,8 @@ impl Places {
         Places { look_up, patience: Cell::new(patience), known: RefCell::default() }
     }
 
-    /// Whether each URL of one list leads to the same place as one of the other. Names are only looked up for those that
-    /// are not written alike.
+    /// Whether the URLs of two lists can be paired up so that each pair has the same address. Names are only resolved
+    /// for URLs whose text differs.
     pub fn are_same(&self, one: &[String], other: &[String]) -> bool {
         let (one, other) = left_over(texts(one), texts(other), |one, other| one == other);
         one.len() == other.len()

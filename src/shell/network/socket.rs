@@ -1,5 +1,5 @@
-//! A socket of an event loop: sends that do not wait, polls for what does, and the chunk that
-//! sockets read into.
+//! A socket on an event loop, with non-blocking sends and polled reads and writes, and the buffer that sockets read
+//! into.
 
 use crate::h2::Gathered;
 use crate::shell::limits::{READ_CHUNK_BYTES, READ_WINDOW_MIN_BYTES};
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 
-/// Pieces in one system call: what a round of a flush has of full frames and their headers. The kernel takes
+/// Maximum slices per vectored send: enough for the full frames and frame headers of one flush round. The kernel allows
 /// 1,024.
 const SLICES: usize = 96;
 
@@ -26,20 +26,20 @@ pub struct Socket {
     _counted: Counted,
 }
 
-/// Counts a socket for as long as it lives.
+/// A guard that counts one open socket until it is dropped.
 #[derive(Debug)]
 pub struct Counted {
-    /// Counts it for its thread, too.
+    /// Also counts the socket towards the load of its I/O worker.
     _load: Option<Arc<()>>,
 }
 
-/// Sockets that there are, those included whose connection is over and that only linger.
+/// Number of open sockets, including those that only linger after their connection has ended.
 static OPEN: AtomicUsize = AtomicUsize::new(0);
 
-/// What a socket made of a send.
+/// Result of a non-blocking send.
 pub enum Sent {
     All,
-    /// This much, and the socket is full.
+    /// Only this many bytes were sent before the socket was full.
     Part(usize),
     Failed,
 }
@@ -76,13 +76,13 @@ impl Socket {
         OPEN.load(Ordering::Relaxed)
     }
 
-    /// The address of the other end; none on a Unix socket. An IPv4 address is given as such, even if the listener is
-    /// of IPv6.
+    /// The remote address, or `None` for a Unix socket. IPv4-mapped IPv6 addresses are converted to IPv4.
     pub fn remote(&self) -> Option<SocketAddr> {
-        // Unlike `getpeername`, this option also answers after a reset. It fails if it is asked for more than the address.
+        // Unlike `getpeername`, SO_PEERNAME also works after a reset. It fails if the length exceeds the address's
+        // size, so try both sizes.
         let lengths = [size_of::<libc::sockaddr_in6>(), size_of::<libc::sockaddr_in>()];
         let remote = lengths.into_iter().find_map(|bytes| {
-            // SAFETY: the storage has room for any address, and the call writes at most `length` bytes of it. The
+            // SAFETY: the storage is large enough for any address, and the call writes at most `length` bytes. The
             // descriptor is open as long as `self` lives.
             let found = unsafe {
                 SockAddr::try_init(|storage, length| {
@@ -99,7 +99,7 @@ impl Socket {
         Some(SocketAddr::new(remote.ip().to_canonical(), remote.port()))
     }
 
-    /// Sends what the socket takes now.
+    /// Sends as much of `data` as possible without blocking.
     pub fn send(&self, data: &[u8]) -> Sent {
         let mut done = 0;
         while let Some(rest) = data.get(done..).filter(|rest| !rest.is_empty()) {
@@ -125,7 +125,7 @@ impl Socket {
         Sent::All
     }
 
-    /// The same without copying it together first.
+    /// Like [`Socket::send`], but with vectored I/O, so that the chunks need not be copied into one buffer.
     pub fn send_gathered(&self, data: &Gathered) -> Sent {
         // SAFETY: `stream` keeps the descriptor open as long as `self` lives, which the borrow does not outlive.
         let fd = unsafe { BorrowedFd::borrow_raw(self.fd) };
@@ -149,14 +149,14 @@ impl Socket {
         }
     }
 
-    /// A socket that is already down answers with an error that changes nothing.
+    /// Shuts the socket down. Errors are ignored, since they only mean that it is already down.
     pub fn shutdown(&self, how: Shutdown) {
         let how = match how {
             Shutdown::Read => libc::SHUT_RD,
             Shutdown::Write => libc::SHUT_WR,
             Shutdown::Both => libc::SHUT_RDWR,
         };
-        // SAFETY: only numbers are handed over; `stream` keeps the descriptor open.
+        // SAFETY: no pointers are passed, and `stream` keeps the descriptor open.
         unsafe { libc::shutdown(self.fd, how) };
     }
 
@@ -173,8 +173,8 @@ impl Socket {
     }
 }
 
-/// A chunk that connections read into. Filled from the front; what was read is split off and
-/// shared, and when little is left a new chunk takes its place.
+/// A read buffer for connections. Received bytes are split off its front without a copy. When little space is left, a
+/// new chunk replaces it.
 #[derive(Debug, Default)]
 pub struct Input {
     chunk: BytesMut,
@@ -193,7 +193,7 @@ impl Input {
 
     fn renew(&mut self) {
         self.chunk.clear();
-        // When nobody holds a slice of the old chunk any more, its memory is used again.
+        // Reuse the old chunk's memory if no slice of it is still alive.
         if !self.chunk.try_reclaim(READ_CHUNK_BYTES) {
             self.chunk = BytesMut::with_capacity(READ_CHUNK_BYTES);
         }

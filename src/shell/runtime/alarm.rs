@@ -1,4 +1,4 @@
-//! The pause between two turns of a thread.
+//! Waiting between two event-loop iterations.
 
 use super::clock::Clock;
 use super::mailbox::Bell;
@@ -8,16 +8,16 @@ use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-/// One timer for the nearest deadline. It is armed anew only when a deadline comes nearer; one that
-/// moved away is noticed when the timer fires, which costs an idle turn and not a timer per turn.
+/// A single timer for the nearest deadline. It is rearmed only if the deadline moves closer. If the deadline moves
+/// away, the timer fires early, which costs one idle iteration instead of rearming it in every iteration.
 #[derive(Default)]
 pub struct Alarm {
     armed: Option<(u64, Timer)>,
 }
 
 impl Alarm {
-    /// Waits for the deadline, for a task of this thread (`wake`), or for another thread (`bell`). Sockets and disks
-    /// are always looked at first, so that a busy thread cannot starve them.
+    /// Waits for the deadline, for a task of this thread (`wake`), or for another thread (`bell`). Always polls for I/O
+    /// first, so that a busy loop cannot starve sockets and disks.
     pub async fn wait(
         &mut self,
         clock: &Clock,

@@ -1,4 +1,4 @@
-//! Which kind of loop there is to be: io_uring where it may be used, and epoll elsewhere.
+//! Selects the event loop backend: io_uring if it is available, otherwise epoll.
 
 use super::{Fence, Loop, epoll, uring};
 use crate::config::Io;
@@ -6,7 +6,7 @@ use crate::shell::limits::{BLOCKING_THREADS, IO_MEMORY_BYTES, PREEMPT_TIMER, RIN
 use glommio::{LocalExecutorBuilder, Placement, PoolPlacement};
 
 impl Loop {
-    /// Makes a loop of the wanted kind. The error is one line.
+    /// Creates an event loop with the `wanted` backend. The error is a one-line message.
     pub fn make(wanted: Io) -> Result<Loop, String> {
         uring::raise_limit(libc::RLIMIT_NOFILE);
         uring::raise_limit(libc::RLIMIT_MEMLOCK);
@@ -23,7 +23,7 @@ impl Loop {
             .map_err(|error| format!("cannot start the event loop: {error}"))
     }
 
-    /// A loop for a thread that has only sockets. It cannot run work that blocks.
+    /// Creates an epoll loop for an I/O worker. It has no blocking threads, so it can only handle sockets.
     pub fn for_sockets() -> std::io::Result<(Loop, Fence)> {
         epoll::Loop::make(0).map(|made| (Loop::Epoll(made), Fence::Epoll(made)))
     }

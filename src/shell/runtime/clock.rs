@@ -1,8 +1,8 @@
-//! The clocks. Everything below the shell is given its time as a number.
+//! Monotonic and wall clocks. The layers below the shell receive the time as a plain number.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Monotonic milliseconds since the clock was made, which is when the process started to serve.
+/// A monotonic clock that counts from the start of the server.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     started: Instant,
@@ -17,20 +17,19 @@ impl Clock {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// The same in microseconds, for what has to be measured.
+    /// Microseconds since the start, for latency measurements.
     pub fn now_us(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// How long until `at_ms`; zero when it has passed. Never early: `now_ms()` after this pause
-    /// is at least `at_ms`.
+    /// Time left until `at_ms`, or zero if it has passed. After sleeping this long, `now_ms()` is at least `at_ms`.
     pub fn until(&self, at_ms: u64) -> Duration {
         Duration::from_millis(at_ms).saturating_sub(self.started.elapsed())
     }
 }
 
-/// Milliseconds since 1970, by a clock that can be set: for numbers that must differ from one start to the next, and
-/// for what others have dated. Nothing waits by it.
+/// Wall-clock milliseconds since the Unix epoch. Used for ids that must differ across restarts and for external
+/// timestamps. Never used for timers, because this clock can jump.
 pub fn unix_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)

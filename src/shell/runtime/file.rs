@@ -1,10 +1,9 @@
-//! Files that are written while the loop goes on: those of the log and of the store.
+//! Asynchronous file writes, for the log and the store.
 //!
-//! glommio 0.9 and O_DIRECT files: it would send writes through a polled ring (a busy loop while one
-//! is in flight) if the device seemed to support that, and finds out by a read of the first file it
-//! opens. Such files are therefore opened for writing only: that read fails, and the polled ring
-//! stays out of use. It also panics on block devices that sysfs describes in a way it does not know;
-//! `describable` looks before it does.
+//! Two workarounds for glommio 0.9 and O_DIRECT. First, glommio sends writes through a busy-polled ring if the device
+//! seems to support that, which it tests by reading the first file that it opens. So such files are opened write-only:
+//! the test fails, and the polled ring stays unused. Second, glommio panics on block devices whose sysfs entries it
+//! does not understand; `describable` checks them beforehand.
 
 use super::epoll::{self, file::File as EpollFile};
 use crate::shell::limits::DIRECT_ALIGN;
@@ -15,17 +14,17 @@ use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-/// What a file is opened for.
+/// The mode in which a file is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// Writes past the page cache that are durable when they are done (`O_DIRECT | O_DSYNC`). Offsets and lengths are
+    /// Writes bypass the page cache and are durable on completion (`O_DIRECT | O_DSYNC`). Offsets and lengths must be
     /// multiples of [`DIRECT_ALIGN`].
     Direct,
     Write,
     ReadWrite,
 }
 
-/// An open file; clones are the same one.
+/// An open file. Clones share the descriptor.
 #[derive(Clone)]
 pub enum File {
     Direct(Rc<DmaFile>),
@@ -53,18 +52,18 @@ impl File {
         opened.map_err(plain)
     }
 
-    /// Whether the loop can write it only by way of another thread.
+    /// Whether writes to this file need a blocking thread, as they do on the epoll backend.
     pub fn needs_thread(&self) -> bool {
         matches!(self, File::Epoll(_))
     }
 
-    /// The same open file, with its flags and locks, for another thread.
+    /// Duplicates the descriptor for use on another thread. The copy shares the file's flags and locks.
     pub fn duplicate(&self) -> io::Result<std::fs::File> {
         // SAFETY: `self` keeps the descriptor open until the copy is made.
         unsafe { BorrowedFd::borrow_raw(self.as_raw_fd()) }.try_clone_to_owned().map(Into::into)
     }
 
-    /// Writes all of `data`. After a short write the rest is written, so that a full disk shows as an error.
+    /// Writes all of `data`. Continues after a short write, so that a full disk is reported as an error.
     pub async fn write(&self, mut offset: u64, mut data: &[u8]) -> io::Result<()> {
         while !data.is_empty() {
             let written = match self {
@@ -78,7 +77,8 @@ impl File {
                 }
                 File::Epoll(file) => file.write(offset, data).await?,
             };
-            // If a part of a block was written, the kernel refuses to go on there, or glommio would round it off.
+            // A direct write cannot resume in the middle of a block: the kernel rejects that, or glommio rounds the
+            // offset.
             let is_whole = !matches!(self, File::Direct(_)) || written.is_multiple_of(DIRECT_ALIGN);
             if written == 0 || !is_whole {
                 let short = format!("{written} of {} bytes were written", data.len());
@@ -90,7 +90,7 @@ impl File {
         Ok(())
     }
 
-    /// Returns when what was written is durable.
+    /// Makes all completed writes durable (`fdatasync`).
     pub async fn sync(&self) -> io::Result<()> {
         match self {
             File::Direct(file) => file.fdatasync().await.map_err(plain),
@@ -107,7 +107,7 @@ impl File {
         }
     }
 
-    /// Nothing is left to be written back by then, so an error would have nothing to tell.
+    /// Closes the file. Errors are ignored, because no writeback is pending by then.
     pub async fn close(self) {
         match self {
             File::Direct(file) => drop(file.close_rc().await),
@@ -131,8 +131,8 @@ impl AsRawFd for File {
     }
 }
 
-/// The kernel's own error. glommio's conversion keeps only its kind, and a full disk must be told
-/// from a broken one.
+/// Converts a glommio error and keeps its errno. glommio's own conversion keeps only the kind, which is not enough to
+/// distinguish a full disk from a broken one.
 pub fn plain(error: GlommioError<()>) -> io::Error {
     match error.raw_os_error() {
         Some(errno) => io::Error::from_raw_os_error(errno),
@@ -140,8 +140,8 @@ pub fn plain(error: GlommioError<()>) -> io::Error {
     }
 }
 
-/// Whether glommio can read the device's properties from sysfs, without which it opens no file for direct writes. A file
-/// system without a block device (tmpfs, overlay, nfs) has none to read, which it knows.
+/// Whether glommio can parse the device's properties in sysfs, which it needs to open a file with O_DIRECT. True for
+/// file systems without a block device (tmpfs, overlay, nfs), which glommio handles.
 pub fn describable(device: u64) -> bool {
     let of_disk = PathBuf::from(format!("/sys/dev/block/{}:0", libc::major(device)));
     if !of_disk.exists() {

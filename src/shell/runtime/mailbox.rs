@@ -1,9 +1,10 @@
-//! Queues between threads. Nobody waits at one: a thread looks into it in each turn, and has a bell that wakes it.
+//! Non-blocking queues between threads. A thread drains its mailboxes in each event-loop iteration, and is woken by a
+//! [`Bell`].
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 
-/// A flag that any thread sets, and one task waits for.
+/// A cross-thread wake-up flag: any thread can set it, and one task waits for it.
 #[derive(Clone, Default)]
 pub struct Bell(Arc<Mutex<(bool, Option<Waker>)>>);
 
@@ -15,7 +16,7 @@ impl Bell {
         }
     }
 
-    /// Ready if it was rung since it was last ready.
+    /// Returns `Ready` and resets the flag if the bell has rung. Otherwise registers `waker`.
     pub fn poll(&self, waker: &Waker) -> Poll<()> {
         let (is_rung, waiter) = &mut *lock(&self.0);
         if std::mem::take(is_rung) {
@@ -46,7 +47,8 @@ impl<T> Mailbox<T> {
         }
     }
 
-    /// Sends what `take` gives. If the queue is full, `take` is not called, and the sender's bell rings later.
+    /// Sends the item that `take` returns, if any. If the queue is full, `take` is not called, and the sender's bell
+    /// rings when there is space again.
     pub fn send_with(&self, take: impl FnOnce() -> Option<T>) {
         let has_room = lock(&self.items).len() < self.capacity;
         if has_room && let Some(item) = take() {
@@ -64,7 +66,7 @@ impl<T> Mailbox<T> {
     }
 }
 
-/// Nothing panics while it holds a lock of the shell.
+/// Locks a mutex, ignoring poisoning. No code in the shell panics while it holds a lock.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,17 +1,17 @@
-//! What runs the event loop, behind a small interface: tasks, timers, sockets, files and work that blocks.
+//! The async runtime behind a small interface: tasks, timers, sockets, files and blocking work.
 //!
 //! ```text
-//! mod.rs        the loop, its tasks, timers, and work that blocks
-//! choice.rs     which of two kinds a loop is: io_uring through glommio, or epoll
+//! mod.rs        the event loop, tasks, timers and blocking work
+//! choice.rs     selects the backend: io_uring through glommio, or epoll
 //! net.rs        sockets
-//! file.rs       files that are written while the loop goes on
-//! uring.rs      whether io_uring may be used
-//! epoll/        the second kind
+//! file.rs       asynchronous file writes
+//! uring.rs      checks whether io_uring is usable
+//! epoll/        the epoll backend
 //! alarm.rs, clock.rs, mailbox.rs, notify.rs, signals.rs
 //! ```
 //!
-//! Invariants: only this folder names glommio (`tests/tidy.rs`), and nothing outside it depends on the kind of the loop.
-//! Whatever a loop has made belongs to its thread.
+//! Invariants: only this folder uses glommio (`tests/tidy.rs`), and no code outside it depends on the backend. Tasks,
+//! timers, sockets and files stay on the thread of the loop that created them.
 
 pub mod alarm;
 mod choice;
@@ -38,15 +38,15 @@ use std::time::{Duration, Instant};
 
 use crate::shell::limits::GUARD_PERIOD;
 
-/// An event loop that does not run yet.
+/// An event loop that has not been started yet.
 pub enum Loop {
     Uring(LocalExecutor),
     Epoll(&'static epoll::Loop),
 }
 
 impl Loop {
-    /// Runs this thread's loop until `future` has ended. Tasks that still wait for something are abandoned with the
-    /// process; taking the loop down would wait for them.
+    /// Runs this thread's event loop until `future` completes. The loop is then leaked, because dropping it would wait
+    /// for the tasks that are still pending.
     pub fn run<T>(self, future: impl Future<Output = T>) -> T {
         match self {
             Loop::Uring(executor) => {
@@ -61,7 +61,7 @@ impl Loop {
         }
     }
 
-    /// Whether files on this device can be written past the page cache, if their file system allows it.
+    /// Whether this backend can use O_DIRECT on `device`, provided that the file system supports it.
     pub fn writes_directly_to(&self, device: u64) -> bool {
         match self {
             Loop::Uring(_) => file::describable(device),
@@ -70,14 +70,14 @@ impl Loop {
     }
 }
 
-/// Keeps a loop of glommio from sleeping for ever, see [`GUARD_PERIOD`].
+/// Keeps a timer armed so that glommio cannot sleep forever; see [`GUARD_PERIOD`].
 async fn guard() {
     loop {
         sleep(GUARD_PERIOD).await;
     }
 }
 
-/// A task of the loop. Dropping it ends it.
+/// Handle of a spawned task. Dropping it cancels the task.
 #[must_use = "a task ends when it is dropped; `detach` lets it run"]
 pub enum Task {
     Uring(glommio::Task<()>),
@@ -85,7 +85,7 @@ pub enum Task {
 }
 
 impl Task {
-    /// Lets the task run until it ends by itself.
+    /// Lets the task run to completion without a handle.
     pub fn detach(self) {
         match self {
             Task::Uring(task) => drop(task.detach()),
@@ -94,7 +94,7 @@ impl Task {
     }
 }
 
-/// Begins a task on this thread's loop. What it does before it waits for something is done when this returns.
+/// Spawns a task on this thread's loop, and runs it up to its first suspension before returning.
 pub fn spawn(future: impl Future<Output = ()> + 'static) -> Task {
     match epoll::Loop::current() {
         Some(current) => Task::Epoll(current.spawn(future)),
@@ -102,7 +102,7 @@ pub fn spawn(future: impl Future<Output = ()> + 'static) -> Task {
     }
 }
 
-/// Ends after a time.
+/// A future that completes after a given duration.
 pub enum Timer {
     Uring(glommio::timer::Timer),
     Epoll(epoll::timer::Timer),
@@ -134,7 +134,8 @@ pub async fn sleep(duration: Duration) {
     Timer::new(duration).await;
 }
 
-/// Runs `work` on another thread. A panic there would leave the future waiting for ever, so it becomes an error.
+/// Runs `work` on a blocking thread. A panic in `work` becomes an error, since the future would otherwise never
+/// complete.
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
@@ -148,9 +149,9 @@ pub async fn blocking<T: Send + 'static>(
     }
 }
 
-/// Tells how far the kernel has got with what was started.
+/// Lets a task wait until earlier I/O has been submitted to the kernel, or until the loop has polled for events.
 pub enum Fence {
-    /// `/dev/null`.
+    /// An open `/dev/null`, the target of the empty marker writes.
     Uring(BufferedFile),
     Epoll(&'static epoll::Loop),
 }
@@ -164,19 +165,19 @@ impl Fence {
         null.map(Fence::Uring).map_err(file::plain)
     }
 
-    /// Returns when everything that was started before has been handed to the kernel.
+    /// Waits until all I/O started so far has been submitted to the kernel.
     ///
-    /// glommio submits when no task can run any more, so a log write that is started before a
-    /// hundred sockets are sent to would begin a hundred system calls later. A write of nothing
-    /// goes through the same queue behind it, and the kernel completes it on the spot. On epoll a thread has it at once.
+    /// glommio submits only when no task is runnable, so a log write started before sending to a hundred sockets would
+    /// begin a hundred system calls late. An empty write is queued behind it, and the kernel completes that
+    /// immediately. On epoll there is nothing to wait for, since a thread gets the write at once.
     pub async fn submitted(&self) {
         if let Fence::Uring(null) = self {
-            // Whatever it answers, it has been submitted.
+            // The result does not matter: any completion proves the submission.
             drop(null.write_at(Vec::new(), 0).await);
         }
     }
 
-    /// Returns when all tasks that can run have run, and the kernel has been asked what else has happened.
+    /// Yields until all runnable tasks have run and the loop has polled for events.
     pub async fn pass(&self) {
         match self {
             Fence::Uring(_) => self.submitted().await,

@@ -1,4 +1,4 @@
-//! Sockets of the loop. TCP and Unix sockets are the same here: only bytes pass.
+//! Asynchronous sockets. TCP and Unix sockets share the same types, since both are plain byte streams.
 
 use super::epoll::{self, socket::Socket as EpollSocket};
 use super::file::plain;
@@ -22,18 +22,18 @@ pub enum Stream {
 }
 
 impl Stream {
-    /// Takes a socket that is connected.
+    /// Registers a connected socket with this thread's event loop.
     pub fn new(socket: impl Into<OwnedFd>) -> io::Result<Stream> {
         let socket = socket.into();
         if let Some(current) = epoll::Loop::current() {
             return EpollSocket::stream(current, socket).map(Stream::Epoll);
         }
-        // SAFETY: the descriptor is open and given away by `into_raw_fd`. glommio's type does
-        // nothing with it that a Unix socket would not understand.
+        // SAFETY: the descriptor is open, and `into_raw_fd` transfers its ownership. glommio's `TcpStream` only uses
+        // calls that Unix sockets support too.
         Ok(Stream::Uring(unsafe { TcpStream::from_raw_fd(socket.into_raw_fd()) }))
     }
 
-    /// Connects `socket`, which may be bound to an address.
+    /// Connects `socket`, which may already be bound to a source address.
     pub async fn connect(socket: Socket, to: &SockAddr, timeout: Duration) -> io::Result<Stream> {
         socket.set_nonblocking(true)?;
         match socket.connect(to) {
@@ -51,7 +51,7 @@ impl Stream {
         Ok(stream)
     }
 
-    /// Takes the socket from this loop, for another one.
+    /// Detaches the socket from this event loop, so that it can move to another thread.
     pub fn into_fd(self) -> io::Result<OwnedFd> {
         // SAFETY: `self` keeps the descriptor open until the copy is made.
         unsafe { BorrowedFd::borrow_raw(self.as_raw_fd()) }.try_clone_to_owned()
@@ -79,7 +79,7 @@ impl Stream {
         }
     }
 
-    /// Waits for bytes and leaves them where they are. Zero means that the other end has said everything.
+    /// Waits for data and copies it into `buffer` without consuming it. Returns 0 if the peer has closed its side.
     pub async fn peek(&self, buffer: &mut [u8]) -> io::Result<usize> {
         match self {
             Stream::Uring(stream) => stream.peek(buffer).await.map_err(plain),
@@ -121,7 +121,7 @@ impl Listener {
         if let Some(current) = epoll::Loop::current() {
             return EpollSocket::listener(current, socket).map(Listener::Epoll);
         }
-        // SAFETY: as for a stream.
+        // SAFETY: as in `Stream::new`.
         Ok(Listener::Uring(unsafe { TcpListener::from_raw_fd(socket.into_raw_fd()) }))
     }
 

@@ -1,12 +1,12 @@
-//! A flag that one task waits for.
+//! A wake-up flag between the tasks of one thread.
 //!
-//! One waker is kept, that of the only waiter: glommio counts a task's wakers in an i16, so a
-//! task that many others hold wakers of would end the process some day.
+//! Only the single waiter's waker is stored. glommio counts a task's wakers in an i16, so letting many tasks hold
+//! wakers of one task would eventually overflow and end the process.
 
 use std::cell::{Cell, RefCell};
 use std::task::{Poll, Waker};
 
-/// Set by anyone, awaited by one task. Setting it many times before the waiter runs is one wake.
+/// A flag that any task can set and one task awaits. Several notifications before the waiter runs cause one wake-up.
 #[derive(Debug, Default)]
 pub struct Notify {
     set: Cell<bool>,
@@ -21,7 +21,7 @@ impl Notify {
         }
     }
 
-    /// Ready once per [`notify`](Self::notify) or run of them.
+    /// Returns `Ready` and resets the flag if [`notify`](Self::notify) was called. Otherwise registers `waker`.
     pub fn poll(&self, waker: &Waker) -> Poll<()> {
         if self.set.replace(false) {
             return Poll::Ready(());

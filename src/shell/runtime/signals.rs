@@ -1,4 +1,4 @@
-//! SIGTERM and SIGINT as a future: the first asks for an orderly stop, a second one ends at once.
+//! SIGTERM and SIGINT as a future. The first signal requests a graceful shutdown; a second one exits immediately.
 
 use super::net::Stream;
 use signal_hook::consts::{SIGINT, SIGTERM};
@@ -7,10 +7,10 @@ use std::future::poll_fn;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// A process that was asked twice ends as one that was killed: 128 + SIGINT.
+/// Exit code after a second signal: 128 + SIGINT, as for a killed process.
 const EXIT_ASKED_TWICE: i32 = 130;
 
-/// Ends with the name of the first signal.
+/// Waits for the first SIGTERM or SIGINT.
 pub struct Stop {
     pipe: Stream,
 }
@@ -37,7 +37,7 @@ impl Stop {
 
     pub async fn wait(mut self) {
         let mut byte = [0];
-        // An error means that signals can no more be told apart from silence; stopping is safe.
+        // After a read error, signals can no longer be detected, so stopping is the safe choice.
         let _ = poll_fn(|context| self.pipe.poll_read(context, &mut byte)).await;
     }
 }

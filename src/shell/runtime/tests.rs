@@ -11,7 +11,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::rc::Rc;
 
-/// What the shell expects of a loop, it expects of both kinds.
+/// Runs `work` on both backends, io_uring and epoll.
 fn on_both<T>(work: impl AsyncFn() -> T) {
     for kind in [Io::Uring, Io::Epoll] {
         Loop::make(kind).unwrap().run(work());
@@ -79,8 +79,7 @@ async fn read(stream: &mut Stream, buffer: &mut [u8]) -> usize {
     poll_fn(|context| stream.poll_read(context, buffer)).await.unwrap()
 }
 
-/// Reads that leave something, reads that take all and wait for more, and the end, which may have come with the last
-/// bytes.
+/// Covers partial reads, reads that drain the socket and wait, and an EOF that may arrive with the last bytes.
 #[test]
 fn a_socket_gives_every_byte_and_then_its_end() {
     on_both(async || {
@@ -92,7 +91,7 @@ fn a_socket_gives_every_byte_and_then_its_end() {
             for round in 1..=200_usize {
                 client.write_all(&vec![round as u8; round * 7]).unwrap();
             }
-            // As soon as everything has arrived there is an answer, on a socket that is half closed.
+            // The server responds after it has read everything, on the half-closed socket.
             client.shutdown(std::net::Shutdown::Write).unwrap();
             let mut answer = Vec::new();
             client.read_to_end(&mut answer).unwrap();
@@ -110,7 +109,7 @@ fn a_socket_gives_every_byte_and_then_its_end() {
         }
         let sent = (1..=200_usize).flat_map(|round| vec![round as u8; round * 7]);
         assert!(all.iter().copied().eq(sent));
-        // More than the socket takes at once.
+        // More than fits in the socket buffer.
         let (answer, mut done) = (vec![7; 8 << 20], 0);
         while done < answer.len() {
             done += poll_fn(|context| stream.poll_write(context, &answer[done..])).await.unwrap();
@@ -133,7 +132,7 @@ fn files_are_written_where_they_are_told_to() {
         file.truncate(5).await.unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), b"xyzab");
         file.close().await;
-        // Past the cache, if the file system lets us: from ordinary memory, and in blocks.
+        // O_DIRECT, if the file system supports it: whole blocks, from unaligned memory.
         let device = std::fs::metadata(&path).unwrap().dev();
         if file::describable(device)
             && let Ok(file) = File::open(&path, Access::Direct).await

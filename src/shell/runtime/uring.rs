@@ -1,9 +1,7 @@
-//! Asks the kernel whether io_uring is there and may be used, before glommio starts; and how the kernel
-//! tells glommio what is done.
+//! Checks that io_uring is available and permitted before glommio starts, and adds a setup flag to glommio's rings.
 //!
-//! glommio leaves the process or panics when an opcode is missing; an operator gets one line
-//! instead that says which of the known reasons it is and what to do. The texts are a pure
-//! function of what the kernel said, so that each can be tested without such a kernel.
+//! glommio exits or panics if an opcode is missing. With this check, the operator instead gets one line with the cause
+//! and the remedy. The messages are a pure function of the kernel's response, so each can be tested on any kernel.
 
 use crate::shell::limits::MEMLOCK_MIN_BYTES;
 use std::ffi::{c_int, c_uint};
@@ -11,15 +9,15 @@ use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 
 const IORING_SETUP_IOPOLL: u32 = 1;
-/// Linux 5.19. What is done waits until the thread enters the kernel anyway; otherwise another CPU interrupts the
+/// Since Linux 5.19. Defers completions until the thread next enters the kernel. Without it, another CPU interrupts the
 /// thread for each packet.
 const IORING_SETUP_COOP_TASKRUN: u32 = 1 << 8;
 const IORING_REGISTER_PROBE: libc::c_uint = 8;
 const IO_URING_OP_SUPPORTED: u16 = 1;
 const PROBE_OPS: usize = 256;
 
-/// What glommio needs, by number and name of `enum io_uring_op`. `OP_SEND` and `OP_RECV`, of
-/// Linux 5.6, are the youngest; glommio itself asks for 5.8.
+/// The opcodes that glommio needs, with their numbers and names in `enum io_uring_op`. The newest are `OP_SEND` and
+/// `OP_RECV` from Linux 5.6; glommio itself requires 5.8.
 const NEEDED: [(usize, &str); 23] = [
     (0, "NOP"),
     (1, "READV"),
@@ -46,7 +44,7 @@ const NEEDED: [(usize, &str); 23] = [
     (27, "RECV"),
 ];
 
-/// What was found out beside the error number.
+/// System settings that help to explain an io_uring error.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Surroundings<'a> {
     /// `/proc/sys/kernel/io_uring_disabled`, where the kernel has it (6.6 and later).
@@ -57,7 +55,7 @@ pub struct Surroundings<'a> {
     pub memlock_bytes: u64,
 }
 
-/// `struct io_uring_params`: only flags go in, and the size is what matters.
+/// `struct io_uring_params`. Only `flags` is set, but the size must match.
 #[repr(C)]
 struct Params {
     sq_entries: u32,
@@ -88,7 +86,7 @@ struct Probe {
 }
 const _: () = assert!(size_of::<Probe>() == 16 + 8 * PROBE_OPS);
 
-/// Tries the rings that glommio will make. The error is one line.
+/// Creates test rings of the kinds that glommio will use. The error is a one-line explanation.
 pub fn check() -> Result<(), String> {
     let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let surroundings = Surroundings {
@@ -108,7 +106,7 @@ pub fn check() -> Result<(), String> {
         return Err(explain_missing(&missing, &surroundings));
     }
     enter(&ring).map_err(|error| explain_error(&error, &surroundings))?;
-    // glommio makes a polled ring as well, whether or not a device can use it.
+    // glommio also creates a polled ring, whether or not a device can use it.
     setup(IORING_SETUP_IOPOLL).map_err(|error| explain_error(&error, &surroundings))?;
     Ok(())
 }
@@ -117,7 +115,7 @@ fn explain_error(error: &io::Error, surroundings: &Surroundings<'_>) -> String {
     explain_setup(error.raw_os_error().unwrap_or(0), surroundings)
 }
 
-/// The line for an errno of `io_uring_setup` or of the probe.
+/// Explains an errno from `io_uring_setup` or the opcode probe, with a remedy.
 pub fn explain_setup(errno: i32, found: &Surroundings<'_>) -> String {
     let reason = match (errno, found.sysctl_disabled) {
         (libc::EPERM, Some(2)) => {
@@ -158,7 +156,7 @@ pub fn explain_setup(errno: i32, found: &Surroundings<'_>) -> String {
     format!("io_uring cannot be used: {reason}")
 }
 
-/// The line for a kernel that has io_uring but lacks operations.
+/// The error message for a kernel whose io_uring lacks required opcodes.
 pub fn explain_missing(missing: &[&str], found: &Surroundings<'_>) -> String {
     format!(
         "io_uring cannot be used: this kernel ({}) is too old, it lacks {}; Linux 5.8 or later is \
@@ -170,8 +168,8 @@ pub fn explain_missing(missing: &[&str], found: &Surroundings<'_>) -> String {
 
 fn setup(flags: u32) -> io::Result<OwnedFd> {
     let mut params = Params { sq_entries: 0, cq_entries: 0, flags, rest: [0; 27] };
-    // SAFETY: the kernel reads and writes `params` only, which is the size it expects and lives
-    // through the call; the descriptor it returns is new and ours.
+    // SAFETY: the kernel only accesses `params`, which has the expected size and outlives the call. The returned
+    // descriptor is new and has no other owner.
     unsafe {
         let fd = libc::syscall(libc::SYS_io_uring_setup, 4u32, &raw mut params);
         if fd < 0 {
@@ -181,16 +179,16 @@ fn setup(flags: u32) -> io::Result<OwnedFd> {
     }
 }
 
-/// Enters a ring that has nothing to do: a profile may allow making one and no more.
+/// Calls `io_uring_enter` on an empty ring, because a seccomp profile may allow only `io_uring_setup`.
 fn enter(ring: &OwnedFd) -> io::Result<()> {
     let no_mask = std::ptr::null::<libc::sigset_t>();
-    // SAFETY: nothing is submitted, nothing is waited for, and no memory is handed over.
+    // SAFETY: nothing is submitted or awaited, and no memory is passed.
     let answer =
         unsafe { libc::syscall(libc::SYS_io_uring_enter, ring.as_raw_fd(), 0, 0, 0, no_mask, 0) };
     if answer < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Makes a ring with the flags that it is called with; once more without ours if the kernel does not know it.
+/// Creates a ring with `flags` plus `COOP_TASKRUN`. Retries without that flag if the kernel does not support it.
 fn set_up_cooperatively(flags: u32, mut set_up: impl FnMut(u32) -> c_int) -> c_int {
     let made = set_up(flags | IORING_SETUP_COOP_TASKRUN);
     let is_refused = made < 0 && io::Error::last_os_error().raw_os_error() == Some(libc::EINVAL);
@@ -203,13 +201,13 @@ unsafe extern "C" {
     fn __real___sys_io_uring_setup(entries: c_uint, params: *mut Params) -> c_int;
 }
 
-/// What liburing calls instead of its own `__sys_io_uring_setup`: glommio takes no flags for its rings, so the linker is
-/// told (`build.rs`).
-// SAFETY: nothing else has a name that begins so.
+/// Replaces liburing's `__sys_io_uring_setup` through the linker (see `build.rs`), because glommio has no option for
+/// ring flags.
+// SAFETY: no other symbol has this name.
 #[unsafe(no_mangle)]
-// SAFETY: only liburing calls it, as it would call its own.
+// SAFETY: only liburing calls this, with the same contract as its own function.
 unsafe extern "C" fn __wrap___sys_io_uring_setup(entries: c_uint, params: *mut Params) -> c_int {
-    // SAFETY: liburing hands in parameters that live through the call and that nobody else uses.
+    // SAFETY: liburing passes parameters that outlive the call and are not aliased.
     unsafe {
         set_up_cooperatively((*params).flags, |flags| {
             (*params).flags = flags;
@@ -222,8 +220,8 @@ fn missing_operations(ring: &OwnedFd) -> io::Result<Vec<&'static str>> {
     let none = ProbeOp { op: 0, reserved: 0, flags: 0, reserved2: 0 };
     let mut probe =
         Probe { last_op: 0, ops_len: 0, reserved: 0, reserved2: [0; 3], ops: [none; PROBE_OPS] };
-    // SAFETY: `probe` has room for the `PROBE_OPS` entries that are announced, is zeroed as the
-    // kernel demands, and lives through the call.
+    // SAFETY: `probe` has space for the `PROBE_OPS` entries that are announced, is zeroed as the kernel requires, and
+    // outlives the call.
     let answer = unsafe {
         libc::syscall(
             libc::SYS_io_uring_register,
@@ -252,13 +250,13 @@ fn limits_of(resource: libc::__rlimit_resource_t) -> Option<libc::rlimit> {
     (unsafe { libc::getrlimit(resource, &raw mut limit) } == 0).then_some(limit)
 }
 
-/// The soft limit in force; what cannot be asked is taken as unlimited.
+/// The current soft limit of `resource`. If it cannot be read, it counts as unlimited.
 pub fn soft_limit(resource: libc::__rlimit_resource_t) -> u64 {
     limits_of(resource).map_or(u64::MAX, |limit| limit.rlim_cur)
 }
 
-/// Soft limit up to the hard limit, as Go's runtime does for descriptors. Failing is no harm: what
-/// needs the limit looks at it.
+/// Raises the soft limit to the hard limit, as Go's runtime does for file descriptors. Failure is ignored, because the
+/// code that depends on the limit checks it.
 pub fn raise_limit(resource: libc::__rlimit_resource_t) {
     if let Some(mut limit) = limits_of(resource)
         && limit.rlim_cur < limit.rlim_max
@@ -313,7 +311,7 @@ mod tests {
                 if flags & refused == 0 {
                     return 7;
                 }
-                // SAFETY: the error number is this thread's.
+                // SAFETY: `errno` is thread-local.
                 unsafe { *libc::__errno_location() = libc::EINVAL };
                 -1
             });

@@ -1,4 +1,4 @@
-//! Log lines about the start and the end of a member. They have etcd's messages and fields, because scripts wait for them.
+//! Log lines about a member's startup. They use etcd's messages and fields, because scripts wait for them.
 
 use crate::config::{Config, Url};
 use crate::node::Node;
@@ -20,7 +20,7 @@ pub fn starting(config: &Config, is_initialized: bool) {
     );
 }
 
-/// The member's state is loaded. It may still have to wait for others.
+/// Logs the cluster and its members after the local state is loaded. The member may not be ready to serve yet.
 pub fn loaded(config: &Config, node: &Node, is_restart: bool) {
     let metadata = node.metadata();
     let [cluster, own] = [metadata.cluster_id, metadata.member_id].map(|id| format!("{id:x}"));

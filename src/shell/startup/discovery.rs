@@ -1,8 +1,8 @@
-//! Discovery of a new cluster's members by an etcd that they all know (`--discovery-endpoints`): who belongs to it is
-//! decided in [`Registry`], the requests are made here, before the event loop is there, with sockets that wait.
+//! Discovers a new cluster's members through another etcd cluster (`--discovery-endpoints`). [`Registry`] decides who
+//! is a member. This file makes the requests, with blocking sockets, before the event loop starts.
 //!
-//! What cannot be reached is tried again for ever, the pauses twice as long each time up to a few minutes: a member
-//! that is started before the service waits for it. Only what the service says ends it: no size, or no place.
+//! Failed requests are retried forever, with exponential backoff up to a few minutes, so a member may start before the
+//! discovery service. Discovery fails only if the service has no cluster size or the cluster is already full.
 
 use crate::client::{Endpoint, Method};
 use crate::config::{Config, Discovery};
@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 const WATCH_PERIOD: Duration = Duration::from_secs(1);
 
-/// The text of an `--initial-cluster` of the members that found the cluster, this one among them.
+/// Registers this member, waits for the others, and returns all founding members as an `--initial-cluster` value.
 pub fn initial_cluster(config: &Config, discovery: &Discovery) -> Result<String, String> {
     let failed = |error: &dyn std::fmt::Display| {
         tracing::warn!(
@@ -43,7 +43,7 @@ pub fn initial_cluster(config: &Config, discovery: &Discovery) -> Result<String,
     service.join(id, &pairs.join(",")).map_err(|error| failed(&error))
 }
 
-/// How the service is called.
+/// Client settings for the discovery service.
 fn settings(discovery: &Discovery) -> Result<Settings, String> {
     let Discovery { cert, key, cacert, insecure_skip_verify: takes_any, .. } = discovery;
     let files = Files {
@@ -70,15 +70,15 @@ fn settings(discovery: &Discovery) -> Result<Settings, String> {
     })
 }
 
-/// The discovery service, and what this member has to do there.
+/// A client of the discovery service.
 struct Service<'a> {
     discovery: &'a Discovery,
     client: Client,
-    /// Since something has succeeded.
+    /// Number of consecutive failures, which determines the backoff.
     retries: u32,
 }
 
-/// What the service has answered.
+/// The discovery service's state at one revision: the expected cluster size and the registered members.
 struct Seen {
     size: usize,
     registry: Registry,
@@ -98,7 +98,7 @@ impl Service<'_> {
             );
             if let Err(error) = self.watch(&mut seen) {
                 self.rest("waiting for peers", &error);
-                // What happened meanwhile may be too old to be told.
+                // The missed events may be compacted, so read the whole state again.
                 seen = self.look(id)?;
             }
         }
@@ -107,7 +107,8 @@ impl Service<'_> {
         Ok(text)
     }
 
-    /// Size and members, and that this one has a place among them, or can have one.
+    /// Reads the cluster size and the registered members, retrying on errors. Fails if the cluster is full without
+    /// member `id`.
     fn look(&mut self, id: u64) -> Result<Seen, RegistryError> {
         loop {
             match self.try_look() {
@@ -153,7 +154,7 @@ impl Service<'_> {
         tracing::info!(member_key = key, member_info = own, "register member itself successfully");
     }
 
-    /// Waits for the members that are missing.
+    /// Watches the registry until all expected members have registered.
     fn watch(&mut self, seen: &mut Seen) -> Result<(), String> {
         let (key, range_end) = prefix(&seen.registry);
         let start_revision = seen.revision + 1;
@@ -176,11 +177,11 @@ impl Service<'_> {
                 return Err(why);
             }
         }
-        // The connection is dropped, and the watch with it.
+        // Dropping the connection also cancels the watch.
         Ok(())
     }
 
-    /// One request and its answer.
+    /// Makes a unary call with the configured request timeout.
     fn call<R: Message + Default>(
         &mut self,
         method: Method,
@@ -209,7 +210,7 @@ impl Service<'_> {
 
 fn prefix(registry: &Registry) -> (Bytes, Bytes) {
     let mut end = registry.prefix().as_bytes().to_vec();
-    // It ends with a letter.
+    // The prefix ends with a letter, so this cannot overflow.
     if let Some(last) = end.last_mut() {
         *last += 1;
     }

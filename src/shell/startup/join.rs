@@ -1,9 +1,9 @@
-//! The first start of a member: which cluster it belongs to, and under which id.
+//! Determines the cluster and the member id at a member's first start.
 //!
-//! With `--initial-cluster-state=new` the command line says it all; but if a member of the cluster
-//! already knows this one as started, its data has been lost, and it must not come back under the
-//! same id: it could acknowledge again what it has forgotten. With `existing`, a running member is
-//! asked. This happens before the event loop is there, with sockets that wait.
+//! With `--initial-cluster-state=new`, the command line determines both. But if a peer already knows this member as
+//! started, the member has lost its data and must not return under the same id, because it has forgotten what it
+//! acknowledged. With `existing`, the member list comes from a running member. All of this uses blocking sockets,
+//! before the event loop starts.
 
 use crate::config::{ClusterState, Config, Url, UsageError};
 use crate::membership::Cluster;
@@ -20,16 +20,16 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// What a member starts with.
+/// The initial membership and the id of a new member.
 #[derive(Debug)]
 pub struct Founding {
     pub cluster: Cluster,
     pub member_id: u64,
-    /// The cluster is there already, and will send its state.
+    /// The member joins an existing cluster, which will send it a snapshot.
     pub joins: bool,
 }
 
-/// How other members are asked.
+/// Settings for connecting to other members.
 #[derive(Clone)]
 struct Way {
     tls: Arc<ClientConfig>,
@@ -37,7 +37,8 @@ struct Way {
     local: Option<IpAddr>,
 }
 
-/// `is_first_start`: nothing was ever written under this member's id here.
+/// Determines the initial cluster from the flags, from discovery, or by asking the peers. `is_first_start`: this member
+/// has never written any data here.
 pub fn found(
     config: &Config,
     tls: &Arc<ClientConfig>,
@@ -98,12 +99,12 @@ pub fn found(
     Ok(founding)
 }
 
-/// The members that the command line names. What it says there of this one has to lead where this one says that it is
-/// found, and may be written differently.
+/// The members in `--initial-cluster`. This member's entry must resolve to the same addresses as its advertised peer
+/// URLs, but may be spelled differently.
 fn members(config: &Config, places: &Places) -> Result<Vec<(String, Vec<String>)>, String> {
     let text = |error: UsageError| error.to_string();
     config.bootstrap_members().or_else(|error| {
-        // One who joins does not compare them.
+        // The `existing` state skips the textual comparison of the URLs.
         let joins = Config { initial_cluster_state: ClusterState::Existing, ..config.clone() };
         let Ok(members) = joins.bootstrap_members() else { return Err(text(error)) };
         let own = members.iter().find(|(name, _)| *name == config.name);
@@ -114,7 +115,8 @@ fn members(config: &Config, places: &Places) -> Result<Vec<(String, Vec<String>)
     })
 }
 
-/// A member that has told the cluster its client URLs has run, and has voted and acknowledged.
+/// Fails if the cluster knows client URLs for member `id`. Such a member has run before, and may have voted and
+/// acknowledged entries.
 fn refuse_second_life(listing: &Listing, id: u64) -> Result<(), String> {
     let known = listing.members.iter().find(|member| member.id == id);
     match known {
@@ -128,7 +130,8 @@ fn refuse_second_life(listing: &Listing, id: u64) -> Result<(), String> {
     }
 }
 
-/// The command line's members and the cluster's must be the same, told apart by their peer URLs.
+/// Finds this member's id in an existing cluster. The members in `--initial-cluster` must match the cluster's, by peer
+/// URL.
 fn join(
     listing: &Listing,
     members: &[(String, Vec<String>)],
@@ -162,7 +165,7 @@ fn join(
     Ok(Founding { cluster, member_id, joins: true })
 }
 
-/// The answer of the first of `urls` that gives one. All are asked at once.
+/// Asks all `urls` for the member list in parallel, and returns the first response.
 fn ask(urls: &[&str], way: &Way, timeout: Duration) -> Option<Listing> {
     let (sender, answers) = std::sync::mpsc::channel();
     for url in urls {
@@ -185,12 +188,13 @@ fn ask_one(url: &str, way: &Way, timeout: Duration) -> Result<Listing, String> {
             Ok(listing) => return Ok(listing),
             Err(error) => error,
         };
-        // An older release ends the connection with the version that it speaks.
+        // An older release closes the connection and names its protocol version. Retry with that version.
         asked = asked.0.again(&error).ok_or_else(|| error.to_string())?;
     }
 }
 
-/// One question on a connection of its own: the answer, or what the other end said instead.
+/// Sends one member list request on a new connection. The outer error is an I/O failure; the inner one is a protocol
+/// error from the peer.
 fn exchange(
     url: &Url,
     way: &Way,
@@ -271,7 +275,7 @@ mod tests {
         assert_eq!(founding.member_id, 1);
     }
 
-    /// What is advertised, and what the cluster is told of it.
+    /// Parses the members from the given advertised peer URL and this member's URL in `--initial-cluster`.
     fn founded(advertised: &str, in_cluster: &str) -> Result<Vec<(String, Vec<String>)>, String> {
         let args = [
             format!("--initial-advertise-peer-urls={advertised}"),

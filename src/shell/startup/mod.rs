@@ -1,7 +1,7 @@
-//! From a configuration and a disk to a member that serves.
+//! Server startup: from a configuration and a data directory to a running member.
 //!
-//! `join` decides which cluster and which id a first start has, with `discovery` and `srv` (DNS); `open` makes a server
-//! of what the disk holds; `systemd` tells the init daemon.
+//! `join` determines the cluster and the member id at a first start, helped by `discovery` and `srv` (DNS). `open`
+//! builds the server from the data on disk, and `systemd` notifies the init daemon.
 
 pub mod announce;
 pub mod discovery;

@@ -1,8 +1,8 @@
-//! From what the disk holds to a server: the store, the state in it, the log, and the settings of
-//! each layer as the command line has them.
+//! Builds the server from the data directory: opens the store, recovers the log, and derives each layer's options from
+//! the configuration.
 //!
-//! Order: the store first, since its applied index says which entries of the log are still needed;
-//! then the log. Everything is settled (`files::settle`) before it is read.
+//! The store is opened first, since its applied index determines which log entries are still needed. Every file is
+//! synced (`files::settle`) before it is read.
 
 use crate::apply::{self, Applier};
 use crate::auth::jwt::Jwt;
@@ -31,10 +31,10 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// etcd gives up a request after this and two election timeouts.
+/// etcd's request timeout is this plus two election timeouts.
 const REQUEST_TIMEOUT_MS: u64 = 5_000;
-/// Members compare their histories so often. It reads all of it, which is one second of a core for
-/// some millions of changes.
+/// Default interval of the corruption check between members. It reads the whole history, which takes about one CPU
+/// second for a few million revisions.
 const CORRUPT_CHECK_MS: u64 = 60 * 60 * 1000;
 
 /// Content of the store file of a new member.
@@ -42,8 +42,8 @@ pub fn initial_store(random: u64) -> Vec<u8> {
     store::initial_image(&store::Options { store_id: random })
 }
 
-/// The server and its links to other members, or one line that says what keeps it from being one.
-/// `founding`: what a member whose directory has just been made starts with.
+/// Builds the server and its peer transport. The error is a one-line message. `founding` is the initial membership if
+/// the data directory was just created.
 pub fn server(
     config: &Config,
     data_dir: &DataDir,
@@ -69,7 +69,7 @@ pub fn server(
             Founding { cluster, member_id, joins: false }
         }
         (None, Some(founding)) => founding,
-        // The first start came to its end before a checkpoint: the log has what there is.
+        // The first run ended before its first checkpoint, so all of its data is in the log.
         (None, None) => join::found(config, &tls.dialling(), false)?,
     };
     let metadata = Metadata { cluster_id: cluster.id, member_id };
@@ -152,7 +152,7 @@ pub fn open_store(path: &Path, unclean: bool) -> Result<Store, String> {
     let file = files::open_to_read(path).map_err(|error| line(&error))?;
     files::settle(&file, unclean).map_err(|error| line(&error))?;
     let len = file.metadata().map_err(|error| line(&error))?.len();
-    // Addresses cost nothing, but a limit (RLIMIT_AS) may be set on them.
+    // Address space is free, but RLIMIT_AS may limit it. Halve the reservation until it fits.
     let mut reserve = MAP_RESERVE_BYTES;
     let map = loop {
         match Map::open(&file, reserve) {
@@ -164,7 +164,7 @@ pub fn open_store(path: &Path, unclean: bool) -> Result<Store, String> {
     Store::open(map, len, store::Options::default()).map_err(|error| line(&error))
 }
 
-/// etcd: one and a half election timeouts, in whole seconds.
+/// The minimum lease TTL. As in etcd, it is 1.5 election timeouts, rounded up to whole seconds.
 pub fn lease_ttl_min_s(config: &Config) -> i64 {
     let seconds = (config.election_timeout_ms * 3 / 2).div_ceil(1000);
     i64::try_from(seconds).unwrap_or(i64::MAX)
@@ -174,7 +174,8 @@ fn request_timeout_ms(config: &Config) -> u64 {
     REQUEST_TIMEOUT_MS + 2 * config.election_timeout_ms
 }
 
-/// All but `first_id`, which depends on what the disk holds.
+/// Derives the node's options from the configuration. The caller must set `first_id`, which depends on the data on
+/// disk.
 pub fn node_options(config: &Config, metadata: Metadata, seed: u64) -> node::Options {
     node::Options {
         metadata,
@@ -205,7 +206,7 @@ pub fn node_options(config: &Config, metadata: Metadata, seed: u64) -> node::Opt
 }
 
 fn rpc_options(config: &Config) -> rpc::Options {
-    // 0 on the command line is never.
+    // 0 on the command line means never.
     let or_never = |ms| if ms == 0 { u64::MAX / 2 } else { ms };
     rpc::Options {
         max_txn_ops: config.max_txn_ops,
@@ -234,7 +235,7 @@ fn rpc_options(config: &Config) -> rpc::Options {
     }
 }
 
-/// What tokens are, and what passwords cost.
+/// Derives the authentication options from the configuration, and loads the JWT keys if there are any.
 fn auth_options(config: &Config) -> Result<AuthOptions, String> {
     let tokens = match &config.auth_token {
         AuthToken::Simple => TokenKind::Simple,

@@ -1,9 +1,9 @@
-//! Discovery of a new cluster's members by DNS (`--discovery-srv`): SRV records of `_etcd-server-ssl._tcp` and
-//! `_etcd-server._tcp` name where each member is heard.
+//! Discovers a new cluster's members through DNS (`--discovery-srv`). The SRV records of `_etcd-server-ssl._tcp` and
+//! `_etcd-server._tcp` list their peer addresses.
 //!
-//! The standard library asks the system for addresses only, so the question is put to the name servers here, in the
-//! form of RFC 1035 and RFC 2782: by UDP, and by TCP when an answer does not fit. It happens before the event loop is
-//! there, with sockets that wait. What a server answers is never trusted to be well-formed.
+//! The standard library can only resolve addresses, so this file queries the name servers itself (RFC 1035, RFC 2782):
+//! over UDP, and over TCP if the response is truncated. It uses blocking sockets, before the event loop starts.
+//! Responses may be malformed.
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -14,7 +14,7 @@ use crate::config::{Address, Config, Url};
 use crate::shell::disk::files;
 
 const RESOLV_CONF: &str = "/etc/resolv.conf";
-/// resolv.conf(5): no more are looked at.
+/// Only this many name servers are used, as in resolv.conf(5).
 const SERVERS_MAX: usize = 3;
 const TRIES: usize = 2;
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -26,7 +26,7 @@ const RCODE: u16 = 0x000f;
 /// Pointers that one name may follow.
 const JUMPS_MAX: usize = 64;
 
-/// Where a member is heard.
+/// An SRV record: the host and port of one member.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Record {
     priority: u16,
@@ -34,8 +34,8 @@ pub struct Record {
     target: String,
 }
 
-/// The text of an `--initial-cluster` with the members that DNS knows. Who is this member is known by its address;
-/// the others have numbers for names.
+/// Builds an `--initial-cluster` value from the SRV records of `domain`. This member is recognized by its address; the
+/// others get numbers as names.
 pub fn initial_cluster(config: &Config, domain: &str) -> Result<String, String> {
     let servers = name_servers(&fs::read_to_string(RESOLV_CONF).unwrap_or_default());
     let look_up = |name: &str| look_up(&servers, name);
@@ -64,7 +64,7 @@ pub fn initial_cluster(config: &Config, domain: &str) -> Result<String, String> 
     Ok(pairs.join(","))
 }
 
-/// The endpoints of a cluster's clients that DNS knows, for `ringd ctl --discovery-srv`.
+/// Looks up a cluster's client endpoints in SRV records, for `ringd ctl --discovery-srv`.
 pub fn client_endpoints(domain: &str, service_name: &str) -> Result<Vec<String>, String> {
     let servers = name_servers(&fs::read_to_string(RESOLV_CONF).unwrap_or_default());
     let suffix = match service_name {
@@ -149,7 +149,7 @@ fn look_up(servers: &[SocketAddr], name: &str) -> Result<Vec<Record>, String> {
     Err(last)
 }
 
-/// The records, or the code with which the server refuses.
+/// Queries one name server for the SRV records of `name`. The inner error is the server's response code (RCODE).
 fn ask(server: SocketAddr, name: &str) -> io::Result<Result<Vec<Record>, u16>> {
     let id = u16::from_be_bytes(files::random()?);
     let query = query(id, name).ok_or_else(|| io::Error::other("no name for DNS"))?;
@@ -164,7 +164,7 @@ fn ask(server: SocketAddr, name: &str) -> io::Result<Result<Vec<Record>, u16>> {
     loop {
         let len = socket.recv(&mut answer)?;
         let answer = &answer[..len];
-        // Somebody else's answer, or one to an older question.
+        // Ignore responses to other queries.
         if word(answer, 0) != Some(id) {
             continue;
         }
@@ -183,7 +183,7 @@ fn ask(server: SocketAddr, name: &str) -> io::Result<Result<Vec<Record>, u16>> {
     parse(&answer).ok_or_else(malformed)
 }
 
-/// The question for the SRV records of a name.
+/// Encodes a query for the SRV records of `name`. Returns `None` if the name is invalid.
 fn query(id: u16, name: &str) -> Option<Vec<u8>> {
     let mut out = id.to_be_bytes().to_vec();
     // Recursion desired; one question, no records.
@@ -203,7 +203,8 @@ fn word(bytes: &[u8], at: usize) -> Option<u16> {
     bytes.get(at..)?.first_chunk().map(|word| u16::from_be_bytes(*word))
 }
 
-/// The SRV records of an answer in the order of their priority, or its code; none if it is malformed.
+/// Decodes a response into its SRV records, sorted by priority, or its error code (RCODE). Returns `None` if it is
+/// malformed.
 fn parse(answer: &[u8]) -> Option<Result<Vec<Record>, u16>> {
     let code = word(answer, 2)? & RCODE;
     if code != 0 {
@@ -266,7 +267,7 @@ mod tests {
     use super::*;
     use crate::config::Command;
 
-    /// An answer with compressed names, as name servers give it.
+    /// Builds a response with compressed names, as real name servers do.
     fn answer(query: &[u8], records: &[(u16, u16, &str)]) -> Vec<u8> {
         let mut out = query.to_vec();
         out[2] = 0x81;
@@ -296,7 +297,7 @@ mod tests {
             let mut bytes = [0; 512];
             let (len, from) = server.recv_from(&mut bytes).unwrap();
             let records = [(2, 2380, "b.example"), (1, 2381, "a.example")];
-            // An answer to another question comes first.
+            // A response to another query arrives first.
             let mut other = answer(&bytes[..len], &[]);
             other[0] ^= 1;
             server.send_to(&other, from).unwrap();

@@ -1,4 +1,4 @@
-//! What the process tells the init daemon that started it: a line on a datagram socket (`sd_notify(3)`).
+//! Notifies systemd of readiness and shutdown through a datagram socket (`sd_notify(3)`).
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -6,7 +6,7 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// Where to: set by systemd for services of `Type=notify`.
+/// The variable with the socket's address. systemd sets it for services of `Type=notify`.
 const VARIABLE: &str = "NOTIFY_SOCKET";
 
 pub fn ready() {
@@ -17,7 +17,7 @@ pub fn stopping() {
     tell("STOPPING=1\n");
 }
 
-/// Nobody listens when the process was started by something else.
+/// Sends a notification. Does nothing if the process was not started by systemd.
 fn tell(text: &str) {
     let Some(socket) = std::env::var_os(VARIABLE).filter(|socket| !socket.is_empty()) else {
         return;

@@ -1,5 +1,5 @@
-//! Writes ringd's log of an adopted member: its term, its vote, and all entries that are not in its database yet,
-//! committed or not. The first start applies them, like after a crash.
+//! Writes the ringd log of an adopted member: its term, its vote, and all entries that are not in its database yet,
+//! committed or not. The first start applies them, as after a crash.
 
 use std::fs::File;
 use std::io;
@@ -10,10 +10,10 @@ use super::source::EtcdMember;
 use crate::node::FoundedLog;
 use crate::shell::disk::segments::{self, Segments};
 
-/// Records in memory that start a write.
+/// Buffered log records are written to disk once they exceed this size.
 const PENDING_BYTES_MAX: usize = 4 << 20;
 
-/// `dir` must hold an empty log.
+/// Writes the log of `etcd` into `dir`, which must hold an empty log.
 pub fn write(dir: &Path, etcd: &EtcdMember) -> Result<(), String> {
     let in_log = |error: &dyn std::fmt::Display| format!("{}: {error}", dir.display());
     let mut segments = Segments::open(dir, false).map_err(|error| in_log(&error))?;

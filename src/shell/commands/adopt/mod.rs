@@ -1,6 +1,6 @@
 //! `ringd adopt`: takes over the data of a stopped etcd member. The result is the same member of the same cluster.
 //!
-//! The new directory is built next to the old one. Then the two exchange their names in one step:
+//! The new directory is built next to the old one. Then the two are swapped atomically:
 //!
 //! ```text
 //! before  <data-dir>/member                  etcd's files, unchanged
@@ -9,7 +9,7 @@
 //!         <data-dir>/etcd-original/member    etcd's files, unchanged
 //! ```
 //!
-//! Before the exchange only etcd can start there, after it only ringd. etcd must never run on the originals again,
+//! Before the swap only etcd can start there, after it only ringd. etcd must never run on the original files again,
 //! because they lack everything that the member has acknowledged since.
 //!
 //! ```text
@@ -40,7 +40,7 @@ use crate::shell::startup::open;
 use source::EtcdMember;
 pub(super) use source::{has_etcd_data, is_in_use};
 
-/// Directory for etcd's files, in the data directory and in the directory of the log.
+/// Subdirectory that keeps etcd's original files, both in the data directory and in the WAL directory.
 const ORIGINALS: &str = "etcd-original";
 
 #[derive(Debug, Parser)]
@@ -66,7 +66,7 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     command::run(args, |adopt| take_over(adopt, &|warning| eprintln!("Warning: {warning}")))
 }
 
-/// Does the same at the start of a member, if `--ringd-adopt-etcd-data` is set and there is data of etcd.
+/// Adopts etcd's data at server startup, if `--ringd-adopt-etcd-data` is set and the data directory is etcd's.
 pub fn at_start(config: &Config) -> Result<(), String> {
     if !config.adopt_etcd_data || !has_etcd_data(&config.data_dir) {
         return Ok(());
@@ -79,7 +79,7 @@ pub fn at_start(config: &Config) -> Result<(), String> {
     Ok(())
 }
 
-/// Locks and reads the member in a directory. Fails if it cannot be adopted there.
+/// Locks and reads the etcd member in `data_dir`. Fails if it cannot be adopted in place.
 pub(super) fn examine(data_dir: &Path, wal_dir: Option<&Path>) -> Result<EtcdMember, String> {
     let originals = data_dir.join(ORIGINALS);
     if has_etcd_data(&originals) {
@@ -93,7 +93,7 @@ pub(super) fn examine(data_dir: &Path, wal_dir: Option<&Path>) -> Result<EtcdMem
     Ok(etcd)
 }
 
-/// The error for a member that has keys of the v2 API.
+/// The error message for a member that has v2 API keys, or `None` if it has no such keys.
 pub(super) fn v2_refusal(etcd: &EtcdMember) -> Option<String> {
     let keys = etcd.v2_keys.describe()?;
     Some(format!(
@@ -102,7 +102,7 @@ pub(super) fn v2_refusal(etcd: &EtcdMember) -> Option<String> {
     ))
 }
 
-/// Returns the closing line.
+/// Converts the data directory. Returns the summary line to print.
 fn take_over(adopt: &Adopt, warn: &dyn Fn(&str)) -> Result<String, String> {
     let (data_dir, wal_dir) = (adopt.data_dir.as_path(), adopt.wal_dir.as_deref());
     let originals = data_dir.join(ORIGINALS);
@@ -162,10 +162,11 @@ fn take_over(adopt: &Adopt, warn: &dyn Fn(&str)) -> Result<String, String> {
     ))
 }
 
-/// The path of the log directory relative to `<data-dir>/member`, if it is in there by name or through a link.
+/// The path of the WAL directory relative to `<data-dir>/member`, if it is inside that directory, directly or through a
+/// symlink.
 fn inside_member(data_dir: &Path, wal_dir: &Path) -> Result<Option<PathBuf>, String> {
     let resolve = |path: &Path| std::fs::canonicalize(path).ok();
-    // Compares directory entries, not their targets: the exchange moves a link, and leaves its target.
+    // Compare directory entries, not their targets: the swap moves a symlink but not its target.
     let is_entry = |path: &Path, name: &str| {
         path.file_name().is_some_and(|it| it == name)
             && path.parent().and_then(resolve) == resolve(data_dir)
@@ -191,7 +192,7 @@ fn inside_member(data_dir: &Path, wal_dir: &Path) -> Result<Option<PathBuf>, Str
     Ok(inside)
 }
 
-/// An error in one line.
+/// A one-line error message. Any displayable error converts into it.
 struct Stopped(String);
 
 impl<E: std::fmt::Display> From<E> for Stopped {
@@ -200,14 +201,15 @@ impl<E: std::fmt::Display> From<E> for Stopped {
     }
 }
 
-/// Loads the new member as a start would, which proves that it can start. The log may have more than the database.
+/// Loads the new member as a server start would, to prove that it can start, and summarizes its data. The summary
+/// includes entries that are only in the log.
 fn summary(built: &Path, wal_dir: Option<&Path>) -> Result<String, String> {
     let dir = DataDir::inspect(built, wal_dir).map_err(|error| error.to_string())?;
     offline::summary(&offline::member(&dir)?)
 }
 
-/// Removes what an interrupted attempt has left. As long as etcd's database is in its place, `originals` holds nothing
-/// else.
+/// Removes the leftovers of an interrupted adoption. As long as etcd's database is still in place, `originals` holds
+/// nothing else.
 fn clear(originals: &Path, wal_dir: Option<&Path>) -> io::Result<()> {
     match std::fs::remove_dir_all(originals) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -224,7 +226,7 @@ fn clear(originals: &Path, wal_dir: Option<&Path>) -> io::Result<()> {
     }
 }
 
-/// Moves etcd's log files out of a log directory that ringd uses from now on.
+/// Moves etcd's WAL files into a subdirectory, because ringd uses the WAL directory from now on.
 fn set_aside(wal_dir: &Path) -> io::Result<()> {
     let originals = wal_dir.join(ORIGINALS);
     files::create_dir_durably(&originals)?;
@@ -237,11 +239,11 @@ fn set_aside(wal_dir: &Path) -> io::Result<()> {
     files::sync_dir(wal_dir)
 }
 
-/// Exchanges the names of two directories in one step.
+/// Swaps two directories atomically.
 fn exchange(first: &Path, second: &Path) -> io::Result<()> {
     let (first, second) =
         (CString::new(first.as_os_str().as_bytes())?, CString::new(second.as_os_str().as_bytes())?);
-    // SAFETY: both names are strings that end in 0 and live until the call returns.
+    // SAFETY: both paths are NUL-terminated and outlive the call.
     let done = unsafe {
         libc::syscall(
             libc::SYS_renameat2,

@@ -1,7 +1,7 @@
 //! Chooses the snapshot from which etcd would replay its log.
 //!
-//! etcd writes a `.snap` file first and records it in the log afterwards. A file that the log does not name is left
-//! from a crash in between, or from an earlier cluster in the same directory.
+//! etcd writes a `.snap` file first and records it in the log afterwards. A file that the log does not mention is left
+//! over from a crash between these steps, or from an earlier cluster in the same directory.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -11,8 +11,11 @@ use crate::etcd::members::{self, Content};
 use crate::etcd::messages::Position;
 use crate::etcd::replay;
 
-/// `recorded`: the committed snapshots in the log, oldest first. `entries`: the indexes of the log's last entries
-/// without a gap. `needs_records`: only these files have the records of the members, as up to etcd 3.5.
+/// Reads the newest usable snapshot in `dir`.
+///
+/// - `recorded`: the committed snapshots in the log, oldest first.
+/// - `entries`: the index range of the contiguous entries at the end of the log.
+/// - `needs_records`: the member records exist only in the `.snap` files, as in etcd 3.5 and older.
 pub fn choose(
     dir: &Path,
     recorded: &[Position],
@@ -43,7 +46,8 @@ pub fn choose(
         }
     }
     match first_error {
-        // The first entries of a cluster that was not restored add its members.
+        // No snapshot is needed if the log is complete: unless the cluster was restored, its first entries add the
+        // members.
         Some(error) if !is_continued(0) => Err(error),
         None if *entries.start() > 1 && !entries.is_empty() => Err(format!(
             "{}: the log names no snapshot, and its beginning is missing",

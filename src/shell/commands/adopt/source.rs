@@ -1,8 +1,9 @@
 //! Reads the files of a stopped etcd member.
 //!
-//! etcd writes its database ten times a second, so the log is ahead of it. `consistent_index` names the last entry in
-//! the database. All later entries are taken over as log, committed or not, because the member has acknowledged them.
-//! A snapshot that has just arrived from another member is next to the database, in a file named after its last entry.
+//! etcd commits its database ten times a second, so the log is ahead of it. `consistent_index` is the last entry
+//! applied to the database. All later entries are copied to ringd's log, committed or not, because the member has
+//! acknowledged them. A snapshot just received from another member lies next to the database, in a file named after its
+//! last entry.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -28,7 +29,7 @@ use crate::version::minor_of;
 /// Buckets that describe the member. All of them are small.
 const OF_MEMBER: [&[u8]; 4] = [b"cluster", b"members", b"members_removed", b"meta"];
 
-/// From this storage version on, etcd makes Raft's configuration from the records in its database.
+/// From this storage version on, etcd derives the Raft configuration from the member records in its database.
 const RECORDS_ARE_CONFIGURATION: (u16, u16) = (3, 7);
 
 /// A mapped file. It stays locked until this is dropped.
@@ -50,19 +51,19 @@ struct Place {
 pub struct EtcdMember {
     pub metadata: Metadata,
     pub state: HardState,
-    /// Last entry in the database.
+    /// Last entry applied to the database.
     pub position: LogPosition,
-    /// The members at that entry.
+    /// The cluster membership as of `position`.
     pub cluster: Cluster,
     pub versions: Versions,
-    /// Differences between etcd's list of members and the real one.
+    /// Differences between etcd's stored member list and the actual membership.
     pub warnings: Vec<String>,
     pub v2_keys: V2Keys,
-    /// Keeps etcd from starting.
+    /// File lock that keeps etcd from starting.
     _lock: File,
     database: Mapped,
     log: Vec<Mapped>,
-    /// The entries after `position`, without a gap.
+    /// Locations of the contiguous entries after `position`.
     kept: Vec<Place>,
 }
 
@@ -71,13 +72,13 @@ pub fn has_etcd_data(data_dir: &Path) -> bool {
     data_dir.join("member/snap/db").is_file()
 }
 
-/// Whether etcd runs on a directory.
+/// Whether a running etcd has locked the database in `data_dir`.
 pub fn is_in_use(data_dir: &Path) -> bool {
     let file = File::open(data_dir.join("member/snap/db"));
     file.is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
-/// The log files, oldest first.
+/// Lists etcd's WAL files in `dir`, oldest first.
 pub fn log_files(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir)? {
@@ -170,7 +171,7 @@ impl EtcdMember {
         &self.database.path
     }
 
-    /// Raft configuration (voters and learners), encoded.
+    /// The encoded Raft configuration (voters and learners).
     pub fn configuration(&self) -> bytes::Bytes {
         let ids = |is_learner: bool| {
             let members =
@@ -206,8 +207,8 @@ impl EtcdMember {
         format!("{}: {what} at offset {}", path.unwrap_or_default(), place.offset)
     }
 
-    /// Finds the entries after the database's last one. Returns the term of that last entry, and all entries that are
-    /// about members or the v2 store.
+    /// Collects the entries after the database's last applied entry into `kept`. Returns the term of the last applied
+    /// entry, and all entries that change the membership or the v2 store.
     fn select(&mut self, origin: &Origin) -> Result<(u64, Vec<Place>), String> {
         let mut term = origin.term;
         let (mut kept, mut of_members) = (Vec::<Place>::new(), Vec::<Place>::new());
@@ -238,7 +239,7 @@ impl EtcdMember {
         Ok((term, of_members))
     }
 
-    /// Finds the members at the database's last entry, and the keys of the v2 API.
+    /// Determines the membership as of the database's last applied entry, and finds any v2 API keys.
     fn find_members(
         &mut self,
         origin: &Origin,
@@ -277,15 +278,15 @@ impl EtcdMember {
     }
 }
 
-/// Content of the log other than the data of entries.
+/// Summary of etcd's WAL: everything except the payloads of the entries.
 struct Known {
     metadata: Option<Metadata>,
     state: messages::HardState,
-    /// The committed ones, oldest first.
+    /// The committed snapshots, oldest first.
     snapshots: Vec<messages::Position>,
-    /// Indexes of the last entries without a gap.
+    /// Index range of the contiguous entries at the end of the log.
     entries: RangeInclusive<u64>,
-    /// Of the last entry or snapshot.
+    /// Index of the last entry or snapshot, whichever is higher.
     last_index: u64,
 }
 
@@ -329,7 +330,7 @@ fn entry_of(record: &Record) -> Result<messages::Entry, &'static str> {
     decode(record.data.as_deref().unwrap_or_default())
 }
 
-/// Calls `visit` with each record, the number of its file and its offset.
+/// Calls `visit` with the file index, the offset and the content of each WAL record.
 fn read_log(
     files: &[Mapped],
     visit: &mut dyn FnMut(usize, u64, Record) -> Result<(), &'static str>,
@@ -344,7 +345,7 @@ fn read_log(
     Ok(())
 }
 
-/// Also returns Raft's configuration, if the database has one.
+/// Reads the member's metadata from the database, and the Raft configuration if the database has one.
 fn origin(database: &Mapped) -> Result<(Origin, Option<Roles>), String> {
     let in_file = |error: &dyn std::fmt::Display| format!("{}: {error}", database.path.display());
     let file = read::File::open(&database.map).map_err(|damage| in_file(&damage))?;
@@ -399,7 +400,7 @@ fn in_use(path: &Path) -> String {
     format!("{} is in use: stop etcd first", path.display())
 }
 
-/// The lock that bbolt takes.
+/// Takes a shared lock on the database file. It conflicts with bbolt's lock, so this fails if etcd is running.
 fn lock_database(path: &Path) -> Result<File, String> {
     let file = File::open(path).map_err(|error| format!("{}: {error}", path.display()))?;
     match file.try_lock_shared() {
@@ -409,9 +410,9 @@ fn lock_database(path: &Path) -> Result<File, String> {
     }
 }
 
-/// The lock that etcd takes on the files of its log.
+/// Takes a read lock that conflicts with etcd's lock on its WAL files.
 fn lock_range(file: &File) -> io::Result<()> {
-    // SAFETY: the structure is plain numbers, for all of which 0 is a value.
+    // SAFETY: the struct has only integer fields, so all zeros is a valid value.
     let mut range: libc::flock = unsafe { std::mem::zeroed() };
     range.l_type = libc::F_RDLCK as libc::c_short;
     range.l_whence = libc::SEEK_SET as libc::c_short;

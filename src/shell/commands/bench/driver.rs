@@ -1,8 +1,8 @@
-//! The loop that moves bytes between the engine and its sockets, on one thread.
+//! The single-threaded event loop that moves bytes between the benchmark engine and its sockets.
 //!
-//! epoll by way of `mio`, not the reactor of the server: a load generator wants readiness of many
-//! sockets, one read and one write for each, and nothing else. Timeouts of epoll are whole
-//! milliseconds, too coarse for an open loop, so the next deadline is a timerfd.
+//! It uses epoll through `mio`, not the server's reactor: a load generator only needs readiness events for many
+//! sockets, with one read and one write for each. epoll timeouts are whole milliseconds, too coarse for an open-loop
+//! load, so the next deadline is a timerfd.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -25,10 +25,10 @@ use crate::tls::{Session, describe};
 
 const EVENTS: usize = 1_024;
 const TIMER: Token = Token(usize::MAX);
-/// Reads of one socket before the others have their turn.
+/// Maximum number of consecutive reads from one socket, so that it cannot starve the others.
 const READ_ROUNDS_MAX: usize = 4;
 const PROGRESS_NS: u64 = 1_000_000_000;
-/// However little is due, signals are looked for this often.
+/// Longest wait in epoll, so that signals are noticed even when nothing is due.
 const IDLE: Duration = Duration::from_millis(200);
 
 struct Socket {
@@ -37,15 +37,15 @@ struct Socket {
     secure: Option<Secure>,
 }
 
-/// What a socket with TLS has besides.
+/// The TLS state of a socket.
 struct Secure {
     session: Session,
-    /// Sealed, and not taken by the socket yet.
+    /// Encrypted bytes not yet written to the socket.
     sealed: Vec<u8>,
 }
 
 impl Socket {
-    /// Requests may be sent.
+    /// Whether the TCP and TLS handshakes are complete, so that requests may be sent.
     fn is_open(&self) -> bool {
         let is_greeted = self.secure.as_ref().is_none_or(|tls| !tls.session.is_handshaking());
         self.is_connected && is_greeted
@@ -61,9 +61,9 @@ struct Driver {
     tls: Option<Arc<ClientConfig>>,
     timer: Timer,
     buffer: Vec<u8>,
-    /// What a session has opened of it.
+    /// Buffer for the plaintext decrypted from `buffer`.
     plain: Vec<u8>,
-    /// Sockets that had more to give when their turn was over.
+    /// Sockets that reached [`READ_ROUNDS_MAX`] and may have more data to read.
     again: Vec<LinkId>,
     dirty: Vec<LinkId>,
 }
@@ -73,7 +73,7 @@ pub fn drive(options: Options, shows_progress: bool) -> Result<Report, String> {
     let tls = files(&options).read(&options.places)?;
     let stop = Arc::new(AtomicBool::new(false));
     listen_to_signals(&stop).map_err(|error| format!("signals: {error}"))?;
-    // If they do not suffice, connecting says so.
+    // If the limit is still too low, connecting reports the error.
     raise_limit(libc::RLIMIT_NOFILE);
     let connections = options.connections;
     let timer = Timer::new().map_err(|error| format!("timerfd: {error}"))?;
@@ -207,7 +207,7 @@ impl Driver {
                         self.engine.connected(link);
                     }
                 }
-                // Not yet.
+                // Still connecting.
                 (Ok(None), Err(error)) if error.kind() == io::ErrorKind::NotConnected => return,
                 (Ok(Some(error)), _) | (Ok(None), Err(error)) | (Err(error), _) => {
                     return self.lose(link, &error.to_string());
@@ -242,7 +242,7 @@ impl Driver {
         self.again.push(link);
     }
 
-    /// Hands on what was read. False if the connection is over.
+    /// Passes the first `read` bytes of the buffer to the engine. Returns false if the connection has ended.
     fn take(&mut self, link: LinkId, read: usize) -> bool {
         let now_ns = self.now_ns();
         let taken = self.engine.receive(link, &self.buffer[..read], now_ns).is_ok();
@@ -252,7 +252,8 @@ impl Driver {
         taken
     }
 
-    /// The same with TLS.
+    /// Decrypts the first `read` bytes of the buffer and passes them to the engine. Returns false if the connection has
+    /// ended.
     fn open(&mut self, link: LinkId, read: usize) -> bool {
         let now_ns = self.now_ns();
         let mut rest = &self.buffer[..read];
@@ -278,7 +279,7 @@ impl Driver {
                 self.engine.connected(link);
             }
         }
-        // What the session itself has to say, the end of the handshake above all.
+        // Send the TLS session's own output, especially the last handshake message.
         self.flush(link);
         true
     }
@@ -333,7 +334,7 @@ impl Driver {
     }
 }
 
-/// One line on the terminal, written over and over.
+/// A progress line on the terminal, updated in place.
 #[derive(Default)]
 struct Progress {
     next_ns: u64,
@@ -364,7 +365,7 @@ impl Progress {
     }
 }
 
-/// A timerfd: fires once, at what it was armed for last.
+/// A one-shot timerfd. Arming it again replaces the previous deadline.
 struct Timer {
     fd: OwnedFd,
     armed_for_ns: Option<u64>,
@@ -379,11 +380,11 @@ impl Timer {
         if fd < 0 {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: the descriptor is new and nobody else's.
+        // SAFETY: the descriptor is new and has no other owner.
         Ok(Timer { fd: unsafe { OwnedFd::from_raw_fd(fd) }, armed_for_ns: None })
     }
 
-    /// `at_ns` by the clock of the run, which is `after_ns` from now.
+    /// Arms the timer for `at_ns` on the benchmark's clock, which is `after_ns` from now.
     fn arm(&mut self, at_ns: u64, after_ns: u64) -> io::Result<()> {
         if self.armed_for_ns == Some(at_ns) {
             return Ok(());
@@ -405,7 +406,7 @@ impl Timer {
 
     fn has_fired(&mut self) {
         let mut count = [0u8; 8];
-        // SAFETY: the buffer is as long as said. What is read does not matter: it ends readiness.
+        // SAFETY: the length is that of the buffer. The value is ignored: the read only clears readiness.
         unsafe { libc::read(self.fd.as_raw_fd(), count.as_mut_ptr().cast(), count.len()) };
         self.armed_for_ns = None;
     }
@@ -430,7 +431,7 @@ fn resolve(endpoint: &Endpoint) -> Result<Place, String> {
     })
 }
 
-/// The first signal ends the load, a second one the program.
+/// Installs signal handlers: the first SIGINT or SIGTERM stops the load, a second one exits the process.
 fn listen_to_signals(stop: &Arc<AtomicBool>) -> io::Result<()> {
     const EXIT_ASKED_TWICE: i32 = 130;
     for signal in [signal_hook::consts::SIGINT, signal_hook::consts::SIGTERM] {
@@ -446,7 +447,7 @@ fn listen_to_signals(stop: &Arc<AtomicBool>) -> io::Result<()> {
 
 fn cpu_seconds() -> f64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: plain call on a structure that lives through it.
+    // SAFETY: `time` outlives the call.
     unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &mut time) };
     time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
 }

@@ -1,5 +1,5 @@
-//! `ringd bench` as a program: arguments in, the result out. What a load is and what it measures is
-//! `crate::bench`; here are its sockets, its clock and its files.
+//! The `ringd bench` command. Workloads and measurements are in `crate::bench`; this module provides their sockets,
+//! clock and files.
 
 pub mod driver;
 
@@ -13,10 +13,10 @@ use crate::bench::{self, Asked, Options, Report};
 use crate::shell::client::{Client, Login, Settings};
 use crate::shell::commands::out;
 
-/// A command line that cannot be understood.
+/// Exit code for an invalid command line.
 const EXIT_USAGE: u8 = 2;
 
-/// `args` are those behind `bench`. Ends with 1 when the load could not begin, or when no request
+/// Runs the command. `args`: the arguments after `bench`. Exits with 1 if the load could not start or no request
 /// succeeded.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let options = match bench::parse(args) {
@@ -67,7 +67,7 @@ fn load(options: &Options) -> Result<Report, String> {
     Ok(report)
 }
 
-/// The token of a user, for all connections; none if the server requires no user.
+/// Logs in as `user` (`NAME:PASSWORD`) and returns the token for all connections. `None` if authentication is disabled.
 fn authenticate(options: &Options, user: &str) -> Result<Option<String>, String> {
     let (name, password) = user.split_once(':').ok_or("--user: must be NAME:PASSWORD")?;
     let settings = Settings {

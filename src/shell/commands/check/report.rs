@@ -1,4 +1,4 @@
-//! What `ringd check` has found, for people and for programs.
+//! The report of `ringd check`, as text or JSON.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use crate::node::Recovered;
 use crate::shell::disk::data_dir::DataDir;
 use crate::store::{CheckReport, Corruption, MetaSlot, Store};
 
-/// Damage, and where.
+/// One case of corruption and its location.
 pub struct Finding {
     path: PathBuf,
     offset: Option<u64>,
@@ -37,7 +37,7 @@ impl Finding {
     }
 }
 
-/// Lines for people, and the same for programs.
+/// Results of the check, collected both as text lines and as JSON values.
 pub struct Report {
     store_path: PathBuf,
     log_path: PathBuf,
@@ -146,7 +146,7 @@ impl Report {
         );
     }
 
-    /// Whether a member could start from both.
+    /// Records whether a member could start from this log and this store.
     pub fn together(&mut self, together: Result<(), String>) {
         match together {
             Ok(()) => self.lines.push("log and store fit together".to_owned()),

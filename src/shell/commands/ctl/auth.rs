@@ -1,4 +1,4 @@
-//! auth, user, role.
+//! The `auth`, `user` and `role` commands.
 
 use std::process::ExitCode;
 
@@ -34,7 +34,7 @@ pub fn auth(auth: Auth, context: impl FnOnce() -> Result<Context, Failure>) -> E
     Ok(ExitCode::SUCCESS)
 }
 
-/// A user root without the role root is given it.
+/// Enables authentication. If the user `root` lacks the role `root`, grants that role first.
 fn enable(context: &mut Context) -> Result<(), Failure> {
     let request = pb::AuthEnableRequest {};
     match context.try_call::<pb::AuthEnableResponse>(Method::AuthEnable, &request) {
@@ -181,7 +181,7 @@ pub fn role(role: &Role, context: impl FnOnce() -> Result<Context, Failure>) -> 
     Ok(ExitCode::SUCCESS)
 }
 
-/// One request and its answer, with what shows it.
+/// Creates the context and makes one call. Returns the context too, for printing the response.
 fn ask<R: Message + Default>(
     context: impl FnOnce() -> Result<Context, Failure>,
     method: Method,

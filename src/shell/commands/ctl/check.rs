@@ -1,4 +1,4 @@
-//! check perf and check datascale: the load generator with the loads that etcdctl defines, and a judgement.
+//! `check perf` and `check datascale`: run the load generator with etcdctl's workloads and print PASS or FAIL.
 
 use std::ffi::OsString;
 use std::io::{IsTerminal, Read, Write};
@@ -18,24 +18,24 @@ use crate::shell::commands::bench::driver::drive;
 use crate::shell::commands::out;
 use crate::tls::dial;
 
-/// Writes per second and clients, for each load.
+/// Writes per second and number of clients, for each `--load` size of `check perf`.
 const PERF: [(u32, u32); 4] = [(150, 50), (1_000, 200), (8_000, 500), (15_000, 1_000)];
-/// Keys and clients.
+/// Numbers of keys and clients, for each `--load` size of `check datascale`.
 const DATASCALE: [(u32, u32); 4] =
     [(10_000, 50), (100_000, 200), (1_000_000, 500), (3_000_000, 1_000)];
 const PERF_SECONDS: u32 = 60;
 
-/// etcdctl's bounds of a good cluster.
+/// etcdctl's thresholds for passing `check perf`.
 const THROUGHPUT_MIN: f64 = 0.9;
 const SLOWEST_MAX_SECONDS: f64 = 0.5;
 const STDDEV_MAX_SECONDS: f64 = 0.1;
 
-/// To delete, compact or defragment.
+/// Timeout for each cleanup request: delete, compact or defragment.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
-/// To read the metrics.
+/// Timeout for fetching `/metrics`.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
 const METRIC: &str = "process_resident_memory_bytes ";
-/// A longer page of metrics is read no further.
+/// At most this much of the `/metrics` response is read.
 const METRICS_BYTES_MAX: u64 = 16 << 20;
 
 pub fn run(check: &Check, context: impl FnOnce() -> Result<Context, Failure>) -> Ended {
@@ -133,7 +133,7 @@ fn expect_nothing(context: &mut Context, prefix: &str) -> Result<(), Failure> {
     Err(Failure::input(format!("prefix {prefix:?} has keys. {next}")))
 }
 
-/// The shape `put` of the load generator, for this cluster and user.
+/// Runs the load generator's `put` workload with the endpoints and credentials of `context`.
 fn put(context: &mut Context, prefix: &str, options: &[String]) -> Result<Report, Failure> {
     let settings = context.client.settings();
     let endpoints: Vec<_> = settings.endpoints.iter().map(|one| one.text.clone()).collect();
@@ -162,7 +162,7 @@ fn put(context: &mut Context, prefix: &str, options: &[String]) -> Result<Report
     let until = context.until();
     let token = context.client.token(until);
     options.token = token.map_err(|error| failure(EXIT_ERROR, &error))?;
-    // The same places, whatever made them ones with TLS.
+    // Reuse the parsed endpoints, because their text alone does not say whether they use TLS.
     options.places = context.client.settings().endpoints.clone();
     drive(options, std::io::stderr().is_terminal()).map_err(Failure::error)
 }
@@ -178,7 +178,7 @@ fn no_errors(report: &Report) -> bool {
     false
 }
 
-/// Deletes the keys, and does what else was asked for.
+/// Deletes the test keys, then compacts and defragments if the options ask for it.
 fn clean_up(load: &Load, prefix: &str, context: &mut Context) -> Result<(), Failure> {
     let until = || Instant::now() + CLEANUP_TIMEOUT;
     let failed = |error| failure(EXIT_ERROR, &error);
@@ -216,14 +216,14 @@ fn clean_up(load: &Load, prefix: &str, context: &mut Context) -> Result<(), Fail
     Ok(())
 }
 
-/// What the server's metrics say of its memory.
+/// Reads the server's resident memory size from its `/metrics` page.
 fn resident_bytes(settings: &Settings, endpoint: &Endpoint) -> Result<f64, String> {
     let text = |error: std::io::Error| error.to_string();
     let socket = connect(None, &endpoint.address, METRICS_TIMEOUT).map_err(text)?;
     socket.set_read_timeout(Some(METRICS_TIMEOUT)).map_err(text)?;
     let mut wire: Box<dyn Wire> = match (endpoint.is_tls, &settings.tls) {
         (true, Some(tls)) => {
-            // The connection is one of HTTP/1.
+            // This request uses HTTP/1, so do not offer HTTP/2.
             let mut tls = (**tls).clone();
             tls.alpn_protocols = vec![b"http/1.1".to_vec()];
             Box::new(dial(std::sync::Arc::new(tls), endpoint.host(), socket)?)

@@ -1,4 +1,4 @@
-//! What every command needs: the options, a client, and a printer.
+//! State shared by all `ctl` commands: the global options, a client and a printer.
 
 use std::path::Path;
 use std::time::Instant;
@@ -39,7 +39,7 @@ impl Context {
         Ok(Context { global: global.clone(), client, printer })
     }
 
-    /// When a command that begins now has to be done.
+    /// The deadline for a request that starts now: now plus `--command-timeout`.
     pub fn until(&self) -> Instant {
         Instant::now() + self.global.command_timeout()
     }
@@ -61,12 +61,12 @@ impl Context {
         self.client.call(method, request, until)
     }
 
-    /// Settings for these endpoints, each of which may have TLS or not.
+    /// Client settings for other endpoints, with the same options and login.
     pub fn settings_for(&self, endpoints: Vec<Endpoint>) -> Result<Settings, Failure> {
         settings(&self.global, endpoints, self.client.settings().login.clone())
     }
 
-    /// The endpoints that were given, or those of all members.
+    /// The endpoints from the command line or, if `of_cluster` is set, the client URLs of all members.
     pub fn endpoints(&mut self, of_cluster: bool) -> Result<Vec<Endpoint>, Failure> {
         if !of_cluster {
             return Ok(self.client.settings().endpoints.clone());
@@ -92,7 +92,7 @@ impl Context {
     }
 }
 
-/// An error of a server or of a connection as etcdctl shows it, with the next step.
+/// Converts a client error into etcdctl's error message, with a hint on what to do next.
 pub fn failure(code: u8, error: &Error) -> Failure {
     let code = if matches!(error, Error::Login(_)) { EXIT_CONNECTION } else { code };
     let failure = Failure::new(code, error.to_string());
@@ -105,7 +105,7 @@ pub fn failure(code: u8, error: &Error) -> Failure {
     }
 }
 
-/// Asks for the password if there is a user without one.
+/// Builds the credentials from the options. Prompts for the password if a user is given without one.
 pub fn login(token: &str, user: &str, password: &str, prompt: &str) -> Result<Login, Failure> {
     if !token.is_empty() {
         return Ok(Login::Token(token.to_owned()));
@@ -146,7 +146,7 @@ fn settings(global: &Global, endpoints: Vec<Endpoint>, login: Login) -> Result<S
     })
 }
 
-/// Endpoints by DNS; none if no domain is given.
+/// Looks up endpoints in DNS SRV records. Empty without `--discovery-srv`.
 fn discovered(global: &Global) -> Result<Vec<String>, Failure> {
     if global.discovery_srv.is_empty() {
         return Ok(Vec::new());

@@ -1,5 +1,5 @@
-//! lock and elect: keys that are held by a lease, in the order in which they were made. These are etcd's recipes, so
-//! that this program and other clients wait for each other.
+//! The `lock` and `elect` commands. Each contender creates a key attached to a lease, and the oldest key wins. This is
+//! the protocol of etcd's clients, so `ringd ctl` and other clients exclude each other.
 
 use std::ffi::OsString;
 use std::io;
@@ -26,9 +26,9 @@ use pb::range_request::{SortOrder, SortTarget};
 use pb::request_op::Request;
 use pb::response_op::Response;
 
-/// Of the lease of a candidate, in seconds: that of etcd's clients.
+/// TTL of a candidate's lease in seconds, the same as in etcd's clients.
 const ELECT_TTL: i64 = 60;
-/// Signals and the end of a lease are looked for this often.
+/// Interval for checking for signals and for lease expiry.
 const PERIOD: Duration = Duration::from_millis(200);
 
 pub fn lock(lock: &Lock, context: impl FnOnce() -> Result<Context, Failure>) -> Ended {
@@ -45,7 +45,7 @@ pub fn lock(lock: &Lock, context: impl FnOnce() -> Result<Context, Failure>) -> 
     }
     if !command.is_empty() {
         let ended = execute(command, &queue);
-        // Others wait for the key, so it is worth trying until it would expire anyway.
+        // Other clients wait for the lock, so keep trying to release it until the lease would expire anyway.
         let until = queue.context.until().max(Instant::now() + queue.session.ttl);
         let until = if signals.have_come() { queue.context.until() } else { until };
         let left = queue.leave(until);
@@ -59,7 +59,7 @@ pub fn lock(lock: &Lock, context: impl FnOnce() -> Result<Context, Failure>) -> 
     queue.hold(&signals, "session expired")
 }
 
-/// The exit code is the command's.
+/// Runs `command` while the lock is held, and passes on its exit code.
 fn execute(command: &[OsString], queue: &Queue) -> Ended {
     let status = Command::new(&command[0])
         .args(&command[1..])
@@ -75,7 +75,7 @@ fn execute(command: &[OsString], queue: &Queue) -> Ended {
     }
 }
 
-/// In the words of Go.
+/// The error message for a program that could not be started, worded as in Go.
 fn not_started(program: &str, error: &io::Error) -> String {
     match (error.kind(), program.contains('/')) {
         (io::ErrorKind::NotFound, true) => {
@@ -112,13 +112,14 @@ pub fn elect(elect: &Elect, context: impl FnOnce() -> Result<Context, Failure>) 
     queue.hold(&signals, "elect: session expired")
 }
 
-/// One key among others with the same prefix: whose is the oldest has the lock, or leads.
+/// This client's entry in a lock or election queue. The queue is the keys under one prefix; the owner of the oldest key
+/// holds the lock or is the leader.
 struct Queue {
     context: Context,
     session: Session,
     prefix: Bytes,
     key: Bytes,
-    /// The revision at which the own key was made.
+    /// Create revision of this client's key.
     entered: i64,
 }
 
@@ -139,7 +140,7 @@ impl Queue {
         let put =
             pb::PutRequest { key: key.clone(), value, lease: session.lease, ..Default::default() };
         let put = pb::RequestOp { request: Some(Request::RequestPut(put)) };
-        // If the key exists, an earlier attempt has made it.
+        // If the key exists, an earlier attempt of this request has created it.
         let get = pb::RangeRequest { key: key.clone(), ..Default::default() };
         let get = pb::RequestOp { request: Some(Request::RequestRange(get)) };
         let request =
@@ -155,7 +156,7 @@ impl Queue {
         Ok(Queue { context, session, prefix, key, entered })
     }
 
-    /// Until all keys that were there before are gone.
+    /// Waits until all older keys in the queue are deleted.
     fn wait(&mut self, signals: &Signals) -> Result<(), Failure> {
         loop {
             let before = newest(&self.prefix, self.entered - 1);
@@ -164,7 +165,7 @@ impl Queue {
             let revision = found.header.map_or(0, |header| header.revision);
             self.wait_for_end_of(last.key, revision, signals)?;
         }
-        // A lease that has ended has taken the own key along.
+        // If the lease expired meanwhile, this client's key was deleted too.
         if self.own_key(signals)?.kvs.is_empty() {
             return Err(Failure::error("mutex: session is expired"));
         }
@@ -184,7 +185,7 @@ impl Queue {
             let told = watcher.next(Instant::now() + PERIOD);
             let told = told.map_err(|error| failure(EXIT_ERROR, &error))?;
             let mut events = told.iter().flat_map(|told| &told.response.events);
-            // What was compacted is looked for anew.
+            // If compaction cancelled the watch, the caller reads the queue again.
             if events.any(|event| event.r#type() == EventType::Delete) || watcher.has_ended() {
                 return Ok(());
             }
@@ -195,7 +196,7 @@ impl Queue {
         self.read(&pb::RangeRequest { key: self.key.clone(), ..Default::default() }, signals)
     }
 
-    /// Keeps asking for as long as the lease lives.
+    /// Reads a range, retrying until the lease expires or a signal arrives.
     fn read(
         &mut self,
         request: &pb::RangeRequest,
@@ -205,7 +206,7 @@ impl Queue {
         read_until(&mut self.context, request, gives_up)
     }
 
-    /// Until a signal comes; then the key is given back.
+    /// Holds the lock or the leadership until a signal arrives, then releases it.
     fn hold(self, signals: &Signals, expired: &str) -> Ended {
         while !signals.have_come() {
             if self.session.has_expired() {
@@ -218,7 +219,7 @@ impl Queue {
         Ok(ExitCode::SUCCESS)
     }
 
-    /// Leaves after a failure. The lease ends by itself if nobody can be reached.
+    /// Leaves the queue after a failure. If no member is reachable, the lease expires by itself.
     fn give_up(self) {
         let until = self.context.until();
         let _ = self.leave(until);
@@ -237,7 +238,8 @@ impl Queue {
     }
 }
 
-/// Reads at any member. After each `--command-timeout` without an answer, `gives_up` decides.
+/// Reads a range from any member. After each `--command-timeout` without a response, retries unless `gives_up` returns
+/// true.
 fn read_until(
     context: &mut Context,
     request: &pb::RangeRequest,
@@ -252,7 +254,7 @@ fn read_until(
     }
 }
 
-/// The newest key of a queue that was made at `revision` or before.
+/// A request for the newest key under `prefix` that was created at or before `revision`.
 fn newest(prefix: &[u8], revision: i64) -> pb::RangeRequest {
     let (key, range_end) = prefix_range(prefix);
     pb::RangeRequest {
@@ -266,7 +268,7 @@ fn newest(prefix: &[u8], revision: i64) -> pb::RangeRequest {
     }
 }
 
-/// Shows who leads, and each change of it.
+/// Prints the current leader and every change of leader, until a signal arrives.
 fn observe(mut context: Context, name: &[u8], signals: &Signals) -> Ended {
     let (key, range_end) = prefix_range(&[name, b"/"].concat());
     let oldest = pb::RangeRequest {
@@ -294,7 +296,7 @@ fn observe(mut context: Context, name: &[u8], signals: &Signals) -> Ended {
             }))?;
             shown = Some(leader);
         }
-        // The leader's own key, or the first of a candidate.
+        // Watch the leader's key or, without a leader, the whole prefix for the first candidate.
         let (key, range_end) = match leader {
             Some(leader) => (leader.key, Bytes::new()),
             None => (key.clone(), range_end.clone()),

@@ -1,4 +1,4 @@
-//! endpoint, defrag, alarm: what is asked of each member by itself.
+//! The `endpoint`, `defrag` and `alarm` commands, which query or maintain individual members.
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -41,10 +41,10 @@ pub fn run(
     }
 }
 
-/// Answers, each with the name of its endpoint, and the last error.
+/// The responses with the names of their endpoints, and the last error.
 type Asked<R> = (Vec<(String, R)>, Option<Error>);
 
-/// Asks one endpoint after the other, and goes on where one does not answer.
+/// Sends the request to each endpoint in turn. An endpoint that fails is reported and skipped.
 fn ask_each<R: prost::Message + Default>(
     of_cluster: bool,
     context: &mut Context,
@@ -71,7 +71,7 @@ fn ask_each<R: prost::Message + Default>(
     Ok((found, last))
 }
 
-/// All endpoints at once.
+/// `endpoint health`: checks all endpoints in parallel.
 fn health(of_cluster: bool, context: &mut Context) -> Ended {
     let endpoints = context.endpoints(of_cluster)?;
     let mut asked = Vec::new();
@@ -89,7 +89,7 @@ fn health(of_cluster: bool, context: &mut Context) -> Ended {
     Ok(ExitCode::SUCCESS)
 }
 
-/// A read that needs a majority, and no alarm: then the endpoint is healthy.
+/// Checks one endpoint. It is healthy if a linearizable read succeeds and no alarm is active.
 fn check(endpoint: String, settings: Settings, timeout: Duration) -> Health {
     let started = Instant::now();
     let until = started + timeout;
@@ -106,7 +106,7 @@ fn check(endpoint: String, settings: Settings, timeout: Duration) -> Health {
                 error: error.to_string(),
             };
         }
-        // To know that this user may not read it, the cluster had to agree.
+        // "permission denied" counts as healthy, since it also shows that the cluster has a quorum.
         Err(error) if !error.says("permission denied") => error.to_string(),
         _ => {
             let request =
@@ -161,7 +161,7 @@ pub fn alarm(alarm: Alarm, context: impl FnOnce() -> Result<Context, Failure>) -
     let list = pb::AlarmRequest { action: AlarmAction::Get.into(), ..Default::default() };
     let mut response: pb::AlarmResponse = context.call(Method::Alarm, &list)?;
     if matches!(alarm, Alarm::Disarm) {
-        // One after the other, and what was taken back is shown.
+        // Deactivate the alarms one by one, and print those that were deactivated.
         let mut taken = pb::AlarmResponse::default();
         for active in response.alarms {
             let request = pb::AlarmRequest {

@@ -1,4 +1,4 @@
-//! get, put, del, txn, compaction.
+//! The `get`, `put`, `del`, `txn` and `compaction` commands.
 
 use std::io::{self, BufRead, Read};
 use std::process::ExitCode;
@@ -16,7 +16,7 @@ use crate::ctl::txn;
 use crate::proto::etcdserverpb as pb;
 use crate::shell::commands::out;
 
-/// Time for second thoughts.
+/// Pause after a warning about a delete, so that the user can press Ctrl-C.
 const DEL_PAUSE: Duration = Duration::from_secs(2);
 
 pub fn get(get: &Get, context: impl FnOnce() -> Result<Context, Failure>) -> Ended {
@@ -38,14 +38,14 @@ pub fn get(get: &Get, context: impl FnOnce() -> Result<Context, Failure>) -> End
     Ok(ExitCode::SUCCESS)
 }
 
-/// The pieces of a list, put together.
+/// Reads a range with `RangeStream` and merges the chunks into one response.
 fn stream(context: &mut Context, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Failure> {
     let mut all = pb::RangeStreamResponse::default();
     let mut broken = None;
     let until = context.until();
     let request = request.encode_to_vec();
     let result = context.client.stream(Method::RangeStream, &request, Some(until), &mut |piece| {
-        // Merging adds the keys and takes the newest of all else.
+        // A protobuf merge appends the keys and overwrites the other fields.
         broken = broken.take().or(all.merge(piece).err());
     });
     result.map_err(|error| failure(EXIT_ERROR, &error))?;
@@ -114,14 +114,14 @@ fn operations() -> Result<Vec<pb::RequestOp>, Failure> {
     })
 }
 
-/// Lines of the standard input up to an empty one.
+/// Reads one section of a transaction from standard input: the lines up to an empty line, each parsed by `read`.
 fn part<T>(read: impl Fn(&str) -> Result<T, Failure>) -> Result<Vec<T>, Failure> {
     let mut items = Vec::new();
     loop {
         let mut line = String::new();
         match io::stdin().lock().read_line(&mut line) {
             Ok(_) if line.ends_with('\n') => {}
-            // The last line without its end is not taken either: something may be missing.
+            // Reject a last line without a newline too: the input may be truncated.
             Ok(_) => {
                 return Err(Failure::input("EOF").with_hint(
                     "each of the three parts ends with an empty line, the last one too",

@@ -1,4 +1,4 @@
-//! lease grant, revoke, keep-alive, timetolive, list.
+//! The `lease` commands: `grant`, `revoke`, `keep-alive`, `timetolive` and `list`.
 
 use std::process::ExitCode;
 
@@ -68,7 +68,7 @@ fn failed(what: &str, error: &Error) -> Failure {
     failure
 }
 
-/// Until the lease has ended.
+/// `lease keep-alive`: renews the lease until it expires or is revoked, or a single time if `once` is set.
 fn keep(id: i64, once: bool, mut context: Context) -> Ended {
     let mut renewals = Renewals::new(id, context.until());
     let mut was_renewed = false;
@@ -76,7 +76,7 @@ fn keep(id: i64, once: bool, mut context: Context) -> Ended {
         match renewals.next(&mut context.client) {
             Ok(response) if response.ttl > 0 => context.show(&Answer::LeaseKeepAlive(&response))?,
             Ok(_) => break,
-            // As in etcdctl, the lease counts as expired then.
+            // As in etcdctl, a lease that could not be renewed in time counts as expired.
             Err(error) if error.is_deadline() && was_renewed => {
                 let reason = error.trouble().unwrap_or("no member answers");
                 eprintln!("warning: the lease was not renewed within its time to live: {reason}");

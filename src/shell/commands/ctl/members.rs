@@ -1,4 +1,4 @@
-//! member, move-leader, downgrade.
+//! The `member`, `move-leader` and `downgrade` commands.
 
 use std::process::ExitCode;
 
@@ -60,7 +60,7 @@ fn add(
     if context.printer.format != Format::Simple {
         return Ok(());
     }
-    // What the new member is to be started with.
+    // Print the environment variables for starting the new member.
     let new = response.member.as_ref().map_or(0, |member| member.id);
     let members = response.members.iter().flat_map(|member| {
         let name = if member.id == new { name } else { member.name.as_str() };
@@ -85,7 +85,7 @@ pub fn move_leader(args: &[String], context: impl FnOnce() -> Result<Context, Fa
     let mut context = context()?;
     let until = context.until();
     let endpoints = context.endpoints(false)?;
-    // Only the leader takes the request. All are asked at once, because some may not answer.
+    // Only the leader accepts the request. Query all endpoints in parallel, because some may not respond.
     let (sender, statuses) = std::sync::mpsc::channel();
     for endpoint in &endpoints {
         let mut client = Client::new(context.settings_for(vec![endpoint.clone()])?);

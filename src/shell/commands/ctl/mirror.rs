@@ -1,7 +1,7 @@
-//! make-mirror: copies all keys of one revision to another cluster, and goes on with every change after it.
+//! `make-mirror`: copies all keys at one revision to another cluster, then replicates every later change.
 //!
-//! Writes are put together in transactions. A write whose fate is not known is made again: it has the same effect a
-//! second time, since nothing else was written in between.
+//! Writes are batched into transactions. A transaction with an unknown outcome is retried. That is safe because nothing
+//! else was written in between, so a duplicate has the same effect.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -24,14 +24,14 @@ use crate::shell::client::{Client, Files, Settings};
 use crate::shell::commands::out;
 use pb::request_op::Request;
 
-/// Keys of one request to the source.
+/// Number of keys to fetch from the source per request.
 const PAGE_KEYS: i64 = 1_000;
-/// Octets of one transaction: below etcd's `--max-request-bytes` of 1.5 MiB, unless one write is larger.
+/// Size limit of one transaction, below etcd's `--max-request-bytes` of 1.5 MiB. A single larger write exceeds it.
 const TXN_BYTES: usize = 1 << 20;
-/// The number of copied keys is shown this often, as etcdctl shows it.
+/// Interval for printing the number of copied keys, as in etcdctl.
 const REPORT_PERIOD: Duration = Duration::from_secs(30);
 const WATCH_PERIOD: Duration = Duration::from_millis(200);
-/// How long the source or the destination may be away.
+/// How long the source or the destination may be unreachable before the command fails.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 pub fn run(mirror: &MakeMirror, context: impl FnOnce() -> Result<Context, Failure>) -> Ended {
@@ -89,7 +89,7 @@ fn destination_settings(
     Ok(Settings { endpoints, tls, login, server_name: None, ..like.clone() })
 }
 
-/// On a terminal only.
+/// Creates a progress bar that is shown only on a terminal.
 fn bar() -> ProgressBar {
     use std::io::IsTerminal;
     let bar = ProgressBar::no_length();
@@ -130,7 +130,7 @@ impl Copier {
         self.follow(revision)
     }
 
-    /// The state of one revision, which is returned.
+    /// Copies all keys as of the current revision, and returns that revision.
     fn copy_all(&mut self) -> Result<i64, Failure> {
         let (mut key, range_end) = prefix_range(&self.prefix);
         let mut revision = 0;
@@ -142,7 +142,7 @@ impl Copier {
                 revision,
                 ..Default::default()
             };
-            // Wrong endpoints are reported soon, but a copy that has begun outlasts a frozen member.
+            // Report wrong endpoints quickly, but once the copy has started, wait out a frozen member.
             let until = if revision == 0 { self.source.until() } else { Instant::now() + PATIENCE };
             let page = self.source.client.call(Method::Range, &request, until);
             let page: pb::RangeResponse = page.map_err(|error| failure(EXIT_ERROR, &error))?;
@@ -184,7 +184,7 @@ impl Copier {
                     return Err(Failure::error(text)
                         .with_hint("changes are missing: copy everything anew, without --rev"));
                 }
-                // What one transaction wrote is written by one, as far as --max-txn-ops allows.
+                // Keep the writes of one source transaction together, as far as --max-txn-ops allows.
                 let mut written_at = 0;
                 for event in response.events {
                     let kind = event.r#type();

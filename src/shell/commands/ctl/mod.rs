@@ -1,7 +1,7 @@
-//! `ringd ctl`, which is etcdctl: its sockets, files, signals and processes. What its command line means and what its
-//! answers look like is `crate::ctl`.
+//! `ringd ctl`, the replacement for etcdctl. This module does the I/O: sockets, files, signals and processes. Argument
+//! parsing and output formatting are in `crate::ctl`.
 //!
-//! One file has the commands of one kind. `context.rs` is what they all need: options, a client, a printer.
+//! Each file has one group of commands. `context.rs` has their shared state: options, a client and a printer.
 
 mod auth;
 mod check;
@@ -29,10 +29,10 @@ use crate::ctl::failure::Failure;
 use crate::version::{CLUSTER_VERSION, VERSION};
 pub(super) use context::Context;
 
-/// How a command ends: with an exit code, or with an error that is shown.
+/// Result of a command: an exit code, or an error to print.
 type Ended = Result<ExitCode, Failure>;
 
-/// `name` is how the program was called, `args` what follows.
+/// Runs the command. `name` is the program name for messages, and `args` are the arguments after it.
 pub fn run(name: &'static str, args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let args: Vec<OsString> = args.into_iter().collect();
     match offline::arguments(name, &args) {
@@ -41,7 +41,7 @@ pub fn run(name: &'static str, args: impl IntoIterator<Item = OsString>) -> Exit
     }
 }
 
-/// The command line for completions. Options that all commands have are hidden from help, but are completed.
+/// The command definition for shell completion. It includes the global options, which the help hides.
 pub(super) fn completed(name: &'static str) -> clap::Command {
     offline::command(name).mut_args(|arg| arg.hide(false))
 }
@@ -51,7 +51,7 @@ pub(super) fn with_client(
     options: Vec<OsString>,
     command: impl FnOnce(&mut Context) -> Ended,
 ) -> ExitCode {
-    // This command has no options of its own, so it only brings the parser to read the common ones.
+    // `alarm list` has no options of its own. It is only a placeholder, so that the global options get parsed.
     let args = ["alarm", "list"].map(OsString::from).into_iter().chain(options);
     run_with("ringd ctl", args, |_, arguments| command(&mut Context::new(&arguments.global)?))
 }
@@ -113,7 +113,7 @@ fn execute(name: &'static str, Arguments { global, command }: Arguments) -> Ende
             );
             Ok(ExitCode::SUCCESS)
         }
-        // It was answered when the command line was read.
+        // The argument parser has already printed the options.
         Asked::Options => Ok(ExitCode::SUCCESS),
         Asked::Version => {
             let api = CLUSTER_VERSION.trim_end_matches(".0");

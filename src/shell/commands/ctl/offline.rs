@@ -1,5 +1,5 @@
-//! Commands that etcdctl had up to 3.5, and that belong to etcdutl since: `snapshot restore`, `snapshot status` and
-//! `defrag --data-dir`. Many scripts still use them.
+//! Commands that moved from etcdctl to etcdutl after 3.5: `snapshot restore`, `snapshot status` and `defrag
+//! --data-dir`. Many scripts still use them.
 
 use std::ffi::OsString;
 
@@ -8,7 +8,7 @@ use clap::{Arg, Command, ValueHint};
 use crate::ctl::{args, cobra};
 use crate::shell::commands::utl;
 
-/// etcdctl's command line with these commands.
+/// etcdctl's command definition, extended with the offline commands.
 pub fn command(name: &'static str) -> Command {
     let utl = cobra::adapt(utl::command());
     let snapshot = utl.find_subcommand("snapshot").into_iter().flat_map(Command::get_subcommands);
@@ -21,7 +21,7 @@ pub fn command(name: &'static str) -> Command {
         .mut_subcommand("defrag", |command| command.arg(data_dir))
 }
 
-/// The arguments for etcdutl, if `args` ask for one of these commands. Options for connections are left out.
+/// If `args` name an offline command, returns the equivalent etcdutl arguments, without the connection options.
 pub fn arguments(name: &'static str, args: &[OsString]) -> Option<Vec<OsString>> {
     let command = command(name);
     let (path, rest) = cobra::split_commands(&command, args.to_vec());

@@ -1,8 +1,9 @@
-//! snapshot save: the data of one member in a file.
+//! `snapshot save`: writes a backup of one member to a file.
 //!
-//! The data goes into `FILE.part`, which becomes FILE when all of it is there, its hash is right, and it is synced. One
-//! thread receives, another one hashes and writes; what waits between them is bounded, so memory does not depend on the
-//! size. The standard output, a pipe or a device gets the data as it comes; only the exit code says that it is complete.
+//! The data goes into `FILE.part`, which is renamed to FILE once it is complete, its hash is verified and it is synced.
+//! One thread receives, and another hashes and writes. The queue between them is bounded, so memory use does not depend
+//! on the size of the backup. Standard output, a pipe or a device gets the data as it arrives; then only the exit code
+//! tells whether the backup is complete.
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
@@ -29,13 +30,13 @@ use crate::proto::etcdserverpb as pb;
 use crate::shell::client::error::reason;
 use crate::shell::commands::{out, progress};
 
-/// Pieces that wait to be written; servers send 32 to 64 KiB each.
+/// Capacity of the queue of chunks waiting to be written. Servers send chunks of 32 to 64 KiB.
 const PIECES_WAITING_MAX: usize = 64;
-/// The disk is given work after so many octets, not only by the sync at the end.
+/// Writeback is started after this many bytes, so that the final sync has little left to do.
 const WRITE_BACK_BYTES: u64 = 8 << 20;
-/// The hash is the end of the stream.
+/// Length of the SHA-256 hash at the end of the stream.
 const HASH_BYTES: usize = 32;
-/// The data before it is made of these.
+/// The length of the data before the hash is a multiple of this.
 const SECTOR_BYTES: u64 = 512;
 
 pub fn run(args: &[OsString], context: impl FnOnce() -> Result<Context, Failure>) -> Ended {
@@ -57,7 +58,7 @@ pub fn run(args: &[OsString], context: impl FnOnce() -> Result<Context, Failure>
     let version = match &stream {
         Some(stream) => receive(&mut context, stream)?,
         None => {
-            // An interrupted command leaves no part of a file.
+            // Catch signals, so that an interrupted command removes its partial file.
             Signals::note_in(&context.client.settings().stop)?;
             let part = Part::create(path).map_err(interrupted)?;
             let version = receive(&mut context, &part.file)?;
@@ -68,14 +69,15 @@ pub fn run(args: &[OsString], context: impl FnOnce() -> Result<Context, Failure>
     if !version.is_empty() {
         report += &format!("Server version {version}\n");
     }
-    // Either output of this process may be the stream.
+    // The backup may have gone to standard output or standard error, so print nothing else.
     if stream.is_none() {
         out::print(report);
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Opens a target that must not be replaced by a new file: the standard output, a pipe, a device or an open descriptor.
+/// Opens a target that must not be replaced by a new file: standard output, a pipe, a device or an open descriptor.
+/// Returns `None` for a regular path.
 fn open_stream(path: &Path) -> Result<Option<File>, String> {
     let is_descriptor = ["/dev/stderr", "/dev/fd", "/proc"].iter().any(|it| path.starts_with(it));
     let opened = if path == "-" || path == "/dev/stdout" {
@@ -94,7 +96,7 @@ fn open_stream(path: &Path) -> Result<Option<File>, String> {
     }
 }
 
-/// The file while it is not whole. It goes when it is dropped.
+/// The temporary `FILE.part`. It is deleted on drop unless `finish` has renamed it.
 struct Part {
     path: PathBuf,
     file: File,
@@ -120,7 +122,7 @@ impl Part {
         fs::rename(&self.path, path).map_err(|error| {
             format!("could not rename {} to {} ({error})", self.path.display(), path.display())
         })?;
-        // The name is to last as well.
+        // Sync the directory to make the rename durable.
         let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
         let synced = File::open(folder.unwrap_or(Path::new("."))).and_then(|dir| dir.sync_all());
         synced.map_err(|error| format!("could not fsync the folder of the snapshot: {error}"))
@@ -129,16 +131,16 @@ impl Part {
 
 impl Drop for Part {
     fn drop(&mut self) {
-        // After `finish` there is no such file.
+        // After `finish`, the file no longer exists under this name.
         let _ = fs::remove_file(&self.path);
     }
 }
 
-/// Returns the version of the server; servers before 3.6 do not tell it.
+/// Streams the backup into `target`. Returns the server's version, which is empty for servers before 3.6.
 fn receive(context: &mut Context, target: &File) -> Result<String, Failure> {
     let file = target.try_clone();
     let file = file.map_err(|error| Failure::new(EXIT_INTERRUPTED, error.to_string()))?;
-    // Without --command-timeout it may take as long as it does.
+    // Without --command-timeout there is no deadline.
     let until = context.global.command_timeout.map(|timeout| Instant::now() + timeout);
     let stop = context.client.settings().stop.clone();
     let (sender, pieces) = sync_channel::<Bytes>(PIECES_WAITING_MAX);
@@ -154,7 +156,7 @@ fn receive(context: &mut Context, target: &File) -> Result<String, Failure> {
         if !piece.version.is_empty() {
             version = piece.version;
         }
-        // Without a writer there is no use in going on.
+        // The writer has failed, so stop receiving.
         if sender.send(piece.blob).is_err() {
             has_given_up = true;
             stop.store(true, Ordering::Relaxed);
@@ -166,16 +168,16 @@ fn receive(context: &mut Context, target: &File) -> Result<String, Failure> {
     }
     let written = writer.join().unwrap_or_else(|_| Err("the writer has failed".to_owned()));
     match result {
-        // A stream that broke off has no hash: why it broke off says more.
+        // An aborted stream also lacks its hash, but the stream error is the more useful one.
         Err(error) if !has_given_up => Err(failure(EXIT_INTERRUPTED, &error)),
         _ => written.map(|()| version).map_err(|error| Failure::new(EXIT_INTERRUPTED, error)),
     }
 }
 
-/// Writes all pieces and compares the hash, which comes last.
+/// Writes all chunks to `file`, verifies the trailing hash, and syncs.
 fn write(mut file: File, pieces: &Receiver<Bytes>) -> Result<(), String> {
     let mut hash = Sha256::new();
-    // The last octets that have come: they may be the hash.
+    // The last bytes received. They are not hashed yet, because they may be the hash itself.
     let mut tail: Vec<u8> = Vec::new();
     let (mut size, mut given) = (0, 0);
     for piece in pieces {
@@ -210,7 +212,7 @@ fn write(mut file: File, pieces: &Receiver<Bytes>) -> Result<(), String> {
 }
 
 fn write_back(file: &File, from: u64, length: u64) {
-    // SAFETY: plain call on an open descriptor. It is a hint: the sync at the end is what counts.
+    // SAFETY: the descriptor is open. The call is only a hint: the final sync provides durability.
     unsafe {
         libc::sync_file_range(
             file.as_raw_fd(),

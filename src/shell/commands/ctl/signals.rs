@@ -1,4 +1,4 @@
-//! Ctrl-C and SIGTERM for commands that have something to give back first.
+//! Handles SIGINT and SIGTERM for commands that must clean up before they exit.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,22 +8,22 @@ use signal_hook::flag;
 
 use crate::ctl::failure::Failure;
 
-/// What shells report after Ctrl-C.
+/// Exit code after a second signal: the code that shells report after Ctrl-C.
 const EXIT_ASKED_TWICE: i32 = 130;
 
-/// Whether the command is to end.
+/// A flag that is set when SIGINT or SIGTERM arrives.
 #[derive(Clone)]
 pub struct Signals(Arc<AtomicBool>);
 
 impl Signals {
-    /// From now on the first signal is only noted; a second one ends the process.
+    /// Installs the handlers. The first signal only sets the flag; a second one exits the process.
     pub fn listen() -> Result<Signals, Failure> {
         let stop = Arc::new(AtomicBool::new(false));
         Signals::note_in(&stop)?;
         Ok(Signals(stop))
     }
 
-    /// The same for a flag that is there already.
+    /// Like [`Signals::listen`], but sets an existing flag.
     pub fn note_in(stop: &Arc<AtomicBool>) -> Result<(), Failure> {
         for signal in [SIGINT, SIGTERM] {
             flag::register_conditional_shutdown(signal, EXIT_ASKED_TWICE, stop.clone())

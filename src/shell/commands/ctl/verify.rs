@@ -11,16 +11,16 @@ use crate::proto::etcdserverpb as pb;
 use crate::shell::client::{Client, Login};
 use crate::shell::commands::out;
 
-/// Attempts to get hashes that can be compared, and the pause between them.
+/// Number of attempts to get comparable hashes from all members.
 const HASH_ATTEMPTS: usize = 10;
 const HASH_PAUSE: Duration = Duration::from_millis(200);
 
-/// A member that has answered.
+/// A member that responded.
 struct Member {
     name: String,
     client: Client,
     status: pb::StatusResponse,
-    /// The members that it lists, and whether each is a learner. Learners do not answer this.
+    /// This member's view of the membership, as `(id, is_learner)`. `None` for learners, which reject `MemberList`.
     roles: Option<Vec<(u64, bool)>>,
 }
 
@@ -35,7 +35,8 @@ pub fn run(context: &mut Context) -> Ended {
     Ok(if passes { ExitCode::SUCCESS } else { ExitCode::from(EXIT_ERROR) })
 }
 
-/// Calls `report` with the name and the result of each check. Returns the members that have answered, by name.
+/// Runs all checks and calls `report` with the name and result of each. Returns the name and status of every member
+/// that responded.
 pub fn examine(
     context: &mut Context,
     report: &mut dyn FnMut(&str, Result<String, String>),
@@ -51,7 +52,7 @@ pub fn examine(
     }
     let told = members.iter().filter(|member| !member.status.version.is_empty());
     let statuses = told.map(|it| (it.name.clone(), it.status.clone())).collect();
-    // etcd does not let a learner answer the other questions.
+    // etcd's learners reject the requests of the remaining checks.
     members.retain(|member| !member.status.is_learner);
     report("leader", common_leader(&members));
     report("members", common_members(&members));
@@ -60,7 +61,8 @@ pub fn examine(
     Ok(statuses)
 }
 
-/// The inner error is one of the member, the outer one of this command's options.
+/// Connects to a member and fetches its status. The outer error means invalid options; the inner error means that the
+/// member failed.
 fn reach(context: &Context, listed: &pb::Member) -> Result<Result<Member, String>, Failure> {
     if listed.client_urls.is_empty() {
         return Ok(Err("it has never started".to_owned()));
@@ -81,7 +83,7 @@ type Answers = (pb::StatusResponse, Option<Vec<(u64, bool)>>);
 fn ask(context: &Context, client: &mut Client, listed: &pb::Member) -> Result<Answers, String> {
     let status: pb::StatusResponse =
         match client.call(Method::Status, &pb::StatusRequest {}, context.until()) {
-            // It runs, and says no more without a login.
+            // The learner is running, but does not report its status without a login.
             Err(error) if listed.is_learner && error.says("user name is empty") => {
                 return Ok((pb::StatusResponse { is_learner: true, ..Default::default() }, None));
             }
@@ -129,7 +131,7 @@ fn describe(member: &Member) -> Result<String, String> {
     }
 }
 
-/// A linearizable read, which needs a majority.
+/// Gets the current revision with a linearizable read, which needs a quorum.
 fn current_revision(context: &Context, client: &mut Client) -> Result<i64, String> {
     let read = pb::RangeRequest { key: "health".into(), count_only: true, ..Default::default() };
     let answer = client.call::<pb::RangeResponse>(Method::Range, &read, context.until());
@@ -154,7 +156,8 @@ fn alarms(context: &mut Context) -> Result<String, String> {
     if all.is_empty() { Ok("none".to_owned()) } else { Err(all.join(", ")) }
 }
 
-/// Hashes can be compared only if they are of the same revision and the same compaction.
+/// Checks that all members have the same KV hash. Retries, because hashes are comparable only at the same revision and
+/// the same compact revision.
 fn compare_hashes(context: &Context, members: &mut [Member]) -> Result<String, String> {
     let (mut trouble, mut has_differed) = ("no member has answered".to_owned(), false);
     for _ in 0..HASH_ATTEMPTS {
@@ -173,7 +176,7 @@ fn compare_hashes(context: &Context, members: &mut [Member]) -> Result<String, S
                     members.iter().zip(hashes).map(|(it, hash)| format!("{} {hash}", it.name));
                 let each = each.collect::<Vec<_>>().join(", ");
                 trouble = format!("the hashes differ at revision {revision}: {each}");
-                // While etcd compacts, one of its hashes can differ without a reason.
+                // While etcd compacts, a hash can differ spuriously, so only a second mismatch counts.
                 if std::mem::replace(&mut has_differed, true) {
                     break;
                 }
@@ -184,8 +187,8 @@ fn compare_hashes(context: &Context, members: &mut [Member]) -> Result<String, S
     Err(trouble)
 }
 
-/// The highest revision of all members. Each must have reached it when it is asked again, because these reads are
-/// linearizable.
+/// Returns the highest revision of all members. Fails if a second read finds a member behind it, which linearizable
+/// reads rule out in a healthy cluster.
 fn common_revision(context: &Context, members: &mut [Member]) -> Result<i64, String> {
     let mut read_all = || -> Result<Vec<(i64, String)>, String> {
         let read =
@@ -201,11 +204,11 @@ fn common_revision(context: &Context, members: &mut [Member]) -> Result<i64, Str
     }
 }
 
-/// The current revision, and each member's hash of it.
+/// Returns the current revision and each member's KV hash at that revision.
 fn hashes(context: &Context, members: &mut [Member]) -> Result<(i64, Vec<u32>), String> {
     let revision = common_revision(context, members)?;
-    // For a revision that it has compacted to, etcd answers with the hash from before that compaction. It computes a new
-    // one if it is asked for its newest revision, which is 0.
+    // For its compact revision, etcd returns a cached hash from before that compaction. Asking for revision 0 (the
+    // newest) makes it compute a new one.
     for asked in [revision, 0] {
         let mut answers = Vec::new();
         for Member { name, client, .. } in &mut *members {

@@ -1,4 +1,4 @@
-//! watch: one watcher from the command line, or as many as lines of the standard input ask for.
+//! The `watch` command: one watch from the command line or, in interactive mode, one per line of standard input.
 
 use std::ffi::OsString;
 use std::io::BufRead;
@@ -19,7 +19,7 @@ use crate::proto::mvccpb::event::EventType;
 use crate::shell::client::watch::{Told, Watcher};
 use crate::shell::commands::out;
 
-/// How long lines of the standard input wait at most while nothing happens.
+/// Interval for polling standard input while no events arrive.
 const LINES_PERIOD: Duration = Duration::from_millis(50);
 const EVENTS_PERIOD: Duration = Duration::from_secs(1);
 
@@ -40,7 +40,7 @@ pub fn run(watch: &Watch, context: impl FnOnce() -> Result<Context, Failure>) ->
     Err(Failure::new(EXIT_INTERRUPTED, "watch is canceled by the server"))
 }
 
-/// Key and end of the range, where the command line has none.
+/// The default key and range end from `ETCDCTL_WATCH_KEY` and `ETCDCTL_WATCH_RANGE_END`.
 fn from_environment() -> Result<Vec<OsString>, Failure> {
     let of = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     let (key, end) = (of("ETCDCTL_WATCH_KEY"), of("ETCDCTL_WATCH_RANGE_END"));
@@ -52,7 +52,7 @@ fn from_environment() -> Result<Vec<OsString>, Failure> {
     Ok([key, end].into_iter().flatten().collect())
 }
 
-/// Lines that ask for watchers, while those that there are go on.
+/// Interactive mode: reads commands from standard input while the existing watches keep running.
 fn interactive(mut running: Running, mut watcher: Watcher, env: &[OsString]) -> Ended {
     let lines = read_lines();
     loop {
@@ -83,9 +83,9 @@ fn read_lines() -> Receiver<Result<String, String>> {
 
 struct Running {
     context: Context,
-    /// What is to be executed for each event of each watcher; nothing if empty.
+    /// For each watch, the command to run on every event. Empty if there is none.
     commands: Vec<Vec<OsString>>,
-    /// A loss is told once, however often connecting fails.
+    /// The last connection error that was printed, so that repeated failures are reported only once.
     told_loss: String,
 }
 
@@ -114,7 +114,7 @@ impl Running {
         Ok(())
     }
 
-    /// Shows what happens within `period`.
+    /// Waits up to `period` for responses, prints them, and runs the watches' commands.
     fn step(&mut self, watcher: &mut Watcher, period: Duration) -> Result<(), Failure> {
         let told = watcher.next(Instant::now() + period);
         for Told { watch, response } in told.map_err(|error| failure(EXIT_ERROR, &error))? {
@@ -153,7 +153,7 @@ impl Running {
         self.context.show(&Answer::Watch(response))
     }
 
-    /// Runs the watcher's command for each event; the first that fails ends all.
+    /// Runs the watch's command for each event. Exits the process if the command fails.
     fn execute(&self, watch: usize, response: &pb::WatchResponse) {
         let Some([program, args @ ..]) = self.commands.get(watch).map(Vec::as_slice) else {
             return;

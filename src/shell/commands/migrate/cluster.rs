@@ -43,7 +43,7 @@ pub fn examine(context: &mut Context, report: &mut Report) -> Result<(), Failure
             "the members' releases check requests differently; give all etcd members the same one",
         );
     }
-    // These calls have empty requests, and their answers cannot be decoded if a name is not UTF-8.
+    // These calls have empty requests. Their responses fail to decode if a name is not UTF-8.
     let users = context.try_call::<AuthUserListResponse>(Method::UserList, &()).err();
     let roles = context.try_call::<AuthRoleListResponse>(Method::RoleList, &()).err();
     if users.iter().chain(&roles).any(|error| error.to_string().contains("UTF-8")) {

@@ -1,4 +1,4 @@
-//! Examines a data directory or a backup of etcd. All of it is read, and nothing is written.
+//! Examines an etcd data directory or backup. Reads all of it and writes nothing.
 
 use std::ffi::CString;
 use std::fs::File;
@@ -14,7 +14,7 @@ use crate::shell::commands::adopt;
 use crate::shell::commands::snapshot::{fill, source::Source, unpack};
 use crate::version::{OLDEST_ETCD, minor_of};
 
-/// bbolt's magic number, behind the header of the first page.
+/// Offset and value of bbolt's magic number, which follows the header of the first page.
 const MAGIC: (u64, u32) = (16, 0xED0C_DAED);
 
 pub fn is_backup(path: &Path) -> bool {
@@ -85,14 +85,14 @@ pub fn space(data_dir: &Path, report: &mut Report) {
 
 fn free_bytes(dir: &Path) -> Option<u64> {
     let path = CString::new(dir.as_os_str().as_bytes()).ok()?;
-    // SAFETY: the structure is plain numbers, for all of which 0 is a value.
+    // SAFETY: the struct has only integer fields, so all zeros is a valid value.
     let mut found: libc::statvfs = unsafe { std::mem::zeroed() };
-    // SAFETY: the path ends in 0, and both arguments live until the call returns.
+    // SAFETY: the path is NUL-terminated, and both arguments outlive the call.
     let is_known = unsafe { libc::statvfs(path.as_ptr(), &mut found) } == 0;
     is_known.then(|| found.f_bavail.saturating_mul(found.f_frsize))
 }
 
-/// Examines the names of users and roles. Damage is reported by [`read_all`].
+/// Checks that all user and role names are valid UTF-8. Corruption is ignored here; [`read_all`] reports it.
 fn names(database: &[u8], report: &mut Report) {
     for bucket in [b"authUsers", b"authRoles"] {
         let opened = read::File::open(database).and_then(|file| file.bucket(bucket));
@@ -105,7 +105,7 @@ fn names(database: &[u8], report: &mut Report) {
     }
 }
 
-/// Reads every page, and the key of every change.
+/// Checks the database for corruption by reading every page and decoding the key of every revision.
 fn read_all(database: &[u8]) -> Result<(), String> {
     let damaged = |damage: read::Damage| damage.to_string();
     let file = read::File::open(database).map_err(damaged)?;

@@ -1,4 +1,4 @@
-//! `ringd migrate`: commands that accompany a migration from etcd. They change nothing.
+//! `ringd migrate`: read-only checks for a migration from etcd.
 //!
 //! ```text
 //! report.rs     the findings of `check`
@@ -61,7 +61,7 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     }
 }
 
-/// The parser takes everything after the first path as it is, so `--wal-dir` has to stand before that.
+/// Moves `--wal-dir` in front of the paths, because the parser does not recognize options after the first path.
 fn wal_dir_first(mut args: Vec<OsString>) -> Vec<OsString> {
     let is_flag =
         |arg: &OsString| arg == "--wal-dir" || arg.as_encoded_bytes().starts_with(b"--wal-dir=");

@@ -1,13 +1,13 @@
-//! The findings of `ringd migrate check`. Each is printed at once, in one line.
+//! The findings of `ringd migrate check`. Each is printed immediately, on one line.
 
 use std::process::ExitCode;
 
 use crate::ctl::print::size;
 use crate::shell::commands::out;
 
-/// The conversion of one gigabyte takes about this long.
+/// Estimated time to convert one gigabyte.
 const SECONDS_PER_GIGABYTE: u64 = 10;
-/// The first segments of ringd's log.
+/// Disk space for the first segments of ringd's log.
 const LOG_BYTES: u64 = 256 << 20;
 
 /// Disk space for ringd's copy of a database of this size. With small values, its store is larger than etcd's file.
@@ -25,7 +25,7 @@ impl Report {
         out::print(format!("{name}:\n"));
     }
 
-    /// The migration must not begin. The text includes the remedy.
+    /// Reports a problem that blocks the migration. `text` includes the remedy.
     pub fn blocks(&mut self, text: &str) {
         self.is_blocked = true;
         out::print(format!("  BLOCKS   {text}\n"));

@@ -1,4 +1,4 @@
-//! Finds etcd's flags and variables in a file, and shows what ringd makes of them.
+//! Extracts etcd's flags and environment variables from a file, and reports how ringd would treat them.
 //!
 //! The file is a pod manifest, a systemd unit (also the output of `systemctl cat`), a file of `ETCD_*` variables, or etcd's
 //! configuration file.
@@ -16,13 +16,13 @@ use crate::config::{Command, Config};
 use crate::shell::commands::adopt;
 use crate::shell::read_config;
 
-/// Stands for a value that is known only when the member starts. Most of them are the host in a URL.
+/// Placeholder for a value that is known only when the member starts. Most such values are the host in a URL.
 const UNKNOWN: &str = "127.0.0.1";
 
 const NOT_UNDERSTOOD: &str = "no settings of etcd were found; give a pod manifest, a systemd unit, a file of ETCD_* \
     variables, or etcd's configuration file";
 
-/// How etcd is started.
+/// The arguments and environment that etcd is started with.
 #[derive(Debug, Default, PartialEq)]
 struct Start {
     args: Vec<String>,
@@ -61,7 +61,7 @@ fn configuration(path: &Path) -> Result<Config, String> {
     let is_assignment = |line: &str| {
         ["ExecStart=", "ETCD_", "export ETCD_"].iter().any(|it| line.trim_start().starts_with(it))
     };
-    // After an error, the parser would return that error for ever.
+    // Stop at the first error, because the parser would return it forever.
     let documents = serde_norway::Deserializer::from_str(&text).map(Value::deserialize);
     let documents: Vec<Value> = documents.map_while(Result::ok).collect();
     let mut start = match find_container(&documents) {
@@ -73,7 +73,7 @@ fn configuration(path: &Path) -> Result<Config, String> {
     if start.env.get("ETCD_PROXY").is_some_and(|mode| mode != "off") {
         return Err("ETCD_PROXY starts a proxy of the v2 API, which ringd does not have".to_owned());
     }
-    // The default stands in for a value that is known only at the start.
+    // Use the default for variables whose value is known only at startup.
     start.env.retain(|_, value| value != UNKNOWN);
     match Config::parse(start.args, start.env).map_err(|error| {
         format!("{error}; ringd would not start, so remove or correct this setting")
@@ -84,13 +84,13 @@ fn configuration(path: &Path) -> Result<Config, String> {
     }
 }
 
-/// Whether a document has one of the keys that every configuration file of etcd has.
+/// Whether a YAML document looks like an etcd configuration file, judging by its top-level keys.
 fn is_configuration(document: &Value) -> bool {
     let keys = ["name", "data-dir", "listen-client-urls", "initial-cluster"];
     keys.iter().any(|key| document.get(key).is_some()) && document.get("services").is_none()
 }
 
-/// The container `etcd`, or else the first one, of the pods, StatefulSets and lists in a manifest.
+/// Finds the container named `etcd`, or else the first container, in a manifest's pods, StatefulSets and lists.
 fn find_container(documents: &[Value]) -> Option<&Value> {
     fn collect<'a>(object: &'a Value, found: &mut Vec<&'a Value>) {
         let list = |value: &'a Value| value.as_sequence().into_iter().flatten();
@@ -141,7 +141,7 @@ fn of_container(container: &Value) -> Result<Start, String> {
     Ok(Start { args: arguments(words)?, env })
 }
 
-/// `read` gives the content of an `EnvironmentFile`.
+/// Extracts arguments and environment from a systemd unit or a file of variables. `read` loads an `EnvironmentFile`.
 fn of_unit(text: &str, read: &dyn Fn(&Path) -> Result<String, String>) -> Result<Start, String> {
     let split =
         |value: &str| shlex::split(value).ok_or_else(|| format!("a quote is not closed: {value}"));
@@ -181,7 +181,7 @@ fn of_unit(text: &str, read: &dyn Fn(&Path) -> Result<String, String>) -> Result
     Ok(Start { args: arguments(words)?, env })
 }
 
-/// The lines `NAME=VALUE` of a text, with their continuation lines.
+/// Parses the `NAME=VALUE` lines of a text, joining continuation lines.
 fn assignments(text: &str) -> impl Iterator<Item = (String, String)> + use<> {
     let lines = text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';']));
     let joined = lines.collect::<Vec<_>>().join("\n").replace("\\\n", " ");
@@ -197,7 +197,7 @@ fn unquote(value: &str) -> String {
     shlex::split(value).map_or_else(|| value.to_owned(), |words| words.join(" "))
 }
 
-/// Replaces each reference to a variable, which stands between `marks`.
+/// Expands variable references. `marks` are their opening and closing delimiters, such as `${` and `}`.
 fn expand(text: &str, marks: (&str, char), env: &BTreeMap<String, String>) -> String {
     let (mut expanded, mut rest) = (String::new(), text);
     while let Some((before, after)) = rest.split_once(marks.0)
@@ -209,7 +209,7 @@ fn expand(text: &str, marks: (&str, char), env: &BTreeMap<String, String>) -> St
     expanded + rest
 }
 
-/// The words of a command without its program.
+/// Strips the program name from a command line. Fails if the program is neither etcd nor ringd.
 fn arguments(mut words: Vec<String>) -> Result<Vec<String>, String> {
     if words.first().is_some_and(|first| !first.starts_with("--")) {
         let program = words.remove(0);

@@ -1,5 +1,4 @@
-//! Fills a new store from an etcd database. The store is of no use before it is complete, so it is synced only once, at
-//! the end.
+//! Fills a new store from an etcd database. An incomplete store is useless, so it is synced only once, at the end.
 
 use crate::apply::import::{Import, Imported};
 use crate::bbolt::read;
@@ -42,7 +41,7 @@ pub fn take_in(
     Ok(imported)
 }
 
-/// Refuses the name of a user or role that ringd cannot hold. etcd 3.5 accepts any bytes.
+/// Rejects a user or role name that is not valid UTF-8. etcd 3.5 accepts any bytes, but ringd does not.
 pub(crate) fn check_name(bucket: &[u8], key: &[u8]) -> Result<(), String> {
     let kind = match bucket {
         b"authUsers" => "user",

@@ -1,12 +1,12 @@
-//! `etcdutl snapshot` and `ringd snapshot`: shows what is in a backup of etcd or ringd, and restores it.
+//! `etcdutl snapshot` and `ringd snapshot`: inspect and restore a backup of etcd or ringd.
 //!
 //! Flags, defaults, checks and exit codes are those of `etcdutl snapshot`.
 //!
 //! ```text
 //! source.rs    maps the file of the backup and verifies its hash
 //! unpack.rs    reads compressed files and pipes
-//! status.rs    shows what is in it
-//! restore.rs   creates a data directory from it
+//! status.rs    summarizes a backup
+//! restore.rs   creates a data directory from a backup
 //! fill.rs      fills a new store
 //! ```
 
@@ -30,7 +30,7 @@ pub const EXIT_ERROR: u8 = 1;
 pub const EXIT_FORMAT: u8 = 4;
 pub const EXIT_ARGUMENTS: u8 = 128;
 
-/// Why a command failed: exit code and one line.
+/// A failed command's exit code and one-line error message.
 #[derive(Debug)]
 pub struct Failure {
     pub code: u8,
@@ -90,7 +90,7 @@ pub struct Restore {
     initial_memory_map_size: Option<u64>,
 }
 
-/// `ringd snapshot`, which is `etcdutl snapshot`. `args`: the arguments after `snapshot`.
+/// Runs `ringd snapshot`, an alias of `etcdutl snapshot`. `args`: the arguments after `snapshot`.
 pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     utl::run_as("ringd", std::iter::once(OsString::from("snapshot")).chain(args))
 }

@@ -16,7 +16,7 @@ use crate::shell::startup::open;
 use std::ffi::OsString;
 use std::path::Path;
 
-/// Last entry before the log begins: the same as for a new member.
+/// Index and term of the entry that precedes the restored log. They are the same as for a new member.
 const POSITION: (u64, u64) = (FOUNDING_INDEX, 1);
 
 pub fn run(options: &Restore) -> Result<String, Failure> {
@@ -37,7 +37,7 @@ pub fn run(options: &Restore) -> Result<String, Failure> {
     if let Some(wal_dir) = options.wal_dir.as_ref().filter(|dir| !files::is_vacant(dir)) {
         return Err(format!("wal-dir {wal_dir:?} exists").into());
     }
-    // The disk of the data directory has to have room for the data anyway.
+    // Put temporary files on the data directory's disk, which needs space for the data anyway.
     let folder = data_dir.ancestors().find(|dir| dir.is_dir()).or(Some(Path::new(".")));
     let member = DataDir::named_by(file);
     let source = match member {
@@ -52,7 +52,7 @@ pub fn run(options: &Restore) -> Result<String, Failure> {
                     false => source.verify(),
                 });
                 let filled = fill(&new.store, &source, &cluster, own, options);
-                // Report a wrong hash first: it explains all other damage.
+                // Report a wrong hash first, since it explains any other error.
                 verified.join().unwrap_or_else(|_| Err("the hash could not be made".into()))?;
                 filled.map_err(|line| Failure::from(format!("{}: {line}", file.display())))
             })
@@ -62,7 +62,7 @@ pub fn run(options: &Restore) -> Result<String, Failure> {
     Ok(format!("restored {}: {summary}\n", data_dir.display()))
 }
 
-/// Checks the flags like the first start of a member does.
+/// Validates the flags in the same way as the first start of a member.
 fn configuration(options: &Restore) -> Result<Config, Failure> {
     let data_dir = match &options.data_dir {
         Some(dir) => dir.as_os_str().to_owned(),
@@ -97,7 +97,7 @@ fn fill(
             import.give_up_before(revision.ok_or("--bump-revision is too large")?);
         }
         import.found_cluster(store).map_err(|error| error.to_string())?;
-        // The way back to the etcd of the backup stays open.
+        // Keep the backup's versions, so that going back to the etcd release that made it stays possible.
         let versions = Versions { downgrade: None, ..import.origin.versions.clone() };
         let becomes =
             Becomes { cluster, member_id, position: POSITION, configuration: None, versions };

@@ -1,5 +1,5 @@
-//! The file of a backup. A snapshot ends with the SHA-256 of its content. A plain copy of a member's database has no
-//! hash; its length shows the difference.
+//! Opens a backup file. A backup ends with the SHA-256 of its content, whereas a plain copy of a member's database has
+//! no hash. The file length tells the two apart.
 
 use super::{Failure, unpack};
 use crate::bbolt::read;
@@ -23,7 +23,7 @@ pub struct Source {
 }
 
 impl Source {
-    /// As [`Source::open`], with etcdutl's words if there is no such file.
+    /// Like [`Source::open`], but with etcdutl's error message if the file does not exist.
     pub fn find(path: &Path) -> Result<Source, Failure> {
         match path.metadata() {
             Err(error) if error.kind() == io::ErrorKind::NotFound && path != STANDARD_INPUT => {
@@ -33,19 +33,19 @@ impl Source {
         }
     }
 
-    /// `path` is a file or a pipe, or `-` for the standard input. Its content may be compressed.
+    /// Opens a backup, which may be compressed. `path` is a file, a pipe, or `-` for standard input.
     pub fn open(path: &Path) -> Result<Source, Failure> {
         Source::open_using(path, None)
     }
 
-    /// The same. If a temporary file is needed, it is made in `folder`.
+    /// Like [`Source::open`], but creates any temporary file in `folder`.
     pub(crate) fn open_using(path: &Path, folder: Option<&Path>) -> Result<Source, Failure> {
         let source = plain_file(path, folder).and_then(|file| Source::map(&file));
         let checked = source.and_then(|source| source.check_length().map(|()| source));
         checked.map_err(|line| format!("{}: {line}", path.display()).into())
     }
 
-    /// The committed state of a stopped ringd member. It has no hash.
+    /// Exports the committed state of a stopped ringd member as a backup without a hash.
     pub(crate) fn of_member(
         data_dir: &Path,
         wal_dir: Option<&Path>,
@@ -77,13 +77,13 @@ impl Source {
         if file.metadata().map_err(|error| error.to_string())?.len() == 0 {
             return Ok(Source { map: None });
         }
-        // SAFETY: a map of a file that another process shortens ends this process by a signal. It is a
-        // backup, which nobody writes to, and nothing of it is kept beyond this command.
+        // SAFETY: if another process truncates the file, this process dies by SIGBUS. Nothing writes to a backup, and
+        // the mapping does not outlive this command.
         let map = unsafe { Mmap::map(file) }.map_err(|error| error.to_string())?;
         Ok(Source { map: Some(map) })
     }
 
-    /// Refuses what no option can restore, so that the error about the hash does not hide the cause.
+    /// Rejects truncated files and other formats early, so that a hash error does not hide the real cause.
     fn check_length(&self) -> Result<(), String> {
         let length = self.bytes().len();
         match read::File::stated_bytes(self.bytes()) {
@@ -119,7 +119,7 @@ impl Source {
         bytes.get(..bytes.len() - hash_bytes).unwrap_or_default()
     }
 
-    /// As [`Source::verify`], but a plain copy of a database passes.
+    /// Like [`Source::verify`], but accepts a plain copy of a database, which has no hash.
     pub(crate) fn verify_unless_plain(&self) -> Result<(), Failure> {
         if self.bytes().len().is_multiple_of(SECTOR_BYTES) { Ok(()) } else { self.verify() }
     }
@@ -144,7 +144,7 @@ impl Source {
     }
 }
 
-/// The file itself if it can be mapped as it is, else a temporary file with its content.
+/// Opens `path` as a file that can be mapped. Compressed or piped input is first unpacked into a temporary file.
 fn plain_file(path: &Path, folder: Option<&Path>) -> Result<File, String> {
     if path == STANDARD_INPUT {
         return unpack::to_file(io::stdin().lock(), folder);

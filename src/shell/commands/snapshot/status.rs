@@ -1,4 +1,4 @@
-//! `snapshot status`: what is in a backup.
+//! `snapshot status`: prints the hash, revision, key count, size and version of a backup.
 
 use super::Failure;
 use super::source::Source;
@@ -11,8 +11,8 @@ use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 
-/// Most keys in memory while counting. If there are more, the file is read several times, each time for a part of the
-/// keys.
+/// Maximum number of keys held in memory while counting. With more keys, the file is read in several passes, each for a
+/// subset of the keys.
 const KEYS_AT_A_TIME: usize = 2_000_000;
 
 #[derive(Debug, PartialEq, Eq, Serialize)]
@@ -49,7 +49,7 @@ fn read(database: &[u8], keys_at_a_time: usize) -> Result<Status, String> {
     Ok(status)
 }
 
-/// Everything except the number of keys.
+/// Computes all fields of the status except the number of keys.
 fn summarise(file: &read::File<'_>) -> Result<Status, Damage> {
     let (mut hash, mut revision, mut version) = (0, 0, String::new());
     let mut buckets = file.buckets()?;
@@ -70,9 +70,9 @@ fn summarise(file: &read::File<'_>) -> Result<Status, Damage> {
     Ok(Status { hash, revision, total_key: 0, total_size: file.size_bytes(), version })
 }
 
-/// Counts the existing keys, reading the file once for each part. `None` if a part has more than `at_a_time` keys.
+/// Counts the live keys in `parts` passes over the file. Returns `None` if one pass finds more than `at_a_time` keys.
 fn count_keys(file: &read::File<'_>, at_a_time: usize, parts: u64) -> Result<Option<u64>, String> {
-    // Keys are compared by a 64-bit hash. With some million keys, a collision happens in one of a million files.
+    // Keys are compared by a 64-bit hash. With a few million keys, about one file in a million has a collision.
     let hasher = RandomState::new();
     let mut count = 0;
     for part in 0..parts {

@@ -14,9 +14,9 @@ const ZSTD: &[u8] = b"\x28\xb5\x2f\xfd";
 const ZSTD_SKIPPABLE: &[u8] = b"\x2a\x4d\x18";
 /// The largest window of zstd, which `zstd --long=31` uses.
 const ZSTD_WINDOW_LOG_MAX: u32 = 31;
-/// Both meta pages of a database begin within this length.
+/// Both meta pages of a bbolt database start within this many bytes.
 const HEAD_BYTES: u64 = 2 << 20;
-/// Formats that are only recognised: offset, magic number, name.
+/// Unsupported formats, detected only for a better error message: offset, magic number, name.
 const OTHER_FORMATS: [(usize, &[u8], &str); 7] = [
     (0, b"PK\x03\x04", "a zip archive"),
     (257, b"ustar", "a tar archive"),
@@ -36,7 +36,7 @@ fn is_zstd(head: &[u8]) -> bool {
     head.starts_with(ZSTD) || head.get(1..4) == Some(ZSTD_SKIPPABLE)
 }
 
-/// The error for content that is of a known format other than a backup.
+/// The error message for a file in a known but unsupported format, such as a zip archive.
 pub fn other_format(head: &[u8]) -> Option<String> {
     let (_, _, name) = OTHER_FORMATS
         .iter()
@@ -46,7 +46,7 @@ pub fn other_format(head: &[u8]) -> Option<String> {
     ))
 }
 
-/// A file without a name, in `folder` if possible. It is gone when it is closed.
+/// Creates an unnamed temporary file, in `folder` if possible. The file is deleted when it is closed.
 pub fn temporary_file(folder: Option<&Path>) -> Result<File, String> {
     let preferred = folder.and_then(|folder| tempfile::tempfile_in(folder).ok());
     preferred.map_or_else(tempfile::tempfile, Ok).map_err(|error| {
@@ -73,7 +73,7 @@ pub fn to_file(mut input: impl Read, folder: Option<&Path>) -> Result<File, Stri
     };
     let mut file = temporary_file(folder)?;
     let mut chunk = read_up_to(&mut content, HEAD_BYTES).map_err(unreadable)?;
-    // Other content must not fill the disk. Its beginning is enough for the error.
+    // Do not fill the disk with content that is not a database. Its first chunk is enough for the error message.
     let is_database = read::File::stated_bytes(&chunk).is_some();
     while !chunk.is_empty() {
         file.write_all(&chunk).map_err(|error| {

@@ -1,5 +1,5 @@
-//! `etcdutl defrag`: fills up leaves and moves pages to the front, like a member does while it runs. The member may be
-//! interrupted at any moment: each checkpoint leaves a complete store.
+//! `etcdutl defrag`: packs leaves and moves pages to the front of the file, like online defragmentation. It may be
+//! interrupted at any moment, because each checkpoint leaves a complete store.
 
 use super::Failure;
 use crate::apply;
@@ -11,15 +11,17 @@ use crate::store::{DefragState, PackPosition};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Pages between two looks at the memory in use.
+/// Pages processed between two checks of the memory in use.
 const PAGES_PER_STEP: u32 = 1024;
-/// Most checkpoints of a run. A page that was moved frees its former place two checkpoints later, which lets others move.
+/// Maximum number of rounds, each ending in a checkpoint. Several are needed because a moved page frees its old slot
+/// only two checkpoints later, which then lets other pages move.
 const ROUNDS_MAX: u32 = 12;
-/// The first frees the places of the pages that moved last, the second has a shorter file.
+/// Checkpoints needed after the last move: the first frees the old slots, and the second shrinks the file.
 const CHECKPOINTS_TO_SHRINK: u32 = 2;
 const ASK_AGAIN: Duration = Duration::from_millis(100);
 
-/// Says on the standard error what it has done: etcdutl writes nothing to the other one.
+/// Defragments the store of a stopped member. Reports on standard error, because etcdutl prints nothing to standard
+/// output.
 pub fn run(data_dir: &Path, wal_dir: Option<&Path>, timeout: Duration) -> Result<String, String> {
     let dir = wait_for(data_dir, wal_dir, timeout).map_err(|error| error.to_string())?;
     let path = dir.store_path();
@@ -35,7 +37,7 @@ pub fn run(data_dir: &Path, wal_dir: Option<&Path>, timeout: Duration) -> Result
     Ok(String::new())
 }
 
-/// Opens the directory as a member would, as soon as no other process has it. `Duration::ZERO`: waits for ever.
+/// Opens the data directory, waiting up to `timeout` for another process to unlock it. Zero waits forever.
 fn wait_for(
     data_dir: &Path,
     wal_dir: Option<&Path>,
@@ -43,7 +45,7 @@ fn wait_for(
 ) -> Result<DataDir, DataDirError> {
     let begun = Instant::now();
     loop {
-        // A directory without a member must not become one.
+        // `open` would initialize a directory that has no member, so let `inspect` report the error.
         let found = if DataDir::is_there(data_dir) {
             DataDir::open(data_dir, wal_dir, open::initial_store)
         } else {

@@ -1,5 +1,5 @@
-//! `etcdutl hashkv`: the hash that `etcdctl endpoint hashkv` shows, of a backup or of a member that does not run.
-//! Nothing is written, while etcdutl changes the file that it looks at.
+//! `etcdutl hashkv`: computes the hash of `etcdctl endpoint hashkv` for a backup or a stopped member. Unlike etcdutl,
+//! it does not modify the file.
 
 use super::{Failure, Row, history};
 use crate::mvcc::{HashKv, HashKvValue, MvccError};
@@ -9,7 +9,7 @@ use crate::shell::disk::data_dir::DataDir;
 use serde::Serialize;
 use std::path::Path;
 
-/// What `--write-out=json` has.
+/// The output of `--write-out=json`.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Json {
@@ -18,7 +18,7 @@ struct Json {
     compact_revision: i64,
 }
 
-/// `revision`: the last one that counts, or 0 for all.
+/// Hashes the history up to `revision` (0 for the latest), and formats the result.
 pub fn run(
     path: &Path,
     revision: i64,
@@ -59,7 +59,7 @@ fn of_member(dir: &Path, wal_dir: Option<&Path>, revision: i64) -> Result<HashKv
     }
 }
 
-/// etcdutl has no server that would put its name in front.
+/// The error message without the `etcdserver:` prefix, as etcdutl prints it.
 fn complaint(error: &MvccError) -> String {
     error.to_string().trim_start_matches("etcdserver: ").to_owned()
 }

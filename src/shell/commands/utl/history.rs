@@ -1,19 +1,19 @@
-//! HashKV over the history in a file of etcd. `mvcc::HashKv` says what belongs to it; here it is found without an index,
-//! by reading the file several times.
+//! Computes HashKV over an etcd database file. `mvcc::HashKv` defines which revisions are hashed; this module finds
+//! them without an index, in several passes over the file.
 
 use crate::bbolt::read::{Damage, File};
 use crate::mvcc::{HashKvValue, MvccError, Revision, key_in_message};
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 
-/// Most keys in memory. If there are more, the file is read several times, each time for a part of the keys.
+/// Maximum number of keys held in memory. With more keys, the file is read in several passes, each for a subset.
 pub const KEYS_AT_A_TIME: usize = 2_000_000;
 
 const BUCKET: &[u8] = b"key";
 
 #[derive(Debug)]
 pub enum Error {
-    /// There is no state at this revision, or not any more.
+    /// The requested revision is compacted or in the future.
     Revision(MvccError),
     Damage(Damage),
 }
@@ -24,7 +24,7 @@ impl From<Damage> for Error {
     }
 }
 
-/// `revision`: the last one that counts, or 0 for all.
+/// Hashes the history up to `revision` (0 for the latest), keeping at most `at_a_time` keys in memory.
 pub fn hash(database: &[u8], revision: i64, at_a_time: usize) -> Result<HashKvValue, Error> {
     let file = File::open(database)?;
     let compact = compacted(&file)?;
@@ -59,7 +59,7 @@ pub fn hash(database: &[u8], revision: i64, at_a_time: usize) -> Result<HashKvVa
     Ok(HashKvValue { hash: crc, compact_revision: compact, hash_revision: last })
 }
 
-/// The bound of compaction; -1 if there is none.
+/// The compact revision, or -1 if the database was never compacted.
 fn compacted(file: &File<'_>) -> Result<i64, Damage> {
     let mut compact = -1;
     let Some(mut entries) = file.bucket(b"meta")? else { return Ok(compact) };
@@ -72,18 +72,18 @@ fn compacted(file: &File<'_>) -> Result<i64, Damage> {
     Ok(compact)
 }
 
-/// What became of a change up to the compaction.
+/// The status of a key revision at or below the compact revision.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Fate {
     Newest,
-    /// Another change of the key came after the compaction.
+    /// The key changed again after the compact revision.
     FollowedLater,
-    /// It is a deletion, or another change of the key came before the compaction.
+    /// A tombstone, or superseded by another change at or below the compact revision.
     Gone,
 }
 
-/// For each change up to the compaction, whether the hash is without it. `None` if a part of the keys has more than
-/// `at_a_time`.
+/// For each change at or below the compact revision, whether the hash skips it. Reads the file in `parts` passes, and
+/// returns `None` if one pass finds more than `at_a_time` keys.
 fn left_out(
     file: &File<'_>,
     compact: i64,
@@ -91,7 +91,7 @@ fn left_out(
     at_a_time: usize,
     parts: u64,
 ) -> Result<Option<Vec<bool>>, Damage> {
-    // Keys are compared by a 64-bit hash. With some million keys, a collision happens in one of a million files.
+    // Keys are compared by a 64-bit hash. With a few million keys, about one file in a million has a collision.
     let hasher = RandomState::new();
     let mut fates = Vec::new();
     let mut any_exists = false;
@@ -99,7 +99,8 @@ fn left_out(
         return Ok(Some(Vec::new()));
     }
     for part in 0..parts {
-        // The place in `fates` of the newest change of a key, if that is before the compaction, and whether the key exists.
+        // For each key: the index in `fates` of its newest change, unless that is after the compaction, and whether the
+        // key exists.
         let mut newest: HashMap<u64, (Option<usize>, bool)> = HashMap::new();
         let mut changes = Changes::of(file)?;
         let mut place = 0;
@@ -127,12 +128,12 @@ fn left_out(
         }
         any_exists |= newest.values().any(|(_, exists)| *exists);
     }
-    // If no key exists any more, what the compaction has left counts, whatever came later.
+    // If no key exists any more, all changes that survived the compaction are hashed, even if superseded later.
     let is_out = |fate| fate == Fate::Gone || (any_exists && fate == Fate::FollowedLater);
     Ok(Some(fates.into_iter().map(is_out).collect()))
 }
 
-/// The entries of the bucket `key`, in the order of their revisions.
+/// A cursor over the `key` bucket, in revision order.
 struct Changes<'a> {
     entries: Option<crate::bbolt::read::Cursor<'a>>,
 }
@@ -161,7 +162,7 @@ impl<'a> Changes<'a> {
 }
 
 impl<'a> Change<'a> {
-    /// `etcdutl snapshot restore --bump-revision` leaves a change without a key.
+    /// The user key. It is empty in the record that `etcdutl snapshot restore --bump-revision` leaves.
     fn key(&self) -> Result<&'a [u8], Damage> {
         if self.message.is_empty() {
             return Ok(b"");

@@ -1,5 +1,5 @@
-//! `etcdutl migrate`. The data of ringd has no version of etcd: each release reads what earlier ones wrote. So there is
-//! nothing to do for the present version, and the way to another one is `ringd export`.
+//! `etcdutl migrate`. ringd's data is not tied to an etcd version: each release reads the data of earlier ones. So the
+//! command does nothing for the current version, and points to `ringd export` for any other.
 
 use super::Failure;
 use crate::shell::disk::data_dir::DataDir;
@@ -7,7 +7,7 @@ use crate::version;
 use clap::Args;
 use std::path::PathBuf;
 
-/// The oldest version that etcdutl knows.
+/// The oldest target version that etcdutl accepts.
 const OLDEST: (u64, u64) = (3, 5);
 
 #[derive(Debug, Args)]

@@ -1,13 +1,13 @@
-//! `ringd utl`, which is etcdutl: commands for backups, and for the data of a member that does not run.
+//! `ringd utl`, the replacement for etcdutl: commands for backups and for the data of a stopped member.
 //!
-//! Commands, flags, output and exit codes are those of etcdutl 3.7.5. Its data directories are ringd's.
+//! Commands, flags, output and exit codes match etcdutl 3.7.5, but the data directories are in ringd's format.
 //!
 //! ```text
-//! hashkv.rs     the hash by which members are compared
-//! history.rs    the same of the history in a backup
-//! defrag.rs     makes the store of a member shorter
-//! migrate.rs    says how data gets to other versions
-//! ../snapshot/  shows and restores a backup
+//! hashkv.rs     the KV hash, for comparing members
+//! history.rs    the KV hash of a backup
+//! defrag.rs     shrinks a member's store
+//! migrate.rs    explains how to move data to another version
+//! ../snapshot/  inspects and restores a backup
 //! ```
 
 mod defrag;
@@ -108,7 +108,7 @@ struct LogDir {
     wal_dir: Option<PathBuf>,
 }
 
-/// `args` are those behind `utl`, or behind the name if the program is called as `etcdutl`.
+/// Runs the command. `args`: the arguments after `utl`, or all arguments if the program is invoked as `etcdutl`.
 pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     run_as(NAME, args)
 }
@@ -117,7 +117,7 @@ pub(super) fn command() -> clap::Command {
     Utl::command()
 }
 
-/// `name`: what stands before the arguments, for texts about them.
+/// Like [`run`], with `name` as the program name in help and error messages.
 pub fn run_as(name: &'static str, args: impl Iterator<Item = OsString>) -> ExitCode {
     let command = || Utl::command().name(name).bin_name(name);
     let done = match cobra::read(name, command(), args.collect()) {
@@ -193,18 +193,18 @@ fn duration(text: &str) -> Result<Duration, String> {
     u64::try_from(ns).map(Duration::from_nanos).map_err(|_| "must not be negative".to_owned())
 }
 
-/// An answer with one row: names for `table` and for `fields`, and the values for each.
+/// A one-row result, with column titles for the `table` format and field names for the `fields` format.
 pub struct Row<const N: usize> {
     pub titles: [&'static str; N],
     pub fields: [&'static str; N],
-    /// For people.
+    /// Human-readable values, for the `simple` and `table` formats.
     pub cells: [String; N],
-    /// As they are.
+    /// Raw values, for the `fields` format.
     pub values: [String; N],
 }
 
 impl<const N: usize> Row<N> {
-    /// `all`: the same for JSON.
+    /// Formats the row. `all` is the value to serialize for the `json` format.
     pub fn print(&self, format: &str, all: &impl Serialize) -> Result<String, Failure> {
         let unsupported = |line: &str| Err(Failure { code: EXIT_FORMAT, line: line.to_owned() });
         match format {

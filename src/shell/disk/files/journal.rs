@@ -1,9 +1,9 @@
-//! What was done to files and directories, step by step, for tests that ask what a loss of power leaves
-//! of it. Each thread has its own journal; none is kept unless it was asked for.
+//! Records file and directory operations, so that tests can simulate a power loss. The journal is per thread, and is
+//! only kept during [`record`].
 //!
-//! [`leave`] makes what the disk may hold after a crash: all steps that were durable by then, and of the
-//! others those that `kept` says. A name is durable after a sync of its directory, a content after a sync
-//! of its file; the name of a file whose content was lost is that of an empty one.
+//! [`leave`] builds a possible disk state after a crash: all durable steps, plus the other steps that `kept` selects. A
+//! name is durable after a sync of its directory, and content after a sync of its file. A file whose content was lost
+//! is left empty or truncated.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -30,17 +30,17 @@ pub fn note(step: Step) {
     });
 }
 
-/// What `work` has done, beside its result.
+/// Runs `work` and returns its result together with the file operations that it performed.
 pub fn record<T>(work: impl FnOnce() -> T) -> (T, Vec<Step>) {
     STEPS.set(Some(Vec::new()));
     let result = work();
     (result, STEPS.take().unwrap_or_default())
 }
 
-/// A directory or a file with its content, by name.
+/// Maps each path to the content of its file, or to `None` for a directory.
 type Tree = BTreeMap<PathBuf, Option<Vec<u8>>>;
 
-/// Whether a step is durable after all of `steps`.
+/// Whether step `nth` was made durable by a later sync.
 fn is_durable(steps: &[Step], nth: usize) -> bool {
     let parent = |path: &Path| path.parent().map(Path::to_owned);
     let mut later = steps[nth + 1..].iter();
@@ -54,8 +54,8 @@ fn is_durable(steps: &[Step], nth: usize) -> bool {
     }
 }
 
-/// Makes below `to` what a crash after `steps`, which were made below `from`, may leave. `kept` is
-/// asked for each thing that was not durable.
+/// Recreates under `to` the state that a crash after `steps` may leave. The steps were recorded under `from`. `kept`
+/// decides for each unsynced change whether it survives.
 pub fn leave(steps: &[Step], from: &Path, to: &Path, kept: &mut dyn FnMut() -> bool) {
     let mut tree = Tree::new();
     for (nth, step) in steps.iter().enumerate() {
@@ -67,7 +67,7 @@ pub fn leave(steps: &[Step], from: &Path, to: &Path, kept: &mut dyn FnMut() -> b
                     let synced = Step::SyncDir(dir.to_owned());
                     steps[nth..].contains(&synced)
                 });
-                // A file that was renamed had a name.
+                // A file that is renamed later must exist until then.
                 let renamed = steps[nth..]
                     .iter()
                     .any(|step| matches!(step, Step::Rename(old, _) if old == path));
@@ -95,7 +95,7 @@ pub fn leave(steps: &[Step], from: &Path, to: &Path, kept: &mut dyn FnMut() -> b
         }
     }
     for (path, content) in tree {
-        // What lies in a directory whose name was lost is lost with it.
+        // If a directory entry was lost, so is everything below it.
         let place = to.join(path.strip_prefix(from).expect("made below it"));
         if !place.parent().is_some_and(Path::is_dir) {
             continue;

@@ -1,7 +1,8 @@
-//! The files of one kind of connection.
+//! Loads and reloads the TLS files for client or peer connections.
 //!
-//! A thread looks at them twice a second and reads them when they have changed: so neither the loop nor a handshake
-//! waits for a file system. A set that cannot be used is logged once, and the one in use stays.
+//! A background thread checks the files twice a second and reloads them when they change, so neither the event loop nor
+//! a handshake waits for the file system. If the new files are invalid, this is logged once and the old ones stay in
+//! use.
 
 use crate::config::{Address, Config, Security, Url};
 use crate::shell::disk::files;
@@ -23,12 +24,12 @@ pub enum Kind {
     Peer,
 }
 
-/// What new connections of one kind are made with, and where it comes from.
+/// The current TLS configuration for client or peer connections, with the files that it is loaded from.
 pub struct Transport {
     kind: Kind,
     source: Source,
     current: Mutex<Arc<Material>>,
-    /// Of the files, when they were read.
+    /// Inode, size and modification time of each file when it was first read.
     stamps: Vec<Stamp>,
     reloads: AtomicU64,
     refused: AtomicU64,
@@ -101,8 +102,7 @@ impl Transport {
         })
     }
 
-    /// With the certificate that it was told to make for itself: the one that is there from an earlier start, or a
-    /// new one.
+    /// Switches to a self-signed certificate (auto TLS). Reuses the one from an earlier start, or generates a new one.
     pub fn with_own_certificate(
         self,
         config: &Config,
@@ -124,12 +124,12 @@ impl Transport {
         self.source.security.auto && self.source.security.certificate.is_none()
     }
 
-    /// What the next connection is made with.
+    /// The TLS configuration for new connections.
     pub fn current(&self) -> Arc<Material> {
         self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Whether the common name of a client's certificate stands for a user.
+    /// Whether the common name of a client certificate is used as the user name.
     pub fn names_users(&self) -> bool {
         self.source.security.client_cert_auth
     }
@@ -138,7 +138,7 @@ impl Transport {
         self.kind == Kind::Peer && !self.source.security.skip_client_san_verification
     }
 
-    /// For the log: the files, as etcd shows them.
+    /// Lists the TLS files and options in the format of etcd's log.
     pub fn describe(&self) -> String {
         let security = &self.source.security;
         let pair = |pair: &Option<(PathBuf, PathBuf)>| match pair {
@@ -157,7 +157,7 @@ impl Transport {
         )
     }
 
-    /// Looks at the files for ever, in a thread of its own.
+    /// Starts the background thread that reloads the files when they change.
     pub fn watch(self: &Arc<Transport>) -> Result<(), String> {
         if self.stamps.is_empty() {
             return Ok(());
@@ -203,7 +203,7 @@ impl Transport {
         self.kind.name()
     }
 
-    /// Notes how a handshake with somebody who dialled us has ended.
+    /// Counts an incoming handshake as completed (`done`) or rejected.
     pub fn count(&self, done: bool) {
         let counter = if done { &self.handshakes } else { &self.rejected };
         counter.fetch_add(1, Ordering::Relaxed);
@@ -212,7 +212,7 @@ impl Transport {
 
 type Counter = fn(&Transport) -> &AtomicU64;
 
-/// Lines of metrics.
+/// Renders the TLS metrics in Prometheus text format.
 pub fn render(transports: &[&Transport]) -> String {
     let mut out = String::new();
     let mut family = |name: &str, kind: &str, help: &str, lines: Vec<(String, i64)>| {
@@ -317,7 +317,7 @@ fn read(path: &Path) -> Result<Content, String> {
     }
 }
 
-/// Whom the system trusts, where nobody else is named.
+/// Loads the system's root CAs, which are used if no trusted CA file is configured.
 fn system_roots() -> Vec<CertificateDer<'static>> {
     let found = rustls_native_certs::load_native_certs();
     if let Some(error) = found.errors.first() {
@@ -326,7 +326,8 @@ fn system_roots() -> Vec<CertificateDer<'static>> {
     found.certs
 }
 
-/// `cert.pem` and `key.pem` in `dir`, as etcd names them.
+/// Returns the paths of `cert.pem` and `key.pem` in `dir` (etcd's names), generating a self-signed pair if they are
+/// missing.
 fn own_certificate(dir: &Path, urls: &[Url], years: u32) -> Result<(PathBuf, PathBuf), String> {
     let text = |error: std::io::Error| error.to_string();
     let (certificate, key) = (dir.join("cert.pem"), dir.join("key.pem"));

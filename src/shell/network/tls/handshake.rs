@@ -1,4 +1,4 @@
-//! From a socket to a session: who is at the other end is known before anything is said.
+//! TLS handshakes. The other side is authenticated before any application data is exchanged.
 
 use super::resolver::{self, System};
 use crate::shell::limits::{HANDSHAKE_READ_BYTES, HANDSHAKES_MAX};
@@ -14,27 +14,27 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Those under way. When there are too many, the one that has taken longest is given up: whoever means it is through
-/// in milliseconds.
+/// The TLS handshakes in progress on one thread. If there are too many, the oldest is aborted, since a legitimate
+/// client finishes within milliseconds.
 pub struct Handshakes {
     open: RefCell<BTreeMap<u64, Rc<Notify>>>,
     next: Cell<u64>,
-    /// Held for a step of a handshake, and until the loop has gone round after it.
+    /// Limits the thread to one handshake step per pass of the event loop.
     step: Semaphore,
     pub timeout: Duration,
     /// This thread's share of [`HANDSHAKES_MAX`].
     open_max: usize,
 }
 
-/// Why there is no session.
+/// A failed handshake, with details for the log.
 #[derive(Debug)]
 pub struct Failed {
-    /// One line.
+    /// One-line error message.
     pub reason: String,
-    /// The other end has gone without a word, as port scanners and health checks do.
+    /// The other side just closed the connection, as port scanners and health checks do.
     pub is_silent: bool,
     pub server_name: String,
-    /// That the other end has shown.
+    /// The certificate that the other side presented.
     pub certificate: Option<Certificate>,
 }
 
@@ -55,7 +55,7 @@ impl Handshakes {
         }
     }
 
-    /// `checks_address`: the certificate has to fit the address of the other end.
+    /// Runs a handshake to completion. If `checks_address` is set, the certificate must match the remote IP address.
     pub async fn run(
         &self,
         socket: &Socket,
@@ -123,7 +123,7 @@ impl Handshakes {
             let mut rest = buffer.get(..read).unwrap_or_default();
             while !rest.is_empty() {
                 if let Err(error) = session.feed(&mut rest) {
-                    // The other end is told why, if its socket takes it at once.
+                    // Best effort: send the TLS alert to the other side.
                     session.take_output(&mut out);
                     if let Sent::Failed | Sent::Part(_) = socket.send(&out) {
                         tracing::debug!("could not tell the other side the reason");
@@ -137,7 +137,7 @@ impl Handshakes {
     }
 }
 
-/// As Go calls it, and etcd does not log it.
+/// Go's error text for a connection closed during the handshake. etcd does not log this error.
 const EOF: &str = "EOF";
 
 async fn write_all(socket: &Socket, data: &[u8]) -> io::Result<()> {

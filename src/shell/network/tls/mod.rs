@@ -1,14 +1,14 @@
-//! TLS of the sockets: whose files, which handshakes are under way, what is logged of those that fail.
+//! TLS for client and peer connections: certificates, handshakes, and logging of rejected connections.
 //!
 //! ```text
-//! files.rs      the files of one kind of connection, read again when they change, by a thread of its own
-//! handshake.rs  from a socket to a session
-//! stream.rs     what arrives on a socket that has a session
-//! resolver.rs   names of addresses, and back
+//! files.rs      loads certificate files, and reloads them when they change
+//! handshake.rs  runs handshakes
+//! stream.rs     reads and decrypts from an established session
+//! resolver.rs   DNS lookups for checking a peer's certificate
 //! ```
 //!
-//! A handshake costs the core about a millisecond. So there is one step of one handshake between two passes of the
-//! event loop, whoever else waits for one, and heartbeats wait for no more than that.
+//! A handshake costs about a millisecond of CPU. So only one handshake step runs per pass of the event loop, however
+//! many are pending, and heartbeats are never delayed by more than that.
 
 mod files;
 mod handshake;
@@ -33,19 +33,19 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 pub use stream::{Arrival, read};
 
-/// What connections of both kinds are made with.
+/// One thread's TLS state for client and peer connections.
 pub struct Tls {
     clients: Arc<Transport>,
     peers: Arc<Transport>,
     handshakes: Handshakes,
-    /// What a socket with a session has read, before it is opened; one buffer for all.
+    /// Buffer for received ciphertext, shared by all of this thread's connections.
     pub sealed: RefCell<Vec<u8>>,
     rejections: Arc<Mutex<Rejections>>,
 }
 
 impl Tls {
-    /// Reads all files; certificates that are still to be made are not there yet. The error is one line that names
-    /// the file.
+    /// Loads all configured TLS files. Self-signed certificates are generated later, by [`Tls::start`]. The error is
+    /// one line that names the file.
     pub fn open(config: &Config) -> Result<Tls, String> {
         Ok(Tls {
             clients: Arc::new(Transport::open(Kind::Client, config)?),
@@ -59,8 +59,8 @@ impl Tls {
         })
     }
 
-    /// Makes the certificates that are to be made, in the data directory, which is there by now, and begins to look
-    /// after the files.
+    /// Generates any self-signed certificates in the data directory, which must exist, and starts watching the TLS
+    /// files for changes.
     pub fn start(&mut self, config: &Config, data_dir: &Path) -> Result<(), String> {
         for (kind, transport) in [(Kind::Client, &mut self.clients), (Kind::Peer, &mut self.peers)]
         {
@@ -77,7 +77,8 @@ impl Tls {
         Ok(())
     }
 
-    /// Makes the same for one of `threads` other threads. They share the files and the limits.
+    /// Returns a constructor for the TLS state of one of `threads` I/O workers. They share the certificates and the
+    /// limits.
     pub fn for_one_of(&self, threads: usize) -> impl FnOnce() -> Tls + Send + use<> {
         let (clients, peers, rejections) =
             (self.clients.clone(), self.peers.clone(), self.rejections.clone());
@@ -88,18 +89,19 @@ impl Tls {
         }
     }
 
-    /// What gives the lines of metrics.
+    /// Returns a function that renders the TLS metrics.
     pub fn metrics(&self) -> impl Fn() -> String + use<> {
         let (clients, peers) = (self.clients.clone(), self.peers.clone());
         move || files::render(&[&clients, &peers])
     }
 
-    /// For dialling other members.
+    /// The client configuration for connecting to other members.
     pub fn dialling(&self) -> Arc<rustls::ClientConfig> {
         self.peers.current().client.clone()
     }
 
-    /// The session with a client, and the common name of its certificate if that stands for a user.
+    /// Runs the handshake with a client. Returns the session and, if client certificates identify users, the common
+    /// name.
     pub async fn greet_client(
         &self,
         clock: Clock,
@@ -113,7 +115,7 @@ impl Tls {
         Some((session, common_name.filter(|name| !name.is_empty())))
     }
 
-    /// Greets whoever has dialled; None if there is no session with it, and the log says why.
+    /// Runs the handshake on an accepted connection. If it fails, logs the reason and returns `None`.
     async fn greet(&self, clock: Clock, socket: &Socket, kind: Kind) -> Option<Session> {
         let transport = match kind {
             Kind::Client => &self.clients,
@@ -158,7 +160,7 @@ impl Tls {
         );
     }
 
-    /// Somebody has spoken TLS where plaintext is spoken.
+    /// Logs that a client tried TLS on a plaintext listener.
     pub fn reject_plain(&self, clock: Clock, socket: &Socket) {
         let Some(unlogged) = lock(&self.rejections).admit(clock.now_ms()) else { return };
         let remote = remote_text(socket);
@@ -171,16 +173,16 @@ impl Tls {
     }
 }
 
-/// The other end of a Unix socket is `@`, as in etcd.
+/// The remote address for the log. It is `@` for a Unix socket, as in etcd.
 fn remote_text(socket: &Socket) -> String {
     socket.remote().map_or_else(|| "@".to_owned(), |address| address.to_string())
 }
 
-/// What is said of who dials the wrong port, or by the wrong scheme.
+/// Error text for a TLS connection to a plaintext listener, caused by a wrong port or URL scheme.
 pub const SPEAKS_TLS: &str =
     "the other side uses TLS, but this URL does not (http or unix instead of https or unixs)";
 
-/// Whether these are the first bytes of somebody who speaks TLS.
+/// Whether `data` starts like a TLS handshake record.
 pub fn looks_like_tls(data: &[u8]) -> bool {
     data.starts_with(&[0x16, 0x03])
 }
@@ -190,7 +192,7 @@ fn shown_names(certificate: &Certificate) -> (String, String) {
     (ips.join(","), certificate.dns_names.join(","))
 }
 
-/// A member, or one who says so, has dialled a URL with TLS.
+/// Runs the handshake on a connection accepted by a TLS peer listener, then starts serving it.
 pub fn accept_peer(core: &Rc<Core>, stream: Stream) {
     let core = core.clone();
     let greet = async move {
@@ -202,24 +204,24 @@ pub fn accept_peer(core: &Rc<Core>, stream: Stream) {
     runtime::spawn(greet).detach();
 }
 
-/// Makes a session with the member at `host`, whose socket is connected.
+/// Runs the client side of a handshake with the member at `host`, on a connected socket.
 pub async fn dial(core: &Core, socket: &Socket, host: &str) -> Result<Session, String> {
     let tls = core.tls();
     let session = Session::dial(tls.dialling(), host).map_err(|error| describe(&error))?;
     tls.handshakes.run(socket, session, false).await.map_err(|failed| failed.reason)
 }
 
-/// How many lines about rejected connections are logged.
+/// Token bucket that rate-limits the log lines about rejected connections.
 #[derive(Default)]
 struct Rejections {
-    /// Lines that may be logged at once, and up to when they were counted.
+    /// Number of lines that may still be logged, as of the refill at `counted_ms`.
     left: Cell<u64>,
     counted_ms: Cell<Option<u64>>,
     unlogged: Cell<u64>,
 }
 
 impl Rejections {
-    /// How many were not logged before this one, if this one is.
+    /// Returns `None` if this line must be suppressed, and otherwise the number of lines suppressed before it.
     fn admit(&self, now_ms: u64) -> Option<u64> {
         let left = match self.counted_ms.get() {
             None => REJECTIONS_LOGGED_BURST,

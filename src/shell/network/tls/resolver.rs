@@ -1,4 +1,4 @@
-//! The system's resolver, which waits as long as it likes: a thread asks it.
+//! The system's DNS resolver. It can block indefinitely, so it must be called on a separate thread.
 
 use crate::shell::runtime::net::Stream;
 use crate::tls::Resolver;
@@ -12,7 +12,7 @@ impl Resolver for System {
     fn names_of(&mut self, address: IpAddr) -> Result<Vec<String>, String> {
         let socket = SockAddr::from(SocketAddr::new(address, 0));
         let mut name = [0u8; libc::NI_MAXHOST as usize];
-        // SAFETY: both buffers live through the call, and their lengths are theirs.
+        // SAFETY: both buffers outlive the call, and are passed with their own lengths.
         let failed = unsafe {
             libc::getnameinfo(
                 socket.as_ptr().cast(),
@@ -38,15 +38,14 @@ impl Resolver for System {
     }
 }
 
-/// Does `work` in a thread of its own. The thread writes what it has found into a pipe, as text, and the loop reads it
-/// there.
+/// Runs `work` on a new thread and awaits its result, which is passed back to the event loop as text through a pipe.
 pub async fn off_the_loop(
     work: impl FnOnce() -> String + Send + 'static,
 ) -> Result<String, String> {
     let (mut write, read) =
         std::os::unix::net::UnixStream::pair().map_err(|error| error.to_string())?;
     let work = move || {
-        // Nobody reads any more: nobody needs it.
+        // If the reader is gone, the result is no longer needed.
         let _ = write.write_all(work().as_bytes());
     };
     let thread = std::thread::Builder::new().name("lookup".to_owned()).spawn(work);

@@ -1,4 +1,4 @@
-//! What arrives on a socket that has a session.
+//! Reads and decrypts data from a TLS connection.
 
 use crate::shell::limits::READ_CHUNK_BYTES;
 use crate::shell::network::socket::{Input, Socket};
@@ -9,18 +9,18 @@ use std::future::poll_fn;
 use std::io;
 use std::task::{Poll, ready};
 
-/// What a read has come to.
+/// Result of one read from a TLS connection.
 pub enum Arrival {
-    /// There may be more at once, if the buffer was filled.
+    /// Data was read. If it `filled` the buffer, more may be ready.
     Some {
         filled: bool,
     },
-    /// The other end has said everything.
+    /// The other side has closed the connection.
     End,
     Failed(String),
 }
 
-/// Reads once, and hands on what it was in plaintext, as slices of `input`.
+/// Reads from the socket once, and passes the decrypted data to `take` as slices of `input`.
 pub async fn read(
     socket: &Socket,
     session: &RefCell<Session>,
@@ -28,7 +28,7 @@ pub async fn read(
     input: &RefCell<Input>,
     mut take: impl FnMut(Bytes),
 ) -> Arrival {
-    // What came with the end of the handshake.
+    // First deliver any data that arrived with the end of the handshake.
     open(session, input, &mut take);
     poll_fn(|context| {
         let mut sealed = sealed.borrow_mut();

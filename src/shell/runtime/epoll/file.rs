@@ -1,4 +1,4 @@
-//! Files, written by threads. What is written is copied once, into memory that the next write uses again.
+//! File I/O for the epoll backend, executed on blocking threads. Data is copied once, into a reusable buffer.
 
 use super::Loop;
 use super::threads::Threads;
@@ -12,13 +12,13 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// A buffer that is larger is not kept: such writes are rare.
+/// Larger write buffers are not kept for reuse, since such writes are rare.
 const BUFFER_KEPT_MAX: usize = 1 << 20;
 
 pub struct File {
     file: Arc<fs::File>,
     threads: &'static Threads,
-    /// Memory of a write that is done.
+    /// The buffer of the previous write, kept for reuse.
     buffer: Cell<Vec<u8>>,
 }
 
@@ -37,7 +37,7 @@ impl File {
         Ok(File { file, threads: of.threads(), buffer: Cell::default() })
     }
 
-    /// Writes what the kernel takes at once.
+    /// Makes one `pwrite` call and returns the number of bytes written, which may be short.
     pub async fn write(&self, offset: u64, data: &[u8]) -> io::Result<usize> {
         let (file, mut buffer) = (self.file.clone(), self.buffer.take());
         let len = data.len();

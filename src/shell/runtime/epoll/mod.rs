@@ -1,18 +1,18 @@
-//! An event loop on epoll, for machines where io_uring may not be used.
+//! An event loop on epoll, for machines where io_uring is unavailable.
 //!
 //! ```text
-//! mod.rs        the loop: what can run, and when it looks for more
-//! poller.rs     sockets and timers, through mio
+//! mod.rs        the executor: runs ready tasks, then polls
+//! poller.rs     readiness of sockets and timers, through mio
 //! socket.rs     reading, writing and accepting
-//! file.rs       files, written by threads
-//! threads.rs    the threads, and how their results come back
-//! timer.rs      a time to wait for
+//! file.rs       file I/O on blocking threads
+//! threads.rs    the blocking threads, and wake-ups from other threads
+//! timer.rs      a timer future
 //! ```
 //!
-//! Order: tasks run in the order in which they were woken. Only when none can run any more, or after [`PREEMPT_TIMER`],
-//! is the kernel asked what else has happened. So everything that has arrived by then is one batch, as with io_uring.
+//! Tasks run in the order in which they were woken. The loop polls for new events only when no task is runnable, or
+//! after [`PREEMPT_TIMER`]. So all input that has arrived by then forms one batch, as with io_uring.
 //!
-//! A loop is never taken down: it ends with the process.
+//! A loop is never dropped: it lives until the process exits.
 
 pub mod file;
 mod poller;
@@ -34,7 +34,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Instant;
 use threads::{Remote, Threads};
 
-/// So many tasks run between two looks at the clock.
+/// Number of tasks to run between two checks of the preemption timer.
 const TASKS_PER_LOOK: u32 = 16;
 
 thread_local! {
@@ -42,7 +42,7 @@ thread_local! {
     static CURRENT: Cell<Option<&'static Loop>> = const { Cell::new(None) };
 }
 
-/// What is woken: a task, or the future that [`Loop::run`] was given.
+/// An entry in the run queue: a spawned task, or the main future passed to [`Loop::run`].
 enum Ready {
     Task(Runnable),
     Main,
@@ -51,7 +51,7 @@ enum Ready {
 pub struct Loop {
     poller: Poller,
     ready: RefCell<VecDeque<Ready>>,
-    /// They wait until the kernel has been asked again.
+    /// Tasks to wake after the next poll for events.
     after_poll: RefCell<Vec<Waker>>,
     remote: &'static Remote,
     threads: Threads,
@@ -70,7 +70,7 @@ impl Loop {
         })))
     }
 
-    /// The loop that this thread runs, if it is one on epoll.
+    /// The current thread's event loop, if it uses epoll.
     pub fn current() -> Option<&'static Loop> {
         CURRENT.get()
     }
@@ -93,7 +93,8 @@ impl Loop {
         }
     }
 
-    /// Runs what can run, and gives what the main future has ended with.
+    /// Runs ready tasks until none is left or the preemption timer expires. Returns the main future's result if it
+    /// finished.
     fn run_ready<T>(&self, mut poll_main: impl FnMut() -> Poll<T>) -> Option<T> {
         let (mut started, mut count) = (None, 0_u32);
         loop {
@@ -117,7 +118,7 @@ impl Loop {
         }
     }
 
-    /// Asks the kernel what has happened, and waits for something if no task can run.
+    /// Polls for events. Blocks only if no task is runnable.
     fn look(&self) {
         let must_return = !self.ready.borrow().is_empty() || !self.after_poll.borrow().is_empty();
         let may_sleep = !must_return && self.remote.fall_asleep();
@@ -128,7 +129,7 @@ impl Loop {
         }
     }
 
-    /// Begins a task: what it does before it waits for something is done when this returns.
+    /// Spawns a task, and runs it up to its first suspension before returning.
     pub fn spawn(&self, future: impl Future<Output = ()> + 'static) -> Task<()> {
         let remote = self.remote;
         let (task, handle) =
@@ -141,12 +142,12 @@ impl Loop {
         &self.poller
     }
 
-    /// The threads for everything that blocks.
+    /// The thread pool for blocking work.
     pub fn threads(&self) -> &Threads {
         &self.threads
     }
 
-    /// Returns when all that can run has run, and the kernel has been asked what else there is.
+    /// Yields until all runnable tasks have run and the loop has polled for events.
     pub async fn pass(&self) {
         let mut waits = false;
         poll_fn(|context| {
@@ -160,7 +161,7 @@ impl Loop {
     }
 }
 
-/// Queues what was woken, on whichever thread that happened.
+/// Adds a woken task to its loop's run queue. Can be called from any thread.
 fn schedule(remote: &'static Remote, ready: Ready) {
     match CURRENT.get() {
         Some(current) if std::ptr::eq(current.remote, remote) => {

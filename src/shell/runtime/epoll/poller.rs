@@ -1,9 +1,9 @@
-//! What tasks wait for: sockets and times.
+//! Waits for socket readiness and timers, and wakes the tasks concerned.
 //!
-//! Each socket is registered once and the kernel reports changes only (edge-triggered). So a socket counts as readable
-//! until a read shows that it is not.
+//! Each socket is registered once, edge-triggered. So a socket counts as readable until a read shows that it is
+//! drained.
 //!
-//! epoll waits for whole milliseconds. Times that are nearer have a timer of the kernel's, which is a descriptor.
+//! epoll timeouts are whole milliseconds, so near deadlines use a timerfd.
 
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Registry, Token, Waker as LoopWaker};
@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 const WAKER: Token = Token(usize::MAX - 1);
 const TIMER: Token = Token(usize::MAX - 2);
 const EVENTS_MAX: usize = 1024;
-/// From here on a millisecond more or less does not matter.
+/// For waits at least this long, epoll's millisecond timeout is precise enough.
 const ROUGH: Duration = Duration::from_millis(20);
 
 pub struct Poller {
@@ -34,12 +34,12 @@ pub struct Poller {
     armed: Cell<Option<Instant>>,
 }
 
-/// A registered socket.
+/// Readiness state and wakers of a registered socket.
 #[derive(Default)]
 pub struct Source {
     token: Cell<usize>,
     pub readable: Cell<bool>,
-    /// The other end has said everything, or the socket has failed: it stays readable.
+    /// The peer has closed its side or the socket has failed, so it stays readable.
     pub ended: Cell<bool>,
     pub reader: Cell<Option<Waker>>,
     pub writer: Cell<Option<Waker>>,
@@ -49,14 +49,14 @@ impl Poller {
     pub fn new() -> io::Result<Poller> {
         let poll = Poll::new()?;
         let registry = poll.registry().try_clone()?;
-        // SAFETY: only numbers are handed over.
+        // SAFETY: no pointers are passed.
         let timer = unsafe {
             libc::timerfd_create(libc::CLOCK_MONOTONIC, libc::TFD_NONBLOCK | libc::TFD_CLOEXEC)
         };
         if timer < 0 {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: the descriptor is new, and nobody else has it.
+        // SAFETY: the descriptor is new and has no other owner.
         let timer = unsafe { OwnedFd::from_raw_fd(timer) };
         registry.register(&mut SourceFd(&timer.as_raw_fd()), TIMER, Interest::READABLE)?;
         Ok(Poller {
@@ -71,12 +71,12 @@ impl Poller {
         })
     }
 
-    /// Wakes a sleeping `poll` from any thread. To be called once.
+    /// Creates the handle with which any thread can interrupt `poll`. Call it only once.
     pub fn waker(&self) -> io::Result<LoopWaker> {
         LoopWaker::new(&self.registry, WAKER)
     }
 
-    /// Wakes whoever waits for what has happened; sleeps until something does if it may.
+    /// Polls epoll once and wakes the tasks whose sockets or timers are ready. Blocks only if `may_sleep` is set.
     pub fn poll(&self, may_sleep: bool) {
         let timeout = if may_sleep { self.until_next_timer() } else { Some(Duration::ZERO) };
         let mut events = self.events.borrow_mut();
@@ -96,8 +96,7 @@ impl Poller {
                 }
                 Token(at) => self.sources.borrow().get(at).cloned(),
             };
-            // The event may be of a socket that is closed by now, or of the one before in its place: then it is one
-            // read too many.
+            // The event may belong to a closed socket whose token was reused. That only causes one needless read.
             let Some(source) = source else { continue };
             if event.is_read_closed() || event.is_error() {
                 source.ended.set(true);
@@ -131,7 +130,7 @@ impl Poller {
         }
     }
 
-    /// How long epoll may wait; none is for ever. Arms the kernel's timer for what is near.
+    /// The timeout for the next epoll call, or `None` to wait forever. Arms the timerfd if the next deadline is near.
     fn until_next_timer(&self) -> Option<Duration> {
         let at = self.timers.borrow().first_key_value().map(|((at, _), _)| *at)?;
         let left = at.saturating_duration_since(Instant::now());
@@ -142,7 +141,7 @@ impl Poller {
             self.arm(left);
             self.armed.set(Some(at));
         }
-        // Should the timer not fire, for whatever reason, it is a millisecond late.
+        // Fallback: if the timerfd does not fire, epoll times out a millisecond later.
         Some(left + Duration::from_millis(1))
     }
 
@@ -162,7 +161,7 @@ impl Poller {
 
     pub fn register(&self, fd: RawFd, interest: Interest) -> io::Result<Rc<Source>> {
         let source = Rc::new(Source::default());
-        // What is there already is found by trying.
+        // Assume readable at first. The first read finds out whether data is already waiting.
         source.readable.set(true);
         let at = self.sources.borrow_mut().insert(source.clone());
         source.token.set(at);
@@ -174,12 +173,12 @@ impl Poller {
     }
 
     pub fn deregister(&self, fd: RawFd, source: &Source) {
-        // The kernel forgets a socket when it is closed, unless another process has it as well.
+        // Closing a socket removes it from epoll only if no other descriptor refers to it.
         let _ = self.registry.deregister(&mut SourceFd(&fd));
         self.sources.borrow_mut().remove(source.token.get());
     }
 
-    /// Has `waker` woken at a time, in place of the one before. Gives what the timer is known by.
+    /// Registers `waker` to be woken at `at`, replacing the waker of timer `known` if given. Returns the timer's key.
     pub fn set_timer(
         &self,
         at: Instant,

@@ -1,4 +1,4 @@
-//! Sockets: each call is tried at once, and waits only if the kernel says that it would.
+//! Non-blocking sockets. Each call is attempted immediately, and waits only if it returns `WouldBlock`.
 
 use super::Loop;
 use super::poller::Source;
@@ -11,7 +11,7 @@ use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-/// A socket of this thread's loop.
+/// A socket registered with this thread's epoll loop.
 pub struct Socket {
     fd: OwnedFd,
     source: Rc<Source>,
@@ -19,7 +19,7 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// A connected socket, or one that is being connected.
+    /// Registers a socket that is connected or connecting.
     pub fn stream(of: &'static Loop, fd: OwnedFd) -> io::Result<Socket> {
         Socket::new(of, fd, Interest::READABLE | Interest::WRITABLE)
     }
@@ -43,13 +43,13 @@ impl Socket {
         if let Poll::Ready(Ok(read)) = &read
             && *read < buffer.len()
         {
-            // That was all. What comes later is reported.
+            // A short read has drained the socket. epoll reports any later data.
             self.source.readable.set(self.source.ended.get());
         }
         read
     }
 
-    /// Gives the bytes and leaves them where they are.
+    /// Waits for data and copies it into `buffer` without consuming it.
     pub async fn peek(&self, buffer: &mut [u8]) -> io::Result<usize> {
         poll_fn(|context| self.poll_receive(context, buffer, libc::MSG_PEEK)).await
     }
@@ -91,7 +91,7 @@ impl Socket {
         Socket::stream(self.of, accepted.into())
     }
 
-    /// Tries until it works, fails, or has to wait.
+    /// Runs `attempt` if the socket may be readable. If it would block, registers the waker and returns `Pending`.
     fn poll_readable<T>(
         &self,
         context: &mut Context<'_>,

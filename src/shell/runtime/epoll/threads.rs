@@ -1,4 +1,4 @@
-//! Threads for work that blocks, and the way back from other threads to the loop.
+//! The thread pool for blocking work, and the queue through which other threads wake the loop's tasks.
 
 use super::Ready;
 use crate::shell::runtime::mailbox::lock;
@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
-/// A few threads that take their work from one queue. The queue is as long as its callers let it become: the log has one
-/// write at a time, and the store's and passwords' work is bounded where it begins.
+/// A small thread pool with one shared queue. The queue is unbounded, so the callers limit their work: the log has one
+/// write at a time, and store and password operations have their own limits.
 pub struct Threads(Arc<Queue>);
 
 #[derive(Default)]
@@ -18,7 +18,7 @@ struct Queue {
 }
 
 impl Threads {
-    /// They end with the process.
+    /// Starts `count` threads, which run until the process exits.
     pub fn start(name: &str, count: usize) -> io::Result<Threads> {
         let queue = Arc::new(Queue::default());
         for _ in 0..count {
@@ -32,7 +32,7 @@ impl Threads {
         Ok(Threads(queue))
     }
 
-    /// Begins the work at once, whether or not the task is awaited by then. It must not panic.
+    /// Queues `work` immediately, even if the returned task is not awaited yet. `work` must not panic.
     pub fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Task<T> {
         let queue = self.0.clone();
         let (runnable, task) =
@@ -59,7 +59,7 @@ impl Queue {
     }
 }
 
-/// What other threads have woken.
+/// The queue of tasks that other threads have woken.
 pub struct Remote {
     state: Mutex<State>,
     waker: mio::Waker,
@@ -68,7 +68,7 @@ pub struct Remote {
 #[derive(Default)]
 struct State {
     ready: Vec<Ready>,
-    /// The loop sleeps, or is about to: it has to be woken.
+    /// The loop is blocked in epoll or about to block, so it needs a wake-up.
     asleep: bool,
 }
 
@@ -84,12 +84,12 @@ impl Remote {
             std::mem::replace(&mut state.asleep, false)
         };
         if was_asleep {
-            // It fails only for a descriptor that is no eventfd.
+            // This can only fail if the descriptor is not an eventfd.
             let _ = self.waker.wake();
         }
     }
 
-    /// Whether the loop may sleep: if so, whoever has something for it wakes it from now on.
+    /// Returns whether the loop may block, which it may if the queue is empty. From then on, `push` wakes it.
     pub fn fall_asleep(&self) -> bool {
         let mut state = lock(&self.state);
         state.asleep = state.ready.is_empty();

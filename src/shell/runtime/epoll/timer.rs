@@ -1,4 +1,4 @@
-//! A time to wait for.
+//! A future that completes at a given time.
 
 use super::Loop;
 use std::future::Future;
@@ -9,7 +9,7 @@ use std::time::Instant;
 pub struct Timer {
     of: &'static Loop,
     at: Instant,
-    /// How the poller knows it, while somebody waits.
+    /// The timer's key in the poller, while it is registered there.
     known: Option<(Instant, u64)>,
 }
 
