@@ -163,7 +163,7 @@ impl fmt::Display for Fault {
 }
 
 #[test]
-fn the_tree_is_tidy() {
+fn all_source_files_follow_the_style_rules() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut files = Vec::new();
     for folder in ["src", "wal", "tests", "benches"] {
@@ -181,7 +181,7 @@ fn the_tree_is_tidy() {
 }
 
 #[test]
-fn every_layer_of_the_source_is_in_the_table() {
+fn every_layer_has_a_row_in_the_import_table() {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     for entry in fs::read_dir(src).unwrap() {
         let name = entry.unwrap().file_name().to_string_lossy().into_owned();
@@ -191,7 +191,7 @@ fn every_layer_of_the_source_is_in_the_table() {
 }
 
 #[test]
-fn no_layer_reaches_itself() {
+fn layer_imports_have_no_cycle() {
     for (layer, _) in EDGES {
         let mut seen = BTreeSet::new();
         let mut next: Vec<&str> = allowed(layer).unwrap().to_vec();
@@ -586,7 +586,7 @@ mod planted {
     }
 
     #[test]
-    fn an_edge_that_is_not_in_the_table_is_found_however_it_is_written() {
+    fn forbidden_import_is_detected_in_any_syntax() {
         let wrong = "store may not name mvcc";
         for code in [
             "use crate::mvcc;",
@@ -614,7 +614,7 @@ mod planted {
     }
 
     #[test]
-    fn edges_of_the_table_and_words_that_are_no_edges_pass() {
+    fn allowed_imports_comments_and_strings_pass() {
         for code in [
             "use crate::store::Store; use crate::{proto, store::{Tree, View}};",
             "use crate::mvcc::Revision; use super::*; use super::rpc::x;",
@@ -634,7 +634,7 @@ mod planted {
     }
 
     #[test]
-    fn the_world_may_only_be_named_by_the_shell() {
+    fn only_the_shell_may_use_io_and_clocks() {
         for code in [
             "use glommio::net::TcpStream;",
             "use glommio;",
@@ -674,7 +674,7 @@ mod planted {
     }
 
     #[test]
-    fn unsafe_code_says_why_it_is_sound() {
+    fn unsafe_code_requires_a_safety_comment() {
         for code in [
             "fn f() { unsafe { g() } }",
             "// SAFETY: of the other one.\n\nunsafe { g() }",
@@ -697,7 +697,7 @@ mod planted {
     }
 
     #[test]
-    fn silenced_tests_and_unfinished_code_are_found() {
+    fn ignored_tests_and_todo_macros_are_detected() {
         for (code, what) in [
             ("#[test]\n#[ignore]\nfn t() {}", "#[ignore]"),
             ("#[ignore = \"slow\"]\nfn t() {}", "#[ignore]"),
@@ -713,7 +713,7 @@ mod planted {
     }
 
     #[test]
-    fn long_files_and_files_without_a_head_are_found() {
+    fn long_files_and_missing_module_docs_are_detected() {
         let long = "fn f() {}\n".repeat(LINES_MAX);
         fails("src/mvcc/mod.rs", &long, "1001 lines");
         passes("src/mvcc/mod.rs", &"fn f() {}\n".repeat(LINES_MAX - 1));
@@ -724,7 +724,7 @@ mod planted {
     }
 
     #[test]
-    fn a_fault_is_shown_with_its_file_and_line() {
+    fn violation_is_reported_with_file_and_line() {
         let code = "//! Head.\n/* a\nb */ const S: &str = \"\n\n\";\nuse crate::rpc;\n";
         let faults: Vec<_> = check("src/h2/mod.rs", code).iter().map(Fault::to_string).collect();
         assert_eq!(faults, ["src/h2/mod.rs:6: `crate::rpc`: h2 may not name rpc"]);

@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_has_the_shape_of_zaps_json() {
+    fn json_line_matches_zap_format() {
         let lines = logged(LogLevel::Info, LogFormat::Json, || {
             let error = io::Error::other("no \"luck\"");
             tracing::info!(
@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn no_key_appears_twice() {
+    fn duplicate_json_keys_get_a_prefix() {
         let lines = logged(LogLevel::Info, LogFormat::Json, || {
             tracing::info!(level = 2, msg = "x", peer_id = 1, "peer-id" = 2, "hello");
         });
@@ -492,7 +492,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_error_passes_every_filter_and_is_not_fatal() {
+    fn exit_error_bypasses_the_level_filter_and_logs_as_error() {
         let lines = logged(LogLevel::Fatal, LogFormat::Json, || {
             tracing::error!("filtered");
             tracing::error!(target: EXIT, "last");
@@ -504,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn the_console_shape_has_tabs_and_fields_only_where_there_are_some() {
+    fn console_format_uses_tabs_and_omits_empty_fields() {
         let lines = logged(LogLevel::Info, LogFormat::Console, || {
             tracing::warn!(a = 1, b = "c", "careful");
             tracing::info!("bare");
@@ -520,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn each_level_shows_itself_and_what_is_graver() {
+    fn log_level_filters_out_less_severe_lines() {
         let all = [
             (LogLevel::Debug, "debug"),
             (LogLevel::Info, "info"),
@@ -545,7 +545,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_break_a_line_is_escaped() {
+    fn quotes_and_control_characters_are_escaped() {
         let mut out = String::new();
         quote(&mut out, "a\"b\\c\nd\re\tf\u{1}g\u{7f}\u{85}h\u{fc}");
         assert_eq!(out, r#""a\"b\\c\nd\re\tf\u0001g\u007f\u0085hü""#);
@@ -588,7 +588,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_appended_to_and_a_file_that_cannot_be_opened_is_named() {
+    fn log_file_is_appended_to_and_open_errors_name_the_path() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.log");
         for _ in 0..2 {

@@ -166,7 +166,7 @@ mod tests {
                         1000 104857600 2560 18446744073709551615 1 1 0";
 
     #[test]
-    fn fields_are_found_behind_a_name_that_looks_like_fields() {
+    fn proc_stat_is_parsed_despite_parentheses_in_the_program_name() {
         let process = parse(STAT, "cpu 1 2\nbtime 1700000000\n", 100.0, 4096);
         assert_eq!(
             process,
@@ -181,13 +181,13 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_left_out() {
+    fn unreadable_metrics_are_omitted() {
         assert_eq!(parse("", "", 100.0, 4096), Process::default());
         assert_eq!(text(&Process::default()), "");
     }
 
     #[test]
-    fn this_process_has_all_of_them() {
+    fn render_includes_the_standard_process_metrics() {
         let out = render();
         for name in [
             "process_cpu_seconds_total ",

@@ -130,7 +130,7 @@ const CASES: &[Case] = &[
 ];
 
 #[test]
-fn every_unusable_directory_is_refused_with_one_line_that_says_which_and_what_to_do() {
+fn unusable_data_dir_is_rejected_with_a_one_line_error() {
     for case in CASES {
         let temp = tempfile::tempdir().unwrap();
         let (data, wal) = (temp.path().join("data"), temp.path().join("wal"));
@@ -148,7 +148,7 @@ fn every_unusable_directory_is_refused_with_one_line_that_says_which_and_what_to
 }
 
 #[test]
-fn a_directory_in_use_is_refused_until_it_is_let_go() {
+fn locked_data_dir_is_rejected_until_released() {
     let temp = tempfile::tempdir().unwrap();
     let held = open(temp.path(), None).unwrap();
     let error = open(temp.path(), None).map(drop).unwrap_err().to_string();
@@ -158,7 +158,7 @@ fn a_directory_in_use_is_refused_until_it_is_let_go() {
 }
 
 #[test]
-fn a_directory_that_may_not_be_written_is_refused() {
+fn read_only_data_dir_is_rejected() {
     // SAFETY: `geteuid` has no arguments and cannot fail.
     if unsafe { libc::geteuid() } == 0 {
         // Permissions do not apply to root, but a path below a file fails at the same step for every user.
@@ -173,7 +173,7 @@ fn a_directory_that_may_not_be_written_is_refused() {
 }
 
 #[test]
-fn nothing_is_written_into_the_directory_of_an_etcd_member() {
+fn etcd_data_dir_is_left_untouched() {
     let temp = tempfile::tempdir().unwrap();
     write(temp.path().join("member/snap/db"), b"bbolt");
     open(temp.path(), None).map(drop).unwrap_err();
@@ -181,7 +181,7 @@ fn nothing_is_written_into_the_directory_of_an_etcd_member() {
 }
 
 #[test]
-fn etcd_finds_a_file_where_it_wants_its_directory() {
+fn open_creates_the_marker_file_that_blocks_etcd() {
     let temp = tempfile::tempdir().unwrap();
     let snap = temp.path().join("member/snap");
     // A new directory, one from a release without the marker file, and one where etcd has created its directory.
@@ -201,7 +201,7 @@ fn etcd_finds_a_file_where_it_wants_its_directory() {
 }
 
 #[test]
-fn a_crash_after_any_step_of_the_first_initialisation_is_made_good_by_the_next_start() {
+fn initialization_recovers_from_a_crash_after_any_step() {
     for separate in [false, true] {
         for steps in 0..=STEPS.len() {
             let temp = tempfile::tempdir().unwrap();
@@ -227,7 +227,7 @@ fn a_crash_after_any_step_of_the_first_initialisation_is_made_good_by_the_next_s
 }
 
 #[test]
-fn only_a_stop_that_was_announced_counts_as_clean() {
+fn stop_is_clean_only_after_mark_stopped() {
     let temp = tempfile::tempdir().unwrap();
     let first = open(temp.path(), None).unwrap();
     assert!(!first.was_unclean(), "a new directory has no past");
@@ -247,7 +247,7 @@ fn only_a_stop_that_was_announced_counts_as_clean() {
 }
 
 #[test]
-fn the_format_file_reads_back_and_damage_is_noticed() {
+fn format_file_round_trips_and_truncation_is_detected() {
     let text = format_text([0xab; 16]);
     assert_eq!(parse_format(&text), Some((FORMAT, [0xab; 16])));
     assert_eq!(parse_format(&format!("{text}later line\n")), Some((FORMAT, [0xab; 16])));
@@ -259,7 +259,7 @@ fn the_format_file_reads_back_and_damage_is_noticed() {
 /// Simulates a power loss after each file operation of the first start, losing any part of the unsynced data. The next
 /// start must produce a complete directory, and must keep the first identity if initialization had finished.
 #[test]
-fn a_crash_at_any_operation_of_the_first_initialisation_is_made_good_by_the_next_start() {
+fn initialization_recovers_from_power_loss_at_any_file_operation() {
     let mut crashes = 0;
     for separate in [false, true] {
         let temp = tempfile::tempdir().unwrap();

@@ -257,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nested_directories_are_made_and_made_again_without_complaint() {
+    fn creating_nested_directories_is_idempotent() {
         let temp = tempfile::tempdir().unwrap();
         let deep = temp.path().join("a/b/c");
         create_dir_durably(&deep).unwrap();
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_in_the_way_of_a_directory_is_an_error() {
+    fn creating_a_directory_over_a_file_fails() {
         let temp = tempfile::tempdir().unwrap();
         std::fs::write(temp.path().join("a"), b"").unwrap();
         assert!(create_dir_durably(&temp.path().join("a")).is_err());
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replaced_file_leaves_no_temporary_name() {
+    fn replacing_a_file_leaves_no_temporary_file() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("format");
         replace_durably(&path, b"one").unwrap();
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_not_read_while_writes_are_made_through_it() {
+    fn reader_waits_until_the_writer_releases_the_file() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("segment");
         let writer = create(&path).unwrap();
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_extended_keeps_what_it_has_and_gets_its_blocks() {
+    fn extend_keeps_content_and_allocates_blocks() {
         use std::os::unix::fs::MetadataExt;
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("store");
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_may_only_be_read_is_read() {
+    fn open_to_read_falls_back_to_read_only() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("store");
         std::fs::write(&path, b"data").unwrap();
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_that_a_signal_interrupts_is_made_again() {
+    fn system_call_is_retried_on_eintr() {
         // SAFETY: this sets the calling thread's own `errno`.
         let fail = |errno| unsafe {
             *libc::__errno_location() = errno;
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn only_missing_space_counts_as_a_full_disk() {
+    fn only_enospc_and_edquot_count_as_a_full_disk() {
         for (errno, full) in [
             (libc::ENOSPC, true),
             (libc::EDQUOT, true),

@@ -349,7 +349,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_spare_of_another_length_is_in_nobodys_way() {
+    fn spare_segments_of_the_wrong_size_are_deleted() {
         let temp = tempfile::tempdir().unwrap();
         for (segment, bytes) in
             [(1, 8192), (2, SEGMENT_BYTES_DEFAULT), (3, 2 * SEGMENT_BYTES_DEFAULT)]
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_is_read_and_written_past_the_cache_where_the_file_system_lets_it() {
+    fn o_direct_probe_succeeds_or_reports_unsupported() {
         let temp = tempfile::tempdir().unwrap();
         let path = segments::write_probe(temp.path(), &[7; DIRECT_ALIGN]).unwrap();
         for tried in [try_direct_read(&path), try_direct(&path)] {

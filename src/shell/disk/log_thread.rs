@@ -111,7 +111,7 @@ mod tests {
     use std::os::fd::AsRawFd;
 
     #[test]
-    fn a_write_never_overtakes_one_that_waits_for_space() {
+    fn log_writes_stay_in_order_while_the_disk_is_full() {
         let mut log = wal::Writer::new(wal::Options::default(), wal::Recovered::default());
         let (created, _) = log.next_op().unwrap();
         log.op_done(created);

@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn available_memory_is_found_among_the_others() {
+    fn available_memory_is_parsed_from_meminfo() {
         let text = "MemTotal:  24 kB\nMemFree:  1 kB\nMemAvailable:   123 kB\nBuffers: 2 kB\n";
         assert_eq!(available(text), Some(123 << 10));
         assert_eq!(available("MemTotal: 24 kB\n"), None);
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn the_groups_are_those_of_the_process_and_not_the_root() {
+    fn finds_the_cgroup_of_the_process_and_its_ancestors() {
         assert_eq!(
             shown("0::/system.slice/ringd.service\n", MOUNTS_2),
             [
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_leaves_what_is_not_used_or_only_cached() {
+    fn cgroup_free_memory_includes_reclaimable_cache() {
         let files: HashMap<&str, &str> = [
             ("/g/memory.max", "1000\n"),
             ("/g/memory.high", "900\n"),

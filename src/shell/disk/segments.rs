@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn names_read_back_and_nothing_else_is_a_segment() {
+    fn segment_names_round_trip_and_other_names_are_rejected() {
         for segment in [0, 1, 0xdead_beef, u64::MAX].map(SegmentId) {
             assert_eq!(parse(OsStr::new(&segment.file_name())), Some(segment));
             assert_eq!(parse(OsStr::new(&temp_name(segment))), None);
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_created_segment_is_whole_and_zero_and_has_its_blocks() {
+    fn new_segment_is_zeroed_and_fully_allocated() {
         use std::os::unix::fs::MetadataExt;
         let temp = tempfile::tempdir().unwrap();
         create(temp.path(), SegmentId(5), LEN, false).unwrap();
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn leftovers_of_a_crashed_creation_are_removed_and_all_else_is_kept() {
+    fn open_removes_only_temporary_files() {
         let temp = tempfile::tempdir().unwrap();
         create(temp.path(), SegmentId(1), 4096, false).unwrap();
         std::fs::write(temp.path().join(temp_name(SegmentId(2))), b"half").unwrap();
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leftover_under_the_name_that_is_wanted_is_overwritten() {
+    fn create_overwrites_a_stale_temporary_file() {
         let temp = tempfile::tempdir().unwrap();
         std::fs::write(temp.path().join(temp_name(SegmentId(1))), [0xff; 9000]).unwrap();
         create(temp.path(), SegmentId(1), 4096, false).unwrap();
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_read_as_it_is_and_to_its_end() {
+    fn mapped_segment_matches_the_whole_file() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("segment");
         let len = 2 * ZERO_PIECE_BYTES + 4096;
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_of_a_segment_is_read_and_ends_where_the_file_ends() {
+    fn partial_segment_read_stops_at_end_of_file() {
         let temp = tempfile::tempdir().unwrap();
         let content: Vec<u8> = (0..5 * 4096_u32).map(|at| (at / 7) as u8).collect();
         std::fs::write(temp.path().join(SegmentId(1).file_name()), &content).unwrap();
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_segment_is_gone() {
+    fn remove_deletes_only_the_given_segment() {
         let temp = tempfile::tempdir().unwrap();
         for segment in [1, 2, 3].map(SegmentId) {
             create(temp.path(), segment, 4096, false).unwrap();
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_becomes_a_spare_and_a_later_segment_with_what_is_in_it() {
+    fn retired_segment_is_reused_with_its_old_content() {
         let temp = tempfile::tempdir().unwrap();
         for segment in [1, 2, 3].map(SegmentId) {
             create(temp.path(), segment, 4096, false).unwrap();
@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spare_that_is_not_older_than_the_log_is_removed() {
+    fn spare_segment_is_removed_unless_older_than_the_log() {
         let temp = tempfile::tempdir().unwrap();
         for segment in [4, 5, 6].map(SegmentId) {
             create(temp.path(), segment, 4096, false).unwrap();
@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn a_creation_that_finds_no_space_leaves_nothing_and_is_survived() {
+    fn segment_creation_on_a_full_disk_cleans_up_and_is_not_fatal() {
         let temp = tempfile::tempdir().unwrap();
         // No file system has this much space, though the errno varies.
         create(temp.path(), SegmentId(1), 1 << 62, false).unwrap_err();

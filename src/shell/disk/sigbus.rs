@@ -85,7 +85,7 @@ mod tests {
     use crate::store::Map;
 
     #[test]
-    fn the_map_that_was_installed_last_is_the_one_that_is_told_of() {
+    fn sigbus_handler_uses_the_latest_installed_map() {
         for bytes in [1 << 20, 1 << 21] {
             let (map, _memory) = Map::memory(bytes);
             install(map.warmer());
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_written_without_an_allocator() {
+    fn numbers_are_formatted_without_allocation() {
         for number in [0, 7, 10, 99, 100, 1_234_567, usize::MAX] {
             let mut line = Line { bytes: [0; 128], len: 0 };
             line.number(number);

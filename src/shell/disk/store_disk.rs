@@ -274,7 +274,7 @@ mod tests {
     use std::fs::TryLockError;
 
     #[test]
-    fn whatever_a_device_says_of_a_page_that_it_did_not_write_is_an_error() {
+    fn device_errors_during_writeback_are_not_ignored() {
         let of_devices = [
             libc::EIO,
             libc::ENOSPC,
@@ -302,7 +302,7 @@ mod tests {
     /// The kernel reports a failed writeback once per open file. With a shared descriptor, the sync would miss an error
     /// that the writeback call had already consumed.
     #[test]
-    fn the_write_back_and_the_sync_have_opened_the_file_each_for_itself() {
+    fn writeback_and_sync_use_separately_opened_files() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("store");
         std::fs::write(&path, [7; 4096]).unwrap();

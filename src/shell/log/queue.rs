@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn who_logs_does_not_wait_and_is_told_what_is_missing() {
+    fn full_log_queue_drops_lines_and_reports_the_count() {
         let (queue, open, read) = queue(10);
         let before = dropped();
         queue.push("first\n".into());
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_alone_is_over_the_limit_does_not_end_the_log() {
+    fn logging_continues_after_an_oversized_line() {
         let (queue, open, read) = queue(10);
         (0..2).for_each(|_| open.send(()).unwrap());
         queue.push("longer than all\n".into());
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_waits_for_every_line() {
+    fn dropping_the_queue_flushes_all_lines() {
         let (queue, open, read) = queue(1 << 20);
         (0..1000).for_each(|n| queue.push(format!("{n}\n").into()));
         (0..1000).for_each(|_| open.send(()).unwrap());

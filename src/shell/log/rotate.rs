@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_file_is_put_aside_and_a_new_one_begun() {
+    fn log_file_is_rotated_at_the_size_limit() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a.log");
         let rules = LogRotation { maxsize: 1, ..LogRotation::default() };
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_put_aside_is_compressed_and_the_oldest_go() {
+    fn rotated_logs_are_compressed_and_pruned() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a.log");
         for second in 1..=4 {

@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_default_route_with_the_lowest_metric_counts() {
+    fn default_route_with_the_lowest_metric_wins() {
         let routes = "\
             Iface\tDestination\tGateway\tFlags\tRefCnt\tUse\tMetric\tMask\tMTU\tWindow\tIRTT\n\
             wlan0\t00000000\t0102A8C0\t0003\t0\t0\t600\t00000000\t0\t0\t0\n\
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_route_that_refuses_is_no_default() {
+    fn ipv6_reject_route_is_not_the_default_route() {
         let zero = "0".repeat(32);
         let line = |metric: &str, name: &str| {
             format!("{zero} 00 {zero} 00 {zero} {metric} 00000001 00000000 00200200 {name}\n")
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn interfaces_have_their_addresses() {
+    fn loopback_is_listed_but_is_not_the_default_host() {
         let loopback = (String::from("lo"), IpAddr::from([127, 0, 0, 1]));
         assert!(interface_addresses().contains(&loopback));
         assert!(default_host().is_none_or(|host| !host.is_loopback()));

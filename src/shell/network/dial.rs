@@ -187,7 +187,7 @@ mod tests {
     use std::os::fd::{AsRawFd, BorrowedFd};
 
     #[test]
-    fn a_lookup_that_takes_longer_than_its_attempt_serves_the_next_one() {
+    fn slow_dns_lookup_is_cached_for_the_next_dial() {
         let (mut names, begin) = (Names::default(), Instant::now());
         let ask = |names: &mut Names, ms| {
             names.ask("m1.example", 2380, begin + Duration::from_millis(ms))
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_dialled_from_the_address_that_is_wanted() {
+    fn dial_uses_the_configured_source_address() {
         let second = Duration::from_secs(1);
         for io in [Io::Uring, Io::Epoll] {
             Loop::make(io).unwrap().run(async {
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_cannot_be_reached_is_not_used_again_but_a_newer_one_is() {
+    fn failed_dial_evicts_only_the_stale_dns_result() {
         let (mut names, now) = (Names::default(), Instant::now());
         let old = vec![SocketAddr::from(([127, 0, 0, 1], 2380))];
         let new = vec![SocketAddr::from(([127, 0, 0, 2], 2380))];

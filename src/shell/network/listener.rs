@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_in_use_is_refused_with_its_address() {
+    fn port_in_use_error_names_the_address() {
         let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = taken.local_addr().unwrap();
         let error = bind(&format!("http://{address}")).map(drop).unwrap_err();
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_on_the_loopback_are_sent_to_without_pacing() {
+    fn loopback_connections_use_reno_congestion_control() {
         let bound = bind("http://127.0.0.1:0").unwrap();
         let address = socket2::SockRef::from(&bound.socket).local_addr().unwrap();
         let _client = std::net::TcpStream::connect(address.as_socket().unwrap()).unwrap();
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_refused_until_they_are_listened_to_and_the_port_is_ours_meanwhile() {
+    fn bound_peer_port_refuses_connections_until_listen() {
         let url = Url::parse("http://127.0.0.1:0").unwrap();
         let bound = super::bind(Serves::Peers, &url, false, Duration::ZERO).unwrap();
         let socket = socket2::SockRef::from(&bound.socket);
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_looked_up_and_ipv4_is_preferred() {
+    fn listen_host_resolution_prefers_ipv4() {
         assert_eq!(resolve("localhost", 1).unwrap(), "127.0.0.1:1".parse().unwrap());
         assert_eq!(resolve("::1", 1).unwrap(), "[::1]:1".parse().unwrap());
         assert_eq!(resolve("", 1).unwrap(), "0.0.0.0:1".parse().unwrap());
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn all_addresses_are_those_of_both_families() {
+    fn wildcard_address_listens_on_ipv4_and_ipv6() {
         let has_ipv6 = std::net::TcpListener::bind("[::1]:0").is_ok();
         for url in ["http://0.0.0.0:0", "http://:0", "http://[::]:0"] {
             let bound = bind(url).unwrap();
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn a_socket_file_left_behind_is_replaced() {
+    fn stale_unix_socket_file_is_replaced() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("socket");
         let url = format!("unix:{}", path.display());

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_advertised_address_that_others_can_know_is_taken() {
+    fn source_address_is_the_first_routable_advertised_ip() {
         let among = |urls: &[&str]| {
             let urls: Vec<_> = urls.iter().map(|url| Url::parse(url).unwrap()).collect();
             among(&urls).map(|address| address.to_string())

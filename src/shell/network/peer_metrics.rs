@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_is_counted_under_etcds_names() {
+    fn peer_metrics_use_etcd_names() {
         let metrics = PeerMetrics::new(0xab);
         metrics.sent(0xcd, 100);
         metrics.dropped(0xcd, 3);
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_of_one_kind_at_a_time() {
+    fn peer_kind_metric_has_one_series_per_member() {
         let metrics = PeerMetrics::new(0xab);
         let line = |kind| format!("ringd_peer_kind{{Kind=\"{kind}\",Remote=\"cd\"}} 1");
         for (is_etcd, kind) in [(true, "etcd"), (false, "ringd")] {

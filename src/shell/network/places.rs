@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_and_its_address_are_the_same_place() {
+    fn host_name_url_matches_its_resolved_address() {
         for (one, other) in [
             ("http://m1.example:1", "http://10.0.0.1:1"),
             ("http://unknown.example:1", "http://unknown.example:1"),
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn no_name_is_looked_up_for_urls_that_are_written_alike() {
+    fn identical_urls_match_without_dns_lookup() {
         let places = Places::new(|host| panic!("{host} is looked up"), Duration::ZERO);
         let (one, other) = (urls("http://a:1,http://b:1"), urls("http://b:1,http://a:1"));
         assert!(places.are_same(&one, &other) && are_written_alike(&one, &other));

@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_read_stays_as_it_was_while_more_is_read() {
+    fn later_reads_do_not_overwrite_earlier_data() {
         let mut input = Input::default();
         let kept: Vec<(usize, Bytes)> =
             (0..1000).map(|n| (n, fill(&mut input, &[n as u8; 700][..n % 700]))).collect();
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn the_window_never_becomes_small() {
+    fn read_buffer_always_has_the_minimum_free_space() {
         let mut input = Input::default();
         for _ in 0..100 {
             let mut seen = 0;
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chunk_that_nobody_holds_is_used_again() {
+    fn unreferenced_read_buffer_is_reused() {
         let mut input = Input::default();
         let mut places = std::collections::BTreeSet::new();
         for _ in 0..1000 {
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_and_failing_take_nothing_from_the_chunk() {
+    fn pending_or_failed_read_consumes_no_buffer_space() {
         let mut input = Input::default();
         assert!(input.poll_fill(|_| Poll::Pending).is_pending());
         let failed = input.poll_fill(|_| Poll::Ready(Err(io::ErrorKind::ConnectionReset.into())));

@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_deadline_in_the_past_is_no_wait() {
+    fn past_deadline_gives_zero_wait() {
         let clock = Clock::start();
         assert_eq!(clock.until(0), Duration::ZERO);
         assert!(clock.until(clock.now_ms() + 60_000) > Duration::from_secs(1));

@@ -169,7 +169,7 @@ mod tests {
     use crate::shell::disk::files::is_no_space;
 
     #[test]
-    fn the_errno_of_a_full_disk_survives_glommio() {
+    fn glommio_error_conversion_keeps_enospc() {
         let enhanced = GlommioError::<()>::EnhancedIoError {
             source: io::Error::from_raw_os_error(libc::ENOSPC),
             op: "Pre-allocate space",

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_mailbox_takes_nothing_and_rings_when_it_has_room() {
+    fn full_mailbox_rejects_items_and_wakes_the_sender_when_drained() {
         let (sender, receiver) = (Bell::default(), Bell::default());
         let is_rung = |bell: &Bell| bell.poll(Waker::noop()).is_ready();
         let mailbox = Mailbox::new(2, &sender, &receiver);

@@ -53,7 +53,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_set_before_the_wait_is_not_lost() {
+    fn notification_before_the_wait_is_not_lost() {
         let notify = Notify::default();
         notify.notify();
         assert!(notify.poll(Waker::noop()).is_ready());
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn many_notifications_are_one_wake_of_one_waker() {
+    fn repeated_notifications_wake_the_waiter_once() {
         let notify = Notify::default();
         let counter = Arc::new(Counter(AtomicUsize::new(0)));
         let waker = Waker::from(counter.clone());

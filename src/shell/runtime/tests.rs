@@ -19,7 +19,7 @@ fn on_both<T>(work: impl AsyncFn() -> T) {
 }
 
 #[test]
-fn tasks_begin_at_once_and_go_on_in_the_order_in_which_they_were_woken() {
+fn tasks_start_immediately_and_resume_in_wake_order() {
     on_both(async || {
         let seen = Rc::new(RefCell::new(Vec::new()));
         for number in 0..100 {
@@ -45,7 +45,7 @@ fn tasks_begin_at_once_and_go_on_in_the_order_in_which_they_were_woken() {
 }
 
 #[test]
-fn timers_never_end_early() {
+fn timers_never_fire_early() {
     on_both(async || {
         let ended = Rc::new(Cell::new(0));
         for micros in [30_000, 300, 0, 4_000, 1_500] {
@@ -65,7 +65,7 @@ fn timers_never_end_early() {
 }
 
 #[test]
-fn work_that_blocks_comes_back_and_its_panic_is_an_error() {
+fn blocking_work_returns_its_result_or_its_panic_as_an_error() {
     on_both(async || {
         for number in 0..100 {
             assert_eq!(blocking(move || Ok(number)).await.unwrap(), number);
@@ -81,7 +81,7 @@ async fn read(stream: &mut Stream, buffer: &mut [u8]) -> usize {
 
 /// Covers partial reads, reads that drain the socket and wait, and an EOF that may arrive with the last bytes.
 #[test]
-fn a_socket_gives_every_byte_and_then_its_end() {
+fn socket_delivers_all_bytes_and_then_eof() {
     on_both(async || {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
@@ -120,7 +120,7 @@ fn a_socket_gives_every_byte_and_then_its_end() {
 }
 
 #[test]
-fn files_are_written_where_they_are_told_to() {
+fn file_writes_land_at_the_given_offsets() {
     on_both(async || {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("file");
@@ -155,7 +155,7 @@ fn files_are_written_where_they_are_told_to() {
 }
 
 #[test]
-fn a_pass_lets_everything_through_that_can_run() {
+fn fence_waits_for_all_runnable_tasks() {
     on_both(async || {
         let fence = Fence::open().await.unwrap();
         let ran = Rc::new(RefCell::new(0));

@@ -272,7 +272,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_reason_has_its_own_line_with_a_remedy() {
+    fn each_io_uring_errno_has_a_one_line_explanation() {
         let plain = Surroundings { sysctl_disabled: None, kernel: "5.4.0", memlock_bytes: 65536 };
         let sysctl = |value| Surroundings { sysctl_disabled: Some(value), ..plain };
         let table = [
@@ -296,14 +296,14 @@ mod tests {
     }
 
     #[test]
-    fn a_kernel_without_an_operation_is_told_which() {
+    fn error_names_the_missing_io_uring_opcodes() {
         let found = Surroundings { kernel: "5.5.1", ..Surroundings::default() };
         let line = explain_missing(&["SEND", "RECV"], &found);
         assert!(line.contains("(5.5.1) is too old, it lacks SEND, RECV;"), "{line}");
     }
 
     #[test]
-    fn a_kernel_that_does_not_know_cooperation_is_asked_without() {
+    fn ring_setup_retries_without_unsupported_coop_taskrun() {
         let asked = |refused: u32| {
             let mut all = Vec::new();
             let made = set_up_cooperatively(IORING_SETUP_IOPOLL, |flags| {
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn the_check_answers_with_one_line_or_none() {
+    fn io_uring_check_passes_or_fails_with_one_line() {
         if let Err(line) = check() {
             assert!(line.starts_with("io_uring cannot be used: "), "{line}");
             assert!(!line.contains('\n'), "{line}");

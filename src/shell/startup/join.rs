@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_addresses_of_members_are_compared_as_places() {
+    fn join_matches_peer_urls_by_resolved_address() {
         let mut listing = listing();
         listing.members[0].peer_urls = vec!["http://127.0.0.1:1".to_owned()];
         let mut members = given(&[1, 2, 3]);
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_advertised_may_be_written_differently_in_the_initial_cluster() {
+    fn initial_cluster_may_spell_the_advertised_url_differently() {
         let url = "http://LOCALHOST:2380";
         let expected = vec![("default".to_owned(), vec![url.to_owned()])];
         assert_eq!(founded("http://127.0.0.1:2380", url), Ok(expected));
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn members_that_are_not_the_clusters_are_refused() {
+    fn join_fails_if_the_member_lists_differ() {
         let unequal = join(&listing(), &given(&[1, 2]), &[], &Places::default()).unwrap_err();
         assert!(unequal.contains("member count is unequal"), "{unequal}");
         let members = given(&[1, 2, 4]);
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_member_that_has_run_may_not_start_anew() {
+    fn already_bootstrapped_member_cannot_start_with_empty_data() {
         let refused = refuse_second_life(&listing(), 2).unwrap_err();
         assert!(refused.starts_with("member 2 has already been bootstrapped"), "{refused}");
         assert_eq!(refuse_second_life(&listing(), 3), Ok(()));
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_there_is_no_answer() {
+    fn member_list_query_returns_none_if_no_peer_is_reachable() {
         let nobody = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", nobody.local_addr().unwrap());
         drop(nobody);

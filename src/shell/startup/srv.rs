@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_server_is_asked_and_understood() {
+    fn srv_lookup_returns_records_sorted_by_priority() {
         let server = UdpSocket::bind("127.0.0.1:0").unwrap();
         let address = server.local_addr().unwrap();
         let serving = std::thread::spawn(move || {
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn this_member_is_known_by_its_address_and_others_are_numbered() {
+    fn srv_discovery_names_this_member_and_numbers_the_others() {
         let args = [
             "--name=me",
             "--initial-advertise-peer-urls=http://127.0.0.1:2380",
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn no_answer_makes_it_panic_or_run_for_ever() {
+    fn malformed_dns_response_never_panics_or_hangs() {
         let query = query(7, "_etcd-server._tcp.example").unwrap();
         let whole = answer(&query, &[(1, 2380, "a.example"), (1, 2380, "b.example")]);
         assert_eq!(parse(&whole).unwrap().unwrap().len(), 2);
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn name_servers_are_those_of_the_system() {
+    fn name_servers_are_read_from_resolv_conf() {
         let conf =
             "# a comment\nsearch example\nnameserver 10.0.0.1\nnameserver ::1\nnameserver x\n";
         let servers: Vec<_> = name_servers(conf).iter().map(SocketAddr::to_string).collect();

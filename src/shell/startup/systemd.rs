@@ -48,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn the_socket_is_a_path_or_an_abstract_name() {
+    fn notify_socket_may_be_a_path_or_an_abstract_name() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("notify");
         let listener = UnixDatagram::bind(&path).unwrap();

@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_unit_is_read_with_its_overrides_and_variables() {
+    fn systemd_unit_is_parsed_with_overrides_and_variables() {
         let unit = "[Service]\nEnvironment=\"ETCD_NAME=%H\" DIR=/old\nEnvironmentFile=/etc/default/etcd\n\
             EnvironmentFile=-/no/such/file\nExecStart=/usr/bin/etcd --old\n# override.conf\nExecStart=\n\
             ExecStart=/usr/bin/etcd \\\n  # a comment\n  --data-dir=${DIR}/data $MORE $NONE\n";
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_is_read_with_its_variables() {
+    fn pod_manifest_is_parsed_with_variables() {
         let manifest = "spec:\n template:\n  spec:\n   containers:\n   - {name: backup, command: [sleep]}\n   \
             - name: etcd\n     command: [etcd, '--name=$(NAME)']\n     args: ['--x=http://$(IP):1']\n     \
             env: [{name: NAME, value: a}, {name: IP, valueFrom: {}}]\n";

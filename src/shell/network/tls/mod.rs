@@ -247,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rejections_are_logged_up_to_a_rate_and_the_rest_is_counted() {
+    fn rejection_log_is_rate_limited_and_counts_suppressed_lines() {
         let rejections = Rejections::default();
         for _ in 0..REJECTIONS_LOGGED_BURST {
             assert_eq!(rejections.admit(5), Some(0));
