@@ -53,7 +53,7 @@ pub const LISTEN_BACKLOG: i32 = 4096;
 
 /// How long to retry binding an address that is in use. The kernel can hold a killed process's listener for some
 /// milliseconds.
-pub const BIND_PATIENCE: Duration = Duration::from_secs(1);
+pub const BIND_TIMEOUT: Duration = Duration::from_secs(1);
 pub const BIND_RETRY: Duration = Duration::from_millis(20);
 
 /// Timeouts for querying other members at a first start: whether they already know this member (1 s, as in etcd), and
@@ -82,13 +82,13 @@ pub const HANDSHAKES_MAX: usize = 1_000;
 pub const HANDSHAKE_READ_BYTES: usize = 4 << 10;
 
 /// Interval for checking certificate files for changes.
-pub const CERTIFICATE_LOOK_PERIOD: Duration = Duration::from_millis(500);
+pub const CERTIFICATE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maximum bytes of log lines queued for one log output. Further lines are dropped.
 pub const LOG_QUEUE_BYTES_MAX: usize = 4 << 20;
 
 /// How long the process waits at exit for its last log lines to be written.
-pub const LOG_LAST_LINES: Duration = Duration::from_millis(500);
+pub const LOG_FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Rate limit for log lines about rejected connections: the initial burst.
 pub const REJECTIONS_LOGGED_BURST: u64 = 20;
@@ -98,7 +98,7 @@ pub const REJECTIONS_LOGGED_PER_SECOND: u64 = 1;
 /// How long a DNS result for a member's host name is cached. The next dial attempt follows within a second, so it can
 /// use a lookup that outlasted the previous attempt. With a longer time, a member that has moved would be dialled at
 /// its old address, which another member may have by now.
-pub const NAME_KEPT: Duration = Duration::from_secs(2);
+pub const DNS_CACHE_TTL: Duration = Duration::from_secs(2);
 
 /// Pause after `accept` fails for lack of file descriptors or memory.
 pub const ACCEPT_RETRY: Duration = Duration::from_millis(100);
@@ -110,7 +110,7 @@ pub const EARLY_ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 pub const STOP_GRACE_MS: u64 = 1_000;
 
 /// How long a removed member waits for its I/O workers to send their last responses.
-pub const LAST_FLUSH: Duration = Duration::from_millis(300);
+pub const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Maximum number of store operations in flight. The store's own limit is lower; this one keeps a change of that limit
 /// from overflowing the ring's queue (`RING_DEPTH`).
@@ -124,7 +124,7 @@ pub const FULL_DISK_RETRY: Duration = Duration::from_millis(200);
 pub const LOG_SPARES_MAX: usize = 4;
 
 /// Files are zeroed in chunks of this size, one at a time, so that a log write waits for at most one chunk.
-pub const ZERO_PIECE_BYTES: usize = 256 << 10;
+pub const ZERO_CHUNK_BYTES: usize = 256 << 10;
 
 /// The pause after zeroing a chunk, as a multiple of the time that the chunk took. Log writes have priority on the
 /// disk, and a segment is created long before it is needed.
@@ -140,7 +140,7 @@ pub const BLOCKING_THREADS: usize =
 /// Preloading the store at startup fills at most the free memory divided by this.
 pub const WARM_SHARE: u64 = 2;
 /// Chunk size for preloading the store. A request waits for at most one chunk.
-pub const WARM_PIECE_BYTES: u64 = 512 << 10;
+pub const WARM_CHUNK_BYTES: u64 = 512 << 10;
 /// While requests need the disk, preloading pauses after each chunk for this multiple of the time that it took.
 pub const WARM_PAUSES: u32 = 9;
 

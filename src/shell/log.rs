@@ -24,7 +24,7 @@ use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
 use crate::config::{Log, LogFormat, LogLevel, LogOutput, LogRotation};
-use crate::shell::limits::{LOG_LAST_LINES, LOG_QUEUE_BYTES_MAX};
+use crate::shell::limits::{LOG_FLUSH_TIMEOUT, LOG_QUEUE_BYTES_MAX};
 use queue::Queue;
 pub use queue::dropped;
 use rotate::RotatingFile;
@@ -72,8 +72,8 @@ pub fn install(config: &Log) -> Result<(), OpenError> {
 }
 
 /// Waits up to `timeout` for all queued lines to be written before the process exits. Returns false on timeout.
-pub fn flush(patience: Duration) -> bool {
-    let until = Instant::now() + patience;
+pub fn flush(timeout: Duration) -> bool {
+    let until = Instant::now() + timeout;
     OUTPUTS.get().is_none_or(|outputs| all_flushed(outputs, until))
 }
 
@@ -134,7 +134,7 @@ struct Logger {
 }
 
 /// The parts of a log line, except its timestamp.
-struct Said<'a> {
+struct Entry<'a> {
     level: &'a str,
     caller: &'a str,
     message: &'a str,
@@ -157,8 +157,9 @@ impl Logger {
                 };
                 let message =
                     "log lines are missing here: the output was not read or written fast enough";
-                let said = Said { level: "warn", caller: "shell/log.rs", message, fields: &fields };
-                shape(format, now_us(), &said)
+                let entry =
+                    Entry { level: "warn", caller: "shell/log.rs", message, fields: &fields };
+                format_line(format, now_us(), &entry)
             };
             Queue::new(output, LOG_QUEUE_BYTES_MAX, Box::new(missing))
         };
@@ -175,7 +176,7 @@ impl Logger {
         };
         event.record(&mut fields);
         let metadata = event.metadata();
-        let said = Said {
+        let entry = Entry {
             level: name(if metadata.target() == EXIT {
                 LogLevel::Error
             } else {
@@ -185,12 +186,12 @@ impl Logger {
             message: &fields.message,
             fields: &fields.json,
         };
-        shape(self.format, (self.now_us)(), &said)
+        format_line(self.format, (self.now_us)(), &entry)
     }
 }
 
-fn shape(format: LogFormat, now_us: u64, said: &Said<'_>) -> String {
-    let Said { level, caller, message, fields } = said;
+fn format_line(format: LogFormat, now_us: u64, entry: &Entry<'_>) -> String {
+    let Entry { level, caller, message, fields } = entry;
     let time = timestamp(now_us);
     let mut line = String::with_capacity(128 + message.len() + fields.len());
     match format {
@@ -235,7 +236,7 @@ impl Subscriber for Logger {
         self.outputs.iter().for_each(|output| output.push(line.clone()));
         if severity(event.metadata()) >= LogLevel::Panic {
             // The process ends after this line.
-            all_flushed(&self.outputs, Instant::now() + LOG_LAST_LINES);
+            all_flushed(&self.outputs, Instant::now() + LOG_FLUSH_TIMEOUT);
         }
     }
 

@@ -84,7 +84,7 @@ pub fn run(config: &Config) -> ExitCode {
             ExitCode::from(fatal::EXIT_FATAL)
         }
     };
-    log::flush(limits::LOG_LAST_LINES);
+    log::flush(limits::LOG_FLUSH_TIMEOUT);
     code
 }
 
@@ -98,10 +98,10 @@ fn serve(config: &Config) -> Result<(), String> {
     let bound = listener::bind_all(config)?;
     let mut tls = Tls::open(config)?;
     adopt::at_start(config)?;
-    let is_restart = DataDir::is_there(&config.data_dir);
+    let is_restart = DataDir::is_initialized(&config.data_dir);
     let founding = match is_restart {
         true => None,
-        false => Some(join::found(config, &tls.dialling(), true)?),
+        false => Some(join::initial_membership(config, &tls.peer_client_config(), true)?),
     };
     let data_dir = DataDir::open(&config.data_dir, config.wal_dir.as_deref(), open::initial_store)
         .map_err(|error| error.to_string())?;

@@ -37,7 +37,7 @@ impl Error {
     }
 
     /// Converts the outcome of a failed call into an error.
-    pub fn of(outcome: Outcome, answer_bytes_max: usize) -> Error {
+    pub fn of(outcome: Outcome, response_bytes_max: usize) -> Error {
         match outcome {
             Outcome::Status(code, message) => Error::Status { code, message },
             Outcome::Http(status) => Error::status(
@@ -46,7 +46,9 @@ impl Error {
             ),
             Outcome::TooLong(bytes) => Error::status(
                 Code::ResourceExhausted,
-                format!("grpc: received message larger than max ({bytes} vs. {answer_bytes_max})"),
+                format!(
+                    "grpc: received message larger than max ({bytes} vs. {response_bytes_max})"
+                ),
             ),
             Outcome::Malformed | Outcome::Ok => {
                 Error::status(Code::Internal, "the answer cannot be read")
@@ -68,11 +70,13 @@ impl Error {
 
     /// Whether the request certainly had no effect, so that it can be retried on another member.
     pub fn is_refusal(&self) -> bool {
-        *self == Error::Refused || self.says("etcdserver: no leader") || self.is_of_learner()
+        *self == Error::Refused
+            || self.has_message("etcdserver: no leader")
+            || self.is_learner_rejection()
     }
 
-    pub fn is_of_learner(&self) -> bool {
-        self.says("rpc not supported for learner")
+    pub fn is_learner_rejection(&self) -> bool {
+        self.has_message("rpc not supported for learner")
     }
 
     /// Whether the deadline passed, possibly during authentication.
@@ -91,15 +95,15 @@ impl Error {
     }
 
     /// Whether this is a status error whose message ends with `text`. A prefix such as `etcdserver:` is ignored.
-    pub fn says(&self, text: &str) -> bool {
+    pub fn has_message(&self, text: &str) -> bool {
         matches!(self, Error::Status { message, .. } if message.ends_with(text))
     }
 
     /// The underlying failure that caused a timeout, such as a refused connection. It is not part of the error text.
-    pub fn trouble(&self) -> Option<&str> {
+    pub fn cause(&self) -> Option<&str> {
         match self {
-            Error::Deadline(trouble) => trouble.as_deref(),
-            Error::Login(error) => error.trouble(),
+            Error::Deadline(cause) => cause.as_deref(),
+            Error::Login(error) => error.cause(),
             _ => None,
         }
     }

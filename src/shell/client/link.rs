@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use socket2::Socket;
 
 use super::error::{Error, reason};
-use super::socket::{Wire, connect};
+use super::socket::{ByteStream, connect};
 use super::{Settings, WAIT_MAX};
 use crate::client::{Connection, Endpoint, Event, Method, Outcome, Want};
 use crate::tls::{describe, dial};
@@ -22,15 +22,15 @@ const PING_TIMEOUT_DEFAULT: Duration = Duration::from_secs(20);
 pub struct Link {
     pub connection: Connection,
     socket: Socket,
-    wire: Box<dyn Wire + Send>,
+    wire: Box<dyn ByteStream + Send>,
     buffer: Vec<u8>,
-    answer_bytes_max: usize,
+    response_bytes_max: usize,
     /// A keepalive ping is sent after the server has been silent for this long.
-    silence: Duration,
+    keepalive_time: Duration,
     /// Timeout for the response to a keepalive ping, and for writes.
-    patience: Duration,
-    heard: Instant,
-    pinged: Option<Instant>,
+    keepalive_timeout: Duration,
+    last_received: Instant,
+    ping_sent: Option<Instant>,
 }
 
 impl Link {
@@ -41,7 +41,7 @@ impl Link {
         // Send small requests without delay. This fails harmlessly on Unix sockets.
         let _ = socket.set_tcp_nodelay(true);
         let other = socket.try_clone().map_err(|error| text(&error))?;
-        let wire: Box<dyn Wire + Send> = match (endpoint.is_tls, &settings.tls) {
+        let wire: Box<dyn ByteStream + Send> = match (endpoint.is_tls, &settings.tls) {
             (true, Some(tls)) => {
                 let host = settings.server_name.as_deref().unwrap_or_else(|| endpoint.host());
                 Box::new(dial(tls.clone(), host, other)?)
@@ -50,20 +50,20 @@ impl Link {
             (false, _) => Box::new(other),
         };
         let mut connection = Connection::new(&endpoint.authority());
-        connection.set_message_bytes_max(settings.answer_bytes_max);
+        connection.set_message_bytes_max(settings.response_bytes_max);
         let mut link = Link {
             connection,
             socket,
             wire,
             buffer: vec![0; READ_BYTES],
-            answer_bytes_max: settings.answer_bytes_max,
-            silence: settings.keepalive_time,
-            patience: match settings.keepalive_timeout {
+            response_bytes_max: settings.response_bytes_max,
+            keepalive_time: settings.keepalive_time,
+            keepalive_timeout: match settings.keepalive_timeout {
                 Duration::ZERO => PING_TIMEOUT_DEFAULT,
                 timeout => timeout,
             },
-            heard: Instant::now(),
-            pinged: None,
+            last_received: Instant::now(),
+            ping_sent: None,
         };
         while !link.connection.is_ready() {
             link.exchange(until, &mut |_| {}).map_err(|error| text(&error))?;
@@ -73,7 +73,7 @@ impl Link {
 
     /// Time since data was last received from the server.
     pub fn idle_time(&self) -> Duration {
-        self.heard.elapsed()
+        self.last_received.elapsed()
     }
 
     /// Sends one request and passes each response message to `on_message`. Without a deadline, waits for as long as the
@@ -90,12 +90,12 @@ impl Link {
         let is_renewal = method == Method::LeaseKeepAlive;
         let stream = self.connection.open_stream(method, Want::Message, CALL);
         self.connection.send(stream, request, !is_renewal);
-        let (mut ended, mut is_answered) = (None, false);
+        let (mut ended, mut has_response) = (None, false);
         loop {
             match ended {
                 Some(Outcome::Ok) => return Ok(()),
-                Some(outcome) => return Err(Error::of(outcome, self.answer_bytes_max)),
-                None if is_renewal && is_answered => {
+                Some(outcome) => return Err(Error::of(outcome, self.response_bytes_max)),
+                None if is_renewal && has_response => {
                     self.connection.cancel(stream);
                     return Ok(());
                 }
@@ -104,7 +104,7 @@ impl Link {
             }
             self.listen(until, &mut |event| match event {
                 Event::Message { message, .. } => {
-                    is_answered = true;
+                    has_response = true;
                     on_message(message);
                 }
                 Event::End { outcome, .. } => ended = Some(outcome),
@@ -123,13 +123,13 @@ impl Link {
         if until.is_some_and(|until| now >= until) {
             return Err(Error::Deadline(None));
         }
-        match self.pinged {
-            Some(pinged) if now >= pinged + self.patience => {
+        match self.ping_sent {
+            Some(ping_sent) if now >= ping_sent + self.keepalive_timeout => {
                 return Err(Error::Lost("the server has given no sign of life".to_owned()));
             }
-            None if now >= self.heard + self.silence => {
+            None if now >= self.last_received + self.keepalive_time => {
                 self.connection.ping();
-                self.pinged = Some(now);
+                self.ping_sent = Some(now);
             }
             _ => {}
         }
@@ -154,7 +154,7 @@ impl Link {
         let output = self.connection.output();
         if !output.is_empty() {
             // A partly written frame cannot be undone, so a write timeout ends the connection.
-            self.socket.set_write_timeout(Some(self.patience))?;
+            self.socket.set_write_timeout(Some(self.keepalive_timeout))?;
             let written = self.wire.write_all(output).and_then(|()| self.wire.flush());
             written.map_err(|error| match error.kind() {
                 io::ErrorKind::WouldBlock => io::Error::other("timed out"),
@@ -170,8 +170,8 @@ impl Link {
         if got == 0 {
             return Err(io::Error::other("the server has closed the connection"));
         }
-        self.heard = Instant::now();
-        self.pinged = None;
+        self.last_received = Instant::now();
+        self.ping_sent = None;
         let received = self.connection.receive(&self.buffer[..got], on_event);
         received.map_err(|broken| io::Error::other(broken.to_string()))
     }

@@ -38,25 +38,25 @@ use error::Error;
 use link::Link;
 
 /// Minimum keepalive interval. gRPC clients do not ping more often, and servers disconnect clients that do.
-pub const SILENCE_MIN: Duration = Duration::from_secs(10);
+pub const KEEPALIVE_TIME_MIN: Duration = Duration::from_secs(10);
 /// Longest blocking wait between two checks of [`Settings::stop`].
 const WAIT_MAX: Duration = Duration::from_millis(200);
 /// Initial and maximum backoff between two rounds through all endpoints.
-const PAUSE_MIN: Duration = Duration::from_millis(25);
-const PAUSE_MAX: Duration = Duration::from_millis(500);
+const BACKOFF_MIN: Duration = Duration::from_millis(25);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// After a connection has been idle this long, its member may be frozen or gone. A request that cannot be retried then
 /// gets a new connection, whose handshake proves that the member is responsive.
 const IDLE_MAX: Duration = Duration::from_millis(250);
 /// Timeout of the first attempt of [`Client::call_anywhere`]. It doubles after each attempt that times out.
-const FIRST_ATTEMPT: Duration = Duration::from_millis(500);
+const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 /// Upper bound for the timeout of an attempt. It is longer than the servers' own request timeout.
-const LAST_ATTEMPT: Duration = Duration::from_secs(8);
+const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 
 /// How the client authenticates.
 #[derive(Clone, Debug, Default)]
 pub enum Login {
     #[default]
-    Nobody,
+    Anonymous,
     Token(String),
     Password {
         name: String,
@@ -78,11 +78,11 @@ pub struct Settings {
     pub keepalive_time: Duration,
     pub keepalive_timeout: Duration,
     pub request_bytes_max: usize,
-    pub answer_bytes_max: usize,
+    pub response_bytes_max: usize,
     /// Setting this flag cancels all pending calls.
     pub stop: Arc<AtomicBool>,
     /// Print debug messages to standard error.
-    pub is_chatty: bool,
+    pub is_verbose: bool,
 }
 
 impl Settings {
@@ -92,14 +92,14 @@ impl Settings {
             endpoints,
             tls: None,
             server_name: None,
-            login: Login::Nobody,
+            login: Login::Anonymous,
             dial_timeout: Duration::from_secs(2),
-            keepalive_time: SILENCE_MIN,
+            keepalive_time: KEEPALIVE_TIME_MIN,
             keepalive_timeout: Duration::from_secs(6),
             request_bytes_max: 2 << 20,
-            answer_bytes_max: i32::MAX as usize,
+            response_bytes_max: i32::MAX as usize,
             stop: Arc::new(AtomicBool::new(false)),
-            is_chatty: false,
+            is_verbose: false,
         }
     }
 }
@@ -158,7 +158,7 @@ pub struct Client {
     /// Whether the latest request was sent more than once.
     was_repeated: bool,
     /// The most recent failure, reported as the cause if the deadline passes.
-    trouble: Option<String>,
+    cause: Option<String>,
 }
 
 impl Client {
@@ -174,7 +174,7 @@ impl Client {
             token,
             last_attempt: Instant::now(),
             was_repeated: false,
-            trouble: None,
+            cause: None,
         }
     }
 
@@ -210,11 +210,11 @@ impl Client {
         until: Instant,
         retry: Retry,
     ) -> Result<R, Error> {
-        let mut answer = Bytes::new();
+        let mut response = Bytes::new();
         self.send(method, &request.encode_to_vec(), Some(until), retry, &mut |message| {
-            answer = Bytes::copy_from_slice(message);
+            response = Bytes::copy_from_slice(message);
         })?;
-        R::decode(answer).map_err(|error| Error::status(Code::Internal, error.to_string()))
+        R::decode(response).map_err(|error| Error::status(Code::Internal, error.to_string()))
     }
 
     /// Makes a server-streaming call. It is retried only until the first message has arrived.
@@ -248,7 +248,7 @@ impl Client {
         let endpoints = self.settings.endpoints.len();
         let stop = self.settings.stop.clone();
         let (mut failures, mut has_new_token) = (0, false);
-        let (mut pause, mut attempt_max) = (PAUSE_MIN, FIRST_ATTEMPT);
+        let (mut pause, mut attempt_max) = (BACKOFF_MIN, ATTEMPT_TIMEOUT_MIN);
         loop {
             let mut link = self.connect(until)?;
             // With this header, a partitioned member rejects the request at once. After all members have failed, the
@@ -279,37 +279,37 @@ impl Client {
                 self.token = None;
                 continue;
             }
-            let tries_again = match &error {
+            let should_retry = match &error {
                 _ if has_begun => false,
                 Error::Deadline(_) => deadline != until,
-                _ if error.is_of_learner() => endpoints > 1,
+                _ if error.is_learner_rejection() => endpoints > 1,
                 _ => error.is_refusal() || (retry != Retry::Refused && error.is_unavailable()),
             };
-            if !tries_again {
+            if !should_retry {
                 if matches!(error, Error::Status { .. }) {
                     self.link = Some(link);
                 }
                 return Err(match error {
-                    Error::Deadline(None) => Error::Deadline(self.trouble.take()),
+                    Error::Deadline(None) => Error::Deadline(self.cause.take()),
                     error => error,
                 });
             }
-            self.pass_over(&error);
+            self.fail_over(&error);
             // The next member may not accept this member's token, so allow another login.
             (failures, has_new_token) = (failures + 1, false);
             if error.is_deadline() {
-                attempt_max = (attempt_max * 2).min(LAST_ATTEMPT);
+                attempt_max = (attempt_max * 2).min(ATTEMPT_TIMEOUT_MAX);
             }
             if failures.is_multiple_of(endpoints) {
-                self.rest(&mut pause, until)?;
+                self.back_off(&mut pause, until)?;
             }
         }
     }
 
     /// Records a failure of the current endpoint and moves on to the next endpoint.
-    fn pass_over(&mut self, error: &Error) {
+    fn fail_over(&mut self, error: &Error) {
         let endpoints = &self.settings.endpoints;
-        self.trouble = Some(format!("{}: {error}", endpoints[self.current].text));
+        self.cause = Some(format!("{}: {error}", endpoints[self.current].text));
         self.current = (self.current + 1) % endpoints.len();
     }
 
@@ -319,20 +319,22 @@ impl Client {
         if let Some(link) = self.link.take().filter(|link| !link.connection.is_ending()) {
             return Ok(link);
         }
-        let mut pause = PAUSE_MIN;
+        let mut pause = BACKOFF_MIN;
         loop {
             for _ in 0..self.settings.endpoints.len() {
                 let Some(mut link) = self.dial(until) else { break };
                 let has_choice = self.settings.endpoints.len() > 1;
                 match self.authenticate(&mut link, until) {
                     Ok(()) => return Ok(link),
-                    Err(error @ Error::Deadline(_)) => self.pass_over(&error),
-                    Err(error) if error.is_unavailable() => self.pass_over(&error),
-                    Err(error) if error.is_of_learner() && has_choice => self.pass_over(&error),
+                    Err(error @ Error::Deadline(_)) => self.fail_over(&error),
+                    Err(error) if error.is_unavailable() => self.fail_over(&error),
+                    Err(error) if error.is_learner_rejection() && has_choice => {
+                        self.fail_over(&error)
+                    }
                     Err(error) => return Err(Error::Login(Box::new(error))),
                 }
             }
-            self.rest(&mut pause, until).map_err(|error| match error {
+            self.back_off(&mut pause, until).map_err(|error| match error {
                 Error::Deadline(_) if self.has_password() && self.token.is_none() => {
                     Error::Login(Box::new(error))
                 }
@@ -345,12 +347,12 @@ impl Client {
         if until.is_some_and(|until| Instant::now() >= until) {
             return None;
         }
-        let mut trouble = None;
+        let mut cause = None;
         let found = dial::race(&self.settings, self.current, until, &mut |failure| {
             self.debug(|| failure.clone());
-            trouble = Some(failure);
+            cause = Some(failure);
         });
-        self.trouble = trouble.or(self.trouble.take());
+        self.cause = cause.or(self.cause.take());
         let (index, link) = found?;
         self.current = index;
         self.debug(|| format!("connected to {}", self.settings.endpoints[index].text));
@@ -382,21 +384,21 @@ impl Client {
         if let (None, Login::Password { name, password }) = (&self.token, &self.settings.login) {
             let request =
                 pb::AuthenticateRequest { name: name.clone(), password: password.clone() };
-            let mut answer = Bytes::new();
+            let mut response = Bytes::new();
             let stop = &self.settings.stop;
             let request = request.encode_to_vec();
             let result =
                 link.call(Method::Authenticate, &request, Some(until), stop, &mut |message| {
-                    answer = Bytes::copy_from_slice(message);
+                    response = Bytes::copy_from_slice(message);
                 });
             match result {
                 Ok(()) => {
-                    let answer = pb::AuthenticateResponse::decode(answer)
+                    let response = pb::AuthenticateResponse::decode(response)
                         .map_err(|error| Error::status(Code::Internal, error.to_string()))?;
-                    self.token = Some(answer.token);
+                    self.token = Some(response.token);
                 }
                 // Authentication is disabled, so no token is needed.
-                Err(error) if error.says("authentication is not enabled") => {}
+                Err(error) if error.has_message("authentication is not enabled") => {}
                 Err(error) => return Err(error),
             }
         }
@@ -407,16 +409,16 @@ impl Client {
     }
 
     /// Sleeps for `pause` and doubles it. Fails if the deadline passes or the client is stopped.
-    fn rest(&mut self, pause: &mut Duration, until: Option<Instant>) -> Result<(), Error> {
+    fn back_off(&mut self, pause: &mut Duration, until: Option<Instant>) -> Result<(), Error> {
         let wake = Instant::now() + *pause;
-        *pause = (*pause * 2).min(PAUSE_MAX);
+        *pause = (*pause * 2).min(BACKOFF_MAX);
         loop {
             if self.settings.stop.load(Ordering::Relaxed) {
                 return Err(Error::Interrupted);
             }
             let now = Instant::now();
             if until.is_some_and(|until| now >= until) {
-                return Err(Error::Deadline(self.trouble.take()));
+                return Err(Error::Deadline(self.cause.take()));
             }
             if now >= wake {
                 return Ok(());
@@ -426,7 +428,7 @@ impl Client {
     }
 
     fn debug(&self, text: impl FnOnce() -> String) {
-        if self.settings.is_chatty {
+        if self.settings.is_verbose {
             eprintln!("debug: {}", text());
         }
     }

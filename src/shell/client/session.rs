@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use super::error::Error;
-use super::{Client, FIRST_ATTEMPT, Settings, WAIT_MAX};
+use super::{ATTEMPT_TIMEOUT_MIN, Client, Settings, WAIT_MAX};
 use crate::client::Method;
 use crate::proto::etcdserverpb as pb;
 
@@ -33,7 +33,7 @@ impl Session {
             (granted.id, Duration::from_secs(granted.ttl.clamp(1, TTL_MAX_S) as u64));
         let expired = has_expired.clone();
         std::thread::spawn(move || {
-            keep(Client::new(settings), lease, ttl);
+            keep_alive(Client::new(settings), lease, ttl);
             expired.store(true, Ordering::Relaxed);
         });
         Ok(Session { lease, ttl, has_expired, is_over })
@@ -52,7 +52,7 @@ impl Session {
         {
             // An earlier attempt has revoked the lease. In all other cases it expired, and the caller must be told.
             Err(error)
-                if error.says("requested lease not found")
+                if error.has_message("requested lease not found")
                     && client.was_repeated
                     && !has_expired =>
             {
@@ -70,7 +70,7 @@ impl Drop for Session {
 }
 
 /// Keeps the lease alive. Returns when the lease has expired or the session has ended.
-fn keep(mut client: Client, lease: i64, ttl: Duration) {
+fn keep_alive(mut client: Client, lease: i64, ttl: Duration) {
     let mut renewals = Renewals::after(lease, Instant::now(), ttl);
     loop {
         match renewals.next(&mut client) {
@@ -111,7 +111,7 @@ impl Renewals {
         }
         let request = pb::LeaseKeepAliveRequest { id: self.lease };
         // Even if this process was suspended past the expiry time, ask the cluster whether the lease still exists.
-        let until = self.expires.max(Instant::now() + FIRST_ATTEMPT);
+        let until = self.expires.max(Instant::now() + ATTEMPT_TIMEOUT_MIN);
         let response: pb::LeaseKeepAliveResponse =
             client.call_anywhere(Method::LeaseKeepAlive, &request, until)?;
         let ttl = Duration::from_secs(response.ttl.clamp(0, TTL_MAX_S).unsigned_abs());

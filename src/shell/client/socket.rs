@@ -10,9 +10,9 @@ use crate::config::Address;
 use crate::shell::network::local_address;
 
 /// A byte stream: a plain socket, or a TLS stream on top of one.
-pub trait Wire: Read + Write {}
+pub trait ByteStream: Read + Write {}
 
-impl<T: Read + Write> Wire for T {}
+impl<T: Read + Write> ByteStream for T {}
 
 /// Connects to `to`, trying each of its IP addresses. `local` is the source address, or `None` for any.
 pub fn connect(local: Option<IpAddr>, to: &Address, timeout: Duration) -> io::Result<Socket> {

@@ -36,7 +36,7 @@ struct Watch {
     /// The request that recreates this watch on the next connection.
     create: pb::WatchCreateRequest,
     /// The server has not yet confirmed this watch on the current connection.
-    is_awaited: bool,
+    is_unconfirmed: bool,
     /// The watch id on the current connection, once the server has confirmed it.
     id: Option<i64>,
     has_ended: bool,
@@ -49,7 +49,7 @@ struct Open {
 }
 
 /// A watch response and the index of the watch that it belongs to.
-pub struct Told {
+pub struct WatchUpdate {
     pub watch: usize,
     pub response: pb::WatchResponse,
 }
@@ -65,17 +65,22 @@ impl Watcher {
         }
     }
 
-    /// Adds a watch. Returns its index, which appears in [`Told::watch`].
+    /// Adds a watch. Returns its index, which appears in [`WatchUpdate::watch`].
     pub fn add(&mut self, mut create: pb::WatchCreateRequest) -> usize {
-        let is_awaited = self.open.is_some();
-        self.watches.push(Watch { create: create.clone(), is_awaited, id: None, has_ended: false });
+        let is_unconfirmed = self.open.is_some();
+        self.watches.push(Watch {
+            create: create.clone(),
+            is_unconfirmed,
+            id: None,
+            has_ended: false,
+        });
         create.watch_id = self.watches.len() as i64;
         self.send(RequestUnion::CreateRequest(create));
         self.watches.len() - 1
     }
 
     /// Requests a progress notification: the revision up to which all events have been delivered.
-    pub fn ask_progress(&mut self) {
+    pub fn request_progress(&mut self) {
         self.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
     }
 
@@ -91,7 +96,7 @@ impl Watcher {
 
     /// Waits briefly for responses, at most until `until`. The result may be empty. If there is no connection, this
     /// first reconnects, which can take up to the dial timeout.
-    pub fn next(&mut self, until: Instant) -> Result<Vec<Told>, Error> {
+    pub fn next(&mut self, until: Instant) -> Result<Vec<WatchUpdate>, Error> {
         if self.open.is_none() && !self.reopen()? {
             return Ok(Vec::new());
         }
@@ -108,38 +113,42 @@ impl Watcher {
             (_, Some(Outcome::Ok)) => {
                 Some(Error::Lost("the server has ended the watch".to_owned()))
             }
-            (_, Some(outcome)) => Some(Error::of(outcome, self.client.settings().answer_bytes_max)),
+            (_, Some(outcome)) => {
+                Some(Error::of(outcome, self.client.settings().response_bytes_max))
+            }
             (Err(error), None) => Some(error),
         };
-        let mut told = Vec::new();
+        let mut updates = Vec::new();
         for response in responses {
             match response {
-                Ok(response) => self.take(response, &mut told),
-                Err(error) => self.lose(&error.to_string()),
+                Ok(response) => self.take(response, &mut updates),
+                Err(error) => self.disconnect(&error.to_string()),
             }
         }
         match end {
             None => {}
-            Some(error) if error.is_unavailable() => self.lose(&error.to_string()),
-            Some(error) if error.is_of_learner() && self.client.settings().endpoints.len() > 1 => {
-                self.lose(&error.to_string());
+            Some(error) if error.is_unavailable() => self.disconnect(&error.to_string()),
+            Some(error)
+                if error.is_learner_rejection() && self.client.settings().endpoints.len() > 1 =>
+            {
+                self.disconnect(&error.to_string());
             }
             Some(error) if error.wants_new_token() && self.client.has_password() => {
-                self.lose(&error.to_string());
+                self.disconnect(&error.to_string());
             }
-            Some(error) if told.is_empty() => return Err(error),
+            Some(error) if updates.is_empty() => return Err(error),
             // Deliver the responses first. The next connection will report the error again.
-            Some(error) => self.lose(&error.to_string()),
+            Some(error) => self.disconnect(&error.to_string()),
         }
-        Ok(told)
+        Ok(updates)
     }
 
-    fn take(&mut self, response: pb::WatchResponse, told: &mut Vec<Told>) {
+    fn take(&mut self, response: pb::WatchResponse, updates: &mut Vec<WatchUpdate>) {
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         let only = |at: Option<usize>| at.map_or(0..0, |at| at..at + 1);
         let targets = match (response.watch_id, response.created) {
             // Confirmations arrive in request order. A rejected watch has no id to match by.
-            (_, true) => only(self.watches.iter().position(|watch| watch.is_awaited)),
+            (_, true) => only(self.watches.iter().position(|watch| watch.is_unconfirmed)),
             // A requested progress notification applies to all watches.
             (-1, false) => 0..self.watches.len(),
             (id, false) => only(self.watches.iter().position(|watch| watch.id == Some(id))),
@@ -149,12 +158,12 @@ impl Watcher {
                 continue;
             };
             if response.created {
-                (watch.is_awaited, watch.id) = (false, Some(response.watch_id));
+                (watch.is_unconfirmed, watch.id) = (false, Some(response.watch_id));
             }
             if response.canceled {
                 if response.cancel_reason.ends_with("no leader") {
                     // Another member may have a leader.
-                    return self.lose(&response.cancel_reason);
+                    return self.disconnect(&response.cancel_reason);
                 }
                 watch.has_ended = true;
             } else if response.created {
@@ -168,13 +177,13 @@ impl Watcher {
             } else {
                 watch.create.start_revision = watch.create.start_revision.max(revision + 1);
             }
-            told.push(Told { watch: at, response: response.clone() });
+            updates.push(WatchUpdate { watch: at, response: response.clone() });
         }
     }
 
-    fn lose(&mut self, why: &str) {
+    fn disconnect(&mut self, why: &str) {
         if self.open.take().is_some() {
-            self.client.pass_over(&Error::Lost(why.to_owned()));
+            self.client.fail_over(&Error::Lost(why.to_owned()));
             // The token may have expired long ago, or be unknown to the next member.
             self.client.forget_token();
             self.lost = Some(why.to_owned());
@@ -194,7 +203,7 @@ impl Watcher {
             // Only the first login has to succeed in time.
             Err(error @ Error::Login(_)) if self.opened.is_none() => return Err(error),
             Err(error) if error.is_deadline() => {
-                self.lost = error.trouble().map(str::to_owned).or(self.lost.take());
+                self.lost = error.cause().map(str::to_owned).or(self.lost.take());
                 return Ok(false);
             }
             Err(error) => return Err(error),
@@ -205,8 +214,8 @@ impl Watcher {
         self.open = Some(Open { link, stream });
         for at in 0..self.watches.len() {
             self.watches[at].id = None;
-            self.watches[at].is_awaited = !self.watches[at].has_ended;
-            if self.watches[at].is_awaited {
+            self.watches[at].is_unconfirmed = !self.watches[at].has_ended;
+            if self.watches[at].is_unconfirmed {
                 let watch_id = at as i64 + 1;
                 let create = pb::WatchCreateRequest { watch_id, ..self.watches[at].create.clone() };
                 self.send(RequestUnion::CreateRequest(create));

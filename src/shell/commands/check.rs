@@ -19,10 +19,10 @@ use indicatif::ProgressBar;
 use wal::SegmentSource;
 
 use crate::node;
-use crate::shell::commands::offline::{Log, Start};
+use crate::shell::commands::offline::{Log, PartialMember};
 use crate::shell::commands::progress;
 use crate::shell::disk::data_dir::DataDir;
-use crate::shell::limits::ZERO_PIECE_BYTES;
+use crate::shell::limits::ZERO_CHUNK_BYTES;
 use crate::store::{self, Map, PAGE_SIZE, PageId, Store};
 use report::{Finding, Report};
 
@@ -109,7 +109,7 @@ fn check(arguments: &Arguments) -> Result<Report, String> {
     let store_file = File::open(&store_path).map_err(|error| in_store(&error))?;
     let store_bytes = store_file.metadata().map_err(|error| in_store(&error))?.len();
     let dir = data_dir.wal_path().to_owned();
-    let mut log = Log { dir, bar: ProgressBar::hidden(), before: forget_cached };
+    let mut log = Log { dir, bar: ProgressBar::hidden(), before: evict_from_page_cache };
     let log_bytes: u64 = log
         .list()
         .map_err(|error| format!("{}: {error}", log.dir.display()))?
@@ -120,7 +120,7 @@ fn check(arguments: &Arguments) -> Result<Report, String> {
     log.bar = bar.clone();
 
     let store = check_store(&store_path, &store_file, store_bytes, &bar, &mut report);
-    let start = store.map(|store| Start::new(&data_dir, store)).transpose()?.flatten();
+    let start = store.map(|store| PartialMember::new(&data_dir, store)).transpose()?.flatten();
     let mut recovered = match &start {
         Some(start) => start.recovered(),
         None => node::Recovered::new((0, 0), 0, 0),
@@ -134,7 +134,7 @@ fn check(arguments: &Arguments) -> Result<Report, String> {
     if let Some(start) = start
         && report.is_sound()
     {
-        report.together(start.put_together(verified.recovered, recovered).map(drop));
+        report.together(start.into_node(verified.recovered, recovered).map(drop));
     }
     Ok(report)
 }
@@ -147,7 +147,7 @@ fn check_store(
     bar: &ProgressBar,
     report: &mut Report,
 ) -> Option<Store> {
-    forget_cached(file);
+    evict_from_page_cache(file);
     // Read the file before mapping it, so that a disk error is reported as a finding instead of raising SIGBUS.
     if let Err((offset, error)) = read_through(file, bytes, bar) {
         report.finding(Finding::at(path, Some(offset), format!("cannot be read: {error}")));
@@ -198,18 +198,18 @@ fn check_store(
 }
 
 /// Asks the kernel to evict the file's clean pages from the page cache.
-fn forget_cached(file: &File) {
+fn evict_from_page_cache(file: &File) {
     // SAFETY: the only argument is an open descriptor. The call is a hint, so its result is ignored.
     unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
 }
 
 fn read_through(file: &File, bytes: u64, bar: &ProgressBar) -> Result<(), (u64, io::Error)> {
-    let mut piece = vec![0; ZERO_PIECE_BYTES];
+    let mut buffer = vec![0; ZERO_CHUNK_BYTES];
     let mut offset = 0;
     while offset < bytes {
-        let wanted = usize::try_from(bytes - offset).unwrap_or(usize::MAX).min(piece.len());
-        let place = piece.get_mut(..wanted).unwrap_or_default();
-        file.read_exact_at(place, offset).map_err(|error| (offset, error))?;
+        let wanted = usize::try_from(bytes - offset).unwrap_or(usize::MAX).min(buffer.len());
+        let chunk = buffer.get_mut(..wanted).unwrap_or_default();
+        file.read_exact_at(chunk, offset).map_err(|error| (offset, error))?;
         offset += wanted as u64;
         bar.inc(wanted as u64);
     }

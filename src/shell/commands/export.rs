@@ -62,7 +62,7 @@ fn export(Arguments { data_dir, target, wal_dir }: &Arguments) -> Result<String,
         _ => {}
     }
     files::create_dir_durably(target).map_err(in_target)?;
-    if !files::is_vacant(target) {
+    if !files::is_missing_or_empty(target) {
         return Err(format!("{} is not empty", target.display()));
     }
     let written = write_member(&mut node, &unfinished).and_then(|()| {

@@ -18,15 +18,15 @@ use crate::shell::startup::open;
 use crate::store::Store;
 
 /// A partly loaded member: its store is open, but its log has not been read yet.
-pub struct Start {
+pub struct PartialMember {
     applier: Applier,
     options: node::Options,
 }
 
-impl Start {
+impl PartialMember {
     /// Opens the applier on `store`. Returns `None` if the store has no member identity yet, which is the case before
     /// the first checkpoint.
-    pub fn new(data_dir: &DataDir, store: Store) -> Result<Option<Start>, String> {
+    pub fn new(data_dir: &DataDir, store: Store) -> Result<Option<PartialMember>, String> {
         let in_store =
             |error: &dyn std::fmt::Display| format!("{}: {error}", data_dir.store_path().display());
         let identity = apply::identity(&store).map_err(|error| in_store(&error))?;
@@ -50,7 +50,7 @@ impl Start {
         };
         let applier = Applier::open(store, cluster, member_id, of_applier, 0)
             .map_err(|error| in_store(&error))?;
-        Ok(Some(Start { applier, options }))
+        Ok(Some(PartialMember { applier, options }))
     }
 
     pub fn recovered(&self) -> node::Recovered {
@@ -59,7 +59,7 @@ impl Start {
         node::Recovered::new(applied, entries, bytes)
     }
 
-    pub fn put_together(
+    pub fn into_node(
         self,
         log: wal::Recovered,
         recovered: node::Recovered,
@@ -96,7 +96,7 @@ impl SegmentSource for Log {
 /// memory.
 pub fn member(data_dir: &DataDir) -> Result<Node, String> {
     let store = open::open_store(&data_dir.store_path(), false)?;
-    let start = Start::new(data_dir, store)?;
+    let start = PartialMember::new(data_dir, store)?;
     let start = start.ok_or("the member has not got through its first start")?;
     let in_log =
         |error: &dyn std::fmt::Display| format!("{}: {error}", data_dir.wal_path().display());
@@ -112,7 +112,7 @@ pub fn member(data_dir: &DataDir) -> Result<Node, String> {
     });
     let records = records.map_err(|error| in_log(&error))?;
     let last = recovered.last_index();
-    let mut node = start.put_together(records, recovered).map_err(|error| in_log(&error))?;
+    let mut node = start.into_node(records, recovered).map_err(|error| in_log(&error))?;
     catch_up(&mut node, last).map_err(|error| in_log(&error))?;
     Ok(node)
 }
@@ -139,7 +139,7 @@ fn catch_up(node: &mut Node, last: u64) -> Result<(), String> {
             node.log_op_done(id, 0);
         }
         idle = if node.applier.applied_index() == before { idle + 1 } else { 0 };
-        if idle > IDLE_TURNS_MAX {
+        if idle > IDLE_ITERATIONS_MAX {
             return Err(format!("entry {} cannot be applied", before + 1));
         }
     }
@@ -147,4 +147,4 @@ fn catch_up(node: &mut Node, last: u64) -> Result<(), String> {
 }
 
 /// Event-loop iterations without progress before loading fails. A sole voter needs a few to elect itself.
-const IDLE_TURNS_MAX: u32 = 100;
+const IDLE_ITERATIONS_MAX: u32 = 100;

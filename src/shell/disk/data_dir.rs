@@ -94,43 +94,43 @@ impl DataDir {
         wal_dir: Option<&Path>,
         initial_store: impl FnOnce(u64) -> Vec<u8>,
     ) -> Result<DataDir, DataDirError> {
-        let names = Names::new(data_dir, wal_dir);
-        names.refuse_etcd()?;
-        let lock = names.lock()?;
-        if !names.root.exists() {
-            if names.restoring.exists() {
+        let paths = Paths::new(data_dir, wal_dir);
+        paths.reject_etcd_data()?;
+        let lock = paths.lock()?;
+        if !paths.root.exists() {
+            if paths.restoring.exists() {
                 return Err(DataDirError::Restoring { dir: data_dir.to_owned() });
             }
-            names.found::<(), DataDirError>(initial_store, |_| Ok(()))?;
+            paths.create::<(), DataDirError>(initial_store, |_| Ok(()))?;
         }
-        names.check()?;
-        if let Err(error) = names.keep_etcd_out() {
-            tracing::warn!(path = %names.member.display(), %error, "could not create the file that prevents etcd from starting here");
+        paths.check()?;
+        if let Err(error) = paths.keep_etcd_out() {
+            tracing::warn!(path = %paths.member.display(), %error, "could not create the file that prevents etcd from starting here");
         }
-        let running = names.root.join("running");
+        let running = paths.root.join("running");
         let unclean = running.exists();
         // Rename instead of creating: a full disk may have no space even for an empty file.
-        if unclean || files::rename(&names.root.join("stopped"), &running).is_err() {
-            files::write_synced(&running, b"").map_err(names.unusable(&running))?;
+        if unclean || files::rename(&paths.root.join("stopped"), &running).is_err() {
+            files::write_synced(&running, b"").map_err(paths.unusable(&running))?;
         }
-        files::sync_dir(&names.root).map_err(names.unusable(&names.root))?;
-        files::sync_dir(&names.wal).map_err(names.unusable(&names.wal))?;
-        Ok(DataDir { root: names.root, wal: names.wal, unclean, _lock: lock })
+        files::sync_dir(&paths.root).map_err(paths.unusable(&paths.root))?;
+        files::sync_dir(&paths.wal).map_err(paths.unusable(&paths.wal))?;
+        Ok(DataDir { root: paths.root, wal: paths.wal, unclean, _lock: lock })
     }
 
     /// Whether a backup may be restored here: the directory is missing, empty, or left by an interrupted restore.
     pub fn may_be_restored(data_dir: &Path) -> bool {
-        let names = Names::new(data_dir, None);
-        files::is_vacant(data_dir) || (names.restoring.exists() && !names.root.exists())
+        let paths = Paths::new(data_dir, None);
+        files::is_missing_or_empty(data_dir) || (paths.restoring.exists() && !paths.root.exists())
     }
 
     /// Resolves a path to a ringd data directory. `path` may be the directory itself, its `member` subdirectory, or
     /// `member/snap/db`, where etcd keeps its database.
-    pub fn named_by(path: &Path) -> Option<&Path> {
+    pub fn resolve(path: &Path) -> Option<&Path> {
         [("", 0), ("member", 1), ("member/snap/db", 3)].into_iter().find_map(|(end, depth)| {
             let dir = path.ancestors().nth(depth).filter(|_| path.ends_with(end))?;
             let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
-            DataDir::is_there(dir).then_some(dir)
+            DataDir::is_initialized(dir).then_some(dir)
         })
     }
 
@@ -142,41 +142,41 @@ impl DataDir {
         initial_store: impl FnOnce(u64) -> Vec<u8>,
         fill: impl FnOnce(&Parts) -> Result<T, E>,
     ) -> Result<T, E> {
-        let names = Names::new(data_dir, wal_dir);
-        let _lock = names.lock()?;
-        let unusable = || names.unusable(&names.restoring);
-        files::write_synced(&names.restoring, b"").map_err(unusable())?;
-        files::sync_dir(&names.member).map_err(unusable())?;
-        let filled = names.found(initial_store, fill);
+        let paths = Paths::new(data_dir, wal_dir);
+        let _lock = paths.lock()?;
+        let unusable = || paths.unusable(&paths.restoring);
+        files::write_synced(&paths.restoring, b"").map_err(unusable())?;
+        files::sync_dir(&paths.member).map_err(unusable())?;
+        let filled = paths.create(initial_store, fill);
         if filled.is_ok() {
-            names.keep_etcd_out().map_err(unusable())?;
-            std::fs::remove_file(&names.restoring).map_err(unusable())?;
-            files::sync_dir(&names.member).map_err(unusable())?;
+            paths.keep_etcd_out().map_err(unusable())?;
+            std::fs::remove_file(&paths.restoring).map_err(unusable())?;
+            files::sync_dir(&paths.member).map_err(unusable())?;
         } else {
             // This only frees space. If it fails, the next attempt removes the files.
-            let _ = remove_tree(&names.temp);
+            let _ = remove_tree(&paths.temp);
         }
         filled
     }
 
     /// Opens an existing data directory read-only. A shared lock keeps members from starting meanwhile.
     pub fn inspect(data_dir: &Path, wal_dir: Option<&Path>) -> Result<DataDir, DataDirError> {
-        let names = Names::new(data_dir, wal_dir);
-        names.refuse_etcd()?;
-        if !names.root.exists() {
+        let paths = Paths::new(data_dir, wal_dir);
+        paths.reject_etcd_data()?;
+        if !paths.root.exists() {
             return Err(DataDirError::Missing { dir: data_dir.to_owned() });
         }
-        let lock = File::open(&names.lock).map_err(names.unusable(&names.lock))?;
+        let lock = File::open(&paths.lock).map_err(paths.unusable(&paths.lock))?;
         match lock.try_lock_shared() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
                 return Err(DataDirError::Locked { dir: data_dir.to_owned() });
             }
-            Err(TryLockError::Error(error)) => return Err(names.unusable(&names.lock)(error)),
+            Err(TryLockError::Error(error)) => return Err(paths.unusable(&paths.lock)(error)),
         }
-        names.check()?;
-        let unclean = names.root.join("running").exists();
-        Ok(DataDir { root: names.root, wal: names.wal, unclean, _lock: lock })
+        paths.check()?;
+        let unclean = paths.root.join("running").exists();
+        Ok(DataDir { root: paths.root, wal: paths.wal, unclean, _lock: lock })
     }
 
     /// Whether `path`, relative to `<data-dir>/member`, is reserved for ringd's files other than the log.
@@ -186,8 +186,8 @@ impl DataDir {
     }
 
     /// Whether the directory has been initialized for a ringd member.
-    pub fn is_there(data_dir: &Path) -> bool {
-        Names::new(data_dir, None).root.exists()
+    pub fn is_initialized(data_dir: &Path) -> bool {
+        Paths::new(data_dir, None).root.exists()
     }
 
     pub fn store_path(&self) -> PathBuf {
@@ -247,7 +247,7 @@ const STEPS: [Step; 8] = [
 
 type Identity = [u8; 16];
 
-struct Names {
+struct Paths {
     data_dir: PathBuf,
     member: PathBuf,
     lock: PathBuf,
@@ -259,8 +259,8 @@ struct Names {
     wal_is_separate: bool,
 }
 
-impl Names {
-    fn new(data_dir: &Path, wal_dir: Option<&Path>) -> Names {
+impl Paths {
+    fn new(data_dir: &Path, wal_dir: Option<&Path>) -> Paths {
         let member = data_dir.join("member");
         let root = member.join("ringd");
         // For etcd, `--wal-dir <data-dir>/member/wal` is the same as no flag. So a member that was adopted with one
@@ -271,7 +271,7 @@ impl Names {
             Some(dir) if dir == of_etcd && own.exists() => None,
             wal_dir => wal_dir,
         };
-        Names {
+        Paths {
             data_dir: data_dir.to_owned(),
             lock: member.join("lock"),
             temp: member.join("ringd.tmp"),
@@ -302,12 +302,12 @@ impl Names {
     }
 
     /// Initializes a new data directory. `fill` is called with the paths of the empty store and the empty log.
-    fn found<T, E: From<DataDirError>>(
+    fn create<T, E: From<DataDirError>>(
         &self,
         initial_store: impl FnOnce(u64) -> Vec<u8>,
         fill: impl FnOnce(&Parts) -> Result<T, E>,
     ) -> Result<T, E> {
-        self.refuse_foreign_log()?;
+        self.reject_existing_log()?;
         let random = Path::new("/dev/urandom");
         let identity: Identity = files::random().map_err(self.unusable(random))?;
         let image = initial_store(u128::from_be_bytes(identity) as u64);
@@ -323,7 +323,7 @@ impl Names {
         if self.wal_is_separate { self.wal.clone() } else { self.temp.join("wal") }
     }
 
-    fn refuse_etcd(&self) -> Result<(), DataDirError> {
+    fn reject_etcd_data(&self) -> Result<(), DataDirError> {
         let dir = || self.data_dir.clone();
         let db = self.member.join("snap/db");
         if db.exists() {
@@ -374,7 +374,7 @@ To restore from the data directory of a stopped member, or from a copy of all of
     }
 
     /// Fails if the `--wal-dir` of a new member already contains a log.
-    fn refuse_foreign_log(&self) -> Result<(), DataDirError> {
+    fn reject_existing_log(&self) -> Result<(), DataDirError> {
         let used = self.wal_is_separate
             && std::fs::read_dir(&self.wal).is_ok_and(|mut entries| {
                 entries

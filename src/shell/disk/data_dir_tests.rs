@@ -207,10 +207,10 @@ fn initialization_recovers_from_a_crash_after_any_step() {
             let temp = tempfile::tempdir().unwrap();
             let (data, wal) = (temp.path().join("data"), temp.path().join("wal"));
             let wal_dir = separate.then_some(wal.as_path());
-            let names = Names::new(&data, wal_dir);
-            files::create_dir_durably(&names.member).unwrap();
+            let paths = Paths::new(&data, wal_dir);
+            files::create_dir_durably(&paths.member).unwrap();
             for step in &STEPS[..steps] {
-                names.initialise(*step, [1; 16], b"the image of the first attempt").unwrap();
+                paths.initialise(*step, [1; 16], b"the image of the first attempt").unwrap();
             }
             let opened = open(&data, wal_dir).unwrap();
             let published = steps == STEPS.len();
@@ -221,7 +221,7 @@ fn initialization_recovers_from_a_crash_after_any_step() {
                 "after {steps} steps"
             );
             assert!(opened.wal_path().is_dir());
-            assert!(!names.temp.exists());
+            assert!(!paths.temp.exists());
         }
     }
 }
@@ -289,7 +289,7 @@ fn initialization_recovers_from_power_loss_at_any_file_operation() {
                     bits = bits.rotate_right(1);
                     bits & 1 == 1
                 };
-                journal::leave(&steps[..crash_at], &first_home, &home, &mut kept);
+                journal::simulate_crash(&steps[..crash_at], &first_home, &home, &mut kept);
                 let (data, wal) = dirs(&home);
                 let again = open(&data, separate.then_some(wal.as_path()))
                     .unwrap_or_else(|error| panic!("{crash_at}, {pattern}: {error}"));

@@ -8,11 +8,11 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
 
-use crate::shell::limits::ZERO_PIECE_BYTES;
+use crate::shell::limits::ZERO_CHUNK_BYTES;
 use crate::shell::refusals::{self, is_refusal};
 
 /// Whether a directory is missing or empty. A new file system counts as empty, although it has `lost+found`.
-pub fn is_vacant(dir: &Path) -> bool {
+pub fn is_missing_or_empty(dir: &Path) -> bool {
     match std::fs::read_dir(dir) {
         Ok(mut entries) => {
             entries.all(|entry| entry.is_ok_and(|it| it.file_name() == "lost+found"))
@@ -120,13 +120,13 @@ pub fn settle(file: &File, unclean: bool) -> io::Result<()> {
     }
     file.sync_all()?;
     if unclean {
-        forget_cached(file);
+        evict_from_page_cache(file);
     }
     Ok(())
 }
 
 /// Asks the kernel to evict the file's clean pages from the page cache.
-fn forget_cached(file: &File) {
+fn evict_from_page_cache(file: &File) {
     // SAFETY: the only argument is an open descriptor.
     let errno = unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
     if errno != 0 {
@@ -169,12 +169,12 @@ pub fn extend(file: &File, len: u64) -> io::Result<()> {
     if start >= len || reserve(file, start..len)? {
         return Ok(());
     }
-    let zeros = vec![0; ZERO_PIECE_BYTES];
+    let zeros = vec![0; ZERO_CHUNK_BYTES];
     let mut offset = start;
     while offset < len {
-        let piece = usize::try_from(len - offset).unwrap_or(usize::MAX).min(zeros.len());
-        file.write_all_at(zeros.get(..piece).unwrap_or_default(), offset)?;
-        offset += piece as u64;
+        let chunk = usize::try_from(len - offset).unwrap_or(usize::MAX).min(zeros.len());
+        file.write_all_at(zeros.get(..chunk).unwrap_or_default(), offset)?;
+        offset += chunk as u64;
     }
     Ok(())
 }

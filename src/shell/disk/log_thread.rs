@@ -50,7 +50,7 @@ impl LogThread {
     pub fn start(bell: Bell) -> io::Result<LogThread> {
         let (writes, queue) = channel::<Write>();
         let (sender, news): (SyncSender<News>, _) = sync_channel(4);
-        let tell = move |news: News| {
+        let report = move |news: News| {
             // The receiver is gone while the process exits.
             drop(sender.send(news));
             bell.ring();
@@ -59,8 +59,8 @@ impl LogThread {
             for write in queue {
                 let (id, bytes, started) = (write.id, write.data.len(), Instant::now());
                 // This drops the buffer, so that the log can use it again.
-                write.make_durable(|| tell(News::NoSpace));
-                tell(News::Durable { id, bytes, took: started.elapsed() });
+                write.make_durable(|| report(News::NoSpace));
+                report(News::Durable { id, bytes, took: started.elapsed() });
             }
         };
         std::thread::Builder::new().name("ringd-log".to_owned()).spawn(work)?;
@@ -79,9 +79,9 @@ impl LogThread {
 impl Write {
     fn make_durable(self, no_space: impl Fn()) {
         let Target { file, path, needs_sync } = &*self.target;
-        let mut is_told = false;
+        let mut is_logged = false;
         while let Err(error) = file.write_all_at(&self.data, self.offset) {
-            expect_no_space(&error, path, self.offset, &mut is_told);
+            expect_no_space(&error, path, self.offset, &mut is_logged);
             no_space();
             std::thread::sleep(FULL_DISK_RETRY);
         }
@@ -93,11 +93,16 @@ impl Write {
 }
 
 /// Handles a failed log write: ends the process unless the disk is full. A full disk is logged once per write.
-pub fn expect_no_space(error: &io::Error, path: &std::path::Path, offset: u64, is_told: &mut bool) {
+pub fn expect_no_space(
+    error: &io::Error,
+    path: &std::path::Path,
+    offset: u64,
+    is_logged: &mut bool,
+) {
     if !files::is_no_space(error) {
         fatal::disk("write log", path, Some(offset), error);
     }
-    if !std::mem::replace(is_told, true) {
+    if !std::mem::replace(is_logged, true) {
         tracing::warn!(
             path = %path.display(),
             "no space to overwrite a part of the log: the file shares its blocks with a copy, or the file system never overwrites in place; writing continues when there is space"

@@ -20,7 +20,7 @@
 
 use crate::shell::disk::files;
 use crate::shell::fatal;
-use crate::shell::limits::{DIRECT_ALIGN, ZERO_PAUSE_MAX, ZERO_PAUSES, ZERO_PIECE_BYTES};
+use crate::shell::limits::{DIRECT_ALIGN, ZERO_CHUNK_BYTES, ZERO_PAUSE_MAX, ZERO_PAUSES};
 use bytes::Bytes;
 use memmap2::Mmap;
 use std::ffi::OsStr;
@@ -88,15 +88,15 @@ fn fill(temp: &Path, len: u64, direct: bool, paced: bool) -> io::Result<()> {
 
 fn write_zeros(file: &File, len: u64, paced: bool) -> io::Result<()> {
     // O_DIRECT needs an aligned address, so allocate extra and skip to the first one.
-    let memory = vec![0; ZERO_PIECE_BYTES + DIRECT_ALIGN];
+    let memory = vec![0; ZERO_CHUNK_BYTES + DIRECT_ALIGN];
     let skip = memory.as_ptr().align_offset(DIRECT_ALIGN);
     let mut offset = 0;
     while offset < len {
-        let piece = usize::try_from(len - offset).unwrap_or(usize::MAX).min(ZERO_PIECE_BYTES);
-        let zeros = memory.get(skip..skip + piece).ok_or(io::ErrorKind::InvalidInput)?;
+        let chunk = usize::try_from(len - offset).unwrap_or(usize::MAX).min(ZERO_CHUNK_BYTES);
+        let zeros = memory.get(skip..skip + chunk).ok_or(io::ErrorKind::InvalidInput)?;
         let started = Instant::now();
         file.write_all_at(zeros, offset)?;
-        offset += piece as u64;
+        offset += chunk as u64;
         if paced {
             std::thread::sleep((started.elapsed() * ZERO_PAUSES).min(ZERO_PAUSE_MAX));
         }
@@ -233,10 +233,10 @@ impl Segments {
 /// Maps a file into memory. The file is read through once first, so that a disk error is returned here instead of
 /// raising SIGBUS later.
 fn content(file: &File) -> io::Result<Mmap> {
-    let mut piece = vec![0; ZERO_PIECE_BYTES];
+    let mut chunk = vec![0; ZERO_CHUNK_BYTES];
     let mut offset = 0;
     loop {
-        match file.read_at(&mut piece, offset)? {
+        match file.read_at(&mut chunk, offset)? {
             0 => break,
             read => offset += read as u64,
         }
@@ -282,7 +282,7 @@ pub fn judge(dir: &Path, segment: SegmentId, made: io::Result<()>) -> Created {
 mod tests {
     use super::*;
 
-    const LEN: u64 = 3 * ZERO_PIECE_BYTES as u64 / 2;
+    const LEN: u64 = 3 * ZERO_CHUNK_BYTES as u64 / 2;
 
     fn names(dir: &Path) -> Vec<String> {
         let name = |entry: io::Result<std::fs::DirEntry>| {
@@ -357,8 +357,8 @@ mod tests {
     fn mapped_segment_matches_the_whole_file() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("segment");
-        let len = 2 * ZERO_PIECE_BYTES + 4096;
-        for at in [None, Some(0), Some(ZERO_PIECE_BYTES + 77), Some(len - 1)] {
+        let len = 2 * ZERO_CHUNK_BYTES + 4096;
+        for at in [None, Some(0), Some(ZERO_CHUNK_BYTES + 77), Some(len - 1)] {
             let mut content = vec![0; len];
             if let Some(at) = at {
                 content[at] = 1;

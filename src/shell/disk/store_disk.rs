@@ -11,7 +11,7 @@
 use crate::shell::disk::files;
 use crate::shell::disk::log_disk::LogDisk;
 use crate::shell::fatal;
-use crate::shell::limits::{FULL_DISK_RETRY, ZERO_PIECE_BYTES};
+use crate::shell::limits::{FULL_DISK_RETRY, ZERO_CHUNK_BYTES};
 use crate::shell::refusals;
 use crate::shell::runtime::file::{self, Access};
 use crate::shell::runtime::{Timer, blocking};
@@ -205,7 +205,7 @@ impl StoreDisk {
     pub async fn read_ahead(&self, range: Range<u64>) {
         let (file, warmer) = (self.shared.clone(), self.warmer.get());
         let read = blocking(move || {
-            let mut piece = vec![0; ZERO_PIECE_BYTES];
+            let mut piece = vec![0; ZERO_CHUNK_BYTES];
             let mut offset = range.start;
             while offset < range.end {
                 let wanted = usize::try_from(range.end - offset).unwrap_or(usize::MAX);

@@ -3,7 +3,7 @@
 //! priority: while they load pages, the thread leaves them most of the disk's time.
 
 use crate::shell::disk::memory;
-use crate::shell::limits::{WARM_PAUSES, WARM_PIECE_BYTES, WARM_SHARE};
+use crate::shell::limits::{WARM_CHUNK_BYTES, WARM_PAUSES, WARM_SHARE};
 use crate::shell::refusals;
 use crate::store::Warmer;
 use std::ops::Range;
@@ -26,12 +26,12 @@ pub fn begin(warmer: Warmer, file_len: u64) {
     let work = move || {
         let mut start = 0;
         while start < end {
-            let piece = start..end.min(start + WARM_PIECE_BYTES);
+            let chunk = start..end.min(start + WARM_CHUNK_BYTES);
             let began = Instant::now();
-            if !warmer.warm(piece.clone()) {
+            if !warmer.warm(chunk.clone()) {
                 return;
             }
-            start = piece.end;
+            start = chunk.end;
             if IS_DISK_NEEDED.swap(false, Ordering::Relaxed) {
                 std::thread::sleep(began.elapsed() * WARM_PAUSES);
             }

@@ -144,13 +144,13 @@ mod tests {
 
     /// An output that blocks each write until the test permits it.
     struct Gate {
-        leave: Receiver<()>,
+        permits: Receiver<()>,
         lines: Sender<String>,
     }
 
     impl Write for Gate {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            self.leave.recv().map_err(io::Error::other)?;
+            self.permits.recv().map_err(io::Error::other)?;
             self.lines
                 .send(String::from_utf8(bytes.to_vec()).unwrap())
                 .map_err(io::Error::other)?;
@@ -163,9 +163,9 @@ mod tests {
     }
 
     fn queue(bytes_max: usize) -> (Queue, Sender<()>, Receiver<String>) {
-        let ((open, leave), (lines, read)) = (channel(), channel());
+        let ((open, permits), (lines, read)) = (channel(), channel());
         let missing: Missing = Box::new(|count| format!("{count} missing\n"));
-        let queue = Queue::new(Box::new(Gate { leave, lines }), bytes_max, missing).unwrap();
+        let queue = Queue::new(Box::new(Gate { permits, lines }), bytes_max, missing).unwrap();
         (queue, open, read)
     }
 

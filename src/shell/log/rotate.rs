@@ -34,15 +34,15 @@ impl RotatingFile {
         // Truncate to milliseconds.
         let stamp = stamp.get(..23).unwrap_or(&stamp).to_owned();
         let (stem, extension) = parts(&self.path);
-        let aside = self.path.with_file_name(format!("{stem}-{stamp}{extension}"));
-        fs::rename(&self.path, &aside)?;
+        let rotated = self.path.with_file_name(format!("{stem}-{stamp}{extension}"));
+        fs::rename(&self.path, &rotated)?;
         self.file = append_to(&self.path)?;
         self.len = 0;
         // Compress in the background, so that logging does not wait for it.
         let (path, rules) = (self.path.clone(), self.rules);
         std::thread::Builder::new().name("ringd-log".to_owned()).spawn(move || {
             if rules.compress {
-                let _ = compress(&aside);
+                let _ = compress(&rotated);
             }
             let _ = prune(&path, &rules, SystemTime::now());
         })?;
@@ -80,13 +80,13 @@ fn parts(path: &Path) -> (String, String) {
     (text(path.file_stem()), extension.unwrap_or_default())
 }
 
-fn compress(aside: &Path) -> io::Result<()> {
-    let mut name = aside.as_os_str().to_owned();
+fn compress(rotated: &Path) -> io::Result<()> {
+    let mut name = rotated.as_os_str().to_owned();
     name.push(".gz");
     let mut encoder = GzEncoder::new(File::create(&name)?, Compression::default());
-    io::copy(&mut File::open(aside)?, &mut encoder)?;
+    io::copy(&mut File::open(rotated)?, &mut encoder)?;
     encoder.finish()?.sync_all()?;
-    fs::remove_file(aside)
+    fs::remove_file(rotated)
 }
 
 /// Deletes rotated files that exceed `maxage` or `maxbackups`.
@@ -96,7 +96,7 @@ fn prune(path: &Path, rules: &LogRotation, now: SystemTime) -> io::Result<()> {
         Some(folder) if !folder.as_os_str().is_empty() => folder,
         _ => Path::new("."),
     };
-    let mut aside = Vec::new();
+    let mut rotated = Vec::new();
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
@@ -105,13 +105,13 @@ fn prune(path: &Path, rules: &LogRotation, now: SystemTime) -> io::Result<()> {
             .and_then(|rest| rest.strip_suffix(".gz").unwrap_or(rest).strip_suffix(&extension));
         let is_stamp = |stamp: &str| stamp.len() == 23 && stamp.as_bytes()[10] == b'T';
         if stamp.is_some_and(is_stamp) {
-            aside.push(entry.path());
+            rotated.push(entry.path());
         }
     }
     // The names sort by time.
-    aside.sort();
-    aside.reverse();
-    for (at, path) in aside.iter().enumerate() {
+    rotated.sort();
+    rotated.reverse();
+    for (at, path) in rotated.iter().enumerate() {
         let age = fs::metadata(path)?.modified().map(|at| now.duration_since(at));
         let is_old = rules.maxage > 0
             && matches!(age, Ok(Ok(age)) if age > DAY * u32::try_from(rules.maxage).unwrap_or(u32::MAX));

@@ -62,7 +62,7 @@ impl Clients {
     /// Starts serving an accepted socket, with a TLS handshake first if needed.
     pub fn accept(self: &Rc<Self>, stream: Stream, door: Door, counted: Counted) {
         let clients = self.clone();
-        let greet = async move {
+        let accept_tls = async move {
             let is_tls = match door.is_tls && door.is_plain {
                 true => first_byte(&stream).await.map(|byte| byte == TLS_HANDSHAKE),
                 false => Some(door.is_tls),
@@ -71,12 +71,13 @@ impl Clients {
             if is_tls == Some(false) {
                 clients.connect(socket, door.kind, None);
             } else if is_tls == Some(true)
-                && let Some(greeted) = clients.tls.greet_client(clients.clock, &socket).await
+                && let Some(established) =
+                    clients.tls.handshake_with_client(clients.clock, &socket).await
             {
-                clients.connect(socket, door.kind, Some(greeted));
+                clients.connect(socket, door.kind, Some(established));
             }
         };
-        runtime::spawn(greet).detach();
+        runtime::spawn(accept_tls).detach();
     }
 
     /// Registers a connection with the endpoint and starts reading it. `tls` holds its TLS session and, if client
@@ -97,7 +98,7 @@ impl Clients {
         self.wake.notify();
         if let Some(common_name) = common_name {
             self.endpoint.borrow_mut().secured(id, common_name.as_deref());
-            runtime::spawn(connection::read_sealed(self, connection)).detach();
+            runtime::spawn(connection::read_tls(self, connection)).detach();
         } else {
             runtime::spawn(connection::read_all(self, connection)).detach();
         }

@@ -16,7 +16,7 @@ use crate::rpc::ConnId;
 use crate::shell::limits::{LINGER, READ_WINDOW_MIN_BYTES};
 use crate::shell::network::clients::Clients;
 use crate::shell::network::socket::{Sent, Socket};
-use crate::shell::network::tls::{self, Arrival};
+use crate::shell::network::tls::{self, ReadOutcome};
 use crate::shell::runtime::{self, notify::Notify};
 use crate::tls::Session;
 use std::cell::{Cell, RefCell};
@@ -155,7 +155,7 @@ pub async fn read_all(clients: Rc<Clients>, connection: Rc<Connection>) {
 }
 
 /// Reads a TLS connection until the client or the server closes it.
-pub async fn read_sealed(clients: Rc<Clients>, connection: Rc<Connection>) {
+pub async fn read_tls(clients: Rc<Clients>, connection: Rc<Connection>) {
     let Some(session) = &connection.session else { return };
     loop {
         if connection.is_open() && !clients.wants_read(&connection) {
@@ -168,12 +168,12 @@ pub async fn read_sealed(clients: Rc<Clients>, connection: Rc<Connection>) {
                 clients.received(&connection, data);
             }
         };
-        let sealed = &clients.tls.sealed;
-        match tls::read(&connection.socket, session, sealed, &clients.input, take).await {
-            Arrival::Some { filled: true } => futures_lite::future::yield_now().await,
-            Arrival::Some { filled: false } => {}
-            Arrival::End => return clients.half_closed(&connection),
-            Arrival::Failed(error) => {
+        let ciphertext = &clients.tls.ciphertext;
+        match tls::read(&connection.socket, session, ciphertext, &clients.input, take).await {
+            ReadOutcome::Some { filled: true } => futures_lite::future::yield_now().await,
+            ReadOutcome::Some { filled: false } => {}
+            ReadOutcome::End => return clients.half_closed(&connection),
+            ReadOutcome::Failed(error) => {
                 tracing::debug!(error, "a client connection failed");
                 return clients.lost(&connection);
             }

@@ -4,7 +4,7 @@
 //! stay free for creating log segments.
 
 use crate::config::{Address, Url};
-use crate::shell::limits::NAME_KEPT;
+use crate::shell::limits::DNS_CACHE_TTL;
 use crate::shell::network::local_address;
 use crate::shell::network::socket::Socket;
 use crate::shell::network::tls;
@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 #[derive(Debug, Default)]
 pub struct Dialler {
-    names: RefCell<Names>,
+    names: RefCell<DnsCache>,
     /// Source address of connections. `None` for any.
     local: Option<IpAddr>,
 }
@@ -29,39 +29,39 @@ pub struct Dialler {
 /// DNS cache. It also tracks pending lookups, so that a name is not looked up twice at once. Results are kept briefly,
 /// because a lookup may outlast the dial attempt that started it and can then serve the next attempt.
 #[derive(Debug, Default)]
-struct Names {
+struct DnsCache {
     by_name: BTreeMap<(String, u16), Lookup>,
 }
 
 #[derive(Debug)]
 enum Lookup {
-    UnderWay,
+    Pending,
     Found { addresses: Vec<SocketAddr>, at: Instant },
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Asked {
+enum CacheResult {
     Known(Vec<SocketAddr>),
-    UnderWay,
+    Pending,
     /// Not cached. The caller must look the name up and report the result with `found`.
     Unknown,
 }
 
-impl Names {
-    fn ask(&mut self, host: &str, port: u16, now: Instant) -> Asked {
+impl DnsCache {
+    fn ask(&mut self, host: &str, port: u16, now: Instant) -> CacheResult {
         // Evict expired results, so that the names of removed members do not accumulate.
         self.by_name.retain(|_, lookup| match lookup {
-            Lookup::UnderWay => true,
-            Lookup::Found { at, .. } => now.duration_since(*at) < NAME_KEPT,
+            Lookup::Pending => true,
+            Lookup::Found { at, .. } => now.duration_since(*at) < DNS_CACHE_TTL,
         });
         match self.by_name.entry((host.to_owned(), port)) {
             Entry::Vacant(vacant) => {
-                vacant.insert(Lookup::UnderWay);
-                Asked::Unknown
+                vacant.insert(Lookup::Pending);
+                CacheResult::Unknown
             }
             Entry::Occupied(known) => match known.get() {
-                Lookup::UnderWay => Asked::UnderWay,
-                Lookup::Found { addresses, .. } => Asked::Known(addresses.clone()),
+                Lookup::Pending => CacheResult::Pending,
+                Lookup::Found { addresses, .. } => CacheResult::Known(addresses.clone()),
             },
         }
     }
@@ -75,7 +75,7 @@ impl Names {
     }
 
     /// Invalidates the cached addresses after a failed connect, since the name may have moved. A newer result is kept.
-    fn doubt(&mut self, host: &str, port: u16, tried: &[SocketAddr]) {
+    fn invalidate(&mut self, host: &str, port: u16, tried: &[SocketAddr]) {
         let name = (host.to_owned(), port);
         if let Some(Lookup::Found { addresses, .. }) = self.by_name.get(&name)
             && addresses == tried
@@ -120,7 +120,7 @@ impl Dialler {
                     addresses.get(at).ok_or_else(|| io::Error::other("the name has no address"))?;
                 let stream = connect_from(self.local, *address, timeout).await;
                 if stream.is_err() {
-                    self.names.borrow_mut().doubt(host, *port, &addresses);
+                    self.names.borrow_mut().invalidate(host, *port, &addresses);
                 }
                 stream
             }
@@ -130,9 +130,9 @@ impl Dialler {
 
     async fn look_up(&self, host: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
         match self.names.borrow_mut().ask(host, port, Instant::now()) {
-            Asked::Known(addresses) => return Ok(addresses),
-            Asked::UnderWay => return Err(format!("the lookup of {host} has not finished")),
-            Asked::Unknown => {}
+            CacheResult::Known(addresses) => return Ok(addresses),
+            CacheResult::Pending => return Err(format!("the lookup of {host} has not finished")),
+            CacheResult::Unknown => {}
         }
         let found = look_up(host.to_owned(), port).await;
         self.names.borrow_mut().found(host, port, found.clone().ok(), Instant::now());
@@ -188,20 +188,20 @@ mod tests {
 
     #[test]
     fn slow_dns_lookup_is_cached_for_the_next_dial() {
-        let (mut names, begin) = (Names::default(), Instant::now());
-        let ask = |names: &mut Names, ms| {
+        let (mut names, begin) = (DnsCache::default(), Instant::now());
+        let ask = |names: &mut DnsCache, ms| {
             names.ask("m1.example", 2380, begin + Duration::from_millis(ms))
         };
-        assert_eq!(ask(&mut names, 0), Asked::Unknown);
-        assert_eq!(ask(&mut names, 1_100), Asked::UnderWay);
+        assert_eq!(ask(&mut names, 0), CacheResult::Unknown);
+        assert_eq!(ask(&mut names, 1_100), CacheResult::Pending);
         let addresses = vec![SocketAddr::from(([127, 0, 0, 1], 2380))];
         let at = begin + Duration::from_millis(1_500);
         names.found("m1.example", 2380, Some(addresses.clone()), at);
-        assert_eq!(ask(&mut names, 2_200), Asked::Known(addresses));
+        assert_eq!(ask(&mut names, 2_200), CacheResult::Known(addresses));
         // The cached result expires.
-        assert_eq!(ask(&mut names, 1_500 + NAME_KEPT.as_millis() as u64), Asked::Unknown);
+        assert_eq!(ask(&mut names, 1_500 + DNS_CACHE_TTL.as_millis() as u64), CacheResult::Unknown);
         names.found("m1.example", 2380, None, at);
-        assert_eq!(ask(&mut names, 9_000), Asked::Unknown, "a failure is not kept");
+        assert_eq!(ask(&mut names, 9_000), CacheResult::Unknown, "a failure is not kept");
     }
 
     #[test]
@@ -231,16 +231,16 @@ mod tests {
 
     #[test]
     fn failed_dial_evicts_only_the_stale_dns_result() {
-        let (mut names, now) = (Names::default(), Instant::now());
+        let (mut names, now) = (DnsCache::default(), Instant::now());
         let old = vec![SocketAddr::from(([127, 0, 0, 1], 2380))];
         let new = vec![SocketAddr::from(([127, 0, 0, 2], 2380))];
         names.found("m1.example", 2380, Some(old.clone()), now);
-        names.doubt("m1.example", 2380, &old);
-        assert_eq!(names.ask("m1.example", 2380, now), Asked::Unknown);
-        names.doubt("m1.example", 2380, &old);
-        assert_eq!(names.ask("m1.example", 2380, now), Asked::UnderWay);
+        names.invalidate("m1.example", 2380, &old);
+        assert_eq!(names.ask("m1.example", 2380, now), CacheResult::Unknown);
+        names.invalidate("m1.example", 2380, &old);
+        assert_eq!(names.ask("m1.example", 2380, now), CacheResult::Pending);
         names.found("m1.example", 2380, Some(new.clone()), now);
-        names.doubt("m1.example", 2380, &old);
-        assert_eq!(names.ask("m1.example", 2380, now), Asked::Known(new));
+        names.invalidate("m1.example", 2380, &old);
+        assert_eq!(names.ask("m1.example", 2380, now), CacheResult::Known(new));
     }
 }

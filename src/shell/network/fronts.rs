@@ -5,7 +5,9 @@
 //! do no file I/O, and so need none of io_uring's locked memory. They run until the process exits.
 
 use crate::rpc::{Front, Orders, Reports, Server};
-use crate::shell::limits::{CONNECTIONS_MAX, HEAP_KEPT_BYTES, LAST_FLUSH, MAILBOX_BATCHES_MAX};
+use crate::shell::limits::{
+    CONNECTIONS_MAX, FINAL_FLUSH_TIMEOUT, HEAP_KEPT_BYTES, MAILBOX_BATCHES_MAX,
+};
 use crate::shell::network::clients::{Clients, Door};
 use crate::shell::network::socket::Counted;
 use crate::shell::network::tls::Tls;
@@ -24,7 +26,7 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 /// The state shared by an I/O worker and the main thread.
-struct Post {
+struct Shared {
     bell: Bell,
     sockets: Mailbox<(OwnedFd, Door, Counted)>,
     orders: Mailbox<Orders>,
@@ -35,7 +37,7 @@ struct Post {
     flushes: AtomicU64,
 }
 
-pub struct Fronts(Vec<Arc<Post>>);
+pub struct Fronts(Vec<Arc<Shared>>);
 
 impl Fronts {
     /// Starts `count` I/O workers and waits until all are running. `core` wakes the main thread.
@@ -51,7 +53,7 @@ impl Fronts {
         }
         let start = |number: usize| {
             let bell = Bell::default();
-            let post = Arc::new(Post {
+            let shared = Arc::new(Shared {
                 sockets: Mailbox::new(CONNECTIONS_MAX, core, &bell),
                 orders: Mailbox::new(MAILBOX_BATCHES_MAX, core, &bell),
                 reports: Mailbox::new(MAILBOX_BATCHES_MAX, &bell, core),
@@ -59,7 +61,7 @@ impl Fronts {
                 flushes: AtomicU64::new(0),
                 bell,
             });
-            let (front, tls, theirs) = (server.add_front(), tls.for_one_of(count), post.clone());
+            let (front, tls, theirs) = (server.add_front(), tls.for_worker(count), shared.clone());
             let (started, has_started) = mpsc::sync_channel(1);
             let run = move || match Loop::for_sockets() {
                 Err(error) => drop(started.send(Err(error))),
@@ -72,7 +74,7 @@ impl Fronts {
                 }
             };
             std::thread::Builder::new().name(format!("ringd-front-{number}")).spawn(run)?;
-            has_started.recv().map_err(io::Error::other)?.map(|()| post)
+            has_started.recv().map_err(io::Error::other)?.map(|()| shared)
         };
         (0..count).map(start).collect::<io::Result<_>>().map(Fronts)
     }
@@ -82,14 +84,14 @@ impl Fronts {
     }
 
     pub fn accept(&self, socket: OwnedFd, door: Door) {
-        if let Some(post) = self.0.iter().min_by_key(|post| Arc::strong_count(&post.load)) {
-            post.sockets.send_with(|| Some((socket, door, Counted::with(post.load.clone()))));
+        if let Some(shared) = self.0.iter().min_by_key(|shared| Arc::strong_count(&shared.load)) {
+            shared.sockets.send_with(|| Some((socket, door, Counted::with(shared.load.clone()))));
         }
     }
 
     pub fn receive(&self, server: &mut Server, now_ms: u64) {
-        for (number, post) in self.0.iter().enumerate() {
-            for reports in post.reports.take_all() {
+        for (number, shared) in self.0.iter().enumerate() {
+            for reports in shared.reports.take_all() {
                 server.receive_reports(number, reports, now_ms);
             }
         }
@@ -98,15 +100,15 @@ impl Fronts {
     /// Blocks until the workers have tried to send their last responses. Used when a member exits without a graceful
     /// shutdown.
     pub fn finish(&self, server: &mut Server) {
-        let deadline = Instant::now() + LAST_FLUSH;
-        for post in &self.0 {
+        let deadline = Instant::now() + FINAL_FLUSH_TIMEOUT;
+        for shared in &self.0 {
             // Wait for several iterations: one may be running already, and the next may only free mailbox space for the
             // last commands.
             for _ in 0..4 {
-                let before = post.flushes.load(Ordering::SeqCst);
+                let before = shared.flushes.load(Ordering::SeqCst);
                 self.send(server);
-                post.bell.ring();
-                while post.flushes.load(Ordering::SeqCst) == before && Instant::now() < deadline {
+                shared.bell.ring();
+                while shared.flushes.load(Ordering::SeqCst) == before && Instant::now() < deadline {
                     std::thread::sleep(Duration::from_micros(100));
                 }
             }
@@ -114,8 +116,8 @@ impl Fronts {
     }
 
     pub fn send(&self, server: &mut Server) {
-        for (number, post) in self.0.iter().enumerate() {
-            post.orders.send_with(|| server.take_orders(number));
+        for (number, shared) in self.0.iter().enumerate() {
+            shared.orders.send_with(|| server.take_orders(number));
         }
     }
 }
@@ -131,26 +133,26 @@ fn keep_freed_memory() {
 }
 
 /// The event loop of one I/O worker.
-async fn serve(front: Front, tls: Tls, clock: Clock, post: &Post, fence: Fence) {
+async fn serve(front: Front, tls: Tls, clock: Clock, shared: &Shared, fence: Fence) {
     let front = Rc::new(RefCell::new(front));
     let clients = Clients::new(front.clone(), tls, clock);
-    let report = || post.reports.send_with(|| front.borrow_mut().take_reports());
+    let report = || shared.reports.send_with(|| front.borrow_mut().take_reports());
     let mut alarm = Alarm::default();
     loop {
         // Forward new requests first, so that the server can work on them while this thread sends.
         report();
-        for (socket, door, counted) in post.sockets.take_all() {
+        for (socket, door, counted) in shared.sockets.take_all() {
             match Stream::new(socket) {
                 Ok(stream) => clients.accept(stream, door, counted),
                 Err(error) => tracing::warn!(%error, "failed to accept"),
             }
         }
-        for orders in post.orders.take_all() {
+        for orders in shared.orders.take_all() {
             front.borrow_mut().receive_orders(orders);
         }
         clients.collect_dirty();
         clients.flush_all();
-        post.flushes.fetch_add(1, Ordering::SeqCst);
+        shared.flushes.fetch_add(1, Ordering::SeqCst);
         if front.borrow().awaits_flush() && clients.is_flushed() {
             front.borrow_mut().flushed();
         }
@@ -160,6 +162,6 @@ async fn serve(front: Front, tls: Tls, clock: Clock, post: &Post, fence: Fence) 
         report();
         clients.resume_paused();
         let deadline_ms = front.borrow().next_deadline(clock.now_ms());
-        alarm.wait(&clock, deadline_ms, &clients.wake, &post.bell, &fence).await;
+        alarm.wait(&clock, deadline_ms, &clients.wake, &shared.bell, &fence).await;
     }
 }

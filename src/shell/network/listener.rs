@@ -8,7 +8,7 @@ use crate::config::{Address, Config, Url};
 use crate::rpc::ListenerKind;
 use crate::shell::fatal;
 use crate::shell::limits::{
-    ACCEPT_RETRY, BIND_PATIENCE, BIND_RETRY, EARLY_ACCEPT_PAUSE, LISTEN_BACKLOG,
+    ACCEPT_RETRY, BIND_RETRY, BIND_TIMEOUT, EARLY_ACCEPT_PAUSE, LISTEN_BACKLOG,
     TCP_KEEPALIVE_SECONDS,
 };
 use crate::shell::network::clients::Door;
@@ -53,14 +53,14 @@ pub fn bind_all(config: &Config) -> Result<Vec<Bound>, String> {
     };
     let mut all = Vec::new();
     for url in &config.listen_peer_urls {
-        all.push(bind(Serves::Peers, url, config.socket_reuse_port, BIND_PATIENCE)?);
+        all.push(bind(Serves::Peers, url, config.socket_reuse_port, BIND_TIMEOUT)?);
     }
     for (kind, urls) in [
         (clients, &config.listen_client_urls),
         (ListenerKind::Http, &config.listen_client_http_urls),
         (ListenerKind::Metrics, &config.listen_metrics_urls),
     ] {
-        all.extend(bind_shared(kind, urls, config.socket_reuse_port, BIND_PATIENCE)?);
+        all.extend(bind_shared(kind, urls, config.socket_reuse_port, BIND_TIMEOUT)?);
     }
     Ok(all)
 }
@@ -70,7 +70,7 @@ fn bind_shared(
     kind: ListenerKind,
     urls: &[Url],
     reuse_port: bool,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<Vec<Bound>, String> {
     let mut all: Vec<(&Address, Bound)> = Vec::new();
     for url in urls {
@@ -79,7 +79,7 @@ fn bind_shared(
                 bound.is_tls |= url.is_tls();
                 bound.is_plain |= !url.is_tls();
             }
-            None => all.push((&url.address, bind(Serves::Rpc(kind), url, reuse_port, patience)?)),
+            None => all.push((&url.address, bind(Serves::Rpc(kind), url, reuse_port, timeout)?)),
         }
     }
     Ok(all.into_iter().map(|(_, bound)| bound).collect())
@@ -89,8 +89,8 @@ fn bind_shared(
 ///
 /// Retries an address in use for `timeout`. After a process is killed, the kernel tears down its io_uring in the
 /// background, and a pending accept keeps the socket bound until then.
-fn bind(serves: Serves, url: &Url, reuse_port: bool, patience: Duration) -> Result<Bound, String> {
-    let mut tries_left = patience.as_millis() / BIND_RETRY.as_millis();
+fn bind(serves: Serves, url: &Url, reuse_port: bool, timeout: Duration) -> Result<Bound, String> {
+    let mut tries_left = timeout.as_millis() / BIND_RETRY.as_millis();
     loop {
         let (name, bound) = try_bind(url, reuse_port);
         let bound = bound.and_then(|socket| {
@@ -248,16 +248,16 @@ impl Bound {
             Ok(listener) => listener,
             Err(error) => fatal::socket(&name, &error),
         };
-        let mut complained = false;
+        let mut is_logged = false;
         loop {
             while serves != Serves::Peers && !core.has_room() {
-                if !complained {
+                if !is_logged {
                     tracing::warn!(
                         address = name,
                         connections_max = core.connections_max(),
                         "the maximum number of connections is open; new ones wait until one ends"
                     );
-                    complained = true;
+                    is_logged = true;
                 }
                 runtime::sleep(ACCEPT_RETRY).await;
             }
@@ -271,7 +271,7 @@ impl Bound {
             });
             match accepted {
                 Ok(()) => {
-                    complained = false;
+                    is_logged = false;
                     // Yield, so that a long backlog does not starve the existing connections.
                     futures_lite::future::yield_now().await;
                     if serves != Serves::Peers && core.is_early() {
@@ -280,9 +280,9 @@ impl Bound {
                     }
                 }
                 Err(error) => {
-                    if !complained {
+                    if !is_logged {
                         tracing::warn!(address = name, error = %error, "failed to accept");
-                        complained = true;
+                        is_logged = true;
                     }
                     runtime::sleep(ACCEPT_RETRY).await;
                 }

@@ -15,11 +15,11 @@ use crate::peer::limits::GREETING_TIMEOUT_MS;
 use crate::peer::{Dial, Effect, End, Identity, Measure, Transport};
 use crate::raft::NodeId;
 use crate::shell::limits::{FLUSH_BYTES_MAX, FLUSH_ROUNDS_MAX, LINGER, READ_WINDOW_MIN_BYTES};
-use crate::shell::network::arriving::Arriving;
 use crate::shell::network::dial::Dialler;
+use crate::shell::network::incoming_snapshot::IncomingSnapshot;
 use crate::shell::network::peer_metrics::PeerMetrics;
 use crate::shell::network::socket::{Input, Sent, Socket};
-use crate::shell::network::tls::{self, Arrival, SPEAKS_TLS, looks_like_tls};
+use crate::shell::network::tls::{self, ReadOutcome, SPEAKS_TLS, looks_like_tls};
 use crate::shell::reactor::Core;
 use crate::shell::runtime;
 use crate::shell::runtime::clock::unix_ms;
@@ -38,7 +38,7 @@ pub struct Peers {
     dialler: Dialler,
     sockets: RefCell<BTreeMap<End, Rc<Peer>>>,
     /// The connection that is receiving a snapshot from an etcd member. Only one can, because there is only one file.
-    brings_state: RefCell<Weak<Peer>>,
+    snapshot_connection: RefCell<Weak<Peer>>,
     /// One buffer for the output of all connections.
     output: RefCell<Vec<u8>>,
     metrics: Rc<PeerMetrics>,
@@ -52,12 +52,12 @@ struct Peer {
     end: End,
     input: RefCell<Input>,
     /// Whether this connection reads into its own buffer `input` instead of the shared one.
-    brings_messages: Cell<bool>,
+    carries_messages: Cell<bool>,
     open: Cell<bool>,
     /// The socket was full, and a task is writing the remaining output.
     stalled: Cell<bool>,
     /// The snapshot that an etcd member is sending on this connection, if any.
-    arriving: RefCell<Arriving>,
+    arriving: RefCell<IncomingSnapshot>,
 }
 
 impl Peers {
@@ -67,7 +67,7 @@ impl Peers {
             transport: RefCell::new(Transport::new(own)),
             dialler: Dialler::new(local),
             sockets: RefCell::default(),
-            brings_state: RefCell::default(),
+            snapshot_connection: RefCell::default(),
             output: RefCell::default(),
             metrics,
         }
@@ -91,7 +91,7 @@ impl Peers {
                 }
                 Effect::Piece(number, piece) => {
                     if let Some(peer) = self.get(End::Accepted(number)) {
-                        peer.arriving.borrow_mut().piece(piece);
+                        peer.arriving.borrow_mut().chunk(piece);
                     }
                 }
                 Effect::State(number, state) => {
@@ -181,23 +181,23 @@ impl Peers {
             transport.receive(node, peer.end, data, hint, now_us, unix_ms());
         });
         if has_message {
-            peer.brings_messages.set(true);
+            peer.carries_messages.set(true);
         }
         core.wake();
     }
 
     /// Writes the received chunks of an etcd snapshot to disk. The connection is not read meanwhile.
-    async fn keep_state(&self, core: &Rc<Core>, peer: &Rc<Peer>) {
+    async fn write_snapshot_chunks(&self, core: &Rc<Core>, peer: &Rc<Peer>) {
         if peer.arriving.borrow().is_empty() {
             return;
         }
         let arriving = peer.arriving.take();
-        let owner = self.brings_state.borrow().upgrade();
+        let owner = self.snapshot_connection.borrow().upgrade();
         if core.is_sent_state() || owner.is_some_and(|owner| !Rc::ptr_eq(&owner, peer)) {
             // Another snapshot is in progress. The sender will retry.
             return self.lost(core, peer, "");
         }
-        self.brings_state.replace(Rc::downgrade(peer));
+        self.snapshot_connection.replace(Rc::downgrade(peer));
         let (arriving, arrived) = match arriving.write(&core.database_path()).await {
             Ok(written) => written,
             Err(error) => {
@@ -208,7 +208,7 @@ impl Peers {
         };
         peer.arriving.replace(arriving);
         if let Some((from, message)) = arrived {
-            self.brings_state.take();
+            self.snapshot_connection.take();
             core.server().borrow_mut().receive_peer(from, message, core.clock().now_ms());
             core.wake();
         }
@@ -252,13 +252,13 @@ impl Peers {
 
 impl Peer {
     fn new(socket: Socket, session: Option<Session>, end: End) -> Peer {
-        let brings_messages = Cell::new(matches!(end, End::Accepted(_)));
+        let carries_messages = Cell::new(matches!(end, End::Accepted(_)));
         Peer {
             socket,
             session: session.map(RefCell::new),
             end,
             input: RefCell::default(),
-            brings_messages,
+            carries_messages,
             open: Cell::new(true),
             stalled: Cell::new(false),
             arriving: RefCell::default(),
@@ -267,7 +267,7 @@ impl Peer {
 
     /// The buffer that this connection reads into.
     fn input<'a>(&'a self, core: &'a Core) -> &'a RefCell<Input> {
-        if self.brings_messages.get() { &self.input } else { &core.clients.input }
+        if self.carries_messages.get() { &self.input } else { &core.clients.input }
     }
 
     /// Sends as much as possible without blocking. With TLS, `data` is encrypted in place first.
@@ -330,7 +330,7 @@ async fn connect(core: Rc<Core>, dial: Dial) {
 
 async fn read_all(core: Rc<Core>, peer: Rc<Peer>) {
     if let Some(session) = &peer.session {
-        return read_sealed(&core, &peer, session).await;
+        return read_tls(&core, &peer, session).await;
     }
     loop {
         let read = poll_fn(|context| {
@@ -345,7 +345,7 @@ async fn read_all(core: Rc<Core>, peer: Rc<Peer>) {
                 let filled = data.len() >= READ_WINDOW_MIN_BYTES;
                 if peer.open.get() {
                     core.peers().received(&core, &peer, data);
-                    core.peers().keep_state(&core, &peer).await;
+                    core.peers().write_snapshot_chunks(&core, &peer).await;
                 }
                 if filled {
                     futures_lite::future::yield_now().await;
@@ -357,7 +357,7 @@ async fn read_all(core: Rc<Core>, peer: Rc<Peer>) {
     }
 }
 
-async fn read_sealed(core: &Rc<Core>, peer: &Rc<Peer>, session: &RefCell<Session>) {
+async fn read_tls(core: &Rc<Core>, peer: &Rc<Peer>, session: &RefCell<Session>) {
     loop {
         let take = |data| {
             if peer.open.get() {
@@ -365,15 +365,15 @@ async fn read_sealed(core: &Rc<Core>, peer: &Rc<Peer>, session: &RefCell<Session
             }
         };
         let read =
-            tls::read(&peer.socket, session, &core.tls().sealed, peer.input(core), take).await;
-        core.peers().keep_state(core, peer).await;
+            tls::read(&peer.socket, session, &core.tls().ciphertext, peer.input(core), take).await;
+        core.peers().write_snapshot_chunks(core, peer).await;
         match read {
-            Arrival::Some { filled: true } => futures_lite::future::yield_now().await,
-            Arrival::Some { filled: false } => {}
-            Arrival::End => {
+            ReadOutcome::Some { filled: true } => futures_lite::future::yield_now().await,
+            ReadOutcome::Some { filled: false } => {}
+            ReadOutcome::End => {
                 return core.peers().lost(core, peer, "the other side closed the connection");
             }
-            Arrival::Failed(error) => return core.peers().lost(core, peer, &error),
+            ReadOutcome::Failed(error) => return core.peers().lost(core, peer, &error),
         }
     }
 }

@@ -3,7 +3,7 @@
 //! Two workarounds for glommio 0.9 and O_DIRECT. First, glommio sends writes through a busy-polled ring if the device
 //! seems to support that, which it tests by reading the first file that it opens. So such files are opened write-only:
 //! the test fails, and the polled ring stays unused. Second, glommio panics on block devices whose sysfs entries it
-//! does not understand; `describable` checks them beforehand.
+//! does not understand; `is_device_supported` checks them beforehand.
 
 use super::epoll::{self, file::File as EpollFile};
 use crate::shell::limits::DIRECT_ALIGN;
@@ -49,7 +49,7 @@ impl File {
                 options.buffered_open(path).await.map(|file| File::Buffered(Rc::new(file)))
             }
         };
-        opened.map_err(plain)
+        opened.map_err(to_io_error)
     }
 
     /// Whether writes to this file need a blocking thread, as they do on the epoll backend.
@@ -70,10 +70,10 @@ impl File {
                 File::Direct(file) => {
                     let mut buffer = file.alloc_dma_buffer(data.len());
                     buffer.as_bytes_mut().copy_from_slice(data);
-                    file.write_at(buffer, offset).await.map_err(plain)?
+                    file.write_at(buffer, offset).await.map_err(to_io_error)?
                 }
                 File::Buffered(file) => {
-                    file.write_at(data.to_vec(), offset).await.map_err(plain)?
+                    file.write_at(data.to_vec(), offset).await.map_err(to_io_error)?
                 }
                 File::Epoll(file) => file.write(offset, data).await?,
             };
@@ -93,16 +93,16 @@ impl File {
     /// Makes all completed writes durable (`fdatasync`).
     pub async fn sync(&self) -> io::Result<()> {
         match self {
-            File::Direct(file) => file.fdatasync().await.map_err(plain),
-            File::Buffered(file) => file.fdatasync().await.map_err(plain),
+            File::Direct(file) => file.fdatasync().await.map_err(to_io_error),
+            File::Buffered(file) => file.fdatasync().await.map_err(to_io_error),
             File::Epoll(file) => file.sync().await,
         }
     }
 
     pub async fn truncate(&self, len: u64) -> io::Result<()> {
         match self {
-            File::Direct(file) => file.truncate(len).await.map_err(plain),
-            File::Buffered(file) => file.truncate(len).await.map_err(plain),
+            File::Direct(file) => file.truncate(len).await.map_err(to_io_error),
+            File::Buffered(file) => file.truncate(len).await.map_err(to_io_error),
             File::Epoll(file) => file.truncate(len).await,
         }
     }
@@ -133,7 +133,7 @@ impl AsRawFd for File {
 
 /// Converts a glommio error and keeps its errno. glommio's own conversion keeps only the kind, which is not enough to
 /// distinguish a full disk from a broken one.
-pub fn plain(error: GlommioError<()>) -> io::Error {
+pub fn to_io_error(error: GlommioError<()>) -> io::Error {
     match error.raw_os_error() {
         Some(errno) => io::Error::from_raw_os_error(errno),
         None => io::Error::from(error),
@@ -142,7 +142,7 @@ pub fn plain(error: GlommioError<()>) -> io::Error {
 
 /// Whether glommio can parse the device's properties in sysfs, which it needs to open a file with O_DIRECT. True for
 /// file systems without a block device (tmpfs, overlay, nfs), which glommio handles.
-pub fn describable(device: u64) -> bool {
+pub fn is_device_supported(device: u64) -> bool {
     let of_disk = PathBuf::from(format!("/sys/dev/block/{}:0", libc::major(device)));
     if !of_disk.exists() {
         return true;
@@ -176,8 +176,8 @@ mod tests {
             path: None,
             fd: None,
         };
-        assert!(is_no_space(&plain(enhanced)));
-        assert!(is_no_space(&plain(GlommioError::IoError(io::Error::from_raw_os_error(
+        assert!(is_no_space(&to_io_error(enhanced)));
+        assert!(is_no_space(&to_io_error(GlommioError::IoError(io::Error::from_raw_os_error(
             libc::ENOSPC
         )))));
     }

@@ -64,7 +64,7 @@ impl Loop {
     /// Whether this backend can use O_DIRECT on `device`, provided that the file system supports it.
     pub fn writes_directly_to(&self, device: u64) -> bool {
         match self {
-            Loop::Uring(_) => file::describable(device),
+            Loop::Uring(_) => file::is_device_supported(device),
             Loop::Epoll(_) => true,
         }
     }
@@ -162,7 +162,7 @@ impl Fence {
             return Ok(Fence::Epoll(current));
         }
         let null = OpenOptions::new().write(true).buffered_open("/dev/null").await;
-        null.map(Fence::Uring).map_err(file::plain)
+        null.map(Fence::Uring).map_err(file::to_io_error)
     }
 
     /// Waits until all I/O started so far has been submitted to the kernel.

@@ -1,7 +1,7 @@
 //! Asynchronous sockets. TCP and Unix sockets share the same types, since both are plain byte streams.
 
 use super::epoll::{self, socket::Socket as EpollSocket};
-use super::file::plain;
+use super::file::to_io_error;
 use super::sleep;
 use futures_lite::future;
 use futures_lite::io::{AsyncRead, AsyncWrite};
@@ -82,18 +82,18 @@ impl Stream {
     /// Waits for data and copies it into `buffer` without consuming it. Returns 0 if the peer has closed its side.
     pub async fn peek(&self, buffer: &mut [u8]) -> io::Result<usize> {
         match self {
-            Stream::Uring(stream) => stream.peek(buffer).await.map_err(plain),
+            Stream::Uring(stream) => stream.peek(buffer).await.map_err(to_io_error),
             Stream::Epoll(socket) => socket.peek(buffer).await,
         }
     }
 
     pub async fn read_to_end(&mut self) -> io::Result<Vec<u8>> {
         let mut all = Vec::new();
-        let mut piece = [0; 512];
+        let mut chunk = [0; 512];
         loop {
-            match poll_fn(|context| self.poll_read(context, &mut piece)).await {
+            match poll_fn(|context| self.poll_read(context, &mut chunk)).await {
                 Ok(0) => return Ok(all),
-                Ok(len) => all.extend_from_slice(piece.get(..len).unwrap_or_default()),
+                Ok(len) => all.extend_from_slice(chunk.get(..len).unwrap_or_default()),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
@@ -127,7 +127,9 @@ impl Listener {
 
     pub async fn accept(&self) -> io::Result<Stream> {
         match self {
-            Listener::Uring(listener) => listener.accept().await.map(Stream::Uring).map_err(plain),
+            Listener::Uring(listener) => {
+                listener.accept().await.map(Stream::Uring).map_err(to_io_error)
+            }
             Listener::Epoll(socket) => socket.accept().await.map(Stream::Epoll),
         }
     }

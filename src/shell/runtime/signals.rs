@@ -8,7 +8,7 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Exit code after a second signal: 128 + SIGINT, as for a killed process.
-const EXIT_ASKED_TWICE: i32 = 130;
+const EXIT_SECOND_SIGNAL: i32 = 130;
 
 /// Waits for the first SIGTERM or SIGINT.
 pub struct Stop {
@@ -25,7 +25,7 @@ impl Stop {
             pipe::register(signal, write.try_clone()?)?;
             let again = || {
                 if ASKED.swap(true, Ordering::SeqCst) {
-                    signal_hook::low_level::exit(EXIT_ASKED_TWICE);
+                    signal_hook::low_level::exit(EXIT_SECOND_SIGNAL);
                 }
             };
             // SAFETY: the handler touches one atomic and calls `_exit`; both are allowed in a

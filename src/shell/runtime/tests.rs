@@ -134,7 +134,7 @@ fn file_writes_land_at_the_given_offsets() {
         file.close().await;
         // O_DIRECT, if the file system supports it: whole blocks, from unaligned memory.
         let device = std::fs::metadata(&path).unwrap().dev();
-        if file::describable(device)
+        if file::is_device_supported(device)
             && let Ok(file) = File::open(&path, Access::Direct).await
         {
             for blocks in [3, 1, 2] {

@@ -46,7 +46,7 @@ const NEEDED: [(usize, &str); 23] = [
 
 /// System settings that help to explain an io_uring error.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Surroundings<'a> {
+pub struct SystemInfo<'a> {
     /// `/proc/sys/kernel/io_uring_disabled`, where the kernel has it (6.6 and later).
     pub sysctl_disabled: Option<u32>,
     /// `uname -r`.
@@ -89,34 +89,33 @@ const _: () = assert!(size_of::<Probe>() == 16 + 8 * PROBE_OPS);
 /// Creates test rings of the kinds that glommio will use. The error is a one-line explanation.
 pub fn check() -> Result<(), String> {
     let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    let surroundings = Surroundings {
+    let system = SystemInfo {
         sysctl_disabled: std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled")
             .ok()
             .and_then(|text| text.trim().parse().ok()),
         kernel: kernel.trim(),
         memlock_bytes: soft_limit(libc::RLIMIT_MEMLOCK),
     };
-    if surroundings.memlock_bytes < MEMLOCK_MIN_BYTES {
-        return Err(explain_setup(libc::ENOMEM, &surroundings));
+    if system.memlock_bytes < MEMLOCK_MIN_BYTES {
+        return Err(explain_setup(libc::ENOMEM, &system));
     }
-    let ring = setup(0).map_err(|error| explain_error(&error, &surroundings))?;
-    let missing =
-        missing_operations(&ring).map_err(|error| explain_error(&error, &surroundings))?;
+    let ring = setup(0).map_err(|error| explain_error(&error, &system))?;
+    let missing = missing_operations(&ring).map_err(|error| explain_error(&error, &system))?;
     if !missing.is_empty() {
-        return Err(explain_missing(&missing, &surroundings));
+        return Err(explain_missing(&missing, &system));
     }
-    enter(&ring).map_err(|error| explain_error(&error, &surroundings))?;
+    enter(&ring).map_err(|error| explain_error(&error, &system))?;
     // glommio also creates a polled ring, whether or not a device can use it.
-    setup(IORING_SETUP_IOPOLL).map_err(|error| explain_error(&error, &surroundings))?;
+    setup(IORING_SETUP_IOPOLL).map_err(|error| explain_error(&error, &system))?;
     Ok(())
 }
 
-fn explain_error(error: &io::Error, surroundings: &Surroundings<'_>) -> String {
-    explain_setup(error.raw_os_error().unwrap_or(0), surroundings)
+fn explain_error(error: &io::Error, system: &SystemInfo<'_>) -> String {
+    explain_setup(error.raw_os_error().unwrap_or(0), system)
 }
 
 /// Explains an errno from `io_uring_setup` or the opcode probe, with a remedy.
-pub fn explain_setup(errno: i32, found: &Surroundings<'_>) -> String {
+pub fn explain_setup(errno: i32, found: &SystemInfo<'_>) -> String {
     let reason = match (errno, found.sysctl_disabled) {
         (libc::EPERM, Some(2)) => {
             "the sysctl kernel.io_uring_disabled is 2 (off for everyone); set it to 0: \
@@ -157,7 +156,7 @@ pub fn explain_setup(errno: i32, found: &Surroundings<'_>) -> String {
 }
 
 /// The error message for a kernel whose io_uring lacks required opcodes.
-pub fn explain_missing(missing: &[&str], found: &Surroundings<'_>) -> String {
+pub fn explain_missing(missing: &[&str], found: &SystemInfo<'_>) -> String {
     format!(
         "io_uring cannot be used: this kernel ({}) is too old, it lacks {}; Linux 5.8 or later is \
          needed",
@@ -273,8 +272,8 @@ mod tests {
 
     #[test]
     fn each_io_uring_errno_has_a_one_line_explanation() {
-        let plain = Surroundings { sysctl_disabled: None, kernel: "5.4.0", memlock_bytes: 65536 };
-        let sysctl = |value| Surroundings { sysctl_disabled: Some(value), ..plain };
+        let plain = SystemInfo { sysctl_disabled: None, kernel: "5.4.0", memlock_bytes: 65536 };
+        let sysctl = |value| SystemInfo { sysctl_disabled: Some(value), ..plain };
         let table = [
             (libc::EPERM, sysctl(2), "sysctl -w kernel.io_uring_disabled=0"),
             (libc::EPERM, sysctl(1), "kernel.io_uring_group"),
@@ -287,8 +286,8 @@ mod tests {
             (libc::EMFILE, plain, "ulimit -n"),
             (libc::EIO, plain, "the kernel answers: Input/output error"),
         ];
-        for (errno, surroundings, expected) in table {
-            let line = explain_setup(errno, &surroundings);
+        for (errno, system, expected) in table {
+            let line = explain_setup(errno, &system);
             assert!(line.contains(expected), "errno {errno}: {line}");
             assert!(line.starts_with("io_uring cannot be used: "), "{line}");
             assert!(!line.contains('\n'), "{line}");
@@ -297,7 +296,7 @@ mod tests {
 
     #[test]
     fn error_names_the_missing_io_uring_opcodes() {
-        let found = Surroundings { kernel: "5.5.1", ..Surroundings::default() };
+        let found = SystemInfo { kernel: "5.5.1", ..SystemInfo::default() };
         let line = explain_missing(&["SEND", "RECV"], &found);
         assert!(line.contains("(5.5.1) is too old, it lacks SEND, RECV;"), "{line}");
     }

@@ -9,8 +9,8 @@ use crate::config::{Config, Discovery};
 use crate::membership::{Cluster, Registry, RegistryError, registered_size};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::mvccpb::event::EventType;
-use crate::shell::client::watch::{Told, Watcher};
-use crate::shell::client::{Client, Files, Login, SILENCE_MIN, Settings};
+use crate::shell::client::watch::{WatchUpdate, Watcher};
+use crate::shell::client::{Client, Files, KEEPALIVE_TIME_MIN, Login, Settings};
 use crate::shell::limits::DISCOVERY_BACKOFFS;
 use prost::Message;
 use prost::bytes::Bytes;
@@ -57,14 +57,14 @@ fn settings(discovery: &Discovery) -> Result<Settings, String> {
     let endpoints = discovery.endpoints.iter().map(|text| Endpoint::parse(text, prefers_tls));
     let endpoints: Vec<_> = endpoints.collect::<Result<_, _>>()?;
     let login = match discovery.user.as_str() {
-        "" => Login::Nobody,
+        "" => Login::Anonymous,
         name => Login::Password { name: name.to_owned(), password: discovery.password.clone() },
     };
     Ok(Settings {
         tls: files.read(&endpoints)?,
         login,
         dial_timeout: Duration::from_millis(discovery.dial_timeout_ms),
-        keepalive_time: Duration::from_millis(discovery.keepalive_time_ms).max(SILENCE_MIN),
+        keepalive_time: Duration::from_millis(discovery.keepalive_time_ms).max(KEEPALIVE_TIME_MIN),
         keepalive_timeout: Duration::from_millis(discovery.keepalive_timeout_ms),
         ..Settings::new(endpoints)
     })
@@ -79,7 +79,7 @@ struct Service<'a> {
 }
 
 /// The discovery service's state at one revision: the expected cluster size and the registered members.
-struct Seen {
+struct RegistryState {
     size: usize,
     registry: Registry,
     revision: i64,
@@ -87,43 +87,43 @@ struct Seen {
 
 impl Service<'_> {
     fn join(&mut self, id: u64, own: &str) -> Result<String, RegistryError> {
-        self.look(id)?;
+        self.read_registry(id)?;
         self.register(id, own);
-        let mut seen = self.look(id)?;
-        while seen.registry.count() < seen.size {
+        let mut state = self.read_registry(id)?;
+        while state.registry.count() < state.size {
             tracing::info!(
-                cluster_size = seen.size,
-                found_peers = seen.registry.count(),
+                cluster_size = state.size,
+                found_peers = state.registry.count(),
                 "waiting for peers from discovery service"
             );
-            if let Err(error) = self.watch(&mut seen) {
-                self.rest("waiting for peers", &error);
+            if let Err(error) = self.watch(&mut state) {
+                self.back_off("waiting for peers", &error);
                 // The missed events may be compacted, so read the whole state again.
-                seen = self.look(id)?;
+                state = self.read_registry(id)?;
             }
         }
-        let text = seen.registry.initial_cluster(seen.size);
+        let text = state.registry.initial_cluster(state.size);
         tracing::info!(cluster = text, "discovery joined cluster successfully");
         Ok(text)
     }
 
     /// Reads the cluster size and the registered members, retrying on errors. Fails if the cluster is full without
     /// member `id`.
-    fn look(&mut self, id: u64) -> Result<Seen, RegistryError> {
+    fn read_registry(&mut self, id: u64) -> Result<RegistryState, RegistryError> {
         loop {
-            match self.try_look() {
+            match self.try_read_registry() {
                 Ok((size, registry, revision)) => {
                     self.retries = 0;
                     let size = registered_size(size.as_deref())?;
                     registry.expect_place(id, size)?;
-                    return Ok(Seen { size, registry, revision });
+                    return Ok(RegistryState { size, registry, revision });
                 }
-                Err(error) => self.rest("cluster status check", &error),
+                Err(error) => self.back_off("cluster status check", &error),
             }
         }
     }
 
-    fn try_look(&mut self) -> Result<(Option<Bytes>, Registry, i64), String> {
+    fn try_read_registry(&mut self) -> Result<(Option<Bytes>, Registry, i64), String> {
         let token = &self.discovery.token;
         let key = Registry::size_key(token).into();
         let size: pb::RangeResponse =
@@ -147,7 +147,7 @@ impl Service<'_> {
             let put = pb::PutRequest { key, value, ..Default::default() };
             match self.call::<pb::PutResponse>(Method::Put, &put) {
                 Ok(_) => break,
-                Err(error) => self.rest("register member itself", &error),
+                Err(error) => self.back_off("register member itself", &error),
             }
         }
         self.retries = 0;
@@ -155,9 +155,9 @@ impl Service<'_> {
     }
 
     /// Watches the registry until all expected members have registered.
-    fn watch(&mut self, seen: &mut Seen) -> Result<(), String> {
-        let (key, range_end) = prefix(&seen.registry);
-        let start_revision = seen.revision + 1;
+    fn watch(&mut self, state: &mut RegistryState) -> Result<(), String> {
+        let (key, range_end) = prefix(&state.registry);
+        let start_revision = state.revision + 1;
         let mut watcher = Watcher::new(self.client.settings().clone());
         watcher.add(pb::WatchCreateRequest {
             key,
@@ -165,13 +165,13 @@ impl Service<'_> {
             start_revision,
             ..Default::default()
         });
-        while seen.registry.count() < seen.size {
-            let told = watcher.next(Instant::now() + WATCH_PERIOD).map_err(|e| e.to_string())?;
-            for Told { response, .. } in told {
+        while state.registry.count() < state.size {
+            let updates = watcher.next(Instant::now() + WATCH_PERIOD).map_err(|e| e.to_string())?;
+            for WatchUpdate { response, .. } in updates {
                 if response.canceled {
                     return Err(response.cancel_reason);
                 }
-                take(&mut seen.registry, &response);
+                take(&mut state.registry, &response);
             }
             if let Some(why) = watcher.take_loss() {
                 return Err(why);
@@ -189,13 +189,13 @@ impl Service<'_> {
     ) -> Result<R, String> {
         let timeout = Duration::from_millis(self.discovery.request_timeout_ms.max(1));
         let answer = self.client.call(method, request, Instant::now() + timeout);
-        answer.map_err(|error| match error.trouble() {
-            Some(trouble) => format!("{error}: {trouble}"),
+        answer.map_err(|error| match error.cause() {
+            Some(cause) => format!("{error}: {cause}"),
             None => error.to_string(),
         })
     }
 
-    fn rest(&mut self, step: &str, error: &str) {
+    fn back_off(&mut self, step: &str, error: &str) {
         self.retries += 1;
         let backoff = Duration::from_secs(1 << self.retries.min(DISCOVERY_BACKOFFS));
         tracing::warn!(

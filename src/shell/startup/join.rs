@@ -8,10 +8,10 @@
 use crate::config::{ClusterState, Config, Url, UsageError};
 use crate::membership::Cluster;
 use crate::peer::{Listing, PeerError, Query};
-use crate::shell::client::socket::{Wire, connect};
+use crate::shell::client::socket::{ByteStream, connect};
 use crate::shell::limits::{ASK_EXISTING_TIMEOUT, ASK_NEW_TIMEOUT};
 use crate::shell::network::local_address;
-use crate::shell::network::places::{Places, are_written_alike};
+use crate::shell::network::url_matcher::{UrlMatcher, are_identical};
 use crate::shell::startup::{discovery, srv};
 use crate::tls::dial;
 use rustls::ClientConfig;
@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 
 /// The initial membership and the id of a new member.
 #[derive(Debug)]
-pub struct Founding {
+pub struct InitialMembership {
     pub cluster: Cluster,
     pub member_id: u64,
     /// The member joins an existing cluster, which will send it a snapshot.
@@ -31,7 +31,7 @@ pub struct Founding {
 
 /// Settings for connecting to other members.
 #[derive(Clone)]
-struct Way {
+struct DialSettings {
     tls: Arc<ClientConfig>,
     /// Source address of connections. `None` for any.
     local: Option<IpAddr>,
@@ -39,11 +39,11 @@ struct Way {
 
 /// Determines the initial cluster from the flags, from discovery, or by asking the peers. `is_first_start`: this member
 /// has never written any data here.
-pub fn found(
+pub fn initial_membership(
     config: &Config,
     tls: &Arc<ClientConfig>,
     is_first_start: bool,
-) -> Result<Founding, String> {
+) -> Result<InitialMembership, String> {
     let discovered;
     let config = match (&config.discovery_srv, &config.discovery) {
         (Some(domain), _) => {
@@ -63,9 +63,9 @@ pub fn found(
         }
         (None, None) => config,
     };
-    let way = Way { tls: tls.clone(), local: local_address::of(config) };
-    let places = Places::default();
-    let members = members(config, &places)?;
+    let settings = DialSettings { tls: tls.clone(), local: local_address::of(config) };
+    let matcher = UrlMatcher::default();
+    let members = members(config, &matcher)?;
     let (own, others): (Vec<_>, Vec<_>) =
         members.iter().partition(|(name, _)| *name == config.name);
     let others: Vec<&str> = others.iter().flat_map(|(_, urls)| urls).map(String::as_str).collect();
@@ -74,14 +74,14 @@ pub fn found(
             let cluster = Cluster::bootstrap(&members, &config.initial_cluster_token)
                 .map_err(|error| error.to_string())?;
             let member_id = cluster.by_name(&config.name).map_or(0, |member| member.id);
-            let founding = Founding { cluster, member_id, joins: false };
-            if is_first_start && let Some(listing) = ask(&others, &way, ASK_NEW_TIMEOUT) {
-                refuse_second_life(&listing, founding.member_id)?;
+            let founding = InitialMembership { cluster, member_id, joins: false };
+            if is_first_start && let Some(listing) = ask(&others, &settings, ASK_NEW_TIMEOUT) {
+                reject_if_bootstrapped(&listing, founding.member_id)?;
             }
             founding
         }
         ClusterState::Existing => {
-            let listing = ask(&others, &way, ASK_EXISTING_TIMEOUT).ok_or_else(|| {
+            let listing = ask(&others, &settings, ASK_EXISTING_TIMEOUT).ok_or_else(|| {
                 format!(
                     "cannot fetch cluster info from peer urls: could not retrieve cluster \
                      information from the given URLs ({})",
@@ -89,9 +89,9 @@ pub fn found(
                 )
             })?;
             let own: Vec<String> = own.iter().flat_map(|(_, urls)| urls).cloned().collect();
-            let founding = join(&listing, &members, &own, &places)?;
+            let founding = join(&listing, &members, &own, &matcher)?;
             if is_first_start {
-                refuse_second_life(&listing, founding.member_id)?;
+                reject_if_bootstrapped(&listing, founding.member_id)?;
             }
             founding
         }
@@ -101,7 +101,7 @@ pub fn found(
 
 /// The members in `--initial-cluster`. This member's entry must resolve to the same addresses as its advertised peer
 /// URLs, but may be spelled differently.
-fn members(config: &Config, places: &Places) -> Result<Vec<(String, Vec<String>)>, String> {
+fn members(config: &Config, matcher: &UrlMatcher) -> Result<Vec<(String, Vec<String>)>, String> {
     let text = |error: UsageError| error.to_string();
     config.bootstrap_members().or_else(|error| {
         // The `existing` state skips the textual comparison of the URLs.
@@ -110,14 +110,14 @@ fn members(config: &Config, places: &Places) -> Result<Vec<(String, Vec<String>)
         let own = members.iter().find(|(name, _)| *name == config.name);
         let advertised: Vec<String> =
             config.initial_advertise_peer_urls.iter().map(Url::to_string).collect();
-        let agrees = own.is_some_and(|(_, urls)| places.are_same(urls, &advertised));
+        let agrees = own.is_some_and(|(_, urls)| matcher.are_same(urls, &advertised));
         if agrees { Ok(members) } else { Err(text(error)) }
     })
 }
 
 /// Fails if the cluster knows client URLs for member `id`. Such a member has run before, and may have voted and
 /// acknowledged entries.
-fn refuse_second_life(listing: &Listing, id: u64) -> Result<(), String> {
+fn reject_if_bootstrapped(listing: &Listing, id: u64) -> Result<(), String> {
     let known = listing.members.iter().find(|member| member.id == id);
     match known {
         Some(member) if !member.client_urls.is_empty() => Err(format!(
@@ -136,8 +136,8 @@ fn join(
     listing: &Listing,
     members: &[(String, Vec<String>)],
     own: &[String],
-    places: &Places,
-) -> Result<Founding, String> {
+    matcher: &UrlMatcher,
+) -> Result<InitialMembership, String> {
     let invalid = |what: &str| {
         let there: Vec<_> =
             listing.members.iter().map(|member| member.peer_urls.join(",")).collect();
@@ -151,8 +151,8 @@ fn join(
         return Err(invalid("member count is unequal"));
     }
     let find = |urls: &[String]| {
-        let alike = listing.members.iter().find(|m| are_written_alike(&m.peer_urls, urls));
-        alike.or_else(|| listing.members.iter().find(|m| places.are_same(&m.peer_urls, urls)))
+        let alike = listing.members.iter().find(|m| are_identical(&m.peer_urls, urls));
+        alike.or_else(|| listing.members.iter().find(|m| matcher.are_same(&m.peer_urls, urls)))
     };
     for (name, urls) in members {
         if find(urls).is_none() {
@@ -162,15 +162,15 @@ fn join(
     let member_id = find(own).map(|member| member.id);
     let member_id = member_id.ok_or_else(|| invalid("this member is missing"))?;
     let cluster = Cluster::restore(listing.cluster, listing.members.iter().cloned());
-    Ok(Founding { cluster, member_id, joins: true })
+    Ok(InitialMembership { cluster, member_id, joins: true })
 }
 
 /// Asks all `urls` for the member list in parallel, and returns the first response.
-fn ask(urls: &[&str], way: &Way, timeout: Duration) -> Option<Listing> {
+fn ask(urls: &[&str], settings: &DialSettings, timeout: Duration) -> Option<Listing> {
     let (sender, answers) = std::sync::mpsc::channel();
     for url in urls {
-        let (url, way, sender) = ((*url).to_owned(), way.clone(), sender.clone());
-        std::thread::spawn(move || match ask_one(&url, &way, timeout) {
+        let (url, settings, sender) = ((*url).to_owned(), settings.clone(), sender.clone());
+        std::thread::spawn(move || match ask_one(&url, &settings, timeout) {
             Ok(listing) => drop(sender.send(listing)),
             Err(error) => tracing::debug!(url, error = %error, "a member could not be reached"),
         });
@@ -179,12 +179,12 @@ fn ask(urls: &[&str], way: &Way, timeout: Duration) -> Option<Listing> {
     answers.recv_timeout(timeout).ok()
 }
 
-fn ask_one(url: &str, way: &Way, timeout: Duration) -> Result<Listing, String> {
+fn ask_one(url: &str, settings: &DialSettings, timeout: Duration) -> Result<Listing, String> {
     let deadline = Instant::now() + timeout;
     let url = Url::parse(url)?;
     let mut asked = Query::new();
     loop {
-        let error = match exchange(&url, way, deadline, &mut asked)? {
+        let error = match exchange(&url, settings, deadline, &mut asked)? {
             Ok(listing) => return Ok(listing),
             Err(error) => error,
         };
@@ -197,12 +197,12 @@ fn ask_one(url: &str, way: &Way, timeout: Duration) -> Result<Listing, String> {
 /// error from the peer.
 fn exchange(
     url: &Url,
-    way: &Way,
+    settings: &DialSettings,
     deadline: Instant,
     (query, request): &mut (Query, Vec<u8>),
 ) -> Result<Result<Listing, PeerError>, String> {
     let left = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
-    let socket = connect(way.local, &url.address, left).map_err(|error| error.to_string())?;
+    let socket = connect(settings.local, &url.address, left).map_err(|error| error.to_string())?;
     let wait = || -> io::Result<()> {
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
@@ -210,25 +210,25 @@ fn exchange(
         }
         socket.set_read_timeout(Some(left))
     };
-    let mut speak = |wire: &mut dyn Wire| -> Result<Result<Listing, PeerError>, String> {
+    let mut speak = |wire: &mut dyn ByteStream| -> Result<Result<Listing, PeerError>, String> {
         let text = |error: io::Error| error.to_string();
         wait().map_err(text)?;
         wire.write_all(request).map_err(text)?;
         loop {
-            let mut piece = vec![0; 16 << 10];
+            let mut chunk = vec![0; 16 << 10];
             wait().map_err(text)?;
-            let got = wire.read(&mut piece).map_err(text)?;
-            piece.truncate(got);
-            if piece.is_empty() {
+            let got = wire.read(&mut chunk).map_err(text)?;
+            chunk.truncate(got);
+            if chunk.is_empty() {
                 return Err("the other side closed the connection".to_owned());
             }
-            if let Some(answer) = query.receive(piece.into()).transpose() {
+            if let Some(answer) = query.receive(chunk.into()).transpose() {
                 return Ok(answer);
             }
         }
     };
     match url.is_tls() {
-        true => speak(&mut dial(way.tls.clone(), url.host(), &socket)?),
+        true => speak(&mut dial(settings.tls.clone(), url.host(), &socket)?),
         false => speak(&mut &socket),
     }
 }
@@ -260,7 +260,7 @@ mod tests {
     #[test]
     fn a_joining_member_finds_its_id_by_its_peer_urls() {
         let members = given(&[3, 1, 2]);
-        let founding = join(&listing(), &members, &members[0].1, &Places::default()).unwrap();
+        let founding = join(&listing(), &members, &members[0].1, &UrlMatcher::default()).unwrap();
         assert_eq!((founding.cluster.id, founding.member_id, founding.joins), (9, 3, true));
         assert_eq!(founding.cluster.members().len(), 3);
     }
@@ -271,7 +271,7 @@ mod tests {
         listing.members[0].peer_urls = vec!["http://127.0.0.1:1".to_owned()];
         let mut members = given(&[1, 2, 3]);
         members[0].1 = vec!["http://localhost:1".to_owned()];
-        let founding = join(&listing, &members, &members[0].1, &Places::default()).unwrap();
+        let founding = join(&listing, &members, &members[0].1, &UrlMatcher::default()).unwrap();
         assert_eq!(founding.member_id, 1);
     }
 
@@ -284,7 +284,7 @@ mod tests {
         let env = std::iter::empty::<(&str, &str)>();
         let command = Config::parse(args.iter().map(String::as_str), env);
         let Ok(Command::Run(config)) = command else { panic!("it is to run: {command:?}") };
-        members(&config, &Places::default())
+        members(&config, &UrlMatcher::default())
     }
 
     #[test]
@@ -298,19 +298,20 @@ mod tests {
 
     #[test]
     fn join_fails_if_the_member_lists_differ() {
-        let unequal = join(&listing(), &given(&[1, 2]), &[], &Places::default()).unwrap_err();
+        let unequal = join(&listing(), &given(&[1, 2]), &[], &UrlMatcher::default()).unwrap_err();
         assert!(unequal.contains("member count is unequal"), "{unequal}");
         let members = given(&[1, 2, 4]);
-        let unmatched = join(&listing(), &members, &members[2].1, &Places::default()).unwrap_err();
+        let unmatched =
+            join(&listing(), &members, &members[2].1, &UrlMatcher::default()).unwrap_err();
         assert!(unmatched.contains("m4=http://10.0.0.4:2380 is not one of them"), "{unmatched}");
     }
 
     #[test]
     fn already_bootstrapped_member_cannot_start_with_empty_data() {
-        let refused = refuse_second_life(&listing(), 2).unwrap_err();
+        let refused = reject_if_bootstrapped(&listing(), 2).unwrap_err();
         assert!(refused.starts_with("member 2 has already been bootstrapped"), "{refused}");
-        assert_eq!(refuse_second_life(&listing(), 3), Ok(()));
-        assert_eq!(refuse_second_life(&listing(), 4), Ok(()));
+        assert_eq!(reject_if_bootstrapped(&listing(), 3), Ok(()));
+        assert_eq!(reject_if_bootstrapped(&listing(), 4), Ok(()));
     }
 
     #[test]
@@ -321,7 +322,7 @@ mod tests {
         let tls =
             Material::new(&Contents::default(), &Rules::default(), &Policy::default()).unwrap();
         let urls = [&url, "https://127.0.0.1:1", "nonsense"];
-        let way = Way { tls: tls.client, local: None };
-        assert_eq!(ask(&urls, &way, Duration::from_secs(5)), None);
+        let settings = DialSettings { tls: tls.client, local: None };
+        assert_eq!(ask(&urls, &settings, Duration::from_secs(5)), None);
     }
 }

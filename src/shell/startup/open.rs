@@ -24,7 +24,7 @@ use crate::shell::network::tls::Tls;
 use crate::shell::process_metrics;
 use crate::shell::runtime::clock::{Clock, unix_ms};
 use crate::shell::runtime::uring;
-use crate::shell::startup::join::{self, Founding};
+use crate::shell::startup::join::{self, InitialMembership};
 use crate::store::{self, Map, Store};
 use crate::version;
 use std::path::{Path, PathBuf};
@@ -47,7 +47,7 @@ pub fn initial_store(random: u64) -> Vec<u8> {
 pub fn server(
     config: &Config,
     data_dir: &DataDir,
-    founding: Option<Founding>,
+    founding: Option<InitialMembership>,
     tls: &Tls,
     clock: Clock,
 ) -> Result<(Server, Peers), String> {
@@ -59,18 +59,18 @@ pub fn server(
     sigbus::install(store.warmer());
     warm::begin(store.warmer(), store.file_len());
     let known = apply::identity(&store).map_err(|error| error.to_string())?;
-    let Founding { cluster, member_id, joins } = match (known, founding) {
+    let InitialMembership { cluster, member_id, joins } = match (known, founding) {
         (Some((cluster, member_id)), _) => {
             if config.discovery.is_some() {
                 tracing::warn!(
                     "discovery token is ignored since cluster already initialized; valid logs are found"
                 );
             }
-            Founding { cluster, member_id, joins: false }
+            InitialMembership { cluster, member_id, joins: false }
         }
         (None, Some(founding)) => founding,
         // The first run ended before its first checkpoint, so all of its data is in the log.
-        (None, None) => join::found(config, &tls.dialling(), false)?,
+        (None, None) => join::initial_membership(config, &tls.peer_client_config(), false)?,
     };
     let metadata = Metadata { cluster_id: cluster.id, member_id };
     let (lease_ttl_min_s, level_max) = (lease_ttl_min_s(config), version::LEVEL);

@@ -17,7 +17,7 @@ const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// Only this many name servers are used, as in resolv.conf(5).
 const SERVERS_MAX: usize = 3;
 const TRIES: usize = 2;
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 
 const TYPE_SRV: u16 = 33;
 const CLASS_IN: u16 = 1;
@@ -157,30 +157,30 @@ fn ask(server: SocketAddr, name: &str) -> io::Result<Result<Vec<Record>, u16>> {
         if server.is_ipv4() { ([0, 0, 0, 0], 0).into() } else { ([0_u16; 8], 0).into() };
     let socket = UdpSocket::bind(any)?;
     socket.connect(server)?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
     socket.send(&query)?;
-    let mut answer = vec![0; 4096];
+    let mut response = vec![0; 4096];
     let malformed = || io::Error::other("a malformed answer");
     loop {
-        let len = socket.recv(&mut answer)?;
-        let answer = &answer[..len];
+        let len = socket.recv(&mut response)?;
+        let response = &response[..len];
         // Ignore responses to other queries.
-        if word(answer, 0) != Some(id) {
+        if word(response, 0) != Some(id) {
             continue;
         }
-        if word(answer, 2).is_some_and(|flags| flags & TRUNCATED != 0) {
+        if word(response, 2).is_some_and(|flags| flags & TRUNCATED != 0) {
             break;
         }
-        return parse(answer).ok_or_else(malformed);
+        return parse(response).ok_or_else(malformed);
     }
-    let mut stream = TcpStream::connect_timeout(&server, PATIENCE)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    let mut stream = TcpStream::connect_timeout(&server, TIMEOUT)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     stream.write_all(&[&(query.len() as u16).to_be_bytes()[..], &query].concat())?;
     let mut len = [0; 2];
     stream.read_exact(&mut len)?;
-    let mut answer = vec![0; usize::from(u16::from_be_bytes(len))];
-    stream.read_exact(&mut answer)?;
-    parse(&answer).ok_or_else(malformed)
+    let mut response = vec![0; usize::from(u16::from_be_bytes(len))];
+    stream.read_exact(&mut response)?;
+    parse(&response).ok_or_else(malformed)
 }
 
 /// Encodes a query for the SRV records of `name`. Returns `None` if the name is invalid.
@@ -205,28 +205,28 @@ fn word(bytes: &[u8], at: usize) -> Option<u16> {
 
 /// Decodes a response into its SRV records, sorted by priority, or its error code (RCODE). Returns `None` if it is
 /// malformed.
-fn parse(answer: &[u8]) -> Option<Result<Vec<Record>, u16>> {
-    let code = word(answer, 2)? & RCODE;
+fn parse(response: &[u8]) -> Option<Result<Vec<Record>, u16>> {
+    let code = word(response, 2)? & RCODE;
     if code != 0 {
         return Some(Err(code));
     }
-    let (questions, count) = (word(answer, 4)?, word(answer, 6)?);
+    let (questions, count) = (word(response, 4)?, word(response, 6)?);
     let mut at = 12;
     for _ in 0..questions {
-        (_, at) = name(answer, at)?;
+        (_, at) = name(response, at)?;
         at += 4;
     }
     let mut records = Vec::new();
     for _ in 0..count {
-        (_, at) = name(answer, at)?;
-        let (kind, len) = (word(answer, at)?, word(answer, at + 8)?);
+        (_, at) = name(response, at)?;
+        let (kind, len) = (word(response, at)?, word(response, at + 8)?);
         let data = at + 10;
         at = data + usize::from(len);
         if kind == TYPE_SRV && len > 6 {
-            let (target, _) = name(answer, data + 6)?;
+            let (target, _) = name(response, data + 6)?;
             records.push(Record {
-                priority: word(answer, data)?,
-                port: word(answer, data + 4)?,
+                priority: word(response, data)?,
+                port: word(response, data + 4)?,
                 target,
             });
         }
@@ -236,17 +236,17 @@ fn parse(answer: &[u8]) -> Option<Result<Vec<Record>, u16>> {
 }
 
 /// The name at a place, and the place behind it.
-fn name(answer: &[u8], mut at: usize) -> Option<(String, usize)> {
+fn name(response: &[u8], mut at: usize) -> Option<(String, usize)> {
     let mut labels: Vec<String> = Vec::new();
     let mut behind = None;
     let mut jumps = 0;
     loop {
-        let len = *answer.get(at)?;
+        let len = *response.get(at)?;
         match len {
             0 => return Some((labels.join("."), behind.unwrap_or(at + 1))),
             1..=63 => {
                 let end = at + 1 + usize::from(len);
-                labels.push(String::from_utf8_lossy(answer.get(at + 1..end)?).into_owned());
+                labels.push(String::from_utf8_lossy(response.get(at + 1..end)?).into_owned());
                 at = end;
             }
             192.. => {
@@ -255,7 +255,7 @@ fn name(answer: &[u8], mut at: usize) -> Option<(String, usize)> {
                     return None;
                 }
                 behind.get_or_insert(at + 2);
-                at = usize::from(word(answer, at)? & 0x3fff);
+                at = usize::from(word(response, at)? & 0x3fff);
             }
             _ => return None,
         }
@@ -268,7 +268,7 @@ mod tests {
     use crate::config::Command;
 
     /// Builds a response with compressed names, as real name servers do.
-    fn answer(query: &[u8], records: &[(u16, u16, &str)]) -> Vec<u8> {
+    fn response(query: &[u8], records: &[(u16, u16, &str)]) -> Vec<u8> {
         let mut out = query.to_vec();
         out[2] = 0x81;
         out[7] = records.len() as u8;
@@ -298,10 +298,10 @@ mod tests {
             let (len, from) = server.recv_from(&mut bytes).unwrap();
             let records = [(2, 2380, "b.example"), (1, 2381, "a.example")];
             // A response to another query arrives first.
-            let mut other = answer(&bytes[..len], &[]);
+            let mut other = response(&bytes[..len], &[]);
             other[0] ^= 1;
             server.send_to(&other, from).unwrap();
-            server.send_to(&answer(&bytes[..len], &records), from).unwrap();
+            server.send_to(&response(&bytes[..len], &records), from).unwrap();
         });
         let records = look_up(&[address], "_etcd-server._tcp.example").unwrap();
         let found: Vec<_> =
@@ -333,7 +333,7 @@ mod tests {
     #[test]
     fn malformed_dns_response_never_panics_or_hangs() {
         let query = query(7, "_etcd-server._tcp.example").unwrap();
-        let whole = answer(&query, &[(1, 2380, "a.example"), (1, 2380, "b.example")]);
+        let whole = response(&query, &[(1, 2380, "a.example"), (1, 2380, "b.example")]);
         assert_eq!(parse(&whole).unwrap().unwrap().len(), 2);
         for len in 0..whole.len() {
             assert!(parse(&whole[..len]).is_none_or(|records| records.is_ok()));

@@ -10,15 +10,15 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 const VARIABLE: &str = "NOTIFY_SOCKET";
 
 pub fn ready() {
-    tell("READY=1\nSTATUS=serving clients\n");
+    notify("READY=1\nSTATUS=serving clients\n");
 }
 
 pub fn stopping() {
-    tell("STOPPING=1\n");
+    notify("STOPPING=1\n");
 }
 
 /// Sends a notification. Does nothing if the process was not started by systemd.
-fn tell(text: &str) {
+fn notify(text: &str) {
     let Some(socket) = std::env::var_os(VARIABLE).filter(|socket| !socket.is_empty()) else {
         return;
     };
@@ -41,7 +41,7 @@ fn send(socket: &OsString, text: &str) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn heard(listener: &UnixDatagram) -> String {
+    fn receive(listener: &UnixDatagram) -> String {
         let mut bytes = [0; 64];
         let len = listener.recv(&mut bytes).unwrap();
         String::from_utf8_lossy(&bytes[..len]).into_owned()
@@ -53,13 +53,13 @@ mod tests {
         let path = folder.path().join("notify");
         let listener = UnixDatagram::bind(&path).unwrap();
         send(&path.into_os_string(), "READY=1\n").unwrap();
-        assert_eq!(heard(&listener), "READY=1\n");
+        assert_eq!(receive(&listener), "READY=1\n");
 
         let name = format!("ringd-test-{}", std::process::id());
         let address = SocketAddr::from_abstract_name(&name).unwrap();
         let listener = UnixDatagram::bind_addr(&address).unwrap();
         send(&format!("@{name}").into(), "STOPPING=1\n").unwrap();
-        assert_eq!(heard(&listener), "STOPPING=1\n");
+        assert_eq!(receive(&listener), "STOPPING=1\n");
         assert!(send(&"/no/such/socket".into(), "x").is_err());
     }
 }

@@ -23,14 +23,14 @@ pub fn write(dir: &Path, etcd: &EtcdMember) -> Result<(), String> {
     etcd.entries(&mut |entry| {
         founded.entry(&entry);
         match founded.log.pending_bytes() > PENDING_BYTES_MAX {
-            true => carry_out(dir, &mut founded.log).map_err(|error| in_log(&error)),
+            true => write_pending(dir, &mut founded.log).map_err(|error| in_log(&error)),
             false => Ok(()),
         }
     })?;
-    carry_out(dir, &mut founded.log).map_err(|error| in_log(&error))
+    write_pending(dir, &mut founded.log).map_err(|error| in_log(&error))
 }
 
-fn carry_out(dir: &Path, log: &mut wal::Writer) -> io::Result<()> {
+fn write_pending(dir: &Path, log: &mut wal::Writer) -> io::Result<()> {
     while let Some((id, op)) = log.next_op() {
         match op {
             wal::Op::Create { segment, bytes } => segments::create(dir, segment, bytes, false)?,

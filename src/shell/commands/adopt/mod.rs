@@ -139,9 +139,9 @@ fn take_over(adopt: &Adopt, warn: &dyn Fn(&str)) -> Result<String, String> {
             };
             import.finish(store, &becomes).map_err(|error| error.to_string())
         })
-        .map_err(|line| Stopped(format!("{}: {line}", etcd.database_path().display())))
+        .map_err(|line| ErrorLine(format!("{}: {line}", etcd.database_path().display())))
     })
-    .map_err(|Stopped(line)| line)?;
+    .map_err(|ErrorLine(line)| line)?;
     let line = summary(&originals, wal_dir)?;
     exchange(&data_dir.join("member"), &originals.join("member")).map_err(|error| {
         format!(
@@ -153,7 +153,7 @@ fn take_over(adopt: &Adopt, warn: &dyn Fn(&str)) -> Result<String, String> {
         files::sync_dir(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
     }
     if let Some(wal_dir) = staying {
-        set_aside(wal_dir).map_err(|error| format!("{}: {error}", wal_dir.display()))?;
+        move_etcd_wal_files(wal_dir).map_err(|error| format!("{}: {error}", wal_dir.display()))?;
     }
     Ok(format!(
         "adopted {}: {line}; etcd's files are in {}",
@@ -193,11 +193,11 @@ fn inside_member(data_dir: &Path, wal_dir: &Path) -> Result<Option<PathBuf>, Str
 }
 
 /// A one-line error message. Any displayable error converts into it.
-struct Stopped(String);
+struct ErrorLine(String);
 
-impl<E: std::fmt::Display> From<E> for Stopped {
-    fn from(error: E) -> Stopped {
-        Stopped(error.to_string())
+impl<E: std::fmt::Display> From<E> for ErrorLine {
+    fn from(error: E) -> ErrorLine {
+        ErrorLine(error.to_string())
     }
 }
 
@@ -227,7 +227,7 @@ fn clear(originals: &Path, wal_dir: Option<&Path>) -> io::Result<()> {
 }
 
 /// Moves etcd's WAL files into a subdirectory, because ringd uses the WAL directory from now on.
-fn set_aside(wal_dir: &Path) -> io::Result<()> {
+fn move_etcd_wal_files(wal_dir: &Path) -> io::Result<()> {
     let originals = wal_dir.join(ORIGINALS);
     files::create_dir_durably(&originals)?;
     for path in source::log_files(wal_dir)? {

@@ -27,7 +27,7 @@ use crate::raft::{Configuration, Entry, HardState, LogIndex, LogPosition, NodeId
 use crate::version::minor_of;
 
 /// Buckets that describe the member. All of them are small.
-const OF_MEMBER: [&[u8]; 4] = [b"cluster", b"members", b"members_removed", b"meta"];
+const METADATA_BUCKETS: [&[u8]; 4] = [b"cluster", b"members", b"members_removed", b"meta"];
 
 /// From this storage version on, etcd derives the Raft configuration from the member records in its database.
 const RECORDS_ARE_CONFIGURATION: (u16, u16) = (3, 7);
@@ -41,7 +41,7 @@ struct Mapped {
 
 /// Position of an entry in the log files.
 #[derive(Clone, Copy)]
-struct Place {
+struct EntryLocation {
     index: u64,
     term: u64,
     file: usize,
@@ -64,7 +64,7 @@ pub struct EtcdMember {
     database: Mapped,
     log: Vec<Mapped>,
     /// Locations of the contiguous entries after `position`.
-    kept: Vec<Place>,
+    kept: Vec<EntryLocation>,
 }
 
 /// Whether a directory holds the database of an etcd member.
@@ -104,7 +104,7 @@ impl EtcdMember {
         let lock = lock_database(&path)?;
         let wal = wal_dir.map_or_else(|| data_dir.join("member/wal"), Path::to_owned);
         let log = open_log(&wal)?;
-        let known = Known::read(&log)?;
+        let known = WalSummary::read(&log)?;
         let mut database = map(&path)?;
         let (mut origin, mut roles) = origin(&database)?;
         if let Some(arrived) = known.snapshots.last()
@@ -144,8 +144,8 @@ impl EtcdMember {
             log,
             kept: Vec::new(),
         };
-        let (term, of_members) = member.select(&origin)?;
-        member.find_members(&origin, roles.as_ref(), &known, &snap, &of_members)?;
+        let (term, membership_entries) = member.select(&origin)?;
+        member.find_members(&origin, roles.as_ref(), &known, &snap, &membership_entries)?;
         member.position = LogPosition { index: LogIndex(origin.index), term: Term(term) };
         let messages::HardState { term, vote, commit } = known.state;
         member.state = HardState {
@@ -189,54 +189,56 @@ impl EtcdMember {
         visit: &mut dyn FnMut(Entry) -> Result<(), String>,
     ) -> Result<(), String> {
         let mut cluster = self.cluster.clone();
-        for place in &self.kept {
-            let entry = self.entry(place).ok_or_else(|| self.damaged(place, "it has changed"))?;
+        for location in &self.kept {
+            let entry =
+                self.entry(location).ok_or_else(|| self.damaged(location, "it has changed"))?;
             let entry = entries::take_over(&entry, &mut cluster);
-            visit(entry.map_err(|error| self.damaged(place, &error.to_string()))?)?;
+            visit(entry.map_err(|error| self.damaged(location, &error.to_string()))?)?;
         }
         Ok(())
     }
 
-    fn entry(&self, place: &Place) -> Option<messages::Entry> {
-        let record = log::record_at(&self.log.get(place.file)?.map, place.offset)?;
+    fn entry(&self, location: &EntryLocation) -> Option<messages::Entry> {
+        let record = log::record_at(&self.log.get(location.file)?.map, location.offset)?;
         messages::Entry::decode(record.data?.as_slice()).ok()
     }
 
-    fn damaged(&self, place: &Place, what: &str) -> String {
-        let path = self.log.get(place.file).map(|file| file.path.display().to_string());
-        format!("{}: {what} at offset {}", path.unwrap_or_default(), place.offset)
+    fn damaged(&self, location: &EntryLocation, what: &str) -> String {
+        let path = self.log.get(location.file).map(|file| file.path.display().to_string());
+        format!("{}: {what} at offset {}", path.unwrap_or_default(), location.offset)
     }
 
     /// Collects the entries after the database's last applied entry into `kept`. Returns the term of the last applied
     /// entry, and all entries that change the membership or the v2 store.
-    fn select(&mut self, origin: &Origin) -> Result<(u64, Vec<Place>), String> {
+    fn select(&mut self, origin: &Origin) -> Result<(u64, Vec<EntryLocation>), String> {
         let mut term = origin.term;
-        let (mut kept, mut of_members) = (Vec::<Place>::new(), Vec::<Place>::new());
+        let (mut kept, mut membership_entries) =
+            (Vec::<EntryLocation>::new(), Vec::<EntryLocation>::new());
         read_log(&self.log, &mut |file, offset, record| {
             if record.kind != log::ENTRY {
                 return Ok(());
             }
             let entry = entry_of(&record)?;
-            let place = Place { index: entry.index, term: entry.term, file, offset };
+            let location = EntryLocation { index: entry.index, term: entry.term, file, offset };
             // An entry replaces all earlier ones from its index on.
-            for places in [&mut kept, &mut of_members] {
-                while places.pop_if(|last| last.index >= place.index).is_some() {}
+            for locations in [&mut kept, &mut membership_entries] {
+                while locations.pop_if(|last| last.index >= location.index).is_some() {}
             }
             if entries::is_of_members(&entry) {
-                of_members.push(place);
+                membership_entries.push(location);
             }
-            if place.index > origin.index {
-                if place.index != kept.last().map_or(origin.index, |last| last.index) + 1 {
+            if location.index > origin.index {
+                if location.index != kept.last().map_or(origin.index, |last| last.index) + 1 {
                     return Err("entries are missing before this one");
                 }
-                kept.push(place);
-            } else if place.index == origin.index {
-                term = place.term;
+                kept.push(location);
+            } else if location.index == origin.index {
+                term = location.term;
             }
             Ok(())
         })?;
         self.kept = kept;
-        Ok((term, of_members))
+        Ok((term, membership_entries))
     }
 
     /// Determines the membership as of the database's last applied entry, and finds any v2 API keys.
@@ -244,9 +246,9 @@ impl EtcdMember {
         &mut self,
         origin: &Origin,
         roles: Option<&Roles>,
-        known: &Known,
+        known: &WalSummary,
         snap: &Path,
-        of_members: &[Place],
+        membership_entries: &[EntryLocation],
     ) -> Result<(), String> {
         let stored = Cluster::restore(self.metadata.cluster_id, origin.members.iter().cloned())
             .with_removed(origin.removed.iter().copied());
@@ -260,11 +262,12 @@ impl EtcdMember {
         let (from, mut v2_keys) = (snapshot.known.index, snapshot.v2_keys);
         let database = replay::Database { members: &stored, is_authority, roles };
         let mut replay = Replay::new(snapshot.known, snapshot.roles, database);
-        for place in of_members.iter().filter(|place| place.index > from) {
-            let entry = self.entry(place).ok_or_else(|| self.damaged(place, "it has changed"))?;
+        for location in membership_entries.iter().filter(|location| location.index > from) {
+            let entry =
+                self.entry(location).ok_or_else(|| self.damaged(location, "it has changed"))?;
             v2_keys.apply(&entry);
-            if place.index <= origin.index {
-                replay.apply(&entry).map_err(|error| self.damaged(place, &error.to_string()))?;
+            if location.index <= origin.index {
+                replay.apply(&entry).map_err(|error| self.damaged(location, &error.to_string()))?;
             }
         }
         // Later versions have dropped these keys already, or refused to start.
@@ -279,7 +282,7 @@ impl EtcdMember {
 }
 
 /// Summary of etcd's WAL: everything except the payloads of the entries.
-struct Known {
+struct WalSummary {
     metadata: Option<Metadata>,
     state: messages::HardState,
     /// The committed snapshots, oldest first.
@@ -290,8 +293,8 @@ struct Known {
     last_index: u64,
 }
 
-impl Known {
-    fn read(files: &[Mapped]) -> Result<Known, String> {
+impl WalSummary {
+    fn read(files: &[Mapped]) -> Result<WalSummary, String> {
         let (mut metadata, mut state) = (None, messages::HardState::default());
         let mut snapshots = Vec::<messages::Position>::new();
         let (mut first, mut last) = (1, 0_u64);
@@ -318,7 +321,7 @@ impl Known {
         snapshots.retain(|snapshot| snapshot.index <= state.commit);
         snapshots.sort_by_key(|snapshot| snapshot.index);
         let last_index = snapshots.last().map_or(last, |snapshot| snapshot.index.max(last));
-        Ok(Known { metadata, state, snapshots, entries: first..=last, last_index })
+        Ok(WalSummary { metadata, state, snapshots, entries: first..=last, last_index })
     }
 }
 
@@ -350,7 +353,7 @@ fn origin(database: &Mapped) -> Result<(Origin, Option<Roles>), String> {
     let in_file = |error: &dyn std::fmt::Display| format!("{}: {error}", database.path.display());
     let file = read::File::open(&database.map).map_err(|damage| in_file(&damage))?;
     let (mut origin, mut roles) = (Origin::default(), None);
-    for name in OF_MEMBER {
+    for name in METADATA_BUCKETS {
         let Some(mut entries) = file.bucket(name).map_err(|damage| in_file(&damage))? else {
             continue;
         };

@@ -34,21 +34,22 @@ const IDLE: Duration = Duration::from_millis(200);
 struct Socket {
     stream: TcpStream,
     is_connected: bool,
-    secure: Option<Secure>,
+    secure: Option<TlsState>,
 }
 
 /// The TLS state of a socket.
-struct Secure {
+struct TlsState {
     session: Session,
     /// Encrypted bytes not yet written to the socket.
-    sealed: Vec<u8>,
+    ciphertext: Vec<u8>,
 }
 
 impl Socket {
     /// Whether the TCP and TLS handshakes are complete, so that requests may be sent.
     fn is_open(&self) -> bool {
-        let is_greeted = self.secure.as_ref().is_none_or(|tls| !tls.session.is_handshaking());
-        self.is_connected && is_greeted
+        let is_handshake_done =
+            self.secure.as_ref().is_none_or(|tls| !tls.session.is_handshaking());
+        self.is_connected && is_handshake_done
     }
 }
 
@@ -57,7 +58,7 @@ struct Driver {
     started: Instant,
     poll: Poll,
     sockets: Vec<Option<Socket>>,
-    places: Vec<Place>,
+    places: Vec<Target>,
     tls: Option<Arc<ClientConfig>>,
     timer: Timer,
     buffer: Vec<u8>,
@@ -190,7 +191,7 @@ impl Driver {
         let secure = match (&place.tls_host, &self.tls) {
             (Some(host), Some(config)) => {
                 let session = Session::dial(config.clone(), host).map_err(|e| describe(&e))?;
-                Some(Secure { session, sealed: Vec::new() })
+                Some(TlsState { session, ciphertext: Vec::new() })
             }
             _ => None,
         };
@@ -260,7 +261,7 @@ impl Driver {
         while !rest.is_empty() {
             let Some(socket) = self.sockets[link].as_mut() else { return false };
             let was_open = socket.is_open();
-            let Some(Secure { session, .. }) = &mut socket.secure else { return false };
+            let Some(TlsState { session, .. }) = &mut socket.secure else { return false };
             if let Err(error) = session.feed(&mut rest) {
                 self.lose(link, &describe(&error));
                 return false;
@@ -302,24 +303,24 @@ impl Driver {
             let is_open = socket.is_open();
             let output = match &mut socket.secure {
                 None => self.engine.output(link),
-                Some(Secure { session, sealed }) => {
-                    if sealed.is_empty() && is_open {
-                        sealed.extend_from_slice(self.engine.output(link));
-                        let taken = sealed.len();
-                        if taken > 0 && session.seal(sealed).is_err() {
+                Some(TlsState { session, ciphertext }) => {
+                    if ciphertext.is_empty() && is_open {
+                        ciphertext.extend_from_slice(self.engine.output(link));
+                        let taken = ciphertext.len();
+                        if taken > 0 && session.seal(ciphertext).is_err() {
                             return self.lose(link, "the session is over");
                         }
                         self.engine.sent(link, taken);
                     }
-                    session.take_output(sealed);
-                    sealed
+                    session.take_output(ciphertext);
+                    ciphertext
                 }
             };
             if output.is_empty() {
                 return;
             }
             match (socket.stream.write(output), &mut socket.secure) {
-                (Ok(written), Some(tls)) => drop(tls.sealed.drain(..written)),
+                (Ok(written), Some(tls)) => drop(tls.ciphertext.drain(..written)),
                 (Ok(written), None) => self.engine.sent(link, written),
                 (Err(error), _) if error.kind() == io::ErrorKind::WouldBlock => return,
                 (Err(error), _) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -412,20 +413,20 @@ impl Timer {
     }
 }
 
-struct Place {
+struct Target {
     address: SocketAddr,
     /// Host name that the server's certificate must be valid for; none without TLS.
     tls_host: Option<String>,
 }
 
-fn resolve(endpoint: &Endpoint) -> Result<Place, String> {
+fn resolve(endpoint: &Endpoint) -> Result<Target, String> {
     let failed = |why: &str| format!("--endpoints {}: {why}", endpoint.text);
     let Address::Tcp { host, port } = &endpoint.address else {
         return Err(failed("must be HOST:PORT"));
     };
     let found = (host.as_str(), *port).to_socket_addrs();
     let first = found.map_err(|error| failed(&error.to_string()))?.next();
-    Ok(Place {
+    Ok(Target {
         address: first.ok_or_else(|| failed("has no address"))?,
         tls_host: endpoint.is_tls.then(|| host.clone()),
     })
@@ -433,11 +434,11 @@ fn resolve(endpoint: &Endpoint) -> Result<Place, String> {
 
 /// Installs signal handlers: the first SIGINT or SIGTERM stops the load, a second one exits the process.
 fn listen_to_signals(stop: &Arc<AtomicBool>) -> io::Result<()> {
-    const EXIT_ASKED_TWICE: i32 = 130;
+    const EXIT_SECOND_SIGNAL: i32 = 130;
     for signal in [signal_hook::consts::SIGINT, signal_hook::consts::SIGTERM] {
         signal_hook::flag::register_conditional_shutdown(
             signal,
-            EXIT_ASKED_TWICE,
+            EXIT_SECOND_SIGNAL,
             Arc::clone(stop),
         )?;
         signal_hook::flag::register(signal, Arc::clone(stop))?;

@@ -39,14 +39,14 @@ fn enable(context: &mut Context) -> Result<(), Failure> {
     let request = pb::AuthEnableRequest {};
     match context.try_call::<pb::AuthEnableResponse>(Method::AuthEnable, &request) {
         Ok(_) => return Ok(()),
-        Err(error) if error.says("root user does not have root role") => {}
+        Err(error) if error.has_message("root user does not have root role") => {}
         Err(error) => return Err(failure(EXIT_ERROR, &error)),
     }
     let root = || "root".to_owned();
     let role = pb::AuthRoleAddRequest { name: root() };
     match context.try_call::<pb::AuthRoleAddResponse>(Method::RoleAdd, &role) {
         Ok(_) => {}
-        Err(error) if error.says("role name already exists") => {}
+        Err(error) if error.has_message("role name already exists") => {}
         Err(error) => return Err(failure(EXIT_ERROR, &error)),
     }
     let grant = pb::AuthUserGrantRoleRequest { user: root(), role: root() };

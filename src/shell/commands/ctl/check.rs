@@ -12,7 +12,7 @@ use crate::client::{Endpoint, Method};
 use crate::ctl::args::{Check, Load, prefix_range};
 use crate::ctl::failure::{EXIT_ERROR, Failure};
 use crate::proto::etcdserverpb as pb;
-use crate::shell::client::socket::{Wire, connect};
+use crate::shell::client::socket::{ByteStream, connect};
 use crate::shell::client::{Client, Settings};
 use crate::shell::commands::bench::driver::drive;
 use crate::shell::commands::out;
@@ -221,7 +221,7 @@ fn resident_bytes(settings: &Settings, endpoint: &Endpoint) -> Result<f64, Strin
     let text = |error: std::io::Error| error.to_string();
     let socket = connect(None, &endpoint.address, METRICS_TIMEOUT).map_err(text)?;
     socket.set_read_timeout(Some(METRICS_TIMEOUT)).map_err(text)?;
-    let mut wire: Box<dyn Wire> = match (endpoint.is_tls, &settings.tls) {
+    let mut wire: Box<dyn ByteStream> = match (endpoint.is_tls, &settings.tls) {
         (true, Some(tls)) => {
             // This request uses HTTP/1, so do not offer HTTP/2.
             let mut tls = (**tls).clone();

@@ -13,7 +13,7 @@ use crate::ctl::hint;
 use crate::ctl::print::{Answer, Printer, Text};
 use crate::proto::etcdserverpb as pb;
 use crate::shell::client::error::Error;
-use crate::shell::client::{Client, Files, Login, SILENCE_MIN, Settings};
+use crate::shell::client::{Client, Files, KEEPALIVE_TIME_MIN, Login, Settings};
 use crate::shell::commands::out;
 use crate::shell::startup::srv;
 
@@ -96,10 +96,10 @@ impl Context {
 pub fn failure(code: u8, error: &Error) -> Failure {
     let code = if matches!(error, Error::Login(_)) { EXIT_CONNECTION } else { code };
     let failure = Failure::new(code, error.to_string());
-    let step = hint::after(error.trouble().unwrap_or(&failure.text));
-    match (error.trouble(), step) {
-        (Some(trouble), Some(step)) => failure.with_hint(format!("{trouble}; {step}")),
-        (Some(trouble), None) => failure.with_hint(trouble),
+    let step = hint::after(error.cause().unwrap_or(&failure.text));
+    match (error.cause(), step) {
+        (Some(cause), Some(step)) => failure.with_hint(format!("{cause}; {step}")),
+        (Some(cause), None) => failure.with_hint(cause),
         (None, Some(step)) => failure.with_hint(step),
         (None, None) => failure,
     }
@@ -111,7 +111,7 @@ pub fn login(token: &str, user: &str, password: &str, prompt: &str) -> Result<Lo
         return Ok(Login::Token(token.to_owned()));
     }
     Ok(match Password::of(user, password) {
-        None => Login::Nobody,
+        None => Login::Anonymous,
         Some(Password::Given(name, password)) => Login::Password { name, password },
         Some(Password::Ask(name)) => {
             let password = password::ask(prompt).map_err(Failure::error)?;
@@ -137,11 +137,11 @@ fn settings(global: &Global, endpoints: Vec<Endpoint>, login: Login) -> Result<S
         server_name: is_strict.then(|| global.discovery_srv.clone()),
         login,
         dial_timeout: global.dial_timeout,
-        keepalive_time: global.keepalive_time.max(SILENCE_MIN),
+        keepalive_time: global.keepalive_time.max(KEEPALIVE_TIME_MIN),
         keepalive_timeout: global.keepalive_timeout,
         request_bytes_max: or(global.max_request_bytes, usual.request_bytes_max),
-        answer_bytes_max: or(global.max_recv_bytes, usual.answer_bytes_max),
-        is_chatty: global.debug,
+        response_bytes_max: or(global.max_recv_bytes, usual.response_bytes_max),
+        is_verbose: global.debug,
         ..usual
     })
 }

@@ -47,7 +47,7 @@ pub fn lock(lock: &Lock, context: impl FnOnce() -> Result<Context, Failure>) -> 
         let ended = execute(command, &queue);
         // Other clients wait for the lock, so keep trying to release it until the lease would expire anyway.
         let until = queue.context.until().max(Instant::now() + queue.session.ttl);
-        let until = if signals.have_come() { queue.context.until() } else { until };
+        let until = if signals.received() { queue.context.until() } else { until };
         let left = queue.leave(until);
         return ended.and_then(|code| left.map(|()| code));
     }
@@ -176,15 +176,15 @@ impl Queue {
         let mut watcher = Watcher::new(self.context.client.settings().clone());
         watcher.add(pb::WatchCreateRequest { key, start_revision: seen + 1, ..Default::default() });
         loop {
-            if signals.have_come() {
+            if signals.received() {
                 return Err(Failure::error("context canceled"));
             }
             if self.session.has_expired() {
                 return Err(Failure::error("mutex: session is expired"));
             }
-            let told = watcher.next(Instant::now() + PERIOD);
-            let told = told.map_err(|error| failure(EXIT_ERROR, &error))?;
-            let mut events = told.iter().flat_map(|told| &told.response.events);
+            let updates = watcher.next(Instant::now() + PERIOD);
+            let updates = updates.map_err(|error| failure(EXIT_ERROR, &error))?;
+            let mut events = updates.iter().flat_map(|updates| &updates.response.events);
             // If compaction cancelled the watch, the caller reads the queue again.
             if events.any(|event| event.r#type() == EventType::Delete) || watcher.has_ended() {
                 return Ok(());
@@ -202,13 +202,13 @@ impl Queue {
         request: &pb::RangeRequest,
         signals: &Signals,
     ) -> Result<pb::RangeResponse, Failure> {
-        let gives_up = || signals.have_come() || self.session.has_expired();
+        let gives_up = || signals.received() || self.session.has_expired();
         read_until(&mut self.context, request, gives_up)
     }
 
     /// Holds the lock or the leadership until a signal arrives, then releases it.
     fn hold(self, signals: &Signals, expired: &str) -> Ended {
-        while !signals.have_come() {
+        while !signals.received() {
             if self.session.has_expired() {
                 return Err(Failure::error(expired));
             }
@@ -228,7 +228,7 @@ impl Queue {
     fn leave(mut self, until: Instant) -> Result<(), Failure> {
         self.session.end(&mut self.context.client, until).map_err(|error| {
             let failure = failure(EXIT_ERROR, &error);
-            match error.says("requested lease not found") {
+            match error.has_message("requested lease not found") {
                 true => failure.with_hint(
                     "the lease has expired, so another client may have held the key meanwhile",
                 ),
@@ -281,9 +281,9 @@ fn observe(mut context: Context, name: &[u8], signals: &Signals) -> Ended {
     };
     let mut shown: Option<KeyValue> = None;
     let mut has_begun = false;
-    while !signals.have_come() {
+    while !signals.received() {
         // Wrong endpoints are reported at the start. Later, an outage is waited out.
-        let found = read_until(&mut context, &oldest, || !has_begun || signals.have_come())?;
+        let found = read_until(&mut context, &oldest, || !has_begun || signals.received())?;
         has_begun = true;
         let revision = found.header.as_ref().map_or(0, |header| header.revision);
         let leader = found.kvs.into_iter().next();
@@ -310,10 +310,10 @@ fn observe(mut context: Context, name: &[u8], signals: &Signals) -> Ended {
         let mut watcher = Watcher::new(context.client.settings().clone());
         watcher.add(create);
         loop {
-            let told = watcher.next(Instant::now() + PERIOD);
-            let told = told.map_err(|error| failure(EXIT_ERROR, &error))?;
-            let has_changed = told.iter().any(|told| !told.response.events.is_empty());
-            if has_changed || watcher.has_ended() || signals.have_come() {
+            let updates = watcher.next(Instant::now() + PERIOD);
+            let updates = updates.map_err(|error| failure(EXIT_ERROR, &error))?;
+            let has_changed = updates.iter().any(|updates| !updates.response.events.is_empty());
+            if has_changed || watcher.has_ended() || signals.received() {
                 break;
             }
         }

@@ -27,14 +27,14 @@ pub fn run(
         Endpoint::Status => {
             let request = pb::StatusRequest {};
             let (found, error) =
-                ask_each(of_cluster, &mut context, "status", Method::Status, &request)?;
+                call_each(of_cluster, &mut context, "status", Method::Status, &request)?;
             context.show(&Answer::EndpointStatus(&found))?;
             Ok(if error.is_some() { ExitCode::from(EXIT_ERROR) } else { ExitCode::SUCCESS })
         }
         Endpoint::Hashkv(hash) => {
             let request = pb::HashKvRequest { revision: hash.rev };
             let (found, error) =
-                ask_each(of_cluster, &mut context, "hash", Method::HashKv, &request)?;
+                call_each(of_cluster, &mut context, "hash", Method::HashKv, &request)?;
             context.show(&Answer::EndpointHashKv(&found))?;
             error.map_or(Ok(ExitCode::SUCCESS), |error| Err(failure(EXIT_ERROR, &error)))
         }
@@ -42,16 +42,16 @@ pub fn run(
 }
 
 /// The responses with the names of their endpoints, and the last error.
-type Asked<R> = (Vec<(String, R)>, Option<Error>);
+type Responses<R> = (Vec<(String, R)>, Option<Error>);
 
 /// Sends the request to each endpoint in turn. An endpoint that fails is reported and skipped.
-fn ask_each<R: prost::Message + Default>(
+fn call_each<R: prost::Message + Default>(
     of_cluster: bool,
     context: &mut Context,
     what: &str,
     method: Method,
     request: &impl prost::Message,
-) -> Result<Asked<R>, Failure> {
+) -> Result<Responses<R>, Failure> {
     let (mut found, mut last) = (Vec::new(), None);
     for endpoint in context.endpoints(of_cluster)? {
         let name = endpoint.text.clone();
@@ -61,8 +61,8 @@ fn ask_each<R: prost::Message + Default>(
             Err(error @ Error::Login(_)) => return Err(failure(EXIT_CONNECTION, &error)),
             Err(error) => {
                 eprintln!("Failed to get the {what} of endpoint {name} ({error})");
-                if let Some(trouble) = error.trouble() {
-                    eprintln!("hint: {trouble}");
+                if let Some(cause) = error.cause() {
+                    eprintln!("hint: {cause}");
                 }
                 last = Some(error);
             }
@@ -107,7 +107,7 @@ fn check(endpoint: String, settings: Settings, timeout: Duration) -> Health {
             };
         }
         // "permission denied" counts as healthy, since it also shows that the cluster has a quorum.
-        Err(error) if !error.says("permission denied") => error.to_string(),
+        Err(error) if !error.has_message("permission denied") => error.to_string(),
         _ => {
             let request =
                 pb::AlarmRequest { action: AlarmAction::Get.into(), ..Default::default() };

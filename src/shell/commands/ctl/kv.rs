@@ -44,9 +44,9 @@ fn stream(context: &mut Context, request: &pb::RangeRequest) -> Result<pb::Range
     let mut broken = None;
     let until = context.until();
     let request = request.encode_to_vec();
-    let result = context.client.stream(Method::RangeStream, &request, Some(until), &mut |piece| {
+    let result = context.client.stream(Method::RangeStream, &request, Some(until), &mut |chunk| {
         // A protobuf merge appends the keys and overwrites the other fields.
-        broken = broken.take().or(all.merge(piece).err());
+        broken = broken.take().or(all.merge(chunk).err());
     });
     result.map_err(|error| failure(EXIT_ERROR, &error))?;
     match broken {

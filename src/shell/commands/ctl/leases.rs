@@ -78,7 +78,7 @@ fn keep(id: i64, once: bool, mut context: Context) -> Ended {
             Ok(_) => break,
             // As in etcdctl, a lease that could not be renewed in time counts as expired.
             Err(error) if error.is_deadline() && was_renewed => {
-                let reason = error.trouble().unwrap_or("no member answers");
+                let reason = error.cause().unwrap_or("no member answers");
                 eprintln!("warning: the lease was not renewed within its time to live: {reason}");
                 break;
             }

@@ -32,7 +32,7 @@ const TXN_BYTES: usize = 1 << 20;
 const REPORT_PERIOD: Duration = Duration::from_secs(30);
 const WATCH_PERIOD: Duration = Duration::from_millis(200);
 /// How long the source or the destination may be unreachable before the command fails.
-const PATIENCE: Duration = Duration::from_secs(60);
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub fn run(mirror: &MakeMirror, context: impl FnOnce() -> Result<Context, Failure>) -> Ended {
     let [destination] = &mirror.args[..] else {
@@ -143,7 +143,8 @@ impl Copier {
                 ..Default::default()
             };
             // Report wrong endpoints quickly, but once the copy has started, wait out a frozen member.
-            let until = if revision == 0 { self.source.until() } else { Instant::now() + PATIENCE };
+            let until =
+                if revision == 0 { self.source.until() } else { Instant::now() + OUTAGE_TIMEOUT };
             let page = self.source.client.call(Method::Range, &request, until);
             let page: pb::RangeResponse = page.map_err(|error| failure(EXIT_ERROR, &error))?;
             if revision == 0 {
@@ -171,10 +172,10 @@ impl Copier {
             start_revision: revision + 1,
             ..Default::default()
         });
-        while !self.signals.have_come() {
-            let told = watcher.next(Instant::now() + WATCH_PERIOD);
-            for told in told.map_err(|error| failure(EXIT_ERROR, &error))? {
-                let response = told.response;
+        while !self.signals.received() {
+            let updates = watcher.next(Instant::now() + WATCH_PERIOD);
+            for updates in updates.map_err(|error| failure(EXIT_ERROR, &error))? {
+                let response = updates.response;
                 if response.canceled {
                     self.bar.finish_and_clear();
                     let text = match response.compact_revision {
@@ -242,12 +243,12 @@ impl Copier {
         }
         let written = success.len() as u64;
         let request = pb::TxnRequest { success, ..Default::default() };
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + OUTAGE_TIMEOUT;
         loop {
             let result = self.target.call::<pb::TxnResponse>(Method::Txn, &request, until);
             match result {
                 Ok(_) => break,
-                Err(error) if error.is_unavailable() && !self.signals.have_come() => {
+                Err(error) if error.is_unavailable() && !self.signals.received() => {
                     let size = request.encoded_len();
                     self.bar.suspend(|| {
                         eprintln!("warning: destination: {error}; {size} bytes are sent again");

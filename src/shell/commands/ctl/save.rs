@@ -31,7 +31,7 @@ use crate::shell::client::error::reason;
 use crate::shell::commands::{out, progress};
 
 /// Capacity of the queue of chunks waiting to be written. Servers send chunks of 32 to 64 KiB.
-const PIECES_WAITING_MAX: usize = 64;
+const QUEUED_CHUNKS_MAX: usize = 64;
 /// Writeback is started after this many bytes, so that the final sync has little left to do.
 const WRITE_BACK_BYTES: u64 = 8 << 20;
 /// Length of the SHA-256 hash at the end of the stream.
@@ -59,8 +59,8 @@ pub fn run(args: &[OsString], context: impl FnOnce() -> Result<Context, Failure>
         Some(stream) => receive(&mut context, stream)?,
         None => {
             // Catch signals, so that an interrupted command removes its partial file.
-            Signals::note_in(&context.client.settings().stop)?;
-            let part = Part::create(path).map_err(interrupted)?;
+            Signals::register(&context.client.settings().stop)?;
+            let part = PartialFile::create(path).map_err(interrupted)?;
             let version = receive(&mut context, &part.file)?;
             part.finish(path).map_err(interrupted)?;
             version
@@ -97,20 +97,20 @@ fn open_stream(path: &Path) -> Result<Option<File>, String> {
 }
 
 /// The temporary `FILE.part`. It is deleted on drop unless `finish` has renamed it.
-struct Part {
+struct PartialFile {
     path: PathBuf,
     file: File,
 }
 
-impl Part {
-    fn create(path: &Path) -> Result<Part, String> {
+impl PartialFile {
+    fn create(path: &Path) -> Result<PartialFile, String> {
         let mut name = path.as_os_str().to_owned();
         name.push(".part");
         let path = PathBuf::from(name);
         let file =
             OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path);
         match file {
-            Ok(file) => Ok(Part { path, file }),
+            Ok(file) => Ok(PartialFile { path, file }),
             Err(error) => {
                 let path = path.display();
                 Err(format!("could not open {path} (open {path}: {})", reason(&error)))
@@ -129,7 +129,7 @@ impl Part {
     }
 }
 
-impl Drop for Part {
+impl Drop for PartialFile {
     fn drop(&mut self) {
         // After `finish`, the file no longer exists under this name.
         let _ = fs::remove_file(&self.path);
@@ -143,21 +143,21 @@ fn receive(context: &mut Context, target: &File) -> Result<String, Failure> {
     // Without --command-timeout there is no deadline.
     let until = context.global.command_timeout.map(|timeout| Instant::now() + timeout);
     let stop = context.client.settings().stop.clone();
-    let (sender, pieces) = sync_channel::<Bytes>(PIECES_WAITING_MAX);
-    let writer = std::thread::spawn(move || write(file, &pieces));
+    let (sender, chunks) = sync_channel::<Bytes>(QUEUED_CHUNKS_MAX);
+    let writer = std::thread::spawn(move || write(file, &chunks));
     let mut bar: Option<ProgressBar> = None;
     let mut version = String::new();
     let mut has_given_up = false;
     let result = context.client.stream(Method::Snapshot, &[], until, &mut |message| {
-        let piece = pb::SnapshotResponse::decode(Bytes::copy_from_slice(message));
-        let Ok(piece) = piece else { return stop.store(true, Ordering::Relaxed) };
-        let length = piece.blob.len() as u64;
-        bar.get_or_insert_with(|| progress::of_bytes(length + piece.remaining_bytes)).inc(length);
-        if !piece.version.is_empty() {
-            version = piece.version;
+        let chunk = pb::SnapshotResponse::decode(Bytes::copy_from_slice(message));
+        let Ok(chunk) = chunk else { return stop.store(true, Ordering::Relaxed) };
+        let length = chunk.blob.len() as u64;
+        bar.get_or_insert_with(|| progress::of_bytes(length + chunk.remaining_bytes)).inc(length);
+        if !chunk.version.is_empty() {
+            version = chunk.version;
         }
         // The writer has failed, so stop receiving.
-        if sender.send(piece.blob).is_err() {
+        if sender.send(chunk.blob).is_err() {
             has_given_up = true;
             stop.store(true, Ordering::Relaxed);
         }
@@ -175,15 +175,15 @@ fn receive(context: &mut Context, target: &File) -> Result<String, Failure> {
 }
 
 /// Writes all chunks to `file`, verifies the trailing hash, and syncs.
-fn write(mut file: File, pieces: &Receiver<Bytes>) -> Result<(), String> {
+fn write(mut file: File, chunks: &Receiver<Bytes>) -> Result<(), String> {
     let mut hash = Sha256::new();
     // The last bytes received. They are not hashed yet, because they may be the hash itself.
     let mut tail: Vec<u8> = Vec::new();
     let (mut size, mut given) = (0, 0);
-    for piece in pieces {
-        file.write_all(&piece).map_err(|error| format!("could not write snapshot: {error}"))?;
-        size += piece.len() as u64;
-        let (body, end) = piece.split_at(piece.len().saturating_sub(HASH_BYTES));
+    for chunk in chunks {
+        file.write_all(&chunk).map_err(|error| format!("could not write snapshot: {error}"))?;
+        size += chunk.len() as u64;
+        let (body, end) = chunk.split_at(chunk.len().saturating_sub(HASH_BYTES));
         if !body.is_empty() {
             hash.update(&tail);
             hash.update(body);

@@ -9,7 +9,7 @@ use signal_hook::flag;
 use crate::ctl::failure::Failure;
 
 /// Exit code after a second signal: the code that shells report after Ctrl-C.
-const EXIT_ASKED_TWICE: i32 = 130;
+const EXIT_SECOND_SIGNAL: i32 = 130;
 
 /// A flag that is set when SIGINT or SIGTERM arrives.
 #[derive(Clone)]
@@ -19,21 +19,21 @@ impl Signals {
     /// Installs the handlers. The first signal only sets the flag; a second one exits the process.
     pub fn listen() -> Result<Signals, Failure> {
         let stop = Arc::new(AtomicBool::new(false));
-        Signals::note_in(&stop)?;
+        Signals::register(&stop)?;
         Ok(Signals(stop))
     }
 
     /// Like [`Signals::listen`], but sets an existing flag.
-    pub fn note_in(stop: &Arc<AtomicBool>) -> Result<(), Failure> {
+    pub fn register(stop: &Arc<AtomicBool>) -> Result<(), Failure> {
         for signal in [SIGINT, SIGTERM] {
-            flag::register_conditional_shutdown(signal, EXIT_ASKED_TWICE, stop.clone())
+            flag::register_conditional_shutdown(signal, EXIT_SECOND_SIGNAL, stop.clone())
                 .and_then(|_| flag::register(signal, stop.clone()))
                 .map_err(|error| Failure::error(format!("signals: {error}")))?;
         }
         Ok(())
     }
 
-    pub fn have_come(&self) -> bool {
+    pub fn received(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 }

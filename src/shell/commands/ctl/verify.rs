@@ -71,23 +71,27 @@ fn reach(context: &Context, listed: &pb::Member) -> Result<Result<Member, String
     let mut settings = context.settings_for(endpoints)?;
     if listed.is_learner {
         // A learner refuses logins.
-        settings.login = Login::Nobody;
+        settings.login = Login::Anonymous;
     }
     let mut client = Client::new(settings);
-    let answers = ask(context, &mut client, listed);
-    Ok(answers.map(|(status, roles)| Member { name: listed.name.clone(), client, status, roles }))
+    let responses = ask(context, &mut client, listed);
+    Ok(responses.map(|(status, roles)| Member { name: listed.name.clone(), client, status, roles }))
 }
 
-type Answers = (pb::StatusResponse, Option<Vec<(u64, bool)>>);
+type StatusAndRoles = (pb::StatusResponse, Option<Vec<(u64, bool)>>);
 
-fn ask(context: &Context, client: &mut Client, listed: &pb::Member) -> Result<Answers, String> {
+fn ask(
+    context: &Context,
+    client: &mut Client,
+    listed: &pb::Member,
+) -> Result<StatusAndRoles, String> {
     let status: pb::StatusResponse =
         match client.call(Method::Status, &pb::StatusRequest {}, context.until()) {
             // The learner is running, but does not report its status without a login.
-            Err(error) if listed.is_learner && error.says("user name is empty") => {
+            Err(error) if listed.is_learner && error.has_message("user name is empty") => {
                 return Ok((pb::StatusResponse { is_learner: true, ..Default::default() }, None));
             }
-            answer => answer.map_err(|error| error.to_string())?,
+            response => response.map_err(|error| error.to_string())?,
         };
     let answering = status.header.unwrap_or_default().member_id;
     if answering != listed.id {
@@ -134,8 +138,8 @@ fn describe(member: &Member) -> Result<String, String> {
 /// Gets the current revision with a linearizable read, which needs a quorum.
 fn current_revision(context: &Context, client: &mut Client) -> Result<i64, String> {
     let read = pb::RangeRequest { key: "health".into(), count_only: true, ..Default::default() };
-    let answer = client.call::<pb::RangeResponse>(Method::Range, &read, context.until());
-    Ok(answer.map_err(|error| error.to_string())?.header.unwrap_or_default().revision)
+    let response = client.call::<pb::RangeResponse>(Method::Range, &read, context.until());
+    Ok(response.map_err(|error| error.to_string())?.header.unwrap_or_default().revision)
 }
 
 fn common_leader(members: &[Member]) -> Result<String, String> {
@@ -149,8 +153,9 @@ fn common_leader(members: &[Member]) -> Result<String, String> {
 }
 
 fn alarms(context: &mut Context) -> Result<String, String> {
-    let answer = context.try_call::<pb::AlarmResponse>(Method::Alarm, &pb::AlarmRequest::default());
-    let alarms = answer.map_err(|error| error.to_string())?.alarms;
+    let response =
+        context.try_call::<pb::AlarmResponse>(Method::Alarm, &pb::AlarmRequest::default());
+    let alarms = response.map_err(|error| error.to_string())?.alarms;
     let describe = |it: &pb::AlarmMember| format!("{:?} at {:x}", it.alarm(), it.member_id);
     let all: Vec<String> = alarms.iter().map(describe).collect();
     if all.is_empty() { Ok("none".to_owned()) } else { Err(all.join(", ")) }
@@ -159,10 +164,10 @@ fn alarms(context: &mut Context) -> Result<String, String> {
 /// Checks that all members have the same KV hash. Retries, because hashes are comparable only at the same revision and
 /// the same compact revision.
 fn compare_hashes(context: &Context, members: &mut [Member]) -> Result<String, String> {
-    let (mut trouble, mut has_differed) = ("no member has answered".to_owned(), false);
+    let (mut cause, mut has_differed) = ("no member has answered".to_owned(), false);
     for _ in 0..HASH_ATTEMPTS {
         match hashes(context, members) {
-            Err(error) if !has_differed => trouble = error,
+            Err(error) if !has_differed => cause = error,
             Err(_) => {}
             Ok((revision, hashes)) if hashes.iter().all(|hash| *hash == hashes[0]) => {
                 return Ok(format!(
@@ -175,7 +180,7 @@ fn compare_hashes(context: &Context, members: &mut [Member]) -> Result<String, S
                 let each =
                     members.iter().zip(hashes).map(|(it, hash)| format!("{} {hash}", it.name));
                 let each = each.collect::<Vec<_>>().join(", ");
-                trouble = format!("the hashes differ at revision {revision}: {each}");
+                cause = format!("the hashes differ at revision {revision}: {each}");
                 // While etcd compacts, a hash can differ spuriously, so only a second mismatch counts.
                 if std::mem::replace(&mut has_differed, true) {
                     break;
@@ -184,7 +189,7 @@ fn compare_hashes(context: &Context, members: &mut [Member]) -> Result<String, S
         }
         std::thread::sleep(HASH_PAUSE);
     }
-    Err(trouble)
+    Err(cause)
 }
 
 /// Returns the highest revision of all members. Fails if a second read finds a member behind it, which linearizable
@@ -210,19 +215,19 @@ fn hashes(context: &Context, members: &mut [Member]) -> Result<(i64, Vec<u32>), 
     // For its compact revision, etcd returns a cached hash from before that compaction. Asking for revision 0 (the
     // newest) makes it compute a new one.
     for asked in [revision, 0] {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for Member { name, client, .. } in &mut *members {
             let request = pb::HashKvRequest { revision: asked };
-            let answer =
+            let response =
                 client.call::<pb::HashKvResponse>(Method::HashKv, &request, context.until());
-            answers.push(answer.map_err(|error| format!("{name}: {error}"))?);
+            responses.push(response.map_err(|error| format!("{name}: {error}"))?);
         }
-        let is_comparable = answers.iter().all(|answer| {
-            answer.compact_revision == answers[0].compact_revision
-                && (asked != 0 || answer.header.unwrap_or_default().revision == revision)
+        let is_comparable = responses.iter().all(|response| {
+            response.compact_revision == responses[0].compact_revision
+                && (asked != 0 || response.header.unwrap_or_default().revision == revision)
         });
         if is_comparable {
-            return Ok((revision, answers.iter().map(|answer| answer.hash).collect()));
+            return Ok((revision, responses.iter().map(|response| response.hash).collect()));
         }
     }
     Err("the members have compacted to different revisions; try again".to_owned())

@@ -16,7 +16,7 @@ use crate::ctl::print::{Answer, Format};
 use crate::ctl::quote::{arguments, quote};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::mvccpb::event::EventType;
-use crate::shell::client::watch::{Told, Watcher};
+use crate::shell::client::watch::{WatchUpdate, Watcher};
 use crate::shell::commands::out;
 
 /// Interval for polling standard input while no events arrive.
@@ -31,7 +31,7 @@ pub fn run(watch: &Watch, context: impl FnOnce() -> Result<Context, Failure>) ->
     };
     let context = context()?;
     let mut watcher = Watcher::new(context.client.settings().clone());
-    let mut running = Running { context, commands: Vec::new(), told_loss: String::new() };
+    let mut running = Running { context, commands: Vec::new(), reported_loss: String::new() };
     let Some(create) = first else { return interactive(running, watcher, &env) };
     running.add(&mut watcher, create, watch.exec.clone());
     while !watcher.has_ended() {
@@ -57,7 +57,7 @@ fn interactive(mut running: Running, mut watcher: Watcher, env: &[OsString]) -> 
     let lines = read_lines();
     loop {
         match lines.try_recv() {
-            Ok(Ok(line)) => running.obey(&mut watcher, &line, env)?,
+            Ok(Ok(line)) => running.handle_line(&mut watcher, &line, env)?,
             Ok(Err(why)) => {
                 return Err(Failure::input(format!("error reading watch request line: {why}")));
             }
@@ -86,7 +86,7 @@ struct Running {
     /// For each watch, the command to run on every event. Empty if there is none.
     commands: Vec<Vec<OsString>>,
     /// The last connection error that was printed, so that repeated failures are reported only once.
-    told_loss: String,
+    reported_loss: String,
 }
 
 impl Running {
@@ -95,11 +95,16 @@ impl Running {
         self.commands.push(exec);
     }
 
-    fn obey(&mut self, watcher: &mut Watcher, line: &str, env: &[OsString]) -> Result<(), Failure> {
+    fn handle_line(
+        &mut self,
+        watcher: &mut Watcher,
+        line: &str,
+        env: &[OsString],
+    ) -> Result<(), Failure> {
         let words = arguments(line).unwrap_or_default();
         match words.first().map(Vec::as_slice) {
             None => eprintln!("Invalid command: {line} (watch and progress supported)"),
-            Some(b"progress") => watcher.ask_progress(),
+            Some(b"progress") => watcher.request_progress(),
             Some(b"watch") if words.len() < 2 && env.is_empty() => {
                 eprintln!("Invalid command {line} (command type or key is not provided)");
             }
@@ -116,15 +121,17 @@ impl Running {
 
     /// Waits up to `period` for responses, prints them, and runs the watches' commands.
     fn step(&mut self, watcher: &mut Watcher, period: Duration) -> Result<(), Failure> {
-        let told = watcher.next(Instant::now() + period);
-        for Told { watch, response } in told.map_err(|error| failure(EXIT_ERROR, &error))? {
-            self.told_loss.clear();
+        let updates = watcher.next(Instant::now() + period);
+        for WatchUpdate { watch, response } in
+            updates.map_err(|error| failure(EXIT_ERROR, &error))?
+        {
+            self.reported_loss.clear();
             self.show(&response)?;
             self.execute(watch, &response);
         }
-        if let Some(loss) = watcher.take_loss().filter(|loss| *loss != self.told_loss) {
+        if let Some(loss) = watcher.take_loss().filter(|loss| *loss != self.reported_loss) {
             eprintln!("warning: {loss}; watching goes on as soon as a member can be reached");
-            self.told_loss = loss;
+            self.reported_loss = loss;
         }
         Ok(())
     }

@@ -34,12 +34,12 @@ pub fn run(options: &Restore) -> Result<String, Failure> {
     if !DataDir::may_be_restored(data_dir) {
         return Err(format!("data-dir {data_dir:?} not empty or could not be read").into());
     }
-    if let Some(wal_dir) = options.wal_dir.as_ref().filter(|dir| !files::is_vacant(dir)) {
+    if let Some(wal_dir) = options.wal_dir.as_ref().filter(|dir| !files::is_missing_or_empty(dir)) {
         return Err(format!("wal-dir {wal_dir:?} exists").into());
     }
     // Put temporary files on the data directory's disk, which needs space for the data anyway.
     let folder = data_dir.ancestors().find(|dir| dir.is_dir()).or(Some(Path::new(".")));
-    let member = DataDir::named_by(file);
+    let member = DataDir::resolve(file);
     let source = match member {
         Some(dir) => Source::of_member(dir, options.source_wal_dir.as_deref(), folder)?,
         None => Source::open_using(file, folder)?,

@@ -133,7 +133,7 @@ impl Source {
         }
         let hash = self.hash().ok_or("snapshot missing hash but --skip-hash-check=false")?;
         let mut sha = Sha256::new();
-        self.database().chunks(HASHED_AT_ONCE).for_each(|piece| sha.update(piece));
+        self.database().chunks(HASHED_AT_ONCE).for_each(|chunk| sha.update(chunk));
         let found = sha.finalize();
         if found[..] == *hash {
             return Ok(());
@@ -149,7 +149,7 @@ fn plain_file(path: &Path, folder: Option<&Path>) -> Result<File, String> {
     if path == STANDARD_INPUT {
         return unpack::to_file(io::stdin().lock(), folder);
     }
-    if DataDir::named_by(path).is_some() {
+    if DataDir::resolve(path).is_some() {
         return Err(
             "this is ringd's data directory, which has no member/snap/db; save a backup with \
                     `ringd ctl snapshot save`, or examine it with `ringd check`"

@@ -18,12 +18,12 @@ const PAGES_PER_STEP: u32 = 1024;
 const ROUNDS_MAX: u32 = 12;
 /// Checkpoints needed after the last move: the first frees the old slots, and the second shrinks the file.
 const CHECKPOINTS_TO_SHRINK: u32 = 2;
-const ASK_AGAIN: Duration = Duration::from_millis(100);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Defragments the store of a stopped member. Reports on standard error, because etcdutl prints nothing to standard
 /// output.
 pub fn run(data_dir: &Path, wal_dir: Option<&Path>, timeout: Duration) -> Result<String, String> {
-    let dir = wait_for(data_dir, wal_dir, timeout).map_err(|error| error.to_string())?;
+    let dir = open_when_unlocked(data_dir, wal_dir, timeout).map_err(|error| error.to_string())?;
     let path = dir.store_path();
     let mut file = StoreFile::open(&path, dir.was_unclean(), Sync::Always)?;
     let before = file.store.file_len();
@@ -38,7 +38,7 @@ pub fn run(data_dir: &Path, wal_dir: Option<&Path>, timeout: Duration) -> Result
 }
 
 /// Opens the data directory, waiting up to `timeout` for another process to unlock it. Zero waits forever.
-fn wait_for(
+fn open_when_unlocked(
     data_dir: &Path,
     wal_dir: Option<&Path>,
     timeout: Duration,
@@ -46,14 +46,14 @@ fn wait_for(
     let begun = Instant::now();
     loop {
         // `open` would initialize a directory that has no member, so let `inspect` report the error.
-        let found = if DataDir::is_there(data_dir) {
+        let found = if DataDir::is_initialized(data_dir) {
             DataDir::open(data_dir, wal_dir, open::initial_store)
         } else {
             DataDir::inspect(data_dir, wal_dir)
         };
         match found {
             Err(DataDirError::Locked { .. }) if timeout.is_zero() || begun.elapsed() < timeout => {
-                std::thread::sleep(ASK_AGAIN);
+                std::thread::sleep(LOCK_RETRY_INTERVAL);
             }
             found => return found,
         }

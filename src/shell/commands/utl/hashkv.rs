@@ -25,13 +25,13 @@ pub fn run(
     wal_dir: Option<&Path>,
     format: &str,
 ) -> Result<String, Failure> {
-    let value = match DataDir::named_by(path).or(path.is_dir().then_some(path)) {
+    let value = match DataDir::resolve(path).or(path.is_dir().then_some(path)) {
         Some(dir) => of_member(dir, wal_dir, revision)?,
         None => {
             let source = Source::find(path)?;
             let value = history::hash(source.database(), revision, history::KEYS_AT_A_TIME);
             value.map_err(|why| match why {
-                history::Error::Revision(error) => Failure::from(complaint(&error)),
+                history::Error::Revision(error) => Failure::from(error_message(&error)),
                 history::Error::Damage(damage) => format!("{}: {damage}", path.display()).into(),
             })?
         }
@@ -51,15 +51,17 @@ fn of_member(dir: &Path, wal_dir: Option<&Path>, revision: i64) -> Result<HashKv
     let data_dir = DataDir::inspect(dir, wal_dir)?;
     let node = offline::member(&data_dir)?;
     let reader = node.applier.mvcc.reader(node.applier.store.view());
-    let mut hash = HashKv::begin(&reader, revision).map_err(|error| complaint(&error))?;
+    let mut hash = HashKv::begin(&reader, revision).map_err(|error| error_message(&error))?;
     loop {
-        if let Some(value) = hash.step(&reader, usize::MAX).map_err(|error| complaint(&error))? {
+        if let Some(value) =
+            hash.step(&reader, usize::MAX).map_err(|error| error_message(&error))?
+        {
             return Ok(value);
         }
     }
 }
 
 /// The error message without the `etcdserver:` prefix, as etcdutl prints it.
-fn complaint(error: &MvccError) -> String {
+fn error_message(error: &MvccError) -> String {
     error.to_string().trim_start_matches("etcdserver: ").to_owned()
 }

@@ -1,7 +1,7 @@
 //! Records file and directory operations, so that tests can simulate a power loss. The journal is per thread, and is
 //! only kept during [`record`].
 //!
-//! [`leave`] builds a possible disk state after a crash: all durable steps, plus the other steps that `kept` selects. A
+//! [`simulate_crash`] builds a possible disk state after a crash: all durable steps, plus the other steps that `kept` selects. A
 //! name is durable after a sync of its directory, and content after a sync of its file. A file whose content was lost
 //! is left empty or truncated.
 
@@ -56,7 +56,7 @@ fn is_durable(steps: &[Step], nth: usize) -> bool {
 
 /// Recreates under `to` the state that a crash after `steps` may leave. The steps were recorded under `from`. `kept`
 /// decides for each unsynced change whether it survives.
-pub fn leave(steps: &[Step], from: &Path, to: &Path, kept: &mut dyn FnMut() -> bool) {
+pub fn simulate_crash(steps: &[Step], from: &Path, to: &Path, kept: &mut dyn FnMut() -> bool) {
     let mut tree = Tree::new();
     for (nth, step) in steps.iter().enumerate() {
         let durable = is_durable(steps, nth);

@@ -6,7 +6,7 @@
 
 use crate::config::{Address, Config, Security, Url};
 use crate::shell::disk::files;
-use crate::shell::limits::CERTIFICATE_LOOK_PERIOD;
+use crate::shell::limits::CERTIFICATE_POLL_INTERVAL;
 use crate::shell::runtime::clock::unix_ms;
 use crate::tls::{
     self, Content, Contents, Material, Pair, Policy, Reload, Role, Rules, Stamp, Step,
@@ -103,7 +103,7 @@ impl Transport {
     }
 
     /// Switches to a self-signed certificate (auto TLS). Reuses the one from an earlier start, or generates a new one.
-    pub fn with_own_certificate(
+    pub fn with_self_signed_certificate(
         self,
         config: &Config,
         data_dir: &Path,
@@ -114,13 +114,13 @@ impl Transport {
             Kind::Peer => ("peer", &config.listen_peer_urls),
         };
         let dir = data_dir.join("fixtures").join(name);
-        let pair = own_certificate(&dir, urls, config.self_signed_cert_years)
+        let pair = self_signed_certificate(&dir, urls, config.self_signed_cert_years)
             .map_err(|error| format!("{}: {error}", dir.display()))?;
         source.security.certificate = Some(pair);
         Transport::read(kind, source)
     }
 
-    pub fn is_to_make_certificate(&self) -> bool {
+    pub fn needs_self_signed_certificate(&self) -> bool {
         self.source.security.auto && self.source.security.certificate.is_none()
     }
 
@@ -130,7 +130,7 @@ impl Transport {
     }
 
     /// Whether the common name of a client certificate is used as the user name.
-    pub fn names_users(&self) -> bool {
+    pub fn identifies_users(&self) -> bool {
         self.source.security.client_cert_auth
     }
 
@@ -166,7 +166,7 @@ impl Transport {
         let thread = std::thread::Builder::new().name("certificates".to_owned()).spawn(move || {
             let mut reload = Reload::new(transport.stamps.clone());
             loop {
-                std::thread::sleep(CERTIFICATE_LOOK_PERIOD);
+                std::thread::sleep(CERTIFICATE_POLL_INTERVAL);
                 transport.look(&mut reload);
             }
         });
@@ -328,7 +328,11 @@ fn system_roots() -> Vec<CertificateDer<'static>> {
 
 /// Returns the paths of `cert.pem` and `key.pem` in `dir` (etcd's names), generating a self-signed pair if they are
 /// missing.
-fn own_certificate(dir: &Path, urls: &[Url], years: u32) -> Result<(PathBuf, PathBuf), String> {
+fn self_signed_certificate(
+    dir: &Path,
+    urls: &[Url],
+    years: u32,
+) -> Result<(PathBuf, PathBuf), String> {
     let text = |error: std::io::Error| error.to_string();
     let (certificate, key) = (dir.join("cert.pem"), dir.join("key.pem"));
     if certificate.exists() && key.exists() {

@@ -63,17 +63,17 @@ impl Handshakes {
         checks_address: bool,
     ) -> Result<Session, Failed> {
         let number = self.next.replace(self.next.get() + 1);
-        let given_up = Rc::new(Notify::default());
-        let crowded_out = {
+        let aborted = Rc::new(Notify::default());
+        let evicted = {
             let mut open = self.open.borrow_mut();
-            open.insert(number, given_up.clone());
+            open.insert(number, aborted.clone());
             if open.len() > self.open_max { open.pop_first() } else { None }
         };
-        if let Some((_, oldest)) = crowded_out {
+        if let Some((_, oldest)) = evicted {
             oldest.notify();
         }
-        let shaking = async {
-            self.shake(socket, &mut session).await?;
+        let handshake = async {
+            self.exchange_messages(socket, &mut session).await?;
             match checks_address {
                 true => check_address(socket, &session).await,
                 false => Ok(()),
@@ -83,13 +83,13 @@ impl Handshakes {
             sleep(self.timeout).await;
             Err(format!("tls: handshake timeout: it took longer than {:?}", self.timeout))
         };
-        let crowded = async {
-            given_up.wait().await;
+        let eviction = async {
+            aborted.wait().await;
             Err(format!(
                 "tls: handshake ended in favour of newer ones: the maximum of {HANDSHAKES_MAX} is reached"
             ))
         };
-        let outcome = future::or(shaking, future::or(timeout, crowded)).await;
+        let outcome = future::or(handshake, future::or(timeout, eviction)).await;
         self.open.borrow_mut().remove(&number);
         match outcome {
             Ok(()) => Ok(session),
@@ -102,7 +102,11 @@ impl Handshakes {
         }
     }
 
-    async fn shake(&self, socket: &Socket, session: &mut Session) -> Result<(), String> {
+    async fn exchange_messages(
+        &self,
+        socket: &Socket,
+        session: &mut Session,
+    ) -> Result<(), String> {
         let mut buffer = vec![0; HANDSHAKE_READ_BYTES];
         let mut out = Vec::new();
         loop {

@@ -31,7 +31,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-pub use stream::{Arrival, read};
+pub use stream::{ReadOutcome, read};
 
 /// One thread's TLS state for client and peer connections.
 pub struct Tls {
@@ -39,7 +39,7 @@ pub struct Tls {
     peers: Arc<Transport>,
     handshakes: Handshakes,
     /// Buffer for received ciphertext, shared by all of this thread's connections.
-    pub sealed: RefCell<Vec<u8>>,
+    pub ciphertext: RefCell<Vec<u8>>,
     rejections: Arc<Mutex<Rejections>>,
 }
 
@@ -54,7 +54,7 @@ impl Tls {
                 Duration::from_millis(config.tls_handshake_timeout_ms),
                 HANDSHAKES_MAX,
             ),
-            sealed: RefCell::default(),
+            ciphertext: RefCell::default(),
             rejections: Arc::default(),
         })
     }
@@ -64,9 +64,9 @@ impl Tls {
     pub fn start(&mut self, config: &Config, data_dir: &Path) -> Result<(), String> {
         for (kind, transport) in [(Kind::Client, &mut self.clients), (Kind::Peer, &mut self.peers)]
         {
-            if transport.is_to_make_certificate() {
+            if transport.needs_self_signed_certificate() {
                 let opened = Transport::open(kind, config)?;
-                *transport = Arc::new(opened.with_own_certificate(config, data_dir)?);
+                *transport = Arc::new(opened.with_self_signed_certificate(config, data_dir)?);
             }
             if transport.current().server.is_some() {
                 let info = transport.describe();
@@ -79,13 +79,13 @@ impl Tls {
 
     /// Returns a constructor for the TLS state of one of `threads` I/O workers. They share the certificates and the
     /// limits.
-    pub fn for_one_of(&self, threads: usize) -> impl FnOnce() -> Tls + Send + use<> {
+    pub fn for_worker(&self, threads: usize) -> impl FnOnce() -> Tls + Send + use<> {
         let (clients, peers, rejections) =
             (self.clients.clone(), self.peers.clone(), self.rejections.clone());
         let timeout = self.handshakes.timeout;
         move || {
             let handshakes = Handshakes::new(timeout, HANDSHAKES_MAX / threads);
-            Tls { clients, peers, handshakes, sealed: RefCell::default(), rejections }
+            Tls { clients, peers, handshakes, ciphertext: RefCell::default(), rejections }
         }
     }
 
@@ -96,19 +96,19 @@ impl Tls {
     }
 
     /// The client configuration for connecting to other members.
-    pub fn dialling(&self) -> Arc<rustls::ClientConfig> {
+    pub fn peer_client_config(&self) -> Arc<rustls::ClientConfig> {
         self.peers.current().client.clone()
     }
 
     /// Runs the handshake with a client. Returns the session and, if client certificates identify users, the common
     /// name.
-    pub async fn greet_client(
+    pub async fn handshake_with_client(
         &self,
         clock: Clock,
         socket: &Socket,
     ) -> Option<(Session, Option<String>)> {
-        let session = self.greet(clock, socket, Kind::Client).await?;
-        let common_name = match self.clients.names_users() {
+        let session = self.accept_tls(clock, socket, Kind::Client).await?;
+        let common_name = match self.clients.identifies_users() {
             true => session.certificate().map(|certificate| certificate.common_name),
             false => None,
         };
@@ -116,7 +116,7 @@ impl Tls {
     }
 
     /// Runs the handshake on an accepted connection. If it fails, logs the reason and returns `None`.
-    async fn greet(&self, clock: Clock, socket: &Socket, kind: Kind) -> Option<Session> {
+    async fn accept_tls(&self, clock: Clock, socket: &Socket, kind: Kind) -> Option<Session> {
         let transport = match kind {
             Kind::Client => &self.clients,
             Kind::Peer => &self.peers,
@@ -195,19 +195,20 @@ fn shown_names(certificate: &Certificate) -> (String, String) {
 /// Runs the handshake on a connection accepted by a TLS peer listener, then starts serving it.
 pub fn accept_peer(core: &Rc<Core>, stream: Stream) {
     let core = core.clone();
-    let greet = async move {
+    let accept_tls = async move {
         let socket = Socket::new(stream);
-        if let Some(session) = core.tls().greet(core.clock(), &socket, Kind::Peer).await {
+        if let Some(session) = core.tls().accept_tls(core.clock(), &socket, Kind::Peer).await {
             core.peers().accept(&core, socket, Some(session));
         }
     };
-    runtime::spawn(greet).detach();
+    runtime::spawn(accept_tls).detach();
 }
 
 /// Runs the client side of a handshake with the member at `host`, on a connected socket.
 pub async fn dial(core: &Core, socket: &Socket, host: &str) -> Result<Session, String> {
     let tls = core.tls();
-    let session = Session::dial(tls.dialling(), host).map_err(|error| describe(&error))?;
+    let session =
+        Session::dial(tls.peer_client_config(), host).map_err(|error| describe(&error))?;
     tls.handshakes.run(socket, session, false).await.map_err(|failed| failed.reason)
 }
 

@@ -10,7 +10,7 @@ use std::io;
 use std::task::{Poll, ready};
 
 /// Result of one read from a TLS connection.
-pub enum Arrival {
+pub enum ReadOutcome {
     /// Data was read. If it `filled` the buffer, more may be ready.
     Some {
         filled: bool,
@@ -24,37 +24,41 @@ pub enum Arrival {
 pub async fn read(
     socket: &Socket,
     session: &RefCell<Session>,
-    sealed: &RefCell<Vec<u8>>,
+    ciphertext: &RefCell<Vec<u8>>,
     input: &RefCell<Input>,
     mut take: impl FnMut(Bytes),
-) -> Arrival {
+) -> ReadOutcome {
     // First deliver any data that arrived with the end of the handshake.
-    open(session, input, &mut take);
+    deliver_plaintext(session, input, &mut take);
     poll_fn(|context| {
-        let mut sealed = sealed.borrow_mut();
-        sealed.resize(READ_CHUNK_BYTES, 0);
-        let read = match ready!(socket.poll_read(context, &mut sealed)) {
-            Ok(0) => return Poll::Ready(Arrival::End),
+        let mut ciphertext = ciphertext.borrow_mut();
+        ciphertext.resize(READ_CHUNK_BYTES, 0);
+        let read = match ready!(socket.poll_read(context, &mut ciphertext)) {
+            Ok(0) => return Poll::Ready(ReadOutcome::End),
             Ok(read) => read,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => 0,
-            Err(error) => return Poll::Ready(Arrival::Failed(error.to_string())),
+            Err(error) => return Poll::Ready(ReadOutcome::Failed(error.to_string())),
         };
-        let mut rest = sealed.get(..read).unwrap_or_default();
+        let mut rest = ciphertext.get(..read).unwrap_or_default();
         while !rest.is_empty() {
             let fed = session.borrow_mut().feed(&mut rest);
-            open(session, input, &mut take);
+            deliver_plaintext(session, input, &mut take);
             if let Err(error) = fed {
-                return Poll::Ready(Arrival::Failed(describe(&error)));
+                return Poll::Ready(ReadOutcome::Failed(describe(&error)));
             }
         }
         let has_ended = session.borrow().has_ended();
-        let filled = read == sealed.len();
-        Poll::Ready(if has_ended { Arrival::End } else { Arrival::Some { filled } })
+        let filled = read == ciphertext.len();
+        Poll::Ready(if has_ended { ReadOutcome::End } else { ReadOutcome::Some { filled } })
     })
     .await
 }
 
-fn open(session: &RefCell<Session>, input: &RefCell<Input>, take: &mut impl FnMut(Bytes)) {
+fn deliver_plaintext(
+    session: &RefCell<Session>,
+    input: &RefCell<Input>,
+    take: &mut impl FnMut(Bytes),
+) {
     loop {
         let read = |window: &mut [u8]| Poll::Ready(Ok(session.borrow_mut().read(window)));
         let data = input.borrow_mut().poll_fill(read);

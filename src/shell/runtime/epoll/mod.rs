@@ -35,7 +35,7 @@ use std::time::Instant;
 use threads::{Remote, Threads};
 
 /// Number of tasks to run between two checks of the preemption timer.
-const TASKS_PER_LOOK: u32 = 16;
+const TASKS_PER_CLOCK_CHECK: u32 = 16;
 
 thread_local! {
     /// The loop that this thread runs.
@@ -89,7 +89,7 @@ impl Loop {
                 CURRENT.set(before);
                 return ended;
             }
-            self.look();
+            self.poll_events();
         }
     }
 
@@ -110,7 +110,7 @@ impl Loop {
                 }
             }
             count += 1;
-            if count.is_multiple_of(TASKS_PER_LOOK)
+            if count.is_multiple_of(TASKS_PER_CLOCK_CHECK)
                 && started.get_or_insert_with(Instant::now).elapsed() >= PREEMPT_TIMER
             {
                 return None;
@@ -119,7 +119,7 @@ impl Loop {
     }
 
     /// Polls for events. Blocks only if no task is runnable.
-    fn look(&self) {
+    fn poll_events(&self) {
         let must_return = !self.ready.borrow().is_empty() || !self.after_poll.borrow().is_empty();
         let may_sleep = !must_return && self.remote.fall_asleep();
         self.poller.poll(may_sleep);

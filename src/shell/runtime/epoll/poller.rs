@@ -20,7 +20,7 @@ const WAKER: Token = Token(usize::MAX - 1);
 const TIMER: Token = Token(usize::MAX - 2);
 const EVENTS_MAX: usize = 1024;
 /// For waits at least this long, epoll's millisecond timeout is precise enough.
-const ROUGH: Duration = Duration::from_millis(20);
+const COARSE_WAIT_MIN: Duration = Duration::from_millis(20);
 
 pub struct Poller {
     poll: RefCell<Poll>,
@@ -134,7 +134,7 @@ impl Poller {
     fn until_next_timer(&self) -> Option<Duration> {
         let at = self.timers.borrow().first_key_value().map(|((at, _), _)| *at)?;
         let left = at.saturating_duration_since(Instant::now());
-        if left.is_zero() || left >= ROUGH {
+        if left.is_zero() || left >= COARSE_WAIT_MIN {
             return Some(left);
         }
         if self.armed.get().is_none_or(|armed| armed > at) {

@@ -12,15 +12,15 @@ use std::path::Path;
 
 /// An etcd snapshot being received: the chunks not yet written, and the file.
 #[derive(Default)]
-pub struct Arriving {
-    pieces: Vec<Bytes>,
+pub struct IncomingSnapshot {
+    chunks: Vec<Bytes>,
     file: Option<File>,
     end: Option<(u64, StateOf)>,
 }
 
-impl Arriving {
-    pub fn piece(&mut self, piece: Bytes) {
-        self.pieces.push(piece);
+impl IncomingSnapshot {
+    pub fn chunk(&mut self, chunk: Bytes) {
+        self.chunks.push(chunk);
     }
 
     /// Marks the snapshot as complete. `transfer` is the number of its connection.
@@ -29,12 +29,15 @@ impl Arriving {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.pieces.is_empty() && self.end.is_none()
+        self.chunks.is_empty() && self.end.is_none()
     }
 
     /// Writes the buffered chunks to the file. If the snapshot is complete, also returns the message for the node.
-    pub async fn write(self, path: &Path) -> io::Result<(Arriving, Option<(NodeId, PeerMessage)>)> {
-        let Arriving { pieces, file, end } = self;
+    pub async fn write(
+        self,
+        path: &Path,
+    ) -> io::Result<(IncomingSnapshot, Option<(NodeId, PeerMessage)>)> {
+        let IncomingSnapshot { chunks, file, end } = self;
         let path = path.to_owned();
         let written = blocking(move || -> io::Result<File> {
             let mut file = match file {
@@ -45,15 +48,15 @@ impl Arriving {
                     File::create_new(&path)?
                 }
             };
-            let written = pieces.iter().try_for_each(|piece| file.write_all(piece));
+            let written = chunks.iter().try_for_each(|chunk| file.write_all(chunk));
             // Remove the file on error, because the log may need the space.
             written.inspect_err(|_| drop(std::fs::remove_file(&path))).map(|()| file)
         });
         let file = Some(written.await?);
         let Some((transfer, StateOf { from, meta, cluster })) = end else {
-            return Ok((Arriving { file, ..Arriving::default() }, None));
+            return Ok((IncomingSnapshot { file, ..IncomingSnapshot::default() }, None));
         };
         let message = SnapshotMessage::Database { transfer, meta, cluster };
-        Ok((Arriving::default(), Some((from, PeerMessage::Snapshot(message)))))
+        Ok((IncomingSnapshot::default(), Some((from, PeerMessage::Snapshot(message)))))
     }
 }

@@ -11,19 +11,19 @@ use crate::config::{Address, Url};
 
 /// Total time to spend retrying failed lookups, as in etcd. A member's DNS name may appear only shortly after it
 /// starts.
-const PATIENCE: Duration = Duration::from_secs(30);
-const PAUSE: Duration = Duration::from_secs(1);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Compares URLs by resolving their host names. Each name is resolved once.
-pub struct Places {
+pub struct UrlMatcher {
     look_up: fn(&str) -> Vec<IpAddr>,
-    patience: Cell<Duration>,
+    time_left: Cell<Duration>,
     known: RefCell<BTreeMap<String, Vec<IpAddr>>>,
 }
 
-impl Default for Places {
-    fn default() -> Places {
-        Places::new(look_up, PATIENCE)
+impl Default for UrlMatcher {
+    fn default() -> UrlMatcher {
+        UrlMatcher::new(look_up, RESOLVE_TIMEOUT)
     }
 }
 
@@ -33,8 +33,8 @@ fn look_up(host: &str) -> Vec<IpAddr> {
 }
 
 /// Whether two lists contain the same URL strings, in any order.
-pub fn are_written_alike(one: &[String], other: &[String]) -> bool {
-    let (one, other) = left_over(texts(one), texts(other), |one, other| one == other);
+pub fn are_identical(one: &[String], other: &[String]) -> bool {
+    let (one, other) = unmatched(texts(one), texts(other), |one, other| one == other);
     one.is_empty() && other.is_empty()
 }
 
@@ -43,7 +43,7 @@ fn texts(urls: &[String]) -> Vec<&str> {
 }
 
 /// Pairs up equal URLs of two lists, and returns the unmatched rest of each.
-fn left_over<'a>(
+fn unmatched<'a>(
     one: Vec<&'a str>,
     mut other: Vec<&'a str>,
     is_same: impl Fn(&str, &str) -> bool,
@@ -58,17 +58,17 @@ fn left_over<'a>(
     (alone, other)
 }
 
-impl Places {
-    fn new(look_up: fn(&str) -> Vec<IpAddr>, patience: Duration) -> Places {
-        Places { look_up, patience: Cell::new(patience), known: RefCell::default() }
+impl UrlMatcher {
+    fn new(look_up: fn(&str) -> Vec<IpAddr>, time_left: Duration) -> UrlMatcher {
+        UrlMatcher { look_up, time_left: Cell::new(time_left), known: RefCell::default() }
     }
 
     /// Whether the URLs of two lists can be paired up so that each pair has the same address. Names are only resolved
     /// for URLs whose text differs.
     pub fn are_same(&self, one: &[String], other: &[String]) -> bool {
-        let (one, other) = left_over(texts(one), texts(other), |one, other| one == other);
+        let (one, other) = unmatched(texts(one), texts(other), |one, other| one == other);
         one.len() == other.len()
-            && left_over(one, other, |one, other| self.is_same(one, other)).0.is_empty()
+            && unmatched(one, other, |one, other| self.is_same(one, other)).0.is_empty()
     }
 
     fn is_same(&self, one: &str, other: &str) -> bool {
@@ -94,12 +94,12 @@ impl Places {
         }
         let begin = Instant::now();
         let mut found = (self.look_up)(host);
-        while found.is_empty() && begin.elapsed() + PAUSE <= self.patience.get() {
+        while found.is_empty() && begin.elapsed() + RETRY_INTERVAL <= self.time_left.get() {
             tracing::warn!(host, "failed to resolve the host of a peer URL; trying again");
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(RETRY_INTERVAL);
             found = (self.look_up)(host);
         }
-        self.patience.set(self.patience.get().saturating_sub(begin.elapsed()));
+        self.time_left.set(self.time_left.get().saturating_sub(begin.elapsed()));
         self.known.borrow_mut().insert(host.to_owned(), found.clone());
         found
     }
@@ -109,13 +109,13 @@ impl Places {
 mod tests {
     use super::*;
 
-    fn places() -> Places {
+    fn matcher() -> UrlMatcher {
         let look_up = |host: &str| match host {
             "m1.example" | "M1.example" => vec![[10, 0, 0, 1].into()],
             "both.example" => vec![[10, 0, 0, 9].into(), [10, 0, 0, 2].into()],
             _ => Vec::new(),
         };
-        Places::new(look_up, Duration::ZERO)
+        UrlMatcher::new(look_up, Duration::ZERO)
     }
 
     fn urls(text: &str) -> Vec<String> {
@@ -131,8 +131,8 @@ mod tests {
             ("http://10.0.0.2:1,http://m1.example:2", "http://10.0.0.1:2,http://both.example:1"),
             ("unix:/run/a", "unix:/run/a"),
         ] {
-            assert!(places().are_same(&urls(one), &urls(other)), "{one} and {other}");
-            assert!(places().are_same(&urls(other), &urls(one)), "{other} and {one}");
+            assert!(matcher().are_same(&urls(one), &urls(other)), "{one} and {other}");
+            assert!(matcher().are_same(&urls(other), &urls(one)), "{other} and {one}");
         }
         for (one, other) in [
             ("http://m1.example:1", "http://10.0.0.1:2"),
@@ -143,15 +143,15 @@ mod tests {
             ("http://m1.example:1,http://10.0.0.1:1", "http://10.0.0.1:1,http://10.0.0.2:1"),
             ("unix:/run/a", "unix:/run/b"),
         ] {
-            assert!(!places().are_same(&urls(one), &urls(other)), "{one} and {other}");
+            assert!(!matcher().are_same(&urls(one), &urls(other)), "{one} and {other}");
         }
     }
 
     #[test]
     fn identical_urls_match_without_dns_lookup() {
-        let places = Places::new(|host| panic!("{host} is looked up"), Duration::ZERO);
+        let matcher = UrlMatcher::new(|host| panic!("{host} is looked up"), Duration::ZERO);
         let (one, other) = (urls("http://a:1,http://b:1"), urls("http://b:1,http://a:1"));
-        assert!(places.are_same(&one, &other) && are_written_alike(&one, &other));
-        assert!(!are_written_alike(&one, &urls("http://a:1,http://a:1")));
+        assert!(matcher.are_same(&one, &other) && are_identical(&one, &other));
+        assert!(!are_identical(&one, &urls("http://a:1,http://a:1")));
     }
 }
