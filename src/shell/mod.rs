@@ -4,34 +4,37 @@
 //! helped by a few threads for blocking work and by optional I/O workers for client connections.
 //!
 //! ```text
-//! reactor.rs    the turn
-//! runtime/      what runs it: io_uring or epoll, clock, signals
-//! network/      sockets of clients and members, TLS
-//! disk/         data directory, log, store
-//! startup/      from a configuration and a disk to a member that serves
-//! commands/     what does not serve: `ringd ctl`, `utl`, `check`, `snapshot`, `adopt`, `export`, `bench`
-//! client/       calls to other servers, with sockets that wait
-//! limits.rs     every bound; fatal.rs: how a process ends that cannot go on
-//! log.rs, log/, process_metrics.rs
+//! commands/     everything but the server: `ringd ctl`, `utl`, `check`, `snapshot`, `adopt`, `export`, `bench`
+//! startup/      builds the server from the configuration and the data directory
+//! reactor.rs    the main event loop; reactor/ has its accept loops and peer connections
+//! client/       a blocking client for calls to other servers
+//! network/      listeners, client connections, dialling, TLS
+//! disk/         the data directory, the log and the store
+//! runtime/      the async runtime: io_uring or epoll, clock, signals
+//! limits.rs, fatal.rs, log.rs, process_metrics.rs, progress.rs, refusals.rs
 //! ```
+//!
+//! Each of these folders imports only the ones listed below it (`SHELL_EDGES` in `tests/tidy.rs`).
 //!
 //! Invariants: the shell never interprets a request or decides what must be durable. A failed write or sync ends the
 //! process. Only `runtime` uses glommio.
 
 mod client;
 pub mod commands;
+mod compat;
 mod disk;
 mod fatal;
 mod limits;
 pub mod log;
 mod network;
 mod process_metrics;
+mod progress;
 mod reactor;
 mod refusals;
 mod runtime;
 mod startup;
 
-use crate::config::{self, Config};
+use crate::config::Config;
 use crate::node::StopReason;
 use crate::rpc::ListenerKind;
 use commands::adopt;
@@ -39,26 +42,21 @@ use disk::data_dir::DataDir;
 use disk::log_disk::{self, LogDisk};
 use disk::snapshot_disk::SnapshotDisk;
 use disk::store_disk::StoreDisk;
+use disk::store_file;
 use limits::STOP_GRACE_MS;
 use network::listener::{self, Bound, Serves};
 use network::{default_host, tls::Tls};
+use reactor::accept::accept_all;
 use reactor::{Core, Ended};
 use runtime::clock::Clock;
 use runtime::signals;
 use startup::{announce, join, open, systemd};
 use std::cell::RefCell;
-use std::path::Path;
 use std::process::ExitCode;
 use std::rc::Rc;
 
 pub use process_metrics::render as process_metrics;
-
-/// Reads and decodes a configuration file. The error is a one-line message.
-pub fn read_config(path: &Path) -> Result<String, String> {
-    let read = std::fs::read(path).map_err(|error| error.to_string());
-    read.and_then(|bytes| config::decode(&bytes))
-        .map_err(|error| format!("cannot read the configuration file {}: {error}", path.display()))
-}
+pub use startup::config_file::read_config;
 
 /// Runs the server until a signal stops it. A startup error is logged as one line.
 pub fn run(config: &Config) -> ExitCode {
@@ -103,8 +101,9 @@ fn serve(config: &Config) -> Result<(), String> {
         true => None,
         false => Some(join::initial_membership(config, &tls.peer_client_config(), true)?),
     };
-    let data_dir = DataDir::open(&config.data_dir, config.wal_dir.as_deref(), open::initial_store)
-        .map_err(|error| error.to_string())?;
+    let data_dir =
+        DataDir::open(&config.data_dir, config.wal_dir.as_deref(), store_file::initial_store)
+            .map_err(|error| error.to_string())?;
     announce::starting(config, is_restart);
     let durability = log_disk::probe(data_dir.wal_path(), config.unsafe_no_fsync, &event_loop)
         .map_err(|error| format!("cannot write to {}: {error}", data_dir.wal_path().display()))?;
@@ -166,12 +165,12 @@ async fn run_until_stopped(core: &Rc<Core>, bound: Vec<Bound>) -> Result<(), Str
     for bound in peers {
         bound.listen()?;
         tracing::info!(address = bound.name, "serving peer traffic");
-        accepting_peers.push(runtime::spawn(bound.accept_all(core.clone())));
+        accepting_peers.push(runtime::spawn(accept_all(core.clone(), bound)));
     }
     // Dropping one of these tasks closes its listener.
     let accepting = RefCell::new(Vec::new());
     let accept = |bound: Bound| {
-        accepting.borrow_mut().push(runtime::spawn(bound.accept_all(core.clone())));
+        accepting.borrow_mut().push(runtime::spawn(accept_all(core.clone(), bound)));
     };
     for bound in metrics {
         tracing::info!(address = bound.name, "serving metrics");

@@ -15,6 +15,9 @@
 //! Invariants: `server` is borrowed for one call at a time and never across an await. This file does not interpret
 //! requests or data.
 
+pub mod accept;
+pub mod peers;
+
 use crate::node::{LogRead, PageLoad, SnapshotOp, StopReason};
 use crate::rpc::{ListenerKind, Server, Timing};
 use crate::shell::disk::log_disk::LogDisk;
@@ -30,7 +33,6 @@ use crate::shell::limits::{
 };
 use crate::shell::network::clients::{Clients, Door};
 use crate::shell::network::fronts::Fronts;
-use crate::shell::network::peers::Peers;
 use crate::shell::network::socket::{Counted, Socket};
 use crate::shell::network::tls::Tls;
 use crate::shell::runtime::alarm::Alarm;
@@ -39,6 +41,7 @@ use crate::shell::runtime::mailbox::Bell;
 use crate::shell::runtime::net::Stream;
 use crate::shell::runtime::{self, Timer, blocking, uring};
 use crate::store::{self, FrameMemory};
+use peers::Peers;
 use std::cell::{Cell, RefCell};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;

@@ -20,9 +20,9 @@ use wal::SegmentSource;
 
 use crate::node;
 use crate::shell::commands::offline::{Log, PartialMember};
-use crate::shell::commands::progress;
 use crate::shell::disk::data_dir::DataDir;
 use crate::shell::limits::ZERO_CHUNK_BYTES;
+use crate::shell::progress;
 use crate::store::{self, Map, PAGE_SIZE, PageId, Store};
 use report::{Finding, Report};
 

@@ -19,9 +19,10 @@ use crate::etcd::messages::{
 };
 use crate::etcd::{entries, log, members};
 use crate::node::Node;
-use crate::shell::commands::{command, offline, progress};
+use crate::shell::commands::{command, offline};
 use crate::shell::disk::data_dir::DataDir;
 use crate::shell::disk::files;
+use crate::shell::progress;
 use crate::version::minor_of;
 
 /// Number of bytes exported per step.

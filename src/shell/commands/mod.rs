@@ -1,8 +1,7 @@
 //! All commands other than the server: `ringd check`, `snapshot`, `adopt`, `export`, `migrate`, `bench`, `ctl` and
 //! `utl`.
 //!
-//! Shared code: `offline.rs` loads a member without serving, and `store_file.rs` modifies a store without an event
-//! loop. `command.rs`, `out.rs` and `progress.rs` handle arguments and output.
+//! Shared code: `offline.rs` loads a member without serving; `command.rs` and `out.rs` handle arguments and output.
 
 pub mod adopt;
 pub mod bench;
@@ -14,7 +13,5 @@ pub mod export;
 pub mod migrate;
 mod offline;
 pub mod out;
-mod progress;
 pub mod snapshot;
-mod store_file;
 pub mod utl;

@@ -13,7 +13,7 @@ use crate::config::{Command, Config};
 use crate::node::{self, Metadata, Node, Output};
 use crate::shell::commands::command;
 use crate::shell::disk::data_dir::DataDir;
-use crate::shell::disk::segments;
+use crate::shell::disk::{segments, store_file};
 use crate::shell::startup::open;
 use crate::store::Store;
 
@@ -95,7 +95,7 @@ impl SegmentSource for Log {
 /// Loads the member of a directory and applies all committed entries. Changes since the last checkpoint are kept in
 /// memory.
 pub fn member(data_dir: &DataDir) -> Result<Node, String> {
-    let store = open::open_store(&data_dir.store_path(), false)?;
+    let store = store_file::open_store(&data_dir.store_path(), false)?;
     let start = PartialMember::new(data_dir, store)?;
     let start = start.ok_or("the member has not got through its first start")?;
     let in_log =

@@ -2,6 +2,7 @@
 
 pub mod data_dir;
 pub mod files;
+pub mod import;
 pub mod log_disk;
 pub mod log_thread;
 pub mod memory;
@@ -9,4 +10,5 @@ pub mod segments;
 pub mod sigbus;
 pub mod snapshot_disk;
 pub mod store_disk;
+pub mod store_file;
 pub mod warm;

@@ -8,14 +8,13 @@ use crate::etcd::replay::{self, Members};
 use crate::membership::Cluster;
 use crate::node::{Becoming, SnapshotOp};
 use crate::raft::Configuration;
-use crate::shell::commands::snapshot::fill;
 use crate::shell::disk::files;
+use crate::shell::disk::import::fill_store;
 use crate::shell::disk::log_disk::LogDisk;
 use crate::shell::disk::store_disk::{Grown, SPARES_LEFT, StoreDisk};
+use crate::shell::disk::store_file;
 use crate::shell::fatal;
-use crate::shell::network::tls;
-use crate::shell::runtime::blocking;
-use crate::shell::startup::open;
+use crate::shell::runtime::{blocking, on_own_thread};
 use crate::store::{self, Store};
 use memmap2::Mmap;
 use std::cell::{Cell, RefCell};
@@ -102,7 +101,7 @@ impl SnapshotDisk {
             Ok(()) => String::new(),
             Err(line) => line,
         };
-        let error = tls::off_the_loop(work).await.unwrap_or_else(|error| error);
+        let error = on_own_thread(work).await.unwrap_or_else(|error| error);
         if error.is_empty() {
             return self.open().await;
         }
@@ -128,7 +127,7 @@ impl SnapshotDisk {
 
     async fn open(&self) -> Done {
         // Open the store first: `open_store` waits for the file lock that `StoreDisk::open` takes.
-        let store = match open::open_store(&self.incoming, false) {
+        let store = match store_file::open_store(&self.incoming, false) {
             Ok(store) => store,
             Err(line) => fatal::disk("open snapshot", &self.incoming, None, &line),
         };
@@ -166,7 +165,7 @@ impl SnapshotDisk {
 
 /// Creates the file of an empty store.
 fn make(path: &Path) -> io::Result<()> {
-    let image = open::initial_store(u64::from_be_bytes(files::random()?));
+    let image = store_file::initial_store(u64::from_be_bytes(files::random()?));
     files::write_synced(path, &image)
 }
 
@@ -177,7 +176,7 @@ fn import(path: &Path, database: &Path, becoming: &Becoming) -> Result<(), Strin
     // SAFETY: the file no longer changes. It is complete, and the next snapshot is accepted only after it is removed.
     let map = unsafe { Mmap::map(&file) }.map_err(line)?;
     make(path).map_err(|error| format!("{}: {error}", path.display()))?;
-    fill::take_in(path, &map, |import, store| {
+    fill_store(path, &map, |import, store| {
         let Becoming { cluster_id, member_id, position, configuration, cluster } = becoming;
         let origin = import.origin.clone();
         if origin.index != position.0 {

@@ -7,9 +7,9 @@ use crate::config::{Address, Url};
 use crate::shell::limits::DNS_CACHE_TTL;
 use crate::shell::network::local_address;
 use crate::shell::network::socket::Socket;
-use crate::shell::network::tls;
-use crate::shell::reactor::Core;
+use crate::shell::network::tls::Tls;
 use crate::shell::runtime::net::Stream;
+use crate::shell::runtime::on_own_thread;
 use crate::tls::Session;
 use socket2::{Domain, SockAddr, Type};
 use std::cell::RefCell;
@@ -94,7 +94,7 @@ impl Dialler {
     /// them.
     pub async fn connect(
         &self,
-        core: &Core,
+        tls: &Tls,
         url: &str,
         choice: u64,
         timeout: Duration,
@@ -102,7 +102,7 @@ impl Dialler {
         let url = Url::parse(url).map_err(io::Error::other)?;
         let socket = Socket::new(self.connect_plain(&url, choice, timeout).await?);
         let session = match url.is_tls() {
-            true => Some(tls::dial(core, &socket, url.host()).await.map_err(io::Error::other)?),
+            true => Some(tls.dial(&socket, url.host()).await.map_err(io::Error::other)?),
             false => None,
         };
         Ok((socket, session))
@@ -173,7 +173,7 @@ async fn look_up(host: String, port: u16) -> Result<Vec<SocketAddr>, String> {
         }
         Err(error) => format!("{error}"),
     };
-    let text = tls::off_the_loop(work).await?;
+    let text = on_own_thread(work).await?;
     let addresses: Result<Vec<SocketAddr>, _> = text.lines().map(str::parse).collect();
     addresses.map_err(|_| text)
 }

@@ -6,22 +6,12 @@
 
 use crate::config::{Address, Config, Url};
 use crate::rpc::ListenerKind;
-use crate::shell::fatal;
-use crate::shell::limits::{
-    ACCEPT_RETRY, BIND_RETRY, BIND_TIMEOUT, EARLY_ACCEPT_PAUSE, LISTEN_BACKLOG,
-    TCP_KEEPALIVE_SECONDS,
-};
-use crate::shell::network::clients::Door;
-use crate::shell::network::socket::Socket as Accepted;
-use crate::shell::network::tls;
-use crate::shell::reactor::Core;
-use crate::shell::runtime::{self, net};
+use crate::shell::limits::{BIND_RETRY, BIND_TIMEOUT, LISTEN_BACKLOG, TCP_KEEPALIVE_SECONDS};
 use socket2::{Domain, SockAddr, Socket, Type};
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::path::Path;
-use std::rc::Rc;
 use std::time::Duration;
 
 /// The kind of traffic that a listener serves.
@@ -40,8 +30,8 @@ pub struct Bound {
     pub is_tls: bool,
     /// Whether any URL with this address is plaintext. If `is_tls` is set too, a client's first byte selects the
     /// protocol.
-    is_plain: bool,
-    socket: OwnedFd,
+    pub is_plain: bool,
+    pub socket: OwnedFd,
 }
 
 /// Binds all configured addresses. A TLS and a plaintext client URL may share one address.
@@ -239,55 +229,6 @@ impl Bound {
     pub fn listen(&self) -> Result<(), String> {
         listen(self.socket.as_raw_fd())
             .map_err(|error| format!("cannot listen on {}: {error}", self.name))
-    }
-
-    /// Runs the accept loop forever. Dropping the future closes the socket.
-    pub async fn accept_all(self, core: Rc<Core>) {
-        let Bound { serves, name, is_tls, is_plain, socket } = self;
-        let listener = match net::Listener::new(socket) {
-            Ok(listener) => listener,
-            Err(error) => fatal::socket(&name, &error),
-        };
-        let mut is_logged = false;
-        loop {
-            while serves != Serves::Peers && !core.has_room() {
-                if !is_logged {
-                    tracing::warn!(
-                        address = name,
-                        connections_max = core.connections_max(),
-                        "the maximum number of connections is open; new ones wait until one ends"
-                    );
-                    is_logged = true;
-                }
-                runtime::sleep(ACCEPT_RETRY).await;
-            }
-            let accepted = listener.accept().await.and_then(|stream| {
-                match serves {
-                    Serves::Rpc(kind) => core.accept(stream, Door { kind, is_tls, is_plain })?,
-                    Serves::Peers if is_tls => tls::accept_peer(&core, stream),
-                    Serves::Peers => core.peers().accept(&core, Accepted::new(stream), None),
-                }
-                Ok(())
-            });
-            match accepted {
-                Ok(()) => {
-                    is_logged = false;
-                    // Yield, so that a long backlog does not starve the existing connections.
-                    futures_lite::future::yield_now().await;
-                    if serves != Serves::Peers && core.is_early() {
-                        // Throttle: clients that are turned away reconnect immediately, in an endless loop.
-                        runtime::sleep(EARLY_ACCEPT_PAUSE).await;
-                    }
-                }
-                Err(error) => {
-                    if !is_logged {
-                        tracing::warn!(address = name, error = %error, "failed to accept");
-                        is_logged = true;
-                    }
-                    runtime::sleep(ACCEPT_RETRY).await;
-                }
-            }
-        }
     }
 }
 

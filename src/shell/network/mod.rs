@@ -1,5 +1,5 @@
-//! Network I/O: client connections (`listener`, `clients`, `connection`, `fronts`), peer connections (`peers`, `dial`),
-//! and TLS for both.
+//! Network I/O: listeners, client connections (`clients`, `connection`, `fronts`), dialling other members (`dial`), and
+//! TLS. The accept loops and the peer connections need the whole server, so they are in `reactor/`.
 
 pub mod clients;
 pub mod connection;
@@ -10,7 +10,6 @@ pub mod incoming_snapshot;
 pub mod listener;
 pub mod local_address;
 pub mod peer_metrics;
-pub mod peers;
 pub mod socket;
 pub mod tls;
 pub mod url_matcher;

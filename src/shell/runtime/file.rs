@@ -166,7 +166,6 @@ pub fn is_device_supported(device: u64) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shell::disk::files::is_no_space;
 
     #[test]
     fn glommio_error_conversion_keeps_enospc() {
@@ -176,6 +175,7 @@ mod tests {
             path: None,
             fd: None,
         };
+        let is_no_space = |error: &io::Error| error.raw_os_error() == Some(libc::ENOSPC);
         assert!(is_no_space(&to_io_error(enhanced)));
         assert!(is_no_space(&to_io_error(GlommioError::IoError(io::Error::from_raw_os_error(
             libc::ENOSPC

@@ -7,7 +7,7 @@
 //! file.rs       asynchronous file writes
 //! uring.rs      checks whether io_uring is usable
 //! epoll/        the epoll backend
-//! alarm.rs, clock.rs, mailbox.rs, notify.rs, signals.rs
+//! alarm.rs, clock.rs, mailbox.rs, notify.rs, signals.rs, thread.rs
 //! ```
 //!
 //! Invariants: only this folder uses glommio (`tests/tidy.rs`), and no code outside it depends on the backend. Tasks,
@@ -24,6 +24,7 @@ pub mod notify;
 pub mod signals;
 #[cfg(test)]
 mod tests;
+mod thread;
 pub mod uring;
 
 use glommio::LocalExecutor;
@@ -35,6 +36,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
+pub use thread::on_own_thread;
 
 use crate::shell::limits::GUARD_PERIOD;
 

@@ -2,7 +2,6 @@ use super::file::{Access, File};
 use super::net::{Listener, Stream};
 use super::*;
 use crate::config::Io;
-use crate::shell::disk::files::is_no_space;
 use crate::shell::limits::DIRECT_ALIGN;
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -149,7 +148,7 @@ fn file_writes_land_at_the_given_offsets() {
             file.close().await;
         }
         let full = File::open(Path::new("/dev/full"), Access::Write).await.unwrap();
-        assert!(is_no_space(&full.write(0, b"x").await.unwrap_err()));
+        assert_eq!(full.write(0, b"x").await.unwrap_err().raw_os_error(), Some(libc::ENOSPC));
         full.close().await;
     });
 }

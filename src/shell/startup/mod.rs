@@ -4,6 +4,7 @@
 //! builds the server from the data on disk, and `systemd` notifies the init daemon.
 
 pub mod announce;
+pub mod config_file;
 pub mod discovery;
 pub mod join;
 pub mod open;

@@ -15,19 +15,17 @@ use crate::rpc::{self, AuthOptions, Metrics, Server, TokenKind};
 use crate::shell::disk::data_dir::DataDir;
 use crate::shell::disk::segments::Segments;
 use crate::shell::disk::snapshot_disk::SnapshotDisk;
-use crate::shell::disk::{files, memory, sigbus, warm};
-use crate::shell::limits::{MAP_RESERVE_BYTES, MAP_RESERVE_BYTES_MIN};
+use crate::shell::disk::{files, memory, sigbus, store_file, warm};
 use crate::shell::network::local_address;
 use crate::shell::network::peer_metrics::PeerMetrics;
-use crate::shell::network::peers::Peers;
 use crate::shell::network::tls::Tls;
 use crate::shell::process_metrics;
+use crate::shell::reactor::peers::Peers;
 use crate::shell::runtime::clock::{Clock, unix_ms};
 use crate::shell::runtime::uring;
 use crate::shell::startup::join::{self, InitialMembership};
-use crate::store::{self, Map, Store};
 use crate::version;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -36,11 +34,6 @@ const REQUEST_TIMEOUT_MS: u64 = 5_000;
 /// Default interval of the corruption check between members. It reads the whole history, which takes about one CPU
 /// second for a few million revisions.
 const CORRUPT_CHECK_MS: u64 = 60 * 60 * 1000;
-
-/// Content of the store file of a new member.
-pub fn initial_store(random: u64) -> Vec<u8> {
-    store::initial_image(&store::Options { store_id: random })
-}
 
 /// Builds the server and its peer transport. The error is a one-line message. `founding` is the initial membership if
 /// the data directory was just created.
@@ -55,7 +48,7 @@ pub fn server(
     let store_path = data_dir.store_path();
     SnapshotDisk::clean(&store_path)
         .map_err(|error| format!("{}: {error}", store_path.display()))?;
-    let store = open_store(&store_path, data_dir.was_unclean())?;
+    let store = store_file::open_store(&store_path, data_dir.was_unclean())?;
     sigbus::install(store.warmer());
     warm::begin(store.warmer(), store.file_len());
     let known = apply::identity(&store).map_err(|error| error.to_string())?;
@@ -145,23 +138,6 @@ pub fn server(
     let mut server = Server::new(node, options, metrics, now_ms);
     server.set_wall_clock(unix_ms(), clock.now_ms());
     Ok((server, peers))
-}
-
-pub fn open_store(path: &Path, unclean: bool) -> Result<Store, String> {
-    let line = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
-    let file = files::open_to_read(path).map_err(|error| line(&error))?;
-    files::settle(&file, unclean).map_err(|error| line(&error))?;
-    let len = file.metadata().map_err(|error| line(&error))?.len();
-    // Address space is free, but RLIMIT_AS may limit it. Halve the reservation until it fits.
-    let mut reserve = MAP_RESERVE_BYTES;
-    let map = loop {
-        match Map::open(&file, reserve) {
-            Ok(map) => break map,
-            Err(_) if reserve / 2 >= MAP_RESERVE_BYTES_MIN.max(len) => reserve /= 2,
-            Err(error) => return Err(line(&error)),
-        }
-    };
-    Store::open(map, len, store::Options::default()).map_err(|error| line(&error))
 }
 
 /// The minimum lease TTL. As in etcd, it is 1.5 election timeouts, rounded up to whole seconds.

@@ -32,11 +32,10 @@ use clap::Parser;
 
 use crate::apply::import::Becomes;
 use crate::config::Config;
-use crate::shell::commands::snapshot::fill;
 use crate::shell::commands::{command, offline};
 use crate::shell::disk::data_dir::DataDir;
-use crate::shell::disk::{files, segments};
-use crate::shell::startup::open;
+use crate::shell::disk::import::fill_store;
+use crate::shell::disk::{files, segments, store_file};
 use source::EtcdMember;
 pub(super) use source::{has_etcd_data, is_in_use};
 
@@ -126,10 +125,10 @@ fn take_over(adopt: &Adopt, warn: &dyn Fn(&str)) -> Result<String, String> {
     let wal_dir = moving.as_deref().or(staying);
     clear(&originals, staying)
         .map_err(|error| format!("cannot clear what an interrupted adoption left: {error}"))?;
-    DataDir::restore(&originals, wal_dir, open::initial_store, |new| {
+    DataDir::restore(&originals, wal_dir, store_file::initial_store, |new| {
         log::write(&new.wal, &etcd)?;
         let configuration = etcd.configuration();
-        fill::take_in(&new.store, etcd.database(), |import, store| {
+        fill_store(&new.store, etcd.database(), |import, store| {
             let becomes = Becomes {
                 cluster: &etcd.cluster,
                 member_id: etcd.metadata.member_id,

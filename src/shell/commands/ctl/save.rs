@@ -28,7 +28,8 @@ use crate::client::Method;
 use crate::ctl::failure::{EXIT_INTERRUPTED, Failure};
 use crate::proto::etcdserverpb as pb;
 use crate::shell::client::error::reason;
-use crate::shell::commands::{out, progress};
+use crate::shell::commands::out;
+use crate::shell::progress;
 
 /// Capacity of the queue of chunks waiting to be written. Servers send chunks of 32 to 64 KiB.
 const QUEUED_CHUNKS_MAX: usize = 64;

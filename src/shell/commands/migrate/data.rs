@@ -11,7 +11,8 @@ use crate::bbolt::read;
 use crate::ctl::print::size;
 use crate::mvcc::{Revision, key_in_message};
 use crate::shell::commands::adopt;
-use crate::shell::commands::snapshot::{fill, source::Source, unpack};
+use crate::shell::commands::snapshot::{source::Source, unpack};
+use crate::shell::disk::import;
 use crate::version::{OLDEST_ETCD, minor_of};
 
 /// Offset and value of bbolt's magic number, which follows the header of the first page.
@@ -98,7 +99,7 @@ fn names(database: &[u8], report: &mut Report) {
         let opened = read::File::open(database).and_then(|file| file.bucket(bucket));
         let Ok(Some(mut entries)) = opened else { continue };
         while let Ok(Some(entry)) = entries.next() {
-            if let Err(line) = fill::check_name(bucket, entry.key) {
+            if let Err(line) = import::check_name(bucket, entry.key) {
                 report.blocks(&line);
             }
         }

@@ -14,7 +14,7 @@ use super::data;
 use super::report::Report;
 use crate::config::{Command, Config};
 use crate::shell::commands::adopt;
-use crate::shell::read_config;
+use crate::shell::startup::config_file::read_config;
 
 /// Placeholder for a value that is known only when the member starts. Most such values are the host in a URL.
 const UNKNOWN: &str = "127.0.0.1";

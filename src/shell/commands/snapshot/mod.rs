@@ -7,15 +7,16 @@
 //! unpack.rs    reads compressed files and pipes
 //! status.rs    summarizes a backup
 //! restore.rs   creates a data directory from a backup
-//! fill.rs      fills a new store
 //! ```
 
-pub mod fill;
 mod restore;
 pub mod source;
 mod status;
 pub(super) mod unpack;
 
+#[doc(hidden)]
+#[deprecated]
+pub use crate::shell::compat::fill;
 pub use restore::run as restore;
 pub use status::run as status;
 

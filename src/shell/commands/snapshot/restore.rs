@@ -1,7 +1,6 @@
 //! `ringd snapshot restore`: creates the data directory of a new member from a backup. Run it on the machine of each
 //! member, with the same backup and the same cluster flags. All members then start with the same state.
 
-use super::fill;
 use super::source::Source;
 use super::{Failure, Restore};
 use crate::apply::FOUNDING_INDEX;
@@ -12,7 +11,8 @@ use crate::mvcc::Revision;
 use crate::shell::commands::command;
 use crate::shell::disk::data_dir::DataDir;
 use crate::shell::disk::files;
-use crate::shell::startup::open;
+use crate::shell::disk::import::fill_store;
+use crate::shell::disk::store_file;
 use std::ffi::OsString;
 use std::path::Path;
 
@@ -45,7 +45,7 @@ pub fn run(options: &Restore) -> Result<String, Failure> {
         None => Source::open_using(file, folder)?,
     };
     let restored =
-        DataDir::restore(data_dir, options.wal_dir.as_deref(), open::initial_store, |new| {
+        DataDir::restore(data_dir, options.wal_dir.as_deref(), store_file::initial_store, |new| {
             std::thread::scope(|scope| {
                 let verified = scope.spawn(|| match options.skip_hash_check || member.is_some() {
                     true => Ok(()),
@@ -89,7 +89,7 @@ fn fill(
     member_id: u64,
     options: &Restore,
 ) -> Result<Imported, String> {
-    fill::take_in(path, source.database(), |mut import, store| {
+    fill_store(path, source.database(), |mut import, store| {
         if options.mark_compacted {
             let bumped = i64::try_from(options.bump_revision).ok();
             let revision = bumped.and_then(|bump| import.revision().checked_add(bump));

@@ -4,9 +4,8 @@
 use super::Failure;
 use crate::apply;
 use crate::ctl::print::size;
-use crate::shell::commands::store_file::{StoreFile, Sync};
 use crate::shell::disk::data_dir::{DataDir, DataDirError};
-use crate::shell::startup::open;
+use crate::shell::disk::store_file::{self, StoreFile, Sync};
 use crate::store::{DefragState, PackPosition};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -47,7 +46,7 @@ fn open_when_unlocked(
     loop {
         // `open` would initialize a directory that has no member, so let `inspect` report the error.
         let found = if DataDir::is_initialized(data_dir) {
-            DataDir::open(data_dir, wal_dir, open::initial_store)
+            DataDir::open(data_dir, wal_dir, store_file::initial_store)
         } else {
             DataDir::inspect(data_dir, wal_dir)
         };

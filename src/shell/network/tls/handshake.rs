@@ -1,10 +1,10 @@
 //! TLS handshakes. The other side is authenticated before any application data is exchanged.
 
-use super::resolver::{self, System};
+use super::resolver::System;
 use crate::shell::limits::{HANDSHAKE_READ_BYTES, HANDSHAKES_MAX};
 use crate::shell::network::socket::{Sent, Socket};
 use crate::shell::runtime::notify::Notify;
-use crate::shell::runtime::{Semaphore, sleep};
+use crate::shell::runtime::{Semaphore, on_own_thread, sleep};
 use crate::tls::{Certificate, Session, describe, fits_address};
 use futures_lite::future;
 use std::cell::{Cell, RefCell};
@@ -168,6 +168,6 @@ async fn check_address(socket: &Socket, session: &Session) -> Result<(), String>
         Ok(()) => String::new(),
         Err(error) => error,
     };
-    let error = resolver::off_the_loop(work).await?;
+    let error = on_own_thread(work).await?;
     if error.is_empty() { Ok(()) } else { Err(error) }
 }

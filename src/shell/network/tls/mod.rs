@@ -18,17 +18,13 @@ mod stream;
 use crate::config::Config;
 use crate::shell::limits::{HANDSHAKES_MAX, REJECTIONS_LOGGED_BURST, REJECTIONS_LOGGED_PER_SECOND};
 use crate::shell::network::socket::Socket;
-use crate::shell::reactor::Core;
 use crate::shell::runtime::clock::Clock;
 use crate::shell::runtime::mailbox::lock;
-use crate::shell::runtime::{self, net::Stream};
 use crate::tls::{Certificate, Session, describe};
 use files::{Kind, Transport};
 use handshake::Handshakes;
-pub use resolver::off_the_loop;
 use std::cell::{Cell, RefCell};
 use std::path::Path;
-use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 pub use stream::{ReadOutcome, read};
@@ -115,6 +111,18 @@ impl Tls {
         Some((session, common_name.filter(|name| !name.is_empty())))
     }
 
+    /// Runs the handshake on a connection accepted by a peer listener.
+    pub async fn handshake_with_peer(&self, clock: Clock, socket: &Socket) -> Option<Session> {
+        self.accept_tls(clock, socket, Kind::Peer).await
+    }
+
+    /// Runs the client side of a handshake with the member at `host`, on a connected socket.
+    pub async fn dial(&self, socket: &Socket, host: &str) -> Result<Session, String> {
+        let session =
+            Session::dial(self.peer_client_config(), host).map_err(|error| describe(&error))?;
+        self.handshakes.run(socket, session, false).await.map_err(|failed| failed.reason)
+    }
+
     /// Runs the handshake on an accepted connection. If it fails, logs the reason and returns `None`.
     async fn accept_tls(&self, clock: Clock, socket: &Socket, kind: Kind) -> Option<Session> {
         let transport = match kind {
@@ -190,26 +198,6 @@ pub fn looks_like_tls(data: &[u8]) -> bool {
 fn shown_names(certificate: &Certificate) -> (String, String) {
     let ips: Vec<_> = certificate.ip_addresses.iter().map(ToString::to_string).collect();
     (ips.join(","), certificate.dns_names.join(","))
-}
-
-/// Runs the handshake on a connection accepted by a TLS peer listener, then starts serving it.
-pub fn accept_peer(core: &Rc<Core>, stream: Stream) {
-    let core = core.clone();
-    let accept_tls = async move {
-        let socket = Socket::new(stream);
-        if let Some(session) = core.tls().accept_tls(core.clock(), &socket, Kind::Peer).await {
-            core.peers().accept(&core, socket, Some(session));
-        }
-    };
-    runtime::spawn(accept_tls).detach();
-}
-
-/// Runs the client side of a handshake with the member at `host`, on a connected socket.
-pub async fn dial(core: &Core, socket: &Socket, host: &str) -> Result<Session, String> {
-    let tls = core.tls();
-    let session =
-        Session::dial(tls.peer_client_config(), host).map_err(|error| describe(&error))?;
-    tls.handshakes.run(socket, session, false).await.map_err(|failed| failed.reason)
 }
 
 /// Token bucket that rate-limits the log lines about rejected connections.

@@ -1,8 +1,8 @@
-//! A store with blocking file I/O on the calling thread, for commands that have no event loop.
+//! Opens the store file. [`StoreFile`] also writes it, with blocking I/O, for code that runs outside of the event loop.
 
 use crate::shell::disk::files;
-use crate::shell::startup::open;
-use crate::store::{Op, Store};
+use crate::shell::limits::{MAP_RESERVE_BYTES, MAP_RESERVE_BYTES_MIN};
+use crate::store::{self, Map, Op, Store};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -10,6 +10,29 @@ use std::path::Path;
 
 /// Size of the dirty pages at which [`StoreFile::is_full`] asks for a checkpoint.
 const DIRTY_BYTES_MAX: u64 = 48 << 20;
+
+/// Content of the store file of a new member.
+pub fn initial_store(random: u64) -> Vec<u8> {
+    store::initial_image(&store::Options { store_id: random })
+}
+
+/// Syncs and maps the store file at `path`. `unclean`: the previous process did not shut down cleanly.
+pub fn open_store(path: &Path, unclean: bool) -> Result<Store, String> {
+    let line = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
+    let file = files::open_to_read(path).map_err(|error| line(&error))?;
+    files::settle(&file, unclean).map_err(|error| line(&error))?;
+    let len = file.metadata().map_err(|error| line(&error))?.len();
+    // Address space is free, but RLIMIT_AS may limit it. Halve the reservation until it fits.
+    let mut reserve = MAP_RESERVE_BYTES;
+    let map = loop {
+        match Map::open(&file, reserve) {
+            Ok(map) => break map,
+            Err(_) if reserve / 2 >= MAP_RESERVE_BYTES_MIN.max(len) => reserve /= 2,
+            Err(error) => return Err(line(&error)),
+        }
+    };
+    Store::open(map, len, store::Options::default()).map_err(|error| line(&error))
+}
 
 /// When the store file is synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +53,7 @@ impl StoreFile {
     /// Opens the store at `path`. `unclean`: the previous process did not shut down cleanly, so a write may have
     /// failed.
     pub fn open(path: &Path, unclean: bool, sync: Sync) -> Result<StoreFile, String> {
-        let store = open::open_store(path, unclean)?;
+        let store = open_store(path, unclean)?;
         let file = File::options().read(true).write(true).open(path);
         let file = file.map_err(|error| format!("{}: {error}", path.display()))?;
         Ok(StoreFile { store, file, sync })

@@ -312,7 +312,7 @@ async fn connect(core: Rc<Core>, dial: Dial) {
     let timeout = Duration::from_millis(GREETING_TIMEOUT_MS);
     let peers = core.peers();
     let end = End::Dialled(dial.id);
-    match peers.dialler.connect(&core, &dial.url, dial.choice, timeout).await {
+    match peers.dialler.connect(core.tls(), &dial.url, dial.choice, timeout).await {
         Ok((socket, session)) => {
             if peers.transport.borrow_mut().connected(dial.id, core.clock().now_us()) {
                 peers.open(&core, Peer::new(socket, session, end));

@@ -2,14 +2,14 @@
 
 use crate::apply::import::{Import, Imported};
 use crate::bbolt::read;
-use crate::shell::commands::progress;
-use crate::shell::commands::store_file::{StoreFile, Sync};
+use crate::shell::disk::store_file::{StoreFile, Sync};
+use crate::shell::progress;
 use crate::store::Store;
 use std::io;
 use std::path::Path;
 
 /// Imports an etcd database into the empty store at `path`. `finish` is called after the last entry.
-pub fn take_in(
+pub fn fill_store(
     path: &Path,
     database: &[u8],
     finish: impl FnOnce(Import, &mut Store) -> Result<Imported, String>,

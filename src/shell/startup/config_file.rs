@@ -1,0 +1,11 @@
+//! Reads the file of `--config-file`.
+
+use crate::config;
+use std::path::Path;
+
+/// Reads and decodes a configuration file. The error is a one-line message.
+pub fn read_config(path: &Path) -> Result<String, String> {
+    let read = std::fs::read(path).map_err(|error| error.to_string());
+    read.and_then(|bytes| config::decode(&bytes))
+        .map_err(|error| format!("cannot read the configuration file {}: {error}", path.display()))
+}
