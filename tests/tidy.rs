@@ -5,9 +5,12 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fmt, fs, iter};
 
+/// A table of allowed imports: each row has a module and the modules that it may import.
+type Edges = &'static [(&'static str, &'static [&'static str])];
+
 /// Each layer and the layers that it may import. A layer is a folder or file in `src/`, or the crate `wal`. All other
 /// imports are forbidden, so that a new dependency is a deliberate change to this table.
-const EDGES: &[(&str, &[&str])] = &[
+const EDGES: Edges = &[
     // Leaves: they import no other layer, so each can be tested, replaced and read on its own.
     ("raft", &["mutants"]),
     // Switches that plant known bugs, to show that the tests find them. They compile to nothing in normal builds.
@@ -111,6 +114,29 @@ const EDGES: &[(&str, &[&str])] = &[
     ("main", &["shell", "config", "version"]),
 ];
 
+/// Each part of the shell and the other parts that it may import. A part is a folder or file in `src/shell/`.
+/// `mod.rs` may import all parts, and no part may import from it.
+const SHELL_EDGES: Edges = &[
+    ("limits", &[]),
+    ("progress", &[]),
+    ("refusals", &[]),
+    ("log", &["limits"]),
+    ("fatal", &["log"]),
+    ("runtime", &["limits"]),
+    ("process_metrics", &["runtime", "log", "refusals"]),
+    ("disk", &["runtime", "fatal", "limits", "progress", "refusals"]),
+    // Self-signed certificates are written to disk.
+    ("network", &["disk", "runtime", "limits", "refusals"]),
+    ("client", &["network"]),
+    ("reactor", &["network", "disk", "runtime", "fatal", "limits"]),
+    (
+        "startup",
+        &["reactor", "client", "network", "disk", "runtime", "process_metrics", "log", "limits"],
+    ),
+    ("compat", &["disk"]),
+    ("commands", &["startup", "client", "disk", "runtime", "compat", "limits", "progress"]),
+];
+
 /// I/O and clock APIs that only the shell may use. All other layers are pure state machines that receive their inputs
 /// and the time as arguments.
 const WORLD: &[&[&str]] = &[
@@ -191,17 +217,39 @@ fn every_layer_has_a_row_in_the_import_table() {
 }
 
 #[test]
-fn layer_imports_have_no_cycle() {
-    for (layer, _) in EDGES {
+fn every_part_of_the_shell_has_a_row_in_its_import_table() {
+    let shell = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/shell");
+    for entry in fs::read_dir(shell).unwrap() {
+        let name = entry.unwrap().file_name().to_string_lossy().into_owned();
+        let part = name.trim_end_matches(".rs");
+        assert!(
+            part == "mod" || row(SHELL_EDGES, part).is_some(),
+            "src/shell/{name} is in no row of SHELL_EDGES"
+        );
+    }
+}
+
+#[test]
+fn import_tables_have_no_cycle() {
+    assert_eq!(find_cycle(EDGES), None);
+    assert_eq!(find_cycle(SHELL_EDGES), None);
+}
+
+/// Returns the name of a row that can be reached from itself, if there is one.
+fn find_cycle(edges: Edges) -> Option<&'static str> {
+    for (from, targets) in edges {
         let mut seen = BTreeSet::new();
-        let mut next: Vec<&str> = allowed(layer).unwrap().to_vec();
+        let mut next = targets.to_vec();
         while let Some(to) = next.pop() {
-            assert_ne!(to, *layer, "{layer} can be reached from itself");
+            if to == *from {
+                return Some(to);
+            }
             if seen.insert(to) {
-                next.extend(allowed(to).unwrap_or_else(|| panic!("{to} has no row")));
+                next.extend(row(edges, to).unwrap_or_else(|| panic!("{to} has no row")));
             }
         }
     }
+    None
 }
 
 fn rust_files(folder: &Path, out: &mut Vec<PathBuf>) {
@@ -218,7 +266,11 @@ fn rust_files(folder: &Path, out: &mut Vec<PathBuf>) {
 }
 
 fn allowed(layer: &str) -> Option<&'static [&'static str]> {
-    EDGES.iter().find(|(from, _)| *from == layer).map(|(_, to)| *to)
+    row(EDGES, layer)
+}
+
+fn row(edges: Edges, name: &str) -> Option<&'static [&'static str]> {
+    edges.iter().find(|(from, _)| *from == name).map(|(_, to)| *to)
 }
 
 /// The layer of a file, and the depth of its module below the crate root.
@@ -268,8 +320,9 @@ fn check(file: &str, text: &str) -> Vec<Fault> {
     if !file.ends_with("tests.rs") && !file.contains("/tests/") && !text.starts_with("//!") {
         fault(1, "does not begin with a `//!` that says what it is".to_owned());
     }
-    for Named { line, path } in paths(&tokens, depth) {
+    for Named { line, path } in paths(&tokens, layer, depth) {
         check_edge(layer, &path, |what| fault(line, what));
+        check_shell_edge(file, &path, |what| fault(line, what));
         if layer != "shell" {
             check_world(file, &path, |what| fault(line, what));
         } else if path[0] == "glommio" && !file.starts_with(RUNTIME) {
@@ -298,6 +351,19 @@ fn check_edge(from: &str, path: &[String], fault: impl FnOnce(String)) {
     }
     if !allowed(from).is_some_and(|list| list.contains(&to)) {
         fault(format!("`{}`: {from} may not name {to}", path.join("::")));
+    }
+}
+
+fn check_shell_edge(file: &str, path: &[String], fault: impl FnOnce(String)) {
+    let Some(in_shell) = file.strip_prefix("src/shell/") else { return };
+    let from = in_shell.split(['/', '.']).next().unwrap_or_default();
+    let part = |at: usize| path.get(at).map_or("", String::as_str);
+    if from == "mod" || !matches!(part(0), "crate" | "ringd") || part(1) != "shell" {
+        return;
+    }
+    let to = if row(SHELL_EDGES, part(2)).is_some() { part(2) } else { "mod.rs" };
+    if to != from && !row(SHELL_EDGES, from).is_some_and(|list| list.contains(&to)) {
+        fault(format!("`{}`: shell/{from} may not name shell/{to}", path.join("::")));
     }
 }
 
@@ -458,7 +524,7 @@ fn character_or_lifetime(chars: &[char]) -> usize {
     }
 }
 
-/// A path used in the code. `super` is resolved if it leaves the layer, and `*` stands for a glob import.
+/// A path used in the code. `super` is resolved by [`resolve`], and `*` stands for a glob import.
 #[derive(Debug, PartialEq, Eq)]
 struct Named {
     line: usize,
@@ -467,7 +533,7 @@ struct Named {
 
 /// Finds all paths with at least two segments, and all imports of a bare crate name. `depth` is the depth of the file's
 /// module.
-fn paths(tokens: &[Token], depth: usize) -> Vec<Named> {
+fn paths(tokens: &[Token], layer: &str, depth: usize) -> Vec<Named> {
     let mut out = Vec::new();
     // For each open brace, whether it opened a module.
     let mut braces = Vec::new();
@@ -490,7 +556,7 @@ fn paths(tokens: &[Token], depth: usize) -> Vec<Named> {
             let mut found = Vec::new();
             at = tree(tokens, start, &[], &mut found);
             let inside = depth + braces.iter().filter(|is_module| **is_module).count();
-            out.extend(found.into_iter().map(|named| resolve(named, inside)));
+            out.extend(found.into_iter().map(|named| resolve(named, layer, inside)));
         } else {
             at += 1;
         }
@@ -554,14 +620,15 @@ fn tree(tokens: &[Token], mut at: usize, before: &[String], out: &mut Vec<Named>
     at
 }
 
-/// Rewrites `super::super::x` to `crate::x` if it climbs to the crate root.
-fn resolve(named: Named, depth: usize) -> Named {
+/// Rewrites `super::super::x` to `crate::x` if it climbs to the crate root, and to `crate::<layer>::x` if it climbs to
+/// the root of its layer.
+fn resolve(named: Named, layer: &str, depth: usize) -> Named {
     let climbs = named.path.iter().take_while(|part| *part == "super").count();
-    if climbs == 0 || climbs < depth {
+    if climbs == 0 || climbs + 1 < depth {
         return named;
     }
-    let rest = named.path.into_iter().skip(climbs);
-    Named { line: named.line, path: iter::once("crate".to_owned()).chain(rest).collect() }
+    let root = iter::once("crate").chain((climbs < depth).then_some(layer)).map(str::to_owned);
+    Named { line: named.line, path: root.chain(named.path.into_iter().skip(climbs)).collect() }
 }
 
 /// Tests of the checker itself, on snippets with planted violations.
@@ -631,6 +698,33 @@ mod planted {
         passes("wal/src/writer.rs", "use crate::record::Record; use super::segment;");
         passes("src/shell/mod.rs", "use crate::{rpc, node, config}; use wal::Op;");
         passes("src/lib.rs", "pub mod rpc; pub use crate::rpc::Server;");
+    }
+
+    #[test]
+    fn forbidden_import_within_the_shell_is_detected() {
+        let wrong = "shell/disk may not name shell/commands";
+        for code in [
+            "use crate::shell::commands::out;",
+            "use crate::shell::{fatal, commands::out};",
+            "fn f() { crate::shell::commands::out::print(x) }",
+            "use super::super::commands;",
+            "mod tests { use super::super::super::commands; }",
+        ] {
+            fails("src/shell/disk/files.rs", code, wrong);
+        }
+        fails("src/shell/disk/mod.rs", "use super::commands;", wrong);
+        fails("src/shell/limits.rs", "use super::disk;", "shell/limits may not name shell/disk");
+        for code in ["use crate::shell::run;", "use crate::shell::*;", "use crate::shell;"] {
+            fails("src/shell/commands/out.rs", code, "may not name shell/mod.rs");
+        }
+        passes("src/shell/disk/files.rs", "use crate::shell::{disk::warm, runtime}; use super::*;");
+        passes("src/shell/mod.rs", "use crate::shell::commands;");
+    }
+
+    #[test]
+    fn cycle_in_an_import_table_is_detected() {
+        assert_eq!(find_cycle(&[("a", &["b"]), ("b", &["c"]), ("c", &["b"])]), Some("b"));
+        assert_eq!(find_cycle(&[("a", &["b", "c"]), ("b", &["c"]), ("c", &[])]), None);
     }
 
     #[test]
