@@ -10,6 +10,9 @@ use std::io::{self, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs, UdpSocket};
 use std::time::Duration;
 
+use simple_dns::rdata::{RData, SRV};
+use simple_dns::{CLASS, Label, Name, Packet, PacketFlag, Question, RCODE, TYPE, header_buffer};
+
 use crate::config::{Address, Config, Url};
 use crate::shell::disk::files;
 
@@ -18,13 +21,6 @@ const RESOLV_CONF: &str = "/etc/resolv.conf";
 const SERVERS_MAX: usize = 3;
 const TRIES: usize = 2;
 const TIMEOUT: Duration = Duration::from_secs(3);
-
-const TYPE_SRV: u16 = 33;
-const CLASS_IN: u16 = 1;
-const TRUNCATED: u16 = 0x0200;
-const RCODE: u16 = 0x000f;
-/// Pointers that one name may follow.
-const JUMPS_MAX: usize = 64;
 
 /// An SRV record: the host and port of one member.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -165,10 +161,10 @@ fn ask(server: SocketAddr, name: &str) -> io::Result<Result<Vec<Record>, u16>> {
         let len = socket.recv(&mut response)?;
         let response = &response[..len];
         // Ignore responses to other queries.
-        if word(response, 0) != Some(id) {
+        if header_buffer::id(response).ok() != Some(id) {
             continue;
         }
-        if word(response, 2).is_some_and(|flags| flags & TRUNCATED != 0) {
+        if header_buffer::has_flags(response, PacketFlag::TRUNCATION).unwrap_or(false) {
             break;
         }
         return parse(response).ok_or_else(malformed);
@@ -185,87 +181,40 @@ fn ask(server: SocketAddr, name: &str) -> io::Result<Result<Vec<Record>, u16>> {
 
 /// Encodes a query for the SRV records of `name`. Returns `None` if the name is invalid.
 fn query(id: u16, name: &str) -> Option<Vec<u8>> {
-    let mut out = id.to_be_bytes().to_vec();
-    // Recursion desired; one question, no records.
-    out.extend([1, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
-    for label in name.trim_end_matches('.').split('.') {
-        let len = u8::try_from(label.len()).ok().filter(|len| (1..=63).contains(len))?;
-        out.push(len);
-        out.extend_from_slice(label.as_bytes());
-    }
-    out.push(0);
-    out.extend(TYPE_SRV.to_be_bytes());
-    out.extend(CLASS_IN.to_be_bytes());
-    Some(out)
-}
-
-fn word(bytes: &[u8], at: usize) -> Option<u16> {
-    bytes.get(at..)?.first_chunk().map(|word| u16::from_be_bytes(*word))
+    // `Name::new` would skip empty labels, and so look up another name.
+    let labels = name.trim_end_matches('.').split('.').map(|label| Label::new(label.as_bytes()));
+    let name = Name::new_with_labels(&labels.collect::<Result<Vec<_>, _>>().ok()?);
+    let mut packet = Packet::new_query(id);
+    packet.set_flags(PacketFlag::RECURSION_DESIRED);
+    packet.questions.push(Question::new(name, TYPE::SRV.into(), CLASS::IN.into(), false));
+    packet.build_bytes_vec().ok()
 }
 
 /// Decodes a response into its SRV records, sorted by priority, or its error code (RCODE). Returns `None` if it is
 /// malformed.
 fn parse(response: &[u8]) -> Option<Result<Vec<Record>, u16>> {
-    let code = word(response, 2)? & RCODE;
-    if code != 0 {
-        return Some(Err(code));
-    }
-    let (questions, count) = (word(response, 4)?, word(response, 6)?);
-    let mut at = 12;
-    for _ in 0..questions {
-        (_, at) = name(response, at)?;
-        at += 4;
+    // Read the code from the header alone, because an error response may have an incomplete body.
+    let code = header_buffer::rcode(response).ok()?;
+    if code != RCODE::NoError {
+        return Some(Err(code as u16));
     }
     let mut records = Vec::new();
-    for _ in 0..count {
-        (_, at) = name(response, at)?;
-        let (kind, len) = (word(response, at)?, word(response, at + 8)?);
-        let data = at + 10;
-        at = data + usize::from(len);
-        if kind == TYPE_SRV && len > 6 {
-            let (target, _) = name(response, data + 6)?;
-            records.push(Record {
-                priority: word(response, data)?,
-                port: word(response, data + 4)?,
-                target,
-            });
+    for answer in Packet::parse(response).ok()?.answers {
+        if let RData::SRV(SRV { priority, port, target, .. }) = answer.rdata {
+            records.push(Record { priority, port, target: target.to_string() });
         }
     }
     records.sort();
     Some(Ok(records))
 }
 
-/// The name at a place, and the place behind it.
-fn name(response: &[u8], mut at: usize) -> Option<(String, usize)> {
-    let mut labels: Vec<String> = Vec::new();
-    let mut behind = None;
-    let mut jumps = 0;
-    loop {
-        let len = *response.get(at)?;
-        match len {
-            0 => return Some((labels.join("."), behind.unwrap_or(at + 1))),
-            1..=63 => {
-                let end = at + 1 + usize::from(len);
-                labels.push(String::from_utf8_lossy(response.get(at + 1..end)?).into_owned());
-                at = end;
-            }
-            192.. => {
-                jumps += 1;
-                if jumps > JUMPS_MAX {
-                    return None;
-                }
-                behind.get_or_insert(at + 2);
-                at = usize::from(word(response, at)? & 0x3fff);
-            }
-            _ => return None,
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::config::Command;
+
+    const TYPE_SRV: u16 = 33;
+    const CLASS_IN: u16 = 1;
 
     /// Builds a response with compressed names, as real name servers do.
     fn response(query: &[u8], records: &[(u16, u16, &str)]) -> Vec<u8> {
@@ -287,6 +236,17 @@ mod tests {
             out.extend(data);
         }
         out
+    }
+
+    #[test]
+    fn query_has_the_wire_format_of_rfc_1035() {
+        let expected = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x02_a\x04_tcp\x01b\0\0\x21\0\x01";
+        for name in ["_a._tcp.b", "_a._tcp.b."] {
+            assert_eq!(query(7, name).unwrap(), expected);
+        }
+        for invalid in ["", "a..b", &"a".repeat(64)] {
+            assert_eq!(query(7, invalid), None, "{invalid}");
+        }
     }
 
     #[test]
