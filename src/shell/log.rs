@@ -18,6 +18,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use time::UtcDateTime;
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::span::{Attributes, Id, Record};
@@ -393,27 +394,12 @@ fn quote(out: &mut String, text: &str) {
 
 /// Formats microseconds since the Unix epoch as `2026-01-02T15:04:05.000000Z`, always in UTC.
 fn timestamp(us: u64) -> String {
-    let (seconds, micros) = (us / 1_000_000, us % 1_000_000);
-    let (days, second) = (seconds / 86_400, seconds % 86_400);
-    let (year, month, day) = date(days);
-    let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
+    // A clock beyond the year 9999 must not make logging panic.
+    let at =
+        UtcDateTime::from_unix_timestamp_nanos(i128::from(us) * 1000).unwrap_or(UtcDateTime::MAX);
+    let (year, month, day) = (at.year(), u8::from(at.month()), at.day());
+    let (hour, minute, second, micros) = at.as_hms_micro();
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{micros:06}Z")
-}
-
-/// The Gregorian date of a day since 1970-01-01. Years are counted from March, so that the leap day
-/// is the last of its year, in eras of 400 years, which all have the same number of days.
-fn date(days_since_1970: u64) -> (u64, u64, u64) {
-    const ERA_DAYS: u64 = 146_097;
-    const DAYS_FROM_0000_03_01: u64 = 719_468;
-    let days = days_since_1970 + DAYS_FROM_0000_03_01;
-    let (era, day) = (days / ERA_DAYS, days % ERA_DAYS);
-    let leaps = day / 1_460 + day / (ERA_DAYS - 1) - day / 36_524;
-    let year = (day - leaps) / 365;
-    let day_of_year = day - (365 * year + year / 4 - year / 100);
-    let month_from_march = (5 * day_of_year + 2) / 153;
-    let day_of_month = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = if month_from_march < 10 { month_from_march + 3 } else { month_from_march - 9 };
-    (era * 400 + year + u64::from(month <= 2), month, day_of_month)
 }
 
 #[cfg(test)]
@@ -555,6 +541,12 @@ mod tests {
         });
         assert_eq!(lines.len(), 1);
         assert!(lines[0].ends_with(r#""msg":"c\nd","name":"a\nb","nan":"NaN"}"#), "{lines:?}");
+    }
+
+    /// The year, month and day in the timestamp of a day since 1970-01-01.
+    fn date(days: u64) -> (u64, u64, u64) {
+        let text = timestamp(days * 86_400 * 1_000_000);
+        (text[..4].parse().unwrap(), text[5..7].parse().unwrap(), text[8..10].parse().unwrap())
     }
 
     #[test]
