@@ -342,7 +342,7 @@ impl Core {
             if let Err(error) = &data
                 && error.kind() != std::io::ErrorKind::NotFound
             {
-                tracing::warn!(%segment, offset, %error, "cannot read the log back");
+                tracing::warn!(%segment, offset, %error, "cannot read log entries from disk");
             }
             core.server.borrow().node().log_reads().done(data.ok());
             core.wake();

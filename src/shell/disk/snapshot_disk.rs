@@ -105,7 +105,7 @@ impl SnapshotDisk {
         if error.is_empty() {
             return self.open().await;
         }
-        tracing::error!(error, "the state that an etcd member has sent cannot be imported");
+        tracing::error!(error, "cannot import the snapshot from an etcd member");
         Done::Unusable
     }
 

@@ -201,7 +201,7 @@ impl Peers {
         let (arriving, arrived) = match arriving.write(&core.database_path()).await {
             Ok(written) => written,
             Err(error) => {
-                let error = format!("cannot store the state of an etcd member: {error}");
+                let error = format!("cannot store the snapshot from an etcd member: {error}");
                 self.drive(core, |it, node, now_us| it.complain(node, None, &error, now_us));
                 return self.lost(core, peer, "");
             }

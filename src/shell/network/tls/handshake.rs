@@ -130,7 +130,7 @@ impl Handshakes {
                     // Best effort: send the TLS alert to the other side.
                     session.take_output(&mut out);
                     if let Sent::Failed | Sent::Part(_) = socket.send(&out) {
-                        tracing::debug!("could not tell the other side the reason");
+                        tracing::debug!("could not send the TLS alert");
                     }
                     return Err(describe(&error));
                 }
