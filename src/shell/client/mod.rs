@@ -1,7 +1,7 @@
 //! A blocking client for ringd and etcd, used by `ringd ctl` and by cluster discovery.
 //!
 //! ```text
-//! dial.rs     connects to the first endpoint that answers
+//! dial.rs     connects to the first endpoint that responds
 //! link.rs     one connection
 //! watch.rs    watches that resume after a lost connection
 //! session.rs  a lease that is kept alive beside other work

@@ -1,7 +1,7 @@
 //! Extracts etcd's flags and environment variables from a file, and reports how ringd would treat them.
 //!
-//! The file is a pod manifest, a systemd unit (also the output of `systemctl cat`), a file of `ETCD_*` variables, or etcd's
-//! configuration file.
+//! The file is a pod manifest, a systemd unit (or the output of `systemctl cat`), a file of `ETCD_*` variables, or
+//! etcd's configuration file.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,9 +1,9 @@
 //! Records file and directory operations, so that tests can simulate a power loss. The journal is per thread, and is
 //! only kept during [`record`].
 //!
-//! [`simulate_crash`] builds a possible disk state after a crash: all durable steps, plus the other steps that `kept` selects. A
-//! name is durable after a sync of its directory, and content after a sync of its file. A file whose content was lost
-//! is left empty or truncated.
+//! [`simulate_crash`] builds a possible disk state after a crash: all durable steps, plus the other steps that `kept`
+//! selects. A name is durable after a sync of its directory, and content after a sync of its file. A file whose content
+//! was lost is left empty or truncated.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
