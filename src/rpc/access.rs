@@ -10,11 +10,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::cluster;
-use super::connection::{Caller, ConnId, Connection, Connections, StreamKey};
-use super::dispatch::decode;
 use super::error::{self, RpcError};
 use super::method::Method;
+use super::services::cluster;
+use super::transport::connection::{Caller, ConnId, Connection, Connections, StreamKey};
+use super::transport::dispatch::decode;
 use super::{Core, Server, limits};
 use crate::apply::ApplyError;
 use crate::auth::access::{self, Need, Visit};

@@ -11,59 +11,32 @@
 //! Every queue has its bound in `limits`.
 
 mod access;
-mod auth;
-mod checked;
-mod cluster;
-mod connection;
-mod debug;
-mod dispatch;
 mod encode;
-mod endpoint;
-mod errand;
 mod error;
-mod gateway;
-mod health;
 mod http;
-mod http1;
-mod intake;
-mod keepalive;
-mod kv;
-mod large_range;
-mod large_requests;
-mod lease;
 mod limits;
-mod long_watch;
-mod maintenance;
-mod making;
 mod method;
 mod metrics;
-mod patience;
-mod postponed;
-mod range_stream;
 mod reads;
-mod recipes;
-mod reflection;
-mod snapshot;
+mod services;
+mod streaming;
 #[cfg(test)]
 mod tests;
-mod threads;
-mod validate;
-mod watch;
-mod websocket;
+mod transport;
+
+pub use access::{Options as AuthOptions, TokenKind};
+pub use http::Access;
+pub use limits::{PASSWORDS_IN_FLIGHT_MAX, PENDING_PROPOSALS_MAX};
+pub use metrics::{Metrics, Timing};
+pub use streaming::read_job::Errand;
+pub use transport::connection::ConnId;
+pub use transport::endpoint::Endpoint;
+pub use transport::workers::{Front, Orders, Reports};
 
 use std::cell::Cell;
 
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
-
-pub use access::{Options as AuthOptions, TokenKind};
-pub use connection::ConnId;
-pub use endpoint::Endpoint;
-pub use errand::Errand;
-pub use http::Access;
-pub use limits::{PASSWORDS_IN_FLIGHT_MAX, PENDING_PROPOSALS_MAX};
-pub use metrics::{Metrics, Timing};
-pub use threads::{Front, Orders, Reports};
 
 use crate::apply::{FOUNDING_INDEX, Notice};
 use crate::grpc::Code;
@@ -71,15 +44,20 @@ use crate::h2::{self, Sink};
 use crate::node::{Late, Node, Output, PageLoad, PeerMessage, SnapshotOp, StopReason};
 use crate::raft::NodeId;
 use crate::store::{self, Corruption, Store};
-use connection::{Call, Caller, Connections, Protocol, StreamKey};
-use debug::Traces;
 use encode::{Header, Message};
 use error::RpcError;
-use gateway::GatewayAnswers;
+use http::debug::Traces;
+use http::gateway::GatewayAnswers;
 use method::Method;
 use metrics::Count;
 use reads::{Read, Reads};
-use recipes::Step;
+use services::lock_election::{self, Step};
+use services::{auth, kv, lease, maintenance, watch};
+use streaming::read_job::Errands;
+use transport::backpressure::large_requests::Intake;
+use transport::backpressure::slow_readers::Full;
+use transport::connection::{Call, Caller, Connections, Protocol, StreamKey};
+use transport::workers::Relay;
 
 /// What a listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -163,12 +141,12 @@ struct Core {
     lease: lease::Service,
     auth: auth::Service,
     maintenance: maintenance::Service,
-    recipes: recipes::Service,
+    recipes: lock_election::Service,
     /// Connections whose calls wait for room.
-    full: postponed::Full,
-    intake: intake::Intake,
-    fronts: Vec<threads::Relay>,
-    errands: errand::Errands,
+    full: Full,
+    intake: Intake,
+    fronts: Vec<Relay>,
+    errands: Errands,
     stopping: bool,
     /// Clients were let in before this member can serve them.
     is_early: bool,
@@ -206,11 +184,11 @@ impl Server {
                 lease: lease::Service::default(),
                 auth: auth::Service::default(),
                 maintenance: maintenance::Service::default(),
-                recipes: recipes::Service::default(),
-                full: postponed::Full::default(),
-                intake: intake::Intake::default(),
+                recipes: lock_election::Service::default(),
+                full: Full::default(),
+                intake: Intake::default(),
                 fronts: Vec::new(),
-                errands: errand::Errands::default(),
+                errands: Errands::default(),
                 stopping: false,
                 is_early: false,
                 gateway_answers: GatewayAnswers::default(),
@@ -480,7 +458,7 @@ impl Server {
             && core.kv.cold.is_empty()
             && core.kv.loaded.is_empty()
             && core.auth.passwords.is_empty()
-            && core.fronts.iter().all(threads::Relay::is_flushed)
+            && core.fronts.iter().all(Relay::is_flushed)
             && core.node.raft().transfer_target().is_none()
     }
 

@@ -2,10 +2,10 @@
 
 use std::collections::VecDeque;
 
-use super::auth::Login;
-use super::connection::{Caller, ConnId, Connections};
 use super::error::{self, RpcError};
-use super::maintenance::Downgrade;
+use super::services::auth::Login;
+use super::services::maintenance::Downgrade;
+use super::transport::connection::{Caller, ConnId, Connections};
 use super::{http, limits};
 use crate::h2::StreamId;
 use crate::mutants::{self, Mutant};

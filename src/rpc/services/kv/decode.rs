@@ -1,0 +1,55 @@
+//! Decodes and validates KV requests. This needs no server state, so any thread can do it.
+
+use bytes::Bytes;
+
+use super::validate::{self, cost};
+use crate::apply::envelope::Kind;
+use crate::mvcc::is_read_only;
+use crate::proto::decode_txn;
+use crate::proto::etcdserverpb::{RangeRequest, TxnRequest};
+use crate::rpc::error::{self, RpcError};
+use crate::rpc::method::Method;
+use crate::rpc::transport::dispatch::decode;
+
+pub struct Checked {
+    /// The request's quota cost in bytes. etcd checks the quota before it validates a request.
+    pub cost: u64,
+    pub request: Result<Valid, RpcError>,
+}
+
+pub enum Valid {
+    /// The server proposes the request's bytes without encoding them again.
+    Write(Kind),
+    Range(RangeRequest),
+    ReadOnly(TxnRequest),
+}
+
+impl Checked {
+    pub const METHODS: [Method; 4] = [Method::Put, Method::DeleteRange, Method::Range, Method::Txn];
+
+    /// `method` is one of [`Checked::METHODS`].
+    pub fn of(method: Method, message: Bytes, txn_ops_max: usize) -> Checked {
+        let mut cost = 0;
+        let request = match method {
+            Method::Put => decode(message).and_then(|put| {
+                cost = cost::put(&put);
+                validate::put(&put).map(|()| Valid::Write(Kind::Put))
+            }),
+            Method::DeleteRange => decode(message).and_then(|delete| {
+                validate::delete_range(&delete).map(|()| Valid::Write(Kind::DeleteRange))
+            }),
+            Method::Range => decode(message)
+                .and_then(|range| validate::range(&range).map(|()| Valid::Range(range))),
+            _ => txn_of(message).and_then(|txn| {
+                cost = cost::txn(&txn);
+                validate::txn(&txn, txn_ops_max)?;
+                Ok(if is_read_only(&txn) { Valid::ReadOnly(txn) } else { Valid::Write(Kind::Txn) })
+            }),
+        };
+        Checked { cost, request }
+    }
+}
+
+pub fn txn_of(message: Bytes) -> Result<TxnRequest, RpcError> {
+    decode_txn(message).map_err(|_| error::MALFORMED_MESSAGE)
+}

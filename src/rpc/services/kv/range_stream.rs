@@ -1,0 +1,195 @@
+//! `KV/RangeStream`: a range in chunks, made only as fast as the connection takes them.
+
+use bytes::Bytes;
+use prost::encoding::{WireType, bool, encode_key, encode_varint, int64};
+
+use super::validate;
+use crate::grpc::Code;
+use crate::mvcc::{Chunk, RangeStream, Reader};
+use crate::proto::etcdserverpb::RangeRequest;
+use crate::rpc::encode::{Header, Message};
+use crate::rpc::error::{self, RpcError};
+use crate::rpc::method::Method;
+use crate::rpc::reads::Read;
+use crate::rpc::streaming::producer::{Failure, Made, Making, Work};
+use crate::rpc::transport::connection::{Call, Caller, Connections, StreamKey};
+use crate::rpc::transport::dispatch::decode;
+use crate::rpc::{Core, limits};
+
+/// What the smallest chunk counts for.
+const CHUNK_COST_BYTES_MIN: usize = 4 << 10;
+
+pub struct RangeStreamCall {
+    /// None once it has begun.
+    request: Option<RangeRequest>,
+    /// None until the linearization point was reached.
+    making: Option<Making>,
+    started: bool,
+    /// As of which revision the range was permitted; 0 while nothing has to be.
+    auth_revision: u64,
+}
+
+/// What a turn of an answer that is made in pieces has come to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fed {
+    /// There is more to make.
+    More,
+    /// The connection takes no more at the moment, pages are being loaded, or another thread is at work.
+    Waits,
+    IsOver,
+}
+
+impl Core {
+    pub(crate) fn range_stream(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+        message: Bytes,
+    ) -> Result<(), RpcError> {
+        let request: RangeRequest = decode(message)?;
+        validate::range_stream(&request)?;
+        let Some(connection) = connections.get(caller.connection) else { return Ok(()) };
+        let serializable = request.serializable;
+        let call = RangeStreamCall {
+            request: Some(request),
+            making: None,
+            started: false,
+            auth_revision: 0,
+        };
+        connection.put(caller.stream, Call::RangeStream(Box::new(call)));
+        if serializable {
+            self.start_range_stream(connections, caller);
+        } else {
+            self.reads.push(Read::RangeStream(self.step_of(caller)))?;
+        }
+        Ok(())
+    }
+
+    /// The linearization point was reached, or none is asked for.
+    pub(crate) fn start_range_stream(&mut self, connections: &mut Connections, caller: Caller) {
+        let shown = &self.presented(connections, caller);
+        let Some(connection) = connections.get(caller.connection) else { return };
+        let Some(Call::RangeStream(call)) = connection.calls.get_mut(&caller.stream) else {
+            return;
+        };
+        let Some(request) = call.request.take() else { return };
+        if let Err(error) = self.permit_range(shown, &request) {
+            connection.forget(caller.stream);
+            return connections.refuse(caller.connection, caller.stream, error);
+        }
+        call.auth_revision = self.auth_revision();
+        let range = RangeStream::new(request, self.options.max_request_bytes);
+        call.making = Some(Making::new(Chunks { range, header: self.current_header() }, None));
+        self.kv.streaming.push_back(StreamKey::new(caller.connection, caller.stream));
+    }
+
+    /// Answers that are made in pieces get one after the other, in turns, until all have done what a turn
+    /// allows or wait for their connections. Those that had no turn are first in the next.
+    pub(crate) fn feed_streams(&mut self, connections: &mut Connections) {
+        let mut budget = limits::PIECES_PER_TURN_BYTES;
+        // How many in a row have nothing to do at the moment.
+        let mut waiting = 0;
+        while budget > 0 && waiting < self.kv.streaming.len() {
+            let Some(key) = self.kv.streaming.pop_front() else { break };
+            let Some((connection, stream)) = connections.stream(key) else { continue };
+            let fed = match connection.calls.get(&stream) {
+                Some(Call::LargeRange(_)) => self.feed_large_range(connections, key, &mut budget),
+                Some(Call::Watch(_)) => self.feed_long_response(connections, key, &mut budget),
+                _ => self.feed_stream(connections, key, &mut budget),
+            };
+            waiting = if fed == Fed::Waits { waiting + 1 } else { 0 };
+            if fed != Fed::IsOver {
+                self.kv.streaming.push_back(key);
+            }
+        }
+        self.kv.is_behind = waiting < self.kv.streaming.len();
+    }
+
+    fn feed_stream(
+        &mut self,
+        connections: &mut Connections,
+        key: StreamKey,
+        budget: &mut usize,
+    ) -> Fed {
+        let Some((connection, stream)) = connections.stream(key) else { return Fed::IsOver };
+        let outlet = connection.outlet(stream);
+        let Some(Call::RangeStream(call)) = connection.calls.get_mut(&stream) else {
+            return Fed::IsOver;
+        };
+        let Some(making) = &mut call.making else { return Fed::IsOver };
+        let Some((made, end)) = self.make(making, outlet, budget) else { return Fed::Waits };
+        let starts = !call.started && made.messages > 0;
+        call.started |= starts;
+        let (started, permitted_at) = (call.started, call.auth_revision);
+        let Some((connection, stream)) = connections.touch_stream(key) else { return Fed::IsOver };
+        self.metrics.sent(Method::RangeStream, made.messages);
+        let sent = connection.send_made(stream, made, starts);
+        let Some(end) = end else { return Fed::More };
+        // As in etcd: what was sent cannot be taken back, but it may have been too much.
+        let is_permitted = [0, self.auth_revision()].contains(&permitted_at);
+        let permitted = if is_permitted { Ok(()) } else { Err(error::AUTH_OLD_REVISION) };
+        self.end_answer(connections, key, started, end.and(sent).and(permitted))
+    }
+
+    /// Ends a call whose answer was made in slices. `has_started`: its headers were sent.
+    pub(crate) fn end_answer(
+        &mut self,
+        connections: &mut Connections,
+        key: StreamKey,
+        has_started: bool,
+        result: Result<(), RpcError>,
+    ) -> Fed {
+        let Some((connection, stream)) = connections.touch_stream(key) else { return Fed::IsOver };
+        if let Some(method) = connection.forget(stream).and_then(|call| call.method()) {
+            self.metrics
+                .handled(method, result.as_ref().err().map_or(Code::Ok, |error| error.code));
+        }
+        match result {
+            Err(error) if !has_started => connection.finish_unary(stream, Err(error)),
+            result => connection.finish_stream(stream, result),
+        }
+        Fed::IsOver
+    }
+}
+
+/// Makes one message in each slice.
+struct Chunks {
+    range: RangeStream,
+    header: Header,
+}
+
+impl Work for Chunks {
+    fn try_slice(&self, reader: &Reader<'_>) {
+        self.range.try_chunk(*reader);
+    }
+
+    fn slice(&mut self, reader: &Reader<'_>, _: usize, made: &mut Made) -> Result<bool, Failure> {
+        let mut kvs = Vec::new();
+        let chunk = self.range.next_chunk(reader, &mut kvs)?;
+        if chunk == Chunk::Counting {
+            made.cost += limits::SORTED_SLICE_COST_BYTES;
+            return Ok(false);
+        }
+        let mut head = Vec::new();
+        let mut tail = Vec::new();
+        if let Chunk::Last { revision, more, count } = chunk {
+            Header { revision, ..self.header }.encode(&mut head);
+            if more {
+                bool::encode(3, &true, &mut tail);
+            }
+            if count != 0 {
+                int64::encode(4, &count, &mut tail);
+            }
+        }
+        let len = head.len() + kvs.len() + tail.len();
+        let mut message = Message::with_capacity(len + 8);
+        encode_key(1, WireType::LengthDelimited, message.out());
+        encode_varint(len as u64, message.out());
+        for part in [head, kvs, tail] {
+            message.out().extend_from_slice(&part);
+        }
+        made.cost += len.max(CHUNK_COST_BYTES_MIN);
+        made.message(message);
+        Ok(matches!(chunk, Chunk::Last { .. }))
+    }
+}

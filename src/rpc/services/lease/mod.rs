@@ -1,0 +1,233 @@
+//! `etcdserverpb.Lease`, but for the keep-alive stream.
+
+pub mod keep_alive;
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use prost::encoding::message;
+use rustc_hash::FxHashMap;
+
+use super::kv::Then;
+use super::kv::validate::cost;
+use crate::apply::envelope::Kind;
+use crate::lease::{LeaseId, LeaseList};
+use crate::mvcc::LargeAnswer;
+use crate::node::LeaseAnswer;
+use crate::proto::etcdserverpb::{
+    LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseStatus, LeaseTimeToLiveRequest,
+    LeaseTimeToLiveResponse,
+};
+use crate::rpc::access::Presented;
+use crate::rpc::encode::Message;
+use crate::rpc::error::{self, RpcError};
+use crate::rpc::reads::Read;
+use crate::rpc::transport::connection::{Caller, Connections, StreamKey};
+use crate::rpc::transport::dispatch::{attempt, decode};
+use crate::rpc::{Answer, Core};
+use keep_alive::Turns;
+
+/// Field number of `keys` in a `LeaseTimeToLiveResponse`.
+const TIME_TO_LIVE_KEYS: u8 = 5;
+
+/// Leases that one slice of a list looks at, or writes. Chosen: a fraction of a millisecond, or a millisecond or two where
+/// rights on their keys are looked up.
+const LEASES_PER_SLICE: usize = 2_048;
+
+/// A list of all leases in the making.
+pub struct LeaseListTask {
+    caller: Caller,
+    list: LeaseList,
+    /// `None` until all leases have been looked at.
+    answer: Option<Message>,
+}
+
+impl LeaseListTask {
+    fn new(caller: Caller) -> LeaseListTask {
+        LeaseListTask { caller, list: LeaseList::default(), answer: None }
+    }
+}
+
+/// The state of this service.
+#[derive(Default)]
+pub(crate) struct Service {
+    /// Lists of all leases; the first one is being made.
+    pub lists: VecDeque<LeaseListTask>,
+    /// Renewals and other questions that the leader has not answered, by their numbers.
+    pub keep_alives: FxHashMap<u64, StreamKey>,
+    pub queries: FxHashMap<u64, (Caller, LeaseTimeToLiveRequest)>,
+    pub turns: Turns,
+}
+
+impl Core {
+    pub(crate) fn lease_grant(
+        &mut self,
+        shown: &Presented,
+        caller: Caller,
+        message: Bytes,
+    ) -> Answer {
+        let mut request: LeaseGrantRequest = attempt!(decode(message));
+        if !self.node.admit(cost::LEASE) {
+            return error::NO_SPACE.into();
+        }
+        while request.id == 0 {
+            // Positive, as etcd's.
+            request.id = (self.node.fresh_id() & i64::MAX as u64) as i64;
+        }
+        let message = prost::Message::encode_to_vec(&request);
+        self.propose(shown, caller, Kind::LeaseGrant, &message, Then::Reply)
+    }
+
+    pub(crate) fn lease_revoke(
+        &mut self,
+        shown: &Presented,
+        caller: Caller,
+        message: Bytes,
+    ) -> Answer {
+        let _: LeaseRevokeRequest = attempt!(decode(message.clone()));
+        self.propose(shown, caller, Kind::LeaseRevoke, &message, Then::Reply)
+    }
+
+    /// Asked of the leader, behind a linearization point here, so that the keys are not older than
+    /// the question.
+    pub(crate) fn lease_time_to_live(&mut self, caller: Caller, message: Bytes) -> Answer {
+        let request: LeaseTimeToLiveRequest = attempt!(decode(message));
+        self.read_later(Read::LeaseTimeToLive(caller, request))
+    }
+
+    pub(crate) fn ask_time_to_live(&mut self, caller: Caller, request: LeaseTimeToLiveRequest) {
+        let number = self.node.lease_time_to_live(LeaseId(request.id));
+        self.lease.queries.insert(number, (caller, request));
+    }
+
+    /// The leader's answer to a question about a lease.
+    pub(crate) fn finish_lease(
+        &mut self,
+        connections: &mut Connections,
+        number: u64,
+        answer: LeaseAnswer,
+    ) {
+        let result = match answer {
+            LeaseAnswer::Renewed { ttl_s } => Ok(ttl_s),
+            LeaseAnswer::TimeToLive { granted_s, remaining_s } => {
+                if let Some((caller, request)) = self.lease.queries.remove(&number) {
+                    let shown = &self.presented(connections, caller);
+                    let times = (granted_s, remaining_s);
+                    self.answer_time_to_live(shown, connections, caller, &request, times);
+                }
+                return;
+            }
+            LeaseAnswer::Lost => Err(match self.node.raft().leader() {
+                Some(_) => error::TIMEOUT,
+                None => error::NO_LEADER,
+            }),
+        };
+        if let (Err(error), Some((caller, _))) = (&result, self.lease.queries.remove(&number)) {
+            return self.reply(connections, caller, Err(error.clone()));
+        }
+        self.finish_renewal(connections, number, result);
+    }
+
+    /// Answers with the time that a lease has left, and with its keys if they are wanted: in pieces if they are many.
+    fn answer_time_to_live(
+        &mut self,
+        shown: &Presented,
+        connections: &mut Connections,
+        caller: Caller,
+        request: &LeaseTimeToLiveRequest,
+        (granted_s, remaining_s): (i64, i64),
+    ) {
+        if request.keys
+            && let Err(error) = self.permit_lease_keys(shown, request.id)
+        {
+            return self.reply(connections, caller, Err(error));
+        }
+        let mut response =
+            LeaseTimeToLiveResponse { id: request.id, ttl: -1, ..Default::default() };
+        let is_there = granted_s >= 0;
+        if is_there {
+            response.ttl = remaining_s;
+            response.granted_ttl = granted_s;
+        }
+        let body = prost::Message::encode_to_vec(&response);
+        if !is_there || !request.keys {
+            let message = Message::new(&self.current_header(), &body);
+            return self.reply(connections, caller, Ok(message));
+        }
+        let mut answer = LargeAnswer::of_lease(body, TIME_TO_LIVE_KEYS, request.id);
+        let applier = &self.node.applier;
+        let result = match answer.at_once(&applier.mvcc.reader(applier.store.view())) {
+            Ok(Some(body)) => Ok(Message::new(&self.current_header(), &body)),
+            Ok(None) => return self.start_large_read(connections, caller, |_| Ok(answer)),
+            Err(error) => Err(self.read_error(error)),
+        };
+        self.reply(connections, caller, result);
+    }
+
+    pub(crate) fn lease_leases(
+        &mut self,
+        shown: &Presented,
+        caller: Caller,
+        message: Bytes,
+    ) -> Answer {
+        let _: LeaseLeasesRequest = attempt!(decode(message));
+        let mut task = LeaseListTask::new(caller);
+        if self.lease.lists.is_empty()
+            && let Some(result) = self.step_lease_list(shown, &mut task).transpose()
+        {
+            return Answer::Now(result);
+        }
+        self.lease.lists.push_back(task);
+        Answer::Later
+    }
+
+    /// One slice of the list that waited longest.
+    pub(crate) fn step_lease_lists(&mut self, connections: &mut Connections) {
+        let Some(mut task) = self.lease.lists.pop_front() else { return };
+        let caller = task.caller;
+        let is_there = connections
+            .get(caller.connection)
+            .is_some_and(|connection| connection.calls.contains_key(&caller.stream));
+        if !is_there {
+            return;
+        }
+        let shown = &self.presented(connections, caller);
+        let step = self.step_lease_list(shown, &mut task);
+        match step.transpose() {
+            Some(result) => self.reply(connections, caller, result),
+            None => self.lease.lists.push_front(task),
+        }
+    }
+
+    /// The leases are those of another state now.
+    pub(crate) fn restart_lease_lists(&mut self) {
+        for task in &mut self.lease.lists {
+            *task = LeaseListTask::new(task.caller);
+        }
+    }
+
+    /// The answer, if it takes no further slice.
+    fn step_lease_list(
+        &mut self,
+        shown: &Presented,
+        task: &mut LeaseListTask,
+    ) -> Result<Option<Message>, RpcError> {
+        if !task.list.is_complete() {
+            let found = task.list.collect(&self.node.applier.lessor, LEASES_PER_SLICE);
+            let found: Vec<i64> = found.into_iter().map(|LeaseId(id)| id).collect();
+            self.permit_leases(shown, &found)?;
+        }
+        if !task.list.is_complete() {
+            return Ok(None);
+        }
+        let header = self.current_header();
+        let answer = task.answer.get_or_insert_with(|| Message::new(&header, b""));
+        for _ in 0..LEASES_PER_SLICE {
+            match task.list.next() {
+                Some(LeaseId(id)) => message::encode(2, &LeaseStatus { id }, answer.out()),
+                None => return Ok(task.answer.take()),
+            }
+        }
+        Ok(None)
+    }
+}

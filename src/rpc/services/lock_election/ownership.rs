@@ -1,0 +1,264 @@
+//! Which call may delete the key of a lock or a campaign, and which may report success.
+//!
+//! The server deletes the key of a call that ends without success. That deletion can reach the log late, after the client
+//! has asked again with the same lease, at any member. Both calls have the same key, so its mod revision tells them apart:
+//!
+//! 1. A cleanup deletes the key only if its mod revision is that of the ended call's own write.
+//! 2. A call that finds the key already there writes it again. That disables all earlier cleanups.
+//! 3. Such a call cleans up only if an older key has existed at or after that write. Otherwise another call may hold the
+//!    lock.
+//! 4. A call succeeds only if no cleanup can delete the key. That is so if the key's last write is its own; or if it has
+//!    written the key after all older keys were gone; or if this member knows the last write as that of a successful call.
+//!    So a holder that asks the same member again causes no write, as in etcd.
+//!
+//! The last call to write a key is responsible for it. If its member fails, the key stays until its lease ends.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use super::{
+    Goal, NOT_ELECTION_LEADER, Recipe, SESSION_EXPIRED, Step, first_kv, made_at, range,
+    resignation, with_recipe,
+};
+use crate::apply::Reply;
+use crate::apply::envelope::Kind;
+use crate::mutants::{self, Mutant};
+use crate::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use crate::proto::etcdserverpb::{
+    Compare, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse, request_op,
+};
+use crate::proto::mvccpb::KeyValue;
+use crate::rpc::Core;
+use crate::rpc::error::RpcError;
+use crate::rpc::method::Method;
+use crate::rpc::transport::connection::{Caller, Connections};
+
+/// Numbers in a [`Latest`]. Chosen: as many as a member can have proposals open.
+const LATEST_MAX: usize = crate::rpc::PENDING_PROPOSALS_MAX;
+
+/// A set of rising numbers that forgets the lowest.
+#[derive(Default)]
+pub struct Latest(BTreeSet<u64>);
+
+impl Latest {
+    pub fn insert(&mut self, number: u64) {
+        self.0.insert(number);
+        if self.0.len() > LATEST_MAX {
+            self.0.pop_first();
+        }
+    }
+
+    pub fn remove(&mut self, number: u64) -> bool {
+        self.0.remove(&number)
+    }
+}
+
+/// The last write of a call to its key.
+#[derive(Clone, Copy, Default)]
+pub struct OwnWrite {
+    /// The mod revision; 0 before the first write.
+    revision: i64,
+    /// The key is deleted if the call ends without success.
+    pub needs_cleanup: bool,
+    /// The write was proposed when no older key was left.
+    is_final: bool,
+    /// The key was found with another value than the campaign's.
+    has_old_value: bool,
+}
+
+impl OwnWrite {
+    pub fn is_made(&self) -> bool {
+        self.revision != 0
+    }
+}
+
+impl Recipe {
+    /// Writes the key again if it is still the one that the call has found. The response shows the key, and `older` if
+    /// that still exists.
+    fn rewrite(&self, older: Option<Bytes>) -> TxnRequest {
+        let key = self.key.clone();
+        let put = match &self.goal {
+            Goal::Campaign { value, .. } => self.put(value.clone()),
+            _ => {
+                let put = PutRequest {
+                    key,
+                    ignore_value: true,
+                    ignore_lease: true,
+                    ..Default::default()
+                };
+                RequestOp { request: Some(request_op::Request::RequestPut(put)) }
+            }
+        };
+        let get = |key| range(RangeRequest { key, keys_only: true, ..RangeRequest::default() });
+        let success = [put, get(self.key.clone())].into_iter().chain(older.map(get)).collect();
+        TxnRequest { compare: vec![made_at(&self.key, self.revision)], success, failure: vec![] }
+    }
+}
+
+impl Core {
+    /// The call has created its key, or has found it.
+    pub(super) fn recipe_acquired(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+        revision: i64,
+        txn: &TxnResponse,
+    ) {
+        let header = self.header(revision);
+        let Some(own) = first_kv(txn, usize::from(txn.succeeded)) else { return };
+        let is_open = with_recipe(connections, caller, |recipe| {
+            recipe.header = header;
+            recipe.revision = own.create_revision;
+            let has_old_value =
+                matches!(&recipe.goal, Goal::Campaign { value, .. } if *value != own.value);
+            recipe.write = match txn.succeeded {
+                true => OwnWrite { revision, needs_cleanup: true, ..OwnWrite::default() },
+                false => OwnWrite { has_old_value, ..OwnWrite::default() },
+            };
+        });
+        match is_open {
+            Some(()) => self.recipe_searches(connections, caller),
+            None => self.undo_write(txn),
+        }
+    }
+
+    /// `older`: the key that the call would have to wait for.
+    pub(super) fn recipe_rewrites(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+        older: Option<Bytes>,
+    ) {
+        let txn = with_recipe(connections, caller, |recipe| {
+            recipe.write.is_final = older.is_none();
+            recipe.rewrite(older)
+        });
+        let Some(txn) = txn else { return };
+        let checked = self.check_recipe_txn(&txn);
+        self.recipe_proposes(connections, caller, checked, Step::Rewritten, Kind::Txn, &txn);
+    }
+
+    /// The call has written its key again at `revision`, unless the key was deleted before.
+    pub(super) fn recipe_rewritten(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+        revision: i64,
+        txn: &TxnResponse,
+    ) {
+        let state = with_recipe(connections, caller, |recipe| {
+            let needs_cleanup = key_to_clean_up(txn).is_some();
+            recipe.write = OwnWrite { revision, needs_cleanup, ..recipe.write };
+            (recipe.has_waited, recipe.write.is_final)
+        });
+        match (state, txn.succeeded) {
+            (None, _) => self.undo_write(txn),
+            (Some((_, true)), true) => self.recipe_is_first(connections, caller),
+            (Some((_, false)), true) => self.recipe_searches(connections, caller),
+            (Some((true, _)), false) => self.reply(connections, caller, Err(key_lost(caller))),
+            // The cleanup of an earlier call came first.
+            (Some((false, _)), false) => self.recipe_acts(connections, caller),
+        }
+    }
+
+    /// No key is older than the call's own. It succeeds if that key exists and no cleanup can delete it.
+    pub(super) fn recipe_is_first(&mut self, connections: &mut Connections, caller: Caller) {
+        let known = |recipe: &mut Recipe| (recipe.key.clone(), recipe.revision, recipe.write);
+        let Some((key, created, write)) = with_recipe(connections, caller, known) else { return };
+        match self.applied_key(key) {
+            Ok(Some(own)) if own.create_revision == created => {
+                let is_safe = write.is_final
+                    || own.mod_revision == write.revision
+                    || (self.is_kept(&own) && !write.has_old_value);
+                if !is_safe {
+                    return self.recipe_rewrites(connections, caller, None);
+                }
+                self.keep(own.mod_revision);
+                with_recipe(connections, caller, |recipe| recipe.write.needs_cleanup = false);
+                self.recipe_done(connections, caller);
+            }
+            // The cleanup of an earlier call came first.
+            Ok(_) if !write.is_made() => self.recipe_acts(connections, caller),
+            Ok(_) => self.reply(connections, caller, Err(key_lost(caller))),
+            Err(error) => self.reply(connections, caller, Err(error)),
+        }
+    }
+
+    /// Notes that no cleanup will ever name this mod revision.
+    pub(super) fn keep(&mut self, revision: i64) {
+        self.recipes.kept.insert(revision as u64);
+    }
+
+    fn is_kept(&self, own: &KeyValue) -> bool {
+        self.recipes.kept.0.contains(&(own.mod_revision as u64))
+            || mutants::is_on(Mutant::CleanupUndoesAcquisition)
+    }
+
+    /// A key in the applied state, without its value.
+    fn applied_key(&self, key: Bytes) -> Result<Option<KeyValue>, RpcError> {
+        let request = RangeRequest { key, keys_only: true, ..RangeRequest::default() };
+        let applier = &self.node.applier;
+        let mut kvs = Vec::new();
+        let found = applier.mvcc.range(applier.store.view(), &request, &mut kvs);
+        let found = found.and_then(|_| super::search::decode(kvs));
+        Ok(found.map_err(|error| self.read_error(error))?.kvs.into_iter().next())
+    }
+
+    /// The proposal `id` was applied after its call had timed out.
+    pub(crate) fn applied_late(&mut self, id: u64, reply: Reply) {
+        if self.recipes.timed_out.remove(id)
+            && let Ok(reply) = self.in_one_piece(reply)
+            && let Ok(txn) = prost::Message::decode(&reply.body[..])
+        {
+            self.undo_write(&txn);
+        }
+    }
+
+    /// Cleans up after a transaction that was applied when its call had ended.
+    fn undo_write(&mut self, txn: &TxnResponse) {
+        if let Some(own) = key_to_clean_up(txn) {
+            self.propose_cleanup(&own.key, own.create_revision, own.mod_revision);
+        }
+    }
+
+    /// Deletes the key of a call that has ended without success.
+    pub(super) fn clean_up(&mut self, recipe: &Recipe) {
+        if recipe.write.needs_cleanup {
+            self.propose_cleanup(&recipe.key, recipe.revision, recipe.write.revision);
+        }
+    }
+
+    /// If this fails, the key goes with its lease.
+    fn propose_cleanup(&mut self, key: &Bytes, created: i64, written: i64) {
+        let mut txn = resignation(key, created);
+        if !mutants::is_on(Mutant::CleanupUndoesAcquisition) {
+            txn.compare.push(Compare {
+                target: CompareTarget::Mod as i32,
+                target_union: Some(TargetUnion::ModRevision(written)),
+                ..made_at(key, created)
+            });
+        }
+        // The caller may have lost its permissions since.
+        let root = self.node.applier.auth.root();
+        let txn = prost::Message::encode_to_vec(&txn);
+        let proposed = self.node.propose_for(root.as_ref(), Kind::Txn as u32, &txn);
+        if let Ok(id) = proposed
+            && self.node.has_older_members()
+        {
+            // A call at such a member does not write the key again, so only one attempt is made, as in etcd.
+            self.node.propose_only_once(id);
+        }
+    }
+}
+
+/// The key that a transaction has written, if it has created it or has seen an older one.
+fn key_to_clean_up(txn: &TxnResponse) -> Option<&KeyValue> {
+    let own = first_kv(txn, 1).filter(|_| txn.succeeded)?;
+    let waits = first_kv(txn, 2).is_some_and(|older| older.create_revision < own.create_revision);
+    (own.version == 1 || waits).then_some(own)
+}
+
+fn key_lost(caller: Caller) -> RpcError {
+    if caller.method == Method::Lock { SESSION_EXPIRED } else { NOT_ELECTION_LEADER }
+}

@@ -1,0 +1,218 @@
+//! `Maintenance/Snapshot`: the state of one moment as a bbolt file, which etcd's tools take.
+//!
+//! The state is pinned and walked twice, on another thread: once to lay out the file, once to send it. The
+//! file never exists as a whole; what waits for the client is bounded like any stream. Messages
+//! have etcd's sizes, and the last one is the SHA-256 of all bytes before. A client that does not take
+//! them in time is given up: see [`Patience`].
+
+use bytes::Bytes;
+use prost::encoding::{WireType, encode_key, encode_varint, string, uint64};
+use sha2::{Digest, Sha256};
+
+use crate::apply::export::{Export, Item, Versions};
+use crate::bbolt::{Leaves, Plan, Planner};
+use crate::mvcc::Reader;
+use crate::proto::etcdserverpb::SnapshotRequest;
+use crate::rpc::encode::Message;
+use crate::rpc::error::{self, RpcError};
+use crate::rpc::method::Method;
+use crate::rpc::metrics::Timing;
+use crate::rpc::services::kv::range_stream::Fed;
+use crate::rpc::streaming::producer::{Failure, Made, Making, Work};
+use crate::rpc::streaming::stall_timeout::Patience;
+use crate::rpc::transport::connection::{Call, Caller, Connections, StreamKey};
+use crate::rpc::transport::dispatch::decode;
+use crate::rpc::{Core, limits};
+
+/// etcd's `snapshotSendBufferSize`.
+const BLOB_BYTES: usize = 32 << 10;
+
+pub struct SnapshotCall {
+    making: Making,
+    patience: Patience,
+    since_ms: u64,
+}
+
+struct Backup {
+    export: Export,
+    stage: Stage,
+    hash: Sha256,
+    /// Of the storage, which each message tells.
+    version: String,
+    /// Bytes of the file that were not sent yet, and how many will still be made.
+    ready: Vec<u8>,
+    remaining: u64,
+    /// The file's last byte is in `ready`.
+    is_made: bool,
+}
+
+enum Stage {
+    Planning(Box<Planner>),
+    Sending(Leaves),
+}
+
+impl Core {
+    pub(crate) fn snapshot(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+        message: Bytes,
+    ) -> Result<(), RpcError> {
+        let shown = &self.presented(connections, caller);
+        self.authorize(shown, caller.method, &message)?;
+        let _: SnapshotRequest = decode(message)?;
+        let Some(connection) = connections.get(caller.connection) else { return Ok(()) };
+        if self.maintenance.snapshots.len() >= limits::SNAPSHOTS_MAX {
+            return Err(error::TOO_MANY_REQUESTS);
+        }
+        let versions = Versions {
+            cluster: self.cluster_version().to_owned(),
+            downgrade: self.node.applier.downgrade.clone(),
+        };
+        let backup = Backup {
+            export: Export::begin(&mut self.node.applier, versions),
+            stage: Stage::Planning(Box::default()),
+            hash: Sha256::new(),
+            version: self.cluster_version().to_owned(),
+            ready: Vec::new(),
+            remaining: 0,
+            is_made: false,
+        };
+        let pinned = backup.export.pinned();
+        let call = SnapshotCall {
+            making: Making::new(backup, Some(pinned)).blocking(),
+            patience: Patience::new(caller, self.now_ms),
+            since_ms: caller.since_ms,
+        };
+        tracing::info!("sending database snapshot to client");
+        connection.put(caller.stream, Call::Snapshot(Box::new(call)));
+        self.maintenance.snapshots.push_back(StreamKey::new(caller.connection, caller.stream));
+        Ok(())
+    }
+
+    /// Sends what has been made of each snapshot, and orders more where the client takes it.
+    pub(crate) fn feed_snapshots(&mut self, connections: &mut Connections) {
+        for _ in 0..self.maintenance.snapshots.len() {
+            let Some(key) = self.maintenance.snapshots.pop_front() else { break };
+            if self.feed_snapshot(connections, key) != Fed::IsOver {
+                self.maintenance.snapshots.push_back(key);
+            }
+        }
+    }
+
+    /// The state that these calls have pinned is no more: another member's has taken its place.
+    pub(crate) fn end_snapshots(&mut self, connections: &mut Connections) {
+        for key in std::mem::take(&mut self.maintenance.snapshots) {
+            let Some((connection, stream)) = connections.touch_stream(key) else { continue };
+            let Some(Call::Snapshot(call)) = connection.calls.get(&stream) else { continue };
+            let has_started = call.patience.has_made_some();
+            self.end_answer(connections, key, has_started, Err(error::LEADER_CHANGED));
+        }
+    }
+
+    fn feed_snapshot(&mut self, connections: &mut Connections, key: StreamKey) -> Fed {
+        let Some((connection, stream)) = connections.stream(key) else { return Fed::IsOver };
+        let (outlet, queued) = (connection.outlet(stream), connection.queued(stream));
+        let Some(Call::Snapshot(call)) = connection.calls.get_mut(&stream) else {
+            return Fed::IsOver;
+        };
+        if let Some(code) = call.patience.verdict(queued, self.now_ms) {
+            tracing::warn!("the client stopped reading a database snapshot; ending the transfer");
+            connection.forget(stream);
+            if let Some((connection, stream)) = connections.touch_stream(key) {
+                connection.reset(stream, code);
+            }
+            return Fed::IsOver;
+        }
+        let Some((made, end)) = self.make(&mut call.making, outlet, &mut 0) else {
+            return Fed::Waits;
+        };
+        let starts = call.patience.made(made.bytes);
+        let (has_started, since_ms) = (call.patience.has_made_some(), call.since_ms);
+        let Some((connection, stream)) = connections.touch_stream(key) else { return Fed::IsOver };
+        self.metrics.sent(Method::Snapshot, made.messages);
+        let sent = connection.send_made(stream, made, starts);
+        let Some(end) = end else { return Fed::More };
+        if end.is_ok() {
+            tracing::info!("successfully sent database snapshot to client");
+            let took_ms = self.now_ms.saturating_sub(since_ms);
+            self.metrics.observe(Timing::Snapshot, took_ms as f64 / 1e3);
+        }
+        self.end_answer(connections, key, has_started, end.and(sent))
+    }
+}
+
+impl Work for Backup {
+    fn slice(&mut self, reader: &Reader<'_>, _: usize, made: &mut Made) -> Result<bool, Failure> {
+        let (view, bytes) = (reader.view(), limits::SNAPSHOT_SLICE_BYTES);
+        made.cost += bytes;
+        let leaves = match &mut self.stage {
+            Stage::Sending(leaves) => leaves,
+            Stage::Planning(planner) => {
+                let more = self.export.step_in(view, bytes, &mut |item| match item {
+                    Item::Bucket(name) => planner.bucket(name),
+                    Item::Entry(key, value) => planner.entry(key, value.len()),
+                })?;
+                if !more {
+                    let plan = std::mem::take(planner).finish();
+                    self.begin_sending(plan);
+                }
+                return Ok(false);
+            }
+        };
+        if !self.is_made && self.ready.len() < BLOB_BYTES {
+            let ready = &mut self.ready;
+            self.is_made = !self.export.step_in(view, bytes, &mut |item| match item {
+                Item::Bucket(_) => leaves.bucket(ready),
+                Item::Entry(key, value) => leaves.entry(key, value, ready),
+            })?;
+            if self.is_made {
+                leaves.finish(ready);
+            }
+        }
+        self.blobs(made);
+        let is_done = self.is_made && self.ready.is_empty();
+        if is_done {
+            let hash = std::mem::take(&mut self.hash).finalize();
+            made.message(self.message(&hash));
+        }
+        Ok(is_done)
+    }
+}
+
+impl Backup {
+    fn begin_sending(&mut self, plan: Plan) {
+        self.export.rewind();
+        self.remaining = plan.bytes;
+        self.stage = Stage::Sending(Leaves::new(&plan));
+        self.ready = plan.head;
+    }
+
+    /// What is ready, in messages of one size; at the end also the last, smaller one.
+    fn blobs(&mut self, made: &mut Made) {
+        let mut len = self.ready.len().min(2 * limits::SNAPSHOT_SLICE_BYTES);
+        if !self.is_made || len < self.ready.len() {
+            len -= len % BLOB_BYTES;
+        }
+        for blob in self.ready[..len].chunks(BLOB_BYTES) {
+            self.hash.update(blob);
+            self.remaining -= blob.len() as u64;
+            made.message(self.message(blob));
+        }
+        self.ready.drain(..len);
+    }
+
+    /// A `SnapshotResponse`. It has no header.
+    fn message(&self, blob: &[u8]) -> Message {
+        let mut message = Message::with_capacity(blob.len() + self.version.len() + 20);
+        let out = message.out();
+        if self.remaining != 0 {
+            uint64::encode(2, &self.remaining, out);
+        }
+        encode_key(3, WireType::LengthDelimited, out);
+        encode_varint(blob.len() as u64, out);
+        out.extend_from_slice(blob);
+        string::encode(4, &self.version, out);
+        message
+    }
+}

@@ -1,0 +1,364 @@
+//! `etcdserverpb.Maintenance`: status, alarms, hashes, defragmentation.
+
+pub mod backup;
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use super::kv::Then;
+use crate::apply::envelope::Kind;
+use crate::grpc::Code;
+use crate::mvcc::{HashBucket, HashKv, Trial};
+use crate::node::PageWait;
+use crate::proto::etcdserverpb::alarm_request::AlarmAction;
+use crate::proto::etcdserverpb::downgrade_request::DowngradeAction;
+use crate::proto::etcdserverpb::{
+    AlarmMember, AlarmRequest, AlarmType, DefragmentRequest, DefragmentResponse, DowngradeInfo,
+    DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse,
+    StatusRequest, StatusResponse,
+};
+use crate::proto::membershippb::DowngradeInfoSetRequest;
+use crate::raft::NodeId;
+use crate::rpc::access::Presented;
+use crate::rpc::encode::Message;
+use crate::rpc::error::{self, RpcError};
+use crate::rpc::metrics::Timing;
+use crate::rpc::reads::Read;
+use crate::rpc::transport::connection::{Caller, Connections, StreamKey};
+use crate::rpc::transport::dispatch::{attempt, decode};
+use crate::rpc::{Answer, Core};
+use crate::version;
+
+/// Changes that one slice of a hash takes in, so that a slice stays far under a millisecond.
+const HASH_SLICE: usize = 512;
+/// Hashes at once; each reads the whole history.
+const HASHES_MAX: usize = 16;
+
+/// A version without its patch.
+type Minor = (i64, i64);
+
+/// What a caller wants of a downgrade.
+pub enum Downgrade {
+    Validate(Minor),
+    Enable(Minor),
+    Cancel,
+}
+
+fn text_of((major, minor): Minor) -> String {
+    format!("{major}.{minor}.0")
+}
+
+/// A version as etcd's reader of semantic versions takes it; the patch may be missing.
+fn target_of(text: &str) -> Option<Minor> {
+    let (numbers, build) = text.split_once('+').unwrap_or((text, ""));
+    let (numbers, stage) = numbers.split_once('-').unwrap_or((numbers, ""));
+    let is_label = |part: &str| {
+        !part.is_empty() && part.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'-')
+    };
+    let is_tail = |tail: &str| tail.is_empty() || tail.split('.').all(is_label);
+    let numbers: Option<Vec<i64>> = numbers.split('.').map(|part| part.parse().ok()).collect();
+    match numbers?[..] {
+        [major, minor, _] if is_tail(stage) && is_tail(build) => Some((major, minor)),
+        [major, minor] if !text.contains(['+', '-']) => Some((major, minor)),
+        _ => None,
+    }
+}
+
+/// A hash in the making.
+pub struct HashTask {
+    caller: Caller,
+    /// For the header of the answer.
+    revision: i64,
+    work: Work,
+}
+
+enum Work {
+    Kv(HashKv),
+    Bucket(HashBucket),
+}
+
+/// An alarm as Go prints its message. Between the fields etcd has one space or two, as its build has drawn it.
+fn alarm_text(raised: &AlarmMember) -> String {
+    let member = (raised.member_id != 0).then(|| format!("memberID:{}", raised.member_id));
+    let alarm = match AlarmType::try_from(raised.alarm) {
+        Ok(AlarmType::None) => None,
+        Ok(alarm) => Some(format!("alarm:{}", alarm.as_str_name())),
+        Err(_) => Some(format!("alarm:{}", raised.alarm)),
+    };
+    [member, alarm].into_iter().flatten().collect::<Vec<_>>().join(" ")
+}
+
+/// The state of this service.
+#[derive(Default)]
+pub(crate) struct Service {
+    pub defragments: Vec<(Caller, u64)>,
+    /// Calls that wait for another leader.
+    pub transfers: Vec<(Caller, NodeId)>,
+    pub hashes: VecDeque<HashTask>,
+    pub hash_pages: PageWait,
+    pub snapshots: VecDeque<StreamKey>,
+}
+
+impl Core {
+    pub(crate) fn status(&mut self, message: Bytes) -> Answer {
+        let _: StatusRequest = attempt!(decode(message));
+        let raft = self.node.raft();
+        let applier = &self.node.applier;
+        let mut errors = Vec::new();
+        if raft.leader().is_none() {
+            errors.push("etcdserver: no leader".to_owned());
+        }
+        errors.extend(self.how_far().map(|how_far| format!("etcdserver: {how_far}")));
+        errors.extend(self.other_histories().map(|refusal| format!("etcdserver: {refusal}")));
+        errors.extend(applier.alarms.all().iter().map(alarm_text));
+        let response = StatusResponse {
+            header: None,
+            version: version::VERSION.to_owned(),
+            db_size: applier.size_bytes() as i64,
+            leader: raft.leader().map_or(0, |leader| leader.0),
+            raft_index: raft.commit_index().0,
+            raft_term: raft.term().0,
+            raft_applied_index: applier.applied_index(),
+            errors,
+            db_size_in_use: applier.store.in_use_bytes() as i64,
+            is_learner: self.node.is_learner(),
+            storage_version: self.cluster_version().to_owned(),
+            db_size_quota: self.node.quota_bytes().map_or(-1, |quota| quota as i64),
+            downgrade_info: Some(DowngradeInfo {
+                enabled: applier.downgrade.is_some(),
+                target_version: applier.downgrade.clone().unwrap_or_default(),
+            }),
+        };
+        let body = prost::Message::encode_to_vec(&response);
+        Answer::Now(Ok(Message::new(&self.current_header(), &body)))
+    }
+
+    /// One line for each member that is refused because of its history.
+    pub(crate) fn other_histories(&self) -> impl Iterator<Item = String> + '_ {
+        let refused = self.node.other_histories();
+        refused.map(|(id, cause)| format!("member {:x} belongs to another history: {cause}", id.0))
+    }
+
+    /// How far this member is on its way to the state of the others, if it is sent one or has just got its first.
+    pub(crate) fn how_far(&self) -> Option<String> {
+        match self.node.arriving() {
+            Some(arriving) => Some(arriving.to_string()),
+            None if self.is_early && self.other_histories().next().is_none() => {
+                let applied = self.node.applier.applied_index();
+                Some(format!("catching up with the other members: entry {applied} is applied"))
+            }
+            None => None,
+        }
+    }
+
+    /// What the members speak with each other, and in what version their data is said to be.
+    pub(crate) fn cluster_version(&self) -> &str {
+        &self.node.applier.cluster_version
+    }
+
+    /// A downgrade that is enabled changes what members say of their versions, and nothing else: there is no older
+    /// ringd, and an older etcd takes the state by a snapshot.
+    pub(crate) fn downgrade(&mut self, caller: Caller, message: Bytes) -> Answer {
+        let request: DowngradeRequest = attempt!(decode(message));
+        let target = || target_of(&request.version).ok_or(error::BAD_DOWNGRADE_FORMAT);
+        let asked = match DowngradeAction::try_from(request.action) {
+            Ok(DowngradeAction::Validate) => Downgrade::Validate(attempt!(target())),
+            Ok(DowngradeAction::Enable) => Downgrade::Enable(attempt!(target())),
+            Ok(DowngradeAction::Cancel) => Downgrade::Cancel,
+            Err(_) => return RpcError::new(Code::Unknown, "etcdserver: unknown method").into(),
+        };
+        self.read_later(Read::Downgrade(caller, asked))
+    }
+
+    /// Answers when what the members have agreed upon is known.
+    pub(crate) fn downgrade_now(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+        asked: Downgrade,
+    ) {
+        let set = match asked {
+            Downgrade::Validate(target) => {
+                let result = self.check_downgrade(target).map(|()| self.downgraded());
+                return self.reply(connections, caller, result);
+            }
+            Downgrade::Enable(target) => match self.check_downgrade(target) {
+                Ok(()) => DowngradeInfoSetRequest { enabled: true, ver: text_of(target) },
+                Err(error) => return self.reply(connections, caller, Err(error)),
+            },
+            // The cluster has kept the version of the etcd that it was migrated from.
+            Downgrade::Cancel
+                if self.node.applier.downgrade.is_none()
+                    && self.node.etcd_members() == 0
+                    && self.cluster_version() != version::CLUSTER_VERSION =>
+            {
+                DowngradeInfoSetRequest { enabled: false, ver: version::CLUSTER_VERSION.to_owned() }
+            }
+            // etcd complains of a cancelled downgrade that there is not in its log only.
+            Downgrade::Cancel if self.node.applier.downgrade.is_none() => {
+                let message = self.downgraded();
+                return self.reply(connections, caller, Ok(message));
+            }
+            Downgrade::Cancel => {
+                let target = self.node.applier.downgrade.as_deref().and_then(target_of);
+                let began = target.map(|(major, minor)| text_of((major, minor.saturating_add(1))));
+                DowngradeInfoSetRequest { enabled: false, ver: began.unwrap_or_default() }
+            }
+        };
+        let set = prost::Message::encode_to_vec(&set);
+        let shown = &self.presented(connections, caller);
+        if let Answer::Now(result) =
+            self.propose(shown, caller, Kind::Downgrade, &set, Then::Downgraded)
+        {
+            self.reply(connections, caller, result);
+        }
+    }
+
+    pub(crate) fn downgraded(&self) -> Message {
+        let cluster = self.cluster_version();
+        let minor = cluster.rsplit_once('.').map_or(cluster, |(minor, _)| minor);
+        let response = DowngradeResponse { header: None, version: minor.to_owned() };
+        Message::new(&self.current_header(), &prost::Message::encode_to_vec(&response))
+    }
+
+    /// One minor version down, and one downgrade at a time.
+    fn check_downgrade(&self, (major, minor): Minor) -> Result<(), RpcError> {
+        if target_of(self.cluster_version()) != minor.checked_add(1).map(|from| (major, from)) {
+            return Err(error::BAD_DOWNGRADE_TARGET);
+        }
+        match self.node.applier.downgrade {
+            Some(_) => Err(error::DOWNGRADE_IN_PROGRESS),
+            None => Ok(()),
+        }
+    }
+
+    /// The lines that operators of etcd wait for.
+    pub(crate) fn cluster_version_changed(&self, from: &str) {
+        let to = self.cluster_version();
+        tracing::info!(from, to, "updated cluster version");
+        if let Some(target) = &self.node.applier.downgrade {
+            tracing::info!(
+                "target-version" = target,
+                "server-version" = version::VERSION,
+                "The server is ready to downgrade"
+            );
+        }
+    }
+
+    pub(crate) fn alarm(&mut self, shown: &Presented, caller: Caller, message: Bytes) -> Answer {
+        let request: AlarmRequest = attempt!(decode(message.clone()));
+        // An unknown action counts as a question. As an entry, it would end etcd members.
+        if request.action() != AlarmAction::Get {
+            if self.node.etcd_members() > 0 && AlarmType::try_from(request.alarm).is_err() {
+                // It would end members of etcd 3.5.
+                return RpcError::new(Code::InvalidArgument, "unknown alarm type").into();
+            }
+            return self.propose(shown, caller, Kind::Alarm, &message, Then::Reply);
+        }
+        self.read_later(Read::Alarms(caller, request.alarm))
+    }
+
+    pub(crate) fn alarms_now(&mut self, alarm: i32) -> Result<Message, RpcError> {
+        let response = self.node.applier.alarms.get(alarm);
+        Ok(Message::new(&self.current_header(), &prost::Message::encode_to_vec(&response)))
+    }
+
+    pub(crate) fn hash(&mut self, caller: Caller, message: Bytes) -> Answer {
+        let _: HashRequest = attempt!(decode(message));
+        self.start_hash(caller, Work::Bucket(HashBucket::begin(0)))
+    }
+
+    pub(crate) fn hash_kv(&mut self, caller: Caller, message: Bytes) -> Answer {
+        let request: HashKvRequest = attempt!(decode(message));
+        let applier = &self.node.applier;
+        let reader = applier.mvcc.reader(applier.store.view());
+        let hash = HashKv::begin(&reader, request.revision);
+        let hash = attempt!(hash.map_err(|error| self.read_error(error)));
+        self.start_hash(caller, Work::Kv(hash))
+    }
+
+    fn start_hash(&mut self, caller: Caller, work: Work) -> Answer {
+        if self.maintenance.hashes.len() >= HASHES_MAX {
+            return error::TOO_MANY_REQUESTS.into();
+        }
+        let revision = self.node.applier.mvcc.current_revision();
+        self.maintenance.hashes.push_back(HashTask { caller, revision, work });
+        Answer::Later
+    }
+
+    fn seconds_since(&self, caller: &Caller) -> f64 {
+        self.now_ms.saturating_sub(caller.since_ms) as f64 / 1e3
+    }
+
+    /// One slice of the hash that waited longest.
+    pub(crate) fn step_hashes(&mut self, connections: &mut Connections) {
+        let Some(mut task) = self.maintenance.hashes.pop_front() else { return };
+        let from = match &task.work {
+            Work::Kv(hash) => hash.position(),
+            Work::Bucket(hash) => hash.position(),
+        };
+        let lacks_pages = self.node.waits_for_pages(&mut self.maintenance.hash_pages, |it| {
+            Trial::of_slice(it.mvcc.reader(it.store.view()), HASH_SLICE as u64, usize::MAX)
+                .history(from);
+        });
+        if lacks_pages {
+            return self.maintenance.hashes.push_front(task);
+        }
+        let applier = &self.node.applier;
+        let reader = applier.mvcc.reader(applier.store.view());
+        let step = match &mut task.work {
+            Work::Kv(hash) => hash.step(&reader, HASH_SLICE).map(|done| {
+                done.map(|value| {
+                    prost::Message::encode_to_vec(&HashKvResponse {
+                        header: None,
+                        hash: value.hash,
+                        compact_revision: value.compact_revision,
+                        hash_revision: value.hash_revision,
+                    })
+                })
+            }),
+            Work::Bucket(hash) => hash.step(&reader, HASH_SLICE).map(|done| {
+                let body =
+                    |hash| prost::Message::encode_to_vec(&HashResponse { header: None, hash });
+                done.map(body)
+            }),
+        };
+        let result = match step {
+            Ok(None) => {
+                return self.maintenance.hashes.push_back(task);
+            }
+            Ok(Some(body)) => {
+                let timing = match task.work {
+                    Work::Kv(_) => Timing::HashRev,
+                    Work::Bucket(_) => Timing::Hash,
+                };
+                self.metrics.observe(timing, self.seconds_since(&task.caller));
+                Ok(Message::new(&self.header(task.revision), &body))
+            }
+            Err(error) => Err(self.read_error(error)),
+        };
+        self.reply(connections, task.caller, result);
+    }
+
+    /// Answers when the store has given back what it can.
+    pub(crate) fn defragment(&mut self, caller: Caller, message: Bytes) -> Answer {
+        let _: DefragmentRequest = attempt!(decode(message));
+        tracing::info!("starting defragment");
+        let ticket = self.node.start_defragment();
+        self.maintenance.defragments.push((caller, ticket));
+        Answer::Later
+    }
+
+    pub(crate) fn finish_defragments(&mut self, connections: &mut Connections) {
+        let node = &self.node;
+        let done =
+            self.maintenance.defragments.extract_if(.., |(_, ticket)| node.defragmented(*ticket));
+        for (caller, _) in done.collect::<Vec<_>>() {
+            tracing::info!("finished defragment");
+            self.metrics.observe(Timing::Defrag, self.seconds_since(&caller));
+            // This answer has no header.
+            self.reply(connections, caller, Ok(Message::of(&DefragmentResponse::default())));
+        }
+    }
+}

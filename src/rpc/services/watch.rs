@@ -1,0 +1,485 @@
+//! `etcdserverpb.Watch`: the stream between a client and the watch hub.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::hash::BuildHasher;
+
+use bytes::Bytes;
+use prost::encoding::{bool, encoded_len_varint, int64, string};
+use rustc_hash::{FxBuildHasher, FxHashMap};
+
+use super::lock_election::{self, Woken};
+use crate::apply::Applier;
+use crate::grpc;
+use crate::mvcc::MvccError;
+use crate::mvcc::watch::{
+    Backlog, KeyRange, LongEvents, NewWatcher, Recipient, Sink, WatchHub, WatcherSlot, watch_key,
+};
+use crate::node::PageWait;
+use crate::proto::etcdserverpb::watch_create_request::FilterType;
+use crate::proto::etcdserverpb::watch_request::RequestUnion;
+use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
+use crate::rpc::access::{Presented, watch_reason};
+use crate::rpc::encode::{Header, Message};
+use crate::rpc::error::RpcError;
+use crate::rpc::method::Method;
+use crate::rpc::metrics::Timing;
+use crate::rpc::streaming::large_watch::LongResponse;
+use crate::rpc::streaming::read_job::{Receipt, Runner};
+use crate::rpc::transport::connection::{Call, Caller, Connections, StreamKey};
+use crate::rpc::transport::dispatch::decode;
+use crate::rpc::{Core, limits};
+use crate::store::Corruption;
+
+/// The id in answers that speak of no watcher, or of all.
+const NO_WATCHER: i64 = -1;
+
+const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
+const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
+const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
+const TOO_MANY: &str = "etcdserver: too many requests";
+
+pub struct WatchCall {
+    pub decoder: grpc::Decoder,
+    watchers: FxHashMap<i64, Watching>,
+    next_id: i64,
+    /// When the progress of this stream's watchers is looked at next.
+    due_ms: u64,
+    /// A response that is being made in slices.
+    pub long: Option<Box<LongResponse>>,
+}
+
+struct Watching {
+    /// None once its revision was compacted; the id stays taken until the client cancels it.
+    slot: Option<WatcherSlot>,
+    progress_notify: bool,
+}
+
+impl WatchCall {
+    pub fn new(decoder: grpc::Decoder, due_ms: u64) -> WatchCall {
+        WatchCall { decoder, watchers: FxHashMap::default(), next_id: 0, due_ms, long: None }
+    }
+
+    /// The id that a watcher gets, or why it gets none.
+    fn choose_id(&mut self, wanted: i64) -> Result<i64, &'static str> {
+        if wanted != 0 {
+            let taken = self.watchers.contains_key(&wanted) || wanted == lock_election::WATCHER;
+            return if taken { Err(DUPLICATE_ID) } else { Ok(wanted) };
+        }
+        while self.watchers.contains_key(&self.next_id) {
+            self.next_id += 1;
+        }
+        self.next_id += 1;
+        Ok(self.next_id - 1)
+    }
+}
+
+/// A `WatchResponse` without events.
+#[derive(Default)]
+struct Control {
+    watch_id: i64,
+    created: bool,
+    canceled: bool,
+    compact_revision: i64,
+    cancel_reason: Cow<'static, str>,
+}
+
+impl Control {
+    fn message(&self, header: &Header) -> Message {
+        let mut message = Message::new(header, b"");
+        let out = message.out();
+        if self.watch_id != 0 {
+            int64::encode(2, &self.watch_id, out);
+        }
+        for (tag, flag) in [(3, self.created), (4, self.canceled)] {
+            if flag {
+                bool::encode(tag, &true, out);
+            }
+        }
+        if self.compact_revision != 0 {
+            int64::encode(5, &self.compact_revision, out);
+        }
+        if !self.cancel_reason.is_empty() {
+            string::encode(6, &self.cancel_reason.clone().into_owned(), out);
+        }
+        message
+    }
+}
+
+/// The answer to a watch that was not made.
+fn refusal(cancel_reason: Cow<'static, str>) -> Control {
+    Control {
+        watch_id: NO_WATCHER,
+        created: true,
+        canceled: true,
+        cancel_reason,
+        ..Control::default()
+    }
+}
+
+/// The oldest is first, so that streams take turns.
+type Backlogs = Vec<(StreamKey, Receipt<Result<Backlog, MvccError>>)>;
+
+/// The state of this service.
+pub(crate) struct Service {
+    pub hub: WatchHub<StreamKey>,
+    /// Streams whose long responses have ended.
+    pub heard_again: Vec<StreamKey>,
+    /// When streams look at the progress of their watchers.
+    pub progress: BTreeMap<(u64, StreamKey), ()>,
+    /// Watchers have more to send at once.
+    pub is_behind: bool,
+    /// Streams with a watcher whose events another thread is reading.
+    backlogs: Backlogs,
+}
+
+impl Service {
+    pub fn new(revision: i64) -> Service {
+        Service {
+            hub: WatchHub::new(revision),
+            heard_again: Vec::new(),
+            progress: BTreeMap::new(),
+            is_behind: false,
+            backlogs: Backlogs::new(),
+        }
+    }
+}
+
+impl Core {
+    pub(crate) fn watch_request(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+        message: Bytes,
+    ) -> Result<(), RpcError> {
+        let shown = &self.presented(connections, caller);
+        let request: WatchRequest = decode(message)?;
+        let key = StreamKey::new(caller.connection, caller.stream);
+        let header = self.current_header();
+        let Some((connection, stream)) = connections.touch_stream(key) else { return Ok(()) };
+        let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else { return Ok(()) };
+        let answer = match request.request_union {
+            Some(RequestUnion::CreateRequest(create)) => {
+                Some(self.create_watch(shown, call, key, create))
+            }
+            Some(RequestUnion::CancelRequest(cancel)) => {
+                call.watchers.remove(&cancel.watch_id).map(|watching| {
+                    if let Some(slot) = watching.slot {
+                        self.watch.hub.cancel(slot);
+                    }
+                    Control { watch_id: cancel.watch_id, canceled: true, ..Control::default() }
+                })
+            }
+            Some(RequestUnion::ProgressRequest(_)) => {
+                let slots = call.watchers.values().map(|watching| watching.slot);
+                let synced = !call.watchers.is_empty()
+                    && slots.clone().all(|slot| slot.is_some())
+                    && self.watch.hub.all_synced(slots.flatten());
+                let revision = self.watch.hub.notified();
+                if synced {
+                    let control = Control { watch_id: NO_WATCHER, ..Control::default() };
+                    let message = control.message(&Header { revision, ..header });
+                    connection.send_message(stream, message);
+                }
+                return Ok(());
+            }
+            None => None,
+        };
+        if let Some(control) = answer {
+            self.metrics.sent(Method::Watch, 1);
+            connection.send_message(stream, control.message(&header));
+        }
+        Ok(())
+    }
+
+    fn create_watch(
+        &mut self,
+        shown: &Presented,
+        call: &mut WatchCall,
+        stream: StreamKey,
+        create: WatchCreateRequest,
+    ) -> Control {
+        let refused = |cancel_reason: &'static str| refusal(cancel_reason.into());
+        if create.start_revision < 0 {
+            return refused(COMPACTED);
+        }
+        let key = watch_key(create.key);
+        if let Err(denied) = self.permit_watch(shown, &key, &create.range_end) {
+            return refusal(watch_reason(&denied).into());
+        }
+        if self.watch.hub.len() >= limits::WATCHERS_MAX {
+            return refused(TOO_MANY);
+        }
+        let range = KeyRange::new(key, create.range_end);
+        if matches!(&range, KeyRange::Between(start, end) if start >= end) {
+            return refused(EMPTY_RANGE);
+        }
+        let id = match call.choose_id(create.watch_id) {
+            Ok(id) => id,
+            Err(reason) => return refused(reason),
+        };
+        let slot = self.watch.hub.create(
+            NewWatcher {
+                stream,
+                id,
+                range,
+                start_revision: create.start_revision,
+                no_put: create.filters.contains(&(FilterType::Noput as i32)),
+                no_delete: create.filters.contains(&(FilterType::Nodelete as i32)),
+                prev_kv: create.prev_kv,
+                fragment: create.fragment,
+            },
+            self.node.applier.mvcc.current_revision(),
+        );
+        let watching = Watching { slot: Some(slot), progress_notify: create.progress_notify };
+        call.watchers.insert(id, watching);
+        self.watch.is_behind |= self.watch.hub.unsynced() > 0;
+        Control { watch_id: id, created: true, ..Control::default() }
+    }
+
+    /// New revisions go to the watchers that have seen all before; others catch up a bit.
+    pub(crate) fn feed_watchers(
+        &mut self,
+        connections: &mut Connections,
+    ) -> Result<(), Corruption> {
+        let (began, events_before) = (self.metrics.clock(), self.watch.hub.events_total);
+        // One result per turn: each may have megabytes.
+        let read =
+            self.watch.backlogs.iter().find_map(|(key, receipt)| Some((*key, receipt.take()?)));
+        self.watch.backlogs.retain(|(key, _)| read.as_ref().is_none_or(|(done, _)| done != key));
+        let has_read = read.is_some();
+        let mut sink = StreamSink {
+            connections,
+            header: self.current_header(),
+            woken: Vec::new(),
+            sent: 0,
+            fragment_bytes: self.message_bytes_max(),
+            long: Vec::new(),
+            backlogs: &self.watch.backlogs,
+            ordered: BTreeMap::new(),
+            is_cold: self.node.is_cold(),
+            now_ms: self.now_ms,
+        };
+        let applier = &self.node.applier;
+        let reader = applier.mvcc.reader(applier.store.view());
+        self.watch.hub.notify(reader, &mut sink).map_err(MvccError::into_corruption)?;
+        // Watchers that catch up are told this revision. Progress that is reported later must not be behind it.
+        sink.header.revision = self.watch.hub.notified();
+        if let Some((_, backlog)) = read {
+            self.watch.hub.take_back(backlog.map_err(MvccError::into_corruption)?, &mut sink);
+        }
+        self.watch.is_behind =
+            self.watch.hub.catch_up(reader, &mut sink).map_err(MvccError::into_corruption)?;
+        self.watch.is_behind |= has_read;
+        let StreamSink { woken, sent, long, ordered, .. } = sink;
+        for (key, (front, mut backlog)) in ordered {
+            let trial = |it: &Applier| backlog.try_read(it.mvcc.reader(it.store.view()));
+            let is_cold =
+                self.node.waits_for_pages(&mut PageWait::default(), trial) || self.node.is_cold();
+            let runner = front.filter(|_| !is_cold).map_or(Runner::Blocking, Runner::Front);
+            let pinned = self.pin();
+            let receipt = self
+                .send_errand(runner, pinned, |lent| backlog.read(lent.reader()).map(|()| backlog));
+            self.watch.backlogs.push((key, receipt));
+        }
+        // A compaction may remove what everybody has been offered.
+        self.node.applier.mvcc.offered = self.watch.hub.notified();
+        for key in long {
+            self.start_long_response(connections, key);
+        }
+        self.metrics.sent(Method::Watch, sent);
+        self.wake_recipes(connections, woken);
+        let events = self.watch.hub.events_total - events_before;
+        if events > 0 {
+            let took_s = self.metrics.clock() - began;
+            self.metrics.observe(Timing::WatchEvents, took_s);
+            self.metrics.observe(Timing::WatchEach, took_s / events as f64);
+        }
+        Ok(())
+    }
+
+    /// Tells quiet watchers how far the history is, where they asked for it.
+    pub(crate) fn notify_progress(&mut self, connections: &mut Connections, now_ms: u64) {
+        if self.watch.progress.first_key_value().is_none_or(|((due_ms, _), ())| *due_ms > now_ms) {
+            return;
+        }
+        let began = self.metrics.clock();
+        let header = self.header(self.watch.hub.notified());
+        while let Some(entry) = self.watch.progress.first_entry()
+            && entry.key().0 <= now_ms
+        {
+            let (due_ms, key) = *entry.key();
+            entry.remove();
+            let Some((connection, stream)) = connections.touch_stream(key) else { continue };
+            let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else { continue };
+            if call.due_ms != due_ms {
+                continue;
+            }
+            let interval = self.options.progress_interval_ms;
+            // Streams that began together do not stay together.
+            let spread = FxBuildHasher.hash_one(key) % (interval / 10).max(1);
+            call.due_ms = now_ms + interval + spread;
+            self.watch.progress.insert((call.due_ms, key), ());
+            if call.long.is_some() {
+                continue;
+            }
+            let mut quiet = Vec::new();
+            for (id, watching) in &call.watchers {
+                let Some(slot) = watching.slot.filter(|_| watching.progress_notify) else {
+                    continue;
+                };
+                if self.watch.hub.was_quiet(slot) && self.watch.hub.all_synced([slot]) {
+                    quiet.push(*id);
+                }
+            }
+            for watch_id in quiet {
+                let control = Control { watch_id, ..Control::default() };
+                connection.send_message(stream, control.message(&header));
+            }
+        }
+        self.metrics.observe_since(Timing::WatchProgress, began);
+    }
+
+    /// A watch stream is over: so are its watchers.
+    pub(crate) fn end_watches(&mut self, key: StreamKey, call: WatchCall) {
+        for slot in call.watchers.into_values().filter_map(|watching| watching.slot) {
+            self.watch.hub.cancel(slot);
+        }
+        self.watch.progress.remove(&(call.due_ms, key));
+    }
+}
+
+/// Brings events to their streams.
+struct StreamSink<'a> {
+    connections: &'a mut Connections,
+    header: Header,
+    /// What those who wait for a lock, or watch an election, have been waiting for.
+    woken: Vec<Woken>,
+    /// Messages so far.
+    sent: u64,
+    fragment_bytes: usize,
+    /// Streams on which a long response begins.
+    long: Vec<StreamKey>,
+    backlogs: &'a Backlogs,
+    /// The backlogs ordered in this turn, each with the front that serves its stream.
+    ordered: BTreeMap<StreamKey, (Option<usize>, Backlog)>,
+    /// Pages were missing lately: then another thread reads even without fronts.
+    is_cold: bool,
+    now_ms: u64,
+}
+
+impl StreamSink<'_> {
+    /// Sends some events; `more` marks a fragment that others follow.
+    fn send(&mut self, to: Recipient<StreamKey>, revision: i64, events: &[&[u8]], more: bool) {
+        let Some((connection, stream)) = self.connections.touch_stream(to.stream) else { return };
+        let header = Header { revision, ..self.header };
+        let len: usize = events.iter().map(|event| event.len()).sum();
+        let mut message = Message::with_capacity(header.field_len() + 16 + len);
+        header.encode(message.out());
+        if to.id != 0 {
+            int64::encode(2, &to.id, message.out());
+        }
+        if more {
+            bool::encode(7, &true, message.out());
+        }
+        for event in events {
+            message.out().extend_from_slice(event);
+        }
+        self.sent += 1;
+        connection.send_to_watch(stream, message);
+    }
+}
+
+impl Sink<StreamKey> for StreamSink<'_> {
+    fn ready(&mut self, stream: StreamKey) -> bool {
+        let Some((connection, stream)) = self.connections.stream(stream) else { return false };
+        let is_busy = |call: &Call| matches!(call, Call::Watch(call) if call.long.is_some());
+        connection.room(stream) > 0 && !connection.calls.get(&stream).is_some_and(is_busy)
+    }
+
+    fn events(&mut self, to: Recipient<StreamKey>, revision: i64, events: &[&[u8]]) {
+        if to.id == lock_election::WATCHER {
+            return self.woken.push(Woken::new(to, revision, events));
+        }
+        let header = Header { revision, ..self.header };
+        let id_len = if to.id == 0 { 0 } else { 1 + encoded_len_varint(to.id as u64) };
+        let fixed = header.field_len() + id_len;
+        let whole = fixed + events.iter().map(|event| event.len()).sum::<usize>();
+        if !to.fragment || whole < self.fragment_bytes || events.len() < 2 {
+            return self.send(to, revision, events, false);
+        }
+        // A fragment carries its flag, two bytes more.
+        let fixed = fixed + 2;
+        let mut rest = events;
+        while !rest.is_empty() {
+            let mut size = fixed + rest[0].len();
+            let mut count = 1;
+            while count < rest.len() && size + rest[count].len() < self.fragment_bytes {
+                size += rest[count].len();
+                count += 1;
+            }
+            let (now, later) = rest.split_at(count);
+            self.send(to, revision, now, !later.is_empty());
+            rest = later;
+        }
+    }
+
+    /// A watcher that catches up is told the newest revision with each response, although more events follow: as in
+    /// etcd.
+    fn late_events(&mut self, to: Recipient<StreamKey>, _: i64, events: &[&[u8]]) {
+        self.events(to, self.header.revision, events);
+    }
+
+    fn long_events(
+        &mut self,
+        to: Recipient<StreamKey>,
+        revision: i64,
+        is_late: bool,
+        events: LongEvents,
+    ) {
+        if to.id == lock_election::WATCHER {
+            // As if they were compacted: the call looks at what is there now.
+            return self.woken.push(Woken::new(to, revision, &[]));
+        }
+        let revision = if is_late { self.header.revision } else { revision };
+        let header = Header { revision, ..self.header };
+        let Some((connection, stream)) = self.connections.stream(to.stream) else { return };
+        let is_gateway = connection.is_gateway(stream);
+        if let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) {
+            let long =
+                LongResponse::new(to, header, events, is_gateway, self.fragment_bytes, self.now_ms);
+            call.long = Some(Box::new(long));
+            self.long.push(to.stream);
+        }
+    }
+
+    /// A stream has one such read at a time: the first response would leave no room for a second one.
+    fn read_elsewhere(&mut self, key: StreamKey, order: &dyn Fn() -> Backlog) -> bool {
+        let Some((connection, _)) = self.connections.stream(key) else { return false };
+        let front = connection.front();
+        let is_taken = (front.is_some() || self.is_cold)
+            && self.backlogs.len() + self.ordered.len() < limits::BACKLOGS_MAX
+            && self.backlogs.iter().all(|(other, _)| *other != key)
+            && !self.ordered.contains_key(&key);
+        if is_taken {
+            self.ordered.insert(key, (front, order()));
+        }
+        is_taken
+    }
+
+    fn compacted(&mut self, to: Recipient<StreamKey>, compact_revision: i64) {
+        if to.id == lock_election::WATCHER {
+            return self.woken.push(Woken::new(to, compact_revision, &[]));
+        }
+        let Some((connection, stream)) = self.connections.touch_stream(to.stream) else { return };
+        if let Some(Call::Watch(call)) = connection.calls.get_mut(&stream)
+            && let Some(watching) = call.watchers.get_mut(&to.id)
+        {
+            watching.slot = None;
+        }
+        let control =
+            Control { watch_id: to.id, canceled: true, compact_revision, ..Control::default() };
+        let header = Header { revision: 0, ..self.header };
+        connection.send_to_watch(stream, control.message(&header));
+    }
+}

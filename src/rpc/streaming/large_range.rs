@@ -1,0 +1,237 @@
+//! Answers of ranges and transactions that are not made in one piece.
+//!
+//! An answer above [`limits::RANGE_AT_ONCE_BYTES`] pins the state that it reads, finds its own length, and is then made
+//! as fast as the connection takes it, a slice in each turn. What it costs in memory does not depend on the number of
+//! keys. Large answers to writes are made in the same way: they read what the history keeps.
+//!
+//! A pinned state keeps pages of the store's file from being used again, so a client that does not
+//! read has its stream reset: see [`Patience`].
+
+use super::producer::{Failure, Made, Making, Work};
+use super::stall_timeout::Patience;
+use crate::grpc::{self, Code};
+use crate::h2::ErrorCode;
+use crate::mvcc::{LargeAnswer, MvccError, Reader, Reply};
+use crate::rpc::encode::{Header, Message};
+use crate::rpc::error::{self, RpcError};
+use crate::rpc::method::Method;
+use crate::rpc::services::kv::range_stream::Fed;
+use crate::rpc::transport::connection::{Call, Caller, Connections, StreamKey};
+use crate::rpc::{Core, limits};
+
+pub struct LargeRangeCall {
+    making: Making,
+    caller: Caller,
+    patience: Patience,
+    /// The call has changed nothing, so its client may repeat it.
+    is_read: bool,
+}
+
+struct Answering {
+    answer: LargeAnswer,
+    header: Header,
+    /// The length of the answer is known, and its message has begun.
+    is_measured: bool,
+}
+
+impl Core {
+    /// Begins the answer to a read that is too large for one piece. It reads the current state.
+    pub(crate) fn start_large_read(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+        begin: impl FnOnce(&Reader<'_>) -> Result<LargeAnswer, MvccError>,
+    ) {
+        if self.kv.streaming.len() >= limits::LARGE_RANGES_MAX {
+            return self.reply(connections, caller, Err(error::TOO_MANY_REQUESTS));
+        }
+        let applier = &self.node.applier;
+        match begin(&applier.mvcc.reader(applier.store.view())) {
+            Ok(answer) => {
+                let header = self.current_header();
+                self.start_large_answer(connections, caller, header, answer, true);
+            }
+            Err(error) => {
+                let error = self.read_error(error);
+                self.reply(connections, caller, Err(error));
+            }
+        }
+    }
+
+    /// Answers with the result of an entry or of a read-only transaction: in pieces if it is large.
+    pub(crate) fn reply_with(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+        reply: Reply,
+    ) {
+        let header = self.header(reply.revision);
+        match reply.large {
+            Some(large) => self.start_large_answer(connections, caller, header, *large, false),
+            None => self.reply(connections, caller, Ok(Message::new(&header, &reply.body))),
+        }
+    }
+
+    /// Begins a large answer, and pins the current state for it.
+    fn start_large_answer(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+        header: Header,
+        answer: LargeAnswer,
+        is_read: bool,
+    ) {
+        let Some(connection) = connections.get(caller.connection) else { return };
+        if connection.forget(caller.stream).is_none() {
+            return;
+        }
+        let making =
+            Making::new(Answering { answer, header, is_measured: false }, Some(self.pin()));
+        let patience = Patience::new(caller, self.now_ms);
+        let call = LargeRangeCall { making, caller, patience, is_read };
+        connection.put(caller.stream, Call::LargeRange(Box::new(call)));
+        self.kv.streaming.push_back(StreamKey::new(caller.connection, caller.stream));
+        self.kv.is_behind = true;
+    }
+
+    /// The store has been replaced, and with it what was pinned.
+    pub(crate) fn end_large_ranges(&mut self, connections: &mut Connections) {
+        for key in std::mem::take(&mut self.kv.streaming) {
+            let Some((connection, stream)) = connections.stream(key) else { continue };
+            match connection.calls.get(&stream) {
+                Some(Call::LargeRange(_)) => {
+                    self.end_large_range(connections, key, error::LEADER_CHANGED);
+                }
+                Some(Call::Watch(_)) => {
+                    self.break_off_watch(connections, key, error::LEADER_CHANGED.code);
+                }
+                _ => self.kv.streaming.push_back(key),
+            }
+        }
+    }
+
+    /// One slice of an answer. `budget` is what all may do in a turn.
+    pub(crate) fn feed_large_range(
+        &mut self,
+        connections: &mut Connections,
+        key: StreamKey,
+        budget: &mut usize,
+    ) -> Fed {
+        let Some((connection, stream)) = connections.stream(key) else { return Fed::IsOver };
+        let outlet = connection.outlet(stream);
+        let queued = connection.queued(stream);
+        let Some(Call::LargeRange(call)) = connection.calls.get_mut(&stream) else {
+            return Fed::IsOver;
+        };
+        if let Some(code) = call.patience.verdict(queued, self.now_ms) {
+            let caller = call.caller;
+            connection.forget(stream);
+            if let Some((connection, stream)) = connections.touch_stream(key) {
+                connection.reset(stream, code);
+            }
+            let code = match code {
+                ErrorCode::CANCEL => Code::DeadlineExceeded,
+                _ => Code::ResourceExhausted,
+            };
+            self.metrics.handled(caller.method, code);
+            return Fed::IsOver;
+        }
+        let Some((made, end)) = self.make(&mut call.making, outlet, budget) else {
+            return Fed::Waits;
+        };
+        let method = call.caller.method;
+        // A read error fails the call, even if part of the response was already sent.
+        if let Some(Err(error)) = end {
+            self.metrics.handled(method, error.code);
+            self.end_large_range(connections, key, error);
+            return Fed::IsOver;
+        }
+        let starts = call.patience.made(made.bytes);
+        let Some((connection, stream)) = connections.touch_stream(key) else { return Fed::IsOver };
+        let result = connection.send_made(stream, made, starts);
+        if result.is_ok() && end.is_none() {
+            return Fed::More;
+        }
+        self.end_answer(connections, key, true, result)
+    }
+
+    fn end_large_range(&self, connections: &mut Connections, key: StreamKey, error: RpcError) {
+        let Some((connection, stream)) = connections.touch_stream(key) else { return };
+        let Some(Call::LargeRange(call)) = connection.forget(stream) else { return };
+        // The gateway sends nothing before its response is complete.
+        if !call.patience.has_made_some() || connection.is_gateway(stream) {
+            connections.refuse(call.caller.connection, stream, error);
+        } else if call.is_read {
+            connection.reset(stream, reset_of_read(error.code));
+        } else {
+            connection.reset(stream, ErrorCode::INTERNAL_ERROR);
+        }
+    }
+}
+
+/// The reset that ends a read within a message, where grpc-go would take any trailers for `Internal`. Clients turn
+/// REFUSED_STREAM into `Unavailable`. They may also repeat the call without asking, so a write must never get it.
+pub(crate) fn reset_of_read(code: Code) -> ErrorCode {
+    if code == Code::Unavailable { ErrorCode::REFUSED_STREAM } else { ErrorCode::INTERNAL_ERROR }
+}
+
+impl LargeRangeCall {
+    pub fn method(&self) -> Method {
+        self.caller.method
+    }
+}
+
+impl Work for Answering {
+    fn slice(
+        &mut self,
+        reader: &Reader<'_>,
+        room: usize,
+        made: &mut Made,
+    ) -> Result<bool, Failure> {
+        let (slice_keys, measuring_cost) = match self.answer.is_laborious() {
+            true => (limits::MEASURED_SLICE_KEYS / 2, limits::SORTED_SLICE_COST_BYTES),
+            false => (limits::MEASURED_SLICE_KEYS, limits::MEASURED_SLICE_COST_BYTES),
+        };
+        if !self.is_measured {
+            made.cost += measuring_cost;
+            if let Some(len) = self.answer.measure(reader, slice_keys)? {
+                made.part(self.begin(len).map_err(Failure::Rpc)?);
+            }
+            return Ok(false);
+        }
+        let bytes_max = room.min(limits::WRITTEN_SLICE_BYTES);
+        // The last key goes beyond it, mostly by less than this.
+        let mut out = Vec::with_capacity(bytes_max + limits::WRITTEN_SLICE_BYTES / 16);
+        let is_done = self.answer.write(reader, slice_keys, bytes_max, &mut out)?;
+        let cost = out.len().max(self.answer.take_steps() as usize * limits::STEP_COST_BYTES);
+        made.cost += cost.max(limits::WRITTEN_SLICE_BYTES / 8);
+        made.part(out);
+        Ok(is_done)
+    }
+
+    fn try_slice(&self, reader: &Reader<'_>) {
+        let bytes = match self.is_measured {
+            true => limits::WRITTEN_SLICE_BYTES,
+            false => 2 * limits::PIECES_PER_TURN_BYTES,
+        };
+        self.answer.try_slice(reader, limits::MEASURED_SLICE_KEYS, bytes);
+    }
+
+    fn needs_room(&self) -> bool {
+        self.is_measured
+    }
+}
+
+impl Answering {
+    /// The length of the answer is known. Returns the beginning of its message.
+    fn begin(&mut self, len: u64) -> Result<Vec<u8>, RpcError> {
+        self.is_measured = true;
+        let len = self.header.field_len() as u64 + len;
+        if u32::try_from(len).is_err() {
+            return Err(error::message_too_large(len));
+        }
+        let mut out = grpc::encode_prefix(len as usize).to_vec();
+        self.header.encode(&mut out);
+        Ok(out)
+    }
+}

@@ -1,0 +1,383 @@
+//! Flow control for large requests: their clients wait, instead of being refused or filling the memory.
+//!
+//! ```text
+//! Queued --room in the budget--> Arriving --last byte--> Complete --room in the node--> served
+//! ```
+//!
+//! A request reserves its whole size before its client gets the window for it, so half-received requests cannot
+//! block each other. Connections take turns, and each has only a share of the budget. HTTP/1.1 has no windows; its
+//! socket is not read instead. A request that is complete within its initial window skips the first two stages.
+//! Small requests do not come here.
+//!
+//! A waiting call ends when its client cancels it or its deadline passes, when the member applies nothing for the
+//! request timeout, or after [`limits::INTAKE_WAIT_MS`]. A client that stalls within a message loses that call if
+//! others wait.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use super::budget::{Budget, LargeRequest, Stage};
+use crate::grpc::Code;
+use crate::h2::StreamId;
+use crate::node::LARGE_REQUEST_BYTES;
+use crate::rpc::method::Method;
+use crate::rpc::services::kv::decode::{Checked, Valid};
+use crate::rpc::transport::connection::{
+    Call, Caller, ConnId, Connection, Connections, Sender, StreamKey,
+};
+use crate::rpc::{Core, Server, error, limits};
+
+// A small request must not need more than the narrowest window.
+const _: () = assert!(
+    LARGE_REQUEST_BYTES + crate::grpc::PREFIX_LEN <= crate::h2::PACED_WINDOW_NARROW_BYTES as usize
+);
+
+#[derive(Default)]
+pub(crate) struct Intake {
+    budget: Budget,
+    /// Connections that have large requests, or narrowed windows.
+    listed: Vec<ConnId>,
+    /// Connections with queued requests. They take turns.
+    turns: VecDeque<ConnId>,
+    /// Complete requests, oldest first. Each scan removes those that have ended.
+    complete: VecDeque<StreamKey>,
+    /// When the first complete request can go on, if it waits only for time to pass.
+    resume_ms: Option<u64>,
+    /// Clients were not read in the last turn, and no request is served before this time.
+    was_choked: bool,
+    not_before_ms: u64,
+    /// The applied index, and when it last changed.
+    applied: (u64, u64),
+    next_scan_ms: u64,
+}
+
+impl Intake {
+    /// Whether a complete request waits to be served.
+    pub fn has_complete(&self) -> bool {
+        !self.complete.is_empty()
+    }
+
+    pub fn next_deadline_ms(&self) -> u64 {
+        if self.listed.is_empty() {
+            return u64::MAX;
+        }
+        self.next_scan_ms.min(self.resume_ms.unwrap_or(u64::MAX))
+    }
+
+    /// Notes that a request of this connection has to wait. If many do, their initial windows alone would add up.
+    fn note_waiting(&mut self, connection: &mut Connection) {
+        if self.budget.requests() >= limits::INTAKE_REQUESTS_WIDE_MAX {
+            connection.narrow_windows(true);
+        }
+    }
+
+    fn insert(&mut self, connection: &mut Connection, stream: StreamId, request: LargeRequest) {
+        connection.large.insert(stream, request);
+        if !std::mem::replace(&mut connection.large.is_listed, true) {
+            self.listed.push(connection.id);
+        }
+    }
+}
+
+impl Connection {
+    /// Lets an HTTP/2 client send as much on a stream as it likes.
+    pub(crate) fn open_window(&mut self, stream: StreamId) {
+        if let Some(mut h2) = self.h2() {
+            h2.open_window(stream);
+        }
+    }
+
+    /// Lets the client send the rest of a request that was queued.
+    pub(crate) fn invite(&mut self, stream: StreamId) {
+        match self.sender() {
+            Sender::Http2(mut h2) => h2.open_window(stream),
+            Sender::Http1(http1) => http1.release(),
+            Sender::None => {}
+        }
+    }
+
+    fn narrow_windows(&mut self, is_narrow: bool) {
+        if std::mem::replace(&mut self.large.is_narrow, is_narrow) != is_narrow
+            && let Some(mut h2) = self.h2()
+        {
+            h2.narrow_windows(is_narrow);
+        }
+    }
+}
+
+impl Server {
+    /// A stream has received `bytes`, and they complete no message.
+    pub(in crate::rpc) fn await_message(&mut self, id: ConnId, stream: StreamId, bytes: usize) {
+        let Some(connection) = self.connections.touch(id) else { return };
+        let call = match connection.calls.get(&stream) {
+            Some(Call::Open(call)) => call,
+            // Its body is dropped as it comes.
+            Some(Call::Plain(_)) => return connection.open_window(stream),
+            _ => return,
+        };
+        let Some(announced) = call.decoder.announced_bytes() else { return };
+        let client_deadline_ms = call.client_deadline_ms;
+        self.await_request(id, stream, bytes, announced, client_deadline_ms);
+    }
+
+    /// A stream has received `bytes` of a request that is not complete, and that will have `announced` bytes at most.
+    pub(in crate::rpc) fn await_request(
+        &mut self,
+        id: ConnId,
+        stream: StreamId,
+        bytes: usize,
+        announced: usize,
+        client_deadline_ms: u64,
+    ) {
+        let Some(connection) = self.connections.get(id) else { return };
+        if announced <= LARGE_REQUEST_BYTES {
+            // Padding can use up any window.
+            return connection.open_window(stream);
+        }
+        let (intake, now_ms) = (&mut self.core.intake, self.core.now_ms);
+        connection.large.received(bytes, now_ms);
+        if connection.large.get(stream).is_some() {
+            return;
+        }
+        let stage = Stage::Queued { bytes: announced };
+        let request = LargeRequest::new(&intake.budget, stage, now_ms, client_deadline_ms);
+        intake.insert(connection, stream, request);
+        if !std::mem::replace(&mut connection.large.takes_turns, true) {
+            intake.turns.push_back(id);
+        }
+        self.core.admit_queued(&mut self.connections);
+        let Some(connection) = self.connections.get(id) else { return };
+        let is_http1 = matches!(connection.sender(), Sender::Http1(_));
+        if let Some(request) = connection.large.get(stream)
+            && matches!(request.stage, Stage::Queued { .. })
+        {
+            request.was_held = is_http1;
+            if is_http1 {
+                connection.hold(stream);
+            }
+            self.core.intake.note_waiting(connection);
+        }
+    }
+
+    /// Moves large requests on, as far as there is room now.
+    pub(in crate::rpc) fn resume_large_requests(&mut self) {
+        let core = &mut self.core;
+        if core.intake.listed.is_empty() {
+            return;
+        }
+        core.serve_complete(&mut self.connections);
+        if self.core.now_ms >= self.core.intake.next_scan_ms {
+            self.scan_large_requests();
+        }
+        self.core.admit_queued(&mut self.connections);
+    }
+
+    /// Ends the requests whose time is over, and restores windows that need not be narrow any more.
+    fn scan_large_requests(&mut self) {
+        let Core { intake, node, options, now_ms, .. } = &mut self.core;
+        let now_ms = *now_ms;
+        intake.next_scan_ms = now_ms + limits::DEADLINE_SCAN_MS;
+        let applied = node.applier.applied_index();
+        // A member that has nothing to apply is not stuck: the budget is held by slow senders.
+        let is_idle =
+            node.large_proposal_bytes() == 0 && !intake.has_complete() && !node.is_choked();
+        if intake.applied.0 != applied || is_idle {
+            intake.applied = (applied, now_ms);
+        }
+        let (is_contended, applied_ms) = (!intake.turns.is_empty(), intake.applied.1);
+        let is_calm = !is_contended && intake.complete.is_empty();
+        let mut late = Vec::new();
+        intake.listed.retain(|id| {
+            let Some(connection) = self.connections.get(*id) else { return false };
+            let large = &mut connection.large;
+            if node.is_choked() {
+                // The server does not read, so the client is not to blame.
+                large.progress_ms = now_ms;
+            }
+            for (stream, request) in large.iter() {
+                let end_ms = match request.stage {
+                    Stage::Arriving { since_ms } if is_contended => {
+                        since_ms.max(large.progress_ms) + limits::INTAKE_STALL_MS
+                    }
+                    Stage::Arriving { .. } => u64::MAX,
+                    Stage::Queued { .. } | Stage::Complete { .. } => {
+                        let stuck_ms =
+                            request.since_ms.max(applied_ms) + options.request_timeout_ms;
+                        stuck_ms.min(request.since_ms + limits::INTAKE_WAIT_MS)
+                    }
+                };
+                if end_ms.min(request.client_deadline_ms) <= now_ms {
+                    late.push((*id, stream));
+                }
+            }
+            if is_calm
+                && large.is_narrow
+                && let Some(connection) = self.connections.touch(*id)
+            {
+                connection.narrow_windows(false);
+            }
+            let Some(Connection { large, .. }) = self.connections.get(*id) else { return false };
+            large.is_listed = !large.is_empty() || large.is_narrow;
+            large.is_listed
+        });
+        for (id, stream) in late {
+            self.end_large_request(id, stream);
+        }
+        self.core.intake.complete.retain(|key| {
+            let found = self.connections.stream(*key);
+            found.is_some_and(|(connection, stream)| connection.large.get(stream).is_some())
+        });
+    }
+
+    fn end_large_request(&mut self, id: ConnId, stream: StreamId) {
+        let Some(connection) = self.connections.get(id) else { return };
+        let Some(request) = connection.large.remove(stream) else { return };
+        let is_overdue = request.client_deadline_ms <= self.core.now_ms;
+        let method = connection.calls.get(&stream).and_then(Call::method);
+        match (request.stage, method) {
+            (Stage::Complete { caller: Caller { method, .. }, .. }, _) | (_, Some(method))
+                if is_overdue =>
+            {
+                self.core.metrics.handled(method, Code::DeadlineExceeded);
+                self.connections.cancel(id, stream);
+            }
+            (Stage::Complete { caller, .. }, _) => {
+                self.core.reply(&mut self.connections, caller, Err(error::TIMEOUT));
+            }
+            (_, Some(_)) => self.fail(id, stream, error::TIMEOUT),
+            // A call of the gateway begins only when its body is complete.
+            (_, None) => {
+                let error = if is_overdue { error::DEADLINE_EXCEEDED } else { error::TIMEOUT };
+                self.connections.refuse(id, stream, error);
+            }
+        }
+    }
+}
+
+impl Core {
+    /// Gives windows to queued requests, one of each connection in turn.
+    fn admit_queued(&mut self, connections: &mut Connections) {
+        let intake = &mut self.intake;
+        // How many connections in a row have used up their share.
+        let mut skipped = 0;
+        while skipped < intake.turns.len()
+            && let Some(id) = intake.turns.pop_front()
+        {
+            let Some(Connection { large, .. }) = connections.get(id) else { continue };
+            let Some((stream, bytes)) = large.first_queued() else {
+                large.takes_turns = false;
+                continue;
+            };
+            let fits = |used, max| used == 0 || used + bytes <= max;
+            if !fits(large.reserved_bytes(), limits::CONNECTION_INTAKE_BYTES_MAX) {
+                intake.turns.push_back(id);
+                skipped += 1;
+                continue;
+            }
+            let used = intake.budget.reserved_bytes() + self.node.large_proposal_bytes();
+            if !fits(used, limits::INTAKE_BYTES_MAX) {
+                // It stays first, so that smaller requests cannot overtake it for ever.
+                return intake.turns.push_front(id);
+            }
+            large.admit(stream, self.now_ms);
+            large.takes_turns = large.first_queued().is_some();
+            if large.takes_turns {
+                intake.turns.push_back(id);
+            }
+            skipped = 0;
+            if let Some(connection) = connections.touch(id) {
+                connection.invite(stream);
+            }
+        }
+    }
+
+    /// Serves a large unary request, or lets it wait for room in the node. `arrived` is what the intake knew of it.
+    pub(crate) fn call_large(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+        client_deadline_ms: u64,
+        message: Bytes,
+        checked: Option<Checked>,
+        arrived: Option<LargeRequest>,
+    ) {
+        let Some(connection) = connections.touch(caller.connection) else { return };
+        connection.large.progress_ms = self.now_ms;
+        let (since_ms, was_held) =
+            arrived.map_or((self.now_ms, false), |it| (it.since_ms, it.was_held));
+        let must_wait = was_held || client_deadline_ms <= self.now_ms || self.intake.has_complete();
+        if !must_wait && self.node.has_room_for(message.len()) {
+            return self.call(connections, caller, message, checked);
+        }
+        if matches!(caller.method, Method::Range | Method::Txn) && client_deadline_ms > self.now_ms
+        {
+            // Reads need no room in the node.
+            let checked = Checked::of(caller.method, message.clone(), self.options.max_txn_ops);
+            if matches!(checked.request, Ok(Valid::Range(_) | Valid::ReadOnly(_))) {
+                return self.call(connections, caller, message, Some(checked));
+            }
+        }
+        let kept_max = limits::CONNECTION_GATHERED_MAX_BYTES + self.message_bytes_max();
+        if connection.large.reserved_bytes() + message.len() > kept_max {
+            return self.reply(connections, caller, Err(error::TOO_MANY_REQUESTS));
+        }
+        // A slice would keep the whole buffer alive that the request was read into. A longer message has its own.
+        let is_slice = message.len() <= crate::h2::FRAME_BYTES_MAX;
+        let message = if is_slice { Bytes::copy_from_slice(&message) } else { message };
+        let not_before_ms = if was_held { self.now_ms + limits::INTAKE_CATCH_UP_MS } else { 0 };
+        let stage = Stage::Complete { caller, message, not_before_ms };
+        let intake = &mut self.intake;
+        let request = LargeRequest::new(&intake.budget, stage, since_ms, client_deadline_ms);
+        intake.insert(connection, caller.stream, request);
+        intake.complete.push_back(StreamKey::new(caller.connection, caller.stream));
+        intake.resume_ms = Some(self.now_ms);
+        intake.note_waiting(connection);
+    }
+
+    /// The request timeout begins when a large request is served. The client's deadline stays.
+    pub(crate) fn after_waiting(&self, caller: Caller, client_deadline_ms: u64) -> Caller {
+        let own_ms = caller.deadline_ms.max(self.now_ms + self.options.request_timeout_ms);
+        let is_clients_deadline = caller.is_clients_deadline || client_deadline_ms < own_ms;
+        Caller { deadline_ms: own_ms.min(client_deadline_ms), is_clients_deadline, ..caller }
+    }
+
+    /// Serves complete requests in their order, until the node has no room or the turn has done its share.
+    fn serve_complete(&mut self, connections: &mut Connections) {
+        let is_choked = self.node.is_choked();
+        if std::mem::replace(&mut self.intake.was_choked, is_choked) && !is_choked {
+            self.intake.not_before_ms = self.now_ms + limits::INTAKE_CATCH_UP_MS;
+        }
+        self.intake.resume_ms = None;
+        let mut served_bytes = 0;
+        while let Some(&key) = self.intake.complete.front() {
+            let found = connections.stream(key).filter(|(connection, _)| !connection.is_closing());
+            // The next scan ends a request whose deadline has passed.
+            let request = found
+                .and_then(|(connection, stream)| connection.large.get(stream))
+                .filter(|request| request.client_deadline_ms > self.now_ms);
+            let Some(Stage::Complete { caller, message, not_before_ms }) =
+                request.map(|request| &request.stage)
+            else {
+                self.intake.complete.pop_front();
+                continue;
+            };
+            if !self.node.has_room_for(message.len()) {
+                return;
+            }
+            let resume_ms = self.intake.not_before_ms.max(*not_before_ms);
+            if resume_ms > self.now_ms || served_bytes >= limits::PIECES_PER_TURN_BYTES {
+                self.intake.resume_ms = Some(resume_ms.max(self.now_ms));
+                return;
+            }
+            let (caller, message) = (*caller, message.clone());
+            self.intake.complete.pop_front();
+            let connection = connections.get(caller.connection);
+            if let Some(request) = connection.and_then(|it| it.large.remove(caller.stream)) {
+                served_bytes += message.len();
+                let caller = self.after_waiting(caller, request.client_deadline_ms);
+                self.call(connections, caller, message, None);
+            }
+        }
+    }
+}

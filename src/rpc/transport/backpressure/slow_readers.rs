@@ -1,0 +1,190 @@
+//! Calls whose connection has too much output waiting: they wait until the client has taken some of it.
+//!
+//! A range is not begun while [`limits::CONNECTION_OUTPUT_MAX_BYTES`] wait in the connection. All other calls mostly
+//! have short answers, and are served up to twice that: a client that is slow to read its lists goes on writing.
+//! A client that takes nothing at all is told `too many requests` in the end.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+
+use crate::h2::StreamId;
+use crate::rpc::method::Method;
+use crate::rpc::services::kv::decode::Checked;
+use crate::rpc::transport::connection::{Caller, ConnId, Connections};
+use crate::rpc::{Answer, Core, error, limits};
+
+/// The calls of one connection that wait for room in it, by their streams. A call that ends leaves at once.
+#[derive(Default)]
+pub struct Postponed {
+    ranges: BTreeMap<StreamId, Waiting>,
+    others: BTreeMap<StreamId, Waiting>,
+    bytes: usize,
+    /// The connection is in [`Full`].
+    is_listed: bool,
+}
+
+struct Waiting {
+    caller: Caller,
+    message: Bytes,
+    until_ms: u64,
+}
+
+impl Waiting {
+    fn bytes(&self) -> usize {
+        self.message.len() + size_of::<Waiting>()
+    }
+}
+
+impl Postponed {
+    pub fn len(&self) -> usize {
+        self.ranges.len() + self.others.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    fn of(&mut self, method: Method) -> &mut BTreeMap<StreamId, Waiting> {
+        match method {
+            Method::Range => &mut self.ranges,
+            _ => &mut self.others,
+        }
+    }
+
+    /// False when too much waits already.
+    fn push(&mut self, caller: Caller, message: &Bytes, until_ms: u64) -> bool {
+        // A slice would keep the whole buffer alive that the request was read into.
+        let message = Bytes::copy_from_slice(message);
+        let call = Waiting { caller, message, until_ms };
+        if self.bytes + call.bytes() > limits::CONNECTION_GATHERED_MAX_BYTES {
+            return false;
+        }
+        self.bytes += call.bytes();
+        self.of(caller.method).insert(caller.stream, call);
+        true
+    }
+
+    /// Forgets a call, if it is one of these.
+    pub fn remove(&mut self, stream: StreamId) {
+        let call = self.ranges.remove(&stream).or_else(|| self.others.remove(&stream));
+        self.bytes -= call.map_or(0, |call| call.bytes());
+    }
+
+    /// Takes out the first call that has room, or has waited too long. `queued`: what waits in the connection.
+    fn next(&mut self, queued: usize, now_ms: u64) -> Option<Waiting> {
+        for method in [Method::Range, Method::Put] {
+            let first = self.of(method).first_entry();
+            if let Some(call) = first
+                && (queued < room_for(method) || call.get().until_ms <= now_ms)
+            {
+                let call = call.remove();
+                self.bytes -= call.bytes();
+                return Some(call);
+            }
+        }
+        None
+    }
+}
+
+/// Connections with postponed calls. They take turns.
+#[derive(Default)]
+pub struct Full {
+    connections: VecDeque<ConnId>,
+    /// The last turn has left calls for which there is room.
+    pub is_behind: bool,
+}
+
+impl Full {
+    pub fn is_empty(&self) -> bool {
+        self.connections.is_empty()
+    }
+}
+
+/// With so much waiting in its connection, a call of this method has to wait, too.
+fn room_for(method: Method) -> usize {
+    match method {
+        Method::Range => limits::CONNECTION_OUTPUT_MAX_BYTES,
+        _ => 2 * limits::CONNECTION_OUTPUT_MAX_BYTES,
+    }
+}
+
+impl Core {
+    /// Serves a unary call whose message is complete, or postpones it.
+    pub(crate) fn call(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+        message: Bytes,
+        checked: Option<Checked>,
+    ) {
+        let Some(connection) = connections.get(caller.connection) else { return };
+        if connection.queued_total() < room_for(caller.method) {
+            return self.serve(connections, caller, message, checked);
+        }
+        let until_ms = self.now_ms + limits::PINNED_STALL_MS;
+        if !connection.postponed.push(caller, &message, until_ms) {
+            return self.reply(connections, caller, Err(error::TOO_MANY_REQUESTS));
+        }
+        if !std::mem::replace(&mut connection.postponed.is_listed, true) {
+            self.full.connections.push_back(caller.connection);
+        }
+    }
+
+    fn serve(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+        message: Bytes,
+        checked: Option<Checked>,
+    ) {
+        let shown = &self.presented(connections, caller);
+        match self.unary(shown, caller, message, checked) {
+            Answer::Now(result) => self.reply(connections, caller, result),
+            Answer::Range(range) => self.answer_range(connections, caller, &range),
+            Answer::Txn(txn) => self.answer_txn(connections, caller, txn),
+            Answer::Later => {}
+        }
+    }
+
+    /// Goes on with calls for which there is room now, one of each connection after the other, until the turn has done
+    /// its share.
+    pub(crate) fn resume_postponed(&mut self, connections: &mut Connections) {
+        let mut budget = limits::PIECES_PER_TURN_BYTES;
+        // How many connections in a row have no room.
+        let mut waiting = 0;
+        while budget > 0 && waiting < self.full.connections.len() {
+            let Some(id) = self.full.connections.pop_front() else { break };
+            let Some(connection) = connections.get(id) else { continue };
+            if connection.postponed.is_empty() {
+                connection.postponed.is_listed = false;
+                continue;
+            }
+            self.full.connections.push_back(id);
+            let queued = connection.queued_total();
+            let Some(call) = connection.postponed.next(queued, self.now_ms) else {
+                waiting += 1;
+                continue;
+            };
+            waiting = 0;
+            budget = budget.saturating_sub(match call.caller.method {
+                Method::Range | Method::Txn => limits::POSTPONED_READ_COST_BYTES,
+                _ => limits::POSTPONED_COST_BYTES,
+            });
+            self.resume(connections, call);
+        }
+        self.full.is_behind = waiting < self.full.connections.len();
+    }
+
+    fn resume(&mut self, connections: &mut Connections, call: Waiting) {
+        let Waiting { mut caller, message, until_ms } = call;
+        if until_ms <= self.now_ms {
+            return self.reply(connections, caller, Err(error::TOO_MANY_REQUESTS));
+        }
+        if !caller.is_clients_deadline {
+            // The server's patience with a call begins when it begins with the call.
+            caller.deadline_ms = self.now_ms + self.options.request_timeout_ms;
+        }
+        self.serve(connections, caller, message, None);
+    }
+}

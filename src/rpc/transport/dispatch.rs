@@ -1,0 +1,724 @@
+//! From the events of a connection to calls: which method, whole messages, and what to do with them.
+
+use std::sync::Arc;
+
+use bytes::{Buf, Bytes};
+
+use super::connection::{Call, Caller, ConnId, Connection, OpenCall, Plain, Protocol, StreamKey};
+use crate::auth::Kind as AuthKind;
+use crate::gateway::mux;
+use crate::grpc::{self, Code};
+use crate::h2::{ErrorCode, Event, RequestHead, StreamId, encode_block};
+use crate::node::LARGE_REQUEST_BYTES;
+use crate::proto::etcdserverpb::RangeRequest;
+use crate::rpc::access::Presented;
+use crate::rpc::error::{self, RpcError};
+use crate::rpc::http::{Door, Fields, Request, Response, http1};
+use crate::rpc::method::{self, Description, Kind, Method};
+use crate::rpc::metrics::Timing;
+use crate::rpc::services::kv::decode::Checked;
+use crate::rpc::services::lease::keep_alive::KeepAliveCall;
+use crate::rpc::services::reflection::ReflectionCall;
+use crate::rpc::services::watch::WatchCall;
+use crate::rpc::{Answer, Core, ListenerKind, Server};
+
+/// Longer than any process runs.
+const NEVER_MS: u64 = u64::MAX / 2;
+
+impl Server {
+    pub(in crate::rpc) fn drain_events(&mut self, id: ConnId, now_ms: u64) {
+        while let Some(connection) = self.connections.get(id)
+            && let Some(event) = connection.own_h2().and_then(|h2| h2.poll_event())
+        {
+            self.event(id, event, now_ms);
+        }
+    }
+
+    pub(in crate::rpc) fn event(&mut self, id: ConnId, event: Event, now_ms: u64) {
+        let Some(connection) = self.connections.get(id) else { return };
+        match event {
+            Event::Headers { stream, head, end_stream } => {
+                self.open(id, stream, head, now_ms);
+                if end_stream {
+                    self.end_of_stream(id, stream, now_ms);
+                }
+            }
+            Event::Data { stream, data, end_stream } => {
+                if connection.is_gateway(stream) {
+                    self.gateway_data(id, stream, &data, now_ms);
+                } else {
+                    self.data(id, stream, data);
+                }
+                if end_stream {
+                    self.end_of_stream(id, stream, now_ms);
+                }
+            }
+            Event::Trailers { stream } => self.end_of_stream(id, stream, now_ms),
+            Event::Reset { stream, .. } => {
+                connection.forget_gateway(stream);
+                if let Some(call) = connection.forget(stream) {
+                    if let Some(method) = call.method() {
+                        self.core.metrics.handled(method, Code::Canceled);
+                    }
+                    self.core.abandon(StreamKey::new(id, stream), call);
+                }
+            }
+        }
+    }
+
+    /// The first data of a stream, in which a front has found a whole request.
+    pub(in crate::rpc) fn checked_request(
+        &mut self,
+        id: ConnId,
+        stream: StreamId,
+        mut data: Bytes,
+        checked: Checked,
+        end_stream: bool,
+    ) {
+        let Some(connection) = self.connections.get(id) else { return };
+        let is_open = matches!(connection.calls.get(&stream), Some(Call::Open(_)))
+            && !connection.is_gateway(stream);
+        if !is_open || (self.core.is_auth_enabled() && self.waits_for_token(id, stream)) {
+            return self.event(id, Event::Data { stream, data, end_stream }, self.core.now_ms);
+        }
+        // A frame is far shorter than the lowest limit for messages.
+        data.advance(grpc::PREFIX_LEN);
+        self.message(id, stream, data, Some(checked));
+    }
+
+    /// What has arrived on an HTTP/1.1 connection, until a request is to be answered first.
+    pub(in crate::rpc) fn drain_http1(&mut self, id: ConnId, now_ms: u64) {
+        while let Some(connection) = self.connections.touch(id)
+            && let Protocol::Http1(http1) = &mut connection.protocol
+            && let Some(event) = http1.poll_event()
+        {
+            match event {
+                http1::Event::Head(stream, request) => {
+                    if !self.open_gateway(id, stream, &request, now_ms)
+                        && let Some(connection) = self.connections.get(id)
+                    {
+                        connection.put(stream, Call::Plain(Plain::Http1(Box::new(request))));
+                    }
+                }
+                http1::Event::Moved(stream, request) => {
+                    connection.put(stream, Call::Plain(Plain::Moved(Box::new(request))));
+                }
+                http1::Event::Data(stream, data) => self.gateway_data(id, stream, &data, now_ms),
+                http1::Event::End(stream) => self.end_of_stream(id, stream, now_ms),
+                http1::Event::Gone(stream) => {
+                    connection.forget_gateway(stream);
+                    if let Some(call) = connection.forget(stream) {
+                        self.core.abandon(StreamKey::new(id, stream), call);
+                    }
+                }
+            }
+        }
+    }
+
+    fn end_of_stream(&mut self, id: ConnId, stream: StreamId, now_ms: u64) {
+        if self.connections.get(id).is_some_and(|connection| connection.is_gateway(stream)) {
+            self.end_gateway(id, stream, now_ms);
+        } else {
+            self.end_of_request(id, stream);
+        }
+    }
+
+    /// The head of a request begins a call, or ends at once.
+    fn open(&mut self, id: ConnId, stream: StreamId, head: Arc<RequestHead>, now_ms: u64) {
+        let Some(connection) = self.connections.get(id) else { return };
+        let fields = CallFields::of(&head);
+        let is_http = matches!(connection.kind, ListenerKind::Http | ListenerKind::Metrics);
+        if is_http || !fields.is_grpc() || head.method.as_ref() != b"POST" {
+            return self.open_plain(id, stream, head, now_ms);
+        }
+        match known_method(&head) {
+            Some(known) if !self.core.can_answer(known.method) => self.send_elsewhere(id, stream),
+            Some(known) => _ = self.begin(id, stream, known, &fields, now_ms),
+            None => {
+                let error = RpcError::with(Code::Unimplemented, method::unknown(&head.path));
+                self.connections.refuse(id, stream, error);
+            }
+        }
+    }
+
+    /// Handles the head of a request that is not a gRPC call.
+    fn open_plain(&mut self, id: ConnId, stream: StreamId, head: Arc<RequestHead>, now_ms: u64) {
+        let mut request = Request::of_http2(&head);
+        let Some(path) = mux::unescaped(&request.path) else {
+            if let Some(connection) = self.connections.touch(id) {
+                connection.reset(stream, ErrorCode::PROTOCOL_ERROR);
+            }
+            return;
+        };
+        let Some(connection) = self.connections.get(id) else { return };
+        let is_http = connection.is_http(&head, &CallFields::of(&head));
+        let moved = mux::moved(&String::from_utf8_lossy(&head.path));
+        let plain = match moved.filter(|_| is_http && head.method.as_ref() != b"CONNECT") {
+            Some(location) => {
+                request.path = location;
+                Plain::Moved(Box::new(request))
+            }
+            None => {
+                request.path = path;
+                if self.open_gateway(id, stream, &request, now_ms) {
+                    return;
+                }
+                Plain::Http2(head)
+            }
+        };
+        let Some(connection) = self.connections.touch(id) else { return };
+        connection.put(stream, Call::Plain(plain));
+        if !connection.is_within_budget() {
+            connection.forget(stream);
+            connection.reset(stream, ErrorCode::ENHANCE_YOUR_CALM);
+        }
+    }
+
+    /// Has a client's library make a call again at another member, which it may do with any call that was refused
+    /// like this. First it hears that this connection is of no use, or it might choose the same one.
+    fn send_elsewhere(&mut self, id: ConnId, stream: StreamId) {
+        let Some(connection) = self.connections.touch(id) else { return };
+        if let Some(mut h2) = connection.h2() {
+            h2.go_away(b"this member is not ready");
+        }
+        connection.reset(stream, ErrorCode::REFUSED_STREAM);
+    }
+
+    /// Begins a call. False if it has ended already.
+    pub(in crate::rpc) fn begin(
+        &mut self,
+        id: ConnId,
+        stream: StreamId,
+        known: &'static Description,
+        fields: &CallFields<'_>,
+        now_ms: u64,
+    ) -> bool {
+        let Some(connection) = self.connections.get(id) else { return false };
+        match self.core.admit(known, fields, now_ms) {
+            Ok((call, needs_leader)) => {
+                self.core.metrics.started(known.method, fields.client_api_version);
+                let deadline = call.is_clients_deadline.then_some(call.deadline_ms);
+                let call = match known.method {
+                    Method::Watch => {
+                        connection.start_stream(stream);
+                        let due_ms = now_ms + self.core.options.progress_interval_ms;
+                        let key = StreamKey::new(id, stream);
+                        self.core.watch.progress.insert((due_ms, key), ());
+                        Call::Watch(WatchCall::new(call.decoder, due_ms))
+                    }
+                    Method::LeaseKeepAlive => {
+                        connection.start_stream(stream);
+                        Call::KeepAlive(KeepAliveCall::new(call.decoder))
+                    }
+                    Method::Reflection | Method::ReflectionAlpha => {
+                        connection.start_stream(stream);
+                        Call::Reflection(Box::new(ReflectionCall::new(known.method, call.decoder)))
+                    }
+                    _ => Call::Open(call),
+                };
+                connection.put(stream, call);
+                connection.present(stream, fields.presented());
+                if known.kind == Kind::BidiStream {
+                    connection.open_window(stream);
+                }
+                if needs_leader && known.kind != Kind::Unary {
+                    connection.needs_leader.insert(stream);
+                }
+                if let Some(at_ms) = deadline {
+                    connection.deadlines.insert(stream, (at_ms, known.method));
+                }
+                let is_admitted = connection.is_within_budget();
+                if !is_admitted {
+                    self.fail(id, stream, error::TOO_MANY_REQUESTS);
+                }
+                is_admitted
+            }
+            Err(error) => {
+                self.connections.refuse(id, stream, error);
+                false
+            }
+        }
+    }
+
+    pub(in crate::rpc) fn data(&mut self, id: ConnId, stream: StreamId, data: Bytes) {
+        let Some(connection) = self.connections.get(id) else { return };
+        let bytes = data.len();
+        if !connection.gather(stream, data) {
+            return self.fail(id, stream, error::TOO_MANY_REQUESTS);
+        }
+        if self.core.is_auth_enabled() && self.waits_for_token(id, stream) {
+            if self.connections.get(id).is_some_and(|connection| !connection.hold(stream)) {
+                self.fail(id, stream, error::TOO_MANY_REQUESTS);
+            }
+            return;
+        }
+        let Some(connection) = self.connections.get(id) else { return };
+        if let Some(Call::KeepAlive(_)) = connection.calls.get(&stream) {
+            let key = StreamKey::new(id, stream);
+            if let Err(error) = self.core.keep_alive(&mut self.connections, key) {
+                self.fail(id, stream, error);
+            }
+            return;
+        }
+        if !self.messages(id, stream) {
+            self.await_message(id, stream, bytes);
+        }
+    }
+
+    /// Handles the whole messages that have come on a stream. False if there is none.
+    pub(in crate::rpc) fn messages(&mut self, id: ConnId, stream: StreamId) -> bool {
+        let mut has_some = false;
+        while let Some(connection) = self.connections.get(id) {
+            match connection.next_message(stream) {
+                Ok(Some(message)) => self.message(id, stream, message, None),
+                Ok(None) => break,
+                Err(status) => self.fail(id, stream, status.into()),
+            }
+            has_some = true;
+        }
+        has_some
+    }
+
+    /// One whole message of a client.
+    fn message(&mut self, id: ConnId, stream: StreamId, message: Bytes, checked: Option<Checked>) {
+        let Some(connection) = self.connections.get(id) else { return };
+        let mut client_deadline_ms = NEVER_MS;
+        let (method, deadline_ms, is_clients_deadline) = match connection.calls.get(&stream) {
+            Some(Call::Open(call)) => {
+                client_deadline_ms = call.client_deadline_ms;
+                (call.method, call.deadline_ms, call.is_clients_deadline)
+            }
+            Some(Call::Watch(_)) => (Method::Watch, NEVER_MS, false),
+            Some(Call::Reflection(call)) => (call.method, NEVER_MS, false),
+            _ => return,
+        };
+        let since_ms = self.core.now_ms;
+        self.core.metrics.received(method);
+        let mut caller =
+            Caller { connection: id, stream, method, deadline_ms, is_clients_deadline, since_ms };
+        let arrived = connection.large.remove(stream);
+        if let Some(arrived) = &arrived {
+            client_deadline_ms = client_deadline_ms.min(arrived.client_deadline_ms);
+            caller = self.core.after_waiting(caller, client_deadline_ms);
+        }
+        let result = match method {
+            Method::Watch => {
+                let began = self.core.metrics.clock();
+                let handled = self.core.watch_request(&mut self.connections, caller, message);
+                self.core.metrics.observe_since(Timing::WatchControl, began);
+                handled
+            }
+            Method::RangeStream => self.core.range_stream(&mut self.connections, caller, message),
+            Method::Snapshot => self.core.snapshot(&mut self.connections, caller, message),
+            Method::HealthWatch => self.core.health_watch(&mut self.connections, caller, message),
+            Method::Reflection | Method::ReflectionAlpha => {
+                self.core.reflect(&mut self.connections, caller, message)
+            }
+            method if method.is_recipe() => {
+                self.core.recipe(&mut self.connections, caller, message)
+            }
+            _ if arrived.is_some() || message.len() > LARGE_REQUEST_BYTES => {
+                connection.wait(stream);
+                let (core, connections) = (&mut self.core, &mut self.connections);
+                return core.call_large(
+                    connections,
+                    caller,
+                    client_deadline_ms,
+                    message,
+                    checked,
+                    arrived,
+                );
+            }
+            _ => {
+                connection.wait(stream);
+                return self.core.call(&mut self.connections, caller, message, checked);
+            }
+        };
+        if let Err(error) = result {
+            self.fail(id, stream, error);
+        }
+    }
+
+    /// The client sends no more. What is still open then never got its message.
+    pub(in crate::rpc) fn end_of_request(&mut self, id: ConnId, stream: StreamId) {
+        if let Some(parked) = self.core.auth.parked.get_mut(&StreamKey::new(id, stream)) {
+            parked.has_ended = true;
+            return;
+        }
+        let Some(connection) = self.connections.get(id) else { return };
+        match connection.calls.get_mut(&stream) {
+            Some(Call::Open(call)) => {
+                let status = grpc::Status::end_of_request(call.decoder.is_within_message());
+                self.fail(id, stream, status.into());
+            }
+            Some(Call::KeepAlive(call)) => {
+                if call.end() {
+                    self.finish_stream(id, stream);
+                }
+            }
+            Some(Call::Reflection(call)) => {
+                if call.decoder.is_within_message() {
+                    let status = grpc::Status::end_of_request(true);
+                    return self.fail(id, stream, status.into());
+                }
+                self.finish_stream(id, stream);
+            }
+            Some(Call::Plain(request)) => {
+                let request = request.clone();
+                self.plain(id, stream, request);
+            }
+            // A watch goes on, as etcd's: most that its client wants to say is said at the beginning.
+            Some(
+                Call::Watch(_)
+                | Call::Waiting
+                | Call::RangeStream(_)
+                | Call::LargeRange(_)
+                | Call::Snapshot(_)
+                | Call::HealthWatch
+                | Call::Recipe(_),
+            )
+            | None => {}
+        }
+    }
+
+    /// Answers a request that is no gRPC call.
+    fn plain(&mut self, id: ConnId, stream: StreamId, request: Plain) {
+        let Some(connection) = self.connections.touch(id) else { return };
+        connection.forget(stream);
+        let head = match request {
+            Plain::Http1(request) => {
+                return self.core.serve_http(&mut self.connections, id, stream, *request);
+            }
+            Plain::Moved(request) => {
+                let response = match self.core.door(&request, connection) {
+                    Door::Answered(response) => response,
+                    Door::Open(fields) => sent_on(&request, fields),
+                };
+                return connection.answer(stream, response);
+            }
+            Plain::Http2(head) => head,
+        };
+        let fields = CallFields::of(&head);
+        if connection.is_http(&head, &fields) {
+            let mut request = Request::of_http2(&head);
+            request.path = mux::unescaped(&request.path).unwrap_or_default();
+            self.core.serve_http(&mut self.connections, id, stream, request);
+        } else if let Some(mut h2) = connection.h2() {
+            h2.send_headers(stream, &not_a_call(&head, fields.is_grpc()), true);
+        }
+    }
+
+    fn finish_stream(&mut self, id: ConnId, stream: StreamId) {
+        let Some(connection) = self.connections.touch(id) else { return };
+        let Some(call) = connection.forget(stream) else { return };
+        connection.finish_stream(stream, Ok(()));
+        if let Some(method) = call.method() {
+            self.core.metrics.handled(method, Code::Ok);
+        }
+        self.core.abandon(StreamKey::new(id, stream), call);
+    }
+
+    /// Ends a call with an error, whether it has begun its answer or not.
+    pub(in crate::rpc) fn fail(&mut self, id: ConnId, stream: StreamId, error: RpcError) {
+        let Some(connection) = self.connections.touch(id) else { return };
+        let Some(call) = connection.forget(stream) else { return };
+        if let Some(method) = call.method() {
+            self.core.metrics.handled(method, error.code);
+        }
+        if call.is_unanswered() {
+            self.connections.refuse(id, stream, error);
+        } else {
+            connection.finish_stream(stream, Err(error));
+        }
+        self.core.abandon(StreamKey::new(id, stream), call);
+    }
+}
+
+impl Connection {
+    /// Whether an HTTP/2 request that is not a gRPC call is for the HTTP pages. If not, it is a malformed call.
+    fn is_http(&self, head: &RequestHead, fields: &CallFields<'_>) -> bool {
+        let is_read = matches!(head.method.as_ref(), b"GET" | b"HEAD");
+        match self.kind {
+            // With TLS, etcd takes everything that is not a gRPC call for HTTP.
+            ListenerKind::Client if self.is_secure => !fields.is_grpc(),
+            ListenerKind::Client => is_read && fields.content_type.is_none(),
+            ListenerKind::Http | ListenerKind::Metrics => true,
+            ListenerKind::Grpc => false,
+        }
+    }
+}
+
+impl Core {
+    /// A joining member answers requests for its status, and no others.
+    fn can_answer(&self, method: Method) -> bool {
+        !self.is_early || method == Method::Status
+    }
+
+    /// What the head of a request must satisfy, in the order of etcd's interceptors.
+    fn admit(
+        &self,
+        known: &'static Description,
+        fields: &CallFields<'_>,
+        now_ms: u64,
+    ) -> Result<(OpenCall, bool), RpcError> {
+        if !self.can_answer(known.method) {
+            return Err(error::NO_LEADER);
+        }
+        // Of the streams, a learner serves the one that needs nothing but its own state.
+        let is_open_to_learners = known.kind == Kind::Unary || known.method == Method::Snapshot;
+        if !is_open_to_learners && self.node.is_learner() {
+            return Err(error::NOT_FOR_LEARNER);
+        }
+        let version = fields.client_api_version;
+        if version.is_some_and(|version| std::str::from_utf8(version).is_err()) {
+            return Err(error::INVALID_CLIENT_API_VERSION);
+        }
+        let wants_leader = fields.has_leader == Some(&b"true"[..]);
+        if wants_leader && !self.node.expects_leader() {
+            return Err(error::NO_LEADER);
+        }
+        let wait_ms = match known.kind {
+            // They wait for others, as long as it takes.
+            Kind::Unary if matches!(known.method, Method::Lock | Method::Campaign) => NEVER_MS,
+            Kind::Unary => self.options.request_timeout_ms,
+            Kind::ServerStream | Kind::BidiStream => NEVER_MS,
+        };
+        let decoder = match fields.encoding {
+            None | Some(b"identity") => grpc::Decoder::new(self.message_bytes_max()),
+            Some(b"gzip") => grpc::Decoder::with_gzip(self.message_bytes_max()),
+            Some(encoding) => return Err(grpc::Status::unknown_encoding(encoding).into()),
+        };
+        let asked_ms = match fields.timeout.map(grpc::parse_timeout) {
+            Some(Ok(timeout)) if timeout.is_zero() => return Err(error::DEADLINE_EXCEEDED),
+            Some(Ok(timeout)) => {
+                let rounded_up = timeout.as_nanos().div_ceil(1_000_000);
+                u64::try_from(rounded_up).unwrap_or(NEVER_MS)
+            }
+            Some(Err(error)) => return Err(grpc::Status::from(error).into()),
+            None => NEVER_MS,
+        };
+        let deadline_ms = now_ms + wait_ms.min(asked_ms);
+        let is_clients_deadline = asked_ms < wait_ms;
+        let client_deadline_ms = now_ms.saturating_add(asked_ms);
+        let call = OpenCall {
+            method: known.method,
+            decoder,
+            deadline_ms,
+            is_clients_deadline,
+            client_deadline_ms,
+        };
+        Ok((call, wants_leader))
+    }
+
+    pub(crate) fn unary(
+        &mut self,
+        shown: &Presented,
+        caller: Caller,
+        message: Bytes,
+        checked: Option<Checked>,
+    ) -> Answer {
+        if self.node.is_learner() && !is_for_learner(caller.method, &message) {
+            return error::NOT_FOR_LEARNER.into();
+        }
+        attempt!(self.authorize(shown, caller.method, &message));
+        match caller.method {
+            Method::Put | Method::Range | Method::Txn | Method::DeleteRange => {
+                let check =
+                    || Checked::of(caller.method, message.clone(), self.options.max_txn_ops);
+                let checked = checked.unwrap_or_else(check);
+                self.keys(shown, caller, &message, checked)
+            }
+            Method::Compact => self.compact(shown, caller, message),
+            Method::LeaseGrant => self.lease_grant(shown, caller, message),
+            Method::LeaseRevoke => self.lease_revoke(shown, caller, message),
+            Method::LeaseTimeToLive => self.lease_time_to_live(caller, message),
+            Method::LeaseLeases => self.lease_leases(shown, caller, message),
+            Method::MemberList => self.member_list(caller, message),
+            Method::MemberAdd => self.member_add(shown, caller, message),
+            Method::MemberRemove => self.member_remove(shown, caller, message),
+            Method::MemberUpdate => self.member_update(shown, caller, message),
+            Method::MemberPromote => self.member_promote(shown, caller, message),
+            Method::MoveLeader => self.move_leader(caller, message),
+            Method::Status => self.status(message),
+            Method::Alarm => self.alarm(shown, caller, message),
+            Method::Hash => self.hash(caller, message),
+            Method::HashKv => self.hash_kv(caller, message),
+            Method::Defragment => self.defragment(caller, message),
+            Method::HealthCheck => self.health_check(message),
+            Method::HealthList => self.health_list(message),
+            Method::Authenticate => self.authenticate(caller, message),
+            Method::UserAdd => self.user_add(shown, caller, message),
+            Method::UserChangePassword => self.user_change_password(shown, caller, message),
+            Method::AuthEnable => self.auth_request(shown, caller, AuthKind::Enable, message),
+            Method::AuthDisable => self.auth_request(shown, caller, AuthKind::Disable, message),
+            Method::AuthStatus => self.auth_request(shown, caller, AuthKind::Status, message),
+            Method::UserGet => self.auth_request(shown, caller, AuthKind::UserGet, message),
+            Method::UserList => self.auth_request(shown, caller, AuthKind::UserList, message),
+            Method::UserDelete => self.auth_request(shown, caller, AuthKind::UserDelete, message),
+            Method::UserGrantRole => {
+                self.auth_request(shown, caller, AuthKind::UserGrantRole, message)
+            }
+            Method::UserRevokeRole => {
+                self.auth_request(shown, caller, AuthKind::UserRevokeRole, message)
+            }
+            Method::RoleAdd => self.auth_request(shown, caller, AuthKind::RoleAdd, message),
+            Method::RoleGet => self.auth_request(shown, caller, AuthKind::RoleGet, message),
+            Method::RoleList => self.auth_request(shown, caller, AuthKind::RoleList, message),
+            Method::RoleDelete => self.auth_request(shown, caller, AuthKind::RoleDelete, message),
+            Method::RoleGrantPermission => {
+                self.auth_request(shown, caller, AuthKind::RoleGrantPermission, message)
+            }
+            Method::RoleRevokePermission => {
+                self.auth_request(shown, caller, AuthKind::RoleRevokePermission, message)
+            }
+            Method::Downgrade => self.downgrade(caller, message),
+            Method::Watch
+            | Method::LeaseKeepAlive
+            | Method::RangeStream
+            | Method::Snapshot
+            | Method::Lock
+            | Method::Unlock
+            | Method::Campaign
+            | Method::Proclaim
+            | Method::Leader
+            | Method::Observe
+            | Method::Resign
+            | Method::HealthWatch
+            | Method::Reflection
+            | Method::ReflectionAlpha => Answer::Now(Err(RpcError::new(
+                Code::Internal,
+                "a streaming method was called as a unary one",
+            ))),
+        }
+    }
+}
+
+/// What a learner answers: questions that its own state is good enough for.
+fn is_for_learner(method: Method, message: &Bytes) -> bool {
+    match method {
+        Method::Status => true,
+        Method::Range => {
+            decode::<RangeRequest>(message.clone()).is_ok_and(|request| request.serializable)
+        }
+        _ => false,
+    }
+}
+
+/// The fields of a head that a call is about: the first of each name, found in one pass.
+#[derive(Default)]
+pub(crate) struct CallFields<'h> {
+    content_type: Option<&'h [u8]>,
+    client_api_version: Option<&'h [u8]>,
+    has_leader: Option<&'h [u8]>,
+    encoding: Option<&'h [u8]>,
+    timeout: Option<&'h [u8]>,
+    token: Option<&'h [u8]>,
+    authorization: Option<&'h [u8]>,
+    gateway: Option<&'h [u8]>,
+}
+
+impl<'h> CallFields<'h> {
+    fn of(head: &'h RequestHead) -> CallFields<'h> {
+        let mut found = CallFields::default();
+        for (name, value) in head.fields() {
+            let place = match name.as_ref() {
+                b"content-type" => &mut found.content_type,
+                b"client-api-version" => &mut found.client_api_version,
+                b"hasleader" => &mut found.has_leader,
+                b"grpc-encoding" => &mut found.encoding,
+                b"grpc-timeout" => &mut found.timeout,
+                b"token" => &mut found.token,
+                b"authorization" => &mut found.authorization,
+                b"grpcgateway-accept" => &mut found.gateway,
+                _ => continue,
+            };
+            place.get_or_insert(&value[..]);
+        }
+        found
+    }
+
+    /// What the call says of who makes it.
+    fn presented(&self) -> Presented {
+        Presented::new(self.token, self.authorization, self.gateway.is_some())
+    }
+
+    /// What the gateway hands on of a request's fields: metadata is marked as such, and a timeout is one.
+    pub(crate) fn of_gateway(request: &'h Request) -> CallFields<'h> {
+        let mut found = CallFields { gateway: Some(b"json"), ..CallFields::default() };
+        for (name, value) in &request.fields {
+            let place = match name.as_str() {
+                "authorization" => &mut found.authorization,
+                "grpc-metadata-token" => &mut found.token,
+                "grpc-metadata-client-api-version" => &mut found.client_api_version,
+                "grpc-metadata-hasleader" => &mut found.has_leader,
+                "grpc-timeout" => &mut found.timeout,
+                _ => continue,
+            };
+            place.get_or_insert(&value[..]);
+        }
+        found
+    }
+
+    fn is_grpc(&self) -> bool {
+        self.content_type.is_some_and(|kind| kind.starts_with(b"application/grpc"))
+    }
+}
+
+/// The method of a path. The part of the head that many requests share remembers it.
+pub(crate) fn known_method(head: &RequestHead) -> Option<&'static Description> {
+    if let Some(place) = head.memo.get() {
+        return method::METHODS.get(*place);
+    }
+    let known = Method::from_path(&head.path)?;
+    head.memo.get_or_init(|| known.method as usize);
+    Some(known)
+}
+
+/// The redirect to the path in the request, written as by Go's `http.Redirect`.
+fn sent_on(request: &Request, more: Fields) -> Response {
+    let mut fields: Fields = vec![("Location", request.path.clone().into())];
+    let mut body = String::new();
+    if matches!(request.method.as_str(), "GET" | "HEAD") {
+        fields.push(("Content-Type", "text/html; charset=utf-8".into()));
+    }
+    if request.method == "GET" {
+        let escapes =
+            [('&', "&amp;"), ('<', "&lt;"), ('>', "&gt;"), ('"', "&#34;"), ('\'', "&#39;")];
+        let shown = escapes.iter().fold(request.path.clone(), |text, (c, to)| text.replace(*c, to));
+        body = format!("<a href=\"{shown}\">Temporary Redirect</a>.\n\n");
+    }
+    fields.extend(more);
+    let is_head = request.method == "HEAD";
+    Response { status: 307, fields, body: body.into_bytes(), is_head }
+}
+
+/// The answer to what is HTTP/2 but no gRPC, as grpc-go gives it.
+fn not_a_call(head: &RequestHead, is_grpc: bool) -> Vec<u8> {
+    if is_grpc {
+        return encode_block(&[(b":status", b"405")]);
+    }
+    let kind = head.get(b"content-type").map_or(&b""[..], |kind| kind);
+    let status = grpc::Status::unknown_content_type(kind);
+    encode_block(&[
+        (b":status", b"415"),
+        (b"content-type", b"application/grpc"),
+        (b"grpc-status", status.code.digits().as_bytes()),
+        (b"grpc-message", grpc::encode_message(&status.message).as_bytes()),
+    ])
+}
+
+/// Decodes a request. Byte strings of the request are slices of `message`.
+pub fn decode<M: prost::Message + Default>(message: Bytes) -> Result<M, RpcError> {
+    M::decode(message).map_err(|_| error::MALFORMED_MESSAGE)
+}
+
+/// Lets `?` be used where an answer is returned.
+macro_rules! attempt {
+    ($result:expr) => {
+        match $result {
+            Ok(value) => value,
+            Err(error) => return $crate::rpc::Answer::Now(Err(error)),
+        }
+    };
+}
+pub(crate) use attempt;
