@@ -10,11 +10,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::encode::decode;
 use super::error::{self, RpcError};
 use super::method::Method;
 use super::services::cluster;
 use super::transport::connection::{Caller, ConnId, Connection, Connections, StreamKey};
-use super::transport::dispatch::decode;
 use super::{Core, Server, limits};
 use crate::apply::ApplyError;
 use crate::auth::access::{self, Need, Visit};
@@ -177,15 +177,6 @@ impl Server {
     #[cfg(test)]
     pub fn auth_options_mut(&mut self) -> &mut Options {
         &mut self.core.options.auth
-    }
-
-    /// There is a TLS session with the client. `common_name` is what the subject of its certificate is called, where
-    /// it has shown one and that stands for a user.
-    pub fn secured(&mut self, id: ConnId, common_name: Option<&str>) {
-        if let Some(connection) = self.connections.get(id) {
-            connection.is_secure = true;
-            connection.common_name = common_name.map(Rc::from);
-        }
     }
 
     /// Whether a call has to wait: its token was made by an entry that is not applied here yet. It waits no

@@ -4,6 +4,7 @@
 use std::borrow::Cow;
 use std::sync::LazyLock;
 
+use bytes::Bytes;
 use prost::encoding::{
     WireType, encode_key, encode_varint, encoded_len_varint, int64, key_len, uint64,
 };
@@ -134,6 +135,11 @@ impl Message {
         self.bytes[1..PREFIX_LEN].copy_from_slice(&prefix.to_be_bytes());
         Ok(self.bytes)
     }
+}
+
+/// Decodes a request. Byte strings of the request are slices of `message`.
+pub fn decode<M: prost::Message + Default>(message: Bytes) -> Result<M, RpcError> {
+    M::decode(message).map_err(|_| error::MALFORMED_MESSAGE)
 }
 
 #[cfg(test)]

@@ -22,54 +22,40 @@ mod services;
 mod streaming;
 #[cfg(test)]
 mod tests;
+mod timeouts;
 mod transport;
+mod unary;
 
 pub use access::{Options as AuthOptions, TokenKind};
-pub use http::Access;
+pub use http::host_check::Access;
 pub use limits::{PASSWORDS_IN_FLIGHT_MAX, PENDING_PROPOSALS_MAX};
 pub use metrics::{Metrics, Timing};
 pub use streaming::read_job::Errand;
 pub use transport::connection::ConnId;
-pub use transport::endpoint::Endpoint;
+pub use transport::endpoint::{Endpoint, ListenerKind};
 pub use transport::workers::{Front, Orders, Reports};
 
 use std::cell::Cell;
 
-use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
 use crate::apply::{FOUNDING_INDEX, Notice};
-use crate::grpc::Code;
-use crate::h2::{self, Sink};
-use crate::node::{Late, Node, Output, PageLoad, PeerMessage, SnapshotOp, StopReason};
+use crate::h2;
+use crate::node::{Node, Output, PageLoad, PeerMessage, SnapshotOp, StopReason};
 use crate::raft::NodeId;
 use crate::store::{self, Corruption, Store};
-use encode::{Header, Message};
-use error::RpcError;
+use encode::Header;
 use http::debug::Traces;
 use http::gateway::GatewayAnswers;
-use method::Method;
 use metrics::Count;
-use reads::{Read, Reads};
-use services::lock_election::{self, Step};
-use services::{auth, kv, lease, maintenance, watch};
+use reads::Reads;
+use services::{auth, kv, lease, lock_election, maintenance, watch};
 use streaming::read_job::Errands;
 use transport::backpressure::large_requests::Intake;
 use transport::backpressure::slow_readers::Full;
-use transport::connection::{Call, Caller, Connections, Protocol, StreamKey};
+use transport::connection::Connections;
 use transport::workers::Relay;
-
-/// What a listener serves.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ListenerKind {
-    Client,
-    /// gRPC alone, with `--listen-client-http-urls`.
-    Grpc,
-    /// `--listen-client-http-urls`: HTTP/1.1 alone.
-    Http,
-    /// `--listen-metrics-urls`: HTTP/1.1 only.
-    Metrics,
-}
+use unary::Proposal;
 
 /// The settings of the request layer.
 #[derive(Clone, Debug)]
@@ -96,29 +82,6 @@ pub struct Options {
     pub fds_max: u64,
     /// Bounds of each HTTP/2 connection.
     pub h2: h2::Limits,
-}
-
-/// An answer: now, or when the node has got that far.
-enum Answer {
-    Now(Result<Message, RpcError>),
-    /// A range that can be answered now, however large.
-    Range(crate::proto::etcdserverpb::RangeRequest),
-    /// A read-only transaction that can be answered now, however large.
-    Txn(crate::proto::etcdserverpb::TxnRequest),
-    Later,
-}
-
-impl From<RpcError> for Answer {
-    fn from(error: RpcError) -> Answer {
-        Answer::Now(Err(error))
-    }
-}
-
-/// A proposal that somebody waits for.
-struct Proposal {
-    caller: Caller,
-    then: kv::Then,
-    since_ms: u64,
 }
 
 pub struct Server {
@@ -244,89 +207,11 @@ impl Server {
         self.core.metrics
     }
 
-    /// A new connection, unless there are too many.
-    pub fn connect(&mut self, kind: ListenerKind, now_ms: u64) -> Option<ConnId> {
-        if self.core.stopping {
-            return None;
-        }
-        self.connections.insert(kind, now_ms)
-    }
-
     /// What the clock of the machine shows when the time that is handed in is `now_ms`. It may be set, and goes on
     /// while the machine sleeps, so this is to be told again and again; only what others read by such a clock
     /// is judged by it.
     pub fn set_wall_clock(&mut self, unix_ms: u64, now_ms: u64) {
         self.core.unix_ms_at_zero = unix_ms.saturating_sub(now_ms);
-    }
-
-    /// The peer has closed, or the connection broke.
-    pub fn disconnect(&mut self, id: ConnId) {
-        let Some(mut connection) = self.connections.remove(id) else { return };
-        for (stream, call) in connection.calls.drain() {
-            if let Some(method) = call.method() {
-                self.core.metrics.handled(method, Code::Canceled);
-            }
-            self.core.abandon(StreamKey::new(id, stream), call);
-        }
-    }
-
-    /// Appends the connections of this thread that may have output. For those of fronts there are orders.
-    pub fn drain_dirty(&mut self, into: &mut Vec<ConnId>) {
-        self.connections.drain_dirty(into);
-        if !self.core.fronts.is_empty() {
-            into.retain(|id| self.relay(*id).is_none());
-        }
-    }
-
-    pub fn take_output(&mut self, id: ConnId, max: usize, out: &mut impl Sink) {
-        let before = out.len();
-        self.connections.take_output(id, max, out);
-        self.core.metrics.count(Count::SentBytes, (out.len() - before) as u64);
-        let core = &self.core;
-        let waiting = !core.kv.streaming.is_empty()
-            || !core.maintenance.snapshots.is_empty()
-            || !core.full.is_empty()
-            || core.watch.hub.unsynced() > 0;
-        self.core.drained |= waiting && !out.is_empty();
-        if let Some(connection) = self.connections.get(id)
-            && let Protocol::Http1(http1) = &connection.protocol
-            && http1.has_more()
-        {
-            // Requests that have come behind the one that is answered now.
-            let now_ms = self.core.now_ms;
-            self.drain_http1(id, now_ms);
-        }
-    }
-
-    pub fn should_close(&mut self, id: ConnId) -> bool {
-        self.connections.should_close(id)
-    }
-
-    pub fn wants_read(&mut self, id: ConnId) -> bool {
-        !self.core.node.is_choked()
-            && self.connections.get(id).is_some_and(|connection| connection.wants_read())
-    }
-
-    /// Bytes that arrived on a connection.
-    pub fn receive(&mut self, id: ConnId, input: Bytes, now_ms: u64) {
-        self.core.now_ms = now_ms;
-        self.core.metrics.count(Count::ReceivedBytes, input.len() as u64);
-        let Some(connection) = self.connections.touch(id) else { return };
-        let Some(input) = connection.sniff(input, &self.core.options.h2) else { return };
-        match &mut connection.protocol {
-            Protocol::Unknown(_) | Protocol::RemoteHttp2 => {}
-            Protocol::Http2(h2) => {
-                let fatal = h2.receive(input, now_ms).is_err();
-                self.drain_events(id, now_ms);
-                if fatal && let Some(connection) = self.connections.touch(id) {
-                    connection.close_after_flush();
-                }
-            }
-            Protocol::Http1(http1) => {
-                http1.receive(&input);
-                self.drain_http1(id, now_ms);
-            }
-        }
     }
 
     /// The part of a turn that others wait for: what is new for the log and for other members, before
@@ -406,19 +291,6 @@ impl Server {
             self.core.node.report_damage(corruption);
         }
         Ok(())
-    }
-
-    /// Streams that asked for a leader end when there has been none for long.
-    fn end_streams_without_leader(&mut self) {
-        if !self.connections.any_needs_leader() {
-            return;
-        }
-        for id in self.connections.ids() {
-            let Some(connection) = self.connections.get(id) else { continue };
-            for stream in std::mem::take(&mut connection.needs_leader) {
-                self.fail(id, stream, error::NO_LEADER);
-            }
-        }
     }
 
     /// Begins the end: clients are told to go elsewhere, streams end, calls in progress are finished.
@@ -645,91 +517,6 @@ impl Core {
         self.options.max_request_bytes + limits::GRPC_OVERHEAD_BYTES
     }
 
-    /// The caller for one step of a call. The call may wait as long as its client does, a step only for the request
-    /// timeout.
-    fn step_of(&self, caller: Caller) -> Caller {
-        let deadline_ms = self.now_ms + self.options.request_timeout_ms;
-        Caller { deadline_ms, is_clients_deadline: false, ..caller }
-    }
-
-    /// Answers when a linearization point is reached, unless too many wait for one.
-    fn read_later(&mut self, read: Read) -> Answer {
-        match self.reads.push(read) {
-            Ok(()) => Answer::Later,
-            Err(error) => error.into(),
-        }
-    }
-
-    /// One linearization point for all reads since the last turn.
-    fn ask_reads(&mut self) {
-        self.reads.ask(|| self.node.read());
-    }
-
-    fn finish_reads(&mut self, connections: &mut Connections, context: u64) {
-        for read in self.reads.reached(context) {
-            self.answer_read(connections, read);
-        }
-    }
-
-    fn answer_read(&mut self, connections: &mut Connections, read: Read) {
-        let (caller, result) = match read {
-            Read::Range(caller, request) => {
-                return self.answer_range(connections, caller, &request);
-            }
-            Read::Txn(caller, request) => return self.answer_txn(connections, caller, request),
-            Read::MemberList(caller) => (caller, self.member_list_now()),
-            Read::LeaseTimeToLive(caller, request) => {
-                return self.ask_time_to_live(caller, request);
-            }
-            Read::Alarms(caller, alarm) => (caller, self.alarms_now(alarm)),
-            Read::Login(caller, login) => return self.check_password(connections, caller, login),
-            Read::Downgrade(caller, asked) => {
-                return self.downgrade_now(connections, caller, asked);
-            }
-            Read::Recipe(caller) => return self.recipe_reads(connections, caller),
-            Read::RangeStream(caller) => {
-                return self.start_range_stream(connections, caller);
-            }
-            Read::Http(id, stream, request, _) => {
-                return self.answer_http(connections, id, stream, request, Ok(()));
-            }
-        };
-        self.reply(connections, caller, result);
-    }
-
-    fn reply(
-        &mut self,
-        connections: &mut Connections,
-        caller: Caller,
-        result: Result<Message, RpcError>,
-    ) {
-        let result = match caller.method.is_recipe() {
-            true => self.end_recipe(connections, caller, result),
-            false => result,
-        };
-        let code = result.as_ref().err().map_or(Code::Ok, |error| error.code);
-        self.metrics.handled(caller.method, code);
-        let is_ok = code == Code::Ok;
-        let took_ms = self.now_ms.saturating_sub(caller.since_ms);
-        self.metrics.answered(caller.method, is_ok, took_ms);
-        if self.options.traces {
-            let bytes = result.as_ref().map_or(0, Message::body_len);
-            self.traces.add(caller.method, caller.since_ms, took_ms, code, bytes);
-        }
-        // Locks and campaigns wait for others: that they take long says nothing.
-        if took_ms > self.options.warning_request_ms && !caller.method.is_recipe() {
-            tracing::warn!(
-                "time spent" = format!("{took_ms}ms"),
-                "response type" = caller.method.describe().path,
-                code = code.name(),
-                "response size" = result.as_ref().map_or(0, Message::body_len),
-                "request stats"
-            );
-        }
-        self.metrics.sent(caller.method, u64::from(is_ok));
-        connections.reply(caller, result);
-    }
-
     fn notice(&mut self, connections: &mut Connections, notice: &Notice) {
         match notice {
             Notice::LeaseRevoked(_) | Notice::AlarmsChanged => {}
@@ -750,124 +537,8 @@ impl Core {
 
     /// Calls that wait for work in the background to be done.
     fn finish_waiting(&mut self, connections: &mut Connections) {
-        let is_compacting = self.node.applier.mvcc.compaction_pending();
-        match self.kv.compacting_since_ms {
-            None if is_compacting => self.kv.compacting_since_ms = Some(self.now_ms),
-            Some(since_ms) if !is_compacting => {
-                self.metrics.compacted(self.now_ms - since_ms, self.unix_ms());
-                self.kv.compacting_since_ms = None;
-            }
-            _ => {}
-        }
-        if !self.kv.physical.is_empty() && !self.node.applier.mvcc.compaction_pending() {
-            for (caller, revision) in std::mem::take(&mut self.kv.physical) {
-                let message = Message::new(&self.header(revision), b"");
-                self.reply(connections, caller, Ok(message));
-            }
-        }
+        self.finish_compactions(connections);
         self.finish_defragments(connections);
         self.finish_transfers(connections);
-    }
-
-    /// Gives up calls whose time is over. Their proposals may still be applied.
-    fn give_up(&mut self, connections: &mut Connections, now_ms: u64) {
-        if now_ms < self.next_scan_ms {
-            return;
-        }
-        self.next_scan_ms = now_ms + limits::DEADLINE_SCAN_MS;
-        let mut late: Vec<(Caller, RpcError)> = Vec::new();
-        let node = &self.node;
-        self.proposals.retain(|id, proposal| {
-            let over = proposal.caller.deadline_ms <= now_ms;
-            if over {
-                let error = match node.why_late(proposal.since_ms) {
-                    Late::Unknown => error::TIMEOUT,
-                    Late::LeaderFailure => error::TIMEOUT_LEADER_FAILURE,
-                    Late::ConnectionLost => error::TIMEOUT_CONNECTION_LOST,
-                    // As in etcd, whose server waits for a leader with a deadline of its own.
-                    Late::NoLeader => error::DEADLINE_EXCEEDED,
-                };
-                late.push((proposal.caller, error));
-                if matches!(proposal.then, kv::Then::Recipe(Step::Acquired | Step::Rewritten)) {
-                    self.recipes.timed_out.insert(*id);
-                }
-            }
-            !over
-        });
-        self.maintenance.transfers.retain(|(caller, _)| {
-            let over = caller.deadline_ms <= now_ms;
-            if over {
-                late.push((*caller, error::TRANSFER_TIMEOUT));
-            }
-            !over
-        });
-        let given_up = self.auth.passwords.give_up(now_ms);
-        late.extend(given_up.into_iter().map(|caller| (caller, error::TIMEOUT)));
-        let searching = self.recipes.searches.give_up(now_ms);
-        late.extend(searching.into_iter().map(|caller| (caller, error::TIMEOUT)));
-        for read in self.reads.give_up(connections, now_ms) {
-            self.metrics.count(Count::ReadIndexFailed, 1);
-            match read {
-                Read::Http(id, stream, request, _) => {
-                    self.answer_http(connections, id, stream, request, Err(error::TIMEOUT));
-                }
-                read => late.extend(read.caller().map(|caller| {
-                    let why = self.node.why_late(caller.since_ms);
-                    (caller, late_read(caller.method, why == Late::NoLeader))
-                })),
-            }
-        }
-        for (caller, why) in late {
-            if caller.method == Method::Observe {
-                self.recipe_fails(connections, caller, why);
-            } else if caller.is_clients_deadline {
-                self.metrics.handled(caller.method, Code::DeadlineExceeded);
-                if let Some(call) = connections.cancel(caller.connection, caller.stream) {
-                    self.abandon(StreamKey::new(caller.connection, caller.stream), call);
-                }
-            } else {
-                self.reply(connections, caller, Err(why));
-            }
-        }
-        for (id, stream, method) in connections.overdue(now_ms) {
-            if let Some(call) = connections.cancel(id, stream) {
-                self.metrics.handled(method, Code::DeadlineExceeded);
-                self.abandon(StreamKey::new(id, stream), call);
-            }
-        }
-    }
-
-    /// A stream has gone away.
-    fn abandon(&mut self, key: StreamKey, call: Call) {
-        if !self.auth.parked.is_empty() {
-            self.auth.parked.remove(&key);
-        }
-        self.has_lost_callers |= matches!(call, Call::Waiting | Call::Recipe(_));
-        match call {
-            Call::Watch(call) => self.end_watches(key, call),
-            Call::Recipe(recipe) => self.abandon_recipe(*recipe),
-            Call::KeepAlive(call) => self.abandon_keep_alive(&call),
-            // They are few, and those that are counted here keep others out.
-            Call::Snapshot(_) => self.maintenance.snapshots.retain(|other| *other != key),
-            Call::Open(_)
-            | Call::Waiting
-            | Call::RangeStream(_)
-            | Call::LargeRange(_)
-            | Call::HealthWatch
-            | Call::Reflection(_)
-            | Call::Plain(_) => {}
-        }
-    }
-}
-
-/// The error of a read that has waited too long. In etcd some of them are no plain reads: alarms are listed by a Raft
-/// entry, the remaining time of a lease comes from the leader, and the leader of an election is looked up by an
-/// internal client, whose errors have no code.
-fn late_read(method: Method, is_leaderless: bool) -> RpcError {
-    match method {
-        Method::Alarm if is_leaderless => error::DEADLINE_EXCEEDED,
-        Method::LeaseTimeToLive if is_leaderless => error::NO_LEADER,
-        Method::Leader => RpcError { code: Code::Unknown, ..error::TIMEOUT },
-        _ => error::TIMEOUT,
     }
 }

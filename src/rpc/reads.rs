@@ -6,7 +6,8 @@ use super::error::{self, RpcError};
 use super::services::auth::Login;
 use super::services::maintenance::Downgrade;
 use super::transport::connection::{Caller, ConnId, Connections};
-use super::{http, limits};
+use super::unary::Answer;
+use super::{Core, http, limits};
 use crate::h2::StreamId;
 use crate::mutants::{self, Mutant};
 use crate::proto::etcdserverpb::{LeaseTimeToLiveRequest, RangeRequest, TxnRequest};
@@ -131,5 +132,52 @@ impl Reads {
         }
         self.asked.retain(|(_, reads)| !reads.is_empty());
         late
+    }
+}
+
+impl Core {
+    /// Answers when a linearization point is reached, unless too many wait for one.
+    pub(crate) fn read_later(&mut self, read: Read) -> Answer {
+        match self.reads.push(read) {
+            Ok(()) => Answer::Later,
+            Err(error) => error.into(),
+        }
+    }
+
+    /// One linearization point for all reads since the last turn.
+    pub(crate) fn ask_reads(&mut self) {
+        self.reads.ask(|| self.node.read());
+    }
+
+    pub(crate) fn finish_reads(&mut self, connections: &mut Connections, context: u64) {
+        for read in self.reads.reached(context) {
+            self.answer_read(connections, read);
+        }
+    }
+
+    pub(crate) fn answer_read(&mut self, connections: &mut Connections, read: Read) {
+        let (caller, result) = match read {
+            Read::Range(caller, request) => {
+                return self.answer_range(connections, caller, &request);
+            }
+            Read::Txn(caller, request) => return self.answer_txn(connections, caller, request),
+            Read::MemberList(caller) => (caller, self.member_list_now()),
+            Read::LeaseTimeToLive(caller, request) => {
+                return self.ask_time_to_live(caller, request);
+            }
+            Read::Alarms(caller, alarm) => (caller, self.alarms_now(alarm)),
+            Read::Login(caller, login) => return self.check_password(connections, caller, login),
+            Read::Downgrade(caller, asked) => {
+                return self.downgrade_now(connections, caller, asked);
+            }
+            Read::Recipe(caller) => return self.recipe_reads(connections, caller),
+            Read::RangeStream(caller) => {
+                return self.start_range_stream(connections, caller);
+            }
+            Read::Http(id, stream, request, _) => {
+                return self.answer_http(connections, id, stream, request, Ok(()));
+            }
+        };
+        self.reply(connections, caller, result);
     }
 }

@@ -7,6 +7,7 @@ use std::fmt::Write;
 
 use super::{Request, Response};
 use crate::grpc::Code;
+use crate::raft::Role;
 use crate::rpc::Core;
 use crate::rpc::limits::{TRACES_LAST_MAX, TRACES_SLOWEST_MAX};
 use crate::rpc::method::Method;
@@ -128,6 +129,32 @@ impl Core {
                 response
             }
         }
+    }
+
+    /// etcd's expvar page, without what only Go has.
+    pub(super) fn debug_vars(&self) -> String {
+        let raft = self.node.raft();
+        let state = match raft.role() {
+            Role::Follower => "StateFollower",
+            Role::PreCandidate => "StatePreCandidate",
+            Role::Candidate => "StateCandidate",
+            Role::Leader => "StateLeader",
+        };
+        let hex = |id: Option<u64>| format!("{:x}", id.unwrap_or(0));
+        let status = serde_json::json!({
+            "id": hex(Some(raft.id().0)),
+            "term": raft.term().0,
+            "commit": raft.commit_index().0,
+            "lead": hex(raft.leader().map(|leader| leader.0)),
+            "raftState": state,
+            "applied": self.node.applier.applied_index(),
+            "leadtransferee": hex(raft.transfer_target().map(|target| target.0)),
+        });
+        let command_line = serde_json::json!(self.options.command_line);
+        let fds_max = self.options.fds_max;
+        format!(
+            "{{\n\"cmdline\": {command_line},\n\"file_descriptor_limit\": {fds_max},\n\"raft.status\": {status}\n}}\n"
+        )
     }
 }
 

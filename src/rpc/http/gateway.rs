@@ -9,10 +9,11 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
+use super::host_check::Door;
 use super::{Fields, Request, Response, header_block};
 use crate::gateway::{self, Requests, Route};
 use crate::grpc::{self, Code, Counted};
-use crate::h2::{ErrorCode, StreamId};
+use crate::h2::StreamId;
 use crate::proto::schema;
 use crate::rpc::encode::Message;
 use crate::rpc::error::{self, RpcError};
@@ -120,7 +121,7 @@ impl Server {
             return true;
         }
         // A request that is turned away at the door is answered where others are.
-        let super::Door::Open(cors) = self.core.door(request, connection) else {
+        let Door::Open(cors) = self.core.door(request, connection) else {
             return false;
         };
         let is_websocket = connection.upgrade(request, &route);
@@ -537,16 +538,6 @@ impl Connection {
         match self.sender() {
             Sender::Http1(http1) => http1.end(),
             Sender::Http2(mut h2) => h2.send_data(stream, Vec::new(), true),
-            Sender::None => {}
-        }
-    }
-
-    /// Breaks off an answer.
-    pub fn reset(&mut self, stream: StreamId, code: ErrorCode) {
-        self.forget_gateway(stream);
-        match self.sender() {
-            Sender::Http1(http1) => http1.abort(),
-            Sender::Http2(mut h2) => h2.reset(stream, code),
             Sender::None => {}
         }
     }

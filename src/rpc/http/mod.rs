@@ -3,23 +3,23 @@
 
 pub mod debug;
 pub mod gateway;
+mod health;
+pub mod host_check;
 pub mod http1;
 mod websocket;
 
 use std::borrow::Cow;
-use std::fmt::Write;
 
 use bytes::Bytes;
 
 use super::error::{self, RpcError};
-use super::metrics::Count;
 use super::reads::Read;
-use super::transport::connection::{ConnId, Connection, Connections};
+use super::transport::connection::{ConnId, Connections};
 use super::{Core, ListenerKind, limits};
 use crate::h2::{RequestHead, StreamId, encode_block};
-use crate::proto::etcdserverpb::{AlarmType, RangeRequest};
-use crate::raft::Role;
 use crate::version;
+use health::{LIVEZ, READYZ, wants_agreement};
+use host_check::Door;
 
 /// What a client asks for, without its body.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -145,105 +145,7 @@ pub fn header_block(status: u16, fields: &Fields, len: Option<usize>) -> Vec<u8>
     encode_block(&all)
 }
 
-/// Who may ask, and from where: `--cors` and `--host-whitelist`. An empty list is everybody.
-#[derive(Clone, Debug, Default)]
-pub struct Access {
-    pub origins: Vec<String>,
-    pub hosts: Vec<String>,
-}
-
-impl Access {
-    fn allows(list: &[String], one: &str) -> bool {
-        list.is_empty() || list.iter().any(|allowed| allowed == "*" || allowed == one)
-    }
-
-    /// What tells a browser that a page of the request's origin may use the answer.
-    fn cors(&self, request: &Request) -> Fields {
-        let origin = request.field("origin").map(|origin| String::from_utf8_lossy(origin));
-        let origin = match origin {
-            _ if Access::allows(&self.origins, "*") => Cow::Borrowed("*"),
-            Some(origin) if Access::allows(&self.origins, &origin) => {
-                Cow::Owned(origin.into_owned())
-            }
-            _ => return Fields::new(),
-        };
-        vec![
-            ("Access-Control-Allow-Headers", "accept, content-type, authorization".into()),
-            ("Access-Control-Allow-Methods", "POST, GET, OPTIONS, PUT, DELETE".into()),
-            ("Access-Control-Allow-Origin", origin),
-        ]
-    }
-
-    /// A page whose name was bound to this server's address is not to reach it (CVE-2018-5702).
-    fn refusal(&self, request: &Request) -> Option<Response> {
-        let host = match request.host.rsplit_once(':') {
-            Some((host, port)) if port.bytes().all(|c| c.is_ascii_digit()) => host,
-            _ => &request.host,
-        };
-        let host = host.trim_start_matches('[').trim_end_matches(']');
-        let text = || {
-            format!(
-                "\netcd received your request, but the Host header was unrecognized.\n\n\
-                 To fix this, choose one of the following options:\n\
-                 - Enable TLS, then any HTTPS request will be allowed.\n\
-                 - Add the hostname you want to use to the whitelist in settings.\n  \
-                 - e.g. etcd --host-whitelist {host:?}\n\n\
-                 This requirement has been added to help prevent \"DNS Rebinding\" attacks \
-                 (CVE-2018-5702).\n\n"
-            )
-        };
-        (!Access::allows(&self.hosts, host)).then(|| Response::text(421, text()))
-    }
-}
-
-const HEALTHY: &str = r#"{"health":"true","reason":""}"#;
-
-/// Checks behind `/livez` and `/readyz`, in the order in which they are shown.
-const LIVEZ: &[&str] = &["serializable_read"];
-const READYZ: &[&str] =
-    &["data_corruption", "serializable_read", "linearizable_read", "non_learner"];
-
-/// Whether the answer needs a linearizable read, which shows that the members can still agree.
-fn wants_agreement(request: &Request) -> bool {
-    let is_said = |name: &str, wanted: &str| request.values(name).any(|value| value == wanted);
-    match request.path.as_str() {
-        _ if request.method != "GET" => false,
-        "/health" => !is_said("serializable", "true"),
-        "/readyz" => !is_said("exclude", "linearizable_read"),
-        "/readyz/linearizable_read" => true,
-        _ => false,
-    }
-}
-
-/// What the doors of a client port say to a request.
-pub enum Door {
-    /// It may come in; its answer has these fields as well.
-    Open(Fields),
-    Answered(Response),
-}
-
 impl Core {
-    /// What etcd's access controller does before anything else, on client ports.
-    pub(crate) fn door(&self, request: &Request, connection: &Connection) -> Door {
-        if connection.kind == ListenerKind::Metrics {
-            return Door::Open(Fields::new());
-        }
-        // No page can make a browser take this server's certificate for another name's.
-        let refusal = self.options.access.refusal(request).filter(|_| !connection.is_secure);
-        if let Some(refusal) = refusal {
-            tracing::warn!(
-                host = request.host,
-                "rejecting HTTP request to prevent DNS rebinding attacks"
-            );
-            return Door::Answered(refusal);
-        }
-        let cors = self.options.access.cors(request);
-        if request.method == "OPTIONS" {
-            return Door::Answered(Response { status: 200, fields: cors, ..Response::default() });
-        }
-        Door::Open(cors)
-    }
-
     /// Answers a request that has come whole, at once or when the members have agreed.
     pub(crate) fn serve_http(
         &mut self,
@@ -333,124 +235,5 @@ impl Core {
             ("readyz", check) => self.checks(request, READYZ, check, agreed),
             _ => Response::not_found(),
         }
-    }
-
-    /// etcd's expvar page, without what only Go has.
-    fn debug_vars(&self) -> String {
-        let raft = self.node.raft();
-        let state = match raft.role() {
-            Role::Follower => "StateFollower",
-            Role::PreCandidate => "StatePreCandidate",
-            Role::Candidate => "StateCandidate",
-            Role::Leader => "StateLeader",
-        };
-        let hex = |id: Option<u64>| format!("{:x}", id.unwrap_or(0));
-        let status = serde_json::json!({
-            "id": hex(Some(raft.id().0)),
-            "term": raft.term().0,
-            "commit": raft.commit_index().0,
-            "lead": hex(raft.leader().map(|leader| leader.0)),
-            "raftState": state,
-            "applied": self.node.applier.applied_index(),
-            "leadtransferee": hex(raft.transfer_target().map(|target| target.0)),
-        });
-        let command_line = serde_json::json!(self.options.command_line);
-        let fds_max = self.options.fds_max;
-        format!(
-            "{{\n\"cmdline\": {command_line},\n\"file_descriptor_limit\": {fds_max},\n\"raft.status\": {status}\n}}\n"
-        )
-    }
-
-    fn health(&mut self, request: &Request, agreed: Result<(), RpcError>) -> Response {
-        let excluded = |name: &str| request.values("exclude").any(|value| value == name);
-        let alarm = self.node.applier.alarms.all().iter().find_map(|raised| {
-            match AlarmType::try_from(raised.alarm) {
-                Ok(AlarmType::Nospace) => (!excluded("NOSPACE")).then_some("ALARM NOSPACE"),
-                Ok(AlarmType::Corrupt) => (!excluded("CORRUPT")).then_some("ALARM CORRUPT"),
-                _ => Some("ALARM UNKNOWN"),
-            }
-        });
-        let reason = match alarm {
-            Some(alarm) => alarm.to_owned(),
-            None if let Some(how_far) = self.how_far() => how_far,
-            None if agreed.is_err()
-                && let Some(refusal) = self.other_histories().next() =>
-            {
-                refusal
-            }
-            None => match agreed.and_then(|()| self.probe()) {
-                Ok(()) => String::new(),
-                Err(error) if error == error::NO_LEADER => "RAFT NO LEADER".to_owned(),
-                // In etcd the deadline of the check expires a moment before that of the read within it.
-                Err(error) if error == error::TIMEOUT => {
-                    format!("RANGE ERROR:{}", error::DEADLINE_EXCEEDED.message)
-                }
-                Err(error) => format!("RANGE ERROR:{}", error.message),
-            },
-        };
-        let is_well = reason.is_empty();
-        let counted = if is_well { Count::HealthSuccess } else { Count::HealthFailure };
-        self.metrics.count(counted, 1);
-        if reason.is_empty() {
-            return Response::of("text/plain; charset=utf-8", HEALTHY);
-        }
-        let reason = reason.replace('\\', r"\\").replace('"', "\\\"");
-        Response::text(503, format!("{{\"health\":\"false\",\"reason\":\"{reason}\"}}\n"))
-    }
-
-    /// Whether the state can be read.
-    fn probe(&mut self) -> Result<(), RpcError> {
-        let request =
-            RangeRequest { key: "\0".into(), limit: 1, keys_only: true, ..Default::default() };
-        self.range_up_to(&request, limits::RANGE_AT_ONCE_BYTES).map(drop)
-    }
-
-    fn checks(
-        &mut self,
-        request: &Request,
-        all: &[&str],
-        only: &str,
-        agreed: Result<(), RpcError>,
-    ) -> Response {
-        if !only.is_empty() && !all.contains(&only) {
-            return Response::not_found();
-        }
-        let excluded = |name: &str| request.values("exclude").any(|value| value == name);
-        let text = |error: RpcError| error.message.into_owned();
-        let mut report = String::new();
-        let mut healthy = true;
-        let how_far = self.how_far().filter(|_| only.is_empty());
-        if let Some(how_far) = &how_far {
-            // Such a member lives, and is not to be started again for it.
-            healthy = all == LIVEZ;
-            let _ = match healthy {
-                true => writeln!(report, "[+]state {how_far}"),
-                false => writeln!(report, "[-]state failed: {how_far}"),
-            };
-        }
-        for name in all {
-            if (!only.is_empty() && *name != only) || (only.is_empty() && excluded(name)) {
-                continue;
-            }
-            let result = match *name {
-                "data_corruption" if self.node.applier.alarms.active(AlarmType::Corrupt) => {
-                    Err("alarm activated: CORRUPT".to_owned())
-                }
-                "linearizable_read" => agreed.clone().and_then(|()| self.probe()).map_err(text),
-                "serializable_read" => self.probe().map_err(text),
-                _ => Ok(()),
-            };
-            let _ = match &result {
-                Ok(()) => writeln!(report, "[+]{name} ok"),
-                Err(error) => writeln!(report, "[-]{name} failed: {error}"),
-            };
-            healthy &= result.is_ok();
-        }
-        if !healthy {
-            return Response::text(503, report + "\n");
-        }
-        let is_shown = request.has("verbose") || how_far.is_some();
-        let shown = if is_shown { report } else { String::new() };
-        Response::text(200, shown + "ok\n")
     }
 }

@@ -9,7 +9,6 @@ use bytes::Bytes;
 use prost::Message as _;
 use rustc_hash::FxHashMap;
 
-use super::kv::Then;
 use crate::apply::Reply;
 use crate::auth::jwt::Verified;
 use crate::auth::password::{Done, Op, PASSWORD_BYTES_MAX, Secret};
@@ -20,12 +19,12 @@ use crate::proto::etcdserverpb::{
     InternalAuthenticateRequest,
 };
 use crate::rpc::access::{Parked, Presented, TokenKind};
-use crate::rpc::encode::Message;
+use crate::rpc::encode::{Message, decode};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::reads::Read;
 use crate::rpc::transport::connection::{Caller, Connections, StreamKey};
-use crate::rpc::transport::dispatch::{attempt, decode};
-use crate::rpc::{Answer, Core, Server, limits};
+use crate::rpc::unary::{Answer, Then, attempt};
+use crate::rpc::{Core, Server, limits};
 
 /// Somebody who says who he is.
 pub struct Login {

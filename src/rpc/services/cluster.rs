@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 
-use super::kv::Then;
 use crate::membership::{self, Change};
 use crate::proto::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
@@ -10,13 +9,13 @@ use crate::proto::etcdserverpb::{
     MoveLeaderResponse,
 };
 use crate::raft::NodeId;
+use crate::rpc::Core;
 use crate::rpc::access::Presented;
-use crate::rpc::encode::Message;
+use crate::rpc::encode::{Message, decode};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::reads::Read;
 use crate::rpc::transport::connection::{Caller, Connections};
-use crate::rpc::transport::dispatch::{attempt, decode};
-use crate::rpc::{Answer, Core};
+use crate::rpc::unary::{Answer, Then, attempt};
 
 impl Core {
     pub(crate) fn member_list(&mut self, caller: Caller, message: Bytes) -> Answer {

@@ -5,11 +5,11 @@ use bytes::Bytes;
 use crate::grpc::Code;
 use crate::proto::health::health_check_response::ServingStatus;
 use crate::proto::health::{HealthCheckRequest, HealthCheckResponse, HealthListRequest};
-use crate::rpc::encode::Message;
+use crate::rpc::Core;
+use crate::rpc::encode::{Message, decode};
 use crate::rpc::error::RpcError;
 use crate::rpc::transport::connection::{Call, Caller, Connections};
-use crate::rpc::transport::dispatch::{attempt, decode};
-use crate::rpc::{Answer, Core};
+use crate::rpc::unary::{Answer, attempt};
 
 const UNKNOWN_SERVICE: RpcError = RpcError::new(Code::NotFound, "unknown service");
 

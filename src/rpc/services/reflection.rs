@@ -15,11 +15,10 @@ use crate::proto::reflection::{
     ServerReflectionRequest, ServerReflectionResponse, ServiceResponse,
 };
 use crate::rpc::Core;
-use crate::rpc::encode::Message;
+use crate::rpc::encode::{Message, decode};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::method::{METHODS, Method};
 use crate::rpc::transport::connection::{Call, Caller, Connections};
-use crate::rpc::transport::dispatch::decode;
 
 pub struct ReflectionCall {
     pub method: Method,

@@ -20,14 +20,13 @@ use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use crate::rpc::access::{Presented, watch_reason};
-use crate::rpc::encode::{Header, Message};
+use crate::rpc::encode::{Header, Message, decode};
 use crate::rpc::error::RpcError;
 use crate::rpc::method::Method;
 use crate::rpc::metrics::Timing;
 use crate::rpc::streaming::large_watch::LongResponse;
 use crate::rpc::streaming::read_job::{Receipt, Runner};
 use crate::rpc::transport::connection::{Call, Caller, Connections, StreamKey};
-use crate::rpc::transport::dispatch::decode;
 use crate::rpc::{Core, limits};
 use crate::store::Corruption;
 

@@ -9,13 +9,13 @@
 
 use super::producer::{Failure, Made, Making, Work};
 use super::stall_timeout::Patience;
+use super::{Fed, reset_of_read};
 use crate::grpc::{self, Code};
 use crate::h2::ErrorCode;
-use crate::mvcc::{LargeAnswer, MvccError, Reader, Reply};
-use crate::rpc::encode::{Header, Message};
+use crate::mvcc::{LargeAnswer, MvccError, Reader};
+use crate::rpc::encode::Header;
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::method::Method;
-use crate::rpc::services::kv::range_stream::Fed;
 use crate::rpc::transport::connection::{Call, Caller, Connections, StreamKey};
 use crate::rpc::{Core, limits};
 
@@ -58,22 +58,8 @@ impl Core {
         }
     }
 
-    /// Answers with the result of an entry or of a read-only transaction: in pieces if it is large.
-    pub(crate) fn reply_with(
-        &mut self,
-        connections: &mut Connections,
-        caller: Caller,
-        reply: Reply,
-    ) {
-        let header = self.header(reply.revision);
-        match reply.large {
-            Some(large) => self.start_large_answer(connections, caller, header, *large, false),
-            None => self.reply(connections, caller, Ok(Message::new(&header, &reply.body))),
-        }
-    }
-
     /// Begins a large answer, and pins the current state for it.
-    fn start_large_answer(
+    pub(crate) fn start_large_answer(
         &mut self,
         connections: &mut Connections,
         caller: Caller,
@@ -92,22 +78,6 @@ impl Core {
         connection.put(caller.stream, Call::LargeRange(Box::new(call)));
         self.kv.streaming.push_back(StreamKey::new(caller.connection, caller.stream));
         self.kv.is_behind = true;
-    }
-
-    /// The store has been replaced, and with it what was pinned.
-    pub(crate) fn end_large_ranges(&mut self, connections: &mut Connections) {
-        for key in std::mem::take(&mut self.kv.streaming) {
-            let Some((connection, stream)) = connections.stream(key) else { continue };
-            match connection.calls.get(&stream) {
-                Some(Call::LargeRange(_)) => {
-                    self.end_large_range(connections, key, error::LEADER_CHANGED);
-                }
-                Some(Call::Watch(_)) => {
-                    self.break_off_watch(connections, key, error::LEADER_CHANGED.code);
-                }
-                _ => self.kv.streaming.push_back(key),
-            }
-        }
     }
 
     /// One slice of an answer. `budget` is what all may do in a turn.
@@ -155,7 +125,12 @@ impl Core {
         self.end_answer(connections, key, true, result)
     }
 
-    fn end_large_range(&self, connections: &mut Connections, key: StreamKey, error: RpcError) {
+    pub(super) fn end_large_range(
+        &self,
+        connections: &mut Connections,
+        key: StreamKey,
+        error: RpcError,
+    ) {
         let Some((connection, stream)) = connections.touch_stream(key) else { return };
         let Some(Call::LargeRange(call)) = connection.forget(stream) else { return };
         // The gateway sends nothing before its response is complete.
@@ -167,12 +142,6 @@ impl Core {
             connection.reset(stream, ErrorCode::INTERNAL_ERROR);
         }
     }
-}
-
-/// The reset that ends a read within a message, where grpc-go would take any trailers for `Internal`. Clients turn
-/// REFUSED_STREAM into `Unavailable`. They may also repeat the call without asking, so a write must never get it.
-pub(crate) fn reset_of_read(code: Code) -> ErrorCode {
-    if code == Code::Unavailable { ErrorCode::REFUSED_STREAM } else { ErrorCode::INTERNAL_ERROR }
 }
 
 impl LargeRangeCall {

@@ -10,13 +10,13 @@ use prost::encoding::{bool, int64};
 
 use super::producer::{Failure, Made, Making, Work};
 use super::stall_timeout::Patience;
+use super::{Fed, reset_of_read};
 use crate::grpc::{self, Code};
 use crate::h2::StreamId;
 use crate::mvcc::Reader;
 use crate::mvcc::watch::{LongEvents, Recipient};
 use crate::rpc::encode::{Header, Message};
 use crate::rpc::method::Method;
-use crate::rpc::services::kv::range_stream::Fed;
 use crate::rpc::transport::connection::{Call, ConnId, Connection, Connections, StreamKey};
 use crate::rpc::{Core, Server, error, limits};
 
@@ -209,7 +209,7 @@ impl Core {
     ) {
         let Some((connection, stream)) = connections.touch_stream(key) else { return };
         let Some(call) = connection.forget(stream) else { return };
-        connection.reset(stream, super::large_range::reset_of_read(code));
+        connection.reset(stream, reset_of_read(code));
         self.metrics.handled(Method::Watch, code);
         self.abandon(key, call);
     }

@@ -504,6 +504,16 @@ impl Connection {
         }
     }
 
+    /// Breaks off an answer.
+    pub fn reset(&mut self, stream: StreamId, code: ErrorCode) {
+        self.forget_gateway(stream);
+        match self.sender() {
+            Sender::Http1(http1) => http1.abort(),
+            Sender::Http2(mut h2) => h2.reset(stream, code),
+            Sender::None => {}
+        }
+    }
+
     /// Bytes of one stream that were not sent yet.
     pub fn queued(&mut self, stream: StreamId) -> usize {
         match self.sender() {

@@ -5,22 +5,21 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes};
 
 use super::connection::{Call, Caller, ConnId, Connection, OpenCall, Plain, Protocol, StreamKey};
-use crate::auth::Kind as AuthKind;
 use crate::gateway::mux;
 use crate::grpc::{self, Code};
 use crate::h2::{ErrorCode, Event, RequestHead, StreamId, encode_block};
 use crate::node::LARGE_REQUEST_BYTES;
-use crate::proto::etcdserverpb::RangeRequest;
 use crate::rpc::access::Presented;
 use crate::rpc::error::{self, RpcError};
-use crate::rpc::http::{Door, Fields, Request, Response, http1};
+use crate::rpc::http::host_check::Door;
+use crate::rpc::http::{Fields, Request, Response, http1};
 use crate::rpc::method::{self, Description, Kind, Method};
 use crate::rpc::metrics::Timing;
 use crate::rpc::services::kv::decode::Checked;
 use crate::rpc::services::lease::keep_alive::KeepAliveCall;
 use crate::rpc::services::reflection::ReflectionCall;
 use crate::rpc::services::watch::WatchCall;
-use crate::rpc::{Answer, Core, ListenerKind, Server};
+use crate::rpc::{Core, ListenerKind, Server};
 
 /// Longer than any process runs.
 const NEVER_MS: u64 = u64::MAX / 2;
@@ -510,97 +509,26 @@ impl Core {
         Ok((call, wants_leader))
     }
 
-    pub(crate) fn unary(
-        &mut self,
-        shown: &Presented,
-        caller: Caller,
-        message: Bytes,
-        checked: Option<Checked>,
-    ) -> Answer {
-        if self.node.is_learner() && !is_for_learner(caller.method, &message) {
-            return error::NOT_FOR_LEARNER.into();
+    /// A stream has gone away.
+    pub(crate) fn abandon(&mut self, key: StreamKey, call: Call) {
+        if !self.auth.parked.is_empty() {
+            self.auth.parked.remove(&key);
         }
-        attempt!(self.authorize(shown, caller.method, &message));
-        match caller.method {
-            Method::Put | Method::Range | Method::Txn | Method::DeleteRange => {
-                let check =
-                    || Checked::of(caller.method, message.clone(), self.options.max_txn_ops);
-                let checked = checked.unwrap_or_else(check);
-                self.keys(shown, caller, &message, checked)
-            }
-            Method::Compact => self.compact(shown, caller, message),
-            Method::LeaseGrant => self.lease_grant(shown, caller, message),
-            Method::LeaseRevoke => self.lease_revoke(shown, caller, message),
-            Method::LeaseTimeToLive => self.lease_time_to_live(caller, message),
-            Method::LeaseLeases => self.lease_leases(shown, caller, message),
-            Method::MemberList => self.member_list(caller, message),
-            Method::MemberAdd => self.member_add(shown, caller, message),
-            Method::MemberRemove => self.member_remove(shown, caller, message),
-            Method::MemberUpdate => self.member_update(shown, caller, message),
-            Method::MemberPromote => self.member_promote(shown, caller, message),
-            Method::MoveLeader => self.move_leader(caller, message),
-            Method::Status => self.status(message),
-            Method::Alarm => self.alarm(shown, caller, message),
-            Method::Hash => self.hash(caller, message),
-            Method::HashKv => self.hash_kv(caller, message),
-            Method::Defragment => self.defragment(caller, message),
-            Method::HealthCheck => self.health_check(message),
-            Method::HealthList => self.health_list(message),
-            Method::Authenticate => self.authenticate(caller, message),
-            Method::UserAdd => self.user_add(shown, caller, message),
-            Method::UserChangePassword => self.user_change_password(shown, caller, message),
-            Method::AuthEnable => self.auth_request(shown, caller, AuthKind::Enable, message),
-            Method::AuthDisable => self.auth_request(shown, caller, AuthKind::Disable, message),
-            Method::AuthStatus => self.auth_request(shown, caller, AuthKind::Status, message),
-            Method::UserGet => self.auth_request(shown, caller, AuthKind::UserGet, message),
-            Method::UserList => self.auth_request(shown, caller, AuthKind::UserList, message),
-            Method::UserDelete => self.auth_request(shown, caller, AuthKind::UserDelete, message),
-            Method::UserGrantRole => {
-                self.auth_request(shown, caller, AuthKind::UserGrantRole, message)
-            }
-            Method::UserRevokeRole => {
-                self.auth_request(shown, caller, AuthKind::UserRevokeRole, message)
-            }
-            Method::RoleAdd => self.auth_request(shown, caller, AuthKind::RoleAdd, message),
-            Method::RoleGet => self.auth_request(shown, caller, AuthKind::RoleGet, message),
-            Method::RoleList => self.auth_request(shown, caller, AuthKind::RoleList, message),
-            Method::RoleDelete => self.auth_request(shown, caller, AuthKind::RoleDelete, message),
-            Method::RoleGrantPermission => {
-                self.auth_request(shown, caller, AuthKind::RoleGrantPermission, message)
-            }
-            Method::RoleRevokePermission => {
-                self.auth_request(shown, caller, AuthKind::RoleRevokePermission, message)
-            }
-            Method::Downgrade => self.downgrade(caller, message),
-            Method::Watch
-            | Method::LeaseKeepAlive
-            | Method::RangeStream
-            | Method::Snapshot
-            | Method::Lock
-            | Method::Unlock
-            | Method::Campaign
-            | Method::Proclaim
-            | Method::Leader
-            | Method::Observe
-            | Method::Resign
-            | Method::HealthWatch
-            | Method::Reflection
-            | Method::ReflectionAlpha => Answer::Now(Err(RpcError::new(
-                Code::Internal,
-                "a streaming method was called as a unary one",
-            ))),
+        self.has_lost_callers |= matches!(call, Call::Waiting | Call::Recipe(_));
+        match call {
+            Call::Watch(call) => self.end_watches(key, call),
+            Call::Recipe(recipe) => self.abandon_recipe(*recipe),
+            Call::KeepAlive(call) => self.abandon_keep_alive(&call),
+            // They are few, and those that are counted here keep others out.
+            Call::Snapshot(_) => self.maintenance.snapshots.retain(|other| *other != key),
+            Call::Open(_)
+            | Call::Waiting
+            | Call::RangeStream(_)
+            | Call::LargeRange(_)
+            | Call::HealthWatch
+            | Call::Reflection(_)
+            | Call::Plain(_) => {}
         }
-    }
-}
-
-/// What a learner answers: questions that its own state is good enough for.
-fn is_for_learner(method: Method, message: &Bytes) -> bool {
-    match method {
-        Method::Status => true,
-        Method::Range => {
-            decode::<RangeRequest>(message.clone()).is_ok_and(|request| request.serializable)
-        }
-        _ => false,
     }
 }
 
@@ -706,19 +634,3 @@ fn not_a_call(head: &RequestHead, is_grpc: bool) -> Vec<u8> {
         (b"grpc-message", grpc::encode_message(&status.message).as_bytes()),
     ])
 }
-
-/// Decodes a request. Byte strings of the request are slices of `message`.
-pub fn decode<M: prost::Message + Default>(message: Bytes) -> Result<M, RpcError> {
-    M::decode(message).map_err(|_| error::MALFORMED_MESSAGE)
-}
-
-/// Lets `?` be used where an answer is returned.
-macro_rules! attempt {
-    ($result:expr) => {
-        match $result {
-            Ok(value) => value,
-            Err(error) => return $crate::rpc::Answer::Now(Err(error)),
-        }
-    };
-}
-pub(crate) use attempt;

@@ -1,9 +1,26 @@
 //! An endpoint handles the input and output of client sockets. It is the server, or a front on another thread.
 
+use std::rc::Rc;
+
 use bytes::Bytes;
 
-use crate::h2::Gathered;
-use crate::rpc::{ConnId, ListenerKind, Server};
+use super::connection::{Protocol, StreamKey};
+use crate::grpc::Code;
+use crate::h2::{Gathered, Sink};
+use crate::rpc::metrics::Count;
+use crate::rpc::{ConnId, Server};
+
+/// What a listener serves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ListenerKind {
+    Client,
+    /// gRPC alone, with `--listen-client-http-urls`.
+    Grpc,
+    /// `--listen-client-http-urls`: HTTP/1.1 alone.
+    Http,
+    /// `--listen-metrics-urls`: HTTP/1.1 only.
+    Metrics,
+}
 
 pub trait Endpoint {
     /// A new connection, unless there are too many. `disconnect` must follow exactly once.
@@ -22,6 +39,95 @@ pub trait Endpoint {
     /// Whether the connection is closed because the client used TLS on a plain-text listener.
     fn spoke_tls(&mut self, id: ConnId) -> bool;
     fn disconnect(&mut self, id: ConnId);
+}
+
+impl Server {
+    /// A new connection, unless there are too many.
+    pub fn connect(&mut self, kind: ListenerKind, now_ms: u64) -> Option<ConnId> {
+        if self.core.stopping {
+            return None;
+        }
+        self.connections.insert(kind, now_ms)
+    }
+
+    /// There is a TLS session with the client. `common_name` is what the subject of its certificate is called, where
+    /// it has shown one and that stands for a user.
+    pub fn secured(&mut self, id: ConnId, common_name: Option<&str>) {
+        if let Some(connection) = self.connections.get(id) {
+            connection.is_secure = true;
+            connection.common_name = common_name.map(Rc::from);
+        }
+    }
+
+    pub fn wants_read(&mut self, id: ConnId) -> bool {
+        !self.core.node.is_choked()
+            && self.connections.get(id).is_some_and(|connection| connection.wants_read())
+    }
+
+    /// Bytes that arrived on a connection.
+    pub fn receive(&mut self, id: ConnId, input: Bytes, now_ms: u64) {
+        self.core.now_ms = now_ms;
+        self.core.metrics.count(Count::ReceivedBytes, input.len() as u64);
+        let Some(connection) = self.connections.touch(id) else { return };
+        let Some(input) = connection.sniff(input, &self.core.options.h2) else { return };
+        match &mut connection.protocol {
+            Protocol::Unknown(_) | Protocol::RemoteHttp2 => {}
+            Protocol::Http2(h2) => {
+                let fatal = h2.receive(input, now_ms).is_err();
+                self.drain_events(id, now_ms);
+                if fatal && let Some(connection) = self.connections.touch(id) {
+                    connection.close_after_flush();
+                }
+            }
+            Protocol::Http1(http1) => {
+                http1.receive(&input);
+                self.drain_http1(id, now_ms);
+            }
+        }
+    }
+
+    /// Appends the connections of this thread that may have output. For those of fronts there are orders.
+    pub fn drain_dirty(&mut self, into: &mut Vec<ConnId>) {
+        self.connections.drain_dirty(into);
+        if !self.core.fronts.is_empty() {
+            into.retain(|id| self.relay(*id).is_none());
+        }
+    }
+
+    pub fn take_output(&mut self, id: ConnId, max: usize, out: &mut impl Sink) {
+        let before = out.len();
+        self.connections.take_output(id, max, out);
+        self.core.metrics.count(Count::SentBytes, (out.len() - before) as u64);
+        let core = &self.core;
+        let waiting = !core.kv.streaming.is_empty()
+            || !core.maintenance.snapshots.is_empty()
+            || !core.full.is_empty()
+            || core.watch.hub.unsynced() > 0;
+        self.core.drained |= waiting && !out.is_empty();
+        if let Some(connection) = self.connections.get(id)
+            && let Protocol::Http1(http1) = &connection.protocol
+            && http1.has_more()
+        {
+            // Requests that have come behind the one that is answered now.
+            let now_ms = self.core.now_ms;
+            self.drain_http1(id, now_ms);
+        }
+    }
+
+    pub fn should_close(&mut self, id: ConnId) -> bool {
+        self.connections.should_close(id)
+    }
+
+    /// The peer has closed, or the connection broke.
+    pub fn disconnect(&mut self, id: ConnId) {
+        let Some(mut connection) = self.connections.remove(id) else { return };
+        for (stream, call) in connection.calls.drain() {
+            if let Some(method) = call.method() {
+                self.core.metrics.handled(method, Code::Canceled);
+            }
+            self.core.abandon(StreamKey::new(id, stream), call);
+        }
+    }
 }
 
 impl Endpoint for Server {

@@ -7,9 +7,9 @@ use crate::apply::envelope::Kind;
 use crate::mvcc::is_read_only;
 use crate::proto::decode_txn;
 use crate::proto::etcdserverpb::{RangeRequest, TxnRequest};
+use crate::rpc::encode::decode;
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::method::Method;
-use crate::rpc::transport::dispatch::decode;
 
 pub struct Checked {
     /// The request's quota cost in bytes. etcd checks the quota before it validates a request.

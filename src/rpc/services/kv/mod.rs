@@ -9,40 +9,18 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use prost::encoding::{bool, int64};
 
-use super::auth::Login;
-use crate::apply::envelope::{Kind, NOBODY};
-use crate::apply::{ApplyError, Outcome, Reply};
-use crate::membership::ChangeError;
+use crate::apply::ApplyError;
+use crate::apply::envelope::Kind;
 use crate::mvcc::{LargeAnswer, MvccError, is_serializable};
-use crate::node::{ProposeError, Refusal};
 use crate::proto::etcdserverpb::{CompactionRequest, RangeRequest, TxnRequest};
 use crate::rpc::access::Presented;
-use crate::rpc::encode::Message;
+use crate::rpc::encode::{Message, decode};
 use crate::rpc::error::{self, RpcError};
-use crate::rpc::method::Method;
-use crate::rpc::metrics::Count;
 use crate::rpc::reads::Read;
 use crate::rpc::transport::connection::{Caller, Connections, StreamKey};
-use crate::rpc::transport::dispatch::{attempt, decode};
-use crate::rpc::{Answer, Core, Proposal, limits};
+use crate::rpc::unary::{Answer, Then, apply_error, attempt};
+use crate::rpc::{Core, limits};
 use decode::{Checked, Valid, txn_of};
-
-/// What follows when a proposal was applied.
-pub enum Then {
-    Reply,
-    /// The answer waits until the compaction has removed what it gave up.
-    ReplyWhenCompacted,
-    /// The members as they are then.
-    Members,
-    /// The same, and the one that has come.
-    MemberAdded(u64),
-    /// A token, if what was found of the password still holds.
-    LoggedIn(Box<Login>),
-    /// The version that the cluster has then.
-    Downgraded,
-    /// A step of a lock or an election.
-    Recipe(super::lock_election::Step),
-}
 
 /// The state of this service.
 #[derive(Default)]
@@ -104,6 +82,25 @@ impl Core {
         let request: CompactionRequest = attempt!(decode(message.clone()));
         let then = if request.physical { Then::ReplyWhenCompacted } else { Then::Reply };
         self.propose(shown, caller, Kind::Compaction, &message, then)
+    }
+
+    /// Records the duration of a compaction that has ended, and responds to the `physical` calls that waited for it.
+    pub(crate) fn finish_compactions(&mut self, connections: &mut Connections) {
+        let is_compacting = self.node.applier.mvcc.compaction_pending();
+        match self.kv.compacting_since_ms {
+            None if is_compacting => self.kv.compacting_since_ms = Some(self.now_ms),
+            Some(since_ms) if !is_compacting => {
+                self.metrics.compacted(self.now_ms - since_ms, self.unix_ms());
+                self.kv.compacting_since_ms = None;
+            }
+            _ => {}
+        }
+        if !self.kv.physical.is_empty() && !self.node.applier.mvcc.compaction_pending() {
+            for (caller, revision) in std::mem::take(&mut self.kv.physical) {
+                let message = Message::new(&self.header(revision), b"");
+                self.reply(connections, caller, Ok(message));
+            }
+        }
     }
 
     /// Answers a range from the applied state: at once if it is not large.
@@ -213,177 +210,5 @@ impl Core {
             self.damage.set(Some(*corruption));
         }
         apply_error(&ApplyError::Mvcc(error))
-    }
-
-    /// Proposes a request as its client sent it. The answer comes when it is applied.
-    pub(crate) fn propose(
-        &mut self,
-        shown: &Presented,
-        caller: Caller,
-        kind: Kind,
-        message: &[u8],
-        then: Then,
-    ) -> Answer {
-        self.propose_field(shown, caller, kind as u32, message, then)
-    }
-
-    /// The same for a request in the field `field` of an entry.
-    pub(crate) fn propose_field(
-        &mut self,
-        shown: &Presented,
-        caller: Caller,
-        field: u32,
-        message: &[u8],
-        then: Then,
-    ) -> Answer {
-        let who = attempt!(self.identity(shown,));
-        // These checks may be omitted when the entry is applied, and this member's clients must not gain by that.
-        if self.node.applier.auth.is_enabled()
-            && self.node.possibly_omitted().concerns(field)
-            && let Err(error) =
-                self.node.applier.authorize_early(who.as_ref().unwrap_or(NOBODY), field, message)
-        {
-            return apply_error(&error).into();
-        }
-        let proposed = self.node.propose_for(who.as_ref(), field, message);
-        self.await_outcome(proposed, caller, then)
-    }
-
-    /// Makes a call wait for the outcome of its proposal.
-    pub(crate) fn await_outcome(
-        &mut self,
-        proposed: Result<u64, ProposeError>,
-        caller: Caller,
-        then: Then,
-    ) -> Answer {
-        match proposed {
-            Ok(id) => {
-                self.node.set_proposal_deadline(id, caller.deadline_ms);
-                let since_ms = self.node.now_ms();
-                self.proposals.insert(id, Proposal { caller, then, since_ms });
-                Answer::Later
-            }
-            Err(ProposeError::TooManyRequests) => error::TOO_MANY_REQUESTS.into(),
-            Err(ProposeError::TooLarge) => error::REQUEST_TOO_LARGE.into(),
-        }
-    }
-
-    /// Tells the node which proposals have lost their callers. Must run before the node sends anything.
-    pub(crate) fn abandon_proposals(&mut self, connections: &mut Connections) {
-        if std::mem::take(&mut self.has_lost_callers) {
-            let gone = self.proposals.iter().filter(|(_, it)| !it.caller.waits(connections));
-            self.node.abandon_proposals(gone.map(|(id, _)| *id));
-        }
-    }
-
-    /// The leader has not appended a proposal, and never will.
-    pub(crate) fn refuse_proposal(
-        &mut self,
-        connections: &mut Connections,
-        id: u64,
-        refusal: Refusal,
-    ) {
-        let Some(Proposal { caller, .. }) = self.proposals.remove(&id) else { return };
-        let error = match refusal {
-            Refusal::NotLeader | Refusal::Later => error::TIMEOUT,
-            Refusal::TooManyRequests => error::TOO_MANY_REQUESTS,
-            Refusal::Invalid => error::REQUEST_TOO_LARGE,
-            Refusal::Unhealthy => error::UNHEALTHY,
-            Refusal::NotEnoughStarted => error::NOT_ENOUGH_STARTED,
-            Refusal::LearnerNotReady => error::LEARNER_NOT_READY,
-            Refusal::NoMember => error::MEMBER_NOT_FOUND,
-            Refusal::NoLearner => error::NOT_LEARNER,
-        };
-        self.reply(connections, caller, Err(error));
-    }
-
-    /// What an applied entry cost, if it is a call's of this member.
-    pub(crate) fn note_applied(&mut self, outcome: &Outcome, seconds: f64) {
-        if let Some(proposal) = self.proposals.get(&outcome.id) {
-            let method = proposal.caller.method;
-            self.metrics.applied(method, outcome.result.is_ok(), seconds);
-            if method == Method::MemberPromote && outcome.result.is_ok() {
-                self.metrics.count(Count::LearnerPromoted, 1);
-            }
-            if seconds * 1e3 > self.options.warning_apply_ms as f64 {
-                self.metrics.count(Count::ApplySlow, 1);
-                tracing::warn!(
-                    took = format!("{:.3}ms", seconds * 1e3),
-                    "expected-duration" = format!("{}ms", self.options.warning_apply_ms),
-                    request = method.describe().path,
-                    "apply request took too long"
-                );
-            }
-        }
-    }
-
-    pub(crate) fn finish_proposal(&mut self, connections: &mut Connections, outcome: Outcome) {
-        let Some(Proposal { caller, then, .. }) = self.proposals.remove(&outcome.id) else {
-            if let Ok(reply) = outcome.result {
-                self.applied_late(outcome.id, reply);
-            }
-            return;
-        };
-        let result = match outcome.result {
-            result if let Then::Recipe(step) = then => {
-                let result = result.and_then(|reply| self.in_one_piece(reply));
-                return self.recipe_applied(connections, caller, step, result);
-            }
-            Ok(reply) => match then {
-                Then::ReplyWhenCompacted => {
-                    return self.kv.physical.push((caller, reply.revision));
-                }
-                Then::Members => self.member_list_now(),
-                Then::MemberAdded(id) => self.member_added(id),
-                Then::Downgraded => Ok(self.downgraded()),
-                Then::LoggedIn(login) if !self.is_current(&login) => {
-                    tracing::info!("revision when password checked became stale; retrying");
-                    return self.check_password(connections, caller, login);
-                }
-                Then::LoggedIn(login) => {
-                    return self.logged_in(connections, caller, *login, &reply);
-                }
-                Then::Reply | Then::Recipe(_) => {
-                    return self.reply_with(connections, caller, reply);
-                }
-            },
-            Err(error) => Err(apply_error(&error)),
-        };
-        self.reply(connections, caller, result);
-    }
-
-    /// Completes a reply whose entry has left parts of the body for later. Only for replies that are known to be small.
-    pub(crate) fn in_one_piece(&self, mut reply: Reply) -> Result<Reply, ApplyError> {
-        if let Some(large) = reply.large.take() {
-            let applier = &self.node.applier;
-            reply.body = large.whole(&applier.mvcc.reader(applier.store.view()))?;
-        }
-        Ok(reply)
-    }
-}
-
-/// etcd's code and text for an entry that changed nothing.
-pub(crate) fn apply_error(error: &ApplyError) -> RpcError {
-    match error {
-        ApplyError::LeaseNotFound => error::LEASE_NOT_FOUND,
-        ApplyError::LeaseExists => error::LEASE_EXISTS,
-        ApplyError::LeaseTtlTooLarge => error::LEASE_TTL_TOO_LARGE,
-        ApplyError::NoSpace => error::NO_SPACE,
-        ApplyError::Corrupt => error::CORRUPT,
-        ApplyError::Auth(error) => error::of_auth(*error),
-        ApplyError::Change(error) => match error {
-            ChangeError::NotFound | ChangeError::IdRemoved => error::MEMBER_NOT_FOUND,
-            ChangeError::IdExists => error::MEMBER_EXISTS,
-            ChangeError::PeerUrlExists => error::PEER_URL_EXISTS,
-            ChangeError::NotLearner => error::NOT_LEARNER,
-            ChangeError::TooManyLearners => error::TOO_MANY_LEARNERS,
-            ChangeError::Impossible => error::NOT_ENOUGH_STARTED,
-        },
-        ApplyError::Mvcc(MvccError::Compacted) => error::COMPACTED,
-        ApplyError::Mvcc(MvccError::FutureRevision) => error::FUTURE_REVISION,
-        ApplyError::Mvcc(MvccError::LeaseNotFound) => error::LEASE_NOT_FOUND,
-        ApplyError::Mvcc(MvccError::KeyNotFound) => error::KEY_NOT_FOUND,
-        // The page is named in the log.
-        ApplyError::Mvcc(MvccError::Corruption(_)) => error::CORRUPT,
     }
 }

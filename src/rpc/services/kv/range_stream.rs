@@ -4,16 +4,15 @@ use bytes::Bytes;
 use prost::encoding::{WireType, bool, encode_key, encode_varint, int64};
 
 use super::validate;
-use crate::grpc::Code;
 use crate::mvcc::{Chunk, RangeStream, Reader};
 use crate::proto::etcdserverpb::RangeRequest;
-use crate::rpc::encode::{Header, Message};
+use crate::rpc::encode::{Header, Message, decode};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::method::Method;
 use crate::rpc::reads::Read;
+use crate::rpc::streaming::Fed;
 use crate::rpc::streaming::producer::{Failure, Made, Making, Work};
 use crate::rpc::transport::connection::{Call, Caller, Connections, StreamKey};
-use crate::rpc::transport::dispatch::decode;
 use crate::rpc::{Core, limits};
 
 /// What the smallest chunk counts for.
@@ -27,16 +26,6 @@ pub struct RangeStreamCall {
     started: bool,
     /// As of which revision the range was permitted; 0 while nothing has to be.
     auth_revision: u64,
-}
-
-/// What a turn of an answer that is made in pieces has come to.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Fed {
-    /// There is more to make.
-    More,
-    /// The connection takes no more at the moment, pages are being loaded, or another thread is at work.
-    Waits,
-    IsOver,
 }
 
 impl Core {
@@ -83,29 +72,7 @@ impl Core {
         self.kv.streaming.push_back(StreamKey::new(caller.connection, caller.stream));
     }
 
-    /// Answers that are made in pieces get one after the other, in turns, until all have done what a turn
-    /// allows or wait for their connections. Those that had no turn are first in the next.
-    pub(crate) fn feed_streams(&mut self, connections: &mut Connections) {
-        let mut budget = limits::PIECES_PER_TURN_BYTES;
-        // How many in a row have nothing to do at the moment.
-        let mut waiting = 0;
-        while budget > 0 && waiting < self.kv.streaming.len() {
-            let Some(key) = self.kv.streaming.pop_front() else { break };
-            let Some((connection, stream)) = connections.stream(key) else { continue };
-            let fed = match connection.calls.get(&stream) {
-                Some(Call::LargeRange(_)) => self.feed_large_range(connections, key, &mut budget),
-                Some(Call::Watch(_)) => self.feed_long_response(connections, key, &mut budget),
-                _ => self.feed_stream(connections, key, &mut budget),
-            };
-            waiting = if fed == Fed::Waits { waiting + 1 } else { 0 };
-            if fed != Fed::IsOver {
-                self.kv.streaming.push_back(key);
-            }
-        }
-        self.kv.is_behind = waiting < self.kv.streaming.len();
-    }
-
-    fn feed_stream(
+    pub(crate) fn feed_stream(
         &mut self,
         connections: &mut Connections,
         key: StreamKey,
@@ -129,26 +96,6 @@ impl Core {
         let is_permitted = [0, self.auth_revision()].contains(&permitted_at);
         let permitted = if is_permitted { Ok(()) } else { Err(error::AUTH_OLD_REVISION) };
         self.end_answer(connections, key, started, end.and(sent).and(permitted))
-    }
-
-    /// Ends a call whose answer was made in slices. `has_started`: its headers were sent.
-    pub(crate) fn end_answer(
-        &mut self,
-        connections: &mut Connections,
-        key: StreamKey,
-        has_started: bool,
-        result: Result<(), RpcError>,
-    ) -> Fed {
-        let Some((connection, stream)) = connections.touch_stream(key) else { return Fed::IsOver };
-        if let Some(method) = connection.forget(stream).and_then(|call| call.method()) {
-            self.metrics
-                .handled(method, result.as_ref().err().map_or(Code::Ok, |error| error.code));
-        }
-        match result {
-            Err(error) if !has_started => connection.finish_unary(stream, Err(error)),
-            result => connection.finish_stream(stream, result),
-        }
-        Fed::IsOver
     }
 }
 

@@ -14,12 +14,11 @@ use crate::grpc::{self, Code};
 use crate::lease::LeaseId;
 use crate::mutants::{self, Mutant};
 use crate::proto::etcdserverpb::LeaseKeepAliveRequest;
-use crate::rpc::encode::{Header, Message};
+use crate::rpc::encode::{Header, Message, decode};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::method::Method;
 use crate::rpc::metrics::Count;
 use crate::rpc::transport::connection::{Call, Connections, StreamKey};
-use crate::rpc::transport::dispatch::decode;
 use crate::rpc::{Core, limits};
 
 pub struct KeepAliveCall {

@@ -8,7 +8,6 @@ use bytes::Bytes;
 use prost::encoding::message;
 use rustc_hash::FxHashMap;
 
-use super::kv::Then;
 use super::kv::validate::cost;
 use crate::apply::envelope::Kind;
 use crate::lease::{LeaseId, LeaseList};
@@ -18,13 +17,13 @@ use crate::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseStatus, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 };
+use crate::rpc::Core;
 use crate::rpc::access::Presented;
-use crate::rpc::encode::Message;
+use crate::rpc::encode::{Message, decode};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::reads::Read;
 use crate::rpc::transport::connection::{Caller, Connections, StreamKey};
-use crate::rpc::transport::dispatch::{attempt, decode};
-use crate::rpc::{Answer, Core};
+use crate::rpc::unary::{Answer, Then, attempt};
 use keep_alive::Turns;
 
 /// Field number of `keys` in a `LeaseTimeToLiveResponse`.

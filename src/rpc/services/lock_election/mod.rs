@@ -11,11 +11,11 @@
 mod ownership;
 mod search;
 
-use bytes::Bytes;
 pub use search::Searches;
 
+use bytes::Bytes;
+
 use super::kv::validate::{self, cost};
-use super::kv::{Then, apply_error};
 use crate::apply::envelope::Kind;
 use crate::apply::{ApplyError, Reply};
 use crate::grpc::Code;
@@ -34,13 +34,13 @@ use crate::proto::v3electionpb::{
     ResignRequest,
 };
 use crate::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
-use crate::rpc::encode::{Header, Message};
+use crate::rpc::encode::{Header, Message, decode};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::method::Method;
 use crate::rpc::reads::Read;
 use crate::rpc::transport::connection::{Call, Caller, Connections, StreamKey};
-use crate::rpc::transport::dispatch::decode;
-use crate::rpc::{Answer, Core, limits};
+use crate::rpc::unary::{Answer, Then, apply_error};
+use crate::rpc::{Core, limits};
 use ownership::{Latest, OwnWrite};
 use search::{Search, Wanted};
 

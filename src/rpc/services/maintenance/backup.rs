@@ -13,15 +13,14 @@ use crate::apply::export::{Export, Item, Versions};
 use crate::bbolt::{Leaves, Plan, Planner};
 use crate::mvcc::Reader;
 use crate::proto::etcdserverpb::SnapshotRequest;
-use crate::rpc::encode::Message;
+use crate::rpc::encode::{Message, decode};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::method::Method;
 use crate::rpc::metrics::Timing;
-use crate::rpc::services::kv::range_stream::Fed;
+use crate::rpc::streaming::Fed;
 use crate::rpc::streaming::producer::{Failure, Made, Making, Work};
 use crate::rpc::streaming::stall_timeout::Patience;
 use crate::rpc::transport::connection::{Call, Caller, Connections, StreamKey};
-use crate::rpc::transport::dispatch::decode;
 use crate::rpc::{Core, limits};
 
 /// etcd's `snapshotSendBufferSize`.

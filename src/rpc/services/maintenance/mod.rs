@@ -6,7 +6,6 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::kv::Then;
 use crate::apply::envelope::Kind;
 use crate::grpc::Code;
 use crate::mvcc::{HashBucket, HashKv, Trial};
@@ -20,14 +19,14 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::membershippb::DowngradeInfoSetRequest;
 use crate::raft::NodeId;
+use crate::rpc::Core;
 use crate::rpc::access::Presented;
-use crate::rpc::encode::Message;
+use crate::rpc::encode::{Message, decode};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::metrics::Timing;
 use crate::rpc::reads::Read;
 use crate::rpc::transport::connection::{Caller, Connections, StreamKey};
-use crate::rpc::transport::dispatch::{attempt, decode};
-use crate::rpc::{Answer, Core};
+use crate::rpc::unary::{Answer, Then, attempt};
 use crate::version;
 
 /// Changes that one slice of a hash takes in, so that a slice stays far under a millisecond.

@@ -10,9 +10,8 @@ use bytes::Bytes;
 
 use crate::h2::StreamId;
 use crate::rpc::method::Method;
-use crate::rpc::services::kv::decode::Checked;
 use crate::rpc::transport::connection::{Caller, ConnId, Connections};
-use crate::rpc::{Answer, Core, error, limits};
+use crate::rpc::{Core, error, limits};
 
 /// The calls of one connection that wait for room in it, by their streams. A call that ends leaves at once.
 #[derive(Default)]
@@ -102,7 +101,7 @@ impl Full {
 }
 
 /// With so much waiting in its connection, a call of this method has to wait, too.
-fn room_for(method: Method) -> usize {
+pub fn room_for(method: Method) -> usize {
     match method {
         Method::Range => limits::CONNECTION_OUTPUT_MAX_BYTES,
         _ => 2 * limits::CONNECTION_OUTPUT_MAX_BYTES,
@@ -110,40 +109,20 @@ fn room_for(method: Method) -> usize {
 }
 
 impl Core {
-    /// Serves a unary call whose message is complete, or postpones it.
-    pub(crate) fn call(
+    /// Queues a call until its client has read enough output. Rejects the call if that queue is full.
+    pub(crate) fn postpone(
         &mut self,
         connections: &mut Connections,
         caller: Caller,
         message: Bytes,
-        checked: Option<Checked>,
     ) {
         let Some(connection) = connections.get(caller.connection) else { return };
-        if connection.queued_total() < room_for(caller.method) {
-            return self.serve(connections, caller, message, checked);
-        }
         let until_ms = self.now_ms + limits::PINNED_STALL_MS;
         if !connection.postponed.push(caller, &message, until_ms) {
             return self.reply(connections, caller, Err(error::TOO_MANY_REQUESTS));
         }
         if !std::mem::replace(&mut connection.postponed.is_listed, true) {
             self.full.connections.push_back(caller.connection);
-        }
-    }
-
-    fn serve(
-        &mut self,
-        connections: &mut Connections,
-        caller: Caller,
-        message: Bytes,
-        checked: Option<Checked>,
-    ) {
-        let shown = &self.presented(connections, caller);
-        match self.unary(shown, caller, message, checked) {
-            Answer::Now(result) => self.reply(connections, caller, result),
-            Answer::Range(range) => self.answer_range(connections, caller, &range),
-            Answer::Txn(txn) => self.answer_txn(connections, caller, txn),
-            Answer::Later => {}
         }
     }
 

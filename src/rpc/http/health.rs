@@ -1,0 +1,124 @@
+//! The health endpoints: `/health`, `/livez` and `/readyz`.
+
+use std::fmt::Write;
+
+use super::{Request, Response};
+use crate::proto::etcdserverpb::{AlarmType, RangeRequest};
+use crate::rpc::error::{self, RpcError};
+use crate::rpc::metrics::Count;
+use crate::rpc::{Core, limits};
+
+const HEALTHY: &str = r#"{"health":"true","reason":""}"#;
+
+/// Checks behind `/livez` and `/readyz`, in the order in which they are shown.
+pub(super) const LIVEZ: &[&str] = &["serializable_read"];
+
+pub(super) const READYZ: &[&str] =
+    &["data_corruption", "serializable_read", "linearizable_read", "non_learner"];
+
+/// Whether the answer needs a linearizable read, which shows that the members can still agree.
+pub(super) fn wants_agreement(request: &Request) -> bool {
+    let is_said = |name: &str, wanted: &str| request.values(name).any(|value| value == wanted);
+    match request.path.as_str() {
+        _ if request.method != "GET" => false,
+        "/health" => !is_said("serializable", "true"),
+        "/readyz" => !is_said("exclude", "linearizable_read"),
+        "/readyz/linearizable_read" => true,
+        _ => false,
+    }
+}
+
+impl Core {
+    pub(super) fn health(&mut self, request: &Request, agreed: Result<(), RpcError>) -> Response {
+        let excluded = |name: &str| request.values("exclude").any(|value| value == name);
+        let alarm = self.node.applier.alarms.all().iter().find_map(|raised| {
+            match AlarmType::try_from(raised.alarm) {
+                Ok(AlarmType::Nospace) => (!excluded("NOSPACE")).then_some("ALARM NOSPACE"),
+                Ok(AlarmType::Corrupt) => (!excluded("CORRUPT")).then_some("ALARM CORRUPT"),
+                _ => Some("ALARM UNKNOWN"),
+            }
+        });
+        let reason = match alarm {
+            Some(alarm) => alarm.to_owned(),
+            None if let Some(how_far) = self.how_far() => how_far,
+            None if agreed.is_err()
+                && let Some(refusal) = self.other_histories().next() =>
+            {
+                refusal
+            }
+            None => match agreed.and_then(|()| self.probe()) {
+                Ok(()) => String::new(),
+                Err(error) if error == error::NO_LEADER => "RAFT NO LEADER".to_owned(),
+                // In etcd the deadline of the check expires a moment before that of the read within it.
+                Err(error) if error == error::TIMEOUT => {
+                    format!("RANGE ERROR:{}", error::DEADLINE_EXCEEDED.message)
+                }
+                Err(error) => format!("RANGE ERROR:{}", error.message),
+            },
+        };
+        let is_well = reason.is_empty();
+        let counted = if is_well { Count::HealthSuccess } else { Count::HealthFailure };
+        self.metrics.count(counted, 1);
+        if reason.is_empty() {
+            return Response::of("text/plain; charset=utf-8", HEALTHY);
+        }
+        let reason = reason.replace('\\', r"\\").replace('"', "\\\"");
+        Response::text(503, format!("{{\"health\":\"false\",\"reason\":\"{reason}\"}}\n"))
+    }
+
+    /// Whether the state can be read.
+    fn probe(&mut self) -> Result<(), RpcError> {
+        let request =
+            RangeRequest { key: "\0".into(), limit: 1, keys_only: true, ..Default::default() };
+        self.range_up_to(&request, limits::RANGE_AT_ONCE_BYTES).map(drop)
+    }
+
+    pub(super) fn checks(
+        &mut self,
+        request: &Request,
+        all: &[&str],
+        only: &str,
+        agreed: Result<(), RpcError>,
+    ) -> Response {
+        if !only.is_empty() && !all.contains(&only) {
+            return Response::not_found();
+        }
+        let excluded = |name: &str| request.values("exclude").any(|value| value == name);
+        let text = |error: RpcError| error.message.into_owned();
+        let mut report = String::new();
+        let mut healthy = true;
+        let how_far = self.how_far().filter(|_| only.is_empty());
+        if let Some(how_far) = &how_far {
+            // Such a member lives, and is not to be started again for it.
+            healthy = all == LIVEZ;
+            let _ = match healthy {
+                true => writeln!(report, "[+]state {how_far}"),
+                false => writeln!(report, "[-]state failed: {how_far}"),
+            };
+        }
+        for name in all {
+            if (!only.is_empty() && *name != only) || (only.is_empty() && excluded(name)) {
+                continue;
+            }
+            let result = match *name {
+                "data_corruption" if self.node.applier.alarms.active(AlarmType::Corrupt) => {
+                    Err("alarm activated: CORRUPT".to_owned())
+                }
+                "linearizable_read" => agreed.clone().and_then(|()| self.probe()).map_err(text),
+                "serializable_read" => self.probe().map_err(text),
+                _ => Ok(()),
+            };
+            let _ = match &result {
+                Ok(()) => writeln!(report, "[+]{name} ok"),
+                Err(error) => writeln!(report, "[-]{name} failed: {error}"),
+            };
+            healthy &= result.is_ok();
+        }
+        if !healthy {
+            return Response::text(503, report + "\n");
+        }
+        let is_shown = request.has("verbose") || how_far.is_some();
+        let shown = if is_shown { report } else { String::new() };
+        Response::text(200, shown + "ok\n")
+    }
+}

@@ -1,0 +1,88 @@
+//! The checks that precede every HTTP request on a client port: the `Host` allowlist, and CORS.
+
+use std::borrow::Cow;
+
+use super::{Fields, Request, Response};
+use crate::rpc::transport::connection::Connection;
+use crate::rpc::{Core, ListenerKind};
+
+/// Who may ask, and from where: `--cors` and `--host-whitelist`. An empty list is everybody.
+#[derive(Clone, Debug, Default)]
+pub struct Access {
+    pub origins: Vec<String>,
+    pub hosts: Vec<String>,
+}
+
+impl Access {
+    fn allows(list: &[String], one: &str) -> bool {
+        list.is_empty() || list.iter().any(|allowed| allowed == "*" || allowed == one)
+    }
+
+    /// What tells a browser that a page of the request's origin may use the answer.
+    fn cors(&self, request: &Request) -> Fields {
+        let origin = request.field("origin").map(|origin| String::from_utf8_lossy(origin));
+        let origin = match origin {
+            _ if Access::allows(&self.origins, "*") => Cow::Borrowed("*"),
+            Some(origin) if Access::allows(&self.origins, &origin) => {
+                Cow::Owned(origin.into_owned())
+            }
+            _ => return Fields::new(),
+        };
+        vec![
+            ("Access-Control-Allow-Headers", "accept, content-type, authorization".into()),
+            ("Access-Control-Allow-Methods", "POST, GET, OPTIONS, PUT, DELETE".into()),
+            ("Access-Control-Allow-Origin", origin),
+        ]
+    }
+
+    /// A page whose name was bound to this server's address is not to reach it (CVE-2018-5702).
+    fn refusal(&self, request: &Request) -> Option<Response> {
+        let host = match request.host.rsplit_once(':') {
+            Some((host, port)) if port.bytes().all(|c| c.is_ascii_digit()) => host,
+            _ => &request.host,
+        };
+        let host = host.trim_start_matches('[').trim_end_matches(']');
+        let text = || {
+            format!(
+                "\netcd received your request, but the Host header was unrecognized.\n\n\
+                 To fix this, choose one of the following options:\n\
+                 - Enable TLS, then any HTTPS request will be allowed.\n\
+                 - Add the hostname you want to use to the whitelist in settings.\n  \
+                 - e.g. etcd --host-whitelist {host:?}\n\n\
+                 This requirement has been added to help prevent \"DNS Rebinding\" attacks \
+                 (CVE-2018-5702).\n\n"
+            )
+        };
+        (!Access::allows(&self.hosts, host)).then(|| Response::text(421, text()))
+    }
+}
+
+/// What the doors of a client port say to a request.
+pub enum Door {
+    /// It may come in; its answer has these fields as well.
+    Open(Fields),
+    Answered(Response),
+}
+
+impl Core {
+    /// What etcd's access controller does before anything else, on client ports.
+    pub(crate) fn door(&self, request: &Request, connection: &Connection) -> Door {
+        if connection.kind == ListenerKind::Metrics {
+            return Door::Open(Fields::new());
+        }
+        // No page can make a browser take this server's certificate for another name's.
+        let refusal = self.options.access.refusal(request).filter(|_| !connection.is_secure);
+        if let Some(refusal) = refusal {
+            tracing::warn!(
+                host = request.host,
+                "rejecting HTTP request to prevent DNS rebinding attacks"
+            );
+            return Door::Answered(refusal);
+        }
+        let cors = self.options.access.cors(request);
+        if request.method == "OPTIONS" {
+            return Door::Answered(Response { status: 200, fields: cors, ..Response::default() });
+        }
+        Door::Open(cors)
+    }
+}

@@ -1,0 +1,116 @@
+//! Ends calls whose deadline has passed, and streams that require a leader when there is none.
+
+use super::error::{self, RpcError};
+use super::method::Method;
+use super::metrics::Count;
+use super::reads::Read;
+use super::services::lock_election::Step;
+use super::transport::connection::{Caller, Connections, StreamKey};
+use super::unary::Then;
+use super::{Core, Server, limits};
+use crate::grpc::Code;
+use crate::node::Late;
+
+impl Core {
+    /// Gives up calls whose time is over. Their proposals may still be applied.
+    pub(crate) fn give_up(&mut self, connections: &mut Connections, now_ms: u64) {
+        if now_ms < self.next_scan_ms {
+            return;
+        }
+        self.next_scan_ms = now_ms + limits::DEADLINE_SCAN_MS;
+        let mut late: Vec<(Caller, RpcError)> = Vec::new();
+        let node = &self.node;
+        self.proposals.retain(|id, proposal| {
+            let over = proposal.caller.deadline_ms <= now_ms;
+            if over {
+                let error = match node.why_late(proposal.since_ms) {
+                    Late::Unknown => error::TIMEOUT,
+                    Late::LeaderFailure => error::TIMEOUT_LEADER_FAILURE,
+                    Late::ConnectionLost => error::TIMEOUT_CONNECTION_LOST,
+                    // As in etcd, whose server waits for a leader with a deadline of its own.
+                    Late::NoLeader => error::DEADLINE_EXCEEDED,
+                };
+                late.push((proposal.caller, error));
+                if matches!(proposal.then, Then::Recipe(Step::Acquired | Step::Rewritten)) {
+                    self.recipes.timed_out.insert(*id);
+                }
+            }
+            !over
+        });
+        self.maintenance.transfers.retain(|(caller, _)| {
+            let over = caller.deadline_ms <= now_ms;
+            if over {
+                late.push((*caller, error::TRANSFER_TIMEOUT));
+            }
+            !over
+        });
+        let given_up = self.auth.passwords.give_up(now_ms);
+        late.extend(given_up.into_iter().map(|caller| (caller, error::TIMEOUT)));
+        let searching = self.recipes.searches.give_up(now_ms);
+        late.extend(searching.into_iter().map(|caller| (caller, error::TIMEOUT)));
+        for read in self.reads.give_up(connections, now_ms) {
+            self.metrics.count(Count::ReadIndexFailed, 1);
+            match read {
+                Read::Http(id, stream, request, _) => {
+                    self.answer_http(connections, id, stream, request, Err(error::TIMEOUT));
+                }
+                read => late.extend(read.caller().map(|caller| {
+                    let why = self.node.why_late(caller.since_ms);
+                    (caller, late_read(caller.method, why == Late::NoLeader))
+                })),
+            }
+        }
+        for (caller, why) in late {
+            if caller.method == Method::Observe {
+                self.recipe_fails(connections, caller, why);
+            } else if caller.is_clients_deadline {
+                self.metrics.handled(caller.method, Code::DeadlineExceeded);
+                if let Some(call) = connections.cancel(caller.connection, caller.stream) {
+                    self.abandon(StreamKey::new(caller.connection, caller.stream), call);
+                }
+            } else {
+                self.reply(connections, caller, Err(why));
+            }
+        }
+        for (id, stream, method) in connections.overdue(now_ms) {
+            if let Some(call) = connections.cancel(id, stream) {
+                self.metrics.handled(method, Code::DeadlineExceeded);
+                self.abandon(StreamKey::new(id, stream), call);
+            }
+        }
+    }
+
+    /// The caller for one step of a call. The call may wait as long as its client does, a step only for the request
+    /// timeout.
+    pub(crate) fn step_of(&self, caller: Caller) -> Caller {
+        let deadline_ms = self.now_ms + self.options.request_timeout_ms;
+        Caller { deadline_ms, is_clients_deadline: false, ..caller }
+    }
+}
+
+impl Server {
+    /// Streams that asked for a leader end when there has been none for long.
+    pub(super) fn end_streams_without_leader(&mut self) {
+        if !self.connections.any_needs_leader() {
+            return;
+        }
+        for id in self.connections.ids() {
+            let Some(connection) = self.connections.get(id) else { continue };
+            for stream in std::mem::take(&mut connection.needs_leader) {
+                self.fail(id, stream, error::NO_LEADER);
+            }
+        }
+    }
+}
+
+/// The error of a read that has waited too long. In etcd some of them are no plain reads: alarms are listed by a Raft
+/// entry, the remaining time of a lease comes from the leader, and the leader of an election is looked up by an
+/// internal client, whose errors have no code.
+fn late_read(method: Method, is_leaderless: bool) -> RpcError {
+    match method {
+        Method::Alarm if is_leaderless => error::DEADLINE_EXCEEDED,
+        Method::LeaseTimeToLive if is_leaderless => error::NO_LEADER,
+        Method::Leader => RpcError { code: Code::Unknown, ..error::TIMEOUT },
+        _ => error::TIMEOUT,
+    }
+}

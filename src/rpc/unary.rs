@@ -1,0 +1,427 @@
+//! The path of a unary call: call, propose, reply.
+//!
+//! 1. [`Core::call`] gets the complete request message from the transport.
+//! 2. [`Core::unary`] authorizes the call, and passes it to the handler of its service.
+//! 3. The handler of a write calls [`Core::propose`]. The call then waits in `Core::proposals`.
+//! 4. When the node has committed and applied the entry, [`Core::finish_proposal`] builds the response.
+//! 5. [`Core::reply`] records metrics, and queues the response on the connection.
+//!
+//! A linearizable read waits in [`super::reads`] instead of steps 3 and 4.
+
+use bytes::Bytes;
+
+use super::Core;
+use super::access::Presented;
+use super::encode::{Message, decode};
+use super::error::{self, RpcError};
+use super::method::Method;
+use super::metrics::Count;
+use super::services::auth::Login;
+use super::services::kv::decode::Checked;
+use super::services::lock_election::Step;
+use super::transport::backpressure::slow_readers::room_for;
+use super::transport::connection::{Caller, Connections};
+use crate::apply::envelope::{Kind, NOBODY};
+use crate::apply::{ApplyError, Outcome, Reply};
+use crate::auth::Kind as AuthKind;
+use crate::grpc::Code;
+use crate::membership::ChangeError;
+use crate::mvcc::MvccError;
+use crate::node::{ProposeError, Refusal};
+use crate::proto::etcdserverpb::{RangeRequest, TxnRequest};
+
+/// An answer: now, or when the node has got that far.
+pub(crate) enum Answer {
+    Now(Result<Message, RpcError>),
+    /// A range that can be answered now, however large.
+    Range(RangeRequest),
+    /// A read-only transaction that can be answered now, however large.
+    Txn(TxnRequest),
+    Later,
+}
+
+impl From<RpcError> for Answer {
+    fn from(error: RpcError) -> Answer {
+        Answer::Now(Err(error))
+    }
+}
+
+/// Lets `?` be used where an answer is returned.
+macro_rules! attempt {
+    ($result:expr) => {
+        match $result {
+            Ok(value) => value,
+            Err(error) => return $crate::rpc::unary::Answer::Now(Err(error)),
+        }
+    };
+}
+pub(crate) use attempt;
+
+/// A proposal that somebody waits for.
+pub(crate) struct Proposal {
+    pub caller: Caller,
+    pub then: Then,
+    pub since_ms: u64,
+}
+
+/// What follows when a proposal was applied.
+pub enum Then {
+    Reply,
+    /// The answer waits until the compaction has removed what it gave up.
+    ReplyWhenCompacted,
+    /// The members as they are then.
+    Members,
+    /// The same, and the one that has come.
+    MemberAdded(u64),
+    /// A token, if what was found of the password still holds.
+    LoggedIn(Box<Login>),
+    /// The version that the cluster has then.
+    Downgraded,
+    /// A step of a lock or an election.
+    Recipe(Step),
+}
+
+impl Core {
+    /// Serves a unary call whose message is complete, or postpones it.
+    pub(crate) fn call(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+        message: Bytes,
+        checked: Option<Checked>,
+    ) {
+        let Some(connection) = connections.get(caller.connection) else { return };
+        if connection.queued_total() < room_for(caller.method) {
+            return self.serve(connections, caller, message, checked);
+        }
+        self.postpone(connections, caller, message);
+    }
+
+    pub(crate) fn serve(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+        message: Bytes,
+        checked: Option<Checked>,
+    ) {
+        let shown = &self.presented(connections, caller);
+        match self.unary(shown, caller, message, checked) {
+            Answer::Now(result) => self.reply(connections, caller, result),
+            Answer::Range(range) => self.answer_range(connections, caller, &range),
+            Answer::Txn(txn) => self.answer_txn(connections, caller, txn),
+            Answer::Later => {}
+        }
+    }
+
+    fn unary(
+        &mut self,
+        shown: &Presented,
+        caller: Caller,
+        message: Bytes,
+        checked: Option<Checked>,
+    ) -> Answer {
+        if self.node.is_learner() && !is_for_learner(caller.method, &message) {
+            return error::NOT_FOR_LEARNER.into();
+        }
+        attempt!(self.authorize(shown, caller.method, &message));
+        match caller.method {
+            Method::Put | Method::Range | Method::Txn | Method::DeleteRange => {
+                let check =
+                    || Checked::of(caller.method, message.clone(), self.options.max_txn_ops);
+                let checked = checked.unwrap_or_else(check);
+                self.keys(shown, caller, &message, checked)
+            }
+            Method::Compact => self.compact(shown, caller, message),
+            Method::LeaseGrant => self.lease_grant(shown, caller, message),
+            Method::LeaseRevoke => self.lease_revoke(shown, caller, message),
+            Method::LeaseTimeToLive => self.lease_time_to_live(caller, message),
+            Method::LeaseLeases => self.lease_leases(shown, caller, message),
+            Method::MemberList => self.member_list(caller, message),
+            Method::MemberAdd => self.member_add(shown, caller, message),
+            Method::MemberRemove => self.member_remove(shown, caller, message),
+            Method::MemberUpdate => self.member_update(shown, caller, message),
+            Method::MemberPromote => self.member_promote(shown, caller, message),
+            Method::MoveLeader => self.move_leader(caller, message),
+            Method::Status => self.status(message),
+            Method::Alarm => self.alarm(shown, caller, message),
+            Method::Hash => self.hash(caller, message),
+            Method::HashKv => self.hash_kv(caller, message),
+            Method::Defragment => self.defragment(caller, message),
+            Method::HealthCheck => self.health_check(message),
+            Method::HealthList => self.health_list(message),
+            Method::Authenticate => self.authenticate(caller, message),
+            Method::UserAdd => self.user_add(shown, caller, message),
+            Method::UserChangePassword => self.user_change_password(shown, caller, message),
+            Method::AuthEnable => self.auth_request(shown, caller, AuthKind::Enable, message),
+            Method::AuthDisable => self.auth_request(shown, caller, AuthKind::Disable, message),
+            Method::AuthStatus => self.auth_request(shown, caller, AuthKind::Status, message),
+            Method::UserGet => self.auth_request(shown, caller, AuthKind::UserGet, message),
+            Method::UserList => self.auth_request(shown, caller, AuthKind::UserList, message),
+            Method::UserDelete => self.auth_request(shown, caller, AuthKind::UserDelete, message),
+            Method::UserGrantRole => {
+                self.auth_request(shown, caller, AuthKind::UserGrantRole, message)
+            }
+            Method::UserRevokeRole => {
+                self.auth_request(shown, caller, AuthKind::UserRevokeRole, message)
+            }
+            Method::RoleAdd => self.auth_request(shown, caller, AuthKind::RoleAdd, message),
+            Method::RoleGet => self.auth_request(shown, caller, AuthKind::RoleGet, message),
+            Method::RoleList => self.auth_request(shown, caller, AuthKind::RoleList, message),
+            Method::RoleDelete => self.auth_request(shown, caller, AuthKind::RoleDelete, message),
+            Method::RoleGrantPermission => {
+                self.auth_request(shown, caller, AuthKind::RoleGrantPermission, message)
+            }
+            Method::RoleRevokePermission => {
+                self.auth_request(shown, caller, AuthKind::RoleRevokePermission, message)
+            }
+            Method::Downgrade => self.downgrade(caller, message),
+            Method::Watch
+            | Method::LeaseKeepAlive
+            | Method::RangeStream
+            | Method::Snapshot
+            | Method::Lock
+            | Method::Unlock
+            | Method::Campaign
+            | Method::Proclaim
+            | Method::Leader
+            | Method::Observe
+            | Method::Resign
+            | Method::HealthWatch
+            | Method::Reflection
+            | Method::ReflectionAlpha => Answer::Now(Err(RpcError::new(
+                Code::Internal,
+                "a streaming method was called as a unary one",
+            ))),
+        }
+    }
+
+    /// Proposes a request as its client sent it. The answer comes when it is applied.
+    pub(crate) fn propose(
+        &mut self,
+        shown: &Presented,
+        caller: Caller,
+        kind: Kind,
+        message: &[u8],
+        then: Then,
+    ) -> Answer {
+        self.propose_field(shown, caller, kind as u32, message, then)
+    }
+
+    /// The same for a request in the field `field` of an entry.
+    pub(crate) fn propose_field(
+        &mut self,
+        shown: &Presented,
+        caller: Caller,
+        field: u32,
+        message: &[u8],
+        then: Then,
+    ) -> Answer {
+        let who = attempt!(self.identity(shown,));
+        // These checks may be omitted when the entry is applied, and this member's clients must not gain by that.
+        if self.node.applier.auth.is_enabled()
+            && self.node.possibly_omitted().concerns(field)
+            && let Err(error) =
+                self.node.applier.authorize_early(who.as_ref().unwrap_or(NOBODY), field, message)
+        {
+            return apply_error(&error).into();
+        }
+        let proposed = self.node.propose_for(who.as_ref(), field, message);
+        self.await_outcome(proposed, caller, then)
+    }
+
+    /// Makes a call wait for the outcome of its proposal.
+    pub(crate) fn await_outcome(
+        &mut self,
+        proposed: Result<u64, ProposeError>,
+        caller: Caller,
+        then: Then,
+    ) -> Answer {
+        match proposed {
+            Ok(id) => {
+                self.node.set_proposal_deadline(id, caller.deadline_ms);
+                let since_ms = self.node.now_ms();
+                self.proposals.insert(id, Proposal { caller, then, since_ms });
+                Answer::Later
+            }
+            Err(ProposeError::TooManyRequests) => error::TOO_MANY_REQUESTS.into(),
+            Err(ProposeError::TooLarge) => error::REQUEST_TOO_LARGE.into(),
+        }
+    }
+
+    /// Tells the node which proposals have lost their callers. Must run before the node sends anything.
+    pub(crate) fn abandon_proposals(&mut self, connections: &mut Connections) {
+        if std::mem::take(&mut self.has_lost_callers) {
+            let gone = self.proposals.iter().filter(|(_, it)| !it.caller.waits(connections));
+            self.node.abandon_proposals(gone.map(|(id, _)| *id));
+        }
+    }
+
+    /// The leader has not appended a proposal, and never will.
+    pub(crate) fn refuse_proposal(
+        &mut self,
+        connections: &mut Connections,
+        id: u64,
+        refusal: Refusal,
+    ) {
+        let Some(Proposal { caller, .. }) = self.proposals.remove(&id) else { return };
+        let error = match refusal {
+            Refusal::NotLeader | Refusal::Later => error::TIMEOUT,
+            Refusal::TooManyRequests => error::TOO_MANY_REQUESTS,
+            Refusal::Invalid => error::REQUEST_TOO_LARGE,
+            Refusal::Unhealthy => error::UNHEALTHY,
+            Refusal::NotEnoughStarted => error::NOT_ENOUGH_STARTED,
+            Refusal::LearnerNotReady => error::LEARNER_NOT_READY,
+            Refusal::NoMember => error::MEMBER_NOT_FOUND,
+            Refusal::NoLearner => error::NOT_LEARNER,
+        };
+        self.reply(connections, caller, Err(error));
+    }
+
+    /// What an applied entry cost, if it is a call's of this member.
+    pub(crate) fn note_applied(&mut self, outcome: &Outcome, seconds: f64) {
+        if let Some(proposal) = self.proposals.get(&outcome.id) {
+            let method = proposal.caller.method;
+            self.metrics.applied(method, outcome.result.is_ok(), seconds);
+            if method == Method::MemberPromote && outcome.result.is_ok() {
+                self.metrics.count(Count::LearnerPromoted, 1);
+            }
+            if seconds * 1e3 > self.options.warning_apply_ms as f64 {
+                self.metrics.count(Count::ApplySlow, 1);
+                tracing::warn!(
+                    took = format!("{:.3}ms", seconds * 1e3),
+                    "expected-duration" = format!("{}ms", self.options.warning_apply_ms),
+                    request = method.describe().path,
+                    "apply request took too long"
+                );
+            }
+        }
+    }
+
+    pub(crate) fn finish_proposal(&mut self, connections: &mut Connections, outcome: Outcome) {
+        let Some(Proposal { caller, then, .. }) = self.proposals.remove(&outcome.id) else {
+            if let Ok(reply) = outcome.result {
+                self.applied_late(outcome.id, reply);
+            }
+            return;
+        };
+        let result = match outcome.result {
+            result if let Then::Recipe(step) = then => {
+                let result = result.and_then(|reply| self.in_one_piece(reply));
+                return self.recipe_applied(connections, caller, step, result);
+            }
+            Ok(reply) => match then {
+                Then::ReplyWhenCompacted => {
+                    return self.kv.physical.push((caller, reply.revision));
+                }
+                Then::Members => self.member_list_now(),
+                Then::MemberAdded(id) => self.member_added(id),
+                Then::Downgraded => Ok(self.downgraded()),
+                Then::LoggedIn(login) if !self.is_current(&login) => {
+                    tracing::info!("revision when password checked became stale; retrying");
+                    return self.check_password(connections, caller, login);
+                }
+                Then::LoggedIn(login) => {
+                    return self.logged_in(connections, caller, *login, &reply);
+                }
+                Then::Reply | Then::Recipe(_) => {
+                    return self.reply_with(connections, caller, reply);
+                }
+            },
+            Err(error) => Err(apply_error(&error)),
+        };
+        self.reply(connections, caller, result);
+    }
+
+    /// Completes a reply whose entry has left parts of the body for later. Only for replies that are known to be small.
+    pub(crate) fn in_one_piece(&self, mut reply: Reply) -> Result<Reply, ApplyError> {
+        if let Some(large) = reply.large.take() {
+            let applier = &self.node.applier;
+            reply.body = large.whole(&applier.mvcc.reader(applier.store.view()))?;
+        }
+        Ok(reply)
+    }
+
+    /// Answers with the result of an entry or of a read-only transaction: in pieces if it is large.
+    pub(crate) fn reply_with(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+        reply: Reply,
+    ) {
+        let header = self.header(reply.revision);
+        match reply.large {
+            Some(large) => self.start_large_answer(connections, caller, header, *large, false),
+            None => self.reply(connections, caller, Ok(Message::new(&header, &reply.body))),
+        }
+    }
+
+    pub(crate) fn reply(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+        result: Result<Message, RpcError>,
+    ) {
+        let result = match caller.method.is_recipe() {
+            true => self.end_recipe(connections, caller, result),
+            false => result,
+        };
+        let code = result.as_ref().err().map_or(Code::Ok, |error| error.code);
+        self.metrics.handled(caller.method, code);
+        let is_ok = code == Code::Ok;
+        let took_ms = self.now_ms.saturating_sub(caller.since_ms);
+        self.metrics.answered(caller.method, is_ok, took_ms);
+        if self.options.traces {
+            let bytes = result.as_ref().map_or(0, Message::body_len);
+            self.traces.add(caller.method, caller.since_ms, took_ms, code, bytes);
+        }
+        // Locks and campaigns wait for others: that they take long says nothing.
+        if took_ms > self.options.warning_request_ms && !caller.method.is_recipe() {
+            tracing::warn!(
+                "time spent" = format!("{took_ms}ms"),
+                "response type" = caller.method.describe().path,
+                code = code.name(),
+                "response size" = result.as_ref().map_or(0, Message::body_len),
+                "request stats"
+            );
+        }
+        self.metrics.sent(caller.method, u64::from(is_ok));
+        connections.reply(caller, result);
+    }
+}
+
+/// What a learner answers: questions that its own state is good enough for.
+fn is_for_learner(method: Method, message: &Bytes) -> bool {
+    match method {
+        Method::Status => true,
+        Method::Range => {
+            decode::<RangeRequest>(message.clone()).is_ok_and(|request| request.serializable)
+        }
+        _ => false,
+    }
+}
+
+/// etcd's code and text for an entry that changed nothing.
+pub(crate) fn apply_error(error: &ApplyError) -> RpcError {
+    match error {
+        ApplyError::LeaseNotFound => error::LEASE_NOT_FOUND,
+        ApplyError::LeaseExists => error::LEASE_EXISTS,
+        ApplyError::LeaseTtlTooLarge => error::LEASE_TTL_TOO_LARGE,
+        ApplyError::NoSpace => error::NO_SPACE,
+        ApplyError::Corrupt => error::CORRUPT,
+        ApplyError::Auth(error) => error::of_auth(*error),
+        ApplyError::Change(error) => match error {
+            ChangeError::NotFound | ChangeError::IdRemoved => error::MEMBER_NOT_FOUND,
+            ChangeError::IdExists => error::MEMBER_EXISTS,
+            ChangeError::PeerUrlExists => error::PEER_URL_EXISTS,
+            ChangeError::NotLearner => error::NOT_LEARNER,
+            ChangeError::TooManyLearners => error::TOO_MANY_LEARNERS,
+            ChangeError::Impossible => error::NOT_ENOUGH_STARTED,
+        },
+        ApplyError::Mvcc(MvccError::Compacted) => error::COMPACTED,
+        ApplyError::Mvcc(MvccError::FutureRevision) => error::FUTURE_REVISION,
+        ApplyError::Mvcc(MvccError::LeaseNotFound) => error::LEASE_NOT_FOUND,
+        ApplyError::Mvcc(MvccError::KeyNotFound) => error::KEY_NOT_FOUND,
+        // The page is named in the log.
+        ApplyError::Mvcc(MvccError::Corruption(_)) => error::CORRUPT,
+    }
+}
