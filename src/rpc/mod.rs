@@ -105,6 +105,7 @@ struct Core {
     auth: auth::Service,
     maintenance: maintenance::Service,
     recipes: lock_election::Service,
+    streaming: streaming::Responses,
     /// Connections whose calls wait for room.
     full: Full,
     intake: Intake,
@@ -148,6 +149,7 @@ impl Server {
                 auth: auth::Service::default(),
                 maintenance: maintenance::Service::default(),
                 recipes: lock_election::Service::default(),
+                streaming: streaming::Responses::default(),
                 full: Full::default(),
                 intake: Intake::default(),
                 fronts: Vec::new(),
@@ -342,7 +344,7 @@ impl Server {
     /// When `turn` has to be called at the latest.
     pub fn next_deadline(&self, now_ms: u64) -> u64 {
         let core = &self.core;
-        let behind = core.watch.is_behind || core.kv.is_behind;
+        let behind = core.watch.is_behind || core.streaming.is_behind;
         let waits_for_turn =
             core.lease.turns.is_awaited() || core.recipes.searches.is_busy() || core.full.is_behind;
         let busy = core.drained || behind || waits_for_turn;
@@ -399,7 +401,7 @@ impl Server {
     pub fn has_long_work(&self) -> bool {
         let core = &self.core;
         core.node.unapplied() >= limits::LONG_TURN_ENTRIES
-            || core.kv.is_behind
+            || core.streaming.is_behind
             || core.watch.is_behind
     }
 

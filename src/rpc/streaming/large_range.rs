@@ -42,7 +42,7 @@ impl Core {
         caller: Caller,
         begin: impl FnOnce(&Reader<'_>) -> Result<LargeAnswer, MvccError>,
     ) {
-        if self.kv.streaming.len() >= limits::LARGE_RANGES_MAX {
+        if self.streaming.queue.len() >= limits::LARGE_RANGES_MAX {
             return self.reply(connections, caller, Err(error::TOO_MANY_REQUESTS));
         }
         let applier = &self.node.applier;
@@ -76,8 +76,8 @@ impl Core {
         let patience = Patience::new(caller, self.now_ms);
         let call = LargeRangeCall { making, caller, patience, is_read };
         connection.put(caller.stream, Call::LargeRange(Box::new(call)));
-        self.kv.streaming.push_back(StreamKey::new(caller.connection, caller.stream));
-        self.kv.is_behind = true;
+        self.streaming.queue.push_back(StreamKey::new(caller.connection, caller.stream));
+        self.streaming.is_behind = true;
     }
 
     /// One slice of an answer. `budget` is what all may do in a turn.

@@ -154,8 +154,8 @@ impl Core {
         let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else { return };
         let Some(long) = &mut call.long else { return };
         long.making.pinned = Some(self.pin());
-        self.kv.streaming.push_back(key);
-        self.kv.is_behind = true;
+        self.streaming.queue.push_back(key);
+        self.streaming.is_behind = true;
     }
 
     /// One slice of a response. `budget` is what all answers that are made in pieces may do in a turn.

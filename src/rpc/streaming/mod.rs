@@ -1,4 +1,13 @@
 //! Streamed responses: responses that are too large to build at once, and are produced in slices.
+//!
+//! A service adds such a response to the queue in [`Responses`]. In each event-loop iteration, [`Core::feed_streams`]
+//! advances the queued responses round-robin, as far as their clients read and the iteration's budget allows.
+//!
+//! - [`large_range`], [`large_watch`]: large responses of ranges, transactions and watches. RangeStream uses the same
+//!   queue. Backups use the same producers, but have a list of their own.
+//! - [`producer`]: produces the next slices of a response, and chooses the thread for that.
+//! - [`read_job`]: runs a read on another thread.
+//! - [`stall_timeout`]: resets the stream of a client that has stopped reading.
 
 pub mod large_range;
 pub mod large_watch;
@@ -6,11 +15,22 @@ pub mod producer;
 pub mod read_job;
 pub mod stall_timeout;
 
+use std::collections::VecDeque;
+
 use super::error::{self, RpcError};
 use super::transport::connection::{Call, Connections, StreamKey};
 use super::{Core, limits};
 use crate::grpc::Code;
 use crate::h2::ErrorCode;
+
+/// The responses that are being streamed.
+#[derive(Default)]
+pub(crate) struct Responses {
+    /// The stream of each response, in round-robin order.
+    pub queue: VecDeque<StreamKey>,
+    /// A response can advance without waiting, so the next iteration is due at once.
+    pub is_behind: bool,
+}
 
 /// What a turn of an answer that is made in pieces has come to.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -29,8 +49,8 @@ impl Core {
         let mut budget = limits::PIECES_PER_TURN_BYTES;
         // How many in a row have nothing to do at the moment.
         let mut waiting = 0;
-        while budget > 0 && waiting < self.kv.streaming.len() {
-            let Some(key) = self.kv.streaming.pop_front() else { break };
+        while budget > 0 && waiting < self.streaming.queue.len() {
+            let Some(key) = self.streaming.queue.pop_front() else { break };
             let Some((connection, stream)) = connections.stream(key) else { continue };
             let fed = match connection.calls.get(&stream) {
                 Some(Call::LargeRange(_)) => self.feed_large_range(connections, key, &mut budget),
@@ -39,10 +59,10 @@ impl Core {
             };
             waiting = if fed == Fed::Waits { waiting + 1 } else { 0 };
             if fed != Fed::IsOver {
-                self.kv.streaming.push_back(key);
+                self.streaming.queue.push_back(key);
             }
         }
-        self.kv.is_behind = waiting < self.kv.streaming.len();
+        self.streaming.is_behind = waiting < self.streaming.queue.len();
     }
 
     /// Ends a call whose answer was made in slices. `has_started`: its headers were sent.
@@ -67,7 +87,7 @@ impl Core {
 
     /// The store has been replaced, and with it what was pinned.
     pub(crate) fn end_large_ranges(&mut self, connections: &mut Connections) {
-        for key in std::mem::take(&mut self.kv.streaming) {
+        for key in std::mem::take(&mut self.streaming.queue) {
             let Some((connection, stream)) = connections.stream(key) else { continue };
             match connection.calls.get(&stream) {
                 Some(Call::LargeRange(_)) => {
@@ -76,7 +96,7 @@ impl Core {
                 Some(Call::Watch(_)) => {
                     self.break_off_watch(connections, key, error::LEADER_CHANGED.code);
                 }
-                _ => self.kv.streaming.push_back(key),
+                _ => self.streaming.queue.push_back(key),
             }
         }
     }

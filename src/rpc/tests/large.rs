@@ -132,7 +132,7 @@ fn a_transaction_that_reads_much_is_answered_in_slices() {
         assert_eq!((deleted.deleted, deleted.prev_kvs.len()), (1_992, 1_992));
         assert!(deleted.prev_kvs.iter().all(|kv| kv.value.len() == 1_000));
     }
-    assert_eq!(bed.server.core.kv.streaming.len(), 0);
+    assert_eq!(bed.server.core.streaming.queue.len(), 0);
 }
 
 #[test]
@@ -299,7 +299,7 @@ fn a_watch_response_that_is_too_large_for_one_piece_is_sent_in_slices() {
         let puts: usize = others.iter().map(|response| response.events.len()).sum();
         assert_eq!((puts, others.iter().filter(|response| response.created).count()), (3, 1));
         assert!(!prev_kv || most < 3 << 20, "{most} bytes at once");
-        assert_eq!(bed.server.core.kv.streaming.len(), 0);
+        assert_eq!(bed.server.core.streaming.queue.len(), 0);
     }
 }
 

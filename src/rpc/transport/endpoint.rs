@@ -99,7 +99,7 @@ impl Server {
         self.connections.take_output(id, max, out);
         self.core.metrics.count(Count::SentBytes, (out.len() - before) as u64);
         let core = &self.core;
-        let waiting = !core.kv.streaming.is_empty()
+        let waiting = !core.streaming.queue.is_empty()
             || !core.maintenance.snapshots.is_empty()
             || !core.full.is_empty()
             || core.watch.hub.unsynced() > 0;

@@ -17,7 +17,7 @@ use crate::rpc::access::Presented;
 use crate::rpc::encode::{Message, decode};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::reads::Read;
-use crate::rpc::transport::connection::{Caller, Connections, StreamKey};
+use crate::rpc::transport::connection::{Caller, Connections};
 use crate::rpc::unary::{Answer, Then, apply_error, attempt};
 use crate::rpc::{Core, limits};
 use decode::{Checked, Valid, txn_of};
@@ -33,10 +33,6 @@ pub(crate) struct Service {
     pub cold: BTreeMap<u64, Vec<Read>>,
     /// Reads whose pages have arrived.
     pub loaded: VecDeque<Read>,
-    /// Large answers that wait for their connection to take more.
-    pub streaming: VecDeque<StreamKey>,
-    /// They have more to send at once.
-    pub is_behind: bool,
 }
 
 impl Core {

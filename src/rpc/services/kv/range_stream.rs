@@ -69,7 +69,7 @@ impl Core {
         call.auth_revision = self.auth_revision();
         let range = RangeStream::new(request, self.options.max_request_bytes);
         call.making = Some(Making::new(Chunks { range, header: self.current_header() }, None));
-        self.kv.streaming.push_back(StreamKey::new(caller.connection, caller.stream));
+        self.streaming.queue.push_back(StreamKey::new(caller.connection, caller.stream));
     }
 
     pub(crate) fn feed_stream(
