@@ -11,9 +11,9 @@
 //! `RINGD_SERVICES_SEEDS=1000 cargo test --release --lib rpc::tests::services` tries more.
 
 mod abandoned;
+mod checks;
 mod client;
 mod contender;
-mod ears;
 mod history;
 mod load;
 mod net;
