@@ -123,7 +123,7 @@ impl Default for Options {
 
 /// What a call has shown to say who makes it.
 #[derive(Clone, Debug, Default)]
-pub struct Presented {
+pub struct Credentials {
     pub token: Option<Rc<str>>,
     /// It came through the JSON gateway: the certificate of its connection says nothing about it.
     pub by_gateway: bool,
@@ -133,16 +133,20 @@ pub struct Presented {
     pub token_bytes: usize,
 }
 
-impl Presented {
+impl Credentials {
     /// `token` and `authorization` are fields of a request's head; the first goes before the other.
-    pub fn new(token: Option<&[u8]>, authorization: Option<&[u8]>, by_gateway: bool) -> Presented {
+    pub fn new(
+        token: Option<&[u8]>,
+        authorization: Option<&[u8]>,
+        by_gateway: bool,
+    ) -> Credentials {
         let token: Option<Rc<str>> = token.or(authorization).map(|token| {
             let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
             Rc::from(String::from_utf8_lossy(token).as_ref())
         });
         let len = token.as_ref().map_or(0, |token| token.len());
         let token_bytes = if len > limits::TOKEN_BYTES_FREE { len } else { 0 };
-        Presented { token, by_gateway, common_name: None, token_bytes }
+        Credentials { token, by_gateway, common_name: None, token_bytes }
     }
 
     pub fn is_nothing(&self) -> bool {
@@ -152,17 +156,17 @@ impl Presented {
 
 impl Connection {
     /// Notes what a call presents, for as long as it lasts.
-    pub fn present(&mut self, stream: StreamId, presented: Presented) {
-        if !presented.is_nothing() {
-            self.gathered += presented.token_bytes;
-            self.presented.insert(stream, presented);
+    pub fn set_credentials(&mut self, stream: StreamId, credentials: Credentials) {
+        if !credentials.is_nothing() {
+            self.buffered_bytes += credentials.token_bytes;
+            self.credentials.insert(stream, credentials);
         }
     }
 
-    pub(super) fn presented(&self, stream: StreamId) -> Presented {
-        let mut presented = self.presented.get(&stream).cloned().unwrap_or_default();
-        presented.common_name = self.common_name.clone().filter(|_| !presented.by_gateway);
-        presented
+    pub(super) fn credentials(&self, stream: StreamId) -> Credentials {
+        let mut credentials = self.credentials.get(&stream).cloned().unwrap_or_default();
+        credentials.common_name = self.common_name.clone().filter(|_| !credentials.by_gateway);
+        credentials
     }
 }
 
@@ -184,7 +188,10 @@ impl Server {
     pub(super) fn waits_for_token(&mut self, id: ConnId, stream: StreamId) -> bool {
         let core = &mut self.core;
         let Some(connection) = self.connections.get(id) else { return false };
-        let token = connection.presented.get(&stream).and_then(|shown| shown.token.as_deref());
+        let token = connection
+            .credentials
+            .get(&stream)
+            .and_then(|credentials| credentials.token.as_deref());
         let Some(index) = token.and_then(|token| core.node.applier.auth.tokens.known_at(token))
         else {
             return false;
@@ -218,10 +225,10 @@ impl Server {
             .extract_if(.., |_, parked| parked.index <= applied || parked.until_ms <= now_ms);
         for (key, parked) in due.collect::<Vec<_>>() {
             let Some((connection, stream)) = self.connections.touch_stream(key) else { continue };
-            if let Some(shown) = connection.presented.get_mut(&stream)
+            if let Some(credentials) = connection.credentials.get_mut(&stream)
                 && parked.index > applied
             {
-                shown.token = Some(Rc::from(""));
+                credentials.token = Some(Rc::from(""));
             }
             connection.release(stream);
             let id = connection.id;
@@ -244,14 +251,17 @@ impl Core {
     }
 
     /// The credentials of a caller. Empty while auth is disabled, or if its call has ended.
-    pub(super) fn presented(&self, connections: &mut Connections, caller: Caller) -> Presented {
+    pub(super) fn credentials(&self, connections: &mut Connections, caller: Caller) -> Credentials {
         let connection =
             self.is_auth_enabled().then(|| connections.get(caller.connection)).flatten();
-        connection.map(|connection| connection.presented(caller.stream)).unwrap_or_default()
+        connection.map(|connection| connection.credentials(caller.stream)).unwrap_or_default()
     }
 
     /// Who asks; nobody if nothing was presented, or if nobody has to be somebody.
-    pub(super) fn identity(&mut self, shown: &Presented) -> Result<Option<Identity>, RpcError> {
+    pub(super) fn identity(
+        &mut self,
+        credentials: &Credentials,
+    ) -> Result<Option<Identity>, RpcError> {
         let now_ms = self.now_ms;
         let unix_ms = self.unix_ms();
         let auth = &mut self.node.applier.auth;
@@ -259,7 +269,7 @@ impl Core {
             return Ok(None);
         }
         let revision = auth.revision();
-        if let Some(token) = &shown.token {
+        if let Some(token) = &credentials.token {
             let who = match &self.options.auth.tokens {
                 TokenKind::Simple => {
                     let user = auth.tokens.user_of(token, now_ms);
@@ -271,14 +281,14 @@ impl Core {
             return who.map(Some).ok_or(error::INVALID_AUTH_TOKEN);
         }
         let by_certificate =
-            shown.common_name.as_ref().filter(|_| self.options.auth.client_cert_auth);
+            credentials.common_name.as_ref().filter(|_| self.options.auth.client_cert_auth);
         Ok(by_certificate.map(|name| Identity { user: name.to_string(), revision }))
     }
 
     /// What can be asked of a call before its request is looked at.
     pub(super) fn authorize(
         &mut self,
-        shown: &Presented,
+        credentials: &Credentials,
         method: Method,
         message: &Bytes,
     ) -> Result<(), RpcError> {
@@ -287,44 +297,44 @@ impl Core {
         }
         match rule(method) {
             Rule::Anybody | Rule::Read | Rule::Entry | Rule::EachMessage => Ok(()),
-            Rule::User | Rule::UserAndEntry => self.require_user(shown),
+            Rule::User | Rule::UserAndEntry => self.require_user(credentials),
             Rule::Admin => {
                 if method == Method::MemberAdd {
                     // The one request whose form etcd looks at first.
                     let request: MemberAddRequest = decode(message.clone())?;
                     cluster::peer_urls(&request.peer_urls)?;
                 }
-                self.require_admin(shown)
+                self.require_admin(credentials)
             }
             Rule::Alarm => {
                 let request: AlarmRequest = decode(message.clone())?;
                 match request.action == AlarmAction::Get as i32 {
-                    true => self.require_user(shown),
-                    false => self.require_admin(shown),
+                    true => self.require_user(credentials),
+                    false => self.require_admin(credentials),
                 }
             }
         }
     }
 
-    fn require_user(&mut self, shown: &Presented) -> Result<(), RpcError> {
-        self.identity(shown)?.map(drop).ok_or(error::USER_EMPTY)
+    fn require_user(&mut self, credentials: &Credentials) -> Result<(), RpcError> {
+        self.identity(credentials)?.map(drop).ok_or(error::USER_EMPTY)
     }
 
-    pub(super) fn require_admin(&mut self, shown: &Presented) -> Result<(), RpcError> {
-        let who = self.identity(shown)?.unwrap_or_default();
+    pub(super) fn require_admin(&mut self, credentials: &Credentials) -> Result<(), RpcError> {
+        let who = self.identity(credentials)?.unwrap_or_default();
         self.node.applier.auth.require_admin(&who).map_err(error::of_auth)
     }
 
     /// Whether whoever asks may have all that `walk` tells.
     fn permit<'r>(
         &mut self,
-        shown: &Presented,
+        credentials: &Credentials,
         walk: impl FnOnce(Visit<'r, '_, ApplyError>) -> Result<(), ApplyError>,
     ) -> Result<(), RpcError> {
         if !self.is_auth_enabled() {
             return Ok(());
         }
-        let who = self.identity(shown)?.unwrap_or_default();
+        let who = self.identity(credentials)?.unwrap_or_default();
         self.node.applier.permits(&who, walk).map_err(|error| match error {
             ApplyError::Mvcc(error) => self.read_error(error),
             ApplyError::Auth(error) => error::of_auth(error),
@@ -335,78 +345,81 @@ impl Core {
 
     pub(super) fn permit_range(
         &mut self,
-        shown: &Presented,
+        credentials: &Credentials,
         request: &RangeRequest,
     ) -> Result<(), RpcError> {
-        self.permit(shown, |visit| access::range(request, visit))
+        self.permit(credentials, |visit| access::range(request, visit))
     }
 
     pub(super) fn permit_txn(
         &mut self,
-        shown: &Presented,
+        credentials: &Credentials,
         request: &TxnRequest,
     ) -> Result<(), RpcError> {
-        self.permit(shown, |visit| access::txn(request, visit))
+        self.permit(credentials, |visit| access::txn(request, visit))
     }
 
     /// A watch reads what it watches.
     pub(super) fn permit_watch(
         &mut self,
-        shown: &Presented,
+        credentials: &Credentials,
         key: &[u8],
         range_end: &[u8],
     ) -> Result<(), RpcError> {
         let right = auth::Right::Read;
-        self.permit(shown, |visit| visit(Need::Keys { right, key, range_end }))
+        self.permit(credentials, |visit| visit(Need::Keys { right, key, range_end }))
     }
 
     pub(super) fn permit_keep_alive(
         &mut self,
-        shown: &Presented,
+        credentials: &Credentials,
         lease: i64,
     ) -> Result<(), RpcError> {
         if !self.is_auth_enabled() {
             return Ok(());
         }
         // Whoever is nobody takes nothing of what the others have.
-        self.require_user(shown)?;
+        self.require_user(credentials)?;
         let before = self.node.applier.lease_keys_checked.get();
-        let permitted = self.permit(shown, |visit| access::lease_keep_alive(lease, visit));
-        self.spend_on_keys(self.node.applier.lease_keys_checked.get() - before);
+        let permitted = self.permit(credentials, |visit| access::lease_keep_alive(lease, visit));
+        self.charge_key_checks(self.node.applier.lease_keys_checked.get() - before);
         permitted
     }
 
     pub(super) fn permit_lease_keys(
         &mut self,
-        shown: &Presented,
+        credentials: &Credentials,
         lease: i64,
     ) -> Result<(), RpcError> {
-        self.require_user_if_enabled(shown)?;
-        self.permit(shown, |visit| access::lease_time_to_live(lease, true, visit))
+        self.require_user_if_enabled(credentials)?;
+        self.permit(credentials, |visit| access::lease_time_to_live(lease, true, visit))
     }
 
     pub(super) fn permit_leases(
         &mut self,
-        shown: &Presented,
+        credentials: &Credentials,
         leases: &[i64],
     ) -> Result<(), RpcError> {
-        self.require_user_if_enabled(shown)?;
+        self.require_user_if_enabled(credentials)?;
         let leases = leases.iter().copied();
-        self.permit(shown, |visit| access::lease_leases(leases, visit))
+        self.permit(credentials, |visit| access::lease_leases(leases, visit))
     }
 
-    pub(super) fn require_user_if_enabled(&mut self, shown: &Presented) -> Result<(), RpcError> {
-        if self.is_auth_enabled() { self.require_user(shown) } else { Ok(()) }
+    pub(super) fn require_user_if_enabled(
+        &mut self,
+        credentials: &Credentials,
+    ) -> Result<(), RpcError> {
+        if self.is_auth_enabled() { self.require_user(credentials) } else { Ok(()) }
     }
 
     /// Whether whoever asks may make a request that goes through the log; asked early where work comes before the
     /// entry.
     pub(super) fn admit_request(
         &mut self,
-        shown: &Presented,
+        credentials: &Credentials,
         request: &Request,
     ) -> Result<(), RpcError> {
-        let who = self.identity(shown)?.unwrap_or_default();
+        let who = self.identity(credentials)?.unwrap_or_default();
         self.node.applier.auth.admit(&who, request).map_err(error::of_auth)
     }
 }
@@ -414,8 +427,8 @@ impl Core {
 /// The reason in an answer to a watch that was not permitted, as Go prints the error.
 pub fn watch_reason(denied: &RpcError) -> String {
     let known = [error::INVALID_AUTH_TOKEN, error::AUTH_OLD_REVISION, error::USER_EMPTY];
-    let shown = if known.contains(denied) { denied } else { &error::PERMISSION_DENIED };
-    format!("rpc error: code = {} desc = {}", shown.code.name(), shown.message)
+    let credentials = if known.contains(denied) { denied } else { &error::PERMISSION_DENIED };
+    format!("rpc error: code = {} desc = {}", credentials.code.name(), credentials.message)
 }
 
 impl From<AuthError> for RpcError {

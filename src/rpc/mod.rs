@@ -46,13 +46,13 @@ use crate::raft::NodeId;
 use crate::store::{self, Corruption, Store};
 use encode::Header;
 use http::debug::Traces;
-use http::gateway::GatewayAnswers;
+use http::gateway::GatewayBuffers;
 use metrics::Count;
 use reads::Reads;
 use services::{auth, kv, lease, lock_election, maintenance, watch};
-use streaming::read_job::Errands;
-use transport::backpressure::large_requests::Intake;
-use transport::backpressure::slow_readers::Full;
+use streaming::read_job::ReadJobQueue;
+use transport::backpressure::large_requests::LargeRequestQueue;
+use transport::backpressure::slow_readers::BlockedConnections;
 use transport::connection::Connections;
 use transport::workers::Relay;
 use unary::Proposal;
@@ -104,17 +104,17 @@ struct Core {
     lease: lease::Service,
     auth: auth::Service,
     maintenance: maintenance::Service,
-    recipes: lock_election::Service,
+    locks: lock_election::Service,
     streaming: streaming::Responses,
     /// Connections whose calls wait for room.
-    full: Full,
-    intake: Intake,
-    fronts: Vec<Relay>,
-    errands: Errands,
+    blocked: BlockedConnections,
+    large_requests: LargeRequestQueue,
+    workers: Vec<Relay>,
+    read_jobs: ReadJobQueue,
     stopping: bool,
     /// Clients were let in before this member can serve them.
     is_early: bool,
-    gateway_answers: GatewayAnswers,
+    gateway_buffers: GatewayBuffers,
     output: Output,
     /// For other members, until the shell takes them.
     messages: Vec<(NodeId, PeerMessage)>,
@@ -148,15 +148,15 @@ impl Server {
                 lease: lease::Service::default(),
                 auth: auth::Service::default(),
                 maintenance: maintenance::Service::default(),
-                recipes: lock_election::Service::default(),
+                locks: lock_election::Service::default(),
                 streaming: streaming::Responses::default(),
-                full: Full::default(),
-                intake: Intake::default(),
-                fronts: Vec::new(),
-                errands: Errands::default(),
+                blocked: BlockedConnections::default(),
+                large_requests: LargeRequestQueue::default(),
+                workers: Vec::new(),
+                read_jobs: ReadJobQueue::default(),
                 stopping: false,
                 is_early: false,
-                gateway_answers: GatewayAnswers::default(),
+                gateway_buffers: GatewayBuffers::default(),
                 output: Output::default(),
                 messages: Vec::new(),
                 peers_changed: true,
@@ -222,7 +222,7 @@ impl Server {
         let core = &mut self.core;
         core.now_ms = now_ms;
         core.abandon_proposals(&mut self.connections);
-        core.ask_reads();
+        core.request_read_index();
         core.node.begin_turn(now_ms, &mut core.messages);
         core.node.unapplied()
     }
@@ -232,22 +232,22 @@ impl Server {
         let core = &mut self.core;
         core.now_ms = now_ms;
         core.drained = false;
-        core.allow_searches();
+        core.reset_search_budget();
         core.resume_keep_alives(&mut self.connections);
         core.abandon_proposals(&mut self.connections);
-        core.ask_reads();
+        core.request_read_index();
         let mut output = std::mem::take(&mut core.output);
         let began = core.metrics.clock();
         let result = core.node.turn(now_ms, &mut output);
         if !output.outcomes.is_empty() {
             let mean_s = (core.metrics.clock() - began) / output.outcomes.len() as f64;
             for outcome in output.outcomes.drain(..) {
-                core.note_applied(&outcome, mean_s);
+                core.record_apply_duration(&outcome, mean_s);
                 core.finish_proposal(&mut self.connections, outcome);
             }
         }
         for (id, refusal) in output.refusals.drain(..) {
-            core.refuse_proposal(&mut self.connections, id, refusal);
+            core.reject_proposal(&mut self.connections, id, refusal);
         }
         core.messages.append(&mut output.messages);
         for transferred in output.transferred.drain(..) {
@@ -261,7 +261,7 @@ impl Server {
         }
         for context in output.lost_reads.drain(..) {
             core.metrics.count(Count::ReadIndexSlow, 1);
-            core.reads.ask_again(context);
+            core.reads.mark_lost(context);
         }
         for context in output.reads.drain(..) {
             core.finish_reads(&mut self.connections, context);
@@ -271,20 +271,20 @@ impl Server {
         self.resume_parked();
         self.resume_large_requests();
         let core = &mut self.core;
-        core.answer_loaded(&mut self.connections);
+        core.serve_loaded_reads(&mut self.connections);
         core.resume_postponed(&mut self.connections);
         core.feed_watchers(&mut self.connections)?;
         core.feed_searches(&mut self.connections);
         core.node.background(now_ms)?;
         core.feed_streams(&mut self.connections);
-        self.hear_watches_again();
+        self.resume_watch_requests();
         let core = &mut self.core;
-        core.feed_snapshots(&mut self.connections);
+        core.feed_backups(&mut self.connections);
         core.step_lease_lists(&mut self.connections);
         core.step_hashes(&mut self.connections);
         core.finish_waiting(&mut self.connections);
         core.notify_progress(&mut self.connections, now_ms);
-        core.give_up(&mut self.connections, now_ms);
+        core.expire(&mut self.connections, now_ms);
         if core.node.is_leaderless() {
             self.end_streams_without_leader();
         }
@@ -328,11 +328,11 @@ impl Server {
         let core = &self.core;
         core.proposals.is_empty()
             && core.reads.is_empty()
-            && !core.intake.has_complete()
+            && !core.large_requests.has_complete()
             && core.kv.cold.is_empty()
             && core.kv.loaded.is_empty()
             && core.auth.passwords.is_empty()
-            && core.fronts.iter().all(Relay::is_flushed)
+            && core.workers.iter().all(Relay::is_flushed)
             && core.node.raft().transfer_target().is_none()
     }
 
@@ -345,9 +345,10 @@ impl Server {
     pub fn next_deadline(&self, now_ms: u64) -> u64 {
         let core = &self.core;
         let behind = core.watch.is_behind || core.streaming.is_behind;
-        let waits_for_turn =
-            core.lease.turns.is_awaited() || core.recipes.searches.is_busy() || core.full.is_behind;
-        let busy = core.drained || behind || waits_for_turn;
+        let has_queued_work = core.lease.key_checks.is_awaited()
+            || core.locks.searches.is_busy()
+            || core.blocked.is_behind;
+        let busy = core.drained || behind || has_queued_work;
         if busy
             || core.reads.has_new()
             || !core.kv.loaded.is_empty()
@@ -358,13 +359,13 @@ impl Server {
             return now_ms;
         }
         let mut deadline = core.node.next_deadline(now_ms).min(self.connections.next_timeout());
-        deadline = deadline.min(core.intake.next_deadline_ms().max(now_ms));
+        deadline = deadline.min(core.large_requests.next_deadline_ms().max(now_ms));
         let waits = !core.proposals.is_empty()
             || !core.maintenance.transfers.is_empty()
             || !core.auth.passwords.is_empty()
             || !core.auth.parked.is_empty()
-            || !core.full.is_empty();
-        if waits || !core.reads.waits_for_nothing() {
+            || !core.blocked.is_empty();
+        if waits || !core.reads.none_in_flight() {
             deadline = deadline.min(core.next_scan_ms);
         }
         if let Some(((due, _), ())) = core.watch.progress.first_key_value() {
@@ -400,7 +401,7 @@ impl Server {
     /// Whether the next turn takes about as long as a write of the log, or longer.
     pub fn has_long_work(&self) -> bool {
         let core = &self.core;
-        core.node.unapplied() >= limits::LONG_TURN_ENTRIES
+        core.node.unapplied() >= limits::LONG_ITERATION_ENTRIES
             || core.streaming.is_behind
             || core.watch.is_behind
     }
@@ -529,8 +530,8 @@ impl Core {
             Notice::ClusterVersionChanged { from } => self.cluster_version_changed(from),
             Notice::StateReplaced => {
                 self.watch.hub.replaced(self.node.applier.mvcc.current_revision());
-                self.end_snapshots(connections);
-                self.end_large_ranges(connections);
+                self.end_backups(connections);
+                self.end_large_responses(connections);
                 self.restart_lease_lists();
                 self.restart_search();
             }

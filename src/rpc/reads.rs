@@ -6,7 +6,7 @@ use super::error::{self, RpcError};
 use super::services::auth::Login;
 use super::services::maintenance::Downgrade;
 use super::transport::connection::{Caller, ConnId, Connections};
-use super::unary::Answer;
+use super::unary::UnaryResult;
 use super::{Core, http, limits};
 use crate::h2::StreamId;
 use crate::mutants::{self, Mutant};
@@ -21,7 +21,7 @@ pub enum Read {
     LeaseTimeToLive(Caller, LeaseTimeToLiveRequest),
     Alarms(Caller, i32),
     Login(Caller, Box<Login>),
-    Recipe(Caller),
+    LockOrElection(Caller),
     Downgrade(Caller, Downgrade),
     /// A request for an HTTP page, and its deadline.
     Http(ConnId, StreamId, http::Request, u64),
@@ -36,7 +36,7 @@ impl Read {
             | Read::LeaseTimeToLive(caller, _)
             | Read::Alarms(caller, _)
             | Read::Downgrade(caller, _)
-            | Read::Recipe(caller)
+            | Read::LockOrElection(caller)
             | Read::RangeStream(caller)
             | Read::Login(caller, _) => Some(*caller),
             Read::Http(..) => None,
@@ -88,7 +88,7 @@ impl Reads {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.new.is_empty() && self.waits_for_nothing()
+        self.new.is_empty() && self.none_in_flight()
     }
 
     /// The next turn has something to ask for.
@@ -97,7 +97,7 @@ impl Reads {
     }
 
     /// What is there is new.
-    pub fn waits_for_nothing(&self) -> bool {
+    pub fn none_in_flight(&self) -> bool {
         self.asked.is_empty() && self.lost.is_empty()
     }
 
@@ -110,7 +110,7 @@ impl Reads {
     }
 
     /// The question was lost: it is asked again with the next turn's.
-    pub fn ask_again(&mut self, context: u64) {
+    pub fn mark_lost(&mut self, context: u64) {
         let reads = self.reached(context);
         if !mutants::is_on(Mutant::ReadNeverEnds) {
             self.lost.extend(reads);
@@ -124,7 +124,7 @@ impl Reads {
     }
 
     /// Drops the reads whose calls have ended, and takes out those that have waited too long.
-    pub fn give_up(&mut self, connections: &mut Connections, now_ms: u64) -> Vec<Read> {
+    pub fn expire(&mut self, connections: &mut Connections, now_ms: u64) -> Vec<Read> {
         let mut late = Vec::new();
         for reads in self.asked.iter_mut().map(|(_, reads)| reads).chain([&mut self.lost]) {
             reads.retain(|read| read.is_awaited(connections));
@@ -137,30 +137,30 @@ impl Reads {
 
 impl Core {
     /// Answers when a linearization point is reached, unless too many wait for one.
-    pub(crate) fn read_later(&mut self, read: Read) -> Answer {
+    pub(crate) fn read_later(&mut self, read: Read) -> UnaryResult {
         match self.reads.push(read) {
-            Ok(()) => Answer::Later,
+            Ok(()) => UnaryResult::Later,
             Err(error) => error.into(),
         }
     }
 
     /// One linearization point for all reads since the last turn.
-    pub(crate) fn ask_reads(&mut self) {
+    pub(crate) fn request_read_index(&mut self) {
         self.reads.ask(|| self.node.read());
     }
 
     pub(crate) fn finish_reads(&mut self, connections: &mut Connections, context: u64) {
         for read in self.reads.reached(context) {
-            self.answer_read(connections, read);
+            self.serve_read(connections, read);
         }
     }
 
-    pub(crate) fn answer_read(&mut self, connections: &mut Connections, read: Read) {
+    pub(crate) fn serve_read(&mut self, connections: &mut Connections, read: Read) {
         let (caller, result) = match read {
             Read::Range(caller, request) => {
-                return self.answer_range(connections, caller, &request);
+                return self.serve_range(connections, caller, &request);
             }
-            Read::Txn(caller, request) => return self.answer_txn(connections, caller, request),
+            Read::Txn(caller, request) => return self.serve_txn(connections, caller, request),
             Read::MemberList(caller) => (caller, self.member_list_now()),
             Read::LeaseTimeToLive(caller, request) => {
                 return self.ask_time_to_live(caller, request);
@@ -170,12 +170,12 @@ impl Core {
             Read::Downgrade(caller, asked) => {
                 return self.downgrade_now(connections, caller, asked);
             }
-            Read::Recipe(caller) => return self.recipe_reads(connections, caller),
+            Read::LockOrElection(caller) => return self.lock_read_ready(connections, caller),
             Read::RangeStream(caller) => {
                 return self.start_range_stream(connections, caller);
             }
             Read::Http(id, stream, request, _) => {
-                return self.answer_http(connections, id, stream, request, Ok(()));
+                return self.respond_http(connections, id, stream, request, Ok(()));
             }
         };
         self.reply(connections, caller, result);

@@ -6,14 +6,14 @@ use super::metrics::Count;
 use super::reads::Read;
 use super::services::lock_election::Step;
 use super::transport::connection::{Caller, Connections, StreamKey};
-use super::unary::Then;
+use super::unary::AfterApply;
 use super::{Core, Server, limits};
 use crate::grpc::Code;
 use crate::node::Late;
 
 impl Core {
     /// Gives up calls whose time is over. Their proposals may still be applied.
-    pub(crate) fn give_up(&mut self, connections: &mut Connections, now_ms: u64) {
+    pub(crate) fn expire(&mut self, connections: &mut Connections, now_ms: u64) {
         if now_ms < self.next_scan_ms {
             return;
         }
@@ -31,8 +31,11 @@ impl Core {
                     Late::NoLeader => error::DEADLINE_EXCEEDED,
                 };
                 late.push((proposal.caller, error));
-                if matches!(proposal.then, Then::Recipe(Step::Acquired | Step::Rewritten)) {
-                    self.recipes.timed_out.insert(*id);
+                if matches!(
+                    proposal.then,
+                    AfterApply::LockOrElection(Step::Acquired | Step::Rewritten)
+                ) {
+                    self.locks.timed_out.insert(*id);
                 }
             }
             !over
@@ -44,25 +47,25 @@ impl Core {
             }
             !over
         });
-        let given_up = self.auth.passwords.give_up(now_ms);
+        let given_up = self.auth.passwords.expire(now_ms);
         late.extend(given_up.into_iter().map(|caller| (caller, error::TIMEOUT)));
-        let searching = self.recipes.searches.give_up(now_ms);
+        let searching = self.locks.searches.expire(now_ms);
         late.extend(searching.into_iter().map(|caller| (caller, error::TIMEOUT)));
-        for read in self.reads.give_up(connections, now_ms) {
+        for read in self.reads.expire(connections, now_ms) {
             self.metrics.count(Count::ReadIndexFailed, 1);
             match read {
                 Read::Http(id, stream, request, _) => {
-                    self.answer_http(connections, id, stream, request, Err(error::TIMEOUT));
+                    self.respond_http(connections, id, stream, request, Err(error::TIMEOUT));
                 }
                 read => late.extend(read.caller().map(|caller| {
                     let why = self.node.why_late(caller.since_ms);
-                    (caller, late_read(caller.method, why == Late::NoLeader))
+                    (caller, read_timeout_error(caller.method, why == Late::NoLeader))
                 })),
             }
         }
         for (caller, why) in late {
             if caller.method == Method::Observe {
-                self.recipe_fails(connections, caller, why);
+                self.fail_lock_call(connections, caller, why);
             } else if caller.is_clients_deadline {
                 self.metrics.handled(caller.method, Code::DeadlineExceeded);
                 if let Some(call) = connections.cancel(caller.connection, caller.stream) {
@@ -82,7 +85,7 @@ impl Core {
 
     /// The caller for one step of a call. The call may wait as long as its client does, a step only for the request
     /// timeout.
-    pub(crate) fn step_of(&self, caller: Caller) -> Caller {
+    pub(crate) fn caller_for_step(&self, caller: Caller) -> Caller {
         let deadline_ms = self.now_ms + self.options.request_timeout_ms;
         Caller { deadline_ms, is_clients_deadline: false, ..caller }
     }
@@ -106,7 +109,7 @@ impl Server {
 /// The error of a read that has waited too long. In etcd some of them are no plain reads: alarms are listed by a Raft
 /// entry, the remaining time of a lease comes from the leader, and the leader of an election is looked up by an
 /// internal client, whose errors have no code.
-fn late_read(method: Method, is_leaderless: bool) -> RpcError {
+fn read_timeout_error(method: Method, is_leaderless: bool) -> RpcError {
     match method {
         Method::Alarm if is_leaderless => error::DEADLINE_EXCEEDED,
         Method::LeaseTimeToLive if is_leaderless => error::NO_LEADER,

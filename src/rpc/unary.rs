@@ -11,15 +11,15 @@
 use bytes::Bytes;
 
 use super::Core;
-use super::access::Presented;
+use super::access::Credentials;
 use super::encode::{Message, decode};
 use super::error::{self, RpcError};
 use super::method::Method;
 use super::metrics::Count;
 use super::services::auth::Login;
-use super::services::kv::decode::Checked;
+use super::services::kv::decode::DecodedRequest;
 use super::services::lock_election::Step;
-use super::transport::backpressure::slow_readers::room_for;
+use super::transport::backpressure::slow_readers::output_limit_for;
 use super::transport::connection::{Caller, Connections};
 use crate::apply::envelope::{Kind, NOBODY};
 use crate::apply::{ApplyError, Outcome, Reply};
@@ -31,7 +31,7 @@ use crate::node::{ProposeError, Refusal};
 use crate::proto::etcdserverpb::{RangeRequest, TxnRequest};
 
 /// An answer: now, or when the node has got that far.
-pub(crate) enum Answer {
+pub(crate) enum UnaryResult {
     Now(Result<Message, RpcError>),
     /// A range that can be answered now, however large.
     Range(RangeRequest),
@@ -40,9 +40,9 @@ pub(crate) enum Answer {
     Later,
 }
 
-impl From<RpcError> for Answer {
-    fn from(error: RpcError) -> Answer {
-        Answer::Now(Err(error))
+impl From<RpcError> for UnaryResult {
+    fn from(error: RpcError) -> UnaryResult {
+        UnaryResult::Now(Err(error))
     }
 }
 
@@ -51,7 +51,7 @@ macro_rules! attempt {
     ($result:expr) => {
         match $result {
             Ok(value) => value,
-            Err(error) => return $crate::rpc::unary::Answer::Now(Err(error)),
+            Err(error) => return $crate::rpc::unary::UnaryResult::Now(Err(error)),
         }
     };
 }
@@ -60,12 +60,12 @@ pub(crate) use attempt;
 /// A proposal that somebody waits for.
 pub(crate) struct Proposal {
     pub caller: Caller,
-    pub then: Then,
+    pub then: AfterApply,
     pub since_ms: u64,
 }
 
 /// What follows when a proposal was applied.
-pub enum Then {
+pub enum AfterApply {
     Reply,
     /// The answer waits until the compaction has removed what it gave up.
     ReplyWhenCompacted,
@@ -78,7 +78,7 @@ pub enum Then {
     /// The version that the cluster has then.
     Downgraded,
     /// A step of a lock or an election.
-    Recipe(Step),
+    LockOrElection(Step),
 }
 
 impl Core {
@@ -88,11 +88,11 @@ impl Core {
         connections: &mut Connections,
         caller: Caller,
         message: Bytes,
-        checked: Option<Checked>,
+        decoded: Option<DecodedRequest>,
     ) {
         let Some(connection) = connections.get(caller.connection) else { return };
-        if connection.queued_total() < room_for(caller.method) {
-            return self.serve(connections, caller, message, checked);
+        if connection.queued_total() < output_limit_for(caller.method) {
+            return self.serve(connections, caller, message, decoded);
         }
         self.postpone(connections, caller, message);
     }
@@ -102,77 +102,83 @@ impl Core {
         connections: &mut Connections,
         caller: Caller,
         message: Bytes,
-        checked: Option<Checked>,
+        decoded: Option<DecodedRequest>,
     ) {
-        let shown = &self.presented(connections, caller);
-        match self.unary(shown, caller, message, checked) {
-            Answer::Now(result) => self.reply(connections, caller, result),
-            Answer::Range(range) => self.answer_range(connections, caller, &range),
-            Answer::Txn(txn) => self.answer_txn(connections, caller, txn),
-            Answer::Later => {}
+        let credentials = &self.credentials(connections, caller);
+        match self.unary(credentials, caller, message, decoded) {
+            UnaryResult::Now(result) => self.reply(connections, caller, result),
+            UnaryResult::Range(range) => self.serve_range(connections, caller, &range),
+            UnaryResult::Txn(txn) => self.serve_txn(connections, caller, txn),
+            UnaryResult::Later => {}
         }
     }
 
     fn unary(
         &mut self,
-        shown: &Presented,
+        credentials: &Credentials,
         caller: Caller,
         message: Bytes,
-        checked: Option<Checked>,
-    ) -> Answer {
+        decoded: Option<DecodedRequest>,
+    ) -> UnaryResult {
         if self.node.is_learner() && !is_for_learner(caller.method, &message) {
             return error::NOT_FOR_LEARNER.into();
         }
-        attempt!(self.authorize(shown, caller.method, &message));
+        attempt!(self.authorize(credentials, caller.method, &message));
         match caller.method {
             Method::Put | Method::Range | Method::Txn | Method::DeleteRange => {
                 let check =
-                    || Checked::of(caller.method, message.clone(), self.options.max_txn_ops);
-                let checked = checked.unwrap_or_else(check);
-                self.keys(shown, caller, &message, checked)
+                    || DecodedRequest::of(caller.method, message.clone(), self.options.max_txn_ops);
+                let decoded = decoded.unwrap_or_else(check);
+                self.kv_request(credentials, caller, &message, decoded)
             }
-            Method::Compact => self.compact(shown, caller, message),
-            Method::LeaseGrant => self.lease_grant(shown, caller, message),
-            Method::LeaseRevoke => self.lease_revoke(shown, caller, message),
+            Method::Compact => self.compact(credentials, caller, message),
+            Method::LeaseGrant => self.lease_grant(credentials, caller, message),
+            Method::LeaseRevoke => self.lease_revoke(credentials, caller, message),
             Method::LeaseTimeToLive => self.lease_time_to_live(caller, message),
-            Method::LeaseLeases => self.lease_leases(shown, caller, message),
+            Method::LeaseLeases => self.lease_leases(credentials, caller, message),
             Method::MemberList => self.member_list(caller, message),
-            Method::MemberAdd => self.member_add(shown, caller, message),
-            Method::MemberRemove => self.member_remove(shown, caller, message),
-            Method::MemberUpdate => self.member_update(shown, caller, message),
-            Method::MemberPromote => self.member_promote(shown, caller, message),
+            Method::MemberAdd => self.member_add(credentials, caller, message),
+            Method::MemberRemove => self.member_remove(credentials, caller, message),
+            Method::MemberUpdate => self.member_update(credentials, caller, message),
+            Method::MemberPromote => self.member_promote(credentials, caller, message),
             Method::MoveLeader => self.move_leader(caller, message),
             Method::Status => self.status(message),
-            Method::Alarm => self.alarm(shown, caller, message),
+            Method::Alarm => self.alarm(credentials, caller, message),
             Method::Hash => self.hash(caller, message),
             Method::HashKv => self.hash_kv(caller, message),
             Method::Defragment => self.defragment(caller, message),
             Method::HealthCheck => self.health_check(message),
             Method::HealthList => self.health_list(message),
             Method::Authenticate => self.authenticate(caller, message),
-            Method::UserAdd => self.user_add(shown, caller, message),
-            Method::UserChangePassword => self.user_change_password(shown, caller, message),
-            Method::AuthEnable => self.auth_request(shown, caller, AuthKind::Enable, message),
-            Method::AuthDisable => self.auth_request(shown, caller, AuthKind::Disable, message),
-            Method::AuthStatus => self.auth_request(shown, caller, AuthKind::Status, message),
-            Method::UserGet => self.auth_request(shown, caller, AuthKind::UserGet, message),
-            Method::UserList => self.auth_request(shown, caller, AuthKind::UserList, message),
-            Method::UserDelete => self.auth_request(shown, caller, AuthKind::UserDelete, message),
+            Method::UserAdd => self.user_add(credentials, caller, message),
+            Method::UserChangePassword => self.user_change_password(credentials, caller, message),
+            Method::AuthEnable => self.auth_request(credentials, caller, AuthKind::Enable, message),
+            Method::AuthDisable => {
+                self.auth_request(credentials, caller, AuthKind::Disable, message)
+            }
+            Method::AuthStatus => self.auth_request(credentials, caller, AuthKind::Status, message),
+            Method::UserGet => self.auth_request(credentials, caller, AuthKind::UserGet, message),
+            Method::UserList => self.auth_request(credentials, caller, AuthKind::UserList, message),
+            Method::UserDelete => {
+                self.auth_request(credentials, caller, AuthKind::UserDelete, message)
+            }
             Method::UserGrantRole => {
-                self.auth_request(shown, caller, AuthKind::UserGrantRole, message)
+                self.auth_request(credentials, caller, AuthKind::UserGrantRole, message)
             }
             Method::UserRevokeRole => {
-                self.auth_request(shown, caller, AuthKind::UserRevokeRole, message)
+                self.auth_request(credentials, caller, AuthKind::UserRevokeRole, message)
             }
-            Method::RoleAdd => self.auth_request(shown, caller, AuthKind::RoleAdd, message),
-            Method::RoleGet => self.auth_request(shown, caller, AuthKind::RoleGet, message),
-            Method::RoleList => self.auth_request(shown, caller, AuthKind::RoleList, message),
-            Method::RoleDelete => self.auth_request(shown, caller, AuthKind::RoleDelete, message),
+            Method::RoleAdd => self.auth_request(credentials, caller, AuthKind::RoleAdd, message),
+            Method::RoleGet => self.auth_request(credentials, caller, AuthKind::RoleGet, message),
+            Method::RoleList => self.auth_request(credentials, caller, AuthKind::RoleList, message),
+            Method::RoleDelete => {
+                self.auth_request(credentials, caller, AuthKind::RoleDelete, message)
+            }
             Method::RoleGrantPermission => {
-                self.auth_request(shown, caller, AuthKind::RoleGrantPermission, message)
+                self.auth_request(credentials, caller, AuthKind::RoleGrantPermission, message)
             }
             Method::RoleRevokePermission => {
-                self.auth_request(shown, caller, AuthKind::RoleRevokePermission, message)
+                self.auth_request(credentials, caller, AuthKind::RoleRevokePermission, message)
             }
             Method::Downgrade => self.downgrade(caller, message),
             Method::Watch
@@ -188,7 +194,7 @@ impl Core {
             | Method::Resign
             | Method::HealthWatch
             | Method::Reflection
-            | Method::ReflectionAlpha => Answer::Now(Err(RpcError::new(
+            | Method::ReflectionAlpha => UnaryResult::Now(Err(RpcError::new(
                 Code::Internal,
                 "a streaming method was called as a unary one",
             ))),
@@ -198,25 +204,25 @@ impl Core {
     /// Proposes a request as its client sent it. The answer comes when it is applied.
     pub(crate) fn propose(
         &mut self,
-        shown: &Presented,
+        credentials: &Credentials,
         caller: Caller,
         kind: Kind,
         message: &[u8],
-        then: Then,
-    ) -> Answer {
-        self.propose_field(shown, caller, kind as u32, message, then)
+        then: AfterApply,
+    ) -> UnaryResult {
+        self.propose_field(credentials, caller, kind as u32, message, then)
     }
 
     /// The same for a request in the field `field` of an entry.
     pub(crate) fn propose_field(
         &mut self,
-        shown: &Presented,
+        credentials: &Credentials,
         caller: Caller,
         field: u32,
         message: &[u8],
-        then: Then,
-    ) -> Answer {
-        let who = attempt!(self.identity(shown,));
+        then: AfterApply,
+    ) -> UnaryResult {
+        let who = attempt!(self.identity(credentials,));
         // These checks may be omitted when the entry is applied, and this member's clients must not gain by that.
         if self.node.applier.auth.is_enabled()
             && self.node.possibly_omitted().concerns(field)
@@ -234,14 +240,14 @@ impl Core {
         &mut self,
         proposed: Result<u64, ProposeError>,
         caller: Caller,
-        then: Then,
-    ) -> Answer {
+        then: AfterApply,
+    ) -> UnaryResult {
         match proposed {
             Ok(id) => {
                 self.node.set_proposal_deadline(id, caller.deadline_ms);
                 let since_ms = self.node.now_ms();
                 self.proposals.insert(id, Proposal { caller, then, since_ms });
-                Answer::Later
+                UnaryResult::Later
             }
             Err(ProposeError::TooManyRequests) => error::TOO_MANY_REQUESTS.into(),
             Err(ProposeError::TooLarge) => error::REQUEST_TOO_LARGE.into(),
@@ -257,7 +263,7 @@ impl Core {
     }
 
     /// The leader has not appended a proposal, and never will.
-    pub(crate) fn refuse_proposal(
+    pub(crate) fn reject_proposal(
         &mut self,
         connections: &mut Connections,
         id: u64,
@@ -278,7 +284,7 @@ impl Core {
     }
 
     /// What an applied entry cost, if it is a call's of this member.
-    pub(crate) fn note_applied(&mut self, outcome: &Outcome, seconds: f64) {
+    pub(crate) fn record_apply_duration(&mut self, outcome: &Outcome, seconds: f64) {
         if let Some(proposal) = self.proposals.get(&outcome.id) {
             let method = proposal.caller.method;
             self.metrics.applied(method, outcome.result.is_ok(), seconds);
@@ -305,25 +311,25 @@ impl Core {
             return;
         };
         let result = match outcome.result {
-            result if let Then::Recipe(step) = then => {
-                let result = result.and_then(|reply| self.in_one_piece(reply));
-                return self.recipe_applied(connections, caller, step, result);
+            result if let AfterApply::LockOrElection(step) = then => {
+                let result = result.and_then(|reply| self.materialize(reply));
+                return self.lock_step_applied(connections, caller, step, result);
             }
             Ok(reply) => match then {
-                Then::ReplyWhenCompacted => {
+                AfterApply::ReplyWhenCompacted => {
                     return self.kv.physical.push((caller, reply.revision));
                 }
-                Then::Members => self.member_list_now(),
-                Then::MemberAdded(id) => self.member_added(id),
-                Then::Downgraded => Ok(self.downgraded()),
-                Then::LoggedIn(login) if !self.is_current(&login) => {
+                AfterApply::Members => self.member_list_now(),
+                AfterApply::MemberAdded(id) => self.member_added(id),
+                AfterApply::Downgraded => Ok(self.downgraded()),
+                AfterApply::LoggedIn(login) if !self.is_current(&login) => {
                     tracing::info!("revision when password checked became stale; retrying");
                     return self.check_password(connections, caller, login);
                 }
-                Then::LoggedIn(login) => {
+                AfterApply::LoggedIn(login) => {
                     return self.logged_in(connections, caller, *login, &reply);
                 }
-                Then::Reply | Then::Recipe(_) => {
+                AfterApply::Reply | AfterApply::LockOrElection(_) => {
                     return self.reply_with(connections, caller, reply);
                 }
             },
@@ -333,7 +339,7 @@ impl Core {
     }
 
     /// Completes a reply whose entry has left parts of the body for later. Only for replies that are known to be small.
-    pub(crate) fn in_one_piece(&self, mut reply: Reply) -> Result<Reply, ApplyError> {
+    pub(crate) fn materialize(&self, mut reply: Reply) -> Result<Reply, ApplyError> {
         if let Some(large) = reply.large.take() {
             let applier = &self.node.applier;
             reply.body = large.whole(&applier.mvcc.reader(applier.store.view()))?;
@@ -350,7 +356,7 @@ impl Core {
     ) {
         let header = self.header(reply.revision);
         match reply.large {
-            Some(large) => self.start_large_answer(connections, caller, header, *large, false),
+            Some(large) => self.start_large_response(connections, caller, header, *large, false),
             None => self.reply(connections, caller, Ok(Message::new(&header, &reply.body))),
         }
     }
@@ -361,8 +367,8 @@ impl Core {
         caller: Caller,
         result: Result<Message, RpcError>,
     ) {
-        let result = match caller.method.is_recipe() {
-            true => self.end_recipe(connections, caller, result),
+        let result = match caller.method.is_lock_or_election() {
+            true => self.end_lock_call(connections, caller, result),
             false => result,
         };
         let code = result.as_ref().err().map_or(Code::Ok, |error| error.code);
@@ -375,7 +381,7 @@ impl Core {
             self.traces.add(caller.method, caller.since_ms, took_ms, code, bytes);
         }
         // Locks and campaigns wait for others: that they take long says nothing.
-        if took_ms > self.options.warning_request_ms && !caller.method.is_recipe() {
+        if took_ms > self.options.warning_request_ms && !caller.method.is_lock_or_election() {
             tracing::warn!(
                 "time spent" = format!("{took_ms}ms"),
                 "response type" = caller.method.describe().path,

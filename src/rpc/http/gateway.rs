@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
-use super::host_check::Door;
+use super::host_check::HostCheck;
 use super::{Fields, Request, Response, header_block};
 use crate::gateway::{self, Requests, Route};
 use crate::grpc::{self, Code, Counted};
@@ -34,14 +34,14 @@ pub struct GatewayCall {
     /// Why there will be no call, until the request has ended.
     refused: Option<RpcError>,
     /// No more messages are taken of a stream: it has ended, or what has come is malformed.
-    is_deaf: bool,
+    input_ended: bool,
     /// Messages are frames, and the answer's lines are.
     is_websocket: bool,
     /// The head of the answer has been sent.
     started: bool,
     parts: Parts,
     /// Bytes that are kept of the request's head.
-    head_bytes: usize,
+    header_bytes: usize,
     /// The `Content-Length` of the request, and the end of its `grpc-timeout`.
     body_bytes: Option<usize>,
     deadline_ms: u64,
@@ -51,21 +51,21 @@ pub struct GatewayCall {
 
 /// Octets of all answers that are being gathered.
 #[derive(Clone, Default)]
-pub struct GatewayAnswers(Rc<Cell<usize>>);
+pub struct GatewayBuffers(Rc<Cell<usize>>);
 
 /// Parts of an answer that is not made in one piece. What they take of the common bound is given back when they go.
 struct Parts {
     bytes: Vec<u8>,
-    all: GatewayAnswers,
+    all: GatewayBuffers,
 }
 
 impl Parts {
     fn push(&mut self, bytes: &[u8]) -> Result<(), RpcError> {
-        if self.bytes.len() + bytes.len() > limits::GATEWAY_ANSWER_MAX_BYTES {
+        if self.bytes.len() + bytes.len() > limits::GATEWAY_RESPONSE_MAX_BYTES {
             return Err(TOO_LARGE);
         }
         let all = self.all.0.get() + bytes.len();
-        if all > limits::GATEWAY_ANSWERS_MAX_BYTES {
+        if all > limits::GATEWAY_RESPONSES_MAX_BYTES {
             return Err(FULL);
         }
         self.all.0.set(all);
@@ -121,7 +121,7 @@ impl Server {
             return true;
         }
         // A request that is turned away at the door is answered where others are.
-        let Door::Open(cors) = self.core.door(request, connection) else {
+        let HostCheck::Passed(cors) = self.core.check_host(request, connection) else {
             return false;
         };
         let is_websocket = connection.upgrade(request, &route);
@@ -142,7 +142,7 @@ impl Server {
             let token = [b"Bearer ", token.trim_ascii()].concat();
             request.fields.push(("authorization".to_owned(), token.into()));
         }
-        let head_bytes = request.head_bytes();
+        let header_bytes = request.header_bytes();
         let length = request.field("content-length");
         let body_bytes =
             length.and_then(|length| std::str::from_utf8(length).ok()?.trim().parse().ok());
@@ -156,11 +156,11 @@ impl Server {
             cors,
             message: None,
             refused,
-            is_deaf: false,
+            input_ended: false,
             is_websocket,
             started: false,
-            parts: Parts { bytes: Vec::new(), all: self.core.gateway_answers.clone() },
-            head_bytes,
+            parts: Parts { bytes: Vec::new(), all: self.core.gateway_buffers.clone() },
+            header_bytes,
             body_bytes,
             deadline_ms: now_ms.saturating_add(timeout_ms.unwrap_or(u64::MAX)),
             counted: 0,
@@ -211,12 +211,12 @@ impl Server {
         if call.refused.is_some() {
             // The rest of the body is dropped as it comes.
             connection.large.remove(stream);
-            connection.invite(stream);
+            connection.allow_upload(stream);
         } else if call.message.is_some() {
             connection.open_window(stream);
         } else if !call.method.client_streams && !call.is_websocket {
             let (bytes, deadline_ms) =
-                (call.body_bytes.unwrap_or(limits::INTAKE_UNKNOWN_BYTES), call.deadline_ms);
+                (call.body_bytes.unwrap_or(limits::UPLOAD_UNKNOWN_BYTES), call.deadline_ms);
             self.await_request(id, stream, data.len(), bytes.min(bytes_max), deadline_ms);
         }
     }
@@ -225,7 +225,7 @@ impl Server {
         let bytes_max = self.core.message_bytes_max() * limits::JSON_BYTES_PER_BYTE;
         let Some(connection) = self.connections.touch(id) else { return };
         let Some(call) = connection.gateway.get_mut(&stream) else { return };
-        if call.refused.is_some() || call.is_deaf {
+        if call.refused.is_some() || call.input_ended {
             return;
         }
         call.requests.push(data);
@@ -288,10 +288,10 @@ impl Server {
         let Some(call) = connection.gateway.get_mut(&stream) else { return };
         call.requests.end();
         if let Some(error) = call.refused.take() {
-            return connection.gateway_answer(stream, Err(error));
+            return connection.gateway_respond(stream, Err(error));
         }
         if call.method.client_streams {
-            if !call.is_deaf {
+            if !call.input_ended {
                 self.gateway_messages(id, stream);
             }
             return self.end_gateway_stream(id, stream);
@@ -310,7 +310,7 @@ impl Server {
             }
             Err(text) => {
                 let error = RpcError::with(Code::InvalidArgument, text);
-                connection.gateway_answer(stream, Err(error));
+                connection.gateway_respond(stream, Err(error));
             }
         }
     }
@@ -319,7 +319,7 @@ impl Server {
     fn end_gateway_stream(&mut self, id: ConnId, stream: StreamId) {
         let Some(connection) = self.connections.touch(id) else { return };
         let Some(call) = connection.gateway.get_mut(&stream) else { return };
-        if std::mem::replace(&mut call.is_deaf, true) {
+        if std::mem::replace(&mut call.input_ended, true) {
             return;
         }
         self.end_of_request(id, stream);
@@ -331,7 +331,7 @@ impl GatewayCall {
     fn refuse(&mut self, error: RpcError) {
         self.requests = Requests::new(self.method);
         self.request.fields = Vec::new();
-        self.head_bytes = 0;
+        self.header_bytes = 0;
         self.message = None;
         self.refused = Some(error);
     }
@@ -339,7 +339,7 @@ impl GatewayCall {
     /// Counts the octets that are kept of the request, for whoever keeps the sum over many calls.
     pub fn count_kept(&mut self) -> Counted {
         let message_bytes = self.message.as_ref().map_or(0, Vec::len);
-        let now = self.head_bytes + self.requests.buffered_bytes() + message_bytes;
+        let now = self.header_bytes + self.requests.buffered_bytes() + message_bytes;
         Counted { before: std::mem::replace(&mut self.counted, now), now }
     }
 
@@ -397,11 +397,11 @@ impl Connection {
             Err(error) if call.method.server_streams => {
                 self.gateway_finish_stream(stream, Err(error));
             }
-            result => self.gateway_answer(stream, result),
+            result => self.gateway_respond(stream, result),
         }
     }
 
-    fn gateway_answer(&mut self, stream: StreamId, result: Result<String, RpcError>) {
+    fn gateway_respond(&mut self, stream: StreamId, result: Result<String, RpcError>) {
         let Some(call) = self.forget_gateway(stream) else { return };
         let metadata = self.gateway_metadata(&call.cors);
         let mut fields: Fields = vec![(JSON.0, JSON.1.into())];
@@ -428,7 +428,7 @@ impl Connection {
         match gateway::streamed(call.method, message.body()) {
             Ok(line) => {
                 self.gateway_begin(stream, 200, true);
-                self.answer_piece(stream, line.into_bytes());
+                self.send_chunk(stream, line.into_bytes());
             }
             Err(_) => self.gateway_finish_stream(stream, Err(MALFORMED)),
         }
@@ -470,7 +470,7 @@ impl Connection {
         }
         fields.extend(metadata);
         fields.append(&mut call.cors);
-        self.begin_answer(stream, status, &fields);
+        self.begin_response(stream, status, &fields);
     }
 
     /// A part of the message of a unary call.
@@ -484,17 +484,17 @@ impl Connection {
             let message = call.parts.bytes.get(grpc::PREFIX_LEN..).unwrap_or_default();
             let answer = || gateway::answer(call.method, message).map_err(|_| MALFORMED);
             let result = result.and_then(|()| answer());
-            return self.gateway_answer(stream, result);
+            return self.gateway_respond(stream, result);
         }
         if let Err(error) = &result {
             let code = error.code as u8;
             let line = gateway::streamed_failure(code, &error.message);
             self.gateway_begin(stream, gateway::http_status(code), true);
-            self.answer_piece(stream, line.into_bytes());
+            self.send_chunk(stream, line.into_bytes());
         }
         self.gateway_begin(stream, 200, false);
         self.forget_gateway(stream);
-        self.end_answer(stream);
+        self.end_response(stream);
     }
 
     // Answers of plain HTTP, by either version.
@@ -503,9 +503,9 @@ impl Connection {
         match self.sender() {
             Sender::Http1(http1) => http1.answer(&response),
             Sender::Http2(mut h2) => {
-                let told_len = response.told_len();
+                let content_length = response.content_length();
                 let Response { status, fields, body, is_head } = response;
-                let block = header_block(status, &fields, told_len);
+                let block = header_block(status, &fields, content_length);
                 let is_bare = is_head || body.is_empty();
                 h2.send_headers(stream, &block, is_bare);
                 if !is_bare {
@@ -516,7 +516,7 @@ impl Connection {
         }
     }
 
-    fn begin_answer(&mut self, stream: StreamId, status: u16, fields: &Fields) {
+    fn begin_response(&mut self, stream: StreamId, status: u16, fields: &Fields) {
         match self.sender() {
             Sender::Http1(http1) => http1.begin(status, fields),
             Sender::Http2(mut h2) => {
@@ -526,15 +526,15 @@ impl Connection {
         }
     }
 
-    fn answer_piece(&mut self, stream: StreamId, bytes: Vec<u8>) {
+    fn send_chunk(&mut self, stream: StreamId, bytes: Vec<u8>) {
         match self.sender() {
-            Sender::Http1(http1) => http1.piece(&bytes),
+            Sender::Http1(http1) => http1.chunk(&bytes),
             Sender::Http2(mut h2) => h2.send_data(stream, bytes, false),
             Sender::None => {}
         }
     }
 
-    fn end_answer(&mut self, stream: StreamId) {
+    fn end_response(&mut self, stream: StreamId) {
         match self.sender() {
             Sender::Http1(http1) => http1.end(),
             Sender::Http2(mut h2) => h2.send_data(stream, Vec::new(), true),

@@ -17,7 +17,7 @@ pub(super) const READYZ: &[&str] =
     &["data_corruption", "serializable_read", "linearizable_read", "non_learner"];
 
 /// Whether the answer needs a linearizable read, which shows that the members can still agree.
-pub(super) fn wants_agreement(request: &Request) -> bool {
+pub(super) fn needs_linearizable_read(request: &Request) -> bool {
     let is_said = |name: &str, wanted: &str| request.values(name).any(|value| value == wanted);
     match request.path.as_str() {
         _ if request.method != "GET" => false,
@@ -29,7 +29,11 @@ pub(super) fn wants_agreement(request: &Request) -> bool {
 }
 
 impl Core {
-    pub(super) fn health(&mut self, request: &Request, agreed: Result<(), RpcError>) -> Response {
+    pub(super) fn health(
+        &mut self,
+        request: &Request,
+        read_result: Result<(), RpcError>,
+    ) -> Response {
         let excluded = |name: &str| request.values("exclude").any(|value| value == name);
         let alarm = self.node.applier.alarms.all().iter().find_map(|raised| {
             match AlarmType::try_from(raised.alarm) {
@@ -40,13 +44,13 @@ impl Core {
         });
         let reason = match alarm {
             Some(alarm) => alarm.to_owned(),
-            None if let Some(how_far) = self.how_far() => how_far,
-            None if agreed.is_err()
+            None if let Some(catch_up_status) = self.catch_up_status() => catch_up_status,
+            None if read_result.is_err()
                 && let Some(refusal) = self.other_histories().next() =>
             {
                 refusal
             }
-            None => match agreed.and_then(|()| self.probe()) {
+            None => match read_result.and_then(|()| self.probe()) {
                 Ok(()) => String::new(),
                 Err(error) if error == error::NO_LEADER => "RAFT NO LEADER".to_owned(),
                 // In etcd the deadline of the check expires a moment before that of the read within it.
@@ -78,7 +82,7 @@ impl Core {
         request: &Request,
         all: &[&str],
         only: &str,
-        agreed: Result<(), RpcError>,
+        read_result: Result<(), RpcError>,
     ) -> Response {
         if !only.is_empty() && !all.contains(&only) {
             return Response::not_found();
@@ -87,13 +91,13 @@ impl Core {
         let text = |error: RpcError| error.message.into_owned();
         let mut report = String::new();
         let mut healthy = true;
-        let how_far = self.how_far().filter(|_| only.is_empty());
-        if let Some(how_far) = &how_far {
+        let catch_up_status = self.catch_up_status().filter(|_| only.is_empty());
+        if let Some(catch_up_status) = &catch_up_status {
             // Such a member lives, and is not to be started again for it.
             healthy = all == LIVEZ;
             let _ = match healthy {
-                true => writeln!(report, "[+]state {how_far}"),
-                false => writeln!(report, "[-]state failed: {how_far}"),
+                true => writeln!(report, "[+]state {catch_up_status}"),
+                false => writeln!(report, "[-]state failed: {catch_up_status}"),
             };
         }
         for name in all {
@@ -104,7 +108,9 @@ impl Core {
                 "data_corruption" if self.node.applier.alarms.active(AlarmType::Corrupt) => {
                     Err("alarm activated: CORRUPT".to_owned())
                 }
-                "linearizable_read" => agreed.clone().and_then(|()| self.probe()).map_err(text),
+                "linearizable_read" => {
+                    read_result.clone().and_then(|()| self.probe()).map_err(text)
+                }
                 "serializable_read" => self.probe().map_err(text),
                 _ => Ok(()),
             };
@@ -117,7 +123,7 @@ impl Core {
         if !healthy {
             return Response::text(503, report + "\n");
         }
-        let is_shown = request.has("verbose") || how_far.is_some();
+        let is_shown = request.has("verbose") || catch_up_status.is_some();
         let shown = if is_shown { report } else { String::new() };
         Response::text(200, shown + "ok\n")
     }

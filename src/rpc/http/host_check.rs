@@ -58,17 +58,17 @@ impl Access {
 }
 
 /// What the doors of a client port say to a request.
-pub enum Door {
+pub enum HostCheck {
     /// It may come in; its answer has these fields as well.
-    Open(Fields),
-    Answered(Response),
+    Passed(Fields),
+    Responded(Response),
 }
 
 impl Core {
     /// What etcd's access controller does before anything else, on client ports.
-    pub(crate) fn door(&self, request: &Request, connection: &Connection) -> Door {
+    pub(crate) fn check_host(&self, request: &Request, connection: &Connection) -> HostCheck {
         if connection.kind == ListenerKind::Metrics {
-            return Door::Open(Fields::new());
+            return HostCheck::Passed(Fields::new());
         }
         // No page can make a browser take this server's certificate for another name's.
         let refusal = self.options.access.refusal(request).filter(|_| !connection.is_secure);
@@ -77,12 +77,16 @@ impl Core {
                 host = request.host,
                 "rejecting HTTP request to prevent DNS rebinding attacks"
             );
-            return Door::Answered(refusal);
+            return HostCheck::Responded(refusal);
         }
         let cors = self.options.access.cors(request);
         if request.method == "OPTIONS" {
-            return Door::Answered(Response { status: 200, fields: cors, ..Response::default() });
+            return HostCheck::Responded(Response {
+                status: 200,
+                fields: cors,
+                ..Response::default()
+            });
         }
-        Door::Open(cors)
+        HostCheck::Passed(cors)
     }
 }

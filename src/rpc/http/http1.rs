@@ -98,7 +98,7 @@ impl Connection {
     pub fn wants_input(&self) -> bool {
         let is_within_head = self.reading == Reading::Head && !self.busy;
         let input_max = match is_within_head {
-            true => limits::HTTP1_HEAD_MAX_BYTES + 1,
+            true => limits::HTTP1_HEADER_MAX_BYTES + 1,
             false => limits::HTTP1_INPUT_MAX_BYTES,
         };
         self.output.len() < limits::HTTP1_OUTPUT_MAX_BYTES && self.input.len() < input_max
@@ -238,10 +238,10 @@ impl Connection {
 
     fn next_head(&mut self) -> Option<Event> {
         let is_whole = self.has_head();
-        if !is_whole && self.input.len() > limits::HTTP1_HEAD_MAX_BYTES {
+        if !is_whole && self.input.len() > limits::HTTP1_HEADER_MAX_BYTES {
             return self.refuse(431, "431 Request Header Fields Too Large");
         }
-        if !is_whole && self.input.len() > limits::HTTP1_HEAD_EARLY_BYTES {
+        if !is_whole && self.input.len() > limits::HTTP1_HEADER_EARLY_BYTES {
             return None;
         }
         let mut headers = [httparse::EMPTY_HEADER; limits::HTTP1_HEADERS_MAX];
@@ -379,11 +379,11 @@ impl Connection {
     /// The answer of the request, whole.
     pub fn answer(&mut self, response: &Response) {
         if self.websocket.is_some() {
-            self.piece(&response.body);
+            self.chunk(&response.body);
             return self.end();
         }
-        self.keep_whole();
-        let len = response.told_len();
+        self.close_if_unread();
+        let len = response.content_length();
         let framing = len.map_or_else(String::new, |len| format!("Content-Length: {len}\r\n"));
         self.head(response.status, &response.fields, &framing);
         if !response.is_head {
@@ -402,7 +402,7 @@ impl Connection {
         self.head(status, fields, framing);
     }
 
-    pub fn piece(&mut self, bytes: &[u8]) {
+    pub fn chunk(&mut self, bytes: &[u8]) {
         if bytes.is_empty() {
             return;
         }
@@ -432,7 +432,7 @@ impl Connection {
         if !self.is_http10 {
             self.output.extend_from_slice(b"0\r\n\r\n");
         }
-        self.keep_whole();
+        self.close_if_unread();
         self.finish();
     }
 
@@ -442,7 +442,7 @@ impl Connection {
     }
 
     /// An answer that comes before the end of its request ends the connection: the rest is not read.
-    fn keep_whole(&mut self) {
+    fn close_if_unread(&mut self) {
         self.close |= self.reading != Reading::Head;
     }
 
@@ -541,7 +541,7 @@ mod tests {
         assert_eq!(head(connection.poll_event()).path, "/version");
         body(&mut connection);
         connection.answer(&ok());
-        assert!(connection.is_closed(), "HTTP/1.0 keeps nothing");
+        assert!(connection.is_closed(), "HTTP/1.0 closes the connection by default");
     }
 
     #[test]
@@ -550,9 +550,9 @@ mod tests {
         for piece_len in [1, 4_000, 65_536, 1 << 20] {
             let mut connection = Connection::default();
             let mut found = None;
-            for piece in head.as_bytes().chunks(piece_len) {
+            for chunk in head.as_bytes().chunks(piece_len) {
                 assert!(found.is_none() && connection.wants_input());
-                connection.receive(piece);
+                connection.receive(chunk);
                 found = connection.poll_event();
             }
             assert!(matches!(found, Some(Event::Head(..))), "{piece_len}");
@@ -674,7 +674,7 @@ mod tests {
         }
         let mut connection = Connection::default();
         connection.receive(b"GET / HTTP/1.1\r\nA: ");
-        connection.receive(&vec![b'a'; limits::HTTP1_HEAD_MAX_BYTES]);
+        connection.receive(&vec![b'a'; limits::HTTP1_HEADER_MAX_BYTES]);
         assert_eq!(connection.poll_event(), None);
         assert!(connection.is_closed() && connection.output.starts_with(b"HTTP/1.1 431"));
     }
@@ -697,8 +697,8 @@ mod tests {
             head(connection.poll_event());
             body(&mut connection);
             connection.begin(200, &Fields::new());
-            connection.piece(b"");
-            connection.piece(b"0123456789abcdef");
+            connection.chunk(b"");
+            connection.chunk(b"0123456789abcdef");
             connection.end();
             (String::from_utf8_lossy(&connection.output).into_owned(), connection.is_closed())
         };

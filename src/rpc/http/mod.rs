@@ -18,8 +18,8 @@ use super::transport::connection::{ConnId, Connections};
 use super::{Core, ListenerKind, limits};
 use crate::h2::{RequestHead, StreamId, encode_block};
 use crate::version;
-use health::{LIVEZ, READYZ, wants_agreement};
-use host_check::Door;
+use health::{LIVEZ, READYZ, needs_linearizable_read};
+use host_check::HostCheck;
 
 /// What a client asks for, without its body.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -51,7 +51,7 @@ impl Request {
     }
 
     /// Memory that its strings take, in bytes.
-    pub fn head_bytes(&self) -> usize {
+    pub fn header_bytes(&self) -> usize {
         let of_value = |(name, value): &(String, String)| name.len() + value.len();
         let of_field = |(name, value): &(String, Bytes)| name.len() + value.len();
         let query: usize = self.query.iter().map(of_value).sum();
@@ -92,7 +92,7 @@ pub struct Response {
 
 impl Response {
     /// The value of Content-Length. `None` if the answer to a HEAD request was made without its body.
-    pub fn told_len(&self) -> Option<usize> {
+    pub fn content_length(&self) -> Option<usize> {
         (!self.is_head || !self.body.is_empty()).then_some(self.body.len())
     }
 
@@ -156,44 +156,44 @@ impl Core {
     ) {
         // The request may have to wait, and no page reads its other fields.
         request.fields.retain(|(name, _)| name == "origin");
-        if request.head_bytes() > limits::PAGE_HEAD_MAX_BYTES {
+        if request.header_bytes() > limits::PLAIN_HEADER_MAX_BYTES {
             if let Some(connection) = connections.touch(id) {
                 connection.answer(stream, Response::text(431, "Request Header Fields Too Large\n"));
             }
             return;
         }
-        if !wants_agreement(&request) {
-            return self.answer_http(connections, id, stream, request, Ok(()));
+        if !needs_linearizable_read(&request) {
+            return self.respond_http(connections, id, stream, request, Ok(()));
         }
         let deadline_ms = self.now_ms + self.options.request_timeout_ms;
         let asked = match self.node.raft().leader() {
             // A member that is sent a state could agree only when it has it.
-            _ if self.how_far().is_some() => Err(error::NO_LEADER),
+            _ if self.catch_up_status().is_some() => Err(error::NO_LEADER),
             Some(_) => self.reads.push(Read::Http(id, stream, request.clone(), deadline_ms)),
             None => Err(error::NO_LEADER),
         };
         if asked.is_err() {
-            self.answer_http(connections, id, stream, request, asked);
+            self.respond_http(connections, id, stream, request, asked);
         }
     }
 
-    /// Answers a request. `agreed`: the result of the linearizable read; `Ok` if the request needs none.
-    pub(crate) fn answer_http(
+    /// Answers a request. `read_result`: the result of the linearizable read; `Ok` if the request needs none.
+    pub(crate) fn respond_http(
         &mut self,
         connections: &mut Connections,
         id: ConnId,
         stream: StreamId,
         request: Request,
-        agreed: Result<(), RpcError>,
+        read_result: Result<(), RpcError>,
     ) {
         let count = connections.len();
         let Some(connection) = connections.touch(id) else { return };
         let is_clients = connection.kind != ListenerKind::Metrics;
-        let mut response = match self.door(&request, connection) {
-            Door::Answered(response) => response,
-            Door::Open(fields) => {
+        let mut response = match self.check_host(&request, connection) {
+            HostCheck::Responded(response) => response,
+            HostCheck::Passed(fields) => {
                 let page = is_clients.then(|| self.debug_page(&request)).flatten();
-                let mut response = page.unwrap_or_else(|| self.route(&request, agreed, count));
+                let mut response = page.unwrap_or_else(|| self.route(&request, read_result, count));
                 response.fields.extend(fields);
                 response
             }
@@ -205,7 +205,7 @@ impl Core {
     fn route(
         &mut self,
         request: &Request,
-        agreed: Result<(), RpcError>,
+        read_result: Result<(), RpcError>,
         connections: usize,
     ) -> Response {
         let (root, check) = match request.path.strip_prefix('/') {
@@ -220,7 +220,7 @@ impl Core {
             ("health" | "version", "") | ("livez" | "readyz", _) if request.method != "GET" => {
                 Response::only_get()
             }
-            ("health", "") => self.health(request, agreed),
+            ("health", "") => self.health(request, read_result),
             ("version", "") => Response::of(
                 "application/json",
                 format!(
@@ -231,8 +231,8 @@ impl Core {
                 ),
             ),
             ("debug", "vars") => Response::of("application/json; charset=utf-8", self.debug_vars()),
-            ("livez", check) => self.checks(request, LIVEZ, check, agreed),
-            ("readyz", check) => self.checks(request, READYZ, check, agreed),
+            ("livez", check) => self.checks(request, LIVEZ, check, read_result),
+            ("readyz", check) => self.checks(request, READYZ, check, read_result),
             _ => Response::not_found(),
         }
     }

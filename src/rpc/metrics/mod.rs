@@ -406,7 +406,7 @@ impl Metrics {
         let labels = ["grpc_method", "grpc_service", "grpc_type"];
         let histograms = HistogramVec::new(options, &labels).expect("labels are constants");
         let registered = self.registry.register(Box::new(histograms.clone()));
-        registered.expect("it is measured from the start, or never");
+        registered.expect("the histogram is registered only once");
         self.handling_seconds = Some(histograms);
     }
 

@@ -18,12 +18,12 @@ use crate::proto::etcdserverpb::{
     AuthUserAddRequest, AuthUserChangePasswordRequest, AuthenticateRequest, AuthenticateResponse,
     InternalAuthenticateRequest,
 };
-use crate::rpc::access::{Parked, Presented, TokenKind};
+use crate::rpc::access::{Credentials, Parked, TokenKind};
 use crate::rpc::encode::{Message, decode};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::reads::Read;
 use crate::rpc::transport::connection::{Caller, Connections, StreamKey};
-use crate::rpc::unary::{Answer, Then, attempt};
+use crate::rpc::unary::{AfterApply, UnaryResult, attempt};
 use crate::rpc::{Core, Server, limits};
 
 /// Somebody who says who he is.
@@ -35,7 +35,7 @@ pub struct Login {
 }
 
 /// What an operation is for.
-enum Wanted {
+enum PasswordUse {
     Login(Box<Login>),
     UserAdd(Box<AuthUserAddRequest>),
     ChangePassword(Box<AuthUserChangePasswordRequest>),
@@ -47,7 +47,7 @@ enum Wanted {
 #[derive(Default)]
 pub struct Passwords {
     queue: VecDeque<(u64, Op)>,
-    waiting: FxHashMap<u64, (Caller, Wanted)>,
+    waiting: FxHashMap<u64, (Caller, PasswordUse)>,
     last_number: u64,
     in_flight: usize,
 }
@@ -59,7 +59,7 @@ impl Passwords {
 
     /// Queues a password operation. It waits for those before it, whose number is bounded, so the server's request
     /// timeout is suspended until it is done. A deadline of the client still applies.
-    fn push(&mut self, mut caller: Caller, op: Op, wanted: Wanted) -> Result<(), RpcError> {
+    fn push(&mut self, mut caller: Caller, op: Op, purpose: PasswordUse) -> Result<(), RpcError> {
         if self.queue.len() >= limits::PASSWORDS_WAITING_MAX {
             return Err(error::TOO_MANY_REQUESTS);
         }
@@ -68,12 +68,12 @@ impl Passwords {
         }
         self.last_number += 1;
         self.queue.push_back((self.last_number, op));
-        self.waiting.insert(self.last_number, (caller, wanted));
+        self.waiting.insert(self.last_number, (caller, purpose));
         Ok(())
     }
 
     /// Forgets calls whose time is over, and says whose they were.
-    pub fn give_up(&mut self, now_ms: u64) -> Vec<Caller> {
+    pub fn expire(&mut self, now_ms: u64) -> Vec<Caller> {
         let late = self.waiting.extract_if(|_, (caller, _)| caller.deadline_ms <= now_ms);
         late.map(|(_, (caller, _))| caller).collect()
     }
@@ -106,7 +106,7 @@ impl Server {
     pub fn password_op_done(&mut self, number: u64, done: Done) {
         let core = &mut self.core;
         core.auth.passwords.in_flight -= 1;
-        let Some((mut caller, wanted)) = core.auth.passwords.waiting.remove(&number) else {
+        let Some((mut caller, purpose)) = core.auth.passwords.waiting.remove(&number) else {
             return;
         };
         if !caller.waits(&mut self.connections) {
@@ -116,34 +116,41 @@ impl Server {
         if !caller.is_clients_deadline {
             caller.deadline_ms = core.now_ms + core.options.request_timeout_ms;
         }
-        let shown = &core.presented(&mut self.connections, caller);
-        let answer = match (wanted, done) {
-            (Wanted::Login(login), Done::Matches(prefix)) => core.log_in(caller, login, prefix),
-            (Wanted::Login(login), _) => {
+        let credentials = &core.credentials(&mut self.connections, caller);
+        let answer = match (purpose, done) {
+            (PasswordUse::Login(login), Done::Matches(prefix)) => {
+                core.log_in(caller, login, prefix)
+            }
+            (PasswordUse::Login(login), _) => {
                 tracing::info!(user_name = login.name, "invalid password");
                 error::AUTH_FAILED.into()
             }
-            (Wanted::UserAdd(mut request), Done::Hashed(hash)) => {
+            (PasswordUse::UserAdd(mut request), Done::Hashed(hash)) => {
                 request.hashed_password = encode_hash(&hash);
-                core.propose_auth(shown, caller, Kind::UserAdd, &request.encode_to_vec())
+                core.propose_auth(credentials, caller, Kind::UserAdd, &request.encode_to_vec())
             }
-            (Wanted::ChangePassword(mut request), Done::Hashed(hash)) => {
+            (PasswordUse::ChangePassword(mut request), Done::Hashed(hash)) => {
                 request.hashed_password = encode_hash(&hash);
-                core.propose_auth(shown, caller, Kind::UserChangePassword, &request.encode_to_vec())
+                core.propose_auth(
+                    credentials,
+                    caller,
+                    Kind::UserChangePassword,
+                    &request.encode_to_vec(),
+                )
             }
-            (Wanted::Token(revision), Done::Signed(token)) => Answer::Now(match token {
+            (PasswordUse::Token(revision), Done::Signed(token)) => UnaryResult::Now(match token {
                 Some(token) => {
                     let response = AuthenticateResponse { header: None, token };
                     Ok(Message::new(&core.header(revision), &response.encode_to_vec()))
                 }
                 None => Err(error::VERIFY_ONLY),
             }),
-            (Wanted::Token(_), _) => unreachable!("a signature was asked for"),
-            (Wanted::UserAdd(_) | Wanted::ChangePassword(_), _) => {
+            (PasswordUse::Token(_), _) => unreachable!("a signature was asked for"),
+            (PasswordUse::UserAdd(_) | PasswordUse::ChangePassword(_), _) => {
                 unreachable!("a hash was asked for")
             }
         };
-        if let Answer::Now(result) = answer {
+        if let UnaryResult::Now(result) = answer {
             core.reply(&mut self.connections, caller, result);
         }
     }
@@ -153,71 +160,83 @@ impl Core {
     /// A request of the service that is replicated as it is.
     pub(crate) fn auth_request(
         &mut self,
-        shown: &Presented,
+        credentials: &Credentials,
         caller: Caller,
         kind: Kind,
         message: Bytes,
-    ) -> Answer {
+    ) -> UnaryResult {
         if auth::Request::decode(kind as u32, message.clone()).is_err() {
             return error::MALFORMED_MESSAGE.into();
         }
-        self.propose_auth(shown, caller, kind, &message)
+        self.propose_auth(credentials, caller, kind, &message)
     }
 
     fn propose_auth(
         &mut self,
-        shown: &Presented,
+        credentials: &Credentials,
         caller: Caller,
         kind: Kind,
         message: &[u8],
-    ) -> Answer {
-        self.propose_field(shown, caller, kind as u32, message, Then::Reply)
+    ) -> UnaryResult {
+        self.propose_field(credentials, caller, kind as u32, message, AfterApply::Reply)
     }
 
-    pub(crate) fn user_add(&mut self, shown: &Presented, caller: Caller, message: Bytes) -> Answer {
+    pub(crate) fn user_add(
+        &mut self,
+        credentials: &Credentials,
+        caller: Caller,
+        message: Bytes,
+    ) -> UnaryResult {
         let mut request: AuthUserAddRequest = attempt!(decode(message));
         let password = Secret::new(std::mem::take(&mut request.password));
         request.hashed_password.clear();
         if request.options.is_some_and(|options| options.no_password) {
-            return self.propose_auth(shown, caller, Kind::UserAdd, &request.encode_to_vec());
+            return self.propose_auth(credentials, caller, Kind::UserAdd, &request.encode_to_vec());
         }
         attempt!(check_len(&password));
         // A hash is dear: nobody gets one for nothing.
         let asked = auth::Request::UserAdd(request);
-        attempt!(self.admit_request(shown, &asked));
-        let auth::Request::UserAdd(request) = asked else { unreachable!("it was one") };
-        self.hash_password(caller, password, Wanted::UserAdd(Box::new(request)))
+        attempt!(self.admit_request(credentials, &asked));
+        let auth::Request::UserAdd(request) = asked else { unreachable!("it was just wrapped") };
+        self.hash_password(caller, password, PasswordUse::UserAdd(Box::new(request)))
     }
 
     pub(crate) fn user_change_password(
         &mut self,
-        shown: &Presented,
+        credentials: &Credentials,
         caller: Caller,
         message: Bytes,
-    ) -> Answer {
+    ) -> UnaryResult {
         let mut request: AuthUserChangePasswordRequest = attempt!(decode(message));
         let password = Secret::new(std::mem::take(&mut request.password));
         if password.is_empty() {
             let request = request.encode_to_vec();
-            return self.propose_auth(shown, caller, Kind::UserChangePassword, &request);
+            return self.propose_auth(credentials, caller, Kind::UserChangePassword, &request);
         }
         attempt!(check_len(&password));
         let asked = auth::Request::UserChangePassword(request);
-        attempt!(self.admit_request(shown, &asked));
-        let auth::Request::UserChangePassword(request) = asked else { unreachable!("it was one") };
-        self.hash_password(caller, password, Wanted::ChangePassword(Box::new(request)))
+        attempt!(self.admit_request(credentials, &asked));
+        let auth::Request::UserChangePassword(request) = asked else {
+            unreachable!("it was just wrapped")
+        };
+        self.hash_password(caller, password, PasswordUse::ChangePassword(Box::new(request)))
     }
 
-    fn hash_password(&mut self, caller: Caller, password: Secret, wanted: Wanted) -> Answer {
+    fn hash_password(
+        &mut self,
+        caller: Caller,
+        password: Secret,
+        purpose: PasswordUse,
+    ) -> UnaryResult {
         let op = Op::Hash { password, cost: self.options.auth.bcrypt_cost };
-        match self.auth.passwords.push(caller, op, wanted) {
-            Ok(()) => Answer::Later,
+        match self.auth.passwords.push(caller, op, purpose) {
+            Ok(()) => UnaryResult::Later,
             Err(error) => error.into(),
         }
     }
 
     /// Behind a linearization point, so that a user who was just added is known.
-    pub(crate) fn authenticate(&mut self, caller: Caller, message: Bytes) -> Answer {
+    pub(crate) fn authenticate(&mut self, caller: Caller, message: Bytes) -> UnaryResult {
         let request: AuthenticateRequest = attempt!(decode(message));
         let AuthenticateRequest { name, password } = request;
         let login = Login { name, password: Secret::new(password), revision: 0 };
@@ -235,7 +254,7 @@ impl Core {
             Ok((hash, revision)) => {
                 login.revision = revision;
                 let op = Op::Compare { password: login.password.clone(), hash };
-                self.auth.passwords.push(caller, op, Wanted::Login(login))
+                self.auth.passwords.push(caller, op, PasswordUse::Login(login))
             }
             Err(error) => Err(error::of_auth(error)),
         };
@@ -245,7 +264,7 @@ impl Core {
     }
 
     /// The password is the right one: all members are to learn of a token. The entry has no password.
-    fn log_in(&mut self, caller: Caller, login: Box<Login>, prefix: String) -> Answer {
+    fn log_in(&mut self, caller: Caller, login: Box<Login>, prefix: String) -> UnaryResult {
         let simple_token = match &self.options.auth.tokens {
             TokenKind::Simple => prefix,
             TokenKind::Jwt(_) => String::new(),
@@ -257,9 +276,15 @@ impl Core {
             simple_token,
         };
         // Whoever asks for a token is nobody yet.
-        let shown = &Presented::default();
-        let then = Then::LoggedIn(login);
-        self.propose_field(shown, caller, Kind::Authenticate as u32, &request.encode_to_vec(), then)
+        let credentials = &Credentials::default();
+        let then = AfterApply::LoggedIn(login);
+        self.propose_field(
+            credentials,
+            caller,
+            Kind::Authenticate as u32,
+            &request.encode_to_vec(),
+            then,
+        )
     }
 
     /// The entry of a login was applied. Simple tokens are in the answer; others are made here.
@@ -276,7 +301,11 @@ impl Core {
                 let who = auth::Identity { user: login.name, revision };
                 let unix_s = self.unix_ms() / 1000;
                 let op = Op::Sign { jwt: jwt.clone(), who, unix_s };
-                self.auth.passwords.push(caller, op, Wanted::Token(reply.revision)).err().map(Err)
+                self.auth
+                    .passwords
+                    .push(caller, op, PasswordUse::Token(reply.revision))
+                    .err()
+                    .map(Err)
             }
             TokenKind::Simple | TokenKind::None => {
                 Some(Ok(Message::new(&self.header(reply.revision), &reply.body)))

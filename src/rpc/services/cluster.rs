@@ -10,18 +10,18 @@ use crate::proto::etcdserverpb::{
 };
 use crate::raft::NodeId;
 use crate::rpc::Core;
-use crate::rpc::access::Presented;
+use crate::rpc::access::Credentials;
 use crate::rpc::encode::{Message, decode};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::reads::Read;
 use crate::rpc::transport::connection::{Caller, Connections};
-use crate::rpc::unary::{Answer, Then, attempt};
+use crate::rpc::unary::{AfterApply, UnaryResult, attempt};
 
 impl Core {
-    pub(crate) fn member_list(&mut self, caller: Caller, message: Bytes) -> Answer {
+    pub(crate) fn member_list(&mut self, caller: Caller, message: Bytes) -> UnaryResult {
         let request: MemberListRequest = attempt!(decode(message));
         if !request.linearizable {
-            return Answer::Now(self.member_list_now());
+            return UnaryResult::Now(self.member_list_now());
         }
         self.read_later(Read::MemberList(caller))
     }
@@ -46,10 +46,10 @@ impl Core {
 
     pub(crate) fn member_add(
         &mut self,
-        shown: &Presented,
+        credentials: &Credentials,
         caller: Caller,
         message: Bytes,
-    ) -> Answer {
+    ) -> UnaryResult {
         let request: MemberAddRequest = attempt!(decode(message));
         let peer_urls = attempt!(peer_urls(&request.peer_urls));
         let unix_s = self.unix_ms() / 1000;
@@ -67,48 +67,48 @@ impl Core {
         if self.node.is_cut_off() {
             return error::UNHEALTHY.into();
         }
-        self.propose_change(shown, caller, change, Then::MemberAdded(id))
+        self.propose_change(credentials, caller, change, AfterApply::MemberAdded(id))
     }
 
     pub(crate) fn member_remove(
         &mut self,
-        shown: &Presented,
+        credentials: &Credentials,
         caller: Caller,
         message: Bytes,
-    ) -> Answer {
+    ) -> UnaryResult {
         let request: MemberRemoveRequest = attempt!(decode(message));
-        self.propose_change(shown, caller, Change::Remove(request.id), Then::Members)
+        self.propose_change(credentials, caller, Change::Remove(request.id), AfterApply::Members)
     }
 
     pub(crate) fn member_update(
         &mut self,
-        shown: &Presented,
+        credentials: &Credentials,
         caller: Caller,
         message: Bytes,
-    ) -> Answer {
+    ) -> UnaryResult {
         let request: MemberUpdateRequest = attempt!(decode(message));
         let peer_urls = attempt!(peer_urls(&request.peer_urls));
         let change = Change::UpdatePeerUrls { id: request.id, peer_urls };
-        self.propose_change(shown, caller, change, Then::Members)
+        self.propose_change(credentials, caller, change, AfterApply::Members)
     }
 
     pub(crate) fn member_promote(
         &mut self,
-        shown: &Presented,
+        credentials: &Credentials,
         caller: Caller,
         message: Bytes,
-    ) -> Answer {
+    ) -> UnaryResult {
         let request: MemberPromoteRequest = attempt!(decode(message));
-        self.propose_change(shown, caller, Change::Promote(request.id), Then::Members)
+        self.propose_change(credentials, caller, Change::Promote(request.id), AfterApply::Members)
     }
 
     fn propose_change(
         &mut self,
-        shown: &Presented,
+        credentials: &Credentials,
         caller: Caller,
         change: Change,
-        then: Then,
-    ) -> Answer {
+        then: AfterApply,
+    ) -> UnaryResult {
         // No member has the id 0, and Raft refuses it in a way that tells clients something else.
         if matches!(
             change,
@@ -116,7 +116,7 @@ impl Core {
         ) {
             return error::MEMBER_NOT_FOUND.into();
         }
-        let token = shown.token.as_deref().unwrap_or_default();
+        let token = credentials.token.as_deref().unwrap_or_default();
         let proposed = self.node.propose_change_for(token, change);
         self.await_outcome(proposed, caller, then)
     }
@@ -129,7 +129,7 @@ impl Core {
     }
 
     /// Hands leadership over; answers when the other leads.
-    pub(crate) fn move_leader(&mut self, caller: Caller, message: Bytes) -> Answer {
+    pub(crate) fn move_leader(&mut self, caller: Caller, message: Bytes) -> UnaryResult {
         let request: MoveLeaderRequest = attempt!(decode(message));
         if !self.node.raft().is_leader() {
             return error::NOT_LEADER.into();
@@ -139,7 +139,7 @@ impl Core {
             return error::BAD_TRANSFEREE.into();
         }
         self.maintenance.transfers.push((caller, to));
-        Answer::Later
+        UnaryResult::Later
     }
 
     pub(crate) fn finish_transfers(&mut self, connections: &mut Connections) {

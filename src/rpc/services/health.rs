@@ -9,20 +9,20 @@ use crate::rpc::Core;
 use crate::rpc::encode::{Message, decode};
 use crate::rpc::error::RpcError;
 use crate::rpc::transport::connection::{Call, Caller, Connections};
-use crate::rpc::unary::{Answer, attempt};
+use crate::rpc::unary::{UnaryResult, attempt};
 
 const UNKNOWN_SERVICE: RpcError = RpcError::new(Code::NotFound, "unknown service");
 
 impl Core {
-    pub(crate) fn health_check(&mut self, message: Bytes) -> Answer {
+    pub(crate) fn health_check(&mut self, message: Bytes) -> UnaryResult {
         let request: HealthCheckRequest = attempt!(decode(message));
         if !request.service.is_empty() {
             return UNKNOWN_SERVICE.into();
         }
-        Answer::Now(Ok(status(ServingStatus::Serving)))
+        UnaryResult::Now(Ok(status(ServingStatus::Serving)))
     }
 
-    pub(crate) fn health_list(&mut self, message: Bytes) -> Answer {
+    pub(crate) fn health_list(&mut self, message: Bytes) -> UnaryResult {
         let _: HealthListRequest = attempt!(decode(message));
         // One entry of a map. Its key is sent although it is empty, as Go does it.
         const ENTRY: u8 = 1 << 3 | 2;
@@ -36,7 +36,7 @@ impl Core {
         out.extend(NO_NAME);
         out.extend([VALUE, status.len() as u8]);
         out.extend(status);
-        Answer::Now(Ok(list))
+        UnaryResult::Now(Ok(list))
     }
 
     /// Told once: it does not change while the process serves.

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use crate::grpc::{self, Code};
 use crate::proto::files::{FILES, File};
-use crate::proto::reflection::server_reflection_request::MessageRequest as Question;
+use crate::proto::reflection::server_reflection_request::MessageRequest as Query;
 use crate::proto::reflection::server_reflection_response::MessageResponse as Reply;
 use crate::proto::reflection::{
     ErrorResponse, ExtensionNumberResponse, FileDescriptorResponse, ListServiceResponse,
@@ -32,19 +32,19 @@ impl ReflectionCall {
         ReflectionCall { method, decoder, sent: BTreeSet::new() }
     }
 
-    fn answer(&mut self, question: &Question) -> Reply {
-        match question {
-            Question::FileByFilename(name) => self.files(find(|file| file.name == name), name),
-            Question::FileContainingSymbol(name) => {
+    fn answer(&mut self, query: &Query) -> Reply {
+        match query {
+            Query::FileByFilename(name) => self.files(find(|file| file.name == name), name),
+            Query::FileContainingSymbol(name) => {
                 self.files(find(|file| file.symbols.contains(&&name[..])), name)
             }
-            Question::FileContainingExtension(wanted) => {
+            Query::FileContainingExtension(wanted) => {
                 let wanted = (&wanted.containing_type[..], wanted.extension_number);
                 let name = format!("extension {} of {}", wanted.1, wanted.0);
                 self.files(find(|file| file.extensions.contains(&wanted)), &name)
             }
-            Question::AllExtensionNumbersOfType(name) => extensions_of(name),
-            Question::ListServices(_) => services(),
+            Query::AllExtensionNumbersOfType(name) => extensions_of(name),
+            Query::ListServices(_) => services(),
         }
     }
 
@@ -108,11 +108,11 @@ impl Core {
         let Some(Call::Reflection(call)) = connection.calls.get_mut(&caller.stream) else {
             return Ok(());
         };
-        let Some(question) = &request.message_request else {
+        let Some(query) = &request.message_request else {
             return Err(RpcError::new(Code::InvalidArgument, "empty reflection request"));
         };
         let answer = ServerReflectionResponse {
-            message_response: Some(call.answer(question)),
+            message_response: Some(call.answer(query)),
             valid_host: request.host.clone(),
             original_request: Some(request),
         };
@@ -141,7 +141,7 @@ mod tests {
     fn every_method_is_found_by_its_name_with_all_that_its_file_imports() {
         for known in METHODS {
             let symbol = format!("{}.{}", known.service, known.name);
-            let files = sent(call().answer(&Question::FileContainingSymbol(symbol)));
+            let files = sent(call().answer(&Query::FileContainingSymbol(symbol)));
             let services = |file: &prost_types::FileDescriptorProto| {
                 let name = |one: &prost_types::ServiceDescriptorProto| {
                     format!("{}.{}", file.package(), one.name())
@@ -162,11 +162,11 @@ mod tests {
     #[test]
     fn every_file_is_found_by_its_name_and_by_each_of_its_symbols() {
         for file in FILES {
-            let found = sent(call().answer(&Question::FileByFilename(file.name.to_owned())));
+            let found = sent(call().answer(&Query::FileByFilename(file.name.to_owned())));
             assert_eq!(found[0].name(), file.name);
             assert!(!file.symbols.is_empty());
             for symbol in file.symbols {
-                let asked = Question::FileContainingSymbol((*symbol).to_owned());
+                let asked = Query::FileContainingSymbol((*symbol).to_owned());
                 assert_eq!(sent(call().answer(&asked))[0].name(), file.name, "{symbol}");
             }
         }
@@ -175,7 +175,7 @@ mod tests {
             "mvccpb.Event.PUT",
             "etcdserverpb.Compare.target_union",
         ] {
-            let asked = Question::FileContainingSymbol(symbol.to_owned());
+            let asked = Query::FileContainingSymbol(symbol.to_owned());
             sent(call().answer(&asked));
         }
     }
@@ -183,8 +183,8 @@ mod tests {
     #[test]
     fn a_stream_gets_a_file_twice_only_if_it_asks_for_it() {
         let mut call = call();
-        let kv = Question::FileContainingSymbol("etcdserverpb.KV".to_owned());
-        let lease = Question::FileContainingSymbol("etcdserverpb.Lease".to_owned());
+        let kv = Query::FileContainingSymbol("etcdserverpb.KV".to_owned());
+        let lease = Query::FileContainingSymbol("etcdserverpb.Lease".to_owned());
         assert!(sent(call.answer(&kv)).len() > 1);
         assert_eq!(sent(call.answer(&kv)).len(), 1);
         assert_eq!(sent(call.answer(&lease)).len(), 1, "its import came before");
@@ -200,7 +200,7 @@ mod tests {
         };
         assert!(none.extension_number.is_empty() && none.base_type_name == "mvccpb.KeyValue");
         let extension = |extension_number| {
-            Question::FileContainingExtension(crate::proto::reflection::ExtensionRequest {
+            Query::FileContainingExtension(crate::proto::reflection::ExtensionRequest {
                 containing_type: options.to_owned(),
                 extension_number,
             })
@@ -211,9 +211,9 @@ mod tests {
         assert!(names.is_sorted() && names.contains(&"etcdserverpb.Watch"));
         assert!(names.contains(&"grpc.reflection.v1.ServerReflection"));
         for missing in [
-            Question::FileByFilename("none.proto".to_owned()),
-            Question::FileContainingSymbol("etcdserverpb.None".to_owned()),
-            Question::AllExtensionNumbersOfType("None".to_owned()),
+            Query::FileByFilename("none.proto".to_owned()),
+            Query::FileContainingSymbol("etcdserverpb.None".to_owned()),
+            Query::AllExtensionNumbersOfType("None".to_owned()),
             extension(1),
         ] {
             let Reply::ErrorResponse(error) = call().answer(&missing) else {

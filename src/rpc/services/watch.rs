@@ -8,7 +8,7 @@ use bytes::Bytes;
 use prost::encoding::{bool, encoded_len_varint, int64, string};
 use rustc_hash::{FxBuildHasher, FxHashMap};
 
-use super::lock_election::{self, Woken};
+use super::lock_election::{self, LockEvents};
 use crate::apply::Applier;
 use crate::grpc;
 use crate::mvcc::MvccError;
@@ -19,13 +19,13 @@ use crate::node::PageWait;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
-use crate::rpc::access::{Presented, watch_reason};
+use crate::rpc::access::{Credentials, watch_reason};
 use crate::rpc::encode::{Header, Message, decode};
 use crate::rpc::error::RpcError;
 use crate::rpc::method::Method;
 use crate::rpc::metrics::Timing;
-use crate::rpc::streaming::large_watch::LongResponse;
-use crate::rpc::streaming::read_job::{Receipt, Runner};
+use crate::rpc::streaming::large_watch::LargeWatchResponse;
+use crate::rpc::streaming::read_job::{JobHandle, Runner};
 use crate::rpc::transport::connection::{Call, Caller, Connections, StreamKey};
 use crate::rpc::{Core, limits};
 use crate::store::Corruption;
@@ -45,7 +45,7 @@ pub struct WatchCall {
     /// When the progress of this stream's watchers is looked at next.
     due_ms: u64,
     /// A response that is being made in slices.
-    pub long: Option<Box<LongResponse>>,
+    pub long: Option<Box<LargeWatchResponse>>,
 }
 
 struct Watching {
@@ -117,13 +117,13 @@ fn refusal(cancel_reason: Cow<'static, str>) -> Control {
 }
 
 /// The oldest is first, so that streams take turns.
-type Backlogs = Vec<(StreamKey, Receipt<Result<Backlog, MvccError>>)>;
+type Backlogs = Vec<(StreamKey, JobHandle<Result<Backlog, MvccError>>)>;
 
 /// The state of this service.
 pub(crate) struct Service {
     pub hub: WatchHub<StreamKey>,
     /// Streams whose long responses have ended.
-    pub heard_again: Vec<StreamKey>,
+    pub resumable: Vec<StreamKey>,
     /// When streams look at the progress of their watchers.
     pub progress: BTreeMap<(u64, StreamKey), ()>,
     /// Watchers have more to send at once.
@@ -136,7 +136,7 @@ impl Service {
     pub fn new(revision: i64) -> Service {
         Service {
             hub: WatchHub::new(revision),
-            heard_again: Vec::new(),
+            resumable: Vec::new(),
             progress: BTreeMap::new(),
             is_behind: false,
             backlogs: Backlogs::new(),
@@ -151,7 +151,7 @@ impl Core {
         caller: Caller,
         message: Bytes,
     ) -> Result<(), RpcError> {
-        let shown = &self.presented(connections, caller);
+        let credentials = &self.credentials(connections, caller);
         let request: WatchRequest = decode(message)?;
         let key = StreamKey::new(caller.connection, caller.stream);
         let header = self.current_header();
@@ -159,7 +159,7 @@ impl Core {
         let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else { return Ok(()) };
         let answer = match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
-                Some(self.create_watch(shown, call, key, create))
+                Some(self.create_watch(credentials, call, key, create))
             }
             Some(RequestUnion::CancelRequest(cancel)) => {
                 call.watchers.remove(&cancel.watch_id).map(|watching| {
@@ -193,7 +193,7 @@ impl Core {
 
     fn create_watch(
         &mut self,
-        shown: &Presented,
+        credentials: &Credentials,
         call: &mut WatchCall,
         stream: StreamKey,
         create: WatchCreateRequest,
@@ -203,7 +203,7 @@ impl Core {
             return refused(COMPACTED);
         }
         let key = watch_key(create.key);
-        if let Err(denied) = self.permit_watch(shown, &key, &create.range_end) {
+        if let Err(denied) = self.permit_watch(credentials, &key, &create.range_end) {
             return refusal(watch_reason(&denied).into());
         }
         if self.watch.hub.len() >= limits::WATCHERS_MAX {
@@ -244,7 +244,7 @@ impl Core {
         let (began, events_before) = (self.metrics.clock(), self.watch.hub.events_total);
         // One result per turn: each may have megabytes.
         let read =
-            self.watch.backlogs.iter().find_map(|(key, receipt)| Some((*key, receipt.take()?)));
+            self.watch.backlogs.iter().find_map(|(key, handle)| Some((*key, handle.take()?)));
         self.watch.backlogs.retain(|(key, _)| read.as_ref().is_none_or(|(done, _)| done != key));
         let has_read = read.is_some();
         let mut sink = StreamSink {
@@ -271,23 +271,24 @@ impl Core {
             self.watch.hub.catch_up(reader, &mut sink).map_err(MvccError::into_corruption)?;
         self.watch.is_behind |= has_read;
         let StreamSink { woken, sent, long, ordered, .. } = sink;
-        for (key, (front, mut backlog)) in ordered {
+        for (key, (worker, mut backlog)) in ordered {
             let trial = |it: &Applier| backlog.try_read(it.mvcc.reader(it.store.view()));
             let is_cold =
                 self.node.waits_for_pages(&mut PageWait::default(), trial) || self.node.is_cold();
-            let runner = front.filter(|_| !is_cold).map_or(Runner::Blocking, Runner::Front);
+            let runner = worker.filter(|_| !is_cold).map_or(Runner::Blocking, Runner::Worker);
             let pinned = self.pin();
-            let receipt = self
-                .send_errand(runner, pinned, |lent| backlog.read(lent.reader()).map(|()| backlog));
-            self.watch.backlogs.push((key, receipt));
+            let handle = self.spawn_read_job(runner, pinned, |lent| {
+                backlog.read(lent.reader()).map(|()| backlog)
+            });
+            self.watch.backlogs.push((key, handle));
         }
         // A compaction may remove what everybody has been offered.
         self.node.applier.mvcc.offered = self.watch.hub.notified();
         for key in long {
-            self.start_long_response(connections, key);
+            self.start_large_watch_response(connections, key);
         }
         self.metrics.sent(Method::Watch, sent);
-        self.wake_recipes(connections, woken);
+        self.wake_lock_calls(connections, woken);
         let events = self.watch.hub.events_total - events_before;
         if events > 0 {
             let took_s = self.metrics.clock() - began;
@@ -353,7 +354,7 @@ struct StreamSink<'a> {
     connections: &'a mut Connections,
     header: Header,
     /// What those who wait for a lock, or watch an election, have been waiting for.
-    woken: Vec<Woken>,
+    woken: Vec<LockEvents>,
     /// Messages so far.
     sent: u64,
     fragment_bytes: usize,
@@ -393,12 +394,12 @@ impl Sink<StreamKey> for StreamSink<'_> {
     fn ready(&mut self, stream: StreamKey) -> bool {
         let Some((connection, stream)) = self.connections.stream(stream) else { return false };
         let is_busy = |call: &Call| matches!(call, Call::Watch(call) if call.long.is_some());
-        connection.room(stream) > 0 && !connection.calls.get(&stream).is_some_and(is_busy)
+        connection.free_capacity(stream) > 0 && !connection.calls.get(&stream).is_some_and(is_busy)
     }
 
     fn events(&mut self, to: Recipient<StreamKey>, revision: i64, events: &[&[u8]]) {
         if to.id == lock_election::WATCHER {
-            return self.woken.push(Woken::new(to, revision, events));
+            return self.woken.push(LockEvents::new(to, revision, events));
         }
         let header = Header { revision, ..self.header };
         let id_len = if to.id == 0 { 0 } else { 1 + encoded_len_varint(to.id as u64) };
@@ -438,15 +439,21 @@ impl Sink<StreamKey> for StreamSink<'_> {
     ) {
         if to.id == lock_election::WATCHER {
             // As if they were compacted: the call looks at what is there now.
-            return self.woken.push(Woken::new(to, revision, &[]));
+            return self.woken.push(LockEvents::new(to, revision, &[]));
         }
         let revision = if is_late { self.header.revision } else { revision };
         let header = Header { revision, ..self.header };
         let Some((connection, stream)) = self.connections.stream(to.stream) else { return };
         let is_gateway = connection.is_gateway(stream);
         if let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) {
-            let long =
-                LongResponse::new(to, header, events, is_gateway, self.fragment_bytes, self.now_ms);
+            let long = LargeWatchResponse::new(
+                to,
+                header,
+                events,
+                is_gateway,
+                self.fragment_bytes,
+                self.now_ms,
+            );
             call.long = Some(Box::new(long));
             self.long.push(to.stream);
         }
@@ -455,20 +462,20 @@ impl Sink<StreamKey> for StreamSink<'_> {
     /// A stream has one such read at a time: the first response would leave no room for a second one.
     fn read_elsewhere(&mut self, key: StreamKey, order: &dyn Fn() -> Backlog) -> bool {
         let Some((connection, _)) = self.connections.stream(key) else { return false };
-        let front = connection.front();
-        let is_taken = (front.is_some() || self.is_cold)
+        let worker = connection.worker();
+        let is_taken = (worker.is_some() || self.is_cold)
             && self.backlogs.len() + self.ordered.len() < limits::BACKLOGS_MAX
             && self.backlogs.iter().all(|(other, _)| *other != key)
             && !self.ordered.contains_key(&key);
         if is_taken {
-            self.ordered.insert(key, (front, order()));
+            self.ordered.insert(key, (worker, order()));
         }
         is_taken
     }
 
     fn compacted(&mut self, to: Recipient<StreamKey>, compact_revision: i64) {
         if to.id == lock_election::WATCHER {
-            return self.woken.push(Woken::new(to, compact_revision, &[]));
+            return self.woken.push(LockEvents::new(to, compact_revision, &[]));
         }
         let Some((connection, stream)) = self.connections.touch_stream(to.stream) else { return };
         if let Some(Call::Watch(call)) = connection.calls.get_mut(&stream)

@@ -5,11 +5,11 @@
 //! keys. Large answers to writes are made in the same way: they read what the history keeps.
 //!
 //! A pinned state keeps pages of the store's file from being used again, so a client that does not
-//! read has its stream reset: see [`Patience`].
+//! read has its stream reset: see [`StallTimeout`].
 
-use super::producer::{Failure, Made, Making, Work};
-use super::stall_timeout::Patience;
-use super::{Fed, reset_of_read};
+use super::producer::{Failure, Producer, SliceOutput, StreamedResponse};
+use super::stall_timeout::StallTimeout;
+use super::{SliceStatus, reset_code_for_read};
 use crate::grpc::{self, Code};
 use crate::h2::ErrorCode;
 use crate::mvcc::{LargeAnswer, MvccError, Reader};
@@ -20,14 +20,14 @@ use crate::rpc::transport::connection::{Call, Caller, Connections, StreamKey};
 use crate::rpc::{Core, limits};
 
 pub struct LargeRangeCall {
-    making: Making,
+    streamed: StreamedResponse,
     caller: Caller,
-    patience: Patience,
+    stall_timeout: StallTimeout,
     /// The call has changed nothing, so its client may repeat it.
     is_read: bool,
 }
 
-struct Answering {
+struct RangeProducer {
     answer: LargeAnswer,
     header: Header,
     /// The length of the answer is known, and its message has begun.
@@ -49,7 +49,7 @@ impl Core {
         match begin(&applier.mvcc.reader(applier.store.view())) {
             Ok(answer) => {
                 let header = self.current_header();
-                self.start_large_answer(connections, caller, header, answer, true);
+                self.start_large_response(connections, caller, header, answer, true);
             }
             Err(error) => {
                 let error = self.read_error(error);
@@ -59,7 +59,7 @@ impl Core {
     }
 
     /// Begins a large answer, and pins the current state for it.
-    pub(crate) fn start_large_answer(
+    pub(crate) fn start_large_response(
         &mut self,
         connections: &mut Connections,
         caller: Caller,
@@ -71,10 +71,12 @@ impl Core {
         if connection.forget(caller.stream).is_none() {
             return;
         }
-        let making =
-            Making::new(Answering { answer, header, is_measured: false }, Some(self.pin()));
-        let patience = Patience::new(caller, self.now_ms);
-        let call = LargeRangeCall { making, caller, patience, is_read };
+        let streamed = StreamedResponse::new(
+            RangeProducer { answer, header, is_measured: false },
+            Some(self.pin()),
+        );
+        let stall_timeout = StallTimeout::new(caller, self.now_ms);
+        let call = LargeRangeCall { streamed, caller, stall_timeout, is_read };
         connection.put(caller.stream, Call::LargeRange(Box::new(call)));
         self.streaming.queue.push_back(StreamKey::new(caller.connection, caller.stream));
         self.streaming.is_behind = true;
@@ -86,14 +88,16 @@ impl Core {
         connections: &mut Connections,
         key: StreamKey,
         budget: &mut usize,
-    ) -> Fed {
-        let Some((connection, stream)) = connections.stream(key) else { return Fed::IsOver };
-        let outlet = connection.outlet(stream);
+    ) -> SliceStatus {
+        let Some((connection, stream)) = connections.stream(key) else {
+            return SliceStatus::Finished;
+        };
+        let capacity = connection.capacity(stream);
         let queued = connection.queued(stream);
         let Some(Call::LargeRange(call)) = connection.calls.get_mut(&stream) else {
-            return Fed::IsOver;
+            return SliceStatus::Finished;
         };
-        if let Some(code) = call.patience.verdict(queued, self.now_ms) {
+        if let Some(code) = call.stall_timeout.reset_code(queued, self.now_ms) {
             let caller = call.caller;
             connection.forget(stream);
             if let Some((connection, stream)) = connections.touch_stream(key) {
@@ -104,25 +108,27 @@ impl Core {
                 _ => Code::ResourceExhausted,
             };
             self.metrics.handled(caller.method, code);
-            return Fed::IsOver;
+            return SliceStatus::Finished;
         }
-        let Some((made, end)) = self.make(&mut call.making, outlet, budget) else {
-            return Fed::Waits;
+        let Some((output, end)) = self.next_slices(&mut call.streamed, capacity, budget) else {
+            return SliceStatus::Waits;
         };
         let method = call.caller.method;
         // A read error fails the call, even if part of the response was already sent.
         if let Some(Err(error)) = end {
             self.metrics.handled(method, error.code);
             self.end_large_range(connections, key, error);
-            return Fed::IsOver;
+            return SliceStatus::Finished;
         }
-        let starts = call.patience.made(made.bytes);
-        let Some((connection, stream)) = connections.touch_stream(key) else { return Fed::IsOver };
-        let result = connection.send_made(stream, made, starts);
+        let starts = call.stall_timeout.record_queued(output.bytes);
+        let Some((connection, stream)) = connections.touch_stream(key) else {
+            return SliceStatus::Finished;
+        };
+        let result = connection.send_slices(stream, output, starts);
         if result.is_ok() && end.is_none() {
-            return Fed::More;
+            return SliceStatus::More;
         }
-        self.end_answer(connections, key, true, result)
+        self.end_response(connections, key, true, result)
     }
 
     pub(super) fn end_large_range(
@@ -134,10 +140,10 @@ impl Core {
         let Some((connection, stream)) = connections.touch_stream(key) else { return };
         let Some(Call::LargeRange(call)) = connection.forget(stream) else { return };
         // The gateway sends nothing before its response is complete.
-        if !call.patience.has_made_some() || connection.is_gateway(stream) {
+        if !call.stall_timeout.has_started() || connection.is_gateway(stream) {
             connections.refuse(call.caller.connection, stream, error);
         } else if call.is_read {
-            connection.reset(stream, reset_of_read(error.code));
+            connection.reset(stream, reset_code_for_read(error.code));
         } else {
             connection.reset(stream, ErrorCode::INTERNAL_ERROR);
         }
@@ -150,48 +156,48 @@ impl LargeRangeCall {
     }
 }
 
-impl Work for Answering {
+impl Producer for RangeProducer {
     fn slice(
         &mut self,
         reader: &Reader<'_>,
-        room: usize,
-        made: &mut Made,
+        free_bytes: usize,
+        output: &mut SliceOutput,
     ) -> Result<bool, Failure> {
         let (slice_keys, measuring_cost) = match self.answer.is_laborious() {
             true => (limits::MEASURED_SLICE_KEYS / 2, limits::SORTED_SLICE_COST_BYTES),
             false => (limits::MEASURED_SLICE_KEYS, limits::MEASURED_SLICE_COST_BYTES),
         };
         if !self.is_measured {
-            made.cost += measuring_cost;
+            output.cost += measuring_cost;
             if let Some(len) = self.answer.measure(reader, slice_keys)? {
-                made.part(self.begin(len).map_err(Failure::Rpc)?);
+                output.part(self.begin(len).map_err(Failure::Rpc)?);
             }
             return Ok(false);
         }
-        let bytes_max = room.min(limits::WRITTEN_SLICE_BYTES);
+        let bytes_max = free_bytes.min(limits::WRITTEN_SLICE_BYTES);
         // The last key goes beyond it, mostly by less than this.
         let mut out = Vec::with_capacity(bytes_max + limits::WRITTEN_SLICE_BYTES / 16);
         let is_done = self.answer.write(reader, slice_keys, bytes_max, &mut out)?;
         let cost = out.len().max(self.answer.take_steps() as usize * limits::STEP_COST_BYTES);
-        made.cost += cost.max(limits::WRITTEN_SLICE_BYTES / 8);
-        made.part(out);
+        output.cost += cost.max(limits::WRITTEN_SLICE_BYTES / 8);
+        output.part(out);
         Ok(is_done)
     }
 
-    fn try_slice(&self, reader: &Reader<'_>) {
+    fn probe_slice(&self, reader: &Reader<'_>) {
         let bytes = match self.is_measured {
             true => limits::WRITTEN_SLICE_BYTES,
-            false => 2 * limits::PIECES_PER_TURN_BYTES,
+            false => 2 * limits::ITERATION_BUDGET_BYTES,
         };
         self.answer.try_slice(reader, limits::MEASURED_SLICE_KEYS, bytes);
     }
 
-    fn needs_room(&self) -> bool {
+    fn needs_capacity(&self) -> bool {
         self.is_measured
     }
 }
 
-impl Answering {
+impl RangeProducer {
     /// The length of the answer is known. Returns the beginning of its message.
     fn begin(&mut self, len: u64) -> Result<Vec<u8>, RpcError> {
         self.is_measured = true;

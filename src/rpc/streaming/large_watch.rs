@@ -4,13 +4,13 @@
 //! it, a slice in each turn. Where the client takes fragments, each slice is a message of its own. Until the last byte
 //! has been made, other messages of the server wait behind it, and those of the client are not read.
 //!
-//! A client that takes nothing of it has its stream reset: see [`Patience`]. Its library then watches anew.
+//! A client that takes nothing of it has its stream reset: see [`StallTimeout`]. Its library then watches anew.
 
 use prost::encoding::{bool, int64};
 
-use super::producer::{Failure, Made, Making, Work};
-use super::stall_timeout::Patience;
-use super::{Fed, reset_of_read};
+use super::producer::{Failure, Producer, SliceOutput, StreamedResponse};
+use super::stall_timeout::StallTimeout;
+use super::{SliceStatus, reset_code_for_read};
 use crate::grpc::{self, Code};
 use crate::h2::StreamId;
 use crate::mvcc::Reader;
@@ -20,15 +20,15 @@ use crate::rpc::method::Method;
 use crate::rpc::transport::connection::{Call, ConnId, Connection, Connections, StreamKey};
 use crate::rpc::{Core, Server, error, limits};
 
-pub struct LongResponse {
+pub struct LargeWatchResponse {
     /// Its state is pinned when the hub has done its turn.
-    making: Making,
+    streamed: StreamedResponse,
     /// Messages that wait until the response has ended.
     held: Vec<Message>,
-    patience: Patience,
+    stall_timeout: StallTimeout,
 }
 
-struct Responding {
+struct WatchProducer {
     events: LongEvents,
     id: i64,
     header: Header,
@@ -40,13 +40,13 @@ enum Form {
     /// One message, whose length is not known yet.
     Measuring,
     /// One message that has begun.
-    Pieces,
+    Chunks,
     Fragments,
     /// One message that is put together first: the gateway makes JSON of it.
-    Gathered(Message),
+    Buffered(Message),
 }
 
-impl LongResponse {
+impl LargeWatchResponse {
     pub fn new(
         to: Recipient<StreamKey>,
         header: Header,
@@ -54,16 +54,18 @@ impl LongResponse {
         is_gateway: bool,
         fragment_bytes: usize,
         now_ms: u64,
-    ) -> LongResponse {
+    ) -> LargeWatchResponse {
         let form = match (is_gateway, to.fragment) {
-            (true, _) => Form::Gathered(begin_message(&header, to.id)),
+            (true, _) => Form::Buffered(begin_message(&header, to.id)),
             (false, true) => Form::Fragments,
             (false, false) => Form::Measuring,
         };
-        let making =
-            Making::new(Responding { events, id: to.id, header, form, fragment_bytes }, None);
-        let patience = Patience::endless(now_ms);
-        LongResponse { making, held: Vec::new(), patience }
+        let streamed = StreamedResponse::new(
+            WatchProducer { events, id: to.id, header, form, fragment_bytes },
+            None,
+        );
+        let stall_timeout = StallTimeout::endless(now_ms);
+        LargeWatchResponse { streamed, held: Vec::new(), stall_timeout }
     }
 
     /// Sends a message when the response has ended.
@@ -72,16 +74,16 @@ impl LongResponse {
     }
 }
 
-impl Work for Responding {
+impl Producer for WatchProducer {
     fn slice(
         &mut self,
         reader: &Reader<'_>,
-        room: usize,
-        made: &mut Made,
+        free_bytes: usize,
+        output: &mut SliceOutput,
     ) -> Result<bool, Failure> {
-        made.cost += limits::MEASURED_SLICE_COST_BYTES;
+        output.cost += limits::MEASURED_SLICE_COST_BYTES;
         let events_max = limits::WATCH_SLICE_EVENTS;
-        let bytes_max = room.min(limits::WRITTEN_SLICE_BYTES);
+        let bytes_max = free_bytes.min(limits::WRITTEN_SLICE_BYTES);
         match &mut self.form {
             Form::Measuring => {
                 let Some(events_len) = self.events.measure(reader, events_max)? else {
@@ -92,15 +94,15 @@ impl Work for Responding {
                 if u32::try_from(len).is_err() {
                     return Err(Failure::Rpc(error::message_too_large(len)));
                 }
-                self.form = Form::Pieces;
-                let piece = [&grpc::encode_prefix(len as usize)[..], head.body()].concat();
-                made.part(piece);
+                self.form = Form::Chunks;
+                let chunk = [&grpc::encode_prefix(len as usize)[..], head.body()].concat();
+                output.part(chunk);
                 Ok(false)
             }
-            Form::Pieces => {
-                let mut piece = Vec::with_capacity(bytes_max);
-                let is_over = self.events.write(reader, events_max, bytes_max, &mut piece)?;
-                made.part(piece);
+            Form::Chunks => {
+                let mut chunk = Vec::with_capacity(bytes_max);
+                let is_over = self.events.write(reader, events_max, bytes_max, &mut chunk)?;
+                output.part(chunk);
                 Ok(is_over)
             }
             Form::Fragments => {
@@ -111,15 +113,15 @@ impl Work for Responding {
                 if !is_over {
                     bool::encode(7, &true, message.out());
                 }
-                made.cost += message.body_len();
-                made.message(message);
+                output.cost += message.body_len();
+                output.message(message);
                 Ok(is_over)
             }
-            Form::Gathered(message) => {
+            Form::Buffered(message) => {
                 let bytes_max = limits::WRITTEN_SLICE_BYTES;
                 let is_over = self.events.write(reader, events_max, bytes_max, message.out())?;
                 if is_over {
-                    made.message(std::mem::replace(message, Message::with_capacity(0)));
+                    output.message(std::mem::replace(message, Message::with_capacity(0)));
                 }
                 Ok(is_over)
             }
@@ -149,59 +151,65 @@ impl Connection {
 
 impl Core {
     /// Pins the state for a response that the hub has begun.
-    pub(crate) fn start_long_response(&mut self, connections: &mut Connections, key: StreamKey) {
+    pub(crate) fn start_large_watch_response(
+        &mut self,
+        connections: &mut Connections,
+        key: StreamKey,
+    ) {
         let Some((connection, stream)) = connections.stream(key) else { return };
         let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else { return };
         let Some(long) = &mut call.long else { return };
-        long.making.pinned = Some(self.pin());
+        long.streamed.pinned = Some(self.pin());
         self.streaming.queue.push_back(key);
         self.streaming.is_behind = true;
     }
 
     /// One slice of a response. `budget` is what all answers that are made in pieces may do in a turn.
-    pub(crate) fn feed_long_response(
+    pub(crate) fn feed_large_watch_response(
         &mut self,
         connections: &mut Connections,
         key: StreamKey,
         budget: &mut usize,
-    ) -> Fed {
-        let Some((connection, stream)) = connections.stream(key) else { return Fed::IsOver };
-        let (outlet, queued) = (connection.outlet(stream), connection.queued(stream));
-        let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else {
-            return Fed::IsOver;
+    ) -> SliceStatus {
+        let Some((connection, stream)) = connections.stream(key) else {
+            return SliceStatus::Finished;
         };
-        let Some(long) = &mut call.long else { return Fed::IsOver };
-        if long.patience.verdict(queued, self.now_ms).is_some() {
-            self.break_off_watch(connections, key, Code::ResourceExhausted);
-            return Fed::IsOver;
+        let (capacity, queued) = (connection.capacity(stream), connection.queued(stream));
+        let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else {
+            return SliceStatus::Finished;
+        };
+        let Some(long) = &mut call.long else { return SliceStatus::Finished };
+        if long.stall_timeout.reset_code(queued, self.now_ms).is_some() {
+            self.reset_watch(connections, key, Code::ResourceExhausted);
+            return SliceStatus::Finished;
         }
-        let Some((made, end)) = self.make(&mut long.making, outlet, budget) else {
-            return Fed::Waits;
+        let Some((output, end)) = self.next_slices(&mut long.streamed, capacity, budget) else {
+            return SliceStatus::Waits;
         };
         if let Some(Err(error)) = end {
-            self.break_off_watch(connections, key, error.code);
-            return Fed::IsOver;
+            self.reset_watch(connections, key, error.code);
+            return SliceStatus::Finished;
         }
-        long.patience.made(made.bytes);
+        long.stall_timeout.record_queued(output.bytes);
         let held = end.and_then(|_| call.long.take());
         let Some((connection, stream)) = connections.touch_stream(key) else {
-            return Fed::IsOver;
+            return SliceStatus::Finished;
         };
         // Only the gateway has bounds for parts of messages, and gets none.
-        let _ = connection.send_made(stream, made, false);
-        let Some(long) = held else { return Fed::More };
+        let _ = connection.send_slices(stream, output, false);
+        let Some(long) = held else { return SliceStatus::More };
         self.metrics.sent(Method::Watch, 1);
         for message in long.held {
             connection.send_message(stream, message);
         }
-        self.watch.heard_again.push(key);
+        self.watch.resumable.push(key);
         // Its watchers may have more to send.
         self.watch.is_behind = true;
-        Fed::IsOver
+        SliceStatus::Finished
     }
 
     /// Ends a watch stream within a response.
-    pub(crate) fn break_off_watch(
+    pub(crate) fn reset_watch(
         &mut self,
         connections: &mut Connections,
         key: StreamKey,
@@ -209,7 +217,7 @@ impl Core {
     ) {
         let Some((connection, stream)) = connections.touch_stream(key) else { return };
         let Some(call) = connection.forget(stream) else { return };
-        connection.reset(stream, reset_of_read(code));
+        connection.reset(stream, reset_code_for_read(code));
         self.metrics.handled(Method::Watch, code);
         self.abandon(key, call);
     }
@@ -217,8 +225,8 @@ impl Core {
 
 impl Server {
     /// Takes up the requests that came on watch streams during long responses.
-    pub(in crate::rpc) fn hear_watches_again(&mut self) {
-        for key in std::mem::take(&mut self.core.watch.heard_again) {
+    pub(in crate::rpc) fn resume_watch_requests(&mut self) {
+        for key in std::mem::take(&mut self.core.watch.resumable) {
             let Some((connection, stream)) = self.connections.stream(key) else { continue };
             let id: ConnId = connection.id;
             connection.release(stream);

@@ -34,19 +34,19 @@ pub(crate) struct Responses {
 
 /// What a turn of an answer that is made in pieces has come to.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Fed {
+pub(crate) enum SliceStatus {
     /// There is more to make.
     More,
     /// The connection takes no more at the moment, pages are being loaded, or another thread is at work.
     Waits,
-    IsOver,
+    Finished,
 }
 
 impl Core {
     /// Answers that are made in pieces get one after the other, in turns, until all have done what a turn
     /// allows or wait for their connections. Those that had no turn are first in the next.
     pub(crate) fn feed_streams(&mut self, connections: &mut Connections) {
-        let mut budget = limits::PIECES_PER_TURN_BYTES;
+        let mut budget = limits::ITERATION_BUDGET_BYTES;
         // How many in a row have nothing to do at the moment.
         let mut waiting = 0;
         while budget > 0 && waiting < self.streaming.queue.len() {
@@ -54,11 +54,13 @@ impl Core {
             let Some((connection, stream)) = connections.stream(key) else { continue };
             let fed = match connection.calls.get(&stream) {
                 Some(Call::LargeRange(_)) => self.feed_large_range(connections, key, &mut budget),
-                Some(Call::Watch(_)) => self.feed_long_response(connections, key, &mut budget),
-                _ => self.feed_stream(connections, key, &mut budget),
+                Some(Call::Watch(_)) => {
+                    self.feed_large_watch_response(connections, key, &mut budget)
+                }
+                _ => self.feed_range_stream(connections, key, &mut budget),
             };
-            waiting = if fed == Fed::Waits { waiting + 1 } else { 0 };
-            if fed != Fed::IsOver {
+            waiting = if fed == SliceStatus::Waits { waiting + 1 } else { 0 };
+            if fed != SliceStatus::Finished {
                 self.streaming.queue.push_back(key);
             }
         }
@@ -66,14 +68,16 @@ impl Core {
     }
 
     /// Ends a call whose answer was made in slices. `has_started`: its headers were sent.
-    pub(crate) fn end_answer(
+    pub(crate) fn end_response(
         &mut self,
         connections: &mut Connections,
         key: StreamKey,
         has_started: bool,
         result: Result<(), RpcError>,
-    ) -> Fed {
-        let Some((connection, stream)) = connections.touch_stream(key) else { return Fed::IsOver };
+    ) -> SliceStatus {
+        let Some((connection, stream)) = connections.touch_stream(key) else {
+            return SliceStatus::Finished;
+        };
         if let Some(method) = connection.forget(stream).and_then(|call| call.method()) {
             self.metrics
                 .handled(method, result.as_ref().err().map_or(Code::Ok, |error| error.code));
@@ -82,11 +86,11 @@ impl Core {
             Err(error) if !has_started => connection.finish_unary(stream, Err(error)),
             result => connection.finish_stream(stream, result),
         }
-        Fed::IsOver
+        SliceStatus::Finished
     }
 
     /// The store has been replaced, and with it what was pinned.
-    pub(crate) fn end_large_ranges(&mut self, connections: &mut Connections) {
+    pub(crate) fn end_large_responses(&mut self, connections: &mut Connections) {
         for key in std::mem::take(&mut self.streaming.queue) {
             let Some((connection, stream)) = connections.stream(key) else { continue };
             match connection.calls.get(&stream) {
@@ -94,7 +98,7 @@ impl Core {
                     self.end_large_range(connections, key, error::LEADER_CHANGED);
                 }
                 Some(Call::Watch(_)) => {
-                    self.break_off_watch(connections, key, error::LEADER_CHANGED.code);
+                    self.reset_watch(connections, key, error::LEADER_CHANGED.code);
                 }
                 _ => self.streaming.queue.push_back(key),
             }
@@ -104,6 +108,6 @@ impl Core {
 
 /// The reset that ends a read within a message, where grpc-go would take any trailers for `Internal`. Clients turn
 /// REFUSED_STREAM into `Unavailable`. They may also repeat the call without asking, so a write must never get it.
-fn reset_of_read(code: Code) -> ErrorCode {
+fn reset_code_for_read(code: Code) -> ErrorCode {
     if code == Code::Unavailable { ErrorCode::REFUSED_STREAM } else { ErrorCode::INTERNAL_ERROR }
 }

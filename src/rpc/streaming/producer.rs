@@ -5,7 +5,7 @@
 
 use std::rc::Rc;
 
-use super::read_job::{Receipt, Runner};
+use super::read_job::{JobHandle, Runner};
 use crate::apply::Applier;
 use crate::h2::StreamId;
 use crate::mvcc::{Lent, MvccError, Reader, Revisions};
@@ -17,16 +17,20 @@ use crate::rpc::{Core, limits};
 use crate::store::Snapshot;
 
 /// Makes one answer. It needs nothing but a reader, so any thread can continue it.
-pub trait Work: Send {
-    /// Adds a slice to `made`: about `room` bytes at most. True after the last one.
-    fn slice(&mut self, reader: &Reader<'_>, room: usize, made: &mut Made)
-    -> Result<bool, Failure>;
+pub trait Producer: Send {
+    /// Adds a slice to `output`: about `free_bytes` bytes at most. True after the last one.
+    fn slice(
+        &mut self,
+        reader: &Reader<'_>,
+        free_bytes: usize,
+        output: &mut SliceOutput,
+    ) -> Result<bool, Failure>;
 
     /// Tries the reads of the next slice. Work that reads in order can leave it to the store to read ahead.
-    fn try_slice(&self, _reader: &Reader<'_>) {}
+    fn probe_slice(&self, _reader: &Reader<'_>) {}
 
     /// False while its slices make next to no output.
-    fn needs_room(&self) -> bool {
+    fn needs_capacity(&self) -> bool {
         true
     }
 }
@@ -42,45 +46,45 @@ impl From<MvccError> for Failure {
     }
 }
 
-enum Piece {
+enum OutputChunk {
     Part(Vec<u8>),
     Message(Message),
 }
 
 /// The output of some slices.
 #[derive(Default)]
-pub struct Made {
-    pieces: Vec<Piece>,
+pub struct SliceOutput {
+    chunks: Vec<OutputChunk>,
     pub bytes: usize,
     pub messages: u64,
-    /// The effort, in the unit of [`limits::PIECES_PER_TURN_BYTES`].
+    /// The effort, in the unit of [`limits::ITERATION_BUDGET_BYTES`].
     pub cost: usize,
 }
 
-impl Made {
+impl SliceOutput {
     /// Adds a part of a message.
     pub fn part(&mut self, bytes: Vec<u8>) {
         self.bytes += bytes.len();
-        self.pieces.push(Piece::Part(bytes));
+        self.chunks.push(OutputChunk::Part(bytes));
     }
 
     pub fn message(&mut self, message: Message) {
         self.bytes += message.body_len();
         self.messages += 1;
-        self.pieces.push(Piece::Message(message));
+        self.chunks.push(OutputChunk::Message(message));
     }
 }
 
 /// The new output, and the call's final status if the response has ended.
-pub type Slices = (Made, Option<Result<(), RpcError>>);
+pub type Slices = (SliceOutput, Option<Result<(), RpcError>>);
 
 /// Work after some slices, their output, and the result of the last one.
-type Progress = (Box<dyn Work>, Made, Result<bool, Failure>);
+type JobResult = (Box<dyn Producer>, SliceOutput, Result<bool, Failure>);
 
-pub struct Making {
+pub struct StreamedResponse {
     /// `None` while it is on an errand.
-    work: Option<Box<dyn Work>>,
-    errand: Option<(Receipt<Progress>, Outlet)>,
+    producer: Option<Box<dyn Producer>>,
+    read_job: Option<(JobHandle<JobResult>, StreamCapacity)>,
     /// The snapshot to read. With `None`, each slice reads the newest state.
     pub pinned: Option<(Snapshot, Revisions)>,
     pages: PageWait,
@@ -88,11 +92,14 @@ pub struct Making {
     is_blocking: bool,
 }
 
-impl Making {
-    pub fn new(work: impl Work + 'static, pinned: Option<(Snapshot, Revisions)>) -> Making {
-        Making {
-            work: Some(Box::new(work)),
-            errand: None,
+impl StreamedResponse {
+    pub fn new(
+        producer: impl Producer + 'static,
+        pinned: Option<(Snapshot, Revisions)>,
+    ) -> StreamedResponse {
+        StreamedResponse {
+            producer: Some(Box::new(producer)),
+            read_job: None,
             pinned,
             pages: PageWait::default(),
             is_blocking: false,
@@ -100,42 +107,42 @@ impl Making {
     }
 
     /// Runs the work on a blocking thread, so that it delays no connection.
-    pub fn blocking(self) -> Making {
-        Making { is_blocking: true, ..self }
+    pub fn blocking(self) -> StreamedResponse {
+        StreamedResponse { is_blocking: true, ..self }
     }
 }
 
 /// A stream's free output capacity, and the front that serves it.
-pub struct Outlet {
-    room: usize,
-    front: Option<usize>,
+pub struct StreamCapacity {
+    free_bytes: usize,
+    worker: Option<usize>,
     /// While an errand holds it, the connection reserves room.
     _reservation: Rc<()>,
 }
 
 impl Connection {
-    pub fn outlet(&mut self, stream: StreamId) -> Outlet {
-        Outlet {
-            room: self.room(stream),
-            front: self.front(),
+    pub fn capacity(&mut self, stream: StreamId) -> StreamCapacity {
+        StreamCapacity {
+            free_bytes: self.free_capacity(stream),
+            worker: self.worker(),
             _reservation: self.reservations.clone(),
         }
     }
 
     /// Sends the output, after the response headers if it `starts` the answer. Fails if the connection has no room.
-    pub fn send_made(
+    pub fn send_slices(
         &mut self,
         stream: StreamId,
-        made: Made,
+        output: SliceOutput,
         starts: bool,
     ) -> Result<(), RpcError> {
         if starts {
             self.start_stream(stream);
         }
-        for piece in made.pieces {
-            match piece {
-                Piece::Part(bytes) => self.send_bytes(stream, bytes)?,
-                Piece::Message(message) => self.send_message(stream, message),
+        for chunk in output.chunks {
+            match chunk {
+                OutputChunk::Part(bytes) => self.send_bytes(stream, bytes)?,
+                OutputChunk::Message(message) => self.send_message(stream, message),
             }
         }
         Ok(())
@@ -145,32 +152,32 @@ impl Connection {
 impl Core {
     /// Continues an answer. `None` while it waits for room, for pages or for another thread. `budget` is what all
     /// answers may still do in this turn.
-    pub(crate) fn make(
+    pub(crate) fn next_slices(
         &mut self,
-        making: &mut Making,
-        outlet: Outlet,
+        streamed: &mut StreamedResponse,
+        capacity: StreamCapacity,
         budget: &mut usize,
     ) -> Option<Slices> {
-        let Some((receipt, _)) = &making.errand else {
-            let room = outlet.room.min(*budget);
-            if !self.delegate(making, outlet) {
+        let Some((handle, _)) = &streamed.read_job else {
+            let free_bytes = capacity.free_bytes.min(*budget);
+            if !self.delegate(streamed, capacity) {
                 return None;
             }
-            let mut made = Made::default();
-            let reader = reader_of(&self.node.applier, making.pinned.as_ref());
-            let result = making.work.as_mut()?.slice(&reader, room, &mut made);
-            *budget = budget.saturating_sub(made.cost);
-            return Some((made, self.end_of(result)));
+            let mut output = SliceOutput::default();
+            let reader = reader_of(&self.node.applier, streamed.pinned.as_ref());
+            let result = streamed.producer.as_mut()?.slice(&reader, free_bytes, &mut output);
+            *budget = budget.saturating_sub(output.cost);
+            return Some((output, self.end_of(result)));
         };
-        let (work, made, result) = receipt.take()?;
-        (making.work, making.errand) = (Some(work), None);
-        *budget = budget.saturating_sub(limits::ERRAND_RESULT_COST_BYTES);
+        let (producer, output, result) = handle.take()?;
+        (streamed.producer, streamed.read_job) = (Some(producer), None);
+        *budget = budget.saturating_sub(limits::READ_JOB_RESULT_COST_BYTES);
         let end = self.end_of(result);
         if end.is_none() {
             // The next slices are made while these are sent.
-            self.delegate(making, outlet);
+            self.delegate(streamed, capacity);
         }
-        Some((made, end))
+        Some((output, end))
     }
 
     fn end_of(&self, result: Result<bool, Failure>) -> Option<Result<(), RpcError>> {
@@ -182,28 +189,33 @@ impl Core {
     }
 
     /// Sends work that can go on to another thread. Returns true if this thread is to make the next slice instead.
-    fn delegate(&mut self, making: &mut Making, outlet: Outlet) -> bool {
-        let Some(work) = making.work.as_ref().filter(|work| outlet.room > 0 || !work.needs_room())
+    fn delegate(&mut self, streamed: &mut StreamedResponse, capacity: StreamCapacity) -> bool {
+        let Some(producer) = streamed
+            .producer
+            .as_ref()
+            .filter(|producer| capacity.free_bytes > 0 || !producer.needs_capacity())
         else {
             return false;
         };
-        let trial = |applier: &Applier| work.try_slice(&reader_of(applier, making.pinned.as_ref()));
-        if !making.is_blocking && self.node.waits_for_pages(&mut making.pages, trial) {
+        let trial =
+            |applier: &Applier| producer.probe_slice(&reader_of(applier, streamed.pinned.as_ref()));
+        if !streamed.is_blocking && self.node.waits_for_pages(&mut streamed.pages, trial) {
             // An errand reads further than a trial, and a front must not wait for the disk either.
-            making.is_blocking = outlet.front.is_some();
+            streamed.is_blocking = capacity.worker.is_some();
             return false;
         }
         let is_idle = self.proposals.is_empty() && self.reads.is_empty();
-        let runner = match outlet.front {
-            _ if making.is_blocking => Runner::Blocking,
-            Some(front) if !(is_idle && self.fronts[front].is_busy()) => Runner::Front(front),
+        let runner = match capacity.worker {
+            _ if streamed.is_blocking => Runner::Blocking,
+            Some(worker) if !(is_idle && self.workers[worker].is_busy()) => Runner::Worker(worker),
             _ => return true,
         };
-        let Some(work) = making.work.take() else { return false };
-        let pinned = making.pinned.clone().unwrap_or_else(|| self.pin());
-        let (room, is_cold) = (outlet.room, making.is_blocking);
-        let receipt = self.send_errand(runner, pinned, move |lent| run(work, lent, room, is_cold));
-        making.errand = Some((receipt, outlet));
+        let Some(producer) = streamed.producer.take() else { return false };
+        let pinned = streamed.pinned.clone().unwrap_or_else(|| self.pin());
+        let (free_bytes, is_cold) = (capacity.free_bytes, streamed.is_blocking);
+        let handle = self
+            .spawn_read_job(runner, pinned, move |lent| run(producer, lent, free_bytes, is_cold));
+        streamed.read_job = Some((handle, capacity));
         false
     }
 }
@@ -218,18 +230,23 @@ fn reader_of<'a>(applier: &'a Applier, pinned: Option<&'a (Snapshot, Revisions)>
 }
 
 /// The slices of one errand.
-fn run(mut work: Box<dyn Work>, lent: &Lent, room: usize, is_cold: bool) -> Progress {
-    let (reader, mut made) = (lent.reader(), Made::default());
+fn run(
+    mut producer: Box<dyn Producer>,
+    lent: &Lent,
+    free_bytes: usize,
+    is_cold: bool,
+) -> JobResult {
+    let (reader, mut output) = (lent.reader(), SliceOutput::default());
     loop {
         if is_cold {
-            lent.loan.read_ahead(|| work.try_slice(&reader));
+            lent.loan.read_ahead(|| producer.probe_slice(&reader));
         }
-        let result = work.slice(&reader, room - made.bytes, &mut made);
+        let result = producer.slice(&reader, free_bytes - output.bytes, &mut output);
         if !matches!(result, Ok(false))
-            || made.bytes >= room
-            || made.cost >= limits::ERRAND_COST_BYTES
+            || output.bytes >= free_bytes
+            || output.cost >= limits::READ_JOB_COST_BYTES
         {
-            return (work, made, result);
+            return (producer, output, result);
         }
     }
 }

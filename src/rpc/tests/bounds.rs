@@ -213,12 +213,12 @@ fn reads_beyond_the_bound_are_refused() {
     for stream in others {
         assert_eq!(late.answer(stream), TOO_MANY, "{stream}");
     }
-    assert_eq!(bed.server.core.recipes.count, 0);
+    assert_eq!(bed.server.core.locks.count, 0);
     let mut serializable = all();
     serializable.serializable = true;
     let stream = late.call(&mut bed, RANGE, &serializable);
     late.take(&mut bed);
-    assert_eq!(late.answer(stream).0, Some("0"), "what need not wait is answered");
+    assert_eq!(late.answer(stream).0, Some("0"), "a serializable read is still served");
     for _ in 0..4 {
         bed.settle();
     }
@@ -247,7 +247,7 @@ fn parts_of_messages_beyond_the_bound_end_their_call() {
     }
     let last = refused.expect("the bound is reached");
     let refused = last as usize / 2;
-    let expected = limits::CONNECTION_GATHERED_MAX_BYTES / 800_000;
+    let expected = limits::CONNECTION_INPUT_MAX_BYTES / 800_000;
     assert!(refused.abs_diff(expected) < 60, "{refused} streams, about {expected} expected");
     assert_serves(&mut bed);
     // What those streams held is given back with them.
@@ -305,7 +305,7 @@ fn calls_that_wait_for_their_token_are_given_no_more_window() {
     bed.now_ms += REQUEST_TIMEOUT_MS;
     bed.settle();
     peer.take(&mut bed);
-    assert!(peer.answers[&0].given > before, "what was held is given back");
+    assert!(peer.answers[&0].given > before, "the held window is released");
 }
 
 #[test]
@@ -314,7 +314,7 @@ fn what_comes_with_calls_that_wait_for_their_token_is_counted() {
     let token = bed.secure();
     let mut peer = bed.connect();
     let message = put("a", 15_000);
-    let expected = limits::CONNECTION_GATHERED_MAX_BYTES / message.encoded_len();
+    let expected = limits::CONNECTION_INPUT_MAX_BYTES / message.encoded_len();
     // Each stream is new, so no window stops the client.
     for _ in 0..2 {
         let mut waiting = Vec::new();
@@ -393,7 +393,7 @@ fn keep_alives_whose_leases_have_many_keys_take_turns() {
     let modest = other.open(&mut bed, KEEP_ALIVE, fields);
     other.send(&mut bed, &frame(0, 1, modest, &renewal(8)));
     // Those that were looked at before the turn began are answered in it, too.
-    let per_turn = limits::KEEP_ALIVE_KEYS_PER_TURN as usize / KEYS + 1;
+    let per_turn = limits::KEEP_ALIVE_KEYS_PER_ITERATION as usize / KEYS + 1;
     let mut answered = Vec::new();
     while answered.last() != Some(&count) {
         assert!(answered.len() < count, "{answered:?}");
@@ -404,7 +404,10 @@ fn keep_alives_whose_leases_have_many_keys_take_turns() {
         let heard = peer.answers[&greedy].messages::<LeaseKeepAliveResponse>();
         assert!(heard.iter().all(|heard| (heard.id, heard.ttl) == (9, 1_000)));
         answered.push(heard.len());
-        assert!(answered.len() < 4 || other.answer(modest).0 == Some("0"), "all have their turns");
+        assert!(
+            answered.len() < 4 || other.answer(modest).0 == Some("0"),
+            "the other stream is not starved"
+        );
         let goes_on = bed.server.next_deadline(bed.now_ms) <= bed.now_ms;
         assert!(goes_on || heard.len() == count, "{answered:?}");
     }
@@ -502,7 +505,7 @@ fn answers_that_wait_for_windows_are_bounded_for_each_connection() {
         peer.take(&mut bed);
     }
     assert_eq!(peer.answers[&last].message::<RangeResponse>().kvs.len(), 10);
-    assert!(bed.server.core.full.is_empty());
+    assert!(bed.server.core.blocked.is_empty());
 }
 
 #[test]
@@ -512,7 +515,7 @@ fn a_call_on_a_connection_that_takes_nothing_ends_as_well() {
     peer.send(&mut bed, &frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]));
     let page = RangeRequest { limit: 15, ..all() };
     let mut streams = Vec::new();
-    while bed.server.core.full.is_empty() {
+    while bed.server.core.blocked.is_empty() {
         streams.push(peer.call(&mut bed, RANGE, &page));
         if streams.len() % 50 == 0 {
             bed.settle();
@@ -520,7 +523,7 @@ fn a_call_on_a_connection_that_takes_nothing_ends_as_well() {
         assert!(streams.len() < 10_000, "the bound is not reached");
     }
     let last = streams.pop().unwrap();
-    bed.now_ms += limits::PINNED_STALL_MS - 1_000;
+    bed.now_ms += limits::STALL_TIMEOUT_MS - 1_000;
     bed.settle();
     peer.take(&mut bed);
     assert_eq!(peer.answer(last), (None, ""));
@@ -539,7 +542,7 @@ fn postponed_calls_take_turns_and_are_forgotten_when_they_end() {
     let page = RangeRequest { limit: 15, ..all() };
     for n in 1.. {
         peer.call(&mut bed, RANGE, &page);
-        if !bed.server.core.full.is_empty() {
+        if !bed.server.core.blocked.is_empty() {
             break;
         }
         if n % 50 == 0 {
@@ -566,15 +569,15 @@ fn postponed_calls_take_turns_and_are_forgotten_when_they_end() {
     peer.send(&mut bed, &frame(4, 0, 0, &[0, 4, 0, 0x10, 0, 0]));
     peer.take(&mut bed);
     let mut turns = 0;
-    while !bed.server.core.full.is_empty() {
+    while !bed.server.core.blocked.is_empty() {
         let before = waiting(&mut bed, &peer);
         bed.turn();
         bed.finish_log_write();
         peer.take(&mut bed);
-        let most = limits::PIECES_PER_TURN_BYTES / limits::POSTPONED_READ_COST_BYTES;
+        let most = limits::ITERATION_BUDGET_BYTES / limits::POSTPONED_READ_COST_BYTES;
         assert!(before - waiting(&mut bed, &peer) <= most);
         let goes_on = bed.server.next_deadline(bed.now_ms) <= bed.now_ms;
-        assert!(goes_on || bed.server.core.full.is_empty());
+        assert!(goes_on || bed.server.core.blocked.is_empty());
         turns += 1;
         assert!(turns < 1_000, "they are never served");
     }
@@ -604,7 +607,7 @@ fn a_large_range_goes_on_as_it_is_taken_and_is_given_up_when_it_is_not() {
         peer.grant(&mut bed, taken, 100_000);
         bed.settle();
         peer.take(&mut bed);
-        bed.now_ms += limits::PINNED_STALL_MS / 60;
+        bed.now_ms += limits::STALL_TIMEOUT_MS / 60;
     }
     let response: RangeResponse = peer.answers[&taken].message();
     assert_eq!((response.kvs.len(), response.count), (3_000, 3_000));
@@ -644,7 +647,7 @@ fn a_snapshot_goes_on_as_it_is_taken_and_is_given_up_when_it_is_not() {
         bed.settle();
         peer.take(&mut bed);
         steady.take(&mut bed);
-        bed.now_ms += limits::PINNED_STALL_MS / 60;
+        bed.now_ms += limits::STALL_TIMEOUT_MS / 60;
     }
     assert_eq!(peer.answer(taken), (Some("0"), ""));
     assert!(peer.answers[&taken].data.len() > 3_000_000);
@@ -705,7 +708,7 @@ const FULL: &str = r#"{"code":8,"message":"etcdserver: too many requests"}"#;
 fn parts_of_json_beyond_the_bound_end_their_call() {
     let mut bed = Bed::ready();
     let mut peer = bed.connect();
-    let fits = limits::CONNECTION_GATHERED_MAX_BYTES / 800_000;
+    let fits = limits::CONNECTION_INPUT_MAX_BYTES / 800_000;
     let part = [b'A'; 16_000];
     let send = |bed: &mut Bed, peer: &mut Peer, stream: u32, path: &str, begin: &str| {
         json_head(bed, peer, stream, path);
@@ -791,7 +794,7 @@ fn answers_that_the_gateway_gathers_are_bounded_in_all() {
     }
     let range = post("/v3/kv/range", r#"{"key":"AA==","range_end":"AA=="}"#);
     // Each gets one value after the other, so when all have two there is too much.
-    let count = limits::GATEWAY_ANSWERS_MAX_BYTES / 2_000_000 + 8;
+    let count = limits::GATEWAY_RESPONSES_MAX_BYTES / 2_000_000 + 8;
     let ids: Vec<ConnId> = (0..count).map(|_| http1(&mut bed, &range)).collect();
     let mut refused = Vec::new();
     for _ in 0..1_000 {
@@ -823,7 +826,7 @@ fn answers_that_the_gateway_gathers_are_bounded_in_all() {
         }
     }
     // One alone may be too large.
-    for n in 0..limits::GATEWAY_ANSWER_MAX_BYTES / 1_000_000 {
+    for n in 0..limits::GATEWAY_RESPONSE_MAX_BYTES / 1_000_000 {
         peer.call(&mut bed, PUT, &put(&format!("key-{n}"), 1_000_000));
         bed.settle();
     }

@@ -98,7 +98,7 @@ fn heads_that_are_kept_are_bounded_for_each_connection() {
     token[5].0 = b"token";
     let mut gateway = page;
     (gateway[0].1, gateway[2].1) = (b"POST", b"/v3/kv/range");
-    let count = limits::CONNECTION_GATHERED_MAX_BYTES as u32 / 1_000_000;
+    let count = limits::CONNECTION_INPUT_MAX_BYTES as u32 / 1_000_000;
     let mut moved = page;
     moved[2].1 = b"//version";
     for head in [&page[..], &moved, &token, &gateway] {
@@ -202,7 +202,7 @@ fn places_for_http_alone_serve_both_of_its_versions_where_there_is_tls() {
         let id = connect(&mut bed, kind, false);
         let mut out = Vec::new();
         bed.server.take_output(id, usize::MAX, &mut out);
-        assert!(out.starts_with(b"HTTP/1.1 400"), "{kind:?}: nobody was offered HTTP/2");
+        assert!(out.starts_with(b"HTTP/1.1 400"), "{kind:?}: HTTP/2 is not offered without TLS");
     }
 }
 

@@ -51,7 +51,7 @@ fn a_range_stream_is_not_begun_by_the_read_of_another_connection() {
 #[test]
 fn snapshots_of_connections_that_are_gone_do_not_count() {
     let mut bed = filled(100, 1_000);
-    for _ in 0..3 * limits::SNAPSHOTS_MAX {
+    for _ in 0..3 * limits::BACKUPS_MAX {
         let mut peer = bed.connect();
         peer.call(&mut bed, "/etcdserverpb.Maintenance/Snapshot", &SnapshotRequest {});
         bed.server.disconnect(peer.id);

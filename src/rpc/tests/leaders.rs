@@ -121,7 +121,7 @@ fn streams_that_asked_for_a_leader_end_when_it_is_missing_for_three_election_tim
         assert_eq!(peer.answer(stream), NO_LEADER);
     }
     for stream in patient {
-        assert_eq!(peer.answer(stream), (None, ""), "who did not ask stays");
+        assert_eq!(peer.answer(stream), (None, ""), "streams that require no leader stay open");
     }
 }
 
@@ -380,7 +380,7 @@ fn what_asks_while_the_majority_is_lost_is_answered_when_its_time_is_over() {
     assert_eq!(status, 503);
     assert!(report.contains(&format!("[-]linearizable_read failed: {late}\n")), "{report}");
     assert!(bed.server.core.reads.is_empty());
-    assert_eq!(bed.server.core.recipes.count, 0);
+    assert_eq!(bed.server.core.locks.count, 0);
 }
 
 #[test]

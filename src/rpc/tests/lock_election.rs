@@ -89,7 +89,7 @@ fn a_lock_goes_to_one_after_the_other_in_their_order() {
     assert_eq!(clients.key(locks[0]), b"l/1");
     assert_eq!(clients.status(locks[1]), None);
     let again = clients.lock(1);
-    assert_eq!(clients.key(again), b"l/1", "who has it gets it again");
+    assert_eq!(clients.key(again), b"l/1", "the holder gets the lock again");
     clients.unlock(b"l/1");
     assert_eq!(clients.key(locks[1]), b"l/2");
     assert_eq!(clients.status(locks[2]), None);
@@ -174,9 +174,9 @@ fn a_read_that_is_one_too_many_ends_its_call() {
         let told = clients.peer.answer(stream);
         assert_eq!(told, (Some("2"), "etcdserver: too many requests"));
     }
-    assert_eq!(clients.bed.server.core.recipes.count, 0);
+    assert_eq!(clients.bed.server.core.locks.count, 0);
     clients.bed.server.core.reads.reached(u64::MAX);
-    assert!(clients.keys().is_empty(), "who does not wait any more leaves no key");
+    assert!(clients.keys().is_empty(), "a failed waiter leaves no key");
 }
 
 #[test]
@@ -187,12 +187,12 @@ fn a_call_that_is_given_up_while_it_reads_is_over() {
     let stream = peer.open(&mut bed, path, &[(b"grpc-timeout", b"500m")]);
     peer.message(&mut bed, stream, &LeaderRequest { name: "e".into() }, true);
     bed.turn();
-    assert_eq!(bed.server.core.recipes.count, 1);
+    assert_eq!(bed.server.core.locks.count, 1);
     bed.now_ms += 600;
     bed.turn();
     peer.take(&mut bed);
     assert_eq!(peer.answers[&stream].reset, Some(ErrorCode::CANCEL.0));
-    assert_eq!(bed.server.core.recipes.count, 0);
+    assert_eq!(bed.server.core.locks.count, 0);
 }
 
 #[test]

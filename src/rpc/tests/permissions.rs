@@ -448,7 +448,7 @@ fn every_rpc_asks_what_its_rule_says() {
         ];
         // Its leases have no keys.
         let of_leases = [Method::LeaseKeepAlive, Method::LeaseLeases];
-        if by_keys.contains(&known.method) || known.method.is_recipe() {
+        if by_keys.contains(&known.method) || known.method.is_lock_or_election() {
             continue;
         }
         // Root's calls would change what the others are asked about.
@@ -565,7 +565,7 @@ fn cve_2021_28235_a_password_is_in_no_entry_and_is_not_shown() {
     world.ok::<pb::AuthenticateResponse>("", "Auth/Authenticate", &request);
     let log = world.bed.log_written.take().unwrap();
     let has = |text: &str| log.windows(text.len()).any(|bytes| bytes == text.as_bytes());
-    assert!(has("silent"), "the log was looked at");
+    assert!(has("silent"), "the log contains the requests");
     assert!(!has(PASSWORD));
 }
 

@@ -37,7 +37,7 @@ fn both_names_are_served_and_the_stream_ends_with_its_client() {
         let stream = peer.call(&mut bed, path, &ServerReflectionRequest::default());
         bed.settle();
         peer.take(&mut bed);
-        assert_eq!(peer.answer(stream).0, Some("3"), "it asks nothing");
+        assert_eq!(peer.answer(stream).0, Some("3"), "an empty request is rejected");
     }
 }
 

@@ -49,16 +49,16 @@ fn front(bed: &mut Bed) -> &mut Front {
 
 /// Lets both threads work until all is done. Returns the number of errands.
 fn work(bed: &mut Bed, peer: &mut Peer) -> usize {
-    let mut errands = 0;
+    let mut read_jobs = 0;
     for _ in 0..100 {
         bed.turn();
         bed.finish_log_write();
         while front(bed).run_errand() {
-            errands += 1;
+            read_jobs += 1;
         }
         peer.take(bed);
     }
-    errands
+    read_jobs
 }
 
 /// The output that the server counts as waiting, over all connections.
@@ -75,7 +75,7 @@ fn a_front_makes_a_large_list_from_the_state_in_which_it_began() {
     bed.settle();
     fill(&mut bed, 2);
     peer.take(&mut bed);
-    assert!(!peer.answers.contains_key(&stream), "the server itself makes none of it");
+    assert!(!peer.answers.contains_key(&stream), "the main thread produces no slice");
     assert!(work(&mut bed, &mut peer) >= 4);
     let kvs = peer.answers[&stream].message::<RangeResponse>().kvs;
     assert!(kvs.len() == KEYS && kvs.iter().all(|kv| kv.value == put(0, 1).value));
@@ -220,6 +220,6 @@ fn backups_wait_for_another_thread_and_cancelled_ones_do_not_pile_up() {
         peer.take(&mut bed);
         assert!(!peer.answers.contains_key(&stream));
         peer.send(&mut bed, &frame(3, 0, stream, &8_u32.to_be_bytes()));
-        assert!((1..10).contains(&bed.server.core.errands.len()));
+        assert!((1..10).contains(&bed.server.core.read_jobs.len()));
     }
 }

@@ -17,7 +17,7 @@ use super::workers::{Http2, Remote};
 use crate::grpc;
 use crate::h2::{self, ErrorCode, PREFACE, RequestHead, Sink, StreamId};
 use crate::mutants::{self, Mutant};
-use crate::rpc::access::Presented;
+use crate::rpc::access::Credentials;
 use crate::rpc::encode::{self, Message};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::http::gateway::GatewayCall;
@@ -25,8 +25,8 @@ use crate::rpc::http::{Request, http1};
 use crate::rpc::method::Method;
 use crate::rpc::services::kv::range_stream::RangeStreamCall;
 use crate::rpc::services::lease::keep_alive::KeepAliveCall;
-use crate::rpc::services::lock_election::Recipe;
-use crate::rpc::services::maintenance::backup::SnapshotCall;
+use crate::rpc::services::lock_election::LockCall;
+use crate::rpc::services::maintenance::backup::BackupCall;
 use crate::rpc::services::reflection::ReflectionCall;
 use crate::rpc::services::watch::WatchCall;
 use crate::rpc::streaming::large_range::LargeRangeCall;
@@ -88,13 +88,13 @@ pub enum Call {
     Watch(WatchCall),
     KeepAlive(KeepAliveCall),
     RangeStream(Box<RangeStreamCall>),
-    Snapshot(Box<SnapshotCall>),
+    Snapshot(Box<BackupCall>),
     LargeRange(Box<LargeRangeCall>),
     /// `grpc.health.v1.Health/Watch`: told once, and again when it changes.
     HealthWatch,
     Reflection(Box<ReflectionCall>),
     /// A lock or an election.
-    Recipe(Box<Recipe>),
+    LockOrElection(Box<LockCall>),
     /// A request that is no gRPC call, whose body is dropped. It is answered when it has ended: an answer that
     /// overtakes the rest of its request would end the stream before the rest could be found malformed.
     Plain(Plain),
@@ -118,15 +118,15 @@ impl Call {
                 | Call::KeepAlive(_)
                 | Call::HealthWatch
                 | Call::Reflection(_)
-                | Call::Recipe(_)
+                | Call::LockOrElection(_)
         )
     }
 
     /// Whether it has not begun its answer, and may still be told that it is refused.
-    pub fn is_unanswered(&self) -> bool {
+    pub fn has_no_response(&self) -> bool {
         match self {
             Call::Open(_) | Call::Waiting => true,
-            Call::Recipe(recipe) => !recipe.is_stream(),
+            Call::LockOrElection(call) => !call.is_stream(),
             _ => false,
         }
     }
@@ -142,16 +142,16 @@ impl Call {
             Call::LargeRange(call) => Some(call.method()),
             Call::HealthWatch => Some(Method::HealthWatch),
             Call::Reflection(call) => Some(call.method),
-            Call::Recipe(recipe) => Some(recipe.method()),
+            Call::LockOrElection(call) => Some(call.method()),
             Call::Waiting | Call::Plain(_) => None,
         }
     }
 
     /// Bytes of the request's head that the call keeps.
-    fn head_bytes(&self) -> usize {
+    fn header_bytes(&self) -> usize {
         match self {
             Call::Plain(Plain::Http2(head)) => head.bytes(),
-            Call::Plain(Plain::Http1(request) | Plain::Moved(request)) => request.head_bytes(),
+            Call::Plain(Plain::Http1(request) | Plain::Moved(request)) => request.header_bytes(),
             _ => 0,
         }
     }
@@ -168,7 +168,7 @@ impl Call {
             | Call::LargeRange(_)
             | Call::Snapshot(_)
             | Call::HealthWatch
-            | Call::Recipe(_)
+            | Call::LockOrElection(_)
             | Call::Plain(_) => None,
         }
     }
@@ -212,7 +212,7 @@ pub struct Connection {
     /// When the clients of calls give up, where they have said so (`grpc-timeout`).
     pub deadlines: BTreeMap<StreamId, (u64, Method)>,
     /// What calls have presented to say who makes them, of those that have.
-    pub presented: FxHashMap<StreamId, Presented>,
+    pub credentials: FxHashMap<StreamId, Credentials>,
     /// There is a TLS session with it.
     pub is_secure: bool,
     /// What the certificate that the client has shown calls it.
@@ -228,7 +228,7 @@ pub struct Connection {
     waiting: usize,
     /// Octets that the decoders of all calls, and the gateway for them, keep of messages that are not complete, or that
     /// wait; and those that are kept of the heads of their requests.
-    pub(crate) gathered: usize,
+    pub(crate) buffered_bytes: usize,
     is_dirty: bool,
     closing: bool,
     opened_ms: u64,
@@ -269,14 +269,14 @@ fn begins_a_request(bytes: &[u8]) -> bool {
 }
 
 impl Connection {
-    pub fn front(&self) -> Option<usize> {
-        self.remote.as_ref().map(|remote| remote.front)
+    pub fn worker(&self) -> Option<usize> {
+        self.remote.as_ref().map(|remote| remote.worker)
     }
 
     pub fn sender(&mut self) -> Sender<'_> {
         match (&mut self.protocol, &mut self.remote) {
-            (Protocol::Http2(h2), _) => Sender::Http2(Http2::Here(h2)),
-            (Protocol::RemoteHttp2, Some(remote)) => Sender::Http2(Http2::There(remote)),
+            (Protocol::Http2(h2), _) => Sender::Http2(Http2::Local(h2)),
+            (Protocol::RemoteHttp2, Some(remote)) => Sender::Http2(Http2::Remote(remote)),
             (Protocol::Http1(http1), _) => Sender::Http1(http1),
             _ => Sender::None,
         }
@@ -337,7 +337,7 @@ impl Connection {
     /// Notes what a stream is doing from now on.
     pub fn put(&mut self, stream: StreamId, call: Call) {
         self.waiting += usize::from(matches!(call, Call::Waiting));
-        self.gathered += call.head_bytes();
+        self.buffered_bytes += call.header_bytes();
         if let Some(mut before) = self.calls.insert(stream, call) {
             self.uncount(&mut before);
         }
@@ -347,20 +347,20 @@ impl Connection {
     pub fn is_within_budget(&self) -> bool {
         // With a high `--max-request-bytes`, one request can be larger than the whole limit.
         let oversize =
-            self.large.reserved_bytes().saturating_sub(limits::CONNECTION_INTAKE_BYTES_MAX);
-        self.gathered <= limits::CONNECTION_GATHERED_MAX_BYTES + oversize
+            self.large.reserved_bytes().saturating_sub(limits::CONNECTION_LARGE_REQUESTS_BYTES_MAX);
+        self.buffered_bytes <= limits::CONNECTION_INPUT_MAX_BYTES + oversize
     }
 
     /// Gives the decoder of a stream more data. False when the connection has sent too much that is not
     /// complete.
-    pub fn gather(&mut self, stream: StreamId, data: Bytes) -> bool {
+    pub fn buffer_data(&mut self, stream: StreamId, data: Bytes) -> bool {
         let Some(decoder) = self.calls.get_mut(&stream).and_then(Call::decoder) else {
             return true;
         };
         decoder.push(data);
         // Counted before anybody looks for messages in it: that may have to wait.
         let counted = decoder.count_buffered();
-        self.gathered = (self.gathered + counted.now) - counted.before;
+        self.buffered_bytes = (self.buffered_bytes + counted.now) - counted.before;
         self.is_within_budget()
     }
 
@@ -369,14 +369,14 @@ impl Connection {
     pub fn count_gateway(&mut self, stream: StreamId) -> bool {
         let Some(call) = self.gateway.get_mut(&stream) else { return true };
         let counted = call.count_kept();
-        self.gathered = (self.gathered + counted.now) - counted.before;
+        self.buffered_bytes = (self.buffered_bytes + counted.now) - counted.before;
         self.is_within_budget()
     }
 
     /// Forgets what the gateway has of a call.
     pub fn forget_gateway(&mut self, stream: StreamId) -> Option<Box<GatewayCall>> {
         let call = self.gateway.remove(&stream)?;
-        self.gathered -= call.counted();
+        self.buffered_bytes -= call.counted();
         self.large.remove(stream);
         Some(call)
     }
@@ -392,7 +392,7 @@ impl Connection {
         if let Some(decoder) = self.calls.get_mut(&stream).and_then(Call::decoder) {
             decoder.set_aside();
             let counted = decoder.count_buffered();
-            self.gathered = (self.gathered + counted.now) - counted.before;
+            self.buffered_bytes = (self.buffered_bytes + counted.now) - counted.before;
         }
         self.is_within_budget()
     }
@@ -416,7 +416,7 @@ impl Connection {
         let Some(decoder) = call.decoder() else { return Ok(None) };
         let message = decoder.next_message();
         let counted = decoder.count_buffered();
-        self.gathered = (self.gathered + counted.now) - counted.before;
+        self.buffered_bytes = (self.buffered_bytes + counted.now) - counted.before;
         message
     }
 
@@ -434,10 +434,10 @@ impl Connection {
         if !self.postponed.is_empty() {
             self.postponed.remove(stream);
         }
-        if !self.presented.is_empty()
-            && let Some(presented) = self.presented.remove(&stream)
+        if !self.credentials.is_empty()
+            && let Some(credentials) = self.credentials.remove(&stream)
         {
-            self.gathered -= presented.token_bytes;
+            self.buffered_bytes -= credentials.token_bytes;
         }
         self.uncount(&mut call);
         Some(call)
@@ -445,8 +445,8 @@ impl Connection {
 
     fn uncount(&mut self, call: &mut Call) {
         self.waiting -= usize::from(matches!(call, Call::Waiting));
-        self.gathered -= call.decoder().map_or(0, |decoder| decoder.counted());
-        self.gathered -= call.head_bytes();
+        self.buffered_bytes -= call.decoder().map_or(0, |decoder| decoder.counted());
+        self.buffered_bytes -= call.header_bytes();
     }
 
     /// Sends the one message of a unary call and ends it.
@@ -533,7 +533,7 @@ impl Connection {
     }
 
     /// How much more may be queued for one stream.
-    pub fn room(&mut self, stream: StreamId) -> usize {
+    pub fn free_capacity(&mut self, stream: StreamId) -> usize {
         let reserved = (Rc::strong_count(&self.reservations) - 1) * limits::STREAM_OUTPUT_MAX_BYTES;
         let waiting = self.queued_total() + reserved;
         let max = if waiting < limits::CONNECTION_OUTPUT_SOFT_BYTES {
@@ -598,11 +598,11 @@ impl Connections {
             waiting: 0,
             needs_leader: BTreeSet::new(),
             deadlines: BTreeMap::new(),
-            presented: FxHashMap::default(),
+            credentials: FxHashMap::default(),
             is_secure: false,
             common_name: None,
             gateway: FxHashMap::default(),
-            gathered: 0,
+            buffered_bytes: 0,
             is_dirty: false,
             closing: false,
             opened_ms: now_ms,

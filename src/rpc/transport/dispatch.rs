@@ -9,13 +9,13 @@ use crate::gateway::mux;
 use crate::grpc::{self, Code};
 use crate::h2::{ErrorCode, Event, RequestHead, StreamId, encode_block};
 use crate::node::LARGE_REQUEST_BYTES;
-use crate::rpc::access::Presented;
+use crate::rpc::access::Credentials;
 use crate::rpc::error::{self, RpcError};
-use crate::rpc::http::host_check::Door;
+use crate::rpc::http::host_check::HostCheck;
 use crate::rpc::http::{Fields, Request, Response, http1};
 use crate::rpc::method::{self, Description, Kind, Method};
 use crate::rpc::metrics::Timing;
-use crate::rpc::services::kv::decode::Checked;
+use crate::rpc::services::kv::decode::DecodedRequest;
 use crate::rpc::services::lease::keep_alive::KeepAliveCall;
 use crate::rpc::services::reflection::ReflectionCall;
 use crate::rpc::services::watch::WatchCall;
@@ -66,12 +66,12 @@ impl Server {
     }
 
     /// The first data of a stream, in which a front has found a whole request.
-    pub(in crate::rpc) fn checked_request(
+    pub(in crate::rpc) fn decoded_request(
         &mut self,
         id: ConnId,
         stream: StreamId,
         mut data: Bytes,
-        checked: Checked,
+        decoded: DecodedRequest,
         end_stream: bool,
     ) {
         let Some(connection) = self.connections.get(id) else { return };
@@ -82,7 +82,7 @@ impl Server {
         }
         // A frame is far shorter than the lowest limit for messages.
         data.advance(grpc::PREFIX_LEN);
-        self.message(id, stream, data, Some(checked));
+        self.message(id, stream, data, Some(decoded));
     }
 
     /// What has arrived on an HTTP/1.1 connection, until a request is to be answered first.
@@ -131,7 +131,9 @@ impl Server {
             return self.open_plain(id, stream, head, now_ms);
         }
         match known_method(&head) {
-            Some(known) if !self.core.can_answer(known.method) => self.send_elsewhere(id, stream),
+            Some(known) if !self.core.can_answer(known.method) => {
+                self.reject_as_not_ready(id, stream)
+            }
             Some(known) => _ = self.begin(id, stream, known, &fields, now_ms),
             None => {
                 let error = RpcError::with(Code::Unimplemented, method::unknown(&head.path));
@@ -175,7 +177,7 @@ impl Server {
 
     /// Has a client's library make a call again at another member, which it may do with any call that was refused
     /// like this. First it hears that this connection is of no use, or it might choose the same one.
-    fn send_elsewhere(&mut self, id: ConnId, stream: StreamId) {
+    fn reject_as_not_ready(&mut self, id: ConnId, stream: StreamId) {
         let Some(connection) = self.connections.touch(id) else { return };
         if let Some(mut h2) = connection.h2() {
             h2.go_away(b"this member is not ready");
@@ -216,7 +218,7 @@ impl Server {
                     _ => Call::Open(call),
                 };
                 connection.put(stream, call);
-                connection.present(stream, fields.presented());
+                connection.set_credentials(stream, fields.credentials());
                 if known.kind == Kind::BidiStream {
                     connection.open_window(stream);
                 }
@@ -242,7 +244,7 @@ impl Server {
     pub(in crate::rpc) fn data(&mut self, id: ConnId, stream: StreamId, data: Bytes) {
         let Some(connection) = self.connections.get(id) else { return };
         let bytes = data.len();
-        if !connection.gather(stream, data) {
+        if !connection.buffer_data(stream, data) {
             return self.fail(id, stream, error::TOO_MANY_REQUESTS);
         }
         if self.core.is_auth_enabled() && self.waits_for_token(id, stream) {
@@ -279,7 +281,13 @@ impl Server {
     }
 
     /// One whole message of a client.
-    fn message(&mut self, id: ConnId, stream: StreamId, message: Bytes, checked: Option<Checked>) {
+    fn message(
+        &mut self,
+        id: ConnId,
+        stream: StreamId,
+        message: Bytes,
+        decoded: Option<DecodedRequest>,
+    ) {
         let Some(connection) = self.connections.get(id) else { return };
         let mut client_deadline_ms = NEVER_MS;
         let (method, deadline_ms, is_clients_deadline) = match connection.calls.get(&stream) {
@@ -313,8 +321,8 @@ impl Server {
             Method::Reflection | Method::ReflectionAlpha => {
                 self.core.reflect(&mut self.connections, caller, message)
             }
-            method if method.is_recipe() => {
-                self.core.recipe(&mut self.connections, caller, message)
+            method if method.is_lock_or_election() => {
+                self.core.start_lock_call(&mut self.connections, caller, message)
             }
             _ if arrived.is_some() || message.len() > LARGE_REQUEST_BYTES => {
                 connection.wait(stream);
@@ -324,13 +332,13 @@ impl Server {
                     caller,
                     client_deadline_ms,
                     message,
-                    checked,
+                    decoded,
                     arrived,
                 );
             }
             _ => {
                 connection.wait(stream);
-                return self.core.call(&mut self.connections, caller, message, checked);
+                return self.core.call(&mut self.connections, caller, message, decoded);
             }
         };
         if let Err(error) = result {
@@ -374,7 +382,7 @@ impl Server {
                 | Call::LargeRange(_)
                 | Call::Snapshot(_)
                 | Call::HealthWatch
-                | Call::Recipe(_),
+                | Call::LockOrElection(_),
             )
             | None => {}
         }
@@ -389,9 +397,9 @@ impl Server {
                 return self.core.serve_http(&mut self.connections, id, stream, *request);
             }
             Plain::Moved(request) => {
-                let response = match self.core.door(&request, connection) {
-                    Door::Answered(response) => response,
-                    Door::Open(fields) => sent_on(&request, fields),
+                let response = match self.core.check_host(&request, connection) {
+                    HostCheck::Responded(response) => response,
+                    HostCheck::Passed(fields) => redirect(&request, fields),
                 };
                 return connection.answer(stream, response);
             }
@@ -424,7 +432,7 @@ impl Server {
         if let Some(method) = call.method() {
             self.core.metrics.handled(method, error.code);
         }
-        if call.is_unanswered() {
+        if call.has_no_response() {
             self.connections.refuse(id, stream, error);
         } else {
             connection.finish_stream(stream, Err(error));
@@ -514,13 +522,13 @@ impl Core {
         if !self.auth.parked.is_empty() {
             self.auth.parked.remove(&key);
         }
-        self.has_lost_callers |= matches!(call, Call::Waiting | Call::Recipe(_));
+        self.has_lost_callers |= matches!(call, Call::Waiting | Call::LockOrElection(_));
         match call {
             Call::Watch(call) => self.end_watches(key, call),
-            Call::Recipe(recipe) => self.abandon_recipe(*recipe),
+            Call::LockOrElection(call) => self.abandon_lock_call(*call),
             Call::KeepAlive(call) => self.abandon_keep_alive(&call),
             // They are few, and those that are counted here keep others out.
-            Call::Snapshot(_) => self.maintenance.snapshots.retain(|other| *other != key),
+            Call::Snapshot(_) => self.maintenance.backups.retain(|other| *other != key),
             Call::Open(_)
             | Call::Waiting
             | Call::RangeStream(_)
@@ -566,8 +574,8 @@ impl<'h> CallFields<'h> {
     }
 
     /// What the call says of who makes it.
-    fn presented(&self) -> Presented {
-        Presented::new(self.token, self.authorization, self.gateway.is_some())
+    fn credentials(&self) -> Credentials {
+        Credentials::new(self.token, self.authorization, self.gateway.is_some())
     }
 
     /// What the gateway hands on of a request's fields: metadata is marked as such, and a timeout is one.
@@ -603,7 +611,7 @@ pub(crate) fn known_method(head: &RequestHead) -> Option<&'static Description> {
 }
 
 /// The redirect to the path in the request, written as by Go's `http.Redirect`.
-fn sent_on(request: &Request, more: Fields) -> Response {
+fn redirect(request: &Request, more: Fields) -> Response {
     let mut fields: Fields = vec![("Location", request.path.clone().into())];
     let mut body = String::new();
     if matches!(request.method.as_str(), "GET" | "HEAD") {
@@ -612,8 +620,9 @@ fn sent_on(request: &Request, more: Fields) -> Response {
     if request.method == "GET" {
         let escapes =
             [('&', "&amp;"), ('<', "&lt;"), ('>', "&gt;"), ('"', "&#34;"), ('\'', "&#39;")];
-        let shown = escapes.iter().fold(request.path.clone(), |text, (c, to)| text.replace(*c, to));
-        body = format!("<a href=\"{shown}\">Temporary Redirect</a>.\n\n");
+        let escaped =
+            escapes.iter().fold(request.path.clone(), |text, (c, to)| text.replace(*c, to));
+        body = format!("<a href=\"{escaped}\">Temporary Redirect</a>.\n\n");
     }
     fields.extend(more);
     let is_head = request.method == "HEAD";

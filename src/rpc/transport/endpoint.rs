@@ -89,7 +89,7 @@ impl Server {
     /// Appends the connections of this thread that may have output. For those of fronts there are orders.
     pub fn drain_dirty(&mut self, into: &mut Vec<ConnId>) {
         self.connections.drain_dirty(into);
-        if !self.core.fronts.is_empty() {
+        if !self.core.workers.is_empty() {
             into.retain(|id| self.relay(*id).is_none());
         }
     }
@@ -100,8 +100,8 @@ impl Server {
         self.core.metrics.count(Count::SentBytes, (out.len() - before) as u64);
         let core = &self.core;
         let waiting = !core.streaming.queue.is_empty()
-            || !core.maintenance.snapshots.is_empty()
-            || !core.full.is_empty()
+            || !core.maintenance.backups.is_empty()
+            || !core.blocked.is_empty()
             || core.watch.hub.unsynced() > 0;
         self.core.drained |= waiting && !out.is_empty();
         if let Some(connection) = self.connections.get(id)

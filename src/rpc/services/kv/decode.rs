@@ -11,42 +11,46 @@ use crate::rpc::encode::decode;
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::method::Method;
 
-pub struct Checked {
+pub struct DecodedRequest {
     /// The request's quota cost in bytes. etcd checks the quota before it validates a request.
     pub cost: u64,
-    pub request: Result<Valid, RpcError>,
+    pub request: Result<ValidRequest, RpcError>,
 }
 
-pub enum Valid {
+pub enum ValidRequest {
     /// The server proposes the request's bytes without encoding them again.
     Write(Kind),
     Range(RangeRequest),
     ReadOnly(TxnRequest),
 }
 
-impl Checked {
+impl DecodedRequest {
     pub const METHODS: [Method; 4] = [Method::Put, Method::DeleteRange, Method::Range, Method::Txn];
 
-    /// `method` is one of [`Checked::METHODS`].
-    pub fn of(method: Method, message: Bytes, txn_ops_max: usize) -> Checked {
+    /// `method` is one of [`DecodedRequest::METHODS`].
+    pub fn of(method: Method, message: Bytes, txn_ops_max: usize) -> DecodedRequest {
         let mut cost = 0;
         let request = match method {
             Method::Put => decode(message).and_then(|put| {
                 cost = cost::put(&put);
-                validate::put(&put).map(|()| Valid::Write(Kind::Put))
+                validate::put(&put).map(|()| ValidRequest::Write(Kind::Put))
             }),
             Method::DeleteRange => decode(message).and_then(|delete| {
-                validate::delete_range(&delete).map(|()| Valid::Write(Kind::DeleteRange))
+                validate::delete_range(&delete).map(|()| ValidRequest::Write(Kind::DeleteRange))
             }),
             Method::Range => decode(message)
-                .and_then(|range| validate::range(&range).map(|()| Valid::Range(range))),
+                .and_then(|range| validate::range(&range).map(|()| ValidRequest::Range(range))),
             _ => txn_of(message).and_then(|txn| {
                 cost = cost::txn(&txn);
                 validate::txn(&txn, txn_ops_max)?;
-                Ok(if is_read_only(&txn) { Valid::ReadOnly(txn) } else { Valid::Write(Kind::Txn) })
+                Ok(if is_read_only(&txn) {
+                    ValidRequest::ReadOnly(txn)
+                } else {
+                    ValidRequest::Write(Kind::Txn)
+                })
             }),
         };
-        Checked { cost, request }
+        DecodedRequest { cost, request }
     }
 }
 

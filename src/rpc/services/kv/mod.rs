@@ -13,14 +13,14 @@ use crate::apply::ApplyError;
 use crate::apply::envelope::Kind;
 use crate::mvcc::{LargeAnswer, MvccError, is_serializable};
 use crate::proto::etcdserverpb::{CompactionRequest, RangeRequest, TxnRequest};
-use crate::rpc::access::Presented;
+use crate::rpc::access::Credentials;
 use crate::rpc::encode::{Message, decode};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::reads::Read;
 use crate::rpc::transport::connection::{Caller, Connections};
-use crate::rpc::unary::{Answer, Then, apply_error, attempt};
+use crate::rpc::unary::{AfterApply, UnaryResult, apply_error, attempt};
 use crate::rpc::{Core, limits};
-use decode::{Checked, Valid, txn_of};
+use decode::{DecodedRequest, ValidRequest, txn_of};
 
 /// The state of this service.
 #[derive(Default)]
@@ -37,47 +37,59 @@ pub(crate) struct Service {
 
 impl Core {
     /// A put, a deletion, a range or a transaction.
-    pub(crate) fn keys(
+    pub(crate) fn kv_request(
         &mut self,
-        shown: &Presented,
+        credentials: &Credentials,
         caller: Caller,
         message: &Bytes,
-        checked: Checked,
-    ) -> Answer {
-        if !self.node.admit(checked.cost) {
+        decoded: DecodedRequest,
+    ) -> UnaryResult {
+        if !self.node.admit(decoded.cost) {
             return error::NO_SPACE.into();
         }
-        match attempt!(checked.request) {
-            Valid::Write(kind) => {
+        match attempt!(decoded.request) {
+            ValidRequest::Write(kind) => {
                 if kind == Kind::Txn && self.node.etcd_members() > 0 {
-                    attempt!(self.check_for_etcd(shown, message));
+                    attempt!(self.check_for_etcd(credentials, message));
                 }
-                self.propose(shown, caller, kind, message, Then::Reply)
+                self.propose(credentials, caller, kind, message, AfterApply::Reply)
             }
-            Valid::Range(request) if request.serializable => Answer::Range(request),
-            Valid::Range(request) => self.read_later(Read::Range(caller, request)),
-            Valid::ReadOnly(request) if is_serializable(&request) => Answer::Txn(request),
-            Valid::ReadOnly(request) => self.read_later(Read::Txn(caller, request)),
+            ValidRequest::Range(request) if request.serializable => UnaryResult::Range(request),
+            ValidRequest::Range(request) => self.read_later(Read::Range(caller, request)),
+            ValidRequest::ReadOnly(request) if is_serializable(&request) => {
+                UnaryResult::Txn(request)
+            }
+            ValidRequest::ReadOnly(request) => self.read_later(Read::Txn(caller, request)),
         }
     }
 
     /// Refuses a writing transaction that members of etcd would apply differently.
-    fn check_for_etcd(&mut self, shown: &Presented, message: &Bytes) -> Result<(), RpcError> {
+    fn check_for_etcd(
+        &mut self,
+        credentials: &Credentials,
+        message: &Bytes,
+    ) -> Result<(), RpcError> {
         let request = txn_of(message.clone())?;
         validate::txn_for_etcd(&request, None)?;
         // These members skip the reads of a transaction that they have not proposed themselves. If a read made it
         // fail here, they would apply its writes all the same.
         if self.node.has_older_etcd() {
             validate::txn_reads_newest(&request)?;
-            self.permit_txn(shown, &request)?;
+            self.permit_txn(credentials, &request)?;
         }
         Ok(())
     }
 
-    pub(crate) fn compact(&mut self, shown: &Presented, caller: Caller, message: Bytes) -> Answer {
+    pub(crate) fn compact(
+        &mut self,
+        credentials: &Credentials,
+        caller: Caller,
+        message: Bytes,
+    ) -> UnaryResult {
         let request: CompactionRequest = attempt!(decode(message.clone()));
-        let then = if request.physical { Then::ReplyWhenCompacted } else { Then::Reply };
-        self.propose(shown, caller, Kind::Compaction, &message, then)
+        let then =
+            if request.physical { AfterApply::ReplyWhenCompacted } else { AfterApply::Reply };
+        self.propose(credentials, caller, Kind::Compaction, &message, then)
     }
 
     /// Records the duration of a compaction that has ended, and responds to the `physical` calls that waited for it.
@@ -100,14 +112,14 @@ impl Core {
     }
 
     /// Answers a range from the applied state: at once if it is not large.
-    pub(crate) fn answer_range(
+    pub(crate) fn serve_range(
         &mut self,
         connections: &mut Connections,
         caller: Caller,
         request: &RangeRequest,
     ) {
-        let shown = &self.presented(connections, caller);
-        if let Err(error) = self.permit_range(shown, request) {
+        let credentials = &self.credentials(connections, caller);
+        if let Err(error) = self.permit_range(credentials, request) {
             return self.reply(connections, caller, Err(error));
         }
         let Some(connection) = connections.get(caller.connection) else { return };
@@ -136,12 +148,12 @@ impl Core {
     }
 
     /// Answers some of the reads whose pages have arrived. Requests for data in memory come in between.
-    pub(crate) fn answer_loaded(&mut self, connections: &mut Connections) {
+    pub(crate) fn serve_loaded_reads(&mut self, connections: &mut Connections) {
         // A share of them, so that the queue cannot grow without a limit.
-        for _ in 0..limits::LOADED_READS_PER_TURN.max(self.kv.loaded.len() / 16) {
+        for _ in 0..limits::LOADED_READS_PER_ITERATION.max(self.kv.loaded.len() / 16) {
             let Some(read) = self.kv.loaded.pop_front() else { return };
             if read.is_awaited(connections) {
-                self.answer_read(connections, read);
+                self.serve_read(connections, read);
             }
         }
     }
@@ -171,14 +183,14 @@ impl Core {
     }
 
     /// Answers a read-only transaction from the applied state: in one piece if the answer is not large.
-    pub(crate) fn answer_txn(
+    pub(crate) fn serve_txn(
         &mut self,
         connections: &mut Connections,
         caller: Caller,
         request: TxnRequest,
     ) {
-        let shown = &self.presented(connections, caller);
-        if let Err(error) = self.permit_txn(shown, &request) {
+        let credentials = &self.credentials(connections, caller);
+        if let Err(error) = self.permit_txn(credentials, &request) {
             return self.reply(connections, caller, Err(error));
         }
         let Some(connection) = connections.get(caller.connection) else { return };

@@ -10,8 +10,8 @@ use crate::rpc::encode::{Header, Message, decode};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::method::Method;
 use crate::rpc::reads::Read;
-use crate::rpc::streaming::Fed;
-use crate::rpc::streaming::producer::{Failure, Made, Making, Work};
+use crate::rpc::streaming::SliceStatus;
+use crate::rpc::streaming::producer::{Failure, Producer, SliceOutput, StreamedResponse};
 use crate::rpc::transport::connection::{Call, Caller, Connections, StreamKey};
 use crate::rpc::{Core, limits};
 
@@ -22,7 +22,7 @@ pub struct RangeStreamCall {
     /// None once it has begun.
     request: Option<RangeRequest>,
     /// None until the linearization point was reached.
-    making: Option<Making>,
+    streamed: Option<StreamedResponse>,
     started: bool,
     /// As of which revision the range was permitted; 0 while nothing has to be.
     auth_revision: u64,
@@ -41,7 +41,7 @@ impl Core {
         let serializable = request.serializable;
         let call = RangeStreamCall {
             request: Some(request),
-            making: None,
+            streamed: None,
             started: false,
             auth_revision: 0,
         };
@@ -49,53 +49,60 @@ impl Core {
         if serializable {
             self.start_range_stream(connections, caller);
         } else {
-            self.reads.push(Read::RangeStream(self.step_of(caller)))?;
+            self.reads.push(Read::RangeStream(self.caller_for_step(caller)))?;
         }
         Ok(())
     }
 
     /// The linearization point was reached, or none is asked for.
     pub(crate) fn start_range_stream(&mut self, connections: &mut Connections, caller: Caller) {
-        let shown = &self.presented(connections, caller);
+        let credentials = &self.credentials(connections, caller);
         let Some(connection) = connections.get(caller.connection) else { return };
         let Some(Call::RangeStream(call)) = connection.calls.get_mut(&caller.stream) else {
             return;
         };
         let Some(request) = call.request.take() else { return };
-        if let Err(error) = self.permit_range(shown, &request) {
+        if let Err(error) = self.permit_range(credentials, &request) {
             connection.forget(caller.stream);
             return connections.refuse(caller.connection, caller.stream, error);
         }
         call.auth_revision = self.auth_revision();
         let range = RangeStream::new(request, self.options.max_request_bytes);
-        call.making = Some(Making::new(Chunks { range, header: self.current_header() }, None));
+        call.streamed =
+            Some(StreamedResponse::new(Chunks { range, header: self.current_header() }, None));
         self.streaming.queue.push_back(StreamKey::new(caller.connection, caller.stream));
     }
 
-    pub(crate) fn feed_stream(
+    pub(crate) fn feed_range_stream(
         &mut self,
         connections: &mut Connections,
         key: StreamKey,
         budget: &mut usize,
-    ) -> Fed {
-        let Some((connection, stream)) = connections.stream(key) else { return Fed::IsOver };
-        let outlet = connection.outlet(stream);
-        let Some(Call::RangeStream(call)) = connection.calls.get_mut(&stream) else {
-            return Fed::IsOver;
+    ) -> SliceStatus {
+        let Some((connection, stream)) = connections.stream(key) else {
+            return SliceStatus::Finished;
         };
-        let Some(making) = &mut call.making else { return Fed::IsOver };
-        let Some((made, end)) = self.make(making, outlet, budget) else { return Fed::Waits };
-        let starts = !call.started && made.messages > 0;
+        let capacity = connection.capacity(stream);
+        let Some(Call::RangeStream(call)) = connection.calls.get_mut(&stream) else {
+            return SliceStatus::Finished;
+        };
+        let Some(streamed) = &mut call.streamed else { return SliceStatus::Finished };
+        let Some((output, end)) = self.next_slices(streamed, capacity, budget) else {
+            return SliceStatus::Waits;
+        };
+        let starts = !call.started && output.messages > 0;
         call.started |= starts;
         let (started, permitted_at) = (call.started, call.auth_revision);
-        let Some((connection, stream)) = connections.touch_stream(key) else { return Fed::IsOver };
-        self.metrics.sent(Method::RangeStream, made.messages);
-        let sent = connection.send_made(stream, made, starts);
-        let Some(end) = end else { return Fed::More };
+        let Some((connection, stream)) = connections.touch_stream(key) else {
+            return SliceStatus::Finished;
+        };
+        self.metrics.sent(Method::RangeStream, output.messages);
+        let sent = connection.send_slices(stream, output, starts);
+        let Some(end) = end else { return SliceStatus::More };
         // As in etcd: what was sent cannot be taken back, but it may have been too much.
         let is_permitted = [0, self.auth_revision()].contains(&permitted_at);
         let permitted = if is_permitted { Ok(()) } else { Err(error::AUTH_OLD_REVISION) };
-        self.end_answer(connections, key, started, end.and(sent).and(permitted))
+        self.end_response(connections, key, started, end.and(sent).and(permitted))
     }
 }
 
@@ -105,16 +112,21 @@ struct Chunks {
     header: Header,
 }
 
-impl Work for Chunks {
-    fn try_slice(&self, reader: &Reader<'_>) {
+impl Producer for Chunks {
+    fn probe_slice(&self, reader: &Reader<'_>) {
         self.range.try_chunk(*reader);
     }
 
-    fn slice(&mut self, reader: &Reader<'_>, _: usize, made: &mut Made) -> Result<bool, Failure> {
+    fn slice(
+        &mut self,
+        reader: &Reader<'_>,
+        _: usize,
+        output: &mut SliceOutput,
+    ) -> Result<bool, Failure> {
         let mut kvs = Vec::new();
         let chunk = self.range.next_chunk(reader, &mut kvs)?;
         if chunk == Chunk::Counting {
-            made.cost += limits::SORTED_SLICE_COST_BYTES;
+            output.cost += limits::SORTED_SLICE_COST_BYTES;
             return Ok(false);
         }
         let mut head = Vec::new();
@@ -135,8 +147,8 @@ impl Work for Chunks {
         for part in [head, kvs, tail] {
             message.out().extend_from_slice(&part);
         }
-        made.cost += len.max(CHUNK_COST_BYTES_MIN);
-        made.message(message);
+        output.cost += len.max(CHUNK_COST_BYTES_MIN);
+        output.message(message);
         Ok(matches!(chunk, Chunk::Last { .. }))
     }
 }

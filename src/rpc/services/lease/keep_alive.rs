@@ -26,20 +26,20 @@ pub struct KeepAliveCall {
     queue: VecDeque<Renewal>,
     ended: bool,
     /// It waits for the next turn, in this place.
-    place: Option<u64>,
+    position: Option<u64>,
 }
 
 /// What a turn does for all streams.
 #[derive(Default)]
-pub struct Turns {
+pub struct KeyCheckBudget {
     /// Keys of leases that may still be looked at in this one.
     keys_left: u64,
     /// Streams that wait for the next one, by their places.
     waiting: BTreeMap<u64, StreamKey>,
-    last_place: u64,
+    last_position: u64,
 }
 
-impl Turns {
+impl KeyCheckBudget {
     pub fn is_awaited(&self) -> bool {
         !self.waiting.is_empty()
     }
@@ -56,7 +56,7 @@ struct Renewal {
 
 impl KeepAliveCall {
     pub fn new(decoder: grpc::Decoder) -> KeepAliveCall {
-        KeepAliveCall { decoder, queue: VecDeque::new(), ended: false, place: None }
+        KeepAliveCall { decoder, queue: VecDeque::new(), ended: false, position: None }
     }
 
     /// The client sends no more. Tells whether the stream can end at once.
@@ -66,7 +66,7 @@ impl KeepAliveCall {
     }
 
     fn is_over(&self) -> bool {
-        self.ended && self.queue.is_empty() && self.place.is_none()
+        self.ended && self.queue.is_empty() && self.position.is_none()
     }
 }
 
@@ -86,13 +86,13 @@ impl Core {
                 return Ok(());
             };
             let is_full = call.queue.len() >= limits::KEEP_ALIVE_QUEUE_MAX;
-            let turns = &mut self.lease.turns;
-            if turns.keys_left == 0 && !is_full && call.place.is_none() {
-                turns.last_place += 1;
-                turns.waiting.insert(turns.last_place, key);
-                call.place = Some(turns.last_place);
+            let key_checks = &mut self.lease.key_checks;
+            if key_checks.keys_left == 0 && !is_full && call.position.is_none() {
+                key_checks.last_position += 1;
+                key_checks.waiting.insert(key_checks.last_position, key);
+                call.position = Some(key_checks.last_position);
             }
-            if is_full || call.place.is_some() {
+            if is_full || call.position.is_some() {
                 return if connection.hold(stream) {
                     Ok(())
                 } else {
@@ -109,8 +109,8 @@ impl Core {
             };
             let request: LeaseKeepAliveRequest = decode(message)?;
             let lease = LeaseId(request.id);
-            let shown = &connection.presented(stream);
-            let permitted = self.permit_keep_alive(shown, request.id);
+            let credentials = &connection.credentials(stream);
+            let permitted = self.permit_keep_alive(credentials, request.id);
             permitted?;
             if let Some(Call::KeepAlive(call)) = connection.calls.get_mut(&stream) {
                 if mutants::is_on(Mutant::KeepAliveLost) && !call.queue.is_empty() {
@@ -125,13 +125,13 @@ impl Core {
 
     /// A turn begins. Streams that have waited for it go on, each as far as the turn allows.
     pub(crate) fn resume_keep_alives(&mut self, connections: &mut Connections) {
-        self.lease.turns.keys_left = limits::KEEP_ALIVE_KEYS_PER_TURN;
-        while self.lease.turns.keys_left > 0
-            && let Some((_, key)) = self.lease.turns.waiting.pop_first()
+        self.lease.key_checks.keys_left = limits::KEEP_ALIVE_KEYS_PER_ITERATION;
+        while self.lease.key_checks.keys_left > 0
+            && let Some((_, key)) = self.lease.key_checks.waiting.pop_first()
         {
             let Some((connection, stream)) = connections.stream(key) else { continue };
             let Some(Call::KeepAlive(call)) = connection.calls.get_mut(&stream) else { continue };
-            call.place = None;
+            call.position = None;
             let result = self.keep_alive(connections, key);
             self.conclude_keep_alive(connections, key, result);
         }
@@ -139,14 +139,14 @@ impl Core {
 
     /// Nobody waits for it any more.
     pub(crate) fn abandon_keep_alive(&mut self, call: &KeepAliveCall) {
-        if let Some(place) = call.place {
-            self.lease.turns.waiting.remove(&place);
+        if let Some(position) = call.position {
+            self.lease.key_checks.waiting.remove(&position);
         }
     }
 
     /// A renewal has looked at so many keys.
-    pub(crate) fn spend_on_keys(&mut self, keys: u64) {
-        let left = &mut self.lease.turns.keys_left;
+    pub(crate) fn charge_key_checks(&mut self, keys: u64) {
+        let left = &mut self.lease.key_checks.keys_left;
         *left = left.saturating_sub(keys + 1);
     }
 

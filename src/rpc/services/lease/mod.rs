@@ -18,13 +18,13 @@ use crate::proto::etcdserverpb::{
     LeaseTimeToLiveResponse,
 };
 use crate::rpc::Core;
-use crate::rpc::access::Presented;
+use crate::rpc::access::Credentials;
 use crate::rpc::encode::{Message, decode};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::reads::Read;
 use crate::rpc::transport::connection::{Caller, Connections, StreamKey};
-use crate::rpc::unary::{Answer, Then, attempt};
-use keep_alive::Turns;
+use crate::rpc::unary::{AfterApply, UnaryResult, attempt};
+use keep_alive::KeyCheckBudget;
 
 /// Field number of `keys` in a `LeaseTimeToLiveResponse`.
 const TIME_TO_LIVE_KEYS: u8 = 5;
@@ -55,16 +55,16 @@ pub(crate) struct Service {
     /// Renewals and other questions that the leader has not answered, by their numbers.
     pub keep_alives: FxHashMap<u64, StreamKey>,
     pub queries: FxHashMap<u64, (Caller, LeaseTimeToLiveRequest)>,
-    pub turns: Turns,
+    pub key_checks: KeyCheckBudget,
 }
 
 impl Core {
     pub(crate) fn lease_grant(
         &mut self,
-        shown: &Presented,
+        credentials: &Credentials,
         caller: Caller,
         message: Bytes,
-    ) -> Answer {
+    ) -> UnaryResult {
         let mut request: LeaseGrantRequest = attempt!(decode(message));
         if !self.node.admit(cost::LEASE) {
             return error::NO_SPACE.into();
@@ -74,22 +74,22 @@ impl Core {
             request.id = (self.node.fresh_id() & i64::MAX as u64) as i64;
         }
         let message = prost::Message::encode_to_vec(&request);
-        self.propose(shown, caller, Kind::LeaseGrant, &message, Then::Reply)
+        self.propose(credentials, caller, Kind::LeaseGrant, &message, AfterApply::Reply)
     }
 
     pub(crate) fn lease_revoke(
         &mut self,
-        shown: &Presented,
+        credentials: &Credentials,
         caller: Caller,
         message: Bytes,
-    ) -> Answer {
+    ) -> UnaryResult {
         let _: LeaseRevokeRequest = attempt!(decode(message.clone()));
-        self.propose(shown, caller, Kind::LeaseRevoke, &message, Then::Reply)
+        self.propose(credentials, caller, Kind::LeaseRevoke, &message, AfterApply::Reply)
     }
 
     /// Asked of the leader, behind a linearization point here, so that the keys are not older than
     /// the question.
-    pub(crate) fn lease_time_to_live(&mut self, caller: Caller, message: Bytes) -> Answer {
+    pub(crate) fn lease_time_to_live(&mut self, caller: Caller, message: Bytes) -> UnaryResult {
         let request: LeaseTimeToLiveRequest = attempt!(decode(message));
         self.read_later(Read::LeaseTimeToLive(caller, request))
     }
@@ -110,9 +110,9 @@ impl Core {
             LeaseAnswer::Renewed { ttl_s } => Ok(ttl_s),
             LeaseAnswer::TimeToLive { granted_s, remaining_s } => {
                 if let Some((caller, request)) = self.lease.queries.remove(&number) {
-                    let shown = &self.presented(connections, caller);
+                    let credentials = &self.credentials(connections, caller);
                     let times = (granted_s, remaining_s);
-                    self.answer_time_to_live(shown, connections, caller, &request, times);
+                    self.respond_time_to_live(credentials, connections, caller, &request, times);
                 }
                 return;
             }
@@ -128,16 +128,16 @@ impl Core {
     }
 
     /// Answers with the time that a lease has left, and with its keys if they are wanted: in pieces if they are many.
-    fn answer_time_to_live(
+    fn respond_time_to_live(
         &mut self,
-        shown: &Presented,
+        credentials: &Credentials,
         connections: &mut Connections,
         caller: Caller,
         request: &LeaseTimeToLiveRequest,
         (granted_s, remaining_s): (i64, i64),
     ) {
         if request.keys
-            && let Err(error) = self.permit_lease_keys(shown, request.id)
+            && let Err(error) = self.permit_lease_keys(credentials, request.id)
         {
             return self.reply(connections, caller, Err(error));
         }
@@ -165,19 +165,19 @@ impl Core {
 
     pub(crate) fn lease_leases(
         &mut self,
-        shown: &Presented,
+        credentials: &Credentials,
         caller: Caller,
         message: Bytes,
-    ) -> Answer {
+    ) -> UnaryResult {
         let _: LeaseLeasesRequest = attempt!(decode(message));
         let mut task = LeaseListTask::new(caller);
         if self.lease.lists.is_empty()
-            && let Some(result) = self.step_lease_list(shown, &mut task).transpose()
+            && let Some(result) = self.step_lease_list(credentials, &mut task).transpose()
         {
-            return Answer::Now(result);
+            return UnaryResult::Now(result);
         }
         self.lease.lists.push_back(task);
-        Answer::Later
+        UnaryResult::Later
     }
 
     /// One slice of the list that waited longest.
@@ -190,8 +190,8 @@ impl Core {
         if !is_there {
             return;
         }
-        let shown = &self.presented(connections, caller);
-        let step = self.step_lease_list(shown, &mut task);
+        let credentials = &self.credentials(connections, caller);
+        let step = self.step_lease_list(credentials, &mut task);
         match step.transpose() {
             Some(result) => self.reply(connections, caller, result),
             None => self.lease.lists.push_front(task),
@@ -208,13 +208,13 @@ impl Core {
     /// The answer, if it takes no further slice.
     fn step_lease_list(
         &mut self,
-        shown: &Presented,
+        credentials: &Credentials,
         task: &mut LeaseListTask,
     ) -> Result<Option<Message>, RpcError> {
         if !task.list.is_complete() {
             let found = task.list.collect(&self.node.applier.lessor, LEASES_PER_SLICE);
             let found: Vec<i64> = found.into_iter().map(|LeaseId(id)| id).collect();
-            self.permit_leases(shown, &found)?;
+            self.permit_leases(credentials, &found)?;
         }
         if !task.list.is_complete() {
             return Ok(None);

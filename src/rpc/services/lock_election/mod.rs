@@ -39,7 +39,7 @@ use crate::rpc::error::{self, RpcError};
 use crate::rpc::method::Method;
 use crate::rpc::reads::Read;
 use crate::rpc::transport::connection::{Call, Caller, Connections, StreamKey};
-use crate::rpc::unary::{Answer, Then, apply_error};
+use crate::rpc::unary::{AfterApply, UnaryResult, apply_error};
 use crate::rpc::{Core, limits};
 use ownership::{Latest, OwnWrite};
 use search::{Search, Wanted};
@@ -73,10 +73,10 @@ pub enum Step {
     Acquired,
     Rewritten,
     Proclaimed,
-    Left,
+    Released,
 }
 
-pub struct Recipe {
+pub struct LockCall {
     caller: Caller,
     goal: Goal,
     /// The name with a slash: the beginning of all keys of this lock or election.
@@ -92,7 +92,7 @@ pub struct Recipe {
     has_waited: bool,
 }
 
-impl Recipe {
+impl LockCall {
     /// Puts the call's own key.
     fn put(&self, value: Bytes) -> RequestOp {
         let (key, lease) = (self.key.clone(), self.lease);
@@ -102,7 +102,7 @@ impl Recipe {
 
     /// A new value of a key that is still the one that was put.
     fn proclamation(&self, value: Bytes) -> TxnRequest {
-        let compare = vec![made_at(&self.key, self.revision)];
+        let compare = vec![created_at(&self.key, self.revision)];
         TxnRequest { compare, success: vec![self.put(value)], failure: vec![] }
     }
 
@@ -125,7 +125,7 @@ impl Recipe {
 }
 
 impl Method {
-    pub fn is_recipe(self) -> bool {
+    pub fn is_lock_or_election(self) -> bool {
         use Method::{Campaign, Leader, Lock, Observe, Proclaim, Resign, Unlock};
         matches!(self, Lock | Unlock | Campaign | Proclaim | Leader | Observe | Resign)
     }
@@ -146,7 +146,7 @@ pub(crate) struct Service {
 
 impl Core {
     /// The one message of such a call.
-    pub(crate) fn recipe(
+    pub(crate) fn start_lock_call(
         &mut self,
         connections: &mut Connections,
         caller: Caller,
@@ -155,7 +155,7 @@ impl Core {
         if self.node.is_learner() {
             return Err(error::NOT_FOR_LEARNER);
         }
-        let recipe = |goal, prefix: Bytes, lease, key| Recipe {
+        let call = |goal, prefix: Bytes, lease, key| LockCall {
             caller,
             goal,
             prefix,
@@ -171,32 +171,32 @@ impl Core {
         let begin = match caller.method {
             Method::Lock => {
                 let request: LockRequest = decode(message)?;
-                recipe(Goal::Lock, below(&request.name), request.lease, Bytes::new())
+                call(Goal::Lock, below(&request.name), request.lease, Bytes::new())
             }
             Method::Campaign => {
                 let CampaignRequest { name, lease, value } = decode(message)?;
                 let prefix = below(&name);
-                recipe(Goal::Campaign { name, value }, prefix, lease, Bytes::new())
+                call(Goal::Campaign { name, value }, prefix, lease, Bytes::new())
             }
             Method::Unlock => {
                 let request: UnlockRequest = decode(message)?;
-                recipe(Goal::Unlock, Bytes::new(), -1, request.key)
+                call(Goal::Unlock, Bytes::new(), -1, request.key)
             }
             Method::Proclaim => {
                 let request: ProclaimRequest = decode(message)?;
                 let leader = request.leader.ok_or(NO_LEADER_KEY)?;
                 let goal = Goal::Proclaim { value: request.value };
-                Recipe {
+                LockCall {
                     revision: leader.rev,
-                    ..recipe(goal, leader.name, leader.lease, leader.key)
+                    ..call(goal, leader.name, leader.lease, leader.key)
                 }
             }
             Method::Resign => {
                 let request: ResignRequest = decode(message)?;
                 let leader = request.leader.ok_or(NO_LEADER_KEY)?;
-                Recipe {
+                LockCall {
                     revision: leader.rev,
-                    ..recipe(Goal::Resign, leader.name, leader.lease, leader.key)
+                    ..call(Goal::Resign, leader.name, leader.lease, leader.key)
                 }
             }
             _ => {
@@ -205,122 +205,119 @@ impl Core {
                     Method::Observe => Goal::Observe { announced: Bytes::new() },
                     _ => Goal::Leader,
                 };
-                recipe(goal, below(&request.name), -1, Bytes::new())
+                call(goal, below(&request.name), -1, Bytes::new())
             }
         };
-        if self.recipes.count >= limits::RECIPES_MAX {
+        if self.locks.count >= limits::LOCK_CALLS_MAX {
             return Err(error::TOO_MANY_REQUESTS);
         }
         let Some(connection) = connections.touch(caller.connection) else { return Ok(()) };
-        self.recipes.count += 1;
+        self.locks.count += 1;
         let (is_stream, lease) = (begin.is_stream(), begin.lease);
-        connection.put(caller.stream, Call::Recipe(Box::new(begin)));
+        connection.put(caller.stream, Call::LockOrElection(Box::new(begin)));
         if is_stream {
             connection.start_stream(caller.stream);
         }
         if matches!(caller.method, Method::Leader | Method::Observe) {
-            self.reads.push(Read::Recipe(self.step_of(caller)))?;
+            self.reads.push(Read::LockOrElection(self.caller_for_step(caller)))?;
         } else if lease == 0 {
             let id = (self.node.fresh_id() & i64::MAX as u64) as i64;
             let grant = LeaseGrantRequest { id, ttl: SESSION_TTL_S };
-            with_recipe(connections, caller, |recipe| recipe.lease = id);
-            let shown = &self.presented(connections, caller);
+            with_lock_call(connections, caller, |call| call.lease = id);
+            let credentials = &self.credentials(connections, caller);
             let result = match self.node.admit(cost::LEASE) {
-                true => self.require_user_if_enabled(shown),
+                true => self.require_user_if_enabled(credentials),
                 false => Err(error::NO_SPACE),
             };
-            self.recipe_proposes(
-                connections,
-                caller,
-                result,
-                Step::Granted,
-                Kind::LeaseGrant,
-                &grant,
-            );
+            self.lock_propose(connections, caller, result, Step::Granted, Kind::LeaseGrant, &grant);
         } else {
-            self.recipe_acts(connections, caller);
+            self.lock_propose_write(connections, caller);
         }
         Ok(())
     }
 
     /// The session is there: what the call wants to change is proposed.
-    fn recipe_acts(&mut self, connections: &mut Connections, caller: Caller) {
-        let request = with_recipe(connections, caller, |recipe| {
-            let (value, owner) = match &recipe.goal {
+    fn lock_propose_write(&mut self, connections: &mut Connections, caller: Caller) {
+        let request = with_lock_call(connections, caller, |call| {
+            let (value, owner) = match &call.goal {
                 // Without permission to read the keys of the others, a call may not wait for them. Only their number is
                 // asked for, which costs nothing.
                 Goal::Lock => {
-                    let others = RangeRequest { count_only: true, ..search::below(&recipe.prefix) };
+                    let others = RangeRequest { count_only: true, ..search::below(&call.prefix) };
                     (Bytes::new(), Some(range(others)))
                 }
                 Goal::Campaign { value, .. } => (value.clone(), None),
                 Goal::Proclaim { value } => {
-                    return Some((Step::Proclaimed, recipe.proclamation(value.clone())));
+                    return Some((Step::Proclaimed, call.proclamation(value.clone())));
                 }
                 Goal::Resign => {
-                    return Some((Step::Left, resignation(&recipe.key, recipe.revision)));
+                    return Some((Step::Released, resignation(&call.key, call.revision)));
                 }
                 Goal::Unlock | Goal::Leader | Goal::Observe { .. } => return None,
             };
-            recipe.key = Bytes::from([&recipe.prefix, hex(recipe.lease).as_bytes()].concat());
-            let get = RangeRequest { key: recipe.key.clone(), ..RangeRequest::default() };
+            call.key = Bytes::from([&call.prefix, hex(call.lease).as_bytes()].concat());
+            let get = RangeRequest { key: call.key.clone(), ..RangeRequest::default() };
             // The response names the key, for the case that the call has ended by then.
             let named = range(RangeRequest { keys_only: true, ..get.clone() });
             let txn = TxnRequest {
-                compare: vec![made_at(&recipe.key, 0)],
-                success: [recipe.put(value), named].into_iter().chain(owner.clone()).collect(),
+                compare: vec![created_at(&call.key, 0)],
+                success: [call.put(value), named].into_iter().chain(owner.clone()).collect(),
                 failure: [range(get)].into_iter().chain(owner).collect(),
             };
             Some((Step::Acquired, txn))
         });
         match request {
             Some(Some((step, txn))) => {
-                let result = self.check_recipe_txn(&txn);
-                self.recipe_proposes(connections, caller, result, step, Kind::Txn, &txn);
+                let result = self.check_lock_txn(&txn);
+                self.lock_propose(connections, caller, result, step, Kind::Txn, &txn);
             }
             Some(None) => {
-                let key = with_recipe(connections, caller, |recipe| recipe.key.clone());
+                let key = with_lock_call(connections, caller, |call| call.key.clone());
                 let request =
                     DeleteRangeRequest { key: key.unwrap_or_default(), ..Default::default() };
                 let result = validate::delete_range(&request);
                 let kind = Kind::DeleteRange;
-                self.recipe_proposes(connections, caller, result, Step::Left, kind, &request);
+                self.lock_propose(connections, caller, result, Step::Released, kind, &request);
             }
             None => {}
         }
     }
 
-    fn check_recipe_txn(&mut self, txn: &TxnRequest) -> Result<(), RpcError> {
+    fn check_lock_txn(&mut self, txn: &TxnRequest) -> Result<(), RpcError> {
         if !self.node.admit(cost::txn(txn)) {
             return Err(error::NO_SPACE);
         }
         validate::txn(txn, self.options.max_txn_ops)
     }
 
-    fn recipe_proposes(
+    fn lock_propose(
         &mut self,
         connections: &mut Connections,
         caller: Caller,
-        checked: Result<(), RpcError>,
+        validation: Result<(), RpcError>,
         step: Step,
         kind: Kind,
         request: &impl prost::Message,
     ) {
-        let asking = self.step_of(caller);
-        let shown = &self.presented(connections, caller);
-        let answer = match checked {
-            Ok(()) => {
-                self.propose(shown, asking, kind, &request.encode_to_vec(), Then::Recipe(step))
-            }
+        let asking = self.caller_for_step(caller);
+        let credentials = &self.credentials(connections, caller);
+        let answer = match validation {
+            Ok(()) => self.propose(
+                credentials,
+                asking,
+                kind,
+                &request.encode_to_vec(),
+                AfterApply::LockOrElection(step),
+            ),
             Err(error) => error.into(),
         };
-        if let Answer::Now(result) = answer {
+        if let UnaryResult::Now(result) = answer {
             self.reply(connections, caller, result);
         }
     }
 
     /// A proposal has been applied, and maybe changed nothing.
-    pub(crate) fn recipe_applied(
+    pub(crate) fn lock_step_applied(
         &mut self,
         connections: &mut Connections,
         caller: Caller,
@@ -334,22 +331,22 @@ impl Core {
         let header = self.header(reply.revision);
         let txn = || <TxnResponse as prost::Message>::decode(&reply.body[..]).unwrap_or_default();
         match step {
-            Step::Granted => self.recipe_acts(connections, caller),
-            Step::Left => self.reply(connections, caller, Ok(Message::new(&header, b""))),
+            Step::Granted => self.lock_propose_write(connections, caller),
+            Step::Released => self.reply(connections, caller, Ok(Message::new(&header, b""))),
             Step::Proclaimed if txn().succeeded => {
                 self.keep(reply.revision);
                 self.reply(connections, caller, Ok(Message::new(&header, b"")));
             }
             Step::Proclaimed => self.reply(connections, caller, Err(NOT_ELECTION_LEADER)),
-            Step::Acquired => self.recipe_acquired(connections, caller, reply.revision, &txn()),
-            Step::Rewritten => self.recipe_rewritten(connections, caller, reply.revision, &txn()),
+            Step::Acquired => self.lock_key_acquired(connections, caller, reply.revision, &txn()),
+            Step::Rewritten => self.lock_key_rewritten(connections, caller, reply.revision, &txn()),
         }
     }
 
     /// Who has no older one before it has reached its goal; others watch the one before.
     ///
     /// What has been applied here is new enough to tell: keys that are older than the own one can only go.
-    fn recipe_waits(
+    fn lock_wait_for(
         &mut self,
         connections: &mut Connections,
         caller: Caller,
@@ -358,29 +355,29 @@ impl Core {
     ) {
         let Some(key) = before else {
             // A lock that had to be waited for is worth nothing if its session has ended meanwhile.
-            let is_checked = with_recipe(connections, caller, |recipe| {
-                recipe.has_waited && matches!(recipe.goal, Goal::Lock)
+            let is_checked = with_lock_call(connections, caller, |call| {
+                call.has_waited && matches!(call.goal, Goal::Lock)
             });
             return match is_checked {
-                Some(true) => self.recipe_asks(connections, caller),
-                _ => self.recipe_is_first(connections, caller),
+                Some(true) => self.lock_read_later(connections, caller),
+                _ => self.lock_first_in_line(connections, caller),
             };
         };
-        if with_recipe(connections, caller, |recipe| recipe.write.is_made()) == Some(false) {
-            return self.recipe_rewrites(connections, caller, Some(key));
+        if with_lock_call(connections, caller, |call| call.write.is_made()) == Some(false) {
+            return self.rewrite_lock_key(connections, caller, Some(key));
         }
         let range = KeyRange::new(key, Bytes::new());
-        let watcher = self.recipe_watcher(caller, range, revision + 1);
-        self.recipe_watches(connections, caller, NewWatcher { no_put: true, ..watcher });
-        with_recipe(connections, caller, |recipe| {
-            recipe.has_waited = true;
-            recipe.write.needs_cleanup = true;
+        let watcher = self.lock_watcher(caller, range, revision + 1);
+        self.set_lock_watcher(connections, caller, NewWatcher { no_put: true, ..watcher });
+        with_lock_call(connections, caller, |call| {
+            call.has_waited = true;
+            call.write.needs_cleanup = true;
         });
     }
 
     /// The call goes on when a linearization point is reached.
-    fn recipe_asks(&mut self, connections: &mut Connections, caller: Caller) {
-        match self.reads.push(Read::Recipe(self.step_of(caller))) {
+    fn lock_read_later(&mut self, connections: &mut Connections, caller: Caller) {
+        match self.reads.push(Read::LockOrElection(self.caller_for_step(caller))) {
             Ok(()) => {}
             Err(error) if caller.method == Method::Observe => {
                 self.end_observing(connections, caller, Err(error));
@@ -390,7 +387,7 @@ impl Core {
     }
 
     /// A step has failed, and with it the call.
-    pub(crate) fn recipe_fails(
+    pub(crate) fn fail_lock_call(
         &mut self,
         connections: &mut Connections,
         caller: Caller,
@@ -403,7 +400,7 @@ impl Core {
         }
     }
 
-    fn recipe_watcher(
+    fn lock_watcher(
         &self,
         caller: Caller,
         range: KeyRange,
@@ -422,7 +419,7 @@ impl Core {
     }
 
     /// Creates the watcher of the call, in place of the one that it had.
-    fn recipe_watches(
+    fn set_lock_watcher(
         &mut self,
         connections: &mut Connections,
         caller: Caller,
@@ -430,7 +427,7 @@ impl Core {
     ) {
         let slot = self.watch.hub.create(watcher, self.node.applier.mvcc.current_revision());
         self.watch.is_behind |= self.watch.hub.unsynced() > 0;
-        let before = with_recipe(connections, caller, |recipe| recipe.watcher.replace(slot));
+        let before = with_lock_call(connections, caller, |call| call.watcher.replace(slot));
         match before {
             Some(Some(before)) => self.watch.hub.cancel(before),
             Some(None) => {}
@@ -439,25 +436,25 @@ impl Core {
     }
 
     /// The goal of a lock or a campaign has been reached.
-    fn recipe_done(&mut self, connections: &mut Connections, caller: Caller) {
-        let message = with_recipe(connections, caller, |recipe| {
-            let body = match &recipe.goal {
+    fn lock_succeed(&mut self, connections: &mut Connections, caller: Caller) {
+        let message = with_lock_call(connections, caller, |call| {
+            let body = match &call.goal {
                 Goal::Campaign { name, .. } => {
                     let leader = LeaderKey {
                         name: name.clone(),
-                        key: recipe.key.clone(),
-                        rev: recipe.revision,
-                        lease: recipe.lease,
+                        key: call.key.clone(),
+                        rev: call.revision,
+                        lease: call.lease,
                     };
                     let response = CampaignResponse { header: None, leader: Some(leader) };
                     prost::Message::encode_to_vec(&response)
                 }
                 _ => prost::Message::encode_to_vec(&LockResponse {
                     header: None,
-                    key: recipe.key.clone(),
+                    key: call.key.clone(),
                 }),
             };
-            Message::new(&recipe.header, &body)
+            Message::new(&call.header, &body)
         });
         if let Some(message) = message {
             self.reply(connections, caller, Ok(message));
@@ -465,30 +462,32 @@ impl Core {
     }
 
     /// A linearization point has been reached.
-    pub(crate) fn recipe_reads(&mut self, connections: &mut Connections, caller: Caller) {
-        let known = with_recipe(connections, caller, |recipe| (recipe.caller, recipe.key.clone()));
+    pub(crate) fn lock_read_ready(&mut self, connections: &mut Connections, caller: Caller) {
+        let known = with_lock_call(connections, caller, |call| (call.caller, call.key.clone()));
         let Some((caller, key)) = known else { return };
         if caller.method != Method::Lock {
-            return self.recipe_searches(connections, caller);
+            return self.start_lock_search(connections, caller);
         }
-        let shown = &self.presented(connections, caller);
-        if let Err(error) = self.permit_range(shown, &RangeRequest { key, ..Default::default() }) {
+        let credentials = &self.credentials(connections, caller);
+        if let Err(error) =
+            self.permit_range(credentials, &RangeRequest { key, ..Default::default() })
+        {
             return self.reply(connections, caller, Err(error));
         }
         let header = self.current_header();
-        with_recipe(connections, caller, |recipe| recipe.header = header);
-        self.recipe_is_first(connections, caller);
+        with_lock_call(connections, caller, |call| call.header = header);
+        self.lock_first_in_line(connections, caller);
     }
 
     /// The search of a call is over; it may have found no key.
-    fn recipe_found(&mut self, connections: &mut Connections, caller: Caller, search: Search) {
+    fn lock_search_done(&mut self, connections: &mut Connections, caller: Caller, search: Search) {
         let revision = search.revision();
         if matches!(caller.method, Method::Lock | Method::Campaign) {
-            return self.recipe_waits(connections, caller, search.found().cloned(), revision);
+            return self.lock_wait_for(connections, caller, search.found().cloned(), revision);
         }
         let header = self.header(revision);
         match self.found_kv(&search) {
-            Err(error) => self.recipe_fails(connections, caller, error),
+            Err(error) => self.fail_lock_call(connections, caller, error),
             Ok(found) if caller.method == Method::Observe => {
                 self.observe(connections, caller, &header, found);
             }
@@ -508,19 +507,19 @@ impl Core {
         let next = header.revision + 1;
         let watcher = match &found {
             Some(kv) => {
-                self.recipe_watcher(caller, KeyRange::new(kv.key.clone(), Bytes::new()), next)
+                self.lock_watcher(caller, KeyRange::new(kv.key.clone(), Bytes::new()), next)
             }
             None => {
-                let prefix = with_recipe(connections, caller, |recipe| recipe.prefix.clone());
+                let prefix = with_lock_call(connections, caller, |call| call.prefix.clone());
                 let Some(prefix) = prefix else { return };
                 let end = search::below(&prefix).range_end;
-                let watcher = self.recipe_watcher(caller, KeyRange::new(prefix, end), next);
+                let watcher = self.lock_watcher(caller, KeyRange::new(prefix, end), next);
                 NewWatcher { no_delete: true, ..watcher }
             }
         };
-        self.recipe_watches(connections, caller, watcher);
-        with_recipe(connections, caller, |recipe| {
-            if let Goal::Observe { announced } = &mut recipe.goal {
+        self.set_lock_watcher(connections, caller, watcher);
+        with_lock_call(connections, caller, |call| {
+            if let Goal::Observe { announced } = &mut call.goal {
                 *announced = found.as_ref().map_or_else(Bytes::new, |kv| kv.key.clone());
             }
         });
@@ -534,15 +533,15 @@ impl Core {
 
     /// The leader has gone: its successor is looked up. Until then the call has no watcher, as the same key may be put
     /// again behind others.
-    fn observe_anew(&mut self, connections: &mut Connections, caller: Caller) {
-        let watcher = with_recipe(connections, caller, |recipe| recipe.watcher.take());
+    fn observe_next_leader(&mut self, connections: &mut Connections, caller: Caller) {
+        let watcher = with_lock_call(connections, caller, |call| call.watcher.take());
         if let Some(slot) = watcher.flatten() {
             self.watch.hub.cancel(slot);
             if mutants::is_on(Mutant::CancelTakesSuccessor) {
-                with_recipe(connections, caller, |recipe| recipe.watcher = Some(slot));
+                with_lock_call(connections, caller, |call| call.watcher = Some(slot));
             }
         }
-        self.recipe_asks(connections, caller);
+        self.lock_read_later(connections, caller);
     }
 
     /// Whoever cannot see the election any more hears no more of it.
@@ -553,36 +552,42 @@ impl Core {
         result: Result<(), RpcError>,
     ) {
         if let Some(connection) = connections.touch(caller.connection)
-            && let Some(Call::Recipe(recipe)) = connection.forget(caller.stream)
+            && let Some(Call::LockOrElection(call)) = connection.forget(caller.stream)
         {
             let code = result.as_ref().err().map_or(Code::Ok, |error| error.code);
             connection.finish_stream(caller.stream, result);
             self.metrics.handled(caller.method, code);
-            self.abandon_recipe(*recipe);
+            self.abandon_lock_call(*call);
         }
     }
 
     /// Events of watchers of recipes.
-    pub(crate) fn wake_recipes(&mut self, connections: &mut Connections, woken: Vec<Woken>) {
-        for Woken { to, revision, events } in woken {
+    pub(crate) fn wake_lock_calls(
+        &mut self,
+        connections: &mut Connections,
+        woken: Vec<LockEvents>,
+    ) {
+        for LockEvents { to, revision, events } in woken {
             let Some((connection, stream)) = connections.stream(to.stream) else { continue };
-            let Some(Call::Recipe(recipe)) = connection.calls.get_mut(&stream) else { continue };
+            let Some(Call::LockOrElection(call)) = connection.calls.get_mut(&stream) else {
+                continue;
+            };
             // Events of a watcher that the call has given up: its next watcher sees them again.
-            if recipe.watcher != Some(to.slot) {
+            if call.watcher != Some(to.slot) {
                 continue;
             }
-            let caller = recipe.caller;
-            let Goal::Observe { announced } = &recipe.goal else {
-                if let Some(slot) = recipe.watcher.take() {
+            let caller = call.caller;
+            let Goal::Observe { announced } = &call.goal else {
+                if let Some(slot) = call.watcher.take() {
                     self.watch.hub.cancel(slot);
                 }
-                self.recipe_searches(connections, caller);
+                self.start_lock_search(connections, caller);
                 continue;
             };
             let mut leads = announced.clone();
             if events.is_empty() {
                 // What it wanted to see is compacted.
-                self.observe_anew(connections, caller);
+                self.observe_next_leader(connections, caller);
             }
             for event in events {
                 let is_put = event.r#type == EventType::Put as i32;
@@ -591,7 +596,7 @@ impl Core {
                     continue;
                 }
                 if !is_put {
-                    self.observe_anew(connections, caller);
+                    self.observe_next_leader(connections, caller);
                     break;
                 }
                 if leads.is_empty() {
@@ -610,18 +615,18 @@ impl Core {
     }
 
     /// A call ends: with an answer, or with an error, which is then the client's of etcd.
-    pub(crate) fn end_recipe(
+    pub(crate) fn end_lock_call(
         &mut self,
         connections: &mut Connections,
         caller: Caller,
         result: Result<Message, RpcError>,
     ) -> Result<Message, RpcError> {
         if let Some(connection) = connections.get(caller.connection)
-            && matches!(connection.calls.get(&caller.stream), Some(Call::Recipe(_)))
-            && let Some(Call::Recipe(recipe)) = connection.forget(caller.stream)
+            && matches!(connection.calls.get(&caller.stream), Some(Call::LockOrElection(_)))
+            && let Some(Call::LockOrElection(call)) = connection.forget(caller.stream)
         {
             connection.put(caller.stream, Call::Waiting);
-            self.abandon_recipe(*recipe);
+            self.abandon_lock_call(*call);
         }
         result.map_err(|error| match error.code {
             Code::Canceled | Code::DeadlineExceeded => error,
@@ -630,41 +635,41 @@ impl Core {
     }
 
     /// Nobody waits any more: what was put on the way to the goal is taken away.
-    pub(crate) fn abandon_recipe(&mut self, recipe: Recipe) {
-        self.recipes.count -= 1;
-        if let Some(slot) = recipe.watcher {
+    pub(crate) fn abandon_lock_call(&mut self, call: LockCall) {
+        self.locks.count -= 1;
+        if let Some(slot) = call.watcher {
             self.watch.hub.cancel(slot);
         }
-        self.clean_up(&recipe);
+        self.clean_up(&call);
     }
 }
 
 /// What a watcher of a recipe has seen.
-pub struct Woken {
+pub struct LockEvents {
     to: Recipient<StreamKey>,
     revision: i64,
     events: Vec<Event>,
 }
 
-impl Woken {
+impl LockEvents {
     /// `fields`: each a whole field `events` of a `WatchResponse`.
-    pub fn new(to: Recipient<StreamKey>, revision: i64, fields: &[&[u8]]) -> Woken {
+    pub fn new(to: Recipient<StreamKey>, revision: i64, fields: &[&[u8]]) -> LockEvents {
         use crate::proto::etcdserverpb::WatchResponse;
         let response: WatchResponse =
             prost::Message::decode(fields.concat().as_slice()).unwrap_or_default();
-        Woken { to, revision, events: response.events }
+        LockEvents { to, revision, events: response.events }
     }
 }
 
 /// Changes the recipe of a caller, if it is still there.
-fn with_recipe<T>(
+fn with_lock_call<T>(
     connections: &mut Connections,
     caller: Caller,
-    change: impl FnOnce(&mut Recipe) -> T,
+    change: impl FnOnce(&mut LockCall) -> T,
 ) -> Option<T> {
     let connection = connections.touch(caller.connection)?;
     match connection.calls.get_mut(&caller.stream) {
-        Some(Call::Recipe(recipe)) => Some(change(recipe)),
+        Some(Call::LockOrElection(call)) => Some(change(call)),
         _ => None,
     }
 }
@@ -676,7 +681,7 @@ fn hex(lease: i64) -> String {
 }
 
 /// The comparison that a key was made at a revision; 0 is never.
-fn made_at(key: &Bytes, revision: i64) -> Compare {
+fn created_at(key: &Bytes, revision: i64) -> Compare {
     Compare {
         result: CompareResult::Equal as i32,
         target: CompareTarget::Create as i32,
@@ -689,7 +694,7 @@ fn made_at(key: &Bytes, revision: i64) -> Compare {
 fn resignation(key: &Bytes, revision: i64) -> TxnRequest {
     let delete = DeleteRangeRequest { key: key.clone(), ..Default::default() };
     let delete = RequestOp { request: Some(request_op::Request::RequestDeleteRange(delete)) };
-    TxnRequest { compare: vec![made_at(key, revision)], success: vec![delete], failure: vec![] }
+    TxnRequest { compare: vec![created_at(key, revision)], success: vec![delete], failure: vec![] }
 }
 
 fn range(request: RangeRequest) -> RequestOp {

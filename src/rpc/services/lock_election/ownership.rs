@@ -18,8 +18,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::{
-    Goal, NOT_ELECTION_LEADER, Recipe, SESSION_EXPIRED, Step, first_kv, made_at, range,
-    resignation, with_recipe,
+    Goal, LockCall, NOT_ELECTION_LEADER, SESSION_EXPIRED, Step, created_at, first_kv, range,
+    resignation, with_lock_call,
 };
 use crate::apply::Reply;
 use crate::apply::envelope::Kind;
@@ -73,7 +73,7 @@ impl OwnWrite {
     }
 }
 
-impl Recipe {
+impl LockCall {
     /// Writes the key again if it is still the one that the call has found. The response shows the key, and `older` if
     /// that still exists.
     fn rewrite(&self, older: Option<Bytes>) -> TxnRequest {
@@ -92,13 +92,13 @@ impl Recipe {
         };
         let get = |key| range(RangeRequest { key, keys_only: true, ..RangeRequest::default() });
         let success = [put, get(self.key.clone())].into_iter().chain(older.map(get)).collect();
-        TxnRequest { compare: vec![made_at(&self.key, self.revision)], success, failure: vec![] }
+        TxnRequest { compare: vec![created_at(&self.key, self.revision)], success, failure: vec![] }
     }
 }
 
 impl Core {
     /// The call has created its key, or has found it.
-    pub(super) fn recipe_acquired(
+    pub(super) fn lock_key_acquired(
         &mut self,
         connections: &mut Connections,
         caller: Caller,
@@ -107,79 +107,81 @@ impl Core {
     ) {
         let header = self.header(revision);
         let Some(own) = first_kv(txn, usize::from(txn.succeeded)) else { return };
-        let is_open = with_recipe(connections, caller, |recipe| {
-            recipe.header = header;
-            recipe.revision = own.create_revision;
+        let is_open = with_lock_call(connections, caller, |call| {
+            call.header = header;
+            call.revision = own.create_revision;
             let has_old_value =
-                matches!(&recipe.goal, Goal::Campaign { value, .. } if *value != own.value);
-            recipe.write = match txn.succeeded {
+                matches!(&call.goal, Goal::Campaign { value, .. } if *value != own.value);
+            call.write = match txn.succeeded {
                 true => OwnWrite { revision, needs_cleanup: true, ..OwnWrite::default() },
                 false => OwnWrite { has_old_value, ..OwnWrite::default() },
             };
         });
         match is_open {
-            Some(()) => self.recipe_searches(connections, caller),
+            Some(()) => self.start_lock_search(connections, caller),
             None => self.undo_write(txn),
         }
     }
 
     /// `older`: the key that the call would have to wait for.
-    pub(super) fn recipe_rewrites(
+    pub(super) fn rewrite_lock_key(
         &mut self,
         connections: &mut Connections,
         caller: Caller,
         older: Option<Bytes>,
     ) {
-        let txn = with_recipe(connections, caller, |recipe| {
-            recipe.write.is_final = older.is_none();
-            recipe.rewrite(older)
+        let txn = with_lock_call(connections, caller, |call| {
+            call.write.is_final = older.is_none();
+            call.rewrite(older)
         });
         let Some(txn) = txn else { return };
-        let checked = self.check_recipe_txn(&txn);
-        self.recipe_proposes(connections, caller, checked, Step::Rewritten, Kind::Txn, &txn);
+        let validation = self.check_lock_txn(&txn);
+        self.lock_propose(connections, caller, validation, Step::Rewritten, Kind::Txn, &txn);
     }
 
     /// The call has written its key again at `revision`, unless the key was deleted before.
-    pub(super) fn recipe_rewritten(
+    pub(super) fn lock_key_rewritten(
         &mut self,
         connections: &mut Connections,
         caller: Caller,
         revision: i64,
         txn: &TxnResponse,
     ) {
-        let state = with_recipe(connections, caller, |recipe| {
+        let state = with_lock_call(connections, caller, |call| {
             let needs_cleanup = key_to_clean_up(txn).is_some();
-            recipe.write = OwnWrite { revision, needs_cleanup, ..recipe.write };
-            (recipe.has_waited, recipe.write.is_final)
+            call.write = OwnWrite { revision, needs_cleanup, ..call.write };
+            (call.has_waited, call.write.is_final)
         });
         match (state, txn.succeeded) {
             (None, _) => self.undo_write(txn),
-            (Some((_, true)), true) => self.recipe_is_first(connections, caller),
-            (Some((_, false)), true) => self.recipe_searches(connections, caller),
+            (Some((_, true)), true) => self.lock_first_in_line(connections, caller),
+            (Some((_, false)), true) => self.start_lock_search(connections, caller),
             (Some((true, _)), false) => self.reply(connections, caller, Err(key_lost(caller))),
             // The cleanup of an earlier call came first.
-            (Some((false, _)), false) => self.recipe_acts(connections, caller),
+            (Some((false, _)), false) => self.lock_propose_write(connections, caller),
         }
     }
 
     /// No key is older than the call's own. It succeeds if that key exists and no cleanup can delete it.
-    pub(super) fn recipe_is_first(&mut self, connections: &mut Connections, caller: Caller) {
-        let known = |recipe: &mut Recipe| (recipe.key.clone(), recipe.revision, recipe.write);
-        let Some((key, created, write)) = with_recipe(connections, caller, known) else { return };
+    pub(super) fn lock_first_in_line(&mut self, connections: &mut Connections, caller: Caller) {
+        let known = |call: &mut LockCall| (call.key.clone(), call.revision, call.write);
+        let Some((key, created, write)) = with_lock_call(connections, caller, known) else {
+            return;
+        };
         match self.applied_key(key) {
             Ok(Some(own)) if own.create_revision == created => {
                 let is_safe = write.is_final
                     || own.mod_revision == write.revision
                     || (self.is_kept(&own) && !write.has_old_value);
                 if !is_safe {
-                    return self.recipe_rewrites(connections, caller, None);
+                    return self.rewrite_lock_key(connections, caller, None);
                 }
                 self.keep(own.mod_revision);
-                with_recipe(connections, caller, |recipe| recipe.write.needs_cleanup = false);
-                self.recipe_done(connections, caller);
+                with_lock_call(connections, caller, |call| call.write.needs_cleanup = false);
+                self.lock_succeed(connections, caller);
             }
             // The cleanup of an earlier call came first.
-            Ok(_) if !write.is_made() => self.recipe_acts(connections, caller),
+            Ok(_) if !write.is_made() => self.lock_propose_write(connections, caller),
             Ok(_) => self.reply(connections, caller, Err(key_lost(caller))),
             Err(error) => self.reply(connections, caller, Err(error)),
         }
@@ -187,11 +189,11 @@ impl Core {
 
     /// Notes that no cleanup will ever name this mod revision.
     pub(super) fn keep(&mut self, revision: i64) {
-        self.recipes.kept.insert(revision as u64);
+        self.locks.kept.insert(revision as u64);
     }
 
     fn is_kept(&self, own: &KeyValue) -> bool {
-        self.recipes.kept.0.contains(&(own.mod_revision as u64))
+        self.locks.kept.0.contains(&(own.mod_revision as u64))
             || mutants::is_on(Mutant::CleanupUndoesAcquisition)
     }
 
@@ -207,8 +209,8 @@ impl Core {
 
     /// The proposal `id` was applied after its call had timed out.
     pub(crate) fn applied_late(&mut self, id: u64, reply: Reply) {
-        if self.recipes.timed_out.remove(id)
-            && let Ok(reply) = self.in_one_piece(reply)
+        if self.locks.timed_out.remove(id)
+            && let Ok(reply) = self.materialize(reply)
             && let Ok(txn) = prost::Message::decode(&reply.body[..])
         {
             self.undo_write(&txn);
@@ -223,9 +225,9 @@ impl Core {
     }
 
     /// Deletes the key of a call that has ended without success.
-    pub(super) fn clean_up(&mut self, recipe: &Recipe) {
-        if recipe.write.needs_cleanup {
-            self.propose_cleanup(&recipe.key, recipe.revision, recipe.write.revision);
+    pub(super) fn clean_up(&mut self, call: &LockCall) {
+        if call.write.needs_cleanup {
+            self.propose_cleanup(&call.key, call.revision, call.write.revision);
         }
     }
 
@@ -236,7 +238,7 @@ impl Core {
             txn.compare.push(Compare {
                 target: CompareTarget::Mod as i32,
                 target_union: Some(TargetUnion::ModRevision(written)),
-                ..made_at(key, created)
+                ..created_at(key, created)
             });
         }
         // The caller may have lost its permissions since.

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::with_recipe;
+use super::with_lock_call;
 use crate::mvcc::{Chunk, MvccError, RangeStream, Revisions};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse};
 use crate::proto::mvccpb::KeyValue;
@@ -18,7 +18,7 @@ use crate::store::Snapshot;
 /// Keys that one search looks at before it has to queue, and keys that all searches look at in a turn, counted apart
 /// for those that begin and those in the queue. Chosen: 5,000 keys take a millisecond or two.
 const AT_ONCE_KEYS: u64 = 1_000;
-const TURN_KEYS: u64 = 5_000;
+const ITERATION_KEYS: u64 = 5_000;
 
 /// The size of what one step reads, some hundred keys; and the number of keys that a step counts for at least.
 const STEP_BYTES: usize = 32 << 10;
@@ -58,7 +58,7 @@ impl Searches {
     }
 
     /// Forgets those whose time is over, and says whose they were.
-    pub fn give_up(&mut self, now_ms: u64) -> Vec<Caller> {
+    pub fn expire(&mut self, now_ms: u64) -> Vec<Caller> {
         let is_late = |caller: &Caller| caller.deadline_ms <= now_ms;
         let current = self.current.take_if(|(caller, _)| is_late(caller));
         let mut late: Vec<Caller> = current.into_iter().map(|(caller, _)| caller).collect();
@@ -115,27 +115,27 @@ impl Search {
 }
 
 impl Core {
-    /// Looks for the key that a call waits for or wants to see; the call goes on in `recipe_found`.
-    pub(super) fn recipe_searches(&mut self, connections: &mut Connections, caller: Caller) {
+    /// Looks for the key that a call waits for or wants to see; the call goes on in `lock_search_done`.
+    pub(super) fn start_lock_search(&mut self, connections: &mut Connections, caller: Caller) {
         let begun =
-            with_recipe(connections, caller, |recipe| (recipe.wanted(), recipe.prefix.clone()));
+            with_lock_call(connections, caller, |call| (call.wanted(), call.prefix.clone()));
         let Some((wanted, prefix)) = begun else { return };
-        let shown = &self.presented(connections, caller);
-        let permitted = self.permit_range(shown, &below(&prefix));
+        let credentials = &self.credentials(connections, caller);
+        let permitted = self.permit_range(credentials, &below(&prefix));
         if let Err(error) = permitted {
-            return self.recipe_fails(connections, caller, error);
+            return self.fail_lock_call(connections, caller, error);
         }
         let mut search = self.search(wanted, &prefix);
-        let before = self.recipes.searches.keys_left.min(AT_ONCE_KEYS);
+        let before = self.locks.searches.keys_left.min(AT_ONCE_KEYS);
         let mut budget = before;
         let done = search.steps(self, &mut budget);
-        self.recipes.searches.keys_left -= before - budget;
+        self.locks.searches.keys_left -= before - budget;
         match done {
-            Ok(true) => self.recipe_found(connections, caller, search),
-            Ok(false) => self.recipes.searches.waiting.push_back(self.step_of(caller)),
+            Ok(true) => self.lock_search_done(connections, caller, search),
+            Ok(false) => self.locks.searches.waiting.push_back(self.caller_for_step(caller)),
             Err(error) => {
                 let error = self.read_error(error);
-                self.recipe_fails(connections, caller, error);
+                self.fail_lock_call(connections, caller, error);
             }
         }
     }
@@ -153,37 +153,37 @@ impl Core {
     }
 
     /// Renews the budget of searches that begin. To be called at the start of each turn.
-    pub(crate) fn allow_searches(&mut self) {
-        self.recipes.searches.keys_left = TURN_KEYS;
+    pub(crate) fn reset_search_budget(&mut self) {
+        self.locks.searches.keys_left = ITERATION_KEYS;
     }
 
     /// Goes on with the searches in the queue.
     pub(crate) fn feed_searches(&mut self, connections: &mut Connections) {
-        let mut budget = TURN_KEYS;
+        let mut budget = ITERATION_KEYS;
         while budget > 0 {
-            let current = self.recipes.searches.current.take().or_else(|| {
-                let caller = self.recipes.searches.waiting.pop_front()?;
-                let begin = |recipe: &mut super::Recipe| (recipe.wanted(), recipe.prefix.clone());
-                let begun = with_recipe(connections, caller, begin);
+            let current = self.locks.searches.current.take().or_else(|| {
+                let caller = self.locks.searches.waiting.pop_front()?;
+                let begin = |call: &mut super::LockCall| (call.wanted(), call.prefix.clone());
+                let begun = with_lock_call(connections, caller, begin);
                 // Whoever has gone away costs a little, too.
                 budget = budget.saturating_sub(1);
                 begun.map(|(wanted, prefix)| (caller, self.search(wanted, &prefix)))
             });
             let Some((caller, mut search)) = current else {
-                if self.recipes.searches.waiting.is_empty() {
+                if self.locks.searches.waiting.is_empty() {
                     return;
                 }
                 continue;
             };
-            if with_recipe(connections, caller, |_| ()).is_none() {
+            if with_lock_call(connections, caller, |_| ()).is_none() {
                 continue;
             }
             match search.steps(self, &mut budget) {
-                Ok(true) => self.recipe_found(connections, caller, search),
-                Ok(false) => self.recipes.searches.current = Some((caller, search)),
+                Ok(true) => self.lock_search_done(connections, caller, search),
+                Ok(false) => self.locks.searches.current = Some((caller, search)),
                 Err(error) => {
                     let error = self.read_error(error);
-                    self.recipe_fails(connections, caller, error);
+                    self.fail_lock_call(connections, caller, error);
                 }
             }
         }
@@ -191,8 +191,8 @@ impl Core {
 
     /// The store has been replaced, and with it what was pinned: that search begins anew.
     pub(crate) fn restart_search(&mut self) {
-        if let Some((caller, _)) = self.recipes.searches.current.take() {
-            self.recipes.searches.waiting.push_front(caller);
+        if let Some((caller, _)) = self.locks.searches.current.take() {
+            self.locks.searches.waiting.push_front(caller);
         }
     }
 

@@ -3,7 +3,7 @@
 //! The state is pinned and walked twice, on another thread: once to lay out the file, once to send it. The
 //! file never exists as a whole; what waits for the client is bounded like any stream. Messages
 //! have etcd's sizes, and the last one is the SHA-256 of all bytes before. A client that does not take
-//! them in time is given up: see [`Patience`].
+//! them in time is given up: see [`StallTimeout`].
 
 use bytes::Bytes;
 use prost::encoding::{WireType, encode_key, encode_varint, string, uint64};
@@ -17,18 +17,18 @@ use crate::rpc::encode::{Message, decode};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::method::Method;
 use crate::rpc::metrics::Timing;
-use crate::rpc::streaming::Fed;
-use crate::rpc::streaming::producer::{Failure, Made, Making, Work};
-use crate::rpc::streaming::stall_timeout::Patience;
+use crate::rpc::streaming::SliceStatus;
+use crate::rpc::streaming::producer::{Failure, Producer, SliceOutput, StreamedResponse};
+use crate::rpc::streaming::stall_timeout::StallTimeout;
 use crate::rpc::transport::connection::{Call, Caller, Connections, StreamKey};
 use crate::rpc::{Core, limits};
 
 /// etcd's `snapshotSendBufferSize`.
 const BLOB_BYTES: usize = 32 << 10;
 
-pub struct SnapshotCall {
-    making: Making,
-    patience: Patience,
+pub struct BackupCall {
+    streamed: StreamedResponse,
+    stall_timeout: StallTimeout,
     since_ms: u64,
 }
 
@@ -57,11 +57,11 @@ impl Core {
         caller: Caller,
         message: Bytes,
     ) -> Result<(), RpcError> {
-        let shown = &self.presented(connections, caller);
-        self.authorize(shown, caller.method, &message)?;
+        let credentials = &self.credentials(connections, caller);
+        self.authorize(credentials, caller.method, &message)?;
         let _: SnapshotRequest = decode(message)?;
         let Some(connection) = connections.get(caller.connection) else { return Ok(()) };
-        if self.maintenance.snapshots.len() >= limits::SNAPSHOTS_MAX {
+        if self.maintenance.backups.len() >= limits::BACKUPS_MAX {
             return Err(error::TOO_MANY_REQUESTS);
         }
         let versions = Versions {
@@ -78,73 +78,82 @@ impl Core {
             is_made: false,
         };
         let pinned = backup.export.pinned();
-        let call = SnapshotCall {
-            making: Making::new(backup, Some(pinned)).blocking(),
-            patience: Patience::new(caller, self.now_ms),
+        let call = BackupCall {
+            streamed: StreamedResponse::new(backup, Some(pinned)).blocking(),
+            stall_timeout: StallTimeout::new(caller, self.now_ms),
             since_ms: caller.since_ms,
         };
         tracing::info!("sending database snapshot to client");
         connection.put(caller.stream, Call::Snapshot(Box::new(call)));
-        self.maintenance.snapshots.push_back(StreamKey::new(caller.connection, caller.stream));
+        self.maintenance.backups.push_back(StreamKey::new(caller.connection, caller.stream));
         Ok(())
     }
 
     /// Sends what has been made of each snapshot, and orders more where the client takes it.
-    pub(crate) fn feed_snapshots(&mut self, connections: &mut Connections) {
-        for _ in 0..self.maintenance.snapshots.len() {
-            let Some(key) = self.maintenance.snapshots.pop_front() else { break };
-            if self.feed_snapshot(connections, key) != Fed::IsOver {
-                self.maintenance.snapshots.push_back(key);
+    pub(crate) fn feed_backups(&mut self, connections: &mut Connections) {
+        for _ in 0..self.maintenance.backups.len() {
+            let Some(key) = self.maintenance.backups.pop_front() else { break };
+            if self.feed_backup(connections, key) != SliceStatus::Finished {
+                self.maintenance.backups.push_back(key);
             }
         }
     }
 
     /// The state that these calls have pinned is no more: another member's has taken its place.
-    pub(crate) fn end_snapshots(&mut self, connections: &mut Connections) {
-        for key in std::mem::take(&mut self.maintenance.snapshots) {
+    pub(crate) fn end_backups(&mut self, connections: &mut Connections) {
+        for key in std::mem::take(&mut self.maintenance.backups) {
             let Some((connection, stream)) = connections.touch_stream(key) else { continue };
             let Some(Call::Snapshot(call)) = connection.calls.get(&stream) else { continue };
-            let has_started = call.patience.has_made_some();
-            self.end_answer(connections, key, has_started, Err(error::LEADER_CHANGED));
+            let has_started = call.stall_timeout.has_started();
+            self.end_response(connections, key, has_started, Err(error::LEADER_CHANGED));
         }
     }
 
-    fn feed_snapshot(&mut self, connections: &mut Connections, key: StreamKey) -> Fed {
-        let Some((connection, stream)) = connections.stream(key) else { return Fed::IsOver };
-        let (outlet, queued) = (connection.outlet(stream), connection.queued(stream));
-        let Some(Call::Snapshot(call)) = connection.calls.get_mut(&stream) else {
-            return Fed::IsOver;
+    fn feed_backup(&mut self, connections: &mut Connections, key: StreamKey) -> SliceStatus {
+        let Some((connection, stream)) = connections.stream(key) else {
+            return SliceStatus::Finished;
         };
-        if let Some(code) = call.patience.verdict(queued, self.now_ms) {
+        let (capacity, queued) = (connection.capacity(stream), connection.queued(stream));
+        let Some(Call::Snapshot(call)) = connection.calls.get_mut(&stream) else {
+            return SliceStatus::Finished;
+        };
+        if let Some(code) = call.stall_timeout.reset_code(queued, self.now_ms) {
             tracing::warn!("the client stopped reading a database snapshot; ending the transfer");
             connection.forget(stream);
             if let Some((connection, stream)) = connections.touch_stream(key) {
                 connection.reset(stream, code);
             }
-            return Fed::IsOver;
+            return SliceStatus::Finished;
         }
-        let Some((made, end)) = self.make(&mut call.making, outlet, &mut 0) else {
-            return Fed::Waits;
+        let Some((output, end)) = self.next_slices(&mut call.streamed, capacity, &mut 0) else {
+            return SliceStatus::Waits;
         };
-        let starts = call.patience.made(made.bytes);
-        let (has_started, since_ms) = (call.patience.has_made_some(), call.since_ms);
-        let Some((connection, stream)) = connections.touch_stream(key) else { return Fed::IsOver };
-        self.metrics.sent(Method::Snapshot, made.messages);
-        let sent = connection.send_made(stream, made, starts);
-        let Some(end) = end else { return Fed::More };
+        let starts = call.stall_timeout.record_queued(output.bytes);
+        let (has_started, since_ms) = (call.stall_timeout.has_started(), call.since_ms);
+        let Some((connection, stream)) = connections.touch_stream(key) else {
+            return SliceStatus::Finished;
+        };
+        self.metrics.sent(Method::Snapshot, output.messages);
+        let sent = connection.send_slices(stream, output, starts);
+        let Some(end) = end else { return SliceStatus::More };
         if end.is_ok() {
             tracing::info!("successfully sent database snapshot to client");
             let took_ms = self.now_ms.saturating_sub(since_ms);
             self.metrics.observe(Timing::Snapshot, took_ms as f64 / 1e3);
         }
-        self.end_answer(connections, key, has_started, end.and(sent))
+        self.end_response(connections, key, has_started, end.and(sent))
     }
 }
 
-impl Work for Backup {
-    fn slice(&mut self, reader: &Reader<'_>, _: usize, made: &mut Made) -> Result<bool, Failure> {
-        let (view, bytes) = (reader.view(), limits::SNAPSHOT_SLICE_BYTES);
-        made.cost += bytes;
+impl Producer for Backup {
+    fn slice(
+        &mut self,
+        reader: &Reader<'_>,
+        _: usize,
+        output: &mut SliceOutput,
+    ) -> Result<bool, Failure> {
+        let (view, bytes) = (reader.view(), limits::BACKUP_SLICE_BYTES);
+        output.cost += bytes;
         let leaves = match &mut self.stage {
             Stage::Sending(leaves) => leaves,
             Stage::Planning(planner) => {
@@ -169,11 +178,11 @@ impl Work for Backup {
                 leaves.finish(ready);
             }
         }
-        self.blobs(made);
+        self.blobs(output);
         let is_done = self.is_made && self.ready.is_empty();
         if is_done {
             let hash = std::mem::take(&mut self.hash).finalize();
-            made.message(self.message(&hash));
+            output.message(self.message(&hash));
         }
         Ok(is_done)
     }
@@ -188,15 +197,15 @@ impl Backup {
     }
 
     /// What is ready, in messages of one size; at the end also the last, smaller one.
-    fn blobs(&mut self, made: &mut Made) {
-        let mut len = self.ready.len().min(2 * limits::SNAPSHOT_SLICE_BYTES);
+    fn blobs(&mut self, output: &mut SliceOutput) {
+        let mut len = self.ready.len().min(2 * limits::BACKUP_SLICE_BYTES);
         if !self.is_made || len < self.ready.len() {
             len -= len % BLOB_BYTES;
         }
         for blob in self.ready[..len].chunks(BLOB_BYTES) {
             self.hash.update(blob);
             self.remaining -= blob.len() as u64;
-            made.message(self.message(blob));
+            output.message(self.message(blob));
         }
         self.ready.drain(..len);
     }

@@ -20,13 +20,13 @@ use crate::proto::etcdserverpb::{
 use crate::proto::membershippb::DowngradeInfoSetRequest;
 use crate::raft::NodeId;
 use crate::rpc::Core;
-use crate::rpc::access::Presented;
+use crate::rpc::access::Credentials;
 use crate::rpc::encode::{Message, decode};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::metrics::Timing;
 use crate::rpc::reads::Read;
 use crate::rpc::transport::connection::{Caller, Connections, StreamKey};
-use crate::rpc::unary::{Answer, Then, attempt};
+use crate::rpc::unary::{AfterApply, UnaryResult, attempt};
 use crate::version;
 
 /// Changes that one slice of a hash takes in, so that a slice stays far under a millisecond.
@@ -69,10 +69,10 @@ pub struct HashTask {
     caller: Caller,
     /// For the header of the answer.
     revision: i64,
-    work: Work,
+    work: HashKind,
 }
 
-enum Work {
+enum HashKind {
     Kv(HashKv),
     Bucket(HashBucket),
 }
@@ -96,11 +96,11 @@ pub(crate) struct Service {
     pub transfers: Vec<(Caller, NodeId)>,
     pub hashes: VecDeque<HashTask>,
     pub hash_pages: PageWait,
-    pub snapshots: VecDeque<StreamKey>,
+    pub backups: VecDeque<StreamKey>,
 }
 
 impl Core {
-    pub(crate) fn status(&mut self, message: Bytes) -> Answer {
+    pub(crate) fn status(&mut self, message: Bytes) -> UnaryResult {
         let _: StatusRequest = attempt!(decode(message));
         let raft = self.node.raft();
         let applier = &self.node.applier;
@@ -108,7 +108,9 @@ impl Core {
         if raft.leader().is_none() {
             errors.push("etcdserver: no leader".to_owned());
         }
-        errors.extend(self.how_far().map(|how_far| format!("etcdserver: {how_far}")));
+        errors.extend(
+            self.catch_up_status().map(|catch_up_status| format!("etcdserver: {catch_up_status}")),
+        );
         errors.extend(self.other_histories().map(|refusal| format!("etcdserver: {refusal}")));
         errors.extend(applier.alarms.all().iter().map(alarm_text));
         let response = StatusResponse {
@@ -130,7 +132,7 @@ impl Core {
             }),
         };
         let body = prost::Message::encode_to_vec(&response);
-        Answer::Now(Ok(Message::new(&self.current_header(), &body)))
+        UnaryResult::Now(Ok(Message::new(&self.current_header(), &body)))
     }
 
     /// One line for each member that is refused because of its history.
@@ -140,7 +142,7 @@ impl Core {
     }
 
     /// How far this member is on its way to the state of the others, if it is sent one or has just got its first.
-    pub(crate) fn how_far(&self) -> Option<String> {
+    pub(crate) fn catch_up_status(&self) -> Option<String> {
         match self.node.arriving() {
             Some(arriving) => Some(arriving.to_string()),
             None if self.is_early && self.other_histories().next().is_none() => {
@@ -158,7 +160,7 @@ impl Core {
 
     /// A downgrade that is enabled changes what members say of their versions, and nothing else: there is no older
     /// ringd, and an older etcd takes the state by a snapshot.
-    pub(crate) fn downgrade(&mut self, caller: Caller, message: Bytes) -> Answer {
+    pub(crate) fn downgrade(&mut self, caller: Caller, message: Bytes) -> UnaryResult {
         let request: DowngradeRequest = attempt!(decode(message));
         let target = || target_of(&request.version).ok_or(error::BAD_DOWNGRADE_FORMAT);
         let asked = match DowngradeAction::try_from(request.action) {
@@ -206,9 +208,9 @@ impl Core {
             }
         };
         let set = prost::Message::encode_to_vec(&set);
-        let shown = &self.presented(connections, caller);
-        if let Answer::Now(result) =
-            self.propose(shown, caller, Kind::Downgrade, &set, Then::Downgraded)
+        let credentials = &self.credentials(connections, caller);
+        if let UnaryResult::Now(result) =
+            self.propose(credentials, caller, Kind::Downgrade, &set, AfterApply::Downgraded)
         {
             self.reply(connections, caller, result);
         }
@@ -245,7 +247,12 @@ impl Core {
         }
     }
 
-    pub(crate) fn alarm(&mut self, shown: &Presented, caller: Caller, message: Bytes) -> Answer {
+    pub(crate) fn alarm(
+        &mut self,
+        credentials: &Credentials,
+        caller: Caller,
+        message: Bytes,
+    ) -> UnaryResult {
         let request: AlarmRequest = attempt!(decode(message.clone()));
         // An unknown action counts as a question. As an entry, it would end etcd members.
         if request.action() != AlarmAction::Get {
@@ -253,7 +260,7 @@ impl Core {
                 // It would end members of etcd 3.5.
                 return RpcError::new(Code::InvalidArgument, "unknown alarm type").into();
             }
-            return self.propose(shown, caller, Kind::Alarm, &message, Then::Reply);
+            return self.propose(credentials, caller, Kind::Alarm, &message, AfterApply::Reply);
         }
         self.read_later(Read::Alarms(caller, request.alarm))
     }
@@ -263,27 +270,27 @@ impl Core {
         Ok(Message::new(&self.current_header(), &prost::Message::encode_to_vec(&response)))
     }
 
-    pub(crate) fn hash(&mut self, caller: Caller, message: Bytes) -> Answer {
+    pub(crate) fn hash(&mut self, caller: Caller, message: Bytes) -> UnaryResult {
         let _: HashRequest = attempt!(decode(message));
-        self.start_hash(caller, Work::Bucket(HashBucket::begin(0)))
+        self.start_hash(caller, HashKind::Bucket(HashBucket::begin(0)))
     }
 
-    pub(crate) fn hash_kv(&mut self, caller: Caller, message: Bytes) -> Answer {
+    pub(crate) fn hash_kv(&mut self, caller: Caller, message: Bytes) -> UnaryResult {
         let request: HashKvRequest = attempt!(decode(message));
         let applier = &self.node.applier;
         let reader = applier.mvcc.reader(applier.store.view());
         let hash = HashKv::begin(&reader, request.revision);
         let hash = attempt!(hash.map_err(|error| self.read_error(error)));
-        self.start_hash(caller, Work::Kv(hash))
+        self.start_hash(caller, HashKind::Kv(hash))
     }
 
-    fn start_hash(&mut self, caller: Caller, work: Work) -> Answer {
+    fn start_hash(&mut self, caller: Caller, work: HashKind) -> UnaryResult {
         if self.maintenance.hashes.len() >= HASHES_MAX {
             return error::TOO_MANY_REQUESTS.into();
         }
         let revision = self.node.applier.mvcc.current_revision();
         self.maintenance.hashes.push_back(HashTask { caller, revision, work });
-        Answer::Later
+        UnaryResult::Later
     }
 
     fn seconds_since(&self, caller: &Caller) -> f64 {
@@ -294,8 +301,8 @@ impl Core {
     pub(crate) fn step_hashes(&mut self, connections: &mut Connections) {
         let Some(mut task) = self.maintenance.hashes.pop_front() else { return };
         let from = match &task.work {
-            Work::Kv(hash) => hash.position(),
-            Work::Bucket(hash) => hash.position(),
+            HashKind::Kv(hash) => hash.position(),
+            HashKind::Bucket(hash) => hash.position(),
         };
         let lacks_pages = self.node.waits_for_pages(&mut self.maintenance.hash_pages, |it| {
             Trial::of_slice(it.mvcc.reader(it.store.view()), HASH_SLICE as u64, usize::MAX)
@@ -307,7 +314,7 @@ impl Core {
         let applier = &self.node.applier;
         let reader = applier.mvcc.reader(applier.store.view());
         let step = match &mut task.work {
-            Work::Kv(hash) => hash.step(&reader, HASH_SLICE).map(|done| {
+            HashKind::Kv(hash) => hash.step(&reader, HASH_SLICE).map(|done| {
                 done.map(|value| {
                     prost::Message::encode_to_vec(&HashKvResponse {
                         header: None,
@@ -317,7 +324,7 @@ impl Core {
                     })
                 })
             }),
-            Work::Bucket(hash) => hash.step(&reader, HASH_SLICE).map(|done| {
+            HashKind::Bucket(hash) => hash.step(&reader, HASH_SLICE).map(|done| {
                 let body =
                     |hash| prost::Message::encode_to_vec(&HashResponse { header: None, hash });
                 done.map(body)
@@ -329,8 +336,8 @@ impl Core {
             }
             Ok(Some(body)) => {
                 let timing = match task.work {
-                    Work::Kv(_) => Timing::HashRev,
-                    Work::Bucket(_) => Timing::Hash,
+                    HashKind::Kv(_) => Timing::HashRev,
+                    HashKind::Bucket(_) => Timing::Hash,
                 };
                 self.metrics.observe(timing, self.seconds_since(&task.caller));
                 Ok(Message::new(&self.header(task.revision), &body))
@@ -341,12 +348,12 @@ impl Core {
     }
 
     /// Answers when the store has given back what it can.
-    pub(crate) fn defragment(&mut self, caller: Caller, message: Bytes) -> Answer {
+    pub(crate) fn defragment(&mut self, caller: Caller, message: Bytes) -> UnaryResult {
         let _: DefragmentRequest = attempt!(decode(message));
         tracing::info!("starting defragment");
         let ticket = self.node.start_defragment();
         self.maintenance.defragments.push((caller, ticket));
-        Answer::Later
+        UnaryResult::Later
     }
 
     pub(crate) fn finish_defragments(&mut self, connections: &mut Connections) {

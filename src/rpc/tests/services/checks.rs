@@ -147,7 +147,7 @@ impl History {
         }
         match found.kvs.iter().eq(there.into_values()) {
             true => Ok(()),
-            false => Err(format!("a range is not what there was at {revision}")),
+            false => Err(format!("a range differs from the history at {revision}")),
         }
     }
 }

@@ -135,7 +135,7 @@ impl Contender {
                 let holder = holders.0.insert((self.kind, self.name), self.lease);
                 if let Some(holder) = holder {
                     let (kind, name, lease) = (self.kind, self.name, self.lease);
-                    return Err(format!("{kind:?} {name}: {lease} and {holder} have it at once"));
+                    return Err(format!("{kind:?} {name}: {lease} and {holder} both hold it"));
                 }
                 let key = match self.kind {
                     Kind::Lock => {
@@ -144,7 +144,7 @@ impl Contender {
                     }
                     Kind::Election => {
                         let answer: CampaignResponse = prost::Message::decode(message).unwrap();
-                        answer.leader.expect("whom it says to lead")
+                        answer.leader.expect("the response has a leader key")
                     }
                 };
                 self.state = State::Has { until_ms, key };

@@ -60,7 +60,7 @@ fn mutants_of_watchers_are_found() {
     set(Some(Mutant::CancelTakesSuccessor));
     let found = (0..10 * SEEDS).find_map(|seed| World::new(seed).run().err());
     set(None);
-    assert!(found.is_some(), "the watchers of others end, and nobody notices");
+    assert!(found.is_some(), "the mutant that cancels other watchers is not found");
 }
 
 /// Three members that are ready, and the index of one that does not lead.
@@ -152,7 +152,7 @@ fn whoever_waits_at_a_member_that_gets_a_whole_state_goes_on_waiting() {
     has.call(&mut net.machines[leader].bed, "/etcdserverpb.KV/Compact", &compact);
     run(&mut net, 6_000);
     let node = net.machines[follower].bed.server.node();
-    assert_eq!(node.snapshot_counts().received, 1, "a whole state has come");
+    assert_eq!(node.snapshot_counts().received, 1, "a snapshot was installed");
     assert!(waits.hear(&mut net.machines[follower].bed).is_empty());
     let revoke = LeaseRevokeRequest { id: 1 };
     has.call(&mut net.machines[leader].bed, "/etcdserverpb.Lease/LeaseRevoke", &revoke);

@@ -84,7 +84,7 @@ impl Watches {
             };
             let missing = self.watchers.iter().find(|(_, watcher)| is_missing(watcher));
             return match missing {
-                Some((id, _)) => Err(format!("watcher {id} has not heard all up to {told}")),
+                Some((id, _)) => Err(format!("watcher {id} lacks events up to {told}")),
                 None => Ok(()),
             };
         }
@@ -97,7 +97,7 @@ impl Watches {
         };
         if response.canceled {
             if response.compact_revision != 0 && response.compact_revision <= watcher.first {
-                return Err(format!("watcher {id} wants nothing that is compacted"));
+                return Err(format!("watcher {id} needs no compacted revision"));
             }
             self.watchers.remove(&id);
             return Ok(());
@@ -111,19 +111,21 @@ impl Watches {
         for event in &response.events {
             let revision = revision_of(event);
             let Some(at) = watcher.next(history) else {
-                return Err(format!("watcher {id} hears of {revision} once more"));
+                return Err(format!("watcher {id} got a duplicate of {revision}"));
             };
             let due = &history.changes[at];
             if (&due.kv, due.r#type) != (&event.kv, event.r#type) {
                 let due = revision_of(due);
-                return Err(format!("watcher {id} hears of {revision}, and {due} is due"));
+                return Err(format!("watcher {id} got {revision}, expected {due}"));
             }
             watcher.heard = at + 1;
         }
         let last = response.events.last().map_or(0, revision_of);
         let next = watcher.next(history).map(|at| revision_of(&history.changes[at]));
         if last > told || (!response.fragment && next == Some(last)) {
-            return Err(format!("watcher {id} hears a part of {last}, and is told {told}"));
+            return Err(format!(
+                "watcher {id} got only a part of {last}, with header revision {told}"
+            ));
         }
         Ok(())
     }
@@ -132,11 +134,11 @@ impl Watches {
     pub fn check_end(&self, history: &History) -> Result<(), String> {
         for (id, watcher) in &self.watchers {
             if watcher.first == 0 {
-                return Err(format!("watcher {id} was never made"));
+                return Err(format!("watcher {id} was never created"));
             }
             if let Some(at) = watcher.next(history) {
                 let revision = revision_of(&history.changes[at]);
-                return Err(format!("watcher {id} never hears of {revision}"));
+                return Err(format!("watcher {id} never got {revision}"));
             }
         }
         Ok(())

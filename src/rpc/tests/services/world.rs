@@ -174,7 +174,7 @@ impl World {
             match call {
                 Call::Watch(watches) => watches.check_end(&self.history)?,
                 Call::Observe(told) if *told != last => {
-                    return Err("an observer has not heard who leads at last".to_owned());
+                    return Err("an observer has not seen the final leader".to_owned());
                 }
                 _ => {}
             }
@@ -189,7 +189,7 @@ impl World {
             }
             self.step()?;
         }
-        Err(format!("{what}: it never came to that"))
+        Err(format!("timed out waiting for: {what}"))
     }
 
     /// Replaces lost connections by new ones.

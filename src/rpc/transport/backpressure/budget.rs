@@ -1,4 +1,4 @@
-//! The large requests of one connection, from their first bytes until they are served. `intake` moves them on.
+//! The large requests of one connection, from their first bytes until they are served. `large_requests` moves them on.
 //!
 //! Invariant: a request is removed when its call ends, and gives its share of the budget back when it is dropped.
 
@@ -83,7 +83,7 @@ pub(crate) struct LargeRequests {
     /// The connection is in the intake's list of all connections with large requests.
     pub is_listed: bool,
     /// The connection is in the intake's queue for windows.
-    pub takes_turns: bool,
+    pub awaits_window: bool,
     /// The initial window of its streams is narrowed.
     pub is_narrow: bool,
 }
@@ -160,7 +160,7 @@ impl LargeRequests {
     /// for all of them.
     pub fn received(&mut self, bytes: usize, now_ms: u64) {
         self.unnoticed_bytes += bytes;
-        if self.unnoticed_bytes >= limits::INTAKE_PROGRESS_BYTES {
+        if self.unnoticed_bytes >= limits::UPLOAD_PROGRESS_BYTES {
             (self.progress_ms, self.unnoticed_bytes) = (now_ms, 0);
         }
     }

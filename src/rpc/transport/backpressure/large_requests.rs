@@ -10,7 +10,7 @@
 //! Small requests do not come here.
 //!
 //! A waiting call ends when its client cancels it or its deadline passes, when the member applies nothing for the
-//! request timeout, or after [`limits::INTAKE_WAIT_MS`]. A client that stalls within a message loses that call if
+//! request timeout, or after [`limits::LARGE_REQUEST_WAIT_MS`]. A client that stalls within a message loses that call if
 //! others wait.
 
 use std::collections::VecDeque;
@@ -22,7 +22,7 @@ use crate::grpc::Code;
 use crate::h2::StreamId;
 use crate::node::LARGE_REQUEST_BYTES;
 use crate::rpc::method::Method;
-use crate::rpc::services::kv::decode::{Checked, Valid};
+use crate::rpc::services::kv::decode::{DecodedRequest, ValidRequest};
 use crate::rpc::transport::connection::{
     Call, Caller, ConnId, Connection, Connections, Sender, StreamKey,
 };
@@ -34,25 +34,25 @@ const _: () = assert!(
 );
 
 #[derive(Default)]
-pub(crate) struct Intake {
+pub(crate) struct LargeRequestQueue {
     budget: Budget,
     /// Connections that have large requests, or narrowed windows.
     listed: Vec<ConnId>,
     /// Connections with queued requests. They take turns.
-    turns: VecDeque<ConnId>,
+    round_robin: VecDeque<ConnId>,
     /// Complete requests, oldest first. Each scan removes those that have ended.
     complete: VecDeque<StreamKey>,
     /// When the first complete request can go on, if it waits only for time to pass.
     resume_ms: Option<u64>,
     /// Clients were not read in the last turn, and no request is served before this time.
-    was_choked: bool,
+    was_overloaded: bool,
     not_before_ms: u64,
     /// The applied index, and when it last changed.
     applied: (u64, u64),
     next_scan_ms: u64,
 }
 
-impl Intake {
+impl LargeRequestQueue {
     /// Whether a complete request waits to be served.
     pub fn has_complete(&self) -> bool {
         !self.complete.is_empty()
@@ -67,7 +67,7 @@ impl Intake {
 
     /// Notes that a request of this connection has to wait. If many do, their initial windows alone would add up.
     fn note_waiting(&mut self, connection: &mut Connection) {
-        if self.budget.requests() >= limits::INTAKE_REQUESTS_WIDE_MAX {
+        if self.budget.requests() >= limits::WIDE_WINDOW_REQUESTS_MAX {
             connection.narrow_windows(true);
         }
     }
@@ -89,7 +89,7 @@ impl Connection {
     }
 
     /// Lets the client send the rest of a request that was queued.
-    pub(crate) fn invite(&mut self, stream: StreamId) {
+    pub(crate) fn allow_upload(&mut self, stream: StreamId) {
         match self.sender() {
             Sender::Http2(mut h2) => h2.open_window(stream),
             Sender::Http1(http1) => http1.release(),
@@ -135,16 +135,16 @@ impl Server {
             // Padding can use up any window.
             return connection.open_window(stream);
         }
-        let (intake, now_ms) = (&mut self.core.intake, self.core.now_ms);
+        let (large_requests, now_ms) = (&mut self.core.large_requests, self.core.now_ms);
         connection.large.received(bytes, now_ms);
         if connection.large.get(stream).is_some() {
             return;
         }
         let stage = Stage::Queued { bytes: announced };
-        let request = LargeRequest::new(&intake.budget, stage, now_ms, client_deadline_ms);
-        intake.insert(connection, stream, request);
-        if !std::mem::replace(&mut connection.large.takes_turns, true) {
-            intake.turns.push_back(id);
+        let request = LargeRequest::new(&large_requests.budget, stage, now_ms, client_deadline_ms);
+        large_requests.insert(connection, stream, request);
+        if !std::mem::replace(&mut connection.large.awaits_window, true) {
+            large_requests.round_robin.push_back(id);
         }
         self.core.admit_queued(&mut self.connections);
         let Some(connection) = self.connections.get(id) else { return };
@@ -156,18 +156,18 @@ impl Server {
             if is_http1 {
                 connection.hold(stream);
             }
-            self.core.intake.note_waiting(connection);
+            self.core.large_requests.note_waiting(connection);
         }
     }
 
     /// Moves large requests on, as far as there is room now.
     pub(in crate::rpc) fn resume_large_requests(&mut self) {
         let core = &mut self.core;
-        if core.intake.listed.is_empty() {
+        if core.large_requests.listed.is_empty() {
             return;
         }
         core.serve_complete(&mut self.connections);
-        if self.core.now_ms >= self.core.intake.next_scan_ms {
+        if self.core.now_ms >= self.core.large_requests.next_scan_ms {
             self.scan_large_requests();
         }
         self.core.admit_queued(&mut self.connections);
@@ -175,20 +175,21 @@ impl Server {
 
     /// Ends the requests whose time is over, and restores windows that need not be narrow any more.
     fn scan_large_requests(&mut self) {
-        let Core { intake, node, options, now_ms, .. } = &mut self.core;
+        let Core { large_requests, node, options, now_ms, .. } = &mut self.core;
         let now_ms = *now_ms;
-        intake.next_scan_ms = now_ms + limits::DEADLINE_SCAN_MS;
+        large_requests.next_scan_ms = now_ms + limits::DEADLINE_SCAN_MS;
         let applied = node.applier.applied_index();
         // A member that has nothing to apply is not stuck: the budget is held by slow senders.
         let is_idle =
-            node.large_proposal_bytes() == 0 && !intake.has_complete() && !node.is_choked();
-        if intake.applied.0 != applied || is_idle {
-            intake.applied = (applied, now_ms);
+            node.large_proposal_bytes() == 0 && !large_requests.has_complete() && !node.is_choked();
+        if large_requests.applied.0 != applied || is_idle {
+            large_requests.applied = (applied, now_ms);
         }
-        let (is_contended, applied_ms) = (!intake.turns.is_empty(), intake.applied.1);
-        let is_calm = !is_contended && intake.complete.is_empty();
+        let (is_contended, applied_ms) =
+            (!large_requests.round_robin.is_empty(), large_requests.applied.1);
+        let is_calm = !is_contended && large_requests.complete.is_empty();
         let mut late = Vec::new();
-        intake.listed.retain(|id| {
+        large_requests.listed.retain(|id| {
             let Some(connection) = self.connections.get(*id) else { return false };
             let large = &mut connection.large;
             if node.is_choked() {
@@ -198,13 +199,13 @@ impl Server {
             for (stream, request) in large.iter() {
                 let end_ms = match request.stage {
                     Stage::Arriving { since_ms } if is_contended => {
-                        since_ms.max(large.progress_ms) + limits::INTAKE_STALL_MS
+                        since_ms.max(large.progress_ms) + limits::UPLOAD_STALL_MS
                     }
                     Stage::Arriving { .. } => u64::MAX,
                     Stage::Queued { .. } | Stage::Complete { .. } => {
                         let stuck_ms =
                             request.since_ms.max(applied_ms) + options.request_timeout_ms;
-                        stuck_ms.min(request.since_ms + limits::INTAKE_WAIT_MS)
+                        stuck_ms.min(request.since_ms + limits::LARGE_REQUEST_WAIT_MS)
                     }
                 };
                 if end_ms.min(request.client_deadline_ms) <= now_ms {
@@ -224,7 +225,7 @@ impl Server {
         for (id, stream) in late {
             self.end_large_request(id, stream);
         }
-        self.core.intake.complete.retain(|key| {
+        self.core.large_requests.complete.retain(|key| {
             let found = self.connections.stream(*key);
             found.is_some_and(|(connection, stream)| connection.large.get(stream).is_some())
         });
@@ -258,36 +259,36 @@ impl Server {
 impl Core {
     /// Gives windows to queued requests, one of each connection in turn.
     fn admit_queued(&mut self, connections: &mut Connections) {
-        let intake = &mut self.intake;
+        let large_requests = &mut self.large_requests;
         // How many connections in a row have used up their share.
         let mut skipped = 0;
-        while skipped < intake.turns.len()
-            && let Some(id) = intake.turns.pop_front()
+        while skipped < large_requests.round_robin.len()
+            && let Some(id) = large_requests.round_robin.pop_front()
         {
             let Some(Connection { large, .. }) = connections.get(id) else { continue };
             let Some((stream, bytes)) = large.first_queued() else {
-                large.takes_turns = false;
+                large.awaits_window = false;
                 continue;
             };
             let fits = |used, max| used == 0 || used + bytes <= max;
-            if !fits(large.reserved_bytes(), limits::CONNECTION_INTAKE_BYTES_MAX) {
-                intake.turns.push_back(id);
+            if !fits(large.reserved_bytes(), limits::CONNECTION_LARGE_REQUESTS_BYTES_MAX) {
+                large_requests.round_robin.push_back(id);
                 skipped += 1;
                 continue;
             }
-            let used = intake.budget.reserved_bytes() + self.node.large_proposal_bytes();
-            if !fits(used, limits::INTAKE_BYTES_MAX) {
+            let used = large_requests.budget.reserved_bytes() + self.node.large_proposal_bytes();
+            if !fits(used, limits::LARGE_REQUESTS_BYTES_MAX) {
                 // It stays first, so that smaller requests cannot overtake it for ever.
-                return intake.turns.push_front(id);
+                return large_requests.round_robin.push_front(id);
             }
             large.admit(stream, self.now_ms);
-            large.takes_turns = large.first_queued().is_some();
-            if large.takes_turns {
-                intake.turns.push_back(id);
+            large.awaits_window = large.first_queued().is_some();
+            if large.awaits_window {
+                large_requests.round_robin.push_back(id);
             }
             skipped = 0;
             if let Some(connection) = connections.touch(id) {
-                connection.invite(stream);
+                connection.allow_upload(stream);
             }
         }
     }
@@ -299,40 +300,43 @@ impl Core {
         caller: Caller,
         client_deadline_ms: u64,
         message: Bytes,
-        checked: Option<Checked>,
+        decoded: Option<DecodedRequest>,
         arrived: Option<LargeRequest>,
     ) {
         let Some(connection) = connections.touch(caller.connection) else { return };
         connection.large.progress_ms = self.now_ms;
         let (since_ms, was_held) =
             arrived.map_or((self.now_ms, false), |it| (it.since_ms, it.was_held));
-        let must_wait = was_held || client_deadline_ms <= self.now_ms || self.intake.has_complete();
+        let must_wait =
+            was_held || client_deadline_ms <= self.now_ms || self.large_requests.has_complete();
         if !must_wait && self.node.has_room_for(message.len()) {
-            return self.call(connections, caller, message, checked);
+            return self.call(connections, caller, message, decoded);
         }
         if matches!(caller.method, Method::Range | Method::Txn) && client_deadline_ms > self.now_ms
         {
             // Reads need no room in the node.
-            let checked = Checked::of(caller.method, message.clone(), self.options.max_txn_ops);
-            if matches!(checked.request, Ok(Valid::Range(_) | Valid::ReadOnly(_))) {
-                return self.call(connections, caller, message, Some(checked));
+            let decoded =
+                DecodedRequest::of(caller.method, message.clone(), self.options.max_txn_ops);
+            if matches!(decoded.request, Ok(ValidRequest::Range(_) | ValidRequest::ReadOnly(_))) {
+                return self.call(connections, caller, message, Some(decoded));
             }
         }
-        let kept_max = limits::CONNECTION_GATHERED_MAX_BYTES + self.message_bytes_max();
+        let kept_max = limits::CONNECTION_INPUT_MAX_BYTES + self.message_bytes_max();
         if connection.large.reserved_bytes() + message.len() > kept_max {
             return self.reply(connections, caller, Err(error::TOO_MANY_REQUESTS));
         }
         // A slice would keep the whole buffer alive that the request was read into. A longer message has its own.
         let is_slice = message.len() <= crate::h2::FRAME_BYTES_MAX;
         let message = if is_slice { Bytes::copy_from_slice(&message) } else { message };
-        let not_before_ms = if was_held { self.now_ms + limits::INTAKE_CATCH_UP_MS } else { 0 };
+        let not_before_ms = if was_held { self.now_ms + limits::CANCELLATION_GRACE_MS } else { 0 };
         let stage = Stage::Complete { caller, message, not_before_ms };
-        let intake = &mut self.intake;
-        let request = LargeRequest::new(&intake.budget, stage, since_ms, client_deadline_ms);
-        intake.insert(connection, caller.stream, request);
-        intake.complete.push_back(StreamKey::new(caller.connection, caller.stream));
-        intake.resume_ms = Some(self.now_ms);
-        intake.note_waiting(connection);
+        let large_requests = &mut self.large_requests;
+        let request =
+            LargeRequest::new(&large_requests.budget, stage, since_ms, client_deadline_ms);
+        large_requests.insert(connection, caller.stream, request);
+        large_requests.complete.push_back(StreamKey::new(caller.connection, caller.stream));
+        large_requests.resume_ms = Some(self.now_ms);
+        large_requests.note_waiting(connection);
     }
 
     /// The request timeout begins when a large request is served. The client's deadline stays.
@@ -345,12 +349,12 @@ impl Core {
     /// Serves complete requests in their order, until the node has no room or the turn has done its share.
     fn serve_complete(&mut self, connections: &mut Connections) {
         let is_choked = self.node.is_choked();
-        if std::mem::replace(&mut self.intake.was_choked, is_choked) && !is_choked {
-            self.intake.not_before_ms = self.now_ms + limits::INTAKE_CATCH_UP_MS;
+        if std::mem::replace(&mut self.large_requests.was_overloaded, is_choked) && !is_choked {
+            self.large_requests.not_before_ms = self.now_ms + limits::CANCELLATION_GRACE_MS;
         }
-        self.intake.resume_ms = None;
+        self.large_requests.resume_ms = None;
         let mut served_bytes = 0;
-        while let Some(&key) = self.intake.complete.front() {
+        while let Some(&key) = self.large_requests.complete.front() {
             let found = connections.stream(key).filter(|(connection, _)| !connection.is_closing());
             // The next scan ends a request whose deadline has passed.
             let request = found
@@ -359,19 +363,19 @@ impl Core {
             let Some(Stage::Complete { caller, message, not_before_ms }) =
                 request.map(|request| &request.stage)
             else {
-                self.intake.complete.pop_front();
+                self.large_requests.complete.pop_front();
                 continue;
             };
             if !self.node.has_room_for(message.len()) {
                 return;
             }
-            let resume_ms = self.intake.not_before_ms.max(*not_before_ms);
-            if resume_ms > self.now_ms || served_bytes >= limits::PIECES_PER_TURN_BYTES {
-                self.intake.resume_ms = Some(resume_ms.max(self.now_ms));
+            let resume_ms = self.large_requests.not_before_ms.max(*not_before_ms);
+            if resume_ms > self.now_ms || served_bytes >= limits::ITERATION_BUDGET_BYTES {
+                self.large_requests.resume_ms = Some(resume_ms.max(self.now_ms));
                 return;
             }
             let (caller, message) = (*caller, message.clone());
-            self.intake.complete.pop_front();
+            self.large_requests.complete.pop_front();
             let connection = connections.get(caller.connection);
             if let Some(request) = connection.and_then(|it| it.large.remove(caller.stream)) {
                 served_bytes += message.len();

@@ -19,7 +19,7 @@ pub struct Postponed {
     ranges: BTreeMap<StreamId, Waiting>,
     others: BTreeMap<StreamId, Waiting>,
     bytes: usize,
-    /// The connection is in [`Full`].
+    /// The connection is in [`BlockedConnections`].
     is_listed: bool,
 }
 
@@ -56,7 +56,7 @@ impl Postponed {
         // A slice would keep the whole buffer alive that the request was read into.
         let message = Bytes::copy_from_slice(message);
         let call = Waiting { caller, message, until_ms };
-        if self.bytes + call.bytes() > limits::CONNECTION_GATHERED_MAX_BYTES {
+        if self.bytes + call.bytes() > limits::CONNECTION_INPUT_MAX_BYTES {
             return false;
         }
         self.bytes += call.bytes();
@@ -75,7 +75,7 @@ impl Postponed {
         for method in [Method::Range, Method::Put] {
             let first = self.of(method).first_entry();
             if let Some(call) = first
-                && (queued < room_for(method) || call.get().until_ms <= now_ms)
+                && (queued < output_limit_for(method) || call.get().until_ms <= now_ms)
             {
                 let call = call.remove();
                 self.bytes -= call.bytes();
@@ -88,20 +88,20 @@ impl Postponed {
 
 /// Connections with postponed calls. They take turns.
 #[derive(Default)]
-pub struct Full {
+pub struct BlockedConnections {
     connections: VecDeque<ConnId>,
     /// The last turn has left calls for which there is room.
     pub is_behind: bool,
 }
 
-impl Full {
+impl BlockedConnections {
     pub fn is_empty(&self) -> bool {
         self.connections.is_empty()
     }
 }
 
 /// With so much waiting in its connection, a call of this method has to wait, too.
-pub fn room_for(method: Method) -> usize {
+pub fn output_limit_for(method: Method) -> usize {
     match method {
         Method::Range => limits::CONNECTION_OUTPUT_MAX_BYTES,
         _ => 2 * limits::CONNECTION_OUTPUT_MAX_BYTES,
@@ -117,29 +117,29 @@ impl Core {
         message: Bytes,
     ) {
         let Some(connection) = connections.get(caller.connection) else { return };
-        let until_ms = self.now_ms + limits::PINNED_STALL_MS;
+        let until_ms = self.now_ms + limits::STALL_TIMEOUT_MS;
         if !connection.postponed.push(caller, &message, until_ms) {
             return self.reply(connections, caller, Err(error::TOO_MANY_REQUESTS));
         }
         if !std::mem::replace(&mut connection.postponed.is_listed, true) {
-            self.full.connections.push_back(caller.connection);
+            self.blocked.connections.push_back(caller.connection);
         }
     }
 
     /// Goes on with calls for which there is room now, one of each connection after the other, until the turn has done
     /// its share.
     pub(crate) fn resume_postponed(&mut self, connections: &mut Connections) {
-        let mut budget = limits::PIECES_PER_TURN_BYTES;
+        let mut budget = limits::ITERATION_BUDGET_BYTES;
         // How many connections in a row have no room.
         let mut waiting = 0;
-        while budget > 0 && waiting < self.full.connections.len() {
-            let Some(id) = self.full.connections.pop_front() else { break };
+        while budget > 0 && waiting < self.blocked.connections.len() {
+            let Some(id) = self.blocked.connections.pop_front() else { break };
             let Some(connection) = connections.get(id) else { continue };
             if connection.postponed.is_empty() {
                 connection.postponed.is_listed = false;
                 continue;
             }
-            self.full.connections.push_back(id);
+            self.blocked.connections.push_back(id);
             let queued = connection.queued_total();
             let Some(call) = connection.postponed.next(queued, self.now_ms) else {
                 waiting += 1;
@@ -152,7 +152,7 @@ impl Core {
             });
             self.resume(connections, call);
         }
-        self.full.is_behind = waiting < self.full.connections.len();
+        self.blocked.is_behind = waiting < self.blocked.connections.len();
     }
 
     fn resume(&mut self, connections: &mut Connections, call: Waiting) {

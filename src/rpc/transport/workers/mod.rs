@@ -23,26 +23,26 @@ pub use worker::Front;
 use bytes::Bytes;
 
 use crate::h2::{ErrorCode, Event, StreamId};
-use crate::rpc::services::kv::decode::Checked;
+use crate::rpc::services::kv::decode::DecodedRequest;
 use crate::rpc::streaming::read_job::Errand;
 use crate::rpc::{ConnId, ListenerKind};
 
 /// A batch from a front to the server. Connections have the front's IDs, in both directions.
 #[derive(Default)]
 pub struct Reports {
-    list: Vec<(ConnId, Report)>,
+    list: Vec<(ConnId, WorkerEvent)>,
     /// The traffic of HTTP/2 connections. The server counts other traffic itself.
     received_bytes: usize,
     sent_bytes: usize,
-    errands_done: usize,
+    read_jobs_done: usize,
     /// All output up to the orders with this number has been sent.
     flushed: u64,
 }
 
-enum Report {
+enum WorkerEvent {
     Connected(ListenerKind),
     Secured(Option<String>),
-    /// Input that is not HTTP/2. The connection is not read again before [`Order::Read`].
+    /// Input that is not HTTP/2. The connection is not read again before [`WorkerCommand::Read`].
     Bytes(Bytes),
     Http2,
     Event(Event),
@@ -50,13 +50,13 @@ enum Report {
     Request {
         stream: StreamId,
         data: Bytes,
-        checked: Checked,
+        decoded: DecodedRequest,
         end_stream: bool,
     },
     /// This many bytes have left the connection's output queue.
-    Gone(usize),
+    Sent(usize),
     /// This many bytes have left one stream's output queue.
-    StreamGone(StreamId, usize),
+    StreamSent(StreamId, usize),
     InputEnded,
     Closed,
 }
@@ -64,23 +64,23 @@ enum Report {
 /// A batch from the server to a front.
 #[derive(Default)]
 pub struct Orders {
-    list: Vec<(ConnId, Order)>,
+    list: Vec<(ConnId, WorkerCommand)>,
     /// The content of all [`Output::Copied`].
     copied: Vec<u8>,
-    errands: Vec<Errand>,
+    read_jobs: Vec<Errand>,
     number: u64,
-    condition: Condition,
+    server_state: ServerState,
 }
 
 /// The server-wide state that each front needs.
 #[derive(Clone, Copy, Default, PartialEq)]
-struct Condition {
+struct ServerState {
     is_choked: bool,
     is_stopping: bool,
 }
 
 /// The flags of `Headers` and `Data` end the stream.
-enum Order {
+enum WorkerCommand {
     /// The message of a unary call that has succeeded.
     Respond(StreamId, Output),
     Headers(StreamId, Output, bool),

@@ -7,12 +7,12 @@ use std::rc::Rc;
 
 use rustc_hash::FxHashMap;
 
-use super::{Order, Orders, Output};
+use super::{Orders, Output, WorkerCommand};
 use crate::h2::{self, ErrorCode, StreamId};
 use crate::rpc::{ConnId, encode, limits};
 
 pub struct Remote {
-    pub front: usize,
+    pub worker: usize,
     /// The front's ID of the connection.
     pub(super) id: ConnId,
     orders: Rc<RefCell<Orders>>,
@@ -24,9 +24,9 @@ pub struct Remote {
 }
 
 impl Remote {
-    pub(super) fn new(front: usize, id: ConnId, orders: Rc<RefCell<Orders>>) -> Remote {
+    pub(super) fn new(worker: usize, id: ConnId, orders: Rc<RefCell<Orders>>) -> Remote {
         Remote {
-            front,
+            worker,
             id,
             orders,
             queued_total: 0,
@@ -35,13 +35,13 @@ impl Remote {
         }
     }
 
-    pub(super) fn order(&self, order: Order) {
-        self.orders.borrow_mut().list.push((self.id, order));
+    pub(super) fn command(&self, command: WorkerCommand) {
+        self.orders.borrow_mut().list.push((self.id, command));
     }
 
-    fn send(&mut self, bytes: Cow<'_, [u8]>, order: impl FnOnce(Output) -> Order) {
+    fn send(&mut self, bytes: Cow<'_, [u8]>, command: impl FnOnce(Output) -> WorkerCommand) {
         self.queued_total += bytes.len();
-        let output = if bytes.len() > limits::ORDER_COPY_BYTES_MAX {
+        let output = if bytes.len() > limits::COMMAND_COPY_BYTES_MAX {
             // Spare capacity would wait with it, and no limit would count that.
             let mut bytes = bytes.into_owned();
             bytes.shrink_to_fit();
@@ -51,10 +51,10 @@ impl Remote {
             copied.extend_from_slice(&bytes);
             Output::Copied(copied.len() - bytes.len()..copied.len())
         };
-        self.order(order(output));
+        self.command(command(output));
     }
 
-    pub(super) fn stream_gone(&mut self, stream: StreamId, bytes: usize) {
+    pub(super) fn stream_sent(&mut self, stream: StreamId, bytes: usize) {
         if let Entry::Occupied(mut queued) = self.queued.entry(stream) {
             *queued.get_mut() -= bytes;
             if *queued.get() == 0 {
@@ -66,94 +66,96 @@ impl Remote {
 
 /// The sending side of HTTP/2, on this thread or on a front. The methods are those of [`h2::Connection`].
 pub enum Http2<'c> {
-    Here(&'c mut h2::Connection),
-    There(&'c mut Remote),
+    Local(&'c mut h2::Connection),
+    Remote(&'c mut Remote),
 }
 
 impl Http2<'_> {
     /// Answers a unary call that has succeeded.
     pub fn respond(&mut self, stream: StreamId, message: Vec<u8>) {
         match self {
-            Http2::Here(h2) => h2.respond(stream, &encode::HEADERS, message, &encode::TRAILERS_OK),
-            Http2::There(remote) => remote.send(message.into(), |it| Order::Respond(stream, it)),
+            Http2::Local(h2) => h2.respond(stream, &encode::HEADERS, message, &encode::TRAILERS_OK),
+            Http2::Remote(remote) => {
+                remote.send(message.into(), |it| WorkerCommand::Respond(stream, it))
+            }
         }
     }
 
     pub fn send_headers(&mut self, stream: StreamId, block: &[u8], end_stream: bool) {
         match self {
-            Http2::Here(h2) => h2.send_headers(stream, block, end_stream),
-            Http2::There(remote) => {
-                remote.send(block.into(), |it| Order::Headers(stream, it, end_stream))
+            Http2::Local(h2) => h2.send_headers(stream, block, end_stream),
+            Http2::Remote(remote) => {
+                remote.send(block.into(), |it| WorkerCommand::Headers(stream, it, end_stream))
             }
         }
     }
 
     pub fn send_data(&mut self, stream: StreamId, data: Vec<u8>, end_stream: bool) {
         match self {
-            Http2::Here(h2) => h2.send_data(stream, data, end_stream),
-            Http2::There(remote) => {
+            Http2::Local(h2) => h2.send_data(stream, data, end_stream),
+            Http2::Remote(remote) => {
                 if !data.is_empty() {
                     *remote.queued.entry(stream).or_default() += data.len();
                 }
-                remote.send(data.into(), |it| Order::Data(stream, it, end_stream));
+                remote.send(data.into(), |it| WorkerCommand::Data(stream, it, end_stream));
             }
         }
     }
 
     pub fn reset(&mut self, stream: StreamId, code: ErrorCode) {
         match self {
-            Http2::Here(h2) => h2.reset(stream, code),
-            Http2::There(remote) => remote.order(Order::Reset(stream, code)),
+            Http2::Local(h2) => h2.reset(stream, code),
+            Http2::Remote(remote) => remote.command(WorkerCommand::Reset(stream, code)),
         }
     }
 
     pub fn hold(&mut self, stream: StreamId) {
         match self {
-            Http2::Here(h2) => h2.hold(stream),
-            Http2::There(remote) => remote.order(Order::Hold(stream)),
+            Http2::Local(h2) => h2.hold(stream),
+            Http2::Remote(remote) => remote.command(WorkerCommand::Hold(stream)),
         }
     }
 
     pub fn release(&mut self, stream: StreamId) {
         match self {
-            Http2::Here(h2) => h2.release(stream),
-            Http2::There(remote) => remote.order(Order::Release(stream)),
+            Http2::Local(h2) => h2.release(stream),
+            Http2::Remote(remote) => remote.command(WorkerCommand::Release(stream)),
         }
     }
 
     pub fn open_window(&mut self, stream: StreamId) {
         match self {
-            Http2::Here(h2) => h2.open_window(stream),
-            Http2::There(remote) => remote.order(Order::OpenWindow(stream)),
+            Http2::Local(h2) => h2.open_window(stream),
+            Http2::Remote(remote) => remote.command(WorkerCommand::OpenWindow(stream)),
         }
     }
 
     pub fn narrow_windows(&mut self, is_narrow: bool) {
         match self {
-            Http2::Here(h2) => h2.narrow_windows(is_narrow),
-            Http2::There(remote) => remote.order(Order::NarrowWindows(is_narrow)),
+            Http2::Local(h2) => h2.narrow_windows(is_narrow),
+            Http2::Remote(remote) => remote.command(WorkerCommand::NarrowWindows(is_narrow)),
         }
     }
 
     /// Open streams are finished, and no new ones are served.
     pub fn go_away(&mut self, debug: &'static [u8]) {
         match self {
-            Http2::Here(h2) => h2.go_away(ErrorCode::NO_ERROR, debug),
-            Http2::There(remote) => remote.order(Order::GoAway(debug)),
+            Http2::Local(h2) => h2.go_away(ErrorCode::NO_ERROR, debug),
+            Http2::Remote(remote) => remote.command(WorkerCommand::GoAway(debug)),
         }
     }
 
     pub fn queued(&self, stream: StreamId) -> usize {
         match self {
-            Http2::Here(h2) => h2.queued(stream),
-            Http2::There(remote) => remote.queued.get(&stream).copied().unwrap_or(0),
+            Http2::Local(h2) => h2.queued(stream),
+            Http2::Remote(remote) => remote.queued.get(&stream).copied().unwrap_or(0),
         }
     }
 
     pub fn queued_total(&self) -> usize {
         match self {
-            Http2::Here(h2) => h2.queued_total(),
-            Http2::There(remote) => remote.queued_total,
+            Http2::Local(h2) => h2.queued_total(),
+            Http2::Remote(remote) => remote.queued_total,
         }
     }
 }

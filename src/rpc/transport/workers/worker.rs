@@ -6,11 +6,11 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
-use super::{Condition, Order, Orders, Output, Report, Reports};
+use super::{Orders, Output, Reports, ServerState, WorkerCommand, WorkerEvent};
 use crate::grpc;
 use crate::h2::{self, ErrorCode, Event, Gathered, Sink, StreamId};
-use crate::rpc::services::kv::decode::Checked;
-use crate::rpc::streaming::read_job::Errands;
+use crate::rpc::services::kv::decode::DecodedRequest;
+use crate::rpc::streaming::read_job::ReadJobQueue;
 use crate::rpc::transport::connection::{begins_http2, open_http2};
 use crate::rpc::transport::dispatch::known_method;
 use crate::rpc::{ConnId, Endpoint, ListenerKind, encode, limits};
@@ -18,14 +18,14 @@ use crate::rpc::{ConnId, Endpoint, ListenerKind, encode, limits};
 pub struct Front {
     h2: h2::Limits,
     txn_ops_max: usize,
-    lines: FxHashMap<ConnId, Line>,
+    connections: FxHashMap<ConnId, WorkerConnection>,
     last_id: u64,
     dirty: Vec<ConnId>,
     outbox: Outbox,
-    errands: Errands,
+    read_jobs: ReadJobQueue,
     /// The sequence number of the last batch of orders.
     number: u64,
-    condition: Condition,
+    server_state: ServerState,
     flushed: u64,
     next_scan_ms: u64,
 }
@@ -35,22 +35,22 @@ pub struct Front {
 struct Outbox {
     reports: Reports,
     input_bytes: usize,
-    stream_bytes_gone: usize,
+    stream_bytes_sent: usize,
     /// The server may be waiting for something in it. Other news does not wake the server.
     is_urgent: bool,
 }
 
 impl Outbox {
-    fn push(&mut self, id: ConnId, report: Report) {
+    fn push(&mut self, id: ConnId, report: WorkerEvent) {
         self.reports.list.push((id, report));
         self.is_urgent = true;
     }
 }
 
-struct Line {
+struct WorkerConnection {
     kind: ListenerKind,
     is_secure: bool,
-    speech: Speech,
+    protocol: WireProtocol,
     /// Output that the server still counts as waiting: all of it, and that of streaming answers.
     counted_total: usize,
     counted: FxHashMap<StreamId, usize>,
@@ -60,7 +60,7 @@ struct Line {
     spoke_tls: bool,
 }
 
-enum Speech {
+enum WireProtocol {
     /// The first bytes, which are too few to tell.
     Unknown(Vec<u8>),
     Http2(Box<h2::Connection>),
@@ -73,27 +73,27 @@ impl Front {
         Front {
             h2,
             txn_ops_max,
-            lines: FxHashMap::default(),
+            connections: FxHashMap::default(),
             last_id: 0,
             dirty: Vec::new(),
             outbox: Outbox::default(),
-            errands: Errands::default(),
+            read_jobs: ReadJobQueue::default(),
             number: 0,
-            condition: Condition::default(),
+            server_state: ServerState::default(),
             flushed: 0,
             next_scan_ms: 0,
         }
     }
 
     pub fn receive_orders(&mut self, orders: Orders) {
-        (self.number, self.condition) = (orders.number, orders.condition);
-        let all = self.errands.len() + orders.errands.len();
-        orders.errands.into_iter().for_each(|errand| self.errands.push(errand));
-        self.outbox.reports.errands_done += all - self.errands.len();
-        for (id, order) in orders.list {
-            if let Some(line) = self.lines.get_mut(&id) {
-                line.touch(id, &mut self.dirty);
-                line.obey(order, &orders.copied);
+        (self.number, self.server_state) = (orders.number, orders.server_state);
+        let all = self.read_jobs.len() + orders.read_jobs.len();
+        orders.read_jobs.into_iter().for_each(|read_job| self.read_jobs.push(read_job));
+        self.outbox.reports.read_jobs_done += all - self.read_jobs.len();
+        for (id, command) in orders.list {
+            if let Some(connection) = self.connections.get_mut(&id) {
+                connection.touch(id, &mut self.dirty);
+                connection.execute(command, &orders.copied);
             }
         }
     }
@@ -114,9 +114,9 @@ impl Front {
 
     /// Runs the next errand. False if there is none.
     pub fn run_errand(&mut self) -> bool {
-        let Some(errand) = self.errands.pop() else { return false };
-        errand.run();
-        self.outbox.reports.errands_done += 1;
+        let Some(read_job) = self.read_jobs.pop() else { return false };
+        read_job.run();
+        self.outbox.reports.read_jobs_done += 1;
         self.outbox.is_urgent = true;
         true
     }
@@ -130,24 +130,24 @@ impl Front {
         let reports = &self.outbox.reports;
         self.outbox.is_urgent |=
             reports.sent_bytes + reports.received_bytes + reports.list.len() > 0;
-        for (id, line) in &mut self.lines {
-            if let Speech::Http2(h2) = &mut line.speech
+        for (id, connection) in &mut self.connections {
+            if let WireProtocol::Http2(h2) = &mut connection.protocol
                 && h2.next_timeout().is_some_and(|at_ms| at_ms <= now_ms)
             {
                 h2.timeout(now_ms);
-                line.touch(*id, &mut self.dirty);
+                connection.touch(*id, &mut self.dirty);
             }
         }
     }
 
     /// When the thread needs its next turn at the latest.
     pub fn next_deadline(&self, now_ms: u64) -> u64 {
-        if self.errands.len() == 0 && self.dirty.is_empty() { self.next_scan_ms } else { now_ms }
+        if self.read_jobs.len() == 0 && self.dirty.is_empty() { self.next_scan_ms } else { now_ms }
     }
 
     /// Whether a stopping server waits to hear that the sockets have taken all output.
     pub fn awaits_flush(&self) -> bool {
-        self.condition.is_stopping && self.flushed < self.number
+        self.server_state.is_stopping && self.flushed < self.number
     }
 
     pub fn flushed(&mut self) {
@@ -156,14 +156,14 @@ impl Front {
     }
 }
 
-impl Line {
+impl WorkerConnection {
     fn touch(&mut self, id: ConnId, dirty: &mut Vec<ConnId>) {
         if !std::mem::replace(&mut self.is_dirty, true) {
             dirty.push(id);
         }
     }
 
-    fn obey(&mut self, order: Order, copied: &[u8]) {
+    fn execute(&mut self, command: WorkerCommand, copied: &[u8]) {
         let mut count = |output: Output| {
             let bytes = match output {
                 Output::Copied(place) => Cow::Borrowed(&copied[place]),
@@ -172,47 +172,51 @@ impl Line {
             self.counted_total += bytes.len();
             bytes
         };
-        match (order, &mut self.speech) {
-            (Order::Respond(stream, message), Speech::Http2(h2)) => {
+        match (command, &mut self.protocol) {
+            (WorkerCommand::Respond(stream, message), WireProtocol::Http2(h2)) => {
                 h2.respond(stream, &encode::HEADERS, count(message), &encode::TRAILERS_OK);
             }
-            (Order::Headers(stream, block, end), Speech::Http2(h2)) => {
+            (WorkerCommand::Headers(stream, block, end), WireProtocol::Http2(h2)) => {
                 h2.send_headers(stream, &count(block), end)
             }
-            (Order::Data(stream, data, end), Speech::Http2(h2)) => {
+            (WorkerCommand::Data(stream, data, end), WireProtocol::Http2(h2)) => {
                 let data = count(data);
                 *self.counted.entry(stream).or_default() += data.len();
                 h2.send_data(stream, data, end);
             }
-            (Order::Reset(stream, code), Speech::Http2(h2)) => h2.reset(stream, code),
-            (Order::Hold(stream), Speech::Http2(h2)) => h2.hold(stream),
-            (Order::Release(stream), Speech::Http2(h2)) => h2.release(stream),
-            (Order::OpenWindow(stream), Speech::Http2(h2)) => h2.open_window(stream),
-            (Order::NarrowWindows(is_narrow), Speech::Http2(h2)) => h2.narrow_windows(is_narrow),
-            (Order::GoAway(debug), Speech::Http2(h2)) => h2.go_away(ErrorCode::NO_ERROR, debug),
-            (Order::Bytes(bytes), Speech::Other(output)) => {
+            (WorkerCommand::Reset(stream, code), WireProtocol::Http2(h2)) => h2.reset(stream, code),
+            (WorkerCommand::Hold(stream), WireProtocol::Http2(h2)) => h2.hold(stream),
+            (WorkerCommand::Release(stream), WireProtocol::Http2(h2)) => h2.release(stream),
+            (WorkerCommand::OpenWindow(stream), WireProtocol::Http2(h2)) => h2.open_window(stream),
+            (WorkerCommand::NarrowWindows(is_narrow), WireProtocol::Http2(h2)) => {
+                h2.narrow_windows(is_narrow)
+            }
+            (WorkerCommand::GoAway(debug), WireProtocol::Http2(h2)) => {
+                h2.go_away(ErrorCode::NO_ERROR, debug)
+            }
+            (WorkerCommand::Bytes(bytes), WireProtocol::Other(output)) => {
                 self.counted_total += bytes.len();
                 output.push_back(bytes.into());
             }
-            (Order::Read(reads), _) => self.is_paused = !reads,
-            (Order::Close { spoke_tls }, _) => {
+            (WorkerCommand::Read(reads), _) => self.is_paused = !reads,
+            (WorkerCommand::Close { spoke_tls }, _) => {
                 (self.is_closing, self.spoke_tls) = (true, spoke_tls)
             }
-            _ => unreachable!("the server has heard which protocol a connection speaks"),
+            _ => unreachable!("the server knows the connection's protocol"),
         }
     }
 
     /// Reports output that was sent or dropped.
-    fn report_gone(&mut self, id: ConnId, outbox: &mut Outbox) {
-        let queued_total = match &self.speech {
-            Speech::Unknown(_) => 0,
-            Speech::Other(output) => output.iter().map(Bytes::len).sum(),
-            Speech::Http2(h2) => {
+    fn report_sent(&mut self, id: ConnId, outbox: &mut Outbox) {
+        let queued_total = match &self.protocol {
+            WireProtocol::Unknown(_) => 0,
+            WireProtocol::Other(output) => output.iter().map(Bytes::len).sum(),
+            WireProtocol::Http2(h2) => {
                 self.counted.retain(|stream, counted| {
                     let gone = *counted - h2.queued(*stream).min(*counted);
                     if gone > 0 {
-                        outbox.reports.list.push((id, Report::StreamGone(*stream, gone)));
-                        outbox.stream_bytes_gone += gone;
+                        outbox.reports.list.push((id, WorkerEvent::StreamSent(*stream, gone)));
+                        outbox.stream_bytes_sent += gone;
                     }
                     *counted -= gone;
                     *counted > 0
@@ -220,39 +224,39 @@ impl Line {
                 h2.queued_total()
             }
         };
-        outbox.is_urgent |= outbox.stream_bytes_gone >= limits::UNREPORTED_STREAM_BYTES_MAX;
+        outbox.is_urgent |= outbox.stream_bytes_sent >= limits::UNREPORTED_STREAM_BYTES_MAX;
         let gone = self.counted_total.saturating_sub(queued_total);
         if gone >= limits::UNREPORTED_BYTES_MAX {
             self.counted_total -= gone;
-            outbox.push(id, Report::Gone(gone));
+            outbox.push(id, WorkerEvent::Sent(gone));
         }
     }
 }
 
 /// Decodes and validates a request for keys that has come in one frame, as nearly all do. The server collects other
 /// messages itself, because it keeps the limits on incomplete ones.
-fn report_of(event: Event, h2: &mut h2::Connection, txn_ops_max: usize) -> Report {
+fn event_for_server(event: Event, h2: &mut h2::Connection, txn_ops_max: usize) -> WorkerEvent {
     match event {
         Event::Headers { stream, ref head, .. } => {
             let method = known_method(head).map(|known| known.method);
-            let place = Checked::METHODS.iter().position(|checked| Some(*checked) == method);
+            let place = DecodedRequest::METHODS.iter().position(|decoded| Some(*decoded) == method);
             h2.swap_memo(stream, place.map(|place| place as u8));
-            Report::Event(event)
+            WorkerEvent::Event(event)
         }
         Event::Data { stream, data, end_stream } => match h2.swap_memo(stream, None) {
             Some(place) if grpc::is_one_message(&data) => {
                 let (method, message) =
-                    (Checked::METHODS[usize::from(place)], data.slice(grpc::PREFIX_LEN..));
-                Report::Request {
+                    (DecodedRequest::METHODS[usize::from(place)], data.slice(grpc::PREFIX_LEN..));
+                WorkerEvent::Request {
                     stream,
                     data,
-                    checked: Checked::of(method, message, txn_ops_max),
+                    decoded: DecodedRequest::of(method, message, txn_ops_max),
                     end_stream,
                 }
             }
-            _ => Report::Event(Event::Data { stream, data, end_stream }),
+            _ => WorkerEvent::Event(Event::Data { stream, data, end_stream }),
         },
-        event => Report::Event(event),
+        event => WorkerEvent::Event(event),
     }
 }
 
@@ -260,10 +264,10 @@ impl Endpoint for Front {
     fn connect(&mut self, kind: ListenerKind, _: u64) -> Option<ConnId> {
         self.last_id += 1;
         let id = ConnId::numbered(self.last_id);
-        let line = Line {
+        let connection = WorkerConnection {
             kind,
             is_secure: false,
-            speech: Speech::Unknown(Vec::new()),
+            protocol: WireProtocol::Unknown(Vec::new()),
             counted_total: 0,
             counted: FxHashMap::default(),
             is_paused: false,
@@ -271,100 +275,106 @@ impl Endpoint for Front {
             is_closing: false,
             spoke_tls: false,
         };
-        self.lines.insert(id, line);
-        self.outbox.push(id, Report::Connected(kind));
+        self.connections.insert(id, connection);
+        self.outbox.push(id, WorkerEvent::Connected(kind));
         Some(id)
     }
 
     fn secured(&mut self, id: ConnId, common_name: Option<&str>) {
-        if let Some(line) = self.lines.get_mut(&id) {
-            line.is_secure = true;
-            self.outbox.push(id, Report::Secured(common_name.map(str::to_owned)));
+        if let Some(connection) = self.connections.get_mut(&id) {
+            connection.is_secure = true;
+            self.outbox.push(id, WorkerEvent::Secured(common_name.map(str::to_owned)));
         }
     }
 
     fn wants_read(&mut self, id: ConnId) -> bool {
-        let Some(line) = self.lines.get(&id) else { return false };
-        let is_stuffed = matches!(&line.speech, Speech::Http2(h2) if !h2.wants_input());
-        !(is_stuffed
-            || line.is_paused
-            || line.is_closing
-            || self.condition.is_choked
+        let Some(connection) = self.connections.get(&id) else { return false };
+        let is_backed_up =
+            matches!(&connection.protocol, WireProtocol::Http2(h2) if !h2.wants_input());
+        !(is_backed_up
+            || connection.is_paused
+            || connection.is_closing
+            || self.server_state.is_choked
             || self.is_full())
     }
 
     fn receive(&mut self, id: ConnId, mut input: Bytes, now_ms: u64) {
-        let Some(line) = self.lines.get_mut(&id) else { return };
+        let Some(connection) = self.connections.get_mut(&id) else { return };
         self.outbox.input_bytes += input.len();
-        if let Speech::Unknown(seen) = &mut line.speech {
+        if let WireProtocol::Unknown(seen) = &mut connection.protocol {
             seen.extend_from_slice(&input);
-            let Some(is_http2) = begins_http2(seen, line.kind, line.is_secure) else { return };
+            let Some(is_http2) = begins_http2(seen, connection.kind, connection.is_secure) else {
+                return;
+            };
             input = std::mem::take(seen).into();
-            line.speech = Speech::Other(VecDeque::new());
+            connection.protocol = WireProtocol::Other(VecDeque::new());
             if is_http2 {
-                line.speech = Speech::Http2(open_http2(&self.h2, line.is_secure));
-                self.outbox.push(id, Report::Http2);
+                connection.protocol =
+                    WireProtocol::Http2(open_http2(&self.h2, connection.is_secure));
+                self.outbox.push(id, WorkerEvent::Http2);
             }
         }
-        let Speech::Http2(h2) = &mut line.speech else {
-            line.is_paused = true;
-            return self.outbox.push(id, Report::Bytes(input));
+        let WireProtocol::Http2(h2) = &mut connection.protocol else {
+            connection.is_paused = true;
+            return self.outbox.push(id, WorkerEvent::Bytes(input));
         };
         self.outbox.reports.received_bytes += input.len();
-        line.is_closing |= h2.receive(input, now_ms).is_err();
+        connection.is_closing |= h2.receive(input, now_ms).is_err();
         while let Some(event) = h2.poll_event() {
-            self.outbox.push(id, report_of(event, h2, self.txn_ops_max));
+            self.outbox.push(id, event_for_server(event, h2, self.txn_ops_max));
         }
-        line.touch(id, &mut self.dirty);
+        connection.touch(id, &mut self.dirty);
     }
 
     fn end_input(&mut self, id: ConnId) {
-        self.outbox.push(id, Report::InputEnded);
+        self.outbox.push(id, WorkerEvent::InputEnded);
     }
 
     fn drain_dirty(&mut self, into: &mut Vec<ConnId>) {
         for id in self.dirty.drain(..) {
-            if let Some(line) = self.lines.get_mut(&id) {
-                line.is_dirty = false;
+            if let Some(connection) = self.connections.get_mut(&id) {
+                connection.is_dirty = false;
                 into.push(id);
             }
         }
     }
 
     fn take_output(&mut self, id: ConnId, max: usize, out: &mut Gathered) {
-        let Some(line) = self.lines.get_mut(&id) else { return };
+        let Some(connection) = self.connections.get_mut(&id) else { return };
         let before = out.len();
-        match &mut line.speech {
-            Speech::Unknown(_) => {}
-            Speech::Http2(h2) => {
+        match &mut connection.protocol {
+            WireProtocol::Unknown(_) => {}
+            WireProtocol::Http2(h2) => {
                 h2.take_output(max, out);
                 self.outbox.reports.sent_bytes += out.len() - before;
             }
-            Speech::Other(output) => {
+            WireProtocol::Other(output) => {
                 if let Some(first) = output.front_mut() {
                     out.share(first.split_to(first.len().min(max)));
                 }
                 output.pop_front_if(|first| first.is_empty());
             }
         }
-        line.report_gone(id, &mut self.outbox);
+        connection.report_sent(id, &mut self.outbox);
     }
 
     fn should_close(&mut self, id: ConnId) -> bool {
-        self.lines.get(&id).is_none_or(|line| match &line.speech {
-            Speech::Unknown(_) => line.is_closing,
-            Speech::Http2(h2) => h2.is_closed() || (line.is_closing && !h2.wants_output()),
-            Speech::Other(output) => line.is_closing && output.is_empty(),
+        self.connections.get(&id).is_none_or(|connection| match &connection.protocol {
+            WireProtocol::Unknown(_) => connection.is_closing,
+            WireProtocol::Http2(h2) => {
+                h2.is_closed() || (connection.is_closing && !h2.wants_output())
+            }
+            WireProtocol::Other(output) => connection.is_closing && output.is_empty(),
         })
     }
 
     fn spoke_tls(&mut self, id: ConnId) -> bool {
-        self.lines.get(&id).is_some_and(|line| line.spoke_tls)
+        self.connections.get(&id).is_some_and(|connection| connection.spoke_tls)
     }
 
     fn disconnect(&mut self, id: ConnId) {
-        if self.lines.remove(&id).is_some() {
-            self.outbox.push(id, Report::Closed);
+        if self.connections.remove(&id).is_some() {
+            self.outbox.push(id, WorkerEvent::Closed);
         }
     }
 }
