@@ -148,7 +148,7 @@ mod tests {
     use crate::proto::etcdserverpb::{PutResponse, ResponseHeader};
 
     #[test]
-    fn a_header_is_encoded_as_its_message_is() {
+    fn header_encoding_matches_prost() {
         for (revision, raft_term) in [(0, 0), (1, 2), (300, 1 << 40)] {
             let header = Header { cluster_id: u64::MAX, member_id: 7, revision, raft_term };
             let message = PutResponse {

@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_method_stands_at_the_place_of_its_number() {
+    fn method_table_is_indexed_by_enum_value() {
         for (index, known) in METHODS.iter().enumerate() {
             assert_eq!(known.method as usize, index);
             assert_eq!(Method::from_path(known.path.as_bytes()).unwrap().method, known.method);
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_paths_are_worded_as_grpc_go_words_them() {
+    fn unknown_path_errors_match_grpc_go() {
         assert_eq!(unknown(b"/a.B/C"), "unknown service a.B");
         assert_eq!(unknown(b"/etcdserverpb.KV/C"), "unknown method C for service etcdserverpb.KV");
         assert_eq!(unknown(b"C"), "malformed method name: \"C\"");

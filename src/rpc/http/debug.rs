@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_and_the_slowest_calls_are_kept_and_no_more() {
+    fn traces_keep_only_recent_and_slowest_calls() {
         let mut traces = Traces::default();
         for n in 0..10_000 {
             // Slow ones are early.

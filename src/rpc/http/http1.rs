@@ -527,7 +527,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_taken_once_it_is_whole_and_those_before_are_answered() {
+    fn pipelined_request_waits_for_previous_response() {
         let mut connection = Connection::default();
         connection.receive(b"GET /health?exclude=NOSPACE HTTP/1.1\r\nHost: x\r\n");
         assert_eq!(connection.poll_event(), None);
@@ -545,7 +545,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_head_is_taken_in_any_pieces() {
+    fn long_headers_parse_for_any_chunk_size() {
         let head = format!("GET / HTTP/1.1\r\nCookie: {}\r\n\r\n", "c".repeat(900_000));
         for piece_len in [1, 4_000, 65_536, 1 << 20] {
             let mut connection = Connection::default();
@@ -560,7 +560,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_is_sent_on_or_freed_of_its_escapes() {
+    fn paths_are_redirected_or_percent_decoded() {
         let event = |target: &str| {
             let mut connection = Connection::default();
             connection.receive(format!("GET {target} HTTP/1.1\r\n\r\n").as_bytes());
@@ -576,7 +576,7 @@ mod tests {
     }
 
     #[test]
-    fn bodies_come_by_length_or_in_chunks_whole_or_byte_by_byte() {
+    fn sized_and_chunked_bodies_parse_whole_or_byte_by_byte() {
         let requests: [(&[u8], &[u8]); 5] = [
             (b"POST / HTTP/1.1\r\nContent-Length: 5\r\n\r\nhello", b"hello"),
             (b"POST / HTTP/1.1\r\nContent-Length: 0\r\n\r\n", b""),
@@ -614,7 +614,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_malformed_ends_the_connection() {
+    fn malformed_request_closes_the_connection() {
         let cases: &[(&[u8], &str)] = &[
             (b"\x16\x03\x01 nonsense\r\n\r\n", "400"),
             (b"POST / HTTP/1.1\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n", "400"),
@@ -680,7 +680,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_waits_for_leave_gets_it() {
+    fn expect_header_gets_100_continue() {
         let mut connection = Connection::default();
         connection.receive(b"POST / HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\n");
         head(connection.poll_event());
@@ -690,7 +690,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_of_unknown_length_is_chunks_or_ends_with_the_connection() {
+    fn response_of_unknown_length_is_chunked_except_in_http_1_0() {
         let answered = |request: &[u8]| {
             let mut connection = Connection::default();
             connection.receive(request);
@@ -718,7 +718,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_before_the_end_of_its_request_ends_the_connection() {
+    fn response_before_end_of_request_closes_the_connection() {
         let mut connection = Connection::default();
         connection.receive(b"POST / HTTP/1.1\r\nContent-Length: 5\r\n\r\nhel");
         head(connection.poll_event());

@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_are_taken_apart_however_they_come() {
+    fn frames_parse_for_any_chunk_size() {
         let long = vec![b'x'; 300];
         let bytes = [
             masked(FINAL | TEXT, b"hello"),
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_client_may_send_is_refused() {
+    fn invalid_client_frames_are_rejected() {
         let unmasked = [FINAL | TEXT, 1, b'x'];
         let extended = masked(FINAL | 0x40 | TEXT, b"x");
         let large_control = masked(FINAL | PING, &[0; 126]);
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_of_the_rfc_gets_the_answer_of_the_rfc() {
+    fn accept_key_matches_the_rfc_example() {
         assert_eq!(accept("dGhlIHNhbXBsZSBub25jZQ=="), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
     }
 }

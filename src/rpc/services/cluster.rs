@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urls_of_members_are_a_scheme_and_an_address_and_come_sorted() {
+    fn peer_urls_are_validated_and_sorted() {
         let of = |urls: &[&str]| {
             let urls: Vec<String> = urls.iter().map(|url| (*url).to_owned()).collect();
             peer_urls(&urls).ok()

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn every_method_is_found_by_its_name_with_all_that_its_file_imports() {
+    fn method_lookup_returns_its_file_with_all_imports() {
         for known in METHODS {
             let symbol = format!("{}.{}", known.service, known.name);
             let files = sent(call().answer(&Query::FileContainingSymbol(symbol)));
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_gets_a_file_twice_only_if_it_asks_for_it() {
+    fn file_is_resent_on_a_stream_only_if_requested() {
         let mut call = call();
         let kv = Query::FileContainingSymbol("etcdserverpb.KV".to_owned());
         let lease = Query::FileContainingSymbol("etcdserverpb.Lease".to_owned());
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn extensions_and_services_are_told_and_what_is_missing_is_an_error_in_its_answer() {
+    fn lists_extensions_and_services_and_reports_unknown_names() {
         let options = "google.protobuf.MessageOptions";
         let Reply::AllExtensionNumbersResponse(numbers) = extensions_of(options) else { panic!() };
         assert_eq!(numbers.extension_number, [50_000]);

@@ -61,7 +61,7 @@ fn filled(count: usize) -> Bed {
 }
 
 #[test]
-fn who_gives_up_first_decides_what_a_late_call_is_told() {
+fn client_deadline_resets_the_stream_and_server_timeout_returns_an_error() {
     let mut bed = Bed::ready();
     let mut peer = bed.connect();
     let hasty = peer.open(&mut bed, PUT, &[(b"grpc-timeout", b"500m")]);
@@ -81,7 +81,7 @@ fn who_gives_up_first_decides_what_a_late_call_is_told() {
 }
 
 #[test]
-fn a_call_whose_message_never_comes_ends_at_its_clients_deadline() {
+fn call_without_a_request_message_ends_at_the_client_deadline() {
     let mut bed = Bed::ready();
     let mut peer = bed.connect();
     let timed: &[(&[u8], &[u8])] = &[(b"grpc-timeout", b"1S")];
@@ -112,7 +112,7 @@ fn a_call_whose_message_never_comes_ends_at_its_clients_deadline() {
 }
 
 #[test]
-fn a_stream_ends_at_its_clients_deadline() {
+fn stream_ends_at_the_client_deadline() {
     let mut bed = Bed::ready();
     let mut peer = bed.connect();
     let create = WatchCreateRequest { key: "a".into(), ..Default::default() };
@@ -142,7 +142,7 @@ fn a_stream_ends_at_its_clients_deadline() {
 }
 
 #[test]
-fn proposals_beyond_the_bound_are_refused() {
+fn proposals_over_the_limit_are_rejected() {
     let mut bed = Bed::ready();
     let mut peer = bed.connect();
     // The answers together are more than the first window of a connection.
@@ -166,7 +166,7 @@ fn proposals_beyond_the_bound_are_refused() {
 }
 
 #[test]
-fn reads_beyond_the_bound_are_refused() {
+fn linearizable_reads_over_the_limit_are_rejected() {
     let mut bed = Bed::unready();
     let per_connection = 10_000;
     let mut peers: Vec<Peer> = Vec::new();
@@ -227,7 +227,7 @@ fn reads_beyond_the_bound_are_refused() {
 }
 
 #[test]
-fn parts_of_messages_beyond_the_bound_end_their_call() {
+fn incomplete_messages_over_the_input_limit_fail_their_call() {
     let mut bed = Bed::ready();
     let mut peer = bed.connect();
     let part = vec![0; 16_000];
@@ -275,7 +275,7 @@ fn assert_serves_with(bed: &mut Bed, token: &str) {
 }
 
 #[test]
-fn calls_that_wait_for_their_token_are_given_no_more_window() {
+fn calls_waiting_for_an_unknown_token_get_no_window_updates() {
     let mut bed = Bed::ready();
     let token = bed.secure();
     let mut peer = bed.connect();
@@ -309,7 +309,7 @@ fn calls_that_wait_for_their_token_are_given_no_more_window() {
 }
 
 #[test]
-fn what_comes_with_calls_that_wait_for_their_token_is_counted() {
+fn calls_waiting_for_an_unknown_token_count_towards_the_input_limit() {
     let mut bed = Bed::ready();
     let token = bed.secure();
     let mut peer = bed.connect();
@@ -340,7 +340,7 @@ fn what_comes_with_calls_that_wait_for_their_token_is_counted() {
 }
 
 #[test]
-fn a_call_that_goes_away_does_not_wait_for_its_token() {
+fn cancelled_call_stops_waiting_for_its_token() {
     let mut bed = Bed::ready();
     bed.secure();
     let (mut peer, mut gone) = (bed.connect(), bed.connect());
@@ -359,7 +359,7 @@ fn a_call_that_goes_away_does_not_wait_for_its_token() {
 }
 
 #[test]
-fn keep_alives_whose_leases_have_many_keys_take_turns() {
+fn keep_alive_permission_checks_are_spread_over_iterations() {
     let mut bed = Bed::ready();
     let mut peer = bed.connect();
     // Each key has a permission of its own, which has to be looked up.
@@ -429,7 +429,7 @@ fn keep_alives_whose_leases_have_many_keys_take_turns() {
 }
 
 #[test]
-fn keep_alives_beyond_the_bound_wait_and_none_is_lost() {
+fn keep_alives_over_the_queue_limit_wait_and_are_not_lost() {
     let mut bed = Bed::with_ended_lease(9);
     let mut peer = bed.connect();
     let stream = peer.open(&mut bed, KEEP_ALIVE, &[]);
@@ -456,7 +456,7 @@ fn keep_alives_beyond_the_bound_wait_and_none_is_lost() {
 }
 
 #[test]
-fn answers_that_wait_for_windows_are_bounded_for_each_connection() {
+fn unsent_responses_are_limited_per_connection() {
     let mut bed = filled(2_000);
     let mut peer = bed.connect();
     // INITIAL_WINDOW_SIZE 0: nothing of an answer goes out.
@@ -509,7 +509,7 @@ fn answers_that_wait_for_windows_are_bounded_for_each_connection() {
 }
 
 #[test]
-fn a_call_on_a_connection_that_takes_nothing_ends_as_well() {
+fn postponed_call_times_out_if_the_client_never_reads() {
     let mut bed = filled(2_000);
     let mut peer = bed.connect();
     peer.send(&mut bed, &frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]));
@@ -535,7 +535,7 @@ fn a_call_on_a_connection_that_takes_nothing_ends_as_well() {
 
 /// Calls without a message are bounded by the number of streams, as long as those that have ended do not count.
 #[test]
-fn postponed_calls_take_turns_and_are_forgotten_when_they_end() {
+fn postponed_calls_resume_in_batches_and_are_removed_on_cancel() {
     let mut bed = filled(2_000);
     let mut peer = bed.connect();
     peer.send(&mut bed, &frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]));
@@ -587,7 +587,7 @@ fn postponed_calls_take_turns_and_are_forgotten_when_they_end() {
 }
 
 #[test]
-fn a_large_range_goes_on_as_it_is_taken_and_is_given_up_when_it_is_not() {
+fn large_range_serves_slow_clients_and_resets_stalled_ones() {
     let mut bed = filled(3_000);
     let mut peer = bed.connect();
     let taken = peer.call(&mut bed, RANGE, &all());
@@ -626,7 +626,7 @@ fn a_large_range_goes_on_as_it_is_taken_and_is_given_up_when_it_is_not() {
 }
 
 #[test]
-fn a_snapshot_goes_on_as_it_is_taken_and_is_given_up_when_it_is_not() {
+fn backup_serves_slow_clients_and_resets_stalled_ones() {
     let mut bed = filled(3_000);
     let mut peer = bed.connect();
     let taken = peer.call(&mut bed, SNAPSHOT, &SnapshotRequest {});
@@ -705,7 +705,7 @@ fn taken(bed: &mut Bed, id: ConnId) -> String {
 const FULL: &str = r#"{"code":8,"message":"etcdserver: too many requests"}"#;
 
 #[test]
-fn parts_of_json_beyond_the_bound_end_their_call() {
+fn incomplete_json_over_the_input_limit_fails_its_call() {
     let mut bed = Bed::ready();
     let mut peer = bed.connect();
     let fits = limits::CONNECTION_INPUT_MAX_BYTES / 800_000;
@@ -757,7 +757,7 @@ fn parts_of_json_beyond_the_bound_end_their_call() {
 }
 
 #[test]
-fn keep_alives_over_http_1_beyond_the_bound_wait_and_none_is_lost() {
+fn http1_keep_alives_over_the_queue_limit_wait_and_are_not_lost() {
     let mut bed = Bed::with_ended_lease(9);
     let count = 8 * limits::KEEP_ALIVE_QUEUE_MAX;
     let request = post("/v3/lease/keepalive", &"{\"ID\":\"9\"}\n".repeat(count));
@@ -785,7 +785,7 @@ fn keep_alives_over_http_1_beyond_the_bound_wait_and_none_is_lost() {
 }
 
 #[test]
-fn answers_that_the_gateway_gathers_are_bounded_in_all() {
+fn buffered_gateway_responses_are_limited_in_total() {
     let mut bed = Bed::ready();
     let mut peer = bed.connect();
     for key in ["a", "b", "c"] {

@@ -139,7 +139,7 @@ fn a_burst_of_large_writes_waits_while_other_clients_are_served() {
 
 /// Each request fits the usual window of its stream.
 #[test]
-fn thousands_of_medium_writes_on_one_connection_wait() {
+fn thousands_of_medium_writes_on_one_connection_are_throttled() {
     let mut bed = Bed::ready();
     let mut writers = [Writer::new(&mut bed, 2_000, &put("medium", 40_000))];
     let initial_window = |writer: &Writer| writer.peer.answers[&0].initial_window;
@@ -224,7 +224,7 @@ fn a_waiting_write_is_never_proposed_after_its_caller_has_gone() {
 }
 
 #[test]
-fn a_write_outlasts_slow_senders_that_hold_the_budget() {
+fn queued_write_does_not_time_out_behind_slow_senders() {
     let mut bed = Bed::ready();
     let request = put("large", 1_000_000);
     let mut slow = [(); 7].map(|()| Writer::new(&mut bed, 8, &request));
@@ -253,7 +253,7 @@ fn a_write_outlasts_slow_senders_that_hold_the_budget() {
 }
 
 #[test]
-fn a_long_read_does_not_wait_behind_large_writes() {
+fn large_read_request_does_not_wait_behind_large_writes() {
     let mut bed = Bed::of([MEMBER, 8, 9].map(|id| Member { id, ..Default::default() }));
     let mut writers = [Writer::new(&mut bed, 30, &put("large", 1_000_000))];
     send_to_blocked_disk(&mut bed, &mut writers);
@@ -309,7 +309,7 @@ impl Post {
 }
 
 #[test]
-fn a_burst_of_large_json_writes_waits() {
+fn a_burst_of_large_json_writes_is_throttled() {
     let mut bed = Bed::ready();
     let mut posts: Vec<Post> = (0..80).map(|_| Post::new(&mut bed, "YQ==", 1_300_000)).collect();
     for _ in 0..100 {
@@ -335,7 +335,7 @@ fn a_burst_of_large_json_writes_waits() {
 
 /// Five followers forward 16 MB each, and the leader's disk completes no write.
 #[test]
-fn a_full_leader_tells_followers_to_retry_and_keeps_room_for_small_writes() {
+fn overloaded_leader_defers_large_forwarded_writes_but_accepts_small_ones() {
     let mut bed = Bed::ready();
     let term = bed.server.node().raft().term();
     let mut forward = |id: u64, attempt, value_bytes| {

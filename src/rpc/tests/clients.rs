@@ -14,7 +14,7 @@ const PING: u8 = 6;
 const GOAWAY: u8 = 7;
 
 #[test]
-fn logins_wait_for_each_other_for_as_long_as_it_takes() {
+fn queued_logins_are_exempt_from_the_request_timeout() {
     let mut bed = Bed::ready();
     bed.secure();
     let mut peer = bed.connect();
@@ -63,7 +63,7 @@ fn call_fields(more: &[u8]) -> [(&[u8], &[u8]); 6] {
 }
 
 #[test]
-fn long_metadata_is_taken_and_what_is_too_long_ends_its_call_alone() {
+fn long_metadata_is_accepted_and_oversized_metadata_fails_only_its_call() {
     let mut bed = Bed::ready();
     let mut peer = bed.connect();
     let range = RangeRequest { key: "a".into(), ..Default::default() };
@@ -84,7 +84,7 @@ fn long_metadata_is_taken_and_what_is_too_long_ends_its_call_alone() {
 }
 
 #[test]
-fn heads_that_are_kept_are_bounded_for_each_connection() {
+fn buffered_request_headers_are_limited_per_connection() {
     let mut bed = Bed::ready();
     let long = vec![b'x'; 1_000_000];
     let page: [(&[u8], &[u8]); 5] = [
@@ -161,7 +161,7 @@ fn connect(bed: &mut Bed, kind: ListenerKind, is_secure: bool) -> ConnId {
 }
 
 #[test]
-fn clients_with_tls_ping_as_often_as_they_like() {
+fn pings_are_not_rate_limited_over_tls() {
     let mut bed = Bed::ready();
     let pings = frame(PING, 0, 0, &[0; 8]).repeat(50);
     for is_secure in [true, false] {
@@ -175,7 +175,7 @@ fn clients_with_tls_ping_as_often_as_they_like() {
 }
 
 #[test]
-fn places_for_http_alone_serve_both_of_its_versions_where_there_is_tls() {
+fn http_only_listeners_accept_http2_only_over_tls() {
     let mut bed = Bed::ready();
     let get = |path: &str, kind: &[u8]| {
         let method: &[u8] = if kind.is_empty() { b"GET" } else { b"POST" };
@@ -207,7 +207,7 @@ fn places_for_http_alone_serve_both_of_its_versions_where_there_is_tls() {
 }
 
 #[test]
-fn a_page_keeps_little_of_its_request() {
+fn health_request_allows_a_large_cookie_but_not_a_large_query() {
     let mut bed = Bed::ready();
     for (query, cookie, status) in [(10, 900_000, "200 OK"), (20_000, 10, "431 ")] {
         let id = bed.server.connect(ListenerKind::Client, bed.now_ms).unwrap();
@@ -223,7 +223,7 @@ fn a_page_keeps_little_of_its_request() {
 }
 
 #[test]
-fn a_path_with_two_slashes_is_sent_on_by_either_version_of_http() {
+fn path_with_double_slash_is_redirected_over_http1_and_http2() {
     let mut bed = Bed::ready();
     for request in ["GET //health?x=1 HTTP/1.1", "POST //v3//kv/range HTTP/1.1"] {
         let id = bed.server.connect(ListenerKind::Client, bed.now_ms).unwrap();
@@ -250,7 +250,7 @@ fn a_path_with_two_slashes_is_sent_on_by_either_version_of_http() {
 
 /// Alerts ask for the increase of a counter, and see none if the counter appears with the first error.
 #[test]
-fn all_outcomes_of_all_methods_are_counted_from_the_start() {
+fn grpc_status_counters_are_exported_as_zero_from_the_start() {
     let mut bed = Bed::ready();
     let id = bed.server.connect(ListenerKind::Client, bed.now_ms).unwrap();
     bed.server.receive(id, Bytes::from_static(b"GET /metrics HTTP/1.1\r\n\r\n"), bed.now_ms);

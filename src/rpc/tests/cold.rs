@@ -90,7 +90,7 @@ fn writes_wait_for_their_pages_and_keep_their_order() {
 
 /// Each call gets its own server, so that the loads of one cannot help another.
 #[test]
-fn calls_end_although_their_pages_never_stay_in_memory() {
+fn calls_complete_even_if_loaded_pages_are_evicted_again() {
     let calls: [fn(&mut Bed, &mut Peer) -> u32; 3] = [
         |bed, peer| peer.call(bed, RANGE, &get(1)),
         |bed, peer| peer.call(bed, PUT, &put(2)),
@@ -157,7 +157,7 @@ fn streams_hashes_and_compactions_wait_for_their_pages() {
 }
 
 #[test]
-fn another_thread_reads_for_a_watcher_while_pages_are_missing() {
+fn watcher_catches_up_on_another_thread_when_pages_are_not_in_memory() {
     let (mut bed, mut peer) = cold();
     let read = peer.call(&mut bed, RANGE, &get(1));
     load_for(&mut bed, &mut peer, read);

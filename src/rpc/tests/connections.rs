@@ -34,7 +34,7 @@ fn told(peer: &Peer, stream: u32) -> (usize, usize) {
 }
 
 #[test]
-fn a_range_stream_is_not_begun_by_the_read_of_another_connection() {
+fn pending_read_of_a_closed_connection_does_not_start_a_new_range_stream() {
     let mut bed = filled(10, 10);
     let mut first = bed.connect();
     range_stream(&mut bed, &mut first);
@@ -49,7 +49,7 @@ fn a_range_stream_is_not_begun_by_the_read_of_another_connection() {
 }
 
 #[test]
-fn snapshots_of_connections_that_are_gone_do_not_count() {
+fn backups_of_closed_connections_do_not_count_towards_the_limit() {
     let mut bed = filled(100, 1_000);
     for _ in 0..3 * limits::BACKUPS_MAX {
         let mut peer = bed.connect();

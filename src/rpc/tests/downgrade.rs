@@ -56,7 +56,7 @@ fn is(found: Result<String, String>, expected: Outcome<'_>) {
 }
 
 #[test]
-fn the_version_goes_down_with_the_leaders_next_look_and_up_again() {
+fn downgrade_lowers_the_cluster_version_and_cancel_restores_it() {
     let mut bed = Bed::ready();
     let mut peer = bed.connect();
     // Just after a look, so that the next one is seconds away.
@@ -85,7 +85,7 @@ fn the_version_goes_down_with_the_leaders_next_look_and_up_again() {
 
 /// As a real etcd has taken each.
 #[test]
-fn a_target_is_read_as_etcd_reads_it() {
+fn downgrade_target_is_parsed_as_in_etcd() {
     let mut bed = Bed::ready();
     let mut peer = bed.connect();
     for good in ["3.6", "3.6.0", "3.6.9", "03.6.0", "3.6.0-rc.1", "3.6.0+build"] {

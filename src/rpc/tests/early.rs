@@ -16,7 +16,7 @@ fn get(bed: &mut Bed, peer: &mut Peer, path: &[u8], stream: u32) -> String {
 }
 
 #[test]
-fn who_is_not_ready_tells_how_far_it_is_and_has_all_else_asked_of_other_members() {
+fn unready_member_reports_its_progress_and_rejects_other_calls() {
     const STATUS: &str = "/etcdserverpb.Maintenance/Status";
     const PUT: &str = "/etcdserverpb.KV/Put";
     let put = PutRequest { key: "k".into(), ..Default::default() };

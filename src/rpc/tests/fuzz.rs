@@ -209,7 +209,7 @@ fn run(seed: u64) {
 }
 
 #[test]
-fn requests_that_are_almost_right_do_no_harm() {
+fn mutated_requests_get_a_response_and_never_panic() {
     for seed in 0..rounds() {
         let outcome = std::panic::catch_unwind(|| run(seed));
         assert!(outcome.is_ok(), "seed {seed}: replay with run({seed})");

@@ -33,7 +33,7 @@ fn text(peer: &Peer, stream: u32) -> String {
 }
 
 #[test]
-fn calls_come_by_http2_in_any_pieces() {
+fn gateway_calls_work_over_http2_with_split_bodies() {
     let mut bed = Bed::ready();
     let mut peer = bed.connect();
     let put = [r#"{"key":"#, r#""YQ==","val"#, r#"ue":"Yg=="}"#];
@@ -48,7 +48,7 @@ fn calls_come_by_http2_in_any_pieces() {
 }
 
 #[test]
-fn a_watch_is_a_stream_both_ways_and_ends_with_its_client() {
+fn gateway_watch_is_bidirectional_and_ends_on_reset() {
     let mut bed = Bed::ready();
     let mut peer = bed.connect();
     let create = r#"{"create_request":{"key":"YQ==","watch_id":"5"}}"#;
@@ -72,7 +72,7 @@ fn a_watch_is_a_stream_both_ways_and_ends_with_its_client() {
 }
 
 #[test]
-fn a_watch_whose_client_sends_no_more_goes_on() {
+fn watch_continues_after_client_half_close() {
     let mut bed = Bed::ready();
     let mut peer = bed.connect();
     let stream = peer.open(&mut bed, "/etcdserverpb.Watch/Watch", &[]);
@@ -116,7 +116,7 @@ fn output(bed: &mut Bed, id: ConnId) -> String {
 }
 
 #[test]
-fn requests_of_a_connection_are_answered_in_their_order() {
+fn pipelined_http1_requests_are_answered_in_order() {
     let mut bed = Bed::ready();
     let two = "POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nContent-Length: 14\r\n\r\n{\"key\":\"YQ==\"}\
                GET /nonsense HTTP/1.1\r\nHost: x\r\n\r\n\
@@ -128,7 +128,7 @@ fn requests_of_a_connection_are_answered_in_their_order() {
 }
 
 #[test]
-fn a_connection_that_goes_away_leaves_no_watcher() {
+fn disconnect_removes_gateway_watchers() {
     let mut bed = Bed::ready();
     let body = r#"{"create_request":{"key":"YQ=="}}"#;
     let head =
@@ -144,7 +144,7 @@ fn a_connection_that_goes_away_leaves_no_watcher() {
 }
 
 #[test]
-fn a_timeout_of_the_client_is_told() {
+fn expired_grpc_timeout_returns_http_504() {
     let mut bed = Bed::ready();
     let lock = |fields: &str| {
         format!(
@@ -163,7 +163,7 @@ fn a_timeout_of_the_client_is_told() {
 }
 
 #[test]
-fn a_request_that_grows_without_end_is_refused() {
+fn oversized_json_request_is_rejected() {
     let mut bed = Bed::ready();
     let piece = "A".repeat(1 << 20);
     let mut pieces =
@@ -177,7 +177,7 @@ fn a_request_that_grows_without_end_is_refused() {
 }
 
 #[test]
-fn a_page_whose_timeout_cannot_be_read_is_told_and_its_socket_closed() {
+fn websocket_with_invalid_timeout_gets_an_error_and_is_closed() {
     let mut bed = Bed::ready();
     for path in ["/v3/watch", "/v3/maintenance/snapshot"] {
         let head = format!(

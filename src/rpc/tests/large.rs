@@ -74,7 +74,7 @@ fn turns(bed: &mut Bed, peer: &mut Peer, stream: u32) -> (usize, usize) {
 
 /// The answer would have 4.4 GB.
 #[test]
-fn an_answer_above_four_gibibytes_is_an_error_and_what_it_tells_of_is_done() {
+fn response_over_4_gib_fails_but_its_write_is_applied() {
     let (mut bed, mut peer) = filled(60, |_| vec![b'v'; 1_000_000]);
     let reads = vec![op(Request::RequestRange(all())); 73];
     let write = op(Request::RequestPut(put("other".to_owned(), Vec::new())));
@@ -94,7 +94,7 @@ fn an_answer_above_four_gibibytes_is_an_error_and_what_it_tells_of_is_done() {
 }
 
 #[test]
-fn a_transaction_that_reads_much_is_answered_in_slices() {
+fn large_transaction_response_is_streamed() {
     let (mut bed, mut peer) = filled(3_000, |n| vec![n as u8; 1_000]);
     let range = || op(Request::RequestRange(all()));
     let put_one = op(Request::RequestPut(put("key-000007".to_owned(), b"new".to_vec())));
@@ -136,7 +136,7 @@ fn a_transaction_that_reads_much_is_answered_in_slices() {
 }
 
 #[test]
-fn what_a_deletion_shows_of_the_keys_before_is_sent_in_slices() {
+fn large_delete_response_with_prev_kv_is_streamed() {
     let (mut bed, mut peer) = filled(3_000, |n| vec![n as u8; 1_000]);
     let request =
         DeleteRangeRequest { key: "key-".into(), range_end: "key.".into(), prev_kv: true };
@@ -150,7 +150,7 @@ fn what_a_deletion_shows_of_the_keys_before_is_sent_in_slices() {
 
 /// There is one slice in a turn, and it reads two thousand keys at most.
 #[test]
-fn a_list_sorted_by_values_is_sorted_in_slices() {
+fn range_sorted_by_value_is_spread_over_iterations() {
     const KEYS: usize = 30_000;
     let mut bed = Bed::ready();
     let mut peer = bed.connect();
@@ -186,7 +186,7 @@ fn a_list_sorted_by_values_is_sorted_in_slices() {
 }
 
 #[test]
-fn the_keys_of_a_lease_are_told_in_slices() {
+fn long_key_list_of_a_lease_is_streamed() {
     const KEYS: usize = 12_000;
     let mut bed = Bed::ready();
     let mut peer = bed.connect();
@@ -216,7 +216,7 @@ fn the_keys_of_a_lease_are_told_in_slices() {
 }
 
 #[test]
-fn leases_are_listed_in_slices() {
+fn listing_many_leases_is_spread_over_iterations() {
     const LEASES: i64 = 20_000;
     let mut bed = Bed::ready();
     let mut peer = bed.connect();
@@ -244,7 +244,7 @@ fn leases_are_listed_in_slices() {
 
 /// One revision deletes 6 MB.
 #[test]
-fn a_watch_response_that_is_too_large_for_one_piece_is_sent_in_slices() {
+fn large_watch_response_is_streamed() {
     const KEYS: usize = 1_500;
     for (fragment, prev_kv) in [(false, true), (true, true), (false, false)] {
         let (mut bed, mut writer) = filled(KEYS, |n| vec![n as u8; 4_000]);

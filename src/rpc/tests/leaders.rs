@@ -68,7 +68,7 @@ fn path(method: Method) -> &'static str {
 }
 
 #[test]
-fn who_asks_for_a_leader_is_refused_where_none_is_known() {
+fn calls_that_require_a_leader_are_rejected_without_one() {
     let mut bed = one_of_three();
     let mut peer = bed.connect();
     for known in METHODS {
@@ -93,7 +93,7 @@ fn who_asks_for_a_leader_is_refused_where_none_is_known() {
 }
 
 #[test]
-fn streams_that_asked_for_a_leader_end_when_it_is_missing_for_three_election_timeouts() {
+fn streams_that_require_a_leader_end_after_three_election_timeouts_without_one() {
     let mut bed = one_of_three();
     hear_the_leader(&mut bed, 1);
     let mut peer = bed.connect();
@@ -126,7 +126,7 @@ fn streams_that_asked_for_a_leader_end_when_it_is_missing_for_three_election_tim
 }
 
 #[test]
-fn a_leader_that_is_missed_for_a_moment_ends_no_stream() {
+fn brief_leader_loss_does_not_end_streams() {
     let mut bed = one_of_three();
     hear_the_leader(&mut bed, 1);
     let mut peer = bed.connect();
@@ -144,7 +144,7 @@ fn a_leader_that_is_missed_for_a_moment_ends_no_stream() {
 }
 
 #[test]
-fn a_learner_serves_its_status_serializable_ranges_and_snapshots_and_nothing_else() {
+fn learner_serves_only_status_serializable_ranges_and_backups() {
     let mut bed = Bed::of([member(MEMBER, true), member(OTHER, false)]);
     hear_the_leader(&mut bed, 1);
     let mut peer = bed.connect();
@@ -185,7 +185,7 @@ fn call(bed: &mut Bed, peer: &mut Peer, method: Method, request: &impl prost::Me
 }
 
 #[test]
-fn changes_of_the_members_are_answered_as_etcd_answers_them() {
+fn membership_change_responses_match_etcd() {
     let mut bed = Bed::of([member(MEMBER, false)]);
     while !bed.server.is_ready() {
         bed.settle();
@@ -272,7 +272,7 @@ fn changes_of_the_members_are_answered_as_etcd_answers_them() {
 }
 
 #[test]
-fn leases_and_writes_wait_for_a_leader_and_say_so_when_they_give_up() {
+fn calls_without_a_leader_time_out_with_etcds_errors() {
     let mut bed = one_of_three();
     let mut peer = bed.connect();
     let read = RangeRequest { key: "k".into(), ..Default::default() };
@@ -339,7 +339,7 @@ fn page(bed: &mut Bed, id: ConnId) -> Option<(u16, String)> {
 }
 
 #[test]
-fn what_asks_while_the_majority_is_lost_is_answered_when_its_time_is_over() {
+fn reads_locks_and_health_checks_time_out_without_quorum() {
     let mut bed = one_of_three();
     hear_the_leader(&mut bed, 1);
     let mut peer = bed.connect();
@@ -384,7 +384,7 @@ fn what_asks_while_the_majority_is_lost_is_answered_when_its_time_is_over() {
 }
 
 #[test]
-fn reads_that_nobody_waits_for_are_forgotten() {
+fn cancelled_reads_are_removed_from_the_queue() {
     let mut bed = one_of_three();
     hear_the_leader(&mut bed, 1);
     let mut peer = bed.connect();

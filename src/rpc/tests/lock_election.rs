@@ -83,7 +83,7 @@ impl Clients {
 }
 
 #[test]
-fn a_lock_goes_to_one_after_the_other_in_their_order() {
+fn lock_is_granted_in_request_order() {
     let mut clients = Clients::new();
     let locks = [1, 2, 3].map(|lease| clients.lock(lease));
     assert_eq!(clients.key(locks[0]), b"l/1");
@@ -100,7 +100,7 @@ fn a_lock_goes_to_one_after_the_other_in_their_order() {
 }
 
 #[test]
-fn who_stops_waiting_is_passed_over() {
+fn cancelled_lock_waiter_is_skipped() {
     let mut clients = Clients::new();
     let first = clients.lock(1);
     let request = LockRequest { name: "l".into(), lease: 2 };
@@ -132,7 +132,7 @@ fn who_stops_waiting_is_passed_over() {
 }
 
 #[test]
-fn a_lock_whose_key_was_taken_away_is_none() {
+fn lock_fails_if_the_waiters_key_was_deleted() {
     let mut clients = Clients::new();
     clients.lock(1);
     let waits = clients.lock(2);
@@ -143,7 +143,7 @@ fn a_lock_whose_key_was_taken_away_is_none() {
 }
 
 #[test]
-fn who_brings_no_lease_gets_one() {
+fn lock_without_a_lease_is_granted_one() {
     let mut clients = Clients::new();
     let lock = clients.lock(0);
     let key = clients.key(lock);
@@ -153,7 +153,7 @@ fn who_brings_no_lease_gets_one() {
 }
 
 #[test]
-fn a_read_that_is_one_too_many_ends_its_call() {
+fn full_read_queue_fails_lock_and_observe_calls() {
     let mut clients = Clients::new();
     clients.lock(1);
     let waits = clients.lock(2);
@@ -180,7 +180,7 @@ fn a_read_that_is_one_too_many_ends_its_call() {
 }
 
 #[test]
-fn a_call_that_is_given_up_while_it_reads_is_over() {
+fn leader_call_that_times_out_during_its_read_is_released() {
     let mut bed = Bed::unready();
     let mut peer = bed.connect();
     let path = "/v3electionpb.Election/Leader";
@@ -196,7 +196,7 @@ fn a_call_that_is_given_up_while_it_reads_is_over() {
 }
 
 #[test]
-fn an_election_is_observed_from_leader_to_leader() {
+fn observer_sees_each_election_leader() {
     let mut clients = Clients::new();
     let observe = clients.peer.open(&mut clients.bed, "/v3electionpb.Election/Observe", &[]);
     let request = LeaderRequest { name: "e".into() };
@@ -243,7 +243,7 @@ fn leaders(peer: &Peer, stream: u32) -> Vec<LeaderResponse> {
 }
 
 #[test]
-fn an_observer_whose_past_was_compacted_ends_nobody_elses_watch() {
+fn compacted_observer_does_not_cancel_another_clients_watch() {
     let mut clients = Clients::new();
     let campaign = clients.campaign(1, "one");
     let leader = clients.peer.answers[&campaign].message::<CampaignResponse>().leader;
@@ -291,7 +291,7 @@ fn an_observer_whose_past_was_compacted_ends_nobody_elses_watch() {
 }
 
 #[test]
-fn an_observer_whose_past_was_compacted_is_told_who_leads_now() {
+fn compacted_observer_receives_the_current_leader() {
     let mut clients = Clients::new();
     let campaign = clients.campaign(1, "one");
     let leader = clients.peer.answers[&campaign].message::<CampaignResponse>().leader;
@@ -319,7 +319,7 @@ fn an_observer_whose_past_was_compacted_is_told_who_leads_now() {
 }
 
 #[test]
-fn a_name_may_have_any_number_of_keys() {
+fn locks_and_elections_work_with_thousands_of_keys() {
     let mut clients = Clients::new();
     clients.peer.grant(&mut clients.bed, 0, 64 << 20);
     // Keys under the same names as those of the contenders, and older.
@@ -362,7 +362,7 @@ fn a_name_may_have_any_number_of_keys() {
 }
 
 #[test]
-fn a_leaders_value_may_be_as_large_as_a_request() {
+fn election_value_may_have_the_maximum_request_size() {
     let mut bed = Bed::member(1, [Member { id: 1, ..Default::default() }]);
     while !bed.server.is_ready() {
         bed.settle();

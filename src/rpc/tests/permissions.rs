@@ -305,7 +305,7 @@ fn at(place: &str, inner: Op) -> pb::TxnRequest {
 }
 
 #[test]
-fn reads_and_writes_of_every_shape_are_permitted_as_key_by_key() {
+fn range_permissions_match_a_key_by_key_oracle() {
     let mut world = World::new();
     let mut checked = 0;
     for user in users() {
@@ -359,7 +359,7 @@ fn reads_and_writes_of_every_shape_are_permitted_as_key_by_key() {
 }
 
 #[test]
-fn what_is_done_with_a_lease_takes_rights_on_all_its_keys() {
+fn lease_operations_require_permission_on_all_attached_keys() {
     // Which of the keys are attached.
     for attached in [&[][..], &["a"], &["b"], &["a", "b"], &["a", "b", "c"]] {
         let mut world = World::new();
@@ -426,7 +426,7 @@ fn what_is_done_with_a_lease_takes_rights_on_all_its_keys() {
 }
 
 #[test]
-fn every_rpc_asks_what_its_rule_says() {
+fn every_rpc_enforces_its_access_rule() {
     let mut world = World::new();
     for known in METHODS {
         let path = known.path;
@@ -481,7 +481,7 @@ fn every_rpc_asks_what_its_rule_says() {
 }
 
 #[test]
-fn locks_and_elections_take_rights_on_their_keys() {
+fn locks_and_elections_require_permission_on_their_keys() {
     let mut world = World::new();
     let lock = LockRequest { name: "b".into(), lease: 0 };
     let leader = LeaderRequest { name: "b".into() };
@@ -528,7 +528,7 @@ impl Message for Raw {
 
 /// GHSA-528j-9r78-wffx: a password stayed in memory, and the debug endpoint showed it.
 #[test]
-fn cve_2021_28235_a_password_is_in_no_entry_and_is_not_shown() {
+fn cve_2021_28235_passwords_appear_in_neither_wal_nor_debug_output() {
     let secret = crate::auth::password::Secret::new(PASSWORD.to_owned());
     assert!(!format!("{secret:?}").contains(PASSWORD));
     let op = crate::auth::password::Op::Hash { password: secret, cost: 4 };
@@ -571,7 +571,7 @@ fn cve_2021_28235_a_password_is_in_no_entry_and_is_not_shown() {
 
 /// etcd issue 14571: whether auth is enabled was not the same on all members after a snapshot.
 #[test]
-fn issue_14571_that_auth_is_enabled_is_part_of_the_state() {
+fn issue_14571_auth_enabled_flag_is_replicated_state() {
     let mut world = World::new();
     let applier = &world.bed.server.node().applier;
     let (before, revision) = (applier.digest().unwrap(), applier.auth.revision());
@@ -584,7 +584,7 @@ fn issue_14571_that_auth_is_enabled_is_part_of_the_state() {
 
 /// etcd issue 15815: LeaseTimeToLive told the keys of a lease to anybody.
 #[test]
-fn issue_15815_the_keys_of_a_lease_are_told_only_to_who_may_read_them() {
+fn issue_15815_listing_lease_keys_requires_read_permission() {
     let mut world = World::new();
     let grant = pb::LeaseGrantRequest { id: 5, ttl: 100 };
     world.ok::<pb::LeaseGrantResponse>("root", "Lease/LeaseGrant", &grant);
@@ -601,7 +601,7 @@ fn issue_15815_the_keys_of_a_lease_are_told_only_to_who_may_read_them() {
 
 /// etcd issue 15619: a range that holds no key was permitted to anybody.
 #[test]
-fn issue_15619_a_range_that_holds_no_key_is_not_free() {
+fn issue_15619_empty_range_still_requires_permission() {
     let mut world = World::new();
     for (key, end) in [("b", "a"), ("b", "b"), ("d", "c")] {
         for user in ["nothing", "reads-a"] {
@@ -614,7 +614,7 @@ fn issue_15619_a_range_that_holds_no_key_is_not_free() {
 
 /// GHSA-q8m4-xhhv-38mg: calls that anybody could make without a token.
 #[test]
-fn cve_2026_33413_calls_without_a_user_are_refused() {
+fn cve_2026_33413_anonymous_calls_are_rejected() {
     let mut world = World::new();
     let told = |world: &mut World, path: &str, request: &dyn Fn() -> Raw| {
         let (code, text) = world.told("", path, &request());
@@ -651,7 +651,7 @@ fn cve_2026_33413_calls_without_a_user_are_refused() {
 
 /// GHSA-rfx7-8w68-q57q: a transaction in a transaction was not looked at.
 #[test]
-fn cve_2026_33343_nested_transactions_are_looked_into() {
+fn cve_2026_33343_nested_transactions_are_authorized() {
     let mut world = World::new();
     for place in PLACES {
         let reads = at(place, Op::RequestRange(range("b", "")));
@@ -669,7 +669,7 @@ fn cve_2026_33343_nested_transactions_are_looked_into() {
 
 /// GHSA-x35m-3gp4-4fh5: previous values and leases of puts in nested transactions were not looked at.
 #[test]
-fn cve_2026_44283_previous_values_and_leases_in_nested_puts_are_looked_at() {
+fn cve_2026_44283_prev_kv_and_leases_in_nested_puts_are_authorized() {
     let mut world = World::new();
     let grant = pb::LeaseGrantRequest { id: 5, ttl: 100 };
     world.ok::<pb::LeaseGrantResponse>("root", "Lease/LeaseGrant", &grant);
@@ -688,7 +688,7 @@ fn cve_2026_44283_previous_values_and_leases_in_nested_puts_are_looked_at() {
 
 /// A right to read one key was a right to watch all keys from there on.
 #[test]
-fn ghsa_xg4h_6gfc_h4m8_a_watch_from_a_key_on_takes_more_than_the_key() {
+fn ghsa_xg4h_6gfc_h4m8_open_ended_watch_requires_permission_on_the_whole_range() {
     let mut world = World::new();
     assert!(world.may_watch("reads-a", "a", ""));
     assert!(!world.may_watch("reads-a", "a", "\0"));
@@ -698,7 +698,7 @@ fn ghsa_xg4h_6gfc_h4m8_a_watch_from_a_key_on_takes_more_than_the_key() {
 }
 
 #[test]
-fn tokens_are_asked_for_in_etcds_words() {
+fn authentication_errors_match_etcd() {
     let mut world = World::new();
     world.tokens.push(("stale".to_owned(), "aaaaaaaaaaaaaaaa.1".to_owned()));
     world.tokens.push(("nonsense".to_owned(), "nonsense".to_owned()));
@@ -725,7 +725,7 @@ fn tokens_are_asked_for_in_etcds_words() {
 }
 
 #[test]
-fn a_call_whose_token_is_not_known_yet_waits_for_it_and_not_for_ever() {
+fn call_with_an_unknown_token_waits_and_then_fails() {
     let mut world = World::new();
     let (_, known) = world.tokens.pop().expect("root's");
     let applied = world.bed.server.node().applier.applied_index();
@@ -749,7 +749,7 @@ fn a_call_whose_token_is_not_known_yet_waits_for_it_and_not_for_ever() {
 }
 
 #[test]
-fn the_name_of_a_certificate_is_a_user_unless_the_gateway_brings_it() {
+fn certificate_common_name_authenticates_except_through_the_gateway() {
     let mut world = World::new();
     world.bed.server.auth_options_mut().client_cert_auth = true;
     world.bed.server.secured(world.peer.id, Some("reads-a"));
@@ -768,7 +768,7 @@ fn the_name_of_a_certificate_is_a_user_unless_the_gateway_brings_it() {
 
 /// It may be set, and goes on while a machine sleeps, when the time of a process stands still.
 #[test]
-fn web_tokens_end_by_the_clock_of_the_machine() {
+fn jwt_expiry_follows_the_wall_clock() {
     const UNIX_MS: u64 = 1_700_000_000_000;
     let mut bed = Bed::ready();
     let jwt = Jwt::new("HS256", None, Some(b"a secret"), 300).unwrap();

@@ -18,7 +18,7 @@ fn begin(bed: &mut Bed, peer: &mut Peer, method: &[u8], stream: u32) {
 }
 
 #[test]
-fn an_answer_does_not_overtake_malformed_trailers() {
+fn malformed_trailers_reset_the_stream_without_a_response() {
     let mut bed = Bed::ready();
     let mut peer = bed.connect();
     for (stream, method) in [(1, &b"POST"[..]), (3, b"GET")] {
@@ -34,7 +34,7 @@ fn an_answer_does_not_overtake_malformed_trailers() {
 }
 
 #[test]
-fn an_answer_follows_the_end_of_its_request_and_no_reset_follows_it() {
+fn response_waits_for_end_of_request_and_needs_no_reset() {
     let mut bed = Bed::ready();
     let mut peer = bed.connect();
     begin(&mut bed, &mut peer, b"POST", 1);

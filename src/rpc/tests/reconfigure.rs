@@ -7,7 +7,7 @@ use crate::proto::etcdserverpb::{
 };
 
 #[test]
-fn without_a_majority_no_member_is_added_and_nobody_waits() {
+fn member_add_fails_at_once_without_quorum() {
     let member = |id: u64| {
         let peer_urls = vec![format!("http://127.0.0.{id}:2380")];
         Member { id, peer_urls, ..Default::default() }
@@ -26,7 +26,7 @@ fn without_a_majority_no_member_is_added_and_nobody_waits() {
 }
 
 #[test]
-fn no_member_has_the_id_zero() {
+fn member_id_zero_is_not_found() {
     let mut bed = Bed::new();
     let mut peer = bed.connect();
     let peer_urls = vec!["http://127.0.0.10:2380".to_owned()];

@@ -16,7 +16,7 @@ fn asking(question: MessageRequest) -> ServerReflectionRequest {
 }
 
 #[test]
-fn both_names_are_served_and_the_stream_ends_with_its_client() {
+fn reflection_v1_and_v1alpha_are_served_until_half_close() {
     for path in METHODS.iter().map(|known| known.path).filter(|path| path.contains("reflection")) {
         let mut bed = Bed::ready();
         let mut peer = bed.connect();
@@ -42,7 +42,7 @@ fn both_names_are_served_and_the_stream_ends_with_its_client() {
 }
 
 #[test]
-fn who_asks_without_reading_is_refused() {
+fn reflection_client_that_never_reads_is_rejected() {
     let mut bed = Bed::ready();
     let mut peer = bed.connect();
     let path = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";

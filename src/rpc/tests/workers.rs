@@ -68,7 +68,7 @@ fn queued(bed: &mut Bed) -> usize {
 }
 
 #[test]
-fn a_front_makes_a_large_list_from_the_state_in_which_it_began() {
+fn io_worker_streams_a_large_range_from_its_read_view() {
     let (mut bed, mut peer) = filled();
     let stream = peer.call(&mut bed, RANGE, &all());
     peer.grant(&mut bed, stream, 1 << 30);
@@ -83,7 +83,7 @@ fn a_front_makes_a_large_list_from_the_state_in_which_it_began() {
 }
 
 #[test]
-fn lists_that_nobody_reads_are_bounded_and_leave_nothing_behind() {
+fn unread_range_responses_are_bounded_and_freed_on_cancel() {
     let (mut bed, mut peer) = filled();
     let streams: Vec<u32> = (0..600).map(|_| peer.call(&mut bed, RANGE, &all())).collect();
     // A write that waits keeps the server from helping.
@@ -105,7 +105,7 @@ fn lists_that_nobody_reads_are_bounded_and_leave_nothing_behind() {
 }
 
 #[test]
-fn a_front_reads_the_history_for_a_watcher_and_nothing_follows_its_cancellation() {
+fn io_worker_catches_up_a_watcher_and_sends_nothing_after_cancel() {
     for cancels in [false, true] {
         let (mut bed, mut peer) = filled();
         let stream = peer.open(&mut bed, "/etcdserverpb.Watch/Watch", &[]);
@@ -135,7 +135,7 @@ fn a_front_reads_the_history_for_a_watcher_and_nothing_follows_its_cancellation(
 }
 
 #[test]
-fn watchers_that_catch_up_on_a_front_take_turns() {
+fn unsynced_watchers_on_an_io_worker_are_served_round_robin() {
     let (mut bed, mut peer) = filled();
     (2..5).for_each(|byte| fill(&mut bed, byte));
     let RangeRequest { key, range_end, .. } = all();
@@ -159,7 +159,7 @@ fn watchers_that_catch_up_on_a_front_take_turns() {
 }
 
 #[test]
-fn a_front_stops_reading_when_the_server_takes_nothing_or_has_too_many_calls() {
+fn io_worker_stops_reading_on_a_full_batch_or_too_many_calls() {
     let (mut bed, mut peer) = filled();
     for _ in 0..=limits::REPORTED_BYTES_MAX / 10_000 {
         peer.call(&mut bed, PUT, &put(0, 2));
@@ -177,7 +177,7 @@ fn a_front_stops_reading_when_the_server_takes_nothing_or_has_too_many_calls() {
 }
 
 #[test]
-fn a_server_stops_only_when_its_fronts_have_sent_the_last_answers() {
+fn shutdown_waits_until_io_workers_have_flushed_responses() {
     let (mut bed, mut peer) = filled();
     let stream = peer.call(&mut bed, PUT, &put(0, 2));
     bed.turn();
@@ -194,7 +194,7 @@ fn a_server_stops_only_when_its_fronts_have_sent_the_last_answers() {
 }
 
 #[test]
-fn a_client_of_http1_that_closes_its_side_at_once_is_answered() {
+fn http1_client_that_half_closes_still_gets_its_response() {
     let (mut bed, _) = filled();
     bed.turn();
     let before = bed.server.connections.len();

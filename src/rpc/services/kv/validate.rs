@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn overlapping_puts_and_deletes_are_refused_as_etcd_refuses_them() {
+    fn overlapping_puts_and_deletes_are_rejected_as_in_etcd() {
         let duplicate = Err(error::DUPLICATE_KEY);
         let cases: Vec<(Vec<RequestOp>, Result<(), RpcError>)> = vec![
             (vec![put_op(b"a"), put_op(b"b")], Ok(())),
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn nested_transactions_share_the_bound_on_operations() {
+    fn nested_transactions_share_the_operation_limit() {
         let inner = nested((0..127).map(|_| delete_op(b"a", b"")).collect(), vec![]);
         assert_eq!(check(vec![inner.clone()]), Ok(()));
         assert_eq!(check(vec![inner, delete_op(b"a", b"")]), Err(error::TOO_MANY_OPS));
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cost_of_a_transaction_is_that_of_its_dearer_branch() {
+    fn transaction_quota_cost_is_the_maximum_of_its_branches() {
         let request = TxnRequest {
             compare: vec![],
             success: vec![put_op(b"a")],

@@ -143,7 +143,7 @@ fn an_abandoned_write_is_not_sent_to_the_first_leader_that_appears() {
 }
 
 #[test]
-fn an_abandoned_user_is_not_added_when_its_password_is_hashed() {
+fn user_add_abandoned_during_password_hashing_is_not_proposed() {
     let mut bed = Bed::ready();
     let mut peer = bed.connect();
     let (name, password) = ("u".to_owned(), "old".to_owned());
@@ -202,7 +202,7 @@ fn a_cleanup_that_arrives_after_the_next_acquisition_has_no_effect() {
 }
 
 #[test]
-fn with_an_older_member_a_cleanup_waits_for_a_leader_but_is_not_repeated() {
+fn lock_cleanup_is_not_retried_if_a_member_runs_an_older_release() {
     for (waits_ms, expected) in [(0, &["l/1=", "l/2="][..]), (2_500, &["l/1="])] {
         let (mut net, leader, [x, y]) = cluster_with_leases();
         Client::new(&mut net, y).acquire(&mut net, false, 1);
@@ -239,7 +239,7 @@ fn a_cancelled_call_does_not_release_a_lock_that_its_lease_holds() {
 }
 
 #[test]
-fn a_waiter_that_has_found_its_key_deletes_it_when_it_is_cancelled() {
+fn cancelled_lock_waiter_deletes_the_existing_key_that_it_reused() {
     let (mut net, leader, followers) = cluster_with_leases();
     let mut client = Client::new(&mut net, leader);
     client.acquire(&mut net, false, 1);

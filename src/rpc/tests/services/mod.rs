@@ -45,7 +45,7 @@ fn seeds() -> u64 {
 }
 
 #[test]
-fn no_seed_breaks_a_promise_of_a_service() {
+fn service_invariants_hold_under_random_faults() {
     for seed in 0..seeds() {
         if let Err(error) = World::new(seed).run() {
             panic!("seed {seed}: {error}");
@@ -78,7 +78,7 @@ fn run(net: &mut Net, ms: u64) {
 }
 
 #[test]
-fn a_member_that_starts_without_a_majority_shows_what_it_has() {
+fn member_restarted_without_quorum_serves_serializable_reads() {
     let (mut net, follower) = follower();
     let leader = net.leader().expect("they are settled");
     let mut client = Client::new(leader, &mut net.machines[leader], net.now_ms);
@@ -107,7 +107,7 @@ fn a_member_that_starts_without_a_majority_shows_what_it_has() {
 }
 
 #[test]
-fn a_member_that_can_reach_no_majority_does_not_wait_for_a_leader() {
+fn member_that_cannot_reach_a_quorum_is_ready_without_a_leader() {
     let (mut net, follower) = follower();
     run(&mut net, 300);
     (0..3).for_each(|index| net.stop(index, if index == follower { 100 } else { 1_000_000 }));
@@ -122,7 +122,7 @@ fn a_member_that_can_reach_no_majority_does_not_wait_for_a_leader() {
 }
 
 #[test]
-fn whoever_waits_at_a_member_that_gets_a_whole_state_goes_on_waiting() {
+fn lock_and_election_waiters_survive_a_snapshot_install() {
     let (mut net, follower) = follower();
     let leader = net.leader().expect("they are settled");
     let mut has = Client::new(leader, &mut net.machines[leader], net.now_ms);
