@@ -1,9 +1,8 @@
-//! The one table of what each RPC asks of whoever calls it, and who that is.
+//! Authentication and authorization: identifies the caller, and defines the permission that each RPC requires.
 //!
-//! While auth is disabled all of it is one branch. While it is enabled, every call passes [`Core::authorize`], where
-//! its method's rule is looked up; what the rule leaves to later (the keys of a read, of an entry, of a message of
-//! a stream) is asked where they are known. The match has no other case: a method without a rule does
-//! not compile.
+//! While auth is disabled, the checks cost one branch. Otherwise [`Core::authorize`] applies the method's [`Rule`].
+//! Permissions on keys are checked later, where the keys are known: in the read, when the entry is applied, or for each
+//! message of a stream. [`rule`] has no default case, so a method without a rule does not compile.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -24,35 +23,35 @@ use crate::h2::StreamId;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{AlarmRequest, MemberAddRequest, RangeRequest, TxnRequest};
 
-/// What an RPC asks.
+/// The permission that an RPC requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
-    /// Nothing: it comes before there is a user, or tells nothing.
+    /// No permission: the RPC is needed before login, or reveals nothing.
     Anybody,
-    /// To be a user, whoever it is.
+    /// Any authenticated user.
     User,
-    /// To have role root.
+    /// The root role.
     Admin,
-    /// To look at alarms, to be a user; to change them, to have role root.
+    /// Any user may list alarms. Changing them requires the root role.
     Alarm,
-    /// Rights on the keys that are read, as of the moment when they are read.
+    /// Read permission on the keys, checked when they are read.
     Read,
-    /// What the entry asks when it is applied ([`crate::auth::access`], [`crate::auth::Auth::admit`]).
+    /// Checked when the log entry is applied ([`crate::auth::access`], [`crate::auth::Auth::admit`]).
     Entry,
-    /// The same, and to be a user before it becomes one.
+    /// Like `Entry`, and the caller must be authenticated before the entry is proposed.
     UserAndEntry,
-    /// Rights that each message of the stream asks for itself.
+    /// Checked separately for each message of the stream.
     EachMessage,
 }
 
 pub fn rule(method: Method) -> Rule {
     match method {
         Method::Range | Method::RangeStream | Method::LeaseLeases => Rule::Read,
-        // One that only reads is a read.
+        // A read-only Txn is checked like a Range.
         Method::Put | Method::DeleteRange | Method::Txn => Rule::Entry,
         Method::Watch | Method::LeaseKeepAlive => Rule::EachMessage,
         Method::LeaseGrant | Method::LeaseRevoke => Rule::UserAndEntry,
-        // With keys, rights on them: when they are known.
+        // If LeaseTimeToLive lists keys, read permission on them is checked later.
         Method::LeaseTimeToLive | Method::MemberList | Method::Status => Rule::User,
         Method::Compact
         | Method::MemberAdd
@@ -65,7 +64,7 @@ pub fn rule(method: Method) -> Rule {
         | Method::Snapshot
         | Method::Downgrade
         | Method::MoveLeader => Rule::Admin,
-        // Their steps are entries and reads, each of which asks for itself.
+        // These calls consist of proposals and reads, each of which is checked on its own.
         Method::Lock | Method::Unlock | Method::Campaign | Method::Proclaim | Method::Resign => {
             Rule::Entry
         }
@@ -96,12 +95,12 @@ pub fn rule(method: Method) -> Rule {
     }
 }
 
-/// What tokens are.
+/// The type of auth tokens (`--auth-token`).
 #[derive(Clone, Debug)]
 pub enum TokenKind {
     Simple,
     Jwt(Arc<Jwt>),
-    /// None are made, and none are taken.
+    /// No tokens are issued or accepted.
     None,
 }
 
@@ -121,20 +120,20 @@ impl Default for Options {
     }
 }
 
-/// What a call has shown to say who makes it.
+/// The credentials that came with a call.
 #[derive(Clone, Debug, Default)]
 pub struct Credentials {
     pub token: Option<Rc<str>>,
-    /// It came through the JSON gateway: the certificate of its connection says nothing about it.
+    /// The call came through the JSON gateway, so the connection's client certificate does not identify its user.
     pub by_gateway: bool,
     /// The common name of the connection's certificate.
     common_name: Option<Rc<str>>,
-    /// Bytes that the token adds to what its connection keeps; 0 for a short token.
+    /// Bytes that the token counts towards the connection's input limit; 0 for a short token.
     pub token_bytes: usize,
 }
 
 impl Credentials {
-    /// `token` and `authorization` are fields of a request's head; the first goes before the other.
+    /// `token` and `authorization` are the values of these request headers. `token` takes precedence.
     pub fn new(
         token: Option<&[u8]>,
         authorization: Option<&[u8]>,
@@ -155,7 +154,7 @@ impl Credentials {
 }
 
 impl Connection {
-    /// Notes what a call presents, for as long as it lasts.
+    /// Stores the credentials of a call until the call ends.
     pub fn set_credentials(&mut self, stream: StreamId, credentials: Credentials) {
         if !credentials.is_nothing() {
             self.buffered_bytes += credentials.token_bytes;
@@ -170,7 +169,7 @@ impl Connection {
     }
 }
 
-/// A call that waits until this member has learnt of its token.
+/// A call that waits until this member has applied the entry that created its token.
 pub struct Parked {
     index: u64,
     until_ms: u64,
@@ -183,8 +182,8 @@ impl Server {
         &mut self.core.options.auth
     }
 
-    /// Whether a call has to wait: its token was made by an entry that is not applied here yet. It waits no
-    /// longer than any request does.
+    /// Parks a call if the entry that created its token has not been applied here yet, and returns whether it did. The
+    /// call waits for the request timeout at most.
     pub(super) fn waits_for_token(&mut self, id: ConnId, stream: StreamId) -> bool {
         let core = &mut self.core;
         let Some(connection) = self.connections.get(id) else { return false };
@@ -212,7 +211,7 @@ impl Server {
         true
     }
 
-    /// Goes on with calls whose tokens are known now, or have turned out never to be.
+    /// Resumes parked calls whose token entry has been applied, or whose wait has timed out.
     pub(super) fn resume_parked(&mut self) {
         let core = &mut self.core;
         if core.auth.parked.is_empty() {
@@ -245,7 +244,7 @@ impl Core {
         self.node.applier.auth.is_enabled()
     }
 
-    /// As of which revision something is permitted now; 0 while nothing has to be.
+    /// The current auth revision; 0 while auth is disabled.
     pub(super) fn auth_revision(&self) -> u64 {
         if self.is_auth_enabled() { self.node.applier.auth.revision() } else { 0 }
     }
@@ -257,7 +256,8 @@ impl Core {
         connection.map(|connection| connection.credentials(caller.stream)).unwrap_or_default()
     }
 
-    /// Who asks; nobody if nothing was presented, or if nobody has to be somebody.
+    /// Identifies the caller by token or client certificate. Returns `None` without credentials, or if auth is
+    /// disabled.
     pub(super) fn identity(
         &mut self,
         credentials: &Credentials,
@@ -285,7 +285,7 @@ impl Core {
         Ok(by_certificate.map(|name| Identity { user: name.to_string(), revision }))
     }
 
-    /// What can be asked of a call before its request is looked at.
+    /// Applies the method's [`Rule`], as far as that is possible without knowing the request's keys.
     pub(super) fn authorize(
         &mut self,
         credentials: &Credentials,
@@ -300,7 +300,7 @@ impl Core {
             Rule::User | Rule::UserAndEntry => self.require_user(credentials),
             Rule::Admin => {
                 if method == Method::MemberAdd {
-                    // The one request whose form etcd looks at first.
+                    // For this request only, etcd validates the content before it checks permissions.
                     let request: MemberAddRequest = decode(message.clone())?;
                     cluster::peer_urls(&request.peer_urls)?;
                 }
@@ -325,7 +325,7 @@ impl Core {
         self.node.applier.auth.require_admin(&who).map_err(error::of_auth)
     }
 
-    /// Whether whoever asks may have all that `walk` tells.
+    /// Checks that the caller has every permission that `walk` reports as needed.
     fn permit<'r>(
         &mut self,
         credentials: &Credentials,
@@ -338,7 +338,7 @@ impl Core {
         self.node.applier.permits(&who, walk).map_err(|error| match error {
             ApplyError::Mvcc(error) => self.read_error(error),
             ApplyError::Auth(error) => error::of_auth(error),
-            // Nothing else is said of permissions.
+            // A permission check returns no other errors.
             _ => error::PERMISSION_DENIED,
         })
     }
@@ -359,7 +359,7 @@ impl Core {
         self.permit(credentials, |visit| access::txn(request, visit))
     }
 
-    /// A watch reads what it watches.
+    /// A watch requires read permission on its key range.
     pub(super) fn permit_watch(
         &mut self,
         credentials: &Credentials,
@@ -378,7 +378,7 @@ impl Core {
         if !self.is_auth_enabled() {
             return Ok(());
         }
-        // Whoever is nobody takes nothing of what the others have.
+        // Reject anonymous callers first, so that they cannot spend the shared budget for key checks.
         self.require_user(credentials)?;
         let before = self.node.applier.lease_keys_checked.get();
         let permitted = self.permit(credentials, |visit| access::lease_keep_alive(lease, visit));
@@ -412,8 +412,7 @@ impl Core {
         if self.is_auth_enabled() { self.require_user(credentials) } else { Ok(()) }
     }
 
-    /// Whether whoever asks may make a request that goes through the log; asked early where work comes before the
-    /// entry.
+    /// Checks in advance that the caller may make an auth request. Used where expensive work precedes the proposal.
     pub(super) fn admit_request(
         &mut self,
         credentials: &Credentials,
@@ -424,7 +423,7 @@ impl Core {
     }
 }
 
-/// The reason in an answer to a watch that was not permitted, as Go prints the error.
+/// The `cancel_reason` for a watch that was denied, formatted as Go prints the error.
 pub fn watch_reason(denied: &RpcError) -> String {
     let known = [error::INVALID_AUTH_TOKEN, error::AUTH_OLD_REVISION, error::USER_EMPTY];
     let credentials = if known.contains(denied) { denied } else { &error::PERMISSION_DENIED };

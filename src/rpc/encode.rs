@@ -1,5 +1,4 @@
-//! How answers become bytes: header blocks that are made once, and messages whose parts are already
-//! encoded.
+//! The wire form of gRPC calls: cached header blocks, response messages built from encoded parts, and request decoding.
 
 use std::borrow::Cow;
 use std::sync::LazyLock;
@@ -13,15 +12,15 @@ use super::error::{self, RpcError};
 use crate::grpc;
 use crate::h2::encode_block;
 
-/// Response headers of every gRPC answer that has a message.
+/// The headers of every gRPC response that has a message.
 pub static HEADERS: LazyLock<Vec<u8>> =
     LazyLock::new(|| encode_block(&[(b":status", b"200"), (b"content-type", b"application/grpc")]));
 
-/// Trailers of a call that went well.
+/// The trailers of a successful call.
 pub static TRAILERS_OK: LazyLock<Vec<u8>> =
     LazyLock::new(|| encode_block(&[(b"grpc-status", b"0"), (b"grpc-message", b"")]));
 
-/// The one header block of a call that failed before its first message.
+/// The trailers-only response of a call that failed before its first message.
 pub fn trailers_only(error: &RpcError) -> Vec<u8> {
     let (code, message) = status_fields(error);
     encode_block(&[
@@ -42,7 +41,7 @@ fn status_fields(error: &RpcError) -> (&'static str, Cow<'_, str>) {
     (error.code.digits(), grpc::encode_message(&error.message))
 }
 
-/// The cluster's part of each answer's header.
+/// etcd's `ResponseHeader`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Header {
     pub cluster_id: u64,
@@ -101,7 +100,7 @@ impl Message {
         Message { bytes }
     }
 
-    /// A message of a header and the encoded fields behind it.
+    /// Creates a message from a response header and the already encoded fields that follow it.
     pub fn new(header: &Header, body: &[u8]) -> Message {
         let mut message = Message::with_capacity(header.field_len() + body.len());
         header.encode(message.out());
@@ -115,7 +114,7 @@ impl Message {
         out
     }
 
-    /// Where fields are appended.
+    /// The buffer to append encoded fields to.
     pub fn out(&mut self) -> &mut Vec<u8> {
         &mut self.bytes
     }

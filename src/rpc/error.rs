@@ -1,11 +1,11 @@
-//! The errors that a client sees: etcd's codes and texts, to the letter.
+//! The errors that clients see, with exactly etcd's codes and messages.
 
 use std::borrow::Cow;
 
 use crate::auth::AuthError;
 use crate::grpc::{Code, Status};
 
-/// A failed call, as it goes on the wire.
+/// The gRPC status of a failed call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RpcError {
     pub code: Code,
@@ -53,7 +53,7 @@ errors! {
     INVALID_SORT_OPTION, InvalidArgument, "etcdserver: invalid sort option";
     REQUEST_TOO_LARGE, InvalidArgument, "etcdserver: request is too large";
     NO_SPACE, ResourceExhausted, "etcdserver: mvcc: database space exceeded";
-    // The code is Unknown on etcd's wire, whatever its own table says.
+    // etcd sends the code Unknown, although its error table lists another one.
     TOO_MANY_REQUESTS, Unknown, "etcdserver: too many requests";
     COMPACTED, OutOfRange, "etcdserver: mvcc: required revision has been compacted";
     FUTURE_REVISION, OutOfRange, "etcdserver: mvcc: required revision is a future revision";
@@ -73,7 +73,7 @@ errors! {
     NOT_LEARNER, FailedPrecondition, "etcdserver: can only promote a learner member";
     LEARNER_NOT_READY, FailedPrecondition, "etcdserver: can only promote a learner member which is in sync with leader";
     TOO_MANY_LEARNERS, FailedPrecondition, "etcdserver: too many learner members in cluster";
-    // Of this too the code is Unknown on etcd's wire.
+    // etcd sends the code Unknown for this error too.
     NOT_ENOUGH_STARTED, Unknown, "etcdserver: re-configuration failed due to not enough started members";
     UNHEALTHY, Unavailable, "etcdserver: unhealthy cluster";
     TIMEOUT_LEADER_FAILURE, Unavailable, "etcdserver: request timed out, possibly due to previous leader failure";
@@ -81,7 +81,7 @@ errors! {
     STOPPED, Unavailable, "etcdserver: server stopped";
     TIMEOUT, Unavailable, "etcdserver: request timed out";
     CORRUPT, DataLoss, "etcdserver: corrupt cluster";
-    // etcd's has an ordinary or a no-break space behind the colon, as the build has drawn it.
+    // Depending on its build, etcd has a normal or a no-break space after the colon.
     MALFORMED_MESSAGE, Internal, "grpc: error unmarshalling request: proto: cannot parse invalid wire-format data";
     DEADLINE_EXCEEDED, DeadlineExceeded, "context deadline exceeded";
     BAD_DOWNGRADE_FORMAT, InvalidArgument, "etcdserver: wrong downgrade target version format";
@@ -112,7 +112,7 @@ errors! {
     STREAM_FILTER, Unimplemented, "RangeStream does not support revision filters";
 }
 
-/// etcd's code and text for what permissions or the state of users forbid.
+/// Maps an auth error to etcd's status code and message.
 pub fn of_auth(error: AuthError) -> RpcError {
     match error {
         AuthError::RootUserNotExist => ROOT_USER_NOT_EXIST,

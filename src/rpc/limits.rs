@@ -1,209 +1,214 @@
-//! Every bound of the request layer, in one place, each with its origin.
+//! The limits of the request layer, each with its origin. "Chosen" marks values that come from neither etcd nor a
+//! standard.
 
-/// Connections that the server keeps at once. Beyond it a new one is closed at once.
-/// Chosen: ten times the 10,000 idle connections that the server must hold.
+/// Maximum number of open connections. Further connections are closed at once. Chosen: ten times the 10,000 idle
+/// connections that the server must support.
 pub const CONNECTIONS_MAX: usize = 100_000;
 
-/// Unary requests of one connection that wait for an answer; beyond it the connection is not read.
-/// Chosen: HTTP/2 bounds the streams of a connection as well, this bounds HTTP/2's bound.
+/// Maximum number of pending unary calls on one connection. At the limit, the connection is not read. Chosen: this
+/// applies even if HTTP/2 allows more streams.
 pub const CONNECTION_CALLS_MAX: usize = 4_096;
 
-/// Bytes that wait to be sent on one HTTP/1.1 connection before it is not read any more; HTTP/2 has
-/// bounds of its own. Chosen: some pages of metrics.
+/// Maximum unsent output of one HTTP/1.1 connection. At the limit, the connection is not read. HTTP/2 has its own
+/// limits. Chosen: a few `/metrics` responses.
 pub const HTTP1_OUTPUT_MAX_BYTES: usize = 1 << 20;
 
-/// A client that has not said by then which protocol it speaks is sent away; h2 gives a handshake
-/// the same time.
+/// A connection is closed if its protocol cannot be detected within this time. `h2` has the same handshake timeout.
 pub const FIRST_BYTES_TIMEOUT_MS: u64 = 10_000;
 
-/// How often the timeouts of connections are looked at. Chosen: the shortest of them is seconds.
+/// Interval for checking connection timeouts. Chosen: the shortest timeout is several seconds.
 pub const CONNECTION_TIMEOUT_SCAN_MS: u64 = 1_000;
 
-/// Bytes of one answer that is made in pieces (Watch, RangeStream, a large Range) that may wait in a
-/// connection before its producer pauses. Chosen: one default HTTP/2 window of a Go client and its
-/// successor.
+/// Maximum unsent output of one stream (Watch, RangeStream, a large Range) before its producer pauses. Chosen: two
+/// default HTTP/2 windows of a Go client.
 pub const STREAM_OUTPUT_MAX_BYTES: usize = 512 << 10;
 
-/// Bytes that wait in one connection, be it for the windows of its client or to be taken. From here on
-/// each stream may have no more than a frame, so that some streams that are not read do not stop the
-/// others. Chosen: 32 streams of the bound above.
+/// Unsent output of one connection above which each stream may only queue one frame, so that a few unread streams do
+/// not block the others. Chosen: 32 times [`STREAM_OUTPUT_MAX_BYTES`].
 pub const CONNECTION_OUTPUT_SOFT_BYTES: usize = 16 << 20;
 pub const STREAM_OUTPUT_MIN_BYTES: usize = 16 << 10;
 
-/// With so much output waiting, a connection begins no range, and with twice as much no other call: they wait.
+/// Unsent output of one connection at which new Range calls are postponed. Other calls are postponed at twice this
+/// value.
 pub const CONNECTION_OUTPUT_MAX_BYTES: usize = 64 << 20;
 
-/// What such a call counts for in the turn that goes on with it, of [`ITERATION_BUDGET_BYTES`]: one that may read much, and
-/// any other. Chosen: a call of the first kind can take half a millisecond, and there are eight of them in a turn.
+/// The cost that resuming a postponed call is charged against [`ITERATION_BUDGET_BYTES`]: for a Range or Txn, and
+/// (below) for any other call. Chosen: a read can take half a millisecond, and eight fit into one iteration.
 pub const POSTPONED_READ_COST_BYTES: usize = 256 << 10;
 pub const POSTPONED_COST_BYTES: usize = 16 << 10;
 
-/// Parts of messages that one connection has sent and not completed, in protobuf or in JSON, what waits for its
-/// turn or for its token, and what is kept of heads of requests. A call that goes beyond is refused; flow control
-/// keeps large requests below it. Chosen: 40 requests of the largest size that etcd takes.
+/// Maximum input that one connection may keep in memory: incomplete messages (protobuf or JSON), messages that wait to
+/// be served, and request headers. A call that exceeds it is rejected. Flow control keeps large requests below it.
+/// Chosen: 40 requests of etcd's maximum size.
 pub const CONNECTION_INPUT_MAX_BYTES: usize = 64 << 20;
 
-/// Large requests of the whole server that arrive, wait for the node, or are proposed. Further ones get no window.
-/// Chosen: as much arrives and as much waits as may be proposed.
+/// Maximum total size of the large requests that are arriving, waiting for the node, or proposed. Further requests get
+/// no flow-control window. Chosen: the node's limit for proposals, once for each of the three stages.
 pub const LARGE_REQUESTS_BYTES_MAX: usize = 48 << 20;
 
-/// One connection's share of it. Chosen: 1 Gbit/s for a round trip of 60 ms.
+/// One connection's share of [`LARGE_REQUESTS_BYTES_MAX`]. Chosen: 1 Gbit/s for a round trip of 60 ms.
 pub const CONNECTION_LARGE_REQUESTS_BYTES_MAX: usize = 8 << 20;
 
 /// The reservation for a JSON body without a length. Chosen: a few slow uploads cannot take the whole budget.
 pub const UPLOAD_UNKNOWN_BYTES: usize = 1 << 20;
 
-/// With this many large requests in the server, a connection whose requests wait gets narrow windows. Chosen: their usual
-/// initial windows are 8 MiB together.
+/// With this many large requests in the server, connections whose requests wait get narrow windows. Chosen: their
+/// normal initial windows add up to 8 MiB.
 pub const WIDE_WINDOW_REQUESTS_MAX: usize = 128;
 
-/// While others wait, a request loses its reservation if its connection sends less than this many bytes of large
-/// requests in this time. Chosen: one frame; and less than half of the request timeout.
+/// While other requests wait, a large request fails if its connection delivers fewer than this many bytes of large
+/// requests within [`UPLOAD_STALL_MS`]. Chosen: one frame, in less than half of the request timeout.
 pub const UPLOAD_PROGRESS_BYTES: usize = 16 << 10;
 pub const UPLOAD_STALL_MS: u64 = 3_000;
 
 /// The longest wait of a large request, even if other writes are applied meanwhile. Chosen: as [`STALL_TIMEOUT_MS`].
 pub const LARGE_REQUEST_WAIT_MS: u64 = 120_000;
 
-/// A cancellation may wait in a socket that was not read. So large requests are served only after it has been read
-/// again for so long. Chosen: some turns, also of a front.
+/// Delay between resuming reads on a socket and serving its large requests, so that a cancellation that waited in the
+/// socket is seen first. Chosen: a few event-loop iterations, also of an I/O worker.
 pub const CANCELLATION_GRACE_MS: u64 = 20;
 
-/// Tokens up to this length do not count towards [`CONNECTION_INPUT_MAX_BYTES`]: the call itself takes as much.
+/// Tokens up to this length do not count towards [`CONNECTION_INPUT_MAX_BYTES`]: the call's own state is as large.
 pub const TOKEN_BYTES_FREE: usize = 512;
 
-/// Messages of one keep-alive stream that wait behind an expired lease; beyond it the stream is held.
-/// Chosen: a client renews each lease once in a third of its time.
+/// Maximum number of pending renewals on one keep-alive stream, such as those behind an expired lease. At the limit,
+/// the stream is paused. Chosen: a client renews each lease only once per third of its TTL.
 pub const KEEP_ALIVE_QUEUE_MAX: usize = 1_024;
 
-/// Keys of leases that are looked at in one turn, where whoever keeps a lease alive needs a right on each of its keys;
-/// each keep-alive counts for one more. Those beyond it wait for the next turn. Chosen: a millisecond or two.
+/// Maximum number of lease keys whose permissions are checked for keep-alives in one iteration. Each keep-alive counts
+/// as one more key. The remaining keep-alives wait for the next iteration. Chosen: one to two milliseconds.
 pub const KEEP_ALIVE_KEYS_PER_ITERATION: u64 = 10_000;
 
-/// A range is answered in one piece up to this size; above, its state is pinned and the answer is made
-/// as the client takes it. Chosen: a page of 500 Kubernetes objects is mostly below.
+/// Maximum size of a Range response that is built at once. A larger one is streamed from a read view. Chosen: a page of
+/// 500 Kubernetes objects is usually smaller.
 pub const RANGE_AT_ONCE_BYTES: usize = 1 << 20;
 
-/// Answers in the making, in the whole server. Each costs up to `STREAM_OUTPUT_MAX_BYTES`.
+/// New large reads are rejected while this many responses are being streamed. Each buffers up to
+/// [`STREAM_OUTPUT_MAX_BYTES`].
 pub const LARGE_RANGES_MAX: usize = 4_096;
 
-/// What all answers that are made in pieces may do in one turn, in bytes: about two milliseconds.
+/// The work budget of all streamed responses in one event-loop iteration, measured in output bytes: about two
+/// milliseconds.
 pub const ITERATION_BUDGET_BYTES: usize = 2 << 20;
 
-/// The work budget of one errand, in the unit of [`ITERATION_BUDGET_BYTES`].
+/// The work budget of one read job, in the unit of [`ITERATION_BUDGET_BYTES`].
 pub const READ_JOB_COST_BYTES: usize = 1 << 20;
-/// Forwarding an errand's result takes this much of a turn's budget.
+/// The cost of forwarding a read job's result, in the unit of [`ITERATION_BUDGET_BYTES`].
 pub const READ_JOB_RESULT_COST_BYTES: usize = 64 << 10;
 
-/// A front counts as busy with this many errands. They take about as long as a long turn of the server.
+/// An I/O worker counts as busy with this many read jobs. Together they take about as long as a long iteration of the
+/// server.
 pub const WORKER_BUSY_READ_JOBS: usize = 3;
 
-/// Watchers whose events are read by other threads at the same time. Each reads the history for itself; for a crowd, a
-/// shared walk is less work.
+/// Maximum number of unsynced watchers whose events are read on other threads at the same time. Each reads the history
+/// separately, so a shared catch-up scan is cheaper for many watchers.
 pub const BACKLOGS_MAX: usize = 16;
 
-/// Input of clients in one batch of a front. With more, it stops reading. Chosen: some milliseconds of small requests.
+/// Maximum client input in one batch of an I/O worker. At the limit, the worker stops reading. Chosen: a few
+/// milliseconds of small requests.
 pub const REPORTED_BYTES_MAX: usize = 256 << 10;
 
-/// Output that a connection of a front may have sent without telling the server: in all, and in streaming answers.
-/// Chosen: well below the smallest limits that could make the server wait for this news.
+/// Output that an I/O worker may send on a connection before it must tell the server: in total, and (below) for
+/// streamed responses. Chosen: well below the smallest limits at which the server would wait for that report.
 pub const UNREPORTED_BYTES_MAX: usize = STREAM_OUTPUT_MAX_BYTES / 4;
 pub const UNREPORTED_STREAM_BYTES_MAX: usize = STREAM_OUTPUT_MIN_BYTES / 2;
 
-/// Output up to this size is copied into a batch for a front: it costs more to free memory on another thread.
+/// Output up to this size is copied into the batch for an I/O worker. That is cheaper than freeing it on another
+/// thread.
 pub const COMMAND_COPY_BYTES_MAX: usize = 4 << 10;
 
-/// A slice of adding up lengths, and what it counts for: 100 ns a key.
+/// Keys in one slice of measuring a response's length, and (below) the cost of such a slice. A key takes 100 ns.
 pub const MEASURED_SLICE_KEYS: u64 = 2_048;
 pub const MEASURED_SLICE_COST_BYTES: usize = 256 << 10;
-/// One key of such a slice.
+/// The cost of measuring one key.
 pub const STEP_COST_BYTES: usize = MEASURED_SLICE_COST_BYTES / MEASURED_SLICE_KEYS as usize;
-/// What a slice counts for that compares values, which takes a microsecond or two a key.
+/// The cost of a slice that sorts by value, which takes one to two microseconds per key.
 pub const SORTED_SLICE_COST_BYTES: usize = ITERATION_BUDGET_BYTES;
 
-/// A slice of an answer.
+/// The size of one slice of a streamed response.
 pub const WRITTEN_SLICE_BYTES: usize = 64 << 10;
 
-/// Events in a slice of a watch response that is too large for one piece. Chosen: each is looked up together with the
-/// value before, which takes a microsecond.
+/// Events in one slice of a large watch response. Chosen: looking up an event and its previous value takes a
+/// microsecond.
 pub const WATCH_SLICE_EVENTS: usize = 1_024;
 
-/// A large answer or a snapshot whose client takes nothing for so long is given up (RST_STREAM with ENHANCE_YOUR_CALM):
-/// it keeps pages from being used again. Chosen: for a slow link the kernel takes more only when a third of its buffer
-/// is free. That may be a megabyte, for which 10 kB/s are enough.
+/// A streamed response or a backup is reset (ENHANCE_YOUR_CALM) if its client reads nothing for this long, because its
+/// read view prevents the reuse of pages. Chosen: on a slow link, the kernel accepts more data only when a third of its
+/// buffer is free. That can be a megabyte, which takes this long at about 10 kB/s.
 pub const STALL_TIMEOUT_MS: u64 = 120_000;
 
-/// Reads of the whole server that wait for their linearization point; beyond it `too many requests`.
-/// Chosen: what a core answers in a quarter of a second.
+/// Maximum number of reads that wait for a read index. Further reads fail with `too many requests`. Chosen: the reads
+/// that one core serves in a quarter of a second.
 pub const PENDING_READS_MAX: usize = 100_000;
 
-/// Reads that are answered in one turn after their pages were loaded. Chosen: half a millisecond.
+/// Reads that are served in one iteration after their pages were loaded. Chosen: half a millisecond.
 pub const LOADED_READS_PER_ITERATION: usize = 16;
 
-/// Proposals that wait for their commit in the whole server; etcd's gap between committed and
-/// applied entries is 5,000 (`maxGapBetweenApplyAndCommitIndex`), beyond which it answers
-/// `too many requests`.
+/// Maximum number of proposals that wait for their commit. etcd returns `too many requests` when 5,000 committed
+/// entries are not applied yet (`maxGapBetweenApplyAndCommitIndex`).
 pub const PENDING_PROPOSALS_MAX: usize = 5_000 * 2;
 
-/// A turn that applies so many entries is long. Chosen: they take as long as a synced write on a fast SSD.
+/// An iteration that applies this many entries counts as long. Chosen: they take as long as a synced write on a fast
+/// SSD.
 pub const LONG_ITERATION_ENTRIES: usize = 64;
 
 /// Overhead that etcd allows a gRPC message beyond `--max-request-bytes` (`grpcOverheadBytes`).
 pub const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
 
-/// Watchers of the whole server. Chosen: etcd has no bound; ten million is its own largest test.
+/// Maximum number of watchers in the server. Chosen: etcd has no limit, and its largest test has ten million.
 pub const WATCHERS_MAX: usize = 10_000_000;
 
-/// Operations on passwords that wait, and how many are computed at once. Chosen: what a core computes within the
-/// patience of a client at etcd's default cost, with some to spare; and fewer than there are other threads.
+/// Maximum number of queued password operations, and (below) of running ones. Chosen: somewhat more than one core
+/// computes at etcd's default bcrypt cost before a client times out; and fewer than the number of blocking threads.
 pub const PASSWORDS_WAITING_MAX: usize = 1_000;
 pub const PASSWORDS_IN_FLIGHT_MAX: usize = 2;
 
-/// How often deadlines of waiting calls are looked at.
+/// Interval for checking the deadlines of pending calls.
 pub const DEADLINE_SCAN_MS: u64 = 100;
 
-/// An HTTP/1.1 request head, in bytes: Go's `DefaultMaxHeaderBytes`; and the number of its headers, which Go does not
-/// bound.
+/// Maximum size of the headers of an HTTP/1.1 request (Go's `DefaultMaxHeaderBytes`), and (below) their maximum number,
+/// which Go does not limit.
 pub const HTTP1_HEADER_MAX_BYTES: usize = 1 << 20;
 pub const HTTP1_HEADERS_MAX: usize = 256;
 
-/// The longest head that is kept of a request for an HTTP page: its path, its query and little more.
+/// Maximum size of the path, query, host and `Origin` header that are kept of a plain HTTP request.
 pub const PLAIN_HEADER_MAX_BYTES: usize = 16 << 10;
 
-/// An incomplete head up to this length is parsed whenever more of it comes, so that input that is not HTTP is refused
-/// soon.
+/// Incomplete HTTP/1.1 headers up to this length are parsed whenever more arrives, so that non-HTTP input is rejected
+/// early.
 pub const HTTP1_HEADER_EARLY_BYTES: usize = 4 << 10;
 
-/// Other input of an HTTP/1.1 connection that waits to be processed. Above it, the connection is not read.
+/// Maximum unprocessed input of an HTTP/1.1 connection, other than request headers. At the limit, the connection is not
+/// read.
 pub const HTTP1_INPUT_MAX_BYTES: usize = 32 << 10;
 
-/// A line of the frame of a chunked body: a length, or a trailer.
+/// Maximum length of a chunk-size line or a trailer line in a chunked body.
 pub const HTTP1_CHUNK_LINE_MAX_BYTES: usize = 4 << 10;
 
-/// JSON that is taken for a message of a gRPC client's size. Base64 makes four bytes of three; the rest is for
-/// names, white space and escapes.
+/// A JSON request may be this many times larger than a gRPC message. Base64 adds a third; the rest is for field names,
+/// white space and escapes.
 pub const JSON_BYTES_PER_BYTE: usize = 2;
 
-/// An answer of the gateway that is not made in one piece is gathered first: its JSON begins when all of it is
-/// there. Chosen: as much as may wait in a connection.
+/// Maximum size of a streamed response that the gateway buffers, because it can only convert a complete message to
+/// JSON. Chosen: the output limit of a connection.
 pub const GATEWAY_RESPONSE_MAX_BYTES: usize = CONNECTION_OUTPUT_MAX_BYTES;
 
-/// All such answers that are being gathered in the whole server; beyond it a call is told `too many requests`.
-/// Chosen: two of the largest.
+/// Maximum total size of the responses that the gateway buffers. Beyond it, calls fail with `too many requests`.
+/// Chosen: two responses of the maximum size.
 pub const GATEWAY_RESPONSES_MAX_BYTES: usize = 2 * GATEWAY_RESPONSE_MAX_BYTES;
 
-/// Locks and elections under way in the whole server. Chosen: each keeps a watcher and some hundred bytes.
+/// Maximum number of lock and election calls in progress. Chosen: each needs a watcher and a few hundred bytes.
 pub const LOCK_CALLS_MAX: usize = 1_000_000;
 
-/// Snapshots that are sent at once. Chosen: each pins a state, whose pages the file keeps meanwhile, and has up to
-/// `STREAM_OUTPUT_MAX_BYTES` waiting.
+/// Maximum number of backups (`Maintenance/Snapshot`) that are sent at once. Chosen: each pins a read view, and buffers
+/// up to [`STREAM_OUTPUT_MAX_BYTES`].
 pub const BACKUPS_MAX: usize = 64;
 
-/// Content that one slice of a snapshot looks at, so that a slice takes a fraction of a
-/// millisecond; a multiple of a message.
+/// Store data that one slice of a backup reads. Chosen: a fraction of a millisecond, and a multiple of the message
+/// size.
 pub const BACKUP_SLICE_BYTES: usize = 128 << 10;
 
-/// Calls that `/debug/requests` shows: those that were answered last, and those that took longest.
-/// Chosen: what a person looks through.
+/// Number of recent calls, and (below) of slowest calls, that `/debug/requests` shows. Chosen: few enough for a person
+/// to read.
 pub const TRACES_LAST_MAX: usize = 256;
 pub const TRACES_SLOWEST_MAX: usize = 64;

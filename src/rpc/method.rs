@@ -1,6 +1,6 @@
-//! The RPCs that the server knows by name, and what each does to its stream.
+//! The table of all RPCs, with their paths and streaming types.
 
-/// How messages flow in a call.
+/// The streaming type of an RPC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Unary,
@@ -29,11 +29,11 @@ pub struct Description {
 
 macro_rules! methods {
     ($($method:ident, $service:literal, $name:literal, $kind:ident;)*) => {
-        /// An RPC that this server answers.
+        /// An RPC that this server implements.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum Method { $($method),* }
 
-        /// Ordered by how often clients call them: the look-up is linear.
+        /// All RPCs, with the most frequent ones first, because the lookup is linear.
         pub const METHODS: &[Description] = &[$(Description {
             method: Method::$method,
             path: concat!("/", $service, "/", $name),
@@ -111,7 +111,7 @@ impl Method {
     }
 }
 
-/// The text that goes with `Unimplemented` for a path that is not in the table.
+/// grpc-go's `Unimplemented` message for a path that is not in the table.
 pub fn unknown(path: &[u8]) -> String {
     let text = String::from_utf8_lossy(path);
     let Some((service, name)) = text.strip_prefix('/').and_then(|rest| rest.rsplit_once('/'))

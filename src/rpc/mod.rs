@@ -1,14 +1,40 @@
-//! The server as a state machine: requests in, proposals and reads, answers out.
+//! The request layer: a state machine that turns client bytes into proposals and reads, and their results into response
+//! bytes. It owns no socket, file or clock. The shell passes in input, the time and I/O completions.
 //!
-//! The shell hands in the bytes of connections, the time and the completions of disk operations,
-//! and takes out bytes and disk operations; it decides nothing. One file for each service; one
-//! table (`method`) of what is answered at all.
+//! # The way of a request
 //!
-//! The life of a call: `receive` parses, validates and proposes (or notes a read); `turn` moves the
-//! node and hands its outcomes back to the callers; connections with something to send are listed
-//! once a turn (`drain_dirty`), so that each sends once.
+//! A Put:
 //!
-//! Every queue has its bound in `limits`.
+//! 1. `transport/endpoint.rs`: [`Server::receive`] takes the bytes of the socket, and feeds them to HTTP/2.
+//! 2. `transport/dispatch.rs`: finds the method, and collects the request message.
+//! 3. `unary.rs`: `call` authorizes the request (`access.rs`), and passes it to its service.
+//! 4. `services/kv/`: decodes and validates the request.
+//! 5. `unary.rs`: `propose` hands the request to the [`Node`].
+//! 6. `mod.rs`: [`Server::turn`] drives the node, which logs, replicates and applies the entry.
+//! 7. `unary.rs`: `finish_proposal` builds the response, and `reply` queues it (`transport/connection.rs`).
+//! 8. `transport/endpoint.rs`: [`Server::take_output`] returns the bytes for the socket.
+//!
+//! A linearizable Range waits for a read index in `reads.rs` instead of steps 5 to 7. `services/kv/` then reads the
+//! store. A large response is produced in slices by `streaming/large_range.rs`.
+//!
+//! A Watch shares steps 1, 2 and 8. In between:
+//!
+//! 1. `services/watch.rs`: `watch_request` registers a watcher with the watch hub of `mvcc`.
+//! 2. `services/watch.rs`: in each event-loop iteration, `feed_watchers` queues the events of new revisions.
+//! 3. `streaming/large_watch.rs`: produces a very large watch response in slices.
+//!
+//! # Other modules
+//!
+//! | module | content |
+//! |---|---|
+//! | `http/` | HTTP/1.1, JSON gateway, WebSocket, health and debug endpoints |
+//! | `transport/backpressure/` | delays large requests, and the calls of clients that read slowly |
+//! | `transport/workers/` | I/O workers, which serve connections on other threads |
+//! | `timeouts.rs` | ends calls whose deadline has passed |
+//! | `method.rs` | the table of all RPCs |
+//! | `encode.rs`, `error.rs` | the wire form of responses and errors |
+//! | `limits.rs` | the limit of every queue |
+//! | `metrics/` | Prometheus metrics |
 
 mod access;
 mod encode;
@@ -62,41 +88,43 @@ use unary::Proposal;
 pub struct Options {
     pub max_txn_ops: usize,
     pub max_request_bytes: usize,
-    /// A request without an answer after so long is given up (etcd: 5 s + 2 election timeouts).
+    /// The server's timeout for a request (etcd: 5 s + 2 election timeouts).
     pub request_timeout_ms: u64,
     pub progress_interval_ms: u64,
-    /// Learners that the cluster may have (`--max-learners`).
+    /// Maximum number of learners in the cluster (`--max-learners`).
     pub max_learners: usize,
     pub auth: AuthOptions,
-    /// Whether `/v3/` is answered, and whom plain HTTP answers.
+    /// Whether the JSON gateway (`/v3/`) is enabled.
     pub gateway: bool,
-    /// What takes longer is logged.
+    /// Requests that take longer than this are logged.
     pub warning_request_ms: u64,
     pub warning_apply_ms: u64,
     pub access: Access,
-    /// Whether `/debug/pprof/` is answered, and whether calls are kept for `/debug/requests`.
+    /// Whether `/debug/pprof/` is enabled. `traces` does the same for `/debug/requests`.
     pub pprof: bool,
     pub traces: bool,
-    /// For `/debug/vars`.
+    /// The command line, which `/debug/vars` shows.
     pub command_line: Vec<String>,
     pub fds_max: u64,
-    /// Bounds of each HTTP/2 connection.
+    /// Limits of each HTTP/2 connection.
     pub h2: h2::Limits,
 }
 
+/// The request layer of one member. It owns the node and all client connections.
 pub struct Server {
     core: Core,
     connections: Connections,
 }
 
-/// Everything but the connections. Each service keeps what only it needs in its own `Service`.
+/// All server state except the connections, so that both can be borrowed at once. State that only one service needs is
+/// in that service's `Service` struct.
 struct Core {
     node: Node,
     options: Options,
     metrics: Metrics,
     traces: Traces,
     proposals: FxHashMap<u64, Proposal>,
-    /// A call that may own one of these proposals has ended without its outcome.
+    /// A call that may have a pending proposal has ended. `abandon_proposals` must look for that proposal.
     has_lost_callers: bool,
     reads: Reads,
     kv: kv::Service,
@@ -106,28 +134,28 @@ struct Core {
     maintenance: maintenance::Service,
     locks: lock_election::Service,
     streaming: streaming::Responses,
-    /// Connections whose calls wait for room.
+    /// Connections whose calls are postponed because of too much unsent output.
     blocked: BlockedConnections,
     large_requests: LargeRequestQueue,
     workers: Vec<Relay>,
     read_jobs: ReadJobQueue,
     stopping: bool,
-    /// Clients were let in before this member can serve them.
+    /// The member accepts connections, but is not ready to serve calls yet.
     is_early: bool,
     gateway_buffers: GatewayBuffers,
     output: Output,
-    /// For other members, until the shell takes them.
+    /// Outgoing peer messages, until the shell takes them.
     messages: Vec<(NodeId, PeerMessage)>,
-    /// The shell has not been told yet who the other members are.
+    /// The membership has changed since the shell last asked.
     peers_changed: bool,
-    /// A page that a read has met and refused since the last turn.
+    /// Corruption that a read has found since the last event-loop iteration.
     damage: Cell<Option<Corruption>>,
     next_scan_ms: u64,
-    /// The time as of the last call that named it.
+    /// The most recent time that the shell has passed in.
     now_ms: u64,
-    /// Milliseconds since 1970 when that time was 0, if the clock had always gone as it does now.
+    /// Wall-clock offset: `unix_ms_at_zero + now_ms` is the Unix time in milliseconds.
     unix_ms_at_zero: u64,
-    /// A connection has taken output that something waited for.
+    /// A connection has sent output while work was waiting for free space, so the next iteration is due at once.
     drained: bool,
 }
 
@@ -170,19 +198,21 @@ impl Server {
         }
     }
 
-    /// Whether clients are let in: a leader is known and has committed in its term. They are let in without a leader,
-    /// too, if no majority can be reached, or if no leader was heard of for three election timeouts: the state from
-    /// before and the status of this member can be read without one.
+    /// Whether the member should serve clients. Normally this requires a leader that has committed an entry in its
+    /// term.
+    ///
+    /// A member with existing data is also ready without a leader, if it cannot reach a quorum or has not heard from a
+    /// leader for three election timeouts. Serializable reads and status requests need no leader.
     pub fn is_ready(&self) -> bool {
         let node = &self.core.node;
         let applied = node.applier.applied_index();
-        // A member that has never been part of a working cluster has nothing to show.
+        // A member that has never been part of a working cluster has no data to serve.
         let has_state = applied > FOUNDING_INDEX && applied >= node.raft().commit_index().0;
         let is_alone = node.raft().leader().is_none() && node.lacks_majority();
         node.is_ready() || (has_state && (is_alone || node.is_leaderless()))
     }
 
-    /// Lets clients in before this member can serve them, or ends that. It tells how far it is, and nothing else.
+    /// Turns early serving on or off. While it is on, the member only reports its status and catch-up progress.
     pub fn serve_early(&mut self, is_early: bool) {
         self.core.is_early = is_early;
     }
@@ -195,7 +225,7 @@ impl Server {
         &self.core.node
     }
 
-    /// For the transport between members, which tells the node about its connections.
+    /// Mutable access for the peer transport, which reports the state of peer connections to the node.
     pub fn node_mut(&mut self) -> &mut Node {
         &mut self.core.node
     }
@@ -204,20 +234,21 @@ impl Server {
         &mut self.core.metrics
     }
 
-    /// Ends the server. Another one can go on with its metrics, which take a while to set up.
+    /// Consumes the server and returns its metrics for reuse, because they are slow to set up.
     pub fn into_metrics(self) -> Metrics {
         self.core.metrics
     }
 
-    /// What the clock of the machine shows when the time that is handed in is `now_ms`. It may be set, and goes on
-    /// while the machine sleeps, so this is to be told again and again; only what others read by such a clock
-    /// is judged by it.
+    /// Sets the wall-clock time that corresponds to the monotonic time `now_ms`.
+    ///
+    /// Call this regularly: the wall clock can be adjusted, and keeps running while the machine sleeps. It is only used
+    /// for times that other programs see, such as the expiry of a JWT.
     pub fn set_wall_clock(&mut self, unix_ms: u64, now_ms: u64) {
         self.core.unix_ms_at_zero = unix_ms.saturating_sub(now_ms);
     }
 
-    /// The part of a turn that others wait for: what is new for the log and for other members, before
-    /// anything is applied. Returns how many entries there are to apply, which takes its time.
+    /// Runs the latency-critical start of an event-loop iteration: prepares log writes and peer messages before
+    /// anything is applied. Returns the number of entries that wait to be applied.
     pub fn begin_turn(&mut self, now_ms: u64) -> usize {
         let core = &mut self.core;
         core.now_ms = now_ms;
@@ -227,7 +258,7 @@ impl Server {
         core.node.unapplied()
     }
 
-    /// Moves everything forward. `Err` means that the store is damaged: the member must stop.
+    /// Runs one event-loop iteration. `Err` means that the store is corrupt, and the member must stop.
     pub fn turn(&mut self, now_ms: u64) -> Result<(), Corruption> {
         let core = &mut self.core;
         core.now_ms = now_ms;
@@ -240,6 +271,7 @@ impl Server {
         let began = core.metrics.clock();
         let result = core.node.turn(now_ms, &mut output);
         if !output.outcomes.is_empty() {
+            // Entries are not timed one by one, so each is charged the mean.
             let mean_s = (core.metrics.clock() - began) / output.outcomes.len() as f64;
             for outcome in output.outcomes.drain(..) {
                 core.record_apply_duration(&outcome, mean_s);
@@ -295,16 +327,16 @@ impl Server {
         Ok(())
     }
 
-    /// Begins the end: clients are told to go elsewhere, streams end, calls in progress are finished.
+    /// Begins a graceful shutdown: sends GOAWAY, ends long-lived streams, and lets pending calls finish.
     ///
-    /// A leader hands leadership over first, so that the others need not miss it. That takes an
-    /// election timeout at most.
+    /// A leader first transfers leadership, so that the other members need not wait for an election. The transfer takes
+    /// one election timeout at most.
     pub fn stop(&mut self, _now_ms: u64) {
         self.core.stopping = true;
         if self.core.node.raft().is_leader()
             && let Some(to) = self.core.node.successor()
         {
-            // It fails only for who is no voter.
+            // This only fails if the target is not a voter.
             let _ = self.core.node.transfer_leadership(to);
         }
         self.core.node.stop();
@@ -323,7 +355,7 @@ impl Server {
         }
     }
 
-    /// Whether, after `stop`, no call waits for an answer.
+    /// Whether all pending calls have been answered after `stop`.
     pub fn is_drained(&self) -> bool {
         let core = &self.core;
         core.proposals.is_empty()
@@ -336,12 +368,12 @@ impl Server {
             && core.node.raft().transfer_target().is_none()
     }
 
-    /// Whether the store holds everything that was applied, or cannot be made to.
+    /// Whether shutdown is complete: the store has persisted all applied entries, or is unable to.
     pub fn is_stopped(&self) -> bool {
         self.core.node.is_stopped()
     }
 
-    /// When `turn` has to be called at the latest.
+    /// The latest time at which `turn` must be called again.
     pub fn next_deadline(&self, now_ms: u64) -> u64 {
         let core = &self.core;
         let behind = core.watch.is_behind || core.streaming.is_behind;
@@ -374,12 +406,12 @@ impl Server {
         deadline
     }
 
-    /// A message of another member, which the transport has seen to come from there.
+    /// Handles a peer message. The transport has verified that `from` sent it.
     pub fn receive_peer(&mut self, from: NodeId, message: PeerMessage, now_ms: u64) {
         self.core.node.receive(from, message, now_ms);
     }
 
-    /// What the last turns have for other members, to be sent at once.
+    /// Takes the outgoing peer messages, which should be sent at once.
     pub fn take_messages(&mut self) -> Vec<(NodeId, PeerMessage)> {
         std::mem::take(&mut self.core.messages)
     }
@@ -389,7 +421,7 @@ impl Server {
         std::mem::take(&mut self.core.peers_changed)
     }
 
-    /// Why this member has to end, if it has. To be asked after each turn.
+    /// The reason why this member must stop, if any. Check it after each `turn`.
     pub fn stop_reason(&self) -> Option<StopReason> {
         self.core.node.stop_reason()
     }
@@ -398,7 +430,7 @@ impl Server {
         self.core.node.next_log_op(now_us)
     }
 
-    /// Whether the next turn takes about as long as a write of the log, or longer.
+    /// Whether the next event-loop iteration will take about as long as a log write, or longer.
     pub fn has_long_work(&self) -> bool {
         let core = &self.core;
         core.node.unapplied() >= limits::LONG_ITERATION_ENTRIES
@@ -510,16 +542,17 @@ impl Core {
         self.header(self.node.applier.mvcc.current_revision())
     }
 
-    /// Milliseconds since 1970, by the clock that the machine shows to others.
+    /// The wall-clock time, in milliseconds since 1970.
     fn unix_ms(&self) -> u64 {
         self.unix_ms_at_zero.saturating_add(self.now_ms)
     }
 
-    /// The bound on one message of a client.
+    /// Maximum size of one request message.
     fn message_bytes_max(&self) -> usize {
         self.options.max_request_bytes + limits::GRPC_OVERHEAD_BYTES
     }
 
+    /// Reacts to a side effect of applying an entry or installing a snapshot.
     fn notice(&mut self, connections: &mut Connections, notice: &Notice) {
         match notice {
             Notice::LeaseRevoked(_) | Notice::AlarmsChanged => {}
@@ -538,7 +571,7 @@ impl Core {
         }
     }
 
-    /// Calls that wait for work in the background to be done.
+    /// Responds to calls whose compaction, defragmentation or leadership transfer has finished.
     fn finish_waiting(&mut self, connections: &mut Connections) {
         self.finish_compactions(connections);
         self.finish_defragments(connections);

@@ -1,4 +1,5 @@
-//! Reads that wait for their linearization point: one for all that have come since the last turn.
+//! Linearizable reads. All reads that arrive in one event-loop iteration share one read index request to the node. They
+//! are served when that index has been applied.
 
 use std::collections::VecDeque;
 
@@ -12,7 +13,7 @@ use crate::h2::StreamId;
 use crate::mutants::{self, Mutant};
 use crate::proto::etcdserverpb::{LeaseTimeToLiveRequest, RangeRequest, TxnRequest};
 
-/// A read that waits for its linearization point.
+/// A linearizable read that waits for its read index.
 pub enum Read {
     Range(Caller, RangeRequest),
     Txn(Caller, TxnRequest),
@@ -23,7 +24,7 @@ pub enum Read {
     Login(Caller, Box<Login>),
     LockOrElection(Caller),
     Downgrade(Caller, Downgrade),
-    /// A request for an HTTP page, and its deadline.
+    /// A health check over plain HTTP, and its deadline.
     Http(ConnId, StreamId, http::Request, u64),
 }
 
@@ -43,7 +44,7 @@ impl Read {
         }
     }
 
-    /// Whether its call is still there.
+    /// Whether the read's call is still open.
     pub fn is_awaited(&self, connections: &mut Connections) -> bool {
         match self {
             Read::Http(id, ..) => connections.get(*id).is_some(),
@@ -62,14 +63,14 @@ impl Read {
     }
 }
 
-/// The one queue of them, so that none gets past its bound.
+/// All pending linearizable reads. They share one queue, so that one limit covers them all.
 #[derive(Default)]
 pub struct Reads {
-    /// Since the last turn.
+    /// Reads that arrived since the last iteration.
     new: Vec<Read>,
-    /// Those whose point has been asked for, by context.
+    /// Batches whose read index has been requested, each with the context of its request.
     asked: VecDeque<(u64, Vec<Read>)>,
-    /// Those that are asked for again in the next turn, which nothing hastens.
+    /// Reads whose read index request was lost. The next iteration retries them, but is not scheduled earlier for that.
     lost: Vec<Read>,
 }
 
@@ -91,17 +92,18 @@ impl Reads {
         self.new.is_empty() && self.none_in_flight()
     }
 
-    /// The next turn has something to ask for.
+    /// Whether new reads need a read index request.
     pub fn has_new(&self) -> bool {
         !self.new.is_empty()
     }
 
-    /// What is there is new.
+    /// Whether no read index request is outstanding or waiting for a retry.
     pub fn none_in_flight(&self) -> bool {
         self.asked.is_empty() && self.lost.is_empty()
     }
 
-    /// Asks for one point for all that have none, if there are any; `ask` answers with its context.
+    /// Requests one read index for all new and lost reads, if there are any. `ask` makes the request and returns its
+    /// context.
     pub fn ask(&mut self, ask: impl FnOnce() -> u64) {
         self.new.append(&mut self.lost);
         if !self.new.is_empty() {
@@ -109,7 +111,7 @@ impl Reads {
         }
     }
 
-    /// The question was lost: it is asked again with the next turn's.
+    /// Marks a read index request as lost. Its reads join the next request.
     pub fn mark_lost(&mut self, context: u64) {
         let reads = self.reached(context);
         if !mutants::is_on(Mutant::ReadNeverEnds) {
@@ -117,13 +119,13 @@ impl Reads {
         }
     }
 
-    /// The reads whose point has been reached.
+    /// Removes and returns the batch of reads with this context.
     pub fn reached(&mut self, context: u64) -> Vec<Read> {
         let at = self.asked.iter().position(|(asked, _)| *asked == context);
         at.and_then(|at| self.asked.remove(at)).map_or_else(Vec::new, |(_, reads)| reads)
     }
 
-    /// Drops the reads whose calls have ended, and takes out those that have waited too long.
+    /// Drops the reads whose calls have ended. Removes and returns the reads whose deadline has passed.
     pub fn expire(&mut self, connections: &mut Connections, now_ms: u64) -> Vec<Read> {
         let mut late = Vec::new();
         for reads in self.asked.iter_mut().map(|(_, reads)| reads).chain([&mut self.lost]) {
@@ -136,7 +138,7 @@ impl Reads {
 }
 
 impl Core {
-    /// Answers when a linearization point is reached, unless too many wait for one.
+    /// Queues a linearizable read until its read index is applied. Rejects it if too many reads are pending.
     pub(crate) fn read_later(&mut self, read: Read) -> UnaryResult {
         match self.reads.push(read) {
             Ok(()) => UnaryResult::Later,
@@ -144,17 +146,19 @@ impl Core {
         }
     }
 
-    /// One linearization point for all reads since the last turn.
+    /// Requests one read index for all reads that arrived since the last iteration.
     pub(crate) fn request_read_index(&mut self) {
         self.reads.ask(|| self.node.read());
     }
 
+    /// Serves the batch of reads whose read index has been applied.
     pub(crate) fn finish_reads(&mut self, connections: &mut Connections, context: u64) {
         for read in self.reads.reached(context) {
             self.serve_read(connections, read);
         }
     }
 
+    /// Passes a read that is ready to the handler of its service.
     pub(crate) fn serve_read(&mut self, connections: &mut Connections, read: Read) {
         let (caller, result) = match read {
             Read::Range(caller, request) => {

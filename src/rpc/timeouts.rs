@@ -12,7 +12,7 @@ use crate::grpc::Code;
 use crate::node::Late;
 
 impl Core {
-    /// Gives up calls whose time is over. Their proposals may still be applied.
+    /// Fails the calls whose deadline has passed. Their proposals may still be applied later.
     pub(crate) fn expire(&mut self, connections: &mut Connections, now_ms: u64) {
         if now_ms < self.next_scan_ms {
             return;
@@ -67,6 +67,7 @@ impl Core {
             if caller.method == Method::Observe {
                 self.fail_lock_call(connections, caller, why);
             } else if caller.is_clients_deadline {
+                // The client has stopped waiting, so the stream is only reset.
                 self.metrics.handled(caller.method, Code::DeadlineExceeded);
                 if let Some(call) = connections.cancel(caller.connection, caller.stream) {
                     self.abandon(StreamKey::new(caller.connection, caller.stream), call);
@@ -83,8 +84,8 @@ impl Core {
         }
     }
 
-    /// The caller for one step of a call. The call may wait as long as its client does, a step only for the request
-    /// timeout.
+    /// Returns `caller` with the deadline for one step of a multi-step call. The whole call may last until the client's
+    /// deadline, but each step only for the request timeout.
     pub(crate) fn caller_for_step(&self, caller: Caller) -> Caller {
         let deadline_ms = self.now_ms + self.options.request_timeout_ms;
         Caller { deadline_ms, is_clients_deadline: false, ..caller }
@@ -92,7 +93,8 @@ impl Core {
 }
 
 impl Server {
-    /// Streams that asked for a leader end when there has been none for long.
+    /// Fails the streams that require a leader (`hasleader` metadata). Called when there has been no leader for a
+    /// while.
     pub(super) fn end_streams_without_leader(&mut self) {
         if !self.connections.any_needs_leader() {
             return;
@@ -106,9 +108,9 @@ impl Server {
     }
 }
 
-/// The error of a read that has waited too long. In etcd some of them are no plain reads: alarms are listed by a Raft
-/// entry, the remaining time of a lease comes from the leader, and the leader of an election is looked up by an
-/// internal client, whose errors have no code.
+/// The error for a read that timed out. It differs by method, because etcd serves some of them differently: it lists
+/// alarms through a Raft entry, asks the leader for a lease's TTL, and looks up an election's leader with an internal
+/// client whose errors have no gRPC code.
 fn read_timeout_error(method: Method, is_leaderless: bool) -> RpcError {
     match method {
         Method::Alarm if is_leaderless => error::DEADLINE_EXCEEDED,

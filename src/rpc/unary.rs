@@ -30,12 +30,12 @@ use crate::mvcc::MvccError;
 use crate::node::{ProposeError, Refusal};
 use crate::proto::etcdserverpb::{RangeRequest, TxnRequest};
 
-/// An answer: now, or when the node has got that far.
+/// The result of a unary handler: a response, a read to run now, or `Later` if the call was queued.
 pub(crate) enum UnaryResult {
     Now(Result<Message, RpcError>),
-    /// A range that can be answered now, however large.
+    /// A range to read from the applied state now. Its response may be large.
     Range(RangeRequest),
-    /// A read-only transaction that can be answered now, however large.
+    /// A read-only transaction to run on the applied state now. Its response may be large.
     Txn(TxnRequest),
     Later,
 }
@@ -46,7 +46,7 @@ impl From<RpcError> for UnaryResult {
     }
 }
 
-/// Lets `?` be used where an answer is returned.
+/// Like `?`, for handlers that return [`UnaryResult`].
 macro_rules! attempt {
     ($result:expr) => {
         match $result {
@@ -57,32 +57,33 @@ macro_rules! attempt {
 }
 pub(crate) use attempt;
 
-/// A proposal that somebody waits for.
+/// A pending proposal, and the call that waits for its result.
 pub(crate) struct Proposal {
     pub caller: Caller,
     pub then: AfterApply,
     pub since_ms: u64,
 }
 
-/// What follows when a proposal was applied.
+/// The action to take when a proposal has been applied.
 pub enum AfterApply {
     Reply,
-    /// The answer waits until the compaction has removed what it gave up.
+    /// Respond when the compaction has physically removed the old revisions.
     ReplyWhenCompacted,
-    /// The members as they are then.
+    /// Respond with the current member list.
     Members,
-    /// The same, and the one that has come.
+    /// Respond with the member list and the new member, which has this ID.
     MemberAdded(u64),
-    /// A token, if what was found of the password still holds.
+    /// Respond with a token, unless the auth revision has changed since the password check.
     LoggedIn(Box<Login>),
-    /// The version that the cluster has then.
+    /// Respond with the current cluster version.
     Downgraded,
-    /// A step of a lock or an election.
+    /// Continue a lock or election call after this step.
     LockOrElection(Step),
 }
 
 impl Core {
-    /// Serves a unary call whose message is complete, or postpones it.
+    /// Entry point of a unary call whose request is complete. Serves it, or postpones it if the client reads too
+    /// slowly.
     pub(crate) fn call(
         &mut self,
         connections: &mut Connections,
@@ -97,6 +98,7 @@ impl Core {
         self.postpone(connections, caller, message);
     }
 
+    /// Runs the handler of a unary call, and sends its response unless the call has to wait.
     pub(crate) fn serve(
         &mut self,
         connections: &mut Connections,
@@ -113,6 +115,7 @@ impl Core {
         }
     }
 
+    /// Authorizes a unary call, and passes it to the handler of its method.
     fn unary(
         &mut self,
         credentials: &Credentials,
@@ -126,6 +129,7 @@ impl Core {
         attempt!(self.authorize(credentials, caller.method, &message));
         match caller.method {
             Method::Put | Method::Range | Method::Txn | Method::DeleteRange => {
+                // An I/O worker may have decoded the request already.
                 let check =
                     || DecodedRequest::of(caller.method, message.clone(), self.options.max_txn_ops);
                 let decoded = decoded.unwrap_or_else(check);
@@ -201,7 +205,7 @@ impl Core {
         }
     }
 
-    /// Proposes a request as its client sent it. The answer comes when it is applied.
+    /// Proposes an encoded request. The call gets its response when the entry has been applied.
     pub(crate) fn propose(
         &mut self,
         credentials: &Credentials,
@@ -213,7 +217,7 @@ impl Core {
         self.propose_field(credentials, caller, kind as u32, message, then)
     }
 
-    /// The same for a request in the field `field` of an entry.
+    /// Like `propose`, but takes the request's field number in `InternalRaftRequest`.
     pub(crate) fn propose_field(
         &mut self,
         credentials: &Credentials,
@@ -223,7 +227,8 @@ impl Core {
         then: AfterApply,
     ) -> UnaryResult {
         let who = attempt!(self.identity(credentials,));
-        // These checks may be omitted when the entry is applied, and this member's clients must not gain by that.
+        // Some permission checks may be skipped when the entry is applied. Do them here, so that this member's clients
+        // cannot bypass them.
         if self.node.applier.auth.is_enabled()
             && self.node.possibly_omitted().concerns(field)
             && let Err(error) =
@@ -235,7 +240,7 @@ impl Core {
         self.await_outcome(proposed, caller, then)
     }
 
-    /// Makes a call wait for the outcome of its proposal.
+    /// Registers a call as waiting for the result of its proposal, or returns the error if the node rejected it.
     pub(crate) fn await_outcome(
         &mut self,
         proposed: Result<u64, ProposeError>,
@@ -262,7 +267,7 @@ impl Core {
         }
     }
 
-    /// The leader has not appended a proposal, and never will.
+    /// Fails the call of a proposal that the leader has rejected and will never append.
     pub(crate) fn reject_proposal(
         &mut self,
         connections: &mut Connections,
@@ -283,7 +288,7 @@ impl Core {
         self.reply(connections, caller, Err(error));
     }
 
-    /// What an applied entry cost, if it is a call's of this member.
+    /// Records the apply duration of an entry that a call on this member proposed, and logs it if it was slow.
     pub(crate) fn record_apply_duration(&mut self, outcome: &Outcome, seconds: f64) {
         if let Some(proposal) = self.proposals.get(&outcome.id) {
             let method = proposal.caller.method;
@@ -303,8 +308,10 @@ impl Core {
         }
     }
 
+    /// Continues the call that proposed an entry, now that the entry has been applied.
     pub(crate) fn finish_proposal(&mut self, connections: &mut Connections, outcome: Outcome) {
         let Some(Proposal { caller, then, .. }) = self.proposals.remove(&outcome.id) else {
+            // No call waits for this entry. If a lock call timed out, its key still needs cleanup.
             if let Ok(reply) = outcome.result {
                 self.applied_late(outcome.id, reply);
             }
@@ -338,7 +345,8 @@ impl Core {
         self.reply(connections, caller, result);
     }
 
-    /// Completes a reply whose entry has left parts of the body for later. Only for replies that are known to be small.
+    /// Builds the whole body of a reply that would otherwise be streamed. Use it only for replies that are known to be
+    /// small.
     pub(crate) fn materialize(&self, mut reply: Reply) -> Result<Reply, ApplyError> {
         if let Some(large) = reply.large.take() {
             let applier = &self.node.applier;
@@ -347,7 +355,7 @@ impl Core {
         Ok(reply)
     }
 
-    /// Answers with the result of an entry or of a read-only transaction: in pieces if it is large.
+    /// Sends the result of an applied entry or a read-only transaction. A large result is streamed.
     pub(crate) fn reply_with(
         &mut self,
         connections: &mut Connections,
@@ -361,6 +369,7 @@ impl Core {
         }
     }
 
+    /// Ends a unary call: records its metrics, and queues its response or error on the connection.
     pub(crate) fn reply(
         &mut self,
         connections: &mut Connections,
@@ -380,7 +389,7 @@ impl Core {
             let bytes = result.as_ref().map_or(0, Message::body_len);
             self.traces.add(caller.method, caller.since_ms, took_ms, code, bytes);
         }
-        // Locks and campaigns wait for others: that they take long says nothing.
+        // Lock and election calls wait for other clients, so it is normal for them to take long.
         if took_ms > self.options.warning_request_ms && !caller.method.is_lock_or_election() {
             tracing::warn!(
                 "time spent" = format!("{took_ms}ms"),
@@ -395,7 +404,7 @@ impl Core {
     }
 }
 
-/// What a learner answers: questions that its own state is good enough for.
+/// Whether a learner serves this unary request: only Status and serializable Range, which need only local state.
 fn is_for_learner(method: Method, message: &Bytes) -> bool {
     match method {
         Method::Status => true,
@@ -406,7 +415,7 @@ fn is_for_learner(method: Method, message: &Bytes) -> bool {
     }
 }
 
-/// etcd's code and text for an entry that changed nothing.
+/// Maps an apply error to etcd's status code and message.
 pub(crate) fn apply_error(error: &ApplyError) -> RpcError {
     match error {
         ApplyError::LeaseNotFound => error::LEASE_NOT_FOUND,
@@ -427,7 +436,7 @@ pub(crate) fn apply_error(error: &ApplyError) -> RpcError {
         ApplyError::Mvcc(MvccError::FutureRevision) => error::FUTURE_REVISION,
         ApplyError::Mvcc(MvccError::LeaseNotFound) => error::LEASE_NOT_FOUND,
         ApplyError::Mvcc(MvccError::KeyNotFound) => error::KEY_NOT_FOUND,
-        // The page is named in the log.
+        // The log says which page is corrupt.
         ApplyError::Mvcc(MvccError::Corruption(_)) => error::CORRUPT,
     }
 }

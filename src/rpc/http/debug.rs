@@ -1,6 +1,5 @@
-//! `/debug/pprof/` and `/debug/requests`: etcd's doors for a look into the process, on client ports, opened by its flags.
-//! Behind them is what this process has. It has no Go runtime that makes profiles of itself: who asks for one is told,
-//! with 501, what to use instead.
+//! The debug endpoints on client ports. etcd's flags enable `/debug/pprof/` and `/debug/requests`. ringd has no Go
+//! runtime, so a request for a profile gets status 501 and the name of a tool to use instead.
 
 use std::collections::VecDeque;
 use std::fmt::Write;
@@ -14,7 +13,7 @@ use crate::rpc::method::Method;
 
 const HTML: &str = "text/html; charset=utf-8";
 
-/// Names of Go's profiles, and what takes their place.
+/// The names of Go's profiles, each with the tool to use instead.
 const PROFILES: &[(&str, &str)] = &[
     ("allocs", MEMORY),
     ("block", WAITING),
@@ -31,7 +30,7 @@ const WAITING: &str = "there are no locks; see ringd_turn_duration_seconds and r
 const THREADS: &str =
     "gdb -p $(pidof ringd) -batch -ex 'thread apply all bt', or ls /proc/$(pidof ringd)/task";
 
-/// A call that was answered. Nothing of what was in it is kept.
+/// A completed call. The content of its request and response is not kept.
 struct Trace {
     method: Method,
     since_ms: u64,
@@ -40,7 +39,7 @@ struct Trace {
     bytes: usize,
 }
 
-/// The calls that were answered last, and those that took longest.
+/// The most recent and the slowest calls, for `/debug/requests`.
 #[derive(Default)]
 pub struct Traces {
     last: VecDeque<Trace>,
@@ -81,7 +80,7 @@ impl Traces {
 }
 
 impl Core {
-    /// None where there is no such page, or its door is shut.
+    /// Serves a page below `/debug/`. Returns `None` if the page does not exist or is disabled.
     pub(crate) fn debug_page(&self, request: &Request) -> Option<Response> {
         let page = request.path.strip_prefix("/debug/")?;
         match page {
@@ -131,7 +130,7 @@ impl Core {
         }
     }
 
-    /// etcd's expvar page, without what only Go has.
+    /// `/debug/vars`: etcd's expvar page, without the Go-specific values.
     pub(super) fn debug_vars(&self) -> String {
         let raft = self.node.raft();
         let state = match raft.role() {
@@ -166,7 +165,7 @@ mod tests {
     fn traces_keep_only_recent_and_slowest_calls() {
         let mut traces = Traces::default();
         for n in 0..10_000 {
-            // Slow ones are early.
+            // The first calls are the slowest.
             traces.add(Method::Put, n, 10_000 - n, Code::Ok, 1);
         }
         assert_eq!(

@@ -1,8 +1,8 @@
-//! Calls of the JSON gateway: ordinary calls, whose requests are made of JSON and whose answers are written in it.
+//! The JSON gateway (`/v3/`): gRPC calls with JSON requests and responses.
 //!
-//! What arrives of a body becomes messages, and these take the way that the data of a gRPC stream takes; so all
-//! that is said about calls elsewhere holds for these. Only where bytes for the client are made
-//! ([`Connection::finish_unary`] and its like) it is asked whether a stream is the gateway's.
+//! The request body is converted to protobuf messages, which then take the same path as the data of a gRPC stream. Only
+//! the methods that write output ([`Connection::finish_unary`] and similar) check whether a stream belongs to the
+//! gateway.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -22,38 +22,38 @@ use crate::rpc::transport::connection::{ConnId, Connection, Protocol, Sender};
 use crate::rpc::transport::dispatch;
 use crate::rpc::{ListenerKind, Server, limits};
 
-/// One call, beside what the call itself is doing.
+/// The gateway's state for one call, kept in addition to the normal call state.
 pub struct GatewayCall {
     method: &'static schema::Method,
     requests: Requests,
     request: Request,
-    /// Fields of every answer: what browsers want to know.
+    /// The CORS headers to add to the response.
     cors: Fields,
-    /// What a call that takes one message takes, until its request has ended.
+    /// The request message of a call that takes only one, kept until the HTTP request has ended.
     message: Option<Vec<u8>>,
-    /// Why there will be no call, until the request has ended.
+    /// The error to respond with when the HTTP request has ended. No call is started.
     refused: Option<RpcError>,
-    /// No more messages are taken of a stream: it has ended, or what has come is malformed.
+    /// No more request messages are accepted, because the body has ended or is malformed.
     input_ended: bool,
-    /// Messages are frames, and the answer's lines are.
+    /// The call uses a WebSocket: each request and each response line is one WebSocket message.
     is_websocket: bool,
-    /// The head of the answer has been sent.
+    /// The response headers have been sent.
     started: bool,
     parts: Parts,
-    /// Bytes that are kept of the request's head.
+    /// Bytes of request headers that the call keeps in memory.
     header_bytes: usize,
-    /// The `Content-Length` of the request, and the end of its `grpc-timeout`.
+    /// The `Content-Length` of the request.
     body_bytes: Option<usize>,
     deadline_ms: u64,
-    /// What `count_kept` found last.
+    /// The last result of `count_kept`.
     counted: usize,
 }
 
-/// Octets of all answers that are being gathered.
+/// Total bytes of all responses that the gateway is buffering.
 #[derive(Clone, Default)]
 pub struct GatewayBuffers(Rc<Cell<usize>>);
 
-/// Parts of an answer that is not made in one piece. What they take of the common bound is given back when they go.
+/// The buffered parts of a streamed response. They count towards the server-wide total until they are dropped.
 struct Parts {
     bytes: Vec<u8>,
     all: GatewayBuffers,
@@ -85,7 +85,7 @@ const NOT_FOUND: RpcError = RpcError::new(Code::NotFound, "Not Found");
 const MALFORMED: RpcError = RpcError::new(Code::Internal, "failed to marshal a message");
 const TOO_LARGE: RpcError =
     RpcError::new(Code::ResourceExhausted, "the answer is too large for the gateway: use a limit");
-/// For what etcd does not bound: with a code that says to HTTP, too, that there are too many.
+/// The error for limits that etcd does not have. Its code maps to HTTP status 429.
 const FULL: RpcError = RpcError::new(Code::ResourceExhausted, "etcdserver: too many requests");
 const JSON: (&str, &str) = ("Content-Type", "application/json");
 
@@ -98,7 +98,7 @@ fn metadata_name(name: &str) -> &'static str {
 }
 
 impl Server {
-    /// The head of a request. False if it is not the gateway's.
+    /// Handles the headers of an HTTP request. Returns false if the request is not for the gateway.
     pub(in crate::rpc) fn open_gateway(
         &mut self,
         id: ConnId,
@@ -120,7 +120,7 @@ impl Server {
             connection.answer(stream, Response::common_name_ignored());
             return true;
         }
-        // A request that is turned away at the door is answered where others are.
+        // The plain HTTP path responds to requests that do not pass the host check.
         let HostCheck::Passed(cors) = self.core.check_host(request, connection) else {
             return false;
         };
@@ -174,7 +174,7 @@ impl Server {
             return true;
         }
         if is_refused && is_websocket {
-            // A WebSocket has no end of the request before the end of all.
+            // A WebSocket request only ends with its connection, so do not wait for its end.
             self.end_gateway(id, stream, now_ms);
         } else if method.client_streams && !is_refused {
             self.begin_gateway_call(id, stream, now_ms);
@@ -182,7 +182,7 @@ impl Server {
         true
     }
 
-    /// Begins the call that a request stands for. False if it has ended already.
+    /// Starts the gRPC call for a gateway request. Returns false if the call was rejected.
     fn begin_gateway_call(&mut self, id: ConnId, stream: StreamId, now_ms: u64) -> bool {
         let Some(connection) = self.connections.touch(id) else { return false };
         let Some(call) = connection.gateway.get(&stream) else { return false };
@@ -196,7 +196,7 @@ impl Server {
         self.begin(id, stream, known, &fields, now_ms)
     }
 
-    /// A part of a body.
+    /// Handles a chunk of the request body.
     pub(in crate::rpc) fn gateway_data(
         &mut self,
         id: ConnId,
@@ -209,7 +209,7 @@ impl Server {
         let Some(connection) = self.connections.get(id) else { return };
         let Some(call) = connection.gateway.get(&stream) else { return };
         if call.refused.is_some() {
-            // The rest of the body is dropped as it comes.
+            // The rest of the body is discarded as it arrives.
             connection.large.remove(stream);
             connection.allow_upload(stream);
         } else if call.message.is_some() {
@@ -257,7 +257,7 @@ impl Server {
             call.refuse(FULL);
             connection.count_gateway(stream);
         }
-        // A WebSocket has no end of the request before the end of all.
+        // A WebSocket request only ends with its connection, so do not wait for its end.
         let ends = |call: &GatewayCall| {
             call.is_websocket && (call.message.is_some() || call.refused.is_some())
         };
@@ -266,7 +266,7 @@ impl Server {
         }
     }
 
-    /// The messages of a stream that have come, each as the data of a gRPC stream. What is malformed ends it.
+    /// Passes the complete JSON messages of a stream on as gRPC data. Malformed JSON ends the stream's input.
     fn gateway_messages(&mut self, id: ConnId, stream: StreamId) {
         let bytes_max = self.core.message_bytes_max() * limits::JSON_BYTES_PER_BYTE;
         while let Some(connection) = self.connections.get(id)
@@ -282,7 +282,7 @@ impl Server {
         }
     }
 
-    /// The end of a request: now it is answered, or the call begins that answers it.
+    /// Handles the end of the request body: sends a pending error, starts the call, or half-closes its stream.
     pub(in crate::rpc) fn end_gateway(&mut self, id: ConnId, stream: StreamId, now_ms: u64) {
         let Some(connection) = self.connections.touch(id) else { return };
         let Some(call) = connection.gateway.get_mut(&stream) else { return };
@@ -315,7 +315,7 @@ impl Server {
         }
     }
 
-    /// No more messages will come.
+    /// Half-closes a client stream: no more request messages will follow.
     fn end_gateway_stream(&mut self, id: ConnId, stream: StreamId) {
         let Some(connection) = self.connections.touch(id) else { return };
         let Some(call) = connection.gateway.get_mut(&stream) else { return };
@@ -327,7 +327,7 @@ impl Server {
 }
 
 impl GatewayCall {
-    /// There will be no call.
+    /// Rejects the request: frees its buffers, and stores the error for the response.
     fn refuse(&mut self, error: RpcError) {
         self.requests = Requests::new(self.method);
         self.request.fields = Vec::new();
@@ -336,7 +336,7 @@ impl GatewayCall {
         self.refused = Some(error);
     }
 
-    /// Counts the octets that are kept of the request, for whoever keeps the sum over many calls.
+    /// Returns the previous and the current number of buffered request bytes, so that the caller can update its total.
     pub fn count_kept(&mut self) -> Counted {
         let message_bytes = self.message.as_ref().map_or(0, Vec::len);
         let now = self.header_bytes + self.requests.buffered_bytes() + message_bytes;
@@ -348,7 +348,7 @@ impl GatewayCall {
     }
 }
 
-/// A timeout that cannot be read has a text of its own.
+/// The gateway's error for an invalid `grpc-timeout` header, if the request has one.
 fn bad_timeout(request: &Request) -> Option<RpcError> {
     let timeout = request.field("grpc-timeout")?;
     grpc::parse_timeout(timeout).err().map(|_| {
@@ -361,11 +361,12 @@ fn framed(message: &[u8]) -> Bytes {
     [&grpc::encode_prefix(message.len())[..], message].concat().into()
 }
 
-/// What a page sends in the place of an `Authorization` field, which it cannot set: this, a comma, and the token.
+/// Browsers cannot set `Authorization` on a WebSocket. They send `Bearer, <token>` in `Sec-WebSocket-Protocol` instead.
 const BEARER: &str = "Bearer";
 
 impl Connection {
-    /// Answers a page that wants to go on with WebSocket frames. False if it is none, or its method is no stream.
+    /// Accepts a WebSocket upgrade. Returns false if the request asks for none, or if its method does not stream
+    /// responses.
     fn upgrade(&mut self, request: &Request, route: &Route) -> bool {
         let Protocol::Http1(http1) = &mut self.protocol else { return false };
         let Route::Method(method) = route else { return false };
@@ -382,7 +383,7 @@ impl Connection {
     }
 }
 
-/// Answers of gateway calls. Each takes over from the method of [`Connection`] of a similar name.
+/// The output of gateway calls. Each `gateway_*` method replaces the [`Connection`] method with a similar name.
 impl Connection {
     pub fn is_gateway(&self, stream: StreamId) -> bool {
         !self.gateway.is_empty() && self.gateway.contains_key(&stream)
@@ -434,15 +435,15 @@ impl Connection {
         }
     }
 
-    /// What the answer of a call said beside its messages. With TLS, etcd's gateway makes its calls through the
-    /// HTTP server that answers everybody, and shows what that has added.
+    /// The `Grpc-Metadata-*` response headers. With TLS, etcd's gateway makes its gRPC calls through etcd's HTTP
+    /// server, so the headers that this server adds appear as metadata too.
     fn gateway_metadata(&self, cors: &Fields) -> Fields {
         let mut fields: Fields = vec![("Grpc-Metadata-Content-Type", "application/grpc".into())];
         if self.is_secure {
             for trailer in ["Grpc-Status", "Grpc-Message", "Grpc-Status-Details-Bin"] {
                 fields.push(("Grpc-Metadata-Trailer", trailer.into()));
             }
-            // Those calls come from no page: an answer for the pages of some origins is not for them.
+            // Those internal calls have no `Origin`, so they only get CORS headers if all origins are allowed.
             if cors.iter().any(|field| *field == ("Access-Control-Allow-Origin", "*".into())) {
                 fields
                     .extend(cors.iter().map(|(name, value)| (metadata_name(name), value.clone())));
@@ -451,8 +452,8 @@ impl Connection {
         fields
     }
 
-    /// What a call said beside its messages comes with the first of them. A stream without any says nothing beside how it
-    /// ended, except through that HTTP server.
+    /// Sends the response headers of a streaming call, once. As in etcd, they include the gRPC metadata only if a
+    /// message follows, or if the connection uses TLS.
     fn gateway_begin(&mut self, stream: StreamId, status: u16, has_body: bool) {
         let Some(call) = self.gateway.get(&stream) else { return };
         let has_message = status == 200 && has_body;
@@ -473,7 +474,7 @@ impl Connection {
         self.begin_response(stream, status, &fields);
     }
 
-    /// A part of the message of a unary call.
+    /// Buffers a part of the response message of a unary call.
     pub fn gateway_part(&mut self, stream: StreamId, bytes: &[u8]) -> Result<(), RpcError> {
         self.gateway.get_mut(&stream).map_or(Ok(()), |call| call.parts.push(bytes))
     }
@@ -497,7 +498,7 @@ impl Connection {
         self.end_response(stream);
     }
 
-    // Answers of plain HTTP, by either version.
+    // Responses to plain HTTP requests, over HTTP/1.1 or HTTP/2.
 
     pub fn answer(&mut self, stream: StreamId, response: Response) {
         match self.sender() {

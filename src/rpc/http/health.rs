@@ -10,13 +10,13 @@ use crate::rpc::{Core, limits};
 
 const HEALTHY: &str = r#"{"health":"true","reason":""}"#;
 
-/// Checks behind `/livez` and `/readyz`, in the order in which they are shown.
+/// The checks of `/livez` and `/readyz`, in the order in which they are reported.
 pub(super) const LIVEZ: &[&str] = &["serializable_read"];
 
 pub(super) const READYZ: &[&str] =
     &["data_corruption", "serializable_read", "linearizable_read", "non_learner"];
 
-/// Whether the answer needs a linearizable read, which shows that the members can still agree.
+/// Whether the request needs a linearizable read, which proves that the cluster has a quorum.
 pub(super) fn needs_linearizable_read(request: &Request) -> bool {
     let is_said = |name: &str, wanted: &str| request.values(name).any(|value| value == wanted);
     match request.path.as_str() {
@@ -53,7 +53,7 @@ impl Core {
             None => match read_result.and_then(|()| self.probe()) {
                 Ok(()) => String::new(),
                 Err(error) if error == error::NO_LEADER => "RAFT NO LEADER".to_owned(),
-                // In etcd the deadline of the check expires a moment before that of the read within it.
+                // In etcd, the deadline of the health check expires just before the deadline of its read.
                 Err(error) if error == error::TIMEOUT => {
                     format!("RANGE ERROR:{}", error::DEADLINE_EXCEEDED.message)
                 }
@@ -70,7 +70,7 @@ impl Core {
         Response::text(503, format!("{{\"health\":\"false\",\"reason\":\"{reason}\"}}\n"))
     }
 
-    /// Whether the state can be read.
+    /// Checks that the store can be read, with a one-key range.
     fn probe(&mut self) -> Result<(), RpcError> {
         let request =
             RangeRequest { key: "\0".into(), limit: 1, keys_only: true, ..Default::default() };
@@ -93,7 +93,7 @@ impl Core {
         let mut healthy = true;
         let catch_up_status = self.catch_up_status().filter(|_| only.is_empty());
         if let Some(catch_up_status) = &catch_up_status {
-            // Such a member lives, and is not to be started again for it.
+            // A member that is catching up is live but not ready. It must not be restarted for that.
             healthy = all == LIVEZ;
             let _ = match healthy {
                 true => writeln!(report, "[+]state {catch_up_status}"),

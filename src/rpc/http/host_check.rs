@@ -6,7 +6,7 @@ use super::{Fields, Request, Response};
 use crate::rpc::transport::connection::Connection;
 use crate::rpc::{Core, ListenerKind};
 
-/// Who may ask, and from where: `--cors` and `--host-whitelist`. An empty list is everybody.
+/// The allowed origins (`--cors`) and hosts (`--host-whitelist`). An empty list allows all.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
     pub origins: Vec<String>,
@@ -18,7 +18,7 @@ impl Access {
         list.is_empty() || list.iter().any(|allowed| allowed == "*" || allowed == one)
     }
 
-    /// What tells a browser that a page of the request's origin may use the answer.
+    /// The CORS response headers for the request's origin. Empty if the origin is not allowed.
     fn cors(&self, request: &Request) -> Fields {
         let origin = request.field("origin").map(|origin| String::from_utf8_lossy(origin));
         let origin = match origin {
@@ -35,7 +35,7 @@ impl Access {
         ]
     }
 
-    /// A page whose name was bound to this server's address is not to reach it (CVE-2018-5702).
+    /// Returns an error response if the `Host` header is not allowed. This prevents DNS rebinding (CVE-2018-5702).
     fn refusal(&self, request: &Request) -> Option<Response> {
         let host = match request.host.rsplit_once(':') {
             Some((host, port)) if port.bytes().all(|c| c.is_ascii_digit()) => host,
@@ -57,20 +57,20 @@ impl Access {
     }
 }
 
-/// What the doors of a client port say to a request.
+/// The result of the host and CORS check.
 pub enum HostCheck {
-    /// It may come in; its answer has these fields as well.
+    /// The request may proceed. Its response gets these CORS headers.
     Passed(Fields),
     Responded(Response),
 }
 
 impl Core {
-    /// What etcd's access controller does before anything else, on client ports.
+    /// Checks the `Host` header and answers CORS preflight requests, like etcd's access controller on client ports.
     pub(crate) fn check_host(&self, request: &Request, connection: &Connection) -> HostCheck {
         if connection.kind == ListenerKind::Metrics {
             return HostCheck::Passed(Fields::new());
         }
-        // No page can make a browser take this server's certificate for another name's.
+        // TLS already prevents DNS rebinding: the certificate would not match the attacker's host name.
         let refusal = self.options.access.refusal(request).filter(|_| !connection.is_secure);
         if let Some(refusal) = refusal {
             tracing::warn!(

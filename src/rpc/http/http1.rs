@@ -1,7 +1,6 @@
-//! An HTTP/1.1 connection: bytes in, requests and their bodies; answers, bytes out.
+//! The HTTP/1.1 protocol: parses requests and their bodies, and writes responses.
 //!
-//! Requests are answered one by one, in their order. What one is about is decided elsewhere ([`super`],
-//! [`super::gateway`]).
+//! Requests are answered one at a time, in order. Their meaning is handled in [`super`] and [`super::gateway`].
 
 use std::io::Write;
 
@@ -13,52 +12,52 @@ use crate::gateway::mux;
 use crate::h2::StreamId;
 use crate::rpc::limits;
 
-/// What has arrived.
+/// A parsed part of a request.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Event {
     Head(StreamId, Request),
-    /// The head of a request that is answered with a redirect. Its path is the new one already.
+    /// The headers of a request that gets a redirect. Its path is already the new location.
     Moved(StreamId, Request),
     Data(StreamId, Bytes),
     End(StreamId),
-    /// Nobody waits for the answer any more.
+    /// The client has closed the WebSocket, and no longer waits for a response.
     Gone(StreamId),
 }
 
-/// What the next bytes are.
+/// The parser's state: what it expects next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reading {
     Head,
-    /// So much of a body is left.
+    /// This many bytes of the body remain.
     Body(u64),
     ChunkSize,
-    /// So much of a chunk is left.
+    /// This many bytes of the chunk remain.
     Chunk(u64),
     ChunkEnd,
     Trailers,
-    /// The end of the request, which has not been told yet.
+    /// The request is complete, but `Event::End` has not been returned yet.
     End,
 }
 
 pub struct Connection {
     input: BytesMut,
-    /// Length of the part of `input` that is known to contain no end of a head.
+    /// Length of the prefix of `input` that is known not to contain the end of the headers.
     searched: usize,
     output: BytesMut,
     reading: Reading,
-    /// The number of the request that is being read or answered.
+    /// The sequence number of the current request, which serves as its stream ID.
     stream: StreamId,
-    /// It is not answered yet.
+    /// The current request has not been answered yet.
     busy: bool,
-    /// Its answer ends the connection.
+    /// Close the connection after the current response.
     close: bool,
-    /// The client knows no chunks.
+    /// The client uses HTTP/1.0, which has no chunked encoding.
     is_http10: bool,
-    /// The rest of the request has to wait.
+    /// Parsing is paused by `hold`.
     held: bool,
-    /// It has waited, and was not looked at since.
+    /// Parsing was resumed by `release`, and `poll_event` has not run since.
     released: bool,
-    /// The connection has become one of WebSocket frames, for this one request.
+    /// The frame parser, if the connection was upgraded to a WebSocket.
     websocket: Option<Frames>,
     closed: bool,
 }
@@ -82,7 +81,7 @@ impl Default for Connection {
     }
 }
 
-/// Statuses with which a WebSocket ends: all is said, and the other side has broken the rules.
+/// WebSocket close codes (RFC 6455, 7.4.1).
 const WEBSOCKET_NORMAL: u16 = 1000;
 const WEBSOCKET_PROTOCOL_ERROR: u16 = 1002;
 
@@ -104,13 +103,13 @@ impl Connection {
         self.output.len() < limits::HTTP1_OUTPUT_MAX_BYTES && self.input.len() < input_max
     }
 
-    /// There is what was not looked at while another request was answered, or while this one was held.
+    /// Whether buffered input can be parsed now, after it waited for an earlier response or for `release`.
     pub fn has_more(&self) -> bool {
         let has_some = !self.input.is_empty() || self.reading == Reading::End;
         has_some && !self.closed && !self.held && (!self.busy || self.released)
     }
 
-    /// Takes no more of the request that is being read. What waits is bounded, and then nothing is read.
+    /// Pauses parsing. The socket is no longer read once the input buffer is full.
     pub fn hold(&mut self) {
         self.held = true;
     }
@@ -129,7 +128,7 @@ impl Connection {
         self.closed
     }
 
-    /// The next part of what has arrived. Malformed requests are answered here, and end the connection.
+    /// Parses the next event. A malformed request gets its error response here, and closes the connection.
     pub fn poll_event(&mut self) -> Option<Event> {
         self.released = false;
         loop {
@@ -206,8 +205,8 @@ impl Connection {
         }
     }
 
-    /// A line of the frame of a body, without its end. It ends in CR LF and has neither before: who read a line
-    /// where another server does not could be made to take a part of a body for a request.
+    /// Takes the next line of chunked framing, without its CR LF. A bare CR or LF is rejected: servers that disagree
+    /// about line ends are open to request smuggling.
     fn next_line(&mut self) -> Option<Bytes> {
         let Some(len) = self.input.iter().position(|c| *c == b'\n') else {
             if self.input.len() > limits::HTTP1_CHUNK_LINE_MAX_BYTES {
@@ -225,7 +224,8 @@ impl Connection {
         }
     }
 
-    /// Whether `input` has a complete head. Each byte is searched once, however slowly they come.
+    /// Whether `input` contains the complete request headers. Each byte is searched only once, however slowly they
+    /// arrive.
     fn has_head(&mut self) -> bool {
         let breaks = self.input.iter().take_while(|c| matches!(c, b'\r' | b'\n')).count();
         self.input.advance(breaks);
@@ -267,15 +267,16 @@ impl Connection {
         } else {
             !connection.contains("close")
         };
-        // One encoding, and only this one, as in Go.
+        // As in Go, only a single `chunked` encoding is accepted.
         let encodings: Vec<String> = all("transfer-encoding").collect();
         let is_chunked = match &encodings[..] {
             [] => false,
             [one] if one.eq_ignore_ascii_case("chunked") => true,
             _ => return self.refuse(501, "Unsupported transfer encoding"),
         };
-        // Two lengths, a length beside chunks, or chunks before HTTP/1.1, are how requests are smuggled. Go takes the
-        // second by its chunks, and of the third it takes the body for the next request.
+        // Reject the forms used for request smuggling: conflicting lengths, a length with chunked encoding, and chunked
+        // encoding in HTTP/1.0. Go is laxer: it reads the second as chunked, and the body of the third as the next
+        // request.
         let mut lengths = all("content-length");
         let length = lengths.next();
         let reading = match (is_chunked, &length) {
@@ -339,7 +340,7 @@ impl Connection {
         None
     }
 
-    /// Makes the connection one of WebSocket frames. What has come behind the head are frames already.
+    /// Sends the WebSocket handshake response. All input after the request headers is parsed as frames.
     pub fn upgrade(&mut self, key: &str, protocol: Option<&str>) {
         let accept = websocket::accept(key);
         let mut head = format!(
@@ -365,7 +366,7 @@ impl Connection {
         for (name, value) in fields {
             line(name);
             line(": ");
-            // A line break would be the next field.
+            // A line break would inject another header.
             line(&value.replace(['\r', '\n'], " "));
             line("\r\n");
         }
@@ -376,7 +377,7 @@ impl Connection {
         line("\r\n");
     }
 
-    /// The answer of the request, whole.
+    /// Sends a complete response.
     pub fn answer(&mut self, response: &Response) {
         if self.websocket.is_some() {
             self.chunk(&response.body);
@@ -392,7 +393,7 @@ impl Connection {
         self.finish();
     }
 
-    /// Begins an answer of unknown length.
+    /// Starts a response of unknown length.
     pub fn begin(&mut self, status: u16, fields: &Fields) {
         if self.websocket.is_some() {
             return;
@@ -413,7 +414,7 @@ impl Connection {
         if self.is_http10 {
             return self.output.extend_from_slice(bytes);
         }
-        // A chunk of the heap that the buffer has: writing cannot fail.
+        // The buffer fits any length in hex, so writing cannot fail.
         let mut prefix = [0; 20];
         let mut rest = &mut prefix[..];
         let _ = write!(rest, "{:x}\r\n", bytes.len());
@@ -436,12 +437,12 @@ impl Connection {
         self.finish();
     }
 
-    /// The answer cannot be finished: the client sees that, since the connection ends in its midst.
+    /// Aborts the response by closing the connection, so that the client sees that it is incomplete.
     pub fn abort(&mut self) {
         self.closed = true;
     }
 
-    /// An answer that comes before the end of its request ends the connection: the rest is not read.
+    /// Closes the connection after a response that precedes the end of its request, because the rest is not read.
     fn close_if_unread(&mut self) {
         self.close |= self.reading != Reading::Head;
     }
@@ -453,7 +454,7 @@ impl Connection {
     }
 }
 
-/// Without optional white space, which is spaces and tabs alone (RFC 9110, 5.6.3).
+/// Trims optional white space: only spaces and tabs (RFC 9110, 5.6.3).
 fn trim(mut text: &[u8]) -> &[u8] {
     while let [b' ' | b'\t', rest @ ..] = text {
         text = rest;
@@ -468,8 +469,7 @@ fn trim_end(mut text: &[u8]) -> &[u8] {
     text
 }
 
-/// The length in the line that begins a chunk, to the letter as Go has it: digits, and at most so many as a number
-/// has; then an extension, or white space.
+/// Parses a chunk-size line exactly as Go does: 1 to 16 hex digits, then an optional extension or white space.
 fn chunk_size(line: &[u8]) -> Option<u64> {
     let digits = trim_end(line).split(|c| *c == b';').next()?;
     if !(1..=16).contains(&digits.len()) || !digits.iter().all(u8::is_ascii_hexdigit) {
@@ -653,7 +653,7 @@ mod tests {
             b"0\xc2\xa0\r\n\r\n",
             b"00000000000000000\r\n\r\n",
             b"0;x\ry\r\n\r\n",
-            // The lines of the frame end in both.
+            // Lines of chunked framing must end in CR LF.
             b"1\na\r\n0\r\n\r\n",
             b"1\r\na\n0\r\n\r\n",
             b"0\n\r\n",

@@ -1,5 +1,10 @@
-//! Plain HTTP on the client and metrics ports: health, version, metrics. Whichever version of HTTP a request
-//! comes by, it is a [`Request`] here, and its answer a [`Response`].
+//! Plain HTTP on the client and metrics ports: routing, and the [`Request`] and [`Response`] types that HTTP/1.1 and
+//! HTTP/2 share.
+//!
+//! - [`http1`]: the HTTP/1.1 protocol.
+//! - [`gateway`], [`websocket`]: gRPC calls with JSON bodies.
+//! - [`host_check`]: the `Host` allowlist and CORS.
+//! - [`health`], [`debug`]: the health and debug endpoints.
 
 pub mod debug;
 pub mod gateway;
@@ -21,14 +26,14 @@ use crate::version;
 use health::{LIVEZ, READYZ, needs_linearizable_read};
 use host_check::HostCheck;
 
-/// What a client asks for, without its body.
+/// An HTTP request without its body.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Request {
     pub method: String,
     pub path: String,
-    /// Names and values of the query, in their order; escapes are not resolved.
+    /// The query parameters in order, still percent-encoded.
     query: Vec<(String, String)>,
-    /// Names in lower case.
+    /// The headers, with names in lower case.
     pub fields: Vec<(String, Bytes)>,
     pub host: String,
 }
@@ -50,7 +55,7 @@ impl Request {
         named.map(|(_, value)| value.as_str()).filter(|value| !value.is_empty())
     }
 
-    /// Memory that its strings take, in bytes.
+    /// Bytes of memory that the path, host, query and headers take.
     pub fn header_bytes(&self) -> usize {
         let of_value = |(name, value): &(String, String)| name.len() + value.len();
         let of_field = |(name, value): &(String, Bytes)| name.len() + value.len();
@@ -63,7 +68,7 @@ impl Request {
         self.query.iter().any(|(key, _)| key == name)
     }
 
-    /// The first field of a name in lower case.
+    /// The first header with this name, which must be in lower case.
     pub fn field(&self, name: &str) -> Option<&Bytes> {
         self.fields.iter().find(|(known, _)| known == name).map(|(_, value)| value)
     }
@@ -78,7 +83,7 @@ fn split_target(target: &str) -> (String, Vec<(String, String)>) {
     (path.to_owned(), pairs.collect())
 }
 
-/// Field names as HTTP/1.1 shows them; HTTP/2 has them in lower case.
+/// Response headers, with names capitalized as for HTTP/1.1. HTTP/2 sends them in lower case.
 pub type Fields = Vec<(&'static str, Cow<'static, str>)>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -86,17 +91,17 @@ pub struct Response {
     pub status: u16,
     pub fields: Fields,
     pub body: Vec<u8>,
-    /// The request was a HEAD: the length is told, the body is not.
+    /// The request was a HEAD: `Content-Length` is sent, but the body is not.
     pub is_head: bool,
 }
 
 impl Response {
-    /// The value of Content-Length. `None` if the answer to a HEAD request was made without its body.
+    /// The value of `Content-Length`. `None` if the response to a HEAD request was built without its body.
     pub fn content_length(&self) -> Option<usize> {
         (!self.is_head || !self.body.is_empty()).then_some(self.body.len())
     }
 
-    /// As Go's `http.Error` has it: browsers are told not to guess another type.
+    /// A plain-text response with `nosniff`, like Go's `http.Error`.
     pub fn text(status: u16, body: impl Into<String>) -> Response {
         let mut response = Response::of("text/plain; charset=utf-8", body);
         response.fields.push(("X-Content-Type-Options", "nosniff".into()));
@@ -112,7 +117,8 @@ impl Response {
         }
     }
 
-    /// A page whose certificate would be a user elsewhere is told that here it is none.
+    /// etcd's response to a gateway request with a client certificate: the gateway does not accept its common name as a
+    /// user.
     pub fn common_name_ignored() -> Response {
         Response::text(
             400,
@@ -131,7 +137,7 @@ impl Response {
     }
 }
 
-/// The header block of an answer over HTTP/2.
+/// Encodes the headers of an HTTP/2 response.
 pub fn header_block(status: u16, fields: &Fields, len: Option<usize>) -> Vec<u8> {
     let status = status.to_string();
     let len = len.map(|len| len.to_string());
@@ -146,7 +152,7 @@ pub fn header_block(status: u16, fields: &Fields, len: Option<usize>) -> Vec<u8>
 }
 
 impl Core {
-    /// Answers a request that has come whole, at once or when the members have agreed.
+    /// Serves a complete HTTP request: at once, or after a linearizable read if it needs one.
     pub(crate) fn serve_http(
         &mut self,
         connections: &mut Connections,
@@ -154,7 +160,7 @@ impl Core {
         stream: StreamId,
         mut request: Request,
     ) {
-        // The request may have to wait, and no page reads its other fields.
+        // The request may have to wait, and no endpoint reads the other headers.
         request.fields.retain(|(name, _)| name == "origin");
         if request.header_bytes() > limits::PLAIN_HEADER_MAX_BYTES {
             if let Some(connection) = connections.touch(id) {
@@ -167,7 +173,7 @@ impl Core {
         }
         let deadline_ms = self.now_ms + self.options.request_timeout_ms;
         let asked = match self.node.raft().leader() {
-            // A member that is sent a state could agree only when it has it.
+            // A member that is still catching up cannot complete a linearizable read.
             _ if self.catch_up_status().is_some() => Err(error::NO_LEADER),
             Some(_) => self.reads.push(Read::Http(id, stream, request.clone(), deadline_ms)),
             None => Err(error::NO_LEADER),
@@ -177,7 +183,8 @@ impl Core {
         }
     }
 
-    /// Answers a request. `read_result`: the result of the linearizable read; `Ok` if the request needs none.
+    /// Builds and sends the response. `read_result` is the result of the linearizable read, or `Ok` if the request
+    /// needs none.
     pub(crate) fn respond_http(
         &mut self,
         connections: &mut Connections,

@@ -1,12 +1,12 @@
-//! WebSocket frames (RFC 6455), for pages that want the streams of the JSON gateway: each message of the client is
-//! JSON of its body, each line of the answer is a message.
+//! WebSocket frames (RFC 6455), through which browsers use the streams of the JSON gateway. Each client message is a
+//! part of the JSON request body, and each line of the response is one message.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{Buf, Bytes, BytesMut};
 use sha1::{Digest, Sha1};
 
-/// What the RFC puts behind a client's key.
+/// The constant that RFC 6455 appends to the client's key.
 const GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
 const TEXT: u8 = 1;
@@ -14,15 +14,15 @@ const CLOSE: u8 = 8;
 const PING: u8 = 9;
 const PONG: u8 = 10;
 const FINAL: u8 = 0x80;
-/// RFC 6455, 5.5: frames that control are small.
+/// Maximum payload of a control frame (RFC 6455, 5.5).
 const CONTROL_MAX: usize = 125;
 
-/// The answer to a client's key.
+/// Computes `Sec-WebSocket-Accept` from the client's `Sec-WebSocket-Key`.
 pub fn accept(key: &str) -> String {
     STANDARD.encode(Sha1::digest(format!("{key}{GUID}")))
 }
 
-/// What a client has sent.
+/// An item parsed from the client's frames.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Item {
     /// A part of a message.
@@ -32,11 +32,11 @@ pub enum Item {
     Close,
 }
 
-/// Bytes that are no frames of a client.
+/// The input is not a valid client frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Malformed;
 
-/// Takes frames apart. Payloads are handed on as they come; nothing is gathered but what controls.
+/// The frame parser. It passes data on as it arrives, and only buffers control frames.
 #[derive(Debug, Default)]
 pub struct Frames {
     payload: Option<Payload>,
@@ -46,7 +46,7 @@ pub struct Frames {
 struct Payload {
     left: u64,
     mask: [u8; 4],
-    /// Which byte of the mask is next.
+    /// Index of the next byte of the mask.
     at: usize,
     is_final: bool,
 }
@@ -75,7 +75,7 @@ impl Frames {
             }
             let Some(&[first, second]) = input.first_chunk::<2>() else { return Ok(None) };
             let (is_final, opcode) = (first & FINAL != 0, first & 0x0f);
-            // Extensions were not agreed upon; a client masks what it sends.
+            // The reserved bits must be 0, because no extension was negotiated. A client must mask its frames.
             if first & 0x70 != 0 || second & 0x80 == 0 {
                 return Err(Malformed);
             }
@@ -124,7 +124,7 @@ fn unmask(data: &mut [u8], mask: [u8; 4], at: usize) {
     }
 }
 
-/// A message of text.
+/// Appends a text frame.
 pub fn text(message: &[u8], out: &mut BytesMut) {
     frame(TEXT, message, out);
 }
@@ -133,7 +133,7 @@ pub fn pong(payload: &[u8], out: &mut BytesMut) {
     frame(PONG, payload, out);
 }
 
-/// The end, with a status of the RFC.
+/// Appends a close frame with a status code.
 pub fn close(status: u16, out: &mut BytesMut) {
     frame(CLOSE, &status.to_be_bytes(), out);
 }
@@ -176,7 +176,7 @@ mod tests {
         out
     }
 
-    /// The items of some bytes that come in pieces, with data joined.
+    /// Parses `bytes` in chunks of `piece` bytes, and joins adjacent data items.
     fn items(bytes: &[u8], piece: usize) -> Result<Vec<Item>, Malformed> {
         let mut frames = Frames::default();
         let mut input = BytesMut::new();

@@ -1,8 +1,8 @@
-//! What `/metrics` shows: etcd's names, labels and buckets, so that dashboards and alerts find them.
+//! Prometheus metrics, with etcd's names, labels and buckets, so that existing dashboards and alerts work.
 //!
-//! Counters and times of this layer are kept here; what the node and the store know is read when it is asked for
-//! ([`values`]). The shell adds what only it can measure: times of the disk, and the process. It also lends a clock,
-//! for measuring only.
+//! This module keeps the counters and histograms of the request layer. [`values`] reads the node's and the store's
+//! values at scrape time. The shell adds disk latencies and process metrics, and provides a clock that is only used for
+//! measuring.
 
 mod values;
 
@@ -17,7 +17,7 @@ use crate::grpc::Code;
 use crate::node::Transferred;
 use crate::version;
 
-/// A time, or another quantity, that is shown as a distribution.
+/// Identifies a histogram. Most of them record durations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Timing {
     WalFsync,
@@ -38,7 +38,8 @@ pub enum Timing {
     StateSave,
 }
 
-/// Name, help, first bucket and number of buckets, each of which is twice the one before: etcd's.
+/// A histogram's name, help text, first bucket and number of buckets. As in etcd, each bucket is twice the previous
+/// one.
 type Buckets = (&'static str, &'static str, f64, usize);
 
 const TIMINGS: [Buckets; 16] = [
@@ -105,7 +106,7 @@ const TIMINGS: [Buckets; 16] = [
     ),
 ];
 
-/// Distributions of etcd's that have no counterpart here; they stay empty.
+/// etcd's histograms that have no counterpart in ringd. They are exported, but stay empty.
 const EMPTY: &[Buckets] = &[
     (
         "etcd_debugging_disk_backend_commit_rebalance_duration_seconds",
@@ -146,7 +147,7 @@ const EMPTY: &[Buckets] = &[
     ("etcd_snap_fsync_duration_seconds", "Empty: there are no snapshot files.", 0.001, 14),
 ];
 
-/// Something that is counted here.
+/// Identifies a counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Count {
     HealthSuccess,
@@ -174,13 +175,13 @@ const COUNTS: [(&str, &str); 10] = [
     ("etcd_server_learner_promote_successes", "Learners promoted by calls at this member."),
 ];
 
-/// What is known of the calls of one method.
+/// The metrics of one RPC method.
 struct OfMethod {
     started: IntCounter,
     handled_ok: IntCounter,
     received: IntCounter,
     sent: IntCounter,
-    /// Of requests that failed and went well, once there were some.
+    /// Indexed by success (0: failed, 1: succeeded), and created on first use.
     request_seconds: [Option<Histogram>; 2],
     apply_seconds: [Option<Histogram>; 2],
 }
@@ -191,14 +192,14 @@ pub struct Metrics {
     handled: IntCounterVec,
     request_seconds: HistogramVec,
     apply_seconds: HistogramVec,
-    /// Of ranges that failed and went well.
+    /// Indexed by success (0: failed, 1: succeeded).
     range_seconds: [Histogram; 2],
-    /// Of states that came from other members, and of those that went there.
+    /// Durations of snapshot transfers (0: received, 1: sent).
     transfer_seconds: [HistogramVec; 2],
     /// With `--metrics=extensive` only.
     handling_seconds: Option<HistogramVec>,
     client_requests: IntCounterVec,
-    /// What clients said of the version of their interface, unary and stream.
+    /// Request counters (unary, stream) for each `client-api-version` seen.
     client_versions: Vec<(Vec<u8>, [IntCounter; 2])>,
     timings: Vec<Histogram>,
     counts: Vec<IntCounter>,
@@ -206,23 +207,25 @@ pub struct Metrics {
     compaction_last: Gauge,
     wal_bytes: Gauge,
     open_connections: Gauge,
-    /// Time that the loop was busy with one turn, in seconds.
+    /// Busy time of each event-loop iteration, in seconds.
     turn_seconds: Histogram,
     longest_turn_seconds: Gauge,
-    /// Metrics of the process, as Prometheus text.
+    /// Returns the process metrics, in Prometheus text format.
     process: Box<dyn Fn() -> String>,
-    /// Seconds since some moment.
+    /// Returns a monotonic time in seconds.
     clock: Box<dyn Fn() -> f64>,
 }
 
-/// Seconds. A turn of more than 10 ms is a stall; the usual ones are far below 1 ms.
+/// Buckets for the duration of an event-loop iteration, in seconds. Most take far less than 1 ms; over 10 ms is a
+/// stall.
 const TURN_BUCKETS: [f64; 9] = [0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.1, 1.0];
 
-/// Versions of clients that are told apart; etcd keeps all.
+/// Maximum number of client API versions that get their own label. etcd has no limit.
 const CLIENT_VERSIONS_MAX: usize = 16;
 
 impl Metrics {
-    /// `process` gives the metrics of the process whenever they are asked for; `clock` the time in seconds.
+    /// `process` is called on each scrape, and returns the process metrics. `clock` returns a monotonic time in
+    /// seconds.
     pub fn new(
         member_id: u64,
         process: Box<dyn Fn() -> String>,
@@ -397,7 +400,7 @@ impl Metrics {
         })
     }
 
-    /// `--metrics=extensive`: how long calls took, by method.
+    /// Enables the per-method latency histogram of `--metrics=extensive`.
     pub fn measure_handling(&mut self) {
         let options = HistogramOpts::new(
             "grpc_server_handling_seconds",
@@ -410,12 +413,12 @@ impl Metrics {
         self.handling_seconds = Some(histograms);
     }
 
-    /// Seconds since some moment, for measuring.
+    /// A monotonic time in seconds, for measuring durations.
     pub(super) fn clock(&self) -> f64 {
         (self.clock)()
     }
 
-    /// The loop was busy for so long with one turn.
+    /// Records the busy time of one event-loop iteration.
     pub fn turned(&self, seconds: f64) {
         self.turn_seconds.observe(seconds);
         if seconds > self.longest_turn_seconds.get() {
@@ -427,7 +430,7 @@ impl Metrics {
         self.timings[timing as usize].observe(value);
     }
 
-    /// The same for the time that has passed.
+    /// Records the time since `began`, which is an earlier value of `clock`.
     pub(super) fn observe_since(&self, timing: Timing, began: f64) {
         self.observe(timing, self.clock() - began);
     }
@@ -436,7 +439,7 @@ impl Metrics {
         self.counts[what as usize].inc_by(by);
     }
 
-    /// Bytes that went into the log.
+    /// Counts bytes written to the WAL.
     pub fn wal_written(&self, bytes: usize) {
         self.wal_bytes.add(bytes as f64);
     }
@@ -476,7 +479,7 @@ impl Metrics {
         self.handled.with_label_values(&labels).inc();
     }
 
-    /// A call was answered after so long.
+    /// Records the duration of a completed call.
     pub(super) fn answered(&mut self, method: Method, is_ok: bool, took_ms: u64) {
         let seconds = took_ms as f64 / 1e3;
         let place = &mut self.methods[method as usize].request_seconds[usize::from(is_ok)];
@@ -522,7 +525,7 @@ impl Metrics {
     }
 }
 
-/// What etcd calls the entry of a method.
+/// etcd's name for a method in the `type` and `op` labels.
 fn operation(method: Method) -> &'static str {
     match method {
         Method::Compact => "Compaction",

@@ -1,11 +1,11 @@
-//! What is read from the node, the store and the hub whenever somebody asks.
+//! Metrics that are read from the node, the store and the watch hub at scrape time.
 
 use std::fmt::Write;
 
 use super::super::Core;
 use crate::node::SnapshotCounts;
 
-/// How Prometheus is to take a value.
+/// The Prometheus metric type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Counter,
@@ -13,7 +13,7 @@ enum Kind {
 }
 use Kind::{Counter, Gauge};
 
-/// Kind, name, help and source.
+/// A metric's type, name and help text, and the function that reads its value.
 type Value = (Kind, &'static str, &'static str, fn(&Core) -> f64);
 
 const VALUES: &[Value] = &[
@@ -210,7 +210,7 @@ const VALUES: &[Value] = &[
     (Gauge, "promhttp_metric_handler_requests_in_flight", "Scrapes being served.", |_| 1.0),
 ];
 
-/// Kind, name, help, label and source of what is known of the transfers with each other member.
+/// A per-member snapshot transfer metric: type, name, help text, label name, and the function that reads its value.
 type OfTransfers = (Kind, &'static str, &'static str, &'static str, fn(&SnapshotCounts) -> u64);
 
 const OF_TRANSFERS: &[OfTransfers] = &[
@@ -244,8 +244,8 @@ const OF_TRANSFERS: &[OfTransfers] = &[
     }),
 ];
 
-/// What etcd exports and has no counterpart here: its v2 store, its gRPC proxy. Each is and stays 0, as in an etcd
-/// that uses neither.
+/// etcd's metrics for its v2 store and gRPC proxy, which ringd does not have. They stay 0, as in an etcd that uses
+/// neither.
 const ABSENT: &[(Kind, &str)] = &[
     (Counter, "etcd_debugging_store_expires_total"),
     (Counter, "etcd_debugging_store_watch_requests_total"),
@@ -258,8 +258,8 @@ const ABSENT: &[(Kind, &str)] = &[
     (Counter, "etcd_server_heartbeat_send_failures_total"),
 ];
 
-/// etcd's feature gates, with their stages. None of them changes anything here: on are those whose effect is
-/// always there.
+/// etcd's feature gates: name, stage, and whether it is reported as enabled. They change nothing in ringd. A gate is
+/// reported as enabled if ringd always behaves that way.
 const FEATURES: &[(&str, &str, bool)] = &[
     ("AllAlpha", "ALPHA", false),
     ("AllBeta", "BETA", false),
@@ -274,7 +274,7 @@ const FEATURES: &[(&str, &str, bool)] = &[
     ("TxnModeWriteWithSharedBuffer", "BETA", true),
 ];
 
-/// Prometheus text of all of them.
+/// Renders all metrics of this module in Prometheus text format.
 pub fn render(core: &Core) -> String {
     let mut out = String::with_capacity(16 << 10);
     let head = |out: &mut String, kind: Kind, name: &str, help: &str| {

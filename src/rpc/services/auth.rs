@@ -1,7 +1,7 @@
 //! `etcdserverpb.Auth`: users, roles, permissions, and tokens.
 //!
-//! All of it goes through the log, questions too. What has to be computed of passwords is handed out to be done on
-//! another thread, a few at a time; the calls wait for it here.
+//! All requests go through the Raft log, including queries. Passwords are hashed and compared on another thread, a few
+//! at a time, while their calls wait here.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -26,20 +26,20 @@ use crate::rpc::transport::connection::{Caller, Connections, StreamKey};
 use crate::rpc::unary::{AfterApply, UnaryResult, attempt};
 use crate::rpc::{Core, Server, limits};
 
-/// Somebody who says who he is.
+/// The user name and password of an Authenticate call.
 pub struct Login {
     name: String,
     password: Secret,
-    /// As of which revision the password was found to be the right one.
+    /// The auth revision at which the password was checked.
     revision: u64,
 }
 
-/// What an operation is for.
+/// The request that waits for a password operation.
 enum PasswordUse {
     Login(Box<Login>),
     UserAdd(Box<AuthUserAddRequest>),
     ChangePassword(Box<AuthUserChangePasswordRequest>),
-    /// A token, in an answer whose header has this revision.
+    /// A JWT is being signed. The response header gets this revision.
     Token(i64),
 }
 
@@ -57,8 +57,8 @@ impl Passwords {
         self.waiting.is_empty()
     }
 
-    /// Queues a password operation. It waits for those before it, whose number is bounded, so the server's request
-    /// timeout is suspended until it is done. A deadline of the client still applies.
+    /// Queues a password operation. The queue is bounded, so the server's request timeout is suspended until the
+    /// operation is done. The client's deadline still applies.
     fn push(&mut self, mut caller: Caller, op: Op, purpose: PasswordUse) -> Result<(), RpcError> {
         if self.queue.len() >= limits::PASSWORDS_WAITING_MAX {
             return Err(error::TOO_MANY_REQUESTS);
@@ -72,7 +72,7 @@ impl Passwords {
         Ok(())
     }
 
-    /// Forgets calls whose time is over, and says whose they were.
+    /// Removes the calls whose deadline has passed, and returns their callers.
     pub fn expire(&mut self, now_ms: u64) -> Vec<Caller> {
         let late = self.waiting.extract_if(|_, (caller, _)| caller.deadline_ms <= now_ms);
         late.map(|(_, (caller, _))| caller).collect()
@@ -84,16 +84,17 @@ impl Passwords {
 pub(crate) struct Service {
     pub passwords: Passwords,
     pub verified: Verified,
-    /// Calls that wait until their tokens are known here.
+    /// Calls that wait until this member has applied the entry that created their token.
     pub parked: BTreeMap<StreamKey, Parked>,
 }
 
 impl Server {
-    /// The next thing to be computed of a password. `password_op_done` has to follow.
+    /// The next password operation to run on another thread. Pass its result to `password_op_done`.
     pub fn next_password_op(&mut self) -> Option<(u64, Op)> {
         let passwords = &mut self.core.auth.passwords;
         while passwords.in_flight < limits::PASSWORDS_IN_FLIGHT_MAX {
             let (number, op) = passwords.queue.pop_front()?;
+            // Skip operations whose call has timed out.
             if passwords.waiting.contains_key(&number) {
                 passwords.in_flight += 1;
                 return Some((number, op));
@@ -102,7 +103,7 @@ impl Server {
         None
     }
 
-    /// What an operation has come to.
+    /// Continues the call that waited for a password operation.
     pub fn password_op_done(&mut self, number: u64, done: Done) {
         let core = &mut self.core;
         core.auth.passwords.in_flight -= 1;
@@ -110,7 +111,7 @@ impl Server {
             return;
         };
         if !caller.waits(&mut self.connections) {
-            // A password that is set now could replace a newer one.
+            // The call has ended. Setting its password now could overwrite a newer one.
             return core.metrics.handled(caller.method, Code::Canceled);
         }
         if !caller.is_clients_deadline {
@@ -157,7 +158,7 @@ impl Server {
 }
 
 impl Core {
-    /// A request of the service that is replicated as it is.
+    /// Proposes an Auth request unchanged, after checking that it can be decoded.
     pub(crate) fn auth_request(
         &mut self,
         credentials: &Credentials,
@@ -189,12 +190,13 @@ impl Core {
     ) -> UnaryResult {
         let mut request: AuthUserAddRequest = attempt!(decode(message));
         let password = Secret::new(std::mem::take(&mut request.password));
+        // A hash supplied by the client is ignored.
         request.hashed_password.clear();
         if request.options.is_some_and(|options| options.no_password) {
             return self.propose_auth(credentials, caller, Kind::UserAdd, &request.encode_to_vec());
         }
         attempt!(check_len(&password));
-        // A hash is dear: nobody gets one for nothing.
+        // Hashing is expensive, so check the caller's permission first.
         let asked = auth::Request::UserAdd(request);
         attempt!(self.admit_request(credentials, &asked));
         let auth::Request::UserAdd(request) = asked else { unreachable!("it was just wrapped") };
@@ -235,7 +237,7 @@ impl Core {
         }
     }
 
-    /// Behind a linearization point, so that a user who was just added is known.
+    /// Starts a login. It first waits for a read index, so that a user who was just added is known.
     pub(crate) fn authenticate(&mut self, caller: Caller, message: Bytes) -> UnaryResult {
         let request: AuthenticateRequest = attempt!(decode(message));
         let AuthenticateRequest { name, password } = request;
@@ -243,7 +245,7 @@ impl Core {
         self.read_later(Read::Login(caller, Box::new(login)))
     }
 
-    /// Asks whether the password is the right one.
+    /// Queues the comparison of the password with the user's hash.
     pub(crate) fn check_password(
         &mut self,
         connections: &mut Connections,
@@ -263,7 +265,8 @@ impl Core {
         }
     }
 
-    /// The password is the right one: all members are to learn of a token. The entry has no password.
+    /// Proposes the login after the password has matched, so that all members learn the token. The entry contains no
+    /// password.
     fn log_in(&mut self, caller: Caller, login: Box<Login>, prefix: String) -> UnaryResult {
         let simple_token = match &self.options.auth.tokens {
             TokenKind::Simple => prefix,
@@ -275,7 +278,7 @@ impl Core {
             password: String::new(),
             simple_token,
         };
-        // Whoever asks for a token is nobody yet.
+        // The caller is not authenticated yet.
         let credentials = &Credentials::default();
         let then = AfterApply::LoggedIn(login);
         self.propose_field(
@@ -287,7 +290,7 @@ impl Core {
         )
     }
 
-    /// The entry of a login was applied. Simple tokens are in the answer; others are made here.
+    /// Finishes a login whose entry was applied. A simple token is already in `reply`. A JWT still has to be signed.
     pub(crate) fn logged_in(
         &mut self,
         connections: &mut Connections,
@@ -316,7 +319,7 @@ impl Core {
         }
     }
 
-    /// Whether what was found of a password is still so, now that there is a token.
+    /// Whether users and roles are unchanged since the password was checked.
     pub(crate) fn is_current(&self, login: &Login) -> bool {
         login.revision == self.node.applier.auth.revision()
     }

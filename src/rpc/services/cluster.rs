@@ -1,4 +1,4 @@
-//! `etcdserverpb.Cluster`: the members; and `MoveLeader` of the maintenance service.
+//! `etcdserverpb.Cluster`: lists and changes members. Also `MoveLeader` of the Maintenance service.
 
 use bytes::Bytes;
 
@@ -26,8 +26,8 @@ impl Core {
         self.read_later(Read::MemberList(caller))
     }
 
-    /// The header of this answer has no revision. The answers to changes of the members have the
-    /// same form, that to an addition aside.
+    /// Builds a `MemberListResponse`, whose header has no revision. The responses to MemberRemove, MemberUpdate and
+    /// MemberPromote have the same encoding.
     pub(crate) fn member_list_now(&mut self) -> Result<Message, RpcError> {
         let response = MemberListResponse { header: None, members: self.members() };
         Ok(Message::new(&self.header(0), &prost::Message::encode_to_vec(&response)))
@@ -53,14 +53,14 @@ impl Core {
         let request: MemberAddRequest = attempt!(decode(message));
         let peer_urls = attempt!(peer_urls(&request.peer_urls));
         let unix_s = self.unix_ms() / 1000;
-        // etcd leaves the token out here.
+        // etcd does not use the cluster token for this ID.
         let id = membership::member_id(&peer_urls, "", Some(unix_s));
         let is_learner = request.is_learner;
         let member = membership::Member { id, peer_urls, is_learner, ..Default::default() };
         let change = Change::Add(member);
         let cluster = &self.node.applier.cluster;
         let learners = cluster.members().filter(|member| member.is_learner).count();
-        // What is wrong with the member itself is told first.
+        // Other errors of the change take precedence over the learner limit.
         if is_learner && learners >= self.options.max_learners && cluster.check(&change).is_ok() {
             return error::TOO_MANY_LEARNERS.into();
         }
@@ -109,7 +109,7 @@ impl Core {
         change: Change,
         then: AfterApply,
     ) -> UnaryResult {
-        // No member has the id 0, and Raft refuses it in a way that tells clients something else.
+        // No member has the ID 0. Raft would reject it too, but with a misleading error.
         if matches!(
             change,
             Change::Remove(0) | Change::Promote(0) | Change::UpdatePeerUrls { id: 0, .. }
@@ -128,7 +128,7 @@ impl Core {
         Ok(Message::new(&self.header(0), &prost::Message::encode_to_vec(&response)))
     }
 
-    /// Hands leadership over; answers when the other leads.
+    /// Starts a leadership transfer. The call gets its response when the target has become leader.
     pub(crate) fn move_leader(&mut self, caller: Caller, message: Bytes) -> UnaryResult {
         let request: MoveLeaderRequest = attempt!(decode(message));
         if !self.node.raft().is_leader() {
@@ -146,14 +146,13 @@ impl Core {
         let leader = self.node.raft().leader();
         let done = self.maintenance.transfers.extract_if(.., |(_, to)| Some(*to) == leader);
         for (caller, _) in done.collect::<Vec<_>>() {
-            // This answer has no header.
+            // This response has no header.
             self.reply(connections, caller, Ok(Message::of(&MoveLeaderResponse::default())));
         }
     }
 }
 
-/// Where a member listens to others, as etcd takes it: at least one URL, each a scheme and an
-/// address, in order.
+/// Validates and sorts peer URLs as etcd does: there must be at least one, and each needs a scheme and an address.
 pub(crate) fn peer_urls(urls: &[String]) -> Result<Vec<String>, RpcError> {
     let mut urls: Vec<String> = urls.iter().map(|url| url.trim().to_owned()).collect();
     if urls.is_empty() || !urls.iter().all(|url| is_peer_url(url)) {

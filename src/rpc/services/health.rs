@@ -1,4 +1,4 @@
-//! `grpc.health.v1.Health`: the service "" only.
+//! `grpc.health.v1.Health`. Only the empty service name, which means the whole server, is known.
 
 use bytes::Bytes;
 
@@ -24,7 +24,7 @@ impl Core {
 
     pub(crate) fn health_list(&mut self, message: Bytes) -> UnaryResult {
         let _: HealthListRequest = attempt!(decode(message));
-        // One entry of a map. Its key is sent although it is empty, as Go does it.
+        // One map entry. Its key is encoded although it is empty, as Go does.
         const ENTRY: u8 = 1 << 3 | 2;
         const NO_NAME: [u8; 2] = [1 << 3 | 2, 0];
         const VALUE: u8 = 2 << 3 | 2;
@@ -39,7 +39,7 @@ impl Core {
         UnaryResult::Now(Ok(list))
     }
 
-    /// Told once: it does not change while the process serves.
+    /// Sends the status once and keeps the stream open. The status does not change while the process serves.
     pub(crate) fn health_watch(
         &mut self,
         connections: &mut Connections,

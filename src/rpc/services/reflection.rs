@@ -1,6 +1,6 @@
-//! `grpc.reflection.v1.ServerReflection` and its older name: clients like `grpcurl` ask for the schemas here.
+//! `grpc.reflection.v1.ServerReflection` and its `v1alpha` alias, through which clients like `grpcurl` get the schemas.
 //!
-//! A file is sent with all that it imports, but for what the same stream has had before, as grpc-go does it.
+//! As in grpc-go, a file is sent with all its imports, except those already sent on the same stream.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -23,7 +23,7 @@ use crate::rpc::transport::connection::{Call, Caller, Connections};
 pub struct ReflectionCall {
     pub method: Method,
     pub decoder: grpc::Decoder,
-    /// Names of the files that the client has.
+    /// Names of the files that were already sent on this stream.
     sent: BTreeSet<&'static str>,
 }
 
@@ -53,7 +53,7 @@ impl ReflectionCall {
         let mut found = Vec::new();
         let mut queue = VecDeque::from([first]);
         while let Some(file) = queue.pop_front() {
-            // The one that was asked for is the first of the answer, even if it is an old one.
+            // The requested file always comes first, even if it was sent before.
             if self.sent.insert(file.name) || found.is_empty() {
                 found.push(Bytes::from_static(file.encoded));
                 queue.extend(file.imports.iter().filter_map(|name| find(|one| one.name == *name)));
@@ -93,7 +93,7 @@ fn services() -> Reply {
 }
 
 impl Core {
-    /// One question on a stream, and its answer.
+    /// Handles one reflection request, and sends its response.
     pub(crate) fn reflect(
         &mut self,
         connections: &mut Connections,

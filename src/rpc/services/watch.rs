@@ -1,4 +1,7 @@
-//! `etcdserverpb.Watch`: the stream between a client and the watch hub.
+//! `etcdserverpb.Watch`: connects the watch streams of clients to the watch hub.
+//!
+//! [`Core::watch_request`] creates and cancels watchers. In each event-loop iteration, [`Core::feed_watchers`] lets the
+//! hub match new revisions against the watchers, and [`StreamSink`] queues the events on their streams.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -30,7 +33,7 @@ use crate::rpc::transport::connection::{Call, Caller, Connections, StreamKey};
 use crate::rpc::{Core, limits};
 use crate::store::Corruption;
 
-/// The id in answers that speak of no watcher, or of all.
+/// The watch ID in responses that refer to no single watcher: rejected creations and stream-wide progress.
 const NO_WATCHER: i64 = -1;
 
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
@@ -38,18 +41,19 @@ const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 const TOO_MANY: &str = "etcdserver: too many requests";
 
+/// The state of one watch stream.
 pub struct WatchCall {
     pub decoder: grpc::Decoder,
     watchers: FxHashMap<i64, Watching>,
     next_id: i64,
-    /// When the progress of this stream's watchers is looked at next.
+    /// When the next progress notifications are due on this stream.
     due_ms: u64,
-    /// A response that is being made in slices.
+    /// A large response that is being streamed.
     pub long: Option<Box<LargeWatchResponse>>,
 }
 
 struct Watching {
-    /// None once its revision was compacted; the id stays taken until the client cancels it.
+    /// `None` once a compaction has cancelled the watcher. Its ID stays in use until the client cancels it.
     slot: Option<WatcherSlot>,
     progress_notify: bool,
 }
@@ -59,7 +63,7 @@ impl WatchCall {
         WatchCall { decoder, watchers: FxHashMap::default(), next_id: 0, due_ms, long: None }
     }
 
-    /// The id that a watcher gets, or why it gets none.
+    /// Returns the ID for a new watcher, or the reason for rejecting it. If `wanted` is 0, the server picks a free ID.
     fn choose_id(&mut self, wanted: i64) -> Result<i64, &'static str> {
         if wanted != 0 {
             let taken = self.watchers.contains_key(&wanted) || wanted == lock_election::WATCHER;
@@ -105,7 +109,7 @@ impl Control {
     }
 }
 
-/// The answer to a watch that was not made.
+/// The response to a create request that was rejected.
 fn refusal(cancel_reason: Cow<'static, str>) -> Control {
     Control {
         watch_id: NO_WATCHER,
@@ -116,17 +120,17 @@ fn refusal(cancel_reason: Cow<'static, str>) -> Control {
     }
 }
 
-/// The oldest is first, so that streams take turns.
+/// Running read jobs for unsynced watchers, by stream. The oldest is first, so that streams are served fairly.
 type Backlogs = Vec<(StreamKey, JobHandle<Result<Backlog, MvccError>>)>;
 
 /// The state of this service.
 pub(crate) struct Service {
     pub hub: WatchHub<StreamKey>,
-    /// Streams whose long responses have ended.
+    /// Streams whose large response has ended, and whose pending requests can now be processed.
     pub resumable: Vec<StreamKey>,
-    /// When streams look at the progress of their watchers.
+    /// All watch streams, ordered by the time of their next progress notification.
     pub progress: BTreeMap<(u64, StreamKey), ()>,
-    /// Watchers have more to send at once.
+    /// Watchers have more events to send, so the next iteration is due at once.
     pub is_behind: bool,
     /// Streams with a watcher whose events another thread is reading.
     backlogs: Backlogs,
@@ -145,6 +149,7 @@ impl Service {
 }
 
 impl Core {
+    /// Handles one request on a watch stream: create, cancel or progress.
     pub(crate) fn watch_request(
         &mut self,
         connections: &mut Connections,
@@ -170,6 +175,7 @@ impl Core {
                 })
             }
             Some(RequestUnion::ProgressRequest(_)) => {
+                // The response covers the whole stream, so it is only sent if every watcher is synced.
                 let slots = call.watchers.values().map(|watching| watching.slot);
                 let synced = !call.watchers.is_empty()
                     && slots.clone().all(|slot| slot.is_some())
@@ -191,6 +197,7 @@ impl Core {
         Ok(())
     }
 
+    /// Validates a create request and registers its watcher. Returns the response.
     fn create_watch(
         &mut self,
         credentials: &Credentials,
@@ -236,13 +243,13 @@ impl Core {
         Control { watch_id: id, created: true, ..Control::default() }
     }
 
-    /// New revisions go to the watchers that have seen all before; others catch up a bit.
+    /// Sends the events of new revisions to synced watchers, and lets unsynced watchers catch up by one batch.
     pub(crate) fn feed_watchers(
         &mut self,
         connections: &mut Connections,
     ) -> Result<(), Corruption> {
         let (began, events_before) = (self.metrics.clock(), self.watch.hub.events_total);
-        // One result per turn: each may have megabytes.
+        // Take only one result per iteration: each may have megabytes.
         let read =
             self.watch.backlogs.iter().find_map(|(key, handle)| Some((*key, handle.take()?)));
         self.watch.backlogs.retain(|(key, _)| read.as_ref().is_none_or(|(done, _)| done != key));
@@ -262,7 +269,8 @@ impl Core {
         let applier = &self.node.applier;
         let reader = applier.mvcc.reader(applier.store.view());
         self.watch.hub.notify(reader, &mut sink).map_err(MvccError::into_corruption)?;
-        // Watchers that catch up are told this revision. Progress that is reported later must not be behind it.
+        // Responses to unsynced watchers carry this revision. A later progress notification must not report a lower
+        // one.
         sink.header.revision = self.watch.hub.notified();
         if let Some((_, backlog)) = read {
             self.watch.hub.take_back(backlog.map_err(MvccError::into_corruption)?, &mut sink);
@@ -282,7 +290,7 @@ impl Core {
             });
             self.watch.backlogs.push((key, handle));
         }
-        // A compaction may remove what everybody has been offered.
+        // Compaction may now remove the revisions that all synced watchers have been notified of.
         self.node.applier.mvcc.offered = self.watch.hub.notified();
         for key in long {
             self.start_large_watch_response(connections, key);
@@ -298,7 +306,7 @@ impl Core {
         Ok(())
     }
 
-    /// Tells quiet watchers how far the history is, where they asked for it.
+    /// Sends progress notifications to idle watchers that requested them.
     pub(crate) fn notify_progress(&mut self, connections: &mut Connections, now_ms: u64) {
         if self.watch.progress.first_key_value().is_none_or(|((due_ms, _), ())| *due_ms > now_ms) {
             return;
@@ -316,7 +324,7 @@ impl Core {
                 continue;
             }
             let interval = self.options.progress_interval_ms;
-            // Streams that began together do not stay together.
+            // Add jitter, so that streams that were opened together do not stay in step.
             let spread = FxBuildHasher.hash_one(key) % (interval / 10).max(1);
             call.due_ms = now_ms + interval + spread;
             self.watch.progress.insert((call.due_ms, key), ());
@@ -340,7 +348,7 @@ impl Core {
         self.metrics.observe_since(Timing::WatchProgress, began);
     }
 
-    /// A watch stream is over: so are its watchers.
+    /// Cancels the watchers of a stream that has ended.
     pub(crate) fn end_watches(&mut self, key: StreamKey, call: WatchCall) {
         for slot in call.watchers.into_values().filter_map(|watching| watching.slot) {
             self.watch.hub.cancel(slot);
@@ -349,27 +357,27 @@ impl Core {
     }
 }
 
-/// Brings events to their streams.
+/// Receives events from the watch hub, and queues them as responses on their streams.
 struct StreamSink<'a> {
     connections: &'a mut Connections,
     header: Header,
-    /// What those who wait for a lock, or watch an election, have been waiting for.
+    /// Events for the internal watchers of lock and election calls.
     woken: Vec<LockEvents>,
-    /// Messages so far.
+    /// Number of messages sent.
     sent: u64,
     fragment_bytes: usize,
-    /// Streams on which a long response begins.
+    /// Streams on which a large response was created in this iteration.
     long: Vec<StreamKey>,
     backlogs: &'a Backlogs,
-    /// The backlogs ordered in this turn, each with the front that serves its stream.
+    /// Catch-up reads to start after this pass, each with the I/O worker that serves its stream.
     ordered: BTreeMap<StreamKey, (Option<usize>, Backlog)>,
-    /// Pages were missing lately: then another thread reads even without fronts.
+    /// Pages were recently missing from memory, so catch-up reads run on another thread even without I/O workers.
     is_cold: bool,
     now_ms: u64,
 }
 
 impl StreamSink<'_> {
-    /// Sends some events; `more` marks a fragment that others follow.
+    /// Sends one response with events. `more` marks it as a fragment that others follow.
     fn send(&mut self, to: Recipient<StreamKey>, revision: i64, events: &[&[u8]], more: bool) {
         let Some((connection, stream)) = self.connections.touch_stream(to.stream) else { return };
         let header = Header { revision, ..self.header };
@@ -408,7 +416,7 @@ impl Sink<StreamKey> for StreamSink<'_> {
         if !to.fragment || whole < self.fragment_bytes || events.len() < 2 {
             return self.send(to, revision, events, false);
         }
-        // A fragment carries its flag, two bytes more.
+        // The `fragment` flag adds two bytes.
         let fixed = fixed + 2;
         let mut rest = events;
         while !rest.is_empty() {
@@ -424,8 +432,8 @@ impl Sink<StreamKey> for StreamSink<'_> {
         }
     }
 
-    /// A watcher that catches up is told the newest revision with each response, although more events follow: as in
-    /// etcd.
+    /// As in etcd, each response to an unsynced watcher carries the newest revision in its header, even if more events
+    /// follow.
     fn late_events(&mut self, to: Recipient<StreamKey>, _: i64, events: &[&[u8]]) {
         self.events(to, self.header.revision, events);
     }
@@ -438,7 +446,7 @@ impl Sink<StreamKey> for StreamSink<'_> {
         events: LongEvents,
     ) {
         if to.id == lock_election::WATCHER {
-            // As if they were compacted: the call looks at what is there now.
+            // Treat this like a compaction: the call reads the current state again.
             return self.woken.push(LockEvents::new(to, revision, &[]));
         }
         let revision = if is_late { self.header.revision } else { revision };
@@ -459,7 +467,8 @@ impl Sink<StreamKey> for StreamSink<'_> {
         }
     }
 
-    /// A stream has one such read at a time: the first response would leave no room for a second one.
+    /// Moves a catch-up read to another thread, if possible. A stream has one such read at a time, because the first
+    /// response would leave no free space for a second one.
     fn read_elsewhere(&mut self, key: StreamKey, order: &dyn Fn() -> Backlog) -> bool {
         let Some((connection, _)) = self.connections.stream(key) else { return false };
         let worker = connection.worker();

@@ -1,11 +1,11 @@
-//! Answers of ranges and transactions that are not made in one piece.
+//! Streams large responses of ranges and transactions.
 //!
-//! An answer above [`limits::RANGE_AT_ONCE_BYTES`] pins the state that it reads, finds its own length, and is then made
-//! as fast as the connection takes it, a slice in each turn. What it costs in memory does not depend on the number of
-//! keys. Large answers to writes are made in the same way: they read what the history keeps.
+//! A response above [`limits::RANGE_AT_ONCE_BYTES`] pins a read view, measures its own length, and is then produced
+//! slice by slice, as fast as the client reads. Its memory use does not depend on the number of keys. Large responses
+//! to writes work the same way: they read their data from the revision history.
 //!
-//! A pinned state keeps pages of the store's file from being used again, so a client that does not
-//! read has its stream reset: see [`StallTimeout`].
+//! A read view prevents the reuse of store pages, so the stream is reset if the client stops reading: see
+//! [`StallTimeout`].
 
 use super::producer::{Failure, Producer, SliceOutput, StreamedResponse};
 use super::stall_timeout::StallTimeout;
@@ -23,19 +23,19 @@ pub struct LargeRangeCall {
     streamed: StreamedResponse,
     caller: Caller,
     stall_timeout: StallTimeout,
-    /// The call has changed nothing, so its client may repeat it.
+    /// The call is read-only, so its client may safely retry it.
     is_read: bool,
 }
 
 struct RangeProducer {
     answer: LargeAnswer,
     header: Header,
-    /// The length of the answer is known, and its message has begun.
+    /// The response's length is known, and its gRPC prefix has been produced.
     is_measured: bool,
 }
 
 impl Core {
-    /// Begins the answer to a read that is too large for one piece. It reads the current state.
+    /// Starts streaming the response to a large read of the current state.
     pub(crate) fn start_large_read(
         &mut self,
         connections: &mut Connections,
@@ -58,7 +58,7 @@ impl Core {
         }
     }
 
-    /// Begins a large answer, and pins the current state for it.
+    /// Pins a read view, and adds the response to the streaming queue.
     pub(crate) fn start_large_response(
         &mut self,
         connections: &mut Connections,
@@ -82,7 +82,7 @@ impl Core {
         self.streaming.is_behind = true;
     }
 
-    /// One slice of an answer. `budget` is what all may do in a turn.
+    /// Produces and sends the next slice of a response. `budget` is the work left in this iteration for all responses.
     pub(crate) fn feed_large_range(
         &mut self,
         connections: &mut Connections,
@@ -167,6 +167,7 @@ impl Producer for RangeProducer {
             true => (limits::MEASURED_SLICE_KEYS / 2, limits::SORTED_SLICE_COST_BYTES),
             false => (limits::MEASURED_SLICE_KEYS, limits::MEASURED_SLICE_COST_BYTES),
         };
+        // The gRPC prefix contains the message's length, so that must be known before any data is sent.
         if !self.is_measured {
             output.cost += measuring_cost;
             if let Some(len) = self.answer.measure(reader, slice_keys)? {
@@ -175,7 +176,7 @@ impl Producer for RangeProducer {
             return Ok(false);
         }
         let bytes_max = free_bytes.min(limits::WRITTEN_SLICE_BYTES);
-        // The last key goes beyond it, mostly by less than this.
+        // The last key exceeds `bytes_max`, usually by less than this margin.
         let mut out = Vec::with_capacity(bytes_max + limits::WRITTEN_SLICE_BYTES / 16);
         let is_done = self.answer.write(reader, slice_keys, bytes_max, &mut out)?;
         let cost = out.len().max(self.answer.take_steps() as usize * limits::STEP_COST_BYTES);
@@ -198,7 +199,7 @@ impl Producer for RangeProducer {
 }
 
 impl RangeProducer {
-    /// The length of the answer is known. Returns the beginning of its message.
+    /// Ends the measuring phase. Returns the start of the message: the gRPC length prefix and the response header.
     fn begin(&mut self, len: u64) -> Result<Vec<u8>, RpcError> {
         self.is_measured = true;
         let len = self.header.field_len() as u64 + len;

@@ -1,10 +1,11 @@
-//! Watch responses that are too large for one piece: a single revision can have a million events.
+//! Streams watch responses that are too large to build at once: a single revision can have a million events.
 //!
-//! Such a response pins the state that it shows, finds its own length, and is then made as fast as the connection takes
-//! it, a slice in each turn. Where the client takes fragments, each slice is a message of its own. Until the last byte
-//! has been made, other messages of the server wait behind it, and those of the client are not read.
+//! Such a response pins a read view, measures its own length, and is then produced slice by slice, as fast as the
+//! client reads. If the watcher accepts fragments, each slice is a separate message. Until the response is complete,
+//! other responses on the stream are held back, and the client's requests are not processed.
 //!
-//! A client that takes nothing of it has its stream reset: see [`StallTimeout`]. Its library then watches anew.
+//! The stream is reset if the client stops reading: see [`StallTimeout`]. The client library then creates its watches
+//! again.
 
 use prost::encoding::{bool, int64};
 
@@ -21,7 +22,7 @@ use crate::rpc::transport::connection::{Call, ConnId, Connection, Connections, S
 use crate::rpc::{Core, Server, error, limits};
 
 pub struct LargeWatchResponse {
-    /// Its state is pinned when the hub has done its turn.
+    /// Its read view is pinned by `start_large_watch_response`, after the watch hub has run.
     streamed: StreamedResponse,
     /// Messages that wait until the response has ended.
     held: Vec<Message>,
@@ -39,10 +40,10 @@ struct WatchProducer {
 enum Form {
     /// One message, whose length is not known yet.
     Measuring,
-    /// One message that has begun.
+    /// One message whose length prefix has been produced. Its events follow in chunks.
     Chunks,
     Fragments,
-    /// One message that is put together first: the gateway makes JSON of it.
+    /// One message that is buffered completely, because the gateway converts it to JSON.
     Buffered(Message),
 }
 
@@ -68,7 +69,7 @@ impl LargeWatchResponse {
         LargeWatchResponse { streamed, held: Vec::new(), stall_timeout }
     }
 
-    /// Sends a message when the response has ended.
+    /// Holds back a message until this response has ended.
     pub fn hold(&mut self, message: Message) {
         self.held.push(message);
     }
@@ -107,7 +108,7 @@ impl Producer for WatchProducer {
             }
             Form::Fragments => {
                 let mut message = begin_message(&self.header, self.id);
-                // The flag behind the events takes two bytes.
+                // The `fragment` flag after the events takes two bytes.
                 let bytes_max = self.fragment_bytes.saturating_sub(message.body_len() + 3);
                 let is_over = self.events.write(reader, events_max, bytes_max, message.out())?;
                 if !is_over {
@@ -138,7 +139,7 @@ fn begin_message(header: &Header, watch_id: i64) -> Message {
 }
 
 impl Connection {
-    /// Sends a message on a watch stream: behind a long response, if there is one under way.
+    /// Sends a message on a watch stream. If a large response is in progress, the message waits behind it.
     pub fn send_to_watch(&mut self, stream: StreamId, message: Message) {
         if let Some(Call::Watch(call)) = self.calls.get_mut(&stream)
             && let Some(long) = &mut call.long
@@ -150,7 +151,7 @@ impl Connection {
 }
 
 impl Core {
-    /// Pins the state for a response that the hub has begun.
+    /// Pins a read view for a response that the watch hub has created, and adds it to the streaming queue.
     pub(crate) fn start_large_watch_response(
         &mut self,
         connections: &mut Connections,
@@ -164,7 +165,7 @@ impl Core {
         self.streaming.is_behind = true;
     }
 
-    /// One slice of a response. `budget` is what all answers that are made in pieces may do in a turn.
+    /// Produces and sends the next slice of a response. `budget` is the work left in this iteration for all responses.
     pub(crate) fn feed_large_watch_response(
         &mut self,
         connections: &mut Connections,
@@ -195,7 +196,7 @@ impl Core {
         let Some((connection, stream)) = connections.touch_stream(key) else {
             return SliceStatus::Finished;
         };
-        // Only the gateway has bounds for parts of messages, and gets none.
+        // Sending cannot fail: only the gateway limits partial messages, and it gets whole ones.
         let _ = connection.send_slices(stream, output, false);
         let Some(long) = held else { return SliceStatus::More };
         self.metrics.sent(Method::Watch, 1);
@@ -203,12 +204,12 @@ impl Core {
             connection.send_message(stream, message);
         }
         self.watch.resumable.push(key);
-        // Its watchers may have more to send.
+        // The stream's watchers were paused, and may have more events.
         self.watch.is_behind = true;
         SliceStatus::Finished
     }
 
-    /// Ends a watch stream within a response.
+    /// Resets a watch stream in the middle of a response.
     pub(crate) fn reset_watch(
         &mut self,
         connections: &mut Connections,
@@ -224,7 +225,7 @@ impl Core {
 }
 
 impl Server {
-    /// Takes up the requests that came on watch streams during long responses.
+    /// Processes the requests that arrived on watch streams while they were sending a large response.
     pub(in crate::rpc) fn resume_watch_requests(&mut self) {
         for key in std::mem::take(&mut self.core.watch.resumable) {
             let Some((connection, stream)) = self.connections.stream(key) else { continue };

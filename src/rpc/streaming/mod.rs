@@ -32,22 +32,22 @@ pub(crate) struct Responses {
     pub is_behind: bool,
 }
 
-/// What a turn of an answer that is made in pieces has come to.
+/// The state of a streamed response after an attempt to send its next slice.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SliceStatus {
-    /// There is more to make.
+    /// The response has more slices.
     More,
-    /// The connection takes no more at the moment, pages are being loaded, or another thread is at work.
+    /// The response waits for the client to read, for pages to be loaded, or for another thread.
     Waits,
     Finished,
 }
 
 impl Core {
-    /// Answers that are made in pieces get one after the other, in turns, until all have done what a turn
-    /// allows or wait for their connections. Those that had no turn are first in the next.
+    /// Advances the queued responses round-robin, until this iteration's budget is spent or all of them wait. Responses
+    /// that were not reached go first in the next iteration.
     pub(crate) fn feed_streams(&mut self, connections: &mut Connections) {
         let mut budget = limits::ITERATION_BUDGET_BYTES;
-        // How many in a row have nothing to do at the moment.
+        // Number of consecutive responses that could not advance.
         let mut waiting = 0;
         while budget > 0 && waiting < self.streaming.queue.len() {
             let Some(key) = self.streaming.queue.pop_front() else { break };
@@ -67,7 +67,7 @@ impl Core {
         self.streaming.is_behind = waiting < self.streaming.queue.len();
     }
 
-    /// Ends a call whose answer was made in slices. `has_started`: its headers were sent.
+    /// Ends a call whose response was streamed. `has_started` says whether its headers were sent.
     pub(crate) fn end_response(
         &mut self,
         connections: &mut Connections,
@@ -89,7 +89,8 @@ impl Core {
         SliceStatus::Finished
     }
 
-    /// The store has been replaced, and with it what was pinned.
+    /// Ends large range and watch responses after a snapshot has replaced the store, which invalidates their read
+    /// views.
     pub(crate) fn end_large_responses(&mut self, connections: &mut Connections) {
         for key in std::mem::take(&mut self.streaming.queue) {
             let Some((connection, stream)) = connections.stream(key) else { continue };
@@ -106,8 +107,9 @@ impl Core {
     }
 }
 
-/// The reset that ends a read within a message, where grpc-go would take any trailers for `Internal`. Clients turn
-/// REFUSED_STREAM into `Unavailable`. They may also repeat the call without asking, so a write must never get it.
+/// The RST_STREAM code for a read that fails in the middle of a message, where grpc-go would report any trailers as
+/// `Internal`. Clients report REFUSED_STREAM as `Unavailable`. They may also retry automatically, so it must never be
+/// sent for a write.
 fn reset_code_for_read(code: Code) -> ErrorCode {
     if code == Code::Unavailable { ErrorCode::REFUSED_STREAM } else { ErrorCode::INTERNAL_ERROR }
 }

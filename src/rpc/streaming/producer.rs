@@ -1,7 +1,7 @@
-//! Answers that are made in slices, and which thread makes the next ones.
+//! Produces the slices of a streamed response, and chooses the thread that does the work.
 //!
-//! Without fronts, a turn makes one slice at a time. If a front serves the connection, it makes several slices as an
-//! errand. The state's thread helps when the front has errands waiting and nothing else is to be done.
+//! Without I/O workers, the main thread produces one slice at a time. If an I/O worker serves the connection, that
+//! worker produces several slices in one read job. The main thread helps when it is idle and the worker is busy.
 
 use std::rc::Rc;
 
@@ -16,9 +16,9 @@ use crate::rpc::transport::connection::Connection;
 use crate::rpc::{Core, limits};
 use crate::store::Snapshot;
 
-/// Makes one answer. It needs nothing but a reader, so any thread can continue it.
+/// Produces one response in slices. It only needs a reader, so any thread can continue it.
 pub trait Producer: Send {
-    /// Adds a slice to `output`: about `free_bytes` bytes at most. True after the last one.
+    /// Appends one slice of at most about `free_bytes` bytes to `output`. Returns true after the last slice.
     fn slice(
         &mut self,
         reader: &Reader<'_>,
@@ -26,10 +26,11 @@ pub trait Producer: Send {
         output: &mut SliceOutput,
     ) -> Result<bool, Failure>;
 
-    /// Tries the reads of the next slice. Work that reads in order can leave it to the store to read ahead.
+    /// Probes whether the pages for the next slice are in memory. A producer that reads sequentially can omit this, and
+    /// rely on the store's read-ahead.
     fn probe_slice(&self, _reader: &Reader<'_>) {}
 
-    /// False while its slices make next to no output.
+    /// Whether the next slice needs free space on the stream. False while slices produce almost no output.
     fn needs_capacity(&self) -> bool {
         true
     }
@@ -51,13 +52,13 @@ enum OutputChunk {
     Message(Message),
 }
 
-/// The output of some slices.
+/// The output of one or more slices.
 #[derive(Default)]
 pub struct SliceOutput {
     chunks: Vec<OutputChunk>,
     pub bytes: usize,
     pub messages: u64,
-    /// The effort, in the unit of [`limits::ITERATION_BUDGET_BYTES`].
+    /// The work done, in the unit of [`limits::ITERATION_BUDGET_BYTES`].
     pub cost: usize,
 }
 
@@ -78,17 +79,18 @@ impl SliceOutput {
 /// The new output, and the call's final status if the response has ended.
 pub type Slices = (SliceOutput, Option<Result<(), RpcError>>);
 
-/// Work after some slices, their output, and the result of the last one.
+/// The result of a read job: the producer, its output, and the result of its last slice.
 type JobResult = (Box<dyn Producer>, SliceOutput, Result<bool, Failure>);
 
+/// A response in progress: its producer, its read view, and its running read job, if any.
 pub struct StreamedResponse {
-    /// `None` while it is on an errand.
+    /// `None` while a read job owns the producer.
     producer: Option<Box<dyn Producer>>,
     read_job: Option<(JobHandle<JobResult>, StreamCapacity)>,
-    /// The snapshot to read. With `None`, each slice reads the newest state.
+    /// The read view to use. With `None`, each slice reads the newest state.
     pub pinned: Option<(Snapshot, Revisions)>,
     pages: PageWait,
-    /// The work is done by a thread that may wait for the disk.
+    /// Slices are produced on a blocking thread, which may wait for the disk.
     is_blocking: bool,
 }
 
@@ -106,17 +108,17 @@ impl StreamedResponse {
         }
     }
 
-    /// Runs the work on a blocking thread, so that it delays no connection.
+    /// Runs the producer on a blocking thread, so that it delays no connection.
     pub fn blocking(self) -> StreamedResponse {
         StreamedResponse { is_blocking: true, ..self }
     }
 }
 
-/// A stream's free output capacity, and the front that serves it.
+/// A stream's free output capacity, and the I/O worker that serves the stream.
 pub struct StreamCapacity {
     free_bytes: usize,
     worker: Option<usize>,
-    /// While an errand holds it, the connection reserves room.
+    /// While a read job holds this handle, the connection reserves capacity for the job's output.
     _reservation: Rc<()>,
 }
 
@@ -129,7 +131,8 @@ impl Connection {
         }
     }
 
-    /// Sends the output, after the response headers if it `starts` the answer. Fails if the connection has no room.
+    /// Sends the output of slices, preceded by the response headers if `starts` is set. Fails if a limit of the JSON
+    /// gateway is exceeded.
     pub fn send_slices(
         &mut self,
         stream: StreamId,
@@ -150,8 +153,8 @@ impl Connection {
 }
 
 impl Core {
-    /// Continues an answer. `None` while it waits for room, for pages or for another thread. `budget` is what all
-    /// answers may still do in this turn.
+    /// Returns the next slices of a response, or `None` while it waits for free space, pages or another thread.
+    /// `budget` is the work left in this iteration for all responses.
     pub(crate) fn next_slices(
         &mut self,
         streamed: &mut StreamedResponse,
@@ -174,7 +177,7 @@ impl Core {
         *budget = budget.saturating_sub(limits::READ_JOB_RESULT_COST_BYTES);
         let end = self.end_of(result);
         if end.is_none() {
-            // The next slices are made while these are sent.
+            // Start the next read job now, so that it runs while these slices are sent.
             self.delegate(streamed, capacity);
         }
         Some((output, end))
@@ -188,7 +191,8 @@ impl Core {
         }
     }
 
-    /// Sends work that can go on to another thread. Returns true if this thread is to make the next slice instead.
+    /// Hands the producer to another thread if that is better. Returns true if this thread should produce the next
+    /// slice.
     fn delegate(&mut self, streamed: &mut StreamedResponse, capacity: StreamCapacity) -> bool {
         let Some(producer) = streamed
             .producer
@@ -200,7 +204,7 @@ impl Core {
         let trial =
             |applier: &Applier| producer.probe_slice(&reader_of(applier, streamed.pinned.as_ref()));
         if !streamed.is_blocking && self.node.waits_for_pages(&mut streamed.pages, trial) {
-            // An errand reads further than a trial, and a front must not wait for the disk either.
+            // A read job reads further than the probe, and an I/O worker must not block on the disk either.
             streamed.is_blocking = capacity.worker.is_some();
             return false;
         }
@@ -229,7 +233,8 @@ fn reader_of<'a>(applier: &'a Applier, pinned: Option<&'a (Snapshot, Revisions)>
     }
 }
 
-/// The slices of one errand.
+/// The body of a read job: produces slices until the response ends, `free_bytes` is filled, or the job's budget is
+/// spent.
 fn run(
     mut producer: Box<dyn Producer>,
     lent: &Lent,

@@ -1,7 +1,7 @@
-//! Errands: reads of a pinned state that another thread carries out.
+//! Read jobs: work on a read view that runs on another thread.
 //!
-//! An errand changes nothing, and takes about a millisecond. Its result waits in a [`JobHandle`] until a turn looks there.
-//! A call has one errand at most, so the limits of the calls also limit the queues.
+//! A read job changes nothing, and takes about a millisecond. The event loop polls its [`JobHandle`] for the result. A
+//! call has at most one job, so the limits on calls also bound the job queues.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -10,7 +10,7 @@ use crate::mvcc::{Lent, Revisions};
 use crate::rpc::{Core, Server};
 use crate::store::Snapshot;
 
-/// Work for any thread. The server needs a turn after it has run.
+/// A read job that can run on any thread. Call `Server::turn` after it has run.
 pub struct Errand {
     producer: Box<dyn FnOnce() + Send>,
     handle: Weak<dyn Send + Sync>,
@@ -26,7 +26,7 @@ impl Errand {
     }
 }
 
-/// Receives the result of an errand. Dropping it cancels an errand that has not started.
+/// Receives the result of a read job. Dropping the handle cancels a job that has not started.
 pub struct JobHandle<T>(Arc<Mutex<Option<T>>>);
 
 impl<T> JobHandle<T> {
@@ -35,15 +35,15 @@ impl<T> JobHandle<T> {
     }
 }
 
-/// The thread that runs an errand.
+/// The thread that runs a read job.
 #[derive(Clone, Copy)]
 pub enum Runner {
     Worker(usize),
-    /// One that serves no connections, and so may wait for the disk.
+    /// A thread that serves no connections, and so may wait for the disk.
     Blocking,
 }
 
-/// Errands that wait for their thread. Those of calls that have ended do not pile up.
+/// Read jobs that wait for their thread. Cancelled jobs are removed before the queue grows.
 #[derive(Default)]
 pub struct ReadJobQueue(VecDeque<Errand>);
 
@@ -83,6 +83,7 @@ impl Core {
         let producer = Box::new(move || {
             let Some(place) = place.upgrade() else { return };
             let result = read(&lent);
+            // Release the read view before the event loop can see the result.
             drop(lent);
             *place.lock().unwrap_or_else(PoisonError::into_inner) = Some(result);
         });
@@ -96,7 +97,7 @@ impl Core {
 }
 
 impl Server {
-    /// The next errand for a thread that may wait for the disk.
+    /// The next read job for a thread that may wait for the disk.
     pub fn next_errand(&mut self) -> Option<Errand> {
         self.core.read_jobs.pop()
     }

@@ -1,21 +1,20 @@
-//! How long an answer that pins a state is made for a client that does not take it.
+//! The timeout for a streamed response whose client has stopped reading.
 //!
-//! Pages of a pinned state cannot be used again, so a client that takes nothing at all for
-//! [`limits::STALL_TIMEOUT_MS`] has its stream reset with ENHANCE_YOUR_CALM, which its library calls
-//! ResourceExhausted. A client that takes little is served as slowly as it likes. As long as nothing
-//! waits for it, it is not the client that is slow. At its own deadline it is reset with CANCEL.
+//! A read view prevents the reuse of store pages. So if a client reads nothing for [`limits::STALL_TIMEOUT_MS`], its
+//! stream is reset with ENHANCE_YOUR_CALM, which gRPC libraries report as ResourceExhausted. A client may read as
+//! slowly as it likes, and the timeout only runs while output is queued for it. At the client's own deadline, the
+//! stream is reset with CANCEL.
 
 use crate::h2::ErrorCode;
 use crate::rpc::limits;
 use crate::rpc::transport::connection::Caller;
 
 pub struct StallTimeout {
-    /// Bytes of the answer that were given to the connection, and how many it had taken when that
-    /// was last looked at.
+    /// Bytes queued on the connection so far. `sent_bytes` is how many of them had been sent at the last check.
     queued_bytes: u64,
     sent_bytes: u64,
     progress_ms: u64,
-    /// The client gives up at this time.
+    /// The client's deadline.
     deadline_ms: u64,
 }
 
@@ -25,7 +24,7 @@ impl StallTimeout {
         StallTimeout { queued_bytes: 0, sent_bytes: 0, progress_ms: now_ms, deadline_ms }
     }
 
-    /// For a stream that has no deadline of its own.
+    /// Creates the timeout for a stream without a deadline.
     pub fn endless(now_ms: u64) -> StallTimeout {
         StallTimeout { queued_bytes: 0, sent_bytes: 0, progress_ms: now_ms, deadline_ms: u64::MAX }
     }
@@ -40,8 +39,8 @@ impl StallTimeout {
         self.queued_bytes > 0
     }
 
-    /// Why the stream is to be reset, if it is: the client takes nothing, or has no use for the answer any more.
-    /// `queued`: what of the answer waits in the connection.
+    /// Returns the code to reset the stream with, if the client has stalled or its deadline has passed. `queued` is the
+    /// stream's unsent output in bytes.
     pub fn reset_code(&mut self, queued: usize, now_ms: u64) -> Option<ErrorCode> {
         let sent_bytes = self.queued_bytes.saturating_sub(queued as u64);
         if sent_bytes > self.sent_bytes || queued == 0 {

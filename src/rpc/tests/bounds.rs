@@ -1,5 +1,4 @@
-//! Each bound of the request layer is reached, and what lies beyond it is refused or waits, while other
-//! connections are served.
+//! Tests of the request layer's limits: work beyond a limit is rejected or waits, while other connections are served.
 
 use super::fixture::{Bed, Peer, REQUEST_TIMEOUT_MS, frame};
 use crate::h2::{ErrorCode, encode_block};
@@ -30,7 +29,7 @@ fn all() -> RangeRequest {
     RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() }
 }
 
-/// Another client is served.
+/// Asserts that the server still serves a new client.
 fn assert_serves(bed: &mut Bed) {
     let mut peer = bed.connect();
     let key = RangeRequest { key: "nothing".into(), ..Default::default() };
@@ -99,7 +98,7 @@ fn call_without_a_request_message_ends_at_the_client_deadline() {
         assert_eq!([reset(silent), reset(halting)], [expected; 2]);
         assert_eq!([reset(patient), reset(in_time)], [None; 2]);
     }
-    // What comes after that changes nothing; and whoever has no deadline may still come.
+    // A message after the deadline has no effect. A call without a deadline can still send its message.
     peer.message(&mut bed, silent, &put("late", 1), true);
     peer.message(&mut bed, patient, &put("b", 1), true);
     bed.settle();
@@ -133,7 +132,7 @@ fn stream_ends_at_the_client_deadline() {
         assert_eq!(peer.answers[&renewed].reset, expected);
         assert_eq!(peer.answers[&endless].reset, None);
     }
-    // The watcher of the stream that has ended is gone, the other one is told.
+    // The watcher of the expired stream is gone, and the other one gets the event.
     peer.call(&mut bed, PUT, &put("a", 1));
     bed.settle();
     let told = peer.answers[&endless].data.len();
@@ -145,10 +144,10 @@ fn stream_ends_at_the_client_deadline() {
 fn proposals_over_the_limit_are_rejected() {
     let mut bed = Bed::ready();
     let mut peer = bed.connect();
-    // The answers together are more than the first window of a connection.
+    // The responses together exceed the connection's initial window.
     peer.send(&mut bed, &frame(8, 0, 0, &(16u32 << 20).to_be_bytes()));
     bed.turn();
-    // The write of this one does not end, so all others wait.
+    // The log write never completes, so all proposals stay pending.
     let calls = limits::PENDING_PROPOSALS_MAX + 10;
     let streams: Vec<u32> = (0..calls).map(|_| peer.call(&mut bed, PUT, &put("a", 1))).collect();
     bed.turn();
@@ -232,7 +231,7 @@ fn incomplete_messages_over_the_input_limit_fail_their_call() {
     let mut peer = bed.connect();
     let part = vec![0; 16_000];
     let mut refused = None;
-    // Each stream promises 1 MiB and sends 800 kB of it.
+    // Each stream announces a message of 1 MiB, and sends 800 kB of it.
     'streams: for _ in 0..200 {
         let stream = peer.open(&mut bed, PUT, &[]);
         peer.send(&mut bed, &frame(0, 0, stream, &[0, 0, 16, 0, 0]));
@@ -250,7 +249,7 @@ fn incomplete_messages_over_the_input_limit_fail_their_call() {
     let expected = limits::CONNECTION_INPUT_MAX_BYTES / 800_000;
     assert!(refused.abs_diff(expected) < 60, "{refused} streams, about {expected} expected");
     assert_serves(&mut bed);
-    // What those streams held is given back with them.
+    // Resetting the streams releases their buffered input.
     for stream in (1..=last).step_by(2) {
         peer.send(&mut bed, &frame(3, 0, stream, &8u32.to_be_bytes()));
     }
@@ -260,11 +259,11 @@ fn incomplete_messages_over_the_input_limit_fail_their_call() {
     assert_eq!(peer.answer(stream).0, Some("0"));
 }
 
-/// The token of an entry that will never be applied.
+/// A token that refers to a log entry that will never be applied.
 const NEVER_MADE: &[(&[u8], &[u8])] = &[(b"token", b"x.18446744073709551615")];
 const INVALID_TOKEN: (Option<&str>, &str) = (Some("16"), "etcdserver: invalid auth token");
 
-/// A client with a token is served.
+/// Asserts that the server still serves a client with this token.
 fn assert_serves_with(bed: &mut Bed, token: &str) {
     let mut peer = bed.connect();
     let stream = peer.open(bed, PUT, &[(b"token", token.as_bytes())]);
@@ -284,7 +283,7 @@ fn calls_waiting_for_an_unknown_token_get_no_window_updates() {
     peer.send(&mut bed, &frame(0, 0, stream, &[0, 0, 16, 0, 0]));
     peer.take(&mut bed);
     let before = peer.answers[&0].given;
-    // As much as its window allows.
+    // Send as much as the stream's window allows.
     for _ in 0..65 {
         peer.send(&mut bed, &frame(0, 0, stream, &part));
     }
@@ -295,7 +294,7 @@ fn calls_waiting_for_an_unknown_token_get_no_window_updates() {
     assert_serves_with(&mut bed, &token);
     bed.now_ms += REQUEST_TIMEOUT_MS;
     bed.settle();
-    // With eight more such calls it is more than half of the connection's window.
+    // Eight more such calls use over half of the connection's window.
     for _ in 0..8 {
         let next = peer.open(&mut bed, PUT, NEVER_MADE);
         for _ in 0..65 {
@@ -330,7 +329,7 @@ fn calls_waiting_for_an_unknown_token_count_towards_the_input_limit() {
         }
         assert!(waiting.len().abs_diff(expected) < 5, "{} of {expected}", waiting.len());
         assert_serves_with(&mut bed, &token);
-        // Nothing is counted any more when they have been answered.
+        // Once the calls have ended, their input no longer counts.
         bed.now_ms += REQUEST_TIMEOUT_MS;
         bed.settle();
         peer.take(&mut bed);
@@ -392,7 +391,7 @@ fn keep_alive_permission_checks_are_spread_over_iterations() {
     let mut other = bed.connect();
     let modest = other.open(&mut bed, KEEP_ALIVE, fields);
     other.send(&mut bed, &frame(0, 1, modest, &renewal(8)));
-    // Those that were looked at before the turn began are answered in it, too.
+    // The first iteration also answers the keep-alives that were checked before it began.
     let per_turn = limits::KEEP_ALIVE_KEYS_PER_ITERATION as usize / KEYS + 1;
     let mut answered = Vec::new();
     while answered.last() != Some(&count) {
@@ -416,7 +415,7 @@ fn keep_alive_permission_checks_are_spread_over_iterations() {
     bed.turn();
     peer.take(&mut bed);
     assert_eq!(peer.answer(greedy).0, Some("0"), "the stream ends when all are answered");
-    // Of root nothing is asked, so nothing is spent.
+    // Root needs no permission checks, so it spends none of the budget.
     let stream = peer.open(&mut bed, KEEP_ALIVE, &[(b"token", root.as_bytes())]);
     peer.send(&mut bed, &frame(0, 1, stream, &renewal(9).repeat(count)));
     bed.turn();
@@ -437,7 +436,7 @@ fn keep_alives_over_the_queue_limit_wait_and_are_not_lost() {
     let message = LeaseKeepAliveRequest { id: 9 }.encode_to_vec();
     let framed = [&[0, 0, 0, 0, message.len() as u8][..], &message].concat();
     peer.grant(&mut bed, stream, 1 << 20);
-    // Cut anywhere, so that the bound is reached within a message.
+    // Split at arbitrary offsets, so that the limit is reached within a message.
     for piece in framed.repeat(count).chunks(1_000) {
         peer.send(&mut bed, &frame(0, 0, stream, piece));
     }
@@ -459,7 +458,7 @@ fn keep_alives_over_the_queue_limit_wait_and_are_not_lost() {
 fn unsent_responses_are_limited_per_connection() {
     let mut bed = filled(2_000);
     let mut peer = bed.connect();
-    // INITIAL_WINDOW_SIZE 0: nothing of an answer goes out.
+    // INITIAL_WINDOW_SIZE 0: the server cannot send any response data.
     peer.send(&mut bed, &frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]));
     let mut page = all();
     page.limit = 900;
@@ -475,7 +474,8 @@ fn unsent_responses_are_limited_per_connection() {
         }
         streams.iter().filter(|stream| peer.answer(**stream) == TOO_MANY).count()
     };
-    // About 17 answers of 900 kB are whole; of the others a frame each waits, and a pinned state.
+    // About 17 responses of 900 kB are built at once. The others are streamed: each queues one frame, and pins a read
+    // view.
     assert_eq!(ask(&mut bed, &mut peer, 900, 400), 0);
     assert!(bed.server.node().applier.store.reader_count() > 0);
     let calls = 7_000;
@@ -484,14 +484,14 @@ fn unsent_responses_are_limited_per_connection() {
     let full = queued();
     assert!(full.abs_diff(limits::CONNECTION_OUTPUT_MAX_BYTES) < 1 << 20, "{full}");
     assert_serves(&mut bed);
-    // Writes are served all the same, and their answers wait with the others.
+    // Writes are still served, and their responses are queued with the others.
     let written = peer.call(&mut bed, PUT, &put("key-000000", 3));
     bed.settle();
     peer.grant(&mut bed, written, 1_000);
     bed.settle();
     peer.take(&mut bed);
     assert_eq!(peer.answer(written).0, Some("0"));
-    // A client that opens its windows gets the answers that were ready, and then the others.
+    // Once the client opens its windows, it gets the queued responses, and then the postponed ones.
     peer.grant(&mut bed, 1, 10 << 20);
     bed.settle();
     peer.take(&mut bed);
@@ -533,7 +533,7 @@ fn postponed_call_times_out_if_the_client_never_reads() {
     assert_eq!(peer.answer(last), TOO_MANY);
 }
 
-/// Calls without a message are bounded by the number of streams, as long as those that have ended do not count.
+/// Postponed calls with empty messages are only bounded by the stream limit, so ended calls must be removed.
 #[test]
 fn postponed_calls_resume_in_batches_and_are_removed_on_cancel() {
     let mut bed = filled(2_000);
@@ -564,7 +564,7 @@ fn postponed_calls_resume_in_batches_and_are_removed_on_cancel() {
     assert_eq!(waiting(&mut bed, &peer), 1_001);
     peer.take(&mut bed);
     assert!(bed.server.wants_read(peer.id));
-    // The client takes all that waits. In no turn are many calls gone on with.
+    // The client reads all queued output. Each iteration resumes only a few calls.
     peer.send(&mut bed, &frame(8, 0, 0, &(1u32 << 30).to_be_bytes()));
     peer.send(&mut bed, &frame(4, 0, 0, &[0, 4, 0, 0x10, 0, 0]));
     peer.take(&mut bed);
@@ -599,7 +599,7 @@ fn large_range_serves_slow_clients_and_resets_stalled_ones() {
         bed.settle();
     }
     assert_eq!(bed.server.node().applier.store.reader_count(), 1, "the state is pinned once");
-    // It shows the state that was current when it began.
+    // The response shows the state at the time when the call began.
     let mut writer = bed.connect();
     writer.call(&mut bed, PUT, &put("key-000000", 3));
     bed.settle();
@@ -618,7 +618,7 @@ fn large_range_serves_slow_clients_and_resets_stalled_ones() {
         peer.take(&mut bed);
         assert_eq!(peer.answers[&stream].reset, Some(code.0), "{stream}");
     }
-    // The store notices at its next commit.
+    // The store releases read views at its next commit.
     writer.call(&mut bed, PUT, &put("key-000000", 3));
     bed.settle();
     assert_eq!(bed.server.node().applier.store.reader_count(), 0, "nothing is pinned any more");
@@ -657,7 +657,7 @@ fn backup_serves_slow_clients_and_resets_stalled_ones() {
         peer.take(&mut bed);
         assert_eq!(peer.answers[&stream].reset, Some(code.0), "{stream}");
     }
-    // A client that reads slowly gets all of it in the end.
+    // A client that reads slowly eventually gets the whole backup.
     assert_eq!((steady.answer(slow), steady.answers[&slow].reset), ((None, ""), None));
     while steady.answer(slow).0.is_none() {
         steady.grant(&mut bed, slow, 1 << 20);
@@ -673,7 +673,7 @@ fn backup_serves_slow_clients_and_resets_stalled_ones() {
     assert_serves(&mut bed);
 }
 
-/// The head of a call of the gateway, by HTTP/2.
+/// Sends the headers of a gateway call over HTTP/2.
 fn json_head(bed: &mut Bed, peer: &mut Peer, stream: u32, path: &str) {
     let fields: [(&[u8], &[u8]); 4] = [
         (b":method", b"POST"),
@@ -684,7 +684,7 @@ fn json_head(bed: &mut Bed, peer: &mut Peer, stream: u32, path: &str) {
     peer.send(bed, &frame(1, 4, stream, &encode_block(&fields)));
 }
 
-/// A connection that speaks HTTP/1.1, with a request.
+/// Opens an HTTP/1.1 connection, and sends a request on it.
 fn http1(bed: &mut Bed, request: &str) -> ConnId {
     let id = bed.server.connect(ListenerKind::Client, bed.now_ms).unwrap();
     bed.server.receive(id, Bytes::copy_from_slice(request.as_bytes()), bed.now_ms);
@@ -725,7 +725,7 @@ fn incomplete_json_over_the_input_limit_fails_its_call() {
         let data = peer.answers.get(&stream).map_or(&[][..], |answer| &answer.data);
         String::from_utf8_lossy(data).into_owned()
     };
-    // A stream is told at once.
+    // A streaming call gets its error at once.
     let watch = streams.len() as u32 * 2 + 1;
     send(&mut bed, &mut peer, watch, "/v3/watch", "{\"create_request\":{\"key\":\"");
     peer.take(&mut bed);
@@ -738,7 +738,7 @@ fn incomplete_json_over_the_input_limit_fails_its_call() {
     peer.take(&mut bed);
     let refused = streams.iter().filter(|stream| text(&peer, **stream) == FULL).count();
     assert_eq!(refused, 10);
-    // What those calls held is given back with them, and what a call that goes on has no more.
+    // Ended calls release their buffered input, and running calls release the JSON that they have parsed.
     let last = watch + 2;
     for n in 0..fits as u32 + 10 {
         json_head(&mut bed, &mut peer, last + 2 * n, "/v3/kv/range");
@@ -793,7 +793,7 @@ fn buffered_gateway_responses_are_limited_in_total() {
         bed.settle();
     }
     let range = post("/v3/kv/range", r#"{"key":"AA==","range_end":"AA=="}"#);
-    // Each gets one value after the other, so when all have two there is too much.
+    // The responses grow one value at a time, so the limit is exceeded when all have two values.
     let count = limits::GATEWAY_RESPONSES_MAX_BYTES / 2_000_000 + 8;
     let ids: Vec<ConnId> = (0..count).map(|_| http1(&mut bed, &range)).collect();
     let mut refused = Vec::new();
@@ -811,7 +811,7 @@ fn buffered_gateway_responses_are_limited_in_total() {
         }
     }
     assert!(!refused.is_empty() && refused.len() < count / 2, "{} of {count}", refused.len());
-    // What those gathered who go away is given back.
+    // Disconnecting releases the buffered responses.
     for id in ids {
         bed.server.disconnect(id);
     }
@@ -825,7 +825,7 @@ fn buffered_gateway_responses_are_limited_in_total() {
             assert!(answer.starts_with("HTTP/1.1 200 "), "{}", &answer[..answer.len().min(300)]);
         }
     }
-    // One alone may be too large.
+    // A single response can also exceed its limit.
     for n in 0..limits::GATEWAY_RESPONSE_MAX_BYTES / 1_000_000 {
         peer.call(&mut bed, PUT, &put(&format!("key-{n}"), 1_000_000));
         bed.settle();
@@ -837,7 +837,7 @@ fn buffered_gateway_responses_are_limited_in_total() {
     let answer = taken(&mut bed, id);
     assert!(answer.starts_with("HTTP/1.1 429 "), "{}", &answer[..answer.len().min(300)]);
     assert!(answer.ends_with("too large for the gateway: use a limit\"}"), "{answer}");
-    // The store notices at its next commit.
+    // The store releases read views at its next commit.
     peer.call(&mut bed, PUT, &put("a", 1));
     bed.settle();
     assert_eq!(bed.server.node().applier.store.reader_count(), 0, "nothing is pinned any more");

@@ -31,7 +31,7 @@ fn put(key: &str, value_bytes: usize) -> PutRequest {
 /// A client that obeys flow control. Like grpc-go, it sends one frame of each stream in turn.
 struct Writer {
     peer: Peer,
-    /// Each stream with its message, and how much of that was sent.
+    /// Each stream with its message, and the number of bytes sent so far.
     uploads: Vec<(u32, Bytes, usize)>,
     sent_bytes: usize,
 }
@@ -74,7 +74,7 @@ impl Writer {
     }
 }
 
-/// Runs turns in which no write of the log completes.
+/// Runs event-loop iterations in which no log write completes.
 fn send_to_blocked_disk(bed: &mut Bed, writers: &mut [Writer]) {
     for _ in 0..100 {
         writers.iter_mut().for_each(|writer| writer.send(bed));
@@ -82,7 +82,7 @@ fn send_to_blocked_disk(bed: &mut Bed, writers: &mut [Writer]) {
     }
 }
 
-/// Runs turns until all calls have succeeded.
+/// Runs event-loop iterations until all calls have succeeded.
 fn complete(bed: &mut Bed, writers: &mut [Writer]) {
     for _ in 0..20_000 {
         writers.iter_mut().for_each(|writer| writer.send(bed));
@@ -137,7 +137,7 @@ fn a_burst_of_large_writes_waits_while_other_clients_are_served() {
     }
 }
 
-/// Each request fits the usual window of its stream.
+/// Each request fits into the normal initial window of its stream.
 #[test]
 fn thousands_of_medium_writes_on_one_connection_are_throttled() {
     let mut bed = Bed::ready();
@@ -154,7 +154,7 @@ fn thousands_of_medium_writes_on_one_connection_are_throttled() {
     assert_eq!(initial_window(&writers[0]), usual);
 }
 
-/// The request timeout runs from the proposal on, so a slow cluster must not get long queues of them.
+/// The request timeout starts with the proposal, so a slow cluster must not build up a long queue of proposals.
 #[test]
 fn large_writes_are_held_back_while_a_proposal_is_slow() {
     let mut bed = Bed::ready();

@@ -1,5 +1,4 @@
-//! What ordinary clients do: they log in all at once, send long metadata, and come by HTTP/2 where others come by
-//! HTTP/1.1.
+//! Behaviour that ordinary clients rely on: many logins at once, long metadata, and plain HTTP over HTTP/2.
 
 use bytes::Bytes;
 
@@ -112,13 +111,13 @@ fn buffered_request_headers_are_limited_per_connection() {
         };
         let refused =
             (0..count + 10).filter(|n| peer.answers.get(&(2 * n + 1)).is_some_and(&ended)).count();
-        // The gateway refuses a request only at its end.
+        // The gateway rejects a request only at its end.
         let is_gateway = head[2].1 == b"/v3/kv/range";
         assert_eq!(refused, if is_gateway { 0 } else { 10 });
         for n in 0..count + 10 {
             peer.send(&mut bed, &frame(3, 0, 2 * n + 1, &8_u32.to_be_bytes()));
         }
-        // The calls have ended, so there is room for another one.
+        // The calls have ended, so the connection accepts another one.
         let last = 2 * (count + 10) + 1;
         open_with(&mut bed, &mut peer, last, head, true);
         bed.settle();
@@ -135,7 +134,7 @@ fn buffered_request_headers_are_limited_per_connection() {
     }
 }
 
-/// Kinds and payloads of the frames that a connection has to send.
+/// Takes a connection's output, and returns the type and payload of each frame.
 fn frames(bed: &mut Bed, id: ConnId) -> Vec<(u8, Vec<u8>)> {
     let mut out = Vec::new();
     bed.server.take_output(id, usize::MAX, &mut out);
@@ -248,7 +247,7 @@ fn path_with_double_slash_is_redirected_over_http1_and_http2() {
     assert!(found.iter().any(is_link), "{found:?}");
 }
 
-/// Alerts ask for the increase of a counter, and see none if the counter appears with the first error.
+/// Alerts use `increase()`, which misses the first error if the counter only appears with it.
 #[test]
 fn grpc_status_counters_are_exported_as_zero_from_the_start() {
     let mut bed = Bed::ready();

@@ -24,7 +24,7 @@ fn put(key: u8) -> PutRequest {
     }
 }
 
-/// A server whose keys are all in its file, of which no page is in memory.
+/// A server whose keys are all on disk, with no page in memory.
 fn cold() -> (Bed, Peer) {
     let mut bed = Bed::ready();
     let mut peer = bed.connect();
@@ -48,7 +48,7 @@ fn is_answered(bed: &mut Bed, peer: &mut Peer, stream: u32) -> bool {
     peer.answer(stream).0.is_some()
 }
 
-/// Loads what the server asks for until the call is answered. Returns the number of loads.
+/// Runs the page loads that the server requests, until the call is answered. Returns the number of loads.
 fn load_for(bed: &mut Bed, peer: &mut Peer, stream: u32) -> usize {
     let mut loads = 0;
     while !is_answered(bed, peer, stream) {
@@ -115,7 +115,7 @@ fn calls_complete_even_if_loaded_pages_are_evicted_again() {
     assert_eq!(outcomes, [true; 3]);
 }
 
-/// Long work must have asked for nearly all values before it ends.
+/// Asserts that a long-running call loads nearly all values before it ends.
 fn expect_loads(
     path: &str,
     request: &impl prost::Message,
@@ -150,7 +150,7 @@ fn streams_hashes_and_compactions_wait_for_their_pages() {
     expect_loads("/etcdserverpb.Maintenance/HashKV", &HashKvRequest::default(), |_, _| {});
     let compaction = CompactionRequest { revision: i64::from(KEYS) + 2, physical: true };
     expect_loads("/etcdserverpb.KV/Compact", &compaction, |bed, peer| {
-        // A deletion has the same first fields as a range.
+        // A DeleteRange request has the same first fields as a Range request.
         let stream = peer.call(bed, "/etcdserverpb.KV/DeleteRange", &all);
         load_for(bed, peer, stream);
     });

@@ -1,4 +1,4 @@
-//! What a connection has left behind when it went away is not taken for its successor's, which has its place.
+//! State left by a closed connection must not be attributed to a new connection in the same slot.
 
 use super::fixture::{Bed, Peer};
 use crate::proto::etcdserverpb::{PutRequest, RangeRequest, RangeStreamResponse, SnapshotRequest};
@@ -25,7 +25,7 @@ fn range_stream(bed: &mut Bed, peer: &mut Peer) -> u32 {
     peer.call(bed, "/etcdserverpb.KV/RangeStream", &all)
 }
 
-/// Keys that a stream has told, and how often it has told that it has told all.
+/// The number of keys that a RangeStream has returned, and the number of its final chunks.
 fn told(peer: &Peer, stream: u32) -> (usize, usize) {
     let chunks = peer.answers[&stream].messages::<RangeStreamResponse>();
     let ranges = chunks.iter().filter_map(|chunk| chunk.range_response.as_ref());
@@ -38,7 +38,7 @@ fn pending_read_of_a_closed_connection_does_not_start_a_new_range_stream() {
     let mut bed = filled(10, 10);
     let mut first = bed.connect();
     range_stream(&mut bed, &mut first);
-    // Nothing has been read yet.
+    // The call is still waiting for its read index.
     bed.server.disconnect(first.id);
     let mut second = bed.connect();
     let stream = range_stream(&mut bed, &mut second);

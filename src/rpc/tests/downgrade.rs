@@ -1,4 +1,4 @@
-//! A downgrade as a client sees it while time passes: enabled, lowered at the leader's next look, cancelled, raised.
+//! A downgrade as a client sees it. The cluster version changes at the leader's next periodic version check.
 
 use super::fixture::{Bed, Peer};
 use crate::proto::etcdserverpb::downgrade_request::DowngradeAction::{
@@ -12,7 +12,7 @@ use crate::rpc::method::Method;
 const BAD_TARGET: Outcome<'static> = Err("etcdserver: invalid downgrade target version");
 const BAD_FORMAT: Outcome<'static> = Err("etcdserver: wrong downgrade target version format");
 const IN_PROGRESS: Outcome<'static> = Err("etcdserver: cluster has a downgrade job in progress");
-/// More than the time between two looks of the leader.
+/// Longer than the interval of the leader's version check.
 const LOOK_MS: u64 = 4_100;
 
 type Outcome<'a> = Result<&'a str, &'a str>;
@@ -33,7 +33,7 @@ fn ask(
     }
 }
 
-/// The version of the data, and what is said of a downgrade.
+/// The storage version, whether a downgrade is enabled, and its target version.
 fn status(bed: &mut Bed, peer: &mut Peer) -> (String, bool, String) {
     let stream = peer.call(bed, Method::Status.describe().path, &StatusRequest {});
     bed.settle();
@@ -59,7 +59,7 @@ fn is(found: Result<String, String>, expected: Outcome<'_>) {
 fn downgrade_lowers_the_cluster_version_and_cancel_restores_it() {
     let mut bed = Bed::ready();
     let mut peer = bed.connect();
-    // Just after a look, so that the next one is seconds away.
+    // Start just after a version check, so that the next one is seconds away.
     pass(&mut bed, LOOK_MS);
     let said =
         |version: &str, target: &str| (version.to_owned(), !target.is_empty(), target.to_owned());
@@ -76,14 +76,14 @@ fn downgrade_lowers_the_cluster_version_and_cancel_restores_it() {
     is(ask(&mut bed, &mut peer, Cancel, ""), Ok("3.6"));
     pass(&mut bed, LOOK_MS);
     assert_eq!(status(&mut bed, &mut peer), said("3.7.0", ""));
-    // Between two looks nothing of it shows.
+    // A downgrade that is cancelled before the next version check has no effect.
     is(ask(&mut bed, &mut peer, Enable, "3.6"), Ok("3.7"));
     is(ask(&mut bed, &mut peer, Cancel, ""), Ok("3.7"));
     pass(&mut bed, LOOK_MS);
     assert_eq!(status(&mut bed, &mut peer), said("3.7.0", ""));
 }
 
-/// As a real etcd has taken each.
+/// The expected results were recorded from a real etcd.
 #[test]
 fn downgrade_target_is_parsed_as_in_etcd() {
     let mut bed = Bed::ready();

@@ -1,4 +1,4 @@
-//! A member that lets clients in before it is ready.
+//! A member that accepts clients before it is ready.
 
 use super::fixture::{Bed, Peer, frame};
 use crate::h2::{ErrorCode, encode_block};

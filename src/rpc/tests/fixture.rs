@@ -1,4 +1,4 @@
-//! A server, which is the only member of its cluster or one of several, and clients that speak HTTP/2 to it.
+//! The test fixture: a server on simulated disks, and clients that speak HTTP/2 to it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,7 +28,7 @@ pub const MEMBER: u64 = 7;
 /// etcd's 5 s and two election timeouts.
 pub const REQUEST_TIMEOUT_MS: u64 = 7_000;
 
-/// The files of the log, for members that are started again.
+/// The WAL files, kept for members that restart.
 #[derive(Default)]
 struct LogDisk(BTreeMap<SegmentId, Vec<u8>>);
 
@@ -42,39 +42,40 @@ impl SegmentSource for LogDisk {
     }
 }
 
+/// A server under test, with its simulated disks and clock.
 pub struct Bed {
     pub server: Server,
-    /// An optional front that serves all peers. It exchanges batches with the server in each turn.
+    /// An optional I/O worker that serves all clients. It exchanges batches with the server in each iteration.
     pub front: Option<Front>,
     pub id: u64,
     pub disk: MemoryDisk,
-    /// The store that arrives from another member.
+    /// The store that a snapshot is being received into.
     incoming: Option<MemoryDisk>,
-    /// The members that a new store begins with.
+    /// The initial members of the cluster.
     founding: Cluster,
     starts: u64,
     pub now_ms: u64,
-    /// A write of the log that is not durable yet.
+    /// A log write that is not durable yet.
     in_flight: Option<(wal::OpId, SegmentId, u64, Vec<u8>)>,
-    /// `None` if the member is never started again: nothing is kept then.
+    /// `None` if the member never restarts, so that its log need not be kept.
     log: Option<LogDisk>,
-    /// What the log was given, where a test wants to look at it.
+    /// All bytes written to the log, if a test wants to inspect them.
     pub log_written: Option<Vec<u8>>,
 }
 
 impl Bed {
-    /// A server that has not led yet.
+    /// A single-member cluster that has not elected its leader yet.
     pub fn new() -> Bed {
         Bed::of([Member { id: MEMBER, ..Default::default() }])
     }
 
-    /// The same in a cluster of more members, whose part the test plays.
+    /// One member of a larger cluster. The test plays the other members.
     pub fn of(members: impl IntoIterator<Item = Member>) -> Bed {
         Bed::start(MEMBER, Cluster::restore(1, members), None)
     }
 
-    /// A member that can be started again, and takes requests as large as etcd does. Its log is short, so that a member
-    /// that is behind gets a snapshot.
+    /// A member that can restart, with etcd's request size limit. Its log is short, so that a lagging member gets a
+    /// snapshot.
     pub fn member(id: u64, members: impl IntoIterator<Item = Member>) -> Bed {
         Bed::start(id, Cluster::restore(1, members), Some(LogDisk::default()))
     }
@@ -97,7 +98,7 @@ impl Bed {
         }
     }
 
-    /// Ends the process, which loses what is not durable, and starts another one.
+    /// Simulates a crash and a restart. Data that was not durable is lost.
     pub fn restart(&mut self) {
         self.starts += 1;
         self.in_flight = None;
@@ -179,7 +180,7 @@ impl Bed {
         Server::new(node, options, metrics, now_ms)
     }
 
-    /// A server that serves.
+    /// A single-member cluster that is ready to serve.
     pub fn ready() -> Bed {
         let mut bed = Bed::new();
         while !bed.server.is_ready() {
@@ -188,7 +189,7 @@ impl Bed {
         bed
     }
 
-    /// A server that leads, and whose first entry is not durable: it answers no linearizable read.
+    /// A leader whose first entry is not durable yet, so that it cannot serve linearizable reads.
     pub fn unready() -> Bed {
         let mut bed = Bed::new();
         loop {
@@ -201,7 +202,7 @@ impl Bed {
         }
     }
 
-    /// A server with a lease that is over, and whose revocation is not durable.
+    /// A server with an expired lease whose revocation is not durable yet.
     pub fn with_ended_lease(id: i64) -> Bed {
         let mut bed = Bed::ready();
         let grant = LeaseGrantRequest { id, ttl: 2 };
@@ -212,7 +213,7 @@ impl Bed {
         bed
     }
 
-    /// One turn; what it writes to the log is not durable yet.
+    /// Runs one event-loop iteration. Its log write stays pending until `finish_log_write`.
     pub fn turn(&mut self) {
         self.now_ms += 1;
         if let Some(reports) = self.front.as_mut().and_then(Front::take_reports) {
@@ -262,7 +263,7 @@ impl Bed {
         }
     }
 
-    /// Does an operation on the store that arrives from another member.
+    /// Performs an I/O operation for an incoming snapshot.
     fn snapshot_op(&mut self, op: SnapshotOp) {
         match op {
             SnapshotOp::Import(_) => unreachable!("no member is of etcd"),
@@ -302,7 +303,7 @@ impl Bed {
         }
     }
 
-    /// Turns with a log that is durable at once.
+    /// Runs a few iterations, and completes each log write at once.
     pub fn settle(&mut self) {
         for _ in 0..8 {
             self.turn();
@@ -310,7 +311,7 @@ impl Bed {
         }
     }
 
-    /// Enables auth, with root as the only user; the token that root gets.
+    /// Adds the user root, and enables auth. Returns a token for root.
     pub fn secure(&mut self) -> String {
         let mut peer = self.connect();
         let (name, password) = ("root".to_owned(), "secret".to_owned());
@@ -322,7 +323,7 @@ impl Bed {
         self.log_in(&add.name, &add.password)
     }
 
-    /// Adds a user who may write a range, with the name as password.
+    /// Adds a user with write permission on a range. The password equals the name.
     pub fn add_writer(&mut self, name: &'static str, key: &'static str, range_end: &'static str) {
         let mut peer = self.connect();
         let name = name.to_owned();
@@ -338,7 +339,7 @@ impl Bed {
         peer.auth(self, "UserGrantRole", &grant);
     }
 
-    /// Lets a writer write one more key.
+    /// Grants a user from `add_writer` write permission on one more key.
     pub fn permit(&mut self, name: &str, key: String) {
         let perm_type = Type::Write as i32;
         let perm = Some(Permission { perm_type, key: key.into(), ..Default::default() });
@@ -346,7 +347,7 @@ impl Bed {
         self.connect().auth(self, "RoleGrantPermission", &grant);
     }
 
-    /// The token of a user.
+    /// Logs in, and returns the token.
     pub fn log_in(&mut self, name: &str, password: &str) -> String {
         let (name, password) = (name.to_owned(), password.to_owned());
         self.connect().auth(self, "Authenticate", &AuthenticateRequest { name, password })
@@ -383,18 +384,18 @@ pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// What a stream has answered so far.
+/// Everything that a client has received on one stream.
 #[derive(Default, Debug)]
 pub struct Answer {
     pub data: Vec<u8>,
-    /// `grpc-status`, once it has come.
+    /// The `grpc-status`, once it has arrived.
     pub status: Option<String>,
     pub text: String,
     /// The code of an RST_STREAM.
     pub reset: Option<u32>,
-    /// What WINDOW_UPDATE frames have given this client so far.
+    /// The sum of the WINDOW_UPDATE increments received.
     pub given: u64,
-    /// Of stream 0: the last SETTINGS_INITIAL_WINDOW_SIZE of the server.
+    /// Only on stream 0: the server's last SETTINGS_INITIAL_WINDOW_SIZE.
     pub initial_window: Option<u32>,
 }
 
@@ -404,7 +405,7 @@ impl Answer {
         M::decode(&self.data[grpc::PREFIX_LEN..]).unwrap()
     }
 
-    /// All whole messages so far.
+    /// All complete messages received so far.
     pub fn messages<M: Message + Default>(&self) -> Vec<M> {
         let mut decoder = grpc::Decoder::new(usize::MAX);
         decoder.push(Bytes::copy_from_slice(&self.data));
@@ -416,7 +417,7 @@ impl Answer {
     }
 }
 
-/// A client. It hears only what it takes.
+/// An HTTP/2 client. It receives output only when the test calls `take`.
 pub struct Peer {
     pub id: ConnId,
     next_stream: u32,
@@ -431,7 +432,7 @@ impl Peer {
         bed.endpoint().receive(self.id, Bytes::copy_from_slice(bytes), now_ms);
     }
 
-    /// Opens a stream; the request's messages are still to come.
+    /// Opens a stream, without sending a request message yet.
     pub fn open(&mut self, bed: &mut Bed, path: &str, more: &[(&[u8], &[u8])]) -> u32 {
         let stream = self.next_stream;
         self.next_stream += 2;
@@ -463,7 +464,7 @@ impl Peer {
         stream
     }
 
-    /// The token in the answer, if that has one.
+    /// Calls a method of the Auth service. Returns the token from the response, if there is one.
     fn auth(&mut self, bed: &mut Bed, name: &str, message: &impl Message) -> String {
         let stream = self.call(bed, &format!("/etcdserverpb.Auth/{name}"), message);
         for _ in 0..4 {
@@ -473,7 +474,7 @@ impl Peer {
         self.answers[&stream].message::<AuthenticateResponse>().token
     }
 
-    /// Takes all that the server has for this client; the windows stay as they are.
+    /// Reads all output that the server has for this client, without sending window updates.
     pub fn take(&mut self, bed: &mut Bed) {
         loop {
             let mut output = Gathered::default();

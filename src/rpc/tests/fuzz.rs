@@ -1,8 +1,8 @@
-//! Requests that are almost right, through the whole path: frames, HPACK, gRPC framing, the messages of every
-//! method, the log and the state. Nothing panics, every call that is whole gets a status, and what was
-//! accepted can be applied.
+//! Sends almost valid requests through the whole path: frames, HPACK, gRPC framing, every method's messages, the log
+//! and the store. Checks that nothing panics, that every complete call gets a status, and that accepted requests can be
+//! applied.
 //!
-//! `RINGD_FUZZ_ROUNDS` makes it longer; a failure names its seed.
+//! `RINGD_FUZZ_ROUNDS` sets the number of rounds. A failure prints its seed.
 
 use prost::Message;
 
@@ -37,7 +37,7 @@ fn rounds() -> u64 {
     std::env::var("RINGD_FUZZ_ROUNDS").map_or(40, |rounds| rounds.parse().expect("a number"))
 }
 
-/// Messages with every field set, of all kinds.
+/// Encoded sample requests of many types, with every field set.
 fn samples() -> Vec<Vec<u8>> {
     let key = || b"key".to_vec().into();
     let end = || b"kez".to_vec().into();
@@ -135,13 +135,13 @@ fn damage(random: &mut Random, bytes: &mut Vec<u8>, samples: &[Vec<u8>]) {
             3 => drop(bytes.splice(at..at, EXTREMES[random.below(EXTREMES.len())].iter().copied())),
             4 if at < bytes.len() => drop(bytes.remove(at)),
             5 => {
-                // A part of another message, as a field of this one.
+                // Splice in a part of another message.
                 let other = &samples[random.below(samples.len())];
                 let from = random.below(other.len() + 1);
                 drop(bytes.splice(at..at, other[from..].iter().copied()));
             }
             _ => {
-                // Wrapped into a field, which makes messages nest.
+                // Wrap the bytes in a field, to produce nested messages.
                 let len = bytes.len();
                 if len < 120 {
                     let tag = (1 + random.below(5)) << 3 | 2;
@@ -181,7 +181,7 @@ fn run(seed: u64) {
             peer.send(&mut bed, &frame(0, 0, stream, now));
         }
         peer.send(&mut bed, &frame(0, 1, stream, &[]));
-        // Some wait for others, or go on for ever.
+        // These calls wait for other clients, or stream indefinitely.
         let never_ends =
             ["Watch", "Snapshot", "Lock", "Campaign", "Observe"].contains(&method.name);
         if is_framed && !never_ends {
@@ -194,7 +194,7 @@ fn run(seed: u64) {
             peer.take(&mut bed);
         }
     }
-    // The server may have had enough of a client whose requests are all wrong; it never says nothing.
+    // The server may reset a stream, but it must never leave a complete call without a response.
     for _ in 0..4 {
         bed.settle();
         bed.now_ms += 10_000;

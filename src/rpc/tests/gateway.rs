@@ -1,4 +1,4 @@
-//! The JSON gateway over HTTP/2 and HTTP/1.1, as far as it is about streams and connections.
+//! How the JSON gateway handles streams and connections, over HTTP/2 and HTTP/1.1.
 
 use bytes::Bytes;
 
@@ -55,7 +55,7 @@ fn gateway_watch_is_bidirectional_and_ends_on_reset() {
     post(&mut bed, &mut peer, 1, "/v3/watch", &[create], false);
     assert!(text(&peer, 1).contains(r#""watch_id":"5","created":true"#), "{}", text(&peer, 1));
     post(&mut bed, &mut peer, 3, "/v3/kv/put", &[r#"{"key":"YQ=="}"#], true);
-    // More messages while it goes on, and events after the last.
+    // The client can send more requests, and still gets events after its last one.
     peer.send(&mut bed, &frame(0, 1, 1, br#"{"progress_request":{}}"#));
     bed.settle();
     post(&mut bed, &mut peer, 5, "/v3/kv/put", &[r#"{"key":"YQ=="}"#], true);
@@ -65,7 +65,7 @@ fn gateway_watch_is_bidirectional_and_ends_on_reset() {
     assert!(lines[2].contains(r#""watch_id":"-1""#), "{}", lines[2]);
     assert!(lines[3].contains(r#""version":"2""#), "{}", lines[3]);
     assert_eq!(bed.server.core.watch.hub.len(), 1);
-    // RST_STREAM: nothing of it is left.
+    // RST_STREAM removes the watcher.
     peer.send(&mut bed, &frame(3, 0, 1, &8_u32.to_be_bytes()));
     bed.settle();
     assert_eq!(bed.server.core.watch.hub.len(), 0);
@@ -94,7 +94,7 @@ fn watch_continues_after_client_half_close() {
     assert_eq!(messages, 2, "created, and an event");
 }
 
-/// What an HTTP/1.1 connection answers.
+/// Sends a request in chunks on a new HTTP/1.1 connection, and returns the response.
 fn http1(bed: &mut Bed, pieces: &[&str]) -> (ConnId, String) {
     let id = bed.server.connect(ListenerKind::Client, bed.now_ms).unwrap();
     for piece in pieces {
@@ -188,7 +188,7 @@ fn websocket_with_invalid_timeout_gets_an_error_and_is_closed() {
         assert!(answer.starts_with("HTTP/1.1 101 "), "{answer}");
         let told = r#"{"code":3,"message":"invalid grpc-timeout: soon"}"#;
         assert!(answer.contains(told), "{path}: {answer}");
-        // A frame that closes, with the status of an ordinary end.
+        // A WebSocket close frame with status 1000.
         assert!(answer.ends_with("\u{fffd}\u{2}\u{3}\u{fffd}"), "{path}: {answer:?}");
         assert!(bed.server.should_close(id), "{path}");
     }

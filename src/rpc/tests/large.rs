@@ -1,4 +1,4 @@
-//! Large answers are made in slices, whichever method they belong to.
+//! Large responses of all methods are streamed in slices.
 
 use super::fixture::{Bed, Peer, frame};
 use crate::apply::Notice;
@@ -39,7 +39,7 @@ fn filled(count: usize, value: impl Fn(usize) -> Vec<u8>) -> (Bed, Peer) {
         let put = put(format!("key-{n:06}"), value(n));
         sent += put.value.len();
         let stream = peer.call(&mut bed, "/etcdserverpb.KV/Put", &put);
-        // More would not fit the window of the connection.
+        // More requests would not fit into the connection's window.
         if n % 40 == 39 || n + 1 == count || sent > 4 << 20 {
             turns(&mut bed, &mut peer, stream);
             assert_eq!(peer.answer(stream).0, Some("0"));
@@ -50,13 +50,13 @@ fn filled(count: usize, value: impl Fn(usize) -> Vec<u8>) -> (Bed, Peer) {
     (bed, peer)
 }
 
-/// Flow control holds nothing back from now on.
+/// Opens the flow-control windows so wide that they never limit a response.
 fn open_windows(bed: &mut Bed, peer: &mut Peer) {
     peer.send(bed, &frame(4, 0, 0, &[0, 4, 0x7f, 0xff, 0xff, 0xff]));
     peer.send(bed, &frame(8, 0, 0, &0x7000_0000u32.to_be_bytes()));
 }
 
-/// Runs turns until a call is answered. Returns how many it took, and the most bytes that came in one of them.
+/// Runs iterations until a call is answered. Returns their number, and the most bytes received in one of them.
 fn turns(bed: &mut Bed, peer: &mut Peer, stream: u32) -> (usize, usize) {
     let (mut turns, mut most) = (0, 0);
     while peer.answer(stream).0.is_none() {
@@ -72,7 +72,7 @@ fn turns(bed: &mut Bed, peer: &mut Peer, stream: u32) -> (usize, usize) {
     (turns, most)
 }
 
-/// The answer would have 4.4 GB.
+/// The response would have 4.4 GB.
 #[test]
 fn response_over_4_gib_fails_but_its_write_is_applied() {
     let (mut bed, mut peer) = filled(60, |_| vec![b'v'; 1_000_000]);
@@ -148,7 +148,7 @@ fn large_delete_response_with_prev_kv_is_streamed() {
     assert!(answer.prev_kvs.windows(2).all(|pair| pair[0].key < pair[1].key));
 }
 
-/// There is one slice in a turn, and it reads two thousand keys at most.
+/// One iteration runs one sorting slice, which reads two thousand keys at most.
 #[test]
 fn range_sorted_by_value_is_spread_over_iterations() {
     const KEYS: usize = 30_000;
@@ -193,7 +193,7 @@ fn long_key_list_of_a_lease_is_streamed() {
     open_windows(&mut bed, &mut peer);
     peer.call(&mut bed, "/etcdserverpb.Lease/LeaseGrant", &LeaseGrantRequest { id: 7, ttl: 1_000 });
     bed.settle();
-    // So long that the keys together are more than may wait in a stream.
+    // The keys are long enough to exceed the stream's output limit together.
     let key = |n: usize| format!("key-{n:060}");
     let ask = |bed: &mut Bed, peer: &mut Peer| {
         let request = LeaseTimeToLiveRequest { id: 7, keys: true };
@@ -267,7 +267,7 @@ fn large_watch_response_is_streamed() {
         bed.turn();
         bed.finish_log_write();
         bed.turn();
-        // What is written and asked for meanwhile comes behind the large response.
+        // Later events and responses must follow the large response.
         for _ in 0..3 {
             writer.call(&mut bed, "/etcdserverpb.KV/Put", &put("other".to_owned(), Vec::new()));
         }
@@ -303,7 +303,7 @@ fn large_watch_response_is_streamed() {
     }
 }
 
-/// Clients turn REFUSED_STREAM into `Unavailable`, and may repeat the call without asking. That must not happen to a write.
+/// Clients report REFUSED_STREAM as `Unavailable`, and may retry automatically. That must not happen to a write.
 #[test]
 fn responses_that_a_snapshot_interrupts_can_be_retried_unless_they_wrote() {
     let (mut bed, _) = filled(1_500, |_| vec![b'v'; 4_000]);

@@ -1,5 +1,4 @@
-//! What a member answers that knows no leader, or is a learner; and what becomes of changes of the
-//! members.
+//! The responses of a member without a leader and of a learner, and the responses to membership changes.
 
 use super::fixture::{Bed, MEMBER, Peer, REQUEST_TIMEOUT_MS, frame};
 use crate::membership::Member;
@@ -30,12 +29,12 @@ fn member(id: u64, is_learner: bool) -> Member {
     Member { id, peer_urls, is_learner, ..Default::default() }
 }
 
-/// A member of three, which has heard of no other.
+/// One member of three, which has not heard from the others.
 fn one_of_three() -> Bed {
     Bed::of([member(MEMBER, false), member(OTHER, false), member(THIRD, false)])
 }
 
-/// The other member leads.
+/// Delivers a heartbeat that makes `OTHER` the known leader.
 fn hear_the_leader(bed: &mut Bed, commit: u64) {
     let (from, to) = (NodeId(OTHER), NodeId(MEMBER));
     let body = Body::Heartbeat { commit: LogIndex(commit), round: 0 };
@@ -45,7 +44,7 @@ fn hear_the_leader(bed: &mut Bed, commit: u64) {
     assert_eq!(bed.server.node().raft().leader(), Some(from));
 }
 
-/// Time passes, and nobody is heard.
+/// Advances the time, without any messages from other members.
 fn pass(bed: &mut Bed, ms: u64) {
     for _ in 0..ms / 50 {
         bed.now_ms += 49;
@@ -76,7 +75,7 @@ fn calls_that_require_a_leader_are_rejected_without_one() {
         peer.take(&mut bed);
         assert_eq!(peer.answer(stream), NO_LEADER, "{}", known.path);
     }
-    // Any other word in its place asks for nothing.
+    // Any value other than `true` does not require a leader.
     for fields in [&[][..], &[(&b"hasleader"[..], &b"false"[..])]] {
         let stream = peer.open(&mut bed, path(Method::Range), fields);
         peer.message(&mut bed, stream, &serializable(), true);
@@ -151,7 +150,7 @@ fn learner_serves_only_status_serializable_ranges_and_backups() {
     for known in METHODS {
         let stream = peer.open(&mut bed, known.path, &[]);
         if known.kind == Kind::Unary {
-            // An empty message is one of each kind.
+            // An empty message is valid for every request type.
             peer.message(&mut bed, stream, &StatusRequest::default(), true);
         }
         bed.settle();
@@ -176,7 +175,7 @@ fn learner_serves_only_status_serializable_ranges_and_backups() {
     assert_ne!(peer.answer(snapshot), NOT_FOR_LEARNER);
 }
 
-/// Calls, and takes the answer.
+/// Makes a call, and reads its response.
 fn call(bed: &mut Bed, peer: &mut Peer, method: Method, request: &impl prost::Message) -> u32 {
     let stream = peer.call(bed, path(method), request);
     bed.settle();
@@ -250,7 +249,7 @@ fn membership_change_responses_match_etcd() {
     ] {
         assert_eq!(peer.answer(stream), expected);
     }
-    // A voter with the address of another.
+    // A voter with the peer URL of an existing member.
     let refused = call(&mut bed, &mut peer, Method::MemberAdd, &voter);
     assert_eq!(peer.answer(refused), url_exists);
 
@@ -307,7 +306,7 @@ fn calls_without_a_leader_time_out_with_etcds_errors() {
     let (code, text) = peer.answer(put);
     assert_eq!(code, Some("14"));
     assert!(text.starts_with("etcdserver: request timed out"), "{text}");
-    // A member of one leads by itself, and the same calls are answered.
+    // A single member elects itself, and then the same calls succeed.
     let mut bed = Bed::ready();
     let mut peer = bed.connect();
     let grant = LeaseGrantRequest { id: 5, ttl: 60 };
@@ -320,7 +319,7 @@ fn calls_without_a_leader_time_out_with_etcds_errors() {
     assert_eq!(peer.answers[&keeping].message::<LeaseKeepAliveResponse>().ttl, 60);
 }
 
-/// Asks for a page over HTTP/1.1.
+/// Sends a GET request over HTTP/1.1.
 fn get(bed: &mut Bed, path: &str) -> ConnId {
     let id = bed.server.connect(ListenerKind::Client, bed.now_ms).unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nHost: test\r\n\r\n");
@@ -328,7 +327,7 @@ fn get(bed: &mut Bed, path: &str) -> ConnId {
     id
 }
 
-/// The status and the body of an answer; nothing while there is none.
+/// The status and body of an HTTP response; `None` if there is none yet.
 fn page(bed: &mut Bed, id: ConnId) -> Option<(u16, String)> {
     let mut out = Vec::new();
     bed.server.take_output(id, 1 << 20, &mut out);

@@ -25,7 +25,7 @@ struct Clients {
 }
 
 impl Clients {
-    /// With the leases 1 to 3.
+    /// A ready server with the leases 1 to 3, and a client.
     fn new() -> Clients {
         let mut bed = Bed::ready();
         let peer = bed.connect();
@@ -67,7 +67,7 @@ impl Clients {
         assert_eq!(self.status(stream), Some("0"));
     }
 
-    /// Keys from `a` to `z`.
+    /// All keys that start with `a` to `z`.
     fn keys(&mut self) -> Vec<String> {
         let all = RangeRequest { key: "a".into(), range_end: "{".into(), ..Default::default() };
         let stream = self.call("/etcdserverpb.KV/Range", &all);
@@ -93,7 +93,7 @@ fn lock_is_granted_in_request_order() {
     clients.unlock(b"l/1");
     assert_eq!(clients.key(locks[1]), b"l/2");
     assert_eq!(clients.status(locks[2]), None);
-    // A session that ends gives up what it has.
+    // Revoking the holder's lease releases the lock.
     let revoke = LeaseRevokeRequest { id: 2 };
     clients.call("/etcdserverpb.Lease/LeaseRevoke", &revoke);
     assert_eq!(clients.key(locks[2]), b"l/3");
@@ -117,7 +117,7 @@ fn cancelled_lock_waiter_is_skipped() {
     let key = clients.key(first);
     clients.unlock(&key);
     assert_eq!(clients.key(last), b"l/3");
-    // A connection that goes away waits for nothing, either.
+    // A waiter that disconnects is removed too.
     let mut other = clients.bed.connect();
     other.call(
         &mut clients.bed,
@@ -162,7 +162,7 @@ fn full_read_queue_fails_lock_and_observe_calls() {
     clients.peer.message(&mut clients.bed, observe, &request, true);
     let campaign = clients.campaign(3, "one");
     let leader = clients.peer.answers[&campaign].message::<CampaignResponse>().leader;
-    // Reads under a context that nobody answers.
+    // Fill the read queue, under a context that the node never completes.
     let connection = clients.bed.server.connect(ListenerKind::Http, 0).unwrap();
     let reads = &mut clients.bed.server.core.reads;
     while reads.push(Read::Http(connection, StreamId(1), Request::default(), u64::MAX)).is_ok() {}
@@ -252,7 +252,7 @@ fn compacted_observer_does_not_cancel_another_clients_watch() {
     let request = LeaderRequest { name: "e".into() };
     let observe = observer.call(bed, "/v3electionpb.Election/Observe", &request);
     bed.settle();
-    // It does not read while 4 MB pile up for it.
+    // The observer does not read while 4 MB of updates pile up.
     for n in 0..40 {
         let value = vec![b'a' + n % 26; 100_000].into();
         let proclaim = ProclaimRequest { leader: leader.clone(), value };
@@ -263,7 +263,7 @@ fn compacted_observer_does_not_cancel_another_clients_watch() {
     let compact = CompactionRequest { revision, physical: true };
     let stream = clients.call("/etcdserverpb.KV/Compact", &compact);
     assert_eq!(clients.status(stream), Some("0"));
-    // It reads on: its next events are compacted, which ends its watcher.
+    // The observer resumes reading. Its next events were compacted, which cancels its watcher.
     let (bed, hub) = (&mut clients.bed, |bed: &Bed| bed.server.core.watch.hub.len());
     assert_eq!(hub(bed), 1);
     observer.grant(bed, observe, 64 << 20);
@@ -322,7 +322,7 @@ fn compacted_observer_receives_the_current_leader() {
 fn locks_and_elections_work_with_thousands_of_keys() {
     let mut clients = Clients::new();
     clients.peer.grant(&mut clients.bed, 0, 64 << 20);
-    // Keys under the same names as those of the contenders, and older.
+    // Create many older keys below the same names.
     for name in ["l", "e"] {
         for thousand in 0..12 {
             let put = |n| {

@@ -1,5 +1,5 @@
-//! The request layer without sockets and disks: what arrives is bytes, what leaves is bytes, and the log is
-//! durable when a test says so.
+//! Tests of the request layer without sockets or disks: input and output are bytes, and log writes become durable when
+//! a test says so.
 
 mod bounds;
 mod bursts;

@@ -1,8 +1,8 @@
-//! Every RPC x user x shape of range x nesting, on three keys, against an oracle that knows no ranges: it asks for each
-//! key by itself. Then the advisories about etcd's permissions, each by its name.
+//! Checks permissions for every combination of RPC, user, range shape and nesting, against an oracle that checks key by
+//! key. Also has a regression test for each of etcd's security advisories about permissions.
 //!
-//! The keys are `a`, `b` and `c`. A range is what it holds of them, and of the gaps around them (`A` before `a`, `a!`
-//! between `a` and `b`, and so on), so that a right on each key of a range is not yet one on the range.
+//! The keys are `a`, `b` and `c`. The oracle also checks points in the gaps around them (`A` before `a`, `a!` between
+//! `a` and `b`, and so on), so that permission on each existing key of a range does not imply permission on the range.
 
 use bytes::Bytes;
 use prost::Message;
@@ -21,11 +21,11 @@ use crate::rpc::access::{Rule, rule};
 use crate::rpc::method::{METHODS, Method};
 use std::sync::Arc;
 
-/// Keys, and what lies between and around them, in their order.
+/// The keys, and points between and around them, in order.
 const POINTS: [&str; 8] = ["A", "a", "a!", "b", "b!", "c", "c!", "d"];
 const KEYS: [&str; 3] = ["a", "b", "c"];
 
-/// Ranges as requests write them.
+/// Ranges as (`key`, `range_end`).
 const RANGES: [(&str, &str); 12] = [
     ("a", ""),
     ("b", ""),
@@ -41,10 +41,10 @@ const RANGES: [(&str, &str); 12] = [
     ("a", "a\0"),
 ];
 
-/// What a role is given: kind, and range.
+/// A permission of a role: type, `key` and `range_end`.
 type Grant = (Type, &'static str, &'static str);
 
-/// Users, and the grants of their roles, a role for each list.
+/// The users, each with one list of permissions per role.
 const USERS: [(&str, &[&[Grant]]); 9] = [
     ("nothing", &[]),
     ("reads-a", &[&[(Type::Read, "a", "")]]),
@@ -55,7 +55,7 @@ const USERS: [(&str, &[&[Grant]]); 9] = [
         "in-parts",
         &[&[(Type::Readwrite, "a", "b")], &[(Type::Readwrite, "b", "c"), (Type::Read, "c", "\0")]],
     ),
-    // Each key, and not what lies between.
+    // Each key, but not the gaps between them.
     (
         "each-key",
         &[&[(Type::Readwrite, "a", ""), (Type::Readwrite, "b", "")], &[(Type::Readwrite, "c", "")]],
@@ -72,12 +72,12 @@ fn holds(key: &str, end: &str, point: &str) -> bool {
     }
 }
 
-/// Whether the keys before the first point, or behind the last, belong to a range.
+/// Whether a range is open-ended.
 fn is_open(end: &str) -> bool {
     end == "\0"
 }
 
-/// The dumb answer: is each point of the range in some grant, and its open end, too?
+/// The oracle: whether the user's permissions cover each point of the range, and its open end if it has one.
 fn may(user: &str, write: bool, key: &str, end: &str) -> bool {
     let Some((_, roles)) = USERS.iter().find(|(name, _)| *name == user) else {
         return user == "root";
@@ -89,7 +89,7 @@ fn may(user: &str, write: bool, key: &str, end: &str) -> bool {
     let each = POINTS.iter().filter(|point| holds(key, end, point));
     let mut each = each.map(|point| grants().any(|(_, from, to)| holds(from, to, point)));
     let end_is_given = !is_open(end) || grants().any(|(_, _, to)| is_open(to));
-    // A range of two bytes' width, `a` to `a\0`, holds a key and nothing else.
+    // The range from `a` to `a\0` contains only the key `a`.
     each.all(|given| given) && end_is_given
 }
 
@@ -171,7 +171,7 @@ impl World {
         assert_eq!(self.peer.answer(stream).0, Some("0"), "{name}: {}", self.peer.answer(stream).1);
     }
 
-    /// Calls as a user; "" is nobody.
+    /// Makes a call as `user`. The empty name sends no token.
     fn call(&mut self, user: &str, path: &str, request: &impl Message) -> u32 {
         let token = self.tokens.iter().find(|(name, _)| name == user);
         let token = token.map(|(_, token)| token.clone());
@@ -205,14 +205,14 @@ impl World {
         self.peer.answers.remove(&stream).expect("an answer").message()
     }
 
-    /// The code and text of the answer.
+    /// Makes a call, and returns its status code and message.
     fn told(&mut self, user: &str, path: &str, request: &impl Message) -> (String, String) {
         let stream = self.call(user, path, request);
         let answer = self.peer.answers.remove(&stream).unwrap_or_default();
         (answer.status.unwrap_or_default(), answer.text)
     }
 
-    /// Whether a call was let through, whatever came of it then.
+    /// Whether a call passes the permission checks, regardless of its result.
     fn permitted(&mut self, user: &str, path: &str, request: &impl Message) -> bool {
         let (code, text) = self.told(user, path, request);
         let denied = match text.as_str() {
@@ -224,7 +224,7 @@ impl World {
         false
     }
 
-    /// Whether a watch was made.
+    /// Whether the user may create a watch on the range.
     fn may_watch(&mut self, user: &str, key: &str, end: &str) -> bool {
         let create = pb::WatchCreateRequest {
             key: key.to_owned().into(),
@@ -282,7 +282,7 @@ fn op(request: Op) -> pb::RequestOp {
     pb::RequestOp { request: Some(request) }
 }
 
-/// Where in a transaction something stands.
+/// The positions of an operation within a transaction.
 const PLACES: [&str; 5] =
     ["success", "failure", "nested success", "nested failure", "twice nested"];
 
@@ -360,7 +360,7 @@ fn range_permissions_match_a_key_by_key_oracle() {
 
 #[test]
 fn lease_operations_require_permission_on_all_attached_keys() {
-    // Which of the keys are attached.
+    // The keys that are attached to the lease.
     for attached in [&[][..], &["a"], &["b"], &["a", "b"], &["a", "b", "c"]] {
         let mut world = World::new();
         let lease = 77;
@@ -401,10 +401,10 @@ fn lease_operations_require_permission_on_all_attached_keys() {
                 &|w| w.permitted(user, "Lease/LeaseKeepAlive", &keep_alive),
                 is_user && all(true),
             );
-            // Attaching a key to it, anywhere in a transaction, puts the others into this user's hands.
+            // Attaching a key to the lease, anywhere in a transaction, requires write permission on all its keys.
             let attach = may(user, true, "a", "") && all(true);
             let txn = at("twice nested", Op::RequestPut(put("a", lease, false)));
-            // Of those that would change what is attached, only what is refused is tried.
+            // A put that would change the set of attached keys is only tried if it must be denied.
             if !attach {
                 ask("put", &|w| w.permitted(user, "KV/Put", &put("a", lease, false)), false);
                 ask("nested put", &|w| w.permitted(user, "KV/Txn", &txn), false);
@@ -434,7 +434,7 @@ fn every_rpc_enforces_its_access_rule() {
             Rule::Anybody => true,
             Rule::User | Rule::UserAndEntry => !user.is_empty(),
             Rule::Admin => false,
-            // An empty request looks at alarms.
+            // An empty Alarm request lists the alarms.
             Rule::Alarm => !user.is_empty(),
             Rule::Read | Rule::Entry | Rule::EachMessage => false,
         };
@@ -446,12 +446,12 @@ fn every_rpc_enforces_its_access_rule() {
             Method::Txn,
             Method::Watch,
         ];
-        // Its leases have no keys.
+        // The server has no leases with keys, so any user may call these.
         let of_leases = [Method::LeaseKeepAlive, Method::LeaseLeases];
         if by_keys.contains(&known.method) || known.method.is_lock_or_election() {
             continue;
         }
-        // Root's calls would change what the others are asked about.
+        // Root is left out: its calls would change the state for the later checks.
         for user in ["", "nothing"] {
             let expected = match known.method {
                 Method::AuthStatus => true,
@@ -459,7 +459,7 @@ fn every_rpc_enforces_its_access_rule() {
                 _ => expected(user),
             };
             let empty = match known.method {
-                // An id that is not there.
+                // MemberAdd validates its URLs before it checks permissions.
                 Method::MemberAdd => pb::MemberAddRequest {
                     peer_urls: vec!["http://127.0.0.1:1".to_owned()],
                     ..Default::default()
@@ -471,7 +471,7 @@ fn every_rpc_enforces_its_access_rule() {
             let answer = world.peer.answers.remove(&stream).unwrap_or_default();
             let denied = ["etcdserver: permission denied", "etcdserver: user name is empty"];
             let is_denied = denied.contains(&answer.text.as_str());
-            // What is about a user of no name is refused for that, too.
+            // An anonymous UserGet for the empty name can fail with the same message for another reason.
             let is_about_nobody = known.method == Method::UserGet && user.is_empty();
             if !is_about_nobody {
                 assert_eq!(!is_denied, expected, "{user:?}: {path}: {answer:?}");
@@ -493,12 +493,12 @@ fn locks_and_elections_require_permission_on_their_keys() {
         let told = world.told(user, "/v3electionpb.Election/Leader", &leader);
         assert_eq!((told.0.as_str(), told.1.as_str()), (code, text), "Leader by {user:?}");
     }
-    // What cannot be observed ends without a word.
+    // An Observe call without permission ends without an error.
     let told = world.told("each-key", "/v3electionpb.Election/Observe", &leader);
     assert_eq!((told.0.as_str(), told.1.as_str()), ("0", ""));
 }
 
-/// A message that is given as bytes.
+/// An already encoded message.
 #[derive(Debug, Default)]
 struct Raw(Bytes);
 
@@ -582,7 +582,7 @@ fn issue_14571_auth_enabled_flag_is_replicated_state() {
     assert_eq!(applier.auth.revision(), revision + 1);
 }
 
-/// etcd issue 15815: LeaseTimeToLive told the keys of a lease to anybody.
+/// etcd issue 15815: LeaseTimeToLive revealed the keys of a lease to any user.
 #[test]
 fn issue_15815_listing_lease_keys_requires_read_permission() {
     let mut world = World::new();
@@ -599,7 +599,7 @@ fn issue_15815_listing_lease_keys_requires_read_permission() {
     assert!(told.keys.is_empty() && told.granted_ttl == 100);
 }
 
-/// etcd issue 15619: a range that holds no key was permitted to anybody.
+/// etcd issue 15619: any user was permitted to access an empty range.
 #[test]
 fn issue_15619_empty_range_still_requires_permission() {
     let mut world = World::new();
@@ -649,7 +649,7 @@ fn cve_2026_33413_anonymous_calls_are_rejected() {
     told(&mut world, "Maintenance/Alarm", &raw(alarm.encode_to_vec()));
 }
 
-/// GHSA-rfx7-8w68-q57q: a transaction in a transaction was not looked at.
+/// GHSA-rfx7-8w68-q57q: the permissions of nested transactions were not checked.
 #[test]
 fn cve_2026_33343_nested_transactions_are_authorized() {
     let mut world = World::new();
@@ -667,7 +667,7 @@ fn cve_2026_33343_nested_transactions_are_authorized() {
     assert!(kept.kvs.iter().all(|kv| kv.version == 1), "nothing was written");
 }
 
-/// GHSA-x35m-3gp4-4fh5: previous values and leases of puts in nested transactions were not looked at.
+/// GHSA-x35m-3gp4-4fh5: `prev_kv` and leases of puts in nested transactions were not checked.
 #[test]
 fn cve_2026_44283_prev_kv_and_leases_in_nested_puts_are_authorized() {
     let mut world = World::new();
@@ -686,7 +686,7 @@ fn cve_2026_44283_prev_kv_and_leases_in_nested_puts_are_authorized() {
     }
 }
 
-/// A right to read one key was a right to watch all keys from there on.
+/// Permission to read one key allowed watching all keys from that key on.
 #[test]
 fn ghsa_xg4h_6gfc_h4m8_open_ended_watch_requires_permission_on_the_whole_range() {
     let mut world = World::new();
@@ -705,7 +705,7 @@ fn authentication_errors_match_etcd() {
     for user in ["stale", "nonsense"] {
         let told = world.told(user, "KV/Range", &range("a", ""));
         assert_eq!(told, ("16".to_owned(), "etcdserver: invalid auth token".to_owned()));
-        // The form of a request is looked at first.
+        // The request is validated before the token is checked.
         let told = world.told(user, "KV/Range", &range("", ""));
         assert_eq!(told.1, "etcdserver: key is not provided");
     }
@@ -729,7 +729,7 @@ fn call_with_an_unknown_token_waits_and_then_fails() {
     let mut world = World::new();
     let (_, known) = world.tokens.pop().expect("root's");
     let applied = world.bed.server.node().applier.applied_index();
-    // Made by an entry that will never be applied.
+    // The token refers to a log entry that will never be applied.
     let token = format!("{}.{}", &known[..16], applied + 1_000);
     world.tokens.push(("early".to_owned(), token.clone()));
     let fields: &[(&[u8], &[u8])] = &[(b"token", token.as_bytes())];
@@ -740,7 +740,7 @@ fn call_with_an_unknown_token_waits_and_then_fails() {
     world.bed.now_ms += super::fixture::REQUEST_TIMEOUT_MS;
     world.settle(stream);
     assert_eq!(world.peer.answer(stream), (Some("16"), "etcdserver: invalid auth token"));
-    // What comes with the entry that makes it is answered.
+    // A real token contains the index of the entry that created it.
     let applied = world.bed.server.node().applier.applied_index();
     let log_in = pb::AuthenticateRequest { name: "root".to_owned(), password: PASSWORD.to_owned() };
     let response: pb::AuthenticateResponse = world.ok("", "Auth/Authenticate", &log_in);
@@ -755,7 +755,7 @@ fn certificate_common_name_authenticates_except_through_the_gateway() {
     world.bed.server.secured(world.peer.id, Some("reads-a"));
     assert!(world.permitted("", "KV/Range", &range("a", "")));
     assert!(!world.permitted("", "KV/Range", &range("b", "")));
-    // A token goes before it.
+    // A token takes precedence over the certificate.
     assert!(world.permitted("reads-a-to-c", "KV/Range", &range("b", "")));
     let fields: &[(&[u8], &[u8])] = &[(b"grpcgateway-accept", b"*/*")];
     let stream = world.peer.open(&mut world.bed, "/etcdserverpb.KV/Range", fields);
@@ -766,7 +766,7 @@ fn certificate_common_name_authenticates_except_through_the_gateway() {
     assert!(!world.permitted("", "KV/Range", &range("a", "")));
 }
 
-/// It may be set, and goes on while a machine sleeps, when the time of a process stands still.
+/// The wall clock can be adjusted, and keeps running while the machine sleeps and the monotonic clock stands still.
 #[test]
 fn jwt_expiry_follows_the_wall_clock() {
     const UNIX_MS: u64 = 1_700_000_000_000;
@@ -784,7 +784,7 @@ fn jwt_expiry_follows_the_wall_clock() {
         let told = world.told("root", "KV/Range", &range("a", ""));
         assert_eq!(told, if is_good { good() } else { invalid() }, "{unix_ms}");
     }
-    // New ones begin by it as well.
+    // New tokens are issued by the wall clock too.
     world.bed.server.set_wall_clock(UNIX_MS + 400_000, world.bed.now_ms);
     world.log_in_all();
     world.bed.server.set_wall_clock(UNIX_MS + 600_000, world.bed.now_ms);

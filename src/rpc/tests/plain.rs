@@ -1,9 +1,9 @@
-//! Requests over HTTP/2 that are no gRPC calls: a client may be sending when the answer is already known.
+//! Plain HTTP requests over HTTP/2, whose response is known while the client is still sending.
 
 use super::fixture::{Bed, Peer, frame};
 use crate::h2::{ErrorCode, encode_block};
 
-/// HEADERS without END_STREAM of a request that names no content type.
+/// Sends the headers of a request without a content type, and without END_STREAM.
 fn begin(bed: &mut Bed, peer: &mut Peer, method: &[u8], stream: u32) {
     let fields: [(&[u8], &[u8]); 4] = [
         (b":method", method),

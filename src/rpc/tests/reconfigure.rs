@@ -1,4 +1,4 @@
-//! Changes of the members that are refused at once.
+//! Membership changes that are rejected at once.
 
 use super::fixture::{Bed, MEMBER};
 use crate::membership::Member;
@@ -12,7 +12,7 @@ fn member_add_fails_at_once_without_quorum() {
         let peer_urls = vec![format!("http://127.0.0.{id}:2380")];
         Member { id, peer_urls, ..Default::default() }
     };
-    // One of three members, which has heard from no other.
+    // One member of three, which has not heard from the others.
     let mut bed = Bed::of([member(MEMBER), member(8), member(9)]);
     let mut peer = bed.connect();
     for is_learner in [false, true] {

@@ -1,4 +1,4 @@
-//! The stream of reflection: questions, answers, and who asks without end.
+//! The gRPC reflection stream.
 
 use prost::Message;
 

@@ -1,4 +1,4 @@
-//! A server with a front: who does which work, and that nothing grows without a limit between the two.
+//! A server with an I/O worker: which thread does which work, and the limits on the queues between them.
 
 use bytes::Bytes;
 
@@ -47,7 +47,7 @@ fn front(bed: &mut Bed) -> &mut Front {
     bed.front.as_mut().unwrap()
 }
 
-/// Lets both threads work until all is done. Returns the number of errands.
+/// Runs the server and the worker until all work is done. Returns the number of read jobs.
 fn work(bed: &mut Bed, peer: &mut Peer) -> usize {
     let mut read_jobs = 0;
     for _ in 0..100 {
@@ -61,7 +61,7 @@ fn work(bed: &mut Bed, peer: &mut Peer) -> usize {
     read_jobs
 }
 
-/// The output that the server counts as waiting, over all connections.
+/// The output that the server counts as unsent, over all connections.
 fn queued(bed: &mut Bed) -> usize {
     let connections = &mut bed.server.connections;
     connections.ids().into_iter().map(|id| connections.get(id).unwrap().queued_total()).sum()
@@ -86,7 +86,7 @@ fn io_worker_streams_a_large_range_from_its_read_view() {
 fn unread_range_responses_are_bounded_and_freed_on_cancel() {
     let (mut bed, mut peer) = filled();
     let streams: Vec<u32> = (0..600).map(|_| peer.call(&mut bed, RANGE, &all())).collect();
-    // A write that waits keeps the server from helping.
+    // A pending write keeps the main thread from producing slices itself.
     peer.call(&mut bed, PUT, &put(0, 2));
     (0..8).for_each(|_| bed.turn());
     work(&mut bed, &mut peer);
@@ -148,7 +148,7 @@ fn unsynced_watchers_on_an_io_worker_are_served_round_robin() {
         stream
     });
     bed.settle();
-    // A turn sends one response.
+    // Each iteration sends one response.
     for _ in streams {
         while front(&mut bed).run_errand() {}
         bed.turn();

@@ -1,7 +1,7 @@
-//! One connection: bytes in, calls; answers, bytes out.
+//! The state of client connections and of their streams.
 //!
-//! Tells HTTP/2 from HTTP/1.1 by the first bytes, keeps what each stream is doing, and turns
-//! finished calls into frames. What a call means is decided in the files of the services.
+//! A connection detects HTTP/2 or HTTP/1.1 from its first bytes, tracks the call on each stream, and turns responses
+//! into frames. The services decide what a call does.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -32,7 +32,7 @@ use crate::rpc::services::watch::WatchCall;
 use crate::rpc::streaming::large_range::LargeRangeCall;
 use crate::rpc::{ListenerKind, limits};
 
-/// Names a connection for as long as it lives; never given to another one.
+/// Identifies a connection. The generation keeps it distinct from later connections in the same slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnId {
     index: u32,
@@ -40,22 +40,22 @@ pub struct ConnId {
 }
 
 impl ConnId {
-    /// Creates an ID from a front's connection counter.
+    /// Creates an ID from an I/O worker's connection counter.
     pub(crate) fn numbered(number: u64) -> ConnId {
         ConnId { index: number as u32, generation: (number >> 32) as u32 }
     }
 }
 
-/// Who waits for an answer.
+/// Identifies a call that waits for its response, and carries its deadline.
 #[derive(Clone, Copy, Debug)]
 pub struct Caller {
     pub connection: ConnId,
     pub stream: StreamId,
     pub method: Method,
     pub deadline_ms: u64,
-    /// The deadline is the client's own (`grpc-timeout`), not the server's patience.
+    /// The deadline comes from the client (`grpc-timeout`), not from the server's request timeout.
     pub is_clients_deadline: bool,
-    /// When the call's message had come.
+    /// When the request message was complete.
     pub since_ms: u64,
 }
 
@@ -66,7 +66,7 @@ impl Caller {
     }
 }
 
-/// Names a stream of all connections, and never one of a connection that has taken the place of another.
+/// Identifies a stream across all connections. It never matches a stream of a later connection in the same slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct StreamKey {
     connection: ConnId,
@@ -79,38 +79,38 @@ impl StreamKey {
     }
 }
 
-/// What a stream is doing.
+/// The state of the call on a stream.
 pub enum Call {
-    /// Its request is arriving.
+    /// The request message is still arriving.
     Open(OpenCall),
-    /// A unary call whose answer is being made.
+    /// A unary call that waits for its response.
     Waiting,
     Watch(WatchCall),
     KeepAlive(KeepAliveCall),
     RangeStream(Box<RangeStreamCall>),
     Snapshot(Box<BackupCall>),
     LargeRange(Box<LargeRangeCall>),
-    /// `grpc.health.v1.Health/Watch`: told once, and again when it changes.
+    /// `grpc.health.v1.Health/Watch`: the status has been sent, and the stream stays open.
     HealthWatch,
     Reflection(Box<ReflectionCall>),
-    /// A lock or an election.
+    /// A call of the Lock or Election service.
     LockOrElection(Box<LockCall>),
-    /// A request that is no gRPC call, whose body is dropped. It is answered when it has ended: an answer that
-    /// overtakes the rest of its request would end the stream before the rest could be found malformed.
+    /// A plain HTTP request, whose body is discarded. It is answered only after it has ended: an earlier response would
+    /// close the stream before the rest of the request could be found malformed.
     Plain(Plain),
 }
 
-/// A request that is no gRPC call.
+/// A plain HTTP request: neither gRPC nor for the JSON gateway.
 #[derive(Clone)]
 pub enum Plain {
     Http1(Box<Request>),
     Http2(Arc<RequestHead>),
-    /// Answered with a redirect to the path in the request.
+    /// Gets a redirect to the request's `path`, which already holds the new location.
     Moved(Box<Request>),
 }
 
 impl Call {
-    /// Whether it goes on until somebody ends it.
+    /// Whether the call can last indefinitely, so that shutdown must end it instead of waiting for it.
     pub fn is_stream(&self) -> bool {
         matches!(
             self,
@@ -122,7 +122,7 @@ impl Call {
         )
     }
 
-    /// Whether it has not begun its answer, and may still be told that it is refused.
+    /// Whether no response headers were sent yet, so that an error can be sent as a trailers-only response.
     pub fn has_no_response(&self) -> bool {
         match self {
             Call::Open(_) | Call::Waiting => true,
@@ -131,7 +131,7 @@ impl Call {
         }
     }
 
-    /// The method of a call that is known by its state.
+    /// The call's method, if its state records it.
     pub fn method(&self) -> Option<Method> {
         match self {
             Call::Open(call) => Some(call.method),
@@ -147,7 +147,7 @@ impl Call {
         }
     }
 
-    /// Bytes of the request's head that the call keeps.
+    /// Bytes of request headers that the call keeps in memory.
     fn header_bytes(&self) -> usize {
         match self {
             Call::Plain(Plain::Http2(head)) => head.bytes(),
@@ -156,7 +156,7 @@ impl Call {
         }
     }
 
-    /// What collects the messages of a client that may still send some.
+    /// The decoder of incoming messages, if the call still expects any.
     pub fn decoder(&mut self) -> Option<&mut grpc::Decoder> {
         match self {
             Call::Open(call) => Some(&mut call.decoder),
@@ -184,15 +184,15 @@ pub struct OpenCall {
 }
 
 pub enum Protocol {
-    /// Too few bytes so far to tell.
+    /// Too few bytes have arrived to detect the protocol.
     Unknown(BytesMut),
     Http2(Box<h2::Connection>),
-    /// A front handles HTTP/2 for this connection.
+    /// An I/O worker handles HTTP/2 for this connection.
     RemoteHttp2,
     Http1(Box<http1::Connection>),
 }
 
-/// Sends responses on an HTTP/2 connection, directly or through a front.
+/// The sending side of a connection, by protocol.
 pub enum Sender<'c> {
     None,
     Http2(Http2<'c>),
@@ -202,32 +202,33 @@ pub enum Sender<'c> {
 pub struct Connection {
     pub id: ConnId,
     pub protocol: Protocol,
-    /// The link to the front that owns the socket, if any.
+    /// The link to the I/O worker that owns the socket, if any.
     pub remote: Option<Remote>,
-    /// Each errand that makes output for it holds this.
+    /// Each read job that produces output for this connection holds a clone. `free_capacity` reserves capacity for each
+    /// clone.
     pub reservations: Rc<()>,
     pub calls: FxHashMap<StreamId, Call>,
-    /// Streams that are to end without a leader (`hasleader`).
+    /// Streams that must fail if there is no leader (`hasleader` metadata).
     pub needs_leader: BTreeSet<StreamId>,
-    /// When the clients of calls give up, where they have said so (`grpc-timeout`).
+    /// The deadlines of calls whose client has set one (`grpc-timeout`).
     pub deadlines: BTreeMap<StreamId, (u64, Method)>,
-    /// What calls have presented to say who makes them, of those that have.
+    /// The credentials of the calls that have any.
     pub credentials: FxHashMap<StreamId, Credentials>,
-    /// There is a TLS session with it.
+    /// The connection uses TLS.
     pub is_secure: bool,
-    /// What the certificate that the client has shown calls it.
+    /// Common name of the client certificate.
     pub common_name: Option<Rc<str>>,
-    /// Calls that came by the JSON gateway.
+    /// Calls that came through the JSON gateway.
     pub gateway: FxHashMap<StreamId, Box<GatewayCall>>,
     pub kind: ListenerKind,
     pub spoke_tls: bool,
-    /// Calls that wait until the connection has room for their answers. `waiting` counts them, too.
+    /// Calls that are postponed because of too much unsent output. `waiting` counts them too.
     pub postponed: Postponed,
     /// Large requests that are not served yet. `waiting` counts the complete ones, too.
     pub(crate) large: LargeRequests,
     waiting: usize,
-    /// Octets that the decoders of all calls, and the gateway for them, keep of messages that are not complete, or that
-    /// wait; and those that are kept of the heads of their requests.
+    /// Bytes of input that this connection keeps in memory: incomplete or waiting messages (gRPC and JSON), and request
+    /// headers.
     pub(crate) buffered_bytes: usize,
     is_dirty: bool,
     closing: bool,
@@ -249,7 +250,7 @@ pub fn open_http2(limits: &h2::Limits, is_secure: bool) -> Box<h2::Connection> {
     Box::new(h2::Connection::paced(h2::Limits { ping_min_interval_ms, ..*limits }))
 }
 
-/// Whether these may be the first bytes of an HTTP/1.1 request.
+/// Whether these bytes can be the start of an HTTP/1.1 request.
 fn begins_a_request(bytes: &[u8]) -> bool {
     const METHODS: [&[u8]; 9] = [
         b"GET ",
@@ -297,7 +298,7 @@ impl Connection {
         }
     }
 
-    /// Decides the protocol once enough bytes are there. Returns the bytes to process, if any.
+    /// Detects the protocol once enough bytes have arrived. Returns the bytes to process, if any.
     pub fn sniff(&mut self, input: Bytes, limits: &h2::Limits) -> Option<Bytes> {
         let Protocol::Unknown(seen) = &mut self.protocol else { return Some(input) };
         seen.extend_from_slice(&input);
@@ -308,7 +309,7 @@ impl Connection {
             ListenerKind::Http | ListenerKind::Metrics => true,
         };
         if !is_http2 && !is_request {
-            // No protocol that is spoken here; etcd says nothing, either.
+            // Unknown protocol: close the connection without a response, as etcd does.
             self.closing = true;
             self.spoke_tls = seen.starts_with(&[0x16, 0x03]);
             return None;
@@ -328,13 +329,13 @@ impl Connection {
             Protocol::Http2(h2) => h2.wants_input(),
             Protocol::Http1(http1) => http1.wants_input(),
         };
-        // Postponed calls do not count: the window updates that make room for them have to be read. Neither
-        // do large requests, whose cancellation has to be seen.
+        // Postponed calls do not count, because the window updates that unblock them must be read. Large requests do
+        // not count either, because their cancellation must be read.
         let waiting = self.waiting - self.postponed.len() - self.large.complete();
         takes_more && !self.closing && waiting < limits::CONNECTION_CALLS_MAX
     }
 
-    /// Notes what a stream is doing from now on.
+    /// Sets the call state of a stream.
     pub fn put(&mut self, stream: StreamId, call: Call) {
         self.waiting += usize::from(matches!(call, Call::Waiting));
         self.buffered_bytes += call.header_bytes();
@@ -343,7 +344,7 @@ impl Connection {
         }
     }
 
-    /// Whether the connection keeps no more of its client's input than allowed.
+    /// Whether the connection's buffered input is within its limit.
     pub fn is_within_budget(&self) -> bool {
         // With a high `--max-request-bytes`, one request can be larger than the whole limit.
         let oversize =
@@ -351,21 +352,19 @@ impl Connection {
         self.buffered_bytes <= limits::CONNECTION_INPUT_MAX_BYTES + oversize
     }
 
-    /// Gives the decoder of a stream more data. False when the connection has sent too much that is not
-    /// complete.
+    /// Passes data to the decoder of a stream. Returns false if the connection now buffers too much input.
     pub fn buffer_data(&mut self, stream: StreamId, data: Bytes) -> bool {
         let Some(decoder) = self.calls.get_mut(&stream).and_then(Call::decoder) else {
             return true;
         };
         decoder.push(data);
-        // Counted before anybody looks for messages in it: that may have to wait.
+        // Count the data now, because decoding it may be delayed.
         let counted = decoder.count_buffered();
         self.buffered_bytes = (self.buffered_bytes + counted.now) - counted.before;
         self.is_within_budget()
     }
 
-    /// Counts what a call of the gateway keeps of its request. False when the connection has sent too much that is
-    /// not complete.
+    /// Updates the count of buffered input for a gateway call. Returns false if the connection buffers too much input.
     pub fn count_gateway(&mut self, stream: StreamId) -> bool {
         let Some(call) = self.gateway.get_mut(&stream) else { return true };
         let counted = call.count_kept();
@@ -373,7 +372,7 @@ impl Connection {
         self.is_within_budget()
     }
 
-    /// Forgets what the gateway has of a call.
+    /// Removes the gateway state of a stream, and releases its buffered input.
     pub fn forget_gateway(&mut self, stream: StreamId) -> Option<Box<GatewayCall>> {
         let call = self.gateway.remove(&stream)?;
         self.buffered_bytes -= call.counted();
@@ -381,8 +380,8 @@ impl Connection {
         Some(call)
     }
 
-    /// Takes no more of a stream, so that its client has to stop, and keeps what has come. False when the connection
-    /// keeps too much.
+    /// Pauses the input of a stream through flow control, and keeps the data received so far. Returns false if the
+    /// connection buffers too much input.
     pub fn hold(&mut self, stream: StreamId) -> bool {
         match self.sender() {
             Sender::Http2(mut h2) => h2.hold(stream),
@@ -405,11 +404,11 @@ impl Connection {
         }
     }
 
-    /// The next whole message that a client has sent on a stream. A watch stream has none while a long response is made.
+    /// The next complete request message of a stream. A watch stream yields none while it sends a large response.
     pub fn next_message(&mut self, stream: StreamId) -> Result<Option<Bytes>, grpc::Status> {
         let Some(call) = self.calls.get_mut(&stream) else { return Ok(None) };
         if matches!(call, Call::Watch(call) if call.long.is_some()) {
-            // If the connection keeps too much already, the next data on it are refused.
+            // The result can be ignored: if the connection is over its limit, its next data is rejected.
             self.hold(stream);
             return Ok(None);
         }
@@ -420,12 +419,12 @@ impl Connection {
         message
     }
 
-    /// Notes that a unary call waits for its answer.
+    /// Marks a unary call as waiting for its response.
     pub fn wait(&mut self, stream: StreamId) {
         self.put(stream, Call::Waiting);
     }
 
-    /// Forgets a call; answers with what it was doing.
+    /// Removes the call of a stream with all its bookkeeping, and returns it.
     pub fn forget(&mut self, stream: StreamId) -> Option<Call> {
         let mut call = self.calls.remove(&stream)?;
         self.needs_leader.remove(&stream);
@@ -449,7 +448,7 @@ impl Connection {
         self.buffered_bytes -= call.header_bytes();
     }
 
-    /// Sends the one message of a unary call and ends it.
+    /// Sends the response or the error of a unary call, and ends the stream.
     pub fn finish_unary(&mut self, stream: StreamId, result: Result<Message, RpcError>) {
         if self.is_gateway(stream) {
             return self.gateway_finish_unary(stream, result);
@@ -461,7 +460,7 @@ impl Connection {
         }
     }
 
-    /// Begins the answer of a streaming call.
+    /// Sends the response headers of a streaming call.
     pub fn start_stream(&mut self, stream: StreamId) {
         if !self.is_gateway(stream)
             && let Some(mut h2) = self.h2()
@@ -481,7 +480,7 @@ impl Connection {
         }
     }
 
-    /// Sends a part of a message. An error ends the call: there is no room for it.
+    /// Sends a part of a message. Fails if a limit of the JSON gateway is exceeded, which ends the call.
     pub fn send_bytes(&mut self, stream: StreamId, bytes: Vec<u8>) -> Result<(), RpcError> {
         if self.is_gateway(stream) {
             return self.gateway_part(stream, &bytes);
@@ -492,7 +491,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Ends a streaming call that has begun its answer.
+    /// Sends the trailers of a streaming call whose headers were already sent.
     pub fn finish_stream(&mut self, stream: StreamId, result: Result<(), RpcError>) {
         if self.is_gateway(stream) {
             return self.gateway_finish_stream(stream, result);
@@ -504,7 +503,7 @@ impl Connection {
         }
     }
 
-    /// Breaks off an answer.
+    /// Aborts a response: resets the HTTP/2 stream, or closes the HTTP/1.1 connection.
     pub fn reset(&mut self, stream: StreamId, code: ErrorCode) {
         self.forget_gateway(stream);
         match self.sender() {
@@ -532,8 +531,9 @@ impl Connection {
         }
     }
 
-    /// How much more may be queued for one stream.
+    /// Free output capacity of a stream, in bytes. It shrinks as the whole connection fills up.
     pub fn free_capacity(&mut self, stream: StreamId) -> usize {
+        // Each running read job may add a full stream's worth of output.
         let reserved = (Rc::strong_count(&self.reservations) - 1) * limits::STREAM_OUTPUT_MAX_BYTES;
         let waiting = self.queued_total() + reserved;
         let max = if waiting < limits::CONNECTION_OUTPUT_SOFT_BYTES {
@@ -546,7 +546,7 @@ impl Connection {
         max.saturating_sub(self.queued(stream))
     }
 
-    /// How large an answer may be that is made in one piece; none when nothing more is to be made.
+    /// Maximum size of a response that may be built at once. `None` if the connection's output queue is full.
     pub fn at_once(&mut self) -> Option<usize> {
         let waiting = self.queued_total();
         if waiting < limits::CONNECTION_OUTPUT_SOFT_BYTES {
@@ -562,7 +562,7 @@ impl Connection {
         self.closing
     }
 
-    /// The connection ends once what is queued was sent.
+    /// Closes the connection once its queued output has been sent.
     pub fn close_after_flush(&mut self) {
         self.closing = true;
     }
@@ -623,7 +623,7 @@ impl Connections {
         Some(self.slab.remove(id.index as usize))
     }
 
-    /// Carries out what is due on idle connections: keepalive, handshake, lingering.
+    /// Runs the timers of all connections: protocol detection, and the handshake, keepalive and linger of HTTP/2.
     pub fn timeout(&mut self, now_ms: u64) {
         if now_ms < self.next_timeout_ms {
             return;
@@ -656,7 +656,7 @@ impl Connections {
         self.slab.iter().map(|(_, connection)| connection.id).collect()
     }
 
-    /// Calls whose clients have given up by now.
+    /// The calls whose client deadline has passed.
     pub fn overdue(&self, now_ms: u64) -> Vec<(ConnId, StreamId, Method)> {
         let late = self.slab.iter().flat_map(|(_, connection)| {
             let late = connection.deadlines.iter().filter(move |(_, (at_ms, _))| *at_ms <= now_ms);
@@ -665,12 +665,12 @@ impl Connections {
         late.collect()
     }
 
-    /// Ends a call whose client has given up, as grpc-go does: without a word.
+    /// Ends a call whose client deadline has passed. Like grpc-go, it resets the stream without a status.
     pub fn cancel(&mut self, id: ConnId, stream: StreamId) -> Option<Call> {
         let connection = self.touch(id)?;
         let call = connection.forget(stream)?;
         if connection.is_gateway(stream) {
-            // Those who do not speak gRPC are told.
+            // Gateway clients get an error response instead.
             connection.gateway_finish_stream(stream, Err(error::DEADLINE_EXCEEDED));
         } else {
             connection.reset(stream, ErrorCode::CANCEL);
@@ -682,7 +682,7 @@ impl Connections {
         self.slab.iter().any(|(_, connection)| !connection.needs_leader.is_empty())
     }
 
-    /// The connection for a change that makes it have something to send.
+    /// Returns a connection, and marks it as having output to send.
     pub fn touch(&mut self, id: ConnId) -> Option<&mut Connection> {
         let connection =
             self.slab.get_mut(id.index as usize).filter(|connection| connection.id == id)?;
@@ -732,14 +732,14 @@ impl Connections {
         }
     }
 
-    /// Ends a stream that has no call with an error.
+    /// Sends an error on a stream that has no registered call and no response headers yet.
     pub fn refuse(&mut self, id: ConnId, stream: StreamId, error: RpcError) {
         if let Some(connection) = self.touch(id) {
             connection.finish_unary(stream, Err(error));
         }
     }
 
-    /// Answers a unary call, unless its caller has gone away.
+    /// Sends the response of a unary call. Returns false if the call has already ended.
     pub fn reply(&mut self, caller: Caller, result: Result<Message, RpcError>) -> bool {
         let Some(connection) = self.touch(caller.connection) else { return false };
         let mut stream = caller.stream;

@@ -1,4 +1,5 @@
-//! From the events of a connection to calls: which method, whole messages, and what to do with them.
+//! Turns the events of a connection into calls: finds the method, collects complete messages, and passes each to its
+//! handler. Unary calls continue in [`crate::rpc::unary`].
 
 use std::sync::Arc;
 
@@ -21,7 +22,7 @@ use crate::rpc::services::reflection::ReflectionCall;
 use crate::rpc::services::watch::WatchCall;
 use crate::rpc::{Core, ListenerKind, Server};
 
-/// Longer than any process runs.
+/// A timeout that never expires, but can be added to a time without overflow.
 const NEVER_MS: u64 = u64::MAX / 2;
 
 impl Server {
@@ -33,6 +34,7 @@ impl Server {
         }
     }
 
+    /// Handles one HTTP/2 event of a connection.
     pub(in crate::rpc) fn event(&mut self, id: ConnId, event: Event, now_ms: u64) {
         let Some(connection) = self.connections.get(id) else { return };
         match event {
@@ -65,7 +67,7 @@ impl Server {
         }
     }
 
-    /// The first data of a stream, in which a front has found a whole request.
+    /// Handles a request that an I/O worker has already decoded from the first DATA frame of a stream.
     pub(in crate::rpc) fn decoded_request(
         &mut self,
         id: ConnId,
@@ -80,12 +82,12 @@ impl Server {
         if !is_open || (self.core.is_auth_enabled() && self.waits_for_token(id, stream)) {
             return self.event(id, Event::Data { stream, data, end_stream }, self.core.now_ms);
         }
-        // A frame is far shorter than the lowest limit for messages.
+        // No size check is needed: a frame is far smaller than the lowest message limit.
         data.advance(grpc::PREFIX_LEN);
         self.message(id, stream, data, Some(decoded));
     }
 
-    /// What has arrived on an HTTP/1.1 connection, until a request is to be answered first.
+    /// Processes the input of an HTTP/1.1 connection, until it runs out or a request must be answered first.
     pub(in crate::rpc) fn drain_http1(&mut self, id: ConnId, now_ms: u64) {
         while let Some(connection) = self.connections.touch(id)
             && let Protocol::Http1(http1) = &mut connection.protocol
@@ -122,7 +124,7 @@ impl Server {
         }
     }
 
-    /// The head of a request begins a call, or ends at once.
+    /// Handles the headers of an HTTP/2 request: starts a call, or rejects the request.
     fn open(&mut self, id: ConnId, stream: StreamId, head: Arc<RequestHead>, now_ms: u64) {
         let Some(connection) = self.connections.get(id) else { return };
         let fields = CallFields::of(&head);
@@ -142,7 +144,7 @@ impl Server {
         }
     }
 
-    /// Handles the head of a request that is not a gRPC call.
+    /// Handles the headers of a request that is not a gRPC call.
     fn open_plain(&mut self, id: ConnId, stream: StreamId, head: Arc<RequestHead>, now_ms: u64) {
         let mut request = Request::of_http2(&head);
         let Some(path) = mux::unescaped(&request.path) else {
@@ -175,8 +177,8 @@ impl Server {
         }
     }
 
-    /// Has a client's library make a call again at another member, which it may do with any call that was refused
-    /// like this. First it hears that this connection is of no use, or it might choose the same one.
+    /// Makes the client retry the call on another member. REFUSED_STREAM tells it that any call is safe to retry.
+    /// GOAWAY comes first, so that the client does not pick this connection again.
     fn reject_as_not_ready(&mut self, id: ConnId, stream: StreamId) {
         let Some(connection) = self.connections.touch(id) else { return };
         if let Some(mut h2) = connection.h2() {
@@ -185,7 +187,7 @@ impl Server {
         connection.reset(stream, ErrorCode::REFUSED_STREAM);
     }
 
-    /// Begins a call. False if it has ended already.
+    /// Starts a call. Returns false if the call was rejected.
     pub(in crate::rpc) fn begin(
         &mut self,
         id: ConnId,
@@ -241,6 +243,7 @@ impl Server {
         }
     }
 
+    /// Handles request data on a gRPC stream, and serves the messages that it completes.
     pub(in crate::rpc) fn data(&mut self, id: ConnId, stream: StreamId, data: Bytes) {
         let Some(connection) = self.connections.get(id) else { return };
         let bytes = data.len();
@@ -266,7 +269,7 @@ impl Server {
         }
     }
 
-    /// Handles the whole messages that have come on a stream. False if there is none.
+    /// Handles all complete messages of a stream. Returns false if there was none.
     pub(in crate::rpc) fn messages(&mut self, id: ConnId, stream: StreamId) -> bool {
         let mut has_some = false;
         while let Some(connection) = self.connections.get(id) {
@@ -280,7 +283,7 @@ impl Server {
         has_some
     }
 
-    /// One whole message of a client.
+    /// Passes one complete request message to the handler of its method.
     fn message(
         &mut self,
         id: ConnId,
@@ -346,7 +349,7 @@ impl Server {
         }
     }
 
-    /// The client sends no more. What is still open then never got its message.
+    /// Handles the client's half-close. A call that still waits for its request message fails.
     pub(in crate::rpc) fn end_of_request(&mut self, id: ConnId, stream: StreamId) {
         if let Some(parked) = self.core.auth.parked.get_mut(&StreamKey::new(id, stream)) {
             parked.has_ended = true;
@@ -374,7 +377,7 @@ impl Server {
                 let request = request.clone();
                 self.plain(id, stream, request);
             }
-            // A watch goes on, as etcd's: most that its client wants to say is said at the beginning.
+            // As in etcd, a watch continues after a half-close: most clients send all their requests at the start.
             Some(
                 Call::Watch(_)
                 | Call::Waiting
@@ -388,7 +391,7 @@ impl Server {
         }
     }
 
-    /// Answers a request that is no gRPC call.
+    /// Responds to a plain HTTP request.
     fn plain(&mut self, id: ConnId, stream: StreamId, request: Plain) {
         let Some(connection) = self.connections.touch(id) else { return };
         connection.forget(stream);
@@ -425,7 +428,7 @@ impl Server {
         self.core.abandon(StreamKey::new(id, stream), call);
     }
 
-    /// Ends a call with an error, whether it has begun its answer or not.
+    /// Ends a call with an error, whether or not its response has started.
     pub(in crate::rpc) fn fail(&mut self, id: ConnId, stream: StreamId, error: RpcError) {
         let Some(connection) = self.connections.touch(id) else { return };
         let Some(call) = connection.forget(stream) else { return };
@@ -446,7 +449,7 @@ impl Connection {
     fn is_http(&self, head: &RequestHead, fields: &CallFields<'_>) -> bool {
         let is_read = matches!(head.method.as_ref(), b"GET" | b"HEAD");
         match self.kind {
-            // With TLS, etcd takes everything that is not a gRPC call for HTTP.
+            // With TLS, etcd treats every request that is not gRPC as plain HTTP.
             ListenerKind::Client if self.is_secure => !fields.is_grpc(),
             ListenerKind::Client => is_read && fields.content_type.is_none(),
             ListenerKind::Http | ListenerKind::Metrics => true,
@@ -461,7 +464,8 @@ impl Core {
         !self.is_early || method == Method::Status
     }
 
-    /// What the head of a request must satisfy, in the order of etcd's interceptors.
+    /// Checks the headers of a call, in the order of etcd's interceptors. Returns the call, and whether it requires a
+    /// leader.
     fn admit(
         &self,
         known: &'static Description,
@@ -471,7 +475,7 @@ impl Core {
         if !self.can_answer(known.method) {
             return Err(error::NO_LEADER);
         }
-        // Of the streams, a learner serves the one that needs nothing but its own state.
+        // Of the streaming RPCs, a learner serves only Snapshot, which needs only local state.
         let is_open_to_learners = known.kind == Kind::Unary || known.method == Method::Snapshot;
         if !is_open_to_learners && self.node.is_learner() {
             return Err(error::NOT_FOR_LEARNER);
@@ -485,7 +489,7 @@ impl Core {
             return Err(error::NO_LEADER);
         }
         let wait_ms = match known.kind {
-            // They wait for others, as long as it takes.
+            // These calls wait for other clients, so the request timeout does not apply.
             Kind::Unary if matches!(known.method, Method::Lock | Method::Campaign) => NEVER_MS,
             Kind::Unary => self.options.request_timeout_ms,
             Kind::ServerStream | Kind::BidiStream => NEVER_MS,
@@ -517,7 +521,7 @@ impl Core {
         Ok((call, wants_leader))
     }
 
-    /// A stream has gone away.
+    /// Releases the resources of a call whose stream has ended.
     pub(crate) fn abandon(&mut self, key: StreamKey, call: Call) {
         if !self.auth.parked.is_empty() {
             self.auth.parked.remove(&key);
@@ -527,7 +531,7 @@ impl Core {
             Call::Watch(call) => self.end_watches(key, call),
             Call::LockOrElection(call) => self.abandon_lock_call(*call),
             Call::KeepAlive(call) => self.abandon_keep_alive(&call),
-            // They are few, and those that are counted here keep others out.
+            // Remove it now: the list is short, and its entries count towards `BACKUPS_MAX`.
             Call::Snapshot(_) => self.maintenance.backups.retain(|other| *other != key),
             Call::Open(_)
             | Call::Waiting
@@ -540,7 +544,7 @@ impl Core {
     }
 }
 
-/// The fields of a head that a call is about: the first of each name, found in one pass.
+/// The request headers that matter for a call. If a header is repeated, the first value counts.
 #[derive(Default)]
 pub(crate) struct CallFields<'h> {
     content_type: Option<&'h [u8]>,
@@ -573,12 +577,13 @@ impl<'h> CallFields<'h> {
         found
     }
 
-    /// What the call says of who makes it.
+    /// The credentials in these headers.
     fn credentials(&self) -> Credentials {
         Credentials::new(self.token, self.authorization, self.gateway.is_some())
     }
 
-    /// What the gateway hands on of a request's fields: metadata is marked as such, and a timeout is one.
+    /// Extracts the headers that the gateway forwards: `authorization`, `grpc-timeout`, and gRPC metadata with the
+    /// prefix `grpc-metadata-`.
     pub(crate) fn of_gateway(request: &'h Request) -> CallFields<'h> {
         let mut found = CallFields { gateway: Some(b"json"), ..CallFields::default() };
         for (name, value) in &request.fields {
@@ -600,7 +605,7 @@ impl<'h> CallFields<'h> {
     }
 }
 
-/// The method of a path. The part of the head that many requests share remembers it.
+/// Looks up the method for a request's path. The result is cached in the header block, which many requests share.
 pub(crate) fn known_method(head: &RequestHead) -> Option<&'static Description> {
     if let Some(place) = head.memo.get() {
         return method::METHODS.get(*place);
@@ -610,7 +615,7 @@ pub(crate) fn known_method(head: &RequestHead) -> Option<&'static Description> {
     Some(known)
 }
 
-/// The redirect to the path in the request, written as by Go's `http.Redirect`.
+/// Builds a redirect to `request.path`, formatted as by Go's `http.Redirect`.
 fn redirect(request: &Request, more: Fields) -> Response {
     let mut fields: Fields = vec![("Location", request.path.clone().into())];
     let mut body = String::new();
@@ -629,7 +634,7 @@ fn redirect(request: &Request, more: Fields) -> Response {
     Response { status: 307, fields, body: body.into_bytes(), is_head }
 }
 
-/// The answer to what is HTTP/2 but no gRPC, as grpc-go gives it.
+/// grpc-go's response headers for an HTTP/2 request that is not a valid gRPC call.
 fn not_a_call(head: &RequestHead, is_grpc: bool) -> Vec<u8> {
     if is_grpc {
         return encode_block(&[(b":status", b"405")]);

@@ -1,4 +1,5 @@
-//! An endpoint handles the input and output of client sockets. It is the server, or a front on another thread.
+//! The interface between client sockets and the request layer: bytes in, bytes out. [`Endpoint`] is implemented by the
+//! server, and by the I/O workers on other threads.
 
 use std::rc::Rc;
 
@@ -10,26 +11,28 @@ use crate::h2::{Gathered, Sink};
 use crate::rpc::metrics::Count;
 use crate::rpc::{ConnId, Server};
 
-/// What a listener serves.
+/// The protocols that a listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ListenerKind {
     Client,
-    /// gRPC alone, with `--listen-client-http-urls`.
+    /// gRPC only: a client listener when `--listen-client-http-urls` is set.
     Grpc,
-    /// `--listen-client-http-urls`: HTTP/1.1 alone.
+    /// `--listen-client-http-urls`: HTTP only, no gRPC.
     Http,
     /// `--listen-metrics-urls`: HTTP/1.1 only.
     Metrics,
 }
 
 pub trait Endpoint {
-    /// A new connection, unless there are too many. `disconnect` must follow exactly once.
+    /// Registers a new connection, unless there are too many. `disconnect` must follow exactly once.
     fn connect(&mut self, kind: ListenerKind, now_ms: u64) -> Option<ConnId>;
-    /// The connection has a TLS session. `common_name` is that of the client's certificate, if it stands for a user.
+    /// Records that the connection uses TLS. `common_name` is the common name of the client certificate, if that
+    /// identifies a user.
     fn secured(&mut self, id: ConnId, common_name: Option<&str>);
     fn wants_read(&mut self, id: ConnId) -> bool;
     fn receive(&mut self, id: ConnId, input: Bytes, now_ms: u64);
-    /// The client sends no more. It still gets the answers of the server's next turn, and is then closed.
+    /// Records that the client has closed its side. It still gets the responses of the next event-loop iteration, and
+    /// then the connection is closed.
     fn end_input(&mut self, id: ConnId);
     /// Appends the connections that may have output, or may have to be closed.
     fn drain_dirty(&mut self, into: &mut Vec<ConnId>);
@@ -42,7 +45,7 @@ pub trait Endpoint {
 }
 
 impl Server {
-    /// A new connection, unless there are too many.
+    /// Registers a new connection. Returns `None` if there are too many, or if the server is stopping.
     pub fn connect(&mut self, kind: ListenerKind, now_ms: u64) -> Option<ConnId> {
         if self.core.stopping {
             return None;
@@ -50,8 +53,8 @@ impl Server {
         self.connections.insert(kind, now_ms)
     }
 
-    /// There is a TLS session with the client. `common_name` is what the subject of its certificate is called, where
-    /// it has shown one and that stands for a user.
+    /// Records that the connection uses TLS. `common_name` is the common name of the client certificate, if that
+    /// identifies a user.
     pub fn secured(&mut self, id: ConnId, common_name: Option<&str>) {
         if let Some(connection) = self.connections.get(id) {
             connection.is_secure = true;
@@ -64,7 +67,7 @@ impl Server {
             && self.connections.get(id).is_some_and(|connection| connection.wants_read())
     }
 
-    /// Bytes that arrived on a connection.
+    /// Processes bytes that arrived on a connection.
     pub fn receive(&mut self, id: ConnId, input: Bytes, now_ms: u64) {
         self.core.now_ms = now_ms;
         self.core.metrics.count(Count::ReceivedBytes, input.len() as u64);
@@ -86,7 +89,8 @@ impl Server {
         }
     }
 
-    /// Appends the connections of this thread that may have output. For those of fronts there are orders.
+    /// Appends this thread's connections that may have output. The output of other connections goes to their I/O
+    /// workers.
     pub fn drain_dirty(&mut self, into: &mut Vec<ConnId>) {
         self.connections.drain_dirty(into);
         if !self.core.workers.is_empty() {
@@ -108,7 +112,7 @@ impl Server {
             && let Protocol::Http1(http1) = &connection.protocol
             && http1.has_more()
         {
-            // Requests that have come behind the one that is answered now.
+            // Process pipelined requests that waited behind the one that was just answered.
             let now_ms = self.core.now_ms;
             self.drain_http1(id, now_ms);
         }
@@ -118,7 +122,7 @@ impl Server {
         self.connections.should_close(id)
     }
 
-    /// The peer has closed, or the connection broke.
+    /// Removes a closed or broken connection, and cancels its calls.
     pub fn disconnect(&mut self, id: ConnId) {
         let Some(mut connection) = self.connections.remove(id) else { return };
         for (stream, call) in connection.calls.drain() {

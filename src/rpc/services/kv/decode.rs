@@ -18,7 +18,7 @@ pub struct DecodedRequest {
 }
 
 pub enum ValidRequest {
-    /// The server proposes the request's bytes without encoding them again.
+    /// A write. The server proposes the request's bytes without encoding them again.
     Write(Kind),
     Range(RangeRequest),
     ReadOnly(TxnRequest),
@@ -27,7 +27,7 @@ pub enum ValidRequest {
 impl DecodedRequest {
     pub const METHODS: [Method; 4] = [Method::Put, Method::DeleteRange, Method::Range, Method::Txn];
 
-    /// `method` is one of [`DecodedRequest::METHODS`].
+    /// Decodes and validates a request. `method` must be one of [`DecodedRequest::METHODS`].
     pub fn of(method: Method, message: Bytes, txn_ops_max: usize) -> DecodedRequest {
         let mut cost = 0;
         let request = match method {

@@ -1,4 +1,4 @@
-//! `etcdserverpb.KV`, but for RangeStream.
+//! `etcdserverpb.KV`: Put, Range, DeleteRange, Txn and Compact. RangeStream is in [`range_stream`].
 
 pub mod decode;
 pub mod range_stream;
@@ -25,18 +25,18 @@ use decode::{DecodedRequest, ValidRequest, txn_of};
 /// The state of this service.
 #[derive(Default)]
 pub(crate) struct Service {
-    /// Compact calls with `physical`, until the compaction is done.
+    /// Compact calls with `physical` set that wait for the compaction to finish, each with its response revision.
     pub physical: Vec<(Caller, i64)>,
-    /// The start of the running compaction.
+    /// Start time of the running compaction.
     pub compacting_since_ms: Option<u64>,
-    /// Reads that wait for pages, by the number of the load.
+    /// Reads that wait for pages to be loaded from disk, by load number.
     pub cold: BTreeMap<u64, Vec<Read>>,
-    /// Reads whose pages have arrived.
+    /// Reads whose pages have been loaded.
     pub loaded: VecDeque<Read>,
 }
 
 impl Core {
-    /// A put, a deletion, a range or a transaction.
+    /// Handles a Put, DeleteRange, Range or Txn: proposes a write, and runs or queues a read.
     pub(crate) fn kv_request(
         &mut self,
         credentials: &Credentials,
@@ -44,6 +44,7 @@ impl Core {
         message: &Bytes,
         decoded: DecodedRequest,
     ) -> UnaryResult {
+        // As in etcd, the quota error takes precedence over validation errors.
         if !self.node.admit(decoded.cost) {
             return error::NO_SPACE.into();
         }
@@ -63,7 +64,7 @@ impl Core {
         }
     }
 
-    /// Refuses a writing transaction that members of etcd would apply differently.
+    /// Rejects a write transaction that etcd members would apply differently.
     fn check_for_etcd(
         &mut self,
         credentials: &Credentials,
@@ -71,8 +72,8 @@ impl Core {
     ) -> Result<(), RpcError> {
         let request = txn_of(message.clone())?;
         validate::txn_for_etcd(&request, None)?;
-        // These members skip the reads of a transaction that they have not proposed themselves. If a read made it
-        // fail here, they would apply its writes all the same.
+        // Older etcd members skip the reads of a transaction that another member proposed. If a read failed the
+        // transaction here, they would still apply its writes.
         if self.node.has_older_etcd() {
             validate::txn_reads_newest(&request)?;
             self.permit_txn(credentials, &request)?;
@@ -111,7 +112,7 @@ impl Core {
         }
     }
 
-    /// Answers a range from the applied state: at once if it is not large.
+    /// Serves a Range from the applied state. A small response is sent at once, and a large one is streamed.
     pub(crate) fn serve_range(
         &mut self,
         connections: &mut Connections,
@@ -123,6 +124,7 @@ impl Core {
             return self.reply(connections, caller, Err(error));
         }
         let Some(connection) = connections.get(caller.connection) else { return };
+        // If pages are not in memory, let another thread load them: a page fault would block the event loop.
         if let Some(load) = self.node.load_for(caller.since_ms, |trial| trial.range(request)) {
             return self
                 .kv
@@ -132,7 +134,7 @@ impl Core {
                 .push(Read::Range(caller, request.clone()));
         }
         let began = self.metrics.clock();
-        // Without room for it now, the answer is made in pieces, as the connection takes them.
+        // If the response does not fit now, it is streamed as fast as the client reads.
         let result = match connection.at_once() {
             Some(bytes_max) => self.range_up_to(request, bytes_max),
             None => Ok(None),
@@ -147,9 +149,10 @@ impl Core {
         }
     }
 
-    /// Answers some of the reads whose pages have arrived. Requests for data in memory come in between.
+    /// Serves a batch of the reads whose pages have been loaded. Batches are small, so that other requests are not
+    /// delayed.
     pub(crate) fn serve_loaded_reads(&mut self, connections: &mut Connections) {
-        // A share of them, so that the queue cannot grow without a limit.
+        // Take a fixed share of a long queue, so that it cannot grow without limit.
         for _ in 0..limits::LOADED_READS_PER_ITERATION.max(self.kv.loaded.len() / 16) {
             let Some(read) = self.kv.loaded.pop_front() else { return };
             if read.is_awaited(connections) {
@@ -158,8 +161,8 @@ impl Core {
         }
     }
 
-    /// A range of about `bytes_max` bytes at most. Keys and values are copied once, from the store's
-    /// pages into the answer.
+    /// Builds a Range response. Returns `None` if it would exceed about `bytes_max` bytes. Keys and values are copied
+    /// once, from the store's pages into the response.
     pub(crate) fn range_up_to(
         &self,
         request: &RangeRequest,
@@ -182,7 +185,7 @@ impl Core {
         Ok(Some(message))
     }
 
-    /// Answers a read-only transaction from the applied state: in one piece if the answer is not large.
+    /// Serves a read-only transaction from the applied state. A large response is streamed.
     pub(crate) fn serve_txn(
         &mut self,
         connections: &mut Connections,
@@ -212,7 +215,7 @@ impl Core {
         }
     }
 
-    /// The error of a read. A damaged page is never served; the next turn raises the alarm for it.
+    /// Converts a read error into a client error. If a page is corrupt, the next iteration raises the CORRUPT alarm.
     pub(crate) fn read_error(&self, error: MvccError) -> RpcError {
         if let MvccError::Corruption(corruption) = &error {
             self.damage.set(Some(*corruption));

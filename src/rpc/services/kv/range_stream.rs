@@ -1,4 +1,4 @@
-//! `KV/RangeStream`: a range in chunks, made only as fast as the connection takes them.
+//! `KV/RangeStream`: sends a range in chunks, which are produced only as fast as the client reads.
 
 use bytes::Bytes;
 use prost::encoding::{WireType, bool, encode_key, encode_varint, int64};
@@ -15,16 +15,16 @@ use crate::rpc::streaming::producer::{Failure, Producer, SliceOutput, StreamedRe
 use crate::rpc::transport::connection::{Call, Caller, Connections, StreamKey};
 use crate::rpc::{Core, limits};
 
-/// What the smallest chunk counts for.
+/// Minimum cost that a chunk is charged against the iteration's budget.
 const CHUNK_COST_BYTES_MIN: usize = 4 << 10;
 
 pub struct RangeStreamCall {
-    /// None once it has begun.
+    /// `None` once the read has started.
     request: Option<RangeRequest>,
-    /// None until the linearization point was reached.
+    /// `None` until the read has started. A linearizable read first waits for its read index.
     streamed: Option<StreamedResponse>,
     started: bool,
-    /// As of which revision the range was permitted; 0 while nothing has to be.
+    /// The auth revision at which the range was authorized; 0 if auth was disabled.
     auth_revision: u64,
 }
 
@@ -54,7 +54,7 @@ impl Core {
         Ok(())
     }
 
-    /// The linearization point was reached, or none is asked for.
+    /// Starts the read: at once if it is serializable, otherwise when its read index has been applied.
     pub(crate) fn start_range_stream(&mut self, connections: &mut Connections, caller: Caller) {
         let credentials = &self.credentials(connections, caller);
         let Some(connection) = connections.get(caller.connection) else { return };
@@ -99,14 +99,15 @@ impl Core {
         self.metrics.sent(Method::RangeStream, output.messages);
         let sent = connection.send_slices(stream, output, starts);
         let Some(end) = end else { return SliceStatus::More };
-        // As in etcd: what was sent cannot be taken back, but it may have been too much.
+        // As in etcd, fail the call if permissions changed meanwhile: the client may have received keys that it may no
+        // longer read.
         let is_permitted = [0, self.auth_revision()].contains(&permitted_at);
         let permitted = if is_permitted { Ok(()) } else { Err(error::AUTH_OLD_REVISION) };
         self.end_response(connections, key, started, end.and(sent).and(permitted))
     }
 }
 
-/// Makes one message in each slice.
+/// Produces one `RangeStreamResponse` per slice.
 struct Chunks {
     range: RangeStream,
     header: Header,

@@ -1,7 +1,6 @@
-//! What a request must satisfy before it is proposed or read, in etcd's order and words.
+//! Validates KV requests before they are proposed or read, with etcd's order of checks and etcd's errors.
 //!
-//! Knows nothing of the store: whatever needs the state (unknown leases, compacted revisions) is
-//! decided when the request is applied.
+//! Checks that need the store (unknown leases, compacted revisions) happen when the request is applied.
 
 use std::collections::HashSet;
 
@@ -65,8 +64,11 @@ pub fn txn(request: &TxnRequest, ops_max: usize) -> Result<(), RpcError> {
     Ok(())
 }
 
-/// Refuses a put behind a deletion without an end that covers its key. etcd accepts such a transaction, and then loses
-/// the key or panics. `deleted`: all keys from this one on may be deleted before; the result is the same afterwards.
+/// Rejects a put whose key an earlier open-ended delete of the transaction covers. etcd accepts such a transaction, and
+/// then loses the key or panics.
+///
+/// `deleted` is the lowest key from which an earlier operation may have deleted everything. Returns the same bound
+/// after this transaction.
 pub fn txn_for_etcd<'r>(
     request: &'r TxnRequest,
     deleted: Option<&'r Bytes>,
@@ -87,8 +89,8 @@ pub fn txn_for_etcd<'r>(
     Ok(lowest(branch(&request.success)?, branch(&request.failure)?))
 }
 
-/// Refuses reads at a given revision, which may be compacted or not reached when the transaction is applied. Nested
-/// transactions may have them.
+/// Rejects reads at an explicit revision, which may be compacted or in the future when the transaction is applied.
+/// Nested transactions are not checked.
 pub fn txn_reads_newest(request: &TxnRequest) -> Result<(), RpcError> {
     let names_revision = |op: &RequestOp| matches!(&op.request, Some(Request::RequestRange(range)) if range.revision != 0);
     if request.success.iter().chain(&request.failure).any(names_revision) {
@@ -117,10 +119,11 @@ fn txn_ops(request: &TxnRequest, ops_max: i64) -> Result<(), RpcError> {
     Ok(())
 }
 
-/// The delete ranges of one level of a transaction and of the levels below it: disjoint and sorted once `normalize` ran.
+/// The delete ranges of a transaction branch, including nested transactions. `normalize` makes them sorted and
+/// disjoint.
 ///
-/// A range whose end is not behind its key, the from-key range `[key, "\0")` among them, is taken literally, as in
-/// etcd: it holds nothing.
+/// As in etcd, a range whose end is not after its key is treated as empty. This includes the from-key range `[key,
+/// "\0")`.
 #[derive(Default)]
 struct Deletes(Vec<(Bytes, Bytes)>);
 
@@ -157,8 +160,8 @@ impl Deletes {
     }
 }
 
-/// Refuses a key that is put twice, or put and deleted, whichever way the transaction goes.
-/// The two branches of a nested transaction exclude each other, so they may name the same key.
+/// Rejects a branch that puts a key twice, or both puts and deletes it. Returns the branch's puts and deletes. The two
+/// branches of a nested transaction exclude each other, so they may use the same key.
 fn intervals(ops: &[RequestOp]) -> Result<(HashSet<Bytes>, Deletes), RpcError> {
     let mut deletes = Deletes::default();
     for op in ops {
@@ -197,7 +200,7 @@ fn intervals(ops: &[RequestOp]) -> Result<(HashSet<Bytes>, Deletes), RpcError> {
     Ok((puts, deletes))
 }
 
-/// What a request adds to the store at most, by etcd's estimate.
+/// etcd's estimate of how many bytes a request adds to the store, for the quota check.
 pub mod cost {
     use super::*;
 
@@ -268,7 +271,7 @@ mod tests {
             (vec![nested(vec![put_op(b"a")], vec![]), put_op(b"a")], duplicate.clone()),
             (vec![nested(vec![delete_op(b"a", b"")], vec![]), put_op(b"a")], duplicate.clone()),
             (vec![nested(vec![put_op(b"a")], vec![]), delete_op(b"a", b"")], duplicate.clone()),
-            // Between siblings the order decides, as it does in etcd.
+            // Between sibling transactions the order matters, as in etcd.
             (
                 vec![
                     nested(vec![delete_op(b"a", b"")], vec![]),

@@ -1,10 +1,10 @@
-//! The LeaseKeepAlive stream: each message renews one lease, answers come in the same order.
+//! The LeaseKeepAlive stream: each request renews one lease, and responses keep the order of the requests.
 //!
-//! The leader answers, wherever the stream is. For a lease that has expired and is not revoked yet
-//! it waits, so that a client never hears of a renewal that the revocation then overtakes.
+//! The leader handles each renewal, whichever member has the stream. If the lease has expired but is not revoked yet,
+//! the leader waits, so that a client never sees a renewal succeed just before the revocation.
 //!
-//! While auth is enabled, a renewal needs a right on each key of its lease. What that may look at in a turn is bounded for
-//! all streams together; those that have messages left wait for the next turn, one behind the other.
+//! With auth enabled, a renewal requires permission on each key of its lease. All streams share a budget of key checks
+//! per event-loop iteration. Streams with requests left over queue for the next iteration.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -25,16 +25,16 @@ pub struct KeepAliveCall {
     pub decoder: grpc::Decoder,
     queue: VecDeque<Renewal>,
     ended: bool,
-    /// It waits for the next turn, in this place.
+    /// The stream's position in the queue for the next iteration, if it is waiting.
     position: Option<u64>,
 }
 
-/// What a turn does for all streams.
+/// The budget for permission checks that all keep-alive streams share, and the streams that wait for it.
 #[derive(Default)]
 pub struct KeyCheckBudget {
-    /// Keys of leases that may still be looked at in this one.
+    /// Lease keys that may still be checked in this iteration.
     keys_left: u64,
-    /// Streams that wait for the next one, by their places.
+    /// Streams that wait for the next iteration, by queue position.
     waiting: BTreeMap<u64, StreamKey>,
     last_position: u64,
 }
@@ -46,10 +46,10 @@ impl KeyCheckBudget {
 }
 
 struct Renewal {
-    /// The node's number of the question.
+    /// The number that the node assigned to this renewal.
     number: u64,
     lease: LeaseId,
-    /// From before the renewal, as etcd's.
+    /// The response header. As in etcd, it is taken before the renewal.
     header: Header,
     ttl_s: Option<i64>,
 }
@@ -59,7 +59,7 @@ impl KeepAliveCall {
         KeepAliveCall { decoder, queue: VecDeque::new(), ended: false, position: None }
     }
 
-    /// The client sends no more. Tells whether the stream can end at once.
+    /// Records the client's half-close. Returns true if the stream can end at once.
     pub fn end(&mut self) -> bool {
         self.ended = true;
         self.is_over()
@@ -71,9 +71,8 @@ impl KeepAliveCall {
 }
 
 impl Core {
-    /// Takes what a client has sent. A stream with too many messages that wait for their answers is held: its
-    /// windows are not given back, or its connection is not read, until there are fewer. And so is one that waits for
-    /// the next turn.
+    /// Processes the keep-alive requests of a stream. The stream is paused through flow control while it has too many
+    /// pending renewals, or while it waits for the next iteration's budget.
     pub(crate) fn keep_alive(
         &mut self,
         connections: &mut Connections,
@@ -123,7 +122,7 @@ impl Core {
         }
     }
 
-    /// A turn begins. Streams that have waited for it go on, each as far as the turn allows.
+    /// Resets the budget at the start of an iteration, and resumes waiting streams until it is spent.
     pub(crate) fn resume_keep_alives(&mut self, connections: &mut Connections) {
         self.lease.key_checks.keys_left = limits::KEEP_ALIVE_KEYS_PER_ITERATION;
         while self.lease.key_checks.keys_left > 0
@@ -137,20 +136,20 @@ impl Core {
         }
     }
 
-    /// Nobody waits for it any more.
+    /// Removes a stream that has ended from the queue for the next iteration.
     pub(crate) fn abandon_keep_alive(&mut self, call: &KeepAliveCall) {
         if let Some(position) = call.position {
             self.lease.key_checks.waiting.remove(&position);
         }
     }
 
-    /// A renewal has looked at so many keys.
+    /// Charges a renewal that has checked `keys` keys against this iteration's budget.
     pub(crate) fn charge_key_checks(&mut self, keys: u64) {
         let left = &mut self.lease.key_checks.keys_left;
         *left = left.saturating_sub(keys + 1);
     }
 
-    /// The answer to a renewal: its stream gets it when all before it have theirs.
+    /// Records the result of a renewal, and sends all responses that are now ready in request order.
     pub(crate) fn finish_renewal(
         &mut self,
         connections: &mut Connections,
@@ -160,7 +159,7 @@ impl Core {
         let Some(key) = self.lease.keep_alives.remove(&number) else { return };
         let Some((connection, stream)) = connections.touch_stream(key) else { return };
         let Some(Call::KeepAlive(call)) = connection.calls.get_mut(&stream) else { return };
-        // The number of a stream may have gone to another one meanwhile.
+        // The stream ID may have been reused meanwhile.
         let Some(renewal) = call.queue.iter_mut().find(|renewal| renewal.number == number) else {
             return;
         };
@@ -178,7 +177,7 @@ impl Core {
         for message in messages {
             connection.send_message(stream, message);
         }
-        // What was held back has its turn before the stream can be over.
+        // Process the requests that were held back, before deciding whether the stream is finished.
         let result = match result {
             Ok(()) if was_full => self.keep_alive(connections, key),
             result => result,
@@ -186,7 +185,7 @@ impl Core {
         self.conclude_keep_alive(connections, key, result);
     }
 
-    /// Ends a stream that is over, or has failed.
+    /// Ends the stream if it is finished or has failed.
     fn conclude_keep_alive(
         &mut self,
         connections: &mut Connections,

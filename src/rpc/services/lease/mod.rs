@@ -1,4 +1,4 @@
-//! `etcdserverpb.Lease`, but for the keep-alive stream.
+//! `etcdserverpb.Lease`. The keep-alive stream is in [`keep_alive`].
 
 pub mod keep_alive;
 
@@ -29,15 +29,15 @@ use keep_alive::KeyCheckBudget;
 /// Field number of `keys` in a `LeaseTimeToLiveResponse`.
 const TIME_TO_LIVE_KEYS: u8 = 5;
 
-/// Leases that one slice of a list looks at, or writes. Chosen: a fraction of a millisecond, or a millisecond or two where
-/// rights on their keys are looked up.
+/// Leases that one slice of a LeaseLeases call collects or encodes. Chosen: a fraction of a millisecond, or one to two
+/// milliseconds with permission checks on their keys.
 const LEASES_PER_SLICE: usize = 2_048;
 
-/// A list of all leases in the making.
+/// A LeaseLeases call in progress.
 pub struct LeaseListTask {
     caller: Caller,
     list: LeaseList,
-    /// `None` until all leases have been looked at.
+    /// The response so far. `None` until all leases have been collected.
     answer: Option<Message>,
 }
 
@@ -50,9 +50,9 @@ impl LeaseListTask {
 /// The state of this service.
 #[derive(Default)]
 pub(crate) struct Service {
-    /// Lists of all leases; the first one is being made.
+    /// Pending LeaseLeases calls. Only the first one makes progress.
     pub lists: VecDeque<LeaseListTask>,
-    /// Renewals and other questions that the leader has not answered, by their numbers.
+    /// Renewals that the leader has not answered yet, by request number. `queries` has the same for TTL requests.
     pub keep_alives: FxHashMap<u64, StreamKey>,
     pub queries: FxHashMap<u64, (Caller, LeaseTimeToLiveRequest)>,
     pub key_checks: KeyCheckBudget,
@@ -70,7 +70,7 @@ impl Core {
             return error::NO_SPACE.into();
         }
         while request.id == 0 {
-            // Positive, as etcd's.
+            // Generated IDs are positive, as in etcd.
             request.id = (self.node.fresh_id() & i64::MAX as u64) as i64;
         }
         let message = prost::Message::encode_to_vec(&request);
@@ -87,8 +87,8 @@ impl Core {
         self.propose(credentials, caller, Kind::LeaseRevoke, &message, AfterApply::Reply)
     }
 
-    /// Asked of the leader, behind a linearization point here, so that the keys are not older than
-    /// the question.
+    /// Handles LeaseTimeToLive. The leader supplies the TTL. The call first waits for a read index, so that the local
+    /// list of keys is up to date.
     pub(crate) fn lease_time_to_live(&mut self, caller: Caller, message: Bytes) -> UnaryResult {
         let request: LeaseTimeToLiveRequest = attempt!(decode(message));
         self.read_later(Read::LeaseTimeToLive(caller, request))
@@ -99,7 +99,7 @@ impl Core {
         self.lease.queries.insert(number, (caller, request));
     }
 
-    /// The leader's answer to a question about a lease.
+    /// Handles the leader's response to a renewal or a TTL request.
     pub(crate) fn finish_lease(
         &mut self,
         connections: &mut Connections,
@@ -127,7 +127,7 @@ impl Core {
         self.finish_renewal(connections, number, result);
     }
 
-    /// Answers with the time that a lease has left, and with its keys if they are wanted: in pieces if they are many.
+    /// Responds with the remaining TTL of a lease, and with its keys if requested. A long list of keys is streamed.
     fn respond_time_to_live(
         &mut self,
         credentials: &Credentials,
@@ -180,7 +180,7 @@ impl Core {
         UnaryResult::Later
     }
 
-    /// One slice of the list that waited longest.
+    /// Runs one slice of the oldest LeaseLeases call.
     pub(crate) fn step_lease_lists(&mut self, connections: &mut Connections) {
         let Some(mut task) = self.lease.lists.pop_front() else { return };
         let caller = task.caller;
@@ -198,14 +198,14 @@ impl Core {
         }
     }
 
-    /// The leases are those of another state now.
+    /// Restarts all LeaseLeases calls after a snapshot has replaced the leases.
     pub(crate) fn restart_lease_lists(&mut self) {
         for task in &mut self.lease.lists {
             *task = LeaseListTask::new(task.caller);
         }
     }
 
-    /// The answer, if it takes no further slice.
+    /// Runs one slice of a LeaseLeases call. Returns the response once it is complete.
     fn step_lease_list(
         &mut self,
         credentials: &Credentials,

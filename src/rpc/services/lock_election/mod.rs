@@ -1,12 +1,11 @@
-//! Locks and elections (`v3lockpb.Lock`, `v3electionpb.Election`): recipes of several steps that the server carries
-//! out for simple clients.
+//! `v3lockpb.Lock` and `v3electionpb.Election`: the server runs the steps of locking and campaigning for its clients.
 //!
-//! Who wants a lock puts a key `name/LEASE` and has it when no key below `name/` is older. A call is a small state
-//! machine over the operations that everybody has: proposals, reads, and watchers of one key. While it waits it costs
-//! a watcher of the key before its own, so a release wakes one waiter. That key is found by a [`search`].
-//! [`ownership`] has the rules for calls that share a key.
+//! A contender creates the key `name/LEASE`, and holds the lock when no key below `name/` is older. Each call is a
+//! small state machine built from ordinary proposals, reads and watchers. A waiting call watches only the key just
+//! before its own, so a release wakes one waiter. [`search`] finds that key. [`ownership`] has the rules for calls that
+//! share a key.
 //!
-//! The errors are those of etcd's client, which etcd's server uses for this: their code is Unknown.
+//! etcd's server implements these services with its own client library, so errors have the gRPC code Unknown.
 
 mod ownership;
 mod search;
@@ -44,10 +43,10 @@ use crate::rpc::{Core, limits};
 use ownership::{Latest, OwnWrite};
 use search::{Search, Wanted};
 
-/// etcd's `defaultSessionTTL`: the lease of who brings none.
+/// etcd's `defaultSessionTTL`: the TTL of the lease that is granted for a request without one.
 const SESSION_TTL_S: i64 = 60;
 
-/// The watcher's id that marks it as one of a recipe; clients' ids are never that.
+/// The watch ID of the internal watchers of lock and election calls. Clients cannot use it.
 pub const WATCHER: i64 = i64::MIN;
 
 const NO_LEADER_KEY: RpcError = RpcError::new(Code::Unknown, "\"leader\" field must be provided");
@@ -55,7 +54,7 @@ const NO_ELECTION_LEADER: RpcError = RpcError::new(Code::Unknown, "election: no 
 const NOT_ELECTION_LEADER: RpcError = RpcError::new(Code::Unknown, "election: not leader");
 const SESSION_EXPIRED: RpcError = RpcError::new(Code::Unknown, "mutex: session is expired");
 
-/// What a call is for.
+/// The RPC that a call performs, with its arguments.
 enum Goal {
     Lock,
     Unlock,
@@ -66,7 +65,7 @@ enum Goal {
     Observe { announced: Bytes },
 }
 
-/// A proposal of a recipe that has been applied.
+/// The step of a lock or election call that a proposal completes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     Granted,
@@ -79,34 +78,34 @@ pub enum Step {
 pub struct LockCall {
     caller: Caller,
     goal: Goal,
-    /// The name with a slash: the beginning of all keys of this lock or election.
+    /// The name followed by a slash: the prefix of all keys of this lock or election.
     prefix: Bytes,
     lease: i64,
-    /// The caller's own key, and the revision at which it was made; 0 before.
+    /// The caller's own key. `revision` is its create revision, or 0 until that is known.
     key: Bytes,
     revision: i64,
     write: OwnWrite,
-    /// Of the answer.
+    /// The header for the response.
     header: Header,
     watcher: Option<WatcherSlot>,
     has_waited: bool,
 }
 
 impl LockCall {
-    /// Puts the call's own key.
+    /// Builds the operation that puts the call's own key.
     fn put(&self, value: Bytes) -> RequestOp {
         let (key, lease) = (self.key.clone(), self.lease);
         let put = PutRequest { key, value, lease, ..PutRequest::default() };
         RequestOp { request: Some(request_op::Request::RequestPut(put)) }
     }
 
-    /// A new value of a key that is still the one that was put.
+    /// Builds the transaction that updates the key's value, if the key still has the same create revision.
     fn proclamation(&self, value: Bytes) -> TxnRequest {
         let compare = vec![created_at(&self.key, self.revision)];
         TxnRequest { compare, success: vec![self.put(value)], failure: vec![] }
     }
 
-    /// The key below its name that the call has to know.
+    /// The key to search for below the prefix: the call's predecessor, or the current leader.
     fn wanted(&self) -> Wanted {
         match self.goal {
             Goal::Lock | Goal::Campaign { .. } => Wanted::Before(self.revision),
@@ -118,7 +117,7 @@ impl LockCall {
         self.caller.method
     }
 
-    /// It has begun its answer.
+    /// Whether this is an Observe call, whose response headers were already sent.
     pub fn is_stream(&self) -> bool {
         matches!(self.goal, Goal::Observe { .. })
     }
@@ -134,18 +133,18 @@ impl Method {
 /// The state of this service.
 #[derive(Default)]
 pub(crate) struct Service {
-    /// Locks and elections under way.
+    /// Number of lock and election calls in progress.
     pub count: usize,
-    /// Those of them that look for a key.
+    /// Calls that are searching for a key.
     pub searches: Searches,
     /// Mod revisions that successful calls have written.
     kept: Latest,
-    /// Proposals to write a key whose calls have timed out. They may still be applied.
+    /// IDs of key-writing proposals whose calls have timed out. They may still be applied.
     pub timed_out: Latest,
 }
 
 impl Core {
-    /// The one message of such a call.
+    /// Starts a lock or election call from its request message.
     pub(crate) fn start_lock_call(
         &mut self,
         connections: &mut Connections,
@@ -236,12 +235,12 @@ impl Core {
         Ok(())
     }
 
-    /// The session is there: what the call wants to change is proposed.
+    /// Proposes the call's write, once the call has a lease.
     fn lock_propose_write(&mut self, connections: &mut Connections, caller: Caller) {
         let request = with_lock_call(connections, caller, |call| {
             let (value, owner) = match &call.goal {
-                // Without permission to read the keys of the others, a call may not wait for them. Only their number is
-                // asked for, which costs nothing.
+                // A call may only wait for the other contenders' keys if it may read them. This count-only range is
+                // cheap, and triggers that permission check.
                 Goal::Lock => {
                     let others = RangeRequest { count_only: true, ..search::below(&call.prefix) };
                     (Bytes::new(), Some(range(others)))
@@ -257,7 +256,7 @@ impl Core {
             };
             call.key = Bytes::from([&call.prefix, hex(call.lease).as_bytes()].concat());
             let get = RangeRequest { key: call.key.clone(), ..RangeRequest::default() };
-            // The response names the key, for the case that the call has ended by then.
+            // Include the key in the response, so that it can be cleaned up if the call has ended by then.
             let named = range(RangeRequest { keys_only: true, ..get.clone() });
             let txn = TxnRequest {
                 compare: vec![created_at(&call.key, 0)],
@@ -316,7 +315,7 @@ impl Core {
         }
     }
 
-    /// A proposal has been applied, and maybe changed nothing.
+    /// Continues a call after its proposal for `step` was applied, successfully or not.
     pub(crate) fn lock_step_applied(
         &mut self,
         connections: &mut Connections,
@@ -343,9 +342,9 @@ impl Core {
         }
     }
 
-    /// Who has no older one before it has reached its goal; others watch the one before.
+    /// Watches the key `before`, which is the call's predecessor. Without a predecessor, the call is first in line.
     ///
-    /// What has been applied here is new enough to tell: keys that are older than the own one can only go.
+    /// The local applied state is recent enough for this: keys older than the call's own can only disappear.
     fn lock_wait_for(
         &mut self,
         connections: &mut Connections,
@@ -354,7 +353,7 @@ impl Core {
         revision: i64,
     ) {
         let Some(key) = before else {
-            // A lock that had to be waited for is worth nothing if its session has ended meanwhile.
+            // After waiting for a lock, check with a linearizable read that the session has not expired meanwhile.
             let is_checked = with_lock_call(connections, caller, |call| {
                 call.has_waited && matches!(call.goal, Goal::Lock)
             });
@@ -375,7 +374,7 @@ impl Core {
         });
     }
 
-    /// The call goes on when a linearization point is reached.
+    /// Queues a linearizable read. The call continues in `lock_read_ready`.
     fn lock_read_later(&mut self, connections: &mut Connections, caller: Caller) {
         match self.reads.push(Read::LockOrElection(self.caller_for_step(caller))) {
             Ok(()) => {}
@@ -386,7 +385,7 @@ impl Core {
         }
     }
 
-    /// A step has failed, and with it the call.
+    /// Ends a call because one of its steps failed.
     pub(crate) fn fail_lock_call(
         &mut self,
         connections: &mut Connections,
@@ -394,7 +393,7 @@ impl Core {
         error: RpcError,
     ) {
         match caller.method {
-            // etcd gives no reason.
+            // etcd ends an Observe stream without an error.
             Method::Observe => self.end_observing(connections, caller, Ok(())),
             _ => self.reply(connections, caller, Err(error)),
         }
@@ -418,7 +417,7 @@ impl Core {
         }
     }
 
-    /// Creates the watcher of the call, in place of the one that it had.
+    /// Creates the call's watcher, and cancels its previous one.
     fn set_lock_watcher(
         &mut self,
         connections: &mut Connections,
@@ -435,7 +434,7 @@ impl Core {
         }
     }
 
-    /// The goal of a lock or a campaign has been reached.
+    /// Sends the success response of a Lock or Campaign call.
     fn lock_succeed(&mut self, connections: &mut Connections, caller: Caller) {
         let message = with_lock_call(connections, caller, |call| {
             let body = match &call.goal {
@@ -461,7 +460,7 @@ impl Core {
         }
     }
 
-    /// A linearization point has been reached.
+    /// Continues a call whose read index has been applied.
     pub(crate) fn lock_read_ready(&mut self, connections: &mut Connections, caller: Caller) {
         let known = with_lock_call(connections, caller, |call| (call.caller, call.key.clone()));
         let Some((caller, key)) = known else { return };
@@ -479,7 +478,7 @@ impl Core {
         self.lock_first_in_line(connections, caller);
     }
 
-    /// The search of a call is over; it may have found no key.
+    /// Continues a call whose search has finished, with or without finding a key.
     fn lock_search_done(&mut self, connections: &mut Connections, caller: Caller, search: Search) {
         let revision = search.revision();
         if matches!(caller.method, Method::Lock | Method::Campaign) {
@@ -496,7 +495,8 @@ impl Core {
         }
     }
 
-    /// Tells who leads, and watches the leader's key; without a leader, all keys of the election.
+    /// Sends the current leader to an observer, and watches the leader's key. Without a leader, it watches all keys of
+    /// the election.
     fn observe(
         &mut self,
         connections: &mut Connections,
@@ -531,8 +531,8 @@ impl Core {
         }
     }
 
-    /// The leader has gone: its successor is looked up. Until then the call has no watcher, as the same key may be put
-    /// again behind others.
+    /// Looks up the next leader after the observed one is gone. Until then the call has no watcher, because the same
+    /// key may be created again behind other candidates.
     fn observe_next_leader(&mut self, connections: &mut Connections, caller: Caller) {
         let watcher = with_lock_call(connections, caller, |call| call.watcher.take());
         if let Some(slot) = watcher.flatten() {
@@ -544,7 +544,7 @@ impl Core {
         self.lock_read_later(connections, caller);
     }
 
-    /// Whoever cannot see the election any more hears no more of it.
+    /// Ends an Observe stream.
     fn end_observing(
         &mut self,
         connections: &mut Connections,
@@ -561,7 +561,7 @@ impl Core {
         }
     }
 
-    /// Events of watchers of recipes.
+    /// Continues the lock and election calls whose watchers have received events.
     pub(crate) fn wake_lock_calls(
         &mut self,
         connections: &mut Connections,
@@ -572,7 +572,7 @@ impl Core {
             let Some(Call::LockOrElection(call)) = connection.calls.get_mut(&stream) else {
                 continue;
             };
-            // Events of a watcher that the call has given up: its next watcher sees them again.
+            // Ignore events of a watcher that the call has replaced. The new watcher sees them again.
             if call.watcher != Some(to.slot) {
                 continue;
             }
@@ -586,7 +586,7 @@ impl Core {
             };
             let mut leads = announced.clone();
             if events.is_empty() {
-                // What it wanted to see is compacted.
+                // The watcher's revision was compacted.
                 self.observe_next_leader(connections, caller);
             }
             for event in events {
@@ -614,7 +614,8 @@ impl Core {
         }
     }
 
-    /// A call ends: with an answer, or with an error, which is then the client's of etcd.
+    /// Releases the state of a call that is about to get its response. Errors get the code Unknown, as from etcd's
+    /// client.
     pub(crate) fn end_lock_call(
         &mut self,
         connections: &mut Connections,
@@ -634,7 +635,7 @@ impl Core {
         })
     }
 
-    /// Nobody waits any more: what was put on the way to the goal is taken away.
+    /// Releases the state of a call that has ended, and deletes its key if the call did not succeed.
     pub(crate) fn abandon_lock_call(&mut self, call: LockCall) {
         self.locks.count -= 1;
         if let Some(slot) = call.watcher {
@@ -644,7 +645,7 @@ impl Core {
     }
 }
 
-/// What a watcher of a recipe has seen.
+/// Events that the watcher of a lock or election call has received.
 pub struct LockEvents {
     to: Recipient<StreamKey>,
     revision: i64,
@@ -652,7 +653,7 @@ pub struct LockEvents {
 }
 
 impl LockEvents {
-    /// `fields`: each a whole field `events` of a `WatchResponse`.
+    /// Decodes the events. Each of `fields` is one encoded `events` field of a `WatchResponse`.
     pub fn new(to: Recipient<StreamKey>, revision: i64, fields: &[&[u8]]) -> LockEvents {
         use crate::proto::etcdserverpb::WatchResponse;
         let response: WatchResponse =
@@ -661,7 +662,7 @@ impl LockEvents {
     }
 }
 
-/// Changes the recipe of a caller, if it is still there.
+/// Runs `change` on the state of a lock or election call. Returns `None` if the call has ended.
 fn with_lock_call<T>(
     connections: &mut Connections,
     caller: Caller,
@@ -674,13 +675,13 @@ fn with_lock_call<T>(
     }
 }
 
-/// As Go prints a signed number in base 16.
+/// Formats a lease ID like Go's `%x`, with a minus sign if it is negative.
 fn hex(lease: i64) -> String {
     let sign = if lease < 0 { "-" } else { "" };
     format!("{sign}{:x}", lease.unsigned_abs())
 }
 
-/// The comparison that a key was made at a revision; 0 is never.
+/// Compares the create revision of a key with `revision`. 0 means that the key does not exist.
 fn created_at(key: &Bytes, revision: i64) -> Compare {
     Compare {
         result: CompareResult::Equal as i32,
@@ -701,7 +702,7 @@ fn range(request: RangeRequest) -> RequestOp {
     RequestOp { request: Some(request_op::Request::RequestRange(request)) }
 }
 
-/// The first key of the range that stands at a place of a transaction's answer.
+/// The first key-value pair of the range response at index `at` of a transaction's responses.
 fn first_kv(txn: &TxnResponse, at: usize) -> Option<&KeyValue> {
     match txn.responses.get(at)?.response.as_ref()? {
         Response::ResponseRange(range) => range.kvs.first(),

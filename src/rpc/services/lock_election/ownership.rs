@@ -1,15 +1,16 @@
 //! Which call may delete the key of a lock or a campaign, and which may report success.
 //!
-//! The server deletes the key of a call that ends without success. That deletion can reach the log late, after the client
-//! has asked again with the same lease, at any member. Both calls have the same key, so its mod revision tells them apart:
+//! The server deletes the key of a call that ends without success. This cleanup can reach the log late, after the
+//! client has retried with the same lease on any member. Both calls use the same key, so its mod revision tells them
+//! apart:
 //!
 //! 1. A cleanup deletes the key only if its mod revision is that of the ended call's own write.
 //! 2. A call that finds the key already there writes it again. That disables all earlier cleanups.
-//! 3. Such a call cleans up only if an older key has existed at or after that write. Otherwise another call may hold the
-//!    lock.
-//! 4. A call succeeds only if no cleanup can delete the key. That is so if the key's last write is its own; or if it has
-//!    written the key after all older keys were gone; or if this member knows the last write as that of a successful call.
-//!    So a holder that asks the same member again causes no write, as in etcd.
+//! 3. Such a call cleans up only if an older key has existed at or after that write. Otherwise another call may hold
+//!    the lock.
+//! 4. A call succeeds only if no cleanup can delete the key. That holds if the call made the key's last write, if it
+//!    wrote the key after all older keys were gone, or if this member knows that a successful call made the last write.
+//!    So a holder that locks again on the same member causes no write, as in etcd.
 //!
 //! The last call to write a key is responsible for it. If its member fails, the key stays until its lease ends.
 
@@ -34,10 +35,10 @@ use crate::rpc::error::RpcError;
 use crate::rpc::method::Method;
 use crate::rpc::transport::connection::{Caller, Connections};
 
-/// Numbers in a [`Latest`]. Chosen: as many as a member can have proposals open.
+/// Capacity of a [`Latest`]. Chosen: the maximum number of pending proposals.
 const LATEST_MAX: usize = crate::rpc::PENDING_PROPOSALS_MAX;
 
-/// A set of rising numbers that forgets the lowest.
+/// A bounded set of increasing numbers. When it is full, it drops the lowest.
 #[derive(Default)]
 pub struct Latest(BTreeSet<u64>);
 
@@ -63,7 +64,7 @@ pub struct OwnWrite {
     pub needs_cleanup: bool,
     /// The write was proposed when no older key was left.
     is_final: bool,
-    /// The key was found with another value than the campaign's.
+    /// The key already existed with a value that differs from this campaign's.
     has_old_value: bool,
 }
 
@@ -74,8 +75,8 @@ impl OwnWrite {
 }
 
 impl LockCall {
-    /// Writes the key again if it is still the one that the call has found. The response shows the key, and `older` if
-    /// that still exists.
+    /// Builds the transaction that writes the key again, if its create revision is unchanged. The response contains the
+    /// key, and `older` if that still exists.
     fn rewrite(&self, older: Option<Bytes>) -> TxnRequest {
         let key = self.key.clone();
         let put = match &self.goal {
@@ -97,7 +98,7 @@ impl LockCall {
 }
 
 impl Core {
-    /// The call has created its key, or has found it.
+    /// Continues a call that has created its key, or has found that it already exists.
     pub(super) fn lock_key_acquired(
         &mut self,
         connections: &mut Connections,
@@ -123,7 +124,7 @@ impl Core {
         }
     }
 
-    /// `older`: the key that the call would have to wait for.
+    /// Proposes to write the call's key again (rule 2). `older` is the key that the call would have to wait for.
     pub(super) fn rewrite_lock_key(
         &mut self,
         connections: &mut Connections,
@@ -139,7 +140,8 @@ impl Core {
         self.lock_propose(connections, caller, validation, Step::Rewritten, Kind::Txn, &txn);
     }
 
-    /// The call has written its key again at `revision`, unless the key was deleted before.
+    /// Continues a call after its rewrite was applied at `revision`. The transaction fails if the key was deleted
+    /// before.
     pub(super) fn lock_key_rewritten(
         &mut self,
         connections: &mut Connections,
@@ -162,7 +164,7 @@ impl Core {
         }
     }
 
-    /// No key is older than the call's own. It succeeds if that key exists and no cleanup can delete it.
+    /// Continues a call whose key is the oldest. The call succeeds if its key exists and no cleanup can delete it.
     pub(super) fn lock_first_in_line(&mut self, connections: &mut Connections, caller: Caller) {
         let known = |call: &mut LockCall| (call.key.clone(), call.revision, call.write);
         let Some((key, created, write)) = with_lock_call(connections, caller, known) else {
@@ -187,7 +189,7 @@ impl Core {
         }
     }
 
-    /// Notes that no cleanup will ever name this mod revision.
+    /// Records that a successful call wrote this mod revision, so that no cleanup will ever refer to it.
     pub(super) fn keep(&mut self, revision: i64) {
         self.locks.kept.insert(revision as u64);
     }
@@ -197,7 +199,7 @@ impl Core {
             || mutants::is_on(Mutant::CleanupUndoesAcquisition)
     }
 
-    /// A key in the applied state, without its value.
+    /// Reads a key from the applied state, without its value.
     fn applied_key(&self, key: Bytes) -> Result<Option<KeyValue>, RpcError> {
         let request = RangeRequest { key, keys_only: true, ..RangeRequest::default() };
         let applier = &self.node.applier;
@@ -207,7 +209,8 @@ impl Core {
         Ok(found.map_err(|error| self.read_error(error))?.kvs.into_iter().next())
     }
 
-    /// The proposal `id` was applied after its call had timed out.
+    /// Handles a proposal that was applied after its call had timed out: cleans up the key if it belonged to a lock or
+    /// election.
     pub(crate) fn applied_late(&mut self, id: u64, reply: Reply) {
         if self.locks.timed_out.remove(id)
             && let Ok(reply) = self.materialize(reply)
@@ -217,7 +220,7 @@ impl Core {
         }
     }
 
-    /// Cleans up after a transaction that was applied when its call had ended.
+    /// Deletes the key written by a transaction whose call had already ended.
     fn undo_write(&mut self, txn: &TxnResponse) {
         if let Some(own) = key_to_clean_up(txn) {
             self.propose_cleanup(&own.key, own.create_revision, own.mod_revision);
@@ -231,7 +234,7 @@ impl Core {
         }
     }
 
-    /// If this fails, the key goes with its lease.
+    /// Proposes the deletion of a key. If that fails, the key is deleted when its lease ends.
     fn propose_cleanup(&mut self, key: &Bytes, created: i64, written: i64) {
         let mut txn = resignation(key, created);
         if !mutants::is_on(Mutant::CleanupUndoesAcquisition) {
@@ -241,20 +244,21 @@ impl Core {
                 ..created_at(key, created)
             });
         }
-        // The caller may have lost its permissions since.
+        // Propose as root, because the caller may have lost its permissions meanwhile.
         let root = self.node.applier.auth.root();
         let txn = prost::Message::encode_to_vec(&txn);
         let proposed = self.node.propose_for(root.as_ref(), Kind::Txn as u32, &txn);
         if let Ok(id) = proposed
             && self.node.has_older_members()
         {
-            // A call at such a member does not write the key again, so only one attempt is made, as in etcd.
+            // Older members do not rewrite a key that they find (rule 2), so the cleanup is attempted only once, as in
+            // etcd.
             self.node.propose_only_once(id);
         }
     }
 }
 
-/// The key that a transaction has written, if it has created it or has seen an older one.
+/// The key that a transaction wrote, if it needs cleanup: the transaction created it, or saw an older key (rule 3).
 fn key_to_clean_up(txn: &TxnResponse) -> Option<&KeyValue> {
     let own = first_kv(txn, 1).filter(|_| txn.succeeded)?;
     let waits = first_kv(txn, 2).is_some_and(|older| older.create_revision < own.create_revision);

@@ -1,6 +1,6 @@
-//! The search for the oldest key below a name, or for the last one before another: a walk over all of them, in slices.
+//! Finds the oldest key of a lock or election, or the predecessor of a key, by scanning all its keys in slices.
 //!
-//! A name may have millions of keys with large values. Most have a few, and those are searched at once.
+//! A name may have millions of keys with large values. Most names have only a few, and are searched at once.
 
 use std::collections::VecDeque;
 
@@ -15,38 +15,38 @@ use crate::rpc::error::RpcError;
 use crate::rpc::transport::connection::{Caller, Connections};
 use crate::store::Snapshot;
 
-/// Keys that one search looks at before it has to queue, and keys that all searches look at in a turn, counted apart
-/// for those that begin and those in the queue. Chosen: 5,000 keys take a millisecond or two.
+/// Keys that a search may scan before it has to queue, and (below) keys that searches may scan in one iteration. New
+/// and queued searches each have that budget. Chosen: 5,000 keys take one to two milliseconds.
 const AT_ONCE_KEYS: u64 = 1_000;
 const ITERATION_KEYS: u64 = 5_000;
 
-/// The size of what one step reads, some hundred keys; and the number of keys that a step counts for at least.
+/// Bytes that one step reads (a few hundred keys), and (below) the minimum number of keys that a step is charged for.
 const STEP_BYTES: usize = 32 << 10;
 const STEP_KEYS_MIN: u64 = 10;
 
-/// Of the keys below a name, the one that is wanted.
+/// The key that a search looks for below the prefix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wanted {
-    /// The one that was made first.
+    /// The key with the lowest create revision.
     Oldest,
-    /// The last one that was made before this revision.
+    /// The key with the highest create revision below this one.
     Before(i64),
 }
 
-/// A walk over the keys of one state.
+/// A scan over the keys of one read view.
 pub struct Search {
     wanted: Wanted,
     stream: RangeStream,
     snapshot: Snapshot,
     revisions: Revisions,
-    /// The best so far, and the revision at which it was made.
+    /// The create revision and key of the best match so far.
     found: Option<(i64, Bytes)>,
 }
 
-/// The queue of longer searches. They run one after the other, as each pins a state.
+/// The queue of long searches. They run one at a time, because each pins a read view.
 #[derive(Default)]
 pub struct Searches {
-    /// Keys that searches may still look at in this turn when they begin.
+    /// Keys that new searches may still scan in this iteration.
     keys_left: u64,
     waiting: VecDeque<Caller>,
     current: Option<(Caller, Search)>,
@@ -57,7 +57,7 @@ impl Searches {
         self.current.is_some() || !self.waiting.is_empty()
     }
 
-    /// Forgets those whose time is over, and says whose they were.
+    /// Removes the searches whose deadline has passed, and returns their callers.
     pub fn expire(&mut self, now_ms: u64) -> Vec<Caller> {
         let is_late = |caller: &Caller| caller.deadline_ms <= now_ms;
         let current = self.current.take_if(|(caller, _)| is_late(caller));
@@ -71,7 +71,7 @@ impl Searches {
 }
 
 impl Search {
-    /// The revision of the state that is searched.
+    /// The revision of the read view that is searched.
     pub fn revision(&self) -> i64 {
         self.revisions.current
     }
@@ -80,7 +80,7 @@ impl Search {
         self.found.as_ref().map(|(_, key)| key)
     }
 
-    /// Looks at some more keys, and takes their number off the budget. True when it has seen all.
+    /// Scans the next keys, and subtracts their number from `budget`. Returns true when the scan is complete.
     fn step(&mut self, core: &Core, budget: &mut u64) -> Result<bool, MvccError> {
         let applier = &core.node.applier;
         let view = applier.store.view_at(&self.snapshot);
@@ -103,7 +103,7 @@ impl Search {
         Ok(matches!(chunk, Chunk::Last { .. }))
     }
 
-    /// Takes steps until the budget is used up. True when the search has seen all keys.
+    /// Runs steps until `budget` is spent. Returns true if the scan is complete.
     fn steps(&mut self, core: &Core, budget: &mut u64) -> Result<bool, MvccError> {
         while *budget > 0 {
             if self.step(core, budget)? {
@@ -115,7 +115,7 @@ impl Search {
 }
 
 impl Core {
-    /// Looks for the key that a call waits for or wants to see; the call goes on in `lock_search_done`.
+    /// Starts the search for a call's predecessor, or for the leader. The call continues in `lock_search_done`.
     pub(super) fn start_lock_search(&mut self, connections: &mut Connections, caller: Caller) {
         let begun =
             with_lock_call(connections, caller, |call| (call.wanted(), call.prefix.clone()));
@@ -152,12 +152,12 @@ impl Core {
         }
     }
 
-    /// Renews the budget of searches that begin. To be called at the start of each turn.
+    /// Resets the budget for new searches. Call this at the start of each iteration.
     pub(crate) fn reset_search_budget(&mut self) {
         self.locks.searches.keys_left = ITERATION_KEYS;
     }
 
-    /// Goes on with the searches in the queue.
+    /// Advances the queued searches, within this iteration's budget.
     pub(crate) fn feed_searches(&mut self, connections: &mut Connections) {
         let mut budget = ITERATION_KEYS;
         while budget > 0 {
@@ -165,7 +165,7 @@ impl Core {
                 let caller = self.locks.searches.waiting.pop_front()?;
                 let begin = |call: &mut super::LockCall| (call.wanted(), call.prefix.clone());
                 let begun = with_lock_call(connections, caller, begin);
-                // Whoever has gone away costs a little, too.
+                // Charge for calls that have ended too, so that the loop stays bounded.
                 budget = budget.saturating_sub(1);
                 begun.map(|(wanted, prefix)| (caller, self.search(wanted, &prefix)))
             });
@@ -189,14 +189,14 @@ impl Core {
         }
     }
 
-    /// The store has been replaced, and with it what was pinned: that search begins anew.
+    /// Restarts the running search after a snapshot has replaced the store, which invalidates its read view.
     pub(crate) fn restart_search(&mut self) {
         if let Some((caller, _)) = self.locks.searches.current.take() {
             self.locks.searches.waiting.push_front(caller);
         }
     }
 
-    /// What a search has found, with its value.
+    /// Reads the key that a search has found, with its value.
     pub(super) fn found_kv(&self, search: &Search) -> Result<Option<KeyValue>, RpcError> {
         let Some(key) = search.found() else { return Ok(None) };
         let applier = &self.node.applier;
@@ -214,7 +214,7 @@ pub(super) fn decode(kvs: Vec<u8>) -> Result<RangeResponse, MvccError> {
     prost::Message::decode(Bytes::from(kvs)).map_err(malformed)
 }
 
-/// The range of all keys with this prefix. Its last byte is a slash, so one can be added to it.
+/// The range of all keys with this prefix. The prefix ends in a slash, so incrementing its last byte cannot overflow.
 pub fn below(prefix: &Bytes) -> RangeRequest {
     let mut end = prefix.to_vec();
     if let Some(last) = end.last_mut() {

@@ -1,9 +1,8 @@
-//! `Maintenance/Snapshot`: the state of one moment as a bbolt file, which etcd's tools take.
+//! `Maintenance/Snapshot`: streams a backup in bbolt format, which etcd's tools can restore.
 //!
-//! The state is pinned and walked twice, on another thread: once to lay out the file, once to send it. The
-//! file never exists as a whole; what waits for the client is bounded like any stream. Messages
-//! have etcd's sizes, and the last one is the SHA-256 of all bytes before. A client that does not take
-//! them in time is given up: see [`StallTimeout`].
+//! Another thread scans a read view twice: once to lay out the file, and once to send it. The file never exists as a
+//! whole, and unsent output is bounded as for any stream. Messages have the same size as etcd's, and the last one is
+//! the SHA-256 of the file. The stream is reset if the client stops reading: see [`StallTimeout`].
 
 use bytes::Bytes;
 use prost::encoding::{WireType, encode_key, encode_varint, string, uint64};
@@ -36,12 +35,12 @@ struct Backup {
     export: Export,
     stage: Stage,
     hash: Sha256,
-    /// Of the storage, which each message tells.
+    /// The storage version, which each message carries.
     version: String,
-    /// Bytes of the file that were not sent yet, and how many will still be made.
+    /// Bytes of the file that were produced but not sent yet. `remaining` counts all unsent bytes of the file.
     ready: Vec<u8>,
     remaining: u64,
-    /// The file's last byte is in `ready`.
+    /// The whole file has been produced.
     is_made: bool,
 }
 
@@ -89,7 +88,7 @@ impl Core {
         Ok(())
     }
 
-    /// Sends what has been made of each snapshot, and orders more where the client takes it.
+    /// Sends the finished slices of each backup, and starts the next ones if the client keeps reading.
     pub(crate) fn feed_backups(&mut self, connections: &mut Connections) {
         for _ in 0..self.maintenance.backups.len() {
             let Some(key) = self.maintenance.backups.pop_front() else { break };
@@ -99,7 +98,7 @@ impl Core {
         }
     }
 
-    /// The state that these calls have pinned is no more: another member's has taken its place.
+    /// Ends all backups after a snapshot has replaced the store, which invalidates their read views.
     pub(crate) fn end_backups(&mut self, connections: &mut Connections) {
         for key in std::mem::take(&mut self.maintenance.backups) {
             let Some((connection, stream)) = connections.touch_stream(key) else { continue };
@@ -196,7 +195,7 @@ impl Backup {
         self.ready = plan.head;
     }
 
-    /// What is ready, in messages of one size; at the end also the last, smaller one.
+    /// Turns `ready` into messages of `BLOB_BYTES`. Only the file's last message may be smaller.
     fn blobs(&mut self, output: &mut SliceOutput) {
         let mut len = self.ready.len().min(2 * limits::BACKUP_SLICE_BYTES);
         if !self.is_made || len < self.ready.len() {
@@ -210,7 +209,7 @@ impl Backup {
         self.ready.drain(..len);
     }
 
-    /// A `SnapshotResponse`. It has no header.
+    /// Encodes a `SnapshotResponse`, which has no header.
     fn message(&self, blob: &[u8]) -> Message {
         let mut message = Message::with_capacity(blob.len() + self.version.len() + 20);
         let out = message.out();

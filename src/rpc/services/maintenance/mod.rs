@@ -1,4 +1,4 @@
-//! `etcdserverpb.Maintenance`: status, alarms, hashes, defragmentation.
+//! `etcdserverpb.Maintenance`: status, alarms, hashes, defragmentation and downgrades. `Snapshot` is in [`backup`].
 
 pub mod backup;
 
@@ -29,15 +29,15 @@ use crate::rpc::transport::connection::{Caller, Connections, StreamKey};
 use crate::rpc::unary::{AfterApply, UnaryResult, attempt};
 use crate::version;
 
-/// Changes that one slice of a hash takes in, so that a slice stays far under a millisecond.
+/// Revisions that one slice of a hash reads. Chosen: a slice takes far less than a millisecond.
 const HASH_SLICE: usize = 512;
-/// Hashes at once; each reads the whole history.
+/// Maximum number of concurrent hash calls. Each reads the whole history.
 const HASHES_MAX: usize = 16;
 
-/// A version without its patch.
+/// A version as (major, minor).
 type Minor = (i64, i64);
 
-/// What a caller wants of a downgrade.
+/// The action of a Downgrade request, with its target version.
 pub enum Downgrade {
     Validate(Minor),
     Enable(Minor),
@@ -48,7 +48,7 @@ fn text_of((major, minor): Minor) -> String {
     format!("{major}.{minor}.0")
 }
 
-/// A version as etcd's reader of semantic versions takes it; the patch may be missing.
+/// Parses a version as etcd's semver library does. The patch number is optional.
 fn target_of(text: &str) -> Option<Minor> {
     let (numbers, build) = text.split_once('+').unwrap_or((text, ""));
     let (numbers, stage) = numbers.split_once('-').unwrap_or((numbers, ""));
@@ -64,10 +64,10 @@ fn target_of(text: &str) -> Option<Minor> {
     }
 }
 
-/// A hash in the making.
+/// A Hash or HashKV call in progress.
 pub struct HashTask {
     caller: Caller,
-    /// For the header of the answer.
+    /// The revision for the response header.
     revision: i64,
     work: HashKind,
 }
@@ -77,7 +77,8 @@ enum HashKind {
     Bucket(HashBucket),
 }
 
-/// An alarm as Go prints its message. Between the fields etcd has one space or two, as its build has drawn it.
+/// Formats an alarm as Go prints the protobuf message. Depending on its build, etcd has one or two spaces between the
+/// fields.
 fn alarm_text(raised: &AlarmMember) -> String {
     let member = (raised.member_id != 0).then(|| format!("memberID:{}", raised.member_id));
     let alarm = match AlarmType::try_from(raised.alarm) {
@@ -92,7 +93,7 @@ fn alarm_text(raised: &AlarmMember) -> String {
 #[derive(Default)]
 pub(crate) struct Service {
     pub defragments: Vec<(Caller, u64)>,
-    /// Calls that wait for another leader.
+    /// MoveLeader calls that wait for their target to become leader.
     pub transfers: Vec<(Caller, NodeId)>,
     pub hashes: VecDeque<HashTask>,
     pub hash_pages: PageWait,
@@ -135,13 +136,13 @@ impl Core {
         UnaryResult::Now(Ok(Message::new(&self.current_header(), &body)))
     }
 
-    /// One line for each member that is refused because of its history.
+    /// One message for each member that is rejected because it belongs to a different cluster history.
     pub(crate) fn other_histories(&self) -> impl Iterator<Item = String> + '_ {
         let refused = self.node.other_histories();
         refused.map(|(id, cause)| format!("member {:x} belongs to another history: {cause}", id.0))
     }
 
-    /// How far this member is on its way to the state of the others, if it is sent one or has just got its first.
+    /// Describes this member's progress, if it is receiving a snapshot or still catching up after joining.
     pub(crate) fn catch_up_status(&self) -> Option<String> {
         match self.node.arriving() {
             Some(arriving) => Some(arriving.to_string()),
@@ -153,13 +154,13 @@ impl Core {
         }
     }
 
-    /// What the members speak with each other, and in what version their data is said to be.
+    /// The cluster version, which is also reported as the storage version.
     pub(crate) fn cluster_version(&self) -> &str {
         &self.node.applier.cluster_version
     }
 
-    /// A downgrade that is enabled changes what members say of their versions, and nothing else: there is no older
-    /// ringd, and an older etcd takes the state by a snapshot.
+    /// Handles Downgrade. Enabling a downgrade only changes the versions that members report: there is no older ringd,
+    /// and an older etcd member gets its data through a snapshot.
     pub(crate) fn downgrade(&mut self, caller: Caller, message: Bytes) -> UnaryResult {
         let request: DowngradeRequest = attempt!(decode(message));
         let target = || target_of(&request.version).ok_or(error::BAD_DOWNGRADE_FORMAT);
@@ -172,7 +173,7 @@ impl Core {
         self.read_later(Read::Downgrade(caller, asked))
     }
 
-    /// Answers when what the members have agreed upon is known.
+    /// Continues a Downgrade call once its read index has been applied.
     pub(crate) fn downgrade_now(
         &mut self,
         connections: &mut Connections,
@@ -188,7 +189,7 @@ impl Core {
                 Ok(()) => DowngradeInfoSetRequest { enabled: true, ver: text_of(target) },
                 Err(error) => return self.reply(connections, caller, Err(error)),
             },
-            // The cluster has kept the version of the etcd that it was migrated from.
+            // The cluster still has the version of the etcd that it was migrated from. Cancel raises it.
             Downgrade::Cancel
                 if self.node.applier.downgrade.is_none()
                     && self.node.etcd_members() == 0
@@ -196,7 +197,7 @@ impl Core {
             {
                 DowngradeInfoSetRequest { enabled: false, ver: version::CLUSTER_VERSION.to_owned() }
             }
-            // etcd complains of a cancelled downgrade that there is not in its log only.
+            // If no downgrade is in progress, etcd only logs an error, and the call succeeds.
             Downgrade::Cancel if self.node.applier.downgrade.is_none() => {
                 let message = self.downgraded();
                 return self.reply(connections, caller, Ok(message));
@@ -223,7 +224,7 @@ impl Core {
         Message::new(&self.current_header(), &prost::Message::encode_to_vec(&response))
     }
 
-    /// One minor version down, and one downgrade at a time.
+    /// Checks that the target is exactly one minor version lower, and that no downgrade is in progress.
     fn check_downgrade(&self, (major, minor): Minor) -> Result<(), RpcError> {
         if target_of(self.cluster_version()) != minor.checked_add(1).map(|from| (major, from)) {
             return Err(error::BAD_DOWNGRADE_TARGET);
@@ -234,7 +235,7 @@ impl Core {
         }
     }
 
-    /// The lines that operators of etcd wait for.
+    /// Logs a change of the cluster version with etcd's messages, which operators wait for.
     pub(crate) fn cluster_version_changed(&self, from: &str) {
         let to = self.cluster_version();
         tracing::info!(from, to, "updated cluster version");
@@ -254,10 +255,10 @@ impl Core {
         message: Bytes,
     ) -> UnaryResult {
         let request: AlarmRequest = attempt!(decode(message.clone()));
-        // An unknown action counts as a question. As an entry, it would end etcd members.
+        // An unknown action is treated as GET. As a log entry, it would crash etcd members.
         if request.action() != AlarmAction::Get {
             if self.node.etcd_members() > 0 && AlarmType::try_from(request.alarm).is_err() {
-                // It would end members of etcd 3.5.
+                // An unknown alarm type would crash etcd 3.5 members.
                 return RpcError::new(Code::InvalidArgument, "unknown alarm type").into();
             }
             return self.propose(credentials, caller, Kind::Alarm, &message, AfterApply::Reply);
@@ -297,7 +298,7 @@ impl Core {
         self.now_ms.saturating_sub(caller.since_ms) as f64 / 1e3
     }
 
-    /// One slice of the hash that waited longest.
+    /// Runs one slice of the hash call that has waited longest.
     pub(crate) fn step_hashes(&mut self, connections: &mut Connections) {
         let Some(mut task) = self.maintenance.hashes.pop_front() else { return };
         let from = match &task.work {
@@ -347,7 +348,7 @@ impl Core {
         self.reply(connections, task.caller, result);
     }
 
-    /// Answers when the store has given back what it can.
+    /// Starts a defragmentation. The call gets its response when that has finished.
     pub(crate) fn defragment(&mut self, caller: Caller, message: Bytes) -> UnaryResult {
         let _: DefragmentRequest = attempt!(decode(message));
         tracing::info!("starting defragment");
@@ -363,7 +364,7 @@ impl Core {
         for (caller, _) in done.collect::<Vec<_>>() {
             tracing::info!("finished defragment");
             self.metrics.observe(Timing::Defrag, self.seconds_since(&caller));
-            // This answer has no header.
+            // This response has no header.
             self.reply(connections, caller, Ok(Message::of(&DefragmentResponse::default())));
         }
     }

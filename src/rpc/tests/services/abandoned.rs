@@ -15,7 +15,7 @@ use crate::rpc::tests::fixture::{Bed, Peer, frame};
 const PUT: &str = "/etcdserverpb.KV/Put";
 const LOCK: &str = "/v3lockpb.Lock/Lock";
 
-/// The ways in which a client leaves a call.
+/// The ways in which a client abandons a call.
 #[derive(Clone, Copy, Debug)]
 enum Leaves {
     Cancel,
@@ -44,7 +44,7 @@ impl Client {
         self.peer.call(self.bed(net), path, request)
     }
 
-    /// Asks for the lock `l`, or campaigns in the election `l`.
+    /// Requests the lock `l`, or campaigns in the election `l`.
     fn acquire(&mut self, net: &mut Net, is_election: bool, lease: i64) -> u32 {
         if is_election {
             let request = CampaignRequest { name: "l".into(), lease, value: "".into() };
@@ -62,7 +62,7 @@ impl Client {
         self.peer.send(self.bed(net), &frame(3, 0, stream, &8_u32.to_be_bytes()));
     }
 
-    /// Makes a call, and leaves it after 200 ms.
+    /// Makes a call, and abandons it after 200 ms.
     fn abandon(&mut self, net: &mut Net, how: Leaves, path: &str, request: &impl prost::Message) {
         let timeout: &[(&[u8], &[u8])] = &[(b"grpc-timeout", b"200m")];
         let fields = if matches!(how, Leaves::Deadline) { timeout } else { &[] };

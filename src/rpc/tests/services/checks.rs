@@ -1,4 +1,4 @@
-//! Checks of everything that clients hear.
+//! Checks every response that the clients receive.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::proto::mvccpb::{KeyValue, event::EventType};
 use crate::proto::v3electionpb::LeaderResponse;
 use crate::rpc::tests::fixture::REQUEST_TIMEOUT_MS;
 
-/// What a call may take beyond its deadline.
+/// The time by which a call may exceed its deadline.
 const SLACK_MS: u64 = 500;
 
 fn decode<M: prost::Message + Default>(message: Bytes) -> M {
@@ -22,7 +22,7 @@ fn decode<M: prost::Message + Default>(message: Bytes) -> M {
 }
 
 impl World {
-    /// All clients hear what there is for them.
+    /// Lets all clients read their output, and checks it.
     pub fn hear(&mut self) -> Check {
         let now_ms = self.net.now_ms;
         let mut heard = Vec::new();
@@ -62,7 +62,7 @@ impl World {
                 let index = *index;
                 let until_ms = self.net.now_ms + self.random.below(1_500);
                 match self.contenders.get_mut(index) {
-                    // Behind an answer there is only the end of its call.
+                    // Only the first item is the response. The call's status follows it.
                     Some(contender) if contender.asked == Some((id, stream)) => {
                         let message = message.as_ref().cloned().map_err(String::as_str);
                         contender.hear(message, &mut self.holders, until_ms, &mut self.last_lease)
@@ -72,7 +72,7 @@ impl World {
             }
             (_, Err(_)) => Ok(()),
             (Call::Write, Ok(message)) => {
-                // The header is the same field in the answers to all writes.
+                // The header has the same field number in all write responses.
                 let header = decode::<CompactionResponse>(message).header.unwrap_or_default();
                 self.acknowledged = self.acknowledged.max(header.revision);
                 Ok(())
@@ -100,7 +100,7 @@ impl World {
         result
     }
 
-    /// Nobody waits longer than its deadline allows.
+    /// Checks that no call has been pending for longer than its deadline allows.
     pub fn check_deadlines(&self) -> Check {
         for session in self.sessions.values() {
             for (since_ms, call) in session.calls.values() {
@@ -128,7 +128,8 @@ impl World {
 }
 
 impl History {
-    /// Whether a range shows a state that holds all that was acknowledged before.
+    /// Checks that a range response matches the history, and includes all writes that were acknowledged before the
+    /// request.
     fn check_range(&self, request: &RangeRequest, floor: i64, found: &RangeResponse) -> Check {
         let revision = found.header.as_ref().map_or(0, |header| header.revision);
         if revision < floor {

@@ -1,4 +1,4 @@
-//! A connection to one process, and what is heard on its streams.
+//! A client's connection to one server process, and the output that it receives.
 
 use std::collections::BTreeMap;
 
@@ -8,24 +8,24 @@ use super::net::Machine;
 use crate::grpc;
 use crate::rpc::tests::fixture::{Bed, Peer};
 
-/// What a stream has said.
+/// An item received on a stream.
 #[derive(Debug)]
 pub enum Heard {
     Message(Bytes),
-    /// The call is over: its status and text.
+    /// The call has ended, with this status and message.
     End(String, String),
 }
 
 pub struct Client {
     /// Index of the machine.
     pub at: usize,
-    /// The machine's process that it is connected to.
+    /// The generation of the server process that the client is connected to.
     process: u64,
     peer: Peer,
     decoders: BTreeMap<u32, grpc::Decoder>,
-    /// It reads nothing until then.
+    /// The client reads nothing until this time.
     pub slow_until_ms: u64,
-    /// Start of the time in which the member ran and the client read without a pause.
+    /// Since this time, the member has been running and the client reading without a pause.
     pub served_since_ms: u64,
 }
 
@@ -61,7 +61,7 @@ impl Client {
         bed.server.disconnect(self.peer.id);
     }
 
-    /// Takes what there is, and opens the windows again.
+    /// Reads all available output, and sends window updates for it.
     pub fn hear(&mut self, bed: &mut Bed) -> Vec<(u32, Heard)> {
         self.peer.take(bed);
         let (mut heard, mut taken) = (Vec::new(), Vec::new());

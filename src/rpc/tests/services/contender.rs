@@ -1,4 +1,4 @@
-//! Clients that want a lock, or to be elected, again and again. No two may have the same at once.
+//! Clients that repeatedly acquire a lock or win an election. No two may hold the same one at once.
 
 use std::collections::BTreeMap;
 
@@ -13,20 +13,20 @@ pub enum Kind {
     Election,
 }
 
-/// What a contender is about to do, or waits for.
+/// The state of a contender.
 #[derive(Clone, Debug, PartialEq)]
 pub enum State {
-    /// It has no lease yet.
+    /// The contender has no lease yet.
     New,
     HasLease,
-    /// It waits for its goal.
+    /// The contender waits for the lock, or to be elected.
     Waits,
-    /// It has the lock, or leads, and gives it up then.
+    /// The contender holds the lock or is the leader, and releases it at `until_ms`.
     Has {
         until_ms: u64,
         key: LeaderKey,
     },
-    /// It has sent its release, or has lost its call. Its lease is revoked before it begins anew.
+    /// The contender has sent its release, or lost its call. It revokes its lease before it starts again.
     Leaves,
 }
 
@@ -35,11 +35,11 @@ pub struct Contender {
     pub name: &'static str,
     pub lease: i64,
     pub state: State,
-    /// The client and the stream on which it waits for an answer.
+    /// The session and stream of the contender's pending call.
     pub asked: Option<(u64, u32)>,
 }
 
-/// The lease of whoever has a lock or leads an election.
+/// The lease of the current holder of each lock and election.
 #[derive(Default)]
 pub struct Holders(BTreeMap<(Kind, &'static str), i64>);
 
@@ -66,7 +66,8 @@ impl Request {
 }
 
 impl Contender {
-    /// Its next request, if there is one now. `value`: what it says as a leader. `goes_on`: whether it begins anew.
+    /// The contender's next request, if it has one now. `value` is the value that it proclaims as leader. `goes_on`
+    /// says whether it starts another round.
     pub fn ask(
         &mut self,
         holders: &mut Holders,
@@ -91,7 +92,7 @@ impl Contender {
             }
             State::Waits => None,
             State::Has { until_ms, key } if *until_ms <= now_ms => {
-                // The others may have it from the moment at which the server hears of this.
+                // Another contender may acquire it as soon as the server receives this request.
                 let key = key.key.clone();
                 holders.0.remove(&(self.kind, self.name));
                 self.state = State::Leaves;
@@ -108,16 +109,17 @@ impl Contender {
         }
     }
 
-    /// The answer to what it has asked for will never come.
+    /// Records that the pending call will never get a response.
     pub fn lose(&mut self) {
         self.asked = None;
         if self.state == State::Waits {
-            // Whether it has put its key is not known.
+            // The contender's key may or may not have been created.
             self.state = State::Leaves;
         }
     }
 
-    /// Takes the answer to its request, or the text of the error. Fails if two have the same at once.
+    /// Handles the response or error message of the pending call. Fails if two contenders hold the same lock or
+    /// leadership.
     pub fn hear(
         &mut self,
         answer: Result<Bytes, &str>,

@@ -1,4 +1,4 @@
-//! What has happened: all changes in their order, noted as soon as a member has applied them.
+//! The reference history: all key changes in order, recorded as soon as any member has applied them.
 
 use bytes::Bytes;
 
@@ -9,7 +9,7 @@ use crate::rpc::tests::fixture::Bed;
 #[derive(Default)]
 pub struct History {
     pub changes: Vec<Event>,
-    /// All up to here is noted.
+    /// The history is complete up to this revision.
     pub revision: i64,
 }
 
@@ -22,7 +22,7 @@ pub fn key_of(event: &Event) -> &[u8] {
 }
 
 impl History {
-    /// Notes the changes that this member is the first to have applied.
+    /// Records the changes that this member is the first to have applied.
     pub fn note(&mut self, bed: &Bed) {
         let applier = &bed.server.node().applier;
         if applier.mvcc.current_revision() <= self.revision {
@@ -39,12 +39,12 @@ impl History {
         self.revision = applier.mvcc.current_revision();
     }
 
-    /// Index of the first change from a revision on.
+    /// Index of the first change at or after `revision`.
     pub fn from(&self, revision: i64) -> usize {
         self.changes.partition_point(|event| revision_of(event) < revision)
     }
 
-    /// The oldest key that begins like this, as it was at each of some revisions.
+    /// The oldest key with this prefix at each of the given revisions.
     pub fn oldest(&self, prefix: &[u8], revisions: std::ops::RangeInclusive<i64>) -> Vec<KeyValue> {
         let mut there: std::collections::BTreeMap<Bytes, KeyValue> = Default::default();
         let mut found = Vec::new();

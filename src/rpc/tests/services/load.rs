@@ -1,4 +1,4 @@
-//! The requests of clients, and the faults.
+//! Generates random client requests and faults.
 
 use super::contender::Request;
 use super::world::{Call, ELECTION, KEYS, MEMBERS, Session, World};
@@ -9,7 +9,7 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::v3electionpb::LeaderRequest;
 
-/// Some values of this size fill the queue of an observer.
+/// A few values of this size fill an observer's output queue.
 const LARGE_VALUE_BYTES: usize = 150_000;
 const OBSERVERS_MAX: usize = 4;
 const WATCHERS_MAX: usize = 5;
@@ -17,7 +17,7 @@ const RANGES: [(&str, &str); 6] =
     [("a", ""), ("a", "b"), ("a1", "\0"), ("a2", "b1"), ("b", "c"), ("", "\0")];
 
 impl World {
-    /// At random: faults, slow and lost clients, compactions and changes of the leader.
+    /// Injects a random disturbance: a member fault, a slow or lost client, a compaction, or a leader change.
     pub fn disturb(&mut self) {
         let index = self.random.below(MEMBERS) as usize;
         let (short_ms, long_ms) = (10 + self.random.below(500), self.random.below(9_000));
@@ -25,7 +25,7 @@ impl World {
             0..4 => self.net.stop(index, short_ms),
             4..7 => self.net.pause(index, long_ms),
             7..9 => self.net.cut(index, long_ms),
-            // There is no majority.
+            // Partition all members, so that there is no quorum.
             9 => (0..MEMBERS as usize).for_each(|index| self.net.cut(index, long_ms)),
             10..15 => {
                 let target_id = index as u64 + 1;
@@ -96,7 +96,7 @@ impl World {
                 self.call("/etcdserverpb.KV/RangeStream", &range, Call::Any);
             }
             14 => {
-                // A key that ends with its lease.
+                // A key that expires with its lease.
                 let id = 1_000_000 + self.random.below(20) as i64;
                 self.call(
                     "/etcdserverpb.Lease/LeaseGrant",
@@ -166,7 +166,7 @@ impl World {
         client.send(bed, stream, &request);
     }
 
-    /// Contenders make their next requests.
+    /// Lets the contenders send their next requests.
     pub fn contend(&mut self) {
         for index in 0..self.contenders.len() {
             if self.contenders[index].asked.is_some() || !self.random.one_in(10) {

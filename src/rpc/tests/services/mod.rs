@@ -1,12 +1,12 @@
-//! All services at random, on three members that stop, pause and are cut off: puts, transactions, ranges, watches,
-//! leases, locks and elections, by clients that are slow at times, with compactions and changes of the leader.
+//! A randomized test of all services on three members that crash, pause and are partitioned. Clients, some of them
+//! slow, use puts, transactions, ranges, watches, leases, locks and elections, during compactions and leader changes.
 //!
-//! What has to hold:
-//! - a watcher hears each change that it wants once, in order, and whole revisions;
-//! - no two have a lock, or lead an election, at once; and whoever waits gets its turn;
-//! - an observer is told who leads, and at last the one that leads then;
-//! - a linearizable range is a state that holds all that was acknowledged before it was asked for;
-//! - every call ends.
+//! The invariants:
+//! - A watcher receives each matching change once, in order, and in whole revisions.
+//! - No two clients hold a lock or lead an election at once, and every waiter eventually succeeds.
+//! - An observer only sees real leaders, and eventually the current one.
+//! - A linearizable range includes all writes that were acknowledged before it was requested.
+//! - Every call ends.
 //!
 //! `RINGD_SERVICES_SEEDS=1000 cargo test --release --lib rpc::tests::services` tries more.
 
@@ -36,7 +36,7 @@ use crate::proto::v3electionpb::CampaignRequest;
 use crate::proto::v3lockpb::LockRequest;
 use crate::raft::NodeId;
 
-/// How many seeds are tried, from 0 on. The environment may name another number.
+/// The default number of seeds. `RINGD_SERVICES_SEEDS` overrides it.
 const SEEDS: u64 = 12;
 
 fn seeds() -> u64 {
@@ -63,7 +63,7 @@ fn mutants_of_watchers_are_found() {
     assert!(found.is_some(), "the mutant that cancels other watchers is not found");
 }
 
-/// Three members that are ready, and the index of one that does not lead.
+/// Three ready members, and the index of a follower.
 fn follower() -> (Net, usize) {
     let mut net = Net::new(3);
     while !net.is_settled() {
@@ -140,7 +140,7 @@ fn lock_and_election_waiters_survive_a_snapshot_install() {
         run(&mut net, 200);
     }
     assert!(waits.hear(&mut net.machines[follower].bed).is_empty());
-    // It stands still while the others write more than their logs keep, and compact.
+    // The follower is paused while the others write more entries than their logs keep, and compact.
     net.pause(follower, 7_000);
     for n in 0..400 {
         let put = PutRequest { key: format!("k{n}").into(), ..PutRequest::default() };

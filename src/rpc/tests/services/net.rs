@@ -1,4 +1,4 @@
-//! Members with a network between them. They are cut off, paused and started again.
+//! A simulated cluster, whose members can be partitioned, paused and restarted.
 
 use crate::membership::Member;
 use crate::node::PeerMessage;
@@ -8,13 +8,13 @@ pub const STEP_MS: u64 = 10;
 
 pub struct Machine {
     pub bed: Bed,
-    /// Counts its processes: a connection is one to a process.
+    /// The generation of the server process. A connection is only valid for one generation.
     pub process: u64,
-    /// When it starts again, if its process has ended.
+    /// The restart time, if the process is stopped.
     starts_ms: Option<u64>,
-    /// Its process does nothing until then.
+    /// The process is paused until this time.
     paused_until_ms: u64,
-    /// No message passes between it and the others until then.
+    /// The member is partitioned from the others until this time.
     cut_until_ms: u64,
 }
 
@@ -48,7 +48,7 @@ impl Net {
         Net { machines: (1..=count).map(machine).collect(), wires: Vec::new(), now_ms: 0 }
     }
 
-    /// Runs a turn of each member that runs, and delivers their messages.
+    /// Runs one event-loop iteration of each running member, and delivers their messages.
     pub fn step(&mut self) {
         self.now_ms += STEP_MS;
         let now_ms = self.now_ms;
@@ -107,7 +107,7 @@ impl Net {
         }
     }
 
-    /// The member that leads, if somebody does.
+    /// The index of the leader, if there is one.
     pub fn leader(&self) -> Option<usize> {
         let leads = |machine: &Machine| {
             machine.runs(self.now_ms) && machine.bed.server.node().raft().is_leader()
@@ -115,7 +115,7 @@ impl Net {
         self.machines.iter().position(leads)
     }
 
-    /// Whether all members have applied the same, under one leader.
+    /// Whether there is a leader, and all members are ready and have the same applied index.
     pub fn is_settled(&self) -> bool {
         let applied = |machine: &Machine| machine.bed.server.node().applier.applied_index();
         self.leader().is_some()

@@ -1,4 +1,4 @@
-//! Watchers of one stream: each is to hear each change that it wants once, in order, and whole revisions.
+//! Checks the watchers of one stream: each must receive every matching change once, in order, and in whole revisions.
 
 use std::collections::BTreeMap;
 
@@ -14,9 +14,9 @@ use crate::proto::mvccpb::{Event, event::EventType};
 struct Watcher {
     create: WatchCreateRequest,
     range: KeyRange,
-    /// The first revision that it wants; 0 until its creation is heard of.
+    /// The watcher's start revision; 0 until its creation is confirmed.
     first: i64,
-    /// Index in the history of the first change behind those that it has heard.
+    /// Index in the history just after the last change that the watcher has received.
     heard: usize,
 }
 
@@ -41,7 +41,7 @@ impl Watcher {
             && self.range.contains(key_of(event))
     }
 
-    /// Index of the next change that it is to hear.
+    /// Index in the history of the next change that the watcher should receive.
     fn next(&self, history: &History) -> Option<usize> {
         let rest = history.changes.get(self.heard..).unwrap_or_default();
         rest.iter().position(|event| self.wants(event)).map(|at| self.heard + at)
@@ -72,14 +72,14 @@ impl Watches {
         self.watchers.len()
     }
 
-    /// Compares what the stream has said with the history.
+    /// Checks a watch response against the history.
     pub fn hear(&mut self, response: WatchResponse, history: &History) -> Result<(), String> {
         let told = response.header.as_ref().map_or(0, |header| header.revision);
         let id = response.watch_id;
         if id == -1 {
             let is_missing = |watcher: &Watcher| {
                 let next = watcher.next(history).map(|at| revision_of(&history.changes[at]));
-                // It may not have been created when this was said.
+                // The watcher may not have existed when this progress notification was sent.
                 watcher.first > 0 && next.is_some_and(|next| next <= told)
             };
             let missing = self.watchers.iter().find(|(_, watcher)| is_missing(watcher));
@@ -90,7 +90,7 @@ impl Watches {
         }
         let Some(watcher) = self.watchers.get_mut(&id) else {
             if response.canceled {
-                // Its client cancelled it while the news was on its way that a compaction had ended it.
+                // The client cancelled the watcher while a cancellation for compaction was already on its way.
                 return Ok(());
             }
             return Err(format!("there is no watcher {id}: {response:?}"));
@@ -130,7 +130,7 @@ impl Watches {
         Ok(())
     }
 
-    /// Checks that all watchers that are left have heard everything.
+    /// Checks that all remaining watchers have received all their events.
     pub fn check_end(&self, history: &History) -> Result<(), String> {
         for (id, watcher) in &self.watchers {
             if watcher.first == 0 {

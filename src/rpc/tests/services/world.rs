@@ -1,4 +1,4 @@
-//! One run: the members, their clients, and what the test knows of them.
+//! One run of the randomized test: the members, their clients, and the expected state.
 
 use std::collections::BTreeMap;
 
@@ -15,35 +15,35 @@ pub const MEMBERS: u64 = 3;
 pub const ELECTION: &str = "e";
 pub const KEYS: [&str; 6] = ["a", "a1", "a2", "b", "b1", "c"];
 const CLIENTS: usize = 8;
-/// Steps with faults, of [`super::net::STEP_MS`] each.
+/// Number of steps with faults. Each takes [`super::net::STEP_MS`].
 const STEPS: u64 = 2_500;
-/// How many steps may pass until something that has to happen does.
+/// Maximum number of steps to wait for a condition.
 const PATIENCE_STEPS: u64 = 20_000;
 
 pub type Check = Result<(), String>;
 
-/// What a stream is for.
+/// The type of a pending call, with the data needed to check its responses.
 pub enum Call {
-    /// Its answer is not checked, only that it ends.
+    /// The response is not checked, but the call must end.
     Any,
     Write,
-    /// With the revision that had been acknowledged before.
+    /// A range, with the highest revision that was acknowledged before it was sent.
     Range(RangeRequest, i64),
     Contender(usize),
     Watch(Watches),
-    /// With the value that it was told last.
+    /// An observer, with the last leader value that it received.
     Observe(Bytes),
     KeepAlive,
 }
 
 impl Call {
-    /// Whether it goes on for as long as its client wants.
+    /// Whether the call lasts until its client ends it.
     pub fn is_endless(&self) -> bool {
         matches!(self, Call::Watch(_) | Call::Observe(_) | Call::KeepAlive)
     }
 }
 
-/// A client and its calls, each with the time at which it began.
+/// A client and its pending calls, each with its start time.
 pub struct Session {
     pub client: Client,
     pub calls: BTreeMap<u32, (u64, Call)>,
@@ -76,10 +76,10 @@ pub struct World {
     pub holders: Holders,
     pub last_lease: i64,
     last_value: u64,
-    /// The greatest revision that an answer to a write has told.
+    /// The highest revision in any write response.
     pub acknowledged: i64,
     pub compacted: i64,
-    /// Contenders begin anew when they have given up what they had.
+    /// Whether contenders start another round after releasing their lock or leadership.
     pub goes_on: bool,
 }
 
@@ -136,7 +136,7 @@ impl World {
         self.check_deadlines()
     }
 
-    /// There are no more faults: whoever waits gets what it waits for, and everybody hears all.
+    /// Ends all faults, and checks that every waiter succeeds and every watcher and observer catches up.
     fn end(mut self) -> Check {
         self.net.heal();
         for session in self.sessions.values_mut() {
@@ -146,7 +146,7 @@ impl World {
         self.until("all locks and elections end", |world| {
             world.contenders.iter().all(|one| one.state == State::New && one.asked.is_none())
         })?;
-        // Each watcher and each observer has something to hear.
+        // Give each watcher and each observer one more event.
         self.contenders.clear();
         self.add_contender(Kind::Election, ELECTION);
         self.goes_on = true;
@@ -212,7 +212,7 @@ impl World {
         }
     }
 
-    /// The answers to these calls never come.
+    /// Records that the pending calls of a session will never get responses.
     pub fn lose(&mut self, session: Session) {
         for (_, call) in session.calls.into_values() {
             if let Call::Contender(index) = call
@@ -223,7 +223,7 @@ impl World {
         }
     }
 
-    /// A session with a machine that runs.
+    /// Picks a random session whose member is running.
     pub fn pick(&mut self) -> Option<u64> {
         let runs = |session: &Session| self.net.machines[session.client.at].runs(self.net.now_ms);
         let usable = self.sessions.iter().filter(|(_, session)| runs(session));
@@ -231,7 +231,7 @@ impl World {
         self.random.one_of(&ids)
     }
 
-    /// Makes a call, unless nobody can be asked.
+    /// Makes a call on a random session, if any member is running.
     pub fn call(&mut self, path: &str, message: &impl prost::Message, call: Call) {
         let Some(id) = self.pick() else { return };
         let Some(Session { client, calls }) = self.sessions.get_mut(&id) else { return };

@@ -1,6 +1,7 @@
-//! The large requests of one connection, from their first bytes until they are served. `large_requests` moves them on.
+//! Accounts for the memory of large requests, per connection and per server, from their first bytes until they are
+//! served. [`super::large_requests`] moves them through their stages.
 //!
-//! Invariant: a request is removed when its call ends, and gives its share of the budget back when it is dropped.
+//! Invariant: a request is removed when its call ends, and returns its share of the budget when it is dropped.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,11 +48,11 @@ impl Drop for Reservation {
 }
 
 pub(crate) enum Stage {
-    /// The client waits for its window. The number is the size of the request in bytes.
+    /// The client waits for its flow-control window. `bytes` is the size of the request.
     Queued { bytes: usize },
-    /// The client may send since this time.
+    /// The request has its reservation, and the client has been allowed to send since `since_ms`.
     Arriving { since_ms: u64 },
-    /// The message waits for room in the node, and at least until `not_before_ms`.
+    /// The request is complete. It waits for capacity in the node, and at least until `not_before_ms`.
     Complete { caller: Caller, message: Bytes, not_before_ms: u64 },
 }
 
@@ -59,7 +60,7 @@ pub(crate) struct LargeRequest {
     pub stage: Stage,
     pub since_ms: u64,
     pub client_deadline_ms: u64,
-    /// Its socket was not read for a while.
+    /// The request's HTTP/1.1 socket was not read while the request was queued.
     pub was_held: bool,
     reservation: Reservation,
 }
@@ -77,14 +78,14 @@ pub(crate) struct LargeRequests {
     queued: BTreeSet<StreamId>,
     complete: usize,
     reserved_bytes: usize,
-    /// When the client last made progress, and what it has sent since.
+    /// When the client last made progress. `unnoticed_bytes` counts the bytes received since then.
     pub progress_ms: u64,
     unnoticed_bytes: usize,
-    /// The connection is in the intake's list of all connections with large requests.
+    /// Whether the connection is in the server's list of connections with large requests.
     pub is_listed: bool,
-    /// The connection is in the intake's queue for windows.
+    /// Whether the connection is in the server's round-robin queue for windows.
     pub awaits_window: bool,
-    /// The initial window of its streams is narrowed.
+    /// Whether the initial window of the connection's streams is narrowed.
     pub is_narrow: bool,
 }
 
@@ -156,8 +157,8 @@ impl LargeRequests {
         }
     }
 
-    /// Notes that bytes of a large request have arrived. The streams of a connection share one link, so this counts
-    /// for all of them.
+    /// Records that bytes of a large request have arrived. All streams of a connection share one socket, so this counts
+    /// as progress for all of them.
     pub fn received(&mut self, bytes: usize, now_ms: u64) {
         self.unnoticed_bytes += bytes;
         if self.unnoticed_bytes >= limits::UPLOAD_PROGRESS_BYTES {

@@ -1,17 +1,18 @@
-//! Flow control for large requests: their clients wait, instead of being refused or filling the memory.
+//! Input backpressure: clients of large requests wait through flow control, instead of being rejected or filling
+//! memory.
 //!
 //! ```text
-//! Queued --room in the budget--> Arriving --last byte--> Complete --room in the node--> served
+//! Queued --fits the budget--> Arriving --last byte--> Complete --node has capacity--> served
 //! ```
 //!
-//! A request reserves its whole size before its client gets the window for it, so half-received requests cannot
-//! block each other. Connections take turns, and each has only a share of the budget. HTTP/1.1 has no windows; its
-//! socket is not read instead. A request that is complete within its initial window skips the first two stages.
-//! Small requests do not come here.
+//! A request reserves its whole size before its client gets the window for it, so half-received requests cannot block
+//! each other. Connections are served round-robin, and each may use only a share of the budget. HTTP/1.1 has no
+//! windows, so its socket is not read instead. A request that fits into its initial window skips the first two stages.
+//! Small requests bypass this module.
 //!
-//! A waiting call ends when its client cancels it or its deadline passes, when the member applies nothing for the
-//! request timeout, or after [`limits::LARGE_REQUEST_WAIT_MS`]. A client that stalls within a message loses that call if
-//! others wait.
+//! A waiting call ends when its client cancels it, when its deadline passes, when the member applies nothing for the
+//! request timeout, or after [`limits::LARGE_REQUEST_WAIT_MS`]. A call whose client stalls in the middle of a message
+//! fails if other requests are waiting.
 
 use std::collections::VecDeque;
 
@@ -38,13 +39,13 @@ pub(crate) struct LargeRequestQueue {
     budget: Budget,
     /// Connections that have large requests, or narrowed windows.
     listed: Vec<ConnId>,
-    /// Connections with queued requests. They take turns.
+    /// Connections with queued requests, served round-robin.
     round_robin: VecDeque<ConnId>,
     /// Complete requests, oldest first. Each scan removes those that have ended.
     complete: VecDeque<StreamKey>,
-    /// When the first complete request can go on, if it waits only for time to pass.
+    /// When the first complete request may be served, if it only waits for time to pass.
     resume_ms: Option<u64>,
-    /// Clients were not read in the last turn, and no request is served before this time.
+    /// The node was overloaded in the last iteration, so client sockets were not read.
     was_overloaded: bool,
     not_before_ms: u64,
     /// The applied index, and when it last changed.
@@ -65,7 +66,7 @@ impl LargeRequestQueue {
         self.next_scan_ms.min(self.resume_ms.unwrap_or(u64::MAX))
     }
 
-    /// Notes that a request of this connection has to wait. If many do, their initial windows alone would add up.
+    /// Narrows the connection's initial stream window if many large requests wait, because their windows would add up.
     fn note_waiting(&mut self, connection: &mut Connection) {
         if self.budget.requests() >= limits::WIDE_WINDOW_REQUESTS_MAX {
             connection.narrow_windows(true);
@@ -81,7 +82,7 @@ impl LargeRequestQueue {
 }
 
 impl Connection {
-    /// Lets an HTTP/2 client send as much on a stream as it likes.
+    /// Opens the flow-control window of an HTTP/2 stream, so that the client can send freely.
     pub(crate) fn open_window(&mut self, stream: StreamId) {
         if let Some(mut h2) = self.h2() {
             h2.open_window(stream);
@@ -107,12 +108,12 @@ impl Connection {
 }
 
 impl Server {
-    /// A stream has received `bytes`, and they complete no message.
+    /// Handles `bytes` of new data that did not complete a message.
     pub(in crate::rpc) fn await_message(&mut self, id: ConnId, stream: StreamId, bytes: usize) {
         let Some(connection) = self.connections.touch(id) else { return };
         let call = match connection.calls.get(&stream) {
             Some(Call::Open(call)) => call,
-            // Its body is dropped as it comes.
+            // The body of a plain request is discarded as it arrives.
             Some(Call::Plain(_)) => return connection.open_window(stream),
             _ => return,
         };
@@ -121,7 +122,8 @@ impl Server {
         self.await_request(id, stream, bytes, announced, client_deadline_ms);
     }
 
-    /// A stream has received `bytes` of a request that is not complete, and that will have `announced` bytes at most.
+    /// Handles `bytes` of new data of an incomplete request, whose total size is at most `announced`. A large request
+    /// is queued until it fits into the budget.
     pub(in crate::rpc) fn await_request(
         &mut self,
         id: ConnId,
@@ -132,7 +134,7 @@ impl Server {
     ) {
         let Some(connection) = self.connections.get(id) else { return };
         if announced <= LARGE_REQUEST_BYTES {
-            // Padding can use up any window.
+            // Even a small request may need more window, because padding can use it up.
             return connection.open_window(stream);
         }
         let (large_requests, now_ms) = (&mut self.core.large_requests, self.core.now_ms);
@@ -160,7 +162,7 @@ impl Server {
         }
     }
 
-    /// Moves large requests on, as far as there is room now.
+    /// Advances large requests to their next stage, as far as the budget and the node allow.
     pub(in crate::rpc) fn resume_large_requests(&mut self) {
         let core = &mut self.core;
         if core.large_requests.listed.is_empty() {
@@ -173,7 +175,7 @@ impl Server {
         self.core.admit_queued(&mut self.connections);
     }
 
-    /// Ends the requests whose time is over, and restores windows that need not be narrow any more.
+    /// Ends requests that have timed out, and restores narrowed windows once no request waits.
     fn scan_large_requests(&mut self) {
         let Core { large_requests, node, options, now_ms, .. } = &mut self.core;
         let now_ms = *now_ms;
@@ -193,7 +195,7 @@ impl Server {
             let Some(connection) = self.connections.get(*id) else { return false };
             let large = &mut connection.large;
             if node.is_choked() {
-                // The server does not read, so the client is not to blame.
+                // The server is not reading, so the client does not count as stalled.
                 large.progress_ms = now_ms;
             }
             for (stream, request) in large.iter() {
@@ -247,7 +249,7 @@ impl Server {
                 self.core.reply(&mut self.connections, caller, Err(error::TIMEOUT));
             }
             (_, Some(_)) => self.fail(id, stream, error::TIMEOUT),
-            // A call of the gateway begins only when its body is complete.
+            // A gateway call only starts when its body is complete.
             (_, None) => {
                 let error = if is_overdue { error::DEADLINE_EXCEEDED } else { error::TIMEOUT };
                 self.connections.refuse(id, stream, error);
@@ -257,10 +259,10 @@ impl Server {
 }
 
 impl Core {
-    /// Gives windows to queued requests, one of each connection in turn.
+    /// Opens the windows of queued requests that fit into the budget, round-robin by connection.
     fn admit_queued(&mut self, connections: &mut Connections) {
         let large_requests = &mut self.large_requests;
-        // How many connections in a row have used up their share.
+        // Number of consecutive connections that have used up their share.
         let mut skipped = 0;
         while skipped < large_requests.round_robin.len()
             && let Some(id) = large_requests.round_robin.pop_front()
@@ -270,6 +272,7 @@ impl Core {
                 large.awaits_window = false;
                 continue;
             };
+            // A request that exceeds a limit by itself is admitted when nothing else is reserved.
             let fits = |used, max| used == 0 || used + bytes <= max;
             if !fits(large.reserved_bytes(), limits::CONNECTION_LARGE_REQUESTS_BYTES_MAX) {
                 large_requests.round_robin.push_back(id);
@@ -278,7 +281,7 @@ impl Core {
             }
             let used = large_requests.budget.reserved_bytes() + self.node.large_proposal_bytes();
             if !fits(used, limits::LARGE_REQUESTS_BYTES_MAX) {
-                // It stays first, so that smaller requests cannot overtake it for ever.
+                // The connection stays first, so that smaller requests cannot starve this one.
                 return large_requests.round_robin.push_front(id);
             }
             large.admit(stream, self.now_ms);
@@ -293,7 +296,8 @@ impl Core {
         }
     }
 
-    /// Serves a large unary request, or lets it wait for room in the node. `arrived` is what the intake knew of it.
+    /// Serves a large unary request, or queues it until the node has capacity. `arrived` is its record from the earlier
+    /// stages, if it went through them.
     pub(crate) fn call_large(
         &mut self,
         connections: &mut Connections,
@@ -314,7 +318,7 @@ impl Core {
         }
         if matches!(caller.method, Method::Range | Method::Txn) && client_deadline_ms > self.now_ms
         {
-            // Reads need no room in the node.
+            // Reads need no proposal capacity in the node.
             let decoded =
                 DecodedRequest::of(caller.method, message.clone(), self.options.max_txn_ops);
             if matches!(decoded.request, Ok(ValidRequest::Range(_) | ValidRequest::ReadOnly(_))) {
@@ -325,7 +329,8 @@ impl Core {
         if connection.large.reserved_bytes() + message.len() > kept_max {
             return self.reply(connections, caller, Err(error::TOO_MANY_REQUESTS));
         }
-        // A slice would keep the whole buffer alive that the request was read into. A longer message has its own.
+        // Copy a short message, because a slice would keep the whole receive buffer alive. A longer one has its own
+        // buffer.
         let is_slice = message.len() <= crate::h2::FRAME_BYTES_MAX;
         let message = if is_slice { Bytes::copy_from_slice(&message) } else { message };
         let not_before_ms = if was_held { self.now_ms + limits::CANCELLATION_GRACE_MS } else { 0 };
@@ -339,14 +344,14 @@ impl Core {
         large_requests.note_waiting(connection);
     }
 
-    /// The request timeout begins when a large request is served. The client's deadline stays.
+    /// Restarts the request timeout of a large request that has waited. The client's deadline is unchanged.
     pub(crate) fn after_waiting(&self, caller: Caller, client_deadline_ms: u64) -> Caller {
         let own_ms = caller.deadline_ms.max(self.now_ms + self.options.request_timeout_ms);
         let is_clients_deadline = caller.is_clients_deadline || client_deadline_ms < own_ms;
         Caller { deadline_ms: own_ms.min(client_deadline_ms), is_clients_deadline, ..caller }
     }
 
-    /// Serves complete requests in their order, until the node has no room or the turn has done its share.
+    /// Serves complete requests in order, until the node is full or this iteration's budget is spent.
     fn serve_complete(&mut self, connections: &mut Connections) {
         let is_choked = self.node.is_choked();
         if std::mem::replace(&mut self.large_requests.was_overloaded, is_choked) && !is_choked {

@@ -1,8 +1,8 @@
-//! Calls whose connection has too much output waiting: they wait until the client has taken some of it.
+//! Output backpressure: postpones the calls of a connection until its client has read enough of the queued output.
 //!
-//! A range is not begun while [`limits::CONNECTION_OUTPUT_MAX_BYTES`] wait in the connection. All other calls mostly
-//! have short answers, and are served up to twice that: a client that is slow to read its lists goes on writing.
-//! A client that takes nothing at all is told `too many requests` in the end.
+//! A Range does not start while [`limits::CONNECTION_OUTPUT_MAX_BYTES`] are queued on the connection. Other calls
+//! usually have short responses, and are served up to twice that limit, so a client that reads its lists slowly can
+//! still write. If the client reads nothing, its postponed calls eventually fail with `too many requests`.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,13 +13,13 @@ use crate::rpc::method::Method;
 use crate::rpc::transport::connection::{Caller, ConnId, Connections};
 use crate::rpc::{Core, error, limits};
 
-/// The calls of one connection that wait for room in it, by their streams. A call that ends leaves at once.
+/// The postponed calls of one connection, by stream. A call is removed as soon as it ends.
 #[derive(Default)]
 pub struct Postponed {
     ranges: BTreeMap<StreamId, Waiting>,
     others: BTreeMap<StreamId, Waiting>,
     bytes: usize,
-    /// The connection is in [`BlockedConnections`].
+    /// Whether the connection is listed in [`BlockedConnections`].
     is_listed: bool,
 }
 
@@ -51,9 +51,9 @@ impl Postponed {
         }
     }
 
-    /// False when too much waits already.
+    /// Adds a call. Returns false if the postponed calls would exceed their memory limit.
     fn push(&mut self, caller: Caller, message: &Bytes, until_ms: u64) -> bool {
-        // A slice would keep the whole buffer alive that the request was read into.
+        // Copy the message: a slice would keep the whole receive buffer alive.
         let message = Bytes::copy_from_slice(message);
         let call = Waiting { caller, message, until_ms };
         if self.bytes + call.bytes() > limits::CONNECTION_INPUT_MAX_BYTES {
@@ -64,13 +64,14 @@ impl Postponed {
         true
     }
 
-    /// Forgets a call, if it is one of these.
+    /// Removes the postponed call of a stream, if there is one.
     pub fn remove(&mut self, stream: StreamId) {
         let call = self.ranges.remove(&stream).or_else(|| self.others.remove(&stream));
         self.bytes -= call.map_or(0, |call| call.bytes());
     }
 
-    /// Takes out the first call that has room, or has waited too long. `queued`: what waits in the connection.
+    /// Removes and returns the first call that can start or has timed out. `queued` is the connection's unsent output
+    /// in bytes.
     fn next(&mut self, queued: usize, now_ms: u64) -> Option<Waiting> {
         for method in [Method::Range, Method::Put] {
             let first = self.of(method).first_entry();
@@ -86,11 +87,11 @@ impl Postponed {
     }
 }
 
-/// Connections with postponed calls. They take turns.
+/// The connections that have postponed calls, served round-robin.
 #[derive(Default)]
 pub struct BlockedConnections {
     connections: VecDeque<ConnId>,
-    /// The last turn has left calls for which there is room.
+    /// The last iteration ran out of budget while calls were ready to start.
     pub is_behind: bool,
 }
 
@@ -100,7 +101,7 @@ impl BlockedConnections {
     }
 }
 
-/// With so much waiting in its connection, a call of this method has to wait, too.
+/// The amount of unsent output, in bytes, at which calls of this method are postponed.
 pub fn output_limit_for(method: Method) -> usize {
     match method {
         Method::Range => limits::CONNECTION_OUTPUT_MAX_BYTES,
@@ -126,11 +127,11 @@ impl Core {
         }
     }
 
-    /// Goes on with calls for which there is room now, one of each connection after the other, until the turn has done
-    /// its share.
+    /// Starts postponed calls whose connection has free space again, round-robin, until this iteration's budget is
+    /// spent.
     pub(crate) fn resume_postponed(&mut self, connections: &mut Connections) {
         let mut budget = limits::ITERATION_BUDGET_BYTES;
-        // How many connections in a row have no room.
+        // Number of consecutive connections that are still full.
         let mut waiting = 0;
         while budget > 0 && waiting < self.blocked.connections.len() {
             let Some(id) = self.blocked.connections.pop_front() else { break };
@@ -161,7 +162,7 @@ impl Core {
             return self.reply(connections, caller, Err(error::TOO_MANY_REQUESTS));
         }
         if !caller.is_clients_deadline {
-            // The server's patience with a call begins when it begins with the call.
+            // The server's request timeout starts only now, when the call is served.
             caller.deadline_ms = self.now_ms + self.options.request_timeout_ms;
         }
         self.serve(connections, caller, message, None);

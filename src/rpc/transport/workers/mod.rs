@@ -1,16 +1,17 @@
-//! Connections on other threads (`--ringd-threads`), and the batches that pass between the threads.
+//! I/O workers (`--ringd-threads`), which serve connections on other threads, and the batches that they exchange with
+//! the server.
 //!
 //! ```text
-//!            front.rs                           relay.rs, proxy.rs
-//! sockets -- HTTP/2, validation, errands  -- Reports -->  calls, permissions, state
-//!                                        <-- Orders  --
+//!            worker.rs                                      relay.rs, proxy.rs
+//! sockets -- HTTP/2, validation, read jobs  --- events -->  calls, permissions, state
+//!                                           <- commands --
 //! ```
 //!
-//! A [`Front`] knows streams, but no calls: the server decides everything about a call, with the same code as for its
-//! own connections. Connections without HTTP/2 pass through as bytes.
+//! An I/O worker ([`Front`]) handles streams, but not calls: the server decides everything about a call, with the same
+//! code as for its own connections. Connections without HTTP/2 pass through as bytes.
 //!
-//! Both sides are state machines. Batches must arrive in their order, but may take any time. Their sizes are limited: a
-//! front stops reading when its batch is full, and the server counts output as waiting until the front reports it gone.
+//! Both sides are state machines. Batches must arrive in order, but may be delayed. Their size is bounded: a worker
+//! stops reading when its batch is full, and the server counts output as unsent until the worker reports it as sent.
 
 mod proxy;
 mod relay;
@@ -27,7 +28,7 @@ use crate::rpc::services::kv::decode::DecodedRequest;
 use crate::rpc::streaming::read_job::Errand;
 use crate::rpc::{ConnId, ListenerKind};
 
-/// A batch from a front to the server. Connections have the front's IDs, in both directions.
+/// A batch of events from an I/O worker to the server. Batches in both directions use the worker's connection IDs.
 #[derive(Default)]
 pub struct Reports {
     list: Vec<(ConnId, WorkerEvent)>,
@@ -35,7 +36,7 @@ pub struct Reports {
     received_bytes: usize,
     sent_bytes: usize,
     read_jobs_done: usize,
-    /// All output up to the orders with this number has been sent.
+    /// The output of all command batches up to this sequence number has been sent.
     flushed: u64,
 }
 
@@ -46,7 +47,7 @@ enum WorkerEvent {
     Bytes(Bytes),
     Http2,
     Event(Event),
-    /// The first data of a stream, if it is exactly one request for keys.
+    /// The first DATA frame of a stream, if it contains exactly one KV request.
     Request {
         stream: StreamId,
         data: Bytes,
@@ -61,7 +62,7 @@ enum WorkerEvent {
     Closed,
 }
 
-/// A batch from the server to a front.
+/// A batch of commands from the server to an I/O worker.
 #[derive(Default)]
 pub struct Orders {
     list: Vec<(ConnId, WorkerCommand)>,
@@ -72,16 +73,16 @@ pub struct Orders {
     server_state: ServerState,
 }
 
-/// The server-wide state that each front needs.
+/// The server-wide state that each I/O worker needs.
 #[derive(Clone, Copy, Default, PartialEq)]
 struct ServerState {
     is_choked: bool,
     is_stopping: bool,
 }
 
-/// The flags of `Headers` and `Data` end the stream.
+/// A command for one connection of an I/O worker. The `bool` of `Headers` and `Data` is END_STREAM.
 enum WorkerCommand {
-    /// The message of a unary call that has succeeded.
+    /// The response message of a successful unary call.
     Respond(StreamId, Output),
     Headers(StreamId, Output, bool),
     Data(StreamId, Output, bool),

@@ -1,4 +1,4 @@
-//! The server's proxy for a connection on a front. Each operation on it becomes an order to that front.
+//! The server's proxy for a connection on an I/O worker. Each operation on the proxy becomes a command to that worker.
 
 use std::borrow::Cow;
 use std::cell::RefCell;
@@ -13,13 +13,13 @@ use crate::rpc::{ConnId, encode, limits};
 
 pub struct Remote {
     pub worker: usize,
-    /// The front's ID of the connection.
+    /// The worker's ID for the connection.
     pub(super) id: ConnId,
     orders: Rc<RefCell<Orders>>,
-    /// Output that the front has not reported as gone: all of it, and that of streaming answers.
+    /// Bytes that the worker has not yet reported as sent. `queued` has them per stream.
     pub(super) queued_total: usize,
     queued: FxHashMap<StreamId, usize>,
-    /// The front does not read the connection.
+    /// The worker is not reading the connection.
     pub(super) is_paused: bool,
 }
 
@@ -42,7 +42,7 @@ impl Remote {
     fn send(&mut self, bytes: Cow<'_, [u8]>, command: impl FnOnce(Output) -> WorkerCommand) {
         self.queued_total += bytes.len();
         let output = if bytes.len() > limits::COMMAND_COPY_BYTES_MAX {
-            // Spare capacity would wait with it, and no limit would count that.
+            // Free the spare capacity, because no limit would count it while the buffer is queued.
             let mut bytes = bytes.into_owned();
             bytes.shrink_to_fit();
             Output::Moved(bytes)
@@ -64,14 +64,14 @@ impl Remote {
     }
 }
 
-/// The sending side of HTTP/2, on this thread or on a front. The methods are those of [`h2::Connection`].
+/// The sending side of HTTP/2, on this thread or on an I/O worker. The methods mirror those of [`h2::Connection`].
 pub enum Http2<'c> {
     Local(&'c mut h2::Connection),
     Remote(&'c mut Remote),
 }
 
 impl Http2<'_> {
-    /// Answers a unary call that has succeeded.
+    /// Sends the headers, message and trailers of a successful unary call.
     pub fn respond(&mut self, stream: StreamId, message: Vec<u8>) {
         match self {
             Http2::Local(h2) => h2.respond(stream, &encode::HEADERS, message, &encode::TRAILERS_OK),
@@ -137,7 +137,7 @@ impl Http2<'_> {
         }
     }
 
-    /// Open streams are finished, and no new ones are served.
+    /// Sends GOAWAY: open streams may finish, but no new ones are accepted.
     pub fn go_away(&mut self, debug: &'static [u8]) {
         match self {
             Http2::Local(h2) => h2.go_away(ErrorCode::NO_ERROR, debug),

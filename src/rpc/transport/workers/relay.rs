@@ -1,4 +1,4 @@
-//! The server's side of its fronts: it acts on their reports, and collects orders for them.
+//! The server's side of the I/O workers: handles their events, and collects commands for them.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -11,16 +11,16 @@ use crate::rpc::streaming::read_job::Errand;
 use crate::rpc::transport::connection::Protocol;
 use crate::rpc::{ConnId, Endpoint, ListenerKind, Server, limits};
 
-/// The server's state for one front.
+/// The server's state for one I/O worker.
 #[derive(Default)]
 pub struct Relay {
-    /// The next batch. Each connection of the front adds to it.
+    /// The next batch of commands. The proxies of all the worker's connections append to it.
     orders: Rc<RefCell<Orders>>,
-    /// The server's IDs of connections, by those of the front.
+    /// Maps the worker's connection IDs to the server's.
     ids: FxHashMap<ConnId, ConnId>,
     paused: Vec<ConnId>,
     read_jobs: usize,
-    /// The sequence number of the last batch of orders.
+    /// The sequence number of the last batch of commands.
     number: u64,
     server_state: ServerState,
     flushed: u64,
@@ -36,7 +36,7 @@ impl Relay {
         self.read_jobs >= limits::WORKER_BUSY_READ_JOBS
     }
 
-    /// Whether the front has sent all answers. It tells that only after the server has begun to stop.
+    /// Whether the worker has sent all responses. It only reports this once the server is stopping.
     pub fn is_flushed(&self) -> bool {
         self.server_state.is_stopping
             && self.flushed == self.number
@@ -45,7 +45,7 @@ impl Relay {
 }
 
 impl Server {
-    /// Adds a front. Fronts are numbered from 0.
+    /// Creates an I/O worker. Workers are numbered from 0.
     pub fn add_front(&mut self) -> Front {
         self.core.workers.push(Relay::default());
         let options = &self.core.options;
@@ -112,7 +112,7 @@ impl Server {
         self.connections.get(id)?.remote.as_mut()
     }
 
-    /// Forwards a connection's output and state changes to its front. Returns `None` if it has no front.
+    /// Forwards a connection's output and state changes to its I/O worker. Returns `None` if it has no worker.
     pub(in crate::rpc) fn relay(&mut self, id: ConnId) -> Option<()> {
         while self.remote(id)?.queued_total < limits::STREAM_OUTPUT_MAX_BYTES {
             let mut output = Vec::new();
@@ -140,7 +140,8 @@ impl Server {
         Some(())
     }
 
-    /// The next batch for a front. To be asked after `drain_dirty`, if there is room to pass it on.
+    /// Takes the next batch of commands for a worker. Call this after `drain_dirty`, and only if the batch can be
+    /// passed on.
     pub fn take_orders(&mut self, worker: usize) -> Option<Orders> {
         let server_state =
             ServerState { is_choked: self.core.node.is_choked(), is_stopping: self.core.stopping };

@@ -1,4 +1,5 @@
-//! The connections of one additional thread: bytes become reports, and orders become bytes.
+//! The I/O worker: serves the connections of one extra thread. It turns input into events for the server, and the
+//! server's commands into output.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -15,6 +16,7 @@ use crate::rpc::transport::connection::{begins_http2, open_http2};
 use crate::rpc::transport::dispatch::known_method;
 use crate::rpc::{ConnId, Endpoint, ListenerKind, encode, limits};
 
+/// An I/O worker. It handles HTTP/2 for the connections of one thread, and runs their read jobs.
 pub struct Front {
     h2: h2::Limits,
     txn_ops_max: usize,
@@ -23,20 +25,20 @@ pub struct Front {
     dirty: Vec<ConnId>,
     outbox: Outbox,
     read_jobs: ReadJobQueue,
-    /// The sequence number of the last batch of orders.
+    /// The sequence number of the last batch of commands.
     number: u64,
     server_state: ServerState,
     flushed: u64,
     next_scan_ms: u64,
 }
 
-/// The next batch of reports.
+/// The next batch of events for the server.
 #[derive(Default)]
 struct Outbox {
     reports: Reports,
     input_bytes: usize,
     stream_bytes_sent: usize,
-    /// The server may be waiting for something in it. Other news does not wake the server.
+    /// The server may be waiting for an event in this batch. A batch that is not urgent does not wake the server.
     is_urgent: bool,
 }
 
@@ -47,11 +49,12 @@ impl Outbox {
     }
 }
 
+/// The worker's state for one connection.
 struct WorkerConnection {
     kind: ListenerKind,
     is_secure: bool,
     protocol: WireProtocol,
-    /// Output that the server still counts as waiting: all of it, and that of streaming answers.
+    /// Bytes that the server still counts as unsent on this connection. `counted` has them per stream.
     counted_total: usize,
     counted: FxHashMap<StreamId, usize>,
     is_paused: bool,
@@ -61,10 +64,10 @@ struct WorkerConnection {
 }
 
 enum WireProtocol {
-    /// The first bytes, which are too few to tell.
+    /// The bytes received so far, which are too few to detect the protocol.
     Unknown(Vec<u8>),
     Http2(Box<h2::Connection>),
-    /// The server parses this protocol. The queue holds unsent output.
+    /// Any other protocol, which the server parses. The queue holds unsent output.
     Other(VecDeque<Bytes>),
 }
 
@@ -98,7 +101,7 @@ impl Front {
         }
     }
 
-    /// The next batch for the server. To be asked if there is room to pass it on.
+    /// Takes the next batch of events for the server. Call this only if the batch can be passed on.
     pub fn take_reports(&mut self) -> Option<Reports> {
         if !self.outbox.is_urgent && !self.is_full() {
             return None;
@@ -112,7 +115,7 @@ impl Front {
         self.outbox.input_bytes >= limits::REPORTED_BYTES_MAX
     }
 
-    /// Runs the next errand. False if there is none.
+    /// Runs the next read job. Returns false if there is none.
     pub fn run_errand(&mut self) -> bool {
         let Some(read_job) = self.read_jobs.pop() else { return false };
         read_job.run();
@@ -121,7 +124,7 @@ impl Front {
         true
     }
 
-    /// Carries out what is due on idle connections, and releases the news that was not urgent.
+    /// Runs the timers of HTTP/2 connections, and marks pending events as urgent, so that they reach the server.
     pub fn timeout(&mut self, now_ms: u64) {
         if now_ms < self.next_scan_ms {
             return;
@@ -140,12 +143,12 @@ impl Front {
         }
     }
 
-    /// When the thread needs its next turn at the latest.
+    /// The latest time at which this worker must run again.
     pub fn next_deadline(&self, now_ms: u64) -> u64 {
         if self.read_jobs.len() == 0 && self.dirty.is_empty() { self.next_scan_ms } else { now_ms }
     }
 
-    /// Whether a stopping server waits to hear that the sockets have taken all output.
+    /// Whether the server is stopping and waits for confirmation that all output was written to the sockets.
     pub fn awaits_flush(&self) -> bool {
         self.server_state.is_stopping && self.flushed < self.number
     }
@@ -206,7 +209,7 @@ impl WorkerConnection {
         }
     }
 
-    /// Reports output that was sent or dropped.
+    /// Tells the server how much output was sent or dropped.
     fn report_sent(&mut self, id: ConnId, outbox: &mut Outbox) {
         let queued_total = match &self.protocol {
             WireProtocol::Unknown(_) => 0,
@@ -233,8 +236,8 @@ impl WorkerConnection {
     }
 }
 
-/// Decodes and validates a request for keys that has come in one frame, as nearly all do. The server collects other
-/// messages itself, because it keeps the limits on incomplete ones.
+/// Wraps an HTTP/2 event for the server. A KV request that arrived in one frame, as nearly all do, is decoded and
+/// validated here. The server assembles other messages itself, because it enforces the limits on incomplete ones.
 fn event_for_server(event: Event, h2: &mut h2::Connection, txn_ops_max: usize) -> WorkerEvent {
     match event {
         Event::Headers { stream, ref head, .. } => {
