@@ -1,5 +1,5 @@
 //! The text handling of the JSON gateway: URL paths, and conversion between JSON and protobuf, matching grpc-gateway
-//! and Go's `protojson` with etcd's options. `src/rpc/gateway.rs` then runs the request as an ordinary call.
+//! and Go's `protojson` with etcd's options. `src/rpc/http/gateway.rs` then runs the request as an ordinary call.
 
 mod decode;
 mod encode;

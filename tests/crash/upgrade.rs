@@ -35,7 +35,7 @@ const LONG_LOG: &[&str] =
 const ORDERS: [[usize; MEMBERS]; 6] =
     [[0, 1, 2], [1, 2, 0], [2, 0, 1], [0, 2, 1], [1, 0, 2], [2, 1, 0]];
 
-/// Exceeds the number of proposal IDs that a leader remembers per member (`TAKEN_IDS_MAX`, 16,384 in all releases).
+/// Exceeds the number of proposal IDs that a leader remembers per member (`DEDUP_IDS_MAX`, 16,384 in all releases).
 const MANY_WRITES: usize = 17_000;
 const WRITERS: usize = 100;
 
