@@ -41,6 +41,8 @@ pub(super) struct Background {
     pub checkpoint: CheckpointPolicy,
     pub defrag: Defrag,
     scrub: Scrub,
+    /// The scrub window that the driver has not polled yet.
+    scrub_window: Option<Range<u64>>,
     last_slice_ms: u64,
     last_load_ms: u64,
     pace: Pace,
@@ -80,6 +82,7 @@ impl Background {
             checkpoint: CheckpointPolicy::new(now_ms),
             defrag: Defrag::new(defrag_threshold_percent, now_ms),
             scrub: Scrub::new(now_ms),
+            scrub_window: None,
             last_slice_ms: now_ms,
             last_load_ms: now_ms,
             pace: Pace::default(),
@@ -246,13 +249,19 @@ impl Node {
         settled || self.background.is_damaged()
     }
 
-    /// The byte range of the store file that another thread should read before `scrub` is called.
-    pub(super) fn scrub_window(&mut self, now_ms: u64) -> Option<Range<u64>> {
-        self.background.scrub.window(&self.applier.store, now_ms)
+    /// Queues the next scrub window if it is due, and returns it.
+    pub(super) fn schedule_scrub(&mut self, now_ms: u64) -> Option<Range<u64>> {
+        let window = self.background.scrub.window(&self.applier.store, now_ms)?;
+        self.background.scrub_window = Some(window.clone());
+        Some(window)
+    }
+
+    pub(super) fn poll_scrub(&mut self) -> Option<Range<u64>> {
+        self.background.scrub_window.take()
     }
 
     /// Verifies the checksums of the scrub window that has just been read.
-    pub fn scrub(&mut self, now_ms: u64) {
+    pub(super) fn handle_scrub(&mut self, now_ms: u64) {
         if let Err(corruption) = self.background.scrub.verify(&self.applier.store, now_ms) {
             self.report_damage(corruption);
         }

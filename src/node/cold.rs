@@ -22,7 +22,7 @@ use crate::mvcc::Trial;
 use crate::raft::{Entry, EntryKind, LogIndex};
 use crate::store::Missing;
 
-/// Byte ranges of the store file to read into memory. Pass `number` to `Node::pages_loaded` afterwards.
+/// Byte ranges of the store file to read into memory. Pass `number` to `Done::PageLoad` afterwards.
 #[derive(Debug)]
 pub struct PageLoad {
     pub number: u64,
@@ -115,7 +115,7 @@ impl Node {
         load
     }
 
-    pub fn next_page_load(&mut self) -> Option<PageLoad> {
+    pub(super) fn poll_page_load(&mut self) -> Option<PageLoad> {
         let cold = &mut self.cold;
         cold.has_loader = true;
         if cold.wanted.is_empty() || cold.in_flight.len() == COLD_LOADS_MAX {
@@ -126,7 +126,7 @@ impl Node {
         Some(PageLoad { number: cold.next - 1, parts: std::mem::take(&mut cold.wanted) })
     }
 
-    pub fn pages_loaded(&mut self, number: u64) {
+    pub(super) fn handle_page_load(&mut self, number: u64) {
         for part in self.cold.in_flight.remove(&number).unwrap_or_default() {
             self.applier.store.note_found(part);
         }

@@ -78,7 +78,7 @@ impl Node {
 
     /// The next log operation. Returns `None` during a commit delay, in which more entries can join the write;
     /// `answers_sent` returns its length. Passing `u64::MAX` as the time disables the delay.
-    pub fn next_log_op(&mut self, now_us: u64) -> Option<(wal::OpId, wal::Op)> {
+    pub(super) fn poll_log(&mut self, now_us: u64) -> Option<(wal::OpId, wal::Op)> {
         if self.log_write.is_none() && !self.commit_delay.may_begin(self.unanswered(), now_us) {
             return None;
         }
@@ -93,7 +93,7 @@ impl Node {
 
     /// A write to queue behind the one in flight, so that it starts without waiting for the event loop. Later entries
     /// cannot join it, so it is worth requesting only before a long event-loop iteration.
-    pub fn next_log_write_ahead(&mut self) -> Option<(wal::OpId, wal::Op)> {
+    pub(super) fn poll_log_ahead(&mut self) -> Option<(wal::OpId, wal::Op)> {
         self.log.next_write_ahead().inspect(|(id, _)| self.log_write_ahead = Some(*id))
     }
 
@@ -111,7 +111,7 @@ impl Node {
         self.commit_delay.answered(now_us)
     }
 
-    pub fn log_op_done(&mut self, op: wal::OpId, now_us: u64) {
+    pub(super) fn handle_log_done(&mut self, op: wal::OpId, now_us: u64) {
         if let Some((_, began_us)) = self.log_write.take_if(|(id, _)| *id == op) {
             let took_us = now_us.saturating_sub(began_us);
             self.log_write = self.log_write_ahead.take().map(|id| (id, now_us));

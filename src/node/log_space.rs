@@ -26,7 +26,7 @@ struct Wait {
 
 impl Node {
     /// Reports that a log segment could not be created because the disk is full.
-    pub fn log_no_space(&mut self, op: wal::OpId) {
+    pub(super) fn handle_log_no_space(&mut self, op: wal::OpId) {
         self.log.no_space(op);
         self.log_space.retry_ms = Some(self.now_ms + LOG_RETRY_MS);
         if std::mem::take(&mut self.log_space.has_removed) {
@@ -48,7 +48,7 @@ impl Node {
     /// Reports that a write to an existing segment is waiting for disk space. That happens if the file shares its
     /// blocks with a copy, or on a copy-on-write file system. No alarm is raised, because it could not be written
     /// either.
-    pub(crate) fn log_write_no_space(&mut self) {
+    pub(super) fn handle_log_write_blocked(&mut self) {
         if !self.release_held_log() {
             self.checkpoint_oldest_segment();
         }

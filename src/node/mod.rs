@@ -2,12 +2,12 @@
 //! machine.
 //!
 //! The driver (`shell` in production, the simulator in tests) passes in the time, requests and disk completions, and
-//! executes the disk operations that the node returns. The node uses no files, sockets or clocks.
+//! executes the disk operations that the node returns ([`io`]). The node uses no files, sockets or clocks.
 //!
 //! Durability depends on this order:
 //! 1. `propose` wraps a request in an entry and gives it to Raft.
 //! 2. `turn` appends the entries and hard state that Raft wants persisted to the log's open batch.
-//! 3. When the log reports that the batch is durable (`log_op_done`), the node tells Raft (`persisted`). Only that can
+//! 3. When the log reports that the batch is durable (`Done::Log`), the node tells Raft (`persisted`). Only that can
 //!    advance the commit index.
 //! 4. Committed entries are applied in one store transaction together with the applied index.
 //! 5. Outcomes and confirmed reads are collected for `rpc`.
@@ -20,6 +20,7 @@ mod checksum;
 mod cold;
 mod commit_delay;
 mod compactor;
+mod compat;
 mod defrag;
 mod etcd_interop;
 mod events;
@@ -28,6 +29,7 @@ mod founding;
 mod hash_check;
 mod history;
 mod ids;
+pub mod io;
 mod learner_records;
 mod lease_requests;
 mod level;
@@ -35,6 +37,8 @@ mod limits;
 mod log;
 mod log_space;
 mod members;
+#[cfg(test)]
+pub(crate) mod memory_disks;
 mod message;
 mod peers;
 mod proposals;
@@ -190,7 +194,8 @@ pub struct Output {
     pub transferred: Vec<Transferred>,
     /// Messages to send immediately. Any may be lost, but messages to the same member should stay in order.
     pub messages: Vec<(NodeId, PeerMessage)>,
-    /// Byte range of the store file that another thread should read before `Node::scrub` is called.
+    #[doc(hidden)]
+    #[deprecated(note = "poll `Queue::Scrub`")]
     pub scrub_window: Option<Range<u64>>,
 }
 
@@ -260,6 +265,8 @@ pub struct Node {
     cold: Cold,
     /// Number of store operations in flight.
     store_ops_out: usize,
+    /// Whether a `Work::Memory` is in flight.
+    is_preparing_memory: bool,
     /// Another member has reported that this member was removed from the cluster.
     is_removal_confirmed: bool,
     stop_reason: Option<StopReason>,
@@ -407,6 +414,7 @@ impl Node {
             read_back: ReadBack::default(),
             cold: Cold::default(),
             store_ops_out: 0,
+            is_preparing_memory: false,
             is_removal_confirmed: false,
             stop_reason: None,
             nospace_retry_ms: 0,
@@ -590,7 +598,9 @@ impl Node {
         output.refusals.append(&mut self.refusals);
         output.messages.append(&mut self.messages);
         output.transferred.append(&mut self.transferred);
-        output.scrub_window = output.scrub_window.take().or_else(|| self.scrub_window(now_ms));
+        if let Some(window) = self.schedule_scrub(now_ms) {
+            compat::announce_scrub(output, window);
+        }
         // After a disarm, NOSPACE may be raised again without waiting for the retry interval.
         if output.notices.contains(&Notice::AlarmsChanged) {
             self.nospace_retry_ms = 0;
@@ -855,7 +865,7 @@ impl Node {
         }
     }
 
-    pub fn next_store_op(&mut self) -> Option<(store::OpId, store::Op)> {
+    fn poll_store(&mut self) -> Option<(store::OpId, store::Op)> {
         let installing = self.incoming.as_ref().is_some_and(Incoming::is_installing);
         // A checkpoint must not get ahead of entries that were committed by force; see `forced_to`.
         let is_forced = self.raft.persisted_index() < self.forced_to;
@@ -867,7 +877,7 @@ impl Node {
         Some(next)
     }
 
-    pub fn store_op_done(&mut self, op: store::OpId, now_ms: u64) {
+    fn handle_store_done(&mut self, op: store::OpId, now_ms: u64) {
         self.store_ops_out -= 1;
         let before = self.applier.store.durable_mark();
         self.applier.store.op_done(op);
@@ -886,7 +896,7 @@ impl Node {
     }
 
     /// Reports that the store file could not grow because the disk is full.
-    pub fn store_no_space(&mut self, op: store::OpId, now_ms: u64) {
+    fn handle_store_no_space(&mut self, op: store::OpId, now_ms: u64) {
         self.store_ops_out -= 1;
         self.applier.store.no_space(op);
         if !self.applier.store.checkpoint_running() {

@@ -55,7 +55,7 @@ impl LogReads {
 
 #[derive(Default)]
 pub(super) struct ReadBack {
-    reads: LogReads,
+    pub reads: LogReads,
     scans: Vec<Scan>,
     /// The member for which the current read, or else the last one, was made.
     reader: Option<NodeId>,
@@ -166,10 +166,6 @@ impl Scan {
 }
 
 impl Node {
-    pub fn log_reads(&self) -> &LogReads {
-        &self.read_back.reads
-    }
-
     /// Processes a completed log read, sends its entries, and requests the next read.
     pub(super) fn read_back(&mut self) {
         let ReadBack { reads, scans, reader, is_reading, .. } = &mut self.read_back;

@@ -22,57 +22,17 @@ mod upkeep;
 mod users;
 
 use std::collections::{BTreeMap, HashMap};
-use std::io;
 
-use bytes::Bytes;
 use prost::Message;
 
+use super::io::{Now, Queue};
+use super::memory_disks::MemoryDisks;
 use super::*;
 use crate::membership::Cluster;
 use crate::mvcc::MvccError;
 use crate::proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
 use crate::store::MemoryDisk;
-use wal::{SegmentId, SegmentSource};
-
-const SECTOR: usize = 512;
-
-/// In-memory log segment files, with at most one write in flight.
-#[derive(Default)]
-struct LogDisk {
-    files: BTreeMap<SegmentId, Vec<u8>>,
-    in_flight: Option<(wal::OpId, SegmentId, u64, Vec<u8>)>,
-    /// The disk is full, so creating a segment fails. `refused` counts the failed attempts.
-    is_full: bool,
-    refused: u32,
-}
-
-impl SegmentSource for LogDisk {
-    fn list(&mut self) -> io::Result<Vec<(SegmentId, u64)>> {
-        Ok(self.files.iter().map(|(id, file)| (*id, file.len() as u64)).collect())
-    }
-
-    fn read(&mut self, segment: SegmentId) -> io::Result<wal::Content> {
-        Ok(Box::new(self.files[&segment].clone()))
-    }
-}
-
-impl LogDisk {
-    fn write(&mut self, segment: SegmentId, offset: u64, data: &[u8]) {
-        let file = self.files.get_mut(&segment).expect("created before it is written");
-        file[offset as usize..][..data.len()].copy_from_slice(data);
-    }
-
-    /// Simulates a crash: any subset of the sectors of the write in flight may have reached the disk.
-    fn crash(&mut self, random: &mut Random) {
-        let Some((_, segment, offset, data)) = self.in_flight.take() else { return };
-        let kind = random.below(3);
-        for (index, sector) in data.chunks(SECTOR).enumerate() {
-            if kind == 0 || (kind == 1 && random.below(2) == 0) {
-                self.write(segment, offset + (index * SECTOR) as u64, sector);
-            }
-        }
-    }
-}
+use wal::SegmentId;
 
 struct Random(u64);
 
@@ -84,10 +44,7 @@ impl Random {
 }
 
 struct Bed {
-    log: LogDisk,
-    store: MemoryDisk,
-    /// The disk for an incoming snapshot.
-    incoming: Option<MemoryDisk>,
+    disks: MemoryDisks,
     node: Option<Node>,
     output: Output,
     now_ms: u64,
@@ -118,11 +75,8 @@ impl Bed {
 
     /// A member with new disks that has not been started.
     fn stopped(id: u64, founding: Cluster, joins: bool) -> Bed {
-        let options = store::Options { store_id: id };
         Bed {
-            log: LogDisk::default(),
-            store: MemoryDisk::new(256 << 20, &options),
-            incoming: None,
+            disks: MemoryDisks::new(id),
             node: None,
             output: Output::default(),
             now_ms: 0,
@@ -140,11 +94,7 @@ impl Bed {
 
     /// Serves the node's pending read of a log segment, if any.
     fn read_log(&mut self) {
-        let Bed { node, log, .. } = self;
-        let reads = node.as_ref().expect("started").log_reads();
-        let Some(LogRead { segment, offset, bytes }) = reads.next() else { return };
-        let file = log.files.get(&segment).map(|file| &file[offset as usize..]);
-        reads.done(file.map(|file| Bytes::copy_from_slice(&file[..bytes.min(file.len())])));
+        self.drive_one(Queue::LogRead, u64::MAX);
     }
 
     fn compact(&mut self, revision: i64) {
@@ -162,16 +112,13 @@ impl Bed {
         let passes = self.node().scrub_counts().passes;
         while self.node().scrub_counts().passes == passes {
             self.turn();
-            let now_ms = self.now_ms;
-            if self.output.scrub_window.take().is_some() {
-                self.node().scrub(now_ms);
-            }
+            self.drive_one(Queue::Scrub, u64::MAX);
         }
     }
 
     fn start(&mut self) {
         self.starts += 1;
-        let store = self.store.open().unwrap();
+        let store = self.disks.store.open().unwrap();
         let (cluster, member) = crate::apply::identity(&store)
             .unwrap()
             .unwrap_or_else(|| (self.founding.clone(), self.id));
@@ -209,11 +156,11 @@ impl Bed {
         if self.forces_new_cluster {
             recovered = recovered.forcing_new_cluster();
         }
-        let log = wal::recover(&mut self.log, &mut |record| {
+        let log = wal::recover(&mut self.disks.log, &mut |record| {
             recovered.visit(record.kind, record.index, record.bytes());
         })
         .unwrap();
-        self.incoming = None;
+        self.disks.incoming = None;
         let small = wal::Options { segment_bytes: 256 << 10, batch_bytes: 64 << 10 };
         let log = wal::Writer::new(small, log);
         self.node = Some(Node::new(applier, log, recovered, options, self.now_ms).unwrap());
@@ -231,43 +178,25 @@ impl Bed {
         node.background(*now_ms).unwrap();
     }
 
+    /// Performs the next work of `queue`. Returns false if there is none.
+    fn drive_one(&mut self, queue: Queue, now_us: u64) -> bool {
+        let node = self.node.as_mut().expect("started");
+        self.disks.drive_one(node, queue, Now { ms: self.now_ms, us: now_us })
+    }
+
     /// Starts the pending log operations. A write stays in flight.
     fn start_log_ops(&mut self) {
-        while let Some((id, op)) = self.node().next_log_op(u64::MAX) {
-            self.begin_log_op(id, op);
-        }
+        while self.drive_one(Queue::Log, u64::MAX) {}
     }
 
     /// Starts the next log write, if the node has one ready at `now_us`.
     fn begin_log_write(&mut self, now_us: u64) -> bool {
-        while let Some((id, op)) = self.node().next_log_op(now_us) {
-            self.begin_log_op(id, op);
-            if self.log.in_flight.is_some() {
+        while self.drive_one(Queue::Log, now_us) {
+            if self.disks.log.in_flight.is_some() {
                 return true;
             }
         }
         false
-    }
-
-    fn begin_log_op(&mut self, id: wal::OpId, op: wal::Op) {
-        match op {
-            wal::Op::Create { .. } if self.log.is_full => {
-                self.log.refused += 1;
-                self.node().log_no_space(id);
-            }
-            wal::Op::Create { segment, bytes } => {
-                self.log.files.insert(segment, vec![0; bytes as usize]);
-                self.node().log_op_done(id, u64::MAX);
-            }
-            wal::Op::Write { segment, offset, data } => {
-                assert!(self.log.in_flight.is_none(), "one write at a time");
-                self.log.in_flight = Some((id, segment, offset, data.as_slice().to_vec()));
-            }
-            wal::Op::Remove { segment } => {
-                self.log.files.remove(&segment);
-                self.node().log_op_done(id, u64::MAX);
-            }
-        }
     }
 
     fn finish_log_write(&mut self) {
@@ -275,53 +204,23 @@ impl Bed {
     }
 
     fn finish_log_write_at(&mut self, now_us: u64) {
-        if let Some((id, segment, offset, data)) = self.log.in_flight.take() {
-            self.log.write(segment, offset, &data);
-            self.node().log_op_done(id, now_us);
-        }
+        let Some(node) = &mut self.node else { return };
+        self.disks.log.finish_write(node, Now { ms: self.now_ms, us: now_us });
     }
 
     fn store_op(&mut self) {
-        let now_ms = self.now_ms;
-        if let Some((id, op)) = self.node().next_store_op() {
-            self.store.apply(&op);
-            self.node().store_op_done(id, now_ms);
-        }
+        self.drive_one(Queue::Store, u64::MAX);
     }
 
     /// Executes the next operation for an incoming snapshot. Returns false if there is none.
     fn snapshot_op(&mut self) -> bool {
-        let now_ms = self.now_ms;
-        let Some(op) = self.node().next_snapshot_op() else { return false };
-        match op {
-            SnapshotOp::Import(_) => unreachable!("there are no etcd members"),
-            SnapshotOp::Create => {
-                let options = store::Options { store_id: self.id << 32 | now_ms };
-                let disk = MemoryDisk::new(64 << 20, &options);
-                let store = disk.open().unwrap();
-                self.incoming = Some(disk);
-                self.node().snapshot_created(store);
-            }
-            SnapshotOp::Store(id, op) => {
-                self.incoming.as_ref().expect("created before").apply(&op);
-                self.node().snapshot_store_op_done(id);
-            }
-            SnapshotOp::Install => {
-                self.store = self.incoming.take().expect("created before");
-                self.node().snapshot_installed(now_ms);
-            }
-            SnapshotOp::Discard => {
-                self.incoming = None;
-                self.node().snapshot_discarded();
-            }
-        }
-        true
+        self.drive_one(Queue::Snapshot, u64::MAX)
     }
 
     fn crash(&mut self, random: &mut Random) {
         self.node = None;
         self.output = Output::default();
-        self.log.crash(random);
+        self.disks.log.crash(|bound| random.below(bound));
         self.start();
     }
 
@@ -451,23 +350,23 @@ fn without_commit_delay_next_log_write_starts_before_apply() {
 fn log_segment_creation_is_retried_on_a_full_disk() {
     let mut bed = Bed::new();
     bed.settle();
-    bed.log.is_full = true;
-    while bed.log.refused == 0 {
+    bed.disks.log.is_full = true;
+    while bed.disks.log.refused == 0 {
         bed.put("k", &"x".repeat(20_000));
         bed.settle();
     }
     let refused_at_ms = bed.now_ms;
     bed.settle();
     assert!(bed.node().applier.alarms.active(AlarmType::Nospace));
-    assert_eq!(bed.log.refused, 1, "the retry must wait");
-    while bed.log.refused == 1 {
+    assert_eq!(bed.disks.log.refused, 1, "the retry must wait");
+    while bed.disks.log.refused == 1 {
         bed.settle();
     }
     assert!(bed.now_ms >= refused_at_ms + limits::LOG_RETRY_MS);
     assert!(bed.now_ms < refused_at_ms + 2 * limits::LOG_RETRY_MS);
-    bed.log.is_full = false;
-    let segments = bed.log.files.len();
-    while bed.log.files.len() == segments {
+    bed.disks.log.is_full = false;
+    let segments = bed.disks.log.files.len();
+    while bed.disks.log.files.len() == segments {
         bed.settle();
         assert!(bed.now_ms < refused_at_ms + 4 * limits::LOG_RETRY_MS);
     }
@@ -480,7 +379,7 @@ fn a_read_does_not_wait_for_a_write_in_flight() {
     bed.put("k", "v");
     bed.turn();
     bed.start_log_ops();
-    assert!(bed.log.in_flight.is_some());
+    assert!(bed.disks.log.in_flight.is_some());
     let read = bed.node().read();
     bed.turn();
     assert_eq!(bed.output.reads, [read]);
@@ -600,16 +499,16 @@ fn log_segments_are_removed_only_after_a_durable_checkpoint() {
         bed.start_log_ops();
         bed.finish_log_write();
         bed.turn();
-        assert!(bed.log.files.len() > round / 40, "a segment was removed too early");
+        assert!(bed.disks.log.files.len() > round / 40, "a segment was removed too early");
     }
-    let before = bed.log.files.len();
+    let before = bed.disks.log.files.len();
     let ticket = bed.node().start_defragment();
     while !bed.node().defragmented(ticket) {
         bed.turn();
         bed.store_op();
     }
     bed.settle();
-    assert!(bed.log.files.len() < before, "{before} segments are still there");
+    assert!(bed.disks.log.files.len() < before, "{before} segments are still there");
     let durable = bed.node().applier.store.durable_mark();
     assert!(durable > 200, "{durable}");
     bed.crash(&mut Random(1));
@@ -758,10 +657,10 @@ fn scrubber_finds_a_corrupt_page_and_raises_the_alarm() {
     bed.scrub();
     assert_eq!(bed.node().scrub_counts().damaged_pages, 0);
     // Flip a bit in a leaf that has not been read since the restart.
-    let mut image = bed.store.image();
+    let mut image = bed.disks.store.image();
     let at = image.windows(500).position(|bytes| bytes == [b'x'; 500]).unwrap() + 100;
     image[at] ^= 4;
-    bed.store = MemoryDisk::with_image(64 << 20, &image);
+    bed.disks.store = MemoryDisk::with_image(64 << 20, &image);
     bed.crash(&mut Random(1));
     bed.settle();
     assert!(!bed.node().applier.alarms.active(AlarmType::Corrupt));
@@ -806,7 +705,7 @@ fn scrubber_finds_a_corrupt_page_and_raises_the_alarm() {
     bed.settle();
     assert!(bed.node().applier.alarms.active(AlarmType::Corrupt));
     // After a repair, the page is served and background work resumes.
-    bed.store.apply(&store::Op::Write { offset: at as u64, data: vec![b'x'] });
+    bed.disks.store.apply(&store::Op::Write { offset: at as u64, data: vec![b'x'] });
     disarm(&mut bed);
     bed.put("k0000", "new");
     bed.settle();

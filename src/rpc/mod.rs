@@ -37,6 +37,7 @@
 //! | `metrics/` | Prometheus metrics |
 
 mod access;
+mod compat;
 mod encode;
 mod error;
 mod http;
@@ -67,9 +68,10 @@ use rustc_hash::FxHashMap;
 
 use crate::apply::{FOUNDING_INDEX, Notice};
 use crate::h2;
-use crate::node::{Node, Output, PageLoad, PeerMessage, SnapshotOp, StopReason};
+use crate::node::io::{Done, Io, Now, Queue, Work};
+use crate::node::{Node, Output, PeerMessage, StopReason};
 use crate::raft::NodeId;
-use crate::store::{self, Corruption, Store};
+use crate::store::Corruption;
 use encode::Header;
 use http::debug::Traces;
 use http::gateway::GatewayBuffers;
@@ -426,10 +428,6 @@ impl Server {
         self.core.node.stop_reason()
     }
 
-    pub fn next_log_op(&mut self, now_us: u64) -> Option<(wal::OpId, wal::Op)> {
-        self.core.node.next_log_op(now_us)
-    }
-
     /// Whether the next event-loop iteration will take about as long as a log write, or longer.
     pub fn has_long_work(&self) -> bool {
         let core = &self.core;
@@ -438,92 +436,39 @@ impl Server {
             || core.watch.is_behind
     }
 
-    /// See [`Node::next_log_write_ahead`].
-    pub fn next_log_write_ahead(&mut self) -> Option<(wal::OpId, wal::Op)> {
-        self.core.node.next_log_write_ahead()
-    }
-
-    pub fn log_op_done(&mut self, op: wal::OpId, now_us: u64) {
-        self.core.node.log_op_done(op, now_us);
-    }
-
-    /// The answers of a turn are sent. In how many microseconds the log is to be asked again.
+    /// Reports that the responses of this iteration were sent. If the next log write is delayed, returns the maximum
+    /// delay in microseconds.
     pub fn answers_sent(&mut self, now_us: u64) -> Option<u64> {
         self.core.node.answers_sent(now_us)
     }
 
-    pub fn log_no_space(&mut self, op: wal::OpId) {
-        self.core.node.log_no_space(op);
-    }
-
-    pub(crate) fn log_write_no_space(&mut self) {
-        self.core.node.log_write_no_space();
-    }
-
-    pub fn next_store_op(&mut self) -> Option<(store::OpId, store::Op)> {
-        self.core.node.next_store_op()
-    }
-
-    pub fn store_op_done(&mut self, op: store::OpId, now_ms: u64) {
-        self.core.node.store_op_done(op, now_ms);
-    }
-
-    /// Pages that requests wait for, to be read into memory on another thread.
-    pub fn next_page_load(&mut self) -> Option<PageLoad> {
-        self.core.node.next_page_load()
-    }
-
-    pub fn pages_loaded(&mut self, number: u64) {
-        self.core.node.pages_loaded(number);
+    /// Resumes the requests that waited for page load `number`.
+    fn handle_page_load(&mut self, number: u64) {
+        self.core
+            .node
+            .handle_io(Done::PageLoad(number), Now::without_commit_delay(self.core.now_ms));
         let kv = &mut self.core.kv;
         kv.loaded.extend(kv.cold.remove(&number).unwrap_or_default());
     }
+}
 
-    /// Bytes of the store's file to be read on another thread before `scrub` is called.
-    pub fn take_scrub_window(&mut self) -> Option<std::ops::Range<u64>> {
-        self.core.output.scrub_window.take()
+/// The server adds its own work to that of the node.
+impl Io for Server {
+    #[inline]
+    fn poll_io(&mut self, queue: Queue, now: Now) -> Option<Work> {
+        match queue {
+            Queue::Password => self.poll_password().map(|(number, op)| Work::Password(number, op)),
+            Queue::Job => self.core.read_jobs.pop().map(|job| Work::Job(Box::new(|| job.run()))),
+            _ => self.core.node.poll_io(queue, now),
+        }
     }
 
-    pub fn scrub(&mut self, now_ms: u64) {
-        self.core.node.scrub(now_ms);
-    }
-
-    /// Memory for the store's dirty pages, made ready by another thread.
-    pub fn give_store_memory(&mut self, memory: store::FrameMemory) {
-        self.core.node.applier.store.give_memory(memory);
-    }
-
-    pub fn store_no_space(&mut self, op: store::OpId, now_ms: u64) {
-        self.core.node.store_no_space(op, now_ms);
-    }
-
-    /// The next thing to do to the file of a state that arrives from another member.
-    pub fn next_snapshot_op(&mut self) -> Option<SnapshotOp> {
-        self.core.node.next_snapshot_op()
-    }
-
-    pub fn snapshot_created(&mut self, store: Store) {
-        self.core.node.snapshot_created(store);
-    }
-
-    pub fn snapshot_store_op_done(&mut self, op: store::OpId) {
-        self.core.node.snapshot_store_op_done(op);
-    }
-
-    pub fn snapshot_no_space(&mut self, op: Option<store::OpId>) {
-        self.core.node.snapshot_no_space(op);
-    }
-
-    pub fn snapshot_unusable(&mut self) {
-        self.core.node.snapshot_unusable();
-    }
-
-    pub fn snapshot_discarded(&mut self) {
-        self.core.node.snapshot_discarded();
-    }
-
-    pub fn snapshot_installed(&mut self, now_ms: u64) {
-        self.core.node.snapshot_installed(now_ms);
+    fn handle_io(&mut self, done: Done, now: Now) {
+        match done {
+            Done::Password(number, done) => self.handle_password(number, done),
+            Done::PageLoad(number) => self.handle_page_load(number),
+            done => self.core.node.handle_io(done, now),
+        }
     }
 }
 

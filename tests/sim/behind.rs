@@ -2,6 +2,7 @@
 //! leader's log.
 
 use ringd::node::SnapshotOp;
+use ringd::node::io::{self, Io, Queue, SnapshotDone, Work};
 use ringd::store::{self, Store};
 
 use crate::disk::{Done, StoreDisk};
@@ -12,11 +13,14 @@ impl World {
     /// Reads log entries that a lagging member needs and that are no longer in memory. The read takes no simulated
     /// time.
     pub fn read_log(&mut self, id: u64) {
-        let Some(member) = self.members.get(&id) else { return };
-        let Some(process) = member.process.as_ref() else { return };
-        let reads = process.server.node().log_reads();
-        if let Some(read) = reads.next() {
-            reads.done(member.log_disk.read_part(read));
+        let now = self.io_time(id);
+        let Some(member) = self.members.get_mut(&id) else { return };
+        let Some(process) = member.process.as_mut() else { return };
+        let has_read = process.server.drive_one(Queue::LogRead, now, |work| match work {
+            Work::LogRead(read) => Some(io::Done::LogRead(member.log_disk.read_part(read))),
+            _ => unreachable!("no other queue is polled"),
+        });
+        if has_read {
             self.count("reads of the log for members that are behind");
         }
     }
@@ -56,25 +60,24 @@ impl World {
 
     /// Tells the node that an operation on the incoming snapshot's file has completed.
     pub fn snapshot_answer(&mut self, id: u64, op: SnapshotOp, full: bool) {
-        let now_us = self.now_us;
+        let now = self.io_time(id);
         let Some(member) = self.members.get_mut(&id) else { return };
-        let now_ms = member.clock.ms(now_us);
         let Some(process) = member.process.as_mut() else { return };
-        let node = process.server.node_mut();
         let is_install = op == SnapshotOp::Install;
-        match op {
-            SnapshotOp::Create if full => node.snapshot_no_space(None),
+        let done = match op {
+            SnapshotOp::Create if full => SnapshotDone::NoSpace(None),
             SnapshotOp::Create => {
                 let (map, len) = member.incoming.as_mut().expect("created").map();
                 let store = Store::open(map, len, store::Options::default()).expect("a new store");
-                node.snapshot_created(store);
+                SnapshotDone::Created(Box::new(store))
             }
-            SnapshotOp::Store(op, _) if full => node.snapshot_no_space(Some(op)),
-            SnapshotOp::Store(op, _) => node.snapshot_store_op_done(op),
-            SnapshotOp::Install => node.snapshot_installed(now_ms),
-            SnapshotOp::Discard => node.snapshot_discarded(),
-            SnapshotOp::Import(_) => node.snapshot_unusable(),
-        }
+            SnapshotOp::Store(op, _) if full => SnapshotDone::NoSpace(Some(op)),
+            SnapshotOp::Store(op, _) => SnapshotDone::Store(op),
+            SnapshotOp::Install => SnapshotDone::Installed,
+            SnapshotOp::Discard => SnapshotDone::Discarded,
+            SnapshotOp::Import(_) => SnapshotDone::Unusable,
+        };
+        process.server.handle_io(io::Done::Snapshot(done), now);
         if is_install {
             process.is_state_replaced = true;
             self.count("snapshots installed");

@@ -38,11 +38,7 @@ pub enum Input {
     Peer(SocketId, Packet),
     Client(Conn, Sent),
     Mail(Mail),
-    Loaded(u64),
-    LogDone(wal::OpId),
-    LogFull(wal::OpId),
-    StoreDone(store::OpId),
-    StoreFull(store::OpId),
+    Io(ringd::node::io::Done),
     /// A completed operation on the incoming snapshot's file. The flag is true if the disk was full.
     Snapshot(SnapshotOp, bool),
 }

@@ -1,6 +1,7 @@
 //! The simulated I/O workers of a member. Batches between threads stay in order, and each has a random delay.
 
-use ringd::rpc::{Endpoint, Errand, Front, Orders, Reports, Server};
+use ringd::node::io::{Io, Queue, Work};
+use ringd::rpc::{Endpoint, Front, Orders, Reports, Server};
 
 use crate::calls::Conn;
 use crate::member::{Input, Process};
@@ -23,7 +24,7 @@ pub enum Mail {
     /// Events from an I/O worker, with the signal that they carry for a connection's calls.
     Reports(usize, Reports, Option<(Conn, Signal)>),
     Orders(usize, Orders),
-    Errand(Errand),
+    Job(Box<dyn FnOnce() + Send>),
 }
 
 impl Process {
@@ -47,7 +48,7 @@ impl World {
         let last_us = match mail {
             Mail::Reports(thread, ..) => &mut threads[thread].arrival_us[0],
             Mail::Orders(thread, _) => &mut threads[thread].arrival_us[1],
-            Mail::Errand(_) => &mut 0,
+            Mail::Job(_) => &mut 0,
         };
         at_us = at_us.max(*last_us);
         *last_us = at_us;
@@ -72,7 +73,7 @@ impl World {
             Mail::Orders(thread, orders) => {
                 self.process(id).threads[thread].front.receive_orders(orders)
             }
-            Mail::Errand(errand) => errand.run(),
+            Mail::Job(job) => job(),
         }
     }
 
@@ -96,8 +97,9 @@ impl World {
             self.process(id).threads[thread].front.timeout(now_ms);
             self.report(id, thread, None);
         }
-        while let Some(errand) = self.process(id).server.next_errand() {
-            self.post(id, Mail::Errand(errand));
+        let now = self.io_time(id);
+        while let Some(Work::Job(job)) = self.process(id).server.poll_io(Queue::Job, now) {
+            self.post(id, Mail::Job(job));
         }
     }
 }

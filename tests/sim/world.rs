@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
 use ringd::mutants::{self, Mutant};
+use ringd::node::io::{self, Io, Now, Queue, Work};
 use ringd::node::{PageLoad, SnapshotOp, StopReason};
 use ringd::store;
 use rustc_hash::FxHashMap;
@@ -381,7 +382,7 @@ impl World {
     /// Runs one event-loop iteration of a member, with the same steps as the production shell.
     fn turn(&mut self, id: u64) {
         let (now_us, now_ms) = (self.now_us, self.own_ms(id));
-        let log_us = if self.odds.holds_writes { now_us } else { u64::MAX };
+        let now = self.io_time(id);
         while let Some(input) = self.process(id).inbox.pop_front() {
             let server = &mut self.process(id).server;
             match input {
@@ -389,14 +390,13 @@ impl World {
                 Input::Peer(socket, packet) => self.receive_packet(id, socket, packet),
                 Input::Client(conn, sent) => self.serve(id, conn, sent),
                 Input::Mail(mail) => self.open_mail(id, mail),
-                Input::LogDone(op) => {
-                    server.log_op_done(op, log_us);
-                    self.check_laws(id);
+                Input::Io(done) => {
+                    let is_log = matches!(done, io::Done::Log(_));
+                    server.handle_io(done, now);
+                    if is_log {
+                        self.check_laws(id);
+                    }
                 }
-                Input::Loaded(number) => server.pages_loaded(number),
-                Input::LogFull(op) => server.log_no_space(op),
-                Input::StoreDone(op) => server.store_op_done(op, now_ms),
-                Input::StoreFull(op) => server.store_no_space(op, now_ms),
                 Input::Snapshot(op, full) => self.snapshot_answer(id, op, full),
             }
         }
@@ -409,9 +409,7 @@ impl World {
         process.server.turn(now_ms).expect("a sound store");
         process.is_open = process.is_open || process.server.is_ready();
         // The scrubber's read takes no simulated time.
-        if process.server.take_scrub_window().is_some() {
-            process.server.scrub(now_ms);
-        }
+        process.server.drive(&[Queue::Scrub], now, |_| Some(io::Done::Scrub));
         let node = process.server.node();
         let what = What::Turn {
             term: node.raft().term().0,
@@ -528,49 +526,54 @@ impl World {
 
     // Disks.
 
+    /// The time as member `id` sees it in its I/O calls.
+    pub fn io_time(&mut self, id: u64) -> Now {
+        let us = if self.odds.holds_writes { self.now_us } else { u64::MAX };
+        Now { ms: self.own_ms(id), us }
+    }
+
     fn start_disk_ops(&mut self, id: u64) {
-        let now_us = self.now_us;
+        let (now_us, now) = (self.now_us, self.io_time(id));
         let mut events = Vec::new();
         let Some(member) = self.members.get_mut(&id) else { return };
         let Some(process) = member.process.as_mut() else { return };
         let mut logged = Vec::new();
-        let log_us = if self.odds.holds_writes { now_us } else { u64::MAX };
-        let next = |server: &mut ringd::rpc::Server| match server.next_log_op(log_us) {
-            None if self.odds.writes_ahead => server.next_log_write_ahead().map(|op| (op, true)),
-            op => op.map(|op| (op, false)),
-        };
-        while let Some(((op_id, op), is_ahead)) = next(&mut process.server) {
-            if let wal::Op::Write { segment, offset, data } = &op {
+        let log = if self.odds.writes_ahead { Queue::LogAhead } else { Queue::Log };
+        let queues = [log, Queue::Store, Queue::Snapshot, Queue::PageLoad];
+        process.server.drive(&queues, now, |work| {
+            if let Work::Log(op_id, op) | Work::LogAhead(op_id, op) = &work
+                && let wal::Op::Write { segment, offset, data } = op
+            {
                 let records = Record::of_write(*segment, *offset, data);
-                logged.extend(member.shadow.write(op_id, records));
+                logged.extend(member.shadow.write(*op_id, records));
             }
-            if is_ahead {
-                process.write_ahead = Some((op_id, op));
-                continue;
-            }
-            member.log_disk.start(op_id, op);
-            let (least, most) = self.odds.log_write_us;
-            let took_us = member.random.between(least, most);
-            events.push((now_us + took_us, Event::LogDone(member.incarnation, op_id)));
-        }
-        while let Some((op_id, op)) = process.server.next_store_op() {
-            member.store_disk.start(op_id, op, &mut member.random);
-            let (least, most) = self.odds.store_op_us;
-            let took_us = member.random.between(least, most);
-            events.push((now_us + took_us, Event::StoreDone(member.incarnation, op_id)));
-        }
-        while let Some(op) = process.server.next_snapshot_op() {
-            if let (SnapshotOp::Store(op_id, op), Some(disk)) = (&op, &mut member.incoming) {
-                disk.start(*op_id, op.clone(), &mut member.random);
-            }
-            let (least, most) = self.odds.store_op_us;
-            let took_us = member.random.between(least, most);
-            events.push((now_us + took_us, Event::SnapshotDone(member.incarnation, op)));
-        }
-        if let Some(load) = process.server.next_page_load() {
-            let took_us = member.random.between(self.odds.store_op_us.0, self.odds.store_op_us.1);
-            events.push((now_us + took_us, Event::Loaded(member.incarnation, load)));
-        }
+            let incarnation = member.incarnation;
+            let (event, (least, most)) = match work {
+                Work::LogAhead(op_id, op) => {
+                    process.write_ahead = Some((op_id, op));
+                    return None;
+                }
+                Work::Log(op_id, op) => {
+                    member.log_disk.start(op_id, op);
+                    (Event::LogDone(incarnation, op_id), self.odds.log_write_us)
+                }
+                Work::Store(op_id, op) => {
+                    member.store_disk.start(op_id, op, &mut member.random);
+                    (Event::StoreDone(incarnation, op_id), self.odds.store_op_us)
+                }
+                Work::Snapshot(op) => {
+                    if let (SnapshotOp::Store(op_id, op), Some(disk)) = (&op, &mut member.incoming)
+                    {
+                        disk.start(*op_id, op.clone(), &mut member.random);
+                    }
+                    (Event::SnapshotDone(incarnation, op), self.odds.store_op_us)
+                }
+                Work::PageLoad(load) => (Event::Loaded(incarnation, load), self.odds.store_op_us),
+                _ => unreachable!("no other queue is polled"),
+            };
+            events.push((now_us + member.random.between(least, most), event));
+            None
+        });
         for (at_us, event) in events {
             self.plan(at_us, id, event);
         }
@@ -606,7 +609,7 @@ impl World {
         if let Some(member) = self.members.get(&id).filter(|it| it.incarnation == incarnation) {
             load.parts.into_iter().for_each(|part| member.store_disk.set_cached(part, true));
             self.count("loads of pages");
-            self.input(id, Input::Loaded(load.number));
+            self.input(id, Input::Io(io::Done::PageLoad(load.number)));
         }
     }
 
@@ -636,11 +639,11 @@ impl World {
                 let input = match op {
                     DiskOp::Log(op) => {
                         member.log_disk.lose(op);
-                        Input::LogDone(op)
+                        Input::Io(io::Done::Log(op))
                     }
                     DiskOp::Store(op) => {
                         member.store_disk.lose(op);
-                        Input::StoreDone(op)
+                        Input::Io(io::Done::Store(op))
                     }
                 };
                 self.input(id, input);
@@ -659,20 +662,20 @@ impl World {
                 match member.log_disk.complete(op) {
                     Done::Done => {
                         member.shadow.write_done(op);
-                        Input::LogDone(op)
+                        Input::Io(io::Done::Log(op))
                     }
-                    Done::NoSpace => Input::LogFull(op),
+                    Done::NoSpace => Input::Io(io::Done::LogNoSpace(op)),
                 }
             }
             DiskOp::Store(op) => {
                 self.trace.note(now_us, id, What::StoreDone);
                 match member.store_disk.complete(op) {
-                    Done::Done => Input::StoreDone(op),
-                    Done::NoSpace => Input::StoreFull(op),
+                    Done::Done => Input::Io(io::Done::Store(op)),
+                    Done::NoSpace => Input::Io(io::Done::StoreNoSpace(op)),
                 }
             }
         };
-        if matches!(input, Input::LogFull(_) | Input::StoreFull(_)) {
+        if matches!(input, Input::Io(io::Done::LogNoSpace(_) | io::Done::StoreNoSpace(_))) {
             self.count("operations without room on the disk");
         }
         self.input(id, input);

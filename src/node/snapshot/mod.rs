@@ -36,17 +36,17 @@ use crate::store;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SnapshotOp {
     /// Create an empty store file next to the one in use, replacing any leftover, and pass the opened store to
-    /// `Node::snapshot_created`.
+    /// `SnapshotDone::Created`.
     Create,
     /// Like `Create`, but import the database that an etcd member has sent. If it is unusable, call
-    /// `Node::snapshot_unusable`.
+    /// `SnapshotDone::Unusable`.
     Import(Box<Becoming>),
     /// Execute a `store::Op` on the new file.
     Store(store::OpId, store::Op),
-    /// Rename the new file over the store in use, sync the directory, and call `Node::snapshot_installed`. No operation
+    /// Rename the new file over the store in use, sync the directory, and call `SnapshotDone::Installed`. No operation
     /// is in flight on either file.
     Install,
-    /// Remove the new file, and call `Node::snapshot_discarded`.
+    /// Remove the new file, and call `SnapshotDone::Discarded`.
     Discard,
 }
 

@@ -178,7 +178,7 @@ impl Node {
     }
 
     /// Reports that the snapshot from an etcd member could not be imported.
-    pub fn snapshot_unusable(&mut self) {
+    pub(in super::super) fn handle_snapshot_unusable(&mut self) {
         if let Some(incoming) = &mut self.incoming {
             incoming.ops_out -= 1;
             self.reject_snapshot();
@@ -347,7 +347,7 @@ impl Node {
     }
 
     /// The next file operation for the incoming snapshot.
-    pub fn next_snapshot_op(&mut self) -> Option<SnapshotOp> {
+    pub(in super::super) fn poll_snapshot(&mut self) -> Option<SnapshotOp> {
         let store_ops_out = self.store_ops_out;
         let incoming = self.incoming.as_mut()?;
         let is_idle = incoming.ops_out == 0;
@@ -379,7 +379,7 @@ impl Node {
     }
 
     /// Reports that the file for the incoming snapshot was created. `store` is the store in that file.
-    pub fn snapshot_created(&mut self, store: Store) {
+    pub(in super::super) fn handle_snapshot_created(&mut self, store: Store) {
         let Some(incoming) = &mut self.incoming else { return };
         incoming.ops_out -= 1;
         if let Stage::Creating { asked: true } = incoming.stage {
@@ -390,7 +390,7 @@ impl Node {
         }
     }
 
-    pub fn snapshot_store_op_done(&mut self, op: store::OpId) {
+    pub(in super::super) fn handle_snapshot_store_done(&mut self, op: store::OpId) {
         let Some(incoming) = &mut self.incoming else { return };
         incoming.ops_out -= 1;
         if let Some(store) = &mut incoming.store {
@@ -400,7 +400,7 @@ impl Node {
 
     /// Reports that the disk is too full to create the snapshot file, or to grow it (`op`). The transfer is aborted,
     /// and the sender retries later.
-    pub fn snapshot_no_space(&mut self, op: Option<store::OpId>) {
+    pub(in super::super) fn handle_snapshot_no_space(&mut self, op: Option<store::OpId>) {
         let Some(incoming) = &mut self.incoming else { return };
         incoming.ops_out -= 1;
         if let (Some(op), Some(store)) = (op, &mut incoming.store) {
@@ -410,12 +410,12 @@ impl Node {
         self.raise_nospace();
     }
 
-    pub fn snapshot_discarded(&mut self) {
+    pub(in super::super) fn handle_snapshot_discarded(&mut self) {
         self.incoming = None;
     }
 
     /// Reports that the new store file has durably replaced the old one, and switches to it.
-    pub fn snapshot_installed(&mut self, now_ms: u64) {
+    pub(in super::super) fn handle_snapshot_installed(&mut self, now_ms: u64) {
         let incoming = self.incoming.take().expect("a snapshot is being installed");
         let Incoming { applier, deferred, from, begun_ms, .. } = incoming;
         let former =

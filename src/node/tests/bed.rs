@@ -7,6 +7,7 @@ use prost::Message;
 use simdisk::{self as disk, Disk, FileId, Loss, Outcome};
 use wal::{SegmentId, SegmentSource};
 
+use super::super::io::{Done, Io, Now, Queue, Work};
 use super::super::*;
 use super::{MEMBER, Random};
 use crate::membership::Cluster;
@@ -142,41 +143,24 @@ impl Bed {
 
     /// Starts the next log operation. Returns false if there is none.
     pub fn begin_log_op(&mut self) -> bool {
-        let Some((id, op)) = self.node().next_log_op(u64::MAX) else { return false };
-        let op = match op {
-            wal::Op::Create { segment, bytes } => {
-                disk::Op::Create { file: FileId(segment.0), bytes }
-            }
-            wal::Op::Write { segment, offset, data } => {
-                assert!(!self.is_writing_log(), "one write at a time");
-                let (file, data) = (FileId(segment.0), data.as_slice().to_vec());
-                disk::Op::Write { file, offset, data, durable: true }
-            }
-            wal::Op::Remove { segment } => disk::Op::Remove { file: FileId(segment.0) },
-        };
-        self.begin(id.0, op);
-        true
+        self.begin_next(Queue::Log)
     }
 
     /// Starts the next store operation. Returns false if there is none.
     pub fn begin_store_op(&mut self) -> bool {
-        let Some((id, op)) = self.node().next_store_op() else { return false };
-        let file = STORE;
-        let op = match op {
-            store::Op::Grow { len } => disk::Op::Grow { file, bytes: len },
-            store::Op::Write { offset, data } => {
-                disk::Op::Write { file, offset, data, durable: false }
-            }
-            store::Op::Sync => disk::Op::Sync { file },
-            store::Op::Truncate { len } => disk::Op::Truncate { file, bytes: len },
-        };
-        self.begin(id.0, op);
-        true
+        self.begin_next(Queue::Store)
     }
 
-    pub fn begin(&mut self, id: u64, op: disk::Op) {
-        let Bed { disk, random, .. } = self;
-        disk.start(disk::Token(id), op, &mut |n| random.below(n));
+    fn begin_next(&mut self, queue: Queue) -> bool {
+        let is_writing_log = self.is_writing_log();
+        let Bed { node, disk, random, now_ms, .. } = self;
+        let node = node.as_mut().expect("started");
+        node.drive_one(queue, Now::without_commit_delay(*now_ms), |work| {
+            let (id, op) = disk_op(work);
+            assert!(!(is_writing_log && is_log_write(&op)), "one write at a time");
+            disk.start(disk::Token(id), op, &mut |n| random.below(n));
+            None
+        })
     }
 
     /// Completes the `nth` disk operation in flight, and reports the result to the node.
@@ -187,13 +171,17 @@ impl Bed {
         let of_store = op.file() == STORE;
         let ignored = outcome == Outcome::Failed && crate::mutants::is_on(Mutant::FailedIsDone);
         let outcome = if ignored { Outcome::Done } else { outcome };
-        match outcome {
-            Outcome::Done if of_store => self.node().store_op_done(store::OpId(id), now_ms),
-            Outcome::Done => self.node().log_op_done(wal::OpId(id), u64::MAX),
-            Outcome::NoSpace if of_store => self.node().store_no_space(store::OpId(id), now_ms),
-            Outcome::NoSpace => self.node().log_no_space(wal::OpId(id)),
-            Outcome::Failed => self.failed = true,
-        }
+        let done = match outcome {
+            Outcome::Done if of_store => Done::Store(store::OpId(id)),
+            Outcome::Done => Done::Log(wal::OpId(id)),
+            Outcome::NoSpace if of_store => Done::StoreNoSpace(store::OpId(id)),
+            Outcome::NoSpace => Done::LogNoSpace(wal::OpId(id)),
+            Outcome::Failed => {
+                self.failed = true;
+                return;
+            }
+        };
+        self.node().handle_io(done, Now::without_commit_delay(now_ms));
     }
 
     /// Completes all operations in flight that match `which`.
@@ -282,4 +270,30 @@ impl Bed {
 
 fn is_log_write(op: &disk::Op) -> bool {
     op.file() != STORE && matches!(op, disk::Op::Write { .. })
+}
+
+/// Translates log or store work into an operation of the simulated disk, and its ID.
+fn disk_op(work: Work) -> (u64, disk::Op) {
+    let file = STORE;
+    match work {
+        Work::Log(id, wal::Op::Create { segment, bytes }) => {
+            (id.0, disk::Op::Create { file: FileId(segment.0), bytes })
+        }
+        Work::Log(id, wal::Op::Write { segment, offset, data }) => {
+            let (file, data) = (FileId(segment.0), data.as_slice().to_vec());
+            (id.0, disk::Op::Write { file, offset, data, durable: true })
+        }
+        Work::Log(id, wal::Op::Remove { segment }) => {
+            (id.0, disk::Op::Remove { file: FileId(segment.0) })
+        }
+        Work::Store(id, store::Op::Grow { len }) => (id.0, disk::Op::Grow { file, bytes: len }),
+        Work::Store(id, store::Op::Write { offset, data }) => {
+            (id.0, disk::Op::Write { file, offset, data, durable: false })
+        }
+        Work::Store(id, store::Op::Sync) => (id.0, disk::Op::Sync { file }),
+        Work::Store(id, store::Op::Truncate { len }) => {
+            (id.0, disk::Op::Truncate { file, bytes: len })
+        }
+        _ => unreachable!("only the log and the store are polled"),
+    }
 }

@@ -109,7 +109,7 @@ impl Net {
                 bed.now_ms = self.now_ms - 10;
                 bed.turn();
                 bed.start_log_ops();
-                if bed.log.in_flight.is_none() {
+                if bed.disks.log.in_flight.is_none() {
                     self.slow_until_ms.remove(&bed.id);
                 }
                 let is_busy = self.slow.get(&bed.id).is_some_and(|max_ms| {
@@ -652,7 +652,7 @@ fn one_of_two_is_removed(is_leader: bool, steps: usize, crashes: [bool; 2]) {
     }
     for id in crashed.iter().copied() {
         net.stop(id);
-        net.bed(id).log.in_flight = None;
+        net.bed(id).disks.log.in_flight = None;
     }
     net.stalled.clear();
     for _ in 0..30 {

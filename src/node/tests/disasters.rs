@@ -8,7 +8,7 @@ use crate::proto::etcdserverpb::LeaseGrantRequest;
 /// Simulates a power failure at a member. Its log write in flight is lost.
 fn lose_power(net: &mut Net, id: u64) {
     net.stop(id);
-    net.bed(id).log.in_flight = None;
+    net.bed(id).disks.log.in_flight = None;
     net.stalled.remove(&id);
 }
 
@@ -111,18 +111,18 @@ fn aborted_snapshot_file_is_removed_only_after_its_creation_completes() {
     net.run(500);
     net.start(follower);
     net.until("an offer", |net| net.node(follower).snapshot_counts().receiving == 1);
-    assert_eq!(net.node(follower).next_snapshot_op(), Some(SnapshotOp::Create));
+    assert_eq!(net.node(follower).poll_snapshot(), Some(SnapshotOp::Create));
     // The transfer times out while the disk is still creating the file.
     net.isolate(follower);
     net.run(15_000);
     assert_eq!(net.node(follower).snapshot_counts().receive_failed, 1);
-    assert_eq!(net.node(follower).next_snapshot_op(), None);
+    assert_eq!(net.node(follower).poll_snapshot(), None);
     let disk = MemoryDisk::new(64 << 20, &store::Options { store_id: 77 });
     let store = disk.open().unwrap();
-    net.bed(follower).incoming = Some(disk);
-    net.node(follower).snapshot_created(store);
+    net.bed(follower).disks.incoming = Some(disk);
+    net.node(follower).handle_snapshot_created(store);
     net.run(50);
-    assert!(net.bed(follower).incoming.is_none(), "it is removed now");
+    assert!(net.bed(follower).disks.incoming.is_none(), "it is removed now");
     net.heal();
     net.until("a snapshot", |net| net.node(follower).snapshot_counts().received == 1);
     net.settle();

@@ -81,7 +81,7 @@ fn checkpoint_frees_a_log_segment_when_a_write_hits_a_full_disk() {
     bed.put("k", "v");
     bed.turn();
     bed.start_log_ops();
-    bed.node().log_write_no_space();
+    bed.node().handle_log_write_blocked();
     run_store(&mut bed);
     bed.start_log_ops();
     assert!(bed.is_writing_log());

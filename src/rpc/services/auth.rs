@@ -89,8 +89,8 @@ pub(crate) struct Service {
 }
 
 impl Server {
-    /// The next password operation to run on another thread. Pass its result to `password_op_done`.
-    pub fn next_password_op(&mut self) -> Option<(u64, Op)> {
+    /// The next password operation to run on another thread. Pass its result to `handle_password`.
+    pub(in crate::rpc) fn poll_password(&mut self) -> Option<(u64, Op)> {
         let passwords = &mut self.core.auth.passwords;
         while passwords.in_flight < limits::PASSWORDS_IN_FLIGHT_MAX {
             let (number, op) = passwords.queue.pop_front()?;
@@ -104,7 +104,7 @@ impl Server {
     }
 
     /// Continues the call that waited for a password operation.
-    pub fn password_op_done(&mut self, number: u64, done: Done) {
+    pub(in crate::rpc) fn handle_password(&mut self, number: u64, done: Done) {
         let core = &mut self.core;
         core.auth.passwords.in_flight -= 1;
         let Some((mut caller, purpose)) = core.auth.passwords.waiting.remove(&number) else {

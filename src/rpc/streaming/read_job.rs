@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use crate::mvcc::{Lent, Revisions};
-use crate::rpc::{Core, Server};
+use crate::rpc::Core;
 use crate::store::Snapshot;
 
 /// A read job that can run on any thread. Call `Server::turn` after it has run.
@@ -93,12 +93,5 @@ impl Core {
             Runner::Blocking => self.read_jobs.push(read_job),
         }
         handle
-    }
-}
-
-impl Server {
-    /// The next read job for a thread that may wait for the disk.
-    pub fn next_errand(&mut self) -> Option<Errand> {
-        self.core.read_jobs.pop()
     }
 }

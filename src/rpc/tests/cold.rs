@@ -1,6 +1,7 @@
 //! Requests whose pages are not in memory wait for them, and others are served meanwhile.
 
 use super::fixture::{Bed, Peer};
+use crate::node::io::{Done, Queue};
 use crate::proto::etcdserverpb::{
     CompactionRequest, HashKvRequest, PutRequest, PutResponse, RangeRequest, RangeResponse,
     RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse, request_op::Request,
@@ -37,8 +38,8 @@ fn cold() -> (Bed, Peer) {
         bed.now_ms += 100;
         bed.settle();
     }
-    assert!(bed.server.next_page_load().is_none());
-    bed.disk.set_cached(0..bed.disk.image().len() as u64, false);
+    assert!(bed.poll_page_load().is_none());
+    bed.disks.store.set_cached(0..bed.disks.store.image().len() as u64, false);
     (bed, peer)
 }
 
@@ -52,9 +53,9 @@ fn is_answered(bed: &mut Bed, peer: &mut Peer, stream: u32) -> bool {
 fn load_for(bed: &mut Bed, peer: &mut Peer, stream: u32) -> usize {
     let mut loads = 0;
     while !is_answered(bed, peer, stream) {
-        let load = bed.server.next_page_load().expect("the call waits for a load");
-        load.parts.into_iter().for_each(|part| bed.disk.set_cached(part, true));
-        bed.server.pages_loaded(load.number);
+        let load = bed.poll_page_load().expect("the call waits for a load");
+        load.parts.into_iter().for_each(|part| bed.disks.store.set_cached(part, true));
+        bed.complete(Done::PageLoad(load.number));
         loads += 1;
     }
     loads
@@ -98,12 +99,12 @@ fn calls_complete_even_if_loaded_pages_are_evicted_again() {
     ];
     let outcomes = calls.map(|call| {
         let (mut bed, mut peer) = cold();
-        assert!(bed.server.next_page_load().is_none());
+        assert!(bed.poll_page_load().is_none());
         let stream = call(&mut bed, &mut peer);
         let mut loads = 0;
         while loads < 200 && !is_answered(&mut bed, &mut peer, stream) {
-            let load = bed.server.next_page_load().expect("the call waits for a load");
-            bed.server.pages_loaded(load.number);
+            let load = bed.poll_page_load().expect("the call waits for a load");
+            bed.complete(Done::PageLoad(load.number));
             // The server trusts loaded pages for a while. Here it must notice that they are gone.
             bed.server.node().applier.store.forget_found();
             loads += 1;
@@ -130,14 +131,14 @@ fn expect_loads(
         if is_answered(&mut bed, &mut peer, stream) {
             break;
         }
-        let Some(load) = bed.server.next_page_load() else { continue };
+        let Some(load) = bed.poll_page_load() else { continue };
         assert!(!is_answered(&mut bed, &mut peer, stream), "{path} does not wait");
-        assert!(bed.server.next_page_load().is_none(), "{path} asks twice");
+        assert!(bed.poll_page_load().is_none(), "{path} asks twice");
         for part in load.parts {
             loaded += part.end - part.start;
-            bed.disk.set_cached(part, true);
+            bed.disks.store.set_cached(part, true);
         }
-        bed.server.pages_loaded(load.number);
+        bed.complete(Done::PageLoad(load.number));
     }
     assert_eq!(peer.answer(stream).0, Some("0"), "{path}");
     assert!(loaded > u64::from(KEYS) * 2_500, "{path} has loaded {loaded} bytes");
@@ -175,6 +176,7 @@ fn watcher_catches_up_on_another_thread_when_pages_are_not_in_memory() {
             .sum::<usize>()
     };
     assert_eq!(events(&mut bed), 0);
-    bed.server.next_errand().unwrap().run();
+    let job = bed.poll(Queue::Job).unwrap();
+    bed.perform(job);
     assert_eq!(events(&mut bed), 1);
 }

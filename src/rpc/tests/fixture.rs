@@ -1,7 +1,6 @@
 //! The test fixture: a server on simulated disks, and clients that speak HTTP/2 to it.
 
 use std::collections::BTreeMap;
-use std::io;
 
 use bytes::Bytes;
 use prost::Message;
@@ -11,7 +10,9 @@ use crate::grpc;
 use crate::h2::hpack::Decoder;
 use crate::h2::{self, Gathered, PREFACE, encode_block};
 use crate::membership::{Cluster, Member};
-use crate::node::{self, Metadata, Node, PeerMessage, Recovered, Retention, SnapshotOp};
+use crate::node::io::{Done, Io, Now, Queue, Work};
+use crate::node::memory_disks::MemoryDisks;
+use crate::node::{self, Metadata, Node, PageLoad, PeerMessage, Recovered, Retention};
 use crate::proto::authpb::{Permission, permission::Type};
 use crate::proto::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
@@ -21,26 +22,10 @@ use crate::raft::NodeId;
 use crate::rpc::{
     Access, ConnId, Endpoint, Front, ListenerKind, Metrics, Options, PENDING_PROPOSALS_MAX, Server,
 };
-use crate::store::{self, MemoryDisk};
-use wal::{SegmentId, SegmentSource};
 
 pub const MEMBER: u64 = 7;
 /// etcd's 5 s and two election timeouts.
 pub const REQUEST_TIMEOUT_MS: u64 = 7_000;
-
-/// The WAL files, kept for members that restart.
-#[derive(Default)]
-struct LogDisk(BTreeMap<SegmentId, Vec<u8>>);
-
-impl SegmentSource for LogDisk {
-    fn list(&mut self) -> io::Result<Vec<(SegmentId, u64)>> {
-        Ok(self.0.iter().map(|(id, file)| (*id, file.len() as u64)).collect())
-    }
-
-    fn read(&mut self, segment: SegmentId) -> io::Result<wal::Content> {
-        Ok(Box::new(self.0[&segment].clone()))
-    }
-}
 
 /// A server under test, with its simulated disks and clock.
 pub struct Bed {
@@ -48,19 +33,11 @@ pub struct Bed {
     /// An optional I/O worker that serves all clients. It exchanges batches with the server in each iteration.
     pub front: Option<Front>,
     pub id: u64,
-    pub disk: MemoryDisk,
-    /// The store that a snapshot is being received into.
-    incoming: Option<MemoryDisk>,
+    pub disks: MemoryDisks,
     /// The initial members of the cluster.
     founding: Cluster,
     starts: u64,
     pub now_ms: u64,
-    /// A log write that is not durable yet.
-    in_flight: Option<(wal::OpId, SegmentId, u64, Vec<u8>)>,
-    /// `None` if the member never restarts, so that its log need not be kept.
-    log: Option<LogDisk>,
-    /// All bytes written to the log, if a test wants to inspect them.
-    pub log_written: Option<Vec<u8>>,
 }
 
 impl Bed {
@@ -71,52 +48,39 @@ impl Bed {
 
     /// One member of a larger cluster. The test plays the other members.
     pub fn of(members: impl IntoIterator<Item = Member>) -> Bed {
-        Bed::start(MEMBER, Cluster::restore(1, members), None)
+        Bed::start(MEMBER, Cluster::restore(1, members), false)
     }
 
     /// A member that can restart, with etcd's request size limit. Its log is short, so that a lagging member gets a
     /// snapshot.
     pub fn member(id: u64, members: impl IntoIterator<Item = Member>) -> Bed {
-        Bed::start(id, Cluster::restore(1, members), Some(LogDisk::default()))
+        Bed::start(id, Cluster::restore(1, members), true)
     }
 
-    fn start(id: u64, founding: Cluster, mut log: Option<LogDisk>) -> Bed {
-        let disk = MemoryDisk::new(256 << 20, &store::Options { store_id: id });
-        let server = Bed::serve(id, &disk, &founding, log.as_mut(), 1, 0);
-        Bed {
-            server,
-            front: None,
-            id,
-            disk,
-            incoming: None,
-            founding,
-            starts: 1,
-            now_ms: 0,
-            in_flight: None,
-            log,
-            log_written: None,
-        }
+    fn start(id: u64, founding: Cluster, keeps_log: bool) -> Bed {
+        let mut disks = MemoryDisks::new(id);
+        disks.log.discards = !keeps_log;
+        let server = Bed::serve(id, &mut disks, &founding, 1, 0);
+        Bed { server, front: None, id, disks, founding, starts: 1, now_ms: 0 }
     }
 
     /// Simulates a crash and a restart. Data that was not durable is lost.
     pub fn restart(&mut self) {
         self.starts += 1;
-        self.in_flight = None;
-        self.incoming = None;
-        let log = Some(self.log.as_mut().expect("its log is kept"));
-        let Bed { id, disk, founding, starts, now_ms, .. } = self;
-        self.server = Bed::serve(*id, disk, founding, log, *starts, *now_ms);
+        assert!(!self.disks.log.discards, "only a member that keeps its log can restart");
+        (self.disks.log.in_flight, self.disks.incoming) = (None, None);
+        self.server =
+            Bed::serve(self.id, &mut self.disks, &self.founding, self.starts, self.now_ms);
     }
 
     fn serve(
         id: u64,
-        disk: &MemoryDisk,
+        disks: &mut MemoryDisks,
         founding: &Cluster,
-        log: Option<&mut LogDisk>,
         starts: u64,
         now_ms: u64,
     ) -> Server {
-        let store = disk.open().unwrap();
+        let store = disks.store.open().unwrap();
         let known = crate::apply::identity(&store).unwrap();
         let (cluster, own) = known.unwrap_or_else(|| (founding.clone(), id));
         let options = crate::apply::Options {
@@ -125,7 +89,7 @@ impl Bed {
             level_max: crate::version::LEVEL,
         };
         let applier = Applier::open(store, cluster, own, options, now_ms).unwrap();
-        let is_kept = log.is_some();
+        let is_kept = !disks.log.discards;
         let (snapshot_count, catch_up_entries) = if is_kept { (100, 50) } else { (10_000, 5_000) };
         let options = node::Options {
             metadata: Metadata { cluster_id: 1, member_id: id },
@@ -151,8 +115,7 @@ impl Bed {
         };
         let applied = (applier.applied_index(), applier.applied_term());
         let mut recovered = Recovered::new(applied, catch_up_entries as usize, 1 << 20);
-        let mut nothing = LogDisk::default();
-        let log = wal::recover(log.unwrap_or(&mut nothing), &mut |record| {
+        let log = wal::recover(&mut disks.log, &mut |record| {
             recovered.visit(record.kind, record.index, record.bytes());
         });
         let small = wal::Options { segment_bytes: 256 << 10, batch_bytes: 64 << 10 };
@@ -224,69 +187,29 @@ impl Bed {
             self.server.drain_dirty(&mut Vec::new());
             self.server.take_orders(0).into_iter().for_each(|orders| front.receive_orders(orders));
         }
-        while let Some(errand) = self.server.next_errand() {
-            errand.run();
-        }
-        while let Some((id, op)) = self.server.next_log_op(u64::MAX) {
-            match op {
-                wal::Op::Write { segment, offset, data } => {
-                    if let Some(written) = &mut self.log_written {
-                        written.extend_from_slice(&data);
-                    }
-                    let kept = self.log.as_ref().map_or(&[][..], |_| &data);
-                    self.in_flight = Some((id, segment, offset, kept.to_vec()));
-                    continue;
-                }
-                wal::Op::Create { segment, bytes } => {
-                    if let Some(LogDisk(files)) = &mut self.log {
-                        files.insert(segment, vec![0; bytes as usize]);
-                    }
-                }
-                wal::Op::Remove { segment } => {
-                    if let Some(LogDisk(files)) = &mut self.log {
-                        files.remove(&segment);
-                    }
-                }
-            }
-            self.server.log_op_done(id, u64::MAX);
-        }
-        while let Some((number, op)) = self.server.next_password_op() {
-            let done = op.run(&[number as u8; 80]);
-            self.server.password_op_done(number, done);
-        }
-        while let Some((id, op)) = self.server.next_store_op() {
-            self.disk.apply(&op);
-            self.server.store_op_done(id, self.now_ms);
-        }
-        while let Some(op) = self.server.next_snapshot_op() {
-            self.snapshot_op(op);
+        let queues = [Queue::Job, Queue::Log, Queue::Password, Queue::Store, Queue::Snapshot];
+        self.disks.drive(&mut self.server, &queues, Now::without_commit_delay(self.now_ms));
+    }
+
+    /// Takes the next work of `queue`, for a test that decides itself when the work completes.
+    pub fn poll(&mut self, queue: Queue) -> Option<Work> {
+        self.server.poll_io(queue, Now::without_commit_delay(self.now_ms))
+    }
+
+    pub fn complete(&mut self, done: Done) {
+        self.server.handle_io(done, Now::without_commit_delay(self.now_ms));
+    }
+
+    /// Performs work that was taken with `poll`.
+    pub fn perform(&mut self, work: Work) {
+        if let Some(done) = self.disks.perform(work, Now::without_commit_delay(self.now_ms)) {
+            self.complete(done);
         }
     }
 
-    /// Performs an I/O operation for an incoming snapshot.
-    fn snapshot_op(&mut self, op: SnapshotOp) {
-        match op {
-            SnapshotOp::Import(_) => unreachable!("no member is of etcd"),
-            SnapshotOp::Create => {
-                let options = store::Options { store_id: self.id << 32 | self.now_ms };
-                let disk = MemoryDisk::new(256 << 20, &options);
-                let store = disk.open().unwrap();
-                self.incoming = Some(disk);
-                self.server.snapshot_created(store);
-            }
-            SnapshotOp::Store(id, op) => {
-                self.incoming.as_ref().expect("created before").apply(&op);
-                self.server.snapshot_store_op_done(id);
-            }
-            SnapshotOp::Install => {
-                self.disk = self.incoming.take().expect("created before");
-                self.server.snapshot_installed(self.now_ms);
-            }
-            SnapshotOp::Discard => {
-                self.incoming = None;
-                self.server.snapshot_discarded();
-            }
-        }
+    pub fn poll_page_load(&mut self) -> Option<PageLoad> {
+        let Work::PageLoad(load) = self.poll(Queue::PageLoad)? else { unreachable!() };
+        Some(load)
     }
 
     pub fn hear(&mut self, from: u64, message: PeerMessage) {
@@ -294,13 +217,7 @@ impl Bed {
     }
 
     pub fn finish_log_write(&mut self) {
-        if let Some((id, segment, offset, data)) = self.in_flight.take() {
-            if let Some(LogDisk(files)) = &mut self.log {
-                let file = files.get_mut(&segment).expect("created before it is written");
-                file[offset as usize..][..data.len()].copy_from_slice(&data);
-            }
-            self.server.log_op_done(id, u64::MAX);
-        }
+        self.disks.log.finish_write(&mut self.server, Now::without_commit_delay(self.now_ms));
     }
 
     /// Runs a few iterations, and completes each log write at once.

@@ -535,7 +535,7 @@ fn cve_2021_28235_passwords_appear_in_neither_wal_nor_debug_output() {
     assert!(!format!("{op:?}").contains(PASSWORD));
 
     let mut bed = Bed::ready();
-    bed.log_written = Some(Vec::new());
+    bed.disks.log.written = Some(Vec::new());
     let peer = bed.connect();
     let mut world = World { bed, peer, tokens: Vec::new() };
     world.add_user("root", &[]);
@@ -563,7 +563,7 @@ fn cve_2021_28235_passwords_appear_in_neither_wal_nor_debug_output() {
     let request =
         pb::AuthenticateRequest { name: "root".to_owned(), password: PASSWORD.to_owned() };
     world.ok::<pb::AuthenticateResponse>("", "Auth/Authenticate", &request);
-    let log = world.bed.log_written.take().unwrap();
+    let log = world.bed.disks.log.written.take().unwrap();
     let has = |text: &str| log.windows(text.len()).any(|bytes| bytes == text.as_bytes());
     assert!(has("silent"), "the log contains the requests");
     assert!(!has(PASSWORD));

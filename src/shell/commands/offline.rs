@@ -10,6 +10,7 @@ use wal::{SegmentId, SegmentSource};
 
 use crate::apply::{self, Applier};
 use crate::config::{Command, Config};
+use crate::node::io::{Done, Io, Now, Queue, Work};
 use crate::node::{self, Metadata, Node, Output};
 use crate::shell::commands::command;
 use crate::shell::disk::data_dir::DataDir;
@@ -135,9 +136,10 @@ fn catch_up(node: &mut Node, last: u64) -> Result<(), String> {
         let before = node.applier.applied_index();
         node.turn(0, &mut Output::default()).map_err(|error| error.to_string())?;
         // Pretend that the log writes succeeded. No client gets a response that depends on them.
-        while let Some((id, _)) = node.next_log_op(u64::MAX) {
-            node.log_op_done(id, 0);
-        }
+        node.drive(&[Queue::Log], Now::without_commit_delay(0), |work| match work {
+            Work::Log(id, _) => Some(Done::Log(id)),
+            _ => None,
+        });
         idle = if node.applier.applied_index() == before { idle + 1 } else { 0 };
         if idle > IDLE_ITERATIONS_MAX {
             return Err(format!("entry {} cannot be applied", before + 1));

@@ -6,6 +6,7 @@
 use crate::apply::import::Becomes;
 use crate::etcd::replay::{self, Members};
 use crate::membership::Cluster;
+use crate::node::io::SnapshotDone;
 use crate::node::{Becoming, SnapshotOp};
 use crate::raft::Configuration;
 use crate::shell::disk::files;
@@ -15,26 +16,13 @@ use crate::shell::disk::store_disk::{Grown, SPARES_LEFT, StoreDisk};
 use crate::shell::disk::store_file;
 use crate::shell::fatal;
 use crate::shell::runtime::{blocking, on_own_thread};
-use crate::store::{self, Store};
+use crate::store;
 use memmap2::Mmap;
 use std::cell::{Cell, RefCell};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-
-/// Outcome of a snapshot operation, to be reported to the server.
-pub enum Done {
-    Created(Box<Store>),
-    Store(store::OpId),
-    /// The snapshot file has replaced the store file.
-    Installed(Rc<StoreDisk>),
-    Discarded,
-    /// The snapshot from an etcd member could not be imported, for example because it is from another cluster.
-    Unusable,
-    /// The disk is full: the file could not be created or extended.
-    NoSpace(Option<store::OpId>),
-}
 
 pub struct SnapshotDisk {
     store: PathBuf,
@@ -77,7 +65,7 @@ impl SnapshotDisk {
     }
 
     /// Executes one operation. On a full disk, it deletes spare log segments to free space.
-    pub async fn run(&self, op: SnapshotOp, log: &LogDisk) -> Done {
+    pub async fn run(&self, op: SnapshotOp, log: &LogDisk) -> SnapshotDone {
         match op {
             SnapshotOp::Create => self.create(log).await,
             SnapshotOp::Import(becoming) => self.import(*becoming).await,
@@ -89,13 +77,13 @@ impl SnapshotDisk {
                 if let Err(error) = blocking(move || SnapshotDisk::clean(&path)).await {
                     fatal::disk("remove snapshot", &self.incoming, None, &error);
                 }
-                Done::Discarded
+                SnapshotDone::Discarded
             }
         }
     }
 
     /// Converts a snapshot from an etcd member into a store. This can take long, so it runs on its own thread.
-    async fn import(&self, becoming: Becoming) -> Done {
+    async fn import(&self, becoming: Becoming) -> SnapshotDone {
         let (path, database) = (self.incoming.clone(), self.database());
         let work = move || match import(&path, &database, &becoming) {
             Ok(()) => String::new(),
@@ -106,10 +94,10 @@ impl SnapshotDisk {
             return self.open().await;
         }
         tracing::error!(error, "cannot import the snapshot from an etcd member");
-        Done::Unusable
+        SnapshotDone::Unusable
     }
 
-    async fn create(&self, log: &LogDisk) -> Done {
+    async fn create(&self, log: &LogDisk) -> SnapshotDone {
         let attempt = || {
             let path = self.incoming.clone();
             blocking(move || make(&path))
@@ -120,12 +108,12 @@ impl SnapshotDisk {
         }
         match made {
             Ok(()) => self.open().await,
-            Err(error) if files::is_no_space(&error) => Done::NoSpace(None),
+            Err(error) if files::is_no_space(&error) => SnapshotDone::NoSpace(None),
             Err(error) => fatal::disk("create snapshot", &self.incoming, None, &error),
         }
     }
 
-    async fn open(&self) -> Done {
+    async fn open(&self) -> SnapshotDone {
         // Open the store first: `open_store` waits for the file lock that `StoreDisk::open` takes.
         let store = match store_file::open_store(&self.incoming, false) {
             Ok(store) => store,
@@ -135,21 +123,21 @@ impl SnapshotDisk {
             Ok(disk) => drop(self.disk.replace(Some(Rc::new(disk)))),
             Err(error) => fatal::disk("open snapshot", &self.incoming, None, &error),
         }
-        Done::Created(Box::new(store))
+        SnapshotDone::Created(Box::new(store))
     }
 
-    async fn store_op(&self, id: store::OpId, op: store::Op, log: &LogDisk) -> Done {
+    async fn store_op(&self, id: store::OpId, op: store::Op, log: &LogDisk) -> SnapshotDone {
         let disk = self.disk.borrow().clone();
-        let Some(disk) = disk else { return Done::Store(id) };
+        let Some(disk) = disk else { return SnapshotDone::Store(id) };
         match disk.run(op, log).await {
-            Grown::Done => Done::Store(id),
-            Grown::NoSpace => Done::NoSpace(Some(id)),
+            Grown::Done => SnapshotDone::Store(id),
+            Grown::NoSpace => SnapshotDone::NoSpace(Some(id)),
         }
     }
 
     /// Renames the snapshot file over the store and syncs the directory. The file's content is already durable.
-    async fn install(&self) -> Done {
-        let disk = self.disk.take().expect("a state is installed after its file was made");
+    async fn install(&self) -> SnapshotDone {
+        let disk = self.disk.borrow().clone().expect("the snapshot file exists");
         let (from, to) = (self.incoming.clone(), self.store.clone());
         let renamed = blocking(move || {
             std::fs::rename(&from, &to)?;
@@ -159,7 +147,12 @@ impl SnapshotDisk {
             fatal::disk("install snapshot", &self.store, None, &error);
         }
         disk.renamed(&self.store);
-        Done::Installed(disk)
+        SnapshotDone::Installed
+    }
+
+    /// Returns the file that has just become the store, after `SnapshotDone::Installed`.
+    pub fn take_installed(&self) -> Rc<StoreDisk> {
+        self.disk.take().expect("a snapshot was installed")
     }
 }
 

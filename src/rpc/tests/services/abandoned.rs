@@ -3,6 +3,7 @@
 use super::net::Net;
 use super::run;
 use crate::mutants::{Mutant, set};
+use crate::node::io::Queue;
 use crate::proto::etcdserverpb::{
     AuthUserAddRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
     RangeResponse,
@@ -149,10 +150,10 @@ fn user_add_abandoned_during_password_hashing_is_not_proposed() {
     let (name, password) = ("u".to_owned(), "old".to_owned());
     let add = AuthUserAddRequest { name, password, ..Default::default() };
     peer.call(&mut bed, "/etcdserverpb.Auth/UserAdd", &add);
-    let (number, op) = bed.server.next_password_op().expect("a password to hash");
+    let hashing = bed.poll(Queue::Password).expect("a password to hash");
     bed.server.disconnect(peer.id);
     bed.settle();
-    bed.server.password_op_done(number, op.run(&[0; 80]));
+    bed.perform(hashing);
     assert_eq!(bed.server.node().pending_proposals(), 0);
 }
 
