@@ -220,7 +220,7 @@ impl Node {
         self.interop.releases.retain(|id, _| !is_over(*id));
         self.interop.omitted.retain(|id, _| !is_over(*id));
         if before > 0 && self.interop.releases.is_empty() {
-            tracing::info!("the last etcd member has left; all members are of ringd");
+            tracing::info!("the last etcd member has left; all members now run ringd");
             self.applier.auth.tokens.names_index_before = false;
         }
     }

@@ -30,7 +30,7 @@ impl Node {
         }
         tracing::info!(
             peer_id = format!("{:x}", id.0),
-            "the leader has ended; electing another one"
+            "leader process exited; starting an election"
         );
         self.raft.forget_leader();
         let voters = self.applier.cluster.voters();

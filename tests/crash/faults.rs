@@ -71,7 +71,8 @@ fn killing_the_leader_under_load_loses_no_acknowledged_write() {
         }
         let shared = traffic.shared();
         assert_eq!(*shared.errors.lock().expect("no poison"), [""; 0], "errors of live members");
-        let noticed = |at| cluster.log(at).iter().any(|line| line.contains("the leader has ended"));
+        let noticed =
+            |at| cluster.log(at).iter().any(|line| line.contains("leader process exited"));
         assert!((0..3).any(noticed), "the members have waited for the election timeout");
         let figures = (
             shared.acknowledged.load(Ordering::Relaxed),

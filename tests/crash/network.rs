@@ -167,5 +167,5 @@ fn flap(release: &Path) {
     });
     let log: Vec<String> = (0..MEMBERS).flat_map(|at| clusters[0].log(at)).collect();
     assert!(log.iter().any(|line| line.contains("peer became inactive")), "no link has broken");
-    assert!(!log.iter().any(|line| line.contains("the leader has ended")), "{log:#?}");
+    assert!(!log.iter().any(|line| line.contains("leader process exited")), "{log:#?}");
 }

@@ -230,7 +230,7 @@ impl Core {
         disk.read_through(store.warmer());
         warm::begin(store.warmer(), store.file_len());
         self.store_disk.replace(disk);
-        tracing::info!("the state of another member was installed");
+        tracing::info!("installed snapshot");
     }
 
     fn observe_log_write(&self, bytes: usize, took: Duration) {

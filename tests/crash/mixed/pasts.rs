@@ -125,7 +125,7 @@ fn etcd_snapshot_with_updated_learner_url_is_installed(etcd: &Path) {
     cluster.update_url(id);
     cluster.shorten_log();
     cluster.run(1);
-    cluster.wait_for_line(1, "the state of another member was installed");
+    cluster.wait_for_line(1, "installed snapshot");
     assert!(cluster.roles(1).contains(&(id, true)));
     cluster.expect_service();
 }

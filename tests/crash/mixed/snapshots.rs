@@ -6,7 +6,7 @@ use super::{NEWEST, NO_WAITING, RINGD, V3_5, etcd, eventually, with_each_release
 use crate::cluster::Cluster;
 use crate::proxy::{Condition, UNKNOWN};
 
-const INSTALLED_BY_RINGD: &str = "the state of another member was installed";
+const INSTALLED_BY_RINGD: &str = "installed snapshot";
 const INSTALLED_BY_ETCD: &str = "applied snapshot";
 
 /// Starts a mixed cluster with 4 MB of data and compacted Raft logs, so that a new member needs a snapshot.
