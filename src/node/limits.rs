@@ -174,3 +174,10 @@ pub const COLD_FOUND_MS: u64 = 100;
 pub const COLD_LOADS_MAX: usize = 2;
 /// Maximum byte ranges in one page load, which an SSD reads in 50 ms. This also limits the number of waiting requests.
 pub const COLD_PARTS_MAX: usize = 4_096;
+
+/// Consumers of applied entries. Each is a part of the member itself, such as a backup, so there are only a few.
+pub const CONSUMERS_MAX: usize = 8;
+
+/// While the log in memory is smaller than this, it keeps the entries that a consumer has not read yet. Chosen: several
+/// of the largest requests.
+pub const LOG_UNREAD_BYTES_MAX: usize = 4 << 20;

@@ -73,7 +73,7 @@ impl Node {
         } else {
             return;
         };
-        self.raft.compact(LogIndex(until));
+        self.raft.compact(LogIndex(until.min(self.read_by_consumers())));
     }
 
     /// The next log operation. Returns `None` during a commit delay, in which more entries can join the write;

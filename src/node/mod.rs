@@ -21,6 +21,7 @@ mod cold;
 mod commit_delay;
 mod compactor;
 mod compat;
+mod consumers;
 mod defrag;
 mod etcd_interop;
 mod events;
@@ -98,6 +99,7 @@ use checksum::Checksums;
 use cold::Cold;
 use commit_delay::CommitDelay;
 use compactor::Compactor;
+use consumers::Consumers;
 use etcd_interop::EtcdInterop;
 use failover::Failover;
 use hash_check::HashCheck;
@@ -262,6 +264,7 @@ pub struct Node {
     incoming: Option<Incoming>,
     transferred: Vec<Transferred>,
     read_back: ReadBack,
+    consumers: Consumers,
     cold: Cold,
     /// Number of store operations in flight.
     store_ops_out: usize,
@@ -412,6 +415,7 @@ impl Node {
             incoming: None,
             transferred: Vec::new(),
             read_back: ReadBack::default(),
+            consumers: Consumers::default(),
             cold: Cold::default(),
             store_ops_out: 0,
             is_preparing_memory: false,

@@ -1,4 +1,4 @@
-//! Reads old entries back from the log segments on disk, for lagging members.
+//! Reads old entries back from the log segments on disk, for lagging members and consumers (`consumers.rs`).
 //!
 //! While a large snapshot is being sent, the log grows beyond what memory can hold. So the segments are kept until the
 //! receiver has caught up, and the entries that it needs are read from disk. There are limits: nothing is kept for a
@@ -14,6 +14,7 @@ use bytes::Bytes;
 use wal::{BatchSeq, Position, SegmentId, Step};
 
 use super::Node;
+use super::consumers::ConsumerId;
 use super::limits::{LOG_HELD_BYTES_MIN, LOG_READ_BYTES, SNAPSHOT_IDLE_TIMEOUT_MS};
 use super::record::{self, ENTRY};
 use crate::raft::limits::APPEND_BYTES_MAX;
@@ -53,20 +54,35 @@ impl LogReads {
     }
 }
 
+/// For whom entries are read.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Reader {
+    Member(NodeId),
+    Consumer(ConsumerId),
+}
+
 #[derive(Default)]
 pub(super) struct ReadBack {
     pub reads: LogReads,
     scans: Vec<Scan>,
-    /// The member for which the current read, or else the last one, was made.
-    reader: Option<NodeId>,
+    /// The reader for which the current read, or else the last one, was made.
+    reader: Option<Reader>,
     is_reading: bool,
     /// The log has released all entries up to this index.
     cut: u64,
 }
 
-/// A sequential scan of the log segments for one lagging member.
+impl ReadBack {
+    /// Takes entries from `first` on that were read for a consumer, if there are any.
+    pub(super) fn take_entries(&mut self, id: ConsumerId, first: LogIndex) -> Option<Vec<Entry>> {
+        let scan = self.scans.iter_mut().find(|scan| scan.to == Reader::Consumer(id))?;
+        (scan.entries.front()?.index == first).then(|| scan.page())
+    }
+}
+
+/// A sequential scan of the log segments for one reader.
 struct Scan {
-    to: NodeId,
+    to: Reader,
     /// Entries that were read but not sent yet.
     entries: VecDeque<Entry>,
     /// The index of the next entry to find, and the position at which the search continues.
@@ -86,7 +102,7 @@ struct Scan {
 struct Lost;
 
 impl Scan {
-    fn to(to: NodeId, next: LogIndex, log: &wal::Writer) -> Option<Scan> {
+    fn to(to: Reader, next: LogIndex, log: &wal::Writer) -> Option<Scan> {
         let first = log.segments().find(|segment| segment.index_max >= next.0)?;
         let at = Position { segment: first.segment, offset: 0 };
         let (entries, last, bytes) = (VecDeque::new(), None, LOG_READ_BYTES);
@@ -171,7 +187,14 @@ impl Node {
         let ReadBack { reads, scans, reader, is_reading, .. } = &mut self.read_back;
         self.raft.set_reads_back(reads.is_served.get());
         let (start, raft) = (self.raft.start_index(), &self.raft);
-        scans.retain(|scan| raft.matched(scan.to).is_some_and(|matched| matched < start));
+        // A scan ends when its reader has reached the entries in memory.
+        scans.retain(|scan| {
+            let last = match scan.to {
+                Reader::Member(id) => raft.matched(id),
+                Reader::Consumer(id) => self.consumers.delivered(id),
+            };
+            last.is_some_and(|last| last < start)
+        });
         if let Some(data) = reads.done.take() {
             *is_reading = false;
             if let Some(scan) = scans.iter_mut().find(|scan| Some(scan.to) == *reader)
@@ -191,25 +214,38 @@ impl Node {
     fn send_read(&mut self) -> bool {
         let mut sends = false;
         for scan in &mut self.read_back.scans {
-            while let Some(first) = self.raft.wanted_page(scan.to) {
+            let to = match scan.to {
+                Reader::Member(to) => to,
+                // A consumer fetches its entries itself. Until then, nothing more is read for it.
+                Reader::Consumer(id) if !scan.entries.is_empty() => {
+                    self.consumers.stop_waiting(id);
+                    continue;
+                }
+                Reader::Consumer(_) => continue,
+            };
+            while let Some(first) = self.raft.wanted_page(to) {
                 scan.skip_to(first);
                 if scan.entries.front().is_none_or(|entry| entry.index != first) {
                     break;
                 }
                 let page = scan.page();
-                sends |= self.raft.give_page(scan.to, page);
+                sends |= self.raft.give_page(to, page);
             }
         }
         sends
     }
 
-    fn ask_for_entries(&mut self) {
+    pub(super) fn ask_for_entries(&mut self) {
         let ReadBack { reads, scans, reader, is_reading, .. } = &mut self.read_back;
         if *is_reading {
             return;
         }
-        // Serve several members round-robin.
-        let wanted = self.raft.wanted_pages();
+        let members = self.raft.wanted_pages().map(|(id, first)| (Reader::Member(id), first));
+        // The log may have dropped a consumer's entries since it began to wait.
+        let consumers =
+            self.consumers.waiting().filter(|(_, first)| self.raft.is_read_back(first.prev()));
+        let wanted = members.chain(consumers.map(|(id, first)| (Reader::Consumer(id), first)));
+        // Serve several readers round-robin.
         let Some((to, first)) = wanted.min_by_key(|(to, _)| (Some(*to) <= *reader, *to)) else {
             return;
         };
@@ -222,7 +258,7 @@ impl Node {
             scans.push(scan);
         }
         let Some(scan) = scans.iter_mut().find(|scan| scan.to == to) else { return };
-        // A leader compacts only entries that are on its own disk.
+        // Only entries that are on this member's disk leave memory.
         scan.durable = self.raft.start_index();
         let Position { segment, offset } = scan.at;
         reads.next.set(Some(LogRead { segment, offset, bytes: scan.bytes }));
@@ -273,10 +309,11 @@ impl Node {
         self.read_back.cut = self.read_back.cut.max(cut);
     }
 
-    /// The highest index up to which no lagging but responsive member needs the log.
+    /// The highest index up to which no consumer and no lagging but responsive member needs the log.
     fn needed_log(&self) -> u64 {
         let silence_ticks = SNAPSHOT_IDLE_TIMEOUT_MS / self.options.heartbeat_ms.max(1);
-        self.raft.oldest_needed(silence_ticks).map_or(u64::MAX, |index| index.0)
+        let members = self.raft.oldest_needed(silence_ticks).map_or(u64::MAX, |index| index.0);
+        members.min(self.released_by_consumers())
     }
 
     fn may_hold_log(&self) -> bool {

@@ -6,6 +6,7 @@ mod catch_up;
 mod checksums;
 mod cluster;
 mod compaction;
+mod consumers;
 mod crashes;
 mod disasters;
 mod downgrade;

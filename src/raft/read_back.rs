@@ -27,7 +27,7 @@ impl Raft {
     }
 
     /// Whether a follower whose log ends at `index` can catch up from entries read back from disk.
-    pub(super) fn is_read_back(&self, index: LogIndex) -> bool {
+    pub(crate) fn is_read_back(&self, index: LogIndex) -> bool {
         self.reads_back && self.log.term_in_past(index).is_some()
     }
 

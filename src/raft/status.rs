@@ -62,6 +62,13 @@ impl Raft {
         if self.is_leader() { self.uncommitted_bytes } else { 0 }
     }
 
+    /// The applied entries after index `after`, up to `bytes_max` but at least one if there is any. `after` must not be
+    /// below the start of the log.
+    pub(crate) fn applied_entries(&self, after: LogIndex, bytes_max: usize) -> Vec<super::Entry> {
+        let applied = self.log.applied();
+        if after < applied { self.log.page(after.next(), applied, bytes_max) } else { Vec::new() }
+    }
+
     /// The entries after the applied index, committed or not.
     pub fn unapplied(&self) -> impl Iterator<Item = &super::Entry> {
         // While a snapshot is being installed, the log starts after the applied index.

@@ -1,0 +1,136 @@
+//! Lets other parts of a member follow the applied entries, and hold back the log while they lag.
+//!
+//! A consumer reads entries in index order, on the leader or on a follower. Recent entries come from memory, and older
+//! ones from the log segments (`read_back.rs`). The segments are kept until the consumer releases them, within the same
+//! limits as for a lagging member: clients must never wait for a consumer. If the log drops entries all the same, or a
+//! snapshot replaces them, the consumer gets [`Compacted`] and must start again from the store.
+//!
+//! Consumers are not persisted. After a restart, only the entries that recovery has loaded into memory can be read.
+
+// Only tests have consumers until the continuous backup exists.
+#![cfg_attr(not(test), expect(dead_code))]
+
+use std::collections::BTreeMap;
+
+use super::Node;
+use super::limits::{CONSUMERS_MAX, LOG_UNREAD_BYTES_MAX};
+use crate::raft::limits::APPEND_BYTES_MAX;
+use crate::raft::{Entry, LogIndex};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ConsumerId(u64);
+
+/// The log no longer contains the next entry of a consumer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Compacted;
+
+/// Invariant: `released <= delivered`.
+struct Consumer {
+    /// The last entry that `poll_entries` has returned.
+    delivered: LogIndex,
+    /// The log must keep the entries after this one.
+    released: LogIndex,
+    /// The last poll has found its entries neither in memory nor in a finished disk read.
+    waits_for_disk: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Consumers {
+    by_id: BTreeMap<ConsumerId, Consumer>,
+    last_id: u64,
+}
+
+impl Consumers {
+    /// Each consumer that waits for a disk read, with the first entry that it needs.
+    pub(super) fn waiting(&self) -> impl Iterator<Item = (ConsumerId, LogIndex)> + '_ {
+        let waiting = self.by_id.iter().filter(|(_, consumer)| consumer.waits_for_disk);
+        waiting.map(|(id, consumer)| (*id, consumer.delivered.next()))
+    }
+
+    pub(super) fn delivered(&self, id: ConsumerId) -> Option<LogIndex> {
+        self.by_id.get(&id).map(|consumer| consumer.delivered)
+    }
+
+    /// Records that a disk read has found the next entries of a consumer.
+    pub(super) fn stop_waiting(&mut self, id: ConsumerId) {
+        self.by_id.entry(id).and_modify(|consumer| consumer.waits_for_disk = false);
+    }
+
+    fn get(&mut self, id: ConsumerId) -> &mut Consumer {
+        self.by_id.get_mut(&id).expect("the consumer was not removed")
+    }
+}
+
+impl Node {
+    /// Registers a consumer of the entries after index `after`.
+    pub(crate) fn add_consumer(&mut self, after: LogIndex) -> ConsumerId {
+        let consumers = &mut self.consumers;
+        assert!(consumers.by_id.len() < CONSUMERS_MAX, "a consumer was not removed");
+        consumers.last_id += 1;
+        let id = ConsumerId(consumers.last_id);
+        let consumer = Consumer { delivered: after, released: after, waits_for_disk: false };
+        consumers.by_id.insert(id, consumer);
+        id
+    }
+
+    pub(crate) fn remove_consumer(&mut self, id: ConsumerId) {
+        self.consumers.by_id.remove(&id);
+    }
+
+    /// Returns the consumer's next applied entries, about one append message's worth at most.
+    ///
+    /// The result is empty if the consumer is up to date, or if its entries must first be read from disk. Poll again
+    /// after the next event-loop iteration.
+    pub(crate) fn poll_entries(&mut self, id: ConsumerId) -> Result<Vec<Entry>, Compacted> {
+        let consumer = self.consumers.get(id);
+        consumer.waits_for_disk = false;
+        let delivered = consumer.delivered;
+        let entries = if delivered >= self.raft.start_index() {
+            self.raft.applied_entries(delivered, APPEND_BYTES_MAX)
+        } else if let Some(entries) = self.read_back.take_entries(id, delivered.next()) {
+            entries
+        } else if self.raft.is_read_back(delivered) {
+            self.consumers.get(id).waits_for_disk = true;
+            self.ask_for_entries();
+            Vec::new()
+        } else {
+            return Err(Compacted);
+        };
+        if let Some(last) = entries.last() {
+            self.consumers.get(id).delivered = last.index;
+        }
+        Ok(entries)
+    }
+
+    /// Lets the log drop the entries up to `index`, which the consumer has received and processed.
+    pub(crate) fn release_entries(&mut self, id: ConsumerId, index: LogIndex) {
+        let consumer = self.consumers.get(id);
+        assert!(index <= consumer.delivered, "entry {index:?} was not delivered");
+        consumer.released = consumer.released.max(index);
+    }
+
+    /// The highest index up to which no consumer needs the log segments.
+    pub(super) fn released_by_consumers(&self) -> u64 {
+        // A consumer whose entries are already gone must not hold back newer ones.
+        let consumers = self.consumers.by_id.values();
+        let is_served = |consumer: &&Consumer| !self.has_lost(consumer);
+        consumers.filter(is_served).map(|consumer| consumer.released.0).min().unwrap_or(u64::MAX)
+    }
+
+    /// The highest index up to which entries may leave memory. Unread entries stay while they are few, so that a
+    /// consumer that keeps up needs no disk reads.
+    pub(super) fn read_by_consumers(&self) -> u64 {
+        if self.consumers.by_id.is_empty() || self.raft.log_bytes() > LOG_UNREAD_BYTES_MAX {
+            return u64::MAX;
+        }
+        let delivered = self.consumers.by_id.values().map(|consumer| consumer.delivered);
+        delivered
+            .filter(|index| *index >= self.raft.start_index())
+            .min()
+            .map_or(u64::MAX, |index| index.0)
+    }
+
+    fn has_lost(&self, consumer: &Consumer) -> bool {
+        consumer.delivered < self.raft.start_index() && !self.raft.is_read_back(consumer.delivered)
+    }
+}
