@@ -29,7 +29,7 @@ pub const LEASE_CHECKPOINTS: u16 = 2;
 
 /// The first cluster feature level at which values may be stored in chunks, as no member can return to the first
 /// release.
-pub const PIECES: u16 = 2;
+pub const CHUNKED_RECORDS: u16 = 2;
 
 /// Parses the major and minor number of an etcd version.
 pub fn minor_of(version: &str) -> Option<(u16, u16)> {
@@ -82,6 +82,10 @@ fn go_arch(rust: &str) -> &str {
         other => other,
     }
 }
+
+#[doc(hidden)]
+#[deprecated(note = "use `CHUNKED_RECORDS`")]
+pub const PIECES: u16 = CHUNKED_RECORDS;
 
 #[cfg(test)]
 mod tests {

@@ -20,6 +20,8 @@ use crate::proto::membershippb::{
 };
 use crate::proto::{self, decode_txn};
 
+pub use super::compat::envelope::*;
+
 /// The kinds of requests that are replicated, with their field numbers in `InternalRaftRequest`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
@@ -84,7 +86,7 @@ pub enum Request {
 
 /// A decoded entry: its proposal ID, the user who made the request, and the request.
 #[derive(Debug, PartialEq)]
-pub struct Unwrapped {
+pub struct DecodedEntry {
     pub id: u64,
     pub who: auth::Identity,
     pub request: Request,
@@ -197,7 +199,7 @@ pub(super) fn fields(mut entry: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
 }
 
 /// Decodes an entry. Byte strings in the result are slices of `entry`.
-pub fn unwrap(mut entry: Bytes) -> Result<Unwrapped, Undecodable> {
+pub fn unwrap(mut entry: Bytes) -> Result<DecodedEntry, Undecodable> {
     let mut header = RequestHeader::default();
     let mut request = Request::Other;
     while entry.has_remaining() {
@@ -235,7 +237,7 @@ pub fn unwrap(mut entry: Bytes) -> Result<Unwrapped, Undecodable> {
         }
     }
     let RequestHeader { id, username: user, auth_revision: revision } = header;
-    Ok(Unwrapped { id, who: auth::Identity { user, revision }, request })
+    Ok(DecodedEntry { id, who: auth::Identity { user, revision }, request })
 }
 
 #[cfg(test)]
@@ -265,7 +267,7 @@ mod tests {
         assert_eq!(decoded.header.as_ref().unwrap().username, "alice");
         assert_eq!(decoded.auth_user_get.as_ref(), Some(&request));
         let request = Request::Auth(Box::new(auth::Request::UserGet(request)));
-        assert_eq!(unwrap(entry.into()).unwrap(), Unwrapped { id: 5, who, request });
+        assert_eq!(unwrap(entry.into()).unwrap(), DecodedEntry { id: 5, who, request });
     }
 
     #[test]

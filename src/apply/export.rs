@@ -12,7 +12,7 @@ use crate::membership::Member;
 use crate::mvcc::{MvccError, Revision, Revisions, export};
 use crate::proto::etcdserverpb::AlarmMember;
 use crate::proto::leasepb;
-use crate::store::{Snapshot, Store, View};
+use crate::store::{ReadView, Store, View};
 use prost::Message;
 
 /// The buckets of an etcd backend, sorted by name as in the file.
@@ -44,7 +44,7 @@ pub enum Item<'a> {
 
 /// An export in progress: a read view and the position of the scan.
 pub struct Export {
-    pinned: Snapshot,
+    pinned: ReadView,
     revisions: Revisions,
     applied: (u64, u64),
     versions: Versions,
@@ -73,7 +73,7 @@ impl Export {
     /// Pins a read view of the store, which must have no uncommitted changes.
     pub fn begin(applier: &mut Applier, versions: Versions) -> Export {
         Export {
-            pinned: applier.store.snapshot(),
+            pinned: applier.store.read_view(),
             revisions: applier.mvcc.revisions(),
             applied: (applier.applied_index, applier.applied_term),
             versions,
@@ -108,7 +108,7 @@ impl Export {
         self.step_in(store.view_at(&self.pinned.clone()), budget, visit)
     }
 
-    pub fn pinned(&self) -> (Snapshot, Revisions) {
+    pub fn read_view(&self) -> (ReadView, Revisions) {
         (self.pinned.clone(), self.revisions)
     }
 

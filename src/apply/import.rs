@@ -1,7 +1,7 @@
 //! Imports an etcd backend as the state of a member: the inverse of `export.rs`.
 //!
 //! The caller passes in the entries bucket by bucket, in key order. They come from an untrusted file. [`Origin`]
-//! describes the member that the backend belonged to. [`Becomes`] describes the member that gets the state, which may
+//! describes the member that the backend belonged to. [`NewIdentity`] describes the member that gets the state, which may
 //! be a different one.
 
 use prost::Message;
@@ -15,6 +15,8 @@ use crate::mvcc::{self, MvccError, Revision};
 use crate::proto::etcdserverpb::AlarmMember;
 use crate::proto::leasepb;
 use crate::store::{Corruption, Store};
+
+pub use super::compat::import::*;
 
 /// Why an etcd backend cannot be imported.
 #[derive(Debug, thiserror::Error)]
@@ -68,7 +70,7 @@ pub struct Versions {
 
 /// The identity and log position of the member that gets the imported state.
 #[derive(Debug)]
-pub struct Becomes<'a> {
+pub struct NewIdentity<'a> {
     pub cluster: &'a Cluster,
     pub member_id: u64,
     /// Index and term of the last entry before the member's log begins.
@@ -161,7 +163,11 @@ impl Import {
     }
 
     /// Completes the import after the last entry.
-    pub fn finish(self, store: &mut Store, becomes: &Becomes<'_>) -> Result<Imported, ImportError> {
+    pub fn finish(
+        self,
+        store: &mut Store,
+        becomes: &NewIdentity<'_>,
+    ) -> Result<Imported, ImportError> {
         self.history.finish(store, self.scheduled, self.finished)?;
         state::set_identity(store, becomes.cluster, becomes.member_id)?;
         if let Some(configuration) = becomes.configuration {

@@ -12,6 +12,7 @@ mod alarm;
 mod auth;
 mod bump;
 pub(crate) mod checksum;
+mod compat;
 pub mod envelope;
 pub mod export;
 pub(crate) mod history;
@@ -43,7 +44,7 @@ use crate::proto::leasepb;
 use crate::proto::membershippb::{ClusterMemberAttrSetRequest, DowngradeInfoSetRequest};
 use crate::store::{Corruption, Store};
 use crate::version::{self, CLUSTER_VERSION, TooOld};
-use envelope::{LevelSetRequest, Request, Unwrapped};
+use envelope::{DecodedEntry, LevelSetRequest, Request};
 use omitted::Omitted;
 
 /// The index of the implicit first entry of a new cluster. It stands for the initial members, and no log contains it.
@@ -204,7 +205,7 @@ impl Applier {
             store.commit(index);
         }
         let (level, release) = state::level(&store)?;
-        mvcc.may_cut = level >= version::PIECES;
+        mvcc.may_cut = level >= version::CHUNKED_RECORDS;
         let history = history::Record::load(&store)?;
         let proposals = state::proposals(&store)?;
         let (applied_index, applied_term) = state::applied(&store)?;
@@ -287,7 +288,7 @@ impl Applier {
             return Ok(Outcome { id: 0, result: Ok(self.reply(Vec::new())) });
         }
         // A request that does not decode never becomes an entry, and checksums protect the log.
-        let Unwrapped { id, who, request } =
+        let DecodedEntry { id, who, request } =
             envelope::unwrap(data.clone()).expect("an entry was decoded before it was proposed");
         if matches!(request, Request::Alarm(_))
             && let Some(mark) = history::Mark::of(data)
@@ -491,7 +492,7 @@ impl Applier {
             }
             state::set_level(&mut self.store, level, &request.release).map_err(MvccError::from)?;
             self.level = level;
-            self.mvcc.may_cut = level >= version::PIECES;
+            self.mvcc.may_cut = level >= version::CHUNKED_RECORDS;
             self.release.clone_from(&request.release);
         }
         Ok(self.reply(Vec::new()))

@@ -12,6 +12,7 @@
 //! This module has no sockets or clocks (the caller passes the time in nanoseconds), and does not know which server
 //! implementation it is testing.
 
+mod compat;
 mod engine;
 mod limits;
 mod options;
@@ -22,7 +23,8 @@ mod stats;
 mod wire;
 mod work;
 
+pub use compat::*;
 pub use engine::{Engine, LinkId};
 pub use limits::READ_BYTES;
-pub use options::{Asked, Options, Shape, parse};
+pub use options::{Invocation, Options, Shape, parse};
 pub use report::{Curve, ErrorReport, Latency, Operation, Report, SecondReport, plot, table};

@@ -46,7 +46,7 @@ impl Shape {
 
 /// Result of parsing the command line.
 #[derive(Debug)]
-pub enum Asked {
+pub enum Invocation {
     Run(Box<Options>),
     /// Print this help text and exit successfully.
     Help(String),
@@ -368,18 +368,18 @@ fn nanoseconds(text: &str) -> Result<u64, String> {
 }
 
 /// Parses the arguments that follow `bench`. An error is a single line.
-pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Asked, String> {
+pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Invocation, String> {
     let args = [OsString::from("ringd bench")].into_iter().chain(args);
     let mut options = match Options::try_parse_from(args) {
         Ok(options) => options,
         Err(error) if error.kind() == ErrorKind::DisplayHelp => {
-            return Ok(Asked::Help(error.to_string()));
+            return Ok(Invocation::Help(error.to_string()));
         }
         Err(error) => return Err(one_line(&error.to_string())),
     };
     let places = options.check().and_then(|()| places(&options));
     options.places = places.map_err(|rule| format!("ringd bench: {rule}"))?;
-    Ok(Asked::Run(Box::new(options)))
+    Ok(Invocation::Run(Box::new(options)))
 }
 
 /// Reduces a clap error to one line, without the usage text.
@@ -394,13 +394,13 @@ fn one_line(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn asked(line: &str) -> Result<Asked, String> {
+    fn asked(line: &str) -> Result<Invocation, String> {
         parse(line.split_whitespace().map(OsString::from))
     }
 
     fn options(line: &str) -> Options {
         match asked(line) {
-            Ok(Asked::Run(options)) => *options,
+            Ok(Invocation::Run(options)) => *options,
             other => panic!("{line}: {other:?}"),
         }
     }
@@ -470,7 +470,7 @@ mod tests {
 
     #[test]
     fn help_lists_all_shapes_and_option_groups() {
-        let Ok(Asked::Help(help)) = asked("--help") else { panic!() };
+        let Ok(Invocation::Help(help)) = asked("--help") else { panic!() };
         let shapes = ["put", "range", "txn", "mixed", "watch", "lease", "kubernetes"];
         for word in shapes.into_iter().chain(["Server:", "Load:", "Keys:", "Result:"]) {
             assert!(help.contains(word), "{word} is missing:\n{help}");

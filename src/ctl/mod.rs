@@ -12,6 +12,7 @@
 
 pub mod args;
 pub mod cobra;
+mod compat;
 pub mod failure;
 pub mod hint;
 pub mod number;

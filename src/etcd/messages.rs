@@ -4,6 +4,8 @@
 use bytes::Bytes;
 use prost::Message;
 
+pub use super::compat::messages::*;
+
 #[derive(Clone, PartialEq, Message)]
 pub struct Record {
     #[prost(int64, required, tag = "1")]
@@ -153,7 +155,7 @@ pub struct RaftMessage {
 
 /// A lease request between members: `LeaseKeepAliveRequest` or `LeaseTimeToLiveRequest`.
 #[derive(Clone, Copy, PartialEq, Message)]
-pub struct LeaseQuestion {
+pub struct LeaseRequest {
     #[prost(int64, tag = "1")]
     pub id: i64,
     #[prost(bool, tag = "2")]

@@ -11,6 +11,7 @@
 //!
 //! The files are untrusted: corruption gives an error with its offset, never a panic. This module does no I/O.
 
+mod compat;
 pub mod entries;
 pub mod log;
 pub mod members;

@@ -1,6 +1,7 @@
 //! The text handling of the JSON gateway: URL paths, and conversion between JSON and protobuf, matching grpc-gateway
 //! and Go's `protojson` with etcd's options. `src/rpc/http/gateway.rs` then runs the request as an ordinary call.
 
+mod compat;
 mod decode;
 mod encode;
 pub mod mux;
@@ -12,6 +13,7 @@ mod token;
 
 use crate::proto::schema::Method;
 
+pub use compat::*;
 pub use encode::{Escape, Malformed, string};
 pub use paths::{Route, route};
 use scan::Values;
@@ -68,7 +70,7 @@ impl Requests {
 }
 
 /// Converts the protobuf response of a unary call to its JSON body.
-pub fn answer(method: &Method, message: &[u8]) -> Result<String, Malformed> {
+pub fn response(method: &Method, message: &[u8]) -> Result<String, Malformed> {
     let mut out = String::with_capacity(message.len() * 2);
     encode::message(method.response, message, Escape::Plain, &mut out)?;
     Ok(out)

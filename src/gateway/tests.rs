@@ -127,12 +127,12 @@ fn json_responses_use_schema_names_and_order_and_omit_zeros() {
     };
     let range = RangeResponse { header, kvs: vec![kv.clone()], more: true, count: 1 };
     assert_eq!(
-        answer(method("/v3/kv/range"), &range.encode_to_vec()).unwrap(),
+        response(method("/v3/kv/range"), &range.encode_to_vec()).unwrap(),
         r#"{"header":{"cluster_id":"1","member_id":"18446744073709551615","revision":"2"},"kvs":[{"key":"Zm9v","create_revision":"2","mod_revision":"3","version":"2","value":"PGE+","lease":"-1"}],"more":true,"count":"1"}"#
     );
     let hash = HashKvResponse { hash: u32::MAX, compact_revision: -1, ..Default::default() };
     assert_eq!(
-        answer(method("/v3/maintenance/hashkv"), &hash.encode_to_vec()).unwrap(),
+        response(method("/v3/maintenance/hashkv"), &hash.encode_to_vec()).unwrap(),
         r#"{"hash":4294967295,"compact_revision":"-1"}"#
     );
     let events = vec![
@@ -153,7 +153,7 @@ fn json_responses_use_schema_names_and_order_and_omit_zeros() {
             "\n"
         )
     );
-    assert_eq!(answer(method("/v3/kv/put"), b"").unwrap(), "{}");
+    assert_eq!(response(method("/v3/kv/put"), b"").unwrap(), "{}");
     assert_eq!(failure(3, "a <\"b\">"), r#"{"code":3,"message":"a <\"b\">"}"#);
     assert_eq!(
         streamed_failure(11, "a <b>"),
@@ -171,7 +171,7 @@ fn member_json_field_names_keep_their_capitals() {
     };
     let list = MemberListResponse { header: None, members: vec![member] };
     assert_eq!(
-        answer(method("/v3/cluster/member/list"), &list.encode_to_vec()).unwrap(),
+        response(method("/v3/cluster/member/list"), &list.encode_to_vec()).unwrap(),
         r#"{"members":[{"ID":"1","peerURLs":["http://a:1","http://b:2"],"isLearner":true}]}"#
     );
 }

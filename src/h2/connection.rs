@@ -10,8 +10,8 @@ use super::error::{ErrorCode, Fatal};
 use super::floods::Floods;
 use super::flow::{ReceiveWindow, SendWindow};
 use super::frame;
-use super::head::RequestHead;
-use super::head_cache::HeadCache;
+use super::header_cache::HeaderCache;
+use super::headers::RequestHeaders;
 use super::hpack::Decoder;
 use super::keepalive::{Due, Keepalive, PingPolicy};
 use super::limits::{EVENTS_KEPT, Limits, WINDOW_BYTES_DEFAULT};
@@ -25,7 +25,7 @@ use super::streams::Streams;
 #[derive(Debug)]
 pub enum Event {
     /// The headers of a new request. `end_stream` is set if the request has no body.
-    Headers { stream: StreamId, head: Arc<RequestHead>, end_stream: bool },
+    Headers { stream: StreamId, head: Arc<RequestHeaders>, end_stream: bool },
     /// A chunk of a request body. It is usually a slice of the input buffer, so holding it keeps that whole buffer
     /// alive.
     Data { stream: StreamId, data: Bytes, end_stream: bool },
@@ -60,7 +60,7 @@ pub struct Connection {
     pub(super) partial: Vec<u8>,
     pub(super) open_block: Option<OpenBlock>,
     pub(super) decoder: Decoder,
-    pub(super) heads: HeadCache,
+    pub(super) heads: HeaderCache,
     pub(super) streams: Streams,
     pub(super) closed_streams: ClosedStreams,
     /// The highest stream the client has opened.
@@ -98,7 +98,7 @@ impl Connection {
             partial: Vec::new(),
             open_block: None,
             decoder: Decoder::default(),
-            heads: HeadCache::default(),
+            heads: HeaderCache::default(),
             streams: Streams::default(),
             closed_streams: ClosedStreams::default(),
             highest_stream: StreamId(0),

@@ -129,10 +129,10 @@ pub(super) const RESET_STREAMS_REMEMBERED: usize = 64;
 /// How many otherwise closed streams are remembered, so that their late frames get the exact error of the RFC.
 pub(super) const CLOSED_STREAMS_REMEMBERED: usize = 16;
 /// Number of decoded header blocks cached per connection.
-pub(super) const HEADS_CACHED: usize = 16;
+pub(super) const HEADER_BLOCKS_CACHED: usize = 16;
 /// Number of header patterns cached per connection.
-pub(super) const HEAD_PATTERNS_CACHED: usize = 16;
+pub(super) const HEADER_PATTERNS_CACHED: usize = 16;
 /// Header blocks longer than this are not cached.
-pub(super) const HEAD_BLOCK_BYTES_CACHED_MAX: usize = 1_024;
+pub(super) const CACHED_BLOCK_BYTES_MAX: usize = 1_024;
 /// Header lists larger than this are not cached as a pattern.
-pub(super) const HEAD_PATTERN_BYTES_MAX: usize = 16 << 10;
+pub(super) const HEADER_PATTERN_BYTES_MAX: usize = 16 << 10;

@@ -11,14 +11,15 @@
 //!
 //! It deliberately does not know sockets, clocks, TLS, gRPC, or the meaning of any header field.
 
+mod compat;
 mod connection;
 mod error;
 mod field;
 mod floods;
 mod flow;
 pub mod frame;
-mod head;
-mod head_cache;
+mod header_cache;
+mod headers;
 mod keepalive;
 mod limits;
 mod pacing;
@@ -33,15 +34,16 @@ mod vectored;
 pub mod hpack;
 pub mod stream;
 
+pub use compat::*;
 pub use connection::{Connection, Event};
 pub use error::{ErrorCode, Fatal};
 pub use frame::PREFACE;
-pub use head::{CommonHead, RequestHead};
+pub use headers::{CommonHeaders, RequestHeaders};
 pub use hpack::{encode_block, encode_field};
 pub(crate) use limits::{FRAME_BYTES_MAX, PACED_WINDOW_NARROW_BYTES};
 pub use limits::{Limits, Rate};
 pub use send::Payload;
-pub use vectored::{Gathered, Sink};
+pub use vectored::{IoVectors, Sink};
 
 /// An HTTP/2 stream ID. Client streams are odd, and 0 means the connection. IDs are never reused on a connection.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]

@@ -11,7 +11,7 @@ use super::StreamId;
 use super::connection::{Connection, Event, Phase};
 use super::error::{ErrorCode, Fatal, Violation};
 use super::frame::{self, FrameHeader, HEADER_LEN, Kind, PREFACE, flags};
-use super::head::{HeadBuilder, RequestHead};
+use super::headers::{HeadersBuilder, RequestHeaders};
 use super::hpack::{DecodeError, Decoded, Decoder};
 use super::limits::{CLOSED_STREAMS_REMEMBERED, FRAME_BYTES_MAX, Limits, RESET_STREAMS_REMEMBERED};
 use super::settings;
@@ -380,7 +380,7 @@ impl Connection {
         &mut self,
         id: StreamId,
         block: &[u8],
-    ) -> Result<Result<Arc<RequestHead>, Violation>, Violation> {
+    ) -> Result<Result<Arc<RequestHeaders>, Violation>, Violation> {
         let generation = self.decoder.generation();
         if let Some(head) = self.heads.find(generation, block) {
             return Ok(Ok(head));
@@ -408,7 +408,7 @@ impl Connection {
         depends_on_itself: bool,
         block: &[u8],
     ) -> Result<(), Violation> {
-        let mut builder = HeadBuilder::default();
+        let mut builder = HeadersBuilder::default();
         let push = &mut |decoded: Decoded<'_>| builder.push(decoded.field().clone(), false);
         let is_oversized = decode(&mut self.decoder, &self.limits, block, push)?;
         let Some(stream) = self.streams.get_mut(id) else {

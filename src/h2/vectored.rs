@@ -30,14 +30,14 @@ impl Sink for Vec<u8> {
 }
 
 #[derive(Debug, Default)]
-pub struct Gathered {
+pub struct IoVectors {
     buffer: Vec<u8>,
     /// The chunks kept by reference, each with the offset in `buffer` at which it belongs.
     shared: Vec<(usize, Bytes)>,
     shared_bytes: usize,
 }
 
-impl Sink for Gathered {
+impl Sink for IoVectors {
     fn len(&self) -> usize {
         self.buffer.len() + self.shared_bytes
     }
@@ -52,7 +52,7 @@ impl Sink for Gathered {
     }
 }
 
-impl Gathered {
+impl IoVectors {
     /// Discards the output but keeps the allocated capacity.
     pub fn clear(&mut self) {
         self.buffer.clear();
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn shared_chunks_keep_their_order_in_the_output() {
-        let mut gathered = Gathered::default();
+        let mut gathered = IoVectors::default();
         let mut flat: Vec<u8> = Vec::new();
         for chunk in [&b"a"[..], b"", b"bcd", b"ef"] {
             for sink in [&mut gathered as &mut dyn Sink, &mut flat] {

@@ -1,8 +1,8 @@
 //! Iterates over the history in revision order. Watches read their events this way.
 
+use super::chunks::Stored;
 use super::error::MvccError;
 use super::keys::REV;
-use super::pieces::Stored;
 use super::reader::Reader;
 use super::record::{Record, deleted_len, put_deleted};
 use super::revision::Revision;

@@ -23,7 +23,7 @@ use super::error::MvccError;
 use super::keys::{KEY, KeyBuf, META, REV, meta};
 use super::record::Record;
 use super::revision::Revision;
-use super::{Mvcc, Revisions, Trial, pieces};
+use super::{Mvcc, ResidencyProbe, Revisions, chunks};
 use crate::mutants::{self, Mutant};
 use crate::store::Store;
 
@@ -59,7 +59,8 @@ impl Mvcc {
 
     /// Residency probe: touches the pages that `compact_step` will read.
     pub fn try_compaction(&self, store: &Store, budget: usize) {
-        Trial::new(self.reader(store.view())).compaction(self.compact_cursor, budget as u64);
+        ResidencyProbe::new(self.reader(store.view()))
+            .compaction(self.compact_cursor, budget as u64);
     }
 
     /// Scans up to `budget` changes, and removes the versions that the compact revision has made obsolete.
@@ -150,7 +151,7 @@ impl Garbage {
                 key = KeyBuf::of(&self.keys[start..end]);
                 (start, last_end) = (end, end);
             }
-            if pieces::remove(store, revision)? {
+            if chunks::remove(store, revision)? {
                 store.delete(KEY, key.version(revision))?;
             }
         }

@@ -58,7 +58,7 @@ impl Reader<'_> {
     fn count_now(&self, interval: Interval<'_>) -> Result<u64, MvccError> {
         let below = |key: &[u8]| self.view.rank(KEY, KeyBuf::of(key).prefix());
         let end = match interval.end {
-            End::Open => self.view.weight(KEY),
+            End::Open => self.view.counted(KEY),
             End::Before(end) => below(end)?,
             End::Single => self.view.rank(KEY, KeyBuf::of(interval.start).after())?,
         };

@@ -1,9 +1,9 @@
 //! Exports the history in the format of etcd's `key` bucket: all remaining changes, in revision order.
 
 use super::bump::Bump;
+use super::chunks::{CHUNKED_BYTES_MAX, Stored};
 use super::error::MvccError;
 use super::keys::REV;
-use super::pieces::{CHUNKED_BYTES_MAX, Stored};
 use super::record::Record;
 use super::revision::Revision;
 use crate::store::View;

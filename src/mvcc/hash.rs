@@ -14,9 +14,9 @@
 //! The record of a bumped revision (`bump.rs`) counts as a key that exists.
 
 use super::bump::Bump;
+use super::chunks::Stored;
 use super::error::MvccError;
 use super::keys::{Interval, KeyBuf, REV};
-use super::pieces::Stored;
 use super::reader::Reader;
 use super::record::Record;
 use super::revision::Revision;

@@ -4,9 +4,9 @@
 //! here, so a change's predecessor is the newest remaining version of its key.
 
 use super::bump;
+use super::chunks;
 use super::error::MvccError;
 use super::keys::{KEY, KeyBuf, LEASE_KEYS, META, lease_key, meta};
-use super::pieces;
 use super::reader::{Reader, Revisions, Version};
 use super::record::{KeyMeta, KeyValue, NewRecord};
 use super::revision::Revision;
@@ -120,7 +120,7 @@ fn write(store: &mut Store, revision: Revision, kv: KeyValue<'_>) -> Result<(), 
         }
     }
     let record = NewRecord { prev: newest.map(|version| version.revision), kv };
-    pieces::write(store, revision, record, true)?;
+    chunks::write(store, revision, record, true)?;
     let old_lease = live.map_or(0, |live| live.meta.lease);
     if old_lease != meta.lease {
         if old_lease != 0 {

@@ -5,14 +5,14 @@
 //! REV    main (8), sub (4)                                    -> the change
 //! META   a name                                               -> depends on the name
 //! LEASE_KEYS  lease id (8), user key                          -> empty
-//! PIECES main (8), sub (4), number (1)                        -> a chunk of a change; the first has the weight flag
+//! CHUNKS main (8), sub (4), number (1)                        -> a chunk of a change; the first has the counted flag
 //! ```
 //!
 //! Integers are big-endian. In an escaped user key, each zero byte is followed by `0xff`, and the terminator is two
 //! zero bytes. So escaped keys sort like user keys, none is a prefix of another, and a key's versions are adjacent,
 //! newest first.
 //!
-//! Invariant: a KEY entry has its weight flag set iff it is the newest version of its key and not a tombstone. So the
+//! Invariant: a KEY entry has its counted flag set iff it is the newest version of its key and not a tombstone. So the
 //! subtree counts of a range add up to its number of live keys.
 
 use smallvec::SmallVec;
@@ -24,7 +24,7 @@ pub const KEY: Tree = Tree(0);
 pub const REV: Tree = Tree(1);
 pub const META: Tree = Tree(2);
 pub const LEASE_KEYS: Tree = Tree(4);
-pub const PIECES: Tree = Tree(5);
+pub const CHUNKS: Tree = Tree(5);
 
 /// This layer's keys in the META tree. All start with `mvcc/`, and their values are big-endian.
 pub mod meta {

@@ -17,7 +17,7 @@ use super::merge_sort::Rows;
 use super::range::{Filter, KEYS_AT_ONCE_MAX, KVS, Query, RangeOutcome, Sort, Values};
 use super::reader::{Entry, MessageLookup, Reader};
 use super::record::{KeyMeta, put_key_only};
-use super::residency_probe::Trial;
+use super::residency_probe::ResidencyProbe;
 use super::revision::Revision;
 use crate::proto::etcdserverpb::RangeRequest;
 
@@ -126,7 +126,7 @@ impl LargeRange {
     }
 
     /// Residency probe: touches the pages that the next step will read.
-    pub(super) fn try_slice(&self, probe: &mut Trial<'_>) {
+    pub(super) fn try_slice(&self, probe: &mut ResidencyProbe<'_>) {
         let values = match (self.stage, &self.rows) {
             (Stage::Sorting, Some(rows)) if self.sorts_by_value() => {
                 return probe.versions(rows.upcoming());

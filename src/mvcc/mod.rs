@@ -25,8 +25,10 @@
 mod batched_lookup;
 pub(crate) mod bump;
 mod changes;
+pub mod chunks;
 mod compact;
 mod compare;
+mod compat;
 mod count;
 mod error;
 pub mod export;
@@ -37,7 +39,6 @@ mod large_range;
 mod leased;
 mod merge_sort;
 mod pagination;
-pub mod pieces;
 mod range;
 mod reader;
 mod record;
@@ -55,23 +56,24 @@ mod tests;
 
 pub use changes::{Change, Changes};
 pub use compact::Progress;
+pub use compat::*;
 pub use error::MvccError;
 pub use hash::{HashBucket, HashKv, HashKvValue};
 pub use import::{Import, ImportError};
 pub use keys::{End, Interval};
 pub use large_range::{LargeRange, Measured};
 pub use range::{RangeOutcome, has_revision_filters, is_default_order};
-pub use reader::{LeaseKeys, Lent, Reader, Revisions};
+pub use reader::{GuardedReader, LeaseKeys, Reader, Revisions};
 pub use record::key_of as key_in_message;
-pub use residency_probe::Trial;
-pub use response::LargeAnswer;
+pub use residency_probe::ResidencyProbe;
+pub use response::LargeResponse;
 pub use revision::Revision;
 pub use stream::{Chunk, RangeStream};
 pub use txn::{is_read_only, is_serializable};
 pub use write::Reply;
 
 use crate::proto::etcdserverpb::RangeRequest;
-use crate::store::{Loan, Store, View};
+use crate::store::{ReadGuard, Store, View};
 
 /// In-memory MVCC state, mainly the current and the compact revision. All data is in the store. The caller owns the
 /// store, commits it, and passes it or a view of it to each call.
@@ -166,8 +168,8 @@ impl Mvcc {
     }
 
     /// Like [`Mvcc::reader_at`], but for use on another thread, through a read guard.
-    pub fn lend(&self, loan: Loan, revisions: Revisions) -> Lent {
-        Lent { loan, revisions, pages: self.pages.clone() }
+    pub fn guarded_reader(&self, loan: ReadGuard, revisions: Revisions) -> GuardedReader {
+        GuardedReader { loan, revisions, pages: self.pages.clone() }
     }
 
     /// Executes a range request on `view`; see [`Reader::range`].

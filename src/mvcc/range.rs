@@ -14,9 +14,9 @@ use std::borrow::Cow;
 use std::cmp::Reverse;
 
 use super::batched_lookup::BatchedLookup;
+use super::chunks::Stored;
 use super::error::MvccError;
 use super::keys::{End, Interval, KeyBuf};
-use super::pieces::Stored;
 use super::reader::{Entry, MessageLookup, Reader};
 use super::record::{KeyValue, field_len, key_of, put_key_only, put_message};
 use super::response::BYTES_AT_ONCE_MAX;

@@ -4,15 +4,15 @@
 //! and a revision between its steps.
 
 use super::changes::Change;
+use super::chunks::Stored;
 use super::error::MvccError;
 use super::keys::{
     Interval, KEY, KeyBuf, LEASE_KEYS, LeaseKey, REV, key_of_lease, lease_key, split,
 };
 use super::pagination::PageCounts;
-use super::pieces::Stored;
 use super::record::{KeyMeta, Record};
 use super::revision::Revision;
-use crate::store::{Cursor, Loan, Lookup, Opening, View};
+use crate::store::{Cursor, Lookup, Opening, ReadGuard, View};
 
 /// Number of a key's versions that a scan steps over before it seeks past them. A step is cheaper than a seek, and most
 /// keys have few versions.
@@ -41,13 +41,13 @@ pub struct Reader<'a> {
 }
 
 /// A read guard with its revisions, from which another thread creates a [`Reader`].
-pub struct Lent {
-    pub loan: Loan,
+pub struct GuardedReader {
+    pub loan: ReadGuard,
     pub(super) revisions: Revisions,
     pub(super) pages: PageCounts,
 }
 
-impl Lent {
+impl GuardedReader {
     pub fn reader(&self) -> Reader<'_> {
         Reader { pages: Some(&self.pages), ..Reader::new(self.loan.view(), self.revisions) }
     }
@@ -298,14 +298,14 @@ impl<'a> Scan<'a> {
         self.end.as_ref().is_none_or(|end| self.cursor.key() < end.prefix())
     }
 
-    /// At the current revision, the live keys are exactly the weighted entries. So this skips old versions and
+    /// At the current revision, the live keys are exactly the counted entries. So this skips old versions and
     /// tombstones without reading them.
     fn next_current(&mut self) -> Result<bool, MvccError> {
         let found = if self.started {
-            self.cursor.next_weighted()?
+            self.cursor.next_counted()?
         } else {
             self.started = true;
-            self.cursor.seek_weighted(self.start.prefix())?
+            self.cursor.seek_counted(self.start.prefix())?
         };
         Ok(found && self.within())
     }

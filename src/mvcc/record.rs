@@ -4,10 +4,10 @@
 //! KEY value   flags (1)                                  a deletion ends here
 //!             create main, version, lease, value length  varints
 //! REV value   flags (1)
-//!             with flag 4: bytes in PIECES (2, LE), number of chunks (1)
+//!             with flag 4: bytes in CHUNKS (2, LE), number of chunks (1)
 //!             main and sub of the key's previous change  varints, both 0 if there is none
 //!             mvccpb.KeyValue                            the rest; with flag 4 only its first field
-//! flags       1 deletion; 2 the put creates the key; 4 the message continues in PIECES
+//! flags       1 deletion; 2 the put creates the key; 4 the message continues in CHUNKS
 //! ```
 //!
 //! The message is byte for byte what etcd stores: fields in ascending order, zero values omitted, and only the key for
@@ -97,11 +97,11 @@ pub struct Record<'a> {
     pub rest: Option<Rest>,
 }
 
-/// Length and number of a record's chunks in the PIECES tree.
+/// Length and number of a record's chunks in the CHUNKS tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rest {
     pub len: u16,
-    pub pieces: u8,
+    pub chunks: u8,
 }
 
 pub const REST_BYTES: usize = 3;
@@ -111,7 +111,7 @@ impl Rest {
     /// key.
     pub fn encode(self, beginning: &[u8], place: &mut [u8]) {
         let [low, high] = self.len.to_le_bytes();
-        place[..=REST_BYTES].copy_from_slice(&[beginning[0] | CHUNKED, low, high, self.pieces]);
+        place[..=REST_BYTES].copy_from_slice(&[beginning[0] | CHUNKED, low, high, self.chunks]);
         place[1 + REST_BYTES..].copy_from_slice(&beginning[1..]);
     }
 
@@ -129,8 +129,8 @@ impl<'a> Record<'a> {
         let (&flags, mut rest) = bytes.split_first()?;
         let mut cut = None;
         if flags & CHUNKED != 0 {
-            let (&[low, high, pieces], behind) = rest.split_first_chunk()?;
-            (cut, rest) = (Some(Rest { len: u16::from_le_bytes([low, high]), pieces }), behind);
+            let (&[low, high, chunks], behind) = rest.split_first_chunk()?;
+            (cut, rest) = (Some(Rest { len: u16::from_le_bytes([low, high]), chunks }), behind);
         }
         let main = i64::try_from(take_varint(&mut rest)?).ok()?;
         let sub = u32::try_from(take_varint(&mut rest)?).ok()?;

@@ -16,7 +16,7 @@ const BYTES_MAX: u64 = 4 << 20;
 /// Bytes of values that are loaded together for a long scan. Other requests wait a few milliseconds behind such a load.
 const AHEAD_BYTES: u64 = 512 << 10;
 
-pub struct Trial<'a> {
+pub struct ResidencyProbe<'a> {
     reader: Reader<'a>,
     keys: u64,
     bytes: u64,
@@ -24,15 +24,15 @@ pub struct Trial<'a> {
     bytes_max: u64,
 }
 
-impl<'a> Trial<'a> {
-    pub fn new(reader: Reader<'a>) -> Trial<'a> {
-        Trial::of_slice(reader, KEYS_MAX, BYTES_MAX as usize)
+impl<'a> ResidencyProbe<'a> {
+    pub fn new(reader: Reader<'a>) -> ResidencyProbe<'a> {
+        ResidencyProbe::of_slice(reader, KEYS_MAX, BYTES_MAX as usize)
     }
 
     /// A probe for one step of a long scan. If values are missing, it probes further ahead, so that one load serves
     /// many steps.
-    pub fn of_slice(reader: Reader<'a>, keys_max: u64, bytes_max: usize) -> Trial<'a> {
-        Trial { reader, keys: 0, bytes: 0, keys_max, bytes_max: bytes_max as u64 }
+    pub fn of_slice(reader: Reader<'a>, keys_max: u64, bytes_max: usize) -> ResidencyProbe<'a> {
+        ResidencyProbe { reader, keys: 0, bytes: 0, keys_max, bytes_max: bytes_max as u64 }
     }
 
     /// Probes the changes from `from` on.

@@ -1,7 +1,7 @@
 //! Response bodies: one part is encoded immediately, and the rest is deferred.
 //!
 //! A response can be too large to encode in one step, or to fit in memory: one transaction can read the whole store
-//! many times. So each response has a budget. Anything beyond it leaves a gap, which a [`LargeAnswer`] fills
+//! many times. So each response has a budget. Anything beyond it leaves a gap, which a [`LargeResponse`] fills
 //! incrementally from a read view. The history keeps overwritten versions, so even a read between two writes of one
 //! transaction can be deferred.
 //!
@@ -10,15 +10,15 @@
 
 use bytes::Bytes;
 
+use super::chunks::Stored;
 use super::compare::CompareProgress;
 use super::error::MvccError;
 use super::keys::Interval;
 use super::large_range::{LargeRange, Measured};
 use super::leased::LeasedKeys;
-use super::pieces::Stored;
 use super::range::{Bounds, COUNT, KEYS_AT_ONCE_MAX, MORE, UNBOUNDED};
 use super::reader::{Moment, Reader};
-use super::residency_probe::Trial;
+use super::residency_probe::ResidencyProbe;
 use super::wire::{end_delimited, put_int, put_varint, tag_bytes, varint_len};
 use crate::proto::etcdserverpb::{RangeRequest, TxnRequest};
 
@@ -174,19 +174,20 @@ impl ResponseBuilder {
         self.budget = Bounds { bytes: 0, keys: 0 };
     }
 
-    /// Returns the complete body, or an empty one and a [`LargeAnswer`] if any part was deferred.
-    pub fn finish(self) -> (Vec<u8>, Option<Box<LargeAnswer>>) {
+    /// Returns the complete body, or an empty one and a [`LargeResponse`] if any part was deferred.
+    pub fn finish(self) -> (Vec<u8>, Option<Box<LargeResponse>>) {
         if self.is_complete() {
             return (self.bytes, None);
         }
-        let large = LargeAnswer { bytes: self.bytes, gaps: self.gaps, ..LargeAnswer::default() };
+        let large =
+            LargeResponse { bytes: self.bytes, gaps: self.gaps, ..LargeResponse::default() };
         (Vec::new(), Some(Box::new(large)))
     }
 }
 
 /// A response that is measured and then encoded in bounded steps. Every call must use a reader of the same read view.
 #[derive(Debug, Default)]
-pub struct LargeAnswer {
+pub struct LargeResponse {
     /// A read-only transaction whose compares are still being evaluated.
     undecided: Option<(TxnRequest, CompareProgress)>,
     bytes: Vec<u8>,
@@ -198,26 +199,29 @@ pub struct LargeAnswer {
     steps: u64,
 }
 
-impl LargeAnswer {
+impl LargeResponse {
     /// The response to a range request, without its header.
-    pub fn of_range(request: &RangeRequest, reader: &Reader<'_>) -> Result<LargeAnswer, MvccError> {
+    pub fn of_range(
+        request: &RangeRequest,
+        reader: &Reader<'_>,
+    ) -> Result<LargeResponse, MvccError> {
         let range = LargeRange::new(request, reader)?;
         let keys = Keys { range, moment: None, has_tail: true, measured: None };
         let gaps = vec![Gap { at: 0, what: Deferred::Keys(Box::new(keys)) }];
-        Ok(LargeAnswer { gaps, ..LargeAnswer::default() })
+        Ok(LargeResponse { gaps, ..LargeResponse::default() })
     }
 
     /// The response to a read-only transaction ([`super::is_read_only`]), without its header.
-    pub fn of_txn(request: TxnRequest) -> LargeAnswer {
+    pub fn of_txn(request: TxnRequest) -> LargeResponse {
         let undecided = Some((request, CompareProgress::default()));
-        LargeAnswer { undecided, ..LargeAnswer::default() }
+        LargeResponse { undecided, ..LargeResponse::default() }
     }
 
     /// A `LeaseTimeToLive` response without its header: `body`, followed by the lease's keys as field `field`.
-    pub fn of_lease(body: Vec<u8>, field: u8, lease: i64) -> LargeAnswer {
+    pub fn of_lease(body: Vec<u8>, field: u8, lease: i64) -> LargeResponse {
         let what = Deferred::LeasedKeys(LeasedKeys::new(field, lease));
         let gaps = vec![Gap { at: body.len(), what }];
-        LargeAnswer { bytes: body, gaps, ..LargeAnswer::default() }
+        LargeResponse { bytes: body, gaps, ..LargeResponse::default() }
     }
 
     /// Encodes the whole response if it is small. Otherwise returns `None`.
@@ -245,7 +249,11 @@ impl LargeAnswer {
         if let Some(Deferred::Keys(keys)) =
             gaps.find(|what| !matches!(what, Deferred::Length { .. }))
         {
-            keys.range.try_slice(&mut Trial::of_slice(keys.reader(reader), keys_max, bytes_max));
+            keys.range.try_slice(&mut ResidencyProbe::of_slice(
+                keys.reader(reader),
+                keys_max,
+                bytes_max,
+            ));
         }
     }
 
@@ -315,7 +323,7 @@ impl LargeAnswer {
     }
 
     /// Appends about `bytes_max` bytes of the response to `out`. Returns true at the end. Call it only after
-    /// [`LargeAnswer::measure`] has returned the length.
+    /// [`LargeResponse::measure`] has returned the length.
     pub fn write(
         &mut self,
         reader: &Reader<'_>,

@@ -13,7 +13,7 @@ use super::large_range::LargeRange;
 use super::range::{Counting, KEYS_AT_ONCE_MAX, RangeOutcome};
 use super::reader::Reader;
 use super::record::key_of;
-use super::residency_probe::Trial;
+use super::residency_probe::ResidencyProbe;
 use super::wire::{take_bytes, varint_len};
 use crate::proto::etcdserverpb::RangeRequest;
 
@@ -59,7 +59,7 @@ impl RangeStream {
 
     /// Residency probe: touches the pages that the next chunk will read.
     pub fn try_chunk(&self, reader: Reader<'_>) {
-        let mut probe = Trial::of_slice(reader, KEYS_AT_ONCE_MAX, self.chunk_size_bytes);
+        let mut probe = ResidencyProbe::of_slice(reader, KEYS_AT_ONCE_MAX, self.chunk_size_bytes);
         match &self.counting {
             Some(counting) => counting.try_slice(&mut probe),
             None => probe.range(&self.request),

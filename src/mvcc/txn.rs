@@ -6,7 +6,7 @@
 //!
 //! Headers inside the response contain only a revision. A nested transaction's header is present but empty.
 //!
-//! All writes are applied at once, but the encoding of a large response may be deferred ([`super::LargeAnswer`]).
+//! All writes are applied at once, but the encoding of a large response may be deferred ([`super::LargeResponse`]).
 
 use smallvec::SmallVec;
 
@@ -67,7 +67,7 @@ impl Mvcc {
 
     /// Like [`Mvcc::txn`], for when no client waits for the response. Skips the range requests, and returns an empty
     /// body.
-    pub fn txn_unanswered(
+    pub fn txn_without_response(
         &mut self,
         store: &mut Store,
         request: &TxnRequest,
@@ -107,7 +107,7 @@ impl Reader<'_> {
     }
 
     /// Like [`Reader::read_txn`], if that needs at most about `bytes_max` bytes and no long scan. Otherwise returns
-    /// `None`; the caller must then use a [`super::LargeAnswer`].
+    /// `None`; the caller must then use a [`super::LargeResponse`].
     pub fn read_txn_up_to(
         &self,
         request: &TxnRequest,

@@ -3,18 +3,18 @@
 //! Changes go straight into the caller's open store transaction, and cannot be rolled back. So all client errors are
 //! detected before the first change, and any later error means that the store is corrupt.
 //!
-//! Each change writes one entry to KEY and one to REV, and moves the key's weight flag from the previous version to the
+//! Each change writes one entry to KEY and one to REV, and moves the key's counted flag from the previous version to the
 //! new one. LEASE_KEYS always holds exactly the lease attachments of the live versions.
 
 use super::Mvcc;
+use super::chunks;
 use super::error::MvccError;
 use super::keys::{
     End, Interval, KEY, KeyBuf, LEASE_KEYS, REV, key_of_lease, lease_key, split, unescape,
 };
-use super::pieces;
 use super::reader::{Moment, Reader, Version, entry, version_after};
 use super::record::{KeyMeta, KeyValue, NewRecord};
-use super::response::{LargeAnswer, ResponseBuilder};
+use super::response::{LargeResponse, ResponseBuilder};
 use super::revision::Revision;
 use super::wire::put_int;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
@@ -309,9 +309,9 @@ impl<'m> WriteTxn<'m> {
         let mut user_key = Vec::new();
         let mut deleted = 0;
         loop {
-            // A deleted key loses its weight flag, so the same seek finds the next live key.
+            // A deleted key loses its counted flag, so the same seek finds the next live key.
             let mut cursor = self.store.view().cursor(KEY);
-            let found = cursor.seek_weighted(key.prefix())?;
+            let found = cursor.seek_counted(key.prefix())?;
             if !found || end.as_ref().is_some_and(|end| cursor.key() >= end.prefix()) {
                 return Ok(deleted);
             }
@@ -384,7 +384,7 @@ impl<'m> WriteTxn<'m> {
         self.detach(live.meta.lease, user_key)
     }
 
-    /// Writes a change's entry in the KEY tree, and clears the weight flag of the previous live version `live`.
+    /// Writes a change's entry in the KEY tree, and clears the counted flag of the previous live version `live`.
     fn write_version(
         &mut self,
         key: &mut KeyBuf,
@@ -393,14 +393,14 @@ impl<'m> WriteTxn<'m> {
         meta: KeyMeta,
     ) -> Result<(), MvccError> {
         let mut buffer = KeyMeta::buffer();
-        let (value, weight) = (meta.encode(&mut buffer), !meta.tombstone);
+        let (value, is_counted) = (meta.encode(&mut buffer), !meta.tombstone);
         match live {
-            None => self.store.put(KEY, key.version(revision), value, weight)?,
+            None => self.store.put(KEY, key.version(revision), value, is_counted)?,
             Some(live) => {
                 let mut former = KeyBuf::empty();
                 former.set_prefix(key.prefix());
                 let (key, former) = (key.version(revision), former.version(live.revision));
-                if !self.store.put_before(KEY, key, value, weight, former)? {
+                if !self.store.put_before(KEY, key, value, is_counted, former)? {
                     return Err(MvccError::damaged("a version of a key vanished"));
                 }
             }
@@ -416,7 +416,7 @@ impl<'m> WriteTxn<'m> {
         kv: KeyValue<'_>,
     ) -> Result<(), MvccError> {
         let record = NewRecord { prev: former.map(|version| version.revision), kv };
-        pieces::write(self.store, revision, record, self.mvcc.may_cut)
+        chunks::write(self.store, revision, record, self.mvcc.may_cut)
     }
 
     fn detach(&mut self, lease: i64, user_key: &[u8]) -> Result<(), MvccError> {
@@ -495,7 +495,7 @@ pub struct Reply {
     pub body: Vec<u8>,
     /// Produces the fields in place of `body` if they are too large to encode at once. It must read the next commit, or
     /// a later one from which compaction has removed no history since.
-    pub large: Option<Box<LargeAnswer>>,
+    pub large: Option<Box<LargeResponse>>,
 }
 
 impl Reply {

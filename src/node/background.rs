@@ -140,7 +140,7 @@ impl Node {
         let store = &self.applier.store;
         let keeps_much = store.kept_bytes() >= KEPT_BYTES_MAX && !store.is_durable();
         if keeps_much && !store.checkpoint_running() {
-            self.background.checkpoint.demand();
+            self.background.checkpoint.request_run();
         }
         self.background.checkpoint.run(&mut self.applier.store, now_ms, idle);
         Ok(())
@@ -222,7 +222,7 @@ impl Node {
 
     /// Requests a defragmentation. Returns a ticket to pass to `defragmented`.
     pub fn start_defragment(&mut self) -> u64 {
-        self.background.defrag.demand()
+        self.background.defrag.request_run()
     }
 
     pub fn defragmented(&self, ticket: u64) -> bool {

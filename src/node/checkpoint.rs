@@ -198,7 +198,7 @@ impl CheckpointPolicy {
     }
 
     /// Requests a checkpoint that begins after this call. Returns a ticket to pass to `is_past`.
-    pub fn demand(&mut self) -> u64 {
+    pub fn request_run(&mut self) -> u64 {
         self.demanded = true;
         self.wanted += 1;
         self.wanted
@@ -207,7 +207,7 @@ impl CheckpointPolicy {
     /// Requests the final checkpoint at shutdown, and turns pacing off.
     pub fn hurry(&mut self) {
         self.hurry = true;
-        self.demand();
+        self.request_run();
     }
 
     /// Makes the store durable up to the applied index `mark` at full disk speed. The store must have committed it.
@@ -417,7 +417,7 @@ mod tests {
     fn checkpoint_writes_are_spread_over_time() {
         let mut bed = Bed::new();
         bed.write(32);
-        let ticket = bed.policy.demand();
+        let ticket = bed.policy.request_run();
         let mut written = bed.run(false);
         assert_eq!(written, 0);
         for tenth in 1..10 {
@@ -436,7 +436,7 @@ mod tests {
     fn checkpoint_speeds_up_as_more_pages_get_dirty() {
         let mut bed = Bed::new();
         bed.write(32);
-        bed.policy.demand();
+        bed.policy.request_run();
         bed.run(false);
         bed.write(16);
         let written = bed.run(false);
@@ -504,7 +504,7 @@ mod tests {
     fn pages_kept_only_by_read_views_do_not_count_as_dirty() {
         let mut bed = Bed::new();
         bed.put(0..10);
-        let reader = bed.store.snapshot();
+        let reader = bed.store.read_view();
         bed.put(0..10);
         let (dirty, kept) = (bed.store.dirty_bytes(), bed.store.kept_bytes());
         assert!(dirty.abs_diff(10 << 20) < 1 << 20, "{dirty}");
@@ -525,7 +525,7 @@ mod tests {
         for (mib, after_ms) in [(1, INTERVAL_MS), (130, 0)] {
             let mut bed = Bed::new();
             bed.write(1);
-            bed.policy.demand();
+            bed.policy.request_run();
             bed.run(true);
             bed.now_ms += SPREAD_MS;
             bed.run(true);
@@ -625,7 +625,7 @@ mod tests {
         let mut bed = Bed::new();
         let most = most_dirty(&mut bed, |puts| puts);
         assert!((64..76).contains(&most), "{most} MiB of new pages");
-        bed.policy.demand();
+        bed.policy.request_run();
         bed.now_ms += SPREAD_MS;
         bed.run(true);
         let most = most_dirty(&mut bed, |puts| puts * 7 % 400);
@@ -639,7 +639,7 @@ mod tests {
         bed.policy.set_memory(8 * (50 << 20));
         let most = most_dirty(&mut bed, |puts| puts);
         assert!(most < 76, "{most} MiB of new pages");
-        bed.policy.demand();
+        bed.policy.request_run();
         bed.now_ms += SPREAD_MS;
         bed.run(true);
         let most = most_dirty(&mut bed, |puts| puts * 7 % 400);
@@ -657,7 +657,7 @@ mod tests {
         assert!(bed.is_choked() && !is_overrun(&bed));
         bed.put(80..104);
         assert!(bed.is_choked() && is_overrun(&bed));
-        bed.policy.demand();
+        bed.policy.request_run();
         bed.now_ms += SPREAD_MS;
         bed.run(true);
         bed.run(true);
@@ -668,7 +668,7 @@ mod tests {
     fn background_work_pauses_at_its_dirty_page_limit() {
         let mut bed = Bed::new();
         bed.write(32);
-        bed.policy.demand();
+        bed.policy.request_run();
         bed.policy.run(&mut bed.store, 0, false);
         bed.write(62);
         assert!(bed.policy.allows_background_work(&bed.store));
@@ -680,11 +680,11 @@ mod tests {
     fn requested_checkpoints_are_retried_after_a_full_disk() {
         let mut bed = Bed::new();
         bed.write(8);
-        let first = bed.policy.demand();
+        let first = bed.policy.request_run();
         bed.policy.run(&mut bed.store, 0, true);
         let (id, op) = bed.store.next_op().unwrap();
         assert!(matches!(op, Op::Grow { .. }));
-        let second = bed.policy.demand();
+        let second = bed.policy.request_run();
         bed.store.no_space(id);
         bed.policy.postponed(0);
         assert_eq!(bed.run(true), 0, "the retry must wait");
@@ -709,7 +709,7 @@ mod tests {
             bed.store.put(Tree(0), &bed.mark.to_be_bytes(), &[7; 9000], false).unwrap();
         }
         bed.store.commit(bed.mark);
-        bed.policy.demand();
+        bed.policy.request_run();
         bed.policy.run(&mut bed.store, 0, true);
         let (id, op) = bed.store.next_op().unwrap();
         assert!(matches!(op, Op::Grow { .. }));

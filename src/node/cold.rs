@@ -1,7 +1,7 @@
 //! Prefetches cold pages. Other threads load the pages that a request needs, so that the event loop does not wait for
 //! the disk.
 //!
-//! Before a request is served, a residency probe ([`Trial`]) finds which of its pages are not in memory. They join the
+//! Before a request is served, a residency probe ([`ResidencyProbe`]) finds which of its pages are not in memory. They join the
 //! next load, and the request is probed again afterwards. Entries are probed when they are appended to the log, so
 //! their pages load during the log write. All of this is only a hint: a page that is still missing is read on demand.
 //!
@@ -18,7 +18,7 @@ use super::limits::{
 };
 use crate::apply::Applier;
 use crate::apply::envelope::{self, Request};
-use crate::mvcc::Trial;
+use crate::mvcc::ResidencyProbe;
 use crate::raft::{Entry, EntryKind, LogIndex};
 use crate::store::Missing;
 
@@ -64,9 +64,13 @@ impl Cold {
 impl Node {
     /// Probes a request that has been waiting since `since_ms`. If it needs pages that are not in memory, returns the
     /// number of the load to wait for.
-    pub fn load_for(&mut self, since_ms: u64, request: impl FnOnce(&mut Trial<'_>)) -> Option<u64> {
+    pub fn load_for(
+        &mut self,
+        since_ms: u64,
+        request: impl FnOnce(&mut ResidencyProbe<'_>),
+    ) -> Option<u64> {
         self.load_missing(since_ms, |applier| {
-            request(&mut Trial::new(applier.mvcc.reader(applier.store.view())))
+            request(&mut ResidencyProbe::new(applier.mvcc.reader(applier.store.view())))
         })
     }
 
@@ -154,11 +158,11 @@ impl Node {
     }
 
     fn probe_entry(&mut self, index: LogIndex, data: &Bytes, since_ms: u64) {
-        let load = self.load_for(since_ms, |trial| {
+        let load = self.load_for(since_ms, |probe| {
             match envelope::unwrap(data.clone()).map(|it| it.request) {
-                Ok(Request::Put(put)) => trial.put(&put),
-                Ok(Request::DeleteRange(delete)) => trial.delete_range(&delete),
-                Ok(Request::Txn(txn)) => trial.txn(&txn),
+                Ok(Request::Put(put)) => probe.put(&put),
+                Ok(Request::DeleteRange(delete)) => probe.delete_range(&delete),
+                Ok(Request::Txn(txn)) => probe.txn(&txn),
                 _ => {}
             }
         });

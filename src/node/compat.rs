@@ -120,3 +120,23 @@ impl Node {
         &self.read_back.reads
     }
 }
+
+#[doc(hidden)]
+#[deprecated(note = "use `LeaseResponse`")]
+pub use super::LeaseResponse as LeaseAnswer;
+
+#[doc(hidden)]
+#[deprecated(note = "use `TimeoutCause`")]
+pub use super::TimeoutCause as Late;
+
+#[doc(hidden)]
+#[deprecated(note = "use `ImportParams`")]
+pub type Becoming = super::ImportParams;
+
+impl Node {
+    #[doc(hidden)]
+    #[deprecated(note = "use `responses_sent`")]
+    pub fn answers_sent(&mut self, now_us: u64) -> Option<u64> {
+        self.responses_sent(now_us)
+    }
+}

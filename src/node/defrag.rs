@@ -109,7 +109,7 @@ impl Defrag {
     }
 
     /// Requests a run that begins after this call. Returns a ticket to pass to `is_past`.
-    pub fn demand(&mut self) -> u64 {
+    pub fn request_run(&mut self) -> u64 {
         self.wanted += 1;
         self.wanted
     }
@@ -181,7 +181,7 @@ impl Defrag {
                 }
                 // The file shrinks only in a checkpoint, and a checkpoint needs a committed change.
                 applier.commit()?;
-                self.stage = Stage::Settling { ticket: checkpoints.demand(), done };
+                self.stage = Stage::Settling { ticket: checkpoints.request_run(), done };
             }
         }
         Ok(())

@@ -27,6 +27,6 @@ impl FoundedLog {
 
     /// Adds the next entry.
     pub fn entry(&mut self, entry: &Entry) {
-        self.log.append(ENTRY, entry.index.0, &[&record::entry_head(entry), &entry.data]);
+        self.log.append(ENTRY, entry.index.0, &[&record::entry_header(entry), &entry.data]);
     }
 }

@@ -38,7 +38,7 @@ enum RequestKind {
 
 /// The response to a lease renewal or TimeToLive request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LeaseAnswer {
+pub enum LeaseResponse {
     /// The lease was renewed for `ttl_s` seconds. 0 means that the lease does not exist.
     Renewed { ttl_s: i64 },
     /// Both values are -1 if the lease does not exist.
@@ -85,7 +85,7 @@ pub(super) struct LeaseRequests {
     /// The last term in which this member, as leader, restored the remaining TTLs from lease checkpoints.
     resumed_term: Term,
     next_scan_ms: u64,
-    responses: Vec<(u64, LeaseAnswer)>,
+    responses: Vec<(u64, LeaseResponse)>,
 }
 
 impl LeaseRequests {
@@ -152,7 +152,7 @@ impl Node {
         leases.last_number += 1;
         let number = leases.last_number;
         if leases.pending.len() >= LEASE_REQUESTS_MAX {
-            leases.responses.push((number, LeaseAnswer::Lost));
+            leases.responses.push((number, LeaseResponse::Lost));
             return number;
         }
         let request = LeaseRequest { from, number, kind, lease };
@@ -230,7 +230,7 @@ impl Node {
             .map(|(number, _)| *number)
             .collect();
         for number in timed_out {
-            self.complete_lease_request(number, LeaseAnswer::Lost);
+            self.complete_lease_request(number, LeaseResponse::Lost);
         }
         let due =
             self.lease_requests.pending.iter().filter(|(_, pending)| pending.retry_ms <= now_ms);
@@ -278,9 +278,9 @@ impl Node {
                 return self.clear_lease_checkpoint(request);
             }
             RequestKind::Renew => {
-                LeaseAnswer::Renewed { ttl_s: lessor.renew(lease, now_ms).unwrap_or(0) }
+                LeaseResponse::Renewed { ttl_s: lessor.renew(lease, now_ms).unwrap_or(0) }
             }
-            RequestKind::TimeToLive => LeaseAnswer::TimeToLive {
+            RequestKind::TimeToLive => LeaseResponse::TimeToLive {
                 granted_s: lessor.ttl(lease).unwrap_or(-1),
                 remaining_s: lessor.remaining_s(lease, now_ms).unwrap_or(-1),
             },
@@ -342,23 +342,23 @@ impl Node {
         }
     }
 
-    fn send_lease_response(&mut self, request: LeaseRequest, response: LeaseAnswer) {
+    fn send_lease_response(&mut self, request: LeaseRequest, response: LeaseResponse) {
         if request.from == self.raft.id() {
             return self.complete_lease_request(request.number, response);
         }
         let (context, LeaseId(lease)) = (request.number, request.lease);
         let message = match response {
-            LeaseAnswer::Renewed { ttl_s } => PeerMessage::LeaseRenewed { context, lease, ttl_s },
-            LeaseAnswer::TimeToLive { granted_s, remaining_s } => {
+            LeaseResponse::Renewed { ttl_s } => PeerMessage::LeaseRenewed { context, lease, ttl_s },
+            LeaseResponse::TimeToLive { granted_s, remaining_s } => {
                 PeerMessage::LeaseTimeToLiveIs { context, lease, granted_s, remaining_s }
             }
-            LeaseAnswer::Lost => return,
+            LeaseResponse::Lost => return,
         };
         self.messages.push((request.from, message));
     }
 
     /// Completes one of this member's pending lease requests.
-    pub(super) fn complete_lease_request(&mut self, number: u64, response: LeaseAnswer) {
+    pub(super) fn complete_lease_request(&mut self, number: u64, response: LeaseResponse) {
         if self.lease_requests.pending.remove(&number).is_some() {
             self.lease_requests.responses.push((number, response));
         }
@@ -376,7 +376,7 @@ impl Node {
                 let Notice::LeaseRevoked(lease) = notice else { continue };
                 self.lease_requests.ended_for_etcd.1.remove(lease);
                 for request in self.lease_requests.expiring.remove(lease).unwrap_or_default() {
-                    self.send_lease_response(request, LeaseAnswer::Renewed { ttl_s: 0 });
+                    self.send_lease_response(request, LeaseResponse::Renewed { ttl_s: 0 });
                 }
             }
         }

@@ -30,7 +30,7 @@ impl Node {
         }
         self.load_for_entries(&persist.entries);
         for entry in &persist.entries {
-            let head = record::entry_head(entry);
+            let head = record::entry_header(entry);
             batch = Some(self.log.append(ENTRY, entry.index.0, &[&head, &entry.data]));
         }
         if let Some(state) = &persist.hard_state_behind {
@@ -77,7 +77,7 @@ impl Node {
     }
 
     /// The next log operation. Returns `None` during a commit delay, in which more entries can join the write;
-    /// `answers_sent` returns its length. Passing `u64::MAX` as the time disables the delay.
+    /// `responses_sent` returns its length. Passing `u64::MAX` as the time disables the delay.
     pub(super) fn poll_log(&mut self, now_us: u64) -> Option<(wal::OpId, wal::Op)> {
         if self.log_write.is_none() && !self.commit_delay.may_begin(self.unanswered(), now_us) {
             return None;
@@ -107,7 +107,7 @@ impl Node {
 
     /// Reports that the responses were sent. If the next log write is delayed, returns the maximum delay in
     /// microseconds.
-    pub fn answers_sent(&mut self, now_us: u64) -> Option<u64> {
+    pub fn responses_sent(&mut self, now_us: u64) -> Option<u64> {
         self.commit_delay.answered(now_us)
     }
 

@@ -62,23 +62,24 @@ pub(crate) use crate::apply::omitted::Omitted;
 pub use checksum::Checksum;
 pub use cold::{PageLoad, PageWait};
 pub use compactor::Retention;
+pub use compat::*;
 pub use defrag::DefragCounts;
 pub use founding::FoundedLog;
 pub use history::{Claim, Conflict, History};
 pub use ids::ClockId;
-pub use lease_requests::LeaseAnswer;
+pub use lease_requests::LeaseResponse;
 pub use level::SUPPORTED_LEVEL;
 pub(crate) use limits::LARGE_REQUEST_BYTES;
 pub use limits::{COLD_LOADS_MAX, FORWARDED_BYTES_MAX, REPLAY_DIRTY_BYTES, SNAPSHOT_DIRTY_BYTES};
 pub use members::{change_entry, limited_change_entry};
 pub use message::{Class, PeerMessage, Refusal, SnapshotMessage};
-pub use peers::{AppendCounts, Late};
+pub use peers::{AppendCounts, TimeoutCause};
 pub use proposals::ProposeError;
 pub use read_back::{LogRead, LogReads};
 pub use record::{ENTRY, HARD_STATE, METADATA, Metadata, SNAPSHOT};
 pub use recovery::{OpenError, Recovered};
 pub use scrub::ScrubCounts;
-pub use snapshot::{Arriving, Becoming, SnapshotCounts, SnapshotOp, Transferred};
+pub use snapshot::{Arriving, ImportParams, SnapshotCounts, SnapshotOp, Transferred};
 
 use crate::apply::envelope::{self, Kind};
 use crate::apply::{Applier, FOUNDING_INDEX, Notice, Outcome};
@@ -111,11 +112,11 @@ use limits::{
 };
 use log::PendingBatch;
 use log_space::LogSpace;
-use peers::Heard;
+use peers::ContactPeriod;
 use proposals::{Deduplicator, Proposals};
 use read_back::ReadBack;
 use snapshot::{Incoming, Outgoing};
-use upkeep::Upkeep;
+use upkeep::PeriodicChecks;
 
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -189,7 +190,7 @@ pub struct Output {
     pub lost_reads: Vec<u64>,
     pub notices: Vec<Notice>,
     /// Responses to lease requests, with their request IDs.
-    pub lease_answers: Vec<(u64, LeaseAnswer)>,
+    pub lease_answers: Vec<(u64, LeaseResponse)>,
     /// Rejected proposals, which will never become entries.
     pub refusals: Vec<(u64, Refusal)>,
     /// Completed snapshot transfers, both sent and received.
@@ -239,7 +240,7 @@ pub struct Node {
     refusals: Vec<(u64, Refusal)>,
     messages: Vec<(NodeId, PeerMessage)>,
     /// When each peer was last heard from.
-    heard: Vec<Heard>,
+    heard: Vec<ContactPeriod>,
     /// Members that could not be reached and have not been heard from since.
     unreached: Vec<NodeId>,
     /// Members that run a ringd release before 0.3.0.
@@ -258,7 +259,7 @@ pub struct Node {
     hash_check: HashCheck,
     histories: Histories,
     checksums: Checksums,
-    upkeep: Upkeep,
+    upkeep: PeriodicChecks,
     // Snapshots that are being sent to other members, and the one that is being received.
     outgoing: Outgoing,
     incoming: Option<Incoming>,
@@ -360,7 +361,7 @@ impl Node {
         let mut background = Background::new(options.defrag_threshold_percent, now_ms);
         if applier.store.durable_mark() == 0 {
             // Make the member's identity durable, so that it no longer depends on the command line.
-            background.checkpoint.demand();
+            background.checkpoint.request_run();
         }
         // `--force-new-cluster` applies all entries before the driver runs, so replay cannot wait for a checkpoint.
         let replays_to = replays_to.filter(|_| !forces_new_cluster);
@@ -410,7 +411,7 @@ impl Node {
             deposed_until_ms: 0,
             lease_requests,
             hash_check,
-            upkeep: Upkeep::default(),
+            upkeep: PeriodicChecks::default(),
             outgoing: Outgoing::default(),
             incoming: None,
             transferred: Vec::new(),
@@ -586,7 +587,7 @@ impl Node {
         }
         if history.is_some_and(|before| before.id != 0) && self.applier.history() != history {
             // An earlier release would ignore this history marker during replay, and keep the old history ID.
-            self.background.checkpoint.demand();
+            self.background.checkpoint.request_run();
         }
         if self.applier.applied_term() > applied_term {
             // Pending proposals of earlier terms can no longer be committed, so it is safe to retry them.

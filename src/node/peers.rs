@@ -3,14 +3,14 @@
 use super::message::{PeerMessage, SnapshotMessage};
 use super::proposals::Forwarded;
 use super::snapshot::Response;
-use super::{LeaseAnswer, Node, StopReason};
+use super::{LeaseResponse, Node, StopReason};
 use crate::apply::UsersValue;
 use crate::apply::omitted::Omitted;
 use crate::mvcc::HashKvValue;
 use crate::raft::{self, Body, NodeId};
 
 /// The period in which a member has been heard from, with no gap longer than an election timeout.
-pub(super) struct Heard {
+pub(super) struct ContactPeriod {
     id: NodeId,
     since_ms: u64,
     last_ms: u64,
@@ -26,7 +26,7 @@ pub struct AppendCounts {
 
 /// The likely cause of a request timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Late {
+pub enum TimeoutCause {
     Unknown,
     /// The request arrived around the time when the previous leader failed.
     LeaderFailure,
@@ -66,13 +66,13 @@ impl Node {
                 self.handle_lease_renew(from, context, lease);
             }
             PeerMessage::LeaseRenewed { context, ttl_s, .. } => {
-                self.complete_lease_request(context, LeaseAnswer::Renewed { ttl_s });
+                self.complete_lease_request(context, LeaseResponse::Renewed { ttl_s });
             }
             PeerMessage::LeaseTimeToLive { context, lease } => {
                 self.handle_lease_time_to_live(from, context, lease);
             }
             PeerMessage::LeaseTimeToLiveIs { context, granted_s, remaining_s, .. } => {
-                let answer = LeaseAnswer::TimeToLive { granted_s, remaining_s };
+                let answer = LeaseResponse::TimeToLive { granted_s, remaining_s };
                 self.complete_lease_request(context, answer);
             }
             PeerMessage::HashKv { context, revision } => {
@@ -225,7 +225,7 @@ impl Node {
                 heard.last_ms = now_ms;
             }
             None if self.applier.cluster.member(id.0).is_some() => {
-                self.heard.push(Heard { id, since_ms: now_ms, last_ms: now_ms });
+                self.heard.push(ContactPeriod { id, since_ms: now_ms, last_ms: now_ms });
             }
             None => {}
         }
@@ -238,14 +238,14 @@ impl Node {
     }
 
     /// The likely cause of the timeout of a request that arrived at `since_ms`.
-    pub fn why_late(&self, since_ms: u64) -> Late {
+    pub fn why_late(&self, since_ms: u64) -> TimeoutCause {
         let elected_ms = self.leadership.elected_ms;
         let lost_ms = elected_ms.saturating_sub(2 * self.options.election_ms);
         if since_ms > lost_ms && since_ms < elected_ms {
-            return Late::LeaderFailure;
+            return TimeoutCause::LeaderFailure;
         }
         let is_connected = match self.raft.leader() {
-            None if self.leadership.since_ms <= since_ms => return Late::NoLeader,
+            None if self.leadership.since_ms <= since_ms => return TimeoutCause::NoLeader,
             None => true,
             Some(leader) if leader == self.raft.id() => {
                 let voters = self.applier.cluster.voters();
@@ -254,7 +254,7 @@ impl Node {
             }
             Some(leader) => self.is_heard_since(leader, since_ms),
         };
-        if is_connected { Late::Unknown } else { Late::ConnectionLost }
+        if is_connected { TimeoutCause::Unknown } else { TimeoutCause::ConnectionLost }
     }
 
     /// Drops the per-peer state of removed members.

@@ -24,7 +24,7 @@ use super::limits::{
 use super::message::{PeerMessage, Refusal};
 use super::{Node, Output, members};
 use crate::apply::Outcome;
-use crate::apply::envelope::{self, Kind, Request, Unwrapped};
+use crate::apply::envelope::{self, DecodedEntry, Kind, Request};
 use crate::auth::Identity;
 use crate::mutants::{self, Mutant};
 use crate::raft::{self, EntryKind, NodeId, Term};
@@ -473,7 +473,7 @@ impl Node {
             // Validate now: all members apply entries in the log without further checks.
             EntryKind::Normal => {
                 // Only the leader itself may propose a level.
-                let is_acceptable = |found: Unwrapped| {
+                let is_acceptable = |found: DecodedEntry| {
                     found.id == id && !matches!(found.request, Request::Level(_))
                 };
                 entry.len() <= self.options.request_bytes_max

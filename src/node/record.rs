@@ -21,11 +21,11 @@ pub const HARD_STATE: u8 = 2;
 pub const METADATA: u8 = 3;
 pub const SNAPSHOT: u8 = 4;
 
-const ENTRY_HEAD: usize = 9;
+const ENTRY_HEADER: usize = 9;
 
 /// The header that precedes an entry's data in its log record.
-pub fn entry_head(entry: &Entry) -> [u8; ENTRY_HEAD] {
-    let mut head = [0; ENTRY_HEAD];
+pub fn entry_header(entry: &Entry) -> [u8; ENTRY_HEADER] {
+    let mut head = [0; ENTRY_HEADER];
     head[..8].copy_from_slice(&entry.term.0.to_le_bytes());
     head[8] = match entry.kind {
         EntryKind::Normal => 0,
@@ -35,14 +35,14 @@ pub fn entry_head(entry: &Entry) -> [u8; ENTRY_HEAD] {
 }
 
 pub fn decode_entry(index: u64, record: Bytes) -> Option<Entry> {
-    let (head, _) = record.split_at_checked(ENTRY_HEAD)?;
+    let (head, _) = record.split_at_checked(ENTRY_HEADER)?;
     let term = Term(u64::from_le_bytes(head[..8].try_into().ok()?));
     let kind = match head[8] {
         0 => EntryKind::Normal,
         1 => EntryKind::ConfChange,
         _ => return None,
     };
-    Some(Entry { term, index: LogIndex(index), kind, data: record.slice(ENTRY_HEAD..) })
+    Some(Entry { term, index: LogIndex(index), kind, data: record.slice(ENTRY_HEADER..) })
 }
 
 pub fn encode_hard_state(state: &HardState) -> [u8; 24] {
@@ -113,7 +113,7 @@ mod tests {
             kind: EntryKind::ConfChange,
             data: Bytes::from_static(b"data"),
         };
-        let bytes = [&entry_head(&entry)[..], &entry.data].concat();
+        let bytes = [&entry_header(&entry)[..], &entry.data].concat();
         assert_eq!(decode_entry(9, bytes.into()), Some(entry));
 
         for vote in [None, Some(NodeId(3))] {

@@ -241,7 +241,7 @@ mod tests {
     fn visit(recovered: &mut Recovered, index: u64, term: u64) {
         let (index, term) = (LogIndex(index), Term(term));
         let entry = Entry { term, index, kind: EntryKind::Normal, data: Bytes::new() };
-        let record = record::entry_head(&entry);
+        let record = record::entry_header(&entry);
         recovered.visit(ENTRY, index.0, Bytes::copy_from_slice(&record));
     }
 
@@ -333,7 +333,7 @@ mod tests {
             recovered.visit(
                 ENTRY,
                 4,
-                [&record::entry_head(&entry)[..], &entry.data].concat().into(),
+                [&record::entry_header(&entry)[..], &entry.data].concat().into(),
             );
             recovered.into_log()
         };

@@ -308,7 +308,7 @@ fn between_two_writes(write_us: u64) -> (Bed, u64) {
         bed.finish_log_write_at(now_us);
         if !is_last {
             bed.turn();
-            assert_eq!(bed.node().answers_sent(now_us), None, "a single put causes no delay");
+            assert_eq!(bed.node().responses_sent(now_us), None, "a single put causes no delay");
         }
     }
     let now_ms = bed.now_ms;
@@ -323,7 +323,7 @@ fn next_log_write_waits_for_clients_until_the_commit_delay_ends() {
     assert!(!bed.begin_log_write(now_us), "200 responses are about to be sent");
     bed.turn();
     assert!(!bed.begin_log_write(now_us + 100), "the clients have not sent again");
-    let wait_us = bed.node().answers_sent(now_us + 100).expect("a delayed write");
+    let wait_us = bed.node().responses_sent(now_us + 100).expect("a delayed write");
     assert!(!bed.begin_log_write(now_us + 99 + wait_us));
     assert!(bed.begin_log_write(now_us + 100 + wait_us));
 }
@@ -335,7 +335,7 @@ fn without_commit_delay_next_log_write_starts_before_apply() {
     bed.turn();
     assert_eq!(bed.node().unapplied(), 72, "a large batch is split");
     bed.turn();
-    let wait_us = bed.node().answers_sent(now_us).expect("a delayed write");
+    let wait_us = bed.node().responses_sent(now_us).expect("a delayed write");
     now_us += wait_us;
     assert!(bed.begin_log_write(now_us), "the wait is over");
     bed.puts(100);
@@ -572,7 +572,7 @@ fn defragmentation_gives_up_when_a_read_view_pins_pages() {
         }
     }
     bed.settle();
-    let snapshot = bed.node().applier.store.snapshot();
+    let snapshot = bed.node().applier.store.read_view();
     let revision = bed.node().applier.mvcc.current_revision();
     bed.compact(revision);
     let ticket = bed.node().start_defragment();

@@ -10,7 +10,7 @@ use super::versions::VersionCheck;
 use crate::raft::{EntryKind, Term};
 
 #[derive(Default)]
-pub(super) struct Upkeep {
+pub(super) struct PeriodicChecks {
     pub versions: VersionCheck,
     pub levels: Levels,
     pub learner_records: LearnerRecords,

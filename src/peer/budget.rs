@@ -37,8 +37,8 @@ pub(super) fn receiving(
     links: &Links,
     accepted: &BTreeMap<u64, Inbound>,
 ) -> Vec<Receiving> {
-    let dialled = links.lanes_up().map(|(id, lane)| {
-        (End::Dialled(id), (lane.receiving_bytes(), Some(id.member), lane.is_of_etcd()))
+    let dialled = links.connections_up().map(|(id, outbound)| {
+        (End::Dialled(id), (outbound.receiving_bytes(), Some(id.member), outbound.is_etcd()))
     });
     let accepted = accepted.iter().map(|(number, it)| (End::Accepted(*number), it.receiving()));
     let sender = |from: Option<NodeId>| match from {

@@ -117,7 +117,7 @@ pub fn size_bytes(message: &PeerMessage) -> usize {
         PeerMessage::Snapshot(SnapshotMessage::Piece { data, .. }) => data.len(),
         _ => 0,
     };
-    frame::HEAD_BYTES + 64 + data
+    frame::HEADER_BYTES + 64 + data
 }
 
 /// Appends the frame of a message to `out`. Skips a message that the protocol `version` does not support, because the

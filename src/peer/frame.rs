@@ -13,10 +13,10 @@
 use bytes::Bytes;
 
 use super::PeerError;
-use super::limits::{FRAME_BYTES_MAX, GREETING_BYTES_MAX};
+use super::limits::{FRAME_BYTES_MAX, HANDSHAKE_BYTES_MAX};
 
 pub const MAGIC: [u8; 8] = *b"ringd-p\n";
-pub const HEAD_BYTES: usize = 16;
+pub const HEADER_BYTES: usize = 16;
 
 /// A received frame whose checksums have been verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,28 +28,28 @@ pub struct Frame {
 /// Appends a frame of `kind` to `out`. `write` appends the body.
 pub fn put(out: &mut Vec<u8>, kind: u8, write: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
-    out.extend_from_slice(&[0; HEAD_BYTES]);
+    out.extend_from_slice(&[0; HEADER_BYTES]);
     write(out);
-    let length = out.len() - start - HEAD_BYTES;
+    let length = out.len() - start - HEADER_BYTES;
     assert!(length <= FRAME_BYTES_MAX, "a frame of {length} bytes");
-    let body = crc32c::crc32c(&out[start + HEAD_BYTES..]);
-    let mut head = [0; HEAD_BYTES];
+    let body = crc32c::crc32c(&out[start + HEADER_BYTES..]);
+    let mut head = [0; HEADER_BYTES];
     head[..4].copy_from_slice(&(length as u32).to_le_bytes());
     head[4] = kind;
     let sum = crc32c::crc32c(&head[..8]);
     head[8..12].copy_from_slice(&sum.to_le_bytes());
     head[12..].copy_from_slice(&body.to_le_bytes());
-    out[start..start + HEAD_BYTES].copy_from_slice(&head);
+    out[start..start + HEADER_BYTES].copy_from_slice(&head);
 }
 
-struct Head {
+struct Header {
     length: usize,
     kind: u8,
     body_sum: u32,
 }
 
-impl Head {
-    fn read(bytes: &[u8], length_max: usize) -> Result<Head, PeerError> {
+impl Header {
+    fn read(bytes: &[u8], length_max: usize) -> Result<Header, PeerError> {
         let word = |at: usize| {
             let mut word = [0; 4];
             word.copy_from_slice(&bytes[at..at + 4]);
@@ -65,7 +65,7 @@ impl Head {
         if length > length_max {
             return Err(PeerError::Frame("it is too long"));
         }
-        Ok(Head { length, kind: bytes[4], body_sum: word(12) })
+        Ok(Header { length, kind: bytes[4], body_sum: word(12) })
     }
 }
 
@@ -86,7 +86,7 @@ impl Frames {
     pub fn of_dialler() -> Frames {
         Frames {
             magic_due: true,
-            length_max: GREETING_BYTES_MAX,
+            length_max: HANDSHAKE_BYTES_MAX,
             input: Bytes::new(),
             buffered: Vec::new(),
         }
@@ -125,24 +125,24 @@ impl Frames {
             }
             self.magic_due = false;
         }
-        let Some(head) = self.peek_head()? else { return Ok(None) };
-        let Some(mut body) = self.take(HEAD_BYTES + head.length) else { return Ok(None) };
-        let body = body.split_off(HEAD_BYTES);
+        let Some(head) = self.peek_header()? else { return Ok(None) };
+        let Some(mut body) = self.take(HEADER_BYTES + head.length) else { return Ok(None) };
+        let body = body.split_off(HEADER_BYTES);
         if crc32c::crc32c(&body) != head.body_sum {
             return Err(PeerError::Frame("the checksum of its body"));
         }
         Ok(Some(Frame { kind: head.kind, body }))
     }
 
-    fn peek_head(&mut self) -> Result<Option<Head>, PeerError> {
-        if self.buffered.is_empty() && self.input.len() >= HEAD_BYTES {
-            return Head::read(&self.input, self.length_max).map(Some);
+    fn peek_header(&mut self) -> Result<Option<Header>, PeerError> {
+        if self.buffered.is_empty() && self.input.len() >= HEADER_BYTES {
+            return Header::read(&self.input, self.length_max).map(Some);
         }
-        self.fill_buffer(HEAD_BYTES);
-        if self.buffered.len() < HEAD_BYTES {
+        self.fill_buffer(HEADER_BYTES);
+        if self.buffered.len() < HEADER_BYTES {
             return Ok(None);
         }
-        Head::read(&self.buffered, self.length_max).map(Some)
+        Header::read(&self.buffered, self.length_max).map(Some)
     }
 
     /// Returns the next `count` bytes, or `None` until all of them have arrived.
@@ -159,7 +159,7 @@ impl Frames {
     fn fill_buffer(&mut self, count: usize) {
         let missing = count.saturating_sub(self.buffered.len()).min(self.input.len());
         // Entries keep their buffer for a long time, so allocate the exact size once half of the frame has arrived.
-        if missing > 0 && count > HEAD_BYTES && (self.buffered.len() + missing) * 2 >= count {
+        if missing > 0 && count > HEADER_BYTES && (self.buffered.len() + missing) * 2 >= count {
             self.buffered.reserve_exact(count - self.buffered.len());
         }
         self.buffered.extend_from_slice(&self.input.split_to(missing));

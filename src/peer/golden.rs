@@ -154,7 +154,7 @@ fn handshakes(version: u16) -> Vec<(&'static str, Vec<u8>)> {
     };
     let hello = |lane| Hello { version, cluster: 0x77, from: FROM, to: TO, lane };
     let cluster = cluster();
-    let told = super::etcd::Told::default();
+    let told = super::etcd::LocalState::default();
     let roster = Roster { own: TO, cluster: &cluster, is_removal_settled: true, minimum: 1, told };
     let refused = |refusal| made(&|out| hello::put_refused(version, refusal, out));
     vec![

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! kind  body
-//!    1  hello     version u16 | lane u8: 0 urgent, 1 data, 2 bulk | cluster u64 |
+//!    1  hello     version u16 | class u8: 0 urgent, 1 data, 2 bulk | cluster u64 |
 //!                 from u64 | to u64
 //!    2  welcome   version u16
 //!    3  refused   version u16 | reason u8 | the refusing side's own value u64
@@ -27,7 +27,7 @@ use std::fmt;
 use bytes::{Buf, BufMut, Bytes};
 
 use super::PeerError;
-use super::etcd::{self, MembersQuery, Told};
+use super::etcd::{self, LocalState, MembersQuery};
 use super::frame::{self, Frame};
 use super::limits::LISTED_MEMBERS_MAX;
 use crate::membership::{Cluster, Member};
@@ -70,7 +70,7 @@ pub struct Roster<'a> {
     pub is_removal_settled: bool,
     /// The minimum protocol version. Older peers are refused because they could not follow the cluster.
     pub minimum: u16,
-    pub told: Told<'a>,
+    pub told: LocalState<'a>,
 }
 
 /// The handshake request: the first frame that the dialling member sends.
@@ -275,7 +275,7 @@ impl Query {
             let listing = |(cluster, members)| Listing { cluster, member: NodeId(0), members };
             return Ok(found.map(listing));
         }
-        if etcd::is_answer(&chunk) {
+        if etcd::is_response(&chunk) {
             return Err(PeerError::Etcd);
         }
         self.frames.feed(chunk);

@@ -6,10 +6,10 @@
 use bytes::Bytes;
 
 use super::claims::Claims;
-use super::etcd::{self, Served};
+use super::etcd::{self, EtcdInbound};
 use super::frame::{Frame, Frames};
 use super::hello::{self, BIDIRECTIONAL_SINCE, Hello, Listing, Refusal, Roster};
-use super::limits::{GREETING_TIMEOUT_MS, INBOUND_TIMEOUT_MS, PONGS_BYTES_MAX};
+use super::limits::{HANDSHAKE_TIMEOUT_MS, INBOUND_TIMEOUT_MS, PONGS_BYTES_MAX};
 use super::queue::Queue;
 use super::{PeerError, codec};
 use crate::membership::Cluster;
@@ -20,7 +20,7 @@ use crate::raft::{NodeId, SnapshotMeta};
 pub struct Inbound {
     frames: Frames,
     /// Set if the peer is an etcd member.
-    etcd: Option<Box<Served>>,
+    etcd: Option<Box<EtcdInbound>>,
     stage: Stage,
     /// Handshake responses, pongs and HTTP responses. They are sent before queued messages.
     output: Vec<u8>,
@@ -42,7 +42,7 @@ enum Stage {
 
 /// An event decoded from the bytes of an inbound connection.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Arrived {
+pub enum InboundEvent {
     Greeting(Hello),
     /// A handshake that was refused. The connection closes afterwards.
     Refused(Hello, Refusal),
@@ -52,12 +52,12 @@ pub enum Arrived {
     /// The next chunk of a snapshot from an etcd member, to be written to a file.
     Piece(Bytes),
     /// The snapshot is complete. Pass its metadata to the node, and the node's result to `Inbound::conclude`.
-    State(StateOf),
+    State(SnapshotInfo),
 }
 
 /// The metadata of a snapshot received from an etcd member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StateOf {
+pub struct SnapshotInfo {
     pub from: NodeId,
     pub meta: SnapshotMeta,
     /// The cluster's members, which the database files of etcd up to 3.5 do not contain.
@@ -79,7 +79,7 @@ impl Inbound {
     }
 
     /// The peer's handshake, if it was accepted.
-    pub fn greeting(&self) -> Option<Hello> {
+    pub fn hello(&self) -> Option<Hello> {
         match self.stage {
             Stage::Greeted(hello) => Some(hello),
             Stage::Silent | Stage::Over => None,
@@ -89,7 +89,7 @@ impl Inbound {
     /// The sender of the last messages.
     pub fn sender(&self) -> Option<NodeId> {
         let of_etcd = self.etcd.as_ref().and_then(|etcd| etcd.sender);
-        self.greeting().map(|greeting| greeting.from).or(of_etcd)
+        self.hello().map(|hello| hello.from).or(of_etcd)
     }
 
     /// Returns the size of the incomplete message, its claimed sender, and whether it is a request in etcd's protocol.
@@ -106,7 +106,7 @@ impl Inbound {
         chunk: Bytes,
         roster: Roster<'_>,
         now_us: u64,
-        into: &mut Vec<Arrived>,
+        into: &mut Vec<InboundEvent>,
     ) -> Result<(), PeerError> {
         if self.etcd.is_none() && matches!(self.stage, Stage::Silent) && etcd::is_request(&chunk) {
             self.etcd = Some(Box::default());
@@ -115,7 +115,7 @@ impl Inbound {
             self.heard_us = now_us;
             let before = into.len();
             etcd.receive(chunk, roster, &mut self.output, into)?;
-            if let Some(Arrived::Greeting(hello)) = into.get(before) {
+            if let Some(InboundEvent::Greeting(hello)) = into.get(before) {
                 self.stage = Stage::Greeted(*hello);
                 self.queue = Queue::new(hello.lane);
             }
@@ -146,7 +146,7 @@ impl Inbound {
                     }
                     _ => {
                         let message = codec::decode(hello.from, hello.to, hello.version, frame)?;
-                        into.push(Arrived::Message(message));
+                        into.push(InboundEvent::Message(message));
                     }
                 },
                 Stage::Over => return Err(PeerError::OutOfPlace { kind: frame.kind }),
@@ -159,24 +159,24 @@ impl Inbound {
         &mut self,
         frame: Frame,
         roster: Roster<'_>,
-        into: &mut Vec<Arrived>,
+        into: &mut Vec<InboundEvent>,
     ) -> Result<(), PeerError> {
         match frame.kind {
             hello::HELLO => match Hello::decode(frame)? {
-                Ok(greeting) => match greeting.judge(roster) {
+                Ok(hello) => match hello.judge(roster) {
                     Ok(()) => {
-                        hello::put_welcome(greeting.version, &mut self.output);
+                        hello::put_welcome(hello.version, &mut self.output);
                         self.frames.trust();
-                        self.stage = Stage::Greeted(greeting);
-                        self.queue = Queue::new(greeting.lane);
-                        if self.leads_to(greeting.from, Class::Urgent) {
+                        self.stage = Stage::Greeted(hello);
+                        self.queue = Queue::new(hello.lane);
+                        if self.leads_to(hello.from, Class::Urgent) {
                             self.queue.push(PeerMessage::Supports { level: SUPPORTED_LEVEL });
                         }
-                        into.push(Arrived::Greeting(greeting));
+                        into.push(InboundEvent::Greeting(hello));
                     }
                     Err(refusal) => {
-                        self.refuse(greeting.version, refusal);
-                        into.push(Arrived::Refused(greeting, refusal));
+                        self.refuse(hello.version, refusal);
+                        into.push(InboundEvent::Refused(hello, refusal));
                     }
                 },
                 Err(refusal) => self.refuse(hello::VERSION, refusal),
@@ -200,13 +200,13 @@ impl Inbound {
 
     /// The accepted handshake, if the peer is a ringd member.
     pub(super) fn ringd_handshake(&self) -> Option<Hello> {
-        self.greeting().filter(|_| self.etcd.is_none())
+        self.hello().filter(|_| self.etcd.is_none())
     }
 
     /// Whether this connection can carry messages of `class` back to the member `to`.
     pub fn leads_to(&self, to: NodeId, class: Class) -> bool {
-        self.greeting().is_some_and(|greeting| {
-            (greeting.from, greeting.lane) == (to, class) && greeting.version >= BIDIRECTIONAL_SINCE
+        self.hello().is_some_and(|hello| {
+            (hello.from, hello.lane) == (to, class) && hello.version >= BIDIRECTIONAL_SINCE
         })
     }
 
@@ -225,14 +225,14 @@ impl Inbound {
     pub fn take_output(&mut self, max: usize, out: &mut Vec<u8>) {
         let before = out.len();
         out.append(&mut self.output);
-        let Stage::Greeted(greeting) = self.stage else { return };
-        self.claims.take_output(greeting.version, out);
+        let Stage::Greeted(hello) = self.stage else { return };
+        self.claims.take_output(hello.version, out);
         while out.len() - before < max
             && let Some(message) = self.queue.pop()
         {
             match &self.etcd {
-                Some(etcd) => etcd.put(&greeting, &message, out),
-                None => codec::encode(&message, greeting.version, out),
+                Some(etcd) => etcd.put(&hello, &message, out),
+                None => codec::encode(&message, hello.version, out),
             }
         }
     }
@@ -273,9 +273,9 @@ impl Inbound {
             // An etcd member only receives on a stream that it has opened.
             Stage::Greeted(_) if self.etcd.is_some() => return Ok(()),
             Stage::Silent if self.etcd.is_some() => {
-                self.etcd.as_ref().map_or(GREETING_TIMEOUT_MS, |etcd| etcd.patience_ms())
+                self.etcd.as_ref().map_or(HANDSHAKE_TIMEOUT_MS, |etcd| etcd.idle_timeout_ms())
             }
-            Stage::Silent | Stage::Over => GREETING_TIMEOUT_MS,
+            Stage::Silent | Stage::Over => HANDSHAKE_TIMEOUT_MS,
             Stage::Greeted(_) => INBOUND_TIMEOUT_MS,
         };
         let silent_ms = now_us.saturating_sub(self.heard_us) / 1000;

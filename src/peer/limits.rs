@@ -2,6 +2,8 @@
 
 use crate::node::FORWARDED_BYTES_MAX;
 
+pub use super::compat::limits::*;
+
 /// Maximum size of a frame body. Entries are never split, and a request may be 512 MiB (`--max-request-bytes`); `raft`
 /// puts at most one such entry into a message. The receiver allocates memory as bytes arrive, not when the length is
 /// announced.
@@ -9,7 +11,7 @@ pub const FRAME_BYTES_MAX: usize = 520 << 20;
 
 /// Maximum size of a frame body before the peer is known to be a member, and of any frame that carries no message. Fits
 /// a list of `MEMBERS_MAX` members with long names and several addresses.
-pub const GREETING_BYTES_MAX: usize = 256 << 10;
+pub const HANDSHAKE_BYTES_MAX: usize = 256 << 10;
 
 /// Maximum number of members in a query response; far above any real cluster size.
 pub const LISTED_MEMBERS_MAX: usize = 64;
@@ -47,7 +49,7 @@ pub const RETRY_MAX_MS: u64 = 800;
 
 /// Timeout for connecting and for the handshake. The kernel retransmits a lost SYN after one second; a new attempt
 /// works as well, and sooner.
-pub const GREETING_TIMEOUT_MS: u64 = 1_000;
+pub const HANDSHAKE_TIMEOUT_MS: u64 = 1_000;
 
 /// Ping interval. Two pings per etcd `raft` probe interval would suffice; at this rate, a broken link is noticed within
 /// the first `PING_TIMEOUT_MS` of silence.

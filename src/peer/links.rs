@@ -6,17 +6,17 @@ use bytes::Bytes;
 
 use super::PeerError;
 use super::hello::{Hello, Identity, Refusal, VERSION, VERSION_MIN};
-use super::lane::{Counters, Lane, State};
 use super::limits::COMPLAINT_INTERVAL_MS;
+use super::outbound::{Counters, Outbound, State};
 use crate::node::{Claim, Class, PeerMessage, SUPPORTED_LEVEL};
 use crate::raft::NodeId;
 
-const LANES: [Class; 3] = [Class::Urgent, Class::Data, Class::Bulk];
+const CLASSES: [Class; 3] = [Class::Urgent, Class::Data, Class::Bulk];
 
 /// Identifies an outbound connection. Each connection attempt gets a new number, so that late events from an old socket
 /// can be ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct LaneId {
+pub struct OutboundId {
     pub member: NodeId,
     pub lane: Class,
     pub attempt: u64,
@@ -25,7 +25,7 @@ pub struct LaneId {
 /// A request to open a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dial {
-    pub id: LaneId,
+    pub id: OutboundId,
     pub url: String,
     /// Selects one of the addresses that the URL's host name resolves to. Successive numbers select different
     /// addresses.
@@ -57,7 +57,7 @@ pub enum Event {
 
 struct Link {
     urls: Vec<String>,
-    lanes: [(Lane, u64); 3],
+    connections: [(Outbound, u64); 3],
     /// The address selector (`Dial::choice`) of each connection.
     choices: [u64; 3],
     /// The URL of the last successful connection to the member.
@@ -73,7 +73,7 @@ pub struct Links {
     attempts: u64,
     events: Vec<Event>,
     /// Connections that are to be closed.
-    closing: Vec<LaneId>,
+    closing: Vec<OutboundId>,
     /// The minimum acceptable protocol version.
     minimum: u16,
 }
@@ -98,11 +98,11 @@ impl Links {
         self.minimum = minimum;
         let mut old = Vec::new();
         for (&member, link) in &mut self.links {
-            for ((lane, attempt), class) in link.lanes.iter_mut().zip(LANES) {
-                if lane.greets_again() {
-                    lane.failed(now_us);
-                } else if lane.version() < minimum {
-                    old.push(LaneId { member, lane: class, attempt: *attempt });
+            for ((outbound, attempt), class) in link.connections.iter_mut().zip(CLASSES) {
+                if outbound.is_reconnecting() {
+                    outbound.failed(now_us);
+                } else if outbound.version() < minimum {
+                    old.push(OutboundId { member, lane: class, attempt: *attempt });
                 }
             }
         }
@@ -127,7 +127,9 @@ impl Links {
                 Some(mut link) => {
                     if link.urls != urls {
                         link.urls = urls.to_vec();
-                        link.lanes.iter_mut().for_each(|(lane, _)| lane.hasten(now_us));
+                        link.connections
+                            .iter_mut()
+                            .for_each(|(outbound, _)| outbound.retry_soon(now_us));
                     }
                     link
                 }
@@ -136,7 +138,7 @@ impl Links {
             self.links.insert(id, link);
         }
         for (member, link) in old {
-            self.closing.extend(link.open().map(|(lane, attempt)| LaneId {
+            self.closing.extend(link.open().map(|(lane, attempt)| OutboundId {
                 member,
                 lane,
                 attempt,
@@ -147,7 +149,7 @@ impl Links {
     /// Sets this member's peer URLs. Call it after `set_members`.
     pub fn set_own_urls(&mut self, urls: &[String]) {
         for link in self.links.values_mut() {
-            link.lanes[Class::Bulk as usize].0.ends.own_urls = urls.join(",");
+            link.connections[Class::Bulk as usize].0.ends.own_urls = urls.join(",");
         }
     }
 
@@ -159,23 +161,23 @@ impl Links {
     fn new_link(&self, to: NodeId, urls: &[String], now_us: u64) -> Link {
         let Identity { cluster, member: from } = self.own;
         let hello = |lane| Hello { version: VERSION, cluster, from, to, lane };
-        let lanes = LANES.map(|lane| (Lane::new(hello(lane), now_us), 0));
+        let connections = CLASSES.map(|lane| (Outbound::new(hello(lane), now_us), 0));
         let urls = urls.to_vec();
-        Link { urls, lanes, choices: [0; 3], reached: None, lost_us: 0, next_warning_us: 0 }
+        Link { urls, connections, choices: [0; 3], reached: None, lost_us: 0, next_warning_us: 0 }
     }
 
     /// Whether messages of `class` for `to` can be sent at once.
     pub fn is_up(&self, to: NodeId, class: Class) -> bool {
-        self.links.get(&to).is_some_and(|link| link.lanes[class as usize].0.takes_messages())
+        self.links.get(&to).is_some_and(|link| link.connections[class as usize].0.takes_messages())
     }
 
     pub(super) fn state(&self, to: NodeId, class: Class) -> Option<State> {
-        Some(self.links.get(&to)?.lanes[class as usize].0.state())
+        Some(self.links.get(&to)?.connections[class as usize].0.state())
     }
 
-    /// Whether a deliberate reconnect to the member is pending. See [`Lane::greets_again`].
-    pub(super) fn greets_again(&self, to: NodeId, class: Class) -> bool {
-        self.links.get(&to).is_some_and(|link| link.lanes[class as usize].0.greets_again())
+    /// Whether a deliberate reconnect to the member is pending. See [`Outbound::is_reconnecting`].
+    pub(super) fn is_reconnecting(&self, to: NodeId, class: Class) -> bool {
+        self.links.get(&to).is_some_and(|link| link.connections[class as usize].0.is_reconnecting())
     }
 
     /// When the connection for urgent messages to a member last broke.
@@ -184,35 +186,35 @@ impl Links {
     }
 
     /// Skips the backoff before the next connection attempt to a member.
-    pub(super) fn hasten(&mut self, member: NodeId, class: Class, now_us: u64) {
+    pub(super) fn retry_soon(&mut self, member: NodeId, class: Class, now_us: u64) {
         if let Some(link) = self.links.get_mut(&member) {
-            link.lanes[class as usize].0.hasten(now_us);
+            link.connections[class as usize].0.retry_soon(now_us);
         }
     }
 
     /// Replaces a working connection with a new one.
     pub(super) fn dial_again(&mut self, member: NodeId, class: Class, now_us: u64) {
         let Some(link) = self.links.get_mut(&member) else { return };
-        let (lane, attempt) = &mut link.lanes[class as usize];
-        self.closing.push(LaneId { member, lane: class, attempt: std::mem::take(attempt) });
-        lane.dial_again(now_us);
+        let (outbound, attempt) = &mut link.connections[class as usize];
+        self.closing.push(OutboundId { member, lane: class, attempt: std::mem::take(attempt) });
+        outbound.dial_again(now_us);
     }
 
     pub(super) fn set_claims(&mut self, claim_for: impl Fn(NodeId) -> Claim) {
         for (member, link) in &mut self.links {
             let claim = claim_for(*member);
-            link.lanes.iter_mut().for_each(|(lane, _)| lane.claims.set_own(claim));
+            link.connections.iter_mut().for_each(|(outbound, _)| outbound.claims.set_own(claim));
         }
     }
 
     /// The protocol version in use with a member, if it is a connected ringd member.
     pub(super) fn version(&self, to: NodeId) -> Option<u16> {
-        let (lane, _) = &self.links.get(&to)?.lanes[Class::Urgent as usize];
-        lane.takes_messages().then(|| lane.version())
+        let (outbound, _) = &self.links.get(&to)?.connections[Class::Urgent as usize];
+        outbound.takes_messages().then(|| outbound.version())
     }
 
     /// Selects the connection for a message. For an etcd member, HTTP requests use the bulk connection.
-    pub fn lane_of(&self, to: NodeId, message: &PeerMessage) -> Class {
+    pub fn class_of(&self, to: NodeId, message: &PeerMessage) -> Class {
         let is_request = matches!(
             message,
             PeerMessage::LeaseRenew { .. }
@@ -222,20 +224,20 @@ impl Links {
                 | PeerMessage::Snapshot(_)
         );
         let Some(link) = self.links.get(&to) else { return message.class() };
-        let is_etcd = |class| link.lanes[class as usize].0.is_of_etcd();
+        let is_etcd = |class| link.connections[class as usize].0.is_etcd();
         match message {
             _ if is_request && is_etcd(Class::Bulk) => Class::Bulk,
             // etcd reserves the other stream for appends.
-            PeerMessage::Propose { .. } if LANES.into_iter().any(is_etcd) => Class::Urgent,
+            PeerMessage::Propose { .. } if CLASSES.into_iter().any(is_etcd) => Class::Urgent,
             _ => message.class(),
         }
     }
 
     /// Takes the messages derived from the HTTP responses of etcd members.
-    pub fn take_said(&mut self) -> Vec<(NodeId, PeerMessage)> {
+    pub fn take_received(&mut self) -> Vec<(NodeId, PeerMessage)> {
         let (mut all, mut said) = (Vec::new(), Vec::new());
         for (&member, link) in &mut self.links {
-            link.lanes[Class::Bulk as usize].0.drain_said(&mut said);
+            link.connections[Class::Bulk as usize].0.drain_received(&mut said);
             all.extend(said.drain(..).map(|message| (member, message)));
         }
         all
@@ -244,7 +246,7 @@ impl Links {
     /// Adds messages that were dropped on an inbound connection to the member's drop counter.
     pub fn dropped(&mut self, to: NodeId, class: Class, count: u64) {
         if let Some(link) = self.links.get_mut(&to) {
-            link.lanes[class as usize].0.counters.dropped += count;
+            link.connections[class as usize].0.counters.dropped += count;
         }
     }
 
@@ -252,9 +254,9 @@ impl Links {
     /// Drops messages to unknown members.
     pub fn send(&mut self, to: NodeId, message: PeerMessage) {
         if let Some(link) = self.links.get_mut(&to) {
-            let is_etcd = link.lanes[Class::Bulk as usize].0.is_of_etcd();
+            let is_etcd = link.connections[Class::Bulk as usize].0.is_etcd();
             let class = if is_etcd { Class::Bulk } else { message.class() };
-            link.lanes[class as usize].0.send(message);
+            link.connections[class as usize].0.send(message);
         }
     }
 
@@ -262,14 +264,14 @@ impl Links {
     pub fn tick(&mut self, now_us: u64, dials: &mut Vec<Dial>) {
         let mut failed = Vec::new();
         for (&member, link) in &mut self.links {
-            for ((lane, attempt), class) in link.lanes.iter_mut().zip(LANES) {
-                let id = LaneId { member, lane: class, attempt: *attempt };
-                if let Err(error) = lane.tick(now_us) {
+            for ((outbound, attempt), class) in link.connections.iter_mut().zip(CLASSES) {
+                let id = OutboundId { member, lane: class, attempt: *attempt };
+                if let Err(error) = outbound.tick(now_us) {
                     failed.push((id, error));
                     continue;
                 }
-                let again = lane.greets_again();
-                if link.urls.is_empty() || !lane.dial(now_us) {
+                let again = outbound.is_reconnecting();
+                if link.urls.is_empty() || !outbound.dial(now_us) {
                     continue;
                 }
                 self.attempts += 1;
@@ -280,7 +282,11 @@ impl Links {
                     *choice = self.attempts;
                 }
                 let url = link.urls[*choice as usize % link.urls.len()].clone();
-                dials.push(Dial { id: LaneId { attempt: *attempt, ..id }, url, choice: *choice });
+                dials.push(Dial {
+                    id: OutboundId { attempt: *attempt, ..id },
+                    url,
+                    choice: *choice,
+                });
             }
         }
         for (id, error) in failed {
@@ -290,58 +296,59 @@ impl Links {
     }
 
     pub fn next_deadline_us(&self) -> u64 {
-        let lanes = self.links.values().filter(|link| !link.urls.is_empty());
-        let lanes = lanes.flat_map(|link| &link.lanes);
-        lanes.map(|(lane, _)| lane.next_deadline_us()).min().unwrap_or(u64::MAX)
+        let connections = self.links.values().filter(|link| !link.urls.is_empty());
+        let connections = connections.flat_map(|link| &link.connections);
+        connections.map(|(outbound, _)| outbound.next_deadline_us()).min().unwrap_or(u64::MAX)
     }
 
     /// The established connections.
-    pub(super) fn lanes_up(&self) -> impl Iterator<Item = (LaneId, &Lane)> {
+    pub(super) fn connections_up(&self) -> impl Iterator<Item = (OutboundId, &Outbound)> {
         let all = self.links.iter().flat_map(|(member, link)| {
-            LANES.into_iter().map(move |class| {
-                let (lane, attempt) = &link.lanes[class as usize];
-                (LaneId { member: *member, lane: class, attempt: *attempt }, lane)
+            CLASSES.into_iter().map(move |class| {
+                let (outbound, attempt) = &link.connections[class as usize];
+                (OutboundId { member: *member, lane: class, attempt: *attempt }, outbound)
             })
         });
-        all.filter(|(_, lane)| matches!(lane.state(), State::Up { .. }))
+        all.filter(|(_, outbound)| matches!(outbound.state(), State::Up { .. }))
     }
 
-    pub(super) fn lane(&mut self, id: LaneId) -> Option<&mut Lane> {
-        let (lane, attempt) = &mut self.links.get_mut(&id.member)?.lanes[id.lane as usize];
-        (*attempt == id.attempt).then_some(lane)
+    pub(super) fn outbound(&mut self, id: OutboundId) -> Option<&mut Outbound> {
+        let (outbound, attempt) =
+            &mut self.links.get_mut(&id.member)?.connections[id.lane as usize];
+        (*attempt == id.attempt).then_some(outbound)
     }
 
     /// Records that the TCP connection is established. Returns false if it is no longer needed.
-    pub fn connected(&mut self, id: LaneId, now_us: u64) -> bool {
-        let Some(lane) = self.lane(id) else { return false };
-        let wanted = matches!(lane.state(), State::Connecting { .. });
+    pub fn connected(&mut self, id: OutboundId, now_us: u64) -> bool {
+        let Some(outbound) = self.outbound(id) else { return false };
+        let wanted = matches!(outbound.state(), State::Connecting { .. });
         if wanted {
-            lane.connected(now_us);
+            outbound.connected(now_us);
         }
         wanted
     }
 
     /// Records that a blocked write on this connection made progress.
-    pub fn progressed(&mut self, id: LaneId, now_us: u64) {
-        if let Some(lane) = self.lane(id) {
-            lane.progressed(now_us);
+    pub fn progressed(&mut self, id: OutboundId, now_us: u64) {
+        if let Some(outbound) = self.outbound(id) {
+            outbound.progressed(now_us);
         }
     }
 
     /// Handles a closed connection or a failed connection attempt.
-    pub fn failed(&mut self, id: LaneId, reason: &str, now_us: u64) {
-        let Some(lane) = self.lane(id) else { return };
-        let was = lane.state();
+    pub fn failed(&mut self, id: OutboundId, reason: &str, now_us: u64) {
+        let Some(outbound) = self.outbound(id) else { return };
+        let was = outbound.state();
         if matches!(was, State::Idle { .. }) {
             return;
         }
-        let is_for_requests = lane.is_of_etcd() && id.lane == Class::Bulk;
-        lane.failed(now_us);
+        let is_for_requests = outbound.is_etcd() && id.lane == Class::Bulk;
+        outbound.failed(now_us);
         if is_for_requests {
             // etcd closes idle request connections, so there is nothing to log. A pending request fails by itself.
             return;
         }
-        let LaneId { member, lane, .. } = id;
+        let OutboundId { member, lane, .. } = id;
         let reason = reason.to_owned();
         if matches!(was, State::Up { .. }) {
             if let Some(link) = self.links.get_mut(&member).filter(|_| lane == Class::Urgent) {
@@ -362,7 +369,10 @@ impl Links {
     pub fn refused(&mut self, dial: &Dial, now_us: u64) -> bool {
         self.failed(dial.id, "connection refused", now_us);
         self.links.get(&dial.id.member).is_some_and(|link| {
-            let is_up = link.lanes.iter().any(|(lane, _)| matches!(lane.state(), State::Up { .. }));
+            let is_up = link
+                .connections
+                .iter()
+                .any(|(outbound, _)| matches!(outbound.state(), State::Up { .. }));
             !is_up && link.reached.as_ref() == Some(&dial.url)
         })
     }
@@ -371,26 +381,26 @@ impl Links {
     /// microseconds. After an error the connection must be closed.
     pub fn receive(
         &mut self,
-        id: LaneId,
+        id: OutboundId,
         chunk: Bytes,
         now_us: u64,
         into: &mut Vec<PeerMessage>,
     ) -> Result<Option<u64>, PeerError> {
-        let Some(lane) = self.lane(id) else { return Ok(None) };
-        let was_up = matches!(lane.state(), State::Up { .. });
-        let greeted = lane.version();
-        let received = lane.receive(chunk, now_us, into);
-        let is_up = matches!(lane.state(), State::Up { .. });
-        let is_ringd = is_up && !lane.is_of_etcd();
-        let release = lane.etcd_release();
+        let Some(outbound) = self.outbound(id) else { return Ok(None) };
+        let was_up = matches!(outbound.state(), State::Up { .. });
+        let greeted = outbound.version();
+        let received = outbound.receive(chunk, now_us, into);
+        let is_up = matches!(outbound.state(), State::Up { .. });
+        let is_ringd = is_up && !outbound.is_etcd();
+        let release = outbound.etcd_release();
         if is_ringd && !was_up && id.lane == Class::Urgent {
-            lane.send(PeerMessage::Supports { level: SUPPORTED_LEVEL });
+            outbound.send(PeerMessage::Supports { level: SUPPORTED_LEVEL });
             self.forget_etcd(id.member, now_us);
         }
         if release.is_some()
             && let Some(link) = self.links.get_mut(&id.member)
         {
-            link.lanes[Class::Bulk as usize].0.ends.release = release;
+            link.connections[Class::Bulk as usize].0.ends.release = release;
         }
         match &received {
             Ok(_) if is_up && !was_up => {
@@ -402,15 +412,15 @@ impl Links {
             }
             Ok(_) => {}
             Err(PeerError::Etcd) => {
-                if let Some(lane) = self.lane(id) {
-                    lane.greet_as_etcd(now_us);
+                if let Some(outbound) = self.outbound(id) {
+                    outbound.reconnect_as_etcd(now_us);
                 }
             }
             Err(error) => {
                 if let Some(version) = error.older_version(greeted, self.minimum)
-                    && let Some(lane) = self.lane(id)
+                    && let Some(outbound) = self.outbound(id)
                 {
-                    lane.greet_again(version, now_us);
+                    outbound.reconnect_with_version(version, now_us);
                     return received;
                 }
                 if *error == PeerError::Refused(Refusal::Removed) {
@@ -436,29 +446,29 @@ impl Links {
     /// Closes the connections that still use etcd's protocol, after a ringd member has replaced an etcd member.
     fn forget_etcd(&mut self, member: NodeId, now_us: u64) {
         let Some(link) = self.links.get_mut(&member) else { return };
-        for ((lane, attempt), class) in link.lanes.iter_mut().zip(LANES) {
-            if lane.is_of_etcd() {
-                self.closing.push(LaneId { member, lane: class, attempt: *attempt });
-                lane.failed(now_us);
+        for ((outbound, attempt), class) in link.connections.iter_mut().zip(CLASSES) {
+            if outbound.is_etcd() {
+                self.closing.push(OutboundId { member, lane: class, attempt: *attempt });
+                outbound.failed(now_us);
             }
         }
     }
 
     /// Appends the connections that have output to `into`, urgent ones first.
-    pub fn with_output(&self, into: &mut Vec<LaneId>) {
-        for lane in LANES {
+    pub fn with_output(&self, into: &mut Vec<OutboundId>) {
+        for lane in CLASSES {
             for (&member, link) in &self.links {
-                let (state, attempt) = &link.lanes[lane as usize];
+                let (state, attempt) = &link.connections[lane as usize];
                 if state.has_output() {
-                    into.push(LaneId { member, lane, attempt: *attempt });
+                    into.push(OutboundId { member, lane, attempt: *attempt });
                 }
             }
         }
     }
 
-    pub fn take_output(&mut self, id: LaneId, max: usize, out: &mut Vec<u8>) {
-        if let Some(lane) = self.lane(id) {
-            lane.take_output(max, out);
+    pub fn take_output(&mut self, id: OutboundId, max: usize, out: &mut Vec<u8>) {
+        if let Some(outbound) = self.outbound(id) {
+            outbound.take_output(max, out);
         }
     }
 
@@ -466,21 +476,21 @@ impl Links {
         self.events.drain(..)
     }
 
-    pub fn drain_closing(&mut self) -> impl Iterator<Item = LaneId> + '_ {
+    pub fn drain_closing(&mut self) -> impl Iterator<Item = OutboundId> + '_ {
         self.closing.drain(..)
     }
 
     /// For each member: its ID, since when its urgent connection has been up, and its traffic counters.
     pub fn members(&self) -> impl Iterator<Item = (NodeId, Option<u64>, Counters)> + '_ {
         self.links.iter().map(|(&id, link)| {
-            let since = match link.lanes[0].0.state() {
+            let since = match link.connections[0].0.state() {
                 State::Up { since_us } => Some(since_us),
                 _ => None,
             };
             let mut sum = Counters::default();
-            for (lane, _) in &link.lanes {
-                sum.sent_bytes += lane.counters.sent_bytes;
-                sum.dropped += lane.counters.dropped;
+            for (outbound, _) in &link.connections {
+                sum.sent_bytes += outbound.counters.sent_bytes;
+                sum.dropped += outbound.counters.dropped;
             }
             (id, since, sum)
         })
@@ -489,7 +499,7 @@ impl Links {
 
 impl Link {
     fn open(&self) -> impl Iterator<Item = (Class, u64)> + '_ {
-        let lanes = self.lanes.iter().zip(LANES);
-        lanes.map(|((_, attempt), class)| (class, *attempt))
+        let connections = self.connections.iter().zip(CLASSES);
+        connections.map(|((_, attempt), class)| (class, *attempt))
     }
 }

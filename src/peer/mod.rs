@@ -17,7 +17,7 @@
 //! hello.rs     the handshake and the member list query
 //! claims.rs    which cluster history each end of a connection belongs to
 //! queue.rs     the send queue
-//! lane.rs      one outbound connection: backoff, handshake, pings
+//! outbound.rs  one outbound connection: backoff, handshake, pings
 //! inbound.rs   one inbound connection
 //! links.rs     the outbound connections to all members
 //! probe.rs     detects whether a leader that refuses connections has exited
@@ -36,15 +36,16 @@
 mod budget;
 mod claims;
 mod codec;
+mod compat;
 pub mod etcd;
 mod frame;
 #[cfg(test)]
 mod golden;
 mod hello;
 mod inbound;
-mod lane;
 pub mod limits;
 mod links;
+mod outbound;
 mod probe;
 mod queue;
 #[cfg(test)]
@@ -53,11 +54,12 @@ mod transport;
 #[cfg(test)]
 mod versions;
 
+pub use compat::*;
 pub use hello::{Hello, Identity, Listing, Query, Refusal, Roster, VERSION};
-pub use inbound::{Arrived, Inbound, StateOf};
-pub use lane::{Counters, Lane, State};
-pub use links::{Dial, Event, LaneId, Links};
-pub use transport::{Effect, End, Measure, Transport};
+pub use inbound::{Inbound, InboundEvent, SnapshotInfo};
+pub use links::{Dial, Event, Links, OutboundId};
+pub use outbound::{Counters, Outbound, State};
+pub use transport::{Effect, End, Measurement, Transport};
 
 /// An error that closes a peer connection. Each message is one line, for the log.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

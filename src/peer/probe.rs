@@ -6,7 +6,7 @@
 //! connection now. The probe redials the snapshot connection, which is idle between followers.
 
 use super::Links;
-use super::lane::State;
+use super::outbound::State;
 use crate::node::{Class, Node};
 use crate::raft::NodeId;
 
@@ -48,7 +48,7 @@ impl Probe {
     pub fn judge(&mut self, links: &Links, node: &Node) -> Verdict {
         self.witnesses.retain(|id| {
             let is_idle = matches!(links.state(*id, Class::Bulk), Some(State::Idle { .. }));
-            let has_failed = is_idle && !links.greets_again(*id, Class::Bulk);
+            let has_failed = is_idle && !links.is_reconnecting(*id, Class::Bulk);
             !has_failed && links.is_up(*id, Class::Urgent)
         });
         let is_back =

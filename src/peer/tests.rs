@@ -6,8 +6,8 @@ use proptest::test_runner::{Config, RngAlgorithm, RngSeed, TestRunner};
 
 use super::frame::{self, Frames};
 use super::hello::VERSION_MIN;
-use super::lane::State;
 use super::limits::*;
+use super::outbound::State;
 use super::*;
 use crate::membership::{Cluster, Member};
 use crate::node::{
@@ -200,14 +200,14 @@ fn hello(lane: Class) -> Hello {
 }
 
 /// Feeds `stream` to an inbound connection in chunks of the given size. Returns all events, or the first error.
-fn receive_all(stream: &[u8], piece: usize) -> Result<Vec<Arrived>, PeerError> {
+fn receive_all(stream: &[u8], piece: usize) -> Result<Vec<InboundEvent>, PeerError> {
     let cluster = cluster();
     let roster = Roster {
         own: TO,
         cluster: &cluster,
         is_removal_settled: true,
         minimum: 1,
-        told: etcd::Told::default(),
+        told: etcd::LocalState::default(),
     };
     let mut inbound = Inbound::new(0);
     let mut arrived = Vec::new();
@@ -229,8 +229,8 @@ fn messages_round_trip_for_any_chunk_size() {
     let cases = (vec(message(), 1..6), 1..400usize);
     let run = runner(2_000).run(&cases, |(messages, piece)| {
         let mut arrived = receive_all(&stream_of(&messages), piece).unwrap().into_iter();
-        prop_assert_eq!(arrived.next(), Some(Arrived::Greeting(hello(Class::Data))));
-        let expected: Vec<_> = messages.into_iter().map(Arrived::Message).collect();
+        prop_assert_eq!(arrived.next(), Some(InboundEvent::Greeting(hello(Class::Data))));
+        let expected: Vec<_> = messages.into_iter().map(InboundEvent::Message).collect();
         prop_assert_eq!(arrived.collect::<Vec<_>>(), expected);
         Ok(())
     });
@@ -246,7 +246,7 @@ fn one_of_each() -> Vec<PeerMessage> {
         let mut bytes = Vec::new();
         codec::encode(&message, VERSION, &mut bytes);
         // The frame kind and, for a Raft message, the form byte that follows the term.
-        let form = if bytes[4] == 16 { bytes[frame::HEAD_BYTES + 8] } else { 0 };
+        let form = if bytes[4] == 16 { bytes[frame::HEADER_BYTES + 8] } else { 0 };
         kinds.insert((bytes[4], form), message);
     }
     assert_eq!(kinds.len(), 13 + 19, "{:?}", kinds.keys());
@@ -259,12 +259,12 @@ fn partial_frame_waits_and_truncated_body_is_rejected() {
         let stream = stream_of(std::slice::from_ref(&message));
         for cut in 0..stream.len() {
             let arrived = receive_all(&stream[..cut], 64).unwrap();
-            assert!(!arrived.contains(&Arrived::Message(message.clone())), "{message:?}");
+            assert!(!arrived.contains(&InboundEvent::Message(message.clone())), "{message:?}");
         }
         // With valid lengths and checksums, only the field decoder can detect the truncation.
         let mut whole = Vec::new();
         codec::encode(&message, VERSION, &mut whole);
-        let body = &whole[frame::HEAD_BYTES..];
+        let body = &whole[frame::HEADER_BYTES..];
         let free_end = matches!(
             message,
             PeerMessage::Propose { .. } | PeerMessage::Snapshot(SnapshotMessage::Piece { .. })
@@ -308,7 +308,7 @@ fn arbitrary_bodies_never_panic_and_valid_ones_round_trip() {
             let mut out = Vec::new();
             codec::encode(&message, version, &mut out);
             prop_assert_eq!(out[4], kind, "a decoded kind can be encoded");
-            out.drain(..frame::HEAD_BYTES);
+            out.drain(..frame::HEADER_BYTES);
             let again = frame::Frame { kind, body: out.into() };
             prop_assert_eq!(codec::decode(FROM, TO, version, again), Ok(message));
         }
@@ -331,11 +331,11 @@ fn random_input_never_panics() {
         stream.extend_from_slice(&noise);
         let _ = receive_all(&stream, piece);
         let _ = receive_all(&noise, piece);
-        let mut lane = Lane::new(hello(Class::Urgent), 0);
+        let mut lane = Outbound::new(hello(Class::Urgent), 0);
         lane.dial(0);
         lane.connected(0);
         let _ = lane.receive(noise.clone().into(), 0, &mut Vec::new());
-        let mut lane = Lane::new(hello(Class::Urgent), 0);
+        let mut lane = Outbound::new(hello(Class::Urgent), 0);
         lane.dial(0);
         lane.connected(0);
         let mut welcome = Vec::new();
@@ -367,10 +367,10 @@ fn entry_data_is_decoded_without_copying() {
         cluster: &cluster,
         is_removal_settled: true,
         minimum: 1,
-        told: etcd::Told::default(),
+        told: etcd::LocalState::default(),
     };
     Inbound::new(0).receive(stream.clone(), roster, 0, &mut arrived).unwrap();
-    let Some(Arrived::Message(PeerMessage::Raft(Message {
+    let Some(InboundEvent::Message(PeerMessage::Raft(Message {
         body: Body::Append { entries, .. },
         ..
     }))) = arrived.pop()
@@ -385,9 +385,9 @@ fn entry_data_is_decoded_without_copying() {
 #[test]
 fn large_frames_are_rejected_until_the_handshake() {
     let mut head = Vec::new();
-    frame::put(&mut head, 16, |out| out.extend_from_slice(&vec![0; GREETING_BYTES_MAX + 1]));
+    frame::put(&mut head, 16, |out| out.extend_from_slice(&vec![0; HANDSHAKE_BYTES_MAX + 1]));
     let mut stranger = Frames::of_dialled();
-    stranger.feed(Bytes::copy_from_slice(&head[..frame::HEAD_BYTES]));
+    stranger.feed(Bytes::copy_from_slice(&head[..frame::HEADER_BYTES]));
     assert_eq!(stranger.next(), Err(PeerError::Frame("it is too long")));
     let mut member = Frames::of_dialled();
     member.trust();
@@ -408,18 +408,18 @@ fn refused_handshake_reports_the_reason() {
         cluster: &cluster,
         is_removal_settled: true,
         minimum: 1,
-        told: etcd::Told::default(),
+        told: etcd::LocalState::default(),
     };
-    for (greeting, refusal) in cases {
-        let mut lane = Lane::new(greeting, 0);
+    for (hello, refusal) in cases {
+        let mut lane = Outbound::new(hello, 0);
         assert!(lane.dial(0));
         lane.connected(0);
         let mut stream = Vec::new();
         lane.take_output(1 << 20, &mut stream);
         let (mut inbound, mut arrived) = (Inbound::new(0), Vec::new());
         inbound.receive(stream.into(), roster, 0, &mut arrived).unwrap();
-        assert_eq!(arrived, [Arrived::Refused(greeting, refusal)]);
-        assert!(inbound.is_over() && inbound.greeting().is_none());
+        assert_eq!(arrived, [InboundEvent::Refused(hello, refusal)]);
+        assert!(inbound.is_over() && inbound.hello().is_none());
         let mut answer = Vec::new();
         inbound.take_output(usize::MAX, &mut answer);
         assert_eq!(
@@ -446,7 +446,7 @@ fn unknown_protocol_version_is_refused_with_local_version() {
         cluster: &cluster,
         is_removal_settled: true,
         minimum: 1,
-        told: etcd::Told::default(),
+        told: etcd::LocalState::default(),
     };
     for kind in [1, 6] {
         let mut stream = frame::MAGIC.to_vec();
@@ -456,7 +456,7 @@ fn unknown_protocol_version_is_refused_with_local_version() {
         assert!(inbound.is_over());
         let mut answer = Vec::new();
         inbound.take_output(usize::MAX, &mut answer);
-        let mut lane = Lane::new(hello(Class::Urgent), 0);
+        let mut lane = Outbound::new(hello(Class::Urgent), 0);
         lane.dial(0);
         lane.connected(0);
         let refused = PeerError::Refused(Refusal::Version(VERSION));
@@ -467,7 +467,7 @@ fn unknown_protocol_version_is_refused_with_local_version() {
 
 #[test]
 fn http_peer_is_distinguished_from_ringd_peer() {
-    let mut lane = Lane::new(hello(Class::Urgent), 0);
+    let mut lane = Outbound::new(hello(Class::Urgent), 0);
     lane.dial(0);
     lane.connected(0);
     let answer = Bytes::from_static(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n");
@@ -484,7 +484,7 @@ fn query_returns_the_member_list() {
         cluster: &cluster,
         is_removal_settled: true,
         minimum: 1,
-        told: etcd::Told::default(),
+        told: etcd::LocalState::default(),
     };
     let (mut query, stream) = Query::new();
     let mut inbound = Inbound::new(0);
@@ -515,7 +515,7 @@ fn proposal(id: u64, length: usize) -> PeerMessage {
 }
 
 /// Creates member 1's links to member 2, with all three connections established.
-fn connected(now_us: u64) -> (Links, Vec<LaneId>) {
+fn connected(now_us: u64) -> (Links, Vec<OutboundId>) {
     let mut links = Links::new(Identity { cluster: 77, member: FROM });
     let urls = ["http://a:1".to_owned(), "http://b:1".to_owned()];
     links.set_members([(FROM, &urls[..]), (TO, &urls[..])], now_us);
@@ -648,7 +648,7 @@ fn pongs_are_limited_for_a_peer_that_does_not_read() {
         cluster: &cluster,
         is_removal_settled: true,
         minimum: 1,
-        told: etcd::Told::default(),
+        told: etcd::LocalState::default(),
     };
     let mut inbound = Inbound::new(0);
     let mut stream = Vec::new();
@@ -670,7 +670,7 @@ fn slow_handshake_times_out_despite_partial_input() {
         cluster: &cluster,
         is_removal_settled: true,
         minimum: 1,
-        told: etcd::Told::default(),
+        told: etcd::LocalState::default(),
     };
     let mut stream = Vec::new();
     hello(Class::Urgent).encode(&mut stream);
@@ -682,7 +682,7 @@ fn slow_handshake_times_out_despite_partial_input() {
         inbound.receive(byte, roster, now_us, &mut Vec::new()).unwrap();
         ended = ended.or(inbound.tick(now_us).err().map(|_| at));
     }
-    assert_eq!(ended, Some(3), "it is given {GREETING_TIMEOUT_MS} ms");
+    assert_eq!(ended, Some(3), "it is given {HANDSHAKE_TIMEOUT_MS} ms");
 }
 
 #[test]
@@ -698,7 +698,7 @@ fn ping_measures_round_trip_and_silent_connection_times_out() {
         cluster: &cluster,
         is_removal_settled: true,
         minimum: 1,
-        told: etcd::Told::default(),
+        told: etcd::LocalState::default(),
     };
     let mut inbound = Inbound::new(0);
     let mut stream = Vec::new();
@@ -709,7 +709,7 @@ fn ping_measures_round_trip_and_silent_connection_times_out() {
     inbound.take_output(usize::MAX, &mut answer);
     // Skip the welcome frame, which was already received.
     let mut pong = Bytes::from(answer);
-    pong.advance(frame::HEAD_BYTES + 2);
+    pong.advance(frame::HEADER_BYTES + 2);
     assert_eq!(links.receive(ids[0], pong, 1_234, &mut Vec::new()), Ok(Some(1_234)));
 
     let silent = PING_TIMEOUT_MS * MS;
@@ -754,7 +754,7 @@ fn removed_member_is_disconnected_and_new_url_is_dialled_immediately() {
 
 #[test]
 fn outbound_connection_goes_from_idle_to_up_and_back() {
-    let mut lane = Lane::new(hello(Class::Urgent), 0);
+    let mut lane = Outbound::new(hello(Class::Urgent), 0);
     assert_eq!(lane.state(), State::Idle { retry_us: 0 });
     assert!(lane.dial(0) && !lane.dial(0));
     lane.send(heartbeat(1));
@@ -765,8 +765,8 @@ fn outbound_connection_goes_from_idle_to_up_and_back() {
     let mut expected = Vec::new();
     hello(Class::Urgent).encode(&mut expected);
     assert_eq!(out, expected);
-    assert!(lane.tick(GREETING_TIMEOUT_MS * MS).is_ok());
-    assert!(lane.tick(GREETING_TIMEOUT_MS * MS + 1).is_err());
+    assert!(lane.tick(HANDSHAKE_TIMEOUT_MS * MS).is_ok());
+    assert!(lane.tick(HANDSHAKE_TIMEOUT_MS * MS + 1).is_err());
     let mut welcome = Vec::new();
     super::hello::put_welcome(VERSION, &mut welcome);
     lane.receive(welcome.into(), 2, &mut Vec::new()).unwrap();
@@ -785,15 +785,15 @@ fn exchange(version: u16, said: &[PeerMessage]) -> (Inbound, Vec<PeerMessage>) {
         cluster: &cluster,
         is_removal_settled: true,
         minimum: 1,
-        told: etcd::Told::default(),
+        told: etcd::LocalState::default(),
     };
-    let mut lane = Lane::new(Hello { version, ..hello(Class::Data) }, 0);
+    let mut lane = Outbound::new(Hello { version, ..hello(Class::Data) }, 0);
     assert!(lane.dial(0));
     lane.connected(0);
-    let mut greeting = Vec::new();
-    lane.take_output(usize::MAX, &mut greeting);
+    let mut hello = Vec::new();
+    lane.take_output(usize::MAX, &mut hello);
     let mut inbound = Inbound::new(0);
-    inbound.receive(greeting.into(), roster, 0, &mut Vec::new()).unwrap();
+    inbound.receive(hello.into(), roster, 0, &mut Vec::new()).unwrap();
     said.iter().for_each(|message| assert_eq!(inbound.send(message.clone()), 0));
     let mut heard = Vec::new();
     loop {
@@ -809,7 +809,7 @@ fn exchange(version: u16, said: &[PeerMessage]) -> (Inbound, Vec<PeerMessage>) {
 #[test]
 fn accepting_side_can_send_messages_too() {
     // Larger than the frame limit for non-members.
-    let long = proposal(1, GREETING_BYTES_MAX + 1);
+    let long = proposal(1, HANDSHAKE_BYTES_MAX + 1);
     let said = [proposal(2, 10), long, proposal(3, 0)];
     let (inbound, heard) = exchange(VERSION, &said);
     assert_eq!(heard, said);

@@ -8,19 +8,19 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 
 use super::budget::{self, Budget};
-use super::etcd::{self, Told};
+use super::etcd::{self, LocalState};
 use super::hello::HISTORY_CLAIMS_SINCE;
 use super::limits::{COMPLAINT_INTERVAL_MS, INBOUND_MAX};
 use super::probe::{Probe, Verdict};
-use super::{Arrived, Dial, Event, Hello, Identity, Inbound, LaneId, Links};
-use super::{PeerError, Refusal, Roster, StateOf};
+use super::{Dial, Event, Hello, Identity, Inbound, InboundEvent, Links, OutboundId};
+use super::{PeerError, Refusal, Roster, SnapshotInfo};
 use crate::node::{Claim, Class, History, Node, PeerMessage, SnapshotMessage};
 use crate::raft::{LogIndex, NodeId};
 
 /// Identifies one of this member's peer connections, outbound or inbound.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum End {
-    Dialled(LaneId),
+    Dialled(OutboundId),
     Accepted(u64),
 }
 
@@ -36,12 +36,12 @@ pub enum Effect {
     /// A chunk of a snapshot from an etcd member has arrived on the inbound connection with this number.
     Piece(u64, Bytes),
     /// The snapshot from an etcd member on this inbound connection is complete.
-    State(u64, StateOf),
-    Measured(NodeId, Measure),
+    State(u64, SnapshotInfo),
+    Measured(NodeId, Measurement),
 }
 
 /// A measurement about a peer, for the metrics.
-pub enum Measure {
+pub enum Measurement {
     ReceivedBytes(usize),
     SentBytes(usize),
     RoundTripUs(u64),
@@ -104,7 +104,7 @@ impl Transport {
     /// Updates the connections after the members or their peer URLs have changed.
     pub fn set_members(&mut self, node: &Node, now_us: u64) {
         let cluster = &node.applier.cluster;
-        cluster.removed().for_each(|id| self.measure(NodeId(id), Measure::IsEtcd(None)));
+        cluster.removed().for_each(|id| self.measure(NodeId(id), Measurement::IsEtcd(None)));
         self.links.set_members(node.peers(), now_us);
         if let Some(own) = cluster.member(self.own.0) {
             self.links.set_own_urls(&own.peer_urls);
@@ -128,7 +128,7 @@ impl Transport {
         self.close_where(node, |_, _, inbound| inbound.tick(now_us).is_err());
         // These members will reconnect, and the refused handshake then tells them the reason.
         if std::mem::replace(&mut self.minimum, minimum) != minimum {
-            self.close_by_handshake(node, |_, _, greeting| greeting.version < minimum);
+            self.close_by_handshake(node, |_, _, hello| hello.version < minimum);
         }
         if let Some(index) = node.settled_removal().filter(|index| *index != self.ended_after) {
             self.ended_after = index;
@@ -142,8 +142,8 @@ impl Transport {
         self.claimed = node.history();
         self.links.set_claims(|to| node.claim_for(to));
         for inbound in self.accepted.values_mut() {
-            if let Some(greeting) = inbound.ringd_handshake() {
-                inbound.claims.set_own(node.claim_for(greeting.from));
+            if let Some(hello) = inbound.ringd_handshake() {
+                inbound.claims.set_own(node.claim_for(hello.from));
             }
         }
     }
@@ -169,8 +169,8 @@ impl Transport {
 
     /// Passes the responses of etcd members, and the failures of requests to them, on to the node. Call it after
     /// sending.
-    pub fn collect_answers(&mut self, node: &Node) {
-        for (from, message) in self.links.take_said() {
+    pub fn collect_responses(&mut self, node: &Node) {
+        for (from, message) in self.links.take_received() {
             self.take(node, from, message);
         }
     }
@@ -193,7 +193,7 @@ impl Transport {
         if self.claimed != node.history() {
             self.renew_claims(node);
         }
-        let class = self.links.lane_of(to, &message);
+        let class = self.links.class_of(to, &message);
         if !self.links.is_up(to, class)
             && let Some(back) = self.accepted.values_mut().find(|it| it.leads_to(to, class))
         {
@@ -214,11 +214,11 @@ impl Transport {
 
     /// The connections that need a call to `take_output`, urgent ones first.
     pub fn with_output(&self) -> Vec<End> {
-        let mut lanes = Vec::new();
-        self.links.with_output(&mut lanes);
+        let mut connections = Vec::new();
+        self.links.with_output(&mut connections);
         let accepted = self.accepted.iter().filter(|(_, it)| it.has_output() || it.is_over());
         let accepted = accepted.map(|(number, _)| End::Accepted(*number));
-        lanes.into_iter().map(End::Dialled).chain(accepted).collect()
+        connections.into_iter().map(End::Dialled).chain(accepted).collect()
     }
 
     /// Fills the empty `out` with about `max` bytes to send. Call it until `out` stays empty.
@@ -235,11 +235,11 @@ impl Transport {
                     self.accepted.remove(&number);
                     return self.effects.push_back(Effect::Finish(end));
                 }
-                inbound.greeting().map(|greeting| greeting.from)
+                inbound.hello().map(|hello| hello.from)
             }
         };
         if let Some(to) = to.filter(|_| !out.is_empty()) {
-            self.measure(to, Measure::SentBytes(out.len()));
+            self.measure(to, Measurement::SentBytes(out.len()));
         }
     }
 
@@ -262,7 +262,7 @@ impl Transport {
     }
 
     /// Records that an outbound TCP connection is established. Returns false if it is no longer needed.
-    pub fn connected(&mut self, id: LaneId, now_us: u64) -> bool {
+    pub fn connected(&mut self, id: OutboundId, now_us: u64) -> bool {
         self.links.connected(id, now_us)
     }
 
@@ -289,10 +289,10 @@ impl Transport {
     fn close(&mut self, node: &mut Node, number: u64) {
         let Some(inbound) = self.accepted.remove(&number) else { return };
         self.effects.push_back(Effect::Close(End::Accepted(number)));
-        if let Some(greeting) = inbound.greeting() {
-            self.note_connection(node, greeting.from);
+        if let Some(hello) = inbound.hello() {
+            self.note_connection(node, hello.from);
             if inbound.has_sent() {
-                node.unreachable(greeting.from);
+                node.unreachable(hello.from);
             }
         }
     }
@@ -306,7 +306,7 @@ impl Transport {
 
     fn close_by_handshake(&mut self, node: &mut Node, is_over: impl Fn(&Node, u64, Hello) -> bool) {
         self.close_where(node, |node, number, inbound| {
-            inbound.greeting().is_some_and(|greeting| is_over(node, number, greeting))
+            inbound.hello().is_some_and(|hello| is_over(node, number, hello))
         });
     }
 
@@ -331,7 +331,12 @@ impl Transport {
         if let End::Accepted(number) = end {
             let from = self.accepted.get(&number).and_then(Inbound::sender);
             let error = error.to_string();
-            self.complain(node, from, hint.filter(|_| from.is_none()).unwrap_or(&error), now_us);
+            self.report_error(
+                node,
+                from,
+                hint.filter(|_| from.is_none()).unwrap_or(&error),
+                now_us,
+            );
         }
         self.lost(node, end, "refused", now_us);
     }
@@ -341,7 +346,7 @@ impl Transport {
         let all = budget::receiving(node, &self.links, &self.accepted);
         for end in self.budget.check(all, node.request_bytes_max()) {
             let reason = "its incomplete message takes too much memory";
-            self.complain(node, None, reason, now_us);
+            self.report_error(node, None, reason, now_us);
             self.lost(node, end, reason, now_us);
         }
     }
@@ -349,22 +354,23 @@ impl Transport {
     fn receive_dialled(
         &mut self,
         node: &mut Node,
-        id: LaneId,
+        id: OutboundId,
         data: Bytes,
         now_us: u64,
     ) -> Result<(), PeerError> {
-        self.measure(id.member, Measure::ReceivedBytes(data.len()));
+        self.measure(id.member, Measurement::ReceivedBytes(data.len()));
         let mut messages = Vec::new();
         let received = self.links.receive(id, data, now_us, &mut messages);
-        let mut claim = self.links.lane(id).map(|lane| lane.claims.theirs).unwrap_or_default();
+        let mut claim =
+            self.links.outbound(id).map(|outbound| outbound.claims.theirs).unwrap_or_default();
         for message in messages {
             self.deliver_if_same_history(node, id.member, &mut claim, message);
         }
-        if let Some(lane) = self.links.lane(id) {
-            lane.claims.theirs = claim;
+        if let Some(outbound) = self.links.outbound(id) {
+            outbound.claims.theirs = claim;
         }
         if let Some(round_trip_us) = received?.filter(|_| id.lane == Class::Urgent) {
-            self.measure(id.member, Measure::RoundTripUs(round_trip_us));
+            self.measure(id.member, Measurement::RoundTripUs(round_trip_us));
         }
         Ok(())
     }
@@ -383,52 +389,52 @@ impl Transport {
         let (from, mut claim) = (inbound.sender(), inbound.claims.theirs);
         let ringd = inbound.ringd_handshake();
         if let Some(from) = from {
-            self.measure(from, Measure::ReceivedBytes(length));
+            self.measure(from, Measurement::ReceivedBytes(length));
         }
         for arrived in arrived {
             match arrived {
-                Arrived::Message(message) => {
+                InboundEvent::Message(message) => {
                     if let Some(from) = from {
                         self.deliver_if_same_history(node, from, &mut claim, message);
                     }
                 }
-                Arrived::Question(message) => self.take(node, etcd::ASKER, message),
-                Arrived::Piece(chunk) => self.effects.push_back(Effect::Piece(number, chunk)),
-                Arrived::State(state) => self.effects.push_back(Effect::State(number, state)),
-                Arrived::Greeting(new) => {
+                InboundEvent::Question(message) => self.take(node, etcd::ASKER, message),
+                InboundEvent::Piece(chunk) => self.effects.push_back(Effect::Piece(number, chunk)),
+                InboundEvent::State(state) => self.effects.push_back(Effect::State(number, state)),
+                InboundEvent::Greeting(new) => {
                     // The new connection replaces the member's earlier one, which may have died unnoticed.
                     self.close_by_handshake(node, |_, other, older| {
                         other != number && (older.from, older.lane) == (new.from, new.lane)
                     });
                     self.note_connection(node, new.from);
-                    if let Some(greeting) = ringd {
-                        node.note_release(greeting.from, greeting.version < HISTORY_CLAIMS_SINCE);
+                    if let Some(hello) = ringd {
+                        node.note_release(hello.from, hello.version < HISTORY_CLAIMS_SINCE);
                         // The member is running again. Dial it now: a probe can only use members with an outbound
                         // connection.
-                        self.links.hasten(greeting.from, greeting.lane, now_us);
+                        self.links.retry_soon(hello.from, hello.lane, now_us);
                         self.renew_claims(node);
                     }
                     if new.lane == Class::Data && !self.links.is_up(new.from, Class::Data) {
                         node.resend_proposals(new.from);
                     }
                 }
-                Arrived::Refused(greeting, refusal) => {
+                InboundEvent::Refused(hello, refusal) => {
                     // In this case the sender's member list is stale, and this member's data is fine.
                     let is_stale = matches!(refusal, Refusal::Member(_))
-                        && (!knows(node, greeting.from)
-                            || node.applier.cluster.is_removed(greeting.to.0));
+                        && (!knows(node, hello.from)
+                            || node.applier.cluster.is_removed(hello.to.0));
                     if self.refusal_log_us <= now_us && !is_stale {
                         self.refusal_log_us = now_us + COMPLAINT_INTERVAL_MS * 1000;
-                        log_refusal(self.own, &greeting, refusal);
+                        log_refusal(self.own, &hello, refusal);
                     }
                     let reason = match refusal {
                         Refusal::Version(_) => format!(
                             "refused: its release is too old for the cluster (peer protocol version {}); upgrade it",
-                            greeting.version
+                            hello.version
                         ),
                         other => format!("refused: {other}"),
                     };
-                    self.complain(node, Some(greeting.from), &reason, now_us);
+                    self.report_error(node, Some(hello.from), &reason, now_us);
                 }
             }
         }
@@ -462,14 +468,14 @@ impl Transport {
             _ => None,
         };
         if is_etcd.is_some() && knows(node, from) {
-            self.measure(from, Measure::IsEtcd(is_etcd));
+            self.measure(from, Measurement::IsEtcd(is_etcd));
         }
         self.effects.push_back(Effect::Message(from, message));
     }
 
     // Reporting.
 
-    fn measure(&mut self, member: NodeId, measure: Measure) {
+    fn measure(&mut self, member: NodeId, measure: Measurement) {
         self.effects.push_back(Effect::Measured(member, measure));
     }
 
@@ -478,14 +484,14 @@ impl Transport {
         let is_connected = self.links.is_up(member, Class::Urgent)
             || self.accepted.values().any(|it| it.leads_to(member, Class::Urgent));
         if !is_connected || knows(node, member) {
-            self.measure(member, Measure::Connected(is_connected));
+            self.measure(member, Measurement::Connected(is_connected));
         }
     }
 
     /// Logs why a connection was closed, with a rate limit.
-    pub fn complain(&mut self, node: &Node, from: Option<NodeId>, error: &str, now_us: u64) {
+    pub fn report_error(&mut self, node: &Node, from: Option<NodeId>, error: &str, now_us: u64) {
         if let Some(from) = from.filter(|from| knows(node, *from)) {
-            self.measure(from, Measure::ReceiveFailed);
+            self.measure(from, Measurement::ReceiveFailed);
         }
         if self.next_warning_us <= now_us {
             self.next_warning_us = now_us + COMPLAINT_INTERVAL_MS * 1000;
@@ -553,7 +559,7 @@ impl Transport {
         }
         for (member, _, counters) in self.links.members() {
             self.effects
-                .push_back(Effect::Measured(member, Measure::DroppedTotal(counters.dropped)));
+                .push_back(Effect::Measured(member, Measurement::DroppedTotal(counters.dropped)));
         }
         true
     }
@@ -590,7 +596,7 @@ fn roster(node: &Node, connection: u64, wall_ms: u64) -> Roster<'_> {
         cluster: &applier.cluster,
         is_removal_settled: node.settled_removal().is_some(),
         minimum: node.minimum_peer_version(),
-        told: Told {
+        told: LocalState {
             cluster_version: &applier.cluster_version,
             is_downgrading: applier.downgrade.is_some(),
             has_leader: node.leadership().leader.is_some(),

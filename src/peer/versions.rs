@@ -9,10 +9,16 @@ use crate::membership::Cluster;
 use crate::node::{Class, PeerMessage};
 use crate::raft::{Body, LogIndex, Message, Term};
 
-const LANES: [&str; 3] = ["hello-urgent", "hello-data", "hello-bulk"];
+const CLASSES: [&str; 3] = ["hello-urgent", "hello-data", "hello-bulk"];
 
 fn roster(cluster: &Cluster, minimum: u16) -> Roster<'_> {
-    Roster { own: TO, cluster, is_removal_settled: true, minimum, told: etcd::Told::default() }
+    Roster {
+        own: TO,
+        cluster,
+        is_removal_settled: true,
+        minimum,
+        told: etcd::LocalState::default(),
+    }
 }
 
 /// The first release's response to the first bytes of a connection.
@@ -47,7 +53,7 @@ fn dialled(links: &mut Links, now_us: u64) -> Vec<Dial> {
     dials
 }
 
-fn output(links: &mut Links, id: LaneId) -> Vec<u8> {
+fn output(links: &mut Links, id: OutboundId) -> Vec<u8> {
     let mut out = Vec::new();
     links.take_output(id, usize::MAX, &mut out);
     out
@@ -73,12 +79,12 @@ fn handshake_falls_back_to_older_version_at_the_same_address() {
     }
     let again = dialled(&mut links, 0);
     assert_eq!(again.len(), 3, "at once");
-    for ((dial, before), name) in again.iter().zip(&first).zip(LANES) {
+    for ((dial, before), name) in again.iter().zip(&first).zip(CLASSES) {
         assert_eq!((&dial.url, dial.choice), (&before.url, before.choice));
-        let greeting = output(&mut links, dial.id);
-        assert_eq!(greeting, golden(1)[name]);
+        let hello = output(&mut links, dial.id);
+        assert_eq!(hello, golden(1)[name]);
         assert_eq!(
-            links.receive(dial.id, version_1_response(&greeting).into(), 0, &mut Vec::new()),
+            links.receive(dial.id, version_1_response(&hello).into(), 0, &mut Vec::new()),
             Ok(None)
         );
     }
@@ -93,8 +99,8 @@ fn handshake_falls_back_to_older_version_at_the_same_address() {
     // The peer restarts with a newer release.
     links.failed(again[0].id, "the other side closed the connection", 0);
     let upgraded = dialled(&mut links, RETRY_MIN_MS * 1000);
-    let greeting = output(&mut links, upgraded[0].id);
-    assert_eq!(greeting, golden(VERSION)[LANES[0]]);
+    let hello = output(&mut links, upgraded[0].id);
+    assert_eq!(hello, golden(VERSION)[CLASSES[0]]);
     let welcome = golden(VERSION)["welcome"].clone();
     assert_eq!(links.receive(upgraded[0].id, welcome.into(), 60_000, &mut Vec::new()), Ok(None));
     assert_eq!(kinds(output(&mut links, upgraded[0].id)), [31], "it is told the level at once");
@@ -110,13 +116,13 @@ fn inbound_version_1_peer_gets_version_1_responses() {
     for (name, message) in messages() {
         if let Some(bytes) = golden.get(name) {
             stream.extend_from_slice(bytes);
-            expected.push(Arrived::Message(message));
+            expected.push(InboundEvent::Message(message));
         }
     }
     stream.extend_from_slice(&golden["ping"]);
     inbound.receive(stream.into(), roster(&cluster, 1), 0, &mut arrived).unwrap();
-    let greeting = arrived.remove(0);
-    assert!(matches!(greeting, Arrived::Greeting(Hello { version: 1, lane: Class::Data, .. })));
+    let hello = arrived.remove(0);
+    assert!(matches!(hello, InboundEvent::Greeting(Hello { version: 1, lane: Class::Data, .. })));
     assert_eq!(arrived, expected);
     let mut answer = Vec::new();
     inbound.take_output(usize::MAX, &mut answer);
@@ -149,11 +155,11 @@ fn peer_below_minimum_version_is_refused_in_both_directions() {
     let cluster = cluster();
     let mut inbound = Inbound::new(0);
     let mut arrived = Vec::new();
-    let greeting = golden(1)["hello-urgent"].clone();
-    inbound.receive(greeting.into(), roster(&cluster, 2), 0, &mut arrived).unwrap();
+    let hello = golden(1)["hello-urgent"].clone();
+    inbound.receive(hello.into(), roster(&cluster, 2), 0, &mut arrived).unwrap();
     assert!(matches!(
         arrived[..],
-        [Arrived::Refused(Hello { version: 1, .. }, Refusal::Version(_))]
+        [InboundEvent::Refused(Hello { version: 1, .. }, Refusal::Version(_))]
     ));
     let mut answer = Vec::new();
     inbound.take_output(usize::MAX, &mut answer);

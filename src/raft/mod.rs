@@ -133,7 +133,7 @@ pub struct Raft {
     /// The highest index acknowledged to the leader.
     acknowledged: LogIndex,
     is_ack_due: bool,
-    answers_next_append: bool,
+    responds_to_next_append: bool,
 
     reads: Reads,
     durability: Durability,
@@ -203,7 +203,7 @@ impl Raft {
             matched: log.commit(),
             acknowledged: log.commit(),
             is_ack_due: false,
-            answers_next_append: false,
+            responds_to_next_append: false,
             reads: Reads::default(),
             durability: Durability::new(hard_state),
             messages: Vec::new(),

@@ -99,7 +99,7 @@ impl Raft {
         let index = self.log.commit();
         // A sole voter is its own quorum and needs no heartbeat round.
         if self.configuration.is_sole_voter(self.config.id) {
-            self.answer_read(request, index);
+            self.respond_to_read(request, index);
         } else {
             // Use the next round: one that is already in flight was sent before this read arrived.
             let joins_old = u64::from(mutants::is_on(Mutant::ReadJoinsOldRound));
@@ -114,7 +114,7 @@ impl Raft {
         }
     }
 
-    fn answer_read(&mut self, request: ReadRequest, index: LogIndex) {
+    fn respond_to_read(&mut self, request: ReadRequest, index: LogIndex) {
         let ReadRequest { from, incarnation, context } = request;
         if from == self.config.id {
             self.reads.answered.push(ReadState { ctx: context, index });
@@ -131,7 +131,7 @@ impl Raft {
         opens
     }
 
-    pub(super) fn answer_confirmed_reads(&mut self) {
+    pub(super) fn respond_to_confirmed_reads(&mut self) {
         if self.reads.pending.is_empty() {
             return;
         }
@@ -145,7 +145,7 @@ impl Raft {
         let round = quorum::joint_reached(self.configuration.halves(), confirmed_by).min(own_round);
         while let Some(pending) = self.reads.pending.pop_front_if(|pending| pending.round <= round)
         {
-            self.answer_read(pending.request, pending.index);
+            self.respond_to_read(pending.request, pending.index);
         }
     }
 

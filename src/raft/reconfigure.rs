@@ -144,7 +144,7 @@ impl Raft {
         }
         // If the quorum shrank, pending entries and reads may already have enough acknowledgements.
         self.maybe_commit();
-        self.answer_confirmed_reads();
+        self.respond_to_confirmed_reads();
     }
 
     /// Steps down a leader that is no longer a voter, once one more entry is committed. (In thesis section 4.2.2 it

@@ -185,7 +185,7 @@ impl Raft {
             }
             ProgressState::Replicate | ProgressState::Snapshot { .. } => {}
         }
-        self.answer_confirmed_reads();
+        self.respond_to_confirmed_reads();
     }
 
     /// Reports that a member is unreachable, so in-flight messages may be lost. Replication falls back to probing.
@@ -226,7 +226,7 @@ impl Raft {
     /// Makes this follower acknowledge the next `Append` even if it only carries a commit index, because its sender
     /// expects a response.
     pub fn answer_next_append(&mut self) {
-        self.answers_next_append = true;
+        self.responds_to_next_append = true;
     }
 
     pub(super) fn handle_append(
@@ -277,8 +277,9 @@ impl Raft {
         // An `Append` that only advances the commit index needs no acknowledgement. If the last acknowledgement was
         // lost, the leader sends another empty `Append` with no new commit index, which does get one.
         let is_only_commit = prev.index == end && self.log.commit() > own_commit;
-        let is_answer_wanted = std::mem::take(&mut self.answers_next_append);
-        self.is_ack_due |= !is_only_commit || is_answer_wanted || self.acknowledged < self.matched;
+        let is_response_wanted = std::mem::take(&mut self.responds_to_next_append);
+        self.is_ack_due |=
+            !is_only_commit || is_response_wanted || self.acknowledged < self.matched;
         Ok(())
     }
 

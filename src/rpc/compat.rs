@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-use super::{Errand, Server};
+use super::{IoWorker, ReadJob, Server, WorkerCommands, WorkerEvents};
 use crate::auth::password;
 use crate::node::{PageLoad, SnapshotOp};
 use crate::store::{self, FrameMemory, Store};
@@ -138,7 +138,69 @@ impl Server {
 
     #[doc(hidden)]
     #[deprecated(note = "use `Io::poll_io`")]
-    pub fn next_errand(&mut self) -> Option<Errand> {
+    pub fn next_errand(&mut self) -> Option<ReadJob> {
         self.core.read_jobs.pop()
+    }
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `ReadJob`")]
+pub type Errand = ReadJob;
+
+#[doc(hidden)]
+#[deprecated(note = "use `IoWorker`")]
+pub type Front = IoWorker;
+
+#[doc(hidden)]
+#[deprecated(note = "use `WorkerCommands`")]
+pub type Orders = WorkerCommands;
+
+#[doc(hidden)]
+#[deprecated(note = "use `WorkerEvents`")]
+pub type Reports = WorkerEvents;
+
+impl Server {
+    #[doc(hidden)]
+    #[deprecated(note = "use `add_worker`")]
+    pub fn add_front(&mut self) -> IoWorker {
+        self.add_worker()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `receive_events`")]
+    pub fn receive_reports(&mut self, worker: usize, events: WorkerEvents, now_ms: u64) {
+        self.receive_events(worker, events, now_ms);
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `take_commands`")]
+    pub fn take_orders(&mut self, worker: usize) -> Option<WorkerCommands> {
+        self.take_commands(worker)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `responses_sent`")]
+    pub fn answers_sent(&mut self, now_us: u64) -> Option<u64> {
+        self.responses_sent(now_us)
+    }
+}
+
+impl IoWorker {
+    #[doc(hidden)]
+    #[deprecated(note = "use `receive_commands`")]
+    pub fn receive_orders(&mut self, commands: WorkerCommands) {
+        self.receive_commands(commands);
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `take_events`")]
+    pub fn take_reports(&mut self) -> Option<WorkerEvents> {
+        self.take_events()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `run_read_job`")]
+    pub fn run_errand(&mut self) -> bool {
+        self.run_read_job()
     }
 }

@@ -54,13 +54,14 @@ mod transport;
 mod unary;
 
 pub use access::{Options as AuthOptions, TokenKind};
+pub use compat::*;
 pub use http::host_check::Access;
 pub use limits::{PASSWORDS_IN_FLIGHT_MAX, PENDING_PROPOSALS_MAX};
 pub use metrics::{Metrics, Timing};
-pub use streaming::read_job::Errand;
+pub use streaming::read_job::ReadJob;
 pub use transport::connection::ConnId;
 pub use transport::endpoint::{Endpoint, ListenerKind};
-pub use transport::workers::{Front, Orders, Reports};
+pub use transport::workers::{IoWorker, WorkerCommands, WorkerEvents};
 
 use std::cell::Cell;
 
@@ -438,8 +439,8 @@ impl Server {
 
     /// Reports that the responses of this iteration were sent. If the next log write is delayed, returns the maximum
     /// delay in microseconds.
-    pub fn answers_sent(&mut self, now_us: u64) -> Option<u64> {
-        self.core.node.answers_sent(now_us)
+    pub fn responses_sent(&mut self, now_us: u64) -> Option<u64> {
+        self.core.node.responses_sent(now_us)
     }
 
     /// Resumes the requests that waited for page load `number`.

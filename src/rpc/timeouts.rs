@@ -9,7 +9,7 @@ use super::transport::connection::{Caller, Connections, StreamKey};
 use super::unary::AfterApply;
 use super::{Core, Server, limits};
 use crate::grpc::Code;
-use crate::node::Late;
+use crate::node::TimeoutCause;
 
 impl Core {
     /// Fails the calls whose deadline has passed. Their proposals may still be applied later.
@@ -24,11 +24,11 @@ impl Core {
             let over = proposal.caller.deadline_ms <= now_ms;
             if over {
                 let error = match node.why_late(proposal.since_ms) {
-                    Late::Unknown => error::TIMEOUT,
-                    Late::LeaderFailure => error::TIMEOUT_LEADER_FAILURE,
-                    Late::ConnectionLost => error::TIMEOUT_CONNECTION_LOST,
+                    TimeoutCause::Unknown => error::TIMEOUT,
+                    TimeoutCause::LeaderFailure => error::TIMEOUT_LEADER_FAILURE,
+                    TimeoutCause::ConnectionLost => error::TIMEOUT_CONNECTION_LOST,
                     // As in etcd, whose server waits for a leader with a deadline of its own.
-                    Late::NoLeader => error::DEADLINE_EXCEEDED,
+                    TimeoutCause::NoLeader => error::DEADLINE_EXCEEDED,
                 };
                 late.push((proposal.caller, error));
                 if matches!(
@@ -59,7 +59,7 @@ impl Core {
                 }
                 read => late.extend(read.caller().map(|caller| {
                     let why = self.node.why_late(caller.since_ms);
-                    (caller, read_timeout_error(caller.method, why == Late::NoLeader))
+                    (caller, read_timeout_error(caller.method, why == TimeoutCause::NoLeader))
                 })),
             }
         }

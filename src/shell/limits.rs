@@ -36,7 +36,7 @@ pub const CONNECTIONS_MAX: usize = 30_000;
 pub const FDS_RESERVED: u64 = 150;
 
 /// File descriptors that the event loop of each I/O worker needs.
-pub const FRONT_FDS: u64 = 4;
+pub const WORKER_FDS: u64 = 4;
 
 /// Capacity of a mailbox between threads, in batches. It lets a thread that wakes often send several batches during one
 /// iteration of the other.
@@ -46,7 +46,7 @@ pub const MAILBOX_BATCHES_MAX: usize = 8;
 pub const HEAP_KEPT_BYTES: i32 = 8 << 20;
 
 /// Maximum number of read jobs running on blocking threads. With two, one backup cannot delay all uncached range reads.
-pub const ERRANDS_IN_FLIGHT_MAX: usize = 2;
+pub const READ_JOBS_IN_FLIGHT_MAX: usize = 2;
 
 /// Backlog of a listener. The kernel caps it at net.core.somaxconn.
 pub const LISTEN_BACKLOG: i32 = 4096;
@@ -135,7 +135,7 @@ pub const ZERO_PAUSE_MAX: Duration = Duration::from_millis(4);
 /// Number of blocking threads: one to create a segment, one to write store pages, and one to read the log for a lagging
 /// member, plus threads for read jobs, page loads and slow password hashing.
 pub const BLOCKING_THREADS: usize =
-    3 + ERRANDS_IN_FLIGHT_MAX + crate::node::COLD_LOADS_MAX + crate::rpc::PASSWORDS_IN_FLIGHT_MAX;
+    3 + READ_JOBS_IN_FLIGHT_MAX + crate::node::COLD_LOADS_MAX + crate::rpc::PASSWORDS_IN_FLIGHT_MAX;
 
 /// Preloading the store at startup fills at most the free memory divided by this.
 pub const WARM_SHARE: u64 = 2;

@@ -47,7 +47,7 @@ use limits::STOP_GRACE_MS;
 use network::listener::{self, Bound, Serves};
 use network::{default_host, tls::Tls};
 use reactor::accept::accept_all;
-use reactor::{Core, Ended};
+use reactor::{Ended, Reactor};
 use runtime::clock::Clock;
 use runtime::signals;
 use startup::{announce, join, open, systemd};
@@ -126,10 +126,10 @@ fn serve(config: &Config) -> Result<(), String> {
             .map_err(|error| format!("cannot open {}: {error}", store_path.display()))?;
         let snapshot_disk = SnapshotDisk::new(&store_path, config.unsafe_no_fsync);
         let disks = (log_disk, store_disk, snapshot_disk);
-        let core = Core::new(server, config.threads, clock, disks, peers, tls)
+        let reactor = Reactor::new(server, config.threads, clock, disks, peers, tls)
             .map_err(|error| format!("cannot start {} threads: {error}", config.threads))?;
         drop(waking);
-        run_until_stopped(&core, bound).await
+        run_until_stopped(&reactor, bound).await
     });
     ended?;
     if let Err(error) = data_dir.mark_stopped() {
@@ -139,10 +139,10 @@ fn serve(config: &Config) -> Result<(), String> {
     Ok(())
 }
 
-async fn run_until_stopped(core: &Rc<Core>, bound: Vec<Bound>) -> Result<(), String> {
+async fn run_until_stopped(reactor: &Rc<Reactor>, bound: Vec<Bound>) -> Result<(), String> {
     let stop = signals::Stop::listen()
         .map_err(|error| format!("cannot install the signal handlers: {error}"))?;
-    let stopper = core.clone();
+    let stopper = reactor.clone();
     runtime::spawn(async move {
         stop.wait().await;
         tracing::info!("received signal; shutting down");
@@ -165,12 +165,12 @@ async fn run_until_stopped(core: &Rc<Core>, bound: Vec<Bound>) -> Result<(), Str
     for bound in peers {
         bound.listen()?;
         tracing::info!(address = bound.name, "serving peer traffic");
-        accepting_peers.push(runtime::spawn(accept_all(core.clone(), bound)));
+        accepting_peers.push(runtime::spawn(accept_all(reactor.clone(), bound)));
     }
     // Dropping one of these tasks closes its listener.
     let accepting = RefCell::new(Vec::new());
     let accept = |bound: Bound| {
-        accepting.borrow_mut().push(runtime::spawn(accept_all(core.clone(), bound)));
+        accepting.borrow_mut().push(runtime::spawn(accept_all(reactor.clone(), bound)));
     };
     for bound in metrics {
         tracing::info!(address = bound.name, "serving metrics");
@@ -179,51 +179,53 @@ async fn run_until_stopped(core: &Rc<Core>, bound: Vec<Bound>) -> Result<(), Str
     let mut stop_at_ms = None;
     let mut is_ready = false;
     let mut outcome = Ok(());
-    core.run(|core| {
-        if let Some(reason) = core.stop_reason() {
-            // As in etcd: exit with 0 if the member is removed while serving, and with 1 if it finds out at startup.
-            if reason == StopReason::Removed && is_ready {
-                tracing::warn!(error = %reason, "server error");
-                tracing::warn!("data-dir used by this member must be removed");
-            } else {
-                outcome = Err(reason.to_string());
-            }
-            return Ended::Yes;
-        }
-        if core.is_stopping() {
-            accepting.borrow_mut().clear();
-            clients.clear();
-            let at_ms = *stop_at_ms.get_or_insert(core.clock().now_ms() + STOP_GRACE_MS);
-            if core.is_drained() || core.clock().now_ms() >= at_ms {
+    reactor
+        .run(|reactor| {
+            if let Some(reason) = reactor.stop_reason() {
+                // As in etcd: exit with 0 if the member is removed while serving, and with 1 if it finds out at startup.
+                if reason == StopReason::Removed && is_ready {
+                    tracing::warn!(error = %reason, "server error");
+                    tracing::warn!("data-dir used by this member must be removed");
+                } else {
+                    outcome = Err(reason.to_string());
+                }
                 return Ended::Yes;
             }
-            return Ended::AskAgainAt(at_ms);
-        }
-        if !is_ready && core.is_ready() {
-            is_ready = true;
-            core.serve_early(false);
-            if core.is_published() {
-                tracing::info!("published local member to cluster through raft");
+            if reactor.is_stopping() {
+                accepting.borrow_mut().clear();
+                clients.clear();
+                let at_ms = *stop_at_ms.get_or_insert(reactor.clock().now_ms() + STOP_GRACE_MS);
+                if reactor.is_drained() || reactor.clock().now_ms() >= at_ms {
+                    return Ended::Yes;
+                }
+                return Ended::AskAgainAt(at_ms);
             }
-            tracing::info!("ready to serve client requests");
-            systemd::ready();
-        }
-        // Accept clients early while joining or rejected by peers, so that the status can be queried.
-        let is_early = !is_ready && (core.is_sent_state() || core.has_met_other_history());
-        if !clients.is_empty() && (is_ready || is_early) {
-            core.serve_early(is_early);
-            for bound in clients.drain(..) {
-                let how = match bound.is_tls {
-                    true => "serving client traffic securely",
-                    false => "serving client traffic insecurely; this is strongly discouraged!",
-                };
-                tracing::info!(traffic = bound.traffic(), address = bound.name, "{how}");
-                accept(bound);
+            if !is_ready && reactor.is_ready() {
+                is_ready = true;
+                reactor.serve_early(false);
+                if reactor.is_published() {
+                    tracing::info!("published local member to cluster through raft");
+                }
+                tracing::info!("ready to serve client requests");
+                systemd::ready();
             }
-        }
-        Ended::No
-    })
-    .await;
+            // Accept clients early while joining or rejected by peers, so that the status can be queried.
+            let is_early =
+                !is_ready && (reactor.is_sent_state() || reactor.has_met_other_history());
+            if !clients.is_empty() && (is_ready || is_early) {
+                reactor.serve_early(is_early);
+                for bound in clients.drain(..) {
+                    let how = match bound.is_tls {
+                        true => "serving client traffic securely",
+                        false => "serving client traffic insecurely; this is strongly discouraged!",
+                    };
+                    tracing::info!(traffic = bound.traffic(), address = bound.name, "{how}");
+                    accept(bound);
+                }
+            }
+            Ended::No
+        })
+        .await;
     drop(accepting_peers);
     outcome
 }

@@ -27,15 +27,15 @@ use crate::shell::disk::snapshot_disk::SnapshotDisk;
 use crate::shell::disk::store_disk::StoreDisk;
 use crate::shell::fatal;
 use crate::shell::limits::{
-    CONNECTIONS_MAX, FDS_RESERVED, FENCE_CONNECTIONS_MIN, FENCE_ENTRIES_MIN, FRONT_FDS,
+    CONNECTIONS_MAX, FDS_RESERVED, FENCE_CONNECTIONS_MIN, FENCE_ENTRIES_MIN, WORKER_FDS,
 };
-use crate::shell::network::clients::{Clients, Door};
-use crate::shell::network::fronts::Fronts;
+use crate::shell::network::clients::{Clients, ListenerSettings};
 use crate::shell::network::socket::{Counted, Socket};
 use crate::shell::network::tls::Tls;
+use crate::shell::network::workers::IoWorkers;
 use crate::shell::runtime::alarm::Alarm;
 use crate::shell::runtime::clock::{Clock, unix_ms};
-use crate::shell::runtime::mailbox::Bell;
+use crate::shell::runtime::mailbox::Wakeup;
 use crate::shell::runtime::net::Stream;
 use crate::shell::runtime::{self, Timer, uring};
 use peers::Peers;
@@ -45,7 +45,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 /// The state shared by all tasks of the main thread.
-pub struct Core {
+pub struct Reactor {
     server: Rc<RefCell<Server>>,
     clock: Clock,
     log_disk: LogDisk,
@@ -53,15 +53,15 @@ pub struct Core {
     snapshot_disk: SnapshotDisk,
     peers: Peers,
     pub clients: Rc<Clients>,
-    fronts: Fronts,
+    workers: IoWorkers,
     /// Lets other threads wake the event loop.
-    bell: Bell,
+    bell: Wakeup,
     connections_max: usize,
-    errands: Cell<usize>,
+    read_jobs: Cell<usize>,
     stopping: Cell<bool>,
 }
 
-impl Core {
+impl Reactor {
     pub fn new(
         mut server: Server,
         threads: usize,
@@ -69,14 +69,14 @@ impl Core {
         (log_disk, store_disk, snapshot_disk): (LogDisk, StoreDisk, SnapshotDisk),
         peers: Peers,
         tls: Tls,
-    ) -> std::io::Result<Rc<Core>> {
+    ) -> std::io::Result<Rc<Reactor>> {
         let fds = uring::soft_limit(libc::RLIMIT_NOFILE)
-            .saturating_sub(FDS_RESERVED + (threads as u64 - 1) * FRONT_FDS);
+            .saturating_sub(FDS_RESERVED + (threads as u64 - 1) * WORKER_FDS);
         store_disk.read_through(server.node().applier.store.warmer());
         let bell = log_disk.bell.clone();
-        let fronts = Fronts::start(threads - 1, &mut server, &tls, clock, &bell)?;
+        let workers = IoWorkers::start(threads - 1, &mut server, &tls, clock, &bell)?;
         let server = Rc::new(RefCell::new(server));
-        Ok(Rc::new(Core {
+        Ok(Rc::new(Reactor {
             clients: Clients::new(server.clone(), tls, clock),
             server,
             clock,
@@ -84,10 +84,10 @@ impl Core {
             store_disk: RefCell::new(Rc::new(store_disk)),
             snapshot_disk,
             peers,
-            fronts,
+            workers,
             bell,
             connections_max: usize::try_from(fds).unwrap_or(usize::MAX).clamp(1, CONNECTIONS_MAX),
-            errands: Cell::new(0),
+            read_jobs: Cell::new(0),
             stopping: Cell::new(false),
         }))
     }
@@ -190,7 +190,7 @@ impl Core {
             self.turn().await;
             let at = match ended(self) {
                 Ended::Yes if !self.is_stopping() => {
-                    return self.fronts.finish(&mut self.server.borrow_mut());
+                    return self.workers.finish(&mut self.server.borrow_mut());
                 }
                 Ended::Yes => return,
                 Ended::AskAgainAt(at_ms) => Some(at_ms),
@@ -210,7 +210,7 @@ impl Core {
         let now_ms = self.clock.now_ms();
         self.server.borrow_mut().set_wall_clock(unix_ms(), now_ms);
         self.poll_log_thread();
-        self.fronts.receive(&mut self.server.borrow_mut(), now_ms);
+        self.workers.receive(&mut self.server.borrow_mut(), now_ms);
         let committed = self.server.borrow_mut().begin_turn(now_ms);
         let mut writes_log = false;
         if committed > 0 || self.server.borrow().has_long_work() {
@@ -230,7 +230,7 @@ impl Core {
         self.peers.turn(self);
         self.start_io(&Queue::AFTER_LOG, self.now());
         let dirty = self.clients.collect_dirty();
-        self.fronts.send(&mut self.server.borrow_mut());
+        self.workers.send(&mut self.server.borrow_mut());
         let mut busy = started.elapsed();
         if writes_log && dirty >= FENCE_CONNECTIONS_MIN {
             self.log_disk.fence().await;
@@ -238,40 +238,40 @@ impl Core {
         let started = Instant::now();
         self.clients.flush_all();
         self.clients.resume_paused();
-        self.answers_sent();
+        self.responses_sent();
         busy += started.elapsed();
         self.server.borrow_mut().metrics().turned(busy.as_secs_f64());
     }
 
     /// Assigns an accepted client socket to the main thread or to an I/O worker.
-    pub fn accept(&self, stream: Stream, door: Door) -> std::io::Result<()> {
+    pub fn accept(&self, stream: Stream, settings: ListenerSettings) -> std::io::Result<()> {
         // Health probes and metrics must not queue behind an I/O worker's load.
-        if self.fronts.is_empty() || door.kind == ListenerKind::Metrics {
-            self.clients.accept(stream, door, Counted::new());
+        if self.workers.is_empty() || settings.kind == ListenerKind::Metrics {
+            self.clients.accept(stream, settings, Counted::new());
         } else {
-            self.fronts.accept(stream.into_fd()?, door);
+            self.workers.accept(stream.into_fd()?, settings);
         }
         Ok(())
     }
 
     /// Tells the server that its responses were sent. If it then delays the next log write (commit delay), schedules a
     /// wake-up for the end of the delay.
-    fn answers_sent(self: &Rc<Self>) {
-        let wait_us = self.server.borrow_mut().answers_sent(self.clock.now_us());
+    fn responses_sent(self: &Rc<Self>) {
+        let wait_us = self.server.borrow_mut().responses_sent(self.clock.now_us());
         let Some(wait_us) = wait_us else { return };
         if wait_us == 0 {
             return self.wake();
         }
-        let core = self.clone();
+        let reactor = self.clone();
         let wait = async move {
             Timer::new(Duration::from_micros(wait_us)).await;
-            core.wake();
+            reactor.wake();
         };
         runtime::spawn(wait).detach();
     }
 }
 
-/// Whether [`Core::run`] should return.
+/// Whether [`Reactor::run`] should return.
 pub enum Ended {
     No,
     /// Not yet, but check again at this time even if nothing else happens.

@@ -113,15 +113,15 @@ impl<'a> Traversal<'a> {
         let node = self.view.pages.node(root.page, root.stamp, root.level)?;
         self.last_long = None;
         let bytes_before: u64 = self.report.bytes.iter().sum();
-        let (entries, weight) = self.node(tree, root.page, node, &[], None)?;
+        let (entries, subtree_count) = self.node(tree, root.page, node, &[], None)?;
         let bytes = self.report.bytes.iter().sum::<u64>() - bytes_before;
-        if entries != root.entries || weight != root.weight || bytes != root.bytes {
+        if entries != root.entries || subtree_count != root.subtree_count || bytes != root.bytes {
             return Err(Corruption::new(root.page, "a tree is not of the size its root says"));
         }
         Ok(())
     }
 
-    /// Checks a subtree whose keys must be in `low..high`. Returns its number of entries and of weighted entries.
+    /// Checks a subtree whose keys must be in `low..high`. Returns its number of entries and of counted entries.
     fn node(
         &mut self,
         tree: Tree,
@@ -155,26 +155,26 @@ impl<'a> Traversal<'a> {
                     (key.len() + node.payload(slot).len()) as u64
                 };
             }
-            return Ok((node.count() as u64, node.weight()));
+            return Ok((node.count() as u64, node.subtree_count()));
         }
         self.report.inner_pages += 1;
-        let (mut entries, mut weight) = (0, 0);
+        let (mut entries, mut subtree_count) = (0, 0);
         for index in 0..node.count() {
             let child = node.child(index);
             let below = self.view.pages.node(child.page, child.stamp, node.0.level() - 1)?;
             let from = if index == 0 { low } else { &keys[index] };
             let to = keys.get(index + 1).map(Vec::as_slice).or(high);
-            let (below_entries, below_weight) = self.node(tree, child.page, below, from, to)?;
-            if below_weight != child.weight {
+            let (below_entries, below_counted) = self.node(tree, child.page, below, from, to)?;
+            if below_counted != child.subtree_count {
                 return Err(Corruption::new(
                     child.page,
-                    "a subtree is not of the weight its parent says",
+                    "a subtree count differs from the parent's",
                 ));
             }
             entries += below_entries;
-            weight += below_weight;
+            subtree_count += below_counted;
         }
-        Ok((entries, weight))
+        Ok((entries, subtree_count))
     }
 
     /// Checks an overflow run, and returns the length of its key and value. `stored` is the key as stored in the leaf.

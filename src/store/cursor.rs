@@ -105,12 +105,12 @@ impl<'a> Cursor<'a> {
         self.seek_before_stored(&stored)
     }
 
-    /// Moves to the first entry `>= key` whose weight flag is set. If there is none, returns false and stops after the
+    /// Moves to the first entry `>= key` whose counted flag is set. If there is none, returns false and stops after the
     /// last entry.
-    pub fn seek_weighted(&mut self, key: &[u8]) -> Result<bool, Corruption> {
+    pub fn seek_counted(&mut self, key: &[u8]) -> Result<bool, Corruption> {
         let (stored, _) = search_key(self.pages, self.root, key)?;
         let Some((leaf, index)) = self.descend(&stored)? else { return Ok(false) };
-        self.weighted_from(leaf, index)
+        self.counted_from(leaf, index)
     }
 
     /// Like [`Cursor::seek`], but takes the key in its stored form (the stand-in, for a long key).
@@ -193,23 +193,23 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Moves to the next entry whose weight flag is set. Skips subtrees without such entries.
-    pub fn next_weighted(&mut self) -> Result<bool, Corruption> {
+    /// Moves to the next entry whose counted flag is set. Skips subtrees without such entries.
+    pub fn next_counted(&mut self) -> Result<bool, Corruption> {
         match self.position {
             Position::On { leaf, index, .. } => {
-                match (index + 1..leaf.count()).find(|index| leaf.slot(*index).has_weight()) {
+                match (index + 1..leaf.count()).find(|index| leaf.slot(*index).is_counted()) {
                     Some(index) => self.move_within_leaf(leaf, index).map(|()| true),
-                    None => self.weighted_from(leaf, leaf.count()),
+                    None => self.counted_from(leaf, leaf.count()),
                 }
             }
             Position::BeforeFirst => {
                 self.path.clear();
-                if self.root.weight == 0 {
+                if self.root.subtree_count == 0 {
                     self.position = Position::AfterLast;
                     return Ok(false);
                 }
                 let root = self.pages.node(self.root.page, self.root.stamp, self.root.level)?;
-                self.weighted_below(root, self.root.level)
+                self.counted_below(root, self.root.level)
             }
             Position::AfterLast => Ok(false),
         }
@@ -239,9 +239,9 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Whether the current entry's weight flag is set, so that subtree counts include it.
-    pub fn weight(&self) -> bool {
-        matches!(self.position, Position::On { slot, .. } if slot.has_weight())
+    /// Whether the current entry's counted flag is set, so that subtree counts include it.
+    pub fn is_counted(&self) -> bool {
+        matches!(self.position, Position::On { slot, .. } if slot.is_counted())
     }
 
     /// Descends to the leaf that covers `key`. Returns the leaf and the index of its first entry `>= key`. In an empty
@@ -329,40 +329,41 @@ impl<'a> Cursor<'a> {
         Ok(false)
     }
 
-    /// Moves to the first weighted entry at or after entry `index` of `leaf`, which must be the leaf that `path` leads
+    /// Moves to the first counted entry at or after entry `index` of `leaf`, which must be the leaf that `path` leads
     /// to.
-    fn weighted_from(&mut self, leaf: Node<'a>, index: usize) -> Result<bool, Corruption> {
-        if let Some(index) = (index..leaf.count()).find(|i| leaf.slot(*i).has_weight()) {
+    fn counted_from(&mut self, leaf: Node<'a>, index: usize) -> Result<bool, Corruption> {
+        if let Some(index) = (index..leaf.count()).find(|i| leaf.slot(*i).is_counted()) {
             self.enter_leaf(leaf, index)?;
             return Ok(true);
         }
         while let Some((node, index)) = self.path.pop() {
-            let next = (index + 1..node.count()).find(|index| node.child(*index).weight > 0);
+            let next = (index + 1..node.count()).find(|index| node.child(*index).subtree_count > 0);
             let Some(index) = next else { continue };
             self.path.push((node, index));
             let child = node.child(index);
             let level = node.0.level() - 1;
             self.read_ahead_at(node, index, false);
             let below = self.pages.node(child.page, child.stamp, level)?;
-            return self.weighted_below(below, level);
+            return self.counted_below(below, level);
         }
         self.position = Position::AfterLast;
         Ok(false)
     }
 
-    /// Moves to the first weighted entry of the subtree `node`, which must contain one.
-    fn weighted_below(&mut self, mut node: Node<'a>, level: u8) -> Result<bool, Corruption> {
+    /// Moves to the first counted entry of the subtree `node`, which must contain one.
+    fn counted_below(&mut self, mut node: Node<'a>, level: u8) -> Result<bool, Corruption> {
         for level in (0..level).rev() {
-            let Some(index) = (0..node.count()).find(|index| node.child(*index).weight > 0) else {
-                return Err(missing_weight(node));
+            let Some(index) = (0..node.count()).find(|index| node.child(*index).subtree_count > 0)
+            else {
+                return Err(subtree_count_too_high(node));
             };
             self.path.push((node, index));
             self.read_ahead_at(node, index, true);
             let child = node.child(index);
             node = self.pages.node(child.page, child.stamp, level)?;
         }
-        let Some(index) = (0..node.count()).find(|index| node.slot(*index).has_weight()) else {
-            return Err(missing_weight(node));
+        let Some(index) = (0..node.count()).find(|index| node.slot(*index).is_counted()) else {
+            return Err(subtree_count_too_high(node));
         };
         self.enter_leaf(node, index)?;
         Ok(true)
@@ -400,6 +401,6 @@ impl<'a> Cursor<'a> {
     }
 }
 
-fn missing_weight(node: Node<'_>) -> Corruption {
-    Corruption::new(node.0.header().page, "a subtree has less weight than its parent says")
+fn subtree_count_too_high(node: Node<'_>) -> Corruption {
+    Corruption::new(node.0.header().page, "a subtree count is lower than the parent's")
 }

@@ -3,8 +3,8 @@
 
 use super::limits::PAGE_SIZE;
 use super::node::{
-    AT_COUNT, AT_DEAD, AT_HEAP, AT_NODE_PREFIX, AT_NODE_ZERO, AT_PREFIX, Child, INNER_HEAD,
-    LEAF_HEAD, Node, PAYLOAD, Parts, SLOT_BYTES, Slot, common_prefix, head_of, prefix_bytes,
+    AT_COUNT, AT_DEAD, AT_HEAP, AT_NODE_PREFIX, AT_NODE_ZERO, AT_PREFIX, Child, INNER_HEADER,
+    LEAF_HEADER, Node, PAYLOAD, Parts, SLOT_BYTES, Slot, common_prefix, head_of, prefix_bytes,
 };
 use super::page::{KIND_INNER, KIND_LEAF, Page, read_u64, write_u16, write_u32, write_u64};
 use std::ops::Range;
@@ -27,8 +27,8 @@ impl NewEntry<'_> {
     /// Bytes that the entry's slot and cell take in a node whose key prefix is `prefix_len` long.
     pub fn bytes(&self, prefix_len: usize) -> usize {
         let fixed = match self.kind {
-            NewKind::Leaf { payload_len } => LEAF_HEAD + payload_len,
-            NewKind::Inner(_) => INNER_HEAD,
+            NewKind::Leaf { payload_len } => LEAF_HEADER + payload_len,
+            NewKind::Inner(_) => INNER_HEADER,
         };
         SLOT_BYTES + fixed + self.key.len() - prefix_len
     }
@@ -160,17 +160,17 @@ impl NodeMut<'_> {
         let suffix: &[u8] = if keyless { &[] } else { &entry.key[prefix..] };
         match entry.kind {
             NewKind::Leaf { payload_len } => {
-                let at = self.open(index, LEAF_HEAD + suffix.len() + payload_len);
+                let at = self.open(index, LEAF_HEADER + suffix.len() + payload_len);
                 write_u16(&mut self.0.0, at, payload_len as u16);
-                let payload = at + LEAF_HEAD + suffix.len();
-                self.0.0[at + LEAF_HEAD..payload].copy_from_slice(suffix);
+                let payload = at + LEAF_HEADER + suffix.len();
+                self.0.0[at + LEAF_HEADER..payload].copy_from_slice(suffix);
                 self.set_slot(index, Slot::new(head_of(suffix), at, suffix.len(), entry.flags));
                 payload..payload + payload_len
             }
             NewKind::Inner(child) => {
-                let at = self.open(index, INNER_HEAD + suffix.len());
+                let at = self.open(index, INNER_HEADER + suffix.len());
                 self.write_child(at, child);
-                let key = at + INNER_HEAD;
+                let key = at + INNER_HEADER;
                 self.0.0[key..key + suffix.len()].copy_from_slice(suffix);
                 self.set_slot(index, Slot::new(head_of(suffix), at, suffix.len(), 0));
                 key..key
@@ -189,7 +189,7 @@ impl NodeMut<'_> {
         let suffix = if keyless { Parts(&[], &[]) } else { key.skip(prefix) };
         let len = suffix.len();
         let (head, tail): (usize, &[u8]) =
-            if from.is_leaf() { (LEAF_HEAD, from.payload(slot)) } else { (INNER_HEAD, &[]) };
+            if from.is_leaf() { (LEAF_HEADER, from.payload(slot)) } else { (INNER_HEADER, &[]) };
         let count = self.node().count();
         let at = self.open(count, head + len + tail.len());
         let source = slot.offset();
@@ -206,11 +206,11 @@ impl NodeMut<'_> {
     #[inline]
     fn append_cell(&mut self, from: Node<'_>, slot: Slot, shorter: usize) {
         let (suffix_len, payload_len) = (slot.suffix_len() - shorter, from.payload(slot).len());
-        let cell = &from.0.0[slot.offset() + LEAF_HEAD + shorter..][..suffix_len + payload_len];
+        let cell = &from.0.0[slot.offset() + LEAF_HEADER + shorter..][..suffix_len + payload_len];
         let count = self.node().count();
-        let at = self.open(count, LEAF_HEAD + cell.len());
+        let at = self.open(count, LEAF_HEADER + cell.len());
         write_u16(&mut self.0.0, at, payload_len as u16);
-        self.0.0[at + LEAF_HEAD..][..cell.len()].copy_from_slice(cell);
+        self.0.0[at + LEAF_HEADER..][..cell.len()].copy_from_slice(cell);
         self.set_slot(count, Slot::new(head_of(&cell[..suffix_len]), at, suffix_len, slot.flags()));
     }
 
@@ -244,7 +244,7 @@ impl NodeMut<'_> {
         self.set(AT_DEAD, dead);
         write_u16(&mut self.0.0, slot.offset(), payload_len as u16);
         self.set_slot(index, Slot::new(slot.head(), slot.offset(), slot.suffix_len(), flags));
-        let payload = slot.offset() + LEAF_HEAD + slot.suffix_len();
+        let payload = slot.offset() + LEAF_HEADER + slot.suffix_len();
         payload..payload + payload_len
     }
 
@@ -283,7 +283,7 @@ impl NodeMut<'_> {
     fn write_child(&mut self, at: usize, child: Child) {
         write_u32(&mut self.0.0, at, child.page.0);
         write_u32(&mut self.0.0, at + 4, child.stamp);
-        write_u64(&mut self.0.0, at + 8, child.weight);
+        write_u64(&mut self.0.0, at + 8, child.subtree_count);
     }
 
     pub fn set_child(&mut self, index: usize, child: Child) {
@@ -293,12 +293,12 @@ impl NodeMut<'_> {
 
     /// Adds `change` to the subtree count of child `index`.
     #[inline]
-    pub fn add_weight(&mut self, index: usize, change: i64) {
+    pub fn add_to_subtree_count(&mut self, index: usize, change: i64) {
         let at = self.node().slot(index).offset() + 8;
-        let weight = read_u64(&self.0.0, at)
+        let subtree_count = read_u64(&self.0.0, at)
             .checked_add_signed(change)
-            .expect("a subtree has a weight below zero");
-        write_u64(&mut self.0.0, at, weight);
+            .expect("a subtree count is negative");
+        write_u64(&mut self.0.0, at, subtree_count);
     }
 }
 

@@ -127,7 +127,7 @@ pub struct Frames {
 
 impl Frames {
     /// Returns a read-only handle for a read guard. It can read only the frames that exist now.
-    pub fn lend(&self) -> Frames {
+    pub fn share(&self) -> Frames {
         Frames { addresses: self.addresses.clone(), ..Frames::default() }
     }
 

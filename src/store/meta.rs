@@ -13,7 +13,7 @@
 //!  76  groups         u32  number of space pages (allocation bitmaps)
 //!  80  space_checksum u32  crc32c over the checksums of the space pages, in order
 //!  84  zero           u32
-//!  88  roots          8 x 40: page u32 (0: empty), txn u32 (low half), entries u64, weight u64,
+//!  88  roots          8 x 40: page u32 (0: empty), txn u32 (low half), entries u64, subtree count u64,
 //!                     bytes u64, level u8, zeros
 //! 408  zero           u64
 //! 416  space pages    u32 x groups, zeros
@@ -32,7 +32,7 @@ pub struct Root {
     pub stamp: u32,
     pub level: u8,
     pub entries: u64,
-    pub weight: u64,
+    pub subtree_count: u64,
     /// Sum of the lengths of all keys and values.
     pub bytes: u64,
 }
@@ -130,7 +130,7 @@ impl Meta {
             write_u32(bytes, at, root.page.0);
             write_u32(bytes, at + 4, root.stamp);
             write_u64(bytes, at + 8, root.entries);
-            write_u64(bytes, at + 16, root.weight);
+            write_u64(bytes, at + 16, root.subtree_count);
             write_u64(bytes, at + 24, root.bytes);
             bytes[at + 32] = root.level;
         }
@@ -187,7 +187,7 @@ impl Meta {
                 page: PageId(read_u32(bytes, at)),
                 stamp: read_u32(bytes, at + 4),
                 entries: read_u64(bytes, at + 8),
-                weight: read_u64(bytes, at + 16),
+                subtree_count: read_u64(bytes, at + 16),
                 bytes: read_u64(bytes, at + 24),
                 level: bytes[at + 32],
             };
@@ -196,7 +196,7 @@ impl Meta {
             }
             let fits = inside(root.page)
                 && usize::from(root.level) < HEIGHT_MAX
-                && root.weight <= root.entries;
+                && root.subtree_count <= root.entries;
             if !fits && *root != Root::default() {
                 return Err(Unusable::Invalid("an impossible root"));
             }

@@ -10,11 +10,11 @@
 //! and a crash reverts it to the last one. The `mark` of a commit (the index of its last log entry) tells the caller
 //! where to resume replay.
 //!
-//! A read view ([`Snapshot`]) pins a committed version. It is free to take and never blocks the writer, which copies
-//! the pages it changes. Another thread can read it through a read guard ([`Loan`]).
+//! A read view ([`ReadView`]) pins a committed version. It is free to take and never blocks the writer, which copies
+//! the pages it changes. Another thread can read it through a read guard ([`ReadGuard`]).
 //!
-//! Each entry has a *weight* flag. Inner nodes store the number of weighted entries in each subtree, so counting the
-//! weighted entries of a key range takes logarithmic time.
+//! Each entry has a *counted* flag. Inner nodes store the number of counted entries in each subtree, so counting the
+//! counted entries of a key range takes logarithmic time.
 //!
 //! # Invariants
 //!
@@ -26,6 +26,7 @@
 mod bits;
 mod check;
 mod checkpoint;
+mod compat;
 mod cursor;
 mod defrag;
 mod edit;
@@ -54,6 +55,7 @@ mod tests;
 
 pub use check::CheckReport;
 pub use checkpoint::{CheckpointProgress, Op, OpId};
+pub use compat::*;
 pub use cursor::Cursor;
 pub use defrag::{DefragProgress, DefragState};
 pub use frames::FrameMemory;
@@ -64,8 +66,8 @@ pub use memory::MemoryDisk;
 pub use open::{MetaSlot, OpenError, Options, initial_image};
 pub use page::{Corruption, PageId, Tree, TxnId};
 pub use pages::Missing;
-pub use read_guard::Loan;
-pub use read_view::Snapshot;
+pub use read_guard::ReadGuard;
+pub use read_view::ReadView;
 pub use scrub::ScrubProgress;
 pub use transaction::{Edge, Opening, PackPosition, PackProgress, Swept};
 pub use view::{View, space_for};
@@ -156,7 +158,7 @@ impl Store {
     /// # Panics
     /// If the open transaction has uncommitted changes. It modifies pages in place, so the previous commit is intact
     /// only between transactions.
-    pub fn snapshot(&mut self) -> Snapshot {
+    pub fn read_view(&mut self) -> ReadView {
         assert!(!self.uncommitted, "a snapshot within a transaction");
         self.space.drop_readers(&mut self.pages);
         let root = match self.space.newest_reader() {
@@ -167,16 +169,16 @@ impl Store {
                 root
             }
         };
-        Snapshot { root, store: self.identity.clone() }
+        ReadView { root, store: self.identity.clone() }
     }
 
-    /// A view of the version that the read view `snapshot` pins.
+    /// A view of the version that the read view `read_view` pins.
     ///
     /// # Panics
     /// If the read view belongs to another store.
-    pub fn view_at<'a>(&'a self, snapshot: &'a Snapshot) -> View<'a> {
-        assert!(Arc::ptr_eq(&snapshot.store, &self.identity), "a snapshot of another store");
-        View { pages: &self.pages, roots: &snapshot.root.roots }
+    pub fn view_at<'a>(&'a self, read_view: &'a ReadView) -> View<'a> {
+        assert!(Arc::ptr_eq(&read_view.store, &self.identity), "a snapshot of another store");
+        View { pages: &self.pages, roots: &read_view.root.roots }
     }
 
     /// The mark (applied log index) of the last commit.

@@ -10,7 +10,7 @@
 //! 32  prefix, zero-filled to a multiple of 8; it comes first because every search reads it first
 //!     slots       u64 x count, in key order:
 //!        bits  0..16 offset of the cell     bits 16..28 length of the key's suffix
-//!        bit  28 weight, bit 29 overflow    bits 30..32 zero
+//!        bit  28 counted, bit 29 overflow   bits 30..32 zero
 //!        bits 32..64 head: first four bytes of the suffix, big-endian, zero-filled
 //!     free, zeros in the file
 //!     cells, up to the end of the page
@@ -42,19 +42,19 @@ pub const SLOT_BYTES: usize = 8;
 /// Bytes of a page that are available for the prefix, slots and cells.
 pub const PAYLOAD: usize = PAGE_SIZE - HEADER_BYTES;
 /// Upper bound of a subtree count. No real subtree reaches it, and the sum over a node cannot overflow.
-const WEIGHT_MAX: u64 = 1 << 48;
+const SUBTREE_COUNT_MAX: u64 = 1 << 48;
 /// Fixed part of a leaf's cell: the payload's length.
-pub const LEAF_HEAD: usize = 2;
+pub const LEAF_HEADER: usize = 2;
 /// Fixed part of an inner node's cell: child page, txn and subtree count.
-pub const INNER_HEAD: usize = 16;
+pub const INNER_HEADER: usize = 16;
 
 /// Maximum size of an entry, including slot and key. Two entries always fit in a page, whatever the prefix is, so a
 /// split always succeeds.
 pub const ENTRY_BYTES_MAX: usize = PAYLOAD / 2 - 16;
-const _: () = assert!(KEY_STORED_MAX + SLOT_BYTES + INNER_HEAD <= ENTRY_BYTES_MAX);
+const _: () = assert!(KEY_STORED_MAX + SLOT_BYTES + INNER_HEADER <= ENTRY_BYTES_MAX);
 const _: () = assert!(KEY_STORED_MAX < 1 << 12);
 
-pub const FLAG_WEIGHT: u8 = 1;
+pub const FLAG_COUNTED: u8 = 1;
 pub const FLAG_OVERFLOW: u8 = 2;
 
 /// Bytes that a key prefix of this length takes, including padding.
@@ -99,7 +99,7 @@ impl Slot {
     }
 
     #[inline]
-    pub fn has_weight(self) -> bool {
+    pub fn is_counted(self) -> bool {
         self.0 & (1 << 28) != 0
     }
 }
@@ -201,7 +201,7 @@ pub fn common_prefix(a: &[u8], b: &[u8]) -> usize {
 pub struct Child {
     pub page: PageId,
     pub stamp: u32,
-    pub weight: u64,
+    pub subtree_count: u64,
 }
 
 #[derive(Clone, Copy)]
@@ -248,7 +248,7 @@ impl<'a> Node<'a> {
     }
 
     fn cell_head(self) -> usize {
-        if self.is_leaf() { LEAF_HEAD } else { INNER_HEAD }
+        if self.is_leaf() { LEAF_HEADER } else { INNER_HEADER }
     }
 
     #[inline]
@@ -264,7 +264,7 @@ impl<'a> Node<'a> {
     /// Suffix of a leaf's entry.
     #[inline]
     pub fn leaf_suffix(self, slot: Slot) -> &'a [u8] {
-        self.suffix_at(slot, LEAF_HEAD)
+        self.suffix_at(slot, LEAF_HEADER)
     }
 
     pub fn key(self, index: usize) -> Parts<'a> {
@@ -348,13 +348,13 @@ impl<'a> Node<'a> {
     /// In a leaf: index of the first entry `>= key`, and whether it is the key itself.
     #[inline]
     pub fn search(self, key: &[u8]) -> (usize, bool) {
-        self.lower_bound(key, 0, LEAF_HEAD)
+        self.lower_bound(key, 0, LEAF_HEADER)
     }
 
     /// In an inner node: index of the child that covers `key`.
     #[inline]
     pub fn child_index(self, key: &[u8]) -> usize {
-        match self.lower_bound(key, 1, INNER_HEAD) {
+        match self.lower_bound(key, 1, INNER_HEADER) {
             (index, true) => index,
             (index, false) => index - 1,
         }
@@ -366,7 +366,7 @@ impl<'a> Node<'a> {
         Child {
             page: PageId(read_u32(&self.0.0, at)),
             stamp: read_u32(&self.0.0, at + 4),
-            weight: read_u64(&self.0.0, at + 8),
+            subtree_count: read_u64(&self.0.0, at + 8),
         }
     }
 
@@ -374,15 +374,15 @@ impl<'a> Node<'a> {
     #[inline]
     pub fn payload(self, slot: Slot) -> &'a [u8] {
         let length = usize::from(read_u16(&self.0.0, slot.offset()));
-        let at = slot.offset() + LEAF_HEAD + slot.suffix_len();
+        let at = slot.offset() + LEAF_HEADER + slot.suffix_len();
         &self.0.0[at..at + length]
     }
 
     fn cell_bytes(self, slot: Slot) -> usize {
         if self.is_leaf() {
-            LEAF_HEAD + slot.suffix_len() + usize::from(read_u16(&self.0.0, slot.offset()))
+            LEAF_HEADER + slot.suffix_len() + usize::from(read_u16(&self.0.0, slot.offset()))
         } else {
-            INNER_HEAD + slot.suffix_len()
+            INNER_HEADER + slot.suffix_len()
         }
     }
 
@@ -391,17 +391,17 @@ impl<'a> Node<'a> {
         SLOT_BYTES + self.cell_bytes(self.slot(index))
     }
 
-    /// Number of weighted entries in or below the entries `0..end`.
-    pub fn weight_before(self, end: usize) -> u64 {
+    /// Number of counted entries in or below the entries `0..end`.
+    pub fn counted_before(self, end: usize) -> u64 {
         if self.is_leaf() {
-            (0..end).map(|index| u64::from(self.slot(index).has_weight())).sum()
+            (0..end).map(|index| u64::from(self.slot(index).is_counted())).sum()
         } else {
-            (0..end).map(|index| self.child(index).weight).sum()
+            (0..end).map(|index| self.child(index).subtree_count).sum()
         }
     }
 
-    pub fn weight(self) -> u64 {
-        self.weight_before(self.count())
+    pub fn subtree_count(self) -> u64 {
+        self.counted_before(self.count())
     }
 
     /// The low 32 bits of the page's transaction id, which references to the page store.
@@ -441,7 +441,7 @@ pub fn validate(page: &Page) -> Result<(), &'static str> {
     let mut living = 0;
     for index in 0..count {
         let slot = node.slot(index);
-        let head = if leaf { LEAF_HEAD } else { INNER_HEAD };
+        let head = if leaf { LEAF_HEADER } else { INNER_HEADER };
         let (at, suffix) = (slot.offset(), slot.suffix_len());
         if slot.flags() > 3 || (!leaf && slot.flags() != 0) {
             return Err("a slot has unknown flags");
@@ -468,7 +468,7 @@ pub fn validate(page: &Page) -> Result<(), &'static str> {
         }
         if !leaf {
             let child = node.child(index);
-            if child.page.0 < 2 || child.weight > WEIGHT_MAX {
+            if child.page.0 < 2 || child.subtree_count > SUBTREE_COUNT_MAX {
                 return Err("a child is out of range");
             }
             if index == 0 && suffix != 0 {

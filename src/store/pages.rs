@@ -122,11 +122,11 @@ impl Pages {
 
     /// Returns a read-only handle for another thread. That thread must hold the returned epoch, and may read only
     /// versions that are pinned now.
-    pub fn lend(&self) -> (Pages, Arc<Epoch>) {
-        let mut lent = Pages::new(self.map.clone(), 0, self.seed);
-        (lent.file_pages, lent.table) = (self.file_pages, self.table.clone());
-        (lent.frames, lent.asked) = (self.frames.lend(), self.asked.clone());
-        (lent, self.reclaimer.epoch())
+    pub fn share(&self) -> (Pages, Arc<Epoch>) {
+        let mut guarded = Pages::new(self.map.clone(), 0, self.seed);
+        (guarded.file_pages, guarded.table) = (self.file_pages, self.table.clone());
+        (guarded.frames, guarded.asked) = (self.frames.share(), self.asked.clone());
+        (guarded, self.reclaimer.epoch())
     }
 
     /// Frees the retired frames that no read guard can reach any more.

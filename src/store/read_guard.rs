@@ -7,20 +7,20 @@
 
 use super::frames::{FrameId, Frames};
 use super::pages::Pages;
-use super::{Snapshot, Store, View};
+use super::{ReadView, Store, View};
 use std::sync::{Arc, OnceLock};
 
 /// A read guard: lets one other thread read a pinned version while the store keeps changing, or after the store is
 /// dropped.
-pub struct Loan {
+pub struct ReadGuard {
     pages: Pages,
-    snapshot: Snapshot,
+    read_view: ReadView,
     _epoch: Arc<Epoch>,
 }
 
-impl Loan {
+impl ReadGuard {
     pub fn view(&self) -> View<'_> {
-        View { pages: &self.pages, roots: &self.snapshot.root.roots }
+        View { pages: &self.pages, roots: &self.read_view.root.roots }
     }
 
     /// Runs `read` as a residency probe, and starts read-ahead for all missing pages, so that the disk loads them in
@@ -31,14 +31,14 @@ impl Loan {
 }
 
 impl Store {
-    /// Returns a read guard, with which another thread can read the read view `snapshot`.
+    /// Returns a read guard, with which another thread can read the read view `read_view`.
     ///
     /// # Panics
     /// If the read view belongs to another store.
-    pub fn lend(&self, snapshot: Snapshot) -> Loan {
-        assert!(Arc::ptr_eq(&snapshot.store, &self.identity), "a snapshot of another store");
-        let (pages, epoch) = self.pages.lend();
-        Loan { pages, snapshot, _epoch: epoch }
+    pub fn read_guard(&self, read_view: ReadView) -> ReadGuard {
+        assert!(Arc::ptr_eq(&read_view.store, &self.identity), "a snapshot of another store");
+        let (pages, epoch) = self.pages.share();
+        ReadGuard { pages, read_view, _epoch: epoch }
     }
 }
 

@@ -15,13 +15,13 @@ pub struct Committed {
 /// A read view: pins one committed version, whose pages are not overwritten while this value or a clone exists. Read it
 /// through [`Store::view_at`](super::Store::view_at).
 #[derive(Clone)]
-pub struct Snapshot {
+pub struct ReadView {
     pub(super) root: Arc<Committed>,
     /// Identifies the store that this read view belongs to.
     pub(super) store: Arc<()>,
 }
 
-impl Snapshot {
+impl ReadView {
     /// The mark (applied log index) of the pinned commit.
     pub fn mark(&self) -> u64 {
         self.root.mark

@@ -6,7 +6,7 @@ use super::long_key::search_key;
 use super::lookup::Lookup;
 use super::meta::{Root, Roots};
 use super::node::{
-    ENTRY_BYTES_MAX, FLAG_OVERFLOW, LEAF_HEAD, Node, PAYLOAD, SLOT_BYTES, Slot, prefetch_bytes,
+    ENTRY_BYTES_MAX, FLAG_OVERFLOW, LEAF_HEADER, Node, PAYLOAD, SLOT_BYTES, Slot, prefetch_bytes,
 };
 use super::overflow::{self, OverflowRef};
 use super::page::{Corruption, PageId, Tree};
@@ -90,7 +90,7 @@ impl<'a> View<'a> {
         let reserve = |leaf: Node<'_>| leaf.count() + SLOT_BYTES;
         let free =
             self.leaf_of(tree, key)?.map_or(0, |leaf| leaf.gap().saturating_sub(reserve(leaf)));
-        let fixed = SLOT_BYTES + LEAF_HEAD + key.len();
+        let fixed = SLOT_BYTES + LEAF_HEADER + key.len();
         Ok(if free < fixed + least { ENTRY_BYTES_MAX } else { free.min(ENTRY_BYTES_MAX) } - fixed)
     }
 
@@ -125,7 +125,7 @@ impl<'a> View<'a> {
         Ok(Some(node))
     }
 
-    /// Number of entries before `key` whose weight flag is set. Uses the subtree counts, so it takes logarithmic time.
+    /// Number of entries before `key` whose counted flag is set. Uses the subtree counts, so it takes logarithmic time.
     pub fn rank(self, tree: Tree, key: &[u8]) -> Result<u64, Corruption> {
         let root = self.root(tree);
         if root.is_empty() {
@@ -136,16 +136,16 @@ impl<'a> View<'a> {
         let mut rank = 0;
         for level in (0..root.level).rev() {
             let index = node.child_index(&key);
-            rank += node.weight_before(index);
+            rank += node.counted_before(index);
             let child = node.child(index);
             node = self.pages.node(child.page, child.stamp, level)?;
         }
-        Ok(rank + node.weight_before(node.search(&key).0))
+        Ok(rank + node.counted_before(node.search(&key).0))
     }
 
-    /// Number of entries in the tree whose weight flag is set.
-    pub fn weight(self, tree: Tree) -> u64 {
-        self.root(tree).weight
+    /// Number of entries in the tree whose counted flag is set.
+    pub fn counted(self, tree: Tree) -> u64 {
+        self.root(tree).subtree_count
     }
 
     /// Number of entries of a tree.
@@ -185,7 +185,7 @@ pub(super) fn value_of<'a>(
 
 /// File bytes per entry in a tree whose entries all have this size.
 pub fn space_for(key_len: usize, value_len: usize) -> usize {
-    match SLOT_BYTES + LEAF_HEAD + key_len + value_len {
+    match SLOT_BYTES + LEAF_HEADER + key_len + value_len {
         bytes @ ..=ENTRY_BYTES_MAX => PAGE_SIZE / (PAYLOAD / bytes),
         _ => overflow::pages_for(value_len, key_len) as usize * PAGE_SIZE,
     }

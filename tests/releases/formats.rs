@@ -78,8 +78,8 @@ fn log() -> String {
 fn pages() -> String {
     let disk = MemoryDisk::new(RESERVE_BYTES, &STORE);
     let mut store = disk.open().expect("a new store");
-    let mut put = |tree, key: &[u8], value: &[u8], weight| {
-        store.put(Tree(tree), key, value, weight).expect("a sound store");
+    let mut put = |tree, key: &[u8], value: &[u8], is_counted| {
+        store.put(Tree(tree), key, value, is_counted).expect("a sound store");
     };
     put(0, b"small", b"value", true);
     put(0, b"small too", b"", false);
@@ -182,8 +182,8 @@ fn entries(store: &Store) -> String {
         let mut is_there = cursor.first().expect("a sound store");
         while is_there {
             let [key, value] = [cursor.key(), cursor.value().expect("a sound store")].map(shown);
-            let weight = u8::from(cursor.weight());
-            let _ = writeln!(out, "tree {tree} {key} = {value} {weight}");
+            let is_counted = u8::from(cursor.is_counted());
+            let _ = writeln!(out, "tree {tree} {key} = {value} {is_counted}");
             is_there = cursor.next().expect("a sound store");
         }
     }

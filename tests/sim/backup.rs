@@ -1,7 +1,7 @@
 //! Simulated backups: exported from a running member and imported into an empty store.
 
 use ringd::apply::export::{self, Export, Item};
-use ringd::apply::import::{self, Becomes, Import};
+use ringd::apply::import::{self, Import, NewIdentity};
 use ringd::apply::{self, Applier, FOUNDING_INDEX};
 use ringd::store::{self, Store};
 
@@ -44,7 +44,7 @@ impl Backup {
         for (bucket, key, value) in &self.entries {
             import.entry(&mut store, bucket.as_bytes(), key, value).expect("a sound backup");
         }
-        let becomes = Becomes {
+        let becomes = NewIdentity {
             cluster: &member.founders(),
             member_id: member.id,
             position: (FOUNDING_INDEX, 1),

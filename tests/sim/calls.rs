@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use ringd::h2::{Gathered, Sink};
+use ringd::h2::{IoVectors, Sink};
 use ringd::proto::etcdserverpb::{LeaseKeepAliveResponse, WatchResponse};
 use ringd::rpc::{ConnId, Endpoint, ListenerKind};
 
@@ -136,7 +136,7 @@ impl World {
             let thread = process.thread_of(*conn);
             served.is_stalled |= dirty.contains(&(thread, served.id));
             while served.is_stalled && served.unread < UNREAD_MAX {
-                let mut output = Gathered::default();
+                let mut output = IoVectors::default();
                 process.endpoint(thread).take_output(served.id, WRITE_BYTES, &mut output);
                 served.is_stalled = !output.is_empty();
                 if served.is_stalled {

@@ -1,7 +1,7 @@
 //! The simulated I/O workers of a member. Batches between threads stay in order, and each has a random delay.
 
 use ringd::node::io::{Io, Queue, Work};
-use ringd::rpc::{Endpoint, Front, Orders, Reports, Server};
+use ringd::rpc::{Endpoint, IoWorker, Server, WorkerCommands, WorkerEvents};
 
 use crate::calls::Conn;
 use crate::member::{Input, Process};
@@ -9,21 +9,21 @@ use crate::proposals::Signal;
 use crate::world::{Event, World};
 
 pub struct Thread {
-    pub front: Front,
+    pub worker: IoWorker,
     /// Arrival times of the last batch sent to the server and of the last one sent to this I/O worker.
     arrival_us: [u64; 2],
 }
 
 impl Thread {
     pub fn new(server: &mut Server) -> Thread {
-        Thread { front: server.add_front(), arrival_us: [0; 2] }
+        Thread { worker: server.add_worker(), arrival_us: [0; 2] }
     }
 }
 
 pub enum Mail {
     /// Events from an I/O worker, with the signal that they carry for a connection's calls.
-    Reports(usize, Reports, Option<(Conn, Signal)>),
-    Orders(usize, Orders),
+    WorkerEvents(usize, WorkerEvents, Option<(Conn, Signal)>),
+    WorkerCommands(usize, WorkerCommands),
     Job(Box<dyn FnOnce() + Send>),
 }
 
@@ -35,7 +35,7 @@ impl Process {
 
     pub fn endpoint(&mut self, thread: Option<usize>) -> &mut dyn Endpoint {
         match thread {
-            Some(thread) => &mut self.threads[thread].front,
+            Some(thread) => &mut self.threads[thread].worker,
             None => &mut self.server,
         }
     }
@@ -46,8 +46,8 @@ impl World {
         let mut at_us = self.now_us + self.turns.below(self.odds.mail_us);
         let threads = &mut self.process(id).threads;
         let last_us = match mail {
-            Mail::Reports(thread, ..) => &mut threads[thread].arrival_us[0],
-            Mail::Orders(thread, _) => &mut threads[thread].arrival_us[1],
+            Mail::WorkerEvents(thread, ..) => &mut threads[thread].arrival_us[0],
+            Mail::WorkerCommands(thread, _) => &mut threads[thread].arrival_us[1],
             Mail::Job(_) => &mut 0,
         };
         at_us = at_us.max(*last_us);
@@ -64,22 +64,22 @@ impl World {
     pub fn open_mail(&mut self, id: u64, mail: Mail) {
         let now_ms = self.own_ms(id);
         match mail {
-            Mail::Reports(thread, reports, signal) => {
+            Mail::WorkerEvents(thread, events, signal) => {
                 self.count("batches from other threads");
                 self.feed_server(id, signal, |server| {
-                    server.receive_reports(thread, reports, now_ms)
+                    server.receive_events(thread, events, now_ms)
                 });
             }
-            Mail::Orders(thread, orders) => {
-                self.process(id).threads[thread].front.receive_orders(orders)
+            Mail::WorkerCommands(thread, commands) => {
+                self.process(id).threads[thread].worker.receive_commands(commands)
             }
             Mail::Job(job) => job(),
         }
     }
 
     pub fn report(&mut self, id: u64, thread: usize, signal: Option<(Conn, Signal)>) {
-        if let Some(reports) = self.process(id).threads[thread].front.take_reports() {
-            self.post(id, Mail::Reports(thread, reports, signal));
+        if let Some(events) = self.process(id).threads[thread].worker.take_events() {
+            self.post(id, Mail::WorkerEvents(thread, events, signal));
         }
     }
 
@@ -88,13 +88,13 @@ impl World {
     pub fn turn_threads(&mut self, id: u64) {
         let now_ms = self.own_ms(id);
         for thread in 0..self.process(id).threads.len() {
-            if let Some(orders) = self.process(id).server.take_orders(thread) {
-                self.post(id, Mail::Orders(thread, orders));
+            if let Some(commands) = self.process(id).server.take_commands(thread) {
+                self.post(id, Mail::WorkerCommands(thread, commands));
             }
-            if self.process(id).threads[thread].front.run_errand() {
+            if self.process(id).threads[thread].worker.run_read_job() {
                 self.count("errands of other threads");
             }
-            self.process(id).threads[thread].front.timeout(now_ms);
+            self.process(id).threads[thread].worker.timeout(now_ms);
             self.report(id, thread, None);
         }
         let now = self.io_time(id);

@@ -442,7 +442,7 @@ impl World {
         }
         let now_us = self.now_us;
         let process = self.members.get_mut(&id).and_then(|member| member.process.as_mut());
-        let wait_us = process.and_then(|process| process.server.answers_sent(now_us));
+        let wait_us = process.and_then(|process| process.server.responses_sent(now_us));
         if let Some(wait_us) = wait_us {
             self.count("writes of the log that were held back");
             self.plan_turn(id, now_us + wait_us.max(1));
@@ -487,7 +487,7 @@ impl World {
         let Some(process) = member.process.as_ref() else { return };
         let deadline_ms =
             process.server.next_deadline(now_ms).min(process.transport.next_deadline_ms());
-        let of_threads = process.threads.iter().map(|thread| thread.front.next_deadline(now_ms));
+        let of_threads = process.threads.iter().map(|thread| thread.worker.next_deadline(now_ms));
         let deadline_ms = of_threads.fold(deadline_ms, u64::min);
         let at_us = member.clock.when(deadline_ms).max(now_us + 50);
         self.plan_turn(id, at_us);

@@ -1,6 +1,6 @@
 //! The recovery decision table. It classifies a position in the log as a batch, the end, a torn batch, or corruption.
 //!
-//! Recovery scans from batch to batch. At each position it makes five observations, a [`Sight`], and looks up the
+//! Recovery scans from batch to batch. At each position it makes five observations, a [`Observation`], and looks up the
 //! matching row of [`RECOVERY_CASES`]. Every combination of observations matches exactly one row; a test tries them
 //! all.
 //!
@@ -60,7 +60,7 @@ pub enum After {
 
 /// Recovery's observations at one log position: the input to the decision table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sight {
+pub struct Observation {
     /// Whether the expected batch's sequence number and link are known, either from the previous batch or because this
     /// is the start of segment 1.
     pub anchored: bool,
@@ -86,7 +86,7 @@ pub enum Decision {
     Stop,
 }
 
-/// A row of the decision table. It matches a [`Sight`] if each observation is among the values that the row lists.
+/// A row of the decision table. It matches a [`Observation`] if each observation is among the values that the row lists.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Case {
     pub name: &'static str,
@@ -101,7 +101,7 @@ pub struct Case {
 }
 
 impl Case {
-    pub fn matches(&self, sight: &Sight) -> bool {
+    pub fn matches(&self, sight: &Observation) -> bool {
         self.anchored.contains(&sight.anchored)
             && self.head.contains(&sight.head)
             && self.sectors.contains(&sight.sectors)
@@ -111,7 +111,7 @@ impl Case {
 }
 
 /// Looks up the row of the decision table that matches these observations.
-pub fn case_of(sight: &Sight) -> &'static Case {
+pub fn case_of(sight: &Observation) -> &'static Case {
     RECOVERY_CASES.iter().find(|case| case.matches(sight)).expect("some row matches every sight")
 }
 

@@ -25,6 +25,7 @@ mod batch;
 mod buffer;
 mod cases;
 mod collecting;
+mod compat;
 mod limits;
 #[doc(hidden)]
 pub mod mutants;
@@ -37,7 +38,8 @@ mod verify;
 mod writer;
 
 pub use buffer::AlignedBuf;
-pub use cases::{After, Case, Decision, Head, RECOVERY_CASES, Sectors, Sight, case_of};
+pub use cases::{After, Case, Decision, Head, Observation, RECOVERY_CASES, Sectors, case_of};
+pub use compat::*;
 pub use limits::{
     BATCH_BYTES_DEFAULT, BLOCK_BYTES, Options, PREAMBLE_BYTES_MAX, PREAMBLES_MAX, RECORD_BYTES_MAX,
     SEGMENT_BYTES_DEFAULT, SEGMENT_BYTES_MIN,

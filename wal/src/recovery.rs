@@ -7,7 +7,7 @@ use std::{io, rc::Rc};
 
 use crate::{
     batch::{BatchHeader, FirstSector},
-    cases::{After, Case, Decision, Head, Sectors, Sight, case_of},
+    cases::{After, Case, Decision, Head, Observation, Sectors, case_of},
     limits::BLOCK_BYTES,
     mutants::{self, Mutant},
     reader::Batch,
@@ -95,7 +95,7 @@ pub(crate) struct Scan<'a> {
 }
 
 /// The observations at a position and, if it holds a valid batch, that batch with its header checksum.
-type Observation = (Sight, Option<(Batch, u32)>);
+type Inspected = (Observation, Option<(Batch, u32)>);
 
 impl<'a> Scan<'a> {
     pub(crate) fn new(loader: SegmentLoader<'a>) -> Scan<'a> {
@@ -183,7 +183,7 @@ impl<'a> Scan<'a> {
         index: usize,
         bytes: &[u8],
         offset: usize,
-    ) -> Result<Observation, RecoverError> {
+    ) -> Result<Inspected, RecoverError> {
         let rest = bytes.get(offset..).unwrap_or_default();
         let due = self.last.next();
         let oldest = match self.oldest {
@@ -211,7 +211,7 @@ impl<'a> Scan<'a> {
                 }
             }
         };
-        let mut sight = Sight {
+        let mut sight = Observation {
             anchored: self.anchored,
             head,
             sectors: Sectors::Mixed,

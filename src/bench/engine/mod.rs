@@ -488,7 +488,7 @@ impl RunState {
             Event::Message { token, message } if token < LONG_STREAMS => {
                 let slot = token as usize;
                 let Some(in_flight) = &mut self.slots[slot] else { return };
-                let answered = self.work.answer(slot, in_flight.request.tag, message);
+                let answered = self.work.handle_response(slot, in_flight.request.tag, message);
                 in_flight.is_malformed |= answered.is_err();
             }
             Event::Message { token, message } => {

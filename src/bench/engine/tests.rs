@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::*;
-use crate::bench::options::{Asked, parse};
+use crate::bench::options::{Invocation, parse};
 use crate::h2::{self, Limits, StreamId};
 
 const MS: u64 = 1_000_000;
@@ -28,7 +28,7 @@ impl Peer {
         }
     }
 
-    fn answer(&mut self, status: &[u8]) {
+    fn handle_response(&mut self, status: &[u8]) {
         for stream in self.held.drain(..) {
             let head = h2::encode_block(&[(b":status", b"200")]);
             let tail = h2::encode_block(&[(b"grpc-status", status), (b"grpc-message", b"why")]);
@@ -45,7 +45,7 @@ struct World {
 
 impl World {
     fn new(line: &str) -> World {
-        let Ok(Asked::Run(options)) = parse(line.split_whitespace().map(Into::into)) else {
+        let Ok(Invocation::Run(options)) = parse(line.split_whitespace().map(Into::into)) else {
             panic!("{line}")
         };
         let peers = (0..options.connections).map(|_| None).collect();
@@ -83,9 +83,9 @@ impl World {
         self.peers.iter().flatten().map(|peer| peer.held.len()).sum()
     }
 
-    fn answer(&mut self, status: &[u8]) {
+    fn handle_response(&mut self, status: &[u8]) {
         for peer in self.peers.iter_mut().flatten() {
-            peer.answer(status);
+            peer.handle_response(status);
         }
     }
 
@@ -95,7 +95,7 @@ impl World {
             self.turn();
             self.now_ns += MS;
             if answers {
-                self.answer(b"0");
+                self.handle_response(b"0");
             }
         }
         self.turn();
@@ -170,7 +170,7 @@ fn the_key_space_is_filled_before_anything_is_measured() {
 fn failed_prefill_ends_the_run_with_its_error() {
     let mut world = World::new("range --prefill 10");
     world.turn();
-    world.answer(b"8");
+    world.handle_response(b"8");
     world.turn();
     let outcome = world.engine.outcome();
     let expected = "the key space cannot be filled: ResourceExhausted: why";
@@ -181,7 +181,7 @@ fn failed_prefill_ends_the_run_with_its_error() {
 fn errors_are_counted_but_excluded_from_latencies() {
     let mut world = World::new("put -n 6 -c 1 -s 2");
     world.turn();
-    world.answer(b"14");
+    world.handle_response(b"14");
     world.run(5, true);
     let report = world.report();
     assert_eq!((report.requests, report.failed), (4, 2));
@@ -212,7 +212,7 @@ fn goaway_reconnects_after_pending_responses_arrive() {
     let peer = world.peers[0].as_mut().unwrap();
     peer.connection.go_away(h2::ErrorCode::NO_ERROR, b"");
     world.turn();
-    world.answer(b"0");
+    world.handle_response(b"0");
     world.turn();
     assert!(world.engine.output(0).is_empty());
     world.peers[0] = None;
@@ -240,7 +240,7 @@ fn each_response_extends_the_drain_timeout() {
     world.run(2, false);
     for link in 0..3 {
         world.now_ns += DRAIN_TIMEOUT_NS * 3 / 4;
-        world.peers[link].as_mut().unwrap().answer(b"0");
+        world.peers[link].as_mut().unwrap().handle_response(b"0");
         world.turn();
     }
     let report = world.report();
@@ -286,7 +286,7 @@ fn reconnect_option_dials_per_request_and_measures_the_dial() {
         }
         world.turn();
         world.now_ns += MS;
-        world.answer(b"0");
+        world.handle_response(b"0");
     }
     let report = world.report();
     assert_eq!((report.requests, report.failed, report.connections_lost), (30, 0, 0));

@@ -353,7 +353,7 @@ impl Workload for Kubernetes {
         }
     }
 
-    fn answer(&mut self, slot: SlotId, tag: u64, message: &[u8]) -> Result<(), Malformed> {
+    fn handle_response(&mut self, slot: SlotId, tag: u64, message: &[u8]) -> Result<(), Malformed> {
         if tag & PREFILL != 0 {
             let revision = Fields(Fields(message).bytes(1)?).number(3)?;
             let resource = &mut self.resources[usize::from(tag & PREFILL_PODS != 0)];

@@ -65,7 +65,7 @@ impl Workload for Leases {
     }
 
     /// Stores the ID (field 2) of a `LeaseGrantResponse`.
-    fn answer(&mut self, slot: SlotId, tag: u64, message: &[u8]) -> Result<(), Malformed> {
+    fn handle_response(&mut self, slot: SlotId, tag: u64, message: &[u8]) -> Result<(), Malformed> {
         if tag == GRANT as u64 {
             let id = Fields(message).number(2)?;
             self.leases[slot] = Lease { id, kept_alive: 0 };

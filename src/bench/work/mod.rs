@@ -80,7 +80,12 @@ pub trait Workload {
     fn next(&mut self, slot: SlotId, draw: RequestContext<'_>) -> Request;
 
     /// Handles a response message, if the request asked for it with `Want::Message`.
-    fn answer(&mut self, _slot: SlotId, _tag: u64, _message: &[u8]) -> Result<(), Malformed> {
+    fn handle_response(
+        &mut self,
+        _slot: SlotId,
+        _tag: u64,
+        _message: &[u8],
+    ) -> Result<(), Malformed> {
         Ok(())
     }
 

@@ -26,17 +26,19 @@ pub use kv::{
 };
 pub use tools::{Check, Elect, Load, Lock, MakeMirror};
 
+pub use super::compat::args::*;
+
 #[derive(Debug, Parser)]
 #[command(disable_version_flag = true, infer_subcommands = true)]
 pub struct Arguments {
     #[command(flatten)]
     pub global: Global,
     #[command(subcommand)]
-    pub command: Asked,
+    pub command: Invocation,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Asked {
+pub enum Invocation {
     /// Read a key or a range of keys
     Get(Get),
     /// Write a key
@@ -158,11 +160,11 @@ pub fn parse(
     let arguments = Arguments::from_arg_matches(&matches);
     let mut arguments = arguments.map_err(|error| Failure::error(error.to_string()))?;
     match &mut arguments.command {
-        Asked::Options => return Ok(Parsed::Print(options(name))),
-        Asked::Watch(watch) => {
+        Invocation::Options => return Ok(Parsed::Print(options(name))),
+        Invocation::Watch(watch) => {
             watch.ends_with_separator = all.last().is_some_and(|last| last == "--");
         }
-        Asked::Endpoint { cluster, .. } => {
+        Invocation::Endpoint { cluster, .. } => {
             let variable = env.iter().find(|(name, _)| name == global::ENV_CLUSTER);
             let value = variable.and_then(|(_, value)| boolean(value.to_str()?).ok());
             cluster.cluster |= value.unwrap_or(false);
@@ -178,7 +180,7 @@ pub fn read_watch(words: Vec<OsString>) -> Result<Watch, Failure> {
     let line = [OsString::from("watch")].into_iter().chain(words).collect();
     match parse("etcdctl", line, &[])? {
         Parsed::Run(arguments, _) => match arguments.command {
-            Asked::Watch(watch) => Ok(Watch { ends_with_separator, ..watch }),
+            Invocation::Watch(watch) => Ok(Watch { ends_with_separator, ..watch }),
             _ => Err(Failure::arguments("args[0] must be 'watch' for interactive calls")),
         },
         Parsed::Print(text) => Err(Failure::arguments(text)),

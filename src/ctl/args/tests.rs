@@ -14,7 +14,7 @@ fn asked(line: &str) -> Arguments {
 }
 
 fn get(line: &str) -> Get {
-    let Asked::Get(get) = asked(line).command else { panic!("{line}") };
+    let Invocation::Get(get) = asked(line).command else { panic!("{line}") };
     get
 }
 
@@ -50,7 +50,7 @@ fn options_parse_as_in_cobra() {
     assert_eq!(global.command_timeout().as_secs(), 60);
     assert!(global.prefers_tls() && !asked("get a").global.prefers_tls());
     assert_eq!(asked("--hex get a").global.endpoints, ["127.0.0.1:2379"]);
-    assert!(matches!(asked("mem l").command, Asked::Member(Member::List(_))));
+    assert!(matches!(asked("mem l").command, Invocation::Member(Member::List(_))));
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn environment_variables_set_global_options() {
     };
     assert!(matches!(
         arguments.command,
-        Asked::Endpoint { cluster: Cluster { cluster: true }, .. }
+        Invocation::Endpoint { cluster: Cluster { cluster: true }, .. }
     ));
 }
 
@@ -123,7 +123,7 @@ fn get_builds_key_ranges_and_rejects_bad_options() {
 #[test]
 fn watch_parses_keys_from_args_or_env_and_an_exec_command() {
     let watch = |line: &str| match asked(line).command {
-        Asked::Watch(watch) => watch,
+        Invocation::Watch(watch) => watch,
         other => panic!("{other:?}"),
     };
     let with_command = watch("watch a b --rev 3 -- echo --rev 4");
@@ -140,7 +140,7 @@ fn watch_parses_keys_from_args_or_env_and_an_exec_command() {
 
 #[test]
 fn grant_permission_with_prefix_covers_the_range() {
-    let Asked::Role(Role::GrantPermission(grant)) =
+    let Invocation::Role(Role::GrantPermission(grant)) =
         asked("role grant-permission r readwrite a --prefix").command
     else {
         panic!()

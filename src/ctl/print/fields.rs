@@ -1,7 +1,7 @@
 //! `--write-out=fields`: one field per line. As in etcdctl, this format is not supported for `user get`, `user list`,
 //! downgrades, membership changes, `auth status` and `move-leader`.
 
-use super::{Answer, Health, alarm_name, line};
+use super::{CommandResult, Health, alarm_name, line};
 use crate::ctl::quote::quote;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::{etcdserverpb as pb, mvccpb};
@@ -14,50 +14,52 @@ pub struct Fields<'a> {
 
 impl Fields<'_> {
     /// Prints the response. Returns false if this format does not support it.
-    pub fn answer(&mut self, answer: &Answer<'_>) -> bool {
-        match answer {
-            Answer::Get(response) => self.get(response),
-            Answer::Put(response) => self.put(response),
-            Answer::Delete(response) => self.delete(response),
-            Answer::Txn(response) => self.txn(response),
-            Answer::Watch(response) => {
-                self.header(answer.header());
+    pub fn print_result(&mut self, result: &CommandResult<'_>) -> bool {
+        match result {
+            CommandResult::Get(response) => self.get(response),
+            CommandResult::Put(response) => self.put(response),
+            CommandResult::Delete(response) => self.delete(response),
+            CommandResult::Txn(response) => self.txn(response),
+            CommandResult::Watch(response) => {
+                self.header(result.header());
                 response.events.iter().for_each(|event| self.event(event));
             }
-            Answer::LeaseGrant(pb::LeaseGrantResponse { id, ttl, .. })
-            | Answer::LeaseKeepAlive(pb::LeaseKeepAliveResponse { id, ttl, .. }) => {
-                self.header(answer.header());
+            CommandResult::LeaseGrant(pb::LeaseGrantResponse { id, ttl, .. })
+            | CommandResult::LeaseKeepAlive(pb::LeaseKeepAliveResponse { id, ttl, .. }) => {
+                self.header(result.header());
                 self.lease("ID", *id);
                 self.field("TTL", ttl);
             }
-            Answer::LeaseTimeToLive(response, _) => {
-                self.header(answer.header());
+            CommandResult::LeaseTimeToLive(response, _) => {
+                self.header(result.header());
                 self.lease("ID", response.id);
                 self.field("TTL", response.ttl);
                 self.field("GrantedTTL", response.granted_ttl);
                 response.keys.iter().for_each(|key| self.text("Key", key));
             }
-            Answer::LeaseList(response) => {
-                self.header(answer.header());
+            CommandResult::LeaseList(response) => {
+                self.header(result.header());
                 response.leases.iter().for_each(|lease| self.lease("ID", lease.id));
             }
-            Answer::MemberList(response) => {
-                self.header(answer.header());
+            CommandResult::MemberList(response) => {
+                self.header(result.header());
                 response.members.iter().for_each(|member| self.member(member));
             }
-            Answer::EndpointHealth(endpoints) => endpoints.iter().for_each(|one| self.health(one)),
-            Answer::EndpointStatus(endpoints) => {
+            CommandResult::EndpointHealth(endpoints) => {
+                endpoints.iter().for_each(|one| self.health(one))
+            }
+            CommandResult::EndpointStatus(endpoints) => {
                 endpoints.iter().for_each(|(endpoint, status)| self.status(endpoint, status));
             }
-            Answer::EndpointHashKv(endpoints) => {
+            CommandResult::EndpointHashKv(endpoints) => {
                 endpoints.iter().for_each(|(endpoint, response)| self.hash_kv(endpoint, response));
             }
-            Answer::Alarm(response) => {
-                self.header(answer.header());
+            CommandResult::Alarm(response) => {
+                self.header(result.header());
                 response.alarms.iter().for_each(|alarm| self.alarm(alarm));
             }
-            Answer::RoleGet(_, response) => {
-                self.header(answer.header());
+            CommandResult::RoleGet(_, response) => {
+                self.header(result.header());
                 for permission in &response.perm {
                     // etcdctl prints two spaces here.
                     line(
@@ -68,33 +70,33 @@ impl Fields<'_> {
                     self.text("RangeEnd", &permission.range_end);
                 }
             }
-            Answer::RoleList(response) => {
-                self.header(answer.header());
+            CommandResult::RoleList(response) => {
+                self.header(result.header());
                 let roles =
                     response.roles.iter().map(|role| format!(" {}", quote(role.as_bytes())));
                 line(self.out, format_args!("\"Roles\" :{}", roles.collect::<String>()));
             }
-            Answer::LeaseRevoke(..)
-            | Answer::RoleAdd(..)
-            | Answer::RoleDelete(..)
-            | Answer::RoleGrantPermission(..)
-            | Answer::RoleRevokePermission(..)
-            | Answer::UserAdd(..)
-            | Answer::UserChangePassword(_)
-            | Answer::UserGrantRole(..)
-            | Answer::UserRevokeRole(..)
-            | Answer::UserDelete(..) => self.header(answer.header()),
-            Answer::MemberAdd(_)
-            | Answer::MemberRemove(..)
-            | Answer::MemberUpdate(..)
-            | Answer::MemberPromote(..)
-            | Answer::MoveLeader(..)
-            | Answer::DowngradeValidate(_)
-            | Answer::DowngradeEnable(_)
-            | Answer::DowngradeCancel(_)
-            | Answer::UserGet(..)
-            | Answer::UserList(_)
-            | Answer::AuthStatus(_) => return false,
+            CommandResult::LeaseRevoke(..)
+            | CommandResult::RoleAdd(..)
+            | CommandResult::RoleDelete(..)
+            | CommandResult::RoleGrantPermission(..)
+            | CommandResult::RoleRevokePermission(..)
+            | CommandResult::UserAdd(..)
+            | CommandResult::UserChangePassword(_)
+            | CommandResult::UserGrantRole(..)
+            | CommandResult::UserRevokeRole(..)
+            | CommandResult::UserDelete(..) => self.header(result.header()),
+            CommandResult::MemberAdd(_)
+            | CommandResult::MemberRemove(..)
+            | CommandResult::MemberUpdate(..)
+            | CommandResult::MemberPromote(..)
+            | CommandResult::MoveLeader(..)
+            | CommandResult::DowngradeValidate(_)
+            | CommandResult::DowngradeEnable(_)
+            | CommandResult::DowngradeCancel(_)
+            | CommandResult::UserGet(..)
+            | CommandResult::UserList(_)
+            | CommandResult::AuthStatus(_) => return false,
         }
         true
     }

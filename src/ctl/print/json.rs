@@ -1,7 +1,7 @@
 //! `--write-out=json`: the response as Go's `encoding/json` writes its struct. Unlike in the gateway's JSON, integers
 //! and enums are JSON numbers, and field names are spelled as in the struct.
 
-use super::Answer;
+use super::CommandResult;
 use crate::gateway::{Escape, string};
 use crate::proto::authpb::Permission;
 use crate::proto::etcdserverpb::response_op::Response;
@@ -13,93 +13,95 @@ use std::io::Write;
 
 /// Prints the response as JSON. With `hex`, member and cluster IDs are hexadecimal strings, but as in etcdctl only in
 /// responses of `member` commands.
-pub fn answer(answer: &Answer<'_>, hex: bool, out: &mut Vec<u8>) {
-    match answer {
-        Answer::EndpointHealth(endpoints) => list_or_null(endpoints, out, |json, health| {
+pub fn print_result(result: &CommandResult<'_>, hex: bool, out: &mut Vec<u8>) {
+    match result {
+        CommandResult::EndpointHealth(endpoints) => list_or_null(endpoints, out, |json, health| {
             json.always_text("endpoint", &health.endpoint);
             json.always("health", health.is_healthy);
             json.always_text("took", &health.took);
             json.text("error", &health.error);
         }),
-        Answer::EndpointStatus(endpoints) => {
+        CommandResult::EndpointStatus(endpoints) => {
             list_or_null(endpoints, out, |json, (name, status)| {
                 json.always_text("Endpoint", name);
                 json.object("Status", |json| self::status(json, status));
             })
         }
-        Answer::EndpointHashKv(endpoints) => list_or_null(endpoints, out, |json, (name, hash)| {
-            json.always_text("Endpoint", name);
-            json.object("HashKV", |json| hash_kv(json, hash));
-        }),
-        _ => Json::write(out, |json| response(json, answer, hex)),
+        CommandResult::EndpointHashKv(endpoints) => {
+            list_or_null(endpoints, out, |json, (name, hash)| {
+                json.always_text("Endpoint", name);
+                json.object("HashKV", |json| hash_kv(json, hash));
+            })
+        }
+        _ => Json::write(out, |json| response(json, result, hex)),
     }
     out.push(b'\n');
 }
 
-fn response(json: &mut Json<'_>, answer: &Answer<'_>, hex: bool) {
-    match answer {
-        Answer::Watch(response) => return watch(json, response),
+fn response(json: &mut Json<'_>, result: &CommandResult<'_>, hex: bool) {
+    match result {
+        CommandResult::Watch(response) => return watch(json, response),
         // Lease responses have the header's fields inline, not in a nested object.
-        Answer::LeaseGrant(response) => {
-            header(json, answer.header());
+        CommandResult::LeaseGrant(response) => {
+            header(json, result.header());
             json.always("ID", response.id);
             json.always("TTL", response.ttl);
             return json.always_text("Error", &response.error);
         }
-        Answer::LeaseKeepAlive(response) => {
-            header(json, answer.header());
+        CommandResult::LeaseKeepAlive(response) => {
+            header(json, result.header());
             json.always("ID", response.id);
             return json.always("TTL", response.ttl);
         }
-        Answer::LeaseTimeToLive(response, _) => {
-            header(json, answer.header());
+        CommandResult::LeaseTimeToLive(response, _) => {
+            header(json, result.header());
             return time_to_live(json, response);
         }
-        Answer::LeaseList(response) => {
-            header(json, answer.header());
+        CommandResult::LeaseList(response) => {
+            header(json, result.header());
             return json.always_list("leases", &response.leases, |json, lease| {
                 json.always("id", lease.id);
             });
         }
-        Answer::MemberAdd(_)
-        | Answer::MemberRemove(..)
-        | Answer::MemberUpdate(..)
-        | Answer::MemberPromote(..)
-        | Answer::MemberList(_)
+        CommandResult::MemberAdd(_)
+        | CommandResult::MemberRemove(..)
+        | CommandResult::MemberUpdate(..)
+        | CommandResult::MemberPromote(..)
+        | CommandResult::MemberList(_)
             if hex =>
         {
-            return members_in_hex(json, answer);
+            return members_in_hex(json, result);
         }
-        Answer::Get(response) => return get(json, response),
-        Answer::Put(response) => return put(json, response),
-        Answer::Delete(response) => return delete(json, response),
-        Answer::Txn(response) => return txn(json, response),
+        CommandResult::Get(response) => return get(json, response),
+        CommandResult::Put(response) => return put(json, response),
+        CommandResult::Delete(response) => return delete(json, response),
+        CommandResult::Txn(response) => return txn(json, response),
         _ => {}
     }
-    json.optional("header", answer.header(), |json, value| header(json, Some(value)));
-    match answer {
-        Answer::MemberAdd(pb::MemberAddResponse { member: added, members, .. }) => {
+    json.optional("header", result.header(), |json, value| header(json, Some(value)));
+    match result {
+        CommandResult::MemberAdd(pb::MemberAddResponse { member: added, members, .. }) => {
             json.optional("member", added.as_ref(), member);
             json.list("members", members, member);
         }
-        Answer::MemberRemove(_, pb::MemberRemoveResponse { members, .. })
-        | Answer::MemberUpdate(_, pb::MemberUpdateResponse { members, .. })
-        | Answer::MemberPromote(_, pb::MemberPromoteResponse { members, .. })
-        | Answer::MemberList(pb::MemberListResponse { members, .. }) => {
+        CommandResult::MemberRemove(_, pb::MemberRemoveResponse { members, .. })
+        | CommandResult::MemberUpdate(_, pb::MemberUpdateResponse { members, .. })
+        | CommandResult::MemberPromote(_, pb::MemberPromoteResponse { members, .. })
+        | CommandResult::MemberList(pb::MemberListResponse { members, .. }) => {
             json.list("members", members, member);
         }
-        Answer::Alarm(response) => json.list("alarms", &response.alarms, |json, alarm| {
+        CommandResult::Alarm(response) => json.list("alarms", &response.alarms, |json, alarm| {
             json.number("memberID", alarm.member_id);
             json.number("alarm", alarm.alarm);
         }),
-        Answer::DowngradeValidate(response)
-        | Answer::DowngradeEnable(response)
-        | Answer::DowngradeCancel(response) => json.text("version", &response.version),
-        Answer::RoleGet(_, response) => json.list("perm", &response.perm, permission),
-        Answer::RoleList(response) => json.texts("roles", &response.roles),
-        Answer::UserGet(_, response) => json.texts("roles", &response.roles),
-        Answer::UserList(response) => json.texts("users", &response.users),
-        Answer::AuthStatus(response) => {
+        CommandResult::DowngradeValidate(response)
+        | CommandResult::DowngradeEnable(response)
+        | CommandResult::DowngradeCancel(response) => json.text("version", &response.version),
+        CommandResult::RoleGet(_, response) => json.list("perm", &response.perm, permission),
+        CommandResult::RoleList(response) => json.texts("roles", &response.roles),
+        CommandResult::UserGet(_, response) => json.texts("roles", &response.roles),
+        CommandResult::UserList(response) => json.texts("users", &response.users),
+        CommandResult::AuthStatus(response) => {
             json.flag("enabled", response.enabled);
             json.number("authRevision", response.auth_revision);
         }
@@ -207,23 +209,23 @@ fn member_in_hex(json: &mut Json<'_>, member: &pb::Member) {
     rest_of_member(json, member);
 }
 
-fn members_in_hex(json: &mut Json<'_>, answer: &Answer<'_>) {
-    let header = answer.header().copied().unwrap_or_default();
+fn members_in_hex(json: &mut Json<'_>, result: &CommandResult<'_>) {
+    let header = result.header().copied().unwrap_or_default();
     json.object("header", |json| {
         json.always_text("cluster_id", &format!("{:x}", header.cluster_id));
         json.always_text("member_id", &format!("{:x}", header.member_id));
         json.number("revision", header.revision);
         json.number("raft_term", header.raft_term);
     });
-    let members = match answer {
-        Answer::MemberAdd(response) => {
+    let members = match result {
+        CommandResult::MemberAdd(response) => {
             json.optional("member", response.member.as_ref(), member_in_hex);
             &response.members
         }
-        Answer::MemberRemove(_, response) => &response.members,
-        Answer::MemberUpdate(_, response) => &response.members,
-        Answer::MemberPromote(_, response) => &response.members,
-        Answer::MemberList(response) => &response.members,
+        CommandResult::MemberRemove(_, response) => &response.members,
+        CommandResult::MemberUpdate(_, response) => &response.members,
+        CommandResult::MemberPromote(_, response) => &response.members,
+        CommandResult::MemberList(response) => &response.members,
         other => unreachable!("{other:?} has no members"),
     };
     json.always_list("members", members, member_in_hex);

@@ -20,6 +20,8 @@ use std::io::Write;
 
 pub use rows::size;
 
+pub use super::compat::print::*;
+
 /// The value of `--write-out`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
@@ -32,7 +34,7 @@ pub enum Format {
 
 /// The result of a command, ready to print. Values next to a response are arguments of the request.
 #[derive(Clone, Copy, Debug)]
-pub enum Answer<'a> {
+pub enum CommandResult<'a> {
     Get(&'a pb::RangeResponse),
     Put(&'a pb::PutResponse),
     Delete(&'a pb::DeleteRangeResponse),
@@ -126,66 +128,70 @@ impl Printer {
     }
 
     /// Appends the formatted response to `text`. Fails if the format does not support this kind of response.
-    pub fn print(&self, answer: &Answer<'_>, text: &mut Text) -> Result<(), String> {
+    pub fn print(&self, result: &CommandResult<'_>, text: &mut Text) -> Result<(), String> {
         let Printer { format, hex, value_only } = *self;
         let (is_known, name) = match format {
             Format::Simple => {
-                simple::Simple { hex, value_only, text }.answer(answer);
+                simple::Simple { hex, value_only, text }.print_result(result);
                 return Ok(());
             }
-            Format::Fields => (fields::Fields { hex, out: &mut text.out }.answer(answer), "fields"),
+            Format::Fields => {
+                (fields::Fields { hex, out: &mut text.out }.print_result(result), "fields")
+            }
             Format::Json => {
-                json::answer(answer, hex, &mut text.out);
+                json::print_result(result, hex, &mut text.out);
                 return Ok(());
             }
-            Format::Table => (table::answer(answer, &mut text.out), "table"),
-            Format::Protobuf => (protobuf::answer(answer, &mut text.out), "protobuf"),
+            Format::Table => (table::print_result(result, &mut text.out), "table"),
+            Format::Protobuf => (protobuf::print_result(result, &mut text.out), "protobuf"),
         };
         if is_known { Ok(()) } else { Err(format!("{name} not supported as output format")) }
     }
 }
 
-impl<'a> Answer<'a> {
+impl<'a> CommandResult<'a> {
     /// The response header. `None` for `endpoint` commands, which have one header per endpoint.
     fn header(&self) -> Option<&'a pb::ResponseHeader> {
         let header = match self {
-            Answer::Get(response) => &response.header,
-            Answer::Put(response) => &response.header,
-            Answer::Delete(response) => &response.header,
-            Answer::Txn(response) => &response.header,
-            Answer::Watch(response) => &response.header,
-            Answer::LeaseGrant(response) => &response.header,
-            Answer::LeaseRevoke(_, response) => &response.header,
-            Answer::LeaseKeepAlive(response) => &response.header,
-            Answer::LeaseTimeToLive(response, _) => &response.header,
-            Answer::LeaseList(response) => &response.header,
-            Answer::MemberAdd(response) => &response.header,
-            Answer::MemberRemove(_, response) => &response.header,
-            Answer::MemberUpdate(_, response) => &response.header,
-            Answer::MemberPromote(_, response) => &response.header,
-            Answer::MemberList(response) => &response.header,
-            Answer::EndpointHealth(_) | Answer::EndpointStatus(_) | Answer::EndpointHashKv(_) => {
+            CommandResult::Get(response) => &response.header,
+            CommandResult::Put(response) => &response.header,
+            CommandResult::Delete(response) => &response.header,
+            CommandResult::Txn(response) => &response.header,
+            CommandResult::Watch(response) => &response.header,
+            CommandResult::LeaseGrant(response) => &response.header,
+            CommandResult::LeaseRevoke(_, response) => &response.header,
+            CommandResult::LeaseKeepAlive(response) => &response.header,
+            CommandResult::LeaseTimeToLive(response, _) => &response.header,
+            CommandResult::LeaseList(response) => &response.header,
+            CommandResult::MemberAdd(response) => &response.header,
+            CommandResult::MemberRemove(_, response) => &response.header,
+            CommandResult::MemberUpdate(_, response) => &response.header,
+            CommandResult::MemberPromote(_, response) => &response.header,
+            CommandResult::MemberList(response) => &response.header,
+            CommandResult::EndpointHealth(_)
+            | CommandResult::EndpointStatus(_)
+            | CommandResult::EndpointHashKv(_) => {
                 return None;
             }
-            Answer::MoveLeader(_, _, response) => &response.header,
-            Answer::Alarm(response) => &response.header,
-            Answer::DowngradeValidate(response)
-            | Answer::DowngradeEnable(response)
-            | Answer::DowngradeCancel(response) => &response.header,
-            Answer::RoleAdd(_, response) => &response.header,
-            Answer::RoleGet(_, response) => &response.header,
-            Answer::RoleDelete(_, response) => &response.header,
-            Answer::RoleList(response) => &response.header,
-            Answer::RoleGrantPermission(_, response) => &response.header,
-            Answer::RoleRevokePermission(_, _, _, response) => &response.header,
-            Answer::UserAdd(_, response) => &response.header,
-            Answer::UserGet(_, response) => &response.header,
-            Answer::UserList(response) => &response.header,
-            Answer::UserChangePassword(response) => &response.header,
-            Answer::UserGrantRole(_, _, response) => &response.header,
-            Answer::UserRevokeRole(_, _, response) => &response.header,
-            Answer::UserDelete(_, response) => &response.header,
-            Answer::AuthStatus(response) => &response.header,
+            CommandResult::MoveLeader(_, _, response) => &response.header,
+            CommandResult::Alarm(response) => &response.header,
+            CommandResult::DowngradeValidate(response)
+            | CommandResult::DowngradeEnable(response)
+            | CommandResult::DowngradeCancel(response) => &response.header,
+            CommandResult::RoleAdd(_, response) => &response.header,
+            CommandResult::RoleGet(_, response) => &response.header,
+            CommandResult::RoleDelete(_, response) => &response.header,
+            CommandResult::RoleList(response) => &response.header,
+            CommandResult::RoleGrantPermission(_, response) => &response.header,
+            CommandResult::RoleRevokePermission(_, _, _, response) => &response.header,
+            CommandResult::UserAdd(_, response) => &response.header,
+            CommandResult::UserGet(_, response) => &response.header,
+            CommandResult::UserList(response) => &response.header,
+            CommandResult::UserChangePassword(response) => &response.header,
+            CommandResult::UserGrantRole(_, _, response) => &response.header,
+            CommandResult::UserRevokeRole(_, _, response) => &response.header,
+            CommandResult::UserDelete(_, response) => &response.header,
+            CommandResult::AuthStatus(response) => &response.header,
         };
         header.as_ref()
     }

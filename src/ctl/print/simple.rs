@@ -1,6 +1,6 @@
 //! `--write-out=simple`: the default format, for people and for scripts that need raw keys and values.
 
-use super::{Answer, Health, Text, alarm_name, line, rows};
+use super::{CommandResult, Health, Text, alarm_name, line, rows};
 use crate::proto::authpb::{Permission, permission::Type};
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::{etcdserverpb as pb, mvccpb};
@@ -15,41 +15,51 @@ pub struct Simple<'a> {
 }
 
 impl Simple<'_> {
-    pub fn answer(&mut self, answer: &Answer<'_>) {
-        match answer {
-            Answer::Get(response) => self.kvs(&response.kvs),
-            Answer::Put(response) => self.put(response),
-            Answer::Delete(response) => self.delete(response),
-            Answer::Txn(response) => self.txn(response),
-            Answer::Watch(response) => response.events.iter().for_each(|event| self.event(event)),
-            Answer::LeaseTimeToLive(response, keys) => self.time_to_live(response, *keys),
-            Answer::LeaseList(response) => {
+    pub fn print_result(&mut self, result: &CommandResult<'_>) {
+        match result {
+            CommandResult::Get(response) => self.kvs(&response.kvs),
+            CommandResult::Put(response) => self.put(response),
+            CommandResult::Delete(response) => self.delete(response),
+            CommandResult::Txn(response) => self.txn(response),
+            CommandResult::Watch(response) => {
+                response.events.iter().for_each(|event| self.event(event))
+            }
+            CommandResult::LeaseTimeToLive(response, keys) => self.time_to_live(response, *keys),
+            CommandResult::LeaseList(response) => {
                 self.line(format_args!("found {} leases", response.leases.len()));
                 response
                     .leases
                     .iter()
                     .for_each(|lease| self.line(format_args!("{:016x}", lease.id)));
             }
-            Answer::MemberList(response) => {
+            CommandResult::MemberList(response) => {
                 response.members.iter().for_each(|member| self.row(&rows::member(member)));
             }
-            Answer::EndpointHealth(endpoints) => endpoints.iter().for_each(|one| self.health(one)),
-            Answer::EndpointStatus(endpoints) => {
+            CommandResult::EndpointHealth(endpoints) => {
+                endpoints.iter().for_each(|one| self.health(one))
+            }
+            CommandResult::EndpointStatus(endpoints) => {
                 endpoints.iter().for_each(|endpoint| self.row(&rows::status(endpoint)));
             }
-            Answer::EndpointHashKv(endpoints) => {
+            CommandResult::EndpointHashKv(endpoints) => {
                 endpoints.iter().for_each(|endpoint| self.row(&rows::hash_kv(endpoint)));
             }
-            Answer::Alarm(response) => response.alarms.iter().for_each(|alarm| self.alarm(alarm)),
-            Answer::RoleGet(role, response) => self.role(role, &response.perm),
-            Answer::RoleList(response) => response.roles.iter().for_each(|role| self.line(role)),
-            Answer::UserList(response) => response.users.iter().for_each(|user| self.line(user)),
-            Answer::AuthStatus(response) => {
+            CommandResult::Alarm(response) => {
+                response.alarms.iter().for_each(|alarm| self.alarm(alarm))
+            }
+            CommandResult::RoleGet(role, response) => self.role(role, &response.perm),
+            CommandResult::RoleList(response) => {
+                response.roles.iter().for_each(|role| self.line(role))
+            }
+            CommandResult::UserList(response) => {
+                response.users.iter().for_each(|user| self.line(user))
+            }
+            CommandResult::AuthStatus(response) => {
                 self.line(format_args!("Authentication Status: {}", response.enabled));
                 self.line(format_args!("AuthRevision: {}", response.auth_revision));
             }
-            Answer::RoleRevokePermission(role, key, end, _) => self.revoked(role, key, end),
-            _ => self.line(done(answer)),
+            CommandResult::RoleRevokePermission(role, key, end, _) => self.revoked(role, key, end),
+            _ => self.line(done(result)),
         }
     }
 
@@ -202,49 +212,55 @@ impl Simple<'_> {
 }
 
 /// Returns the confirmation message of a successful command.
-fn done(answer: &Answer<'_>) -> String {
-    let cluster = answer.header().map_or(0, |header| header.cluster_id);
+fn done(result: &CommandResult<'_>) -> String {
+    let cluster = result.header().map_or(0, |header| header.cluster_id);
     let downgrade = |what: &str, response: &pb::DowngradeResponse| {
         format!("Downgrade {what} success, cluster version {}", response.version)
     };
-    match answer {
-        Answer::LeaseGrant(pb::LeaseGrantResponse { id, ttl, .. }) => {
+    match result {
+        CommandResult::LeaseGrant(pb::LeaseGrantResponse { id, ttl, .. }) => {
             format!("lease {id:016x} granted with TTL({ttl}s)")
         }
-        Answer::LeaseRevoke(id, _) => format!("lease {id:016x} revoked"),
-        Answer::LeaseKeepAlive(pb::LeaseKeepAliveResponse { id, ttl, .. }) => {
+        CommandResult::LeaseRevoke(id, _) => format!("lease {id:016x} revoked"),
+        CommandResult::LeaseKeepAlive(pb::LeaseKeepAliveResponse { id, ttl, .. }) => {
             format!("lease {id:016x} keepalived with TTL({ttl})")
         }
-        Answer::MemberAdd(response) => {
+        CommandResult::MemberAdd(response) => {
             let member = response.member.clone().unwrap_or_default();
             let learner = if member.is_learner { "as learner " } else { "" };
             format!("Member {:16x} added {learner}to cluster {cluster:16x}", member.id)
         }
-        Answer::MemberRemove(id, _) => {
+        CommandResult::MemberRemove(id, _) => {
             format!("Member {id:16x} removed from cluster {cluster:16x}")
         }
-        Answer::MemberUpdate(id, _) => format!("Member {id:16x} updated in cluster {cluster:16x}"),
-        Answer::MemberPromote(id, _) => {
+        CommandResult::MemberUpdate(id, _) => {
+            format!("Member {id:16x} updated in cluster {cluster:16x}")
+        }
+        CommandResult::MemberPromote(id, _) => {
             format!("Member {id:16x} promoted in cluster {cluster:16x}")
         }
-        Answer::MoveLeader(from, to, _) => {
+        CommandResult::MoveLeader(from, to, _) => {
             format!("Leadership transferred from {from:x} to {to:x}")
         }
-        Answer::DowngradeValidate(response) => downgrade("validate", response),
-        Answer::DowngradeEnable(response) => downgrade("enable", response),
-        Answer::DowngradeCancel(response) => downgrade("cancel", response),
-        Answer::RoleAdd(role, _) => format!("Role {role} created"),
-        Answer::RoleDelete(role, _) => format!("Role {role} deleted"),
-        Answer::RoleGrantPermission(role, _) => format!("Role {role} updated"),
-        Answer::UserAdd(user, _) => format!("User {user} created"),
-        Answer::UserGet(user, response) => {
+        CommandResult::DowngradeValidate(response) => downgrade("validate", response),
+        CommandResult::DowngradeEnable(response) => downgrade("enable", response),
+        CommandResult::DowngradeCancel(response) => downgrade("cancel", response),
+        CommandResult::RoleAdd(role, _) => format!("Role {role} created"),
+        CommandResult::RoleDelete(role, _) => format!("Role {role} deleted"),
+        CommandResult::RoleGrantPermission(role, _) => format!("Role {role} updated"),
+        CommandResult::UserAdd(user, _) => format!("User {user} created"),
+        CommandResult::UserGet(user, response) => {
             let roles: String = response.roles.iter().map(|role| format!(" {role}")).collect();
             format!("User: {user}\nRoles:{roles}")
         }
-        Answer::UserChangePassword(_) => "Password updated".to_owned(),
-        Answer::UserGrantRole(user, role, _) => format!("Role {role} is granted to user {user}"),
-        Answer::UserRevokeRole(user, role, _) => format!("Role {role} is revoked from user {user}"),
-        Answer::UserDelete(user, _) => format!("User {user} deleted"),
+        CommandResult::UserChangePassword(_) => "Password updated".to_owned(),
+        CommandResult::UserGrantRole(user, role, _) => {
+            format!("Role {role} is granted to user {user}")
+        }
+        CommandResult::UserRevokeRole(user, role, _) => {
+            format!("Role {role} is revoked from user {user}")
+        }
+        CommandResult::UserDelete(user, _) => format!("User {user} deleted"),
         other => unreachable!("{other:?} is more than a line"),
     }
 }

@@ -1,15 +1,17 @@
 //! `--write-out=table`: tables with box-drawing borders. Each column is as wide as its widest cell.
 
-use super::{Answer, rows};
+use super::{CommandResult, rows};
 use unicode_width::UnicodeWidthStr;
 
+pub use crate::ctl::compat::table::*;
+
 /// Prints the response as a table. Returns false if this format does not support it.
-pub fn answer(answer: &Answer<'_>, out: &mut Vec<u8>) -> bool {
-    let text = match answer {
-        Answer::MemberList(response) => table(rows::MEMBER, &response.members, rows::member),
-        Answer::EndpointHealth(endpoints) => table(rows::HEALTH, endpoints, rows::health),
-        Answer::EndpointStatus(endpoints) => table(rows::STATUS, endpoints, rows::status),
-        Answer::EndpointHashKv(endpoints) => table(rows::HASH_KV, endpoints, rows::hash_kv),
+pub fn print_result(result: &CommandResult<'_>, out: &mut Vec<u8>) -> bool {
+    let text = match result {
+        CommandResult::MemberList(response) => table(rows::MEMBER, &response.members, rows::member),
+        CommandResult::EndpointHealth(endpoints) => table(rows::HEALTH, endpoints, rows::health),
+        CommandResult::EndpointStatus(endpoints) => table(rows::STATUS, endpoints, rows::status),
+        CommandResult::EndpointHashKv(endpoints) => table(rows::HASH_KV, endpoints, rows::hash_kv),
         _ => return false,
     };
     out.extend_from_slice(text.as_bytes());

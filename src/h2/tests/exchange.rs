@@ -88,7 +88,7 @@ fn data_frame_within_one_read_is_not_copied() {
     assert_eq!(data.as_ptr(), input[data_at..].as_ptr());
 }
 
-fn head_of(connection: &mut Connection, stream: u32, block: &[u8]) -> Arc<RequestHead> {
+fn head_of(connection: &mut Connection, stream: u32, block: &[u8]) -> Arc<RequestHeaders> {
     let headers = frame(Kind::Headers, EH | ES, stream, block);
     connection.receive(Bytes::from(headers), 0).unwrap();
     match events(connection).pop() {
@@ -143,7 +143,8 @@ fn requests_differing_only_in_timeout_share_cached_headers() {
         connection.reset(StreamId(2 * round + 1), ErrorCode::CANCEL);
         output(&mut connection);
     }
-    let is_shared = |pair: &[Arc<RequestHead>]| std::ptr::eq::<CommonHead>(&**pair[0], &**pair[1]);
+    let is_shared =
+        |pair: &[Arc<RequestHeaders>]| std::ptr::eq::<CommonHeaders>(&**pair[0], &**pair[1]);
     let shared = heads.windows(2).filter(|pair| is_shared(pair)).count();
     // Sharing breaks only when entries are evicted from the dynamic table and inserted again.
     assert!(shared > 450, "{shared} of 500 shared");

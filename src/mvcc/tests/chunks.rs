@@ -1,8 +1,8 @@
 //! Values that are stored in chunks. The random tests also cover such values.
 
 use super::fixture::Fixture;
-use crate::mvcc::keys::{PIECES, REV};
-use crate::mvcc::{Progress, Revision, pieces};
+use crate::mvcc::keys::{CHUNKS, REV};
+use crate::mvcc::{Progress, Revision, chunks};
 
 fn value(len: usize, seed: usize) -> String {
     (0..len).map(|at| char::from(b'!' + ((at + seed) % 89) as u8)).collect()
@@ -33,14 +33,14 @@ fn chunked_records_reassemble_to_the_original_bytes() {
             (filled(len, 20, true), filled(len, 20, false), Fixture::new());
         cut.reopen();
         let (cut, whole) = (cut.store.view(), whole.store.view());
-        assert_eq!((cut.weight(PIECES), whole.entries(PIECES)), (20, 0), "{len}");
-        assert_eq!(pieces::uncut_size(cut, REV), (whole.entries(REV), whole.bytes(REV)));
+        assert_eq!((cut.counted(CHUNKS), whole.entries(CHUNKS)), (20, 0), "{len}");
+        assert_eq!(chunks::unchunked_size(cut, REV), (whole.entries(REV), whole.bytes(REV)));
         for key in (2..22).map(|main| Revision::new(main, 0).to_bytes()) {
             let record = whole.get(REV, &key).unwrap().unwrap();
-            assert!(pieces::put_cut(&mut copy.store, REV, &key, record).unwrap());
+            assert!(chunks::put_chunked(&mut copy.store, REV, &key, record).unwrap());
             for view in [cut, copy.store.view()] {
                 let stored = view.get(REV, &key).unwrap().unwrap();
-                assert_eq!(pieces::uncut(view, REV, &key, stored).unwrap(), record);
+                assert_eq!(chunks::unchunked(view, REV, &key, stored).unwrap(), record);
             }
         }
     }
@@ -52,7 +52,10 @@ fn compaction_removes_value_chunks() {
     let revision = fixture.delete("key/000000000001", "key0");
     fixture.compact(revision).unwrap();
     while fixture.mvcc.compact_step(&mut fixture.store, 7).unwrap() == Progress::More {}
-    assert_eq!((fixture.store.view().weight(PIECES), fixture.store.view().entries(PIECES)), (1, 2));
+    assert_eq!(
+        (fixture.store.view().counted(CHUNKS), fixture.store.view().entries(CHUNKS)),
+        (1, 2)
+    );
 }
 
 #[test]
@@ -63,6 +66,6 @@ fn missing_value_chunk_is_reported_as_corruption() {
         fixture.reader().stored(revision).unwrap().value().unwrap(),
         value(5_000, 0).as_bytes()
     );
-    assert!(fixture.store.delete(PIECES, &[&revision.to_bytes()[..], &[1]].concat()).unwrap());
+    assert!(fixture.store.delete(CHUNKS, &[&revision.to_bytes()[..], &[1]].concat()).unwrap());
     assert!(fixture.reader().stored(revision).unwrap().whole().is_err());
 }

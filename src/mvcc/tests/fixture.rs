@@ -4,7 +4,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use crate::mvcc::{
-    HashKv, HashKvValue, LargeAnswer, Mvcc, MvccError, Progress, Reader, Reply, Revision,
+    HashKv, HashKvValue, LargeResponse, Mvcc, MvccError, Progress, Reader, Reply, Revision,
 };
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
@@ -148,7 +148,7 @@ pub fn with_header(reader: &Reader<'_>, reply: Reply) -> Vec<u8> {
 /// Encodes a large response in steps of `keys_max` keys and `bytes_max` bytes.
 pub fn in_steps(
     reader: &Reader<'_>,
-    mut answer: LargeAnswer,
+    mut answer: LargeResponse,
     keys_max: u64,
     bytes_max: usize,
 ) -> Result<Vec<u8>, MvccError> {

@@ -10,7 +10,7 @@ use super::fixture::{
 };
 use super::model::{Change, Model, Rejected, in_interval};
 use crate::mvcc::{
-    Chunk, HashKv, Import, Interval, LargeAnswer, LargeRange, Mvcc, MvccError, Progress,
+    Chunk, HashKv, Import, Interval, LargeRange, LargeResponse, Mvcc, MvccError, Progress,
     RangeOutcome, RangeStream, Reader, Reply, Revision, Revisions, export, is_read_only,
 };
 use crate::proto::etcdserverpb::compare::TargetUnion;
@@ -243,7 +243,7 @@ impl Simulation {
                 let Fixture { store, mvcc, .. } = &mut self.responder;
                 let reply = mvcc.txn(store, &request, &lease_exists);
                 let Fixture { store, mvcc, .. } = &mut self.follower;
-                mvcc.txn_unanswered(store, &request, &lease_exists).ok();
+                mvcc.txn_without_response(store, &request, &lease_exists).ok();
                 let reader = self.responder.reader();
                 let reply = reply.map(|reply| with_header(&reader, reply)).map_err(rejected);
                 let expected = self.model.txn(&request, &lease_exists);
@@ -416,7 +416,7 @@ fn compare_read_txn(
         }
         Err(error) => assert_eq!(Err(error), expected, "{request:?}"),
     }
-    let response = LargeAnswer::of_txn(request.clone());
+    let response = LargeResponse::of_txn(request.clone());
     let sizes = (random.pick(&[1, 2, 1_000]), random.pick(&[0, 1, 60, 10_000]));
     let slices = in_steps(reader, response, sizes.0, sizes.1).map(|body| {
         let revision = reader.revisions().current;
@@ -525,14 +525,14 @@ fn run(seed: u64, alike: usize, steps: usize) {
             let fixture = &mut simulation.responder;
             fixture.store.commit(step as u64);
             pinned = Some((
-                fixture.store.snapshot(),
+                fixture.store.read_view(),
                 fixture.mvcc.revisions(),
                 simulation.model.clone(),
             ));
         }
-        if let Some((snapshot, revisions, model)) = &pinned {
+        if let Some((read_view, revisions, model)) = &pinned {
             let fixture = &simulation.responder;
-            let reader = fixture.mvcc.reader_at(fixture.store.view_at(snapshot), *revisions);
+            let reader = fixture.mvcc.reader_at(fixture.store.view_at(read_view), *revisions);
             compare_reads(&mut simulation.random, &reader, model);
         }
     }

@@ -5,7 +5,7 @@
 
 use super::events::EVENTS_FIELD;
 use super::{KeyRange, Limits, Sink, WatchHub, WatcherSlot};
-use crate::mvcc::{MvccError, Reader, Revision, Trial};
+use crate::mvcc::{MvccError, Reader, ResidencyProbe, Revision};
 
 /// A read job for one response to an unsynced watcher, and the job's result.
 pub struct Backlog {
@@ -26,7 +26,7 @@ pub struct Backlog {
 impl Backlog {
     /// Residency probe: touches the first pages that `read` needs.
     pub fn try_read(&self, reader: Reader<'_>) {
-        Trial::of_slice(reader, 64, 64 << 10).history(Revision::new(self.next, 0));
+        ResidencyProbe::of_slice(reader, 64, 64 << 10).history(Revision::new(self.next, 0));
     }
 
     /// Reads and encodes whole revisions. `reader` must show the state in which the hub created this job.

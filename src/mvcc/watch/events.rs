@@ -8,8 +8,8 @@ use std::ops::Range;
 use smallvec::SmallVec;
 
 use crate::mvcc::changes::Change;
+use crate::mvcc::chunks::Stored;
 use crate::mvcc::error::MvccError;
-use crate::mvcc::pieces::Stored;
 use crate::mvcc::reader::Reader;
 use crate::mvcc::revision::Revision;
 

@@ -3,8 +3,8 @@
 
 use super::events::EVENTS_FIELD;
 use crate::mvcc::changes::Change;
+use crate::mvcc::chunks::Stored;
 use crate::mvcc::error::MvccError;
-use crate::mvcc::pieces::Stored;
 use crate::mvcc::reader::Reader;
 use crate::mvcc::revision::Revision;
 

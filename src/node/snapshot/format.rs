@@ -1,7 +1,7 @@
 //! The wire format of a snapshot.
 //!
 //! ```text
-//! entry   tree u8 | weight u8 (0 or 1) | key length u32 LE | value length u32 LE | key | value
+//! entry   tree u8 | counted u8 (0 or 1) | key length u32 LE | value length u32 LE | key | value
 //! end     crc32c of all before, u32 LE
 //! ```
 //!
@@ -10,10 +10,10 @@
 
 use bytes::{Buf, BytesMut};
 
-use crate::mvcc::{MvccError, pieces};
-use crate::store::{Corruption, Snapshot, Store, TREES, Tree, View};
+use crate::mvcc::{MvccError, chunks};
+use crate::store::{Corruption, ReadView, Store, TREES, Tree, View};
 
-pub const ENTRY_HEAD_BYTES: usize = 10;
+pub const ENTRY_HEADER_BYTES: usize = 10;
 pub const END_BYTES: usize = 4;
 /// No store has a longer value. This limits how much a receiver buffers for one entry.
 const FIELD_BYTES_MAX: usize = crate::store::VALUE_BYTES_MAX;
@@ -21,15 +21,15 @@ const FIELD_BYTES_MAX: usize = crate::store::VALUE_BYTES_MAX;
 /// The total number of bytes that `Reader` produces for this view.
 pub fn length(view: View<'_>) -> u64 {
     let of_tree = |tree: u8| {
-        let (entries, bytes) = pieces::uncut_size(view, Tree(tree));
-        bytes + entries * ENTRY_HEAD_BYTES as u64
+        let (entries, bytes) = chunks::unchunked_size(view, Tree(tree));
+        bytes + entries * ENTRY_HEADER_BYTES as u64
     };
     (0..TREES as u8).map(of_tree).sum::<u64>() + END_BYTES as u64
 }
 
 /// Serializes a read view incrementally.
 pub struct Reader {
-    snapshot: Snapshot,
+    read_view: ReadView,
     /// The position of the last entry read: its tree, and its key (`None` at the start of a tree).
     tree: u8,
     key: Option<Vec<u8>>,
@@ -38,8 +38,8 @@ pub struct Reader {
 }
 
 impl Reader {
-    pub fn new(snapshot: Snapshot) -> Reader {
-        Reader { snapshot, tree: 0, key: None, crc: 0, is_done: false }
+    pub fn new(read_view: ReadView) -> Reader {
+        Reader { read_view, tree: 0, key: None, crc: 0, is_done: false }
     }
 
     pub fn is_done(&self) -> bool {
@@ -53,8 +53,8 @@ impl Reader {
         bytes: usize,
         out: &mut BytesMut,
     ) -> Result<(), Corruption> {
-        let snapshot = self.snapshot.clone();
-        let view = store.view_at(&snapshot);
+        let read_view = self.read_view.clone();
+        let view = store.view_at(&read_view);
         let (begin, end) = (out.len(), out.len() + bytes);
         while !self.is_done && out.len() < end {
             if usize::from(self.tree) == TREES {
@@ -79,7 +79,7 @@ impl Reader {
         let mut cursor = view.cursor(tree);
         cursor.read_ahead();
         let mut found = match &self.key {
-            None => pieces::uncut_size(view, tree).0 > 0 && cursor.first()?,
+            None => chunks::unchunked_size(view, tree).0 > 0 && cursor.first()?,
             Some(last) => {
                 cursor.seek(last)? && (cursor.key() != last.as_slice() || cursor.next()?)
             }
@@ -87,8 +87,8 @@ impl Reader {
         while found && out.len() < end {
             let (key, value) = (cursor.key(), cursor.value()?);
             let value =
-                pieces::uncut(view, tree, key, value).map_err(MvccError::into_corruption)?;
-            out.extend_from_slice(&[self.tree, cursor.weight().into()]);
+                chunks::unchunked(view, tree, key, value).map_err(MvccError::into_corruption)?;
+            out.extend_from_slice(&[self.tree, cursor.is_counted().into()]);
             out.extend_from_slice(&(key.len() as u32).to_le_bytes());
             out.extend_from_slice(&(value.len() as u32).to_le_bytes());
             out.extend_from_slice(key);
@@ -163,13 +163,13 @@ impl Writer {
     /// Puts the first buffered entry into `store`. Returns false if that entry is incomplete.
     fn put_one(&mut self, store: &mut Store) -> Result<bool, Malformed> {
         let mut head = &self.rest[..];
-        if head.len() < ENTRY_HEAD_BYTES {
+        if head.len() < ENTRY_HEADER_BYTES {
             return Ok(false);
         }
-        let (tree, weight) = (head.get_u8(), head.get_u8());
+        let (tree, is_counted) = (head.get_u8(), head.get_u8());
         let (key, value) = (head.get_u32_le() as usize, head.get_u32_le() as usize);
         if usize::from(tree) >= TREES
-            || weight > 1
+            || is_counted > 1
             || key > crate::store::KEY_BYTES_MAX
             || value > FIELD_BYTES_MAX
         {
@@ -181,11 +181,14 @@ impl Writer {
         let (key_bytes, rest) = head.split_at(key);
         let value_bytes = &rest[..value];
         let is_cut = self.may_cut
-            && pieces::put_cut(store, Tree(tree), key_bytes, value_bytes).map_err(|_| Malformed)?;
+            && chunks::put_chunked(store, Tree(tree), key_bytes, value_bytes)
+                .map_err(|_| Malformed)?;
         if !is_cut {
-            store.put(Tree(tree), key_bytes, value_bytes, weight == 1).map_err(|_| Malformed)?;
+            store
+                .put(Tree(tree), key_bytes, value_bytes, is_counted == 1)
+                .map_err(|_| Malformed)?;
         }
-        self.rest.advance(ENTRY_HEAD_BYTES + key + value);
+        self.rest.advance(ENTRY_HEADER_BYTES + key + value);
         Ok(true)
     }
 }
@@ -215,7 +218,7 @@ mod tests {
             let mut found = cursor.first().unwrap();
             while found {
                 let value = cursor.value().unwrap().to_vec();
-                entries.push((tree, cursor.key().to_vec(), value, cursor.weight()));
+                entries.push((tree, cursor.key().to_vec(), value, cursor.is_counted()));
                 found = cursor.next().unwrap();
             }
         }
@@ -226,9 +229,9 @@ mod tests {
     fn snapshot_round_trips_for_any_chunk_size() {
         for (read_bytes, chunk_bytes) in [(1, 1), (100, 7), (5000, 4096), (1 << 20, 1 << 20)] {
             let (_disk, mut store) = state(60);
-            let snapshot = store.snapshot();
+            let read_view = store.read_view();
             let expected = all(&store, store.view());
-            let mut reader = Reader::new(snapshot);
+            let mut reader = Reader::new(read_view);
             let mut bytes = BytesMut::new();
             let total = length(store.view());
             while !reader.is_done() {
@@ -253,7 +256,7 @@ mod tests {
     #[test]
     fn bit_flip_in_a_snapshot_is_detected() {
         let (_disk, mut store) = state(9);
-        let mut reader = Reader::new(store.snapshot());
+        let mut reader = Reader::new(store.read_view());
         let mut bytes = BytesMut::new();
         while !reader.is_done() {
             reader.read(&store, 1 << 20, &mut bytes).unwrap();

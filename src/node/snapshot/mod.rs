@@ -23,7 +23,7 @@ mod receive;
 mod send;
 mod window;
 
-pub use receive::Becoming;
+pub use receive::ImportParams;
 pub(super) use receive::Incoming;
 pub(super) use send::{Outgoing, Response};
 
@@ -40,7 +40,7 @@ pub enum SnapshotOp {
     Create,
     /// Like `Create`, but import the database that an etcd member has sent. If it is unusable, call
     /// `SnapshotDone::Unusable`.
-    Import(Box<Becoming>),
+    Import(Box<ImportParams>),
     /// Execute a `store::Op` on the new file.
     Store(store::OpId, store::Op),
     /// Rename the new file over the store in use, sync the directory, and call `SnapshotDone::Installed`. No operation

@@ -37,7 +37,7 @@ enum Stage {
 
 /// Parameters for importing an etcd member's snapshot as this member's store.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Becoming {
+pub struct ImportParams {
     /// The cluster and member IDs of the receiving member.
     pub cluster_id: u64,
     pub member_id: u64,
@@ -55,7 +55,7 @@ pub struct Incoming {
     meta: SnapshotMeta,
     writer: Writer,
     /// Set if the snapshot comes from an etcd member. Such a snapshot is already complete in a file.
-    becoming: Option<Box<Becoming>>,
+    becoming: Option<Box<ImportParams>>,
     /// Bytes acknowledged to the sender, which may send one window beyond them.
     acknowledged: u64,
     /// The new store, until it is durable.
@@ -164,7 +164,7 @@ impl Node {
             return self.send_snapshot_message(from, SnapshotMessage::Over { transfer: number });
         }
         let own = self.options.metadata;
-        let becoming = Becoming {
+        let becoming = ImportParams {
             cluster_id: own.cluster_id,
             member_id: own.member_id,
             position: (meta.position.index.0, meta.position.term.0),

@@ -254,7 +254,7 @@ impl Node {
         let (source, length) = if self.is_etcd(to) {
             (Source::Database(Box::new(Database::begin(&mut self.applier))), 0)
         } else {
-            let snapshot = self.applier.store.snapshot();
+            let snapshot = self.applier.store.read_view();
             let length = format::length(self.applier.store.view_at(&snapshot));
             (Source::State(Reader::new(snapshot)), length)
         };

@@ -14,7 +14,7 @@ fn lose_power(net: &mut Net, id: u64) {
 
 /// Checkpoints a member's store, and waits until the checkpoint is durable.
 pub(super) fn checkpoint(net: &mut Net, id: u64) {
-    net.node(id).background.checkpoint.demand();
+    net.node(id).background.checkpoint.request_run();
     let applied = net.node(id).applier.applied_index();
     net.until("a checkpoint", |net| net.node(id).applier.store.durable_mark() >= applied);
 }
@@ -273,7 +273,7 @@ fn force_new_cluster_can_be_repeated_after_a_crash() {
         net.start(leader);
         net.bed(leader).forces_new_cluster = false;
         net.stalled.insert(leader);
-        net.node(leader).background.checkpoint.demand();
+        net.node(leader).background.checkpoint.request_run();
         for _ in 0..steps {
             net.step();
         }

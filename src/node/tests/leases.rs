@@ -10,7 +10,7 @@ pub(super) fn grant(net: &mut Net, at: u64, lease: i64, ttl: i64) {
     net.until("a lease", |net| net.outcome(at, id).is_some_and(|result| result.is_ok()));
 }
 
-fn lease_response(net: &mut Net, at: u64, number: u64) -> LeaseAnswer {
+fn lease_response(net: &mut Net, at: u64, number: u64) -> LeaseResponse {
     let mut found = None;
     net.until("a lease response", |net| {
         let answers = &net.bed(at).output.lease_answers;
@@ -35,7 +35,8 @@ fn a_lease_outlives_its_leader_and_then_expires() {
     let next = net.leader();
     net.run(4_500);
     let asked = net.node(next).lease_time_to_live(LeaseId(77));
-    let LeaseAnswer::TimeToLive { granted_s, remaining_s } = lease_response(&mut net, next, asked)
+    let LeaseResponse::TimeToLive { granted_s, remaining_s } =
+        lease_response(&mut net, next, asked)
     else {
         panic!("another answer")
     };
@@ -53,9 +54,9 @@ fn follower_forwards_lease_keep_alive_and_time_to_live_to_the_leader() {
     for _ in 0..10 {
         net.run(2_000);
         let asked = net.node(follower).renew_lease(LeaseId(77));
-        assert_eq!(lease_response(&mut net, follower, asked), LeaseAnswer::Renewed { ttl_s: 5 });
+        assert_eq!(lease_response(&mut net, follower, asked), LeaseResponse::Renewed { ttl_s: 5 });
         let asked = net.node(follower).lease_time_to_live(LeaseId(77));
-        let LeaseAnswer::TimeToLive { granted_s: 5, remaining_s } =
+        let LeaseResponse::TimeToLive { granted_s: 5, remaining_s } =
             lease_response(&mut net, follower, asked)
         else {
             panic!("another answer")
@@ -64,9 +65,9 @@ fn follower_forwards_lease_keep_alive_and_time_to_live_to_the_leader() {
     }
     net.run(6_000);
     let asked = net.node(follower).renew_lease(LeaseId(77));
-    assert_eq!(lease_response(&mut net, follower, asked), LeaseAnswer::Renewed { ttl_s: 0 });
+    assert_eq!(lease_response(&mut net, follower, asked), LeaseResponse::Renewed { ttl_s: 0 });
     let asked = net.node(follower).lease_time_to_live(LeaseId(77));
-    let none = LeaseAnswer::TimeToLive { granted_s: -1, remaining_s: -1 };
+    let none = LeaseResponse::TimeToLive { granted_s: -1, remaining_s: -1 };
     assert_eq!(lease_response(&mut net, follower, asked), none);
 }
 
@@ -77,5 +78,5 @@ fn partitioned_leader_does_not_renew_leases() {
     grant(&mut net, leader, 77, 5);
     net.isolate(leader);
     let asked = net.node(leader).renew_lease(LeaseId(77));
-    assert_eq!(lease_response(&mut net, leader, asked), LeaseAnswer::Lost);
+    assert_eq!(lease_response(&mut net, leader, asked), LeaseResponse::Lost);
 }

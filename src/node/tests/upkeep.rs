@@ -45,7 +45,7 @@ fn lease_checkpoints_preserve_the_remaining_ttl_across_a_leader_change() {
     let asked = net.node(leader).renew_lease(LeaseId(8));
     net.until("it is renewed", |net| {
         let answers = &net.bed(leader).output.lease_answers;
-        answers.contains(&(asked, LeaseAnswer::Renewed { ttl_s: 60 }))
+        answers.contains(&(asked, LeaseResponse::Renewed { ttl_s: 60 }))
     });
     net.stop(leader);
     let next = net.leader();
@@ -105,7 +105,7 @@ fn first_renewal_in_a_term_clears_the_lease_checkpoint_on_etcd_members() {
         let asked = net.node(leader).renew_lease(LeaseId(7));
         net.until("it is renewed", |net| {
             let answers = &net.bed(leader).output.lease_answers;
-            answers.contains(&(asked, LeaseAnswer::Renewed { ttl_s: 60 }))
+            answers.contains(&(asked, LeaseResponse::Renewed { ttl_s: 60 }))
         });
         net.node(leader).applier.applied_index() - before
     };

@@ -12,11 +12,11 @@ use prost::Message as _;
 use serde::Deserialize;
 
 use super::http::{Body, HeaderParser, Malformed};
-use super::limits::{ANSWER_MS, PAGE_BYTES_MAX, REPORT_MS, SHORT_ANSWER_MS};
+use super::limits::{PAGE_BYTES_MAX, REPORT_MS, RESPONSE_TIMEOUT_MS, SHORT_RESPONSE_TIMEOUT_MS};
 use super::translate;
 use crate::etcd::members;
 use crate::etcd::messages::{
-    ConfState, LeaseInternal, LeaseQuestion, LeaseState, RaftMessage, Snapshot, SnapshotMetadata,
+    ConfState, LeaseInternal, LeaseRequest, LeaseState, RaftMessage, Snapshot, SnapshotMetadata,
     kind,
 };
 use crate::node::{PeerMessage, Refusal, SnapshotMessage};
@@ -137,13 +137,13 @@ impl RequestClient {
         match message {
             PeerMessage::LeaseRenew { context, lease } => {
                 let (context, lease) = (*context, *lease);
-                let content = LeaseQuestion { id: lease, keys: false }.encode_to_vec();
+                let content = LeaseRequest { id: lease, keys: false }.encode_to_vec();
                 let length = content.len() as u64;
                 put(Pending::Renewal { context, lease }, "POST", "/leases", &content, length);
             }
             PeerMessage::LeaseTimeToLive { context, lease } => {
                 let (context, lease) = (*context, *lease);
-                let inner = LeaseQuestion { id: lease, keys: false }.encode_to_vec().into();
+                let inner = LeaseRequest { id: lease, keys: false }.encode_to_vec().into();
                 let content = LeaseInternal { inner }.encode_to_vec();
                 let length = content.len() as u64;
                 let pending = Pending::TimeToLive { context, lease };
@@ -302,7 +302,9 @@ impl RequestClient {
         let since_us = *self.since_us.get_or_insert(now_us);
         let silent_ms = now_us.saturating_sub(since_us) / 1000;
         let is_long = matches!(pending, Pending::State { .. } | Pending::Hash { .. });
-        if self.is_aborted || silent_ms >= if is_long { ANSWER_MS } else { SHORT_ANSWER_MS } {
+        if self.is_aborted
+            || silent_ms >= if is_long { RESPONSE_TIMEOUT_MS } else { SHORT_RESPONSE_TIMEOUT_MS }
+        {
             return Err(PeerError::Silent(silent_ms));
         }
         if let Pending::State { transfer, sent, length } = pending

@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::limits::{CHUNK_LINE_BYTES_MAX, FIELDS_MAX, HEAD_BYTES_MAX};
+use super::limits::{CHUNK_LINE_BYTES_MAX, FIELDS_MAX, HEADER_BYTES_MAX};
 
 /// The input is not valid HTTP/1.1, or exceeds a size limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,7 +82,7 @@ impl HeaderParser {
         parse: impl Fn(&[u8]) -> Result<Option<(T, usize)>, Malformed>,
     ) -> Result<Option<T>, Malformed> {
         let before = self.buffered.len();
-        let take = (HEAD_BYTES_MAX - before).min(input.len());
+        let take = (HEADER_BYTES_MAX - before).min(input.len());
         self.buffered.extend_from_slice(&input[..take]);
         match parse(&self.buffered)? {
             Some((head, length)) => {
@@ -92,7 +92,7 @@ impl HeaderParser {
                 self.buffered.clear();
                 Ok(Some(head))
             }
-            None if self.buffered.len() == HEAD_BYTES_MAX => Err(Malformed),
+            None if self.buffered.len() == HEADER_BYTES_MAX => Err(Malformed),
             None => {
                 input.clear();
                 Ok(None)

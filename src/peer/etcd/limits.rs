@@ -1,7 +1,9 @@
 //! All limits for connections with etcd members, each with its origin.
 
+pub use crate::peer::compat::etcd_limits::*;
+
 /// Maximum header size of a request or response. Go's default for requests is 1 MiB; etcd members need less than 1 KiB.
-pub const HEAD_BYTES_MAX: usize = 32 << 10;
+pub const HEADER_BYTES_MAX: usize = 32 << 10;
 /// Maximum number of headers in a request or response. etcd sends about ten.
 pub const FIELDS_MAX: usize = 64;
 
@@ -9,7 +11,7 @@ pub const FIELDS_MAX: usize = 64;
 pub const MESSAGE_BYTES_MAX: usize = 512 << 20;
 
 /// Maximum size of the Raft message that precedes the snapshot data; etcd's limit.
-pub const STATE_HEAD_BYTES_MAX: usize = 64 << 20;
+pub const SNAPSHOT_HEADER_BYTES_MAX: usize = 64 << 20;
 
 /// Maximum number of entries in an append, as in ringd's own protocol. etcd limits appends to 1 MiB.
 pub const ENTRIES_MAX: usize = crate::peer::limits::ENTRIES_MAX;
@@ -32,20 +34,20 @@ pub const SILENCE_MS: u64 = 5_000;
 pub const HEARTBEAT_MS: u64 = 1_600;
 
 /// Response timeout for snapshot uploads and HashKV requests, both of which may cover many gigabytes.
-pub const ANSWER_MS: u64 = 10 * 60 * 1000;
+pub const RESPONSE_TIMEOUT_MS: u64 = 10 * 60 * 1000;
 
 /// Response timeout for all other requests, which block the requests queued after them; etcd's timeout.
-pub const SHORT_ANSWER_MS: u64 = 7_000;
+pub const SHORT_RESPONSE_TIMEOUT_MS: u64 = 7_000;
 
 /// Interval for telling the node that an etcd member is still processing the snapshot it received.
 pub const REPORT_MS: u64 = 1_000;
 
 /// Maximum body size of a request other than a member's Raft message; etcd's limit for lease requests.
-pub const QUESTION_BYTES_MAX: usize = 64 << 10;
+pub const REQUEST_BYTES_MAX: usize = 64 << 10;
 
 /// A peer request that the node has not answered after this long gets a timeout response. etcd retries for 7 s in
 /// total.
-pub const QUESTION_MS: u64 = 3_000;
+pub const REQUEST_TIMEOUT_MS: u64 = 3_000;
 
 /// A connection is closed after this long without a request. etcd does the same after 5 to 10 s.
 pub const IDLE_MS: u64 = 10_000;

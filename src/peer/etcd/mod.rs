@@ -10,9 +10,9 @@
 //! chunks.rs     reassembles fields that are split across reads
 //! stream.rs     the frames of both streams
 //! translate.rs  converts between etcd's and ringd's messages
-//! dialled.rs    an outbound connection to an etcd member
+//! outbound.rs   an outbound connection to an etcd member
 //! client.rs     requests to an etcd member: leases, hashes, snapshots
-//! served.rs     an inbound connection from an etcd member
+//! inbound.rs    an inbound connection from an etcd member
 //! requests.rs   requests that need the node: leases, hashes, promotions
 //! pages.rs      simple GET endpoints: members, versions
 //! ```
@@ -24,22 +24,24 @@
 mod chunks;
 mod client;
 mod decode;
-mod dialled;
 mod http;
+mod inbound;
 pub mod limits;
+mod outbound;
 mod pages;
 mod requests;
-mod served;
 mod stream;
 #[cfg(test)]
 mod tests;
 mod translate;
 
 pub use client::Ends;
-pub use dialled::Dialled;
-pub use pages::{MembersQuery, Told};
+pub use inbound::EtcdInbound;
+pub use outbound::EtcdOutbound;
+pub use pages::{LocalState, MembersQuery};
 pub use requests::{ASKER, KeysOf, connection_of};
-pub use served::Served;
+
+pub use super::compat::etcd::*;
 
 /// Whether a connection's first bytes are the start of an HTTP/1.1 request.
 pub fn is_request(first: &[u8]) -> bool {
@@ -47,6 +49,6 @@ pub fn is_request(first: &[u8]) -> bool {
 }
 
 /// Whether a connection's first bytes are the start of an HTTP/1.1 response.
-pub fn is_answer(first: &[u8]) -> bool {
+pub fn is_response(first: &[u8]) -> bool {
     first.starts_with(b"HTTP/1.")
 }

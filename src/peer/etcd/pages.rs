@@ -10,7 +10,7 @@ use crate::version::VERSION;
 
 /// Local state that is needed only for responses to etcd members.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Told<'a> {
+pub struct LocalState<'a> {
     /// The cluster version, or empty if it is not known yet.
     pub cluster_version: &'a str,
     pub is_downgrading: bool,
@@ -45,7 +45,7 @@ pub fn members(cluster: &Cluster) -> Page {
 
 /// Returns the response to a GET request for `path`.
 pub fn page(path: &str, roster: Roster<'_>) -> Page {
-    let Told { cluster_version, is_downgrading, has_leader, wall_ms, .. } = roster.told;
+    let LocalState { cluster_version, is_downgrading, has_leader, wall_ms, .. } = roster.told;
     let json = |content: String| (200, JSON, content.into_bytes());
     match path {
         "/members" => members(roster.cluster),

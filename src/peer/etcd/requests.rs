@@ -9,9 +9,9 @@ use prost::Message as _;
 use serde::Deserialize;
 
 use super::http::Request;
-use super::limits::QUESTION_MS;
+use super::limits::REQUEST_TIMEOUT_MS;
 use super::pages::{self, Page};
-use crate::etcd::messages::{LeaseInternal, LeaseQuestion, LeaseState};
+use crate::etcd::messages::{LeaseInternal, LeaseRequest, LeaseState};
 use crate::membership::{Change, Cluster, ProposedChange};
 use crate::node::{PeerMessage, Refusal, change_entry};
 use crate::peer::Roster;
@@ -61,18 +61,18 @@ pub fn read(
     let context = number << CONNECTION_BITS | told.connection;
     let pending = |kind, message| Ok((PendingRequest { kind, context, since_us: None }, message));
     let unreadable = || Err(pages::text(400, "error unmarshalling request"));
-    let of_lease = |content: Bytes| match LeaseQuestion::decode(content) {
+    let of_lease = |content: Bytes| match LeaseRequest::decode(content) {
         _ if !told.leads => Err(pages::text(400, "not a primary lessor")),
         Ok(asked) => Ok(asked),
         Err(_) => Err(pages::text(400, "error unmarshalling request")),
     };
     Some(match (request.method.as_str(), request.path.as_str()) {
-        ("POST", "/leases") => of_lease(content).and_then(|LeaseQuestion { id: lease, .. }| {
+        ("POST", "/leases") => of_lease(content).and_then(|LeaseRequest { id: lease, .. }| {
             pending(Kind::Renewal, PeerMessage::LeaseRenew { context, lease })
         }),
         ("POST", "/leases/internal") => match LeaseInternal::decode(content) {
             Ok(internal) => {
-                of_lease(internal.inner).and_then(|LeaseQuestion { id: lease, keys }| {
+                of_lease(internal.inner).and_then(|LeaseRequest { id: lease, keys }| {
                     pending(
                         Kind::TimeToLive { keys },
                         PeerMessage::LeaseTimeToLive { context, lease },
@@ -191,7 +191,7 @@ impl PendingRequest {
             return Some(pages::members(cluster));
         }
         let since_us = *self.since_us.get_or_insert(now_us);
-        let is_late = now_us.saturating_sub(since_us) >= QUESTION_MS * 1000;
+        let is_late = now_us.saturating_sub(since_us) >= REQUEST_TIMEOUT_MS * 1000;
         is_late.then(|| pages::text(408, "etcdserver: request timed out"))
     }
 }

@@ -5,13 +5,13 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::http::{Body, HeaderParser};
-use super::limits::{HEAD_BYTES_MAX, MESSAGE_BYTES_MAX};
+use super::limits::{HEADER_BYTES_MAX, MESSAGE_BYTES_MAX};
 use super::stream::{Malformed, Reader, Stream};
-use super::{Dialled, Ends, MembersQuery, Served, Told, translate};
+use super::{Ends, EtcdInbound, EtcdOutbound, LocalState, MembersQuery, translate};
 use crate::etcd::messages::{self, RaftMessage, kind};
 use crate::membership::{Change, Cluster, Member, ProposedChange};
 use crate::node::{Class, PeerMessage, SnapshotMessage, limited_change_entry};
-use crate::peer::{Arrived, Hello, PeerError, Refusal, Roster, VERSION};
+use crate::peer::{Hello, InboundEvent, PeerError, Refusal, Roster, VERSION};
 use crate::raft::{
     Body as RaftBody, Entry, EntryKind, LogIndex, LogPosition, Message, NodeId, SnapshotMeta, Term,
 };
@@ -35,7 +35,7 @@ fn cluster() -> Cluster {
 }
 
 fn roster(cluster: &Cluster) -> Roster<'_> {
-    let told = Told {
+    let told = LocalState {
         cluster_version: "3.7.0",
         is_downgrading: false,
         has_leader: true,
@@ -223,9 +223,9 @@ fn head(path: &str, change: (&str, &str)) -> Vec<u8> {
 }
 
 /// Serves a request. Returns the response text and the received events.
-fn ask(request: &[u8]) -> (String, Vec<Arrived>) {
+fn ask(request: &[u8]) -> (String, Vec<InboundEvent>) {
     let cluster = cluster();
-    let (mut served, mut out, mut into) = (Served::default(), Vec::new(), Vec::new());
+    let (mut served, mut out, mut into) = (EtcdInbound::default(), Vec::new(), Vec::new());
     for chunk in request.chunks(11) {
         let chunk = Bytes::copy_from_slice(chunk);
         served.receive(chunk, roster(&cluster), &mut out, &mut into).expect("HTTP");
@@ -241,8 +241,8 @@ fn stream_request_is_accepted_or_rejected_with_etcd_status() {
         assert!(response.starts_with("HTTP/1.1 200 OK\r\n"), "{response}");
         assert!(response.contains("X-Server-Version: 3.7.5\r\n") && !response.contains("Length"));
         let hello = Hello { version: VERSION, cluster: CLUSTER, from: FROM, to: TO, lane };
-        let release = Arrived::Message(PeerMessage::IsEtcd { release: (3, 7) });
-        assert_eq!(arrived, [Arrived::Greeting(hello), release]);
+        let release = InboundEvent::Message(PeerMessage::IsEtcd { release: (3, 7) });
+        assert_eq!(arrived, [InboundEvent::Greeting(hello), release]);
     }
     let stream = "GET /raft/stream/message/a1";
     for (path, change, status, line) in [
@@ -262,7 +262,7 @@ fn stream_request_is_accepted_or_rejected_with_etcd_status() {
             "{path} {change:?}: {response}"
         );
         assert!(response.ends_with(&format!("\r\n\r\n{line}\n")), "{path} {change:?}: {response}");
-        assert!(arrived.iter().all(|arrived| matches!(arrived, Arrived::Refused(..))));
+        assert!(arrived.iter().all(|arrived| matches!(arrived, InboundEvent::Refused(..))));
     }
 }
 
@@ -293,7 +293,7 @@ fn posted_raft_messages_are_accepted_on_a_reused_connection() {
     let message = PeerMessage::Raft(Message { from: FROM, to: TO, term: Term(3), body });
     let sent = translate::send(FROM, TO, (3, 7), &message).unwrap();
     let release = PeerMessage::IsEtcd { release: (3, 7) };
-    let both = || [&release, &message].map(|message| Arrived::Message(message.clone()));
+    let both = || [&release, &message].map(|message| InboundEvent::Message(message.clone()));
     for chunked in [true, false] {
         let twice = [posted(&sent, chunked), posted(&sent, chunked)].concat();
         let (response, arrived) = ask(&twice);
@@ -401,11 +401,11 @@ fn lease_and_hash_requests_get_etcd_compatible_responses() {
         let mut request = head(path, ("Content-Length", &content.len().to_string()));
         request.extend_from_slice(content.as_bytes());
         let cluster = cluster();
-        let (mut served, mut out, mut into) = (Served::default(), Vec::new(), Vec::new());
+        let (mut served, mut out, mut into) = (EtcdInbound::default(), Vec::new(), Vec::new());
         served
             .receive(request.clone().into(), roster(&cluster), &mut out, &mut into)
             .expect("HTTP");
-        assert_eq!((into, out.len()), (vec![Arrived::Question(asked)], 0));
+        assert_eq!((into, out.len()), (vec![InboundEvent::Question(asked)], 0));
         assert_eq!(super::connection_of(&response), Some(5));
         let keys_of = |_| Some(vec![b"k".to_vec()]);
         served.hear(&PeerMessage::Gone, &keys_of, &mut out);
@@ -424,7 +424,7 @@ fn lease_and_hash_requests_get_etcd_compatible_responses() {
 fn outbound_stream_receives_messages_from_etcd_member() {
     let hello =
         Hello { version: VERSION, cluster: CLUSTER, from: TO, to: FROM, lane: Class::Urgent };
-    let mut dialled = Dialled::new(Class::Urgent);
+    let mut dialled = EtcdOutbound::new(Class::Urgent);
     let mut request = Vec::new();
     dialled.ask(&hello, &mut request);
     let mut input = Bytes::from(request);
@@ -469,13 +469,13 @@ fn outbound_stream_receives_messages_from_etcd_member() {
         (412, PeerError::Status(412)),
     ] {
         let response = format!("HTTP/1.1 {status} No\r\nContent-Length: 0\r\n\r\n");
-        let refused = Dialled::new(Class::Data).receive(&hello, response.into(), &mut heard);
+        let refused = EtcdOutbound::new(Class::Data).receive(&hello, response.into(), &mut heard);
         assert_eq!(refused, Err(error));
     }
 }
 
 /// One message for each kind of request.
-fn questions() -> Vec<PeerMessage> {
+fn requests() -> Vec<PeerMessage> {
     let meta = SnapshotMeta { position: at(9, 3), configuration: Default::default() };
     let (term, cluster, version) = (Term(3), cluster(), "3.7.0".to_owned());
     vec![
@@ -496,10 +496,10 @@ fn questions() -> Vec<PeerMessage> {
 }
 
 /// Returns a connection with a pending request for `message`, and that request as an etcd member would send it.
-fn request_of(message: &PeerMessage) -> (Dialled, Vec<u8>) {
+fn request_of(message: &PeerMessage) -> (EtcdOutbound, Vec<u8>) {
     let hello = Hello { version: VERSION, cluster: CLUSTER, from: FROM, to: TO, lane: Class::Bulk };
     let ends = Ends { own_urls: "http://a:1".to_owned(), release: Some((3, 7)) };
-    let (mut dialled, mut request) = (Dialled::new(Class::Bulk), Vec::new());
+    let (mut dialled, mut request) = (EtcdOutbound::new(Class::Bulk), Vec::new());
     dialled.asks.put(&hello, &ends, message, &mut request);
     assert_eq!(ask(&request), (String::new(), Vec::new()), "ringd ignores requests from ringd");
     let mark = request.windows(7).position(|name| name == b"X-Ringd").expect("it is marked");
@@ -509,7 +509,7 @@ fn request_of(message: &PeerMessage) -> (Dialled, Vec<u8>) {
 
 #[test]
 fn request_without_response_times_out() {
-    let (mut dialled, _) = request_of(&questions()[0]);
+    let (mut dialled, _) = request_of(&requests()[0]);
     assert!(dialled.asks.tick(0).is_ok() && !dialled.asks.takes_more());
     assert!(dialled.asks.tick(10_000_000).is_err());
 }
@@ -537,7 +537,7 @@ fn arbitrary_input_never_panics() {
             requests.into_iter().chain(streams)
         })
         .chain([head("GET /raft/stream/msgapp/a1", ("a", "b"))])
-        .chain(questions().iter().map(|question| request_of(question).1))
+        .chain(requests().iter().map(|question| request_of(question).1))
         .chain([&b"\x0a\x04\x10\x07\x18\x14"[..], br#"{"hash":7}"#, br#"[{"id":1}]"#].map(|body| {
             let head = format!(
                 "HTTP/1.1 200 OK\r\nX-Etcd-Cluster-ID: 77\r\nContent-Length: {}\r\n\r\n",
@@ -548,7 +548,7 @@ fn arbitrary_input_never_panics() {
         .collect();
     let cluster = cluster();
     let hello = Hello { version: VERSION, cluster: CLUSTER, from: TO, to: FROM, lane: Class::Data };
-    let questions = questions();
+    let questions = requests();
     for _ in 0..rounds {
         let mut bytes = samples[next(samples.len())].clone();
         for _ in 0..next(4) {
@@ -567,15 +567,15 @@ fn arbitrary_input_never_panics() {
         let chunk = 1 + next(60);
         let _ = read(Stream::Message, &bytes, chunk);
         let _ = read(Stream::MsgApp, &bytes, chunk);
-        let (mut served, mut out, mut into) = (Served::default(), Vec::new(), Vec::new());
-        let mut dialled = Dialled::new(Class::Data);
+        let (mut served, mut out, mut into) = (EtcdInbound::default(), Vec::new(), Vec::new());
+        let mut dialled = EtcdOutbound::new(Class::Data);
         let _ = dialled.receive(
             &hello,
             Bytes::from_static(b"HTTP/1.1 200 OK\r\nX-Server-Version: 3.7\r\n\r\n"),
             &mut Vec::new(),
         );
         let mut query = MembersQuery::default();
-        let mut asking = Dialled::new(Class::Bulk);
+        let mut asking = EtcdOutbound::new(Class::Bulk);
         asking.asks.put(
             &hello,
             &Ends::default(),
@@ -600,14 +600,14 @@ fn arbitrary_input_never_panics() {
 
 #[test]
 fn oversized_headers_and_chunk_lines_are_rejected() {
-    let mut input = Bytes::from(vec![b'a'; 2 * HEAD_BYTES_MAX]);
+    let mut input = Bytes::from(vec![b'a'; 2 * HEADER_BYTES_MAX]);
     assert!(HeaderParser::default().request(&mut input).is_err());
     let mut input =
-        Bytes::from([b"GET / HTTP/1.1\r\nA: ".to_vec(), vec![b'a'; HEAD_BYTES_MAX]].concat());
+        Bytes::from([b"GET / HTTP/1.1\r\nA: ".to_vec(), vec![b'a'; HEADER_BYTES_MAX]].concat());
     assert!(HeaderParser::default().request(&mut input).is_err());
     let request = head("POST /raft", ("Transfer-Encoding", "chunked"));
     let cluster = cluster();
-    let (mut served, mut out) = (Served::default(), Vec::new());
+    let (mut served, mut out) = (EtcdInbound::default(), Vec::new());
     served.receive(request.into(), roster(&cluster), &mut out, &mut Vec::new()).unwrap();
     let endless = Bytes::from(vec![b'1'; 8 << 10]);
     assert!(served.receive(endless, roster(&cluster), &mut out, &mut Vec::new()).is_err());
@@ -617,7 +617,7 @@ fn oversized_headers_and_chunk_lines_are_rejected() {
 fn non_member_requests_are_size_limited_and_connection_close_is_honoured() {
     let cluster = cluster();
     let serve = |request: Vec<u8>| {
-        let mut served = Served::default();
+        let mut served = EtcdInbound::default();
         let received =
             served.receive(request.into(), roster(&cluster), &mut Vec::new(), &mut Vec::new());
         received.map(|()| served.is_over())

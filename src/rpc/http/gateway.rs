@@ -117,7 +117,7 @@ impl Server {
         let ignores_name =
             connection.common_name.is_some() && self.core.options.auth.client_cert_auth;
         if ignores_name && self.core.is_auth_enabled() {
-            connection.answer(stream, Response::common_name_ignored());
+            connection.respond(stream, Response::common_name_ignored());
             return true;
         }
         // The plain HTTP path responds to requests that do not pass the host check.
@@ -392,7 +392,7 @@ impl Connection {
     pub fn gateway_finish_unary(&mut self, stream: StreamId, result: Result<Message, RpcError>) {
         let Some(call) = self.gateway.get(&stream) else { return };
         let result = result.and_then(|message| {
-            gateway::answer(call.method, message.body()).map_err(|_| MALFORMED)
+            gateway::response(call.method, message.body()).map_err(|_| MALFORMED)
         });
         match result {
             Err(error) if call.method.server_streams => {
@@ -421,7 +421,7 @@ impl Connection {
             }
         };
         let is_head = call.request.method == "HEAD";
-        self.answer(stream, Response { status, fields, body: body.into_bytes(), is_head });
+        self.respond(stream, Response { status, fields, body: body.into_bytes(), is_head });
     }
 
     pub fn gateway_message(&mut self, stream: StreamId, message: &Message) {
@@ -483,8 +483,8 @@ impl Connection {
         let Some(call) = self.gateway.get(&stream) else { return };
         if !call.method.server_streams {
             let message = call.parts.bytes.get(grpc::PREFIX_LEN..).unwrap_or_default();
-            let answer = || gateway::answer(call.method, message).map_err(|_| MALFORMED);
-            let result = result.and_then(|()| answer());
+            let encode = || gateway::response(call.method, message).map_err(|_| MALFORMED);
+            let result = result.and_then(|()| encode());
             return self.gateway_respond(stream, result);
         }
         if let Err(error) = &result {
@@ -500,9 +500,9 @@ impl Connection {
 
     // Responses to plain HTTP requests, over HTTP/1.1 or HTTP/2.
 
-    pub fn answer(&mut self, stream: StreamId, response: Response) {
+    pub fn respond(&mut self, stream: StreamId, response: Response) {
         match self.sender() {
-            Sender::Http1(http1) => http1.answer(&response),
+            Sender::Http1(http1) => http1.respond(&response),
             Sender::Http2(mut h2) => {
                 let content_length = response.content_length();
                 let Response { status, fields, body, is_head } = response;

@@ -336,7 +336,7 @@ impl Connection {
         self.close = true;
         let mut response = Response::of("text/plain; charset=utf-8", text);
         response.status = status;
-        self.answer(&response);
+        self.respond(&response);
         None
     }
 
@@ -378,7 +378,7 @@ impl Connection {
     }
 
     /// Sends a complete response.
-    pub fn answer(&mut self, response: &Response) {
+    pub fn respond(&mut self, response: &Response) {
         if self.websocket.is_some() {
             self.chunk(&response.body);
             return self.end();
@@ -536,11 +536,11 @@ mod tests {
         assert_eq!((request.path.as_str(), request.host.as_str()), ("/health", "x"));
         assert_eq!(body(&mut connection), b"");
         assert_eq!(connection.poll_event(), None, "the first is not answered yet");
-        connection.answer(&ok());
+        connection.respond(&ok());
         assert!(connection.has_more() && !connection.is_closed());
         assert_eq!(head(connection.poll_event()).path, "/version");
         body(&mut connection);
-        connection.answer(&ok());
+        connection.respond(&ok());
         assert!(connection.is_closed(), "HTTP/1.0 closes the connection by default");
     }
 
@@ -597,7 +597,7 @@ mod tests {
             whole.receive(request);
             head(whole.poll_event());
             assert_eq!(body(&mut whole), expected);
-            whole.answer(&ok());
+            whole.respond(&ok());
             let mut slow = Connection::default();
             let mut found = Vec::new();
             for byte in request {
@@ -722,7 +722,7 @@ mod tests {
         let mut connection = Connection::default();
         connection.receive(b"POST / HTTP/1.1\r\nContent-Length: 5\r\n\r\nhel");
         head(connection.poll_event());
-        connection.answer(&ok());
+        connection.respond(&ok());
         assert!(connection.is_closed());
     }
 }

@@ -21,7 +21,7 @@ use super::error::{self, RpcError};
 use super::reads::Read;
 use super::transport::connection::{ConnId, Connections};
 use super::{Core, ListenerKind, limits};
-use crate::h2::{RequestHead, StreamId, encode_block};
+use crate::h2::{RequestHeaders, StreamId, encode_block};
 use crate::version;
 use health::{LIVEZ, READYZ, needs_linearizable_read};
 use host_check::HostCheck;
@@ -44,7 +44,7 @@ impl Request {
         Request { method: method.to_owned(), path, query, fields, host: host.to_owned() }
     }
 
-    pub fn of_http2(head: &RequestHead) -> Request {
+    pub fn of_http2(head: &RequestHeaders) -> Request {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let fields = head.fields().map(|(name, value)| (text(name), value.clone())).collect();
         Request::new(&text(&head.method), &text(&head.path), &text(&head.authority), fields)
@@ -164,7 +164,8 @@ impl Core {
         request.fields.retain(|(name, _)| name == "origin");
         if request.header_bytes() > limits::PLAIN_HEADER_MAX_BYTES {
             if let Some(connection) = connections.touch(id) {
-                connection.answer(stream, Response::text(431, "Request Header Fields Too Large\n"));
+                connection
+                    .respond(stream, Response::text(431, "Request Header Fields Too Large\n"));
             }
             return;
         }
@@ -206,7 +207,7 @@ impl Core {
             }
         };
         response.is_head = request.method == "HEAD";
-        connection.answer(stream, response);
+        connection.respond(stream, response);
     }
 
     fn route(

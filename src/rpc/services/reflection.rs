@@ -32,7 +32,7 @@ impl ReflectionCall {
         ReflectionCall { method, decoder, sent: BTreeSet::new() }
     }
 
-    fn answer(&mut self, query: &Query) -> Reply {
+    fn reply_to(&mut self, query: &Query) -> Reply {
         match query {
             Query::FileByFilename(name) => self.files(find(|file| file.name == name), name),
             Query::FileContainingSymbol(name) => {
@@ -112,7 +112,7 @@ impl Core {
             return Err(RpcError::new(Code::InvalidArgument, "empty reflection request"));
         };
         let answer = ServerReflectionResponse {
-            message_response: Some(call.answer(query)),
+            message_response: Some(call.reply_to(query)),
             valid_host: request.host.clone(),
             original_request: Some(request),
         };
@@ -141,7 +141,7 @@ mod tests {
     fn method_lookup_returns_its_file_with_all_imports() {
         for known in METHODS {
             let symbol = format!("{}.{}", known.service, known.name);
-            let files = sent(call().answer(&Query::FileContainingSymbol(symbol)));
+            let files = sent(call().reply_to(&Query::FileContainingSymbol(symbol)));
             let services = |file: &prost_types::FileDescriptorProto| {
                 let name = |one: &prost_types::ServiceDescriptorProto| {
                     format!("{}.{}", file.package(), one.name())
@@ -162,12 +162,12 @@ mod tests {
     #[test]
     fn every_file_is_found_by_its_name_and_by_each_of_its_symbols() {
         for file in FILES {
-            let found = sent(call().answer(&Query::FileByFilename(file.name.to_owned())));
+            let found = sent(call().reply_to(&Query::FileByFilename(file.name.to_owned())));
             assert_eq!(found[0].name(), file.name);
             assert!(!file.symbols.is_empty());
             for symbol in file.symbols {
                 let asked = Query::FileContainingSymbol((*symbol).to_owned());
-                assert_eq!(sent(call().answer(&asked))[0].name(), file.name, "{symbol}");
+                assert_eq!(sent(call().reply_to(&asked))[0].name(), file.name, "{symbol}");
             }
         }
         for symbol in [
@@ -176,7 +176,7 @@ mod tests {
             "etcdserverpb.Compare.target_union",
         ] {
             let asked = Query::FileContainingSymbol(symbol.to_owned());
-            sent(call().answer(&asked));
+            sent(call().reply_to(&asked));
         }
     }
 
@@ -185,9 +185,9 @@ mod tests {
         let mut call = call();
         let kv = Query::FileContainingSymbol("etcdserverpb.KV".to_owned());
         let lease = Query::FileContainingSymbol("etcdserverpb.Lease".to_owned());
-        assert!(sent(call.answer(&kv)).len() > 1);
-        assert_eq!(sent(call.answer(&kv)).len(), 1);
-        assert_eq!(sent(call.answer(&lease)).len(), 1, "its import came before");
+        assert!(sent(call.reply_to(&kv)).len() > 1);
+        assert_eq!(sent(call.reply_to(&kv)).len(), 1);
+        assert_eq!(sent(call.reply_to(&lease)).len(), 1, "its import came before");
     }
 
     #[test]
@@ -205,7 +205,7 @@ mod tests {
                 extension_number,
             })
         };
-        assert_eq!(sent(call().answer(&extension(50_000)))[0].name(), "versionpb.proto");
+        assert_eq!(sent(call().reply_to(&extension(50_000)))[0].name(), "versionpb.proto");
         let Reply::ListServicesResponse(list) = services() else { panic!() };
         let names: Vec<&str> = list.service.iter().map(|one| &one.name[..]).collect();
         assert!(names.is_sorted() && names.contains(&"etcdserverpb.Watch"));
@@ -216,7 +216,7 @@ mod tests {
             Query::AllExtensionNumbersOfType("None".to_owned()),
             extension(1),
         ] {
-            let Reply::ErrorResponse(error) = call().answer(&missing) else {
+            let Reply::ErrorResponse(error) = call().reply_to(&missing) else {
                 panic!("{missing:?}")
             };
             assert_eq!(error.error_code, 5);

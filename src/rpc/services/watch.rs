@@ -280,13 +280,13 @@ impl Core {
         self.watch.is_behind |= has_read;
         let StreamSink { woken, sent, long, ordered, .. } = sink;
         for (key, (worker, mut backlog)) in ordered {
-            let trial = |it: &Applier| backlog.try_read(it.mvcc.reader(it.store.view()));
+            let probe = |it: &Applier| backlog.try_read(it.mvcc.reader(it.store.view()));
             let is_cold =
-                self.node.waits_for_pages(&mut PageWait::default(), trial) || self.node.is_cold();
+                self.node.waits_for_pages(&mut PageWait::default(), probe) || self.node.is_cold();
             let runner = worker.filter(|_| !is_cold).map_or(Runner::Blocking, Runner::Worker);
             let pinned = self.pin();
-            let handle = self.spawn_read_job(runner, pinned, |lent| {
-                backlog.read(lent.reader()).map(|()| backlog)
+            let handle = self.spawn_read_job(runner, pinned, |guarded| {
+                backlog.read(guarded.reader()).map(|()| backlog)
             });
             self.watch.backlogs.push((key, handle));
         }

@@ -12,7 +12,7 @@ use super::stall_timeout::StallTimeout;
 use super::{SliceStatus, reset_code_for_read};
 use crate::grpc::{self, Code};
 use crate::h2::ErrorCode;
-use crate::mvcc::{LargeAnswer, MvccError, Reader};
+use crate::mvcc::{LargeResponse, MvccError, Reader};
 use crate::rpc::encode::Header;
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::method::Method;
@@ -28,7 +28,7 @@ pub struct LargeRangeCall {
 }
 
 struct RangeProducer {
-    answer: LargeAnswer,
+    answer: LargeResponse,
     header: Header,
     /// The response's length is known, and its gRPC prefix has been produced.
     is_measured: bool,
@@ -40,7 +40,7 @@ impl Core {
         &mut self,
         connections: &mut Connections,
         caller: Caller,
-        begin: impl FnOnce(&Reader<'_>) -> Result<LargeAnswer, MvccError>,
+        begin: impl FnOnce(&Reader<'_>) -> Result<LargeResponse, MvccError>,
     ) {
         if self.streaming.queue.len() >= limits::LARGE_RANGES_MAX {
             return self.reply(connections, caller, Err(error::TOO_MANY_REQUESTS));
@@ -64,7 +64,7 @@ impl Core {
         connections: &mut Connections,
         caller: Caller,
         header: Header,
-        answer: LargeAnswer,
+        answer: LargeResponse,
         is_read: bool,
     ) {
         let Some(connection) = connections.get(caller.connection) else { return };

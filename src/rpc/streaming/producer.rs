@@ -8,13 +8,13 @@ use std::rc::Rc;
 use super::read_job::{JobHandle, Runner};
 use crate::apply::Applier;
 use crate::h2::StreamId;
-use crate::mvcc::{Lent, MvccError, Reader, Revisions};
+use crate::mvcc::{GuardedReader, MvccError, Reader, Revisions};
 use crate::node::PageWait;
 use crate::rpc::encode::Message;
 use crate::rpc::error::RpcError;
 use crate::rpc::transport::connection::Connection;
 use crate::rpc::{Core, limits};
-use crate::store::Snapshot;
+use crate::store::ReadView;
 
 /// Produces one response in slices. It only needs a reader, so any thread can continue it.
 pub trait Producer: Send {
@@ -88,7 +88,7 @@ pub struct StreamedResponse {
     producer: Option<Box<dyn Producer>>,
     read_job: Option<(JobHandle<JobResult>, StreamCapacity)>,
     /// The read view to use. With `None`, each slice reads the newest state.
-    pub pinned: Option<(Snapshot, Revisions)>,
+    pub pinned: Option<(ReadView, Revisions)>,
     pages: PageWait,
     /// Slices are produced on a blocking thread, which may wait for the disk.
     is_blocking: bool,
@@ -97,7 +97,7 @@ pub struct StreamedResponse {
 impl StreamedResponse {
     pub fn new(
         producer: impl Producer + 'static,
-        pinned: Option<(Snapshot, Revisions)>,
+        pinned: Option<(ReadView, Revisions)>,
     ) -> StreamedResponse {
         StreamedResponse {
             producer: Some(Box::new(producer)),
@@ -201,9 +201,9 @@ impl Core {
         else {
             return false;
         };
-        let trial =
+        let probe =
             |applier: &Applier| producer.probe_slice(&reader_of(applier, streamed.pinned.as_ref()));
-        if !streamed.is_blocking && self.node.waits_for_pages(&mut streamed.pages, trial) {
+        if !streamed.is_blocking && self.node.waits_for_pages(&mut streamed.pages, probe) {
             // A read job reads further than the probe, and an I/O worker must not block on the disk either.
             streamed.is_blocking = capacity.worker.is_some();
             return false;
@@ -217,14 +217,15 @@ impl Core {
         let Some(producer) = streamed.producer.take() else { return false };
         let pinned = streamed.pinned.clone().unwrap_or_else(|| self.pin());
         let (free_bytes, is_cold) = (capacity.free_bytes, streamed.is_blocking);
-        let handle = self
-            .spawn_read_job(runner, pinned, move |lent| run(producer, lent, free_bytes, is_cold));
+        let handle = self.spawn_read_job(runner, pinned, move |guarded| {
+            run(producer, guarded, free_bytes, is_cold)
+        });
         streamed.read_job = Some((handle, capacity));
         false
     }
 }
 
-fn reader_of<'a>(applier: &'a Applier, pinned: Option<&'a (Snapshot, Revisions)>) -> Reader<'a> {
+fn reader_of<'a>(applier: &'a Applier, pinned: Option<&'a (ReadView, Revisions)>) -> Reader<'a> {
     match pinned {
         Some((snapshot, revisions)) => {
             applier.mvcc.reader_at(applier.store.view_at(snapshot), *revisions)
@@ -237,14 +238,14 @@ fn reader_of<'a>(applier: &'a Applier, pinned: Option<&'a (Snapshot, Revisions)>
 /// spent.
 fn run(
     mut producer: Box<dyn Producer>,
-    lent: &Lent,
+    guarded: &GuardedReader,
     free_bytes: usize,
     is_cold: bool,
 ) -> JobResult {
-    let (reader, mut output) = (lent.reader(), SliceOutput::default());
+    let (reader, mut output) = (guarded.reader(), SliceOutput::default());
     loop {
         if is_cold {
-            lent.loan.read_ahead(|| producer.probe_slice(&reader));
+            guarded.loan.read_ahead(|| producer.probe_slice(&reader));
         }
         let result = producer.slice(&reader, free_bytes - output.bytes, &mut output);
         if !matches!(result, Ok(false))

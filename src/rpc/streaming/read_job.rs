@@ -6,17 +6,17 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use crate::mvcc::{Lent, Revisions};
+use crate::mvcc::{GuardedReader, Revisions};
 use crate::rpc::Core;
-use crate::store::Snapshot;
+use crate::store::ReadView;
 
 /// A read job that can run on any thread. Call `Server::turn` after it has run.
-pub struct Errand {
+pub struct ReadJob {
     producer: Box<dyn FnOnce() + Send>,
     handle: Weak<dyn Send + Sync>,
 }
 
-impl Errand {
+impl ReadJob {
     pub fn run(self) {
         (self.producer)();
     }
@@ -45,18 +45,18 @@ pub enum Runner {
 
 /// Read jobs that wait for their thread. Cancelled jobs are removed before the queue grows.
 #[derive(Default)]
-pub struct ReadJobQueue(VecDeque<Errand>);
+pub struct ReadJobQueue(VecDeque<ReadJob>);
 
 impl ReadJobQueue {
-    pub fn push(&mut self, read_job: Errand) {
+    pub fn push(&mut self, read_job: ReadJob) {
         if self.0.len() == self.0.capacity() {
-            self.0.retain(Errand::is_wanted);
+            self.0.retain(ReadJob::is_wanted);
             self.0.reserve(self.0.len());
         }
         self.0.push_back(read_job);
     }
 
-    pub fn pop(&mut self) -> Option<Errand> {
+    pub fn pop(&mut self) -> Option<ReadJob> {
         self.0.pop_front()
     }
 
@@ -66,28 +66,28 @@ impl ReadJobQueue {
 }
 
 impl Core {
-    pub(crate) fn pin(&mut self) -> (Snapshot, Revisions) {
-        (self.node.applier.store.snapshot(), self.node.applier.mvcc.revisions())
+    pub(crate) fn pin(&mut self) -> (ReadView, Revisions) {
+        (self.node.applier.store.read_view(), self.node.applier.mvcc.revisions())
     }
 
     pub(crate) fn spawn_read_job<T: Send + 'static>(
         &mut self,
         runner: Runner,
-        (snapshot, revisions): (Snapshot, Revisions),
-        read: impl FnOnce(&Lent) -> T + Send + 'static,
+        (read_view, revisions): (ReadView, Revisions),
+        read: impl FnOnce(&GuardedReader) -> T + Send + 'static,
     ) -> JobHandle<T> {
         let applier = &self.node.applier;
-        let lent = applier.mvcc.lend(applier.store.lend(snapshot), revisions);
+        let guarded = applier.mvcc.guarded_reader(applier.store.read_guard(read_view), revisions);
         let handle = JobHandle(Arc::default());
         let place = Arc::downgrade(&handle.0);
         let producer = Box::new(move || {
             let Some(place) = place.upgrade() else { return };
-            let result = read(&lent);
+            let result = read(&guarded);
             // Release the read view before the event loop can see the result.
-            drop(lent);
+            drop(guarded);
             *place.lock().unwrap_or_else(PoisonError::into_inner) = Some(result);
         });
-        let read_job = Errand { producer, handle: Arc::downgrade(&handle.0) as Weak<_> };
+        let read_job = ReadJob { producer, handle: Arc::downgrade(&handle.0) as Weak<_> };
         match runner {
             Runner::Worker(worker) => self.workers[worker].send(read_job),
             Runner::Blocking => self.read_jobs.push(read_job),

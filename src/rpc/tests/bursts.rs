@@ -106,9 +106,9 @@ fn has_key(bed: &mut Bed, key: &'static str) -> bool {
 
 #[test]
 fn a_burst_of_large_writes_waits_while_other_clients_are_served() {
-    for has_front in [false, true] {
+    for has_worker in [false, true] {
         let mut bed = Bed::ready();
-        bed.front = has_front.then(|| bed.server.add_front());
+        bed.worker = has_worker.then(|| bed.server.add_worker());
         let mut other = bed.connect();
         let grant = LeaseGrantRequest { id: 7, ttl: 100 };
         other.call(&mut bed, "/etcdserverpb.Lease/LeaseGrant", &grant);

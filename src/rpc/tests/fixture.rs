@@ -8,7 +8,7 @@ use prost::Message;
 use crate::apply::Applier;
 use crate::grpc;
 use crate::h2::hpack::Decoder;
-use crate::h2::{self, Gathered, PREFACE, encode_block};
+use crate::h2::{self, IoVectors, PREFACE, encode_block};
 use crate::membership::{Cluster, Member};
 use crate::node::io::{Done, Io, Now, Queue, Work};
 use crate::node::memory_disks::MemoryDisks;
@@ -20,7 +20,8 @@ use crate::proto::etcdserverpb::{
 };
 use crate::raft::NodeId;
 use crate::rpc::{
-    Access, ConnId, Endpoint, Front, ListenerKind, Metrics, Options, PENDING_PROPOSALS_MAX, Server,
+    Access, ConnId, Endpoint, IoWorker, ListenerKind, Metrics, Options, PENDING_PROPOSALS_MAX,
+    Server,
 };
 
 pub const MEMBER: u64 = 7;
@@ -31,7 +32,7 @@ pub const REQUEST_TIMEOUT_MS: u64 = 7_000;
 pub struct Bed {
     pub server: Server,
     /// An optional I/O worker that serves all clients. It exchanges batches with the server in each iteration.
-    pub front: Option<Front>,
+    pub worker: Option<IoWorker>,
     pub id: u64,
     pub disks: MemoryDisks,
     /// The initial members of the cluster.
@@ -61,7 +62,7 @@ impl Bed {
         let mut disks = MemoryDisks::new(id);
         disks.log.discards = !keeps_log;
         let server = Bed::serve(id, &mut disks, &founding, 1, 0);
-        Bed { server, front: None, id, disks, founding, starts: 1, now_ms: 0 }
+        Bed { server, worker: None, id, disks, founding, starts: 1, now_ms: 0 }
     }
 
     /// Simulates a crash and a restart. Data that was not durable is lost.
@@ -179,13 +180,16 @@ impl Bed {
     /// Runs one event-loop iteration. Its log write stays pending until `finish_log_write`.
     pub fn turn(&mut self) {
         self.now_ms += 1;
-        if let Some(reports) = self.front.as_mut().and_then(Front::take_reports) {
-            self.server.receive_reports(0, reports, self.now_ms);
+        if let Some(events) = self.worker.as_mut().and_then(IoWorker::take_events) {
+            self.server.receive_events(0, events, self.now_ms);
         }
         self.server.turn(self.now_ms).unwrap();
-        if let Some(front) = &mut self.front {
+        if let Some(worker) = &mut self.worker {
             self.server.drain_dirty(&mut Vec::new());
-            self.server.take_orders(0).into_iter().for_each(|orders| front.receive_orders(orders));
+            self.server
+                .take_commands(0)
+                .into_iter()
+                .for_each(|commands| worker.receive_commands(commands));
         }
         let queues = [Queue::Job, Queue::Log, Queue::Password, Queue::Store, Queue::Snapshot];
         self.disks.drive(&mut self.server, &queues, Now::without_commit_delay(self.now_ms));
@@ -271,8 +275,8 @@ impl Bed {
     }
 
     pub fn endpoint(&mut self) -> &mut dyn Endpoint {
-        match &mut self.front {
-            Some(front) => front,
+        match &mut self.worker {
+            Some(worker) => worker,
             None => &mut self.server,
         }
     }
@@ -394,7 +398,7 @@ impl Peer {
     /// Reads all output that the server has for this client, without sending window updates.
     pub fn take(&mut self, bed: &mut Bed) {
         loop {
-            let mut output = Gathered::default();
+            let mut output = IoVectors::default();
             bed.endpoint().take_output(self.id, 1 << 20, &mut output);
             if output.flatten().is_empty() {
                 break;

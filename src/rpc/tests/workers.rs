@@ -3,13 +3,13 @@
 use bytes::Bytes;
 
 use super::fixture::{Bed, Peer, frame};
-use crate::h2::Gathered;
+use crate::h2::IoVectors;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{
     PutRequest, PutResponse, RangeRequest, RangeResponse, SnapshotRequest, WatchCancelRequest,
     WatchCreateRequest, WatchRequest, WatchResponse,
 };
-use crate::rpc::{Front, ListenerKind, limits};
+use crate::rpc::{IoWorker, ListenerKind, limits};
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -37,14 +37,14 @@ fn fill(bed: &mut Bed, byte: u8) {
 
 fn filled() -> (Bed, Peer) {
     let mut bed = Bed::ready();
-    bed.front = Some(bed.server.add_front());
+    bed.worker = Some(bed.server.add_worker());
     fill(&mut bed, 1);
     let peer = bed.connect();
     (bed, peer)
 }
 
-fn front(bed: &mut Bed) -> &mut Front {
-    bed.front.as_mut().unwrap()
+fn front(bed: &mut Bed) -> &mut IoWorker {
+    bed.worker.as_mut().unwrap()
 }
 
 /// Runs the server and the worker until all work is done. Returns the number of read jobs.
@@ -53,7 +53,7 @@ fn work(bed: &mut Bed, peer: &mut Peer) -> usize {
     for _ in 0..100 {
         bed.turn();
         bed.finish_log_write();
-        while front(bed).run_errand() {
+        while front(bed).run_read_job() {
             read_jobs += 1;
         }
         peer.take(bed);
@@ -150,7 +150,7 @@ fn unsynced_watchers_on_an_io_worker_are_served_round_robin() {
     bed.settle();
     // Each iteration sends one response.
     for _ in streams {
-        while front(&mut bed).run_errand() {}
+        while front(&mut bed).run_read_job() {}
         bed.turn();
         peer.take(&mut bed);
     }
@@ -203,7 +203,7 @@ fn http1_client_that_half_closes_still_gets_its_response() {
     bed.endpoint().end_input(id);
     assert!(!bed.endpoint().should_close(id));
     bed.turn();
-    let mut output = Gathered::default();
+    let mut output = IoVectors::default();
     bed.endpoint().take_output(id, 1 << 20, &mut output);
     assert!(output.flatten().starts_with(b"HTTP/1.1 200 OK"));
     assert!(bed.endpoint().should_close(id));

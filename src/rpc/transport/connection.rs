@@ -15,7 +15,7 @@ use super::backpressure::budget::LargeRequests;
 use super::backpressure::slow_readers::Postponed;
 use super::workers::{Http2, Remote};
 use crate::grpc;
-use crate::h2::{self, ErrorCode, PREFACE, RequestHead, Sink, StreamId};
+use crate::h2::{self, ErrorCode, PREFACE, RequestHeaders, Sink, StreamId};
 use crate::mutants::{self, Mutant};
 use crate::rpc::access::Credentials;
 use crate::rpc::encode::{self, Message};
@@ -104,7 +104,7 @@ pub enum Call {
 #[derive(Clone)]
 pub enum Plain {
     Http1(Box<Request>),
-    Http2(Arc<RequestHead>),
+    Http2(Arc<RequestHeaders>),
     /// Gets a redirect to the request's `path`, which already holds the new location.
     Moved(Box<Request>),
 }

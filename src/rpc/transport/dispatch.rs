@@ -8,7 +8,7 @@ use bytes::{Buf, Bytes};
 use super::connection::{Call, Caller, ConnId, Connection, OpenCall, Plain, Protocol, StreamKey};
 use crate::gateway::mux;
 use crate::grpc::{self, Code};
-use crate::h2::{ErrorCode, Event, RequestHead, StreamId, encode_block};
+use crate::h2::{ErrorCode, Event, RequestHeaders, StreamId, encode_block};
 use crate::node::LARGE_REQUEST_BYTES;
 use crate::rpc::access::Credentials;
 use crate::rpc::error::{self, RpcError};
@@ -125,7 +125,7 @@ impl Server {
     }
 
     /// Handles the headers of an HTTP/2 request: starts a call, or rejects the request.
-    fn open(&mut self, id: ConnId, stream: StreamId, head: Arc<RequestHead>, now_ms: u64) {
+    fn open(&mut self, id: ConnId, stream: StreamId, head: Arc<RequestHeaders>, now_ms: u64) {
         let Some(connection) = self.connections.get(id) else { return };
         let fields = CallFields::of(&head);
         let is_http = matches!(connection.kind, ListenerKind::Http | ListenerKind::Metrics);
@@ -133,7 +133,7 @@ impl Server {
             return self.open_plain(id, stream, head, now_ms);
         }
         match known_method(&head) {
-            Some(known) if !self.core.can_answer(known.method) => {
+            Some(known) if !self.core.can_respond(known.method) => {
                 self.reject_as_not_ready(id, stream)
             }
             Some(known) => _ = self.begin(id, stream, known, &fields, now_ms),
@@ -145,7 +145,7 @@ impl Server {
     }
 
     /// Handles the headers of a request that is not a gRPC call.
-    fn open_plain(&mut self, id: ConnId, stream: StreamId, head: Arc<RequestHead>, now_ms: u64) {
+    fn open_plain(&mut self, id: ConnId, stream: StreamId, head: Arc<RequestHeaders>, now_ms: u64) {
         let mut request = Request::of_http2(&head);
         let Some(path) = mux::unescaped(&request.path) else {
             if let Some(connection) = self.connections.touch(id) {
@@ -404,7 +404,7 @@ impl Server {
                     HostCheck::Responded(response) => response,
                     HostCheck::Passed(fields) => redirect(&request, fields),
                 };
-                return connection.answer(stream, response);
+                return connection.respond(stream, response);
             }
             Plain::Http2(head) => head,
         };
@@ -446,7 +446,7 @@ impl Server {
 
 impl Connection {
     /// Whether an HTTP/2 request that is not a gRPC call is for the HTTP pages. If not, it is a malformed call.
-    fn is_http(&self, head: &RequestHead, fields: &CallFields<'_>) -> bool {
+    fn is_http(&self, head: &RequestHeaders, fields: &CallFields<'_>) -> bool {
         let is_read = matches!(head.method.as_ref(), b"GET" | b"HEAD");
         match self.kind {
             // With TLS, etcd treats every request that is not gRPC as plain HTTP.
@@ -460,7 +460,7 @@ impl Connection {
 
 impl Core {
     /// A joining member answers requests for its status, and no others.
-    fn can_answer(&self, method: Method) -> bool {
+    fn can_respond(&self, method: Method) -> bool {
         !self.is_early || method == Method::Status
     }
 
@@ -472,7 +472,7 @@ impl Core {
         fields: &CallFields<'_>,
         now_ms: u64,
     ) -> Result<(OpenCall, bool), RpcError> {
-        if !self.can_answer(known.method) {
+        if !self.can_respond(known.method) {
             return Err(error::NO_LEADER);
         }
         // Of the streaming RPCs, a learner serves only Snapshot, which needs only local state.
@@ -558,7 +558,7 @@ pub(crate) struct CallFields<'h> {
 }
 
 impl<'h> CallFields<'h> {
-    fn of(head: &'h RequestHead) -> CallFields<'h> {
+    fn of(head: &'h RequestHeaders) -> CallFields<'h> {
         let mut found = CallFields::default();
         for (name, value) in head.fields() {
             let place = match name.as_ref() {
@@ -606,7 +606,7 @@ impl<'h> CallFields<'h> {
 }
 
 /// Looks up the method for a request's path. The result is cached in the header block, which many requests share.
-pub(crate) fn known_method(head: &RequestHead) -> Option<&'static Description> {
+pub(crate) fn known_method(head: &RequestHeaders) -> Option<&'static Description> {
     if let Some(place) = head.memo.get() {
         return method::METHODS.get(*place);
     }
@@ -635,7 +635,7 @@ fn redirect(request: &Request, more: Fields) -> Response {
 }
 
 /// grpc-go's response headers for an HTTP/2 request that is not a valid gRPC call.
-fn not_a_call(head: &RequestHead, is_grpc: bool) -> Vec<u8> {
+fn not_a_call(head: &RequestHeaders, is_grpc: bool) -> Vec<u8> {
     if is_grpc {
         return encode_block(&[(b":status", b"405")]);
     }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::connection::{Protocol, StreamKey};
 use crate::grpc::Code;
-use crate::h2::{Gathered, Sink};
+use crate::h2::{IoVectors, Sink};
 use crate::rpc::metrics::Count;
 use crate::rpc::{ConnId, Server};
 
@@ -36,7 +36,7 @@ pub trait Endpoint {
     fn end_input(&mut self, id: ConnId);
     /// Appends the connections that may have output, or may have to be closed.
     fn drain_dirty(&mut self, into: &mut Vec<ConnId>);
-    fn take_output(&mut self, id: ConnId, max: usize, out: &mut Gathered);
+    fn take_output(&mut self, id: ConnId, max: usize, out: &mut IoVectors);
     /// Whether to close the connection. Call this only when no output is queued.
     fn should_close(&mut self, id: ConnId) -> bool;
     /// Whether the connection is closed because the client used TLS on a plain-text listener.
@@ -161,7 +161,7 @@ impl Endpoint for Server {
         self.drain_dirty(into);
     }
 
-    fn take_output(&mut self, id: ConnId, max: usize, out: &mut Gathered) {
+    fn take_output(&mut self, id: ConnId, max: usize, out: &mut IoVectors) {
         self.take_output(id, max, out);
     }
 

@@ -14,7 +14,7 @@ use crate::shell::disk::segments::{self, Created, Spare};
 use crate::shell::fatal;
 use crate::shell::limits::{DIRECT_ALIGN, FULL_DISK_RETRY, LOG_SPARES_MAX};
 use crate::shell::runtime::file::{Access, File};
-use crate::shell::runtime::mailbox::Bell;
+use crate::shell::runtime::mailbox::Wakeup;
 use crate::shell::runtime::{Fence, Loop, Timer, blocking};
 use bytes::Bytes;
 use std::cell::{Cell, RefCell};
@@ -124,7 +124,7 @@ pub struct LogDisk {
     /// Number of writes sent to the log thread and not yet reported as durable.
     on_thread: Cell<usize>,
     /// Wakes the event loop when the log thread has an event to report.
-    pub bell: Bell,
+    pub bell: Wakeup,
     /// The disk was full at the last segment creation, and the warning has been logged.
     full: Cell<bool>,
     pub fence: Fence,
@@ -132,7 +132,7 @@ pub struct LogDisk {
 
 impl LogDisk {
     pub async fn open(dir: &Path, durability: Durability) -> io::Result<LogDisk> {
-        let bell = Bell::default();
+        let bell = Wakeup::default();
         Ok(LogDisk {
             thread: LogThread::start(bell.clone())?,
             on_thread: Cell::new(0),

@@ -7,7 +7,7 @@
 use crate::shell::disk::files;
 use crate::shell::fatal;
 use crate::shell::limits::FULL_DISK_RETRY;
-use crate::shell::runtime::mailbox::Bell;
+use crate::shell::runtime::mailbox::Wakeup;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -47,7 +47,7 @@ pub struct LogThread {
 
 impl LogThread {
     /// Starts the thread. It rings `bell` after each event that it reports.
-    pub fn start(bell: Bell) -> io::Result<LogThread> {
+    pub fn start(bell: Wakeup) -> io::Result<LogThread> {
         let (writes, queue) = channel::<Write>();
         let (sender, news): (SyncSender<News>, _) = sync_channel(4);
         let report = move |news: News| {
@@ -128,7 +128,7 @@ mod tests {
         let segment = tempfile::tempfile().unwrap();
         let full = File::options().write(true).open("/dev/full").unwrap();
         let full_fd = full.as_raw_fd();
-        let thread = LogThread::start(Bell::default()).unwrap();
+        let thread = LogThread::start(Wakeup::default()).unwrap();
         for ((id, op), file) in [(first, full), (second, segment.try_clone().unwrap())] {
             let wal::Op::Write { offset, data, .. } = op else { panic!("{op:?}") };
             let target = Arc::new(Target { file, path: PathBuf::new(), needs_sync: true });

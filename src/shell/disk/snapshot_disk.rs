@@ -3,11 +3,11 @@
 //! The snapshot is built in a file next to the store, and finally replaces the store by a single rename. A snapshot
 //! file found at startup is left over from a crash, and is removed.
 
-use crate::apply::import::Becomes;
+use crate::apply::import::NewIdentity;
 use crate::etcd::replay::{self, Members};
 use crate::membership::Cluster;
 use crate::node::io::SnapshotDone;
-use crate::node::{Becoming, SnapshotOp};
+use crate::node::{ImportParams, SnapshotOp};
 use crate::raft::Configuration;
 use crate::shell::disk::files;
 use crate::shell::disk::import::fill_store;
@@ -83,7 +83,7 @@ impl SnapshotDisk {
     }
 
     /// Converts a snapshot from an etcd member into a store. This can take long, so it runs on its own thread.
-    async fn import(&self, becoming: Becoming) -> SnapshotDone {
+    async fn import(&self, becoming: ImportParams) -> SnapshotDone {
         let (path, database) = (self.incoming.clone(), self.database());
         let work = move || match import(&path, &database, &becoming) {
             Ok(()) => String::new(),
@@ -163,14 +163,14 @@ fn make(path: &Path) -> io::Result<()> {
 }
 
 /// Fills a new store at `path` from the bbolt file `database`, then removes that file.
-fn import(path: &Path, database: &Path, becoming: &Becoming) -> Result<(), String> {
+fn import(path: &Path, database: &Path, becoming: &ImportParams) -> Result<(), String> {
     let line = |error: io::Error| format!("{}: {error}", database.display());
     let file = File::open(database).map_err(line)?;
     // SAFETY: the file no longer changes. It is complete, and the next snapshot is accepted only after it is removed.
     let map = unsafe { Mmap::map(&file) }.map_err(line)?;
     make(path).map_err(|error| format!("{}: {error}", path.display()))?;
     fill_store(path, &map, |import, store| {
-        let Becoming { cluster_id, member_id, position, configuration, cluster } = becoming;
+        let ImportParams { cluster_id, member_id, position, configuration, cluster } = becoming;
         let origin = import.origin.clone();
         if origin.index != position.0 {
             return Err(format!("it stands at entry {}, not {}", origin.index, position.0));
@@ -188,7 +188,7 @@ fn import(path: &Path, database: &Path, becoming: &Becoming) -> Result<(), Strin
         for warning in warnings {
             tracing::warn!("{warning}");
         }
-        let becomes = Becomes {
+        let becomes = NewIdentity {
             cluster: &cluster,
             member_id: *member_id,
             position: *position,

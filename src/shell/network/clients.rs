@@ -3,7 +3,7 @@
 //! Invariants: the endpoint is borrowed for one call at a time, and `disconnect` is called exactly once for every
 //! `connect`.
 
-use crate::h2::{Gathered, Sink};
+use crate::h2::{IoVectors, Sink};
 use crate::rpc::{ConnId, Endpoint, ListenerKind};
 use crate::shell::limits::{FIRST_BYTE_TIMEOUT, FLUSH_BYTES_MAX, FLUSH_ROUNDS_MAX};
 use crate::shell::network::connection::{self, Connection};
@@ -23,7 +23,7 @@ const TLS_HANDSHAKE: u8 = 0x16;
 
 /// The protocols that a client listener accepts. If it accepts both TLS and plaintext, the first byte decides.
 #[derive(Clone, Copy)]
-pub struct Door {
+pub struct ListenerSettings {
     pub kind: ListenerKind,
     pub is_tls: bool,
     pub is_plain: bool,
@@ -40,7 +40,7 @@ pub struct Clients {
     /// Connections that have output for the next flush.
     dirty: RefCell<Vec<ConnId>>,
     /// The send buffer. All connections share it, because they are flushed one at a time.
-    output: RefCell<Gathered>,
+    output: RefCell<IoVectors>,
     paused: RefCell<Vec<Rc<Connection>>>,
 }
 
@@ -60,21 +60,21 @@ impl Clients {
     }
 
     /// Starts serving an accepted socket, with a TLS handshake first if needed.
-    pub fn accept(self: &Rc<Self>, stream: Stream, door: Door, counted: Counted) {
+    pub fn accept(self: &Rc<Self>, stream: Stream, settings: ListenerSettings, counted: Counted) {
         let clients = self.clone();
         let accept_tls = async move {
-            let is_tls = match door.is_tls && door.is_plain {
+            let is_tls = match settings.is_tls && settings.is_plain {
                 true => first_byte(&stream).await.map(|byte| byte == TLS_HANDSHAKE),
-                false => Some(door.is_tls),
+                false => Some(settings.is_tls),
             };
             let socket = Socket::counted(stream, counted);
             if is_tls == Some(false) {
-                clients.connect(socket, door.kind, None);
+                clients.connect(socket, settings.kind, None);
             } else if is_tls == Some(true)
                 && let Some(established) =
                     clients.tls.handshake_with_client(clients.clock, &socket).await
             {
-                clients.connect(socket, door.kind, Some(established));
+                clients.connect(socket, settings.kind, Some(established));
             }
         };
         runtime::spawn(accept_tls).detach();

@@ -11,7 +11,7 @@
 //!
 //! This file does not interpret the bytes.
 
-use crate::h2::Gathered;
+use crate::h2::IoVectors;
 use crate::rpc::ConnId;
 use crate::shell::limits::{LINGER, READ_WINDOW_MIN_BYTES};
 use crate::shell::network::clients::Clients;
@@ -74,7 +74,7 @@ impl Connection {
 
     /// Sends as much as possible without blocking. With TLS, `data` is encrypted in place first, so [`Sent::Part`]
     /// counts encrypted bytes.
-    pub fn send(&self, data: &mut Gathered) -> Sent {
+    pub fn send(&self, data: &mut IoVectors) -> Sent {
         if let Some(session) = &self.session
             && session.borrow_mut().seal(data.flatten()).is_err()
         {
@@ -82,7 +82,7 @@ impl Connection {
         }
         match data.as_slice() {
             Some(data) => self.socket.send(data),
-            None => self.socket.send_gathered(data),
+            None => self.socket.send_vectored(data),
         }
     }
 

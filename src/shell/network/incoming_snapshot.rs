@@ -2,7 +2,7 @@
 //! is complete.
 
 use crate::node::{PeerMessage, SnapshotMessage};
-use crate::peer::StateOf;
+use crate::peer::SnapshotInfo;
 use crate::raft::NodeId;
 use crate::shell::runtime::blocking;
 use bytes::Bytes;
@@ -15,7 +15,7 @@ use std::path::Path;
 pub struct IncomingSnapshot {
     chunks: Vec<Bytes>,
     file: Option<File>,
-    end: Option<(u64, StateOf)>,
+    end: Option<(u64, SnapshotInfo)>,
 }
 
 impl IncomingSnapshot {
@@ -24,7 +24,7 @@ impl IncomingSnapshot {
     }
 
     /// Marks the snapshot as complete. `transfer` is the number of its connection.
-    pub fn end(&mut self, transfer: u64, state: StateOf) {
+    pub fn end(&mut self, transfer: u64, state: SnapshotInfo) {
         self.end = Some((transfer, state));
     }
 
@@ -53,7 +53,7 @@ impl IncomingSnapshot {
             written.inspect_err(|_| drop(std::fs::remove_file(&path))).map(|()| file)
         });
         let file = Some(written.await?);
-        let Some((transfer, StateOf { from, meta, cluster })) = end else {
+        let Some((transfer, SnapshotInfo { from, meta, cluster })) = end else {
             return Ok((IncomingSnapshot { file, ..IncomingSnapshot::default() }, None));
         };
         let message = SnapshotMessage::Database { transfer, meta, cluster };

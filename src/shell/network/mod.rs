@@ -1,11 +1,10 @@
-//! Network I/O: listeners, client connections (`clients`, `connection`, `fronts`), dialling other members (`dial`), and
+//! Network I/O: listeners, client connections (`clients`, `connection`, `workers`), dialling other members (`dial`), and
 //! TLS. The accept loops and the peer connections need the whole server, so they are in `reactor/`.
 
 pub mod clients;
 pub mod connection;
 pub mod default_host;
 pub mod dial;
-pub mod fronts;
 pub mod incoming_snapshot;
 pub mod listener;
 pub mod local_address;
@@ -13,3 +12,4 @@ pub mod peer_metrics;
 pub mod socket;
 pub mod tls;
 pub mod url_matcher;
+pub mod workers;

@@ -1,7 +1,7 @@
 //! A socket on an event loop, with non-blocking sends and polled reads and writes, and the buffer that sockets read
 //! into.
 
-use crate::h2::Gathered;
+use crate::h2::IoVectors;
 use crate::shell::limits::{READ_CHUNK_BYTES, READ_WINDOW_MIN_BYTES};
 use crate::shell::runtime::net::Stream;
 use bytes::{Bytes, BytesMut};
@@ -126,7 +126,7 @@ impl Socket {
     }
 
     /// Like [`Socket::send`], but with vectored I/O, so that the chunks need not be copied into one buffer.
-    pub fn send_gathered(&self, data: &Gathered) -> Sent {
+    pub fn send_vectored(&self, data: &IoVectors) -> Sent {
         // SAFETY: `stream` keeps the descriptor open as long as `self` lives, which the borrow does not outlive.
         let fd = unsafe { BorrowedFd::borrow_raw(self.fd) };
         let mut done = 0;

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use super::Core;
+use super::Reactor;
 use crate::node::io::{Done, Io, Now, Queue, SnapshotDone, Work};
 use crate::node::{LogRead, PageLoad, SnapshotOp};
 use crate::rpc::Timing;
@@ -17,11 +17,11 @@ use crate::shell::disk::segments::Created;
 use crate::shell::disk::store_disk::{Grown, StoreDisk};
 use crate::shell::disk::{files, sigbus, warm};
 use crate::shell::fatal;
-use crate::shell::limits::{ERRANDS_IN_FLIGHT_MAX, STORE_OPS_IN_FLIGHT_MAX};
+use crate::shell::limits::{READ_JOBS_IN_FLIGHT_MAX, STORE_OPS_IN_FLIGHT_MAX};
 use crate::shell::runtime::{self, blocking};
 use crate::store::{self, FrameMemory};
 
-impl Core {
+impl Reactor {
     pub(super) fn now(&self) -> Now {
         let us = self.clock.now_us();
         Now { ms: us / 1_000, us }
@@ -40,8 +40,9 @@ impl Core {
             let Some(Work::Log(id, op) | Work::LogAhead(id, op)) = work else { return writes };
             let Some(op) = self.log_disk.offer(id, op, is_busy) else { continue };
             writes |= matches!(op, wal::Op::Write { .. });
-            let core = self.clone();
-            runtime::spawn(async move { core.finish(core.perform_log(id, op).await) }).detach();
+            let reactor = self.clone();
+            runtime::spawn(async move { reactor.finish(reactor.perform_log(id, op).await) })
+                .detach();
         }
     }
 
@@ -56,14 +57,14 @@ impl Core {
                     writes.push((id, (offset, data)));
                     continue;
                 }
-                let core = self.clone();
-                runtime::spawn(async move { core.finish(core.perform(work).await) }).detach();
+                let reactor = self.clone();
+                runtime::spawn(async move { reactor.finish(reactor.perform(work).await) }).detach();
             }
         }
         if !writes.is_empty() {
             // Hand all writes to a blocking thread as one batch.
-            let core = self.clone();
-            runtime::spawn(async move { core.write_store(writes).await }).detach();
+            let reactor = self.clone();
+            runtime::spawn(async move { reactor.write_store(writes).await }).detach();
         }
     }
 
@@ -73,7 +74,7 @@ impl Core {
             Queue::Store => self.store_disk.borrow().in_flight() < STORE_OPS_IN_FLIGHT_MAX,
             // One at a time: no client waits for an incoming snapshot, and other members may share the machine.
             Queue::Snapshot => !self.snapshot_disk.is_busy(),
-            Queue::Job => self.errands.get() < ERRANDS_IN_FLIGHT_MAX,
+            Queue::Job => self.read_jobs.get() < READ_JOBS_IN_FLIGHT_MAX,
             _ => true,
         }
     }
@@ -82,7 +83,7 @@ impl Core {
         match queue {
             Queue::Store => self.store_disk.borrow().started(),
             Queue::Snapshot => self.snapshot_disk.set_busy(true),
-            Queue::Job => self.errands.update(|count| count + 1),
+            Queue::Job => self.read_jobs.update(|count| count + 1),
             _ => {}
         }
     }
@@ -140,7 +141,7 @@ impl Core {
                     Ok(())
                 });
                 ran.await.expect("a job does not panic");
-                self.errands.update(|count| count - 1);
+                self.read_jobs.update(|count| count - 1);
                 Done::Job
             }
         }
@@ -184,8 +185,9 @@ impl Core {
                     Done::Log(id)
                 }
                 News::NoSpace => {
-                    let core = self.clone();
-                    runtime::spawn(async move { _ = core.log_disk.drop_spares(0).await }).detach();
+                    let reactor = self.clone();
+                    runtime::spawn(async move { _ = reactor.log_disk.drop_spares(0).await })
+                        .detach();
                     Done::LogWriteBlocked
                 }
             };

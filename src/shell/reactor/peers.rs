@@ -11,8 +11,8 @@
 //! This file does not interpret the bytes.
 
 use crate::node::Node;
-use crate::peer::limits::GREETING_TIMEOUT_MS;
-use crate::peer::{Dial, Effect, End, Identity, Measure, Transport};
+use crate::peer::limits::HANDSHAKE_TIMEOUT_MS;
+use crate::peer::{Dial, Effect, End, Identity, Measurement, Transport};
 use crate::raft::NodeId;
 use crate::shell::limits::{FLUSH_BYTES_MAX, FLUSH_ROUNDS_MAX, LINGER, READ_WINDOW_MIN_BYTES};
 use crate::shell::network::dial::Dialler;
@@ -20,7 +20,7 @@ use crate::shell::network::incoming_snapshot::IncomingSnapshot;
 use crate::shell::network::peer_metrics::PeerMetrics;
 use crate::shell::network::socket::{Input, Sent, Socket};
 use crate::shell::network::tls::{self, ReadOutcome, SPEAKS_TLS, looks_like_tls};
-use crate::shell::reactor::Core;
+use crate::shell::reactor::Reactor;
 use crate::shell::runtime;
 use crate::shell::runtime::clock::unix_ms;
 use crate::tls::Session;
@@ -75,19 +75,23 @@ impl Peers {
 
     /// Calls `call` with the transport, the node and the time in microseconds, then executes the transport's effects.
     /// Returns whether the node received a message.
-    fn drive(&self, core: &Rc<Core>, call: impl FnOnce(&mut Transport, &mut Node, u64)) -> bool {
-        let now_us = core.clock().now_us();
+    fn drive(
+        &self,
+        reactor: &Rc<Reactor>,
+        call: impl FnOnce(&mut Transport, &mut Node, u64),
+    ) -> bool {
+        let now_us = reactor.clock().now_us();
         let mut has_message = false;
-        call(&mut self.transport.borrow_mut(), core.server().borrow_mut().node_mut(), now_us);
+        call(&mut self.transport.borrow_mut(), reactor.server().borrow_mut().node_mut(), now_us);
         let next = || self.transport.borrow_mut().next_effect();
         while let Some(effect) = next() {
             match effect {
-                Effect::Dial(dial) => runtime::spawn(connect(core.clone(), dial)).detach(),
+                Effect::Dial(dial) => runtime::spawn(connect(reactor.clone(), dial)).detach(),
                 Effect::Close(end) => self.remove(end).iter().for_each(|peer| peer.abort()),
                 Effect::Finish(end) => self.remove(end).iter().for_each(Peer::finish),
                 Effect::Message(from, message) => {
                     has_message = true;
-                    core.server().borrow_mut().receive_peer(from, message, now_us / 1000);
+                    reactor.server().borrow_mut().receive_peer(from, message, now_us / 1000);
                 }
                 Effect::Piece(number, piece) => {
                     if let Some(peer) = self.get(End::Accepted(number)) {
@@ -113,45 +117,45 @@ impl Peers {
         self.sockets.borrow_mut().remove(&end)
     }
 
-    fn record(&self, NodeId(id): NodeId, measure: Measure) {
+    fn record(&self, NodeId(id): NodeId, measure: Measurement) {
         match measure {
-            Measure::ReceivedBytes(bytes) => self.metrics.received(id, bytes),
-            Measure::SentBytes(bytes) => self.metrics.sent(id, bytes),
-            Measure::RoundTripUs(us) => self.metrics.round_trip(id, us as f64 / 1e6),
-            Measure::ReceiveFailed => self.metrics.receive_failed(id),
-            Measure::DroppedTotal(total) => self.metrics.dropped(id, total),
-            Measure::Connected(true) => self.metrics.connected(id),
-            Measure::Connected(false) => self.metrics.disconnected(id),
-            Measure::IsEtcd(is_etcd) => self.metrics.is(id, is_etcd),
+            Measurement::ReceivedBytes(bytes) => self.metrics.received(id, bytes),
+            Measurement::SentBytes(bytes) => self.metrics.sent(id, bytes),
+            Measurement::RoundTripUs(us) => self.metrics.round_trip(id, us as f64 / 1e6),
+            Measurement::ReceiveFailed => self.metrics.receive_failed(id),
+            Measurement::DroppedTotal(total) => self.metrics.dropped(id, total),
+            Measurement::Connected(true) => self.metrics.connected(id),
+            Measurement::Connected(false) => self.metrics.disconnected(id),
+            Measurement::IsEtcd(is_etcd) => self.metrics.is(id, is_etcd),
         }
     }
 
     /// Sends the server's pending messages to other members, urgent connections first.
-    pub fn send(&self, core: &Rc<Core>) {
-        let messages = core.server().borrow_mut().take_messages();
+    pub fn send(&self, reactor: &Rc<Reactor>) {
+        let messages = reactor.server().borrow_mut().take_messages();
         for (to, message) in messages {
-            self.transport.borrow_mut().send(core.server().borrow().node(), to, message);
+            self.transport.borrow_mut().send(reactor.server().borrow().node(), to, message);
         }
         let ready = self.transport.borrow().with_output();
         for peer in ready.into_iter().filter_map(|end| self.get(end)) {
-            self.flush(core, &peer);
+            self.flush(reactor, &peer);
         }
     }
 
     /// Runs once per event-loop iteration: applies membership changes, ticks the transport and sends its output.
-    pub fn turn(&self, core: &Rc<Core>) {
-        let have_changed = core.server().borrow_mut().take_peers_changed();
-        self.drive(core, |transport, node, now_us| {
+    pub fn turn(&self, reactor: &Rc<Reactor>) {
+        let have_changed = reactor.server().borrow_mut().take_peers_changed();
+        self.drive(reactor, |transport, node, now_us| {
             if have_changed {
                 transport.set_members(node, now_us);
             }
             if transport.tick(node, now_us) {
-                core.wake();
+                reactor.wake();
             }
         });
-        self.send(core);
-        if self.drive(core, |transport, node, _| transport.collect_answers(node)) {
-            core.wake();
+        self.send(reactor);
+        if self.drive(reactor, |transport, node, _| transport.collect_responses(node)) {
+            reactor.wake();
         }
     }
 
@@ -161,68 +165,68 @@ impl Peers {
     }
 
     /// Starts serving a connection accepted on a peer listener.
-    pub fn accept(&self, core: &Rc<Core>, socket: Socket, session: Option<Session>) {
-        let end = self.transport.borrow_mut().accept(core.clock().now_us());
+    pub fn accept(&self, reactor: &Rc<Reactor>, socket: Socket, session: Option<Session>) {
+        let end = self.transport.borrow_mut().accept(reactor.clock().now_us());
         // If the transport rejects the connection, dropping the socket closes it.
         if let Some(end) = end {
-            self.open(core, Peer::new(socket, session, end));
+            self.open(reactor, Peer::new(socket, session, end));
         }
     }
 
-    fn open(&self, core: &Rc<Core>, peer: Peer) {
+    fn open(&self, reactor: &Rc<Reactor>, peer: Peer) {
         let peer = Rc::new(peer);
         self.sockets.borrow_mut().insert(peer.end, peer.clone());
-        runtime::spawn(read_all(core.clone(), peer)).detach();
+        runtime::spawn(read_all(reactor.clone(), peer)).detach();
     }
 
-    fn received(&self, core: &Rc<Core>, peer: &Rc<Peer>, data: Bytes) {
+    fn received(&self, reactor: &Rc<Reactor>, peer: &Rc<Peer>, data: Bytes) {
         let hint = (peer.session.is_none() && looks_like_tls(&data)).then_some(SPEAKS_TLS);
-        let has_message = self.drive(core, |transport, node, now_us| {
+        let has_message = self.drive(reactor, |transport, node, now_us| {
             transport.receive(node, peer.end, data, hint, now_us, unix_ms());
         });
         if has_message {
             peer.carries_messages.set(true);
         }
-        core.wake();
+        reactor.wake();
     }
 
     /// Writes the received chunks of an etcd snapshot to disk. The connection is not read meanwhile.
-    async fn write_snapshot_chunks(&self, core: &Rc<Core>, peer: &Rc<Peer>) {
+    async fn write_snapshot_chunks(&self, reactor: &Rc<Reactor>, peer: &Rc<Peer>) {
         if peer.arriving.borrow().is_empty() {
             return;
         }
         let arriving = peer.arriving.take();
         let owner = self.snapshot_connection.borrow().upgrade();
-        if core.is_sent_state() || owner.is_some_and(|owner| !Rc::ptr_eq(&owner, peer)) {
+        if reactor.is_sent_state() || owner.is_some_and(|owner| !Rc::ptr_eq(&owner, peer)) {
             // Another snapshot is in progress. The sender will retry.
-            return self.lost(core, peer, "");
+            return self.lost(reactor, peer, "");
         }
         self.snapshot_connection.replace(Rc::downgrade(peer));
-        let (arriving, arrived) = match arriving.write(&core.database_path()).await {
+        let (arriving, arrived) = match arriving.write(&reactor.database_path()).await {
             Ok(written) => written,
             Err(error) => {
                 let error = format!("cannot store the snapshot from an etcd member: {error}");
-                self.drive(core, |it, node, now_us| it.complain(node, None, &error, now_us));
-                return self.lost(core, peer, "");
+                self.drive(reactor, |it, node, now_us| it.report_error(node, None, &error, now_us));
+                return self.lost(reactor, peer, "");
             }
         };
         peer.arriving.replace(arriving);
         if let Some((from, message)) = arrived {
             self.snapshot_connection.take();
-            core.server().borrow_mut().receive_peer(from, message, core.clock().now_ms());
-            core.wake();
+            reactor.server().borrow_mut().receive_peer(from, message, reactor.clock().now_ms());
+            reactor.wake();
         }
     }
 
     /// Tells the transport that a connection has failed or must be closed.
-    fn lost(&self, core: &Rc<Core>, peer: &Rc<Peer>, reason: &str) {
+    fn lost(&self, reactor: &Rc<Reactor>, peer: &Rc<Peer>, reason: &str) {
         if peer.open.get() {
-            self.drive(core, |it, node, now_us| it.lost(node, peer.end, reason, now_us));
-            core.wake();
+            self.drive(reactor, |it, node, now_us| it.lost(node, peer.end, reason, now_us));
+            reactor.wake();
         }
     }
 
-    fn flush(&self, core: &Rc<Core>, peer: &Rc<Peer>) {
+    fn flush(&self, reactor: &Rc<Reactor>, peer: &Rc<Peer>) {
         if peer.stalled.get() || !peer.open.get() {
             return;
         }
@@ -238,15 +242,15 @@ impl Peers {
                 Sent::Part(len) => {
                     peer.stalled.set(true);
                     let rest = output.split_off(len);
-                    runtime::spawn(write_rest(core.clone(), peer.clone(), rest)).detach();
+                    runtime::spawn(write_rest(reactor.clone(), peer.clone(), rest)).detach();
                     return;
                 }
                 Sent::Failed => {
-                    return self.lost(core, peer, "the connection failed while sending");
+                    return self.lost(reactor, peer, "the connection failed while sending");
                 }
             }
         }
-        core.wake();
+        reactor.wake();
     }
 }
 
@@ -266,8 +270,8 @@ impl Peer {
     }
 
     /// The buffer that this connection reads into.
-    fn input<'a>(&'a self, core: &'a Core) -> &'a RefCell<Input> {
-        if self.carries_messages.get() { &self.input } else { &core.clients.input }
+    fn input<'a>(&'a self, reactor: &'a Reactor) -> &'a RefCell<Input> {
+        if self.carries_messages.get() { &self.input } else { &reactor.clients.input }
     }
 
     /// Sends as much as possible without blocking. With TLS, `data` is encrypted in place first.
@@ -308,91 +312,100 @@ impl Peer {
     }
 }
 
-async fn connect(core: Rc<Core>, dial: Dial) {
-    let timeout = Duration::from_millis(GREETING_TIMEOUT_MS);
-    let peers = core.peers();
+async fn connect(reactor: Rc<Reactor>, dial: Dial) {
+    let timeout = Duration::from_millis(HANDSHAKE_TIMEOUT_MS);
+    let peers = reactor.peers();
     let end = End::Dialled(dial.id);
-    match peers.dialler.connect(core.tls(), &dial.url, dial.choice, timeout).await {
+    match peers.dialler.connect(reactor.tls(), &dial.url, dial.choice, timeout).await {
         Ok((socket, session)) => {
-            if peers.transport.borrow_mut().connected(dial.id, core.clock().now_us()) {
-                peers.open(&core, Peer::new(socket, session, end));
+            if peers.transport.borrow_mut().connected(dial.id, reactor.clock().now_us()) {
+                peers.open(&reactor, Peer::new(socket, session, end));
             }
         }
         Err(error) => {
-            peers.drive(&core, |transport, node, now_us| match error.kind() {
+            peers.drive(&reactor, |transport, node, now_us| match error.kind() {
                 io::ErrorKind::ConnectionRefused => transport.refused(node, &dial, now_us),
                 _ => transport.lost(node, end, &error.to_string(), now_us),
             });
         }
     }
-    core.wake();
+    reactor.wake();
 }
 
-async fn read_all(core: Rc<Core>, peer: Rc<Peer>) {
+async fn read_all(reactor: Rc<Reactor>, peer: Rc<Peer>) {
     if let Some(session) = &peer.session {
-        return read_tls(&core, &peer, session).await;
+        return read_tls(&reactor, &peer, session).await;
     }
     loop {
         let read = poll_fn(|context| {
             let fill = |window: &mut [u8]| peer.socket.poll_read(context, window);
-            peer.input(&core).borrow_mut().poll_fill(fill)
+            peer.input(&reactor).borrow_mut().poll_fill(fill)
         });
         match read.await {
             Ok(data) if data.is_empty() => {
-                return core.peers().lost(&core, &peer, "the other side closed the connection");
+                return reactor.peers().lost(
+                    &reactor,
+                    &peer,
+                    "the other side closed the connection",
+                );
             }
             Ok(data) => {
                 let filled = data.len() >= READ_WINDOW_MIN_BYTES;
                 if peer.open.get() {
-                    core.peers().received(&core, &peer, data);
-                    core.peers().write_snapshot_chunks(&core, &peer).await;
+                    reactor.peers().received(&reactor, &peer, data);
+                    reactor.peers().write_snapshot_chunks(&reactor, &peer).await;
                 }
                 if filled {
                     futures_lite::future::yield_now().await;
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return core.peers().lost(&core, &peer, &error.to_string()),
+            Err(error) => return reactor.peers().lost(&reactor, &peer, &error.to_string()),
         }
     }
 }
 
-async fn read_tls(core: &Rc<Core>, peer: &Rc<Peer>, session: &RefCell<Session>) {
+async fn read_tls(reactor: &Rc<Reactor>, peer: &Rc<Peer>, session: &RefCell<Session>) {
     loop {
         let take = |data| {
             if peer.open.get() {
-                core.peers().received(core, peer, data);
+                reactor.peers().received(reactor, peer, data);
             }
         };
         let read =
-            tls::read(&peer.socket, session, &core.tls().ciphertext, peer.input(core), take).await;
-        core.peers().write_snapshot_chunks(core, peer).await;
+            tls::read(&peer.socket, session, &reactor.tls().ciphertext, peer.input(reactor), take)
+                .await;
+        reactor.peers().write_snapshot_chunks(reactor, peer).await;
         match read {
             ReadOutcome::Some { filled: true } => futures_lite::future::yield_now().await,
             ReadOutcome::Some { filled: false } => {}
             ReadOutcome::End => {
-                return core.peers().lost(core, peer, "the other side closed the connection");
+                return reactor.peers().lost(reactor, peer, "the other side closed the connection");
             }
-            ReadOutcome::Failed(error) => return core.peers().lost(core, peer, &error),
+            ReadOutcome::Failed(error) => return reactor.peers().lost(reactor, peer, &error),
         }
     }
 }
 
-async fn write_rest(core: Rc<Core>, peer: Rc<Peer>, rest: Vec<u8>) {
+async fn write_rest(reactor: Rc<Reactor>, peer: Rc<Peer>, rest: Vec<u8>) {
     let mut done = 0;
     while let Some(data) = rest.get(done..).filter(|data| !data.is_empty()) {
         match poll_fn(|context| peer.socket.poll_write(context, data)).await {
             Ok(written) => {
                 done += written;
-                core.peers().transport.borrow_mut().progressed(peer.end, core.clock().now_us());
+                reactor
+                    .peers()
+                    .transport
+                    .borrow_mut()
+                    .progressed(peer.end, reactor.clock().now_us());
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => {
                 peer.stalled.set(false);
-                return core.peers().lost(&core, &peer, &error.to_string());
+                return reactor.peers().lost(&reactor, &peer, &error.to_string());
             }
         }
     }
     peer.stalled.set(false);
-    core.wake();
+    reactor.wake();
 }

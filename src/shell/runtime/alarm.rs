@@ -1,7 +1,7 @@
 //! Waiting between two event-loop iterations.
 
 use super::clock::Clock;
-use super::mailbox::Bell;
+use super::mailbox::Wakeup;
 use super::notify::Notify;
 use super::{Fence, Timer};
 use std::future::{Future, poll_fn};
@@ -23,7 +23,7 @@ impl Alarm {
         clock: &Clock,
         deadline_ms: u64,
         wake: &Notify,
-        bell: &Bell,
+        bell: &Wakeup,
         fence: &Fence,
     ) {
         let is_woken = |context: &mut Context<'_>| {

@@ -1,14 +1,14 @@
 //! Non-blocking queues between threads. A thread drains its mailboxes in each event-loop iteration, and is woken by a
-//! [`Bell`].
+//! [`Wakeup`].
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 
 /// A cross-thread wake-up flag: any thread can set it, and one task waits for it.
 #[derive(Clone, Default)]
-pub struct Bell(Arc<Mutex<(bool, Option<Waker>)>>);
+pub struct Wakeup(Arc<Mutex<(bool, Option<Waker>)>>);
 
-impl Bell {
+impl Wakeup {
     pub fn ring(&self) {
         let (_, waiter) = std::mem::replace(&mut *lock(&self.0), (true, None));
         if let Some(waiter) = waiter {
@@ -33,12 +33,12 @@ impl Bell {
 pub struct Mailbox<T> {
     items: Mutex<Vec<T>>,
     capacity: usize,
-    sender: Bell,
-    receiver: Bell,
+    sender: Wakeup,
+    receiver: Wakeup,
 }
 
 impl<T> Mailbox<T> {
-    pub fn new(capacity: usize, sender: &Bell, receiver: &Bell) -> Mailbox<T> {
+    pub fn new(capacity: usize, sender: &Wakeup, receiver: &Wakeup) -> Mailbox<T> {
         Mailbox {
             items: Mutex::default(),
             capacity,
@@ -77,8 +77,8 @@ mod tests {
 
     #[test]
     fn full_mailbox_rejects_items_and_wakes_the_sender_when_drained() {
-        let (sender, receiver) = (Bell::default(), Bell::default());
-        let is_rung = |bell: &Bell| bell.poll(Waker::noop()).is_ready();
+        let (sender, receiver) = (Wakeup::default(), Wakeup::default());
+        let is_rung = |bell: &Wakeup| bell.poll(Waker::noop()).is_ready();
         let mailbox = Mailbox::new(2, &sender, &receiver);
         let mut numbers = 0..;
         (0..5).for_each(|_| mailbox.send_with(|| numbers.next()));

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// A store filled by random puts of weighted and unweighted entries, optionally with some long keys.
+/// A store filled by random puts of counted and uncounted entries, optionally with some long keys.
 fn filled(random: &mut Random, keys: u64, long: bool) -> (Store, Model) {
     let disk = MemoryDisk::new(64 << 20, &Options::default());
     let mut store = disk.open().unwrap();
@@ -15,9 +15,9 @@ fn filled(random: &mut Random, keys: u64, long: bool) -> (Store, Model) {
         }
         key.extend_from_slice(&[200, (number % 5) as u8]);
         let value = vec![7; random.below(60) as usize];
-        let weight = random.below(4) > 0;
-        store.put(Tree(0), &key, &value, weight).unwrap();
-        model.insert(key.into(), (value.into(), weight));
+        let is_counted = random.below(4) > 0;
+        store.put(Tree(0), &key, &value, is_counted).unwrap();
+        model.insert(key.into(), (value.into(), is_counted));
     }
     store.commit(1);
     (store, model)
@@ -37,7 +37,7 @@ fn bulk_supersede_matches_individual_puts() {
         let mut random = Random::new(seed);
         let keys = [3, 300, 4_000][seed as usize % 3];
         let (mut store, mut model) = filled(&mut random, keys, seed % 4 == 3);
-        let before = store.snapshot();
+        let before = store.read_view();
         let model_before = model.clone();
         let all: Vec<Rc<[u8]>> = model.keys().cloned().collect();
         let from = all[random.below(all.len() as u64) as usize].clone();
@@ -63,7 +63,7 @@ fn bulk_supersede_matches_individual_puts() {
                 Swept::Long => {
                     let view = store.view();
                     let mut cursor = view.cursor(Tree(0));
-                    assert!(cursor.seek_weighted(&at).unwrap());
+                    assert!(cursor.seek_counted(&at).unwrap());
                     let key = cursor.key().to_vec();
                     drop(cursor);
                     assert!(

@@ -57,16 +57,16 @@ fn read_view_is_stable_during_defragmentation() {
         let mut pinned = None;
         for nth in 0..STEPS {
             if nth == pin_at {
-                pinned = Some((store.snapshot(), model.clone()));
+                pinned = Some((store.read_view(), model.clone()));
             }
             step(nth, &disk, &mut store, &mut model);
         }
-        let (snapshot, then) = pinned.expect("it was pinned");
-        let view = store.view_at(&snapshot);
+        let (read_view, then) = pinned.expect("it was pinned");
+        let view = store.view_at(&read_view);
         assert_equal(view, Tree(1), &then, &mut Random::new(pin_at));
         store.check().unwrap();
         // Once the reader ends, the file shrinks as far as possible.
-        drop(snapshot);
+        drop(read_view);
         for nth in STEPS..4 * STEPS {
             step(nth, &disk, &mut store, &mut model);
         }

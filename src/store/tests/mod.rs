@@ -84,11 +84,11 @@ pub fn random_value(random: &mut Random) -> Vec<u8> {
 /// Compares a tree with its model, through every read method.
 pub fn assert_equal(view: View<'_>, tree: Tree, model: &Model, random: &mut Random) {
     let mut cursor = view.cursor(tree);
-    for (key, (value, weight)) in model {
+    for (key, (value, is_counted)) in model {
         assert!(cursor.next().unwrap(), "an entry is missing");
         assert_eq!(cursor.key(), &key[..]);
         assert_eq!(cursor.value().unwrap(), &value[..]);
-        assert_eq!(cursor.weight(), *weight);
+        assert_eq!(cursor.is_counted(), *is_counted);
     }
     assert!(!cursor.next().unwrap() && !cursor.next().unwrap());
     for key in model.keys().rev() {
@@ -96,14 +96,14 @@ pub fn assert_equal(view: View<'_>, tree: Tree, model: &Model, random: &mut Rand
         assert_eq!(cursor.key(), &key[..]);
     }
     assert!(!cursor.prev().unwrap() && !cursor.prev().unwrap());
-    for (key, _) in model.iter().filter(|(_, (_, weight))| *weight) {
-        assert!(cursor.next_weighted().unwrap());
+    for (key, _) in model.iter().filter(|(_, (_, is_counted))| *is_counted) {
+        assert!(cursor.next_counted().unwrap());
         assert_eq!(cursor.key(), &key[..]);
     }
-    assert!(!cursor.next_weighted().unwrap());
+    assert!(!cursor.next_counted().unwrap());
     assert_looked_up(view, tree, model, random);
-    let weight = model.values().filter(|(_, weight)| *weight).count() as u64;
-    assert_eq!((view.weight(tree), view.entries(tree)), (weight, model.len() as u64));
+    let counted = model.values().filter(|(_, is_counted)| *is_counted).count() as u64;
+    assert_eq!((view.counted(tree), view.entries(tree)), (counted, model.len() as u64));
     for _ in 0..50 {
         let mut key = random_key(random, 4000);
         if random.one_in(3) {
@@ -119,15 +119,15 @@ pub fn assert_found(view: View<'_>, tree: Tree, model: &Model, key: &[u8]) {
     assert_eq!(view.get(tree, key).unwrap(), model.get(key).map(|(value, _)| &value[..]));
     let rank = model
         .range::<[u8], _>((Unbounded, Excluded(key)))
-        .filter(|(_, (_, weight))| *weight)
+        .filter(|(_, (_, is_counted))| *is_counted)
         .count() as u64;
     assert_eq!(view.rank(tree, key).unwrap(), rank);
     let wanted = model.range::<[u8], _>((Included(key), Unbounded)).next().map(|(key, _)| &key[..]);
     assert_eq!(cursor.seek(key).unwrap(), wanted.is_some());
     assert_eq!(cursor.key(), wanted.unwrap_or_default());
     let wanted =
-        model.range::<[u8], _>((Included(key), Unbounded)).find(|(_, (_, weight))| *weight);
-    assert_eq!(cursor.seek_weighted(key).unwrap(), wanted.is_some());
+        model.range::<[u8], _>((Included(key), Unbounded)).find(|(_, (_, is_counted))| *is_counted);
+    assert_eq!(cursor.seek_counted(key).unwrap(), wanted.is_some());
     assert_eq!(cursor.key(), wanted.map(|(key, _)| &key[..]).unwrap_or_default());
     let wanted =
         model.range::<[u8], _>((Unbounded, Excluded(key))).next_back().map(|(key, _)| &key[..]);

@@ -139,8 +139,8 @@ fn file_format_version_1_is_unchanged() {
     assert_eq!(crc32c::crc32c(&disk.image()), INITIAL_IMAGE);
     let mut store = disk.open().unwrap();
     for number in 0..1000u64 {
-        let weight = number % 2 == 0;
-        store.put(Tree(0), format!("key/{number:06}").as_bytes(), &[1; 20], weight).unwrap();
+        let is_counted = number % 2 == 0;
+        store.put(Tree(0), format!("key/{number:06}").as_bytes(), &[1; 20], is_counted).unwrap();
         store.put(Tree(1), &number.to_be_bytes(), b"value", false).unwrap();
     }
     store.put(Tree(7), b"long", &[9; 20_000], true).unwrap();

@@ -52,9 +52,9 @@ fn scan_reads_ahead_each_cold_leaf_once() {
     let (_disk, store) = reopened_store();
     let asked = pages_read_ahead_by(&store, |view| {
         let mut cursor = view.cursor(Tree(0));
-        while cursor.next_weighted().unwrap() {}
+        while cursor.next_counted().unwrap() {}
     });
-    assert!(most.contains(&asked), "{asked} of {leaves}, weighted scan");
+    assert!(most.contains(&asked), "{asked} of {leaves}, counted scan");
 
     let (_disk, store) = reopened_store();
     let asked = pages_read_ahead_by(&store, |view| look_up(view.lookup(Tree(0))));

@@ -19,7 +19,7 @@ fn write(store: &mut Store, round: u64) {
     store.commit(round);
 }
 
-fn read(guard: &Loan) -> Vec<&[u8]> {
+fn read(guard: &ReadGuard) -> Vec<&[u8]> {
     (0..KEYS).map(|key| guard.view().get(TREE, &key.to_be_bytes()).unwrap().unwrap()).collect()
 }
 
@@ -27,9 +27,9 @@ fn match_round(values: &[&[u8]], round: u64) -> bool {
     (0..KEYS).all(|key| values[key as usize] == value(key, round))
 }
 
-fn read_guard(store: &mut Store) -> Loan {
-    let snapshot = store.snapshot();
-    store.lend(snapshot)
+fn read_guard(store: &mut Store) -> ReadGuard {
+    let read_view = store.read_view();
+    store.read_guard(read_view)
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn overlapping_read_guards_do_not_leak_memory() {
 fn reader_thread_sees_its_version_during_writes() {
     let disk = MemoryDisk::new(64 << 20, &Options::default());
     let mut store = disk.open().unwrap();
-    let (guards, received) = sync_channel::<(Loan, u64)>(0);
+    let (guards, received) = sync_channel::<(ReadGuard, u64)>(0);
     let reader = std::thread::spawn(move || {
         received.iter().all(|(guard, round)| (0..5).all(|_| match_round(&read(&guard), round)))
     });

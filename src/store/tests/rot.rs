@@ -23,9 +23,9 @@ impl Sample {
             for number in 0..keys {
                 let key = format!("key-{number:05}-{}", "x".repeat(number as usize % 50));
                 let value = vec![round.wrapping_add(number as u8); 40 + number as usize % 70];
-                let weight = number % 3 == 0;
-                store.put(Tree(2), key.as_bytes(), &value, weight).unwrap();
-                model.insert(key.into_bytes().into(), (value.into(), weight));
+                let is_counted = number % 3 == 0;
+                store.put(Tree(2), key.as_bytes(), &value, is_counted).unwrap();
+                model.insert(key.into_bytes().into(), (value.into(), is_counted));
             }
             let value = vec![round; 9000];
             store.put(Tree(2), b"long", &value, true).unwrap();
@@ -64,12 +64,12 @@ impl Sample {
         };
         let view = store.view();
         let mut cursor = view.cursor(Tree(2));
-        for (key, (value, weight)) in model {
+        for (key, (value, is_counted)) in model {
             match cursor.next() {
                 Ok(found) => assert!(found, "an entry is missing"),
                 Err(_) => return true,
             }
-            assert_eq!((cursor.key(), cursor.weight()), (&key[..], *weight));
+            assert_eq!((cursor.key(), cursor.is_counted()), (&key[..], *is_counted));
             match cursor.value() {
                 Ok(found) => assert_eq!(found, &value[..]),
                 Err(_) => return true,
@@ -268,7 +268,7 @@ fn read_all(store: &Store) {
         for key in &keys {
             let _ = view.get(tree, key);
             let _ = view.rank(tree, key);
-            let _ = cursor.seek_weighted(key);
+            let _ = cursor.seek_counted(key);
             let _ = cursor.seek_before(key);
             let _ = cursor.seek(key);
             let _ = cursor.prev();
@@ -276,7 +276,7 @@ fn read_all(store: &Store) {
         let _ = cursor.last();
         let _ = (0..2000).take_while(|_| matches!(cursor.prev(), Ok(true))).count();
         let _ = cursor.first();
-        let _ = (0..2000).take_while(|_| matches!(cursor.next_weighted(), Ok(true))).count();
+        let _ = (0..2000).take_while(|_| matches!(cursor.next_counted(), Ok(true))).count();
     }
 }
 

@@ -16,7 +16,7 @@ type Models = [Model; TREES_USED];
 type PageIds = FxHashSet<PageId>;
 
 struct Reader {
-    snapshot: Snapshot,
+    read_view: ReadView,
     models: Models,
     pages: PageIds,
 }
@@ -148,7 +148,7 @@ impl Simulation {
         let index = self.random.below(TREES_USED as u64) as usize;
         let tree = Tree(index as u8);
         let key = random_key(&mut self.random, self.mix.keys);
-        let weight = self.random.one_in(2);
+        let is_counted = self.random.one_in(2);
         let model = &mut self.models[index];
         let store = self.store.as_mut().unwrap();
         match self.random.below(10) {
@@ -156,16 +156,16 @@ impl Simulation {
                 assert_eq!(store.delete(tree, &key).unwrap(), model.remove(&key[..]).is_some());
             }
             9 => {
-                let there = model.get_mut(&key[..]).map(|entry| entry.1 = weight).is_some();
-                assert_eq!(store.set_weight(tree, &key, weight).unwrap(), there);
+                let there = model.get_mut(&key[..]).map(|entry| entry.1 = is_counted).is_some();
+                assert_eq!(store.set_counted(tree, &key, is_counted).unwrap(), there);
             }
             _ => {
                 let mut value = random_value(&mut self.random);
                 if !self.mix.big_values {
                     value.truncate(700);
                 }
-                store.put(tree, &key, &value, weight).unwrap();
-                model.insert(key.into(), (value.into(), weight));
+                store.put(tree, &key, &value, is_counted).unwrap();
+                model.insert(key.into(), (value.into(), is_counted));
             }
         }
     }
@@ -189,14 +189,14 @@ impl Simulation {
             let reader = self.readers.swap_remove(index);
             self.check_reader(&reader);
         } else if self.readers.len() < self.mix.readers_max {
-            let snapshot = self.store().snapshot();
-            let pages = pages_of(self.store(), Some(&snapshot));
-            self.readers.push(Reader { snapshot, models: self.committed.clone(), pages });
+            let read_view = self.store().read_view();
+            let pages = pages_of(self.store(), Some(&read_view));
+            self.readers.push(Reader { read_view, models: self.committed.clone(), pages });
         }
     }
 
     fn check_reader(&mut self, reader: &Reader) {
-        let view = self.store.as_ref().unwrap().view_at(&reader.snapshot);
+        let view = self.store.as_ref().unwrap().view_at(&reader.read_view);
         for (index, model) in reader.models.iter().enumerate() {
             assert_equal(view, Tree(index as u8), model, &mut self.random);
         }
@@ -344,15 +344,15 @@ fn open(map: Map, disk: &SimDisk) -> Store {
 }
 
 /// The pages of a version, without the meta pages. For the current version, this includes the space pages.
-fn pages_of(store: &Store, snapshot: Option<&Snapshot>) -> PageIds {
-    let view = match snapshot {
-        Some(snapshot) => store.view_at(snapshot),
+fn pages_of(store: &Store, read_view: Option<&ReadView>) -> PageIds {
+    let view = match read_view {
+        Some(read_view) => store.view_at(read_view),
         None => store.view(),
     };
     let mut walk = Traversal::new(view);
     walk.all_trees().unwrap();
     let mut reached = walk.reached;
-    if snapshot.is_none() {
+    if read_view.is_none() {
         reached.extend(store.space.space_pages());
     }
     reached

@@ -23,12 +23,12 @@ fn random_steps(seed: u64, steps: u32, keys: u64) {
         let index = usize::from(random.one_in(4));
         let (tree, model) = (Tree(index as u8), &mut models[index]);
         let key = random_key(&mut random, keys);
-        let weight = random.one_in(2);
+        let is_counted = random.one_in(2);
         if random.below(10) < deletes_in_ten {
             assert_eq!(store.delete(tree, &key).unwrap(), model.remove(&key[..]).is_some());
         } else if random.one_in(5) {
-            let there = model.get_mut(&key[..]).map(|entry| entry.1 = weight).is_some();
-            assert_eq!(store.set_weight(tree, &key, weight).unwrap(), there);
+            let there = model.get_mut(&key[..]).map(|entry| entry.1 = is_counted).is_some();
+            assert_eq!(store.set_counted(tree, &key, is_counted).unwrap(), there);
         } else if random.one_in(4) {
             // Usually the next key, otherwise a random key that may not exist.
             let behind = model.range::<[u8], _>((Excluded(&key[..]), Unbounded)).next();
@@ -38,9 +38,9 @@ fn random_steps(seed: u64, steps: u32, keys: u64) {
             };
             let value = random_value(&mut random);
             let there = model.get_mut(&former[..]).map(|entry| entry.1 = false).is_some();
-            let found = store.put_before(tree, &key, &value, weight, &former).unwrap();
+            let found = store.put_before(tree, &key, &value, is_counted, &former).unwrap();
             assert_eq!(found, there);
-            model.insert(key.into(), (value.into(), weight));
+            model.insert(key.into(), (value.into(), is_counted));
         } else if random.one_in(3) {
             let value = random_value(&mut random);
             let behind = model.range_mut::<[u8], _>((Excluded(&key[..]), Unbounded)).next();
@@ -48,19 +48,19 @@ fn random_steps(seed: u64, steps: u32, keys: u64) {
             openings += 1;
             let (first, second) = opening.next_key();
             let next = ([first, second].concat(), opening.next_value().unwrap());
-            let takes_weight = behind.is_some() && random.one_in(2);
+            let uncounts_next = behind.is_some() && random.one_in(2);
             if let Some((behind, entry)) = behind {
                 assert_eq!(next, (behind.to_vec(), &entry.0[..]));
-                entry.1 &= !takes_weight;
+                entry.1 &= !uncounts_next;
             } else {
                 assert_eq!(next, (Vec::new(), &[][..]));
             }
-            opening.put(&value, weight, takes_weight);
-            assert!(model.insert(key.into(), (value.into(), weight)).is_none());
+            opening.put(&value, is_counted, uncounts_next);
+            assert!(model.insert(key.into(), (value.into(), is_counted)).is_none());
         } else {
             let value = random_value(&mut random);
-            store.put(tree, &key, &value, weight).unwrap();
-            model.insert(key.into(), (value.into(), weight));
+            store.put(tree, &key, &value, is_counted).unwrap();
+            model.insert(key.into(), (value.into(), is_counted));
         }
         if random.one_in(20) {
             store.commit(u64::from(step));
@@ -132,7 +132,7 @@ fn value_can_be_overwritten_with_any_length() {
         assert_eq!(store.view().get(Tree(3), b"key").unwrap().unwrap().len(), length);
         store.check().unwrap();
     }
-    assert_eq!((store.view().entries(Tree(3)), store.view().weight(Tree(3))), (1, 1));
+    assert_eq!((store.view().entries(Tree(3)), store.view().counted(Tree(3))), (1, 1));
 }
 
 /// Half of the sum of two big-endian numbers.
@@ -172,9 +172,9 @@ fn long_keys_with_common_prefix_stay_sorted_for_any_insert_order() {
             numbers.insert(at + 1, number.clone());
             last = at;
             let key = [&vec![b'x'; limits::KEY_INLINE_MAX + 5][..], &number].concat();
-            let (value, weight) = (vec![step as u8; step % 300], step % 3 == 0);
-            store.put(tree, &key, &value, weight).unwrap();
-            model.insert(key.into(), (value.into(), weight));
+            let (value, is_counted) = (vec![step as u8; step % 300], step % 3 == 0);
+            store.put(tree, &key, &value, is_counted).unwrap();
+            model.insert(key.into(), (value.into(), is_counted));
             store.put(tree, &vec![b'x'; limits::KEY_INLINE_MAX - step], b"short", false).unwrap();
             model.insert(
                 vec![b'x'; limits::KEY_INLINE_MAX - step].into(),
@@ -226,7 +226,7 @@ fn long_keys_with_shared_prefixes_match_a_btree_map() {
         };
         for step in 0..700 {
             let name = key(&mut random);
-            let weight = random.one_in(2);
+            let is_counted = random.one_in(2);
             match random.below(8) {
                 0..3 => {
                     assert_eq!(
@@ -237,14 +237,15 @@ fn long_keys_with_shared_prefixes_match_a_btree_map() {
                 3 => {
                     let former = key(&mut random);
                     let there = model.get_mut(&former[..]).map(|entry| entry.1 = false).is_some();
-                    let was_there = store.put_before(tree, &name, b"new", weight, &former).unwrap();
+                    let was_there =
+                        store.put_before(tree, &name, b"new", is_counted, &former).unwrap();
                     assert_eq!(was_there, there);
-                    model.insert(name.into(), (b"new"[..].into(), weight));
+                    model.insert(name.into(), (b"new"[..].into(), is_counted));
                 }
                 _ => {
                     let value = vec![step as u8; step % 90 * 100];
-                    store.put(tree, &name, &value, weight).unwrap();
-                    model.insert(name.into(), (value.into(), weight));
+                    store.put(tree, &name, &value, is_counted).unwrap();
+                    model.insert(name.into(), (value.into(), is_counted));
                 }
             }
             assert_found(store.view(), tree, &model, &key(&mut random));
@@ -265,7 +266,7 @@ fn long_keys_with_shared_prefixes_match_a_btree_map() {
         for name in model.keys() {
             assert!(store.delete(tree, name).unwrap());
         }
-        assert_eq!((store.check().unwrap().run_pages, store.view().weight(tree)), (0, 0));
+        assert_eq!((store.check().unwrap().run_pages, store.view().counted(tree)), (0, 0));
     }
 }
 
@@ -303,7 +304,7 @@ fn a_put_of_a_long_key_relabels_a_bounded_number_of_others() {
         }
         assert!(most <= each_max, "pattern {pattern}: {most} entries by one put");
         assert!(before <= all_max as u64, "pattern {pattern}: {before} entries by all puts");
-        assert_eq!(store.view().weight(tree), PUTS as u64);
+        assert_eq!(store.view().counted(tree), PUTS as u64);
         store.check().unwrap();
         let view = store.view();
         let mut cursor = view.cursor(tree);
@@ -330,9 +331,9 @@ fn packing_fills_leaves_and_preserves_content() {
             let number = random.below(40_000);
             let key = format!("/registry/pods/namespace-{}/pod-{number:07}", number % 7);
             let value = vec![number as u8; value_len + number as usize % 20];
-            let weight = number.is_multiple_of(3);
-            store.put(Tree(5), key.as_bytes(), &value, weight).unwrap();
-            model.insert(key.into_bytes().into(), (value.into(), weight));
+            let is_counted = number.is_multiple_of(3);
+            store.put(Tree(5), key.as_bytes(), &value, is_counted).unwrap();
+            model.insert(key.into_bytes().into(), (value.into(), is_counted));
         }
         let keys: Vec<_> = model.keys().cloned().collect();
         for key in keys.iter().filter(|_| random.one_in(3)) {
@@ -415,7 +416,7 @@ fn defragmentation_waits_for_open_read_views() {
     }
     store.commit(1);
     disk.checkpoint(&mut store);
-    let snapshot = store.snapshot();
+    let read_view = store.read_view();
     for number in 0..9_000u64 {
         store.delete(Tree(0), &number.to_be_bytes()).unwrap();
     }
@@ -428,11 +429,11 @@ fn defragmentation_waits_for_open_read_views() {
         waited |= state == DefragState::Waiting { readers: 1 };
     }
     assert!(waited);
-    assert_eq!(store.view_at(&snapshot).entries(Tree(0)), 10_000);
-    let mut cursor = store.view_at(&snapshot).cursor(Tree(0));
+    assert_eq!(store.view_at(&read_view).entries(Tree(0)), 10_000);
+    let mut cursor = store.view_at(&read_view).cursor(Tree(0));
     assert_eq!((0..10_000).filter(|_| cursor.next().unwrap()).count(), 10_000);
     drop(cursor);
-    drop(snapshot);
+    drop(read_view);
     for round in 0..10 {
         store.commit(20 + round);
         disk.checkpoint(&mut store);

@@ -5,7 +5,7 @@ use super::super::edit::{NewEntry, NewKind};
 use super::super::frames::FrameId;
 use super::super::limits::KEY_INLINE_MAX;
 use super::super::long_key::is_long;
-use super::super::node::{FLAG_OVERFLOW, FLAG_WEIGHT, Node, PAYLOAD, Parts};
+use super::super::node::{FLAG_COUNTED, FLAG_OVERFLOW, Node, PAYLOAD, Parts};
 use super::super::page::{Corruption, Tree};
 use super::Path;
 use super::split::Key;
@@ -19,10 +19,10 @@ const FILL: usize = PAYLOAD / 16 * 15;
 pub enum Swept {
     /// Number of entries that were superseded.
     Some(usize),
-    /// Nothing was changed, and the caller must supersede the first weighted entry with a single put. Either its leaf
+    /// Nothing was changed, and the caller must supersede the first counted entry with a single put. Either its leaf
     /// has long keys, or the new entry belongs in the previous leaf.
     Long,
-    /// No weighted entry is left in the range.
+    /// No counted entry is left in the range.
     End,
 }
 
@@ -50,8 +50,8 @@ pub struct Edge {
 pub type Name<'a> = dyn FnMut(&[u8], &[u8], &mut Vec<u8>) -> bool + 'a;
 
 impl Store {
-    /// Bulk form of [`Store::put_before`] for one leaf. For each weighted entry in `from..until`, clears its weight
-    /// flag and inserts an unweighted entry with `value` before it.
+    /// Bulk form of [`Store::put_before`] for one leaf. For each counted entry in `from..until`, clears its counted
+    /// flag and inserts an uncounted entry with `value` before it.
     ///
     /// `name` receives the entry's key and value, and appends the new key, which must sort directly before the old key
     /// and be no longer. If `name` returns false, the entry is left unchanged.
@@ -64,7 +64,7 @@ impl Store {
         name: &mut Name<'_>,
     ) -> Result<Swept, Corruption> {
         let mut cursor = self.view().cursor(tree);
-        if !cursor.seek_weighted(from)? || until.is_some_and(|until| cursor.key() >= until) {
+        if !cursor.seek_counted(from)? || until.is_some_and(|until| cursor.key() >= until) {
             return Ok(Swept::End);
         }
         if is_long(cursor.key()) {
@@ -93,7 +93,7 @@ impl Store {
         let end = until.map_or(node.count(), |until| node.search(until).0);
         for index in node.search(&first).0..end {
             let slot = node.slot(index);
-            if !slot.has_weight() {
+            if !slot.is_counted() {
                 continue;
             }
             key.truncate(node.prefix_len());
@@ -112,7 +112,7 @@ impl Store {
         }
         let count = new.places.len();
         if count > 0 {
-            self.add_weight(tree, &path, -(count as i64));
+            self.add_to_subtree_count(tree, &path, -(count as i64));
             let root = self.root_mut(tree);
             root.entries += count as u64;
             root.bytes += (new.keys.len() + count * value.len()) as u64;
@@ -123,7 +123,7 @@ impl Store {
     }
 
     /// Rebuilds the path's leaf from its old content `node` plus the new entries, and adds leaves as needed. Clears the
-    /// weight flag of each superseded entry. The caller has already updated the subtree counts.
+    /// counted flag of each superseded entry. The caller has already updated the subtree counts.
     fn rebuild_with(
         &mut self,
         tree: Tree,
@@ -173,7 +173,7 @@ impl Store {
             leaf.append(node, index, node.key(index), false);
             if is_superseded {
                 let at = leaf.node().count() - 1;
-                let flags = leaf.node().slot(at).flags() & !FLAG_WEIGHT;
+                let flags = leaf.node().slot(at).flags() & !FLAG_COUNTED;
                 leaf.set_flags(at, flags);
             }
         }
@@ -216,15 +216,15 @@ impl Store {
             // Entries with long keys are deleted one by one.
             let is_short = |index: &usize| node.key(*index).len() <= KEY_INLINE_MAX;
             let end = start + (start..end).take_while(is_short).count();
-            let (mut bytes, mut weight) = (0, 0);
+            let (mut bytes, mut subtree_count) = (0, 0);
             for index in (start..end).rev() {
                 let node = self.dirty(path.leaf);
                 let key_len = node.key(index).len();
-                weight += i64::from(node.slot(index).has_weight());
+                subtree_count += i64::from(node.slot(index).is_counted());
                 bytes += key_len + self.free_overflow_run(path.leaf, index, key_len);
                 self.dirty_mut(path.leaf).remove(index);
             }
-            self.add_weight(tree, &path, -weight);
+            self.add_to_subtree_count(tree, &path, -subtree_count);
             let root = self.root_mut(tree);
             root.entries -= (end - start) as u64;
             root.bytes -= bytes as u64;
@@ -238,7 +238,7 @@ impl Store {
         Edge { tree, leaf: None }
     }
 
-    /// Like [`Store::put_with`] for an unweighted entry whose key sorts after all others. Usually needs no tree
+    /// Like [`Store::put_with`] for an uncounted entry whose key sorts after all others. Usually needs no tree
     /// descent.
     pub fn append_with(
         &mut self,

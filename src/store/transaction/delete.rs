@@ -26,10 +26,10 @@ impl Store {
         if !found {
             return Ok(false);
         }
-        let weight = self.dirty(path.leaf).slot(index).has_weight();
+        let is_counted = self.dirty(path.leaf).slot(index).is_counted();
         let value_len = self.free_overflow_run(path.leaf, index, key.len());
         self.dirty_mut(path.leaf).remove(index);
-        self.add_weight(tree, &path, -i64::from(weight));
+        self.add_to_subtree_count(tree, &path, -i64::from(is_counted));
         let root = self.root_mut(tree);
         root.entries -= 1;
         root.bytes -= (key.len() + value_len) as u64;
@@ -137,8 +137,8 @@ impl Store {
         self.pages.give_buffer(left_copy);
         self.pages.give_buffer(right_copy);
 
-        let weight = left.weight + right.weight;
-        let child = Child { weight, ..self.dirty(parent).child(at) };
+        let subtree_count = left.subtree_count + right.subtree_count;
+        let child = Child { subtree_count, ..self.dirty(parent).child(at) };
         self.dirty_mut(parent).set_child(at, child);
         self.dirty_mut(parent).remove(at + 1);
         self.free_node(right.page, right.stamp, level)?;

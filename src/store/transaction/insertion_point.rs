@@ -3,7 +3,7 @@
 use super::super::Store;
 use super::super::limits::{KEY_INLINE_MAX, VALUE_BYTES_MAX};
 use super::super::long_key::is_long;
-use super::super::node::{FLAG_WEIGHT, Node, Parts, Slot};
+use super::super::node::{FLAG_COUNTED, Node, Parts, Slot};
 use super::super::page::{Corruption, Tree};
 use super::super::view::value_of;
 use super::Path;
@@ -79,23 +79,22 @@ impl Opening<'_, '_> {
         Parts(first, second).is(key)
     }
 
-    /// Inserts the key. With `takes_weight`, also clears the weight flag of the next entry.
+    /// Inserts the key. With `uncounts_next`, also clears the counted flag of the next entry.
     ///
     /// # Panics
-    /// As [`Store::put`], or if `takes_weight` is set and there is no next entry.
-    pub fn put(self, value: &[u8], weight: bool, takes_weight: bool) {
+    /// As [`Store::put`], or if `uncounts_next` is set and there is no next entry.
+    pub fn put(self, value: &[u8], is_counted: bool, uncounts_next: bool) {
         assert!(value.len() <= VALUE_BYTES_MAX, "a value of {} bytes", value.len());
-        let mut weight_removed = 0;
-        if takes_weight {
+        let mut uncounted = 0;
+        if uncounts_next {
             let slot = self.next_slot().expect("an entry after the insertion point");
-            weight_removed = i64::from(slot.has_weight());
+            uncounted = i64::from(slot.is_counted());
             let mut leaf = self.store.dirty_mut(self.path.leaf);
-            leaf.set_flags(self.index, slot.flags() & !FLAG_WEIGHT);
+            leaf.set_flags(self.index, slot.flags() & !FLAG_COUNTED);
         }
         let Opening { store, tree, key, path, index } = self;
-        let position =
-            PutPosition { path: &path, stored: key, index, found: false, weight_removed };
+        let position = PutPosition { path: &path, stored: key, index, found: false, uncounted };
         let fill = |place: &mut [u8]| place.copy_from_slice(value);
-        store.put_at(tree, position, key, value.len(), weight, fill);
+        store.put_at(tree, position, key, value.len(), is_counted, fill);
     }
 }

@@ -5,7 +5,7 @@ use super::super::cursor::Cursor;
 use super::super::edit::{NewEntry, NewKind};
 use super::super::limits::{KEY_INLINE_MAX, RELABEL_REACH};
 use super::super::long_key::{Label, find, is_long, label_of, spread, stand_in};
-use super::super::node::{FLAG_WEIGHT, OVERFLOW_REF_BYTES, Parts};
+use super::super::node::{FLAG_COUNTED, OVERFLOW_REF_BYTES, Parts};
 use super::super::page::{Corruption, Tree};
 use std::borrow::Cow;
 
@@ -96,7 +96,7 @@ impl Store {
             let (index, found) = self.dirty(path.leaf).search(&entry.stored);
             assert!(found, "an entry to relabel is missing");
             self.dirty_mut(path.leaf).remove(index);
-            self.add_weight(tree, &path, -i64::from(entry.flags & FLAG_WEIGHT));
+            self.add_to_subtree_count(tree, &path, -i64::from(entry.flags & FLAG_COUNTED));
             self.shrink_path(tree, &path)?;
         }
         for (entry, label) in entries.iter().zip(labels) {
@@ -104,7 +104,7 @@ impl Store {
             let path = self.path_for_put(tree, &stored, 0)?;
             let (index, found) = self.dirty(path.leaf).search(&stored);
             assert!(!found, "a label is used twice");
-            self.add_weight(tree, &path, i64::from(entry.flags & FLAG_WEIGHT));
+            self.add_to_subtree_count(tree, &path, i64::from(entry.flags & FLAG_COUNTED));
             let kind = NewKind::Leaf { payload_len: OVERFLOW_REF_BYTES };
             let new = NewEntry { key: &stored, kind, flags: entry.flags };
             let (leaf, place) = self.insert(tree, &path, path.steps.len(), index, &new);
@@ -147,4 +147,4 @@ impl Store {
     }
 }
 
-const _: () = assert!(FLAG_WEIGHT == 1);
+const _: () = assert!(FLAG_COUNTED == 1);

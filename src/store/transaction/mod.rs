@@ -62,9 +62,9 @@ impl Store {
     }
 
     /// Builds the reference that a parent stores for a dirty node.
-    fn reference(&self, frame: FrameId, weight: u64) -> Child {
+    fn reference(&self, frame: FrameId, subtree_count: u64) -> Child {
         let frame = self.pages.frame(frame);
-        Child { page: frame.first, stamp: frame.allocated.stamp(), weight }
+        Child { page: frame.first, stamp: frame.allocated.stamp(), subtree_count }
     }
 
     /// Allocates an empty node.
@@ -122,7 +122,7 @@ impl Store {
     fn writable_root(&mut self, tree: Tree) -> Result<FrameId, Corruption> {
         let root = *self.root_mut(tree);
         let frame = self.writable(root.page, root.stamp, root.level)?;
-        let child = self.reference(frame, root.weight);
+        let child = self.reference(frame, root.subtree_count);
         let root = self.root_mut(tree);
         (root.page, root.stamp) = (child.page, child.stamp);
         Ok(frame)
@@ -138,7 +138,7 @@ impl Store {
     ) -> Result<FrameId, Corruption> {
         let child = self.dirty(parent).child(index);
         let frame = self.writable(child.page, child.stamp, level - 1)?;
-        let now = self.reference(frame, child.weight);
+        let now = self.reference(frame, child.subtree_count);
         if now != child {
             self.dirty_mut(parent).set_child(index, now);
         }
@@ -164,15 +164,17 @@ impl Store {
 
     /// Adds `change` to the subtree counts along the path, and to the tree's total.
     #[inline]
-    fn add_weight(&mut self, tree: Tree, path: &Path, change: i64) {
+    fn add_to_subtree_count(&mut self, tree: Tree, path: &Path, change: i64) {
         if change == 0 {
             return;
         }
         for step in &path.steps {
-            self.dirty_mut(step.frame).add_weight(step.index, change);
+            self.dirty_mut(step.frame).add_to_subtree_count(step.index, change);
         }
         let root = self.root_mut(tree);
-        root.weight =
-            root.weight.checked_add_signed(change).expect("a tree has a weight below zero");
+        root.subtree_count = root
+            .subtree_count
+            .checked_add_signed(change)
+            .expect("a tree's subtree count is negative");
     }
 }

@@ -192,18 +192,18 @@ impl Store {
         self.dirty_mut(right).rebuild(right_node, moved..moved + rest, rest_prefix, false);
         let length = right_node.key(moved - 1).common_prefix(first) + 1;
         let separator: Key = first.bytes().take(length).collect();
-        let moved_weight = right_node.weight_before(moved);
+        let moved_counted = right_node.counted_before(moved);
         self.pages.give_buffer(left_copy);
         self.pages.give_buffer(right_copy);
 
         let left_child = self.dirty(parent).child(index);
         let right_child = self.dirty(parent).child(index + 1);
         let mut above = self.dirty_mut(parent);
-        let weight = left_child.weight + moved_weight;
-        above.set_child(index, Child { weight, ..left_child });
+        let subtree_count = left_child.subtree_count + moved_counted;
+        above.set_child(index, Child { subtree_count, ..left_child });
         above.remove(index + 1);
-        let weight = right_child.weight - moved_weight;
-        let kind = NewKind::Inner(Child { weight, ..right_child });
+        let subtree_count = right_child.subtree_count - moved_counted;
+        let kind = NewKind::Inner(Child { subtree_count, ..right_child });
         let entry = NewEntry { key: &separator, kind, flags: 0 };
         self.insert(tree, &path, path.steps.len(), index + 1, &entry);
         Ok(ToppedUp::Moved(separator))

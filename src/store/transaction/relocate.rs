@@ -50,8 +50,8 @@ impl Store {
         self.space.release(&mut self.pages, freed);
         match path.steps.last() {
             Some(step) => {
-                let weight = self.dirty(step.frame).child(step.index).weight;
-                let child = self.reference(frame, weight);
+                let subtree_count = self.dirty(step.frame).child(step.index).subtree_count;
+                let child = self.reference(frame, subtree_count);
                 self.dirty_mut(step.frame).set_child(step.index, child);
             }
             None => {

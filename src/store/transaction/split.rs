@@ -72,17 +72,17 @@ impl Store {
         right: FrameId,
         separator: &[u8],
     ) {
-        let weight = self.dirty(right).weight();
-        let child = self.reference(right, weight);
+        let subtree_count = self.dirty(right).subtree_count();
+        let child = self.reference(right, subtree_count);
         let entry = NewEntry { key: separator, kind: NewKind::Inner(child), flags: 0 };
         if let Some(above) = depth.checked_sub(1) {
             let step = path.steps[above];
-            self.dirty_mut(step.frame).add_weight(step.index, -(weight as i64));
+            self.dirty_mut(step.frame).add_to_subtree_count(step.index, -(subtree_count as i64));
             self.insert(tree, path, above, step.index + 1, &entry);
             return;
         }
-        let total = self.root_mut(tree).weight;
-        let left = self.reference(path.frame(depth), total - weight);
+        let total = self.root_mut(tree).subtree_count;
+        let left = self.reference(path.frame(depth), total - subtree_count);
         let level = self.root_mut(tree).level + 1;
         assert!(usize::from(level) < HEIGHT_MAX, "a tree of {level} levels");
         let top = self.new_node(tree, level);

@@ -6,7 +6,7 @@ use super::super::frames::FrameId;
 use super::super::limits::{KEY_BYTES_MAX, KEY_STORED_MAX, VALUE_BYTES_MAX};
 use super::super::long_key::is_long;
 use super::super::node::{
-    ENTRY_BYTES_MAX, FLAG_OVERFLOW, FLAG_WEIGHT, LEAF_HEAD, OVERFLOW_REF_BYTES, SLOT_BYTES,
+    ENTRY_BYTES_MAX, FLAG_COUNTED, FLAG_OVERFLOW, LEAF_HEADER, OVERFLOW_REF_BYTES, SLOT_BYTES,
 };
 use super::super::overflow::{self, OverflowRef};
 use super::super::page::{Corruption, Tree};
@@ -14,7 +14,7 @@ use super::Path;
 use std::ops::Range;
 
 impl Store {
-    /// Sets the value of a key. With `weight`, the entry is included in the subtree counts.
+    /// Sets the value of a key. With `is_counted`, the entry is included in the subtree counts.
     ///
     /// # Panics
     /// If the key is longer than [`KEY_BYTES_MAX`], or the value longer than [`VALUE_BYTES_MAX`]. The caller must check
@@ -24,9 +24,9 @@ impl Store {
         tree: Tree,
         key: &[u8],
         value: &[u8],
-        weight: bool,
+        is_counted: bool,
     ) -> Result<(), Corruption> {
-        self.put_with(tree, key, value.len(), weight, |place| place.copy_from_slice(value))
+        self.put_with(tree, key, value.len(), is_counted, |place| place.copy_from_slice(value))
     }
 
     /// Like [`put`](Self::put), but `fill` writes the value in place. It must overwrite all `value_len` bytes.
@@ -38,20 +38,19 @@ impl Store {
         tree: Tree,
         key: &[u8],
         value_len: usize,
-        weight: bool,
+        is_counted: bool,
         fill: impl FnOnce(&mut [u8]),
     ) -> Result<(), Corruption> {
         assert!(key.len() <= KEY_BYTES_MAX, "a key of {} bytes", key.len());
         let stored = self.stored_for_put(tree, key)?;
         let path = self.path_for_put(tree, &stored, value_len)?;
         let (index, found) = self.dirty(path.leaf).search(&stored);
-        let position =
-            PutPosition { path: &path, stored: &stored, index, found, weight_removed: 0 };
-        self.put_at(tree, position, key, value_len, weight, fill);
+        let position = PutPosition { path: &path, stored: &stored, index, found, uncounted: 0 };
+        self.put_at(tree, position, key, value_len, is_counted, fill);
         Ok(())
     }
 
-    /// Puts an entry, and clears the weight flag of the entry `former`. Returns false if `former` does not exist; the
+    /// Puts an entry, and clears the counted flag of the entry `former`. Returns false if `former` does not exist; the
     /// put happens anyway. If `former` directly follows `key` in the same leaf, this costs no more than a put.
     ///
     /// # Panics
@@ -61,18 +60,18 @@ impl Store {
         tree: Tree,
         key: &[u8],
         value: &[u8],
-        weight: bool,
+        is_counted: bool,
         former: &[u8],
     ) -> Result<bool, Corruption> {
         if !is_long(former)
             && let Some(opening) = self.opening(tree, key)?
             && opening.is_before(former)
         {
-            opening.put(value, weight, true);
+            opening.put(value, is_counted, true);
             return Ok(true);
         }
-        let was_there = self.set_weight(tree, former, false)?;
-        self.put(tree, key, value, weight)?;
+        let was_there = self.set_counted(tree, former, false)?;
+        self.put(tree, key, value, is_counted)?;
         Ok(was_there)
     }
 
@@ -101,24 +100,30 @@ impl Store {
         position: PutPosition<'_>,
         key: &[u8],
         value_len: usize,
-        weight: bool,
+        is_counted: bool,
         fill: impl FnOnce(&mut [u8]),
     ) {
-        let weight_flag = if weight { FLAG_WEIGHT } else { 0 };
+        let counted_flag = if is_counted { FLAG_COUNTED } else { 0 };
         if is_inline(key, value_len) {
-            let (frame, place) = self.place(tree, position, key, value_len, value_len, weight_flag);
+            let (frame, place) =
+                self.place(tree, position, key, value_len, value_len, counted_flag);
             fill(&mut self.pages.dirty_mut(frame).0[place]);
         } else {
             let reference = self.new_overflow_run(tree, key, value_len, fill);
-            let flags = weight_flag | FLAG_OVERFLOW;
+            let flags = counted_flag | FLAG_OVERFLOW;
             let (frame, place) =
                 self.place(tree, position, key, value_len, OVERFLOW_REF_BYTES, flags);
             reference.write(&mut self.pages.dirty_mut(frame).0[place]);
         }
     }
 
-    /// Sets or clears an entry's weight flag. Returns false if the entry does not exist.
-    pub fn set_weight(&mut self, tree: Tree, key: &[u8], weight: bool) -> Result<bool, Corruption> {
+    /// Sets or clears an entry's counted flag. Returns false if the entry does not exist.
+    pub fn set_counted(
+        &mut self,
+        tree: Tree,
+        key: &[u8],
+        is_counted: bool,
+    ) -> Result<bool, Corruption> {
         if self.root_mut(tree).is_empty() {
             return Ok(false);
         }
@@ -130,10 +135,10 @@ impl Store {
             return Ok(false);
         }
         let slot = self.dirty(path.leaf).slot(index);
-        let change = i64::from(weight) - i64::from(slot.has_weight());
-        let flags = slot.flags() & !FLAG_WEIGHT | if weight { FLAG_WEIGHT } else { 0 };
+        let change = i64::from(is_counted) - i64::from(slot.is_counted());
+        let flags = slot.flags() & !FLAG_COUNTED | if is_counted { FLAG_COUNTED } else { 0 };
         self.dirty_mut(path.leaf).set_flags(index, flags);
-        self.add_weight(tree, &path, change);
+        self.add_to_subtree_count(tree, &path, change);
         Ok(true)
     }
 
@@ -147,18 +152,18 @@ impl Store {
         payload_len: usize,
         flags: u8,
     ) -> (FrameId, Range<usize>) {
-        let PutPosition { path, stored, index, found, weight_removed } = position;
-        let mut change = i64::from(flags & FLAG_WEIGHT != 0) - weight_removed;
+        let PutPosition { path, stored, index, found, uncounted } = position;
+        let mut change = i64::from(flags & FLAG_COUNTED != 0) - uncounted;
         if found {
             let node = self.dirty(path.leaf);
             let slot = node.slot(index);
-            change -= i64::from(slot.has_weight());
+            change -= i64::from(slot.is_counted());
             let old_len = node.payload(slot).len();
             let old_value_len = self.free_overflow_run(path.leaf, index, key.len());
             let root = self.root_mut(tree);
             root.bytes = root.bytes - old_value_len as u64 + value_len as u64;
             if payload_len <= old_len {
-                self.add_weight(tree, path, change);
+                self.add_to_subtree_count(tree, path, change);
                 return (path.leaf, self.dirty_mut(path.leaf).replace(index, payload_len, flags));
             }
             self.dirty_mut(path.leaf).remove(index);
@@ -167,7 +172,7 @@ impl Store {
             root.entries += 1;
             root.bytes += (key.len() + value_len) as u64;
         }
-        self.add_weight(tree, path, change);
+        self.add_to_subtree_count(tree, path, change);
         let entry = NewEntry { key: stored, kind: NewKind::Leaf { payload_len }, flags };
         self.insert(tree, path, path.steps.len(), index, &entry)
     }
@@ -240,15 +245,15 @@ pub(super) struct PutPosition<'p> {
     pub index: usize,
     /// The key already exists, and its entry is replaced.
     pub found: bool,
-    /// Number of weight flags cleared in the leaf that the ancestors' subtree counts do not reflect yet.
-    pub weight_removed: i64,
+    /// Number of counted flags cleared in the leaf that the ancestors' subtree counts do not reflect yet.
+    pub uncounted: i64,
 }
 
 /// Whether the value is stored in the leaf, which requires that key and value take at most half a page. An overflow run
 /// takes at least a whole page.
 pub(super) fn is_inline(key: &[u8], value_len: usize) -> bool {
-    !is_long(key) && SLOT_BYTES + LEAF_HEAD + key.len() + value_len <= ENTRY_BYTES_MAX
+    !is_long(key) && SLOT_BYTES + LEAF_HEADER + key.len() + value_len <= ENTRY_BYTES_MAX
 }
 
 const _: () =
-    assert!(SLOT_BYTES + LEAF_HEAD + KEY_STORED_MAX + OVERFLOW_REF_BYTES <= ENTRY_BYTES_MAX);
+    assert!(SLOT_BYTES + LEAF_HEADER + KEY_STORED_MAX + OVERFLOW_REF_BYTES <= ENTRY_BYTES_MAX);

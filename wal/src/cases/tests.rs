@@ -2,14 +2,14 @@ use super::*;
 
 const HEADS: [Head; 7] = [Blank, Stale, Rotten, OtherVersion, Misplaced, Stranger, Next];
 
-fn every_sight() -> Vec<Sight> {
+fn every_sight() -> Vec<Observation> {
     let mut sights = Vec::new();
     for &anchored in EITHER {
         for head in HEADS {
             for &sectors in ANY_SECTORS {
                 for &body_sound in EITHER {
                     for &after in ANY_AFTER {
-                        sights.push(Sight { anchored, head, sectors, body_sound, after });
+                        sights.push(Observation { anchored, head, sectors, body_sound, after });
                     }
                 }
             }
@@ -70,7 +70,7 @@ fn recovery_decisions_obey_the_safety_rules() {
 #[test]
 fn stale_and_blank_first_sectors_get_the_same_decision() {
     for sight in every_sight().into_iter().filter(|sight| sight.head == Stale) {
-        let blank = Sight { head: Blank, ..sight };
+        let blank = Observation { head: Blank, ..sight };
         assert_eq!(case_of(&sight).name, case_of(&blank).name, "{sight:?}");
     }
 }

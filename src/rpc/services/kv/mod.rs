@@ -11,7 +11,7 @@ use prost::encoding::{bool, int64};
 
 use crate::apply::ApplyError;
 use crate::apply::envelope::Kind;
-use crate::mvcc::{LargeAnswer, MvccError, is_serializable};
+use crate::mvcc::{LargeResponse, MvccError, is_serializable};
 use crate::proto::etcdserverpb::{CompactionRequest, RangeRequest, TxnRequest};
 use crate::rpc::access::Credentials;
 use crate::rpc::encode::{Message, decode};
@@ -125,7 +125,7 @@ impl Core {
         }
         let Some(connection) = connections.get(caller.connection) else { return };
         // If pages are not in memory, let another thread load them: a page fault would block the event loop.
-        if let Some(load) = self.node.load_for(caller.since_ms, |trial| trial.range(request)) {
+        if let Some(load) = self.node.load_for(caller.since_ms, |probe| probe.range(request)) {
             return self
                 .kv
                 .cold
@@ -143,7 +143,7 @@ impl Core {
         match result {
             Ok(Some(message)) => self.reply(connections, caller, Ok(message)),
             Ok(None) => self.start_large_read(connections, caller, |reader| {
-                LargeAnswer::of_range(request, reader)
+                LargeResponse::of_range(request, reader)
             }),
             Err(error) => self.reply(connections, caller, Err(error)),
         }
@@ -197,7 +197,7 @@ impl Core {
             return self.reply(connections, caller, Err(error));
         }
         let Some(connection) = connections.get(caller.connection) else { return };
-        if let Some(load) = self.node.load_for(caller.since_ms, |trial| trial.txn(&request)) {
+        if let Some(load) = self.node.load_for(caller.since_ms, |probe| probe.txn(&request)) {
             return self.kv.cold.entry(load).or_default().push(Read::Txn(caller, request));
         }
         let bytes_max = connection.at_once().unwrap_or(0);
@@ -206,7 +206,7 @@ impl Core {
         match reader.read_txn_up_to(&request, bytes_max) {
             Ok(Some(reply)) => self.reply_with(connections, caller, reply),
             Ok(None) => {
-                self.start_large_read(connections, caller, |_| Ok(LargeAnswer::of_txn(request)))
+                self.start_large_read(connections, caller, |_| Ok(LargeResponse::of_txn(request)))
             }
             Err(error) => {
                 let error = self.read_error(error);

@@ -11,8 +11,8 @@ use rustc_hash::FxHashMap;
 use super::kv::validate::cost;
 use crate::apply::envelope::Kind;
 use crate::lease::{LeaseId, LeaseList};
-use crate::mvcc::LargeAnswer;
-use crate::node::LeaseAnswer;
+use crate::mvcc::LargeResponse;
+use crate::node::LeaseResponse;
 use crate::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseStatus, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
@@ -104,11 +104,11 @@ impl Core {
         &mut self,
         connections: &mut Connections,
         number: u64,
-        answer: LeaseAnswer,
+        answer: LeaseResponse,
     ) {
         let result = match answer {
-            LeaseAnswer::Renewed { ttl_s } => Ok(ttl_s),
-            LeaseAnswer::TimeToLive { granted_s, remaining_s } => {
+            LeaseResponse::Renewed { ttl_s } => Ok(ttl_s),
+            LeaseResponse::TimeToLive { granted_s, remaining_s } => {
                 if let Some((caller, request)) = self.lease.queries.remove(&number) {
                     let credentials = &self.credentials(connections, caller);
                     let times = (granted_s, remaining_s);
@@ -116,7 +116,7 @@ impl Core {
                 }
                 return;
             }
-            LeaseAnswer::Lost => Err(match self.node.raft().leader() {
+            LeaseResponse::Lost => Err(match self.node.raft().leader() {
                 Some(_) => error::TIMEOUT,
                 None => error::NO_LEADER,
             }),
@@ -153,7 +153,7 @@ impl Core {
             let message = Message::new(&self.current_header(), &body);
             return self.reply(connections, caller, Ok(message));
         }
-        let mut answer = LargeAnswer::of_lease(body, TIME_TO_LIVE_KEYS, request.id);
+        let mut answer = LargeResponse::of_lease(body, TIME_TO_LIVE_KEYS, request.id);
         let applier = &self.node.applier;
         let result = match answer.at_once(&applier.mvcc.reader(applier.store.view())) {
             Ok(Some(body)) => Ok(Message::new(&self.current_header(), &body)),

@@ -13,7 +13,7 @@ use crate::proto::mvccpb::KeyValue;
 use crate::rpc::Core;
 use crate::rpc::error::RpcError;
 use crate::rpc::transport::connection::{Caller, Connections};
-use crate::store::Snapshot;
+use crate::store::ReadView;
 
 /// Keys that a search may scan before it has to queue, and (below) keys that searches may scan in one iteration. New
 /// and queued searches each have that budget. Chosen: 5,000 keys take one to two milliseconds.
@@ -37,7 +37,7 @@ pub enum Wanted {
 pub struct Search {
     wanted: Wanted,
     stream: RangeStream,
-    snapshot: Snapshot,
+    read_view: ReadView,
     revisions: Revisions,
     /// The create revision and key of the best match so far.
     found: Option<(i64, Bytes)>,
@@ -83,7 +83,7 @@ impl Search {
     /// Scans the next keys, and subtracts their number from `budget`. Returns true when the scan is complete.
     fn step(&mut self, core: &Core, budget: &mut u64) -> Result<bool, MvccError> {
         let applier = &core.node.applier;
-        let view = applier.store.view_at(&self.snapshot);
+        let view = applier.store.view_at(&self.read_view);
         let reader = applier.mvcc.reader_at(view, self.revisions);
         let mut kvs = Vec::new();
         let chunk = self.stream.next_chunk(&reader, &mut kvs)?;
@@ -146,7 +146,7 @@ impl Core {
         Search {
             wanted,
             stream: RangeStream::new(request, STEP_BYTES),
-            snapshot: applier.store.snapshot(),
+            read_view: applier.store.read_view(),
             revisions: applier.mvcc.revisions(),
             found: None,
         }
@@ -200,7 +200,7 @@ impl Core {
     pub(super) fn found_kv(&self, search: &Search) -> Result<Option<KeyValue>, RpcError> {
         let Some(key) = search.found() else { return Ok(None) };
         let applier = &self.node.applier;
-        let view = applier.store.view_at(&search.snapshot);
+        let view = applier.store.view_at(&search.read_view);
         let reader = applier.mvcc.reader_at(view, search.revisions);
         let request = RangeRequest { key: key.clone(), ..RangeRequest::default() };
         let mut kvs = Vec::new();

@@ -76,7 +76,7 @@ impl Core {
             remaining: 0,
             is_made: false,
         };
-        let pinned = backup.export.pinned();
+        let pinned = backup.export.read_view();
         let call = BackupCall {
             streamed: StreamedResponse::new(backup, Some(pinned)).blocking(),
             stall_timeout: StallTimeout::new(caller, self.now_ms),

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use crate::apply::envelope::Kind;
 use crate::grpc::Code;
-use crate::mvcc::{HashBucket, HashKv, Trial};
+use crate::mvcc::{HashBucket, HashKv, ResidencyProbe};
 use crate::node::PageWait;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::downgrade_request::DowngradeAction;
@@ -306,8 +306,12 @@ impl Core {
             HashKind::Bucket(hash) => hash.position(),
         };
         let lacks_pages = self.node.waits_for_pages(&mut self.maintenance.hash_pages, |it| {
-            Trial::of_slice(it.mvcc.reader(it.store.view()), HASH_SLICE as u64, usize::MAX)
-                .history(from);
+            ResidencyProbe::of_slice(
+                it.mvcc.reader(it.store.view()),
+                HASH_SLICE as u64,
+                usize::MAX,
+            )
+            .history(from);
         });
         if lacks_pages {
             return self.maintenance.hashes.push_front(task);

@@ -18,7 +18,7 @@ const CLIENTS: usize = 8;
 /// Number of steps with faults. Each takes [`super::net::STEP_MS`].
 const STEPS: u64 = 2_500;
 /// Maximum number of steps to wait for a condition.
-const PATIENCE_STEPS: u64 = 20_000;
+const WAIT_STEPS_MAX: u64 = 20_000;
 
 pub type Check = Result<(), String>;
 
@@ -183,7 +183,7 @@ impl World {
     }
 
     fn until(&mut self, what: &str, mut is_so: impl FnMut(&World) -> bool) -> Check {
-        for _ in 0..PATIENCE_STEPS {
+        for _ in 0..WAIT_STEPS_MAX {
             if is_so(self) {
                 return Ok(());
             }

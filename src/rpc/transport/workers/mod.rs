@@ -7,7 +7,7 @@
 //!                                           <- commands --
 //! ```
 //!
-//! An I/O worker ([`Front`]) handles streams, but not calls: the server decides everything about a call, with the same
+//! An I/O worker ([`IoWorker`]) handles streams, but not calls: the server decides everything about a call, with the same
 //! code as for its own connections. Connections without HTTP/2 pass through as bytes.
 //!
 //! Both sides are state machines. Batches must arrive in order, but may be delayed. Their size is bounded: a worker
@@ -19,18 +19,18 @@ mod worker;
 
 pub(crate) use proxy::{Http2, Remote};
 pub(crate) use relay::Relay;
-pub use worker::Front;
+pub use worker::IoWorker;
 
 use bytes::Bytes;
 
 use crate::h2::{ErrorCode, Event, StreamId};
 use crate::rpc::services::kv::decode::DecodedRequest;
-use crate::rpc::streaming::read_job::Errand;
+use crate::rpc::streaming::read_job::ReadJob;
 use crate::rpc::{ConnId, ListenerKind};
 
 /// A batch of events from an I/O worker to the server. Batches in both directions use the worker's connection IDs.
 #[derive(Default)]
-pub struct Reports {
+pub struct WorkerEvents {
     list: Vec<(ConnId, WorkerEvent)>,
     /// The traffic of HTTP/2 connections. The server counts other traffic itself.
     received_bytes: usize,
@@ -64,11 +64,11 @@ enum WorkerEvent {
 
 /// A batch of commands from the server to an I/O worker.
 #[derive(Default)]
-pub struct Orders {
+pub struct WorkerCommands {
     list: Vec<(ConnId, WorkerCommand)>,
     /// The content of all [`Output::Copied`].
     copied: Vec<u8>,
-    read_jobs: Vec<Errand>,
+    read_jobs: Vec<ReadJob>,
     number: u64,
     server_state: ServerState,
 }

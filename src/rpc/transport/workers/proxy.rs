@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use rustc_hash::FxHashMap;
 
-use super::{Orders, Output, WorkerCommand};
+use super::{Output, WorkerCommand, WorkerCommands};
 use crate::h2::{self, ErrorCode, StreamId};
 use crate::rpc::{ConnId, encode, limits};
 
@@ -15,7 +15,7 @@ pub struct Remote {
     pub worker: usize,
     /// The worker's ID for the connection.
     pub(super) id: ConnId,
-    orders: Rc<RefCell<Orders>>,
+    commands: Rc<RefCell<WorkerCommands>>,
     /// Bytes that the worker has not yet reported as sent. `queued` has them per stream.
     pub(super) queued_total: usize,
     queued: FxHashMap<StreamId, usize>,
@@ -24,11 +24,11 @@ pub struct Remote {
 }
 
 impl Remote {
-    pub(super) fn new(worker: usize, id: ConnId, orders: Rc<RefCell<Orders>>) -> Remote {
+    pub(super) fn new(worker: usize, id: ConnId, commands: Rc<RefCell<WorkerCommands>>) -> Remote {
         Remote {
             worker,
             id,
-            orders,
+            commands,
             queued_total: 0,
             queued: FxHashMap::default(),
             is_paused: false,
@@ -36,7 +36,7 @@ impl Remote {
     }
 
     pub(super) fn command(&self, command: WorkerCommand) {
-        self.orders.borrow_mut().list.push((self.id, command));
+        self.commands.borrow_mut().list.push((self.id, command));
     }
 
     fn send(&mut self, bytes: Cow<'_, [u8]>, command: impl FnOnce(Output) -> WorkerCommand) {
@@ -47,7 +47,7 @@ impl Remote {
             bytes.shrink_to_fit();
             Output::Moved(bytes)
         } else {
-            let copied = &mut self.orders.borrow_mut().copied;
+            let copied = &mut self.commands.borrow_mut().copied;
             copied.extend_from_slice(&bytes);
             Output::Copied(copied.len() - bytes.len()..copied.len())
         };

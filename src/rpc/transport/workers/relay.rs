@@ -5,9 +5,11 @@ use std::rc::Rc;
 
 use rustc_hash::FxHashMap;
 
-use super::{Front, Orders, Remote, Reports, ServerState, WorkerCommand, WorkerEvent};
+use super::{
+    IoWorker, Remote, ServerState, WorkerCommand, WorkerCommands, WorkerEvent, WorkerEvents,
+};
 use crate::rpc::metrics::Count;
-use crate::rpc::streaming::read_job::Errand;
+use crate::rpc::streaming::read_job::ReadJob;
 use crate::rpc::transport::connection::Protocol;
 use crate::rpc::{ConnId, Endpoint, ListenerKind, Server, limits};
 
@@ -15,7 +17,7 @@ use crate::rpc::{ConnId, Endpoint, ListenerKind, Server, limits};
 #[derive(Default)]
 pub struct Relay {
     /// The next batch of commands. The proxies of all the worker's connections append to it.
-    orders: Rc<RefCell<Orders>>,
+    commands: Rc<RefCell<WorkerCommands>>,
     /// Maps the worker's connection IDs to the server's.
     ids: FxHashMap<ConnId, ConnId>,
     paused: Vec<ConnId>,
@@ -27,9 +29,9 @@ pub struct Relay {
 }
 
 impl Relay {
-    pub fn send(&mut self, read_job: Errand) {
+    pub fn send(&mut self, read_job: ReadJob) {
         self.read_jobs += 1;
-        self.orders.borrow_mut().read_jobs.push(read_job);
+        self.commands.borrow_mut().read_jobs.push(read_job);
     }
 
     pub fn is_busy(&self) -> bool {
@@ -40,27 +42,27 @@ impl Relay {
     pub fn is_flushed(&self) -> bool {
         self.server_state.is_stopping
             && self.flushed == self.number
-            && self.orders.borrow().list.is_empty()
+            && self.commands.borrow().list.is_empty()
     }
 }
 
 impl Server {
     /// Creates an I/O worker. Workers are numbered from 0.
-    pub fn add_front(&mut self) -> Front {
+    pub fn add_worker(&mut self) -> IoWorker {
         self.core.workers.push(Relay::default());
         let options = &self.core.options;
-        Front::new(options.h2, options.max_txn_ops)
+        IoWorker::new(options.h2, options.max_txn_ops)
     }
 
-    pub fn receive_reports(&mut self, worker: usize, reports: Reports, now_ms: u64) {
+    pub fn receive_events(&mut self, worker: usize, events: WorkerEvents, now_ms: u64) {
         let core = &mut self.core;
         core.now_ms = now_ms;
-        core.metrics.count(Count::ReceivedBytes, reports.received_bytes as u64);
-        core.metrics.count(Count::SentBytes, reports.sent_bytes as u64);
+        core.metrics.count(Count::ReceivedBytes, events.received_bytes as u64);
+        core.metrics.count(Count::SentBytes, events.sent_bytes as u64);
         let relay = &mut core.workers[worker];
-        relay.read_jobs -= reports.read_jobs_done;
-        relay.flushed = relay.flushed.max(reports.flushed);
-        for (worker_id, report) in reports.list {
+        relay.read_jobs -= events.read_jobs_done;
+        relay.flushed = relay.flushed.max(events.flushed);
+        for (worker_id, report) in events.list {
             if let WorkerEvent::Connected(kind) = report {
                 self.connect_remote(worker, worker_id, kind);
             } else if let Some(&id) = self.core.workers[worker].ids.get(&worker_id) {
@@ -70,7 +72,7 @@ impl Server {
     }
 
     fn connect_remote(&mut self, worker: usize, worker_id: ConnId, kind: ListenerKind) {
-        let remote = Remote::new(worker, worker_id, self.core.workers[worker].orders.clone());
+        let remote = Remote::new(worker, worker_id, self.core.workers[worker].commands.clone());
         let Some(connection) =
             self.connect(kind, self.core.now_ms).and_then(|id| self.connections.get(id))
         else {
@@ -142,7 +144,7 @@ impl Server {
 
     /// Takes the next batch of commands for a worker. Call this after `drain_dirty`, and only if the batch can be
     /// passed on.
-    pub fn take_orders(&mut self, worker: usize) -> Option<Orders> {
+    pub fn take_commands(&mut self, worker: usize) -> Option<WorkerCommands> {
         let server_state =
             ServerState { is_choked: self.core.node.is_choked(), is_stopping: self.core.stopping };
         let relay = &mut self.core.workers[worker];
@@ -155,9 +157,9 @@ impl Server {
             }
             stays
         });
-        let mut orders = relay.orders.borrow_mut();
-        if orders.list.is_empty()
-            && orders.read_jobs.is_empty()
+        let mut commands = relay.commands.borrow_mut();
+        if commands.list.is_empty()
+            && commands.read_jobs.is_empty()
             && server_state == relay.server_state
         {
             return None;
@@ -165,8 +167,11 @@ impl Server {
         (relay.number, relay.server_state) = (relay.number + 1, server_state);
         // The next batch will probably be as large.
         let (list, copied) =
-            (Vec::with_capacity(orders.list.len()), Vec::with_capacity(orders.copied.len()));
-        let taken = std::mem::replace(&mut *orders, Orders { list, copied, ..Orders::default() });
-        Some(Orders { number: relay.number, server_state, ..taken })
+            (Vec::with_capacity(commands.list.len()), Vec::with_capacity(commands.copied.len()));
+        let taken = std::mem::replace(
+            &mut *commands,
+            WorkerCommands { list, copied, ..WorkerCommands::default() },
+        );
+        Some(WorkerCommands { number: relay.number, server_state, ..taken })
     }
 }

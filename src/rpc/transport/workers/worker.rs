@@ -7,9 +7,9 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
-use super::{Orders, Output, Reports, ServerState, WorkerCommand, WorkerEvent};
+use super::{Output, ServerState, WorkerCommand, WorkerCommands, WorkerEvent, WorkerEvents};
 use crate::grpc;
-use crate::h2::{self, ErrorCode, Event, Gathered, Sink, StreamId};
+use crate::h2::{self, ErrorCode, Event, IoVectors, Sink, StreamId};
 use crate::rpc::services::kv::decode::DecodedRequest;
 use crate::rpc::streaming::read_job::ReadJobQueue;
 use crate::rpc::transport::connection::{begins_http2, open_http2};
@@ -17,7 +17,7 @@ use crate::rpc::transport::dispatch::known_method;
 use crate::rpc::{ConnId, Endpoint, ListenerKind, encode, limits};
 
 /// An I/O worker. It handles HTTP/2 for the connections of one thread, and runs their read jobs.
-pub struct Front {
+pub struct IoWorker {
     h2: h2::Limits,
     txn_ops_max: usize,
     connections: FxHashMap<ConnId, WorkerConnection>,
@@ -35,7 +35,7 @@ pub struct Front {
 /// The next batch of events for the server.
 #[derive(Default)]
 struct Outbox {
-    reports: Reports,
+    events: WorkerEvents,
     input_bytes: usize,
     stream_bytes_sent: usize,
     /// The server may be waiting for an event in this batch. A batch that is not urgent does not wake the server.
@@ -44,7 +44,7 @@ struct Outbox {
 
 impl Outbox {
     fn push(&mut self, id: ConnId, report: WorkerEvent) {
-        self.reports.list.push((id, report));
+        self.events.list.push((id, report));
         self.is_urgent = true;
     }
 }
@@ -71,9 +71,9 @@ enum WireProtocol {
     Other(VecDeque<Bytes>),
 }
 
-impl Front {
-    pub(super) fn new(h2: h2::Limits, txn_ops_max: usize) -> Front {
-        Front {
+impl IoWorker {
+    pub(super) fn new(h2: h2::Limits, txn_ops_max: usize) -> IoWorker {
+        IoWorker {
             h2,
             txn_ops_max,
             connections: FxHashMap::default(),
@@ -88,27 +88,27 @@ impl Front {
         }
     }
 
-    pub fn receive_orders(&mut self, orders: Orders) {
-        (self.number, self.server_state) = (orders.number, orders.server_state);
-        let all = self.read_jobs.len() + orders.read_jobs.len();
-        orders.read_jobs.into_iter().for_each(|read_job| self.read_jobs.push(read_job));
-        self.outbox.reports.read_jobs_done += all - self.read_jobs.len();
-        for (id, command) in orders.list {
+    pub fn receive_commands(&mut self, commands: WorkerCommands) {
+        (self.number, self.server_state) = (commands.number, commands.server_state);
+        let all = self.read_jobs.len() + commands.read_jobs.len();
+        commands.read_jobs.into_iter().for_each(|read_job| self.read_jobs.push(read_job));
+        self.outbox.events.read_jobs_done += all - self.read_jobs.len();
+        for (id, command) in commands.list {
             if let Some(connection) = self.connections.get_mut(&id) {
                 connection.touch(id, &mut self.dirty);
-                connection.execute(command, &orders.copied);
+                connection.execute(command, &commands.copied);
             }
         }
     }
 
     /// Takes the next batch of events for the server. Call this only if the batch can be passed on.
-    pub fn take_reports(&mut self) -> Option<Reports> {
+    pub fn take_events(&mut self) -> Option<WorkerEvents> {
         if !self.outbox.is_urgent && !self.is_full() {
             return None;
         }
-        let reports = std::mem::take(&mut self.outbox).reports;
-        self.outbox.reports.list.reserve(reports.list.len());
-        Some(reports)
+        let events = std::mem::take(&mut self.outbox).events;
+        self.outbox.events.list.reserve(events.list.len());
+        Some(events)
     }
 
     fn is_full(&self) -> bool {
@@ -116,10 +116,10 @@ impl Front {
     }
 
     /// Runs the next read job. Returns false if there is none.
-    pub fn run_errand(&mut self) -> bool {
+    pub fn run_read_job(&mut self) -> bool {
         let Some(read_job) = self.read_jobs.pop() else { return false };
         read_job.run();
-        self.outbox.reports.read_jobs_done += 1;
+        self.outbox.events.read_jobs_done += 1;
         self.outbox.is_urgent = true;
         true
     }
@@ -130,9 +130,8 @@ impl Front {
             return;
         }
         self.next_scan_ms = now_ms + limits::CONNECTION_TIMEOUT_SCAN_MS;
-        let reports = &self.outbox.reports;
-        self.outbox.is_urgent |=
-            reports.sent_bytes + reports.received_bytes + reports.list.len() > 0;
+        let events = &self.outbox.events;
+        self.outbox.is_urgent |= events.sent_bytes + events.received_bytes + events.list.len() > 0;
         for (id, connection) in &mut self.connections {
             if let WireProtocol::Http2(h2) = &mut connection.protocol
                 && h2.next_timeout().is_some_and(|at_ms| at_ms <= now_ms)
@@ -154,7 +153,7 @@ impl Front {
     }
 
     pub fn flushed(&mut self) {
-        (self.flushed, self.outbox.reports.flushed) = (self.number, self.number);
+        (self.flushed, self.outbox.events.flushed) = (self.number, self.number);
         self.outbox.is_urgent = true;
     }
 }
@@ -218,7 +217,7 @@ impl WorkerConnection {
                 self.counted.retain(|stream, counted| {
                     let gone = *counted - h2.queued(*stream).min(*counted);
                     if gone > 0 {
-                        outbox.reports.list.push((id, WorkerEvent::StreamSent(*stream, gone)));
+                        outbox.events.list.push((id, WorkerEvent::StreamSent(*stream, gone)));
                         outbox.stream_bytes_sent += gone;
                     }
                     *counted -= gone;
@@ -263,7 +262,7 @@ fn event_for_server(event: Event, h2: &mut h2::Connection, txn_ops_max: usize) -
     }
 }
 
-impl Endpoint for Front {
+impl Endpoint for IoWorker {
     fn connect(&mut self, kind: ListenerKind, _: u64) -> Option<ConnId> {
         self.last_id += 1;
         let id = ConnId::numbered(self.last_id);
@@ -321,7 +320,7 @@ impl Endpoint for Front {
             connection.is_paused = true;
             return self.outbox.push(id, WorkerEvent::Bytes(input));
         };
-        self.outbox.reports.received_bytes += input.len();
+        self.outbox.events.received_bytes += input.len();
         connection.is_closing |= h2.receive(input, now_ms).is_err();
         while let Some(event) = h2.poll_event() {
             self.outbox.push(id, event_for_server(event, h2, self.txn_ops_max));
@@ -342,14 +341,14 @@ impl Endpoint for Front {
         }
     }
 
-    fn take_output(&mut self, id: ConnId, max: usize, out: &mut Gathered) {
+    fn take_output(&mut self, id: ConnId, max: usize, out: &mut IoVectors) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let before = out.len();
         match &mut connection.protocol {
             WireProtocol::Unknown(_) => {}
             WireProtocol::Http2(h2) => {
                 h2.take_output(max, out);
-                self.outbox.reports.sent_bytes += out.len() - before;
+                self.outbox.events.sent_bytes += out.len() - before;
             }
             WireProtocol::Other(output) => {
                 if let Some(first) = output.front_mut() {

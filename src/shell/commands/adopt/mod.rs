@@ -30,7 +30,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 
-use crate::apply::import::Becomes;
+use crate::apply::import::NewIdentity;
 use crate::config::Config;
 use crate::shell::commands::{command, offline};
 use crate::shell::disk::data_dir::DataDir;
@@ -129,7 +129,7 @@ fn take_over(adopt: &Adopt, warn: &dyn Fn(&str)) -> Result<String, String> {
         log::write(&new.wal, &etcd)?;
         let configuration = etcd.configuration();
         fill_store(&new.store, etcd.database(), |import, store| {
-            let becomes = Becomes {
+            let becomes = NewIdentity {
                 cluster: &etcd.cluster,
                 member_id: etcd.metadata.member_id,
                 position: (etcd.position.index.0, etcd.position.term.0),

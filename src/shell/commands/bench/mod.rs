@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use crate::bench::{self, Asked, Options, Report};
+use crate::bench::{self, Invocation, Options, Report};
 use crate::shell::client::{Client, Login, Settings};
 use crate::shell::commands::out;
 
@@ -20,8 +20,8 @@ const EXIT_USAGE: u8 = 2;
 /// succeeded.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let options = match bench::parse(args) {
-        Ok(Asked::Run(options)) => *options,
-        Ok(Asked::Help(text)) => {
+        Ok(Invocation::Run(options)) => *options,
+        Ok(Invocation::Help(text)) => {
             out::print(text);
             return ExitCode::SUCCESS;
         }

@@ -9,7 +9,7 @@ use super::{Ended, password};
 use crate::client::Method;
 use crate::ctl::args::{Auth, Role, User, UserAdd};
 use crate::ctl::failure::{EXIT_ERROR, Failure};
-use crate::ctl::print::Answer;
+use crate::ctl::print::CommandResult;
 use crate::proto::{authpb, etcdserverpb as pb};
 use crate::shell::commands::ctl::context::failure;
 use crate::shell::commands::out;
@@ -28,7 +28,7 @@ pub fn auth(auth: Auth, context: impl FnOnce() -> Result<Context, Failure>) -> E
         }
         Auth::Status => {
             let response = context.call(Method::AuthStatus, &pb::AuthStatusRequest {})?;
-            context.show(&Answer::AuthStatus(&response))?;
+            context.show(&CommandResult::AuthStatus(&response))?;
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -61,7 +61,7 @@ pub fn user(user: &User, context: impl FnOnce() -> Result<Context, Failure>) -> 
             let name = one(args, "user delete command requires user name as its argument")?;
             let request = pb::AuthUserDeleteRequest { name: name.clone() };
             let (context, r) = ask(context, Method::UserDelete, &request)?;
-            context.show(&Answer::UserDelete(name, &r))?;
+            context.show(&CommandResult::UserDelete(name, &r))?;
         }
         User::Get(user) => {
             let name = one(&user.args, "user get command requires user name as its argument")?;
@@ -69,7 +69,7 @@ pub fn user(user: &User, context: impl FnOnce() -> Result<Context, Failure>) -> 
             let request = pb::AuthUserGetRequest { name: name.clone() };
             let response: pb::AuthUserGetResponse = context.call(Method::UserGet, &request)?;
             if !user.detail {
-                context.show(&Answer::UserGet(name, &response))?;
+                context.show(&CommandResult::UserGet(name, &response))?;
                 return Ok(ExitCode::SUCCESS);
             }
             out::print(format!("User: {name}\n"));
@@ -77,13 +77,13 @@ pub fn user(user: &User, context: impl FnOnce() -> Result<Context, Failure>) -> 
                 out::print("\n");
                 let request = pb::AuthRoleGetRequest { role: role.clone() };
                 let response = context.call(Method::RoleGet, &request)?;
-                context.show(&Answer::RoleGet(role, &response))?;
+                context.show(&CommandResult::RoleGet(role, &response))?;
             }
         }
         User::List { args } => {
             none(args, "user list command requires no arguments")?;
             let (context, r) = ask(context, Method::UserList, &pb::AuthUserListRequest {})?;
-            context.show(&Answer::UserList(&r))?;
+            context.show(&CommandResult::UserList(&r))?;
         }
         User::Passwd { args, interactive } => {
             let name = one(args, "user passwd command requires user name as its argument")?;
@@ -94,21 +94,21 @@ pub fn user(user: &User, context: impl FnOnce() -> Result<Context, Failure>) -> 
                 ..Default::default()
             };
             let (context, r) = ask(context, Method::UserChangePassword, &request)?;
-            context.show(&Answer::UserChangePassword(&r))?;
+            context.show(&CommandResult::UserChangePassword(&r))?;
         }
         User::GrantRole { args } => {
             let text = "user grant command requires user name and role name as its argument";
             let [user, role] = &args[..] else { return Err(Failure::arguments(text)) };
             let request = pb::AuthUserGrantRoleRequest { user: user.clone(), role: role.clone() };
             let (context, r) = ask(context, Method::UserGrantRole, &request)?;
-            context.show(&Answer::UserGrantRole(user, role, &r))?;
+            context.show(&CommandResult::UserGrantRole(user, role, &r))?;
         }
         User::RevokeRole { args } => {
             let text = "user revoke-role requires user name and role name as its argument";
             let [user, role] = &args[..] else { return Err(Failure::arguments(text)) };
             let request = pb::AuthUserRevokeRoleRequest { name: user.clone(), role: role.clone() };
             let (context, r) = ask(context, Method::UserRevokeRole, &request)?;
-            context.show(&Answer::UserRevokeRole(user, role, &r))?;
+            context.show(&CommandResult::UserRevokeRole(user, role, &r))?;
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -127,7 +127,7 @@ fn add(user: &UserAdd, context: impl FnOnce() -> Result<Context, Failure>) -> Re
     let request =
         pb::AuthUserAddRequest { name: name.to_owned(), password, options, ..Default::default() };
     let (context, r) = ask(context, Method::UserAdd, &request)?;
-    context.show(&Answer::UserAdd(name, &r))
+    context.show(&CommandResult::UserAdd(name, &r))
 }
 
 fn new_password(user: &str, is_interactive: bool) -> Result<String, Failure> {
@@ -143,31 +143,31 @@ pub fn role(role: &Role, context: impl FnOnce() -> Result<Context, Failure>) -> 
             let name = one(args, "role add command requires role name as its argument")?;
             let request = pb::AuthRoleAddRequest { name: name.clone() };
             let (context, r) = ask(context, Method::RoleAdd, &request)?;
-            context.show(&Answer::RoleAdd(name, &r))?;
+            context.show(&CommandResult::RoleAdd(name, &r))?;
         }
         Role::Delete { args } => {
             let name = one(args, "role delete command requires role name as its argument")?;
             let request = pb::AuthRoleDeleteRequest { role: name.clone() };
             let (context, r) = ask(context, Method::RoleDelete, &request)?;
-            context.show(&Answer::RoleDelete(name, &r))?;
+            context.show(&CommandResult::RoleDelete(name, &r))?;
         }
         Role::Get { args } => {
             let name = one(args, "role get command requires role name as its argument")?;
             let request = pb::AuthRoleGetRequest { role: name.clone() };
             let (context, r) = ask(context, Method::RoleGet, &request)?;
-            context.show(&Answer::RoleGet(name, &r))?;
+            context.show(&CommandResult::RoleGet(name, &r))?;
         }
         Role::List { args } => {
             none(args, "role list command requires no arguments")?;
             let (context, r) = ask(context, Method::RoleList, &pb::AuthRoleListRequest {})?;
-            context.show(&Answer::RoleList(&r))?;
+            context.show(&CommandResult::RoleList(&r))?;
         }
         Role::GrantPermission(grant) => {
             let (name, kind, key, range_end) = grant.check()?;
             let perm = Some(authpb::Permission { perm_type: kind.into(), key, range_end });
             let request = pb::AuthRoleGrantPermissionRequest { name: name.clone(), perm };
             let (context, r) = ask(context, Method::RoleGrantPermission, &request)?;
-            context.show(&Answer::RoleGrantPermission(&name, &r))?;
+            context.show(&CommandResult::RoleGrantPermission(&name, &r))?;
         }
         Role::RevokePermission(revoke) => {
             let (role, given, key, range_end) = revoke.check()?;
@@ -175,7 +175,7 @@ pub fn role(role: &Role, context: impl FnOnce() -> Result<Context, Failure>) -> 
             let request =
                 pb::AuthRoleRevokePermissionRequest { role: role.clone(), key, range_end };
             let (context, r) = ask(context, Method::RoleRevokePermission, &request)?;
-            context.show(&Answer::RoleRevokePermission(&role, &given, &end, &r))?;
+            context.show(&CommandResult::RoleRevokePermission(&role, &given, &end, &r))?;
         }
     }
     Ok(ExitCode::SUCCESS)

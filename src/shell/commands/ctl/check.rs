@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::Ended;
 use super::context::{Context, failure};
-use crate::bench::{self, Asked, Report};
+use crate::bench::{self, Invocation, Report};
 use crate::client::{Endpoint, Method};
 use crate::ctl::args::{Check, Load, prefix_range};
 use crate::ctl::failure::{EXIT_ERROR, Failure};
@@ -156,8 +156,8 @@ fn put(context: &mut Context, prefix: &str, options: &[String]) -> Result<Report
         args.push("--insecure".into());
     }
     let mut options = match bench::parse(args) {
-        Ok(Asked::Run(options)) => *options,
-        Ok(Asked::Help(text)) | Err(text) => return Err(Failure::arguments(text)),
+        Ok(Invocation::Run(options)) => *options,
+        Ok(Invocation::Help(text)) | Err(text) => return Err(Failure::arguments(text)),
     };
     let until = context.until();
     let token = context.client.token(until);

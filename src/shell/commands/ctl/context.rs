@@ -10,7 +10,7 @@ use crate::client::{Endpoint, Method};
 use crate::ctl::args::{Global, Password};
 use crate::ctl::failure::{EXIT_CONNECTION, EXIT_ERROR, Failure};
 use crate::ctl::hint;
-use crate::ctl::print::{Answer, Printer, Text};
+use crate::ctl::print::{CommandResult, Printer, Text};
 use crate::proto::etcdserverpb as pb;
 use crate::shell::client::error::Error;
 use crate::shell::client::{Client, Files, KEEPALIVE_TIME_MIN, Login, Settings};
@@ -83,9 +83,9 @@ impl Context {
         self.global.read_endpoints(&urls)
     }
 
-    pub fn show(&self, answer: &Answer<'_>) -> Result<(), Failure> {
+    pub fn show(&self, response: &CommandResult<'_>) -> Result<(), Failure> {
         let mut text = Text::default();
-        self.printer.print(answer, &mut text).map_err(Failure::feature)?;
+        self.printer.print(response, &mut text).map_err(Failure::feature)?;
         out::write(&text.out);
         eprint!("{}", String::from_utf8_lossy(&text.err));
         Ok(())

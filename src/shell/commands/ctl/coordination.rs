@@ -14,7 +14,7 @@ use super::signals::Signals;
 use crate::client::Method;
 use crate::ctl::args::{Elect, Lock, bytes, prefix_range};
 use crate::ctl::failure::{EXIT_ERROR, Failure};
-use crate::ctl::print::Answer;
+use crate::ctl::print::CommandResult;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::mvccpb::KeyValue;
 use crate::proto::mvccpb::event::EventType;
@@ -55,7 +55,7 @@ pub fn lock(lock: &Lock, context: impl FnOnce() -> Result<Context, Failure>) -> 
     if held.kvs.is_empty() {
         return Err(Failure::error("lock lost on init"));
     }
-    queue.context.show(&Answer::Get(&held))?;
+    queue.context.show(&CommandResult::Get(&held))?;
     queue.hold(&signals, "session expired")
 }
 
@@ -108,7 +108,7 @@ pub fn elect(elect: &Elect, context: impl FnOnce() -> Result<Context, Failure>) 
         return Err(error);
     }
     let held = queue.own_key(&signals)?;
-    queue.context.show(&Answer::Get(&held))?;
+    queue.context.show(&CommandResult::Get(&held))?;
     queue.hold(&signals, "elect: session expired")
 }
 
@@ -289,7 +289,7 @@ fn observe(mut context: Context, name: &[u8], signals: &Signals) -> Ended {
         let leader = found.kvs.into_iter().next();
         if let Some(leader) = leader.clone().filter(|leader| shown.as_ref() != Some(leader)) {
             let kvs = vec![leader.clone()];
-            context.show(&Answer::Get(&pb::RangeResponse {
+            context.show(&CommandResult::Get(&pb::RangeResponse {
                 header: found.header,
                 kvs,
                 ..Default::default()

@@ -9,7 +9,7 @@ use crate::client::Method;
 use crate::ctl::args::{Alarm, Endpoint};
 use crate::ctl::failure::{EXIT_CONNECTION, EXIT_ERROR, Failure};
 use crate::ctl::number::duration;
-use crate::ctl::print::{Answer, Health};
+use crate::ctl::print::{CommandResult, Health};
 use crate::proto::etcdserverpb as pb;
 use crate::shell::client::error::Error;
 use crate::shell::client::{Client, Settings};
@@ -28,14 +28,14 @@ pub fn run(
             let request = pb::StatusRequest {};
             let (found, error) =
                 call_each(of_cluster, &mut context, "status", Method::Status, &request)?;
-            context.show(&Answer::EndpointStatus(&found))?;
+            context.show(&CommandResult::EndpointStatus(&found))?;
             Ok(if error.is_some() { ExitCode::from(EXIT_ERROR) } else { ExitCode::SUCCESS })
         }
         Endpoint::Hashkv(hash) => {
             let request = pb::HashKvRequest { revision: hash.rev };
             let (found, error) =
                 call_each(of_cluster, &mut context, "hash", Method::HashKv, &request)?;
-            context.show(&Answer::EndpointHashKv(&found))?;
+            context.show(&CommandResult::EndpointHashKv(&found))?;
             error.map_or(Ok(ExitCode::SUCCESS), |error| Err(failure(EXIT_ERROR, &error)))
         }
     }
@@ -82,7 +82,7 @@ fn health(of_cluster: bool, context: &mut Context) -> Ended {
         asked.push(std::thread::spawn(move || check(name, settings, timeout)));
     }
     let found: Vec<Health> = asked.into_iter().filter_map(|asked| asked.join().ok()).collect();
-    context.show(&Answer::EndpointHealth(&found))?;
+    context.show(&CommandResult::EndpointHealth(&found))?;
     if found.iter().any(|health| !health.error.is_empty()) {
         return Err(Failure::error("unhealthy cluster"));
     }
@@ -174,6 +174,6 @@ pub fn alarm(alarm: Alarm, context: impl FnOnce() -> Result<Context, Failure>) -
         }
         response = taken;
     }
-    context.show(&Answer::Alarm(&response))?;
+    context.show(&CommandResult::Alarm(&response))?;
     Ok(ExitCode::SUCCESS)
 }

@@ -11,7 +11,7 @@ use super::context::{Context, failure};
 use crate::client::Method;
 use crate::ctl::args::{Compaction, Del, Get, Put, Txn};
 use crate::ctl::failure::{EXIT_ERROR, Failure};
-use crate::ctl::print::{Answer, Format};
+use crate::ctl::print::{CommandResult, Format};
 use crate::ctl::txn;
 use crate::proto::etcdserverpb as pb;
 use crate::shell::commands::out;
@@ -34,7 +34,7 @@ pub fn get(get: &Get, context: impl FnOnce() -> Result<Context, Failure>) -> End
         true => stream(&mut context, &request)?,
         false => context.call(Method::Range, &request)?,
     };
-    context.show(&Answer::Get(&response))?;
+    context.show(&CommandResult::Get(&response))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -62,7 +62,7 @@ pub fn put(put: &Put, context: impl FnOnce() -> Result<Context, Failure>) -> End
     })?;
     let mut context = context()?;
     let response: pb::PutResponse = context.call(Method::Put, &request)?;
-    context.show(&Answer::Put(&response))?;
+    context.show(&CommandResult::Put(&response))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -71,7 +71,7 @@ pub fn del(del: &Del, context: impl FnOnce() -> Result<Context, Failure>) -> End
     warn(del.warning());
     let mut context = context()?;
     let response: pb::DeleteRangeResponse = context.call(Method::DeleteRange, &request)?;
-    context.show(&Answer::Delete(&response))?;
+    context.show(&CommandResult::Delete(&response))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -102,7 +102,7 @@ pub fn txn(txn: &Txn, context: impl FnOnce() -> Result<Context, Failure>) -> End
     let failure = operations()?;
     let request = pb::TxnRequest { compare, success, failure };
     let response: pb::TxnResponse = context.call(Method::Txn, &request)?;
-    context.show(&Answer::Txn(&response))?;
+    context.show(&CommandResult::Txn(&response))?;
     Ok(ExitCode::SUCCESS)
 }
 

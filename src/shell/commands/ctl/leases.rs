@@ -8,7 +8,7 @@ use crate::client::Method;
 use crate::ctl::args::{Lease, lease_id};
 use crate::ctl::failure::{EXIT_CONNECTION, EXIT_ERROR, Failure};
 use crate::ctl::number;
-use crate::ctl::print::{Answer, Format};
+use crate::ctl::print::{CommandResult, Format};
 use crate::proto::etcdserverpb as pb;
 use crate::shell::client::error::Error;
 use crate::shell::client::session::Renewals;
@@ -26,14 +26,14 @@ pub fn run(lease: &Lease, context: impl FnOnce() -> Result<Context, Failure>) ->
             let request = pb::LeaseGrantRequest { ttl, id: 0 };
             let response = context.try_call(Method::LeaseGrant, &request);
             let response = response.map_err(|error| failed("failed to grant lease", &error))?;
-            context.show(&Answer::LeaseGrant(&response))?;
+            context.show(&CommandResult::LeaseGrant(&response))?;
         }
         Lease::Revoke { args } => {
             let id = id(args, "lease revoke command needs 1 argument")?;
             let mut context = context()?;
             let response = context.try_call(Method::LeaseRevoke, &pb::LeaseRevokeRequest { id });
             let response = response.map_err(|error| failed("failed to revoke lease", &error))?;
-            context.show(&Answer::LeaseRevoke(id, &response))?;
+            context.show(&CommandResult::LeaseRevoke(id, &response))?;
         }
         Lease::Timetolive(ttl) => {
             let id = id(&ttl.args, "lease timetolive command needs lease ID as argument")?;
@@ -41,13 +41,13 @@ pub fn run(lease: &Lease, context: impl FnOnce() -> Result<Context, Failure>) ->
             let request = pb::LeaseTimeToLiveRequest { id, keys: ttl.keys };
             let response = context.try_call(Method::LeaseTimeToLive, &request);
             let response = response.map_err(|error| failure(EXIT_CONNECTION, &error))?;
-            context.show(&Answer::LeaseTimeToLive(&response, ttl.keys))?;
+            context.show(&CommandResult::LeaseTimeToLive(&response, ttl.keys))?;
         }
         Lease::List => {
             let mut context = context()?;
             let response = context.try_call(Method::LeaseLeases, &pb::LeaseLeasesRequest {});
             let response = response.map_err(|error| failure(EXIT_CONNECTION, &error))?;
-            context.show(&Answer::LeaseList(&response))?;
+            context.show(&CommandResult::LeaseList(&response))?;
         }
         Lease::KeepAlive { args, once } => {
             let id = id(args, "lease keep-alive command needs lease ID as argument")?;
@@ -74,7 +74,9 @@ fn keep(id: i64, once: bool, mut context: Context) -> Ended {
     let mut was_renewed = false;
     loop {
         match renewals.next(&mut context.client) {
-            Ok(response) if response.ttl > 0 => context.show(&Answer::LeaseKeepAlive(&response))?,
+            Ok(response) if response.ttl > 0 => {
+                context.show(&CommandResult::LeaseKeepAlive(&response))?
+            }
             Ok(_) => break,
             // As in etcdctl, a lease that could not be renewed in time counts as expired.
             Err(error) if error.is_deadline() && was_renewed => {

@@ -8,7 +8,7 @@ use crate::client::Method;
 use crate::ctl::args::{Downgrade, Member, MemberAdd, is_serializable, member_id, target_version};
 use crate::ctl::failure::{EXIT_ERROR, Failure};
 use crate::ctl::number;
-use crate::ctl::print::{Answer, Format};
+use crate::ctl::print::{CommandResult, Format};
 use crate::ctl::quote::quote;
 use crate::proto::etcdserverpb as pb;
 use crate::shell::client::Client;
@@ -22,27 +22,27 @@ pub fn run(member: &Member, context: impl FnOnce() -> Result<Context, Failure>) 
             let id = member_id(args)?;
             let mut context = context()?;
             let response = context.call(Method::MemberRemove, &pb::MemberRemoveRequest { id })?;
-            context.show(&Answer::MemberRemove(id, &response))?;
+            context.show(&CommandResult::MemberRemove(id, &response))?;
         }
         Member::Update(member) => {
             let (id, peer_urls) = member.check()?;
             let mut context = context()?;
             let request = pb::MemberUpdateRequest { id, peer_urls };
             let response = context.call(Method::MemberUpdate, &request)?;
-            context.show(&Answer::MemberUpdate(id, &response))?;
+            context.show(&CommandResult::MemberUpdate(id, &response))?;
         }
         Member::Promote { args } => {
             let id = member_id(args)?;
             let mut context = context()?;
             let response = context.call(Method::MemberPromote, &pb::MemberPromoteRequest { id })?;
-            context.show(&Answer::MemberPromote(id, &response))?;
+            context.show(&CommandResult::MemberPromote(id, &response))?;
         }
         Member::List(list) => {
             let linearizable = !is_serializable(&list.consistency)?;
             let mut context = context()?;
             let request = pb::MemberListRequest { linearizable };
             let response = context.call(Method::MemberList, &request)?;
-            context.show(&Answer::MemberList(&response))?;
+            context.show(&CommandResult::MemberList(&response))?;
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -56,7 +56,7 @@ fn add(
     let mut context = context()?;
     let request = pb::MemberAddRequest { peer_urls, is_learner: member.learner };
     let response: pb::MemberAddResponse = context.call(Method::MemberAdd, &request)?;
-    context.show(&Answer::MemberAdd(&response))?;
+    context.show(&CommandResult::MemberAdd(&response))?;
     if context.printer.format != Format::Simple {
         return Ok(());
     }
@@ -109,7 +109,7 @@ pub fn move_leader(args: &[String], context: impl FnOnce() -> Result<Context, Fa
             let request = pb::MoveLeaderRequest { target_id: target };
             let response = client.call(Method::MoveLeader, &request, until);
             let response = response.map_err(|error| failure(EXIT_ERROR, &error))?;
-            context.show(&Answer::MoveLeader(status.leader, target, &response))?;
+            context.show(&CommandResult::MoveLeader(status.leader, target, &response))?;
             return Ok(ExitCode::SUCCESS);
         }
     }
@@ -134,9 +134,9 @@ pub fn downgrade(
     let request = pb::DowngradeRequest { action: action.into(), version: version.to_owned() };
     let response = context.call(Method::Downgrade, &request)?;
     context.show(&match action {
-        DowngradeAction::Validate => Answer::DowngradeValidate(&response),
-        DowngradeAction::Enable => Answer::DowngradeEnable(&response),
-        DowngradeAction::Cancel => Answer::DowngradeCancel(&response),
+        DowngradeAction::Validate => CommandResult::DowngradeValidate(&response),
+        DowngradeAction::Enable => CommandResult::DowngradeEnable(&response),
+        DowngradeAction::Cancel => CommandResult::DowngradeCancel(&response),
     })?;
     Ok(ExitCode::SUCCESS)
 }

@@ -23,7 +23,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use super::{out, utl};
-use crate::ctl::args::{self, Arguments, Asked, Parsed, Snapshot};
+use crate::ctl::args::{self, Arguments, Invocation, Parsed, Snapshot};
 use crate::ctl::cobra;
 use crate::ctl::failure::Failure;
 use crate::version::{CLUSTER_VERSION, VERSION};
@@ -84,28 +84,30 @@ fn run_with(
 fn execute(name: &'static str, Arguments { global, command }: Arguments) -> Ended {
     let context = || Context::new(&global);
     match command {
-        Asked::Get(get) => kv::get(&get, context),
-        Asked::Put(put) => kv::put(&put, context),
-        Asked::Del(del) => kv::del(&del, context),
-        Asked::Txn(txn) => kv::txn(&txn, context),
-        Asked::Compaction(compaction) => kv::compaction(&compaction, context),
-        Asked::Watch(watch) => watch::run(&watch, context),
-        Asked::Lease(lease) => leases::run(&lease, context),
-        Asked::Member(member) => members::run(&member, context),
-        Asked::MoveLeader { args } => members::move_leader(&args, context),
-        Asked::Downgrade(downgrade) => members::downgrade(&downgrade, context),
-        Asked::Endpoint { cluster, command } => endpoints::run(cluster.cluster, &command, context),
-        Asked::Defrag(cluster) => endpoints::defrag(cluster.cluster, context),
-        Asked::Alarm(alarm) => endpoints::alarm(alarm, context),
-        Asked::Snapshot(Snapshot::Save { args }) => save::run(&args, context),
-        Asked::Lock(lock) => coordination::lock(&lock, context),
-        Asked::Elect(elect) => coordination::elect(&elect, context),
-        Asked::Auth(auth) => auth::auth(auth, context),
-        Asked::User(user) => auth::user(&user, context),
-        Asked::Role(role) => auth::role(&role, context),
-        Asked::Check(check) => check::run(&check, context),
-        Asked::MakeMirror(mirror) => mirror::run(&mirror, context),
-        Asked::Completion { shell } => {
+        Invocation::Get(get) => kv::get(&get, context),
+        Invocation::Put(put) => kv::put(&put, context),
+        Invocation::Del(del) => kv::del(&del, context),
+        Invocation::Txn(txn) => kv::txn(&txn, context),
+        Invocation::Compaction(compaction) => kv::compaction(&compaction, context),
+        Invocation::Watch(watch) => watch::run(&watch, context),
+        Invocation::Lease(lease) => leases::run(&lease, context),
+        Invocation::Member(member) => members::run(&member, context),
+        Invocation::MoveLeader { args } => members::move_leader(&args, context),
+        Invocation::Downgrade(downgrade) => members::downgrade(&downgrade, context),
+        Invocation::Endpoint { cluster, command } => {
+            endpoints::run(cluster.cluster, &command, context)
+        }
+        Invocation::Defrag(cluster) => endpoints::defrag(cluster.cluster, context),
+        Invocation::Alarm(alarm) => endpoints::alarm(alarm, context),
+        Invocation::Snapshot(Snapshot::Save { args }) => save::run(&args, context),
+        Invocation::Lock(lock) => coordination::lock(&lock, context),
+        Invocation::Elect(elect) => coordination::elect(&elect, context),
+        Invocation::Auth(auth) => auth::auth(auth, context),
+        Invocation::User(user) => auth::user(&user, context),
+        Invocation::Role(role) => auth::role(&role, context),
+        Invocation::Check(check) => check::run(&check, context),
+        Invocation::MakeMirror(mirror) => mirror::run(&mirror, context),
+        Invocation::Completion { shell } => {
             // Shells complete programs, so `ringd ctl` gets the script for all of `ringd`.
             let whole = super::completion::script(&shell).ok().filter(|_| name != "etcdctl");
             out::print(
@@ -114,8 +116,8 @@ fn execute(name: &'static str, Arguments { global, command }: Arguments) -> Ende
             Ok(ExitCode::SUCCESS)
         }
         // The argument parser has already printed the options.
-        Asked::Options => Ok(ExitCode::SUCCESS),
-        Asked::Version => {
+        Invocation::Options => Ok(ExitCode::SUCCESS),
+        Invocation::Version => {
             let api = CLUSTER_VERSION.trim_end_matches(".0");
             out::print(format!("etcdctl version: {VERSION}\nAPI version: {api}\n"));
             Ok(ExitCode::SUCCESS)

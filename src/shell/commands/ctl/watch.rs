@@ -12,7 +12,7 @@ use super::context::{Context, failure};
 use crate::ctl::args::{Watch, read_watch};
 use crate::ctl::failure::{EXIT_ARGUMENTS, EXIT_ERROR, EXIT_INTERRUPTED, Failure};
 use crate::ctl::hint;
-use crate::ctl::print::{Answer, Format};
+use crate::ctl::print::{CommandResult, Format};
 use crate::ctl::quote::{arguments, quote};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::mvccpb::event::EventType;
@@ -157,7 +157,7 @@ impl Running {
         if self.context.printer.format == Format::Simple && response.events.is_empty() {
             return Ok(());
         }
-        self.context.show(&Answer::Watch(response))
+        self.context.show(&CommandResult::Watch(response))
     }
 
     /// Runs the watch's command for each event. Exits the process if the command fails.

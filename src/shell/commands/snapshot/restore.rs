@@ -4,7 +4,7 @@
 use super::source::Source;
 use super::{Failure, Restore};
 use crate::apply::FOUNDING_INDEX;
-use crate::apply::import::{Becomes, Imported, Versions};
+use crate::apply::import::{Imported, NewIdentity, Versions};
 use crate::config::{Command, Config};
 use crate::membership::Cluster;
 use crate::mvcc::Revision;
@@ -100,7 +100,7 @@ fn fill(
         // Keep the backup's versions, so that going back to the etcd release that made it stays possible.
         let versions = Versions { downgrade: None, ..import.origin.versions.clone() };
         let becomes =
-            Becomes { cluster, member_id, position: POSITION, configuration: None, versions };
+            NewIdentity { cluster, member_id, position: POSITION, configuration: None, versions };
         import.finish(store, &becomes).map_err(|error| error.to_string())
     })
 }

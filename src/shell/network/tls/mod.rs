@@ -155,7 +155,7 @@ impl Tls {
     fn reject(&self, clock: Clock, socket: &Socket, kind: Kind, failed: &handshake::Failed) {
         let Some(unlogged) = lock(&self.rejections).admit(clock.now_ms()) else { return };
         let remote = remote_text(socket);
-        let (ips, names) = failed.certificate.as_ref().map(shown_names).unwrap_or_default();
+        let (ips, names) = failed.certificate.as_ref().map(certificate_names).unwrap_or_default();
         tracing::warn!(
             "remote-addr" = remote,
             "server-name" = failed.server_name,
@@ -195,7 +195,7 @@ pub fn looks_like_tls(data: &[u8]) -> bool {
     data.starts_with(&[0x16, 0x03])
 }
 
-fn shown_names(certificate: &Certificate) -> (String, String) {
+fn certificate_names(certificate: &Certificate) -> (String, String) {
     let ips: Vec<_> = certificate.ip_addresses.iter().map(ToString::to_string).collect();
     (ips.join(","), certificate.dns_names.join(","))
 }

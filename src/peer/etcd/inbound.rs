@@ -10,8 +10,8 @@ use super::client::RINGD_HEADER;
 use super::decode;
 use super::http::{Body, HeaderParser, Headers, Malformed, Request};
 use super::limits::{
-    ANSWER_MS, HEARTBEAT_MS, IDLE_MS, MESSAGE_BYTES_MAX, PAGE_BYTES_MAX, QUESTION_BYTES_MAX,
-    STATE_HEAD_BYTES_MAX,
+    HEARTBEAT_MS, IDLE_MS, MESSAGE_BYTES_MAX, PAGE_BYTES_MAX, REQUEST_BYTES_MAX,
+    RESPONSE_TIMEOUT_MS, SNAPSHOT_HEADER_BYTES_MAX,
 };
 use super::pages::{self, Page};
 use super::requests::{self, KeysOf, PendingRequest};
@@ -23,12 +23,12 @@ use crate::membership::Cluster;
 use crate::node::Omitted;
 use crate::node::PeerMessage;
 use crate::peer::hello::VERSION as PROTOCOL;
-use crate::peer::{Arrived, Hello, PeerError, Refusal, Roster, StateOf};
+use crate::peer::{Hello, InboundEvent, PeerError, Refusal, Roster, SnapshotInfo};
 use crate::raft::{Configuration, LogIndex, LogPosition, NodeId, SnapshotMeta, Term};
 use crate::version::{MIN_CLUSTER_VERSION, VERSION, minor_of};
 
 #[derive(Debug, Default)]
-pub struct Served {
+pub struct EtcdInbound {
     header_parser: HeaderParser,
     stage: Stage,
     /// The number of fully read requests.
@@ -62,7 +62,7 @@ enum Stage {
     State {
         body: Body,
         head: BytesMut,
-        of: Option<Box<StateOf>>,
+        of: Option<Box<SnapshotInfo>>,
     },
     /// Waiting for the node to accept or reject the snapshot.
     AwaitingSnapshotResult,
@@ -72,7 +72,7 @@ enum Stage {
     Over,
 }
 
-impl Served {
+impl EtcdInbound {
     /// Processes received bytes. Appends HTTP responses to `out` and received events to `into`. After an error the
     /// connection must be closed.
     pub fn receive(
@@ -80,7 +80,7 @@ impl Served {
         chunk: Bytes,
         roster: Roster<'_>,
         out: &mut Vec<u8>,
-        into: &mut Vec<Arrived>,
+        into: &mut Vec<InboundEvent>,
     ) -> Result<(), PeerError> {
         let mut input = chunk;
         self.cluster = roster.cluster.id;
@@ -119,7 +119,7 @@ impl Served {
                     }
                     let is_message =
                         request.path == "/raft" && check(&request.fields, roster).is_ok();
-                    let bytes_max = if is_message { MESSAGE_BYTES_MAX } else { QUESTION_BYTES_MAX };
+                    let bytes_max = if is_message { MESSAGE_BYTES_MAX } else { REQUEST_BYTES_MAX };
                     self.stage = Stage::Body { request, body, content: BytesMut::new(), bytes_max };
                 }
                 Stage::Body { body, content, bytes_max, .. } => {
@@ -140,7 +140,7 @@ impl Served {
                         match requests::read(&request, number, content.clone(), roster) {
                             Some(Ok((pending, message))) => {
                                 self.stage = Stage::AwaitingNode(pending);
-                                into.push(Arrived::Question(message));
+                                into.push(InboundEvent::Question(message));
                             }
                             Some(Err(page)) => put_page(page, roster.cluster.id, out),
                             None => {
@@ -160,7 +160,7 @@ impl Served {
                             return self.end(page, roster, out);
                         };
                         self.sender = Some(of.from);
-                        into.push(Arrived::State(*of));
+                        into.push(InboundEvent::State(*of));
                         self.stage = Stage::AwaitingSnapshotResult;
                         continue;
                     };
@@ -171,7 +171,7 @@ impl Served {
                         }
                     }
                     if !chunk.is_empty() {
-                        into.push(Arrived::Piece(chunk));
+                        into.push(InboundEvent::Piece(chunk));
                     }
                 }
                 // No input is expected in these stages.
@@ -211,8 +211,12 @@ impl Served {
     }
 
     /// The idle timeout in the current stage.
-    pub fn patience_ms(&self) -> u64 {
-        if matches!(self.stage, Stage::AwaitingSnapshotResult) { ANSWER_MS } else { IDLE_MS }
+    pub fn idle_timeout_ms(&self) -> u64 {
+        if matches!(self.stage, Stage::AwaitingSnapshotResult) {
+            RESPONSE_TIMEOUT_MS
+        } else {
+            IDLE_MS
+        }
     }
 
     /// Responds to a snapshot upload. Returns false if no upload is waiting for a response.
@@ -271,7 +275,7 @@ impl Served {
         request: &Request,
         roster: Roster<'_>,
         out: &mut Vec<u8>,
-        into: &mut Vec<Arrived>,
+        into: &mut Vec<InboundEvent>,
     ) {
         let from = request.path.strip_prefix(stream.path());
         let from = from.and_then(|from| u64::from_str_radix(from, 16).ok()).filter(|id| *id != 0);
@@ -295,8 +299,8 @@ impl Served {
                 );
                 self.stage = Stage::Stream(stream);
                 self.release = release;
-                into.push(Arrived::Greeting(hello));
-                into.extend(version_messages(release, &request.fields).map(Arrived::Message));
+                into.push(InboundEvent::Greeting(hello));
+                into.extend(version_messages(release, &request.fields).map(InboundEvent::Message));
                 return;
             }
             Err(refusal) => refusal,
@@ -306,7 +310,7 @@ impl Served {
             _ => pages::text(412, "to field mismatch"),
         };
         put_page(page, roster.cluster.id, out);
-        into.push(Arrived::Refused(hello, refusal));
+        into.push(InboundEvent::Refused(hello, refusal));
     }
 
     fn response(
@@ -314,7 +318,7 @@ impl Served {
         request: &Request,
         content: Bytes,
         roster: Roster<'_>,
-        into: &mut Vec<Arrived>,
+        into: &mut Vec<InboundEvent>,
     ) -> Page {
         match (request.method.as_str(), request.path.as_str()) {
             ("GET", path) => pages::page(path, roster),
@@ -333,7 +337,7 @@ impl Served {
         request: &Request,
         content: Bytes,
         roster: Roster<'_>,
-        into: &mut Vec<Arrived>,
+        into: &mut Vec<InboundEvent>,
     ) -> Result<(), Page> {
         let release = check(&request.fields, roster)?;
         let unreadable = || pages::text(400, "error unmarshalling raft message");
@@ -350,7 +354,7 @@ impl Served {
         let mut messages = version_messages(release, &request.fields).collect();
         translate::receive(from, roster.own, message, &mut messages).map_err(|_| unreadable())?;
         self.sender = Some(from);
-        into.extend(messages.into_iter().map(Arrived::Message));
+        into.extend(messages.into_iter().map(InboundEvent::Message));
         Ok(())
     }
 }
@@ -361,7 +365,7 @@ fn snapshot_metadata_of(
     head: &mut BytesMut,
     chunk: &mut Bytes,
     own: NodeId,
-) -> Result<Option<StateOf>, Page> {
+) -> Result<Option<SnapshotInfo>, Page> {
     let unreadable = || pages::text(400, "failed to decode raft message");
     let mut gather = |length: usize, head: &mut BytesMut| {
         let missing = length.saturating_sub(head.len()).min(chunk.len());
@@ -372,7 +376,7 @@ fn snapshot_metadata_of(
         return Ok(None);
     }
     let length = head.iter().take(8).fold(0, |length, byte| length << 8 | u64::from(*byte));
-    let length = usize::try_from(length).ok().filter(|length| *length <= STATE_HEAD_BYTES_MAX);
+    let length = usize::try_from(length).ok().filter(|length| *length <= SNAPSHOT_HEADER_BYTES_MAX);
     let length = length.ok_or_else(unreadable)?;
     if !gather(8 + length, head) {
         return Ok(None);
@@ -397,7 +401,7 @@ fn snapshot_metadata_of(
     }
     let position = LogPosition { index: LogIndex(metadata.index), term: Term(metadata.term) };
     let meta = SnapshotMeta { position, configuration };
-    Ok(Some(StateOf { from, meta, cluster: known.cluster }))
+    Ok(Some(SnapshotInfo { from, meta, cluster: known.cluster }))
 }
 
 /// Checks version and cluster ID headers, as etcd does for each stream and message. Returns the sender's version.

@@ -1,4 +1,4 @@
-//! Splits records that would waste much of a page into chunks, which fill the leaves of the PIECES tree completely.
+//! Splits records that would waste much of a page into chunks, which fill the leaves of the CHUNKS tree completely.
 //!
 //! The REV tree keeps such a record up to the end of its key, so a scan that needs no values reads no chunks. Chunking
 //! is local to a member: hashes, backups and other members see whole records.
@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use super::error::MvccError;
-use super::keys::{PIECES, REV};
+use super::keys::{CHUNKS, REV};
 use super::record::{NewRecord, REST_BYTES, Record, Rest, key_of, value_of};
 use super::revision::{REVISION_LEN, Revision};
 use super::wire::{put_varint, tag_bytes, take_bytes};
@@ -58,15 +58,15 @@ fn write_chunked(store: &mut Store, revision: Revision, whole: &[u8]) -> Result<
     let Some(mut bytes) = after_key.filter(|rest| rest.len() > whole.len() / 2) else {
         return Ok(store.put(REV, &revision.to_bytes(), whole, false)?);
     };
-    let mut rest = Rest { len: bytes.len() as u16, pieces: 0 };
+    let mut rest = Rest { len: bytes.len() as u16, chunks: 0 };
     while !bytes.is_empty() {
-        let key = chunk_key(revision, rest.pieces);
+        let key = chunk_key(revision, rest.chunks);
         // Only the first and last chunk may be short. That bounds the number of chunks, wherever in the tree they go.
-        let least = if rest.pieces == 0 { CHUNK_BYTES_MIN } else { CHUNKED_BYTES_MAX / 128 };
-        let free_space = store.view().room_at_end(PIECES, &key, least)?;
+        let least = if rest.chunks == 0 { CHUNK_BYTES_MIN } else { CHUNKED_BYTES_MAX / 128 };
+        let free_space = store.view().room_at_end(CHUNKS, &key, least)?;
         let (chunk, remainder) = bytes.split_at(free_space.min(bytes.len()));
-        store.put(PIECES, &key, chunk, rest.pieces == 0)?;
-        (bytes, rest.pieces) = (remainder, rest.pieces + 1);
+        store.put(CHUNKS, &key, chunk, rest.chunks == 0)?;
+        (bytes, rest.chunks) = (remainder, rest.chunks + 1);
     }
     let head = &whole[..whole.len() - usize::from(rest.len)];
     let len = head.len() + REST_BYTES;
@@ -75,10 +75,10 @@ fn write_chunked(store: &mut Store, revision: Revision, whole: &[u8]) -> Result<
 
 /// Removes a record and its chunks. Returns false if it did not exist.
 pub(super) fn remove(store: &mut Store, revision: Revision) -> Result<bool, MvccError> {
-    if store.view().entries(PIECES) > 0 {
+    if store.view().entries(CHUNKS) > 0 {
         let record = store.view().get(REV, &revision.to_bytes())?.and_then(Record::decode);
-        for number in 0..record.and_then(|record| record.rest).map_or(0, |rest| rest.pieces) {
-            store.delete(PIECES, &chunk_key(revision, number))?;
+        for number in 0..record.and_then(|record| record.rest).map_or(0, |rest| rest.chunks) {
+            store.delete(CHUNKS, &chunk_key(revision, number))?;
         }
     }
     Ok(store.delete(REV, &revision.to_bytes())?)
@@ -122,10 +122,10 @@ impl<'a> Stored<'a> {
 
     fn visit_chunks(&self, rest: Rest, visit: &mut dyn FnMut(&[u8])) -> Result<(), MvccError> {
         let (mut len, mut result) = (0, Ok(()));
-        for key in (0..rest.pieces).map(|number| chunk_key(self.revision, number)) {
+        for key in (0..rest.chunks).map(|number| chunk_key(self.revision, number)) {
             let chunk = match self.reads_ahead {
-                true => self.view.get_in_order(PIECES, &key),
-                false => self.view.get(PIECES, &key),
+                true => self.view.get_in_order(CHUNKS, &key),
+                false => self.view.get(CHUNKS, &key),
             };
             // Continue after an error, so that a residency probe finds all missing pages at once.
             result = result.and(chunk.map(Option::unwrap_or_default).map(|chunk| {
@@ -173,20 +173,20 @@ fn malformed() -> MvccError {
 }
 
 /// The number of entries and bytes that a tree would have if no record were chunked.
-pub fn uncut_size(view: View<'_>, tree: Tree) -> (u64, u64) {
+pub fn unchunked_size(view: View<'_>, tree: Tree) -> (u64, u64) {
     let bookkeeping =
-        view.entries(PIECES) * CHUNK_KEY_LEN as u64 + view.weight(PIECES) * REST_BYTES as u64;
+        view.entries(CHUNKS) * CHUNK_KEY_LEN as u64 + view.counted(CHUNKS) * REST_BYTES as u64;
     match tree {
-        PIECES => (0, 0),
+        CHUNKS => (0, 0),
         REV => {
-            (view.entries(REV), (view.bytes(REV) + view.bytes(PIECES)).saturating_sub(bookkeeping))
+            (view.entries(REV), (view.bytes(REV) + view.bytes(CHUNKS)).saturating_sub(bookkeeping))
         }
         _ => (view.entries(tree), view.bytes(tree)),
     }
 }
 
 /// The value of an entry of any tree. A chunked record is reassembled.
-pub fn uncut<'a>(
+pub fn unchunked<'a>(
     view: View<'a>,
     tree: Tree,
     key: &[u8],
@@ -204,9 +204,14 @@ pub fn uncut<'a>(
     Ok(value.into())
 }
 
-/// Stores an entry from [`uncut`] in chunks, if it is a record that should be chunked. Otherwise returns false, and the
+/// Stores an entry from [`unchunked`] in chunks, if it is a record that should be chunked. Otherwise returns false, and the
 /// caller must put the entry itself.
-pub fn put_cut(store: &mut Store, tree: Tree, key: &[u8], value: &[u8]) -> Result<bool, MvccError> {
+pub fn put_chunked(
+    store: &mut Store,
+    tree: Tree,
+    key: &[u8],
+    value: &[u8],
+) -> Result<bool, MvccError> {
     let revision = Revision::from_bytes(key).filter(|_| tree == REV && is_wasteful(value.len()));
     revision.map_or(Ok(false), |revision| write_chunked(store, revision, value).map(|()| true))
 }

@@ -9,11 +9,11 @@
 use bytes::Bytes;
 
 use super::claims::Claims;
-use super::etcd::{self, Dialled, Ends};
+use super::etcd::{self, Ends, EtcdOutbound};
 use super::frame::Frames;
 use super::hello::{self, BIDIRECTIONAL_SINCE, Hello, VERSION};
 use super::limits::{
-    GREETING_TIMEOUT_MS, PING_INTERVAL_MS, PING_TIMEOUT_MS, RETRY_MAX_MS, RETRY_MIN_MS,
+    HANDSHAKE_TIMEOUT_MS, PING_INTERVAL_MS, PING_TIMEOUT_MS, RETRY_MAX_MS, RETRY_MIN_MS,
 };
 use super::queue::Queue;
 use super::{PeerError, codec};
@@ -45,7 +45,7 @@ pub struct Counters {
 }
 
 #[derive(Debug)]
-pub struct Lane {
+pub struct Outbound {
     hello: Hello,
     state: State,
     /// Backoff before the next connection attempt.
@@ -54,7 +54,7 @@ pub struct Lane {
     is_redialled: bool,
     frames: Frames,
     /// Set if the peer is an etcd member.
-    etcd: Option<Dialled>,
+    etcd: Option<EtcdOutbound>,
     pub ends: Ends,
     queue: Queue,
     pub(super) claims: Claims,
@@ -67,9 +67,9 @@ pub struct Lane {
     pub counters: Counters,
 }
 
-impl Lane {
-    pub fn new(hello: Hello, now_us: u64) -> Lane {
-        Lane {
+impl Outbound {
+    pub fn new(hello: Hello, now_us: u64) -> Outbound {
+        Outbound {
             hello,
             state: State::Idle { retry_us: now_us },
             retry_ms: RETRY_MIN_MS,
@@ -89,7 +89,7 @@ impl Lane {
 
     /// Bytes buffered for the incomplete message.
     pub(super) fn receiving_bytes(&self) -> usize {
-        self.etcd.as_ref().map_or(self.frames.receiving_bytes(), Dialled::receiving_bytes)
+        self.etcd.as_ref().map_or(self.frames.receiving_bytes(), EtcdOutbound::receiving_bytes)
     }
 
     pub fn state(&self) -> State {
@@ -107,7 +107,7 @@ impl Lane {
     }
 
     /// Resets the backoff, so that the next connection attempt is due immediately.
-    pub fn hasten(&mut self, now_us: u64) {
+    pub fn retry_soon(&mut self, now_us: u64) {
         self.retry_ms = RETRY_MIN_MS;
         if let State::Idle { retry_us } = &mut self.state {
             *retry_us = now_us;
@@ -116,7 +116,7 @@ impl Lane {
 
     /// Reconnects with the older `version` that the peer named in its refusal. Queued messages are kept. After any
     /// other disconnect, the handshake offers the newest version again, because the peer may have been upgraded.
-    pub fn greet_again(&mut self, version: u16, now_us: u64) {
+    pub fn reconnect_with_version(&mut self, version: u16, now_us: u64) {
         self.hello.version = version;
         self.state = State::Idle { retry_us: now_us };
         self.control.clear();
@@ -124,14 +124,14 @@ impl Lane {
 
     /// Replaces a working connection with a new one to the same address. Queued messages are kept.
     pub(super) fn dial_again(&mut self, now_us: u64) {
-        self.greet_again(self.hello.version, now_us);
+        self.reconnect_with_version(self.hello.version, now_us);
         self.is_redialled = true;
     }
 
     /// Reconnects with etcd's protocol, because the peer is an etcd member. This lasts for one connection, since a
     /// ringd member may replace the peer.
-    pub fn greet_as_etcd(&mut self, now_us: u64) {
-        self.etcd = Some(Dialled::new(self.hello.lane));
+    pub fn reconnect_as_etcd(&mut self, now_us: u64) {
+        self.etcd = Some(EtcdOutbound::new(self.hello.lane));
         self.state = State::Idle { retry_us: now_us };
         self.control.clear();
         self.counters.dropped += self.queue.clear();
@@ -149,7 +149,7 @@ impl Lane {
         matches!(self.state, State::Up { .. }) && self.etcd.is_none()
     }
 
-    pub fn is_of_etcd(&self) -> bool {
+    pub fn is_etcd(&self) -> bool {
         self.etcd.is_some()
     }
 
@@ -159,7 +159,7 @@ impl Lane {
     }
 
     /// Moves the messages derived from an etcd peer's HTTP responses to `into`.
-    pub fn drain_said(&mut self, into: &mut Vec<PeerMessage>) {
+    pub fn drain_received(&mut self, into: &mut Vec<PeerMessage>) {
         if let Some(etcd) = &mut self.etcd {
             etcd.asks.drain_to(into);
         }
@@ -219,18 +219,18 @@ impl Lane {
             }
             return Ok(None);
         }
-        if matches!(self.state, State::Greeting { .. }) && etcd::is_answer(&chunk) {
+        if matches!(self.state, State::Greeting { .. }) && etcd::is_response(&chunk) {
             return Err(PeerError::Etcd);
         }
         self.frames.feed(chunk);
         let mut round_trip_us = None;
         loop {
-            let greeting = matches!(self.state, State::Greeting { .. });
+            let hello = matches!(self.state, State::Greeting { .. });
             // A peer whose handshake response is not a valid frame is not a ringd member.
             let next = self.frames.next();
-            let next = if greeting { next.map_err(|_| PeerError::NotRingd)? } else { next? };
+            let next = if hello { next.map_err(|_| PeerError::NotRingd)? } else { next? };
             let Some(frame) = next else { return Ok(round_trip_us) };
-            if greeting {
+            if hello {
                 hello::read_response(version, frame)?;
                 if version >= BIDIRECTIONAL_SINCE {
                     self.frames.trust();
@@ -254,14 +254,14 @@ impl Lane {
     }
 
     /// Whether a deliberate reconnect is pending, as opposed to a retry after a failure.
-    pub fn greets_again(&self) -> bool {
+    pub fn is_reconnecting(&self) -> bool {
         let is_other = self.hello.version != VERSION || self.etcd.is_some() || self.is_redialled;
         matches!(self.state, State::Idle { .. }) && is_other
     }
 
     pub fn send(&mut self, message: PeerMessage) {
-        let is_idle = matches!(self.state, State::Idle { .. }) && !self.greets_again();
-        if is_idle || self.etcd.as_ref().is_some_and(Dialled::is_stream) {
+        let is_idle = matches!(self.state, State::Idle { .. }) && !self.is_reconnecting();
+        if is_idle || self.etcd.as_ref().is_some_and(EtcdOutbound::is_stream) {
             self.counters.dropped += 1;
         } else {
             self.counters.dropped += self.queue.push(message);
@@ -308,7 +308,7 @@ impl Lane {
         match self.state {
             State::Idle { .. } => {}
             State::Connecting { since_us } | State::Greeting { since_us } => {
-                silent(since_us, GREETING_TIMEOUT_MS)?;
+                silent(since_us, HANDSHAKE_TIMEOUT_MS)?;
             }
             State::Up { .. } if self.etcd.is_some() => {
                 if let Some(etcd) = &mut self.etcd {
@@ -335,9 +335,9 @@ impl Lane {
             State::Idle { .. } if !self.is_needed() => u64::MAX,
             State::Idle { retry_us } => retry_us,
             State::Connecting { since_us } | State::Greeting { since_us } => {
-                since_us + GREETING_TIMEOUT_MS * 1000
+                since_us + HANDSHAKE_TIMEOUT_MS * 1000
             }
-            State::Up { .. } if self.etcd.as_ref().is_some_and(Dialled::is_stream) => {
+            State::Up { .. } if self.etcd.as_ref().is_some_and(EtcdOutbound::is_stream) => {
                 self.heard_us + etcd::limits::SILENCE_MS * 1000
             }
             // The timeout of a pending request is checked in every event-loop iteration.

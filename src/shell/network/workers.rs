@@ -1,19 +1,19 @@
-//! The I/O workers: the additional threads of `--ringd-threads`. Each runs one [`Front`] with its sockets and TLS
+//! The I/O workers: the additional threads of `--ringd-threads`. Each runs one [`IoWorker`] with its sockets and TLS
 //! sessions.
 //!
 //! The main thread accepts all connections, and assigns each to the worker that has the fewest. Workers use epoll: they
 //! do no file I/O, and so need none of io_uring's locked memory. They run until the process exits.
 
-use crate::rpc::{Front, Orders, Reports, Server};
+use crate::rpc::{IoWorker, Server, WorkerCommands, WorkerEvents};
 use crate::shell::limits::{
     CONNECTIONS_MAX, FINAL_FLUSH_TIMEOUT, HEAP_KEPT_BYTES, MAILBOX_BATCHES_MAX,
 };
-use crate::shell::network::clients::{Clients, Door};
+use crate::shell::network::clients::{Clients, ListenerSettings};
 use crate::shell::network::socket::Counted;
 use crate::shell::network::tls::Tls;
 use crate::shell::runtime::alarm::Alarm;
 use crate::shell::runtime::clock::Clock;
-use crate::shell::runtime::mailbox::{Bell, Mailbox};
+use crate::shell::runtime::mailbox::{Mailbox, Wakeup};
 use crate::shell::runtime::net::Stream;
 use crate::shell::runtime::{Fence, Loop};
 use std::cell::RefCell;
@@ -27,47 +27,48 @@ use std::time::{Duration, Instant};
 
 /// The state shared by an I/O worker and the main thread.
 struct Shared {
-    bell: Bell,
-    sockets: Mailbox<(OwnedFd, Door, Counted)>,
-    orders: Mailbox<Orders>,
-    reports: Mailbox<Reports>,
+    bell: Wakeup,
+    sockets: Mailbox<(OwnedFd, ListenerSettings, Counted)>,
+    commands: Mailbox<WorkerCommands>,
+    events: Mailbox<WorkerEvents>,
     /// Each of the worker's sockets holds a clone, so the reference count measures its load.
     load: Arc<()>,
     /// Number of iterations in which the worker has flushed its output.
     flushes: AtomicU64,
 }
 
-pub struct Fronts(Vec<Arc<Shared>>);
+pub struct IoWorkers(Vec<Arc<Shared>>);
 
-impl Fronts {
-    /// Starts `count` I/O workers and waits until all are running. `core` wakes the main thread.
+impl IoWorkers {
+    /// Starts `count` I/O workers and waits until all are running. `reactor` wakes the main thread.
     pub fn start(
         count: usize,
         server: &mut Server,
         tls: &Tls,
         clock: Clock,
-        core: &Bell,
-    ) -> io::Result<Fronts> {
+        reactor: &Wakeup,
+    ) -> io::Result<IoWorkers> {
         if count > 0 {
             keep_freed_memory();
         }
         let start = |number: usize| {
-            let bell = Bell::default();
+            let bell = Wakeup::default();
             let shared = Arc::new(Shared {
-                sockets: Mailbox::new(CONNECTIONS_MAX, core, &bell),
-                orders: Mailbox::new(MAILBOX_BATCHES_MAX, core, &bell),
-                reports: Mailbox::new(MAILBOX_BATCHES_MAX, &bell, core),
+                sockets: Mailbox::new(CONNECTIONS_MAX, reactor, &bell),
+                commands: Mailbox::new(MAILBOX_BATCHES_MAX, reactor, &bell),
+                events: Mailbox::new(MAILBOX_BATCHES_MAX, &bell, reactor),
                 load: Arc::default(),
                 flushes: AtomicU64::new(0),
                 bell,
             });
-            let (front, tls, theirs) = (server.add_front(), tls.for_worker(count), shared.clone());
+            let (worker, tls, theirs) =
+                (server.add_worker(), tls.for_worker(count), shared.clone());
             let (started, has_started) = mpsc::sync_channel(1);
             let run = move || match Loop::for_sockets() {
                 Err(error) => drop(started.send(Err(error))),
                 Ok((event_loop, fence)) => {
                     drop(started.send(Ok(())));
-                    let serving = || event_loop.run(serve(front, tls(), clock, &theirs, fence));
+                    let serving = || event_loop.run(serve(worker, tls(), clock, &theirs, fence));
                     // Only a panic gets here. Abort, or the worker's clients would wait forever.
                     drop(catch_unwind(AssertUnwindSafe(serving)));
                     std::process::abort();
@@ -76,23 +77,25 @@ impl Fronts {
             std::thread::Builder::new().name(format!("ringd-front-{number}")).spawn(run)?;
             has_started.recv().map_err(io::Error::other)?.map(|()| shared)
         };
-        (0..count).map(start).collect::<io::Result<_>>().map(Fronts)
+        (0..count).map(start).collect::<io::Result<_>>().map(IoWorkers)
     }
 
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub fn accept(&self, socket: OwnedFd, door: Door) {
+    pub fn accept(&self, socket: OwnedFd, settings: ListenerSettings) {
         if let Some(shared) = self.0.iter().min_by_key(|shared| Arc::strong_count(&shared.load)) {
-            shared.sockets.send_with(|| Some((socket, door, Counted::with(shared.load.clone()))));
+            shared
+                .sockets
+                .send_with(|| Some((socket, settings, Counted::with(shared.load.clone()))));
         }
     }
 
     pub fn receive(&self, server: &mut Server, now_ms: u64) {
         for (number, shared) in self.0.iter().enumerate() {
-            for reports in shared.reports.take_all() {
-                server.receive_reports(number, reports, now_ms);
+            for events in shared.events.take_all() {
+                server.receive_events(number, events, now_ms);
             }
         }
     }
@@ -117,7 +120,7 @@ impl Fronts {
 
     pub fn send(&self, server: &mut Server) {
         for (number, shared) in self.0.iter().enumerate() {
-            shared.orders.send_with(|| server.take_orders(number));
+            shared.commands.send_with(|| server.take_commands(number));
         }
     }
 }
@@ -133,35 +136,35 @@ fn keep_freed_memory() {
 }
 
 /// The event loop of one I/O worker.
-async fn serve(front: Front, tls: Tls, clock: Clock, shared: &Shared, fence: Fence) {
-    let front = Rc::new(RefCell::new(front));
-    let clients = Clients::new(front.clone(), tls, clock);
-    let report = || shared.reports.send_with(|| front.borrow_mut().take_reports());
+async fn serve(worker: IoWorker, tls: Tls, clock: Clock, shared: &Shared, fence: Fence) {
+    let worker = Rc::new(RefCell::new(worker));
+    let clients = Clients::new(worker.clone(), tls, clock);
+    let report = || shared.events.send_with(|| worker.borrow_mut().take_events());
     let mut alarm = Alarm::default();
     loop {
         // Forward new requests first, so that the server can work on them while this thread sends.
         report();
-        for (socket, door, counted) in shared.sockets.take_all() {
+        for (socket, settings, counted) in shared.sockets.take_all() {
             match Stream::new(socket) {
-                Ok(stream) => clients.accept(stream, door, counted),
+                Ok(stream) => clients.accept(stream, settings, counted),
                 Err(error) => tracing::warn!(%error, "failed to accept"),
             }
         }
-        for orders in shared.orders.take_all() {
-            front.borrow_mut().receive_orders(orders);
+        for commands in shared.commands.take_all() {
+            worker.borrow_mut().receive_commands(commands);
         }
         clients.collect_dirty();
         clients.flush_all();
         shared.flushes.fetch_add(1, Ordering::SeqCst);
-        if front.borrow().awaits_flush() && clients.is_flushed() {
-            front.borrow_mut().flushed();
+        if worker.borrow().awaits_flush() && clients.is_flushed() {
+            worker.borrow_mut().flushed();
         }
         report();
-        front.borrow_mut().run_errand();
-        front.borrow_mut().timeout(clock.now_ms());
+        worker.borrow_mut().run_read_job();
+        worker.borrow_mut().timeout(clock.now_ms());
         report();
         clients.resume_paused();
-        let deadline_ms = front.borrow().next_deadline(clock.now_ms());
+        let deadline_ms = worker.borrow().next_deadline(clock.now_ms());
         alarm.wait(&clock, deadline_ms, &clients.wake, &shared.bell, &fence).await;
     }
 }

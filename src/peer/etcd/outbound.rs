@@ -5,14 +5,14 @@ use bytes::Bytes;
 
 use super::client::{RequestClient, put_request};
 use super::http::{Body, HeaderParser, Malformed};
-use super::served;
+use super::inbound;
 use super::stream::{Reader, Stream};
 use super::translate;
 use crate::node::{Class, PeerMessage};
 use crate::peer::{Hello, PeerError, Refusal};
 
 #[derive(Debug)]
-pub struct Dialled {
+pub struct EtcdOutbound {
     /// `None` if the connection is used for requests.
     stream: Option<Stream>,
     pub asks: RequestClient,
@@ -23,10 +23,16 @@ pub struct Dialled {
     open: Option<(Body, Reader)>,
 }
 
-impl Dialled {
-    pub fn new(lane: Class) -> Dialled {
+impl EtcdOutbound {
+    pub fn new(lane: Class) -> EtcdOutbound {
         let (stream, asks) = (Stream::of(lane), RequestClient::default());
-        Dialled { stream, asks, release: None, header_parser: HeaderParser::default(), open: None }
+        EtcdOutbound {
+            stream,
+            asks,
+            release: None,
+            header_parser: HeaderParser::default(),
+            open: None,
+        }
     }
 
     pub fn is_stream(&self) -> bool {
@@ -36,7 +42,7 @@ impl Dialled {
     /// Appends the HTTP request that opens the stream on a new connection.
     pub fn ask(&mut self, hello: &Hello, out: &mut Vec<u8>) {
         let Some(stream) = self.stream else { return };
-        *self = Dialled::new(stream.class());
+        *self = EtcdOutbound::new(stream.class());
         put_request(hello, "GET", &format!("{}{:x}", stream.path(), hello.from.0), &[], 0, out);
     }
 
@@ -62,7 +68,7 @@ impl Dialled {
             let Some(response) = self.header_parser.response(&mut input).map_err(malformed)? else {
                 return Ok(());
             };
-            self.release = served::release(&response.fields);
+            self.release = inbound::release(&response.fields);
             match response.status {
                 200 => {}
                 410 => return Err(PeerError::Refused(Refusal::Removed)),
@@ -74,7 +80,7 @@ impl Dialled {
                 status => return Err(PeerError::Status(status)),
             }
             let release = self.release.ok_or(malformed(Malformed))?;
-            into.extend(served::version_messages(release, &response.fields));
+            into.extend(inbound::version_messages(release, &response.fields));
             let body = Body::of(&response.fields, true).map_err(malformed)?;
             self.open = Some((body, Reader::new(stream)));
         }

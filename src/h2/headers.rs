@@ -11,11 +11,11 @@ use super::field::{Class, Field};
 
 /// The method, path and other headers of a request.
 ///
-/// Headers that a client repeats in every request are in a shared [`CommonHead`], to which this type dereferences. Only
+/// Headers that a client repeats in every request are in a shared [`CommonHeaders`], to which this type dereferences. Only
 /// the headers that vary between requests are stored here.
 #[derive(Debug)]
-pub struct RequestHead {
-    common: Arc<CommonHead>,
+pub struct RequestHeaders {
+    common: Arc<CommonHeaders>,
     own: OwnFields,
 }
 
@@ -23,7 +23,7 @@ pub(super) type OwnFields = SmallVec<[(Bytes, Bytes); 1]>;
 
 /// The headers that many requests of a connection share.
 #[derive(Debug)]
-pub struct CommonHead {
+pub struct CommonHeaders {
     pub method: Bytes,
     /// Empty for CONNECT only.
     pub path: Bytes,
@@ -37,12 +37,12 @@ pub struct CommonHead {
     fields: Vec<(Bytes, Bytes)>,
 }
 
-impl RequestHead {
-    pub(super) fn new(common: Arc<CommonHead>, own: OwnFields) -> RequestHead {
-        RequestHead { common, own }
+impl RequestHeaders {
+    pub(super) fn new(common: Arc<CommonHeaders>, own: OwnFields) -> RequestHeaders {
+        RequestHeaders { common, own }
     }
 
-    pub(super) fn common(&self) -> &Arc<CommonHead> {
+    pub(super) fn common(&self) -> &Arc<CommonHeaders> {
         &self.common
     }
 
@@ -69,10 +69,10 @@ impl RequestHead {
     }
 }
 
-impl Deref for RequestHead {
-    type Target = CommonHead;
+impl Deref for RequestHeaders {
+    type Target = CommonHeaders;
 
-    fn deref(&self) -> &CommonHead {
+    fn deref(&self) -> &CommonHeaders {
         &self.common
     }
 }
@@ -81,9 +81,9 @@ impl Deref for RequestHead {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Malformed;
 
-/// Builds a [`RequestHead`] from the fields of a header block, pushed in order.
+/// Builds a [`RequestHeaders`] from the fields of a header block, pushed in order.
 #[derive(Debug, Default)]
-pub(super) struct HeadBuilder {
+pub(super) struct HeadersBuilder {
     method: Option<Bytes>,
     scheme: Option<Bytes>,
     authority: Option<Bytes>,
@@ -97,7 +97,7 @@ pub(super) struct HeadBuilder {
     has_others: bool,
 }
 
-impl HeadBuilder {
+impl HeadersBuilder {
     pub fn push(&mut self, field: Field, is_own: bool) {
         let Field { name, value, class } = field;
         match class {
@@ -125,14 +125,14 @@ impl HeadBuilder {
         }
     }
 
-    fn pseudo(&mut self, value: Bytes, slot: fn(&mut HeadBuilder) -> &mut Option<Bytes>) {
+    fn pseudo(&mut self, value: Bytes, slot: fn(&mut HeadersBuilder) -> &mut Option<Bytes>) {
         let is_second = slot(self).replace(value).is_some();
         // A pseudo-header must be unique and precede all regular headers.
         self.is_malformed |= is_second || self.has_others;
         self.has_pseudo = true;
     }
 
-    pub fn into_request(self) -> Result<RequestHead, Malformed> {
+    pub fn into_request(self) -> Result<RequestHeaders, Malformed> {
         let method = self.method.ok_or(Malformed)?;
         let (scheme, path) = match (&method[..], self.scheme, self.path) {
             (b"CONNECT", None, None) if self.authority.is_some() => (Bytes::new(), Bytes::new()),
@@ -143,7 +143,7 @@ impl HeadBuilder {
         if self.is_malformed {
             return Err(Malformed);
         }
-        let common = CommonHead {
+        let common = CommonHeaders {
             method,
             path,
             scheme,
@@ -152,7 +152,7 @@ impl HeadBuilder {
             memo: OnceLock::new(),
             fields: self.fields,
         };
-        Ok(RequestHead { common: Arc::new(common), own: self.own })
+        Ok(RequestHeaders { common: Arc::new(common), own: self.own })
     }
 
     /// Checks that the fields are valid as trailers. Their values are not used.

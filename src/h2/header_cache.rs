@@ -5,7 +5,7 @@
 //!
 //! *Patterns*: many clients send a new `grpc-timeout` with each request. That literal enters the dynamic table and
 //! shifts all indices, but the block still refers to the same entries. A pattern is therefore a sequence of stable
-//! entry IDs, with gaps for literals. A block that matches shares the [`CommonHead`] and stores only its literals.
+//! entry IDs, with gaps for literals. A block that matches shares the [`CommonHeaders`] and stores only its literals.
 //!
 //! Both caches admit an item only when it is seen for the second time, so one-off headers are cheap and evict nothing.
 
@@ -17,14 +17,14 @@ use rustc_hash::FxBuildHasher;
 use smallvec::SmallVec;
 
 use super::field::{Class, Field};
-use super::head::{CommonHead, HeadBuilder, Malformed, OwnFields, RequestHead};
+use super::headers::{CommonHeaders, HeadersBuilder, Malformed, OwnFields, RequestHeaders};
 use super::hpack::{Decoded, FieldId};
 use super::limits::{
-    HEAD_BLOCK_BYTES_CACHED_MAX, HEAD_PATTERN_BYTES_MAX, HEAD_PATTERNS_CACHED, HEADS_CACHED,
+    CACHED_BLOCK_BYTES_MAX, HEADER_BLOCKS_CACHED, HEADER_PATTERN_BYTES_MAX, HEADER_PATTERNS_CACHED,
 };
 
 #[derive(Debug, Default)]
-pub(super) struct HeadCache {
+pub(super) struct HeaderCache {
     blocks: Vec<CachedBlock>,
     next_block: usize,
     patterns: Vec<Pattern>,
@@ -36,7 +36,7 @@ pub(super) struct HeadCache {
 struct CachedBlock {
     generation: u64,
     block: Box<[u8]>,
-    head: Arc<RequestHead>,
+    head: Arc<RequestHeaders>,
 }
 
 /// One field of a header block, with the ID of its HPACK table entry, or `None` for a literal.
@@ -46,13 +46,13 @@ type Slot = (Option<FieldId>, Field);
 struct Pattern {
     /// The fields in order. A gap (a literal) holds a leftover value from the original block, which is ignored.
     slots: Box<[Slot]>,
-    common: Arc<CommonHead>,
+    common: Arc<CommonHeaders>,
 }
 
-impl HeadCache {
+impl HeaderCache {
     /// Returns the cached headers for `block`, if it was decoded under the same table generation.
     #[inline]
-    pub fn find(&self, generation: u64, block: &[u8]) -> Option<Arc<RequestHead>> {
+    pub fn find(&self, generation: u64, block: &[u8]) -> Option<Arc<RequestHeaders>> {
         self.blocks
             .iter()
             .find(|cached| cached.generation == generation && *cached.block == *block)
@@ -60,16 +60,15 @@ impl HeadCache {
     }
 
     /// Offers decoded headers for caching. Decoding `block` must not have changed the dynamic table.
-    pub fn offer(&mut self, generation: u64, block: &[u8], head: &Arc<RequestHead>) {
-        if block.len() > HEAD_BLOCK_BYTES_CACHED_MAX
-            || !self.seen.check_and_insert((generation, block))
+    pub fn offer(&mut self, generation: u64, block: &[u8], head: &Arc<RequestHeaders>) {
+        if block.len() > CACHED_BLOCK_BYTES_MAX || !self.seen.check_and_insert((generation, block))
         {
             return;
         }
         let cached = CachedBlock { generation, block: block.into(), head: Arc::clone(head) };
         match self.blocks.iter_mut().find(|old| old.generation != generation) {
             Some(stale) => *stale = cached,
-            None => keep(&mut self.blocks, &mut self.next_block, HEADS_CACHED, cached),
+            None => keep(&mut self.blocks, &mut self.next_block, HEADER_BLOCKS_CACHED, cached),
         }
     }
 
@@ -103,7 +102,7 @@ impl HeadCache {
 /// Collects the decoded fields of one block, and matches them against the cached patterns.
 #[derive(Debug)]
 pub(super) struct BlockFields<'c> {
-    cache: &'c mut HeadCache,
+    cache: &'c mut HeaderCache,
     progress: Progress,
     /// The literals that fill the gaps of the matched pattern, in order.
     own: OwnFields,
@@ -151,7 +150,7 @@ impl BlockFields<'_> {
         }
     }
 
-    pub fn into_request(mut self) -> Result<RequestHead, Malformed> {
+    pub fn into_request(mut self) -> Result<RequestHeaders, Malformed> {
         if let Progress::Fits { pattern, len } = self.progress {
             let is_whole = |pattern: &&Pattern| pattern.slots.len() == len;
             let cache = &*self.cache;
@@ -159,7 +158,7 @@ impl BlockFields<'_> {
                 cache.patterns.get(cache.find_pattern(pattern, len, <[Slot]>::is_empty)?)
             });
             if let Some(pattern) = found {
-                return Ok(RequestHead::new(Arc::clone(&pattern.common), self.own));
+                return Ok(RequestHeaders::new(Arc::clone(&pattern.common), self.own));
             }
             self.leave_pattern();
         }
@@ -167,11 +166,11 @@ impl BlockFields<'_> {
         let is_own = |(id, field): &Slot| id.is_none() && field.class == Class::Regular;
         let ids: SmallVec<[_; 16]> = slots.iter().map(|(id, _)| *id).collect();
         let field_bytes: usize = slots.iter().map(|(_, field)| field.size_bytes()).sum();
-        let makes_pattern = field_bytes <= HEAD_PATTERN_BYTES_MAX
+        let makes_pattern = field_bytes <= HEADER_PATTERN_BYTES_MAX
             && slots.iter().all(|slot| slot.0.is_some() || is_own(slot))
             && self.cache.seen.check_and_insert(&ids);
         let kept = makes_pattern.then(|| slots.clone().into_boxed_slice());
-        let mut builder = HeadBuilder::default();
+        let mut builder = HeadersBuilder::default();
         for slot in slots {
             let is_own = is_own(&slot);
             builder.push(slot.1, is_own);
@@ -179,8 +178,8 @@ impl BlockFields<'_> {
         let head = builder.into_request()?;
         if let Some(slots) = kept {
             let pattern = Pattern { slots, common: Arc::clone(head.common()) };
-            let HeadCache { patterns, next_pattern, .. } = self.cache;
-            keep(patterns, next_pattern, HEAD_PATTERNS_CACHED, pattern);
+            let HeaderCache { patterns, next_pattern, .. } = self.cache;
+            keep(patterns, next_pattern, HEADER_PATTERNS_CACHED, pattern);
         }
         Ok(head)
     }
@@ -214,7 +213,7 @@ impl SeenHashes {
         if self.0.contains(&hash) {
             return true;
         }
-        self.0.truncate(2 * HEADS_CACHED - 1);
+        self.0.truncate(2 * HEADER_BLOCKS_CACHED - 1);
         self.0.push_front(hash);
         false
     }
