@@ -9,7 +9,7 @@ use ringd::proto::etcdserverpb::{
     DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
 };
 
-use crate::Bed;
+use crate::Fixture;
 use crate::cpu::cpu_time;
 
 const KEYS: u64 = 1_000_000;
@@ -32,13 +32,13 @@ pub fn measure() {
         ("revocation of a lease with 200,000 keys", LEASED, LEASE, revoke),
     ];
     for (name, keys, lease, (kind, request)) in cases {
-        let mut bed = Bed::empty();
+        let mut fixture = Fixture::empty();
         let mut times: Vec<Duration> = (0..ROUNDS)
             .map(|_| {
-                fill(&mut bed, keys, lease);
+                fill(&mut fixture, keys, lease);
                 let begun = cpu_time();
-                bed.apply(kind, &request);
-                bed.applier.commit().expect("a sound store");
+                fixture.apply(kind, &request);
+                fixture.applier.commit().expect("a sound store");
                 cpu_time() - begun
             })
             .collect();
@@ -50,19 +50,19 @@ pub fn measure() {
 
 /// Writes the keys, attached to `lease` unless it is 0. Ends with a checkpoint, because most keys of a real server are
 /// on disk too.
-fn fill(bed: &mut Bed, keys: u64, lease: i64) {
+fn fill(fixture: &mut Fixture, keys: u64, lease: i64) {
     if lease != 0 {
         let grant = LeaseGrantRequest { id: lease, ttl: 100_000 };
-        bed.apply(Kind::LeaseGrant, &grant.encode_to_vec());
+        fixture.apply(Kind::LeaseGrant, &grant.encode_to_vec());
     }
     for key in 0..keys {
         let key = format!("key/{key:010}").into();
         let put = PutRequest { key, value: vec![b'v'; 32].into(), lease, ..Default::default() };
-        bed.apply(Kind::Put, &put.encode_to_vec());
-        if bed.index.is_multiple_of(1_000) {
-            bed.commit();
+        fixture.apply(Kind::Put, &put.encode_to_vec());
+        if fixture.index.is_multiple_of(1_000) {
+            fixture.commit();
         }
     }
-    bed.commit();
-    bed.disk.checkpoint(&mut bed.applier.store);
+    fixture.commit();
+    fixture.disk.checkpoint(&mut fixture.applier.store);
 }

@@ -29,15 +29,15 @@ const VALUE_BYTES: usize = 256;
 /// Entries per store transaction, typical of a server under load.
 const BATCH: u64 = 100;
 
-struct Bed {
+struct Fixture {
     applier: Applier,
     disk: MemoryDisk,
     index: u64,
     seed: u64,
 }
 
-impl Bed {
-    fn empty() -> Bed {
+impl Fixture {
+    fn empty() -> Fixture {
         let disk = MemoryDisk::new(4 << 30, &store::Options::default());
         let cluster = Cluster::restore(1, [Member { id: 1, ..Default::default() }]);
         let options =
@@ -45,16 +45,16 @@ impl Bed {
         let applier = Applier::open(disk.open().expect("a store"), cluster, 1, options, 0)
             .expect("an empty state");
         let index = applier.applied_index();
-        Bed { applier, disk, index, seed: 1 }
+        Fixture { applier, disk, index, seed: 1 }
     }
 
-    fn new() -> Bed {
-        let mut bed = Bed::empty();
+    fn new() -> Fixture {
+        let mut fixture = Fixture::empty();
         for first in (0..KEYS).step_by(1_000) {
-            (first..first + 1_000).for_each(|n| bed.apply(Kind::Put, &put(n).encode_to_vec()));
-            bed.commit();
+            (first..first + 1_000).for_each(|n| fixture.apply(Kind::Put, &put(n).encode_to_vec()));
+            fixture.commit();
         }
-        bed
+        fixture
     }
 
     fn random(&mut self) -> u64 {
@@ -123,14 +123,14 @@ fn main() {
         .measurement_time(Duration::from_secs(2))
         .without_plots()
         .configure_from_args();
-    let mut bed = Bed::new();
+    let mut fixture = Fixture::new();
     let mut group = criterion.benchmark_group("apply");
     group.throughput(Throughput::Elements(BATCH));
-    group.bench_function("puts", |bencher| bencher.iter(|| bed.puts()));
-    group.bench_function("guarded txns", |bencher| bencher.iter(|| bed.txns()));
+    group.bench_function("puts", |bencher| bencher.iter(|| fixture.puts()));
+    group.bench_function("guarded txns", |bencher| bencher.iter(|| fixture.txns()));
     group.finish();
     criterion.final_summary();
-    report("apply/puts", 100 * BATCH, || (0..100).for_each(|_| bed.puts()));
-    report("apply/guarded txns", 100 * BATCH, || (0..100).for_each(|_| bed.txns()));
+    report("apply/puts", 100 * BATCH, || (0..100).for_each(|_| fixture.puts()));
+    report("apply/guarded txns", 100 * BATCH, || (0..100).for_each(|_| fixture.txns()));
     large::measure();
 }

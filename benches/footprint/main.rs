@@ -37,17 +37,17 @@ fn main() {
 }
 
 /// An MVCC store on disk.
-struct Bed {
+struct Fixture {
     disk: Disk,
     mvcc: Mvcc,
     index: u64,
 }
 
-impl Bed {
-    fn create(path: &Path) -> Bed {
+impl Fixture {
+    fn create(path: &Path) -> Fixture {
         let disk = Disk::create(path);
         let mvcc = Mvcc::open(&disk.store).expect("a store");
-        Bed { disk, mvcc, index: 0 }
+        Fixture { disk, mvcc, index: 0 }
     }
 
     fn put(&mut self, key: Vec<u8>, value: Vec<u8>) {
@@ -68,48 +68,50 @@ impl Bed {
 fn space(dir: &Path) {
     const KEYS: u64 = 1_000_000;
     const VALUE_BYTES: usize = 1024;
-    let mut bed = Bed::create(&dir.join("store"));
+    let mut fixture = Fixture::create(&dir.join("store"));
     let mut raw = 0;
     for number in 0..KEYS {
         let key = key(number);
         raw += (key.len() + VALUE_BYTES) as u64;
-        bed.put(key, value(number, VALUE_BYTES));
+        fixture.put(key, value(number, VALUE_BYTES));
     }
     let mut random = Random::new(1);
     for _ in 0..KEYS / 5 {
         let number = random.below(KEYS);
-        bed.put(key(number), value(number, VALUE_BYTES));
+        fixture.put(key(number), value(number, VALUE_BYTES));
     }
     println!("space: {KEYS} keys with values of {VALUE_BYTES} bytes, {} MiB raw", raw >> 20);
-    report(&bed, "history and all", raw);
-    let newest = bed.mvcc.current_revision();
-    bed.mvcc.compact(&mut bed.disk.store, newest).expect("a compaction");
-    while bed.mvcc.compact_step(&mut bed.disk.store, 1_000).expect("a step") == Progress::More {
-        bed.end_turn();
+    report(&fixture, "history and all", raw);
+    let newest = fixture.mvcc.current_revision();
+    fixture.mvcc.compact(&mut fixture.disk.store, newest).expect("a compaction");
+    while fixture.mvcc.compact_step(&mut fixture.disk.store, 1_000).expect("a step")
+        == Progress::More
+    {
+        fixture.end_turn();
     }
-    bed.end_turn();
-    report(&bed, "after the compaction", raw);
+    fixture.end_turn();
+    report(&fixture, "after the compaction", raw);
     let mut at = PackPosition::default();
-    while !bed.disk.store.pack_step(&mut at, 100).expect("a step").wrapped {
-        bed.disk.turn();
+    while !fixture.disk.store.pack_step(&mut at, 100).expect("a step").wrapped {
+        fixture.disk.turn();
     }
-    report(&bed, "after packing", raw);
+    report(&fixture, "after packing", raw);
     loop {
-        let progress = bed.disk.store.defrag_step(100).expect("a step");
+        let progress = fixture.disk.store.defrag_step(100).expect("a step");
         match progress.state {
             DefragState::Done => break,
-            DefragState::More => bed.disk.turn(),
-            DefragState::Waiting { .. } => bed.disk.settle(),
+            DefragState::More => fixture.disk.turn(),
+            DefragState::Waiting { .. } => fixture.disk.settle(),
         }
     }
     // The first checkpoint frees the end of the file, and the second truncates it.
     for _ in 0..2 {
-        bed.end_turn();
-        bed.disk.settle();
+        fixture.end_turn();
+        fixture.disk.settle();
     }
-    report(&bed, "after defragmenting", raw);
+    report(&fixture, "after defragmenting", raw);
     for (name, tree) in [("keys", Tree(0)), ("revisions", Tree(1))] {
-        let view = bed.disk.store.view();
+        let view = fixture.disk.store.view();
         println!(
             "  {name}: {} entries, {} MiB in them",
             view.entries(tree),
@@ -118,8 +120,8 @@ fn space(dir: &Path) {
     }
 }
 
-fn report(bed: &Bed, when: &str, raw: u64) {
-    let (used, file) = (bed.disk.store.in_use_bytes(), bed.disk.store.file_len());
+fn report(fixture: &Fixture, when: &str, raw: u64) {
+    let (used, file) = (fixture.disk.store.in_use_bytes(), fixture.disk.store.file_len());
     let times = |bytes: u64| bytes as f64 / raw as f64;
     println!(
         "{when}: pages in use {} MiB ({:.3} of raw), file {} MiB ({:.3})",
@@ -134,28 +136,28 @@ fn report(bed: &Bed, when: &str, raw: u64) {
 fn heap(dir: &Path) {
     const KEYS: u64 = 10_000_000;
     let path = dir.join("store");
-    let mut bed = Bed::create(&path);
+    let mut fixture = Fixture::create(&path);
     let small_key = |number: u64| format!("key/{number:012}").into_bytes();
     let before = status("RssAnon");
     let mut most = before;
     let begun = Instant::now();
     for number in 0..KEYS {
-        bed.put(small_key(number), value(number, 32));
+        fixture.put(small_key(number), value(number, 32));
         if number % 100_000 == 0 {
             most = most.max(status("RssAnon"));
         }
     }
     let loaded = begun.elapsed();
-    bed.disk.settle();
+    fixture.disk.settle();
     println!("heap: {KEYS} keys of 16 and values of 32 bytes, loaded in {loaded:.1?}");
-    println!("  file {} MiB", bed.disk.store.file_len() >> 20);
+    println!("  file {} MiB", fixture.disk.store.file_len() >> 20);
     println!(
         "  anonymous memory before {} MiB, at most while loading {} MiB",
         before >> 10,
         most >> 10
     );
     println!("  when all is durable {} MiB", status("RssAnon") >> 10);
-    drop(bed);
+    drop(fixture);
     let begun = Instant::now();
     let disk = Disk::open(&path);
     let mvcc = Mvcc::open(&disk.store).expect("a store");

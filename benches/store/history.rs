@@ -16,20 +16,20 @@ use crate::{KEYS, VALUE_BYTES, timed};
 
 const NAME: &str = "history";
 
-struct Bed {
+struct Fixture {
     disk: Disk,
     mvcc: Mvcc,
     index: u64,
 }
 
-impl Bed {
-    fn create(path: &Path) -> Bed {
+impl Fixture {
+    fn create(path: &Path) -> Fixture {
         let disk = Disk::create(path);
         let mvcc = Mvcc::open(&disk.store).expect("a store");
-        let mut bed = Bed { disk, mvcc, index: 0 };
-        (0..KEYS).for_each(|number| bed.put(&put_of(number)));
-        bed.disk.settle();
-        bed
+        let mut fixture = Fixture { disk, mvcc, index: 0 };
+        (0..KEYS).for_each(|number| fixture.put(&put_of(number)));
+        fixture.disk.settle();
+        fixture
     }
 
     fn put(&mut self, request: &PutRequest) {
@@ -53,15 +53,15 @@ fn put_of(number: u64) -> PutRequest {
 }
 
 pub fn measure(criterion: &mut Criterion, summary: &Summary, dir: &Path) {
-    let bed = Lazy { path: dir.join("history"), bed: RefCell::new(None) };
+    let fixture = Lazy { path: dir.join("history"), fixture: RefCell::new(None) };
     let mut random = Random::new(7);
     summary.measure(criterion, "a client's get", NAME, 1, |rounds| {
         let gets: Vec<_> = (0..rounds)
             .map(|_| RangeRequest { key: key(random.below(KEYS)).into(), ..Default::default() })
             .collect();
         let mut out = Vec::new();
-        bed.with(|bed| {
-            timed(|| gets.iter().for_each(|get| assert_eq!(bed.count(get, &mut out), 1)))
+        fixture.with(|fixture| {
+            timed(|| gets.iter().for_each(|get| assert_eq!(fixture.count(get, &mut out), 1)))
         })
     });
     let all = RangeRequest {
@@ -73,16 +73,16 @@ pub fn measure(criterion: &mut Criterion, summary: &Summary, dir: &Path) {
     for ago in [0, 100, 1_000] {
         let work = format!("count {ago} revisions ago");
         summary.measure(criterion, &work, NAME, 1, |rounds| {
-            bed.with(|bed| {
+            fixture.with(|fixture| {
                 let request =
-                    RangeRequest { revision: bed.mvcc.current_revision() - ago, ..all.clone() };
+                    RangeRequest { revision: fixture.mvcc.current_revision() - ago, ..all.clone() };
                 assert_eq!(
-                    bed.count(&request, &mut Vec::new()),
-                    KEYS as i64 - loaded_since(bed, ago)
+                    fixture.count(&request, &mut Vec::new()),
+                    KEYS as i64 - loaded_since(fixture, ago)
                 );
                 timed(|| {
                     for _ in 0..rounds {
-                        black_box(bed.count(&request, &mut Vec::new()));
+                        black_box(fixture.count(&request, &mut Vec::new()));
                     }
                 })
             })
@@ -90,22 +90,22 @@ pub fn measure(criterion: &mut Criterion, summary: &Summary, dir: &Path) {
     }
     summary.measure(criterion, "a client's put", NAME, 1, |rounds| {
         let puts: Vec<_> = (0..rounds).map(|_| put_of(random.below(KEYS))).collect();
-        bed.with(|bed| timed(|| puts.iter().for_each(|put| bed.put(put))))
+        fixture.with(|fixture| timed(|| puts.iter().for_each(|put| fixture.put(put))))
     });
 }
 
 /// Number of keys created by the last `ago` revisions: one each after the initial load, and none once updates follow.
-fn loaded_since(bed: &Bed, ago: i64) -> i64 {
-    if bed.mvcc.current_revision() == KEYS as i64 + 1 { ago } else { 0 }
+fn loaded_since(fixture: &Fixture, ago: i64) -> i64 {
+    if fixture.mvcc.current_revision() == KEYS as i64 + 1 { ago } else { 0 }
 }
 
 struct Lazy {
     path: PathBuf,
-    bed: RefCell<Option<Bed>>,
+    fixture: RefCell<Option<Fixture>>,
 }
 
 impl Lazy {
-    fn with(&self, work: impl FnOnce(&mut Bed) -> Duration) -> Duration {
-        work(self.bed.borrow_mut().get_or_insert_with(|| Bed::create(&self.path)))
+    fn with(&self, work: impl FnOnce(&mut Fixture) -> Duration) -> Duration {
+        work(self.fixture.borrow_mut().get_or_insert_with(|| Fixture::create(&self.path)))
     }
 }

@@ -47,19 +47,19 @@ impl Sink<u64> for Counting {
     fn compacted(&mut self, _: Recipient<u64>, _: i64) {}
 }
 
-struct Bed {
+struct Fixture {
     store: Store,
     disk: MemoryDisk,
     mvcc: Mvcc,
     hub: WatchHub<u64>,
 }
 
-impl Bed {
-    fn new() -> Bed {
+impl Fixture {
+    fn new() -> Fixture {
         let disk = MemoryDisk::new(4 << 30, &store::Options::default());
         let store = disk.open().expect("a store");
         let mvcc = Mvcc::open(&store).expect("an empty state");
-        Bed { store, disk, mvcc, hub: WatchHub::new(1) }
+        Fixture { store, disk, mvcc, hub: WatchHub::new(1) }
     }
 
     fn watch(&mut self, n: usize, range: KeyRange) {
@@ -115,38 +115,38 @@ impl Bed {
 /// total CPU time of the hub's calls and the longest call.
 fn stalls() {
     for is_late in [false, true] {
-        let mut bed = Bed::new();
+        let mut fixture = Fixture::new();
         let key = |n: usize| format!("/deleted/{n:07}");
         for n in 0..DELETED {
             let put = PutRequest { key: key(n).into(), ..Default::default() };
-            bed.mvcc.put(&mut bed.store, &put).expect("a put");
+            fixture.mvcc.put(&mut fixture.store, &put).expect("a put");
             if n % 10_000 == 0 {
-                bed.save();
+                fixture.save();
             }
         }
-        let current = bed.mvcc.current_revision();
-        bed.hub = WatchHub::new(current);
-        let watch = |bed: &mut Bed, start| {
+        let current = fixture.mvcc.current_revision();
+        fixture.hub = WatchHub::new(current);
+        let watch = |fixture: &mut Fixture, start| {
             let of = |n| KeyRange::new(key(n * (DELETED / LATE)).into(), "".into());
-            (0..LATE).for_each(|n| bed.watch_from(n, of(n), start));
+            (0..LATE).for_each(|n| fixture.watch_from(n, of(n), start));
         };
         if !is_late {
-            watch(&mut bed, 0);
+            watch(&mut fixture, 0);
         }
         let all = DeleteRangeRequest { key: key(0).into(), range_end: "/e".into(), prev_kv: false };
-        bed.mvcc.delete_range(&mut bed.store, &all).expect("a deletion");
-        bed.save();
+        fixture.mvcc.delete_range(&mut fixture.store, &all).expect("a deletion");
+        fixture.save();
         if is_late {
-            bed.hub = WatchHub::new(current + 1);
-            watch(&mut bed, current + 1);
+            fixture.hub = WatchHub::new(current + 1);
+            watch(&mut fixture, current + 1);
         }
         let (mut sink, mut calls, mut longest) = (Counting::default(), 0, Duration::ZERO);
         let began = cpu_time();
-        while bed.hub.notified() <= current || bed.hub.unsynced() > 0 {
+        while fixture.hub.notified() <= current || fixture.hub.unsynced() > 0 {
             let at = cpu_time();
-            let reader = bed.mvcc.reader(bed.store.view());
-            bed.hub.notify(reader, &mut sink).expect("a sound store");
-            bed.hub.catch_up(reader, &mut sink).expect("a sound store");
+            let reader = fixture.mvcc.reader(fixture.store.view());
+            fixture.hub.notify(reader, &mut sink).expect("a sound store");
+            fixture.hub.catch_up(reader, &mut sink).expect("a sound store");
             longest = longest.max(cpu_time() - at);
             calls += 1;
         }
@@ -178,23 +178,24 @@ fn main() {
         .configure_from_args();
     let mut group = criterion.benchmark_group("watch");
     for watchers in [1, 100, 1_000, 10_000] {
-        let mut bed = Bed::new();
-        (0..watchers).for_each(|n| bed.watch(n, prefix()));
+        let mut fixture = Fixture::new();
+        (0..watchers).for_each(|n| fixture.watch(n, prefix()));
         group.throughput(Throughput::Elements(EVENTS * watchers as u64));
         let id = BenchmarkId::new("events to watchers of one prefix", watchers);
-        group.bench_function(id, |bencher| bencher.iter(|| bed.turn()));
+        group.bench_function(id, |bencher| bencher.iter(|| fixture.turn()));
         let name = format!("watch/prefix, {watchers} watchers");
         report(&name, 100 * EVENTS * watchers as u64, || {
-            (0..100).for_each(|_| assert!(bed.turn() > 0));
+            (0..100).for_each(|_| assert!(fixture.turn() > 0));
         });
     }
-    let mut bed = Bed::new();
+    let mut fixture = Fixture::new();
     let before = heap_bytes();
-    (0..IDLE).for_each(|n| bed.watch(n, KeyRange::new(format!("/idle/{n:08}").into(), "".into())));
+    (0..IDLE)
+        .for_each(|n| fixture.watch(n, KeyRange::new(format!("/idle/{n:08}").into(), "".into())));
     let each = (heap_bytes() - before) / IDLE as u64;
     group.throughput(Throughput::Elements(EVENTS));
     group.bench_function("events beside 100,000 watchers of other keys", |bencher| {
-        bencher.iter(|| bed.turn());
+        bencher.iter(|| fixture.turn());
     });
     group.finish();
     criterion.final_summary();

@@ -356,7 +356,7 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    struct Bed {
+    struct Fixture {
         disk: MemoryDisk,
         store: Store,
         policy: CheckpointPolicy,
@@ -364,11 +364,11 @@ mod tests {
         now_ms: u64,
     }
 
-    impl Bed {
-        fn new() -> Bed {
+    impl Fixture {
+        fn new() -> Fixture {
             let disk = MemoryDisk::new(1 << 30, &Options::default());
             let store = disk.open().unwrap();
-            Bed { disk, store, policy: CheckpointPolicy::new(0), mark: 0, now_ms: 0 }
+            Fixture { disk, store, policy: CheckpointPolicy::new(0), mark: 0, now_ms: 0 }
         }
 
         fn write(&mut self, mib: usize) {
@@ -415,106 +415,106 @@ mod tests {
 
     #[test]
     fn checkpoint_writes_are_spread_over_time() {
-        let mut bed = Bed::new();
-        bed.write(32);
-        let ticket = bed.policy.request_run();
-        let mut written = bed.run(false);
+        let mut fixture = Fixture::new();
+        fixture.write(32);
+        let ticket = fixture.policy.request_run();
+        let mut written = fixture.run(false);
         assert_eq!(written, 0);
         for tenth in 1..10 {
-            bed.now_ms = SPREAD_MS / 10 * tenth;
-            written += bed.run(false);
+            fixture.now_ms = SPREAD_MS / 10 * tenth;
+            written += fixture.run(false);
             let due = 32 * tenth as usize / 10;
             assert!(due.abs_diff(written) < 3, "{written} MiB at {tenth} tenths");
-            assert!(!bed.policy.is_past(ticket));
+            assert!(!fixture.policy.is_past(ticket));
         }
-        bed.now_ms = SPREAD_MS;
-        bed.run(false);
-        assert!(bed.policy.is_past(ticket));
+        fixture.now_ms = SPREAD_MS;
+        fixture.run(false);
+        assert!(fixture.policy.is_past(ticket));
     }
 
     #[test]
     fn checkpoint_speeds_up_as_more_pages_get_dirty() {
-        let mut bed = Bed::new();
-        bed.write(32);
-        bed.policy.request_run();
-        bed.run(false);
-        bed.write(16);
-        let written = bed.run(false);
+        let mut fixture = Fixture::new();
+        fixture.write(32);
+        fixture.policy.request_run();
+        fixture.run(false);
+        fixture.write(16);
+        let written = fixture.run(false);
         assert!((15..18).contains(&written), "{written} MiB for half of what may get dirty");
-        bed.write(17);
-        bed.run(false);
-        assert!(!bed.store.checkpoint_running());
+        fixture.write(17);
+        fixture.run(false);
+        assert!(!fixture.store.checkpoint_running());
     }
 
     #[test]
     fn checkpoint_starts_earlier_for_new_pages_than_for_rewritten_pages() {
-        let mut bed = Bed::new();
-        let mib = |bed: &Bed| bed.store.dirty_bytes() / MIB as u64;
-        bed.put(0..20);
-        bed.policy.hurry();
-        bed.run(true);
-        let mut bed = Bed { policy: CheckpointPolicy::new(0), ..bed };
-        bed.put(20..58);
-        bed.policy.run(&mut bed.store, 0, false);
-        assert!(!bed.store.checkpoint_running() && mib(&bed) < 40);
-        bed.put(58..62);
-        bed.policy.run(&mut bed.store, 0, false);
-        assert!(bed.store.checkpoint_running() && mib(&bed) >= 40);
-        bed.now_ms = SPREAD_MS;
-        bed.run(false);
-        assert_eq!((mib(&bed), bed.store.rewritten_bytes()), (0, 0));
+        let mut fixture = Fixture::new();
+        let mib = |fixture: &Fixture| fixture.store.dirty_bytes() / MIB as u64;
+        fixture.put(0..20);
+        fixture.policy.hurry();
+        fixture.run(true);
+        let mut fixture = Fixture { policy: CheckpointPolicy::new(0), ..fixture };
+        fixture.put(20..58);
+        fixture.policy.run(&mut fixture.store, 0, false);
+        assert!(!fixture.store.checkpoint_running() && mib(&fixture) < 40);
+        fixture.put(58..62);
+        fixture.policy.run(&mut fixture.store, 0, false);
+        assert!(fixture.store.checkpoint_running() && mib(&fixture) >= 40);
+        fixture.now_ms = SPREAD_MS;
+        fixture.run(false);
+        assert_eq!((mib(&fixture), fixture.store.rewritten_bytes()), (0, 0));
 
         // The first 4 MiB are rewritten, so a checkpoint now needs sixteen times as many dirty bytes.
-        bed.put(0..4);
-        let changed = bed.store.rewritten_bytes();
-        bed.put(0..4);
-        assert_eq!(bed.store.rewritten_bytes(), changed, "they were dirty already");
-        bed.put(62..116);
-        bed.policy.run(&mut bed.store, bed.now_ms, false);
-        assert!(!bed.store.checkpoint_running() && (54..64).contains(&mib(&bed)));
-        bed.put(116..142);
-        bed.policy.run(&mut bed.store, bed.now_ms, false);
-        assert!(bed.store.checkpoint_running());
-        bed.now_ms += SPREAD_MS;
-        bed.run(false);
+        fixture.put(0..4);
+        let changed = fixture.store.rewritten_bytes();
+        fixture.put(0..4);
+        assert_eq!(fixture.store.rewritten_bytes(), changed, "they were dirty already");
+        fixture.put(62..116);
+        fixture.policy.run(&mut fixture.store, fixture.now_ms, false);
+        assert!(!fixture.store.checkpoint_running() && (54..64).contains(&mib(&fixture)));
+        fixture.put(116..142);
+        fixture.policy.run(&mut fixture.store, fixture.now_ms, false);
+        assert!(fixture.store.checkpoint_running());
+        fixture.now_ms += SPREAD_MS;
+        fixture.run(false);
 
         // If more than one page in sixteen is rewritten, the higher bounds apply.
-        bed.put(0..10);
-        bed.put(142..230);
-        bed.policy.run(&mut bed.store, bed.now_ms, false);
-        assert!(!bed.store.checkpoint_running() && (92..104).contains(&mib(&bed)));
-        bed.put(230..242);
-        bed.policy.run(&mut bed.store, bed.now_ms, false);
-        assert!(bed.store.checkpoint_running());
+        fixture.put(0..10);
+        fixture.put(142..230);
+        fixture.policy.run(&mut fixture.store, fixture.now_ms, false);
+        assert!(!fixture.store.checkpoint_running() && (92..104).contains(&mib(&fixture)));
+        fixture.put(230..242);
+        fixture.policy.run(&mut fixture.store, fixture.now_ms, false);
+        assert!(fixture.store.checkpoint_running());
     }
 
     #[test]
     fn large_checkpoint_does_not_throttle_writers_slower_than_the_disk() {
-        let mut bed = Bed::new();
-        bed.write(128);
-        bed.policy.run(&mut bed.store, 0, false);
+        let mut fixture = Fixture::new();
+        fixture.write(128);
+        fixture.policy.run(&mut fixture.store, 0, false);
         for _ in 0..120 {
-            bed.write(1);
-            bed.run(false);
-            assert!(!bed.is_choked());
+            fixture.write(1);
+            fixture.run(false);
+            assert!(!fixture.is_choked());
         }
     }
 
     #[test]
     fn pages_kept_only_by_read_views_do_not_count_as_dirty() {
-        let mut bed = Bed::new();
-        bed.put(0..10);
-        let reader = bed.store.read_view();
-        bed.put(0..10);
-        let (dirty, kept) = (bed.store.dirty_bytes(), bed.store.kept_bytes());
+        let mut fixture = Fixture::new();
+        fixture.put(0..10);
+        let reader = fixture.store.read_view();
+        fixture.put(0..10);
+        let (dirty, kept) = (fixture.store.dirty_bytes(), fixture.store.kept_bytes());
         assert!(dirty.abs_diff(10 << 20) < 1 << 20, "{dirty}");
         assert!(kept.abs_diff(10 << 20) < 1 << 20, "{kept}");
-        bed.policy.hurry();
-        bed.run(true);
-        assert_eq!((bed.store.dirty_bytes(), bed.store.kept_bytes()), (0, kept));
+        fixture.policy.hurry();
+        fixture.run(true);
+        assert_eq!((fixture.store.dirty_bytes(), fixture.store.kept_bytes()), (0, kept));
         drop(reader);
-        while bed.store.kept_bytes() > 0 {
-            bed.store.let_go();
+        while fixture.store.kept_bytes() > 0 {
+            fixture.store.let_go();
         }
     }
 
@@ -523,26 +523,26 @@ mod tests {
     #[test]
     fn background_changes_are_checkpointed_without_new_entries() {
         for (mib, after_ms) in [(1, INTERVAL_MS), (130, 0)] {
-            let mut bed = Bed::new();
-            bed.write(1);
-            bed.policy.request_run();
-            bed.run(true);
-            bed.now_ms += SPREAD_MS;
-            bed.run(true);
-            assert!(bed.store.is_durable());
-            assert_eq!(bed.policy.next_deadline(&bed.store, bed.now_ms), u64::MAX);
+            let mut fixture = Fixture::new();
+            fixture.write(1);
+            fixture.policy.request_run();
+            fixture.run(true);
+            fixture.now_ms += SPREAD_MS;
+            fixture.run(true);
+            assert!(fixture.store.is_durable());
+            assert_eq!(fixture.policy.next_deadline(&fixture.store, fixture.now_ms), u64::MAX);
             let value = vec![7; mib * MIB];
-            bed.store.put(Tree(1), b"in the background", &value, false).unwrap();
-            bed.store.commit(bed.mark);
-            assert_eq!(bed.store.committed_mark(), bed.store.durable_mark());
-            assert_eq!(bed.policy.allows_background_work(&bed.store), mib == 1);
-            bed.now_ms += after_ms;
-            assert!(bed.policy.next_deadline(&bed.store, bed.now_ms) < u64::MAX);
-            bed.run(true);
-            bed.now_ms += SPREAD_MS;
-            bed.run(true);
+            fixture.store.put(Tree(1), b"in the background", &value, false).unwrap();
+            fixture.store.commit(fixture.mark);
+            assert_eq!(fixture.store.committed_mark(), fixture.store.durable_mark());
+            assert_eq!(fixture.policy.allows_background_work(&fixture.store), mib == 1);
+            fixture.now_ms += after_ms;
+            assert!(fixture.policy.next_deadline(&fixture.store, fixture.now_ms) < u64::MAX);
+            fixture.run(true);
+            fixture.now_ms += SPREAD_MS;
+            fixture.run(true);
             assert!(
-                bed.store.is_durable() && bed.policy.allows_background_work(&bed.store),
+                fixture.store.is_durable() && fixture.policy.allows_background_work(&fixture.store),
                 "{mib} MiB"
             );
         }
@@ -550,24 +550,24 @@ mod tests {
 
     #[test]
     fn writes_are_throttled_to_the_speed_of_the_disk() {
-        let mut bed = Bed::new();
-        bed.write(40);
-        bed.policy.run(&mut bed.store, 0, false);
-        bed.write(30);
-        assert!(bed.store.checkpoint_running() && !bed.is_choked());
-        bed.write(3);
-        assert!(bed.is_choked(), "nothing has been written");
+        let mut fixture = Fixture::new();
+        fixture.write(40);
+        fixture.policy.run(&mut fixture.store, 0, false);
+        fixture.write(30);
+        assert!(fixture.store.checkpoint_running() && !fixture.is_choked());
+        fixture.write(3);
+        assert!(fixture.is_choked(), "nothing has been written");
         // Each MiB that is written admits some new writes, but not an unlimited amount.
-        bed.policy.run(&mut bed.store, 0, false);
+        fixture.policy.run(&mut fixture.store, 0, false);
         let mut let_in = 0;
         for _ in 0..16 {
             for _ in 0..16 {
-                let (id, op) = bed.store.next_op().unwrap();
-                bed.disk.apply(&op);
-                bed.store.op_done(id);
+                let (id, op) = fixture.store.next_op().unwrap();
+                fixture.disk.apply(&op);
+                fixture.store.op_done(id);
             }
-            while !bed.is_choked() {
-                bed.write(1);
+            while !fixture.is_choked() {
+                fixture.write(1);
                 let_in += 1;
             }
         }
@@ -576,43 +576,43 @@ mod tests {
 
     #[test]
     fn checkpoint_of_one_huge_entry_does_not_block_small_writes() {
-        let mut bed = Bed::new();
-        bed.put(0..200);
-        bed.policy.run(&mut bed.store, 0, false);
+        let mut fixture = Fixture::new();
+        fixture.put(0..200);
+        fixture.policy.run(&mut fixture.store, 0, false);
         let mut writes = 0_u64;
-        while let Some((id, op)) = bed.store.next_op() {
+        while let Some((id, op)) = fixture.store.next_op() {
             writes += u64::from(matches!(op, Op::Write { .. }));
-            bed.disk.apply(&op);
-            bed.store.op_done(id);
-            assert!(writes == 0 || !bed.is_choked(), "after {writes} writes");
+            fixture.disk.apply(&op);
+            fixture.store.op_done(id);
+            assert!(writes == 0 || !fixture.is_choked(), "after {writes} writes");
             // Dirty half a page for every eight writes.
             if writes % 8 == 7 {
-                bed.mark += 1;
-                bed.store.put(Tree(2), &bed.mark.to_be_bytes(), &[7; 4000], false).unwrap();
-                bed.store.commit(bed.mark);
+                fixture.mark += 1;
+                fixture.store.put(Tree(2), &fixture.mark.to_be_bytes(), &[7; 4000], false).unwrap();
+                fixture.store.commit(fixture.mark);
             }
         }
         assert!(writes > 3_000, "{writes}");
     }
 
     /// Puts 1 MiB at a time, faster than the disk writes. Returns the peak of dirty pages in MiB.
-    fn most_dirty(bed: &mut Bed, mut place: impl FnMut(u64) -> u64) -> u64 {
+    fn most_dirty(fixture: &mut Fixture, mut place: impl FnMut(u64) -> u64) -> u64 {
         let (mut puts, mut most, mut idle) = (0, 0, 0);
         while puts < 400 {
-            if !bed.is_choked() {
+            if !fixture.is_choked() {
                 let at = place(puts);
-                bed.put(at..at + 1);
+                fixture.put(at..at + 1);
                 puts += 1;
                 idle = 0;
             }
-            most = most.max(bed.store.dirty_bytes() / MIB as u64);
-            bed.policy.run(&mut bed.store, bed.now_ms, false);
+            most = most.max(fixture.store.dirty_bytes() / MIB as u64);
+            fixture.policy.run(&mut fixture.store, fixture.now_ms, false);
             // The disk is an eighth as fast: two writes of 64 KiB per MiB put.
             for _ in 0..2 {
-                let next = bed.policy.permits(&bed.store).then(|| bed.store.next_op());
+                let next = fixture.policy.permits(&fixture.store).then(|| fixture.store.next_op());
                 let Some((id, op)) = next.flatten() else { break };
-                bed.disk.apply(&op);
-                bed.store.op_done(id);
+                fixture.disk.apply(&op);
+                fixture.store.op_done(id);
             }
             idle += 1;
             assert!(idle < 1000, "no progress at {most} MiB");
@@ -622,101 +622,103 @@ mod tests {
 
     #[test]
     fn dirty_pages_stay_bounded_on_a_slow_disk() {
-        let mut bed = Bed::new();
-        let most = most_dirty(&mut bed, |puts| puts);
+        let mut fixture = Fixture::new();
+        let most = most_dirty(&mut fixture, |puts| puts);
         assert!((64..76).contains(&most), "{most} MiB of new pages");
-        bed.policy.request_run();
-        bed.now_ms += SPREAD_MS;
-        bed.run(true);
-        let most = most_dirty(&mut bed, |puts| puts * 7 % 400);
+        fixture.policy.request_run();
+        fixture.now_ms += SPREAD_MS;
+        fixture.run(true);
+        let most = most_dirty(&mut fixture, |puts| puts * 7 % 400);
         assert!((136..148).contains(&most), "{most} MiB of pages that were written before");
     }
 
     #[test]
     fn large_store_allows_more_dirty_pages_when_pages_are_rewritten() {
-        let mut bed = Bed::new();
-        bed.policy.large_bytes = 0;
-        bed.policy.set_memory(8 * (50 << 20));
-        let most = most_dirty(&mut bed, |puts| puts);
+        let mut fixture = Fixture::new();
+        fixture.policy.large_bytes = 0;
+        fixture.policy.set_memory(8 * (50 << 20));
+        let most = most_dirty(&mut fixture, |puts| puts);
         assert!(most < 76, "{most} MiB of new pages");
-        bed.policy.request_run();
-        bed.now_ms += SPREAD_MS;
-        bed.run(true);
-        let most = most_dirty(&mut bed, |puts| puts * 7 % 400);
+        fixture.policy.request_run();
+        fixture.now_ms += SPREAD_MS;
+        fixture.run(true);
+        let most = most_dirty(&mut fixture, |puts| puts * 7 % 400);
         assert!((186..198).contains(&most), "{most} MiB of pages that were written before");
     }
 
     #[test]
     fn backpressure_on_clients_starts_before_proposals_are_rejected() {
-        let mut bed = Bed::new();
-        let is_overrun = |bed: &Bed| bed.policy.is_overrun(&bed.store);
-        bed.put(0..60);
-        bed.policy.run(&mut bed.store, bed.now_ms, false);
-        assert!(bed.store.checkpoint_running() && !bed.is_choked() && !is_overrun(&bed));
-        bed.put(60..80);
-        assert!(bed.is_choked() && !is_overrun(&bed));
-        bed.put(80..104);
-        assert!(bed.is_choked() && is_overrun(&bed));
-        bed.policy.request_run();
-        bed.now_ms += SPREAD_MS;
-        bed.run(true);
-        bed.run(true);
-        assert!(!bed.is_choked() && !is_overrun(&bed));
+        let mut fixture = Fixture::new();
+        let is_overrun = |fixture: &Fixture| fixture.policy.is_overrun(&fixture.store);
+        fixture.put(0..60);
+        fixture.policy.run(&mut fixture.store, fixture.now_ms, false);
+        assert!(
+            fixture.store.checkpoint_running() && !fixture.is_choked() && !is_overrun(&fixture)
+        );
+        fixture.put(60..80);
+        assert!(fixture.is_choked() && !is_overrun(&fixture));
+        fixture.put(80..104);
+        assert!(fixture.is_choked() && is_overrun(&fixture));
+        fixture.policy.request_run();
+        fixture.now_ms += SPREAD_MS;
+        fixture.run(true);
+        fixture.run(true);
+        assert!(!fixture.is_choked() && !is_overrun(&fixture));
     }
 
     #[test]
     fn background_work_pauses_at_its_dirty_page_limit() {
-        let mut bed = Bed::new();
-        bed.write(32);
-        bed.policy.request_run();
-        bed.policy.run(&mut bed.store, 0, false);
-        bed.write(62);
-        assert!(bed.policy.allows_background_work(&bed.store));
-        bed.write(3);
-        assert!(!bed.policy.allows_background_work(&bed.store));
+        let mut fixture = Fixture::new();
+        fixture.write(32);
+        fixture.policy.request_run();
+        fixture.policy.run(&mut fixture.store, 0, false);
+        fixture.write(62);
+        assert!(fixture.policy.allows_background_work(&fixture.store));
+        fixture.write(3);
+        assert!(!fixture.policy.allows_background_work(&fixture.store));
     }
 
     #[test]
     fn requested_checkpoints_are_retried_after_a_full_disk() {
-        let mut bed = Bed::new();
-        bed.write(8);
-        let first = bed.policy.request_run();
-        bed.policy.run(&mut bed.store, 0, true);
-        let (id, op) = bed.store.next_op().unwrap();
+        let mut fixture = Fixture::new();
+        fixture.write(8);
+        let first = fixture.policy.request_run();
+        fixture.policy.run(&mut fixture.store, 0, true);
+        let (id, op) = fixture.store.next_op().unwrap();
         assert!(matches!(op, Op::Grow { .. }));
-        let second = bed.policy.request_run();
-        bed.store.no_space(id);
-        bed.policy.postponed(0);
-        assert_eq!(bed.run(true), 0, "the retry must wait");
-        bed.now_ms = RETRY_MS;
-        bed.policy.hurry();
-        bed.run(true);
-        assert!(bed.policy.is_past(first) && bed.policy.is_past(second));
-        assert_eq!(bed.store.durable_mark(), bed.mark);
+        let second = fixture.policy.request_run();
+        fixture.store.no_space(id);
+        fixture.policy.postponed(0);
+        assert_eq!(fixture.run(true), 0, "the retry must wait");
+        fixture.now_ms = RETRY_MS;
+        fixture.policy.hurry();
+        fixture.run(true);
+        assert!(fixture.policy.is_past(first) && fixture.policy.is_past(second));
+        assert_eq!(fixture.store.durable_mark(), fixture.mark);
     }
 
     #[test]
     fn checkpoint_that_fits_in_the_file_succeeds_on_a_full_disk() {
-        let mut bed = Bed::new();
-        bed.write(8);
-        bed.policy.hurry();
-        bed.run(true);
-        let file = bed.store.file_len();
+        let mut fixture = Fixture::new();
+        fixture.write(8);
+        fixture.policy.hurry();
+        fixture.run(true);
+        let file = fixture.store.file_len();
         // Less than the reserve is left now, so the store tries to grow the file, and fails.
-        let reserve = bed.store.reserve_bytes();
-        while bed.store.extent_bytes() + reserve / 2 < file {
-            bed.mark += 1;
-            bed.store.put(Tree(0), &bed.mark.to_be_bytes(), &[7; 9000], false).unwrap();
+        let reserve = fixture.store.reserve_bytes();
+        while fixture.store.extent_bytes() + reserve / 2 < file {
+            fixture.mark += 1;
+            fixture.store.put(Tree(0), &fixture.mark.to_be_bytes(), &[7; 9000], false).unwrap();
         }
-        bed.store.commit(bed.mark);
-        bed.policy.request_run();
-        bed.policy.run(&mut bed.store, 0, true);
-        let (id, op) = bed.store.next_op().unwrap();
+        fixture.store.commit(fixture.mark);
+        fixture.policy.request_run();
+        fixture.policy.run(&mut fixture.store, 0, true);
+        let (id, op) = fixture.store.next_op().unwrap();
         assert!(matches!(op, Op::Grow { .. }));
-        bed.store.no_space(id);
-        assert!(bed.store.is_short_of_space() && bed.store.checkpoint_running());
-        bed.run(true);
-        assert_eq!(bed.store.durable_mark(), bed.mark);
-        assert_eq!(bed.store.file_len(), file);
+        fixture.store.no_space(id);
+        assert!(fixture.store.is_short_of_space() && fixture.store.checkpoint_running());
+        fixture.run(true);
+        assert_eq!(fixture.store.durable_mark(), fixture.mark);
+        assert_eq!(fixture.store.file_len(), file);
     }
 }

@@ -1,7 +1,6 @@
 //! Tests of a single member on disks that crash: acknowledged writes must survive at their revision. The submodules
 //! also test several members connected by a simulated network.
 
-mod bed;
 mod catch_up;
 mod checksums;
 mod cluster;
@@ -11,6 +10,7 @@ mod crashes;
 mod disasters;
 mod downgrade;
 mod failover;
+mod fixture;
 mod histories;
 mod ids;
 mod leases;
@@ -44,7 +44,7 @@ impl Random {
     }
 }
 
-struct Bed {
+struct Fixture {
     disks: MemoryDisks,
     node: Option<Node>,
     output: Output,
@@ -65,18 +65,18 @@ struct Bed {
 
 const MEMBER: u64 = 7;
 
-impl Bed {
-    fn new() -> Bed {
+impl Fixture {
+    fn new() -> Fixture {
         let name = format!("m{MEMBER}");
         let member = crate::membership::Member { id: MEMBER, name, ..Default::default() };
-        let mut bed = Bed::stopped(MEMBER, Cluster::restore(1, [member]), false);
-        bed.start();
-        bed
+        let mut fixture = Fixture::stopped(MEMBER, Cluster::restore(1, [member]), false);
+        fixture.start();
+        fixture
     }
 
     /// A member with new disks that has not been started.
-    fn stopped(id: u64, founding: Cluster, joins: bool) -> Bed {
-        Bed {
+    fn stopped(id: u64, founding: Cluster, joins: bool) -> Fixture {
+        Fixture {
             disks: MemoryDisks::new(id),
             node: None,
             output: Output::default(),
@@ -173,7 +173,7 @@ impl Bed {
 
     fn turn(&mut self) {
         self.now_ms += 10;
-        let Bed { node, output, now_ms, .. } = self;
+        let Fixture { node, output, now_ms, .. } = self;
         let node = node.as_mut().expect("started");
         node.turn(*now_ms, output).unwrap();
         node.background(*now_ms).unwrap();
@@ -274,130 +274,130 @@ impl Bed {
 
 #[test]
 fn nothing_is_acknowledged_before_the_log_is_durable() {
-    let mut bed = Bed::new();
-    bed.settle();
-    assert!(bed.node().is_ready());
-    let id = bed.put("k", "v");
+    let mut fixture = Fixture::new();
+    fixture.settle();
+    assert!(fixture.node().is_ready());
+    let id = fixture.put("k", "v");
     for _ in 0..5 {
-        bed.turn();
-        bed.start_log_ops();
+        fixture.turn();
+        fixture.start_log_ops();
     }
-    assert!(bed.output.outcomes.is_empty() && bed.get("k", 0).is_none());
-    bed.finish_log_write();
-    bed.turn();
-    assert_eq!(bed.output.outcomes.len(), 1);
-    assert_eq!(bed.output.outcomes[0].id, id);
-    assert_eq!(bed.get("k", 0).as_deref(), Some("v"));
+    assert!(fixture.output.outcomes.is_empty() && fixture.get("k", 0).is_none());
+    fixture.finish_log_write();
+    fixture.turn();
+    assert_eq!(fixture.output.outcomes.len(), 1);
+    assert_eq!(fixture.output.outcomes[0].id, id);
+    assert_eq!(fixture.get("k", 0).as_deref(), Some("v"));
 }
 
 /// Sets up a member whose log writes take `write_us`. 200 puts are durable but not applied yet, and 100 more are
 /// pending. Also returns the current time in microseconds.
-fn between_two_writes(write_us: u64) -> (Bed, u64) {
-    let mut bed = Bed::new();
-    bed.settle();
+fn between_two_writes(write_us: u64) -> (Fixture, u64) {
+    let mut fixture = Fixture::new();
+    fixture.settle();
     let mut now_us = 1_000_000;
     for round in 0..200 {
         let is_last = round == 199;
-        bed.puts(if is_last { 200 } else { 1 });
-        bed.turn();
-        assert!(bed.begin_log_write(now_us), "no commit delay is expected");
+        fixture.puts(if is_last { 200 } else { 1 });
+        fixture.turn();
+        assert!(fixture.begin_log_write(now_us), "no commit delay is expected");
         now_us += write_us;
         if is_last {
-            bed.puts(100);
+            fixture.puts(100);
         }
-        bed.finish_log_write_at(now_us);
+        fixture.finish_log_write_at(now_us);
         if !is_last {
-            bed.turn();
-            assert_eq!(bed.node().responses_sent(now_us), None, "a single put causes no delay");
+            fixture.turn();
+            assert_eq!(fixture.node().responses_sent(now_us), None, "a single put causes no delay");
         }
     }
-    let now_ms = bed.now_ms;
-    bed.node().begin_turn(now_ms, &mut Vec::new());
-    assert_eq!(bed.node().unapplied(), 200);
-    (bed, now_us)
+    let now_ms = fixture.now_ms;
+    fixture.node().begin_turn(now_ms, &mut Vec::new());
+    assert_eq!(fixture.node().unapplied(), 200);
+    (fixture, now_us)
 }
 
 #[test]
 fn next_log_write_waits_for_clients_until_the_commit_delay_ends() {
-    let (mut bed, now_us) = between_two_writes(2_000);
-    assert!(!bed.begin_log_write(now_us), "200 responses are about to be sent");
-    bed.turn();
-    assert!(!bed.begin_log_write(now_us + 100), "the clients have not sent again");
-    let wait_us = bed.node().responses_sent(now_us + 100).expect("a delayed write");
-    assert!(!bed.begin_log_write(now_us + 99 + wait_us));
-    assert!(bed.begin_log_write(now_us + 100 + wait_us));
+    let (mut fixture, now_us) = between_two_writes(2_000);
+    assert!(!fixture.begin_log_write(now_us), "200 responses are about to be sent");
+    fixture.turn();
+    assert!(!fixture.begin_log_write(now_us + 100), "the clients have not sent again");
+    let wait_us = fixture.node().responses_sent(now_us + 100).expect("a delayed write");
+    assert!(!fixture.begin_log_write(now_us + 99 + wait_us));
+    assert!(fixture.begin_log_write(now_us + 100 + wait_us));
 }
 
 #[test]
 fn without_commit_delay_next_log_write_starts_before_apply() {
-    let (mut bed, mut now_us) = between_two_writes(80);
+    let (mut fixture, mut now_us) = between_two_writes(80);
     // No client sends again in so short a time, so this delay times out.
-    bed.turn();
-    assert_eq!(bed.node().unapplied(), 72, "a large batch is split");
-    bed.turn();
-    let wait_us = bed.node().responses_sent(now_us).expect("a delayed write");
+    fixture.turn();
+    assert_eq!(fixture.node().unapplied(), 72, "a large batch is split");
+    fixture.turn();
+    let wait_us = fixture.node().responses_sent(now_us).expect("a delayed write");
     now_us += wait_us;
-    assert!(bed.begin_log_write(now_us), "the wait is over");
-    bed.puts(100);
-    bed.finish_log_write_at(now_us + 80);
-    let (now_ms, applied) = (bed.now_ms, bed.node().applier.applied_index());
-    bed.node().begin_turn(now_ms, &mut Vec::new());
-    assert_eq!(bed.node().unapplied(), 100);
-    assert!(bed.begin_log_write(now_us + 80));
-    assert_eq!(bed.node().applier.applied_index(), applied);
+    assert!(fixture.begin_log_write(now_us), "the wait is over");
+    fixture.puts(100);
+    fixture.finish_log_write_at(now_us + 80);
+    let (now_ms, applied) = (fixture.now_ms, fixture.node().applier.applied_index());
+    fixture.node().begin_turn(now_ms, &mut Vec::new());
+    assert_eq!(fixture.node().unapplied(), 100);
+    assert!(fixture.begin_log_write(now_us + 80));
+    assert_eq!(fixture.node().applier.applied_index(), applied);
 }
 
 #[test]
 fn log_segment_creation_is_retried_on_a_full_disk() {
-    let mut bed = Bed::new();
-    bed.settle();
-    bed.disks.log.is_full = true;
-    while bed.disks.log.refused == 0 {
-        bed.put("k", &"x".repeat(20_000));
-        bed.settle();
+    let mut fixture = Fixture::new();
+    fixture.settle();
+    fixture.disks.log.is_full = true;
+    while fixture.disks.log.refused == 0 {
+        fixture.put("k", &"x".repeat(20_000));
+        fixture.settle();
     }
-    let refused_at_ms = bed.now_ms;
-    bed.settle();
-    assert!(bed.node().applier.alarms.active(AlarmType::Nospace));
-    assert_eq!(bed.disks.log.refused, 1, "the retry must wait");
-    while bed.disks.log.refused == 1 {
-        bed.settle();
+    let refused_at_ms = fixture.now_ms;
+    fixture.settle();
+    assert!(fixture.node().applier.alarms.active(AlarmType::Nospace));
+    assert_eq!(fixture.disks.log.refused, 1, "the retry must wait");
+    while fixture.disks.log.refused == 1 {
+        fixture.settle();
     }
-    assert!(bed.now_ms >= refused_at_ms + limits::LOG_RETRY_MS);
-    assert!(bed.now_ms < refused_at_ms + 2 * limits::LOG_RETRY_MS);
-    bed.disks.log.is_full = false;
-    let segments = bed.disks.log.files.len();
-    while bed.disks.log.files.len() == segments {
-        bed.settle();
-        assert!(bed.now_ms < refused_at_ms + 4 * limits::LOG_RETRY_MS);
+    assert!(fixture.now_ms >= refused_at_ms + limits::LOG_RETRY_MS);
+    assert!(fixture.now_ms < refused_at_ms + 2 * limits::LOG_RETRY_MS);
+    fixture.disks.log.is_full = false;
+    let segments = fixture.disks.log.files.len();
+    while fixture.disks.log.files.len() == segments {
+        fixture.settle();
+        assert!(fixture.now_ms < refused_at_ms + 4 * limits::LOG_RETRY_MS);
     }
 }
 
 #[test]
 fn a_read_does_not_wait_for_a_write_in_flight() {
-    let mut bed = Bed::new();
-    bed.settle();
-    bed.put("k", "v");
-    bed.turn();
-    bed.start_log_ops();
-    assert!(bed.disks.log.in_flight.is_some());
-    let read = bed.node().read();
-    bed.turn();
-    assert_eq!(bed.output.reads, [read]);
+    let mut fixture = Fixture::new();
+    fixture.settle();
+    fixture.put("k", "v");
+    fixture.turn();
+    fixture.start_log_ops();
+    assert!(fixture.disks.log.in_flight.is_some());
+    let read = fixture.node().read();
+    fixture.turn();
+    assert_eq!(fixture.output.reads, [read]);
 }
 
 #[test]
 fn leader_serves_no_read_until_its_first_entry_is_durable() {
-    let mut bed = Bed::new();
-    bed.turn();
-    bed.start_log_ops();
-    let read = bed.node().read();
-    bed.turn();
-    assert!(!bed.node().is_ready());
-    assert!(bed.output.reads.is_empty());
-    bed.settle();
-    if bed.output.reads.is_empty() {
-        assert_eq!(bed.output.lost_reads, [read], "asked before there was a leader");
+    let mut fixture = Fixture::new();
+    fixture.turn();
+    fixture.start_log_ops();
+    let read = fixture.node().read();
+    fixture.turn();
+    assert!(!fixture.node().is_ready());
+    assert!(fixture.output.reads.is_empty());
+    fixture.settle();
+    if fixture.output.reads.is_empty() {
+        assert_eq!(fixture.output.lost_reads, [read], "asked before there was a leader");
     }
 }
 
@@ -405,8 +405,8 @@ fn leader_serves_no_read_until_its_first_entry_is_durable() {
 fn acknowledged_writes_survive_random_crashes() {
     for seed in 0..40 {
         let mut random = Random(seed);
-        let mut bed = Bed::new();
-        bed.settle();
+        let mut fixture = Fixture::new();
+        fixture.settle();
         let mut proposed: HashMap<u64, (String, String)> = HashMap::new();
         let mut acknowledged: Vec<(String, String, i64)> = Vec::new();
         let mut newest = 1;
@@ -414,32 +414,32 @@ fn acknowledged_writes_survive_random_crashes() {
             match random.below(12) {
                 0..=3 => {
                     let (key, value) = (format!("k{}", random.below(20)), format!("v{step}"));
-                    if bed.node().is_ready() {
-                        let id = bed.put(&key, &value);
+                    if fixture.node().is_ready() {
+                        let id = fixture.put(&key, &value);
                         proposed.insert(id, (key, value));
                     }
                 }
-                4 | 5 => bed.turn(),
-                6 | 7 => bed.start_log_ops(),
-                8 => bed.finish_log_write(),
-                9 => bed.store_op(),
+                4 | 5 => fixture.turn(),
+                6 | 7 => fixture.start_log_ops(),
+                8 => fixture.finish_log_write(),
+                9 => fixture.store_op(),
                 10 if random.below(8) == 0 => {
-                    bed.node().start_defragment();
+                    fixture.node().start_defragment();
                 }
                 11 if random.below(12) == 0 => {
-                    bed.crash(&mut random);
+                    fixture.crash(&mut random);
                     proposed.clear();
-                    bed.settle();
-                    let current = bed.node().applier.mvcc.current_revision();
+                    fixture.settle();
+                    let current = fixture.node().applier.mvcc.current_revision();
                     assert!(current >= newest, "seed {seed}: {current} after {newest}");
                     for (key, value, revision) in &acknowledged {
-                        let found = bed.get(key, *revision);
+                        let found = fixture.get(key, *revision);
                         assert_eq!(found.as_ref(), Some(value), "seed {seed}, revision {revision}");
                     }
                 }
                 _ => {}
             }
-            for outcome in std::mem::take(&mut bed.output.outcomes) {
+            for outcome in std::mem::take(&mut fixture.output.outcomes) {
                 let (key, value) =
                     proposed.remove(&outcome.id).expect("exactly one outcome per proposal");
                 let revision = outcome.result.unwrap().revision;
@@ -454,225 +454,226 @@ fn acknowledged_writes_survive_random_crashes() {
 
 #[test]
 fn defragmentation_shrinks_the_file_after_a_compaction() {
-    let mut bed = Bed::new();
-    bed.settle();
+    let mut fixture = Fixture::new();
+    fixture.settle();
     for round in 0..8000 {
-        bed.put(&format!("k{}", round % 60), &"x".repeat(1000));
+        fixture.put(&format!("k{}", round % 60), &"x".repeat(1000));
         if round % 200 == 0 {
-            bed.settle();
+            fixture.settle();
         }
     }
-    bed.settle();
-    let finish = |bed: &mut Bed| {
-        let ticket = bed.node().start_defragment();
-        while !bed.node().defragmented(ticket) {
-            bed.turn();
-            bed.store_op();
+    fixture.settle();
+    let finish = |fixture: &mut Fixture| {
+        let ticket = fixture.node().start_defragment();
+        while !fixture.node().defragmented(ticket) {
+            fixture.turn();
+            fixture.store_op();
         }
     };
-    finish(&mut bed);
-    let before = bed.node().applier.store.file_len();
+    finish(&mut fixture);
+    let before = fixture.node().applier.store.file_len();
     let request = CompactionRequest { revision: 8001, physical: true };
-    bed.node().propose(Kind::Compaction, &request.encode_to_vec()).unwrap();
-    bed.settle();
-    while bed.node().applier.mvcc.compaction_pending() {
-        bed.turn();
+    fixture.node().propose(Kind::Compaction, &request.encode_to_vec()).unwrap();
+    fixture.settle();
+    while fixture.node().applier.mvcc.compaction_pending() {
+        fixture.turn();
     }
-    finish(&mut bed);
-    let store = &bed.node().applier.store;
+    finish(&mut fixture);
+    let store = &fixture.node().applier.store;
     let (file, live) = (store.file_len(), store.in_use_bytes());
     assert!(file < before / 3, "{file} of {before} bytes are left");
     assert!(file <= live + (3 << 20), "{file} bytes for {live} in use");
-    bed.crash(&mut Random(1));
-    bed.settle();
+    fixture.crash(&mut Random(1));
+    fixture.settle();
     for key in 0..60 {
-        assert!(bed.get(&format!("k{key}"), 0).is_some());
+        assert!(fixture.get(&format!("k{key}"), 0).is_some());
     }
 }
 
 #[test]
 fn log_segments_are_removed_only_after_a_durable_checkpoint() {
-    let mut bed = Bed::new();
-    bed.settle();
+    let mut fixture = Fixture::new();
+    fixture.settle();
     for round in 0..200 {
-        bed.put("k", &"x".repeat(8 << 10));
-        bed.turn();
-        bed.start_log_ops();
-        bed.finish_log_write();
-        bed.turn();
-        assert!(bed.disks.log.files.len() > round / 40, "a segment was removed too early");
+        fixture.put("k", &"x".repeat(8 << 10));
+        fixture.turn();
+        fixture.start_log_ops();
+        fixture.finish_log_write();
+        fixture.turn();
+        assert!(fixture.disks.log.files.len() > round / 40, "a segment was removed too early");
     }
-    let before = bed.disks.log.files.len();
-    let ticket = bed.node().start_defragment();
-    while !bed.node().defragmented(ticket) {
-        bed.turn();
-        bed.store_op();
+    let before = fixture.disks.log.files.len();
+    let ticket = fixture.node().start_defragment();
+    while !fixture.node().defragmented(ticket) {
+        fixture.turn();
+        fixture.store_op();
     }
-    bed.settle();
-    assert!(bed.disks.log.files.len() < before, "{before} segments are still there");
-    let durable = bed.node().applier.store.durable_mark();
+    fixture.settle();
+    assert!(fixture.disks.log.files.len() < before, "{before} segments are still there");
+    let durable = fixture.node().applier.store.durable_mark();
     assert!(durable > 200, "{durable}");
-    bed.crash(&mut Random(1));
-    bed.settle();
-    assert!(bed.get("k", 0).is_some());
+    fixture.crash(&mut Random(1));
+    fixture.settle();
+    assert!(fixture.get("k", 0).is_some());
 }
 
 #[test]
 fn auto_defragmentation_shrinks_a_mostly_unused_file() {
-    let mut bed = Bed::new();
-    bed.defrag_threshold_percent = 10;
-    bed.crash(&mut Random(1));
-    bed.settle();
+    let mut fixture = Fixture::new();
+    fixture.defrag_threshold_percent = 10;
+    fixture.crash(&mut Random(1));
+    fixture.settle();
     for round in 0..12_000 {
-        bed.put(&format!("k{}", round % 1000), &"x".repeat(1000));
+        fixture.put(&format!("k{}", round % 1000), &"x".repeat(1000));
         if round % 200 == 0 {
-            bed.settle();
-            bed.store_op();
+            fixture.settle();
+            fixture.store_op();
         }
     }
-    bed.settle();
-    let revision = bed.node().applier.mvcc.current_revision();
-    bed.compact(revision);
-    let before = bed.node().applier.store.file_len().max(bed.node().applier.store.extent_bytes());
+    fixture.settle();
+    let revision = fixture.node().applier.mvcc.current_revision();
+    fixture.compact(revision);
+    let before =
+        fixture.node().applier.store.file_len().max(fixture.node().applier.store.extent_bytes());
     let mut turns = 0;
-    while bed.node().defrag_counts().done == 0 {
-        bed.turn();
-        bed.store_op();
+    while fixture.node().defrag_counts().done == 0 {
+        fixture.turn();
+        fixture.store_op();
         turns += 1;
-        assert!(turns < 100_000, "it does not end: {:?}", bed.node().defrag_counts());
+        assert!(turns < 100_000, "it does not end: {:?}", fixture.node().defrag_counts());
     }
-    let counts = bed.node().defrag_counts();
-    let store = &bed.node().applier.store;
+    let counts = fixture.node().defrag_counts();
+    let store = &fixture.node().applier.store;
     let (file, live) = (store.file_len(), store.in_use_bytes());
     assert!(file < before / 2, "{file} of {before} bytes are left");
     assert!(file <= live * 6 / 5 + (2 << 20), "{file} bytes for {live} in use");
     assert!(counts.moved_pages > 0, "{counts:?}");
     // No further run starts.
     for _ in 0..2_000 {
-        bed.turn();
-        bed.store_op();
+        fixture.turn();
+        fixture.store_op();
     }
-    let again = bed.node().defrag_counts();
+    let again = fixture.node().defrag_counts();
     assert_eq!((again.moved_pages, again.done), (counts.moved_pages, counts.done));
-    bed.crash(&mut Random(1));
-    bed.settle();
+    fixture.crash(&mut Random(1));
+    fixture.settle();
     for key in 0..1000 {
-        assert!(bed.get(&format!("k{key}"), 0).is_some());
+        assert!(fixture.get(&format!("k{key}"), 0).is_some());
     }
 }
 
 #[test]
 fn defragmentation_gives_up_when_a_read_view_pins_pages() {
-    let mut bed = Bed::new();
-    bed.settle();
+    let mut fixture = Fixture::new();
+    fixture.settle();
     for round in 0..8_000 {
-        bed.put(&format!("k{}", round % 60), &"x".repeat(1000));
+        fixture.put(&format!("k{}", round % 60), &"x".repeat(1000));
         if round % 200 == 0 {
-            bed.settle();
+            fixture.settle();
         }
     }
-    bed.settle();
-    let snapshot = bed.node().applier.store.read_view();
-    let revision = bed.node().applier.mvcc.current_revision();
-    bed.compact(revision);
-    let ticket = bed.node().start_defragment();
+    fixture.settle();
+    let snapshot = fixture.node().applier.store.read_view();
+    let revision = fixture.node().applier.mvcc.current_revision();
+    fixture.compact(revision);
+    let ticket = fixture.node().start_defragment();
     let mut longest_ms = 0;
-    while !bed.node().defragmented(ticket) {
-        bed.turn();
-        bed.store_op();
-        longest_ms = longest_ms.max(bed.node().defrag_counts().pinned_ms);
+    while !fixture.node().defragmented(ticket) {
+        fixture.turn();
+        fixture.store_op();
+        longest_ms = longest_ms.max(fixture.node().defrag_counts().pinned_ms);
     }
-    let counts = bed.node().defrag_counts();
+    let counts = fixture.node().defrag_counts();
     assert_eq!((counts.pinned, counts.done), (1, 0), "{counts:?}");
     assert!(longest_ms > 5_000, "{longest_ms}");
     drop(snapshot);
-    let ticket = bed.node().start_defragment();
-    while !bed.node().defragmented(ticket) {
-        bed.turn();
-        bed.store_op();
+    let ticket = fixture.node().start_defragment();
+    while !fixture.node().defragmented(ticket) {
+        fixture.turn();
+        fixture.store_op();
     }
-    assert_eq!(bed.node().defrag_counts().done, 1);
-    assert!(bed.node().applier.store.file_len() < 4 << 20);
+    assert_eq!(fixture.node().defrag_counts().done, 1);
+    assert!(fixture.node().applier.store.file_len() < 4 << 20);
 }
 
 #[test]
 fn single_member_loads_only_unapplied_entries_at_startup() {
-    let mut bed = Bed::new();
-    bed.settle();
+    let mut fixture = Fixture::new();
+    fixture.settle();
     for round in 0..40 {
-        bed.put(&format!("k{round}"), "v");
+        fixture.put(&format!("k{round}"), "v");
     }
-    bed.settle();
-    let ticket = bed.node().start_defragment();
-    while !bed.node().defragmented(ticket) {
-        bed.turn();
-        bed.store_op();
+    fixture.settle();
+    let ticket = fixture.node().start_defragment();
+    while !fixture.node().defragmented(ticket) {
+        fixture.turn();
+        fixture.store_op();
     }
-    let durable = bed.node().applier.store.durable_mark();
+    let durable = fixture.node().applier.store.durable_mark();
     assert!(durable > 40);
-    bed.put("k", "later");
-    bed.settle();
-    bed.crash(&mut Random(1));
-    let raft = bed.node().raft();
+    fixture.put("k", "later");
+    fixture.settle();
+    fixture.crash(&mut Random(1));
+    let raft = fixture.node().raft();
     assert_eq!(raft.start_index().0, durable);
     assert!(raft.last_index().0 > durable);
-    bed.settle();
-    assert_eq!(bed.get("k", 0).as_deref(), Some("later"));
+    fixture.settle();
+    assert_eq!(fixture.get("k", 0).as_deref(), Some("later"));
 }
 
 #[test]
 fn clean_shutdown_leaves_nothing_to_replay() {
-    let mut bed = Bed::new();
-    bed.settle();
+    let mut fixture = Fixture::new();
+    fixture.settle();
     for round in 0..300 {
-        bed.put(&format!("k{round}"), "v");
+        fixture.put(&format!("k{round}"), "v");
     }
-    bed.settle();
-    assert!(bed.node().applier.store.durable_mark() < bed.node().applier.applied_index());
-    bed.node().stop();
-    while !bed.node().is_stopped() {
-        bed.turn();
-        bed.store_op();
+    fixture.settle();
+    assert!(fixture.node().applier.store.durable_mark() < fixture.node().applier.applied_index());
+    fixture.node().stop();
+    while !fixture.node().is_stopped() {
+        fixture.turn();
+        fixture.store_op();
     }
-    let store = &bed.node().applier.store;
+    let store = &fixture.node().applier.store;
     assert_eq!(store.durable_mark(), store.committed_mark());
-    assert_eq!(bed.node().applier.applied_index(), bed.node().applier.store.durable_mark());
+    assert_eq!(fixture.node().applier.applied_index(), fixture.node().applier.store.durable_mark());
 }
 
 #[test]
 fn scrubber_finds_a_corrupt_page_and_raises_the_alarm() {
-    let mut bed = Bed::new();
-    bed.settle();
+    let mut fixture = Fixture::new();
+    fixture.settle();
     for round in 0..2_000 {
-        bed.put(&format!("k{round:04}"), &"x".repeat(500));
+        fixture.put(&format!("k{round:04}"), &"x".repeat(500));
         if round % 200 == 0 {
-            bed.settle();
+            fixture.settle();
         }
     }
-    bed.settle();
-    bed.node().stop();
-    while !bed.node().is_stopped() {
-        bed.turn();
-        bed.store_op();
+    fixture.settle();
+    fixture.node().stop();
+    while !fixture.node().is_stopped() {
+        fixture.turn();
+        fixture.store_op();
     }
-    bed.scrub();
-    assert_eq!(bed.node().scrub_counts().damaged_pages, 0);
+    fixture.scrub();
+    assert_eq!(fixture.node().scrub_counts().damaged_pages, 0);
     // Flip a bit in a leaf that has not been read since the restart.
-    let mut image = bed.disks.store.image();
+    let mut image = fixture.disks.store.image();
     let at = image.windows(500).position(|bytes| bytes == [b'x'; 500]).unwrap() + 100;
     image[at] ^= 4;
-    bed.disks.store = MemoryDisk::with_image(64 << 20, &image);
-    bed.crash(&mut Random(1));
-    bed.settle();
-    assert!(!bed.node().applier.alarms.active(AlarmType::Corrupt));
-    bed.scrub();
-    assert_eq!(bed.node().scrub_counts().damaged_pages, 1);
-    bed.settle();
-    assert!(bed.node().applier.alarms.active(AlarmType::Corrupt));
+    fixture.disks.store = MemoryDisk::with_image(64 << 20, &image);
+    fixture.crash(&mut Random(1));
+    fixture.settle();
+    assert!(!fixture.node().applier.alarms.active(AlarmType::Corrupt));
+    fixture.scrub();
+    assert_eq!(fixture.node().scrub_counts().damaged_pages, 1);
+    fixture.settle();
+    assert!(fixture.node().applier.alarms.active(AlarmType::Corrupt));
     // Reads of the corrupt page fail, and all others succeed.
     let mut refused = 0;
     for round in 0..2_000 {
-        let applier = &bed.node().applier;
+        let applier = &fixture.node().applier;
         let request = RangeRequest { key: format!("k{round:04}").into(), ..Default::default() };
         match applier.mvcc.range(applier.store.view(), &request, &mut Vec::new()) {
             Ok(_) => {}
@@ -684,44 +685,44 @@ fn scrubber_finds_a_corrupt_page_and_raises_the_alarm() {
         }
     }
     assert!((1..20).contains(&refused), "{refused} keys are refused");
-    bed.put("k0000", "new");
-    bed.settle();
-    let refusal = bed.output.outcomes.last().unwrap().result.as_ref();
+    fixture.put("k0000", "new");
+    fixture.settle();
+    let refusal = fixture.output.outcomes.last().unwrap().result.as_ref();
     assert!(matches!(refusal, Err(crate::apply::ApplyError::Corrupt)), "{refusal:?}");
     // Disarming the alarm without repairing the page raises it again.
-    let disarm = |bed: &mut Bed| {
+    let disarm = |fixture: &mut Fixture| {
         let request = crate::proto::etcdserverpb::AlarmRequest {
             action: crate::proto::etcdserverpb::alarm_request::AlarmAction::Deactivate as i32,
             member_id: MEMBER,
             alarm: AlarmType::Corrupt as i32,
         };
-        bed.node().propose(Kind::Alarm, &request.encode_to_vec()).unwrap();
-        bed.turn();
-        bed.start_log_ops();
-        bed.finish_log_write();
-        bed.turn();
+        fixture.node().propose(Kind::Alarm, &request.encode_to_vec()).unwrap();
+        fixture.turn();
+        fixture.start_log_ops();
+        fixture.finish_log_write();
+        fixture.turn();
     };
-    disarm(&mut bed);
-    assert!(!bed.node().applier.alarms.active(AlarmType::Corrupt));
-    bed.settle();
-    assert!(bed.node().applier.alarms.active(AlarmType::Corrupt));
+    disarm(&mut fixture);
+    assert!(!fixture.node().applier.alarms.active(AlarmType::Corrupt));
+    fixture.settle();
+    assert!(fixture.node().applier.alarms.active(AlarmType::Corrupt));
     // After a repair, the page is served and background work resumes.
-    bed.disks.store.apply(&store::Op::Write { offset: at as u64, data: vec![b'x'] });
-    disarm(&mut bed);
-    bed.put("k0000", "new");
-    bed.settle();
-    assert!(!bed.node().applier.alarms.active(AlarmType::Corrupt));
-    assert!(bed.output.outcomes.last().unwrap().result.is_ok());
-    let ticket = bed.node().start_defragment();
+    fixture.disks.store.apply(&store::Op::Write { offset: at as u64, data: vec![b'x'] });
+    disarm(&mut fixture);
+    fixture.put("k0000", "new");
+    fixture.settle();
+    assert!(!fixture.node().applier.alarms.active(AlarmType::Corrupt));
+    assert!(fixture.output.outcomes.last().unwrap().result.is_ok());
+    let ticket = fixture.node().start_defragment();
     for _ in 0..2_000 {
-        bed.turn();
-        bed.store_op();
+        fixture.turn();
+        fixture.store_op();
     }
-    assert!(bed.node().defrag_counts().done > 0 && bed.node().defragmented(ticket));
+    assert!(fixture.node().defrag_counts().done > 0 && fixture.node().defragmented(ticket));
 }
 
 /// Makes 400 changes to 30 keys. Returns the expected (key, revision, value) for the newest revisions.
-fn history(bed: &mut Bed) -> Vec<(String, i64, Option<String>)> {
+fn history(fixture: &mut Fixture) -> Vec<(String, i64, Option<String>)> {
     let mut model: BTreeMap<String, String> = BTreeMap::new();
     let mut shown = Vec::new();
     for round in 0..400_u32 {
@@ -731,14 +732,14 @@ fn history(bed: &mut Bed) -> Vec<(String, i64, Option<String>)> {
                 key: key.clone().into(),
                 ..Default::default()
             };
-            bed.node().propose(Kind::DeleteRange, &request.encode_to_vec()).unwrap();
+            fixture.node().propose(Kind::DeleteRange, &request.encode_to_vec()).unwrap();
             model.remove(&key);
         } else {
-            bed.put(&key, &format!("v{round}"));
+            fixture.put(&key, &format!("v{round}"));
             model.insert(key, format!("v{round}"));
         }
         if round % 50 == 49 {
-            bed.settle();
+            fixture.settle();
         }
         if round >= 350 {
             let number = round % 30;
@@ -747,7 +748,7 @@ fn history(bed: &mut Bed) -> Vec<(String, i64, Option<String>)> {
             shown.push((key.clone(), i64::from(round) + 2, model.get(&key).cloned()));
         }
     }
-    bed.settle();
+    fixture.settle();
     shown
 }
 
@@ -756,45 +757,45 @@ fn compaction_survives_a_crash_at_any_point() {
     const COMPACTED: i64 = 350;
     let mut left_without_a_crash = None;
     for crash_at in (0..).map(|step| if step == 0 { usize::MAX } else { step }) {
-        let mut bed = Bed::new();
-        bed.settle();
-        let shown = history(&mut bed);
+        let mut fixture = Fixture::new();
+        fixture.settle();
+        let shown = history(&mut fixture);
         let request = CompactionRequest { revision: COMPACTED, physical: false };
-        bed.node().propose(Kind::Compaction, &request.encode_to_vec()).unwrap();
-        bed.node().start_defragment();
+        fixture.node().propose(Kind::Compaction, &request.encode_to_vec()).unwrap();
+        fixture.node().start_defragment();
         let mut step = 0;
-        let done = |bed: &mut Bed| {
-            let mvcc = &bed.node().applier.mvcc;
+        let done = |fixture: &mut Fixture| {
+            let mvcc = &fixture.node().applier.mvcc;
             mvcc.compact_revision() == COMPACTED && !mvcc.compaction_pending()
         };
         let mut ended = false;
         while step < crash_at && !ended {
             match step % 4 {
-                0 => bed.turn(),
-                1 => bed.start_log_ops(),
-                2 => bed.finish_log_write(),
-                _ => bed.store_op(),
+                0 => fixture.turn(),
+                1 => fixture.start_log_ops(),
+                2 => fixture.finish_log_write(),
+                _ => fixture.store_op(),
             }
             step += 1;
-            ended = done(&mut bed) && bed.node().defragmented(1);
+            ended = done(&mut fixture) && fixture.node().defragmented(1);
         }
         if !ended {
-            bed.crash(&mut Random(crash_at as u64));
-            bed.settle();
-            if bed.node().applier.mvcc.compact_revision() != COMPACTED {
+            fixture.crash(&mut Random(crash_at as u64));
+            fixture.settle();
+            if fixture.node().applier.mvcc.compact_revision() != COMPACTED {
                 // The compaction entry had not reached the disk.
-                bed.node().propose(Kind::Compaction, &request.encode_to_vec()).unwrap();
-                bed.settle();
+                fixture.node().propose(Kind::Compaction, &request.encode_to_vec()).unwrap();
+                fixture.settle();
             }
-            while !done(&mut bed) {
-                bed.turn();
+            while !done(&mut fixture) {
+                fixture.turn();
             }
         }
-        bed.node().applier.store.check().unwrap();
+        fixture.node().applier.store.check().unwrap();
         for (key, revision, value) in &shown {
-            assert_eq!(bed.get(key, *revision), *value, "step {crash_at}, {key} at {revision}");
+            assert_eq!(fixture.get(key, *revision), *value, "step {crash_at}, {key} at {revision}");
         }
-        let left = bed.node().applier.store.entry_bytes();
+        let left = fixture.node().applier.store.entry_bytes();
         assert_eq!(left, *left_without_a_crash.get_or_insert(left), "step {crash_at}");
         if ended && crash_at != usize::MAX {
             assert!(crash_at > 50, "only {crash_at} steps");

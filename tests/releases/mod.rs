@@ -14,7 +14,7 @@ mod admin;
 mod archive;
 mod contents;
 mod formats;
-mod recipe;
+mod requests;
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
@@ -145,21 +145,21 @@ impl Sample {
         let learner = format!("http://{}", self.address(self.members, PEER_PORT));
         block_on(async {
             let mut admin = Admin::connect(cluster.members[0].client).await;
-            recipe::first_half(&admin, &learner).await;
+            requests::first_half(&admin, &learner).await;
             if self.members > 1 {
                 wait_for_revision(&cluster, admin.revision().await).await;
                 cluster.kill(cluster.members.len() - 1);
             }
-            recipe::second_half(&mut admin).await;
+            requests::second_half(&mut admin).await;
             for at in (0..cluster.members.len()).filter(|at| cluster.runs(*at)) {
-                recipe::the_end(&log_in(&cluster, at).await).await;
+                requests::the_end(&log_in(&cluster, at).await).await;
             }
             if self.name == KILLED.name {
                 let mut writers = Vec::new();
-                for _ in 0..recipe::WRITERS {
+                for _ in 0..requests::WRITERS {
                     writers.push(log_in(&cluster, 0).await);
                 }
-                recipe::load_until_killed(writers, || cluster.kill(0)).await;
+                requests::load_until_killed(writers, || cluster.kill(0)).await;
             }
         });
         stop(&mut cluster);

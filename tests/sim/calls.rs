@@ -11,6 +11,7 @@ use ringd::proto::etcdserverpb::{LeaseKeepAliveResponse, WatchResponse};
 use ringd::rpc::{ConnId, Endpoint, ListenerKind};
 
 use crate::client::{Client, InFlight, Role};
+use crate::committed::Check;
 use crate::history::{Completion, OpId};
 use crate::large::LARGE_BYTES;
 use crate::member::{Input, LEASE_TTL_MIN_S, REQUEST_TIMEOUT_MS};
@@ -18,7 +19,6 @@ use crate::model::Refused;
 use crate::proposals::Signal;
 use crate::session::{Ask, Reply, Session};
 use crate::trace::What;
-use crate::truth::Check;
 use crate::world::{Event, World};
 
 /// Every call must end within this time, unless its member was paused or its client reads slowly.
@@ -62,7 +62,7 @@ impl World {
     }
 
     fn link_us(&mut self) -> u64 {
-        let (least, most) = self.odds.delay_us;
+        let (least, most) = self.params.delay_us;
         self.network.between(least / 2, most / 2 + 1)
     }
 
@@ -195,7 +195,7 @@ impl World {
         ids.retain(|id| Some(*id) != self.avoided_by_clients && !self.members[id].is_in_minority);
         if self.clients_stop {
             // All watches must catch up now, and a learner serves no watches.
-            ids.retain(|id| self.truth.model.members.get(id) != Some(&true));
+            ids.retain(|id| self.committed_history.model.members.get(id) != Some(&true));
         }
         self.last_conn += 1;
         let conn = self.last_conn;
@@ -275,7 +275,7 @@ impl World {
         }
         let client = &mut self.clients[number as usize - 1];
         let line = self.lines.get_mut(&conn).expect("it is connected");
-        let ask = client.next(&self.odds, &self.truth, self.conduct, self.now_us);
+        let ask = client.next(&self.params, &self.committed_history, self.conduct, self.now_us);
         match &ask {
             Ask::Write(op, ..) => self.history.wrote(*op),
             Ask::Read(op, read, serializable) => {
@@ -283,13 +283,13 @@ impl World {
             }
             Ask::Renew(..) | Ask::Watch(_) | Ask::Observe => {}
         }
-        let (client_timeout_us, timeout_ms) = client.limits(&self.odds, self.is_healed);
+        let (client_timeout_us, timeout_ms) = client.limits(&self.params, self.is_healed);
         let is_large =
             matches!(&ask, Ask::Write(.., bytes) if bytes.len() >= crate::large::VALUE_BYTES);
         line.session.ask(ask, timeout_ms);
         if let Some(mut call) = client.in_flight.take() {
             call.is_large = is_large;
-            let overlaps = call.step.is_none() && client.random.permille(self.odds.overlaps);
+            let overlaps = call.step.is_none() && client.random.permille(self.params.overlaps);
             client.awaited = (!overlaps).then_some(call.op);
             if client.awaited.is_none() {
                 client.do_not_retry(call.op);
@@ -396,7 +396,7 @@ impl World {
             Reply::Watched(response) if is_current => return self.watched(number, &response),
             Reply::Observed(response) if is_current => {
                 let check = self.observed(number, response);
-                return self.demand(check);
+                return self.require(check);
             }
             Reply::WatchesEnded if is_current => return self.move_on(number),
             Reply::Watched(_) | Reply::Observed(_) | Reply::WatchesEnded => return,
@@ -408,7 +408,7 @@ impl World {
         let Some(line) = self.lines.get_mut(&conn) else { return };
         let call = line.open.remove(&op).expect("a call ends once");
         let check = self.proposals.ended(conn, op, sent_us);
-        self.demand(check);
+        self.require(check);
         if !matches!(reply, Reply::Refused(_) | Reply::Unknown(_)) {
             self.client(number).do_not_retry(op);
         }
@@ -419,7 +419,7 @@ impl World {
         match reply {
             Reply::Completion(_, result) if call.step.is_some() => {
                 let check = self.check_step_response(number, &call, result, is_awaited);
-                return self.demand(check);
+                return self.require(check);
             }
             Reply::Completion(_, result) => return self.completed(&call, result),
             Reply::Renewed(_, response) => return self.renewed(number, &call, &response),
@@ -447,8 +447,8 @@ impl World {
             Some(id) => Completion::Applied { id, result },
             None => Completion::Read(result),
         };
-        let check = self.history.completed(call.op, &completion, &self.truth);
-        self.demand(check);
+        let check = self.history.completed(call.op, &completion, &self.committed_history);
+        self.require(check);
         if !is_written {
             return;
         }
@@ -458,25 +458,26 @@ impl World {
         if let Some(((lease, ttl_s), proposal)) = call.grants.zip(call.proposal) {
             let check =
                 self.leases.granted(lease, proposal, ttl_s.max(LEASE_TTL_MIN_S), call.sent_us);
-            self.demand(check);
+            self.require(check);
         }
     }
 
     fn renewed(&mut self, number: u64, call: &InFlight, response: &LeaseKeepAliveResponse) {
         if call.renews != Some(response.id) {
-            self.demand(Err(format!("{call:?} is answered with {response:?}")));
+            self.require(Err(format!("{call:?} is answered with {response:?}")));
         }
         if response.ttl > 0 {
             let check = self.leases.renewed(response.id, response.ttl, call.sent_us);
-            self.demand(check);
+            self.require(check);
         } else if let Role::Contender(contender) = &mut self.client(number).role {
             contender.lose_lease(response.id);
         }
     }
 
     fn watched(&mut self, number: u64, response: &WatchResponse) {
-        let check = self.clients[number as usize - 1].watched(response, &self.truth.model);
-        self.demand(check.map_err(|error| format!("client {number}: {error}")));
+        let check =
+            self.clients[number as usize - 1].watched(response, &self.committed_history.model);
+        self.require(check.map_err(|error| format!("client {number}: {error}")));
         *self.counts.entry("events watched").or_default() += response.events.len() as u64;
         if response.compact_revision != 0 {
             self.count("watches compacted");

@@ -19,15 +19,15 @@ use ringd::proto::etcdserverpb::{
 use ringd::proto::mvccpb::KeyValue;
 
 use crate::calls::Conn;
+use crate::committed::{Check, CommittedHistory};
 use crate::contender::{self, Conduct, Contender, ELECTION, LOCK, Step};
 use crate::history::{OpId, Read};
 use crate::large;
 use crate::model::Model;
-use crate::odds::Odds;
+use crate::params::Params;
 use crate::random::Random;
 use crate::session::Ask;
-use crate::truth::{Check, Truth};
-use crate::watching::{Watch, WatchSpec};
+use crate::watches::{Watch, WatchSpec};
 
 /// A request that awaits its response.
 #[derive(Debug)]
@@ -112,7 +112,7 @@ pub struct Client {
     next_watch: i64,
     leases: Vec<i64>,
     ops: u64,
-    /// Pending requests with large responses. The client starts sending them at `Odds::large_from_us`.
+    /// Pending requests with large responses. The client starts sending them at `Params::large_from_us`.
     large: VecDeque<Request>,
     pub is_slow: bool,
     pub role: Role,
@@ -135,7 +135,7 @@ const LEASE_CLIENT_SHIFT: u32 = 20;
 const WATCHES_MAX: usize = 3;
 
 impl Client {
-    pub fn new(number: u64, random: Random, odds: &Odds) -> Client {
+    pub fn new(number: u64, random: Random, params: &Params) -> Client {
         let mut client = Client {
             number,
             random,
@@ -152,18 +152,18 @@ impl Client {
             large: VecDeque::new(),
             is_slow: false,
             role: Role::General,
-            think_us: odds.think_us,
-            client_timeout_us: odds.client_timeout_us,
+            think_us: params.think_us,
+            client_timeout_us: params.client_timeout_us,
         };
-        if number == 1 && odds.large_from_us.is_some() {
+        if number == 1 && params.large_from_us.is_some() {
             client.large = large::requests(&mut client.random);
         }
-        match number.checked_sub(odds.clients + 1) {
-            None => client.is_slow = client.random.permille(odds.slow_watchers),
+        match number.checked_sub(params.clients + 1) {
+            None => client.is_slow = client.random.permille(params.slow_watchers),
             Some(nth) => {
                 client.role = match nth {
-                    _ if nth < odds.lockers => Role::Contender(Contender::new(LOCK)),
-                    _ if nth < odds.lockers + odds.candidates => {
+                    _ if nth < params.lockers => Role::Contender(Contender::new(LOCK)),
+                    _ if nth < params.lockers + params.candidates => {
                         Role::Contender(Contender::new(ELECTION))
                     }
                     _ => Role::Observer(None),
@@ -175,13 +175,13 @@ impl Client {
     }
 
     /// Creates a probe client, which only sends puts, one after another.
-    pub fn probe(number: u64, random: Random, odds: &Odds) -> Client {
+    pub fn probe(number: u64, random: Random, params: &Params) -> Client {
         Client {
             role: Role::Probe,
             is_slow: false,
             think_us: PROBE_THINK_US,
             client_timeout_us: PROBE_TIMEOUT_US,
-            ..Client::new(number, random, odds)
+            ..Client::new(number, random, params)
         }
     }
 
@@ -243,13 +243,13 @@ impl Client {
     }
 
     /// Returns the client's timeout for its next call, and the `grpc-timeout` to send with it, if any.
-    pub fn limits(&mut self, odds: &Odds, is_healed: bool) -> (u64, Option<u32>) {
+    pub fn limits(&mut self, params: &Params, is_healed: bool) -> (u64, Option<u32>) {
         if is_healed {
             return (self.client_timeout_us, None);
         }
-        let is_hasty = self.random.permille(odds.hasty);
+        let is_hasty = self.random.permille(params.hasty);
         let client_timeout_us = match is_hasty {
-            true => self.random.around(4 * odds.delay_us.1 + odds.log_write_us.1),
+            true => self.random.around(4 * params.delay_us.1 + params.log_write_us.1),
             false if self.in_flight.as_ref().is_some_and(InFlight::waits_for_lock) => {
                 let mean_us = self.random.pick(&LOCK_TIMEOUT_US);
                 self.random.around(mean_us)
@@ -259,7 +259,7 @@ impl Client {
         // Either the server or the client may time out first.
         let timeout_us = self.random.between(client_timeout_us / 2, client_timeout_us * 5 / 4);
         let timeout_ms = (timeout_us / 1_000 + 1) as u32;
-        (client_timeout_us, self.random.permille(odds.deadlines).then_some(timeout_ms))
+        (client_timeout_us, self.random.permille(params.deadlines).then_some(timeout_ms))
     }
 
     pub fn do_not_retry(&mut self, op: OpId) {
@@ -267,10 +267,18 @@ impl Client {
     }
 
     /// Generates the client's next request.
-    pub fn next(&mut self, odds: &Odds, truth: &Truth, conduct: Conduct, now_us: u64) -> Ask {
+    pub fn next(
+        &mut self,
+        params: &Params,
+        committed_history: &CommittedHistory,
+        conduct: Conduct,
+        now_us: u64,
+    ) -> Ask {
         let unique = self.fresh_lease();
         let call = match &mut self.role {
-            Role::General | Role::Probe => return self.next_general(odds, truth, now_us),
+            Role::General | Role::Probe => {
+                return self.next_general(params, committed_history, now_us);
+            }
             Role::Contender(contender) => contender.next(conduct, unique, &mut self.random),
             Role::Observer(_) => contender::ask_for_leader(),
         };
@@ -285,41 +293,48 @@ impl Client {
         (self.number << LEASE_CLIENT_SHIFT | self.ops) as i64
     }
 
-    fn next_general(&mut self, odds: &Odds, truth: &Truth, now_us: u64) -> Ask {
+    fn next_general(
+        &mut self,
+        params: &Params,
+        committed_history: &CommittedHistory,
+        now_us: u64,
+    ) -> Ask {
         let is_probe = matches!(self.role, Role::Probe);
-        let no_space = !truth.model.alarms.is_empty();
+        let no_space = !committed_history.model.alarms.is_empty();
         if no_space && (is_probe || self.random.one_in(4)) {
-            return self.disarm(truth, now_us);
+            return self.disarm(committed_history, now_us);
         }
         if is_probe {
             let put = |client: &mut Client| {
-                let (key, value) = (client.key(odds), client.value(odds));
+                let (key, value) = (client.key(params), client.value(params));
                 PutRequest { key, value, ..PutRequest::default() }.encode_to_vec()
             };
             return self.propose(Method::Put, put, now_us);
         }
         if let Some((_, method, request)) = self.unanswered.take()
-            && self.random.permille(odds.retries)
+            && self.random.permille(params.retries)
         {
             return self.propose(method, |_| request, now_us);
         }
-        if odds.large_from_us.is_some_and(|from_us| from_us <= now_us)
+        if params.large_from_us.is_some_and(|from_us| from_us <= now_us)
             && let Some(request) = self.large.pop_front()
         {
             return self.ask(request, now_us);
         }
-        match self.random.weighted(&odds.requests) {
-            0 => {
-                self.propose(Method::Put, |client| client.put(odds, truth).encode_to_vec(), now_us)
-            }
+        match self.random.weighted(&params.requests) {
+            0 => self.propose(
+                Method::Put,
+                |client| client.put(params, committed_history).encode_to_vec(),
+                now_us,
+            ),
             1 => {
-                let delete = |client: &mut Client| client.delete(odds).encode_to_vec();
+                let delete = |client: &mut Client| client.delete(params).encode_to_vec();
                 self.propose(Method::DeleteRange, delete, now_us)
             }
-            2 => self.transact(odds, truth, now_us),
-            3 => self.range(odds, truth, now_us),
+            2 => self.transact(params, committed_history, now_us),
+            3 => self.range(params, committed_history, now_us),
             4 => {
-                let current = truth.model.current as u64;
+                let current = committed_history.model.current as u64;
                 let compact = |client: &mut Client| {
                     let revision = match client.random.below(4) {
                         0 => client.random.below(current + 2) as i64 - 1,
@@ -329,10 +344,10 @@ impl Client {
                 };
                 self.propose(Method::Compact, compact, now_us)
             }
-            5 => self.grant(odds, truth, now_us),
+            5 => self.grant(params, committed_history, now_us),
             6 => self.revoke(now_us),
             7 => self.renew(now_us),
-            8 => self.watch(odds, truth),
+            8 => self.watch(params, committed_history),
             _ => Ask::Watch(RequestUnion::ProgressRequest(WatchProgressRequest {})),
         }
     }
@@ -379,21 +394,21 @@ impl Client {
         Ask::Write(op, method, request)
     }
 
-    fn key(&mut self, odds: &Odds) -> Bytes {
+    fn key(&mut self, params: &Params) -> Bytes {
         // Some of the keys are prefixes of others.
-        match self.random.below(odds.keys) {
+        match self.random.below(params.keys) {
             0 => Bytes::from_static(b"k"),
             1 => Bytes::from_static(b"k\0"),
             number => format!("k{number}").into(),
         }
     }
 
-    fn range_end(&mut self, odds: &Odds) -> Bytes {
+    fn range_end(&mut self, params: &Params) -> Bytes {
         match self.random.below(4) {
             0 | 1 => Bytes::new(),
             2 => Bytes::from_static(b"\0"),
             _ => {
-                let mut end = self.key(odds).to_vec();
+                let mut end = self.key(params).to_vec();
                 end.push(b'~');
                 end.into()
             }
@@ -408,22 +423,22 @@ impl Client {
         }
     }
 
-    fn value(&mut self, odds: &Odds) -> Bytes {
+    fn value(&mut self, params: &Params) -> Bytes {
         self.ops += 1;
         let mut value = format!("{}-{}", self.number, self.ops).into_bytes();
-        if self.random.permille(odds.long_values) {
+        if self.random.permille(params.long_values) {
             let long = self.random.pick(&[100, 2_500, 2_900, 9_000, 40_000]);
             value.resize(long, b'.');
         }
         value.into()
     }
 
-    fn put(&mut self, odds: &Odds, _: &Truth) -> PutRequest {
+    fn put(&mut self, params: &Params, _: &CommittedHistory) -> PutRequest {
         let ignore_value = self.random.one_in(12);
         let ignore_lease = self.random.one_in(12);
         PutRequest {
-            key: self.key(odds),
-            value: if ignore_value { Bytes::new() } else { self.value(odds) },
+            key: self.key(params),
+            value: if ignore_value { Bytes::new() } else { self.value(params) },
             lease: if ignore_lease { 0 } else { self.lease() },
             prev_kv: self.random.one_in(3),
             ignore_value,
@@ -431,13 +446,13 @@ impl Client {
         }
     }
 
-    fn delete(&mut self, odds: &Odds) -> DeleteRangeRequest {
-        let range_end = if self.random.one_in(3) { self.range_end(odds) } else { Bytes::new() };
-        DeleteRangeRequest { key: self.key(odds), range_end, prev_kv: self.random.one_in(3) }
+    fn delete(&mut self, params: &Params) -> DeleteRangeRequest {
+        let range_end = if self.random.one_in(3) { self.range_end(params) } else { Bytes::new() };
+        DeleteRangeRequest { key: self.key(params), range_end, prev_kv: self.random.one_in(3) }
     }
 
-    fn revision(&mut self, truth: &Truth) -> i64 {
-        let current = truth.model.current;
+    fn revision(&mut self, committed_history: &CommittedHistory) -> i64 {
+        let current = committed_history.model.current;
         match self.random.below(6) {
             0 => self.random.below(current as u64 + 2) as i64,
             1 => (current - self.random.below(10) as i64).max(0),
@@ -445,40 +460,44 @@ impl Client {
         }
     }
 
-    fn bound(&mut self, truth: &Truth) -> i64 {
+    fn bound(&mut self, committed_history: &CommittedHistory) -> i64 {
         match self.random.below(12) {
-            0 => self.random.below(truth.model.current as u64 + 1) as i64,
+            0 => self.random.below(committed_history.model.current as u64 + 1) as i64,
             _ => 0,
         }
     }
 
-    fn range_request(&mut self, odds: &Odds, truth: &Truth) -> RangeRequest {
+    fn range_request(
+        &mut self,
+        params: &Params,
+        committed_history: &CommittedHistory,
+    ) -> RangeRequest {
         RangeRequest {
-            key: self.key(odds),
-            range_end: self.range_end(odds),
+            key: self.key(params),
+            range_end: self.range_end(params),
             limit: self.random.pick(&[0, 0, 0, 1, 2, 10]),
-            revision: self.revision(truth),
+            revision: self.revision(committed_history),
             sort_order: self.random.pick(&[0, 0, 1, 2]),
             sort_target: self.random.pick(&[0, 0, 0, 1, 2, 3, 4]),
             serializable: self.random.one_in(4),
             keys_only: self.random.one_in(6),
             count_only: self.random.one_in(8),
-            min_mod_revision: self.bound(truth),
-            max_mod_revision: self.bound(truth),
-            min_create_revision: self.bound(truth),
-            max_create_revision: self.bound(truth),
+            min_mod_revision: self.bound(committed_history),
+            max_mod_revision: self.bound(committed_history),
+            min_create_revision: self.bound(committed_history),
+            max_create_revision: self.bound(committed_history),
         }
     }
 
-    fn range(&mut self, odds: &Odds, truth: &Truth, now_us: u64) -> Ask {
-        let request = self.range_request(odds, truth);
+    fn range(&mut self, params: &Params, committed_history: &CommittedHistory, now_us: u64) -> Ask {
+        let request = self.range_request(params, committed_history);
         self.ask(Request::RequestRange(request), now_us)
     }
 
-    fn compare(&mut self, odds: &Odds, truth: &Truth) -> Compare {
-        let key = self.key(odds);
-        let seen = truth.model.current - self.random.pick(&[0, 0, 0, 1, 3]);
-        let known = truth.model.key_at(&key, seen);
+    fn compare(&mut self, params: &Params, committed_history: &CommittedHistory) -> Compare {
+        let key = self.key(params);
+        let seen = committed_history.model.current - self.random.pick(&[0, 0, 0, 1, 3]);
+        let known = committed_history.model.key_at(&key, seen);
         let number = |of: fn(&KeyValue) -> i64| known.map_or(0, of);
         let target = self.random.below(5) as i32;
         let target_union = match target {
@@ -493,42 +512,48 @@ impl Client {
             target,
             key,
             target_union: Some(target_union),
-            range_end: if self.random.one_in(6) { self.range_end(odds) } else { Bytes::new() },
+            range_end: if self.random.one_in(6) { self.range_end(params) } else { Bytes::new() },
         }
     }
 
     /// Generates a transaction, usually with comparisons. It modifies no key twice.
-    fn transact(&mut self, odds: &Odds, truth: &Truth, now_us: u64) -> Ask {
-        let request = self.txn(odds, truth, 1, &mut BTreeSet::new());
+    fn transact(
+        &mut self,
+        params: &Params,
+        committed_history: &CommittedHistory,
+        now_us: u64,
+    ) -> Ask {
+        let request = self.txn(params, committed_history, 1, &mut BTreeSet::new());
         self.ask(Request::RequestTxn(request), now_us)
     }
 
     fn txn(
         &mut self,
-        odds: &Odds,
-        truth: &Truth,
+        params: &Params,
+        committed_history: &CommittedHistory,
         depth: u32,
         changed: &mut BTreeSet<Bytes>,
     ) -> TxnRequest {
-        let compare = (0..self.random.below(3)).map(|_| self.compare(odds, truth)).collect();
+        let compare =
+            (0..self.random.below(3)).map(|_| self.compare(params, committed_history)).collect();
         let mut branch = || {
             let mut ops = Vec::new();
             for _ in 0..self.random.below(4) {
                 let request = match self.random.below(8) {
-                    0 | 1 => Request::RequestRange(self.range_request(odds, truth)),
+                    0 | 1 => Request::RequestRange(self.range_request(params, committed_history)),
                     2 => {
                         let delete =
-                            DeleteRangeRequest { range_end: Bytes::new(), ..self.delete(odds) };
+                            DeleteRangeRequest { range_end: Bytes::new(), ..self.delete(params) };
                         if !changed.insert(delete.key.clone()) {
                             continue;
                         }
                         Request::RequestDeleteRange(delete)
                     }
                     3 if depth > 0 => {
-                        Request::RequestTxn(self.txn(odds, truth, depth - 1, changed))
+                        Request::RequestTxn(self.txn(params, committed_history, depth - 1, changed))
                     }
                     _ => {
-                        let put = self.put(odds, truth);
+                        let put = self.put(params, committed_history);
                         if !changed.insert(put.key.clone()) {
                             continue;
                         }
@@ -543,12 +568,12 @@ impl Client {
         TxnRequest { compare, success, failure }
     }
 
-    fn grant(&mut self, odds: &Odds, truth: &Truth, now_us: u64) -> Ask {
+    fn grant(&mut self, params: &Params, committed_history: &CommittedHistory, now_us: u64) -> Ask {
         let ttl = self.random.between(1, 6) as i64;
         let fresh = self.fresh_lease();
         // Never reuse a contender's lease ID, because its abandoned lease must expire.
-        let is_general = |id: &i64| *id as u64 >> LEASE_CLIENT_SHIFT <= odds.clients;
-        let taken = truth.model.leases.keys().next().copied().filter(is_general);
+        let is_general = |id: &i64| *id as u64 >> LEASE_CLIENT_SHIFT <= params.clients;
+        let taken = committed_history.model.leases.keys().next().copied().filter(is_general);
         let id = match self.random.below(10) {
             0 => taken,
             // This lease may have expired, or be about to expire.
@@ -590,14 +615,14 @@ impl Client {
         Ask::Renew(op, id)
     }
 
-    fn disarm(&mut self, truth: &Truth, now_us: u64) -> Ask {
-        let (member_id, alarm) = *truth.model.alarms.first().expect("an alarm");
+    fn disarm(&mut self, committed_history: &CommittedHistory, now_us: u64) -> Ask {
+        let (member_id, alarm) = *committed_history.model.alarms.first().expect("an alarm");
         let action = AlarmAction::Deactivate as i32;
         let request = AlarmRequest { action, member_id, alarm };
         self.propose(Method::Alarm, |_| request.encode_to_vec(), now_us)
     }
 
-    fn watch(&mut self, odds: &Odds, truth: &Truth) -> Ask {
+    fn watch(&mut self, params: &Params, committed_history: &CommittedHistory) -> Ask {
         if self.watches.len() >= WATCHES_MAX {
             let at = self.random.index(self.watches.len());
             let watching = &mut self.watches[at];
@@ -607,7 +632,7 @@ impl Client {
             }));
         }
         let (key, range_end) = match self.random.below(3) {
-            0 => (self.key(odds), Bytes::new()),
+            0 => (self.key(params), Bytes::new()),
             1 => (Bytes::from_static(b"k"), Bytes::from_static(b"l")),
             _ => (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")),
         };
@@ -618,11 +643,11 @@ impl Client {
             no_delete: self.random.one_in(6),
             prev_kv: self.random.one_in(2),
         };
-        let current = truth.model.current;
+        let current = committed_history.model.current;
         let start = match self.random.below(5) {
             0 | 1 => 0,
             2 => current + self.random.below(5) as i64,
-            3 => truth.model.compact.max(1) + self.random.pick(&[0, 0, 1, 2]),
+            3 => committed_history.model.compact.max(1) + self.random.pick(&[0, 0, 1, 2]),
             _ => 1 + self.random.below(current as u64) as i64,
         };
         let id = self.next_watch;

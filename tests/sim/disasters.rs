@@ -1,15 +1,15 @@
 //! Disasters: lost disks and restores from backup. Afterwards, members with the same IDs may belong to two different
 //! histories.
 //!
-//! At most one history has a quorum. It is `World::truth`, and clients use only its members. The other members form the
+//! At most one history has a quorum. It is `World::committed_history`, and clients use only its members. The other members form the
 //! *minority* and are checked against their own history. The usual checks therefore prove that no member applies an
 //! entry or a snapshot from the other history, or follows its leader. At the end, minority members must still be
 //! running with their data, and two members must reject each other exactly if their histories differ.
 
 use crate::backup::Backup;
-use crate::laws::Laws;
+use crate::committed::{Check, CommittedHistory, FOUNDING};
+use crate::invariants::RaftInvariants;
 use crate::member::{LEASE_TTL_MIN_S, Member};
-use crate::truth::{Check, FOUNDING, Truth};
 use crate::world::{Event, World};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,13 +63,13 @@ const RETRY_US: u64 = 20_000;
 
 /// The checker state of the history that has no quorum.
 pub struct Minority {
-    pub truth: Truth,
-    pub laws: Laws,
+    pub committed_history: CommittedHistory,
+    pub invariants: RaftInvariants,
 }
 
 impl Minority {
-    fn new(truth: Truth) -> Minority {
-        Minority { truth, laws: Laws::default() }
+    fn new(committed_history: CommittedHistory) -> Minority {
+        Minority { committed_history, invariants: RaftInvariants::default() }
     }
 }
 
@@ -81,7 +81,7 @@ pub struct Restore {
 
 impl World {
     pub fn plan_disaster(&mut self) {
-        let stage = match self.odds.disaster {
+        let stage = match self.params.disaster {
             None => return,
             Some(Disaster::LateFounder) => {
                 let id = self.shuffled_members()[0];
@@ -93,14 +93,14 @@ impl World {
             Some(_) => Stage::Backup,
         };
         // Favour the first seconds, in which the history gets its ID.
-        let latest_us = self.disasters.pick(&[2_500_000, self.odds.faulty_us * 2 / 3]);
+        let latest_us = self.disasters.pick(&[2_500_000, self.params.faulty_us * 2 / 3]);
         let at_us = self.disasters.below(latest_us + 1);
         self.plan(at_us, 0, Event::Disaster(stage));
     }
 
     pub fn continue_disaster(&mut self, stage: Stage) {
         let next = match stage {
-            Stage::AwaitHistory if self.truth.history_id_index.is_none() => Some(stage),
+            Stage::AwaitHistory if self.committed_history.history_id_index.is_none() => Some(stage),
             Stage::AwaitHistory => Some(Stage::Return),
             Stage::Return => {
                 for id in self.member_ids() {
@@ -113,7 +113,7 @@ impl World {
             _ if self.is_healed => None,
             Stage::LoseDisks => Some(if self.lose_disks() { Stage::AwaitHistory } else { stage }),
             Stage::Backup => Some(if self.back_up() { Stage::Restore } else { stage }),
-            Stage::Restore if self.odds.disaster == Some(Disaster::RollingRestore) => {
+            Stage::Restore if self.params.disaster == Some(Disaster::RollingRestore) => {
                 self.begin_rolling_restore();
                 Some(Stage::RestoreNext)
             }
@@ -153,14 +153,14 @@ impl World {
         self.plan(at_us, id, Event::Start);
     }
 
-    fn empty_history(&self) -> Truth {
-        Truth::new(self.odds.members, LEASE_TTL_MIN_S)
+    fn empty_history(&self) -> CommittedHistory {
+        CommittedHistory::new(self.params.members, LEASE_TTL_MIN_S)
     }
 
     /// Wipes the disks of a majority. Returns false and wipes nothing if the history has no ID yet, or if it is unclear
     /// whether the survivors are bound to that history.
     fn lose_disks(&mut self) -> bool {
-        let Some(id_index) = self.truth.history_id_index else { return false };
+        let Some(id_index) = self.committed_history.history_id_index else { return false };
         let ids = self.shuffled_members();
         let (wiped, survivors) = ids.split_at(self.majority());
         let commits: Vec<u64> =
@@ -210,9 +210,9 @@ impl World {
     }
 
     /// The history that begins with the backup.
-    fn restored_history(&self) -> Truth {
+    fn restored_history(&self) -> CommittedHistory {
         let Restore { backup, .. } = self.restore.as_ref().expect("a backup was made");
-        self.truth.restored(backup.index, self.empty_history())
+        self.committed_history.restored(backup.index, self.empty_history())
     }
 
     /// Restores a member. Returns whether a majority is restored now.
@@ -231,7 +231,7 @@ impl World {
 
     fn restore_at_once(&mut self) {
         let ids = self.shuffled_members();
-        let disaster = self.odds.disaster.expect("it is under way");
+        let disaster = self.params.disaster.expect("it is under way");
         let count = match disaster {
             Disaster::FullRestore => ids.len(),
             _ if self.disasters.one_in(2) => 1,
@@ -275,23 +275,29 @@ impl World {
     /// Switches to the other history, which now has the quorum. Clients start over, as after any data loss.
     fn swap_histories(&mut self) {
         let claims = self.check_claims();
-        self.demand(claims);
+        self.require(claims);
         self.claims.clear();
         self.restart_clients();
         self.history.restart();
         self.leases.restart();
-        let Minority { truth, laws } = self.minority.as_mut().expect("there is another history");
-        std::mem::swap(&mut self.truth, truth);
-        std::mem::swap(&mut self.laws, laws);
+        let Minority { committed_history, invariants } =
+            self.minority.as_mut().expect("there is another history");
+        std::mem::swap(&mut self.committed_history, committed_history);
+        std::mem::swap(&mut self.invariants, invariants);
         self.check_leases();
     }
 
     /// Returns a member together with the checker state of its history.
-    pub fn history_of(&mut self, id: u64) -> Option<(&mut Member, &mut Truth, &mut Laws)> {
+    pub fn history_of(
+        &mut self,
+        id: u64,
+    ) -> Option<(&mut Member, &mut CommittedHistory, &mut RaftInvariants)> {
         let member = self.members.get_mut(&id)?;
         Some(match self.minority.as_mut().filter(|_| member.is_in_minority) {
-            Some(Minority { truth, laws }) => (member, truth, laws),
-            None => (member, &mut self.truth, &mut self.laws),
+            Some(Minority { committed_history, invariants }) => {
+                (member, committed_history, invariants)
+            }
+            None => (member, &mut self.committed_history, &mut self.invariants),
         })
     }
 
@@ -299,7 +305,8 @@ impl World {
     /// members of different histories do.
     pub fn check_refusals(&self, is_quiescent: bool) -> Check {
         // A member learns that a peer was restored only from their next connection.
-        let may_be_outdated = !is_quiescent && self.odds.disaster == Some(Disaster::RollingRestore);
+        let may_be_outdated =
+            !is_quiescent && self.params.disaster == Some(Disaster::RollingRestore);
         for (id, member) in self.members.iter().filter(|(_, member)| !member.may_stay_behind) {
             let Some(process) = &member.process else { continue };
             let others =
@@ -319,12 +326,15 @@ impl World {
     /// Checks that, in a quiescent cluster, minority members have kept their data and have no leader.
     pub fn check_minority(&mut self) -> Check {
         for id in self.member_ids() {
-            let Some((member, truth, _)) = self.history_of(id).filter(|it| it.0.is_in_minority)
+            let Some((member, committed_history, _)) =
+                self.history_of(id).filter(|it| it.0.is_in_minority)
             else {
                 continue;
             };
             let process = member.process.as_mut().expect("everybody runs");
-            process.compare_all(truth).map_err(|error| format!("member {id}: {error}"))?;
+            process
+                .compare_all(committed_history)
+                .map_err(|error| format!("member {id}: {error}"))?;
             let node = process.server.node();
             node.applier.store.check().map_err(|error| format!("member {id}: {error}"))?;
             if node.applier.applied_index() < member.kept_index {

@@ -5,7 +5,7 @@ use ringd::node::PeerMessage;
 use ringd::raft::{Body, LogPosition, Message, NodeId, Term};
 
 use crate::member::{ELECTION_MS, Input, Member};
-use crate::odds::Fault;
+use crate::params::Fault;
 use crate::trace::What;
 use crate::world::{Event, World};
 
@@ -14,11 +14,11 @@ impl World {
         if self.is_healed {
             return;
         }
-        let weights = std::mem::take(&mut self.odds.fault_weights);
+        let weights = std::mem::take(&mut self.params.fault_weights);
         let fault = Fault::ALL[self.nemesis.weighted(&weights)];
-        self.odds.fault_weights = weights;
+        self.params.fault_weights = weights;
         self.inflict(fault);
-        let next_us = self.now_us + 1 + self.nemesis.around(self.odds.fault_every_us);
+        let next_us = self.now_us + 1 + self.nemesis.around(self.params.fault_every_us);
         self.plan(next_us, 0, Event::Fault);
     }
 
@@ -29,7 +29,7 @@ impl World {
 
     /// Picks the member for a fault. Half of the time this is the leader, whose failure matters most.
     fn victim(&mut self) -> u64 {
-        match self.laws.last_leader() {
+        match self.invariants.last_leader() {
             Some((_, leader)) if self.nemesis.one_in(2) => leader,
             _ => self.any_member(),
         }
@@ -70,7 +70,7 @@ impl World {
                 if fault == Fault::Firewall {
                     let links = vec![(id, other), (other, id)];
                     self.net.firewalled.extend(&links);
-                    let until_us = self.now_us + self.nemesis.around(self.odds.cut_us);
+                    let until_us = self.now_us + self.nemesis.around(self.params.cut_us);
                     self.plan(until_us, 0, Event::Heal(links));
                 }
                 self.reset(id, other)
@@ -88,7 +88,7 @@ impl World {
             }
             Fault::Split | Fault::Isolate | Fault::Link | Fault::OneWay | Fault::Outsider => false,
             Fault::DiskStall => {
-                let until_us = self.now_us + self.nemesis.around(self.odds.pause_us);
+                let until_us = self.now_us + self.nemesis.around(self.params.pause_us);
                 let Some(member) = self.members.get_mut(&id) else { return };
                 member.stalled_until_us = until_us;
                 member.process.is_some()
@@ -104,7 +104,7 @@ impl World {
                 true
             }
             Fault::DiskFull => {
-                let until_us = self.now_us + self.nemesis.around(self.odds.down_us);
+                let until_us = self.now_us + self.nemesis.around(self.params.down_us);
                 let Some(member) = self.members.get_mut(&id) else { return };
                 member.log_disk.is_full = true;
                 member.store_disk.is_full = true;
@@ -141,7 +141,7 @@ impl World {
     }
 
     pub fn crash_leader(&mut self) {
-        if let Some((_, leader)) = self.laws.last_leader().filter(|_| !self.is_healed) {
+        if let Some((_, leader)) = self.invariants.last_leader().filter(|_| !self.is_healed) {
             self.crash(leader);
         }
     }
@@ -155,13 +155,13 @@ impl World {
             self.net.silent.insert(id);
         }
         self.stop(id);
-        let down_us = self.nemesis.around(self.odds.down_us);
+        let down_us = self.nemesis.around(self.params.down_us);
         self.plan(self.now_us + down_us, id, Event::Start);
         true
     }
 
     fn pause(&mut self, id: u64) -> bool {
-        let until_us = self.now_us + self.nemesis.around(self.odds.pause_us);
+        let until_us = self.now_us + self.nemesis.around(self.params.pause_us);
         let process = self.members.get_mut(&id).and_then(|member| member.process.as_mut());
         let Some(process) = process else { return false };
         process.paused_until_us = process.paused_until_us.max(until_us);
@@ -199,7 +199,7 @@ impl World {
         }
         self.net.cut.extend(links.iter().copied());
         let done = !links.is_empty();
-        let until_us = self.now_us + self.nemesis.around(self.odds.cut_us);
+        let until_us = self.now_us + self.nemesis.around(self.params.cut_us);
         self.plan(until_us, 0, Event::Heal(links));
         done
     }
@@ -257,7 +257,7 @@ impl World {
             return false;
         }
         self.next_member += 1;
-        self.members.insert(id, Member::new(id, self.seed, &self.odds, true));
+        self.members.insert(id, Member::new(id, self.seed, &self.params, true));
         let at_us = self.now_us + self.nemesis.around(1_000_000);
         self.plan(at_us, id, Event::Start);
         if self.nemesis.one_in(2) {
@@ -268,7 +268,7 @@ impl World {
     }
 
     fn promote(&mut self) -> bool {
-        let mut members = self.truth.model.members.iter();
+        let mut members = self.committed_history.model.members.iter();
         let Some((&id, _)) = members.find(|(_, is_learner)| **is_learner) else { return false };
         let done = self.propose_change(Change::Promote(id));
         if done && self.nemesis.one_in(2) {
@@ -286,7 +286,7 @@ impl World {
     }
 
     fn remove(&mut self, id: u64) -> bool {
-        self.truth.model.members.len() > 1 && self.propose_change(Change::Remove(id))
+        self.committed_history.model.members.len() > 1 && self.propose_change(Change::Remove(id))
     }
 }
 

@@ -7,10 +7,10 @@ use crate::runs::quiet;
 /// firewall refuses its connections to one peer; otherwise its packets are lost.
 fn elections(detects_ends: bool, has_firewalls: bool) -> u64 {
     let mut world = quiet(2, 1_000);
-    world.odds.detects_ends = detects_ends;
+    world.params.detects_ends = detects_ends;
     let mut random = Random::of(2, Concern::Faults, 1);
     world.run_until(5_000_000);
-    let before = world.laws.elections;
+    let before = world.invariants.elections;
     while world.now_us < 3_605_000_000 {
         let one = random.between(1, 3);
         let others = [one % 3 + 1, (one + 1) % 3 + 1];
@@ -29,7 +29,7 @@ fn elections(detects_ends: bool, has_firewalls: bool) -> u64 {
     }
     let detected = world.counts.get("ends of leaders detected").copied().unwrap_or(0);
     assert_eq!(detected > 0, detects_ends && has_firewalls, "{detected} ends were detected");
-    world.laws.elections - before
+    world.invariants.elections - before
 }
 
 #[test]

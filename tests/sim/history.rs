@@ -14,8 +14,8 @@ use ringd::proto::etcdserverpb::{
 };
 use rustc_hash::FxHashMap;
 
+use crate::committed::{Check, CommittedHistory, FOUNDING, ModelResponse};
 use crate::model::{At, Refused};
-use crate::truth::{Answer, Check, FOUNDING, Truth};
 
 /// Identifies a client request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -83,13 +83,23 @@ impl History {
     }
 
     /// Like `finish`, for a call that made proposal `id`. Returns the index of its entry.
-    pub fn finish_write(&mut self, op: OpId, id: u64, truth: &Truth) -> Result<u64, String> {
+    pub fn finish_write(
+        &mut self,
+        op: OpId,
+        id: u64,
+        committed_history: &CommittedHistory,
+    ) -> Result<u64, String> {
         let floor = self.finish(op);
-        self.linearize_write(floor, id, truth)
+        self.linearize_write(floor, id, committed_history)
     }
 
-    fn linearize_write(&mut self, floor: u64, id: u64, truth: &Truth) -> Result<u64, String> {
-        let applied = truth.index_of(id);
+    fn linearize_write(
+        &mut self,
+        floor: u64,
+        id: u64,
+        committed_history: &CommittedHistory,
+    ) -> Result<u64, String> {
+        let applied = committed_history.index_of(id);
         let applied =
             applied.ok_or_else(|| format!("proposal {id:x} was answered, and is not committed"))?;
         if applied <= floor {
@@ -102,17 +112,26 @@ impl History {
         Ok(applied)
     }
 
-    pub fn completed(&mut self, op: OpId, completion: &Completion, truth: &Truth) -> Check {
+    pub fn completed(
+        &mut self,
+        op: OpId,
+        completion: &Completion,
+        committed_history: &CommittedHistory,
+    ) -> Check {
         let Some(Pending { floor, read }) = self.pending.remove(&op) else { return Ok(()) };
         match (completion, read) {
             (Completion::Applied { id, result }, None) => {
-                let applied = self.linearize_write(floor, *id, truth)?;
+                let applied = self.linearize_write(floor, *id, committed_history)?;
                 self.refused += u64::from(result.is_err());
-                check_write_result(applied, result, truth)
+                check_write_result(applied, result, committed_history)
             }
             (Completion::Read(result), Some((read, serializable))) => {
-                let index =
-                    linearize_read(if serializable { 0 } else { floor }, &read, result, truth)?;
+                let index = linearize_read(
+                    if serializable { 0 } else { floor },
+                    &read,
+                    result,
+                    committed_history,
+                )?;
                 self.reads += 1;
                 self.refused += u64::from(result.is_err());
                 if !serializable {
@@ -125,23 +144,29 @@ impl History {
     }
 }
 
-fn check_write_result(index: u64, got: &Result<(i64, Vec<u8>), Refused>, truth: &Truth) -> Check {
-    let applied = truth.applied(index).expect("it has an index");
+fn check_write_result(
+    index: u64,
+    got: &Result<(i64, Vec<u8>), Refused>,
+    committed_history: &CommittedHistory,
+) -> Check {
+    let applied = committed_history.applied(index).expect("it has an index");
     let revision = applied.summary.at.current;
     let same = match (got, &applied.result) {
         (Err(got), Err(wanted)) => got == wanted,
         (Ok((got_revision, body)), Ok(wanted)) => {
             let body = &body[..];
             let bodies = match wanted {
-                Answer::Put(wanted) => {
+                ModelResponse::Put(wanted) => {
                     PutResponse::decode(body).is_ok_and(|got| got == bare_put(wanted))
                 }
-                Answer::DeleteRange(wanted) => DeleteRangeResponse::decode(body)
+                ModelResponse::DeleteRange(wanted) => DeleteRangeResponse::decode(body)
                     .is_ok_and(|got| got == DeleteRangeResponse { header: None, ..wanted.clone() }),
-                Answer::Txn(wanted) => TxnResponse::decode(body).is_ok_and(|got| got == *wanted),
-                Answer::LeaseGrant { id, ttl } => LeaseGrantResponse::decode(body)
+                ModelResponse::Txn(wanted) => {
+                    TxnResponse::decode(body).is_ok_and(|got| got == *wanted)
+                }
+                ModelResponse::LeaseGrant { id, ttl } => LeaseGrantResponse::decode(body)
                     .is_ok_and(|got| (got.id, got.ttl) == (*id, *ttl)),
-                Answer::Nothing => true,
+                ModelResponse::Nothing => true,
             };
             bodies && *got_revision == revision
         }
@@ -161,13 +186,13 @@ fn bare_put(wanted: &PutResponse) -> PutResponse {
     PutResponse { header: None, prev_kv: wanted.prev_kv.clone() }
 }
 
-fn show(got: &Result<(i64, Vec<u8>), Refused>, wanted: &Result<Answer, Refused>) -> String {
+fn show(got: &Result<(i64, Vec<u8>), Refused>, wanted: &Result<ModelResponse, Refused>) -> String {
     match got {
         Ok((revision, body)) => match wanted {
-            Ok(Answer::Txn(_)) => {
+            Ok(ModelResponse::Txn(_)) => {
                 format!("{:?} at revision {revision}", TxnResponse::decode(&body[..]))
             }
-            Ok(Answer::DeleteRange(_)) => {
+            Ok(ModelResponse::DeleteRange(_)) => {
                 format!("{:?} at revision {revision}", DeleteRangeResponse::decode(&body[..]))
             }
             _ => format!("{:?} at revision {revision}", PutResponse::decode(&body[..])),
@@ -181,13 +206,14 @@ fn linearize_read(
     floor: u64,
     read: &Read,
     got: &Result<(i64, Vec<u8>), Refused>,
-    truth: &Truth,
+    committed_history: &CommittedHistory,
 ) -> Result<u64, String> {
     let revision = got.as_ref().ok().map(|(revision, _)| *revision);
     let body = got.as_ref().map(|(_, body)| &body[..]).map_err(Refused::clone);
-    let first = floor.max(revision.map_or(FOUNDING, |revision| truth.first_with(revision)));
-    let mut states: Vec<(u64, At)> = (first..=truth.committed())
-        .map(|index| (index, truth.at(index)))
+    let first =
+        floor.max(revision.map_or(FOUNDING, |revision| committed_history.first_with(revision)));
+    let mut states: Vec<(u64, At)> = (first..=committed_history.committed())
+        .map(|index| (index, committed_history.at(index)))
         .take_while(|(_, at)| revision.is_none_or(|revision| at.current == revision))
         .collect();
     match got {
@@ -200,9 +226,14 @@ fn linearize_read(
     }
     let placed = match read {
         Read::Range(request) => first_matching(&states, body, |at| {
-            truth.model.range(request, at).map(|it| RangeResponse { header: None, ..it })
+            committed_history
+                .model
+                .range(request, at)
+                .map(|it| RangeResponse { header: None, ..it })
         }),
-        Read::Txn(request) => first_matching(&states, body, |at| truth.model.read_txn(request, at)),
+        Read::Txn(request) => {
+            first_matching(&states, body, |at| committed_history.model.read_txn(request, at))
+        }
     };
     placed.map_err(|why| {
         format!(
@@ -226,17 +257,17 @@ fn first_matching<M: Message + Default + PartialEq + std::fmt::Debug>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::truth::tests::{normal, put};
+    use crate::committed::tests::{normal, put};
     use ringd::proto::mvccpb::KeyValue;
 
     /// A history in which `k` is `a` at index 2 (revision 2) and `b` at index 3 (revision 3).
-    fn truth() -> Truth {
-        let mut truth = Truth::new(1, 2);
+    fn committed_history() -> CommittedHistory {
+        let mut committed_history = CommittedHistory::new(1, 2);
         for (index, id, value) in [(2, 1, "a"), (3, 2, "b")] {
-            truth.logged(index, 1, normal(put(id, "k", value), 1)).unwrap();
-            truth.commit(index, 1).unwrap();
+            committed_history.logged(index, 1, normal(put(id, "k", value), 1)).unwrap();
+            committed_history.commit(index, 1).unwrap();
         }
-        truth
+        committed_history
     }
 
     fn get(value: &'static str, mod_revision: i64) -> Vec<u8> {
@@ -265,54 +296,54 @@ mod tests {
 
     #[test]
     fn checker_accepts_a_linearizable_history() {
-        let (truth, mut history) = (truth(), History::default());
+        let (committed_history, mut history) = (committed_history(), History::default());
         history.wrote(OpId(1));
         history.wrote(OpId(2));
-        history.completed(OpId(2), &applied(2, 3), &truth).unwrap();
-        history.completed(OpId(1), &applied(1, 2), &truth).unwrap();
+        history.completed(OpId(2), &applied(2, 3), &committed_history).unwrap();
+        history.completed(OpId(1), &applied(1, 2), &committed_history).unwrap();
         history.asked(OpId(3), ask(0), false);
-        history.completed(OpId(3), &read(3, get("b", 3)), &truth).unwrap();
+        history.completed(OpId(3), &read(3, get("b", 3)), &committed_history).unwrap();
         history.asked(OpId(4), ask(2), false);
-        history.completed(OpId(4), &read(3, get("a", 2)), &truth).unwrap();
+        history.completed(OpId(4), &read(3, get("a", 2)), &committed_history).unwrap();
         history.asked(OpId(5), ask(0), true);
-        history.completed(OpId(5), &read(2, get("a", 2)), &truth).unwrap();
+        history.completed(OpId(5), &read(2, get("a", 2)), &committed_history).unwrap();
         assert_eq!((history.writes, history.reads), (2, 3));
     }
 
     #[test]
     fn checker_detects_a_stale_read() {
-        let (truth, mut history) = (truth(), History::default());
+        let (committed_history, mut history) = (committed_history(), History::default());
         history.wrote(OpId(1));
-        history.completed(OpId(1), &applied(2, 3), &truth).unwrap();
+        history.completed(OpId(1), &applied(2, 3), &committed_history).unwrap();
         history.asked(OpId(2), ask(0), false);
-        let stale = history.completed(OpId(2), &read(2, get("a", 2)), &truth);
+        let stale = history.completed(OpId(2), &read(2, get("a", 2)), &committed_history);
         assert!(stale.unwrap_err().contains("not linearizable"));
     }
 
     #[test]
     fn read_concurrent_with_a_write_may_see_either_state() {
-        let (truth, mut history) = (truth(), History::default());
+        let (committed_history, mut history) = (committed_history(), History::default());
         history.asked(OpId(2), ask(0), false);
         history.asked(OpId(3), ask(0), false);
         history.wrote(OpId(1));
-        history.completed(OpId(1), &applied(2, 3), &truth).unwrap();
-        history.completed(OpId(2), &read(2, get("a", 2)), &truth).unwrap();
-        history.completed(OpId(3), &read(3, get("b", 3)), &truth).unwrap();
+        history.completed(OpId(1), &applied(2, 3), &committed_history).unwrap();
+        history.completed(OpId(2), &read(2, get("a", 2)), &committed_history).unwrap();
+        history.completed(OpId(3), &read(3, get("b", 3)), &committed_history).unwrap();
     }
 
     #[test]
     fn checker_detects_non_monotonic_reads() {
-        let (truth, mut history) = (truth(), History::default());
+        let (committed_history, mut history) = (committed_history(), History::default());
         history.asked(OpId(1), ask(0), false);
-        history.completed(OpId(1), &read(3, get("b", 3)), &truth).unwrap();
+        history.completed(OpId(1), &read(3, get("b", 3)), &committed_history).unwrap();
         history.asked(OpId(2), ask(0), false);
-        let back = history.completed(OpId(2), &read(2, get("a", 2)), &truth);
+        let back = history.completed(OpId(2), &read(2, get("a", 2)), &committed_history);
         assert!(back.unwrap_err().contains("not linearizable"));
     }
 
     #[test]
     fn checker_detects_wrong_read_results() {
-        let (truth, mut history) = (truth(), History::default());
+        let (committed_history, mut history) = (committed_history(), History::default());
         for (completion, what) in [
             (read(3, get("a", 2)), "an old value"),
             (read(2, get("b", 3)), "a wrong revision"),
@@ -321,38 +352,41 @@ mod tests {
             (Completion::Read(Err(Refused::Compacted)), "an error"),
         ] {
             history.asked(OpId(1), ask(0), false);
-            assert!(history.completed(OpId(1), &completion, &truth).is_err(), "{what}");
+            assert!(history.completed(OpId(1), &completion, &committed_history).is_err(), "{what}");
         }
     }
 
     #[test]
     fn checker_detects_an_acknowledged_uncommitted_write() {
-        let (truth, mut history) = (truth(), History::default());
+        let (committed_history, mut history) = (committed_history(), History::default());
         history.wrote(OpId(1));
-        let lost = history.completed(OpId(1), &applied(7, 3), &truth);
+        let lost = history.completed(OpId(1), &applied(7, 3), &committed_history);
         assert!(lost.unwrap_err().contains("not committed"));
     }
 
     #[test]
     fn checker_detects_writes_committed_out_of_real_time_order() {
-        let (truth, mut history) = (truth(), History::default());
+        let (committed_history, mut history) = (committed_history(), History::default());
         history.wrote(OpId(1));
-        history.completed(OpId(1), &applied(2, 3), &truth).unwrap();
+        history.completed(OpId(1), &applied(2, 3), &committed_history).unwrap();
         history.wrote(OpId(2));
-        let early = history.completed(OpId(2), &applied(1, 2), &truth);
+        let early = history.completed(OpId(2), &applied(1, 2), &committed_history);
         assert!(early.unwrap_err().contains("not linearizable"));
     }
 
     #[test]
     fn checker_detects_a_wrong_write_response() {
-        let (truth, mut history) = (truth(), History::default());
+        let (committed_history, mut history) = (committed_history(), History::default());
         let with_prev = PutResponse { header: None, prev_kv: Some(KeyValue::default()) };
         for result in
             [Ok((2, Vec::new())), Ok((3, with_prev.encode_to_vec())), Err(Refused::LeaseNotFound)]
         {
             history.wrote(OpId(1));
             let completion = Completion::Applied { id: 2, result };
-            assert!(history.completed(OpId(1), &completion, &truth).is_err(), "{completion:?}");
+            assert!(
+                history.completed(OpId(1), &completion, &committed_history).is_err(),
+                "{completion:?}"
+            );
             history = History::default();
         }
     }

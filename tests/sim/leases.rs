@@ -5,7 +5,7 @@
 //! counts as a separate lease.
 use rustc_hash::FxHashMap;
 
-use crate::truth::{Check, LeaseChange};
+use crate::committed::{Check, LeaseChange};
 
 /// Tolerance for the millisecond resolution of the members' clocks.
 const CLOCK_STEP_US: u64 = 1_100;

@@ -12,9 +12,9 @@ use ringd::proto::v3electionpb::{CampaignResponse, LeaderKey, LeaderResponse};
 use ringd::proto::v3lockpb::LockResponse;
 
 use crate::client::{InFlight, Role};
+use crate::committed::{Check, CommittedHistory};
 use crate::contender::{Conduct, Contender, ELECTION, KEEP_ALIVE_US, LOCK, Step};
 use crate::model::{Model, Refused};
-use crate::truth::{Check, Truth};
 use crate::world::{Event, World};
 
 /// Time limit for all contenders to get their locks. It allows for one call timeout, the expiry of abandoned leases,
@@ -79,9 +79,9 @@ fn check_acquired(
 }
 
 /// Checks a response to Leader. `floor` is the highest index that had been seen when the call was sent.
-fn check_leader(truth: &Truth, floor: u64, answer: &Answer) -> Check {
-    let model = &truth.model;
-    let mut possible = truth.at(floor).current..=model.current;
+fn check_leader(committed_history: &CommittedHistory, floor: u64, answer: &Answer) -> Check {
+    let model = &committed_history.model;
+    let mut possible = committed_history.at(floor).current..=model.current;
     let is_right = match answer {
         Ok((revision, body)) => {
             let kv = decode::<LeaderResponse>(body)?.kv;
@@ -132,14 +132,18 @@ impl World {
             }
             Step::Leader => {
                 self.count("leaders of elections read");
-                return check_leader(&self.truth, self.history.finish(call.op), &answer);
+                return check_leader(
+                    &self.committed_history,
+                    self.history.finish(call.op),
+                    &answer,
+                );
             }
             Step::Acquire(_) | Step::Proclaim(..) | Step::Release(_) => {}
         }
         let proposal = call.proposal.ok_or_else(|| format!("{call:?} has no proposal"))?;
-        let index = self.history.finish_write(call.op, proposal, &self.truth)?;
-        let applied = self.truth.applied(index).expect("it has an index");
-        let (model, proposed) = (&self.truth.model, applied.summary.at.current);
+        let index = self.history.finish_write(call.op, proposal, &self.committed_history)?;
+        let applied = self.committed_history.applied(index).expect("it has an index");
+        let (model, proposed) = (&self.committed_history.model, applied.summary.at.current);
         let wrong = || Err(format!("{call:?} at index {index} is answered with {answer:?}"));
         match (step, &answer) {
             _ if applied.result.as_ref().is_err_and(|error| answer != Err(*error)) => {
@@ -187,11 +191,14 @@ impl World {
 
     /// Checks that acquired keys were deleted only by a client request or by the end of their lease.
     pub fn check_claims(&mut self) -> Check {
-        let truth = &self.truth;
-        let deletion = |claim: &Claim| truth.model.first_deletion(&claim.key, claim.revision);
+        let committed_history = &self.committed_history;
+        let deletion =
+            |claim: &Claim| committed_history.model.first_deletion(&claim.key, claim.revision);
         for claim in self.claims.extract_if(.., |claim| deletion(claim).is_some()) {
             let deleted = deletion(&claim).expect("it was extracted for that");
-            let applied = truth.applied(truth.first_with(deleted)).expect("it is committed");
+            let applied = committed_history
+                .applied(committed_history.first_with(deleted))
+                .expect("it is committed");
             if !applied.ends_lease && !self.proposals.is_of_client(applied.proposal) {
                 return Err(format!(
                     "a member has deleted {:?} on its own at revision {deleted}, which a call acquired at {}",
@@ -205,7 +212,7 @@ impl World {
     /// Checks a message on an Observe stream.
     pub fn observed(&mut self, number: u64, response: LeaderResponse) -> Check {
         self.count("leaders of elections observed");
-        let model = &self.truth.model;
+        let model = &self.committed_history.model;
         let Role::Observer(last) = &mut self.clients[number as usize - 1].role else {
             panic!("client {number} is no observer");
         };
@@ -238,7 +245,7 @@ impl World {
         });
         self.conduct = Conduct::Staying;
         self.run_until_passed(ALL_OBSERVE_US, |world| {
-            let model = &world.truth.model;
+            let model = &world.committed_history.model;
             let leader = leader(model, model.current);
             world.clients.iter().try_for_each(|client| match &client.role {
                 Role::Observer(last) if leader.is_none() || *last != leader => {

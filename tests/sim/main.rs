@@ -8,17 +8,18 @@
 //! `docs/TESTING.md` lists more settings.
 
 mod backup;
-mod behind;
 mod calls;
+mod catch_up;
 mod client;
+mod committed;
 mod contender;
 mod disasters;
 mod disk;
 mod faults;
 mod flapping;
 mod history;
+mod invariants;
 mod large;
-mod laws;
 mod leases;
 mod locks;
 mod member;
@@ -26,7 +27,7 @@ mod model;
 #[cfg(feature = "mutants")]
 mod mutants;
 mod net;
-mod odds;
+mod params;
 mod proposals;
 mod proxy;
 mod random;
@@ -36,10 +37,9 @@ mod session;
 mod settle;
 mod shadow;
 mod table;
-mod threads;
 mod trace;
-mod truth;
-mod watching;
+mod watches;
+mod workers;
 mod world;
 
 /// The simulation allocates constantly, and mimalloc is faster than the C library's allocator.

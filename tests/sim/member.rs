@@ -15,14 +15,14 @@ use ringd::store::{self, Store};
 use ringd::version;
 
 use crate::calls::{Conn, Sent, ServerConn};
+use crate::committed::{Check, CommittedHistory};
 use crate::disk::{LogDisk, StoreDisk};
 use crate::model::{At, Summary, digest_change};
 use crate::net::{Packet, SocketId};
-use crate::odds::Odds;
+use crate::params::Params;
 use crate::random::{Concern, Digest, Random};
 use crate::shadow::{Record, Shadow};
-use crate::threads::{Mail, Thread};
-use crate::truth::{Check, Truth};
+use crate::workers::{Mail, Thread};
 
 pub const HEARTBEAT_MS: u64 = 100;
 pub const ELECTION_MS: u64 = 1_000;
@@ -114,18 +114,18 @@ pub struct Member {
     /// The highest cluster level that the member's release supports.
     pub level_max: u16,
     releases: Random,
-    odds: Odds,
+    params: Params,
     /// Whether the member joins an existing cluster. If so, the list of founders is only a hint.
     joins: bool,
 }
 
 impl Member {
-    pub fn new(id: u64, seed: u64, odds: &Odds, joins: bool) -> Member {
+    pub fn new(id: u64, seed: u64, params: &Params, joins: bool) -> Member {
         let image = store::initial_image(&store::Options { store_id: seed ^ id });
         let mut clocks = Random::of(seed, Concern::Clocks, id);
-        let skew = clocks.below(2 * odds.skew_ppm + 1);
+        let skew = clocks.below(2 * params.skew_ppm + 1);
         let mut releases = Random::of(seed, Concern::Releases, id);
-        let is_older = !joins && odds.members > 1 && releases.permille(odds.older);
+        let is_older = !joins && params.members > 1 && releases.permille(params.older);
         Member {
             level_max: if is_older { 1 } else { version::LEVEL },
             releases,
@@ -139,7 +139,7 @@ impl Member {
             metrics: None,
             clock: Clock {
                 offset_us: clocks.below(1_000_000_000),
-                rate_ppm: 1_000_000 + skew - odds.skew_ppm,
+                rate_ppm: 1_000_000 + skew - params.skew_ppm,
             },
             stalled_until_us: 0,
             fails_next: false,
@@ -149,19 +149,19 @@ impl Member {
             may_stay_behind: false,
             kept_index: 0,
             random: Random::of(seed, Concern::Disks, id),
-            odds: odds.clone(),
+            params: params.clone(),
             joins,
         }
     }
 
     /// Starts a process: recovers from the disks and compares the recovered state with the model.
-    pub fn start(&mut self, now_us: u64, truth: &Truth) -> Check {
+    pub fn start(&mut self, now_us: u64, committed_history: &CommittedHistory) -> Check {
         let wrong = |what: &dyn std::fmt::Display| Err(format!("member {}: {what}", self.id));
         self.incarnation += 1;
         if self.incarnation > 1 && self.releases.one_in(2) {
             self.level_max = version::LEVEL;
         }
-        if self.odds.clocks_jump {
+        if self.params.clocks_jump {
             self.clock.offset_us = self.releases.below(1_000_000_000);
         }
         let now_ms = self.clock.ms(now_us);
@@ -197,14 +197,14 @@ impl Member {
             pending_max: 1_000,
             retention: Retention::Off,
             defrag_threshold_percent: 20,
-            snapshot_count: self.odds.snapshot_count,
-            catch_up_entries: self.odds.catch_up_entries,
-            replay_dirty_bytes: self.odds.replay_dirty_bytes,
-            snapshot_dirty_bytes: self.odds.snapshot_dirty_bytes,
-            corrupt_check_ms: self.odds.corrupt_check_ms,
-            strict_reconfig_check: self.odds.strict_reconfig,
+            snapshot_count: self.params.snapshot_count,
+            catch_up_entries: self.params.catch_up_entries,
+            replay_dirty_bytes: self.params.replay_dirty_bytes,
+            snapshot_dirty_bytes: self.params.snapshot_dirty_bytes,
+            corrupt_check_ms: self.params.corrupt_check_ms,
+            strict_reconfig_check: self.params.strict_reconfig,
             first_id: 0,
-            inflight_appends_max: self.odds.inflight_appends_max,
+            inflight_appends_max: self.params.inflight_appends_max,
             seed: self.releases.next(),
         };
         let (entries, bytes) = options.kept_log(applier.cluster.members().len());
@@ -224,14 +224,14 @@ impl Member {
             Ok(node) => node,
             Err(error) => return wrong(&error),
         };
-        if let Some(interval_ms) = self.odds.lease_checkpoint_ms {
+        if let Some(interval_ms) = self.params.lease_checkpoint_ms {
             node.checkpoint_leases_every(interval_ms);
         }
         self.kept_index = self.kept_index.max(node.raft().commit_index().0);
         let revision = node.applier.mvcc.current_revision();
         let mut server = serve(node, self.metrics.take(), now_ms);
         let mut process = Process {
-            threads: (1..self.odds.threads).map(|_| Thread::new(&mut server)).collect(),
+            threads: (1..self.params.threads).map(|_| Thread::new(&mut server)).collect(),
             server,
             transport: Transport::new(Identity { cluster: CLUSTER, member: NodeId(self.id) }),
             sockets: BTreeMap::new(),
@@ -244,15 +244,15 @@ impl Member {
             paused_until_us: 0,
             checked: 0,
             revision,
-            digest: truth.model.digest_at(revision),
+            digest: committed_history.model.digest_at(revision),
         };
-        let whole = process.compare_all(truth);
+        let whole = process.compare_all(committed_history);
         self.process = Some(process);
         whole.map_err(|error| format!("member {}, after its start: {error}", self.id))
     }
 
     fn wal(&self) -> wal::Options {
-        let Odds { segment_bytes, batch_bytes, .. } = self.odds;
+        let Params { segment_bytes, batch_bytes, .. } = self.params;
         wal::Options { segment_bytes, batch_bytes }
     }
 
@@ -262,7 +262,7 @@ impl Member {
             peer_urls: vec![format!("http://m{id}")],
             ..membership::Member::default()
         };
-        Cluster::restore(CLUSTER, (1..=self.odds.members).map(member))
+        Cluster::restore(CLUSTER, (1..=self.params.members).map(member))
     }
 
     /// Whether the member must have the majority's state once the cluster is quiescent.
@@ -316,21 +316,21 @@ fn serve(node: Node, metrics: Option<Metrics>, now_ms: u64) -> Server {
 
 impl Process {
     /// Compares the changes applied since the last call with the model.
-    pub fn compare(&mut self, truth: &Truth) -> Check {
+    pub fn compare(&mut self, committed_history: &CommittedHistory) -> Check {
         let index = self.server.node().applier.applied_index();
         // A compaction may have removed changes in the same iteration that applied them.
         let is_compacted = self.server.node().applier.mvcc.compact_revision() > self.revision;
         if std::mem::take(&mut self.is_state_replaced) || is_compacted {
-            self.compare_all(truth)?;
+            self.compare_all(committed_history)?;
             self.revision = self.server.node().applier.mvcc.current_revision();
-            self.digest = truth.model.digest_at(self.revision);
+            self.digest = committed_history.model.digest_at(self.revision);
             self.checked = index;
         }
         if index == self.checked {
             return Ok(());
         }
         self.checked = index;
-        let Some(wanted) = truth.summary(index) else {
+        let Some(wanted) = committed_history.summary(index) else {
             return Err(format!("entry {index} is applied, and not committed"));
         };
         let found = self.summary();
@@ -349,7 +349,7 @@ impl Process {
         }
         self.revision = found.at.current;
         self.digest = digest;
-        if digest != truth.model.digest_at(self.revision) {
+        if digest != committed_history.model.digest_at(self.revision) {
             return Err(format!(
                 "the changes up to revision {} are not those that are committed",
                 self.revision
@@ -372,13 +372,13 @@ impl Process {
     }
 
     /// Compares all keys with the model, at the newest and at the oldest readable revision.
-    pub fn compare_all(&mut self, truth: &Truth) -> Check {
+    pub fn compare_all(&mut self, committed_history: &CommittedHistory) -> Check {
         let index = self.server.node().applier.applied_index();
         if index == 0 {
             // The member is joining and has no state yet.
             return Ok(());
         }
-        let Some(wanted) = truth.summary(index) else {
+        let Some(wanted) = committed_history.summary(index) else {
             return Err(format!("entry {index} is applied, and was never committed"));
         };
         let found = self.summary();
@@ -396,7 +396,8 @@ impl Process {
             let mut body = Vec::new();
             let outcome = applier.mvcc.range(applier.store.view(), &request, &mut body);
             let outcome = outcome.map_err(|error| error.to_string())?;
-            let model = truth.model.range(&request, wanted.at).expect("a revision to be read");
+            let model =
+                committed_history.model.range(&request, wanted.at).expect("a revision to be read");
             let found: ringd::proto::etcdserverpb::RangeResponse =
                 prost::Message::decode(&body[..]).map_err(|error| error.to_string())?;
             if found.kvs != model.kvs || outcome.count != model.count {

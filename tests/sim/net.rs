@@ -12,10 +12,10 @@ use ringd::peer::{Dial, Effect, End};
 use ringd::raft::NodeId;
 use rustc_hash::FxHashMap;
 
+use crate::committed::Check;
 use crate::member::Input;
-use crate::odds::Odds;
+use crate::params::Params;
 use crate::trace::{self, What};
-use crate::truth::Check;
 use crate::world::{Event, World};
 
 /// Minimum and maximum retransmission timeout.
@@ -90,7 +90,7 @@ impl World {
 
     fn transmit(&mut self, from: SocketId, packet: Packet) {
         let Some(socket) = self.net.sockets.get_mut(&(from ^ 1)) else { return };
-        let Odds { delay_us: (least, most), late, .. } = self.odds;
+        let Params { delay_us: (least, most), late, .. } = self.params;
         let delay = self.net.delays.entry((socket.remote, socket.host)).or_default();
         if delay.0 != self.now_us {
             *delay = (self.now_us, self.network.between(least, most));
@@ -207,7 +207,7 @@ impl World {
         match (packet, socket.dial.take()) {
             (Packet::Bytes(data), None) => transport.receive(node, end, data, None, now_us, 0),
             (Packet::Accepted, Some(dial)) if transport.connected(dial.id, now_us) => {}
-            (Packet::Refused, Some(dial)) if self.odds.detects_ends => {
+            (Packet::Refused, Some(dial)) if self.params.detects_ends => {
                 transport.refused(node, &dial, now_us);
                 process.sockets.remove(&end);
                 return self.close(socket_id);
@@ -246,7 +246,7 @@ impl World {
         self.trace.note(self.now_us, id, What::Deliver { from: from.0, kind, term });
         let now_ms = self.own_ms(id);
         self.process(id).server.receive_peer(from, message, now_ms);
-        self.check_laws(id);
+        self.check_invariants(id);
     }
 
     pub fn tick_transport(&mut self, id: u64) {
@@ -269,7 +269,7 @@ impl World {
     /// tolerate.
     pub fn send_messages(&mut self, id: u64) {
         let (loss, repeat) =
-            if self.is_healed { (0, 0) } else { (self.odds.loss, self.odds.repeat) };
+            if self.is_healed { (0, 0) } else { (self.params.loss, self.params.repeat) };
         for (to, message) in self.process(id).server.take_messages() {
             let check = self.check_sent(id, &message);
             let member = self.members.get_mut(&id).expect("it has a turn");
@@ -284,7 +284,7 @@ impl World {
             } else {
                 process.transport.send(node, to, message);
             }
-            self.demand(check);
+            self.require(check);
         }
         for end in self.process(id).transport.with_output() {
             let Some(&socket) = self.process(id).sockets.get(&end) else { continue };
@@ -307,15 +307,15 @@ impl World {
             self.recognise_proposal(id, *proposal, entry);
             return self.proposals.attempted(*proposal, self.now_us);
         }
-        let (member, _, laws) = self.history_of(id).expect("it has a turn");
+        let (member, _, invariants) = self.history_of(id).expect("it has a turn");
         let process = member.process.as_ref().expect("it has a turn");
-        laws.sent(message, &member.shadow, process.server.node().raft())
+        invariants.sent(message, &member.shadow, process.server.node().raft())
     }
 
     /// Randomly splits some writes into two chunks, which arrive in separate reads.
     pub fn split_into_chunks(&mut self, bytes: Vec<u8>) -> impl Iterator<Item = Bytes> + use<> {
         let mut first = Bytes::from(bytes);
-        let is_split = first.len() > 1 && self.network.permille(self.odds.splits);
+        let is_split = first.len() > 1 && self.network.permille(self.params.splits);
         let second = is_split.then(|| first.split_off(1 + self.network.index(first.len() - 1)));
         std::iter::once(first).chain(second)
     }

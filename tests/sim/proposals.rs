@@ -15,8 +15,8 @@ use ringd::rpc::Server;
 use rustc_hash::FxHashMap;
 
 use crate::calls::Conn;
+use crate::committed::Check;
 use crate::history::OpId;
-use crate::truth::Check;
 use crate::world::World;
 
 /// Tells the checker what a chunk of client input means for the connection's calls.
@@ -223,7 +223,7 @@ impl World {
                 self.proposals.closed(conn, self.now_us)
             }
         };
-        self.demand(check);
+        self.require(check);
     }
 }
 

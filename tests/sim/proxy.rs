@@ -1,9 +1,9 @@
 //! Members must not mistake a proxy restart for a leader crash, or a leader crash for a proxy restart.
 
 use crate::faults::PROXY_DOWN_US;
-use crate::odds::Odds;
+use crate::params::Params;
 use crate::random::{Concern, Random};
-use crate::runs::quiet_odds;
+use crate::runs::quiet_params;
 use crate::world::World;
 
 /// Time limit from the crash of a leader to the election of the next one.
@@ -11,7 +11,7 @@ const FAILOVER_US: u64 = 100_000;
 
 /// Starts a cluster on a fast network, with clients that write and read continuously.
 fn busy(seed: u64, members: u64) -> World {
-    let odds = Odds {
+    let params = Params {
         members,
         delay_us: (100, 1_000),
         turn_us: 200,
@@ -23,9 +23,9 @@ fn busy(seed: u64, members: u64) -> World {
         slow_watchers: 0,
         requests: [10, 0, 0, 5, 0, 1, 0, 2, 0, 0],
         older: 0,
-        ..quiet_odds(1_000)
+        ..quiet_params(1_000)
     };
-    let mut world = World::new(seed, odds);
+    let mut world = World::new(seed, params);
     world.run_until(5_000_000);
     world
 }
@@ -35,17 +35,21 @@ fn a_proxy_restart_causes_no_election_and_no_client_error() {
     for members in [3, 5] {
         let mut world = busy(1, members);
         let mut random = Random::of(1, Concern::Faults, 1);
-        let (leader, unknown) = (world.laws.last_leader(), world.history.unknown);
+        let (leader, unknown) = (world.invariants.last_leader(), world.history.unknown);
         for restart in 0..40 {
             assert!(world.restart_proxy(PROXY_DOWN_US));
             let writes = world.history.writes;
             world.run_until(world.now_us + random.between(1_000_000, 2_000_000));
-            assert_eq!(world.laws.last_leader(), leader, "restart {restart} of {members} members");
+            assert_eq!(
+                world.invariants.last_leader(),
+                leader,
+                "restart {restart} of {members} members"
+            );
             assert!(world.history.writes > writes, "no write after restart {restart}");
         }
         world.clients_stop = true;
         world.run_until(world.now_us + 10_000_000);
-        world.demand(world.find_open_call(true));
+        world.require(world.find_open_call(true));
         assert_eq!(world.history.unknown, unknown, "calls have failed");
         for failure in ["requests refused", "requests timed out"] {
             assert_eq!(world.counts.get(failure), None, "{failure}");
@@ -60,10 +64,10 @@ fn a_crashed_leader_is_replaced_fast_between_proxy_restarts() {
         for crash in 0..10 {
             world.restart_proxy(PROXY_DOWN_US);
             world.run_until(world.now_us + 1_500_000);
-            let (term, leader) = world.laws.last_leader().expect("a leader");
+            let (term, leader) = world.invariants.last_leader().expect("a leader");
             world.stop(leader);
             world.run_until(world.now_us + FAILOVER_US);
-            let is_replaced = world.laws.last_leader().is_some_and(|(later, _)| later > term);
+            let is_replaced = world.invariants.last_leader().is_some_and(|(later, _)| later > term);
             assert!(is_replaced, "crash {crash} of {members} members: {}", world.describe());
             world.start(leader);
             world.run_until(world.now_us + 1_500_000);
@@ -75,7 +79,7 @@ fn a_crashed_leader_is_replaced_fast_between_proxy_restarts() {
 fn a_crashed_leader_is_replaced_fast_just_after_a_follower_has_restarted() {
     let mut world = busy(3, 3);
     for crash in 0..10 {
-        let (term, leader) = world.laws.last_leader().expect("a leader");
+        let (term, leader) = world.invariants.last_leader().expect("a leader");
         let follower = world.member_ids().into_iter().find(|id| *id != leader).expect("a follower");
         world.stop(follower);
         // Meanwhile the backoff for dialling the follower grows.
@@ -84,7 +88,7 @@ fn a_crashed_leader_is_replaced_fast_just_after_a_follower_has_restarted() {
         world.run_until(world.now_us + 150_000);
         world.stop(leader);
         world.run_until(world.now_us + FAILOVER_US);
-        let is_replaced = world.laws.last_leader().is_some_and(|(later, _)| later > term);
+        let is_replaced = world.invariants.last_leader().is_some_and(|(later, _)| later > term);
         assert!(is_replaced, "crash {crash}: {}", world.describe());
         world.start(leader);
         world.run_until(world.now_us + 1_500_000);

@@ -4,7 +4,7 @@
 /// What a sequence of random numbers is for.
 #[derive(Clone, Copy)]
 pub enum Concern {
-    Odds,
+    Params,
     Network,
     Disks,
     Crashes,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use ringd::raft::Mark;
 
 use crate::disasters::Disaster;
-use crate::odds::Fault;
+use crate::params::Fault;
 use crate::world::World;
 
 /// Raft coverage marks that correct ringd members never reach. The etcd API cannot request a joint configuration, and a
@@ -53,8 +53,8 @@ impl Report {
             *sum += count;
         }
         for (what, count) in [
-            ("entries committed", world.truth.committed()),
-            ("elections", world.laws.elections),
+            ("entries committed", world.committed_history.committed()),
+            ("elections", world.invariants.elections),
             ("writes answered", world.history.writes),
             ("reads answered", world.history.reads),
             ("answers that are errors", world.history.refused),

@@ -3,7 +3,7 @@
 use std::str::FromStr;
 use std::time::Instant;
 
-use crate::odds::Odds;
+use crate::params::Params;
 use crate::report::Report;
 use crate::world::World;
 
@@ -55,16 +55,16 @@ impl Drop for Running {
 }
 
 fn run(seed: u64) -> World {
-    let mut running = Running(World::new(seed, Odds::of(seed, faulty_us(seed))));
+    let mut running = Running(World::new(seed, Params::of(seed, faulty_us(seed))));
     running.0.run();
     let Running(world) = &mut running;
-    std::mem::replace(world, World::new(seed, Odds::of(seed, 0)))
+    std::mem::replace(world, World::new(seed, Params::of(seed, 0)))
 }
 
 /// Runs a seed without printing a trace on failure, for callers that expect it to fail.
 #[cfg(feature = "mutants")]
 pub fn run_quietly(seed: u64) {
-    World::new(seed, Odds::of(seed, faulty_us(seed))).run();
+    World::new(seed, Params::of(seed, faulty_us(seed))).run();
 }
 
 #[test]
@@ -73,7 +73,11 @@ fn same_seed_gives_the_same_run() {
         let [first, second] = [run(seed), run(seed)];
         assert_eq!(first.trace.hash, second.trace.hash, "seed {seed}");
         assert_eq!(first.trace.events, second.trace.events, "seed {seed}");
-        assert_eq!(first.truth.digest(), second.truth.digest(), "seed {seed}");
+        assert_eq!(
+            first.committed_history.digest(),
+            second.committed_history.digest(),
+            "seed {seed}"
+        );
     }
     assert_ne!(run(3).trace.hash, run(11).trace.hash);
 }
@@ -101,11 +105,11 @@ fn writes_continue_while_many_log_segments_are_removed() {
 /// Returns a fault-free cluster of three whose clients send a request every few seconds. The load is low because the
 /// in-memory log is checked after every step.
 pub fn quiet(seed: u64, snapshot_count: u64) -> World {
-    World::new(seed, quiet_odds(snapshot_count))
+    World::new(seed, quiet_params(snapshot_count))
 }
 
-pub fn quiet_odds(snapshot_count: u64) -> Odds {
-    Odds {
+pub fn quiet_params(snapshot_count: u64) -> Params {
+    Params {
         members: 3,
         loss: 0,
         repeat: 0,
@@ -127,7 +131,7 @@ pub fn quiet_odds(snapshot_count: u64) -> Odds {
         observers: 0,
         large_from_us: None,
         disaster: None,
-        ..Odds::of(1, 0)
+        ..Params::of(1, 0)
     }
 }
 
@@ -137,7 +141,7 @@ fn member_partitioned_for_an_hour_rejoins_without_disruption() {
     for snapshot_count in [100_000, 30] {
         let mut world = quiet(1, snapshot_count);
         world.run_until(5_000_000);
-        let (term, leader) = world.laws.last_leader().expect("a leader");
+        let (term, leader) = world.invariants.last_leader().expect("a leader");
         let lost = world.member_ids().into_iter().find(|id| *id != leader).expect("three members");
         world.avoided_by_clients = Some(lost);
         for number in 1..=3 {
@@ -158,8 +162,8 @@ fn member_partitioned_for_an_hour_rejoins_without_disruption() {
         world.run_until(world.now_us + 30_000_000);
         assert!(world.history.writes > writes + 60, "{} writes", world.history.writes);
         assert_eq!((failures(&world), world.history.unknown), before, "clients notice");
-        assert_eq!(world.laws.last_leader(), Some((term, leader)));
-        let committed = world.truth.committed();
+        assert_eq!(world.invariants.last_leader(), Some((term, leader)));
+        let committed = world.committed_history.committed();
         for member in world.members.values() {
             let node = member.process.as_ref().expect("nobody ends").server.node();
             assert_eq!(node.raft().term().0, term, "member {}", member.id);
@@ -176,7 +180,7 @@ fn one_seed() {
     let started = Instant::now();
     let mut report = Report::default();
     let world = run(seed);
-    println!("{:?}", world.odds);
+    println!("{:?}", world.params);
     report.add(&world);
     report.print(started.elapsed());
 }

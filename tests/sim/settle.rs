@@ -5,10 +5,10 @@
 //! - After a simultaneous crash of all members, no acknowledged write is lost.
 
 use crate::client::Client;
+use crate::committed::Check;
 use crate::contender::Conduct;
 use crate::member::ELECTION_MS;
 use crate::random::{Concern, Random};
-use crate::truth::Check;
 use crate::world::{Event, World};
 
 /// Time limit for the first successful write after healing: ten election timeouts.
@@ -23,26 +23,26 @@ const LEASES_END_US: u64 = 2 * 6_000_000;
 impl World {
     /// Runs the whole simulation: faults, healing and the final checks. Returns the simulated time.
     pub fn run(&mut self) -> u64 {
-        self.run_until(self.odds.faulty_us);
+        self.run_until(self.params.faulty_us);
         self.heal();
         let healed_us = self.now_us;
         // Add a probe, because the other clients may be busy or waiting for lost responses.
         let number = self.clients.len() as u64 + 1;
         let random = Random::of(self.seed, Concern::Clients, number);
-        self.clients.push(Client::probe(number, random, &self.odds));
+        self.clients.push(Client::probe(number, random, &self.params));
         self.expect_progress("after healing");
         // Give the requests from before the healing time to end.
         self.run_until(self.now_us + 2_000_000);
         self.retire_removed();
         self.expect_locks(healed_us);
         self.clients_stop = true;
-        self.run_until(self.now_us + self.odds.client_timeout_us + LEASES_END_US);
+        self.run_until(self.now_us + self.params.client_timeout_us + LEASES_END_US);
         self.expect_converged();
         self.crash_everybody();
         self.clients_stop = false;
         self.expect_progress("after a crash of all members");
         self.clients_stop = true;
-        self.run_until(self.now_us + self.odds.client_timeout_us + LEASES_END_US);
+        self.run_until(self.now_us + self.params.client_timeout_us + LEASES_END_US);
         self.expect_converged();
         for id in self.member_ids() {
             self.collect_marks(id);
@@ -54,7 +54,7 @@ impl World {
     /// running, because they may still join.
     fn retire_removed(&mut self) {
         for id in self.member_ids() {
-            if self.truth.model.removed.contains(&id) {
+            if self.committed_history.model.removed.contains(&id) {
                 self.retire(id);
             }
         }
@@ -67,7 +67,7 @@ impl World {
             self.run_until(self.now_us + 50_000);
             self.retire_removed();
         }
-        self.demand(check(self));
+        self.require(check(self));
     }
 
     fn heal(&mut self) {
@@ -92,10 +92,10 @@ impl World {
         }
         // Restore normal disk and network latencies. A log that writes one record at a time needs a fast disk to keep
         // up with the clients.
-        let write_us_max = if self.odds.batch_bytes == 1 { 4_000 } else { 20_000 };
-        self.odds.log_write_us.1 = self.odds.log_write_us.1.min(write_us_max);
-        self.odds.log_write_us.0 = self.odds.log_write_us.0.min(self.odds.log_write_us.1);
-        self.odds.delay_us = (self.odds.delay_us.0, self.odds.delay_us.1.min(20_000));
+        let write_us_max = if self.params.batch_bytes == 1 { 4_000 } else { 20_000 };
+        self.params.log_write_us.1 = self.params.log_write_us.1.min(write_us_max);
+        self.params.log_write_us.0 = self.params.log_write_us.0.min(self.params.log_write_us.1);
+        self.params.delay_us = (self.params.delay_us.0, self.params.delay_us.1.min(20_000));
     }
 
     fn expect_progress(&mut self, when: &str) {
@@ -119,7 +119,7 @@ impl World {
     /// Stops all processes that were removed or never joined. By now no join is in progress.
     fn retire_non_members(&mut self) {
         for id in self.member_ids() {
-            if !self.truth.model.members.contains_key(&id) {
+            if !self.committed_history.model.members.contains_key(&id) {
                 self.retire(id);
             }
         }
@@ -144,7 +144,7 @@ impl World {
             let members = world.members.values().filter(|member| member.must_catch_up());
             let processes = members.filter_map(|member| member.process.as_ref());
             let applied = processes.map(|process| process.server.node().applier.applied_index());
-            applied.map(|applied| world.truth.committed().saturating_sub(applied)).sum()
+            applied.map(|applied| world.committed_history.committed().saturating_sub(applied)).sum()
         };
         let mut before = u64::MAX;
         while (1..before).contains(&lag(self)) {
@@ -157,7 +157,7 @@ impl World {
     fn find_waiting_watcher(&self) -> Check {
         for client in &self.clients {
             for watching in client.watches.iter().filter(|watching| watching.is_wanted) {
-                watching.watch.is_complete(&self.truth.model).map_err(|error| {
+                watching.watch.is_complete(&self.committed_history.model).map_err(|error| {
                     format!("client {} on {:?}: {error}", client.number, client.conn)
                 })?;
             }
@@ -172,20 +172,20 @@ impl World {
         self.wait_for_readers();
         self.retire_non_members();
         self.expect_rejected_not_committed();
-        let wanted: Vec<u64> = self.truth.model.members.keys().copied().collect();
+        let wanted: Vec<u64> = self.committed_history.model.members.keys().copied().collect();
         assert_eq!(
             self.member_ids(),
             wanted,
             "seed {}: running members differ from the membership",
             self.seed
         );
-        let committed = self.truth.committed();
+        let committed = self.committed_history.committed();
         let minority = self.check_minority();
-        self.demand(minority.and(self.check_refusals(true)));
+        self.require(minority.and(self.check_refusals(true)));
         for (id, member) in self.members.iter_mut().filter(|(_, member)| member.must_catch_up()) {
             let process = member.process.as_mut().expect("everybody runs");
             let applied = process.server.node().applier.applied_index();
-            let whole = process.compare_all(&self.truth);
+            let whole = process.compare_all(&self.committed_history);
             let sound = process.server.node().applier.store.check().map(drop);
             let seed = self.seed;
             assert_eq!(applied, committed, "seed {seed}: member {id} stays behind");
@@ -202,13 +202,13 @@ impl World {
             self.members.values().filter(|it| it.must_catch_up()).map(digest).collect();
         let are_equal = digests.windows(2).all(|pair| pair[0] == pair[1]);
         assert!(are_equal, "seed {}: the members' states differ: {digests:x?}", self.seed);
-        if self.odds.members > 1 && self.truth.model.level > 1 {
+        if self.params.members > 1 && self.committed_history.model.level > 1 {
             self.count("levels raised");
         }
-        let leases = &self.truth.model.leases;
+        let leases = &self.committed_history.model.leases;
         assert!(leases.is_empty(), "seed {}: leases that never expire: {leases:?}", self.seed);
-        self.demand(self.find_waiting_watcher());
-        self.demand(self.find_open_call(true));
+        self.require(self.find_waiting_watcher());
+        self.require(self.find_open_call(true));
     }
 
     fn crash_everybody(&mut self) {

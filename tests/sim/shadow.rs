@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use ringd::node::{ENTRY, HARD_STATE, SNAPSHOT};
 
-use crate::truth::Logged;
+use crate::committed::Logged;
 
 /// A log record that the checks need.
 #[derive(Clone, Debug)]
@@ -120,7 +120,7 @@ impl Shadow {
         self.written = self.durable.clone();
     }
 
-    /// Records the start of a write. Returns its entries with their index and term, for `Truth::logged`.
+    /// Records the start of a write. Returns its entries with their index and term, for `CommittedHistory::logged`.
     pub fn write(&mut self, op: wal::OpId, records: Vec<Record>) -> Vec<(u64, u64, Logged)> {
         let mut logged = Vec::new();
         for record in &records {

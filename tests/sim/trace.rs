@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use ringd::node::{PeerMessage, SnapshotMessage};
 use ringd::raft::Body;
 
-use crate::odds::Fault;
+use crate::params::Fault;
 use crate::random::Digest;
 
 /// Number of recent events to keep: of all kinds, and of landmarks (client traffic, faults, starts and stops).

@@ -15,23 +15,23 @@ use rustc_hash::FxHashMap;
 
 use crate::calls::{ClientConn, Conn, Sent};
 use crate::client::{Client, Role};
+use crate::committed::{Check, CommittedHistory};
 use crate::contender::Conduct;
 use crate::disasters::{Minority, Restore, Stage};
 use crate::disk::Done;
 use crate::history::{History, OpId};
-use crate::laws::Laws;
+use crate::invariants::RaftInvariants;
 use crate::leases::Leases;
 use crate::locks::Claim;
 use crate::member::{Input, LEASE_TTL_MIN_S, Member, Process};
 use crate::net::{Net, SocketId};
-use crate::odds::{Fault, Odds};
+use crate::params::{Fault, Params};
 use crate::proposals::Proposals;
 use crate::random::{Concern, Random};
 use crate::shadow::Record;
 use crate::table::Table;
-use crate::threads::Mail;
 use crate::trace::{Trace, What};
-use crate::truth::{Check, Truth};
+use crate::workers::Mail;
 
 /// Interval at which an operation on a stalled disk checks whether the stall has ended.
 pub const STALL_LOOK_US: u64 = 100_000;
@@ -97,7 +97,7 @@ impl Ord for Planned {
 
 pub struct World {
     pub seed: u64,
-    pub odds: Odds,
+    pub params: Params,
     pub now_us: u64,
     plan: BinaryHeap<Reverse<Planned>>,
     planned: u64,
@@ -109,9 +109,9 @@ pub struct World {
     pub net: Net,
     /// A member to which no client connects.
     pub avoided_by_clients: Option<u64>,
-    pub truth: Truth,
+    pub committed_history: CommittedHistory,
     pub history: History,
-    pub laws: Laws,
+    pub invariants: RaftInvariants,
     pub minority: Option<Minority>,
     pub restore: Option<Restore>,
     pub leases: Leases,
@@ -139,11 +139,11 @@ pub struct World {
 }
 
 impl World {
-    pub fn new(seed: u64, odds: Odds) -> World {
+    pub fn new(seed: u64, params: Params) -> World {
         let members =
-            (1..=odds.members).map(|id| (id, Member::new(id, seed, &odds, false))).collect();
-        let clients = (1..=odds.clients + odds.lockers + odds.candidates + odds.observers)
-            .map(|number| Client::new(number, Random::of(seed, Concern::Clients, number), &odds))
+            (1..=params.members).map(|id| (id, Member::new(id, seed, &params, false))).collect();
+        let clients = (1..=params.clients + params.lockers + params.candidates + params.observers)
+            .map(|number| Client::new(number, Random::of(seed, Concern::Clients, number), &params))
             .collect();
         let mut world = World {
             seed,
@@ -157,12 +157,12 @@ impl World {
             received_bytes: 0,
             net: Net::default(),
             avoided_by_clients: None,
-            truth: Truth::new(odds.members, LEASE_TTL_MIN_S),
+            committed_history: CommittedHistory::new(params.members, LEASE_TTL_MIN_S),
             history: History::default(),
-            laws: Laws::default(),
+            invariants: RaftInvariants::default(),
             minority: None,
             restore: None,
-            leases: Leases::new(2 * odds.skew_ppm),
+            leases: Leases::new(2 * params.skew_ppm),
             proposals: Proposals::default(),
             claims: Vec::new(),
             conduct: Conduct::Careless,
@@ -180,8 +180,8 @@ impl World {
             wrote_since_us: None,
             new_writes: 0,
             refused_proposals: Vec::new(),
-            next_member: odds.members + 1,
-            odds,
+            next_member: params.members + 1,
+            params,
         };
         for id in world.member_ids() {
             let at_us = world.crashes.below(200_000);
@@ -194,7 +194,7 @@ impl World {
                 world.plan(at_us, number, Event::KeepAlive);
             }
         }
-        let first = world.nemesis.around(world.odds.fault_every_us);
+        let first = world.nemesis.around(world.params.fault_every_us);
         world.plan(first, 0, Event::Fault);
         world.plan(0, 0, Event::Audit);
         world.plan_disaster();
@@ -225,7 +225,7 @@ impl World {
     }
 
     /// Panics with the seed and the simulated time if a check has failed.
-    pub fn demand(&self, check: Check) {
+    pub fn require(&self, check: Check) {
         if let Err(complaint) = check {
             panic!("seed {}, at {:.3} s: {complaint}", self.seed, self.now_us as f64 / 1e6);
         }
@@ -258,7 +258,9 @@ impl World {
             Event::Said(conn, bytes, sent_us) => self.client_receives(conn, bytes, sent_us),
             Event::Audit => {
                 let claims = self.check_claims();
-                self.demand(claims.and(self.find_open_call(false)).and(self.check_refusals(false)));
+                self.require(
+                    claims.and(self.find_open_call(false)).and(self.check_refusals(false)),
+                );
                 self.plan(self.now_us + 1_000_000, 0, Event::Audit);
             }
             Event::Start => self.start(whose),
@@ -290,12 +292,12 @@ impl World {
 
     pub fn start(&mut self, id: u64) {
         let now_us = self.now_us;
-        let Some((member, truth, _)) = self.history_of(id) else { return };
+        let Some((member, committed_history, _)) = self.history_of(id) else { return };
         if member.process.is_some() || member.is_kept_down {
             return;
         }
         let level_before = member.level_max;
-        let check = member.start(now_us, truth);
+        let check = member.start(now_us, committed_history);
         let is_upgraded = member.level_max > level_before;
         let incarnation = member.incarnation;
         let applied = member
@@ -303,13 +305,13 @@ impl World {
             .as_ref()
             .map_or(0, |process| process.server.node().applier.applied_index());
         self.trace.note(self.now_us, id, What::Start { incarnation, applied });
-        self.demand(check);
+        self.require(check);
         self.count("starts");
         self.net.silent.remove(&id);
         if is_upgraded {
             self.count("upgrades");
         }
-        self.check_laws(id);
+        self.check_invariants(id);
         self.plan_turn(id, self.now_us);
     }
 
@@ -320,7 +322,7 @@ impl World {
             return;
         }
         member.stop(&mut self.crashes);
-        self.history_of(id).into_iter().for_each(|(_, _, laws)| laws.stopped(id));
+        self.history_of(id).into_iter().for_each(|(_, _, invariants)| invariants.stopped(id));
         self.trace.note(self.now_us, id, What::Stop);
         self.close_sockets(id);
         self.close_client_conns(id);
@@ -352,7 +354,7 @@ impl World {
 
     /// Queues an input for a member and schedules its next event-loop iteration.
     pub fn input(&mut self, id: u64, input: Input) {
-        let busy_us = match self.odds.turn_us {
+        let busy_us = match self.params.turn_us {
             0 => 0,
             turn_us => self.turns.below(turn_us),
         };
@@ -394,14 +396,14 @@ impl World {
                     let is_log = matches!(done, io::Done::Log(_));
                     server.handle_io(done, now);
                     if is_log {
-                        self.check_laws(id);
+                        self.check_invariants(id);
                     }
                 }
                 Input::Snapshot(op, full) => self.snapshot_answer(id, op, full),
             }
         }
         if self.process(id).server.begin_turn(now_ms) > 0 {
-            self.check_laws(id);
+            self.check_invariants(id);
             self.start_disk_ops(id);
             self.send_messages(id);
         }
@@ -418,11 +420,11 @@ impl World {
             leads: node.raft().is_leader(),
         };
         self.trace.note(now_us, id, what);
-        self.check_laws(id);
+        self.check_invariants(id);
         self.check_appended(id);
         self.tick_transport(id);
         self.send_messages(id);
-        if self.odds.reads_log {
+        if self.params.reads_log {
             self.read_log(id);
         }
         self.start_disk_ops(id);
@@ -437,7 +439,7 @@ impl World {
     /// Applies the commit delay: after responses are sent, the next log write may wait for those clients' next
     /// requests.
     fn hold_write(&mut self, id: u64) {
-        if !self.odds.holds_writes {
+        if !self.params.holds_writes {
             return;
         }
         let now_us = self.now_us;
@@ -457,13 +459,13 @@ impl World {
             Some(StopReason::Removed) => {
                 self.count("members that ended as they were removed");
                 assert!(
-                    self.truth.model.removed.contains(&id),
+                    self.committed_history.model.removed.contains(&id),
                     "seed {}: member {id} ends, and was not removed",
                     self.seed
                 );
                 self.retire(id);
             }
-            Some(reason) => self.demand(Err(format!("member {id}: {reason}"))),
+            Some(reason) => self.require(Err(format!("member {id}: {reason}"))),
         }
     }
 
@@ -475,7 +477,7 @@ impl World {
     /// Asserts that no rejected proposal was committed.
     pub fn expect_rejected_not_committed(&self) {
         for id in &self.refused_proposals {
-            let found = self.truth.index_of(*id);
+            let found = self.committed_history.index_of(*id);
             assert_eq!(found, None, "seed {}: {id:x} was refused, and is committed", self.seed);
         }
     }
@@ -493,11 +495,11 @@ impl World {
         self.plan_turn(id, at_us);
     }
 
-    pub fn check_laws(&mut self, id: u64) {
-        let Some((member, truth, laws)) = self.history_of(id) else { return };
+    pub fn check_invariants(&mut self, id: u64) {
+        let Some((member, committed_history, invariants)) = self.history_of(id) else { return };
         let Some(process) = member.process.as_ref() else { return };
-        let check = laws.after_step(id, process.server.node().raft(), truth);
-        self.demand(check);
+        let check = invariants.after_step(id, process.server.node().raft(), committed_history);
+        self.require(check);
         self.check_leases();
     }
 
@@ -505,30 +507,31 @@ impl World {
         self.recognise_appended(id);
         let process = self.members[&id].process.as_ref().expect("it has a turn");
         let check = self.proposals.after_turn(id, process.server.node().raft(), self.now_us);
-        self.demand(check);
+        self.require(check);
     }
 
     /// Checks the lease grants and revocations that were committed since the last call.
     pub fn check_leases(&mut self) {
-        while let Some(change) = self.truth.lease_changes.pop_front() {
+        while let Some(change) = self.committed_history.lease_changes.pop_front() {
             let by_client = self.proposals.is_of_client(change.proposal);
             let check = self.leases.committed(change, by_client, self.now_us);
-            self.demand(check);
+            self.require(check);
         }
     }
 
     fn check_state(&mut self, id: u64) {
-        let Some((member, truth, _)) = self.history_of(id) else { return };
+        let Some((member, committed_history, _)) = self.history_of(id) else { return };
         let Some(process) = member.process.as_mut() else { return };
-        let check = process.compare(truth).map_err(|error| format!("member {id}: {error}"));
-        self.demand(check);
+        let check =
+            process.compare(committed_history).map_err(|error| format!("member {id}: {error}"));
+        self.require(check);
     }
 
     // Disks.
 
     /// The time as member `id` sees it in its I/O calls.
     pub fn io_time(&mut self, id: u64) -> Now {
-        let us = if self.odds.holds_writes { self.now_us } else { u64::MAX };
+        let us = if self.params.holds_writes { self.now_us } else { u64::MAX };
         Now { ms: self.own_ms(id), us }
     }
 
@@ -538,7 +541,7 @@ impl World {
         let Some(member) = self.members.get_mut(&id) else { return };
         let Some(process) = member.process.as_mut() else { return };
         let mut logged = Vec::new();
-        let log = if self.odds.writes_ahead { Queue::LogAhead } else { Queue::Log };
+        let log = if self.params.writes_ahead { Queue::LogAhead } else { Queue::Log };
         let queues = [log, Queue::Store, Queue::Snapshot, Queue::PageLoad];
         process.server.drive(&queues, now, |work| {
             if let Work::Log(op_id, op) | Work::LogAhead(op_id, op) = &work
@@ -555,20 +558,20 @@ impl World {
                 }
                 Work::Log(op_id, op) => {
                     member.log_disk.start(op_id, op);
-                    (Event::LogDone(incarnation, op_id), self.odds.log_write_us)
+                    (Event::LogDone(incarnation, op_id), self.params.log_write_us)
                 }
                 Work::Store(op_id, op) => {
                     member.store_disk.start(op_id, op, &mut member.random);
-                    (Event::StoreDone(incarnation, op_id), self.odds.store_op_us)
+                    (Event::StoreDone(incarnation, op_id), self.params.store_op_us)
                 }
                 Work::Snapshot(op) => {
                     if let (SnapshotOp::Store(op_id, op), Some(disk)) = (&op, &mut member.incoming)
                     {
                         disk.start(*op_id, op.clone(), &mut member.random);
                     }
-                    (Event::SnapshotDone(incarnation, op), self.odds.store_op_us)
+                    (Event::SnapshotDone(incarnation, op), self.params.store_op_us)
                 }
-                Work::PageLoad(load) => (Event::Loaded(incarnation, load), self.odds.store_op_us),
+                Work::PageLoad(load) => (Event::Loaded(incarnation, load), self.params.store_op_us),
                 _ => unreachable!("no other queue is polled"),
             };
             events.push((now_us + member.random.between(least, most), event));
@@ -581,11 +584,11 @@ impl World {
         for (index, term, entry) in logged {
             if is_older && entry.is_newer() {
                 let complaint = "gets an entry that its release does not know";
-                self.demand(Err(format!("member {id} {complaint}: {entry:?}")));
+                self.require(Err(format!("member {id} {complaint}: {entry:?}")));
             }
-            let (_, truth, _) = self.history_of(id).expect("it has a turn");
-            let check = truth.logged(index, term, entry);
-            self.demand(check);
+            let (_, committed_history, _) = self.history_of(id).expect("it has a turn");
+            let check = committed_history.logged(index, term, entry);
+            self.require(check);
         }
         self.check_leases();
     }
@@ -599,7 +602,7 @@ impl World {
             return;
         };
         member.log_disk.start(op_id, op);
-        let took_us = member.random.between(self.odds.log_write_us.0, self.odds.log_write_us.1);
+        let took_us = member.random.between(self.params.log_write_us.0, self.params.log_write_us.1);
         let done = Event::LogDone(member.incarnation, op_id);
         self.plan(self.now_us + took_us, id, done);
         self.count("writes of the log that were handed out ahead");
@@ -652,7 +655,7 @@ impl World {
             // A failed operation ends the process, and nothing else may happen.
             self.count("failed operations of a disk");
             self.stop(id);
-            let down_us = self.crashes.around(self.odds.down_us);
+            let down_us = self.crashes.around(self.params.down_us);
             self.plan(now_us + down_us, id, Event::Start);
             return;
         }

@@ -10,7 +10,7 @@ use ringd::proto::etcdserverpb as pb;
 use crate::block_on;
 use crate::client::Client;
 use crate::heap::anonymous_bytes;
-use crate::moving::trio::Trio;
+use crate::migration::trio::Trio;
 use crate::server::{Kind, Server, THREADS, TIMEOUT};
 
 const HEAP_BYTES_MAX: u64 = 400 << 20;

@@ -28,7 +28,7 @@ mod kill;
 mod large;
 mod library;
 mod metrics;
-mod moving;
+mod migration;
 mod peer_floods;
 mod ports;
 mod proc;

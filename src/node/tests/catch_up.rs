@@ -9,7 +9,7 @@ use crate::raft::NodeId;
 /// A three-member cluster with a few megabytes of data.
 fn loaded() -> Net {
     let mut net = Net::of(3);
-    net.members.iter_mut().for_each(|bed| bed.reads_log = true);
+    net.members.iter_mut().for_each(|fixture| fixture.reads_log = true);
     let leader = net.leader();
     for round in 0..40 {
         net.put_now(leader, &format!("state{round}"), &"x".repeat(100_000));
@@ -26,7 +26,7 @@ impl Net {
                 self.put(at, &format!("k{n}"), &"y".repeat(300));
             }
             self.step();
-            self.bed(at).output.outcomes.clear();
+            self.fixture(at).output.outcomes.clear();
         }
     }
 
@@ -44,7 +44,7 @@ impl Net {
         let learner = Member { is_learner: true, ..member(id) };
         assert_eq!(self.change(leader, Change::Add(learner)), Ok(()));
         self.join(id);
-        self.bed(id).reads_log = true;
+        self.fixture(id).reads_log = true;
     }
 }
 
@@ -104,7 +104,7 @@ fn full_disk_releases_segments_kept_for_lagging_members() {
     net.isolate(9);
     net.write_on(leader, 300, 20);
     let held = net.log_bytes(leader);
-    net.bed(leader).disks.log.is_full = true;
+    net.fixture(leader).disks.log.is_full = true;
     let segments = net.node(leader).log.segments().count();
     let mut steps = 0;
     while net.node(leader).log.segments().count() > segments / 2 {
@@ -112,7 +112,7 @@ fn full_disk_releases_segments_kept_for_lagging_members() {
         steps += 1;
         assert!(steps < 100, "{held} bytes are still held");
     }
-    net.bed(leader).disks.log.is_full = false;
+    net.fixture(leader).disks.log.is_full = false;
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn unreadable_log_segment_falls_back_to_another_snapshot() {
     net.write_on(leader, 50, 40);
     let segments: Vec<SegmentId> = net.node(leader).log.segments().map(|s| s.segment).collect();
     for segment in &segments[..segments.len() - 1] {
-        let file = net.bed(leader).disks.log.files.get_mut(segment).unwrap();
+        let file = net.fixture(leader).disks.log.files.get_mut(segment).unwrap();
         file.iter_mut().step_by(1_000).for_each(|byte| *byte ^= 1);
     }
     net.until("it follows", |net| net.node(leader).raft().is_following(NodeId(9)));

@@ -8,10 +8,10 @@ use crate::proto::etcdserverpb::{Compare, DeleteRangeRequest, RequestOp, TxnRequ
 /// Writes directly to each member's store, bypassing Raft: member `odd` gets `wrong`, and the others get `right`. All
 /// stay at the same revision.
 pub(super) fn plant(net: &mut Net, odd: u64, right: (&str, &str), wrong: (&str, &str)) {
-    for bed in &mut net.members {
-        let (key, value) = if bed.id == odd { wrong } else { right };
+    for fixture in &mut net.members {
+        let (key, value) = if fixture.id == odd { wrong } else { right };
         let (key, value) = (key.to_owned().into(), value.to_owned().into());
-        let applier = &mut bed.node().applier;
+        let applier = &mut fixture.node().applier;
         applier
             .mvcc
             .put(&mut applier.store, &PutRequest { key, value, ..Default::default() })

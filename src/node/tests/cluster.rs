@@ -8,7 +8,7 @@ use crate::membership::{Change, Member};
 use crate::raft::NodeId;
 
 pub(super) struct Net {
-    pub members: Vec<Bed>,
+    pub members: Vec<Fixture>,
     in_transit: VecDeque<(NodeId, NodeId, PeerMessage)>,
     /// The (from, to) pairs between which all messages are dropped.
     cut: BTreeSet<(u64, u64)>,
@@ -36,7 +36,7 @@ impl Net {
     /// A cluster of the members 1 to `count`, which have all just been started.
     pub fn of(count: u64) -> Net {
         let cluster = Cluster::restore(1, (1..=count).map(member));
-        let members = (1..=count).map(|id| Bed::stopped(id, cluster.clone(), false)).collect();
+        let members = (1..=count).map(|id| Fixture::stopped(id, cluster.clone(), false)).collect();
         let mut net = Net {
             members,
             in_transit: VecDeque::new(),
@@ -47,7 +47,7 @@ impl Net {
             chunk_offsets: Vec::new(),
             now_ms: 0,
         };
-        net.members.iter_mut().for_each(Bed::start);
+        net.members.iter_mut().for_each(Fixture::start);
         net
     }
 
@@ -61,26 +61,26 @@ impl Net {
         (net, leader, follower)
     }
 
-    pub fn bed(&mut self, id: u64) -> &mut Bed {
-        self.members.iter_mut().find(|bed| bed.id == id).expect("the member exists")
+    pub fn fixture(&mut self, id: u64) -> &mut Fixture {
+        self.members.iter_mut().find(|fixture| fixture.id == id).expect("the member exists")
     }
 
     pub fn node(&mut self, id: u64) -> &mut Node {
-        self.bed(id).node()
+        self.fixture(id).node()
     }
 
     /// Starts a new member with empty disks that joins the cluster.
     pub fn join(&mut self, id: u64) {
         let leader = self.leader();
         let known = self.node(leader).applier.cluster.clone();
-        let mut bed = Bed::stopped(id, known, true);
-        bed.now_ms = self.now_ms;
-        bed.start();
-        self.members.push(bed);
+        let mut fixture = Fixture::stopped(id, known, true);
+        fixture.now_ms = self.now_ms;
+        fixture.start();
+        self.members.push(fixture);
     }
 
     pub fn isolate(&mut self, id: u64) {
-        let others: Vec<u64> = self.members.iter().map(|bed| bed.id).collect();
+        let others: Vec<u64> = self.members.iter().map(|fixture| fixture.id).collect();
         self.cut.extend(others.iter().flat_map(|other| [(id, *other), (*other, id)]));
     }
 
@@ -90,44 +90,44 @@ impl Net {
 
     /// Ends a member's process.
     pub fn stop(&mut self, id: u64) {
-        self.bed(id).node = None;
+        self.fixture(id).node = None;
         self.in_transit.retain(|(from, to, _)| from.0 != id && to.0 != id);
     }
 
     pub fn start(&mut self, id: u64) {
         let now_ms = self.now_ms;
-        let bed = self.bed(id);
-        bed.now_ms = now_ms;
-        bed.start();
+        let fixture = self.fixture(id);
+        fixture.now_ms = now_ms;
+        fixture.start();
     }
 
     /// Runs one event-loop iteration and the disk operations of each member, then delivers all messages.
     pub fn step(&mut self) {
         self.now_ms += 10;
-        for bed in &mut self.members {
-            if bed.node.is_some() {
-                bed.now_ms = self.now_ms - 10;
-                bed.turn();
-                bed.start_log_ops();
-                if bed.disks.log.in_flight.is_none() {
-                    self.slow_until_ms.remove(&bed.id);
+        for fixture in &mut self.members {
+            if fixture.node.is_some() {
+                fixture.now_ms = self.now_ms - 10;
+                fixture.turn();
+                fixture.start_log_ops();
+                if fixture.disks.log.in_flight.is_none() {
+                    self.slow_until_ms.remove(&fixture.id);
                 }
-                let is_busy = self.slow.get(&bed.id).is_some_and(|max_ms| {
+                let is_busy = self.slow.get(&fixture.id).is_some_and(|max_ms| {
                     // Between half of `max_ms` and all of it.
-                    let takes_ms = max_ms * (10 + (self.now_ms / 10 + bed.id) * 7 % 11) / 20;
-                    let until_ms = self.slow_until_ms.entry(bed.id);
+                    let takes_ms = max_ms * (10 + (self.now_ms / 10 + fixture.id) * 7 % 11) / 20;
+                    let until_ms = self.slow_until_ms.entry(fixture.id);
                     *until_ms.or_insert(self.now_ms + takes_ms) > self.now_ms
                 });
-                if !is_busy && !self.stalled.contains(&bed.id) {
-                    bed.finish_log_write();
+                if !is_busy && !self.stalled.contains(&fixture.id) {
+                    fixture.finish_log_write();
                 }
-                bed.store_op();
-                bed.snapshot_op();
-                if bed.reads_log {
-                    bed.read_log();
+                fixture.store_op();
+                fixture.snapshot_op();
+                if fixture.reads_log {
+                    fixture.read_log();
                 }
-                let from = NodeId(bed.id);
-                let messages = bed.output.messages.drain(..);
+                let from = NodeId(fixture.id);
+                let messages = fixture.output.messages.drain(..);
                 self.in_transit.extend(messages.map(|(to, message)| (from, to, message)));
             }
         }
@@ -140,8 +140,8 @@ impl Net {
                 continue;
             }
             let now_ms = self.now_ms;
-            if let Some(bed) = self.members.iter_mut().find(|bed| bed.id == to.0)
-                && let Some(node) = &mut bed.node
+            if let Some(fixture) = self.members.iter_mut().find(|fixture| fixture.id == to.0)
+                && let Some(node) = &mut fixture.node
             {
                 node.receive(from, message, now_ms);
             }
@@ -170,7 +170,8 @@ impl Net {
     }
 
     pub fn find_leader(&self) -> Option<u64> {
-        let running = self.members.iter().filter_map(|bed| Some((bed.id, bed.node.as_ref()?)));
+        let running =
+            self.members.iter().filter_map(|fixture| Some((fixture.id, fixture.node.as_ref()?)));
         let newest = running.clone().map(|(_, node)| node.raft().term()).max()?;
         let mut leaders = running
             .filter(|(_, node)| node.raft().is_leader() && node.raft().term() == newest)
@@ -180,11 +181,11 @@ impl Net {
 
     pub fn follower(&mut self) -> u64 {
         let leader = self.leader();
-        self.members.iter().map(|bed| bed.id).find(|id| *id != leader).expect("not alone")
+        self.members.iter().map(|fixture| fixture.id).find(|id| *id != leader).expect("not alone")
     }
 
     pub fn put(&mut self, at: u64, key: &str, value: &str) -> u64 {
-        self.bed(at).put(key, value)
+        self.fixture(at).put(key, value)
     }
 
     /// Puts, and waits for the outcome.
@@ -198,7 +199,7 @@ impl Net {
         at: u64,
         id: u64,
     ) -> Option<Result<crate::apply::Reply, crate::apply::ApplyError>> {
-        let outcomes = &mut self.bed(at).output.outcomes;
+        let outcomes = &mut self.fixture(at).output.outcomes;
         let place = outcomes.iter().position(|outcome| outcome.id == id)?;
         Some(outcomes.remove(place).result)
     }
@@ -207,7 +208,7 @@ impl Net {
         let id = self.node(at).propose_change(change).map_err(|error| format!("{error:?}"))?;
         let mut result = None;
         self.until("the outcome of a change", |net| {
-            if let Some((_, refusal)) = net.bed(at).output.refusals.iter().find(|r| r.0 == id) {
+            if let Some((_, refusal)) = net.fixture(at).output.refusals.iter().find(|r| r.0 == id) {
                 result = Some(Err(format!("{refusal:?}")));
             } else if let Some(outcome) = net.outcome(at, id) {
                 result = Some(outcome.map(drop).map_err(|error| error.to_string()));
@@ -228,8 +229,8 @@ impl Net {
     pub fn settle(&mut self) {
         self.until("all members are equal", |net| {
             let mut applied = Vec::new();
-            for bed in net.members.iter_mut().filter(|bed| bed.node.is_some()) {
-                let node = bed.node();
+            for fixture in net.members.iter_mut().filter(|fixture| fixture.node.is_some()) {
+                let node = fixture.node();
                 if node.stop_reason().is_none() {
                     applied.push((node.raft().commit_index().0, node.applier.applied_index()));
                 }
@@ -248,8 +249,8 @@ fn put_through_any_member_is_applied_on_all() {
     net.put_now(follower, "b", "2");
     net.settle();
     for id in 1..=3 {
-        assert_eq!(net.bed(id).get("a", 0).as_deref(), Some("1"));
-        assert_eq!(net.bed(id).get("b", 0).as_deref(), Some("2"));
+        assert_eq!(net.fixture(id).get("a", 0).as_deref(), Some("1"));
+        assert_eq!(net.fixture(id).get("b", 0).as_deref(), Some("2"));
         assert_eq!(net.node(id).pending_proposals(), 0);
     }
 }
@@ -263,8 +264,8 @@ fn linearizable_read_on_a_follower_sees_acknowledged_writes() {
         let value = format!("{round}");
         net.put_now(leader, "k", &value);
         let read = net.node(follower).read();
-        net.until("a read", |net| net.bed(follower).output.reads.contains(&read));
-        assert_eq!(net.bed(follower).get("k", 0), Some(value));
+        net.until("a read", |net| net.fixture(follower).output.reads.contains(&read));
+        assert_eq!(net.fixture(follower).get("k", 0), Some(value));
     }
 }
 
@@ -274,14 +275,14 @@ fn put_without_a_leader_waits_for_the_election() {
     let leader = net.leader();
     net.put_now(leader, "k", "old");
     net.stop(leader);
-    let survivor = net.members.iter().map(|bed| bed.id).find(|id| *id != leader).unwrap();
+    let survivor = net.members.iter().map(|fixture| fixture.id).find(|id| *id != leader).unwrap();
     net.until("the loss is noticed", |net| net.node(survivor).raft().leader().is_none());
     let id = net.put(survivor, "k", "new");
     net.until("the outcome", |net| net.outcome(survivor, id).is_some());
-    assert_eq!(net.bed(survivor).get("k", 0).as_deref(), Some("new"));
+    assert_eq!(net.fixture(survivor).get("k", 0).as_deref(), Some("new"));
     net.start(leader);
     net.settle();
-    assert_eq!(net.bed(leader).get("k", 0).as_deref(), Some("new"));
+    assert_eq!(net.fixture(leader).get("k", 0).as_deref(), Some("new"));
 }
 
 #[test]
@@ -292,8 +293,8 @@ fn former_leader_does_not_reject_a_duplicate_of_an_accepted_proposal() {
     net.put(follower, "a", "1");
     // The leader accepts the proposal, a duplicate is still in flight, and no response gets back.
     net.cut.extend([(leader, 1), (leader, 2), (leader, 3)]);
-    net.bed(follower).turn();
-    let sent = &net.bed(follower).output.messages;
+    net.fixture(follower).turn();
+    let sent = &net.fixture(follower).output.messages;
     let proposals = sent.iter().find(|(_, m)| matches!(m, PeerMessage::Propose { .. }));
     let (to, copy) = proposals.cloned().expect("a proposal on its way");
     assert_eq!(to.0, leader);
@@ -301,8 +302,8 @@ fn former_leader_does_not_reject_a_duplicate_of_an_accepted_proposal() {
     net.until("it has stepped down", |net| !net.node(leader).raft().is_leader());
     let now_ms = net.now_ms;
     net.node(leader).receive(NodeId(follower), copy, now_ms);
-    net.bed(leader).turn();
-    let messages = &net.bed(leader).output.messages;
+    net.fixture(leader).turn();
+    let messages = &net.fixture(leader).output.messages;
     let refused = messages.iter().any(|(_, m)| matches!(m, PeerMessage::Refused { .. }));
     assert!(!refused, "the proposal may be in the former leader's log");
 }
@@ -323,7 +324,7 @@ fn proposal_lost_with_its_leader_does_not_stay_pending() {
     }
     net.heal();
     net.settle();
-    assert_eq!(net.bed(leader).get("k", 0), None);
+    assert_eq!(net.fixture(leader).get("k", 0), None);
 }
 
 #[test]
@@ -340,7 +341,7 @@ fn partitioned_follower_rejoins_without_an_election() {
     net.heal();
     net.settle();
     assert_eq!(net.node(leader).raft().term(), term);
-    assert!(net.bed(follower).get("k59", 0).is_some());
+    assert!(net.fixture(follower).get("k59", 0).is_some());
 }
 
 #[test]
@@ -355,7 +356,7 @@ fn acknowledged_writes_survive_a_full_cluster_restart() {
         (1..=3).for_each(|id| net.start(id));
         let follower = net.follower();
         net.settle();
-        assert!(net.bed(follower).get(&format!("k{round}"), 0).is_some());
+        assert!(net.fixture(follower).get(&format!("k{round}"), 0).is_some());
     }
 }
 
@@ -404,8 +405,8 @@ fn lagging_member_catches_up_by_snapshot_and_then_by_log() {
     net.until("a snapshot", |net| net.node(follower).snapshot_counts().received == 1);
     net.settle();
     assert_eq!(net.node(follower).metadata().member_id, follower);
-    let text = net.bed(leader).get("k7", 0);
-    assert!(text.is_some() && net.bed(follower).get("k7", 0) == text);
+    let text = net.fixture(leader).get("k7", 0);
+    assert!(text.is_some() && net.fixture(follower).get("k7", 0) == text);
     // The snapshot and the later entries survive a restart.
     net.put_now(follower, "after", "v");
     net.settle();
@@ -413,7 +414,7 @@ fn lagging_member_catches_up_by_snapshot_and_then_by_log() {
     net.start(follower);
     net.settle();
     assert_eq!(net.node(follower).snapshot_counts().received, 0, "no second snapshot");
-    assert_eq!(net.bed(follower).get("after", 0).as_deref(), Some("v"));
+    assert_eq!(net.fixture(follower).get("after", 0).as_deref(), Some("v"));
     assert_eq!(net.node(leader).snapshot_counts().sent, 1);
     let by_member = net.node(leader).snapshot_counts_by_member();
     assert_eq!(by_member[&NodeId(follower)].sent, 1);
@@ -436,7 +437,7 @@ fn install_snapshot_with(snapshot_dirty_bytes: u64) {
         net.put_now(leader, &format!("k{}", round % 50), &"x".repeat(bytes));
     }
     net.stop(follower);
-    net.bed(follower).snapshot_dirty_bytes = snapshot_dirty_bytes;
+    net.fixture(follower).snapshot_dirty_bytes = snapshot_dirty_bytes;
     net.start(follower);
     // Corruption of the old store must not be attributed to the new one.
     let page = crate::store::PageId(5);
@@ -455,7 +456,7 @@ fn install_snapshot_with(snapshot_dirty_bytes: u64) {
 #[test]
 fn undecodable_entries_are_not_appended() {
     let (mut net, leader, follower) = Net::with_value("before", "v");
-    let now_ms = net.bed(follower).now_ms;
+    let now_ms = net.fixture(follower).now_ms;
     let node = net.node(follower);
     let (prev, term) = (node.raft().last_index(), node.raft().term());
     let prev = raft::LogPosition { index: prev, term: node.raft().term_at(prev).unwrap() };
@@ -529,12 +530,12 @@ fn crash_while_receiving_a_snapshot_leaves_the_old_or_the_new_store() {
         let is_between = (50..=200).contains(&applied);
         assert!(!is_between, "step {step}: neither the old nor the new state");
         let restart_ms = net.now_ms;
-        net.until("catch-up", |net| net.bed(follower).get("k49", 0).is_some());
+        net.until("catch-up", |net| net.fixture(follower).get("k49", 0).is_some());
         let took_ms = net.now_ms - restart_ms;
         assert!(took_ms < limits::SNAPSHOT_IDLE_TIMEOUT_MS / 4, "step {step}: waited {took_ms} ms");
         net.settle();
-        assert!(net.bed(follower).get("before", 0).is_some(), "step {step}");
-        assert!(net.bed(follower).get("k49", 0).is_some(), "step {step}");
+        assert!(net.fixture(follower).get("before", 0).is_some(), "step {step}");
+        assert!(net.fixture(follower).get("k49", 0).is_some(), "step {step}");
     }
     assert!(crashes > 5, "only {crashes} steps");
 }
@@ -553,7 +554,7 @@ fn new_learner_catches_up_and_is_promoted() {
     assert_eq!(net.change(leader, Change::Promote(9)), Err("LearnerNotReady".to_owned()));
     net.join(9);
     net.settle();
-    assert_eq!(net.bed(9).get("k", 0).as_deref(), Some("v"));
+    assert_eq!(net.fixture(9).get("k", 0).as_deref(), Some("v"));
     assert!(net.node(9).is_learner());
     // Let the leader learn that the learner has caught up.
     net.run(300);
@@ -589,7 +590,7 @@ fn membership_changes_survive_restarts() {
             net.until("it has published its name", |net| net.node(id).is_ready());
         }
         net.settle();
-        let running: Vec<u64> = net.members.iter().map(|bed| bed.id).collect();
+        let running: Vec<u64> = net.members.iter().map(|fixture| fixture.id).collect();
         for id in running {
             if net.node(id).stop_reason().is_some() {
                 continue;
@@ -614,7 +615,7 @@ fn removed_leader_hands_over_leadership_and_stops() {
     assert_eq!(net.change(leader, Change::Remove(leader)), Ok(()));
     net.until("the end", |net| net.node(leader).stop_reason() == Some(StopReason::Removed));
     net.stop(leader);
-    net.members.retain(|bed| bed.id != leader);
+    net.members.retain(|fixture| fixture.id != leader);
     let next = net.leader();
     net.put_now(next, "k", "v");
 }
@@ -634,8 +635,9 @@ fn one_of_two_is_removed(is_leader: bool, steps: usize, crashes: [bool; 2]) {
     net.node(leader).propose_change(Change::Remove(removed)).unwrap();
     let step = |net: &mut Net| {
         net.step();
-        let bed = net.bed(removed);
-        if bed.node.as_ref().is_some_and(|node| node.stop_reason() == Some(StopReason::Removed)) {
+        let fixture = net.fixture(removed);
+        if fixture.node.as_ref().is_some_and(|node| node.stop_reason() == Some(StopReason::Removed))
+        {
             net.stop(removed);
             return true;
         }
@@ -652,7 +654,7 @@ fn one_of_two_is_removed(is_leader: bool, steps: usize, crashes: [bool; 2]) {
     }
     for id in crashed.iter().copied() {
         net.stop(id);
-        net.bed(id).disks.log.in_flight = None;
+        net.fixture(id).disks.log.in_flight = None;
     }
     net.stalled.clear();
     for _ in 0..30 {
@@ -783,23 +785,23 @@ impl Net {
     /// Like `step`, but messages are randomly lost, duplicated and delayed, and disks are slow.
     fn faulty_step(&mut self, random: &mut Random) {
         self.now_ms += 10;
-        for bed in &mut self.members {
-            bed.now_ms = self.now_ms - 10;
-            if bed.node.is_none() {
+        for fixture in &mut self.members {
+            fixture.now_ms = self.now_ms - 10;
+            if fixture.node.is_none() {
                 continue;
             }
-            bed.turn();
-            bed.start_log_ops();
+            fixture.turn();
+            fixture.start_log_ops();
             if random.below(3) > 0 {
-                bed.finish_log_write();
+                fixture.finish_log_write();
             }
-            (0..random.below(3)).for_each(|_| bed.store_op());
-            bed.snapshot_op();
-            if bed.reads_log && random.below(2) == 0 {
-                bed.read_log();
+            (0..random.below(3)).for_each(|_| fixture.store_op());
+            fixture.snapshot_op();
+            if fixture.reads_log && random.below(2) == 0 {
+                fixture.read_log();
             }
-            let from = NodeId(bed.id);
-            let messages = bed.output.messages.drain(..);
+            let from = NodeId(fixture.id);
+            let messages = fixture.output.messages.drain(..);
             self.in_transit.extend(messages.map(|(to, message)| (from, to, message)));
         }
         for (from, to, message) in std::mem::take(&mut self.in_transit) {
@@ -814,8 +816,8 @@ impl Net {
                 _ => {}
             }
             let now_ms = self.now_ms;
-            if let Some(bed) = self.members.iter_mut().find(|bed| bed.id == to.0)
-                && let Some(node) = &mut bed.node
+            if let Some(fixture) = self.members.iter_mut().find(|fixture| fixture.id == to.0)
+                && let Some(node) = &mut fixture.node
             {
                 node.receive(from, message, now_ms);
             }
@@ -825,9 +827,9 @@ impl Net {
     fn crash(&mut self, id: u64, random: &mut Random) {
         self.in_transit.retain(|(from, to, _)| from.0 != id && to.0 != id);
         let now_ms = self.now_ms;
-        let bed = self.bed(id);
-        bed.now_ms = now_ms;
-        bed.crash(random);
+        let fixture = self.fixture(id);
+        fixture.now_ms = now_ms;
+        fixture.crash(random);
     }
 }
 
@@ -837,9 +839,9 @@ fn acknowledged_writes_survive_random_crashes_and_network_faults() {
     for seed in 0..12 {
         let mut random = Random(seed * 77 + 5);
         let mut net = Net::of(3);
-        for bed in &mut net.members {
-            bed.log_kept = (20, 10);
-            bed.reads_log = seed % 2 == 0;
+        for fixture in &mut net.members {
+            fixture.log_kept = (20, 10);
+            fixture.reads_log = seed % 2 == 0;
         }
         net.leader();
         let mut open: Vec<(u64, u64, String, String)> = Vec::new();
@@ -850,7 +852,7 @@ fn acknowledged_writes_survive_random_crashes_and_network_faults() {
                 0..=60 => {
                     let at = 1 + random.below(3);
                     let (key, value) = (format!("k{}", random.below(9)), format!("{seed} {step}"));
-                    if net.bed(at).node.is_some() && net.node(at).pending_proposals() < 50 {
+                    if net.fixture(at).node.is_some() && net.node(at).pending_proposals() < 50 {
                         let id = net.put(at, &key, &value);
                         open.push((at, id, key, value));
                     }
@@ -874,7 +876,7 @@ fn acknowledged_writes_survive_random_crashes_and_network_faults() {
                 _ => {}
             }
             for at in 1..=3 {
-                for outcome in std::mem::take(&mut net.bed(at).output.outcomes) {
+                for outcome in std::mem::take(&mut net.fixture(at).output.outcomes) {
                     let place = open.iter().position(|(a, id, ..)| (*a, *id) == (at, outcome.id));
                     if let Some(place) = place {
                         let (_, _, key, value) = open.swap_remove(place);
@@ -897,11 +899,11 @@ fn acknowledged_writes_survive_random_crashes_and_network_faults() {
         let digests: Vec<u64> = (1..=3).map(|id| net.node(id).applier.digest().unwrap()).collect();
         assert!(digests.iter().all(|digest| *digest == digests[0]), "seed {seed}: {digests:x?}");
         // No put has taken effect twice, whether it was acknowledged or not.
-        let values = net.bed(2).history();
+        let values = net.fixture(2).history();
         let distinct: BTreeSet<&String> = values.iter().collect();
         assert_eq!(distinct.len(), values.len(), "seed {seed}");
         for (key, value, revision) in &acknowledged {
-            let found = net.bed(2).get(key, *revision);
+            let found = net.fixture(2).get(key, *revision);
             assert_eq!(found.as_ref(), Some(value), "seed {seed}, revision {revision}");
         }
         done += acknowledged.len();

@@ -3,7 +3,7 @@
 use prost::Message;
 
 use super::super::*;
-use super::bed::Bed;
+use super::fixture::Fixture;
 use crate::proto::etcdserverpb::{
     CompactionRequest, PutRequest, RequestOp, TxnRequest, request_op,
 };
@@ -23,22 +23,22 @@ fn rewrite(number: usize) -> Vec<u8> {
 
 /// Runs a write load with regular compactions. Returns the number of stored changes before each compaction.
 fn history(txns_per_turn: usize) -> Vec<u64> {
-    let mut bed = Bed::new();
-    bed.settle();
+    let mut fixture = Fixture::new();
+    fixture.settle();
     let mut sizes = Vec::new();
     for turn in 1..=200 {
         for number in 0..txns_per_turn {
-            bed.node().propose(Kind::Txn, &rewrite(number)).unwrap();
+            fixture.node().propose(Kind::Txn, &rewrite(number)).unwrap();
         }
         if turn % 20 == 0 {
-            let revision = bed.node().applier.mvcc.current_revision();
+            let revision = fixture.node().applier.mvcc.current_revision();
             let request = CompactionRequest { revision, physical: false };
-            bed.node().propose(Kind::Compaction, &request.encode_to_vec()).unwrap();
-            sizes.push(bed.node().applier.store.view().entries(Tree(1)));
+            fixture.node().propose(Kind::Compaction, &request.encode_to_vec()).unwrap();
+            sizes.push(fixture.node().applier.store.view().entries(Tree(1)));
         }
-        bed.turn();
-        bed.start_log_ops();
-        bed.finish_log_write();
+        fixture.turn();
+        fixture.start_log_ops();
+        fixture.finish_log_write();
     }
     sizes
 }

@@ -8,7 +8,7 @@ use super::*;
 /// A cluster whose members can read their log segments.
 fn cluster(members: u64) -> Net {
     let mut net = Net::of(members);
-    net.members.iter_mut().for_each(|bed| bed.reads_log = true);
+    net.members.iter_mut().for_each(|fixture| fixture.reads_log = true);
     net.settle();
     net
 }
@@ -130,13 +130,13 @@ fn full_disk_drops_held_segments_and_reports_compacted() {
     let (consumer, after) = follow(&mut net, 1);
     write(&mut net, 400, 20_000);
     let held = segments(&mut net, 1);
-    net.bed(1).disks.log.is_full = true;
+    net.fixture(1).disks.log.is_full = true;
     for number in 0..100 {
         net.put(1, &format!("more{number}"), &"v".repeat(20_000));
         net.step();
     }
     assert!(net.node(1).log.segments().count() < held / 2, "{held} segments are still held");
-    net.bed(1).disks.log.is_full = false;
+    net.fixture(1).disks.log.is_full = false;
     net.settle();
     assert_eq!(read_all(&mut net, 1, consumer, after), Err(Compacted));
 }
@@ -145,7 +145,7 @@ fn full_disk_drops_held_segments_and_reports_compacted() {
 fn installed_snapshot_reports_compacted() {
     let mut net = Net::of(3);
     let follower = net.follower();
-    net.bed(follower).reads_log = true;
+    net.fixture(follower).reads_log = true;
     net.settle();
     let (consumer, after) = follow(&mut net, follower);
     net.isolate(follower);

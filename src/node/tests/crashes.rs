@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 
 use super::super::*;
 use super::Random;
-use super::bed::Bed;
+use super::fixture::Fixture;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use prost::Message;
 use simdisk::{self as disk, Fault, FileId, Loss};
@@ -32,7 +32,7 @@ enum Request {
 type State = BTreeMap<String, String>;
 
 struct Run {
-    bed: Bed,
+    fixture: Fixture,
     random: Random,
     /// The proposed requests that may have been applied, in log order.
     requests: Vec<(u64, Request)>,
@@ -48,11 +48,11 @@ struct Run {
 
 impl Run {
     fn new(seed: u64) -> Run {
-        let mut bed = Bed::with_segments(64 << 10);
-        bed.random = Random(seed + 1000);
-        bed.replay_dirty_bytes = REPLAY_BYTES;
+        let mut fixture = Fixture::with_segments(64 << 10);
+        fixture.random = Random(seed + 1000);
+        fixture.replay_dirty_bytes = REPLAY_BYTES;
         Run {
-            bed,
+            fixture,
             random: Random(seed),
             requests: Vec::new(),
             proposed: 0,
@@ -64,32 +64,32 @@ impl Run {
     }
 
     fn is_done(&self) -> bool {
-        self.proposed >= REQUESTS && self.bed.disk.is_idle()
+        self.proposed >= REQUESTS && self.fixture.disk.is_idle()
     }
 
     /// Performs one random action.
     fn step(&mut self) {
         match self.random.below(16) {
-            0 | 1 if self.proposed < REQUESTS && self.bed.node().is_ready() => {
+            0 | 1 if self.proposed < REQUESTS && self.fixture.node().is_ready() => {
                 self.propose_random_request()
             }
             2 if self.random.below(8) == 0 => {
-                self.bed.node().start_defragment();
+                self.fixture.node().start_defragment();
             }
             // Advance the clock to trigger a periodic checkpoint.
-            3 if self.random.below(10) == 0 => self.bed.now_ms += 11_000,
-            0..=6 => self.bed.turn(),
+            3 if self.random.below(10) == 0 => self.fixture.now_ms += 11_000,
+            0..=6 => self.fixture.turn(),
             7..=9 => {
-                self.bed.begin_log_op();
+                self.fixture.begin_log_op();
             }
             10 | 11 => {
-                self.bed.begin_store_op();
+                self.fixture.begin_store_op();
             }
             _ => {
-                let busy = self.bed.disk.outstanding().len();
+                let busy = self.fixture.disk.outstanding().len();
                 if busy > 0 {
                     let nth = self.random.below(busy as u64) as usize;
-                    self.bed.end_op(nth);
+                    self.fixture.end_op(nth);
                 }
             }
         }
@@ -106,7 +106,7 @@ impl Run {
                 (Kind::DeleteRange, message.encode_to_vec(), Request::Delete(key))
             }
             2 => {
-                let current = self.bed.node().applier.mvcc.current_revision();
+                let current = self.fixture.node().applier.mvcc.current_revision();
                 let revision = current - self.random.below(5).min(current as u64 - 1) as i64;
                 let message = CompactionRequest { revision, physical: false };
                 (Kind::Compaction, message.encode_to_vec(), Request::Compact(revision))
@@ -121,14 +121,14 @@ impl Run {
             }
         };
         // A full disk or a full log may make the proposal fail.
-        if let Ok(id) = self.bed.node().propose(kind, &bytes) {
+        if let Ok(id) = self.fixture.node().propose(kind, &bytes) {
             self.requests.push((id, request));
         }
     }
 
     /// Records the acknowledged requests.
     fn record_outcomes(&mut self) {
-        for outcome in std::mem::take(&mut self.bed.output.outcomes) {
+        for outcome in std::mem::take(&mut self.fixture.output.outcomes) {
             let request = self.requests.iter().find(|(id, _)| *id == outcome.id);
             // Skip the member's own proposals, which raise NOSPACE.
             let Some((_, request)) = request.cloned() else { continue };
@@ -154,7 +154,7 @@ impl Run {
     /// Checks that the store is consistent, contains all acknowledged writes, and equals the result of a prefix of the
     /// requests.
     fn check(&mut self) {
-        let applier = &self.bed.node().applier;
+        let applier = &self.fixture.node().applier;
         applier.store.check().unwrap();
         let current = applier.mvcc.current_revision();
         let compacted = applier.mvcc.compact_revision();
@@ -172,14 +172,18 @@ impl Run {
             let state = self.model_state_at(current);
             for key in 0..KEYS {
                 let key = format!("key-{key}");
-                let found = self.bed.get(&key, 0);
+                let found = self.fixture.get(&key, 0);
                 assert_eq!(found.as_ref(), state.get(&key), "{key} at {current}");
             }
-            assert_eq!(self.bed.node().applier.key_count().unwrap(), state.len() as u64);
+            assert_eq!(self.fixture.node().applier.key_count().unwrap(), state.len() as u64);
         }
         for (key, value, revision) in &self.acknowledged {
             if *revision >= compacted {
-                assert_eq!(self.bed.get(key, *revision), *value, "{key} at revision {revision}");
+                assert_eq!(
+                    self.fixture.get(key, *revision),
+                    *value,
+                    "{key} at revision {revision}"
+                );
             }
         }
     }
@@ -213,15 +217,15 @@ impl Run {
 
     fn settle(&mut self) {
         for _ in 0..1000 {
-            self.bed.turn();
-            let busy = self.bed.begin_log_op() | self.bed.begin_store_op();
-            self.bed.end_ops(|_| true);
-            if !busy && self.bed.node().is_ready() {
+            self.fixture.turn();
+            let busy = self.fixture.begin_log_op() | self.fixture.begin_store_op();
+            self.fixture.end_ops(|_| true);
+            if !busy && self.fixture.node().is_ready() {
                 break;
             }
         }
         self.record_outcomes();
-        assert!(self.bed.node().is_ready(), "the member is not ready");
+        assert!(self.fixture.node().is_ready(), "the member is not ready");
     }
 
     /// After a restart: checks the recovered state, runs more requests, then crashes and checks again.
@@ -233,7 +237,7 @@ impl Run {
         }
         self.settle();
         self.check();
-        self.bed.crash_with(Loss::All);
+        self.fixture.crash_with(Loss::All);
         self.settle();
         self.check();
     }
@@ -257,9 +261,9 @@ fn length_of_run(seed: u64) -> (u64, u64) {
     let mut checkpoints = BTreeSet::new();
     while !run.is_done() {
         run.step();
-        grown |= run.bed.disk.outstanding().any(|(_, op)| matches!(op, disk::Op::Grow { .. }));
-        cut |= run.bed.disk.outstanding().any(|(_, op)| matches!(op, disk::Op::Remove { .. }));
-        checkpoints.insert(run.bed.node().applier.store.durable_mark());
+        grown |= run.fixture.disk.outstanding().any(|(_, op)| matches!(op, disk::Op::Grow { .. }));
+        cut |= run.fixture.disk.outstanding().any(|(_, op)| matches!(op, disk::Op::Remove { .. }));
+        checkpoints.insert(run.fixture.node().applier.store.durable_mark());
     }
     assert!(
         cut && grown && checkpoints.len() > 4 && run.compacted > 1,
@@ -267,7 +271,7 @@ fn length_of_run(seed: u64) -> (u64, u64) {
     );
     run.settle();
     run.check();
-    (run.bed.disk.events(), run.bed.disk.started())
+    (run.fixture.disk.events(), run.fixture.disk.started())
 }
 
 /// The kinds of data loss that a crash can cause. The only assumption about the disk is atomic sector writes.
@@ -282,11 +286,11 @@ pub fn crash_at_any_disk_event_loses_no_acknowledged_write() {
         for loss in losses {
             let _trying = Trying(format!("a crash at event {crash_at}, {loss:?}"));
             let mut run = Run::new(5);
-            while run.bed.disk.events() < crash_at && !run.is_done() {
+            while run.fixture.disk.events() < crash_at && !run.is_done() {
                 run.step();
             }
             crashes += 1;
-            run.bed.crash_with(*loss);
+            run.fixture.crash_with(*loss);
             run.check_and_continue();
         }
     }
@@ -303,15 +307,15 @@ pub fn io_error_at_any_disk_operation_stops_the_member_without_data_loss() {
         for (for_ever, power_goes) in kinds {
             let _trying = Trying(format!("operation {at}, {for_ever}, {power_goes}"));
             let mut run = Run::new(6);
-            run.bed.disk.fail(Some(Fault { at, for_ever: *for_ever }));
-            while !run.bed.failed && !run.is_done() {
+            run.fixture.disk.fail(Some(Fault { at, for_ever: *for_ever }));
+            while !run.fixture.failed && !run.is_done() {
                 run.step();
             }
-            failures += u64::from(run.bed.failed);
-            run.bed.disk.fail(None);
+            failures += u64::from(run.fixture.failed);
+            run.fixture.disk.fail(None);
             match power_goes {
-                true => run.bed.crash_with(Loss::Sectors),
-                false => run.bed.restart(),
+                true => run.fixture.crash_with(Loss::Sectors),
+                false => run.fixture.restart(),
             }
             run.check_and_continue();
         }
@@ -333,21 +337,21 @@ pub fn full_disk_at_any_disk_operation_loses_no_data() {
             let _trying = Trying(format!("a full disk at operation {at}, {for_ever}"));
             let mut run = Run::new(7);
             run.may_refuse = true;
-            run.bed.disk.fill(Some(Fault { at, for_ever }));
+            run.fixture.disk.fill(Some(Fault { at, for_ever }));
             for _ in 0..4000 {
                 if run.is_done() {
                     break;
                 }
                 run.step();
             }
-            shortages += run.bed.disk.faults().1;
+            shortages += run.fixture.disk.faults().1;
             if at % 3 == 0 {
-                run.bed.crash_with(Loss::Sectors);
+                run.fixture.crash_with(Loss::Sectors);
             }
-            run.bed.disk.fill(None);
+            run.fixture.disk.fill(None);
             // The next durable checkpoint makes the log retry.
-            run.bed.node().start_defragment();
-            run.bed.now_ms += 20_000;
+            run.fixture.node().start_defragment();
+            run.fixture.now_ms += 20_000;
             run.check_and_continue();
         }
     }
@@ -359,30 +363,30 @@ pub fn full_disk_at_any_disk_operation_loses_no_data() {
 fn before_replay(seed: u64) -> Run {
     let mut run = Run::new(seed);
     run.settle();
-    let founded = run.bed.node().applier.store.durable_mark();
+    let founded = run.fixture.node().applier.store.durable_mark();
     while run.proposed < REQUESTS / 2 {
         run.propose_random_request();
-        run.bed.turn();
-        run.bed.start_log_ops();
-        run.bed.finish_log_write();
+        run.fixture.turn();
+        run.fixture.start_log_ops();
+        run.fixture.finish_log_write();
         run.record_outcomes();
     }
-    assert_eq!(run.bed.node().applier.store.durable_mark(), founded);
-    run.bed.crash_with(Loss::All);
+    assert_eq!(run.fixture.node().applier.store.durable_mark(), founded);
+    run.fixture.crash_with(Loss::All);
     run
 }
 
 /// Replays without faults, and returns the ranges of disk events and disk operations that the replay covers.
 fn length_of_replay(seed: u64) -> (RangeInclusive<u64>, RangeInclusive<u64>) {
     let mut run = before_replay(seed);
-    let (events, operations) = (run.bed.disk.events(), run.bed.disk.started());
+    let (events, operations) = (run.fixture.disk.events(), run.fixture.disk.started());
     let mut checkpoints = BTreeSet::new();
-    while !run.bed.node().is_ready() {
+    while !run.fixture.node().is_ready() {
         run.step();
-        checkpoints.insert(run.bed.node().applier.store.durable_mark());
+        checkpoints.insert(run.fixture.node().applier.store.durable_mark());
     }
     assert!(checkpoints.len() > 3, "{checkpoints:?}: there were few checkpoints");
-    (events + 1..=run.bed.disk.events(), operations + 1..=run.bed.disk.started())
+    (events + 1..=run.fixture.disk.events(), operations + 1..=run.fixture.disk.started())
 }
 
 #[test]
@@ -393,10 +397,10 @@ pub fn crash_during_replay_loses_no_acknowledged_write() {
         for loss in losses {
             let _trying = Trying(format!("a crash at event {crash_at} of {events:?}, {loss:?}"));
             let mut run = before_replay(8);
-            while run.bed.disk.events() < crash_at {
+            while run.fixture.disk.events() < crash_at {
                 run.step();
             }
-            run.bed.crash_with(*loss);
+            run.fixture.crash_with(*loss);
             run.check_and_continue();
         }
     }
@@ -409,14 +413,14 @@ pub fn io_error_during_replay_stops_the_member_without_data_loss() {
     for at in operations.clone() {
         let _trying = Trying(format!("an error at operation {at} of {operations:?}"));
         let mut run = before_replay(9);
-        run.bed.disk.fail(Some(Fault { at, for_ever: at % 2 == 0 }));
-        while !run.bed.failed {
+        run.fixture.disk.fail(Some(Fault { at, for_ever: at % 2 == 0 }));
+        while !run.fixture.failed {
             run.step();
         }
-        run.bed.disk.fail(None);
+        run.fixture.disk.fail(None);
         match at % 3 {
-            0 => run.bed.restart(),
-            _ => run.bed.crash_with(Loss::Sectors),
+            0 => run.fixture.restart(),
+            _ => run.fixture.crash_with(Loss::Sectors),
         }
         run.check_and_continue();
     }
@@ -430,7 +434,7 @@ pub fn full_disk_does_not_block_replay() {
     for at in operations.clone() {
         let _trying = Trying(format!("a full disk from operation {at} of {operations:?} on"));
         let mut run = before_replay(10);
-        run.bed.disk.fill(Some(Fault { at, for_ever: true }));
+        run.fixture.disk.fill(Some(Fault { at, for_ever: true }));
         run.settle();
         run.check();
     }
@@ -443,33 +447,33 @@ fn replay_respects_the_dirty_page_limit() {
     /// Allows for one more entry being applied just below the limit.
     const SLACK: u64 = 64 << 10;
     let replay = |bound| {
-        let mut bed = Bed::new();
-        bed.settle();
+        let mut fixture = Fixture::new();
+        fixture.settle();
         for key in 0..500 {
-            bed.put(&format!("key-{key}"), &"x".repeat(key * 13 % 6000));
-            bed.turn();
-            bed.start_log_ops();
-            bed.finish_log_write();
+            fixture.put(&format!("key-{key}"), &"x".repeat(key * 13 % 6000));
+            fixture.turn();
+            fixture.start_log_ops();
+            fixture.finish_log_write();
         }
-        bed.replay_dirty_bytes = bound;
-        bed.restart();
+        fixture.replay_dirty_bytes = bound;
+        fixture.restart();
         let (mut most, mut checkpoints) = (0, BTreeSet::new());
         let mut waited = 0;
-        while !bed.node().is_ready() {
-            bed.turn();
-            let store = &bed.node().applier.store;
+        while !fixture.node().is_ready() {
+            fixture.turn();
+            let store = &fixture.node().applier.store;
             most = most.max(store.dirty_bytes());
             checkpoints.insert(store.durable_mark());
-            bed.start_log_ops();
-            bed.finish_log_write();
-            if bed.begin_store_op() && bed.node().holds_replay() {
+            fixture.start_log_ops();
+            fixture.finish_log_write();
+            if fixture.begin_store_op() && fixture.node().holds_replay() {
                 // The node must wait for the disk instead of busy-looping.
-                let now_ms = bed.now_ms;
-                waited += u32::from(bed.node().next_deadline(now_ms) > now_ms);
+                let now_ms = fixture.now_ms;
+                waited += u32::from(fixture.node().next_deadline(now_ms) > now_ms);
             }
-            bed.end_ops(|_| true);
+            fixture.end_ops(|_| true);
         }
-        let last = bed.get("key-499", 0).map(|value| value.len());
+        let last = fixture.get("key-499", 0).map(|value| value.len());
         assert_eq!(last, Some(499 * 13 % 6000));
         (most, checkpoints.len(), waited)
     };
@@ -484,19 +488,19 @@ fn replay_respects_the_dirty_page_limit() {
 /// that contains its entries reveals the loss.
 #[test]
 fn lost_log_tail_is_detected_if_a_checkpoint_covered_it() {
-    let mut bed = Bed::new();
-    bed.settle();
+    let mut fixture = Fixture::new();
+    fixture.settle();
     for round in 0..5 {
-        bed.put("k", &format!("{round}"));
-        bed.settle();
+        fixture.put("k", &format!("{round}"));
+        fixture.settle();
     }
-    bed.defragment();
-    let last = bed.node().applier.store.durable_mark();
-    bed.settle();
-    bed.node = None;
+    fixture.defragment();
+    let last = fixture.node().applier.store.durable_mark();
+    fixture.settle();
+    fixture.node = None;
     for lost in 0..4 {
-        match bed.try_start() {
-            Ok(()) => bed.node = None,
+        match fixture.try_start() {
+            Ok(()) => fixture.node = None,
             Err(OpenError::LogBehindStore { last: found, applied }) => {
                 assert!(lost > 0 && found < last && applied == last, "{found}, {applied}, {last}");
                 return;
@@ -504,7 +508,7 @@ fn lost_log_tail_is_detected_if_a_checkpoint_covered_it() {
             Err(other) => panic!("{other}"),
         }
         let log = FileId(1);
-        bed.disk.spoil(log, |bytes| {
+        fixture.disk.spoil(log, |bytes| {
             let end = bytes.iter().rposition(|byte| *byte != 0).expect("batches") / 4096 * 4096;
             bytes[end..end + 4096].fill(0);
         });
@@ -518,26 +522,26 @@ fn lost_log_tail_is_detected_if_a_checkpoint_covered_it() {
 fn segment_with_the_newest_entry_is_never_removed() {
     let mut alone = 0;
     for puts in 1..12 {
-        let mut bed = Bed::with_segments(16 << 10);
-        bed.settle();
+        let mut fixture = Fixture::with_segments(16 << 10);
+        fixture.settle();
         for round in 0..puts {
-            bed.put("k", &format!("{round}"));
-            bed.settle();
+            fixture.put("k", &format!("{round}"));
+            fixture.settle();
         }
-        bed.defragment();
-        let durable = bed.node().applier.store.durable_mark();
-        bed.settle();
-        bed.disk.fill(Some(Fault { at: 0, for_ever: true }));
-        bed.put("large", &"x".repeat(14_000));
-        bed.settle();
-        let segments: Vec<_> = bed.node().log.segments().map(|info| info.index_max).collect();
+        fixture.defragment();
+        let durable = fixture.node().applier.store.durable_mark();
+        fixture.settle();
+        fixture.disk.fill(Some(Fault { at: 0, for_ever: true }));
+        fixture.put("large", &"x".repeat(14_000));
+        fixture.settle();
+        let segments: Vec<_> = fixture.node().log.segments().map(|info| info.index_max).collect();
         alone += u32::from(segments.len() == 2 && segments[1] == 0);
         assert!(segments.iter().any(|index_max| *index_max >= durable), "{segments:?}");
-        bed.disk.fill(None);
-        bed.crash_with(Loss::All);
-        bed.settle();
-        assert!(bed.node().raft().last_index().0 > durable);
-        assert_eq!(bed.get("k", 0), Some(format!("{}", puts - 1)));
+        fixture.disk.fill(None);
+        fixture.crash_with(Loss::All);
+        fixture.settle();
+        assert!(fixture.node().raft().last_index().0 > durable);
+        assert_eq!(fixture.get("k", 0), Some(format!("{}", puts - 1)));
     }
     assert!(alone > 0, "no segment contained only the hard state");
 }

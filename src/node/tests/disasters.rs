@@ -8,7 +8,7 @@ use crate::proto::etcdserverpb::LeaseGrantRequest;
 /// Simulates a power failure at a member. Its log write in flight is lost.
 fn lose_power(net: &mut Net, id: u64) {
     net.stop(id);
-    net.bed(id).disks.log.in_flight = None;
+    net.fixture(id).disks.log.in_flight = None;
     net.stalled.remove(&id);
 }
 
@@ -30,7 +30,7 @@ fn leader_with_a_stalled_disk_keeps_serving_then_transfers_leadership() {
     for round in 0..10 {
         net.put_now(leader, "k", &format!("{round}"));
         let read = net.node(leader).read();
-        net.until("a read", |net| net.bed(leader).output.reads.contains(&read));
+        net.until("a read", |net| net.fixture(leader).output.reads.contains(&read));
     }
     let raft = net.node(leader).raft();
     assert!(raft.is_leader() && raft.term() == term);
@@ -41,7 +41,7 @@ fn leader_with_a_stalled_disk_keeps_serving_then_transfers_leadership() {
     net.stalled.clear();
     net.settle();
     for id in 1..=3 {
-        assert_eq!(net.bed(id).get("k", 0).as_deref(), Some("after"), "member {id}");
+        assert_eq!(net.fixture(id).get("k", 0).as_deref(), Some("after"), "member {id}");
     }
 }
 
@@ -59,7 +59,7 @@ fn member_recovers_when_its_checkpoint_is_ahead_of_its_log() {
         for round in 0..20 {
             net.put_now(leader, &format!("k{round}"), "v");
         }
-        net.until("all is applied", |net| net.bed(victim).get("k19", 0).is_some());
+        net.until("all is applied", |net| net.fixture(victim).get("k19", 0).is_some());
         checkpoint(&mut net, victim);
         let raft = net.node(victim).raft();
         let (applied, persisted) = (raft.applied_index(), raft.persisted_index());
@@ -78,9 +78,9 @@ fn member_recovers_when_its_checkpoint_is_ahead_of_its_log() {
         assert!(raft.last_index() >= position, "what was acknowledged is there");
         net.settle();
         for round in 0..20 {
-            assert!(net.bed(victim).get(&format!("k{round}"), 0).is_some());
+            assert!(net.fixture(victim).get(&format!("k{round}"), 0).is_some());
         }
-        assert_eq!(net.bed(victim).get("k", 0).as_deref(), Some("later"));
+        assert_eq!(net.fixture(victim).get("k", 0).as_deref(), Some("later"));
     }
 }
 
@@ -119,10 +119,10 @@ fn aborted_snapshot_file_is_removed_only_after_its_creation_completes() {
     assert_eq!(net.node(follower).poll_snapshot(), None);
     let disk = MemoryDisk::new(64 << 20, &store::Options { store_id: 77 });
     let store = disk.open().unwrap();
-    net.bed(follower).disks.incoming = Some(disk);
+    net.fixture(follower).disks.incoming = Some(disk);
     net.node(follower).handle_snapshot_created(store);
     net.run(50);
-    assert!(net.bed(follower).disks.incoming.is_none(), "it is removed now");
+    assert!(net.fixture(follower).disks.incoming.is_none(), "it is removed now");
     net.heal();
     net.until("a snapshot", |net| net.node(follower).snapshot_counts().received == 1);
     net.settle();
@@ -149,15 +149,15 @@ fn corrupt_snapshot_does_not_replace_the_store() {
     net.isolate(follower);
     net.stop(follower);
     net.start(follower);
-    assert_eq!(net.bed(follower).get("before", 0).as_deref(), Some("v"));
-    assert!(net.bed(follower).get("k7", 0).is_none());
+    assert_eq!(net.fixture(follower).get("before", 0).as_deref(), Some("v"));
+    assert!(net.fixture(follower).get("k7", 0).is_none());
     let store = &mut net.node(leader).applier.store;
     store.delete(META, DAMAGE).unwrap();
     store.commit(store.committed_mark());
     net.heal();
     net.until("a snapshot", |net| net.node(follower).snapshot_counts().received == 1);
     net.settle();
-    assert!(net.bed(follower).get("k7", 0).is_some());
+    assert!(net.fixture(follower).get("k7", 0).is_some());
 }
 
 #[test]
@@ -189,12 +189,12 @@ fn expiry_does_not_revoke_a_new_lease_with_the_same_id() {
 
 /// All members lose power, and `survivor` restarts alone with `--force-new-cluster`.
 fn force(net: &mut Net, survivor: u64) {
-    for id in net.members.iter().map(|bed| bed.id).collect::<Vec<_>>() {
+    for id in net.members.iter().map(|fixture| fixture.id).collect::<Vec<_>>() {
         lose_power(net, id);
     }
-    net.bed(survivor).forces_new_cluster = true;
+    net.fixture(survivor).forces_new_cluster = true;
     net.start(survivor);
-    net.bed(survivor).forces_new_cluster = false;
+    net.fixture(survivor).forces_new_cluster = false;
     net.until("the survivor leads", |net| net.node(survivor).is_ready());
 }
 
@@ -213,7 +213,7 @@ fn force_new_cluster_continues_with_a_single_survivor() {
         net.put(survivor, "k", "never acknowledged");
         net.run(300);
         force(&mut net, survivor);
-        assert_eq!(net.bed(survivor).get("k", 0).as_deref(), Some("acknowledged"));
+        assert_eq!(net.fixture(survivor).get("k", 0).as_deref(), Some("acknowledged"));
         let cluster = &net.node(survivor).applier.cluster;
         assert_eq!(cluster.members().map(|member| member.id).collect::<Vec<_>>(), [survivor]);
         net.put_now(survivor, "k", "alone");
@@ -223,7 +223,7 @@ fn force_new_cluster_continues_with_a_single_survivor() {
             lose_power(&mut net, survivor);
             net.start(survivor);
             net.until("it leads again", |net| net.node(survivor).is_ready());
-            assert_eq!(net.bed(survivor).get("k", 0).as_deref(), Some("alone"));
+            assert_eq!(net.fixture(survivor).get("k", 0).as_deref(), Some("alone"));
             checkpoint(&mut net, survivor);
         }
         // A lost member that comes back is told that it was removed.
@@ -237,7 +237,7 @@ fn force_new_cluster_continues_with_a_single_survivor() {
         net.change(survivor, Change::Add(member)).unwrap();
         net.join(9);
         net.until("it joins", |net| net.node(9).is_ready());
-        assert_eq!(net.bed(9).get("k", 0).as_deref(), Some("alone"));
+        assert_eq!(net.fixture(9).get("k", 0).as_deref(), Some("alone"));
     }
 }
 
@@ -269,9 +269,9 @@ fn force_new_cluster_can_be_repeated_after_a_crash() {
         for id in 1..=3 {
             lose_power(&mut net, id);
         }
-        net.bed(leader).forces_new_cluster = true;
+        net.fixture(leader).forces_new_cluster = true;
         net.start(leader);
-        net.bed(leader).forces_new_cluster = false;
+        net.fixture(leader).forces_new_cluster = false;
         net.stalled.insert(leader);
         net.node(leader).background.checkpoint.request_run();
         for _ in 0..steps {
@@ -281,7 +281,7 @@ fn force_new_cluster_can_be_repeated_after_a_crash() {
         lose_power(&mut net, leader);
         net.start(leader);
         force(&mut net, leader);
-        assert_eq!(net.bed(leader).get("k", 0).as_deref(), Some("v"));
+        assert_eq!(net.fixture(leader).get("k", 0).as_deref(), Some("v"));
         net.put_now(leader, "k", "alone");
     }
 }

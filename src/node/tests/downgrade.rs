@@ -16,7 +16,7 @@ fn set_downgrade(net: &mut Net, enabled: bool, version: &str) {
 }
 
 fn all_have_version(net: &Net, version: &str) -> bool {
-    let nodes = net.members.iter().filter_map(|bed| bed.node.as_ref());
+    let nodes = net.members.iter().filter_map(|fixture| fixture.node.as_ref());
     nodes.into_iter().all(|node| node.applier.cluster_version == version)
 }
 

@@ -30,7 +30,7 @@ fn write_applies_exactly_once_if_the_leader_crashes() {
 #[test]
 fn write_is_not_retried_if_a_received_snapshot_may_contain_it() {
     let (mut net, leader, follower) = Net::with_value("k", "old");
-    net.members.iter_mut().for_each(|bed| bed.reads_log = false);
+    net.members.iter_mut().for_each(|fixture| fixture.reads_log = false);
     let third = 6 - leader - follower;
     net.put(follower, "k", "new");
     net.step();
@@ -45,7 +45,7 @@ fn write_is_not_retried_if_a_received_snapshot_may_contain_it() {
     net.until("a snapshot", |net| net.node(follower).snapshot_counts().received == 1);
     assert_eq!(net.node(follower).pending_proposals(), 1);
     net.run(8_000);
-    assert_eq!(net.bed(follower).get("k", 0).as_deref(), Some("newer"));
+    assert_eq!(net.fixture(follower).get("k", 0).as_deref(), Some("newer"));
 }
 
 fn report_crash(net: &mut Net, to: u64, of: u64) {

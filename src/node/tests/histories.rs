@@ -93,7 +93,7 @@ fn force_new_cluster_assigns_a_new_history_id() {
     let before = common_history(&mut net);
     net.run(500);
     (1..=3).for_each(|id| net.stop(id));
-    net.bed(follower).forces_new_cluster = true;
+    net.fixture(follower).forces_new_cluster = true;
     net.start(follower);
     net.run(1_000);
     let after = net.node(follower).history();

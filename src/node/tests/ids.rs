@@ -11,7 +11,7 @@ fn leader_accepts_lower_proposal_ids_after_a_follower_restarts() {
     let follower = net.follower();
     // In these tests, the first ID is derived from the number of starts.
     net.stop(follower);
-    net.bed(follower).starts = 10;
+    net.fixture(follower).starts = 10;
     net.start(follower);
     net.settle();
     for _ in 0..=DEDUP_IDS_MAX / 500 {
@@ -21,7 +21,7 @@ fn leader_accepts_lower_proposal_ids_after_a_follower_restarts() {
         net.until("their outcomes", |net| net.node(follower).pending_proposals() == 0);
     }
     net.stop(follower);
-    net.bed(follower).starts = 5;
+    net.fixture(follower).starts = 5;
     net.start(follower);
     net.settle();
     net.put_now(follower, "k", "new");

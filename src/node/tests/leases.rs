@@ -13,7 +13,7 @@ pub(super) fn grant(net: &mut Net, at: u64, lease: i64, ttl: i64) {
 fn lease_response(net: &mut Net, at: u64, number: u64) -> LeaseResponse {
     let mut found = None;
     net.until("a lease response", |net| {
-        let answers = &net.bed(at).output.lease_answers;
+        let answers = &net.fixture(at).output.lease_answers;
         found = answers
             .iter()
             .find(|(asked, _)| *asked == number)

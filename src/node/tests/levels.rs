@@ -12,7 +12,7 @@ use crate::proto::leasepb::Lease;
 use crate::version;
 
 pub(super) fn is_raised(net: &Net) -> bool {
-    let running = net.members.iter().filter_map(|bed| bed.node.as_ref());
+    let running = net.members.iter().filter_map(|fixture| fixture.node.as_ref());
     running.into_iter().all(|node| node.applier.level == version::LEVEL)
 }
 
@@ -109,7 +109,7 @@ fn imported_lease_checkpoints_are_cleared_when_the_cluster_level_rises() {
 #[test]
 fn outdated_member_stops_before_appending_an_unsupported_cluster_level() {
     let (mut net, leader, follower) = Net::with_value("before", "v");
-    let now_ms = net.bed(follower).now_ms;
+    let now_ms = net.fixture(follower).now_ms;
     let node = net.node(follower);
     let (index, term) = (node.raft().last_index(), node.raft().term());
     let prev = raft::LogPosition { index, term: node.raft().term_at(index).unwrap() };

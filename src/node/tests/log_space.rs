@@ -3,87 +3,88 @@
 use prost::Message;
 
 use super::super::limits::LOG_CHECKPOINT_WAIT_MS;
-use super::bed::Bed;
+use super::fixture::Fixture;
 use crate::apply::envelope::Kind;
 use crate::proto::etcdserverpb::{AlarmType, DeleteRangeRequest};
 
 /// Writes an entry that fills a twelfth of a segment and adds nothing to the store.
-fn write(bed: &mut Bed) {
+fn write(fixture: &mut Fixture) {
     let range_end = vec![b'z'; 16_000].into();
     let request = DeleteRangeRequest { key: "z".into(), range_end, prev_kv: false };
-    bed.node().propose(Kind::DeleteRange, &request.encode_to_vec()).unwrap();
-    bed.settle();
+    fixture.node().propose(Kind::DeleteRange, &request.encode_to_vec()).unwrap();
+    fixture.settle();
 }
 
 /// A member with two segments, none of which a checkpoint covers, on a disk without free space.
-fn on_full_disk() -> Bed {
-    let mut bed = Bed::new();
-    bed.settle();
-    bed.defragment();
-    while bed.node().log.segments().count() < 2 {
-        write(&mut bed);
+fn on_full_disk() -> Fixture {
+    let mut fixture = Fixture::new();
+    fixture.settle();
+    fixture.defragment();
+    while fixture.node().log.segments().count() < 2 {
+        write(&mut fixture);
     }
-    bed.disk.space = Some(bed.disk.files().map(|file| bed.disk.read(file).len() as u64).sum());
-    bed
+    fixture.disk.space =
+        Some(fixture.disk.files().map(|file| fixture.disk.read(file).len() as u64).sum());
+    fixture
 }
 
-fn run_store(bed: &mut Bed) {
+fn run_store(fixture: &mut Fixture) {
     for _ in 0..10 {
-        bed.turn();
-        bed.store_op();
+        fixture.turn();
+        fixture.store_op();
     }
 }
 
-fn has_alarm(bed: &mut Bed) -> bool {
-    bed.node().applier.alarms.active(AlarmType::Nospace)
+fn has_alarm(fixture: &mut Fixture) -> bool {
+    fixture.node().applier.alarms.active(AlarmType::Nospace)
 }
 
 #[test]
 fn checkpoint_frees_a_log_segment_when_creation_hits_a_full_disk() {
-    let mut bed = on_full_disk();
+    let mut fixture = on_full_disk();
     for _ in 0..60 {
-        write(&mut bed);
-        run_store(&mut bed);
-        assert_eq!(bed.node().pending_proposals(), 0);
-        assert!(!has_alarm(&mut bed));
+        write(&mut fixture);
+        run_store(&mut fixture);
+        assert_eq!(fixture.node().pending_proposals(), 0);
+        assert!(!has_alarm(&mut fixture));
     }
-    assert!(bed.disk.faults().1 > 0, "no creation has failed");
+    assert!(fixture.disk.faults().1 > 0, "no creation has failed");
 }
 
 #[test]
 fn nospace_is_raised_if_the_checkpoint_to_free_the_log_times_out() {
-    let mut bed = on_full_disk();
-    while !bed.node().log.is_short_of_space() {
-        write(&mut bed);
+    let mut fixture = on_full_disk();
+    while !fixture.node().log.is_short_of_space() {
+        write(&mut fixture);
     }
-    bed.settle();
-    assert!(!has_alarm(&mut bed));
-    bed.now_ms += LOG_CHECKPOINT_WAIT_MS;
-    bed.settle();
-    assert!(has_alarm(&mut bed));
+    fixture.settle();
+    assert!(!has_alarm(&mut fixture));
+    fixture.now_ms += LOG_CHECKPOINT_WAIT_MS;
+    fixture.settle();
+    assert!(has_alarm(&mut fixture));
 }
 
 #[test]
 fn nospace_is_raised_before_the_log_fills_if_no_checkpoint_can_start() {
-    let mut bed = on_full_disk();
-    let never_ms = bed.now_ms + 100 * LOG_CHECKPOINT_WAIT_MS;
-    bed.node().background.checkpoint.postponed(never_ms);
+    let mut fixture = on_full_disk();
+    let never_ms = fixture.now_ms + 100 * LOG_CHECKPOINT_WAIT_MS;
+    fixture.node().background.checkpoint.postponed(never_ms);
     for _ in 0..12 {
-        write(&mut bed);
+        write(&mut fixture);
     }
-    assert!(has_alarm(&mut bed));
+    assert!(has_alarm(&mut fixture));
 }
 
 #[test]
 fn checkpoint_frees_a_log_segment_when_a_write_hits_a_full_disk() {
-    let mut bed = on_full_disk();
-    write(&mut bed);
-    bed.put("k", "v");
-    bed.turn();
-    bed.start_log_ops();
-    bed.node().handle_log_write_blocked();
-    run_store(&mut bed);
-    bed.start_log_ops();
-    assert!(bed.is_writing_log());
-    assert_eq!(bed.node().log.segments().count(), 1);
+    let mut fixture = on_full_disk();
+    write(&mut fixture);
+    fixture.put("k", "v");
+    fixture.turn();
+    fixture.start_log_ops();
+    fixture.node().handle_log_write_blocked();
+    run_store(&mut fixture);
+    fixture.start_log_ops();
+    assert!(fixture.is_writing_log());
+    assert_eq!(fixture.node().log.segments().count(), 1);
 }

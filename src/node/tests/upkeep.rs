@@ -27,7 +27,7 @@ fn follower_over_its_own_quota_raises_nospace() {
 
 fn remaining_s(net: &mut Net, lease: i64) -> i64 {
     let leader = net.leader();
-    let now_ms = net.bed(leader).now_ms;
+    let now_ms = net.fixture(leader).now_ms;
     net.node(leader).applier.lessor.remaining_s(LeaseId(lease), now_ms).expect("a lease")
 }
 
@@ -44,7 +44,7 @@ fn lease_checkpoints_preserve_the_remaining_ttl_across_a_leader_change() {
     // A renewed lease keeps its full TTL, even if the leader changes right after the renewal.
     let asked = net.node(leader).renew_lease(LeaseId(8));
     net.until("it is renewed", |net| {
-        let answers = &net.bed(leader).output.lease_answers;
+        let answers = &net.fixture(leader).output.lease_answers;
         answers.contains(&(asked, LeaseResponse::Renewed { ttl_s: 60 }))
     });
     net.stop(leader);
@@ -95,7 +95,7 @@ fn first_renewal_in_a_term_clears_the_lease_checkpoint_on_etcd_members() {
     // The isolated member keeps the cluster level down, as an etcd member does.
     net.isolate(3);
     let leader = net.leader();
-    let now_ms = net.bed(leader).now_ms;
+    let now_ms = net.fixture(leader).now_ms;
     net.node(leader).checkpoint_leases();
     net.node(leader).receive(NodeId(3), PeerMessage::IsEtcd { release: (3, 7) }, now_ms);
     grant(&mut net, leader, 7, 60);
@@ -104,7 +104,7 @@ fn first_renewal_in_a_term_clears_the_lease_checkpoint_on_etcd_members() {
         let before = net.node(leader).applier.applied_index();
         let asked = net.node(leader).renew_lease(LeaseId(7));
         net.until("it is renewed", |net| {
-            let answers = &net.bed(leader).output.lease_answers;
+            let answers = &net.fixture(leader).output.lease_answers;
             answers.contains(&(asked, LeaseResponse::Renewed { ttl_s: 60 }))
         });
         net.node(leader).applier.applied_index() - before

@@ -147,8 +147,8 @@ fn a_lease_expires_while_auth_is_enabled() {
     ask(&mut net, leader, None, Kind::LeaseGrant as u32, &lease).unwrap();
     let root = net.node(leader).applier.auth.root();
     put(&mut net, leader, root.as_ref(), 5).unwrap();
-    assert!(net.bed(leader).get("k", 0).is_some());
-    net.until("the end of the lease", |net| net.bed(leader).get("k", 0).is_none());
+    assert!(net.fixture(leader).get("k", 0).is_some());
+    net.until("the end of the lease", |net| net.fixture(leader).get("k", 0).is_none());
 }
 
 #[test]

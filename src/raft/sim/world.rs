@@ -19,7 +19,7 @@ const ELECTION_TICKS: u32 = 4;
 const ELECTION_TIMEOUT_MAX: u32 = 2 * ELECTION_TICKS;
 
 /// Fault probabilities and action weights. Drawn per seed, so that one kind of fault may be absent or dominate.
-struct Odds {
+struct Params {
     loss: u64,
     repeat: u64,
     reorder: u64,
@@ -103,7 +103,7 @@ impl Action {
 
 pub(super) struct World {
     random: Random,
-    odds: Odds,
+    params: Params,
     members: Vec<Member>,
     network: Vec<Message>,
     cut: HashSet<(NodeId, NodeId)>,
@@ -122,7 +122,7 @@ impl World {
             0 => 0,
             _ => random.below(max),
         };
-        let odds = Odds {
+        let params = Params {
             loss: percent(&mut random, 30),
             repeat: percent(&mut random, 30),
             reorder: percent(&mut random, 100),
@@ -169,7 +169,7 @@ impl World {
             .collect();
         World {
             random,
-            odds,
+            params,
             members,
             network: Vec::new(),
             cut: HashSet::new(),
@@ -187,8 +187,8 @@ impl World {
     }
 
     fn pick_action(&mut self) -> Action {
-        let mut ticket = self.random.below(self.odds.weights.iter().sum());
-        for (action, &weight) in Action::ALL.iter().zip(&self.odds.weights) {
+        let mut ticket = self.random.below(self.params.weights.iter().sum());
+        for (action, &weight) in Action::ALL.iter().zip(&self.params.weights) {
             if ticket < weight {
                 return *action;
             }
@@ -202,7 +202,7 @@ impl World {
         let member_index = self.random.below(self.members.len() as u64) as usize;
         let member_index = match action {
             Action::Deliver => {
-                for _ in 0..self.random.below(self.odds.burst) {
+                for _ in 0..self.random.below(self.params.burst) {
                     if let Some(member_index) = self.deliver_any() {
                         self.turn_in_time(member_index);
                     }
@@ -232,7 +232,7 @@ impl World {
 
     /// Usually processes the member's `Ready`s, but sometimes skips that, as a busy caller would. Then runs the checks.
     fn turn_in_time(&mut self, member_index: usize) {
-        let late = self.odds.late_ready;
+        let late = self.params.late_ready;
         if !self.chance(late) {
             self.turn(member_index);
         }
@@ -254,7 +254,7 @@ impl World {
     fn turn(&mut self, member_index: usize) {
         let (messages, answered) = self.members[member_index].turn(&mut self.checks);
         self.reads_answered += answered as u64;
-        let (cut, spares_old) = (&self.cut, self.odds.cut_spares_old);
+        let (cut, spares_old) = (&self.cut, self.params.cut_spares_old);
         let gone = |message: &Message| spares_old && cut.contains(&(message.from, message.to));
         self.network.extend(messages.into_iter().filter(|message| !gone(message)));
     }
@@ -373,22 +373,22 @@ impl World {
         if self.network.is_empty() {
             return None;
         }
-        while self.network.len() > self.odds.network_max {
+        while self.network.len() > self.params.network_max {
             let member_index = self.random.below(self.network.len() as u64) as usize;
             self.network.remove(member_index);
         }
-        let reorder = self.odds.reorder;
+        let reorder = self.params.reorder;
         let member_index = match self.chance(reorder) {
             true => self.random.below(self.network.len() as u64) as usize,
             false => 0,
         };
-        let (loss, repeat) = (self.odds.loss, self.odds.repeat);
+        let (loss, repeat) = (self.params.loss, self.params.repeat);
         let message = match self.chance(repeat) {
             true => self.network[member_index].clone(),
             false => self.network.remove(member_index),
         };
         let is_cut = self.cut.contains(&(message.from, message.to));
-        if self.chance(loss) || (is_cut && !self.odds.cut_spares_old) {
+        if self.chance(loss) || (is_cut && !self.params.cut_spares_old) {
             return None;
         }
         Some(self.deliver(message))

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use prost::Message;
 
-use super::fixture::{Bed, MEMBER, Peer, REQUEST_TIMEOUT_MS, frame};
+use super::fixture::{Fixture, MEMBER, Peer, REQUEST_TIMEOUT_MS, frame};
 use crate::apply::envelope::{self, Kind};
 use crate::grpc;
 use crate::h2::ErrorCode;
@@ -37,31 +37,32 @@ struct Writer {
 }
 
 impl Writer {
-    fn new(bed: &mut Bed, count: usize, request: &PutRequest) -> Writer {
-        let mut peer = bed.connect();
-        peer.send(bed, &frame(8, 0, 0, &(1u32 << 30).to_be_bytes()));
+    fn new(fixture: &mut Fixture, count: usize, request: &PutRequest) -> Writer {
+        let mut peer = fixture.connect();
+        peer.send(fixture, &frame(8, 0, 0, &(1u32 << 30).to_be_bytes()));
         let message = request.encode_to_vec();
         let data = Bytes::from([&grpc::encode_prefix(message.len())[..], &message].concat());
-        let uploads = (0..count).map(|_| (peer.open(bed, PUT, &[]), data.clone(), 0)).collect();
+        let uploads = (0..count).map(|_| (peer.open(fixture, PUT, &[]), data.clone(), 0)).collect();
         Writer { peer, uploads, sent_bytes: 0 }
     }
 
     /// Sends up to 2 MiB, as far as the windows allow.
-    fn send(&mut self, bed: &mut Bed) {
-        self.peer.take(bed);
+    fn send(&mut self, fixture: &mut Fixture) {
+        self.peer.take(fixture);
         let Writer { peer, uploads, sent_bytes } = self;
         let given = |peer: &Peer, stream| peer.answers.get(&stream).map_or(0, |it| it.given);
         let initial = peer.answers[&0].initial_window.unwrap() as usize;
         let end = (65_535 + given(peer, 0) as usize).min(*sent_bytes + (2 << 20));
         let mut blocked = 0;
-        while blocked < uploads.len() && *sent_bytes < end && bed.endpoint().wants_read(peer.id) {
+        while blocked < uploads.len() && *sent_bytes < end && fixture.endpoint().wants_read(peer.id)
+        {
             let (stream, data, sent) = &mut uploads[0];
             let window = (initial + given(peer, *stream) as usize).saturating_sub(*sent);
             let len = (data.len() - *sent).min(window).min(FRAME_BYTES).min(end - *sent_bytes);
             blocked = if len == 0 { blocked + 1 } else { 0 };
             if len > 0 {
                 let is_last = *sent + len == data.len();
-                peer.send(bed, &frame(0, u8::from(is_last), *stream, &data[*sent..][..len]));
+                peer.send(fixture, &frame(0, u8::from(is_last), *stream, &data[*sent..][..len]));
                 *sent += len;
                 *sent_bytes += len;
             }
@@ -70,24 +71,24 @@ impl Writer {
     }
 
     fn answers(&self) -> impl Iterator<Item = (Option<&str>, &str)> {
-        self.uploads.iter().map(|(stream, ..)| self.peer.answer(*stream))
+        self.uploads.iter().map(|(stream, ..)| self.peer.status(*stream))
     }
 }
 
 /// Runs event-loop iterations in which no log write completes.
-fn send_to_blocked_disk(bed: &mut Bed, writers: &mut [Writer]) {
+fn send_to_blocked_disk(fixture: &mut Fixture, writers: &mut [Writer]) {
     for _ in 0..100 {
-        writers.iter_mut().for_each(|writer| writer.send(bed));
-        bed.turn();
+        writers.iter_mut().for_each(|writer| writer.send(fixture));
+        fixture.turn();
     }
 }
 
 /// Runs event-loop iterations until all calls have succeeded.
-fn complete(bed: &mut Bed, writers: &mut [Writer]) {
+fn complete(fixture: &mut Fixture, writers: &mut [Writer]) {
     for _ in 0..20_000 {
-        writers.iter_mut().for_each(|writer| writer.send(bed));
-        bed.turn();
-        bed.finish_log_write();
+        writers.iter_mut().for_each(|writer| writer.send(fixture));
+        fixture.turn();
+        fixture.finish_log_write();
         if writers.iter().flat_map(Writer::answers).all(|answer| answer.0.is_some()) {
             break;
         }
@@ -95,189 +96,189 @@ fn complete(bed: &mut Bed, writers: &mut [Writer]) {
     writers.iter().flat_map(Writer::answers).for_each(|answer| assert_eq!(answer, OK));
 }
 
-fn has_key(bed: &mut Bed, key: &'static str) -> bool {
-    let mut peer = bed.connect();
+fn has_key(fixture: &mut Fixture, key: &'static str) -> bool {
+    let mut peer = fixture.connect();
     let range = RangeRequest { key: key.into(), count_only: true, ..Default::default() };
-    let stream = peer.call(bed, "/etcdserverpb.KV/Range", &range);
-    bed.settle();
-    peer.take(bed);
+    let stream = peer.call(fixture, "/etcdserverpb.KV/Range", &range);
+    fixture.settle();
+    peer.take(fixture);
     peer.answers[&stream].message::<RangeResponse>().count > 0
 }
 
 #[test]
 fn a_burst_of_large_writes_waits_while_other_clients_are_served() {
     for has_worker in [false, true] {
-        let mut bed = Bed::ready();
-        bed.worker = has_worker.then(|| bed.server.add_worker());
-        let mut other = bed.connect();
+        let mut fixture = Fixture::ready();
+        fixture.worker = has_worker.then(|| fixture.server.add_worker());
+        let mut other = fixture.connect();
         let grant = LeaseGrantRequest { id: 7, ttl: 100 };
-        other.call(&mut bed, "/etcdserverpb.Lease/LeaseGrant", &grant);
-        bed.settle();
+        other.call(&mut fixture, "/etcdserverpb.Lease/LeaseGrant", &grant);
+        fixture.settle();
         let request = put("large", 1_000_000);
-        let mut writers = [(); 8].map(|()| Writer::new(&mut bed, 12, &request));
-        send_to_blocked_disk(&mut bed, &mut writers);
+        let mut writers = [(); 8].map(|()| Writer::new(&mut fixture, 12, &request));
+        send_to_blocked_disk(&mut fixture, &mut writers);
         let taken: usize = writers.iter().map(|writer| writer.sent_bytes).sum();
         assert!(taken < TAKEN_BYTES_MAX, "{taken} bytes were taken");
 
-        assert!(bed.endpoint().wants_read(other.id));
-        let proposals = bed.server.node().pending_proposals();
-        let small = other.call(&mut bed, PUT, &put("small", 1_000));
-        let health = other.call(&mut bed, "/grpc.health.v1.Health/Check", &());
-        let renewal = other.open(&mut bed, "/etcdserverpb.Lease/LeaseKeepAlive", &[]);
-        other.message(&mut bed, renewal, &LeaseKeepAliveRequest { id: 7 }, false);
-        (0..4).for_each(|_| bed.turn());
-        other.take(&mut bed);
-        assert_eq!(bed.server.node().pending_proposals(), proposals + 1);
-        assert_eq!(other.answer(health), OK);
+        assert!(fixture.endpoint().wants_read(other.id));
+        let proposals = fixture.server.node().pending_proposals();
+        let small = other.call(&mut fixture, PUT, &put("small", 1_000));
+        let health = other.call(&mut fixture, "/grpc.health.v1.Health/Check", &());
+        let renewal = other.open(&mut fixture, "/etcdserverpb.Lease/LeaseKeepAlive", &[]);
+        other.message(&mut fixture, renewal, &LeaseKeepAliveRequest { id: 7 }, false);
+        (0..4).for_each(|_| fixture.turn());
+        other.take(&mut fixture);
+        assert_eq!(fixture.server.node().pending_proposals(), proposals + 1);
+        assert_eq!(other.status(health), OK);
         assert_eq!(other.answers[&renewal].messages::<LeaseKeepAliveResponse>()[0].ttl, 100);
 
-        complete(&mut bed, &mut writers);
-        other.take(&mut bed);
-        assert_eq!(other.answer(small), OK);
+        complete(&mut fixture, &mut writers);
+        other.take(&mut fixture);
+        assert_eq!(other.status(small), OK);
     }
 }
 
 /// Each request fits into the normal initial window of its stream.
 #[test]
 fn thousands_of_medium_writes_on_one_connection_are_throttled() {
-    let mut bed = Bed::ready();
-    let mut writers = [Writer::new(&mut bed, 2_000, &put("medium", 40_000))];
+    let mut fixture = Fixture::ready();
+    let mut writers = [Writer::new(&mut fixture, 2_000, &put("medium", 40_000))];
     let initial_window = |writer: &Writer| writer.peer.answers[&0].initial_window;
-    writers[0].peer.take(&mut bed);
+    writers[0].peer.take(&mut fixture);
     let usual = initial_window(&writers[0]);
-    send_to_blocked_disk(&mut bed, &mut writers);
+    send_to_blocked_disk(&mut fixture, &mut writers);
     assert!(writers[0].sent_bytes < TAKEN_BYTES_MAX, "{} bytes were taken", writers[0].sent_bytes);
-    complete(&mut bed, &mut writers);
-    bed.now_ms += 1_000;
-    bed.turn();
-    writers[0].peer.take(&mut bed);
+    complete(&mut fixture, &mut writers);
+    fixture.now_ms += 1_000;
+    fixture.turn();
+    writers[0].peer.take(&mut fixture);
     assert_eq!(initial_window(&writers[0]), usual);
 }
 
 /// The request timeout starts with the proposal, so a slow cluster must not build up a long queue of proposals.
 #[test]
 fn large_writes_are_held_back_while_a_proposal_is_slow() {
-    let mut bed = Bed::ready();
-    let mut peer = bed.connect();
-    peer.call(&mut bed, PUT, &put("slow", 1_000_000));
-    bed.turn();
-    bed.now_ms += 2_000;
-    bed.turn();
-    let mut writers = [Writer::new(&mut bed, 4, &put("large", 1_000_000))];
-    send_to_blocked_disk(&mut bed, &mut writers);
-    assert_eq!(bed.server.node().pending_proposals(), 1);
-    complete(&mut bed, &mut writers);
+    let mut fixture = Fixture::ready();
+    let mut peer = fixture.connect();
+    peer.call(&mut fixture, PUT, &put("slow", 1_000_000));
+    fixture.turn();
+    fixture.now_ms += 2_000;
+    fixture.turn();
+    let mut writers = [Writer::new(&mut fixture, 4, &put("large", 1_000_000))];
+    send_to_blocked_disk(&mut fixture, &mut writers);
+    assert_eq!(fixture.server.node().pending_proposals(), 1);
+    complete(&mut fixture, &mut writers);
 }
 
 /// Begins ten large writes, and sends only the start of each.
-fn stall(bed: &mut Bed) -> Peer {
-    let mut peer = bed.connect();
+fn stall(fixture: &mut Fixture) -> Peer {
+    let mut peer = fixture.connect();
     for _ in 0..10 {
-        let stream = peer.open(bed, PUT, &[]);
-        peer.send(bed, &frame(0, 0, stream, &grpc::encode_prefix(1_000_000)));
+        let stream = peer.open(fixture, PUT, &[]);
+        peer.send(fixture, &frame(0, 0, stream, &grpc::encode_prefix(1_000_000)));
     }
     peer
 }
 
 #[test]
 fn clients_that_stall_within_a_message_do_not_starve_others() {
-    let mut bed = Bed::ready();
-    let mut first = stall(&mut bed);
-    let mut writers = [Writer::new(&mut bed, 5, &put("large", 1_000_000))];
-    complete(&mut bed, &mut writers);
-    first.take(&mut bed);
-    assert_eq!(first.answer(1), (None, ""), "one connection cannot take the whole budget");
+    let mut fixture = Fixture::ready();
+    let mut first = stall(&mut fixture);
+    let mut writers = [Writer::new(&mut fixture, 5, &put("large", 1_000_000))];
+    complete(&mut fixture, &mut writers);
+    first.take(&mut fixture);
+    assert_eq!(first.status(1), (None, ""), "one connection cannot take the whole budget");
 
-    let mut stalled: Vec<Peer> = (0..10).map(|_| stall(&mut bed)).collect();
-    let mut writers = [Writer::new(&mut bed, 5, &put("large", 1_000_000))];
-    complete(&mut bed, &mut writers);
-    stalled[0].take(&mut bed);
-    assert_eq!(stalled[0].answer(1), TIMED_OUT);
+    let mut stalled: Vec<Peer> = (0..10).map(|_| stall(&mut fixture)).collect();
+    let mut writers = [Writer::new(&mut fixture, 5, &put("large", 1_000_000))];
+    complete(&mut fixture, &mut writers);
+    stalled[0].take(&mut fixture);
+    assert_eq!(stalled[0].status(1), TIMED_OUT);
 }
 
 #[test]
 fn a_waiting_write_is_never_proposed_after_its_caller_has_gone() {
-    let mut bed = Bed::ready();
-    let mut writers = [Writer::new(&mut bed, 30, &put("large", 1_000_000))];
-    send_to_blocked_disk(&mut bed, &mut writers);
-    let (mut peer, mut gone) = (bed.connect(), bed.connect());
-    let cancelled = peer.call(&mut bed, PUT, &put("cancelled", 10_000));
-    let late = peer.open(&mut bed, PUT, &[(b"grpc-timeout", b"500m")]);
-    peer.message(&mut bed, late, &put("late", 10_000), true);
-    let patient = peer.call(&mut bed, PUT, &put("patient", 10_000));
-    gone.call(&mut bed, PUT, &put("gone", 10_000));
+    let mut fixture = Fixture::ready();
+    let mut writers = [Writer::new(&mut fixture, 30, &put("large", 1_000_000))];
+    send_to_blocked_disk(&mut fixture, &mut writers);
+    let (mut peer, mut gone) = (fixture.connect(), fixture.connect());
+    let cancelled = peer.call(&mut fixture, PUT, &put("cancelled", 10_000));
+    let late = peer.open(&mut fixture, PUT, &[(b"grpc-timeout", b"500m")]);
+    peer.message(&mut fixture, late, &put("late", 10_000), true);
+    let patient = peer.call(&mut fixture, PUT, &put("patient", 10_000));
+    gone.call(&mut fixture, PUT, &put("gone", 10_000));
     // The whole request is in the socket, and the end of the connection follows it.
-    let mut closed = Post::new(&mut bed, "Y2xvc2Vk", 10_000);
-    closed.send(&mut bed);
-    bed.turn();
-    peer.send(&mut bed, &frame(3, 0, cancelled, &8u32.to_be_bytes()));
-    bed.server.disconnect(gone.id);
-    bed.server.end_input(closed.id);
-    bed.now_ms += 500;
-    complete(&mut bed, &mut writers);
-    bed.settle();
-    peer.take(&mut bed);
+    let mut closed = Post::new(&mut fixture, "Y2xvc2Vk", 10_000);
+    closed.send(&mut fixture);
+    fixture.turn();
+    peer.send(&mut fixture, &frame(3, 0, cancelled, &8u32.to_be_bytes()));
+    fixture.server.disconnect(gone.id);
+    fixture.server.end_input(closed.id);
+    fixture.now_ms += 500;
+    complete(&mut fixture, &mut writers);
+    fixture.settle();
+    peer.take(&mut fixture);
     assert_eq!(peer.answers[&late].reset, Some(ErrorCode::CANCEL.0));
-    assert_eq!(peer.answer(patient), OK);
+    assert_eq!(peer.status(patient), OK);
     let keys = ["cancelled", "late", "gone", "closed", "patient"];
-    assert_eq!(keys.map(|key| has_key(&mut bed, key)), [false, false, false, false, true]);
+    assert_eq!(keys.map(|key| has_key(&mut fixture, key)), [false, false, false, false, true]);
 }
 
 #[test]
 fn queued_write_does_not_time_out_behind_slow_senders() {
-    let mut bed = Bed::ready();
+    let mut fixture = Fixture::ready();
     let request = put("large", 1_000_000);
-    let mut slow = [(); 7].map(|()| Writer::new(&mut bed, 8, &request));
+    let mut slow = [(); 7].map(|()| Writer::new(&mut fixture, 8, &request));
     // Each client sends 4,000 bytes on each of its streams per second.
-    let drip = |bed: &mut Bed, slow: &mut [Writer]| {
+    let drip = |fixture: &mut Fixture, slow: &mut [Writer]| {
         for Writer { peer, uploads, sent_bytes } in slow {
             for (stream, data, sent) in uploads.iter_mut() {
-                peer.send(bed, &frame(0, 0, *stream, &data[*sent..][..4_000]));
+                peer.send(fixture, &frame(0, 0, *stream, &data[*sent..][..4_000]));
                 *sent += 4_000;
                 *sent_bytes += 4_000;
             }
         }
     };
-    drip(&mut bed, &mut slow);
-    let mut fast = [Writer::new(&mut bed, 1, &request)];
+    drip(&mut fixture, &mut slow);
+    let mut fast = [Writer::new(&mut fixture, 1, &request)];
     for _ in 0..REQUEST_TIMEOUT_MS / 1_000 + 3 {
-        fast[0].send(&mut bed);
-        bed.now_ms += 1_000;
-        drip(&mut bed, &mut slow);
-        bed.settle();
+        fast[0].send(&mut fixture);
+        fixture.now_ms += 1_000;
+        drip(&mut fixture, &mut slow);
+        fixture.settle();
     }
-    fast[0].send(&mut bed);
+    fast[0].send(&mut fixture);
     assert_eq!(fast[0].answers().next(), Some((None, "")), "it still waits");
-    slow.iter().for_each(|writer| bed.server.disconnect(writer.peer.id));
-    complete(&mut bed, &mut fast);
+    slow.iter().for_each(|writer| fixture.server.disconnect(writer.peer.id));
+    complete(&mut fixture, &mut fast);
 }
 
 #[test]
 fn large_read_request_does_not_wait_behind_large_writes() {
-    let mut bed = Bed::of([MEMBER, 8, 9].map(|id| Member { id, ..Default::default() }));
-    let mut writers = [Writer::new(&mut bed, 30, &put("large", 1_000_000))];
-    send_to_blocked_disk(&mut bed, &mut writers);
-    let mut peer = bed.connect();
+    let mut fixture = Fixture::of([MEMBER, 8, 9].map(|id| Member { id, ..Default::default() }));
+    let mut writers = [Writer::new(&mut fixture, 30, &put("large", 1_000_000))];
+    send_to_blocked_disk(&mut fixture, &mut writers);
+    let mut peer = fixture.connect();
     let key = vec![b'k'; 6_000].into();
     let range = RangeRequest { key, serializable: true, ..Default::default() };
-    let stream = peer.call(&mut bed, "/etcdserverpb.KV/Range", &range);
-    bed.settle();
-    peer.take(&mut bed);
-    assert_eq!(peer.answer(stream), OK);
+    let stream = peer.call(&mut fixture, "/etcdserverpb.KV/Range", &range);
+    fixture.settle();
+    peer.take(&mut fixture);
+    assert_eq!(peer.status(stream), OK);
 }
 
 #[test]
 fn waiting_writes_time_out_without_a_leader() {
     let members = [MEMBER, 8, 9].map(|id| Member { id, ..Default::default() });
-    let mut bed = Bed::of(members);
-    let mut writers = [Writer::new(&mut bed, 80, &put("large", 1_000_000))];
-    send_to_blocked_disk(&mut bed, &mut writers);
+    let mut fixture = Fixture::of(members);
+    let mut writers = [Writer::new(&mut fixture, 80, &put("large", 1_000_000))];
+    send_to_blocked_disk(&mut fixture, &mut writers);
     assert!(writers[0].answers().all(|answer| answer.0.is_none()));
     for _ in 0..2 {
-        bed.now_ms += REQUEST_TIMEOUT_MS + 100;
-        bed.settle();
+        fixture.now_ms += REQUEST_TIMEOUT_MS + 100;
+        fixture.settle();
     }
-    writers[0].peer.take(&mut bed);
+    writers[0].peer.take(&mut fixture);
     for answer in writers[0].answers() {
         assert!(answer == TIMED_OUT || answer == (Some("4"), "context deadline exceeded"));
     }
@@ -291,30 +292,31 @@ struct Post {
 }
 
 impl Post {
-    fn new(bed: &mut Bed, key_base64: &str, value_base64_bytes: usize) -> Post {
+    fn new(fixture: &mut Fixture, key_base64: &str, value_base64_bytes: usize) -> Post {
         let value = "A".repeat(value_base64_bytes);
         let body = format!(r#"{{"key":"{key_base64}","value":"{value}"}}"#);
         let head = format!("POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nContent-Length: {}", body.len());
-        let id = bed.server.connect(ListenerKind::Client, bed.now_ms).unwrap();
+        let id = fixture.server.connect(ListenerKind::Client, fixture.now_ms).unwrap();
         Post { id, unsent: format!("{head}\r\n\r\n{body}").into(), response: Vec::new() }
     }
 
-    fn send(&mut self, bed: &mut Bed) {
-        bed.server.take_output(self.id, usize::MAX, &mut self.response);
-        if !self.unsent.is_empty() && bed.server.wants_read(self.id) {
+    fn send(&mut self, fixture: &mut Fixture) {
+        fixture.server.take_output(self.id, usize::MAX, &mut self.response);
+        if !self.unsent.is_empty() && fixture.server.wants_read(self.id) {
             let chunk = self.unsent.split_to(self.unsent.len().min(64 << 10));
-            bed.server.receive(self.id, chunk, bed.now_ms);
+            fixture.server.receive(self.id, chunk, fixture.now_ms);
         }
     }
 }
 
 #[test]
 fn a_burst_of_large_json_writes_is_throttled() {
-    let mut bed = Bed::ready();
-    let mut posts: Vec<Post> = (0..80).map(|_| Post::new(&mut bed, "YQ==", 1_300_000)).collect();
+    let mut fixture = Fixture::ready();
+    let mut posts: Vec<Post> =
+        (0..80).map(|_| Post::new(&mut fixture, "YQ==", 1_300_000)).collect();
     for _ in 0..100 {
-        posts.iter_mut().for_each(|post| post.send(&mut bed));
-        bed.turn();
+        posts.iter_mut().for_each(|post| post.send(&mut fixture));
+        fixture.turn();
     }
     let unread = posts.iter().filter(|post| post.unsent.len() > 1_000_000).count();
     // Each has a value of nearly 1 MB.
@@ -323,9 +325,9 @@ fn a_burst_of_large_json_writes_is_throttled() {
         "only {unread} requests wait in their sockets"
     );
     for _ in 0..2_000 {
-        posts.iter_mut().for_each(|post| post.send(&mut bed));
-        bed.turn();
-        bed.finish_log_write();
+        posts.iter_mut().for_each(|post| post.send(&mut fixture));
+        fixture.turn();
+        fixture.finish_log_write();
     }
     for post in posts {
         let response = String::from_utf8_lossy(&post.response);
@@ -336,15 +338,15 @@ fn a_burst_of_large_json_writes_is_throttled() {
 /// Five followers forward 16 MB each, and the leader's disk completes no write.
 #[test]
 fn overloaded_leader_defers_large_forwarded_writes_but_accepts_small_ones() {
-    let mut bed = Bed::ready();
-    let term = bed.server.node().raft().term();
+    let mut fixture = Fixture::ready();
+    let term = fixture.server.node().raft().term();
     let mut forward = |id: u64, attempt, value_bytes| {
         let request = put("forwarded", value_bytes).encode_to_vec();
         let entry = envelope::wrap_for(envelope::NOBODY, id, Kind::Put as u32, &request).into();
         let kind = EntryKind::Normal;
-        bed.hear(10 + id % 5, PeerMessage::Propose { id, attempt, term, kind, entry });
-        bed.turn();
-        bed.server.take_messages().into_iter().find_map(|(to, message)| match message {
+        fixture.hear(10 + id % 5, PeerMessage::Propose { id, attempt, term, kind, entry });
+        fixture.turn();
+        fixture.server.take_messages().into_iter().find_map(|(to, message)| match message {
             PeerMessage::Refused { refusal, .. } if to == NodeId(10 + id % 5) => Some(refusal),
             _ => None,
         })

@@ -1,6 +1,6 @@
 //! Requests whose pages are not in memory wait for them, and others are served meanwhile.
 
-use super::fixture::{Bed, Peer};
+use super::fixture::{Fixture, Peer};
 use crate::node::io::{Done, Queue};
 use crate::proto::etcdserverpb::{
     CompactionRequest, HashKvRequest, PutRequest, PutResponse, RangeRequest, RangeResponse,
@@ -26,36 +26,36 @@ fn put(key: u8) -> PutRequest {
 }
 
 /// A server whose keys are all on disk, with no page in memory.
-fn cold() -> (Bed, Peer) {
-    let mut bed = Bed::ready();
-    let mut peer = bed.connect();
+fn cold() -> (Fixture, Peer) {
+    let mut fixture = Fixture::ready();
+    let mut peer = fixture.connect();
     for key in 0..KEYS {
-        peer.call(&mut bed, PUT, &put(key));
-        bed.settle();
-        peer.take(&mut bed);
+        peer.call(&mut fixture, PUT, &put(key));
+        fixture.settle();
+        peer.take(&mut fixture);
     }
     for _ in 0..200 {
-        bed.now_ms += 100;
-        bed.settle();
+        fixture.now_ms += 100;
+        fixture.settle();
     }
-    assert!(bed.poll_page_load().is_none());
-    bed.disks.store.set_cached(0..bed.disks.store.image().len() as u64, false);
-    (bed, peer)
+    assert!(fixture.poll_page_load().is_none());
+    fixture.disks.store.set_cached(0..fixture.disks.store.image().len() as u64, false);
+    (fixture, peer)
 }
 
-fn is_answered(bed: &mut Bed, peer: &mut Peer, stream: u32) -> bool {
-    bed.settle();
-    peer.take(bed);
-    peer.answer(stream).0.is_some()
+fn is_answered(fixture: &mut Fixture, peer: &mut Peer, stream: u32) -> bool {
+    fixture.settle();
+    peer.take(fixture);
+    peer.status(stream).0.is_some()
 }
 
 /// Runs the page loads that the server requests, until the call is answered. Returns the number of loads.
-fn load_for(bed: &mut Bed, peer: &mut Peer, stream: u32) -> usize {
+fn load_for(fixture: &mut Fixture, peer: &mut Peer, stream: u32) -> usize {
     let mut loads = 0;
-    while !is_answered(bed, peer, stream) {
-        let load = bed.poll_page_load().expect("the call waits for a load");
-        load.parts.into_iter().for_each(|part| bed.disks.store.set_cached(part, true));
-        bed.complete(Done::PageLoad(load.number));
+    while !is_answered(fixture, peer, stream) {
+        let load = fixture.poll_page_load().expect("the call waits for a load");
+        load.parts.into_iter().for_each(|part| fixture.disks.store.set_cached(part, true));
+        fixture.complete(Done::PageLoad(load.number));
         loads += 1;
     }
     loads
@@ -63,27 +63,27 @@ fn load_for(bed: &mut Bed, peer: &mut Peer, stream: u32) -> usize {
 
 #[test]
 fn a_read_that_waits_for_the_disk_delays_no_other_read() {
-    let (mut bed, mut peer) = cold();
-    let first = peer.call(&mut bed, RANGE, &get(1));
-    assert!(load_for(&mut bed, &mut peer, first) > 1, "one load for each level of the trees");
+    let (mut fixture, mut peer) = cold();
+    let first = peer.call(&mut fixture, RANGE, &get(1));
+    assert!(load_for(&mut fixture, &mut peer, first) > 1, "one load for each level of the trees");
 
-    let waiting = peer.call(&mut bed, RANGE, &get(50));
+    let waiting = peer.call(&mut fixture, RANGE, &get(50));
     let read = RequestOp { request: Some(Request::RequestRange(get(70))) };
     let txn = TxnRequest { success: vec![read], ..Default::default() };
-    let waiting_txn = peer.call(&mut bed, "/etcdserverpb.KV/Txn", &txn);
-    let again = peer.call(&mut bed, RANGE, &get(1));
-    assert!(is_answered(&mut bed, &mut peer, again));
-    assert!(!is_answered(&mut bed, &mut peer, waiting_txn));
-    assert_eq!(load_for(&mut bed, &mut peer, waiting), 1);
+    let waiting_txn = peer.call(&mut fixture, "/etcdserverpb.KV/Txn", &txn);
+    let again = peer.call(&mut fixture, RANGE, &get(1));
+    assert!(is_answered(&mut fixture, &mut peer, again));
+    assert!(!is_answered(&mut fixture, &mut peer, waiting_txn));
+    assert_eq!(load_for(&mut fixture, &mut peer, waiting), 1);
     assert_eq!(peer.answers[&waiting].message::<RangeResponse>().kvs[0].value, put(50).value);
-    assert_eq!(peer.answer(waiting_txn).0, Some("0"), "both were part of one load");
+    assert_eq!(peer.status(waiting_txn).0, Some("0"), "both were part of one load");
 }
 
 #[test]
 fn writes_wait_for_their_pages_and_keep_their_order() {
-    let (mut bed, mut peer) = cold();
-    let streams = [10, 200, 90].map(|key| peer.call(&mut bed, PUT, &put(key)));
-    assert!(load_for(&mut bed, &mut peer, streams[2]) > 1);
+    let (mut fixture, mut peer) = cold();
+    let streams = [10, 200, 90].map(|key| peer.call(&mut fixture, PUT, &put(key)));
+    assert!(load_for(&mut fixture, &mut peer, streams[2]) > 1);
     let answers = streams.map(|stream| peer.answers[&stream].message::<PutResponse>());
     assert_eq!(answers[0].prev_kv.as_ref().unwrap().value, put(10).value);
     assert_eq!(answers.map(|answer| answer.header.unwrap().revision - i64::from(KEYS)), [2, 3, 4]);
@@ -92,26 +92,28 @@ fn writes_wait_for_their_pages_and_keep_their_order() {
 /// Each call gets its own server, so that the loads of one cannot help another.
 #[test]
 fn calls_complete_even_if_loaded_pages_are_evicted_again() {
-    let calls: [fn(&mut Bed, &mut Peer) -> u32; 3] = [
-        |bed, peer| peer.call(bed, RANGE, &get(1)),
-        |bed, peer| peer.call(bed, PUT, &put(2)),
-        |bed, peer| peer.call(bed, "/etcdserverpb.Maintenance/HashKV", &HashKvRequest::default()),
+    let calls: [fn(&mut Fixture, &mut Peer) -> u32; 3] = [
+        |fixture, peer| peer.call(fixture, RANGE, &get(1)),
+        |fixture, peer| peer.call(fixture, PUT, &put(2)),
+        |fixture, peer| {
+            peer.call(fixture, "/etcdserverpb.Maintenance/HashKV", &HashKvRequest::default())
+        },
     ];
     let outcomes = calls.map(|call| {
-        let (mut bed, mut peer) = cold();
-        assert!(bed.poll_page_load().is_none());
-        let stream = call(&mut bed, &mut peer);
+        let (mut fixture, mut peer) = cold();
+        assert!(fixture.poll_page_load().is_none());
+        let stream = call(&mut fixture, &mut peer);
         let mut loads = 0;
-        while loads < 200 && !is_answered(&mut bed, &mut peer, stream) {
-            let load = bed.poll_page_load().expect("the call waits for a load");
-            bed.complete(Done::PageLoad(load.number));
+        while loads < 200 && !is_answered(&mut fixture, &mut peer, stream) {
+            let load = fixture.poll_page_load().expect("the call waits for a load");
+            fixture.complete(Done::PageLoad(load.number));
             // The server trusts loaded pages for a while. Here it must notice that they are gone.
-            bed.server.node().applier.store.forget_found();
+            fixture.server.node().applier.store.forget_found();
             loads += 1;
         }
         // A few loads would be enough if the pages counted as present.
         assert!(loads > 100, "the call has ended after {loads} loads");
-        peer.answer(stream).0 == Some("0")
+        peer.status(stream).0 == Some("0")
     });
     assert_eq!(outcomes, [true; 3]);
 }
@@ -120,27 +122,27 @@ fn calls_complete_even_if_loaded_pages_are_evicted_again() {
 fn expect_loads(
     path: &str,
     request: &impl prost::Message,
-    prepare: impl FnOnce(&mut Bed, &mut Peer),
+    prepare: impl FnOnce(&mut Fixture, &mut Peer),
 ) {
-    let (mut bed, mut peer) = cold();
-    prepare(&mut bed, &mut peer);
-    let stream = peer.call(&mut bed, path, request);
-    [0, stream].into_iter().for_each(|stream| peer.grant(&mut bed, stream, 1 << 20));
+    let (mut fixture, mut peer) = cold();
+    prepare(&mut fixture, &mut peer);
+    let stream = peer.call(&mut fixture, path, request);
+    [0, stream].into_iter().for_each(|stream| peer.grant(&mut fixture, stream, 1 << 20));
     let mut loaded = 0;
     for _ in 0..2_000 {
-        if is_answered(&mut bed, &mut peer, stream) {
+        if is_answered(&mut fixture, &mut peer, stream) {
             break;
         }
-        let Some(load) = bed.poll_page_load() else { continue };
-        assert!(!is_answered(&mut bed, &mut peer, stream), "{path} does not wait");
-        assert!(bed.poll_page_load().is_none(), "{path} asks twice");
+        let Some(load) = fixture.poll_page_load() else { continue };
+        assert!(!is_answered(&mut fixture, &mut peer, stream), "{path} does not wait");
+        assert!(fixture.poll_page_load().is_none(), "{path} asks twice");
         for part in load.parts {
             loaded += part.end - part.start;
-            bed.disks.store.set_cached(part, true);
+            fixture.disks.store.set_cached(part, true);
         }
-        bed.complete(Done::PageLoad(load.number));
+        fixture.complete(Done::PageLoad(load.number));
     }
-    assert_eq!(peer.answer(stream).0, Some("0"), "{path}");
+    assert_eq!(peer.status(stream).0, Some("0"), "{path}");
     assert!(loaded > u64::from(KEYS) * 2_500, "{path} has loaded {loaded} bytes");
 }
 
@@ -150,33 +152,33 @@ fn streams_hashes_and_compactions_wait_for_their_pages() {
     expect_loads("/etcdserverpb.KV/RangeStream", &all, |_, _| {});
     expect_loads("/etcdserverpb.Maintenance/HashKV", &HashKvRequest::default(), |_, _| {});
     let compaction = CompactionRequest { revision: i64::from(KEYS) + 2, physical: true };
-    expect_loads("/etcdserverpb.KV/Compact", &compaction, |bed, peer| {
+    expect_loads("/etcdserverpb.KV/Compact", &compaction, |fixture, peer| {
         // A DeleteRange request has the same first fields as a Range request.
-        let stream = peer.call(bed, "/etcdserverpb.KV/DeleteRange", &all);
-        load_for(bed, peer, stream);
+        let stream = peer.call(fixture, "/etcdserverpb.KV/DeleteRange", &all);
+        load_for(fixture, peer, stream);
     });
 }
 
 #[test]
 fn watcher_catches_up_on_another_thread_when_pages_are_not_in_memory() {
-    let (mut bed, mut peer) = cold();
-    let read = peer.call(&mut bed, RANGE, &get(1));
-    load_for(&mut bed, &mut peer, read);
-    let stream = peer.open(&mut bed, "/etcdserverpb.Watch/Watch", &[]);
+    let (mut fixture, mut peer) = cold();
+    let read = peer.call(&mut fixture, RANGE, &get(1));
+    load_for(&mut fixture, &mut peer, read);
+    let stream = peer.open(&mut fixture, "/etcdserverpb.Watch/Watch", &[]);
     let create = WatchCreateRequest { key: get(70).key, start_revision: 1, ..Default::default() };
     let request_union = Some(RequestUnion::CreateRequest(create));
-    peer.message(&mut bed, stream, &WatchRequest { request_union }, false);
-    let mut events = |bed: &mut Bed| {
-        (0..8).for_each(|_| bed.server.turn(bed.now_ms).unwrap());
-        peer.take(bed);
+    peer.message(&mut fixture, stream, &WatchRequest { request_union }, false);
+    let mut events = |fixture: &mut Fixture| {
+        (0..8).for_each(|_| fixture.server.turn(fixture.now_ms).unwrap());
+        peer.take(fixture);
         peer.answers[&stream]
             .messages::<WatchResponse>()
             .iter()
             .map(|it| it.events.len())
             .sum::<usize>()
     };
-    assert_eq!(events(&mut bed), 0);
-    let job = bed.poll(Queue::Job).unwrap();
-    bed.perform(job);
-    assert_eq!(events(&mut bed), 1);
+    assert_eq!(events(&mut fixture), 0);
+    let job = fixture.poll(Queue::Job).unwrap();
+    fixture.perform(job);
+    assert_eq!(events(&mut fixture), 1);
 }

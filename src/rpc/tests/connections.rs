@@ -1,28 +1,28 @@
 //! State left by a closed connection must not be attributed to a new connection in the same slot.
 
-use super::fixture::{Bed, Peer};
+use super::fixture::{Fixture, Peer};
 use crate::proto::etcdserverpb::{PutRequest, RangeRequest, RangeStreamResponse, SnapshotRequest};
 use crate::rpc::limits;
 
-fn filled(keys: usize, value_bytes: usize) -> Bed {
-    let mut bed = Bed::ready();
-    let mut peer = bed.connect();
+fn filled(keys: usize, value_bytes: usize) -> Fixture {
+    let mut fixture = Fixture::ready();
+    let mut peer = fixture.connect();
     for n in 0..keys {
         let (key, value) = (format!("key-{n}").into(), vec![b'v'; value_bytes].into());
         peer.call(
-            &mut bed,
+            &mut fixture,
             "/etcdserverpb.KV/Put",
             &PutRequest { key, value, ..Default::default() },
         );
     }
-    bed.settle();
-    bed.server.disconnect(peer.id);
-    bed
+    fixture.settle();
+    fixture.server.disconnect(peer.id);
+    fixture
 }
 
-fn range_stream(bed: &mut Bed, peer: &mut Peer) -> u32 {
+fn range_stream(fixture: &mut Fixture, peer: &mut Peer) -> u32 {
     let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
-    peer.call(bed, "/etcdserverpb.KV/RangeStream", &all)
+    peer.call(fixture, "/etcdserverpb.KV/RangeStream", &all)
 }
 
 /// The number of keys that a RangeStream has returned, and the number of its final chunks.
@@ -35,33 +35,33 @@ fn told(peer: &Peer, stream: u32) -> (usize, usize) {
 
 #[test]
 fn pending_read_of_a_closed_connection_does_not_start_a_new_range_stream() {
-    let mut bed = filled(10, 10);
-    let mut first = bed.connect();
-    range_stream(&mut bed, &mut first);
+    let mut fixture = filled(10, 10);
+    let mut first = fixture.connect();
+    range_stream(&mut fixture, &mut first);
     // The call is still waiting for its read index.
-    bed.server.disconnect(first.id);
-    let mut second = bed.connect();
-    let stream = range_stream(&mut bed, &mut second);
-    bed.settle();
-    second.take(&mut bed);
-    assert_eq!(second.answer(stream), (Some("0"), ""));
+    fixture.server.disconnect(first.id);
+    let mut second = fixture.connect();
+    let stream = range_stream(&mut fixture, &mut second);
+    fixture.settle();
+    second.take(&mut fixture);
+    assert_eq!(second.status(stream), (Some("0"), ""));
     assert_eq!(told(&second, stream), (10, 1));
 }
 
 #[test]
 fn backups_of_closed_connections_do_not_count_towards_the_limit() {
-    let mut bed = filled(100, 1_000);
+    let mut fixture = filled(100, 1_000);
     for _ in 0..3 * limits::BACKUPS_MAX {
-        let mut peer = bed.connect();
-        peer.call(&mut bed, "/etcdserverpb.Maintenance/Snapshot", &SnapshotRequest {});
-        bed.server.disconnect(peer.id);
+        let mut peer = fixture.connect();
+        peer.call(&mut fixture, "/etcdserverpb.Maintenance/Snapshot", &SnapshotRequest {});
+        fixture.server.disconnect(peer.id);
     }
-    let mut peer = bed.connect();
-    let stream = peer.call(&mut bed, "/etcdserverpb.Maintenance/Snapshot", &SnapshotRequest {});
-    peer.grant(&mut bed, stream, 1 << 20);
+    let mut peer = fixture.connect();
+    let stream = peer.call(&mut fixture, "/etcdserverpb.Maintenance/Snapshot", &SnapshotRequest {});
+    peer.grant(&mut fixture, stream, 1 << 20);
     for _ in 0..20 {
-        bed.settle();
-        peer.take(&mut bed);
+        fixture.settle();
+        peer.take(&mut fixture);
     }
-    assert_eq!(peer.answer(stream), (Some("0"), ""));
+    assert_eq!(peer.status(stream), (Some("0"), ""));
 }

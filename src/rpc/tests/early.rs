@@ -1,17 +1,17 @@
 //! A member that accepts clients before it is ready.
 
-use super::fixture::{Bed, Peer, frame};
+use super::fixture::{Fixture, Peer, frame};
 use crate::h2::{ErrorCode, encode_block};
 use crate::proto::etcdserverpb::{PutRequest, PutResponse, StatusRequest, StatusResponse};
 
 const HOW_FAR: &str = "catching up with the other members: entry ";
 
-fn get(bed: &mut Bed, peer: &mut Peer, path: &[u8], stream: u32) -> String {
+fn get(fixture: &mut Fixture, peer: &mut Peer, path: &[u8], stream: u32) -> String {
     let fields: [(&[u8], &[u8]); 4] =
         [(b":method", b"GET"), (b":scheme", b"http"), (b":path", path), (b":authority", b"test")];
-    peer.send(bed, &frame(1, 5, stream, &encode_block(&fields)));
-    bed.settle();
-    peer.take(bed);
+    peer.send(fixture, &frame(1, 5, stream, &encode_block(&fields)));
+    fixture.settle();
+    peer.take(fixture);
     String::from_utf8(peer.answers[&stream].data.clone()).unwrap()
 }
 
@@ -20,31 +20,31 @@ fn unready_member_reports_its_progress_and_rejects_other_calls() {
     const STATUS: &str = "/etcdserverpb.Maintenance/Status";
     const PUT: &str = "/etcdserverpb.KV/Put";
     let put = PutRequest { key: "k".into(), ..Default::default() };
-    let mut bed = Bed::ready();
-    bed.server.serve_early(true);
+    let mut fixture = Fixture::ready();
+    fixture.server.serve_early(true);
 
-    let mut peer = bed.connect();
-    let status = peer.call(&mut bed, STATUS, &StatusRequest::default());
-    let refused = peer.call(&mut bed, PUT, &put);
-    bed.settle();
-    peer.take(&mut bed);
+    let mut peer = fixture.connect();
+    let status = peer.call(&mut fixture, STATUS, &StatusRequest::default());
+    let refused = peer.call(&mut fixture, PUT, &put);
+    fixture.settle();
+    peer.take(&mut fixture);
     let errors = peer.answers[&status].message::<StatusResponse>().errors;
     assert!(errors.iter().any(|error| error.contains(HOW_FAR)), "{errors:?}");
     let answer = &peer.answers[&refused];
     assert_eq!((answer.reset, &answer.status), (Some(ErrorCode::REFUSED_STREAM.0), &None));
-    assert!(bed.server.should_close(peer.id), "the same connection would be chosen again");
+    assert!(fixture.server.should_close(peer.id), "the same connection would be chosen again");
 
-    let mut peer = bed.connect();
-    let live = get(&mut bed, &mut peer, b"/livez", 1);
+    let mut peer = fixture.connect();
+    let live = get(&mut fixture, &mut peer, b"/livez", 1);
     assert!(live.starts_with(&format!("[+]state {HOW_FAR}")), "{live}");
-    let ready = get(&mut bed, &mut peer, b"/readyz", 3);
+    let ready = get(&mut fixture, &mut peer, b"/readyz", 3);
     assert!(ready.starts_with(&format!("[-]state failed: {HOW_FAR}")), "{ready}");
 
-    bed.server.serve_early(false);
-    let mut peer = bed.connect();
-    let taken = peer.call(&mut bed, PUT, &put);
-    bed.settle();
-    peer.take(&mut bed);
+    fixture.server.serve_early(false);
+    let mut peer = fixture.connect();
+    let taken = peer.call(&mut fixture, PUT, &put);
+    fixture.settle();
+    peer.take(&mut fixture);
     peer.answers[&taken].message::<PutResponse>();
-    assert_eq!(get(&mut bed, &mut peer, b"/readyz", 3), "ok\n");
+    assert_eq!(get(&mut fixture, &mut peer, b"/readyz", 3), "ok\n");
 }

@@ -29,7 +29,7 @@ pub const MEMBER: u64 = 7;
 pub const REQUEST_TIMEOUT_MS: u64 = 7_000;
 
 /// A server under test, with its simulated disks and clock.
-pub struct Bed {
+pub struct Fixture {
     pub server: Server,
     /// An optional I/O worker that serves all clients. It exchanges batches with the server in each iteration.
     pub worker: Option<IoWorker>,
@@ -41,28 +41,28 @@ pub struct Bed {
     pub now_ms: u64,
 }
 
-impl Bed {
+impl Fixture {
     /// A single-member cluster that has not elected its leader yet.
-    pub fn new() -> Bed {
-        Bed::of([Member { id: MEMBER, ..Default::default() }])
+    pub fn new() -> Fixture {
+        Fixture::of([Member { id: MEMBER, ..Default::default() }])
     }
 
     /// One member of a larger cluster. The test plays the other members.
-    pub fn of(members: impl IntoIterator<Item = Member>) -> Bed {
-        Bed::start(MEMBER, Cluster::restore(1, members), false)
+    pub fn of(members: impl IntoIterator<Item = Member>) -> Fixture {
+        Fixture::start(MEMBER, Cluster::restore(1, members), false)
     }
 
     /// A member that can restart, with etcd's request size limit. Its log is short, so that a lagging member gets a
     /// snapshot.
-    pub fn member(id: u64, members: impl IntoIterator<Item = Member>) -> Bed {
-        Bed::start(id, Cluster::restore(1, members), true)
+    pub fn member(id: u64, members: impl IntoIterator<Item = Member>) -> Fixture {
+        Fixture::start(id, Cluster::restore(1, members), true)
     }
 
-    fn start(id: u64, founding: Cluster, keeps_log: bool) -> Bed {
+    fn start(id: u64, founding: Cluster, keeps_log: bool) -> Fixture {
         let mut disks = MemoryDisks::new(id);
         disks.log.discards = !keeps_log;
-        let server = Bed::serve(id, &mut disks, &founding, 1, 0);
-        Bed { server, worker: None, id, disks, founding, starts: 1, now_ms: 0 }
+        let server = Fixture::serve(id, &mut disks, &founding, 1, 0);
+        Fixture { server, worker: None, id, disks, founding, starts: 1, now_ms: 0 }
     }
 
     /// Simulates a crash and a restart. Data that was not durable is lost.
@@ -71,7 +71,7 @@ impl Bed {
         assert!(!self.disks.log.discards, "only a member that keeps its log can restart");
         (self.disks.log.in_flight, self.disks.incoming) = (None, None);
         self.server =
-            Bed::serve(self.id, &mut self.disks, &self.founding, self.starts, self.now_ms);
+            Fixture::serve(self.id, &mut self.disks, &self.founding, self.starts, self.now_ms);
     }
 
     fn serve(
@@ -145,36 +145,36 @@ impl Bed {
     }
 
     /// A single-member cluster that is ready to serve.
-    pub fn ready() -> Bed {
-        let mut bed = Bed::new();
-        while !bed.server.is_ready() {
-            bed.settle();
+    pub fn ready() -> Fixture {
+        let mut fixture = Fixture::new();
+        while !fixture.server.is_ready() {
+            fixture.settle();
         }
-        bed
+        fixture
     }
 
     /// A leader whose first entry is not durable yet, so that it cannot serve linearizable reads.
-    pub fn unready() -> Bed {
-        let mut bed = Bed::new();
+    pub fn unready() -> Fixture {
+        let mut fixture = Fixture::new();
         loop {
-            bed.now_ms += 100;
-            bed.turn();
-            if bed.server.node().raft().leader().is_some() {
-                return bed;
+            fixture.now_ms += 100;
+            fixture.turn();
+            if fixture.server.node().raft().leader().is_some() {
+                return fixture;
             }
-            bed.finish_log_write();
+            fixture.finish_log_write();
         }
     }
 
     /// A server with an expired lease whose revocation is not durable yet.
-    pub fn with_ended_lease(id: i64) -> Bed {
-        let mut bed = Bed::ready();
+    pub fn with_ended_lease(id: i64) -> Fixture {
+        let mut fixture = Fixture::ready();
         let grant = LeaseGrantRequest { id, ttl: 2 };
-        bed.connect().call(&mut bed, "/etcdserverpb.Lease/LeaseGrant", &grant);
-        bed.settle();
-        bed.now_ms += 3_000;
-        bed.turn();
-        bed
+        fixture.connect().call(&mut fixture, "/etcdserverpb.Lease/LeaseGrant", &grant);
+        fixture.settle();
+        fixture.now_ms += 3_000;
+        fixture.turn();
+        fixture
     }
 
     /// Runs one event-loop iteration. Its log write stays pending until `finish_log_write`.
@@ -307,7 +307,7 @@ pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 
 /// Everything that a client has received on one stream.
 #[derive(Default, Debug)]
-pub struct Answer {
+pub struct Received {
     pub data: Vec<u8>,
     /// The `grpc-status`, once it has arrived.
     pub status: Option<String>,
@@ -320,7 +320,7 @@ pub struct Answer {
     pub initial_window: Option<u32>,
 }
 
-impl Answer {
+impl Received {
     pub fn message<M: Message + Default>(&self) -> M {
         assert_eq!(self.status.as_deref(), Some("0"), "{}", self.text);
         M::decode(&self.data[grpc::PREFIX_LEN..]).unwrap()
@@ -344,17 +344,17 @@ pub struct Peer {
     next_stream: u32,
     decoder: Decoder,
     input: Vec<u8>,
-    pub answers: BTreeMap<u32, Answer>,
+    pub answers: BTreeMap<u32, Received>,
 }
 
 impl Peer {
-    pub fn send(&mut self, bed: &mut Bed, bytes: &[u8]) {
-        let now_ms = bed.now_ms;
-        bed.endpoint().receive(self.id, Bytes::copy_from_slice(bytes), now_ms);
+    pub fn send(&mut self, fixture: &mut Fixture, bytes: &[u8]) {
+        let now_ms = fixture.now_ms;
+        fixture.endpoint().receive(self.id, Bytes::copy_from_slice(bytes), now_ms);
     }
 
     /// Opens a stream, without sending a request message yet.
-    pub fn open(&mut self, bed: &mut Bed, path: &str, more: &[(&[u8], &[u8])]) -> u32 {
+    pub fn open(&mut self, fixture: &mut Fixture, path: &str, more: &[(&[u8], &[u8])]) -> u32 {
         let stream = self.next_stream;
         self.next_stream += 2;
         let mut fields: Vec<(&[u8], &[u8])> = vec![
@@ -365,41 +365,47 @@ impl Peer {
             (b"content-type", b"application/grpc"),
         ];
         fields.extend(more);
-        self.send(bed, &frame(1, 4, stream, &encode_block(&fields)));
+        self.send(fixture, &frame(1, 4, stream, &encode_block(&fields)));
         stream
     }
 
-    pub fn message(&mut self, bed: &mut Bed, stream: u32, message: &impl Message, end: bool) {
+    pub fn message(
+        &mut self,
+        fixture: &mut Fixture,
+        stream: u32,
+        message: &impl Message,
+        end: bool,
+    ) {
         let message = message.encode_to_vec();
         let bytes = [&grpc::encode_prefix(message.len())[..], &message].concat();
         let pieces = bytes.chunks(16_384).collect::<Vec<_>>();
         for (index, piece) in pieces.iter().enumerate() {
             let flags = u8::from(end && index + 1 == pieces.len());
-            self.send(bed, &frame(0, flags, stream, piece));
+            self.send(fixture, &frame(0, flags, stream, piece));
         }
     }
 
-    pub fn call(&mut self, bed: &mut Bed, path: &str, message: &impl Message) -> u32 {
-        let stream = self.open(bed, path, &[]);
-        self.message(bed, stream, message, true);
+    pub fn call(&mut self, fixture: &mut Fixture, path: &str, message: &impl Message) -> u32 {
+        let stream = self.open(fixture, path, &[]);
+        self.message(fixture, stream, message, true);
         stream
     }
 
     /// Calls a method of the Auth service. Returns the token from the response, if there is one.
-    fn auth(&mut self, bed: &mut Bed, name: &str, message: &impl Message) -> String {
-        let stream = self.call(bed, &format!("/etcdserverpb.Auth/{name}"), message);
+    fn auth(&mut self, fixture: &mut Fixture, name: &str, message: &impl Message) -> String {
+        let stream = self.call(fixture, &format!("/etcdserverpb.Auth/{name}"), message);
         for _ in 0..4 {
-            bed.settle();
+            fixture.settle();
         }
-        self.take(bed);
+        self.take(fixture);
         self.answers[&stream].message::<AuthenticateResponse>().token
     }
 
     /// Reads all output that the server has for this client, without sending window updates.
-    pub fn take(&mut self, bed: &mut Bed) {
+    pub fn take(&mut self, fixture: &mut Fixture) {
         loop {
             let mut output = IoVectors::default();
-            bed.endpoint().take_output(self.id, 1 << 20, &mut output);
+            fixture.endpoint().take_output(self.id, 1 << 20, &mut output);
             if output.flatten().is_empty() {
                 break;
             }
@@ -442,12 +448,12 @@ impl Peer {
     }
 
     /// Opens the windows of a stream and of the connection.
-    pub fn grant(&mut self, bed: &mut Bed, stream: u32, bytes: u32) {
+    pub fn grant(&mut self, fixture: &mut Fixture, stream: u32, bytes: u32) {
         let update = |stream| frame(8, 0, stream, &bytes.to_be_bytes());
-        self.send(bed, &[update(stream), update(0)].concat());
+        self.send(fixture, &[update(stream), update(0)].concat());
     }
 
-    pub fn answer(&self, stream: u32) -> (Option<&str>, &str) {
+    pub fn status(&self, stream: u32) -> (Option<&str>, &str) {
         self.answers
             .get(&stream)
             .map_or((None, ""), |answer| (answer.status.as_deref(), &answer.text))

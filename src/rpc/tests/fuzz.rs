@@ -6,7 +6,7 @@
 
 use prost::Message;
 
-use super::fixture::{Bed, frame};
+use super::fixture::{Fixture, frame};
 use crate::grpc;
 use crate::proto::etcdserverpb::{
     AlarmRequest, CompactionRequest, Compare, DeleteRangeRequest, HashKvRequest, LeaseGrantRequest,
@@ -155,9 +155,9 @@ fn damage(random: &mut Random, bytes: &mut Vec<u8>, samples: &[Vec<u8>]) {
 fn run(seed: u64) {
     let mut random = Random(seed);
     let samples = samples();
-    let mut bed = Bed::ready();
-    let mut peer = bed.connect();
-    peer.send(&mut bed, &frame(8, 0, 0, &0x7000_0000u32.to_be_bytes()));
+    let mut fixture = Fixture::ready();
+    let mut peer = fixture.connect();
+    peer.send(&mut fixture, &frame(8, 0, 0, &0x7000_0000u32.to_be_bytes()));
     let mut whole = Vec::new();
     for _ in 0..400 {
         let method = &METHODS[random.below(METHODS.len())];
@@ -173,14 +173,14 @@ fn run(seed: u64) {
             1 => &[(b"grpc-timeout", b"10m")],
             _ => &[],
         };
-        let stream = peer.open(&mut bed, method.path, encoding);
+        let stream = peer.open(&mut fixture, method.path, encoding);
         let mut rest = &framed[..];
         while !rest.is_empty() {
             let (now, later) = rest.split_at(1 + random.below(rest.len()));
             rest = later;
-            peer.send(&mut bed, &frame(0, 0, stream, now));
+            peer.send(&mut fixture, &frame(0, 0, stream, now));
         }
-        peer.send(&mut bed, &frame(0, 1, stream, &[]));
+        peer.send(&mut fixture, &frame(0, 1, stream, &[]));
         // These calls wait for other clients, or stream indefinitely.
         let never_ends =
             ["Watch", "Snapshot", "Lock", "Campaign", "Observe"].contains(&method.name);
@@ -188,18 +188,18 @@ fn run(seed: u64) {
             whole.push((stream, method.path, message));
         }
         if random.below(6) == 0 {
-            bed.settle();
+            fixture.settle();
         }
         if random.below(40) == 0 {
-            peer.take(&mut bed);
+            peer.take(&mut fixture);
         }
     }
     // The server may reset a stream, but it must never leave a complete call without a response.
     for _ in 0..4 {
-        bed.settle();
-        bed.now_ms += 10_000;
+        fixture.settle();
+        fixture.now_ms += 10_000;
     }
-    peer.take(&mut bed);
+    peer.take(&mut fixture);
     for (stream, path, message) in whole {
         let answer = peer.answers.get(&stream);
         let is_answered =

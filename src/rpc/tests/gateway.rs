@@ -2,13 +2,20 @@
 
 use bytes::Bytes;
 
-use super::fixture::{Bed, Peer, frame};
+use super::fixture::{Fixture, Peer, frame};
 use crate::grpc;
 use crate::h2::encode_block;
 use crate::proto::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest, watch_request};
 use crate::rpc::{ConnId, ListenerKind};
 
-fn post(bed: &mut Bed, peer: &mut Peer, stream: u32, path: &str, pieces: &[&str], end: bool) {
+fn post(
+    fixture: &mut Fixture,
+    peer: &mut Peer,
+    stream: u32,
+    path: &str,
+    pieces: &[&str],
+    end: bool,
+) {
     let fields: [(&[u8], &[u8]); 5] = [
         (b":method", b"POST"),
         (b":scheme", b"http"),
@@ -16,13 +23,13 @@ fn post(bed: &mut Bed, peer: &mut Peer, stream: u32, path: &str, pieces: &[&str]
         (b":authority", b"test"),
         (b"content-type", b"application/json"),
     ];
-    peer.send(bed, &frame(1, 4, stream, &encode_block(&fields)));
+    peer.send(fixture, &frame(1, 4, stream, &encode_block(&fields)));
     for (at, piece) in pieces.iter().enumerate() {
         let flags = u8::from(end && at + 1 == pieces.len());
-        peer.send(bed, &frame(0, flags, stream, piece.as_bytes()));
+        peer.send(fixture, &frame(0, flags, stream, piece.as_bytes()));
     }
-    bed.settle();
-    peer.take(bed);
+    fixture.settle();
+    peer.take(fixture);
 }
 
 fn text(peer: &Peer, stream: u32) -> String {
@@ -34,56 +41,56 @@ fn text(peer: &Peer, stream: u32) -> String {
 
 #[test]
 fn gateway_calls_work_over_http2_with_split_bodies() {
-    let mut bed = Bed::ready();
-    let mut peer = bed.connect();
+    let mut fixture = Fixture::ready();
+    let mut peer = fixture.connect();
     let put = [r#"{"key":"#, r#""YQ==","val"#, r#"ue":"Yg=="}"#];
-    post(&mut bed, &mut peer, 1, "/v3/kv/put", &put, true);
+    post(&mut fixture, &mut peer, 1, "/v3/kv/put", &put, true);
     assert!(text(&peer, 1).starts_with(r#"{"header":{"#), "{}", text(&peer, 1));
-    post(&mut bed, &mut peer, 3, "/v3/kv/range", &[r#"{"key":"YQ=="}"#], true);
+    post(&mut fixture, &mut peer, 3, "/v3/kv/range", &[r#"{"key":"YQ=="}"#], true);
     assert!(text(&peer, 3).ends_with(r#""value":"Yg=="}],"count":"1"}"#), "{}", text(&peer, 3));
-    post(&mut bed, &mut peer, 5, "/v3/kv/range", &["{"], true);
+    post(&mut fixture, &mut peer, 5, "/v3/kv/range", &["{"], true);
     assert_eq!(text(&peer, 5), r#"{"code":3,"message":"unexpected EOF"}"#);
-    post(&mut bed, &mut peer, 7, "/v3/nowhere", &["{}"], true);
+    post(&mut fixture, &mut peer, 7, "/v3/nowhere", &["{}"], true);
     assert_eq!(text(&peer, 7), r#"{"code":5,"message":"Not Found"}"#);
 }
 
 #[test]
 fn gateway_watch_is_bidirectional_and_ends_on_reset() {
-    let mut bed = Bed::ready();
-    let mut peer = bed.connect();
+    let mut fixture = Fixture::ready();
+    let mut peer = fixture.connect();
     let create = r#"{"create_request":{"key":"YQ==","watch_id":"5"}}"#;
-    post(&mut bed, &mut peer, 1, "/v3/watch", &[create], false);
+    post(&mut fixture, &mut peer, 1, "/v3/watch", &[create], false);
     assert!(text(&peer, 1).contains(r#""watch_id":"5","created":true"#), "{}", text(&peer, 1));
-    post(&mut bed, &mut peer, 3, "/v3/kv/put", &[r#"{"key":"YQ=="}"#], true);
+    post(&mut fixture, &mut peer, 3, "/v3/kv/put", &[r#"{"key":"YQ=="}"#], true);
     // The client can send more requests, and still gets events after its last one.
-    peer.send(&mut bed, &frame(0, 1, 1, br#"{"progress_request":{}}"#));
-    bed.settle();
-    post(&mut bed, &mut peer, 5, "/v3/kv/put", &[r#"{"key":"YQ=="}"#], true);
+    peer.send(&mut fixture, &frame(0, 1, 1, br#"{"progress_request":{}}"#));
+    fixture.settle();
+    post(&mut fixture, &mut peer, 5, "/v3/kv/put", &[r#"{"key":"YQ=="}"#], true);
     let lines: Vec<String> = text(&peer, 1).lines().map(str::to_owned).collect();
     assert_eq!(lines.len(), 4, "{lines:#?}");
     assert!(lines[1].contains(r#""events":[{"kv":{"key":"YQ==""#), "{}", lines[1]);
     assert!(lines[2].contains(r#""watch_id":"-1""#), "{}", lines[2]);
     assert!(lines[3].contains(r#""version":"2""#), "{}", lines[3]);
-    assert_eq!(bed.server.core.watch.hub.len(), 1);
+    assert_eq!(fixture.server.core.watch.hub.len(), 1);
     // RST_STREAM removes the watcher.
-    peer.send(&mut bed, &frame(3, 0, 1, &8_u32.to_be_bytes()));
-    bed.settle();
-    assert_eq!(bed.server.core.watch.hub.len(), 0);
+    peer.send(&mut fixture, &frame(3, 0, 1, &8_u32.to_be_bytes()));
+    fixture.settle();
+    assert_eq!(fixture.server.core.watch.hub.len(), 0);
 }
 
 #[test]
 fn watch_continues_after_client_half_close() {
-    let mut bed = Bed::ready();
-    let mut peer = bed.connect();
-    let stream = peer.open(&mut bed, "/etcdserverpb.Watch/Watch", &[]);
+    let mut fixture = Fixture::ready();
+    let mut peer = fixture.connect();
+    let stream = peer.open(&mut fixture, "/etcdserverpb.Watch/Watch", &[]);
     let create = WatchCreateRequest { key: "a".into(), ..Default::default() };
     let create = watch_request::RequestUnion::CreateRequest(create);
-    peer.message(&mut bed, stream, &WatchRequest { request_union: Some(create) }, true);
-    bed.settle();
+    peer.message(&mut fixture, stream, &WatchRequest { request_union: Some(create) }, true);
+    fixture.settle();
     let put = PutRequest { key: "a".into(), ..Default::default() };
-    peer.call(&mut bed, "/etcdserverpb.KV/Put", &put);
-    bed.settle();
-    peer.take(&mut bed);
+    peer.call(&mut fixture, "/etcdserverpb.KV/Put", &put);
+    fixture.settle();
+    peer.take(&mut fixture);
     assert_eq!(peer.answers[&stream].status, None);
     let mut decoder = grpc::Decoder::new(1 << 20);
     decoder.push(peer.answers[&stream].data.clone().into());
@@ -95,33 +102,33 @@ fn watch_continues_after_client_half_close() {
 }
 
 /// Sends a request in chunks on a new HTTP/1.1 connection, and returns the response.
-fn http1(bed: &mut Bed, pieces: &[&str]) -> (ConnId, String) {
-    let id = bed.server.connect(ListenerKind::Client, bed.now_ms).unwrap();
+fn http1(fixture: &mut Fixture, pieces: &[&str]) -> (ConnId, String) {
+    let id = fixture.server.connect(ListenerKind::Client, fixture.now_ms).unwrap();
     for piece in pieces {
-        bed.server.receive(id, Bytes::copy_from_slice(piece.as_bytes()), bed.now_ms);
-        bed.settle();
+        fixture.server.receive(id, Bytes::copy_from_slice(piece.as_bytes()), fixture.now_ms);
+        fixture.settle();
     }
-    (id, output(bed, id))
+    (id, output(fixture, id))
 }
 
-fn output(bed: &mut Bed, id: ConnId) -> String {
+fn output(fixture: &mut Fixture, id: ConnId) -> String {
     let mut out = Vec::new();
     let mut before = usize::MAX;
     while out.len() != before {
         before = out.len();
-        bed.server.take_output(id, 1 << 20, &mut out);
-        bed.settle();
+        fixture.server.take_output(id, 1 << 20, &mut out);
+        fixture.settle();
     }
     String::from_utf8_lossy(&out).into_owned()
 }
 
 #[test]
 fn pipelined_http1_requests_are_answered_in_order() {
-    let mut bed = Bed::ready();
+    let mut fixture = Fixture::ready();
     let two = "POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nContent-Length: 14\r\n\r\n{\"key\":\"YQ==\"}\
                GET /nonsense HTTP/1.1\r\nHost: x\r\n\r\n\
                POST /v3/kv/range HTTP/1.1\r\nHost: x\r\nContent-Length: 14\r\n\r\n{\"key\":\"YQ==\"}";
-    let (_, answers) = http1(&mut bed, &[two]);
+    let (_, answers) = http1(&mut fixture, &[two]);
     let at = |part: &str| answers.find(part).unwrap_or_else(|| panic!("no {part} in {answers}"));
     assert!(at("\"revision\":\"2\"") < at("404 page not found"), "{answers}");
     assert!(at("404 page not found") < at("\"kvs\":["), "{answers}");
@@ -129,67 +136,67 @@ fn pipelined_http1_requests_are_answered_in_order() {
 
 #[test]
 fn disconnect_removes_gateway_watchers() {
-    let mut bed = Bed::ready();
+    let mut fixture = Fixture::ready();
     let body = r#"{"create_request":{"key":"YQ=="}}"#;
     let head =
         format!("POST /v3/watch HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n", body.len());
-    let (id, answer) = http1(&mut bed, &[&head, body]);
+    let (id, answer) = http1(&mut fixture, &[&head, body]);
     assert!(
         answer.contains("Transfer-Encoding: chunked") && answer.contains("created"),
         "{answer}"
     );
-    assert_eq!(bed.server.core.watch.hub.len(), 1);
-    bed.server.disconnect(id);
-    assert_eq!(bed.server.core.watch.hub.len(), 0);
+    assert_eq!(fixture.server.core.watch.hub.len(), 1);
+    fixture.server.disconnect(id);
+    assert_eq!(fixture.server.core.watch.hub.len(), 0);
 }
 
 #[test]
 fn expired_grpc_timeout_returns_http_504() {
-    let mut bed = Bed::ready();
+    let mut fixture = Fixture::ready();
     let lock = |fields: &str| {
         format!(
             "POST /v3/lock/lock HTTP/1.1\r\nHost: x\r\nContent-Length: 19\r\n{fields}\r\n{{\"name\":\"bG9jaw==\"}}"
         )
     };
-    let (_, answer) = http1(&mut bed, &[&lock("")]);
+    let (_, answer) = http1(&mut fixture, &[&lock("")]);
     assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
-    let (id, answer) = http1(&mut bed, &[&lock("Grpc-Timeout: 500m\r\n")]);
+    let (id, answer) = http1(&mut fixture, &[&lock("Grpc-Timeout: 500m\r\n")]);
     assert_eq!(answer, "");
-    bed.now_ms += 1_000;
-    bed.settle();
-    let answer = output(&mut bed, id);
+    fixture.now_ms += 1_000;
+    fixture.settle();
+    let answer = output(&mut fixture, id);
     assert!(answer.starts_with("HTTP/1.1 504 "), "{answer}");
     assert!(answer.ends_with(r#"{"code":4,"message":"context deadline exceeded"}"#), "{answer}");
 }
 
 #[test]
 fn oversized_json_request_is_rejected() {
-    let mut bed = Bed::ready();
+    let mut fixture = Fixture::ready();
     let piece = "A".repeat(1 << 20);
     let mut pieces =
         vec!["POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nContent-Length: 9000000\r\n\r\n{\"key\":\""];
     pieces.extend([piece.as_str(); 8]);
     let rest = "A".repeat(9_000_000 - 8 - (8 << 20));
     pieces.push(&rest);
-    let (_, answer) = http1(&mut bed, &pieces);
+    let (_, answer) = http1(&mut fixture, &pieces);
     assert!(answer.starts_with("HTTP/1.1 429 "), "{}", &answer[..answer.len().min(200)]);
     assert!(answer.contains("received message larger than max"), "{answer}");
 }
 
 #[test]
 fn websocket_with_invalid_timeout_gets_an_error_and_is_closed() {
-    let mut bed = Bed::ready();
+    let mut fixture = Fixture::ready();
     for path in ["/v3/watch", "/v3/maintenance/snapshot"] {
         let head = format!(
             "GET {path} HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
              Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nGrpc-Timeout: soon\r\n\r\n"
         );
-        let (id, answer) = http1(&mut bed, &[&head]);
+        let (id, answer) = http1(&mut fixture, &[&head]);
         assert!(answer.starts_with("HTTP/1.1 101 "), "{answer}");
         let told = r#"{"code":3,"message":"invalid grpc-timeout: soon"}"#;
         assert!(answer.contains(told), "{path}: {answer}");
         // A WebSocket close frame with status 1000.
         assert!(answer.ends_with("\u{fffd}\u{2}\u{3}\u{fffd}"), "{path}: {answer:?}");
-        assert!(bed.server.should_close(id), "{path}");
+        assert!(fixture.server.should_close(id), "{path}");
     }
 }

@@ -1,6 +1,6 @@
 //! Large responses of all methods are streamed in slices.
 
-use super::fixture::{Bed, Peer, frame};
+use super::fixture::{Fixture, Peer, frame};
 use crate::apply::Notice;
 use crate::h2::ErrorCode;
 use crate::lease::LeaseId;
@@ -31,40 +31,40 @@ fn op(request: Request) -> RequestOp {
     RequestOp { request: Some(request) }
 }
 
-fn filled(count: usize, value: impl Fn(usize) -> Vec<u8>) -> (Bed, Peer) {
-    let mut bed = Bed::ready();
-    let mut peer = bed.connect();
+fn filled(count: usize, value: impl Fn(usize) -> Vec<u8>) -> (Fixture, Peer) {
+    let mut fixture = Fixture::ready();
+    let mut peer = fixture.connect();
     let mut sent = 0;
     for n in 0..count {
         let put = put(format!("key-{n:06}"), value(n));
         sent += put.value.len();
-        let stream = peer.call(&mut bed, "/etcdserverpb.KV/Put", &put);
+        let stream = peer.call(&mut fixture, "/etcdserverpb.KV/Put", &put);
         // More requests would not fit into the connection's window.
         if n % 40 == 39 || n + 1 == count || sent > 4 << 20 {
-            turns(&mut bed, &mut peer, stream);
-            assert_eq!(peer.answer(stream).0, Some("0"));
+            turns(&mut fixture, &mut peer, stream);
+            assert_eq!(peer.status(stream).0, Some("0"));
             sent = 0;
         }
     }
-    open_windows(&mut bed, &mut peer);
-    (bed, peer)
+    open_windows(&mut fixture, &mut peer);
+    (fixture, peer)
 }
 
 /// Opens the flow-control windows so wide that they never limit a response.
-fn open_windows(bed: &mut Bed, peer: &mut Peer) {
-    peer.send(bed, &frame(4, 0, 0, &[0, 4, 0x7f, 0xff, 0xff, 0xff]));
-    peer.send(bed, &frame(8, 0, 0, &0x7000_0000u32.to_be_bytes()));
+fn open_windows(fixture: &mut Fixture, peer: &mut Peer) {
+    peer.send(fixture, &frame(4, 0, 0, &[0, 4, 0x7f, 0xff, 0xff, 0xff]));
+    peer.send(fixture, &frame(8, 0, 0, &0x7000_0000u32.to_be_bytes()));
 }
 
 /// Runs iterations until a call is answered. Returns their number, and the most bytes received in one of them.
-fn turns(bed: &mut Bed, peer: &mut Peer, stream: u32) -> (usize, usize) {
+fn turns(fixture: &mut Fixture, peer: &mut Peer, stream: u32) -> (usize, usize) {
     let (mut turns, mut most) = (0, 0);
-    while peer.answer(stream).0.is_none() {
+    while peer.status(stream).0.is_none() {
         let data = |peer: &Peer| peer.answers.get(&stream).map_or(0, |answer| answer.data.len());
         let before = data(peer);
-        bed.turn();
-        bed.finish_log_write();
-        peer.take(bed);
+        fixture.turn();
+        fixture.finish_log_write();
+        peer.take(fixture);
         most = most.max(data(peer) - before);
         turns += 1;
         assert!(turns < 10_000, "no answer");
@@ -75,27 +75,27 @@ fn turns(bed: &mut Bed, peer: &mut Peer, stream: u32) -> (usize, usize) {
 /// The response would have 4.4 GB.
 #[test]
 fn response_over_4_gib_fails_but_its_write_is_applied() {
-    let (mut bed, mut peer) = filled(60, |_| vec![b'v'; 1_000_000]);
+    let (mut fixture, mut peer) = filled(60, |_| vec![b'v'; 1_000_000]);
     let reads = vec![op(Request::RequestRange(all())); 73];
     let write = op(Request::RequestPut(put("other".to_owned(), Vec::new())));
     for first in [None, Some(write)] {
         let success = first.into_iter().chain(reads.clone()).collect();
-        let stream = peer.call(&mut bed, TXN, &TxnRequest { success, ..Default::default() });
-        turns(&mut bed, &mut peer, stream);
-        let (status, text) = peer.answer(stream);
+        let stream = peer.call(&mut fixture, TXN, &TxnRequest { success, ..Default::default() });
+        turns(&mut fixture, &mut peer, stream);
+        let (status, text) = peer.status(stream);
         assert_eq!(status, Some("8"), "{text}");
         assert!(text.starts_with("grpc: message too large (438"), "{text}");
         assert!(peer.answers[&stream].data.is_empty());
     }
     let other = RangeRequest { key: "other".into(), ..Default::default() };
-    let stream = peer.call(&mut bed, RANGE, &other);
-    turns(&mut bed, &mut peer, stream);
+    let stream = peer.call(&mut fixture, RANGE, &other);
+    turns(&mut fixture, &mut peer, stream);
     assert_eq!(peer.answers[&stream].message::<RangeResponse>().count, 1);
 }
 
 #[test]
 fn large_transaction_response_is_streamed() {
-    let (mut bed, mut peer) = filled(3_000, |n| vec![n as u8; 1_000]);
+    let (mut fixture, mut peer) = filled(3_000, |n| vec![n as u8; 1_000]);
     let range = || op(Request::RequestRange(all()));
     let put_one = op(Request::RequestPut(put("key-000007".to_owned(), b"new".to_vec())));
     let delete = DeleteRangeRequest {
@@ -108,8 +108,8 @@ fn large_transaction_response_is_streamed() {
     let writes = vec![range(), put_one, range(), delete, range()];
     for (ops, writes) in [(reads, false), (writes, true)] {
         let txn = TxnRequest { success: ops, ..Default::default() };
-        let stream = peer.call(&mut bed, TXN, &txn);
-        let (_, most) = turns(&mut bed, &mut peer, stream);
+        let stream = peer.call(&mut fixture, TXN, &txn);
+        let (_, most) = turns(&mut fixture, &mut peer, stream);
         assert!(most < 4 << 20, "{most} bytes at once");
         let answer: TxnResponse = peer.answers[&stream].message();
         let ranges = answer.responses.iter().filter_map(|op| match op.response.as_ref()? {
@@ -132,16 +132,16 @@ fn large_transaction_response_is_streamed() {
         assert_eq!((deleted.deleted, deleted.prev_kvs.len()), (1_992, 1_992));
         assert!(deleted.prev_kvs.iter().all(|kv| kv.value.len() == 1_000));
     }
-    assert_eq!(bed.server.core.streaming.queue.len(), 0);
+    assert_eq!(fixture.server.core.streaming.queue.len(), 0);
 }
 
 #[test]
 fn large_delete_response_with_prev_kv_is_streamed() {
-    let (mut bed, mut peer) = filled(3_000, |n| vec![n as u8; 1_000]);
+    let (mut fixture, mut peer) = filled(3_000, |n| vec![n as u8; 1_000]);
     let request =
         DeleteRangeRequest { key: "key-".into(), range_end: "key.".into(), prev_kv: true };
-    let stream = peer.call(&mut bed, DELETE, &request);
-    let (_, most) = turns(&mut bed, &mut peer, stream);
+    let stream = peer.call(&mut fixture, DELETE, &request);
+    let (_, most) = turns(&mut fixture, &mut peer, stream);
     assert!(most < 3 << 20, "{most} bytes at once");
     let answer: DeleteRangeResponse = peer.answers[&stream].message();
     assert_eq!((answer.deleted, answer.prev_kvs.len()), (3_000, 3_000));
@@ -152,8 +152,8 @@ fn large_delete_response_with_prev_kv_is_streamed() {
 #[test]
 fn range_sorted_by_value_is_spread_over_iterations() {
     const KEYS: usize = 30_000;
-    let mut bed = Bed::ready();
-    let mut peer = bed.connect();
+    let mut fixture = Fixture::ready();
+    let mut peer = fixture.connect();
     let value = |n: usize| Bytes::from(format!("{:05}", n * 7_919 % KEYS));
     for first in (0..KEYS).step_by(500) {
         let puts = (first..first + 500).map(|n| {
@@ -161,10 +161,10 @@ fn range_sorted_by_value_is_spread_over_iterations() {
             op(Request::RequestPut(put))
         });
         let txn = TxnRequest { success: puts.collect(), ..Default::default() };
-        peer.call(&mut bed, TXN, &txn);
-        bed.settle();
+        peer.call(&mut fixture, TXN, &txn);
+        fixture.settle();
     }
-    open_windows(&mut bed, &mut peer);
+    open_windows(&mut fixture, &mut peer);
     for (order, limit) in [(1, 0), (2, 0), (2, 3)] {
         let request = RangeRequest {
             sort_order: order,
@@ -172,8 +172,8 @@ fn range_sorted_by_value_is_spread_over_iterations() {
             limit,
             ..all()
         };
-        let stream = peer.call(&mut bed, RANGE, &request);
-        let (turns, most) = turns(&mut bed, &mut peer, stream);
+        let stream = peer.call(&mut fixture, RANGE, &request);
+        let (turns, most) = turns(&mut fixture, &mut peer, stream);
         assert!(turns > KEYS / 2_048, "{turns} turns");
         assert!(most < 150_000, "{most} bytes in a turn, and each key has to be looked up");
         let answer: RangeResponse = peer.answers[&stream].message();
@@ -188,28 +188,32 @@ fn range_sorted_by_value_is_spread_over_iterations() {
 #[test]
 fn long_key_list_of_a_lease_is_streamed() {
     const KEYS: usize = 12_000;
-    let mut bed = Bed::ready();
-    let mut peer = bed.connect();
-    open_windows(&mut bed, &mut peer);
-    peer.call(&mut bed, "/etcdserverpb.Lease/LeaseGrant", &LeaseGrantRequest { id: 7, ttl: 1_000 });
-    bed.settle();
+    let mut fixture = Fixture::ready();
+    let mut peer = fixture.connect();
+    open_windows(&mut fixture, &mut peer);
+    peer.call(
+        &mut fixture,
+        "/etcdserverpb.Lease/LeaseGrant",
+        &LeaseGrantRequest { id: 7, ttl: 1_000 },
+    );
+    fixture.settle();
     // The keys are long enough to exceed the stream's output limit together.
     let key = |n: usize| format!("key-{n:060}");
-    let ask = |bed: &mut Bed, peer: &mut Peer| {
+    let ask = |fixture: &mut Fixture, peer: &mut Peer| {
         let request = LeaseTimeToLiveRequest { id: 7, keys: true };
-        let stream = peer.call(bed, "/etcdserverpb.Lease/LeaseTimeToLive", &request);
-        let (turns, _) = turns(bed, peer, stream);
+        let stream = peer.call(fixture, "/etcdserverpb.Lease/LeaseTimeToLive", &request);
+        let (turns, _) = turns(fixture, peer, stream);
         (turns, peer.answers[&stream].message::<LeaseTimeToLiveResponse>())
     };
-    let (short, answer) = ask(&mut bed, &mut peer);
+    let (short, answer) = ask(&mut fixture, &mut peer);
     assert_eq!((answer.id, answer.granted_ttl, answer.keys.len()), (7, 1_000, 0));
     for first in (0..KEYS).step_by(1_000) {
         let puts = (first..first + 1_000)
             .map(|n| op(Request::RequestPut(PutRequest { lease: 7, ..put(key(n), Vec::new()) })));
-        peer.call(&mut bed, TXN, &TxnRequest { success: puts.collect(), ..Default::default() });
-        bed.settle();
+        peer.call(&mut fixture, TXN, &TxnRequest { success: puts.collect(), ..Default::default() });
+        fixture.settle();
     }
-    let (long, answer) = ask(&mut bed, &mut peer);
+    let (long, answer) = ask(&mut fixture, &mut peer);
     assert_eq!((answer.id, answer.granted_ttl), (7, 1_000));
     assert!(answer.keys.iter().eq((0..KEYS).map(key).collect::<Vec<_>>().iter()));
     assert!(long > short, "{long} turns");
@@ -218,20 +222,20 @@ fn long_key_list_of_a_lease_is_streamed() {
 #[test]
 fn listing_many_leases_is_spread_over_iterations() {
     const LEASES: i64 = 20_000;
-    let mut bed = Bed::ready();
-    let mut peer = bed.connect();
-    open_windows(&mut bed, &mut peer);
+    let mut fixture = Fixture::ready();
+    let mut peer = fixture.connect();
+    open_windows(&mut fixture, &mut peer);
     let expiry_s = |id: i64| 1_000 + id * 7_919 % LEASES;
     for id in 1..=LEASES {
-        bed.server.core.node.applier.lessor.grant(LeaseId(id), expiry_s(id), 0);
+        fixture.server.core.node.applier.lessor.grant(LeaseId(id), expiry_s(id), 0);
     }
-    let ask = |bed: &mut Bed, peer: &mut Peer| {
-        peer.call(bed, "/etcdserverpb.Lease/LeaseLeases", &LeaseLeasesRequest {})
+    let ask = |fixture: &mut Fixture, peer: &mut Peer| {
+        peer.call(fixture, "/etcdserverpb.Lease/LeaseLeases", &LeaseLeasesRequest {})
     };
     let (gone, first, second) =
-        (ask(&mut bed, &mut peer), ask(&mut bed, &mut peer), ask(&mut bed, &mut peer));
-    peer.send(&mut bed, &frame(3, 0, gone, &8u32.to_be_bytes()));
-    let (turns, _) = turns(&mut bed, &mut peer, second);
+        (ask(&mut fixture, &mut peer), ask(&mut fixture, &mut peer), ask(&mut fixture, &mut peer));
+    peer.send(&mut fixture, &frame(3, 0, gone, &8u32.to_be_bytes()));
+    let (turns, _) = turns(&mut fixture, &mut peer, second);
     assert!(turns > 20, "{turns} turns");
     let mut expected: Vec<i64> = (1..=LEASES).collect();
     expected.sort_by_key(|id| expiry_s(*id));
@@ -239,7 +243,7 @@ fn listing_many_leases_is_spread_over_iterations() {
         let listed: LeaseLeasesResponse = peer.answers[&stream].message();
         assert!(listed.leases.iter().map(|lease| lease.id).eq(expected.iter().copied()));
     }
-    assert_eq!(peer.answer(gone), (None, ""));
+    assert_eq!(peer.status(gone), (None, ""));
 }
 
 /// One revision deletes 6 MB.
@@ -247,40 +251,40 @@ fn listing_many_leases_is_spread_over_iterations() {
 fn large_watch_response_is_streamed() {
     const KEYS: usize = 1_500;
     for (fragment, prev_kv) in [(false, true), (true, true), (false, false)] {
-        let (mut bed, mut writer) = filled(KEYS, |n| vec![n as u8; 4_000]);
-        let mut peer = bed.connect();
-        open_windows(&mut bed, &mut peer);
-        let stream = peer.open(&mut bed, WATCH, &[]);
+        let (mut fixture, mut writer) = filled(KEYS, |n| vec![n as u8; 4_000]);
+        let mut peer = fixture.connect();
+        open_windows(&mut fixture, &mut peer);
+        let stream = peer.open(&mut fixture, WATCH, &[]);
         let watch = |key: &'static str, range_end: &'static str| {
             let (key, range_end) = (key.into(), range_end.into());
             let create =
                 WatchCreateRequest { key, range_end, fragment, prev_kv, ..Default::default() };
             WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
         };
-        peer.message(&mut bed, stream, &watch("key-", "key."), false);
-        peer.message(&mut bed, stream, &watch("other", ""), false);
-        bed.settle();
-        peer.take(&mut bed);
+        peer.message(&mut fixture, stream, &watch("key-", "key."), false);
+        peer.message(&mut fixture, stream, &watch("other", ""), false);
+        fixture.settle();
+        peer.take(&mut fixture);
         let delete =
             DeleteRangeRequest { key: "key-".into(), range_end: "key.".into(), prev_kv: false };
-        let deleted = writer.call(&mut bed, DELETE, &delete);
-        bed.turn();
-        bed.finish_log_write();
-        bed.turn();
+        let deleted = writer.call(&mut fixture, DELETE, &delete);
+        fixture.turn();
+        fixture.finish_log_write();
+        fixture.turn();
         // Later events and responses must follow the large response.
         for _ in 0..3 {
-            writer.call(&mut bed, "/etcdserverpb.KV/Put", &put("other".to_owned(), Vec::new()));
+            writer.call(&mut fixture, "/etcdserverpb.KV/Put", &put("other".to_owned(), Vec::new()));
         }
-        peer.message(&mut bed, stream, &watch("more", ""), false);
+        peer.message(&mut fixture, stream, &watch("more", ""), false);
         let mut most = 0;
         for _ in 0..200 {
             let before = peer.answers[&stream].data.len();
-            bed.turn();
-            bed.finish_log_write();
-            peer.take(&mut bed);
+            fixture.turn();
+            fixture.finish_log_write();
+            peer.take(&mut fixture);
             most = most.max(peer.answers[&stream].data.len() - before);
         }
-        writer.take(&mut bed);
+        writer.take(&mut fixture);
         assert_eq!(writer.answers[&deleted].message::<DeleteRangeResponse>().deleted, KEYS as i64);
         let heard: Vec<WatchResponse> = peer.answers[&stream].messages();
         let (of_keys, others): (Vec<_>, Vec<_>) =
@@ -299,49 +303,50 @@ fn large_watch_response_is_streamed() {
         let puts: usize = others.iter().map(|response| response.events.len()).sum();
         assert_eq!((puts, others.iter().filter(|response| response.created).count()), (3, 1));
         assert!(!prev_kv || most < 3 << 20, "{most} bytes at once");
-        assert_eq!(bed.server.core.streaming.queue.len(), 0);
+        assert_eq!(fixture.server.core.streaming.queue.len(), 0);
     }
 }
 
 /// Clients report REFUSED_STREAM as `Unavailable`, and may retry automatically. That must not happen to a write.
 #[test]
 fn responses_that_a_snapshot_interrupts_can_be_retried_unless_they_wrote() {
-    let (mut bed, _) = filled(1_500, |_| vec![b'v'; 4_000]);
+    let (mut fixture, _) = filled(1_500, |_| vec![b'v'; 4_000]);
     // This client opens no window, so each response stops within a message.
-    let mut peer = bed.connect();
+    let mut peer = fixture.connect();
     let (key, range_end) = (all().key, all().range_end);
     let create = WatchCreateRequest { key, range_end, prev_kv: true, ..Default::default() };
     let request_union = Some(RequestUnion::CreateRequest(create));
-    let watch = peer.open(&mut bed, WATCH, &[]);
-    peer.message(&mut bed, watch, &WatchRequest { request_union }, false);
-    let list = peer.call(&mut bed, RANGE, &all());
+    let watch = peer.open(&mut fixture, WATCH, &[]);
+    peer.message(&mut fixture, watch, &WatchRequest { request_union }, false);
+    let list = peer.call(&mut fixture, RANGE, &all());
     let reads =
         TxnRequest { success: vec![op(Request::RequestRange(all()))], ..Default::default() };
-    let txn = peer.call(&mut bed, TXN, &reads);
-    let mut saver = bed.connect();
-    let backup = saver.call(&mut bed, "/etcdserverpb.Maintenance/Snapshot", &SnapshotRequest {});
-    (0..4).for_each(|_| bed.settle());
-    let json = bed.server.connect(ListenerKind::Client, bed.now_ms).unwrap();
+    let txn = peer.call(&mut fixture, TXN, &reads);
+    let mut saver = fixture.connect();
+    let backup =
+        saver.call(&mut fixture, "/etcdserverpb.Maintenance/Snapshot", &SnapshotRequest {});
+    (0..4).for_each(|_| fixture.settle());
+    let json = fixture.server.connect(ListenerKind::Client, fixture.now_ms).unwrap();
     let body = r#"{"key":"AA==","range_end":"AA=="}"#;
     let head = format!("POST /v3/kv/range HTTP/1.1\r\nHost: x\r\nContent-Length: {}", body.len());
-    bed.server.receive(json, format!("{head}\r\n\r\n{body}").into(), bed.now_ms);
+    fixture.server.receive(json, format!("{head}\r\n\r\n{body}").into(), fixture.now_ms);
     let delete = DeleteRangeRequest { key: all().key, range_end: all().range_end, prev_kv: true };
-    let deletion = peer.call(&mut bed, DELETE, &delete);
+    let deletion = peer.call(&mut fixture, DELETE, &delete);
     for _ in 0..3 {
-        bed.turn();
-        bed.finish_log_write();
+        fixture.turn();
+        fixture.finish_log_write();
     }
 
-    bed.server.core.notice(&mut bed.server.connections, &Notice::StateReplaced);
-    peer.take(&mut bed);
+    fixture.server.core.notice(&mut fixture.server.connections, &Notice::StateReplaced);
+    peer.take(&mut fixture);
     let (refused, internal) =
         (Some(ErrorCode::REFUSED_STREAM.0), Some(ErrorCode::INTERNAL_ERROR.0));
     let resets = [list, txn, watch, deletion].map(|stream| peer.answers[&stream].reset);
     assert_eq!(resets, [refused, refused, refused, internal]);
-    saver.grant(&mut bed, backup, 1 << 30);
-    saver.take(&mut bed);
-    assert_eq!(saver.answer(backup), (Some("14"), "etcdserver: leader changed"));
+    saver.grant(&mut fixture, backup, 1 << 30);
+    saver.take(&mut fixture);
+    assert_eq!(saver.status(backup), (Some("14"), "etcdserver: leader changed"));
     let mut response = Vec::new();
-    bed.server.take_output(json, usize::MAX, &mut response);
+    fixture.server.take_output(json, usize::MAX, &mut response);
     assert!(response.starts_with(b"HTTP/1.1 503 "), "{}", String::from_utf8_lossy(&response));
 }

@@ -1,6 +1,6 @@
 //! Locks and elections as their clients see them.
 
-use super::fixture::{Bed, Peer};
+use super::fixture::{Fixture, Peer};
 use crate::grpc;
 use crate::h2::{ErrorCode, StreamId};
 use crate::membership::Member;
@@ -20,16 +20,16 @@ use crate::rpc::http::Request;
 use crate::rpc::reads::Read;
 
 struct Clients {
-    bed: Bed,
+    fixture: Fixture,
     peer: Peer,
 }
 
 impl Clients {
     /// A ready server with the leases 1 to 3, and a client.
     fn new() -> Clients {
-        let mut bed = Bed::ready();
-        let peer = bed.connect();
-        let mut clients = Clients { bed, peer };
+        let mut fixture = Fixture::ready();
+        let peer = fixture.connect();
+        let mut clients = Clients { fixture, peer };
         for id in 1..=3 {
             let grant = LeaseGrantRequest { id, ttl: 1_000_000 };
             let stream = clients.call("/etcdserverpb.Lease/LeaseGrant", &grant);
@@ -39,18 +39,18 @@ impl Clients {
     }
 
     fn settle(&mut self) {
-        self.bed.settle();
-        self.peer.take(&mut self.bed);
+        self.fixture.settle();
+        self.peer.take(&mut self.fixture);
     }
 
     fn call(&mut self, path: &str, message: &impl prost::Message) -> u32 {
-        let stream = self.peer.call(&mut self.bed, path, message);
+        let stream = self.peer.call(&mut self.fixture, path, message);
         self.settle();
         stream
     }
 
     fn status(&self, stream: u32) -> Option<&str> {
-        self.peer.answer(stream).0
+        self.peer.status(stream).0
     }
 
     fn lock(&mut self, lease: i64) -> u32 {
@@ -104,13 +104,13 @@ fn cancelled_lock_waiter_is_skipped() {
     let mut clients = Clients::new();
     let first = clients.lock(1);
     let request = LockRequest { name: "l".into(), lease: 2 };
-    let bed = &mut clients.bed;
-    let gone = clients.peer.open(bed, "/v3lockpb.Lock/Lock", &[(b"grpc-timeout", b"500m")]);
-    clients.peer.message(bed, gone, &request, true);
+    let fixture = &mut clients.fixture;
+    let gone = clients.peer.open(fixture, "/v3lockpb.Lock/Lock", &[(b"grpc-timeout", b"500m")]);
+    clients.peer.message(fixture, gone, &request, true);
     clients.settle();
     let last = clients.lock(3);
     assert_eq!(clients.keys(), ["l/1", "l/2", "l/3"]);
-    clients.bed.now_ms += 1_000;
+    clients.fixture.now_ms += 1_000;
     clients.settle();
     assert_eq!(clients.peer.answers[&gone].reset, Some(ErrorCode::CANCEL.0));
     assert_eq!(clients.keys(), ["l/1", "l/3"]);
@@ -118,15 +118,15 @@ fn cancelled_lock_waiter_is_skipped() {
     clients.unlock(&key);
     assert_eq!(clients.key(last), b"l/3");
     // A waiter that disconnects is removed too.
-    let mut other = clients.bed.connect();
+    let mut other = clients.fixture.connect();
     other.call(
-        &mut clients.bed,
+        &mut clients.fixture,
         "/v3lockpb.Lock/Lock",
         &LockRequest { name: "l".into(), lease: 1 },
     );
     clients.settle();
     assert_eq!(clients.keys(), ["l/1", "l/3"]);
-    clients.bed.server.disconnect(other.id);
+    clients.fixture.server.disconnect(other.id);
     clients.settle();
     assert_eq!(clients.keys(), ["l/3"]);
 }
@@ -139,7 +139,7 @@ fn lock_fails_if_the_waiters_key_was_deleted() {
     let delete = DeleteRangeRequest { key: "l/2".into(), ..Default::default() };
     clients.call("/etcdserverpb.KV/DeleteRange", &delete);
     clients.unlock(b"l/1");
-    assert_eq!(clients.peer.answer(waits), (Some("2"), "mutex: session is expired"));
+    assert_eq!(clients.peer.status(waits), (Some("2"), "mutex: session is expired"));
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn lock_without_a_lease_is_granted_one() {
     let key = clients.key(lock);
     assert!(key.starts_with(b"l/") && key.len() > 4, "{key:?}");
     let missing = clients.lock(77);
-    assert_eq!(clients.peer.answer(missing), (Some("2"), "etcdserver: requested lease not found"));
+    assert_eq!(clients.peer.status(missing), (Some("2"), "etcdserver: requested lease not found"));
 }
 
 #[test]
@@ -157,50 +157,50 @@ fn full_read_queue_fails_lock_and_observe_calls() {
     let mut clients = Clients::new();
     clients.lock(1);
     let waits = clients.lock(2);
-    let observe = clients.peer.open(&mut clients.bed, "/v3electionpb.Election/Observe", &[]);
+    let observe = clients.peer.open(&mut clients.fixture, "/v3electionpb.Election/Observe", &[]);
     let request = LeaderRequest { name: "e".into() };
-    clients.peer.message(&mut clients.bed, observe, &request, true);
+    clients.peer.message(&mut clients.fixture, observe, &request, true);
     let campaign = clients.campaign(3, "one");
     let leader = clients.peer.answers[&campaign].message::<CampaignResponse>().leader;
     // Fill the read queue, under a context that the node never completes.
-    let connection = clients.bed.server.connect(ListenerKind::Http, 0).unwrap();
-    let reads = &mut clients.bed.server.core.reads;
+    let connection = clients.fixture.server.connect(ListenerKind::Http, 0).unwrap();
+    let reads = &mut clients.fixture.server.core.reads;
     while reads.push(Read::Http(connection, StreamId(1), Request::default(), u64::MAX)).is_ok() {}
     reads.ask(|| u64::MAX);
     clients.unlock(b"l/1");
     let resign = clients.call("/v3electionpb.Election/Resign", &ResignRequest { leader });
     assert_eq!(clients.status(resign), Some("0"));
     for stream in [waits, observe] {
-        let told = clients.peer.answer(stream);
+        let told = clients.peer.status(stream);
         assert_eq!(told, (Some("2"), "etcdserver: too many requests"));
     }
-    assert_eq!(clients.bed.server.core.locks.count, 0);
-    clients.bed.server.core.reads.reached(u64::MAX);
+    assert_eq!(clients.fixture.server.core.locks.count, 0);
+    clients.fixture.server.core.reads.reached(u64::MAX);
     assert!(clients.keys().is_empty(), "a failed waiter leaves no key");
 }
 
 #[test]
 fn leader_call_that_times_out_during_its_read_is_released() {
-    let mut bed = Bed::unready();
-    let mut peer = bed.connect();
+    let mut fixture = Fixture::unready();
+    let mut peer = fixture.connect();
     let path = "/v3electionpb.Election/Leader";
-    let stream = peer.open(&mut bed, path, &[(b"grpc-timeout", b"500m")]);
-    peer.message(&mut bed, stream, &LeaderRequest { name: "e".into() }, true);
-    bed.turn();
-    assert_eq!(bed.server.core.locks.count, 1);
-    bed.now_ms += 600;
-    bed.turn();
-    peer.take(&mut bed);
+    let stream = peer.open(&mut fixture, path, &[(b"grpc-timeout", b"500m")]);
+    peer.message(&mut fixture, stream, &LeaderRequest { name: "e".into() }, true);
+    fixture.turn();
+    assert_eq!(fixture.server.core.locks.count, 1);
+    fixture.now_ms += 600;
+    fixture.turn();
+    peer.take(&mut fixture);
     assert_eq!(peer.answers[&stream].reset, Some(ErrorCode::CANCEL.0));
-    assert_eq!(bed.server.core.locks.count, 0);
+    assert_eq!(fixture.server.core.locks.count, 0);
 }
 
 #[test]
 fn observer_sees_each_election_leader() {
     let mut clients = Clients::new();
-    let observe = clients.peer.open(&mut clients.bed, "/v3electionpb.Election/Observe", &[]);
+    let observe = clients.peer.open(&mut clients.fixture, "/v3electionpb.Election/Observe", &[]);
     let request = LeaderRequest { name: "e".into() };
-    clients.peer.message(&mut clients.bed, observe, &request, true);
+    clients.peer.message(&mut clients.fixture, observe, &request, true);
     clients.settle();
     assert!(clients.peer.answers[&observe].data.is_empty(), "there is no leader");
 
@@ -222,7 +222,7 @@ fn observer_sees_each_election_leader() {
     clients.call("/v3electionpb.Election/Resign", &resign);
     assert_eq!(clients.status(second), Some("0"));
     let stream = clients.call("/v3electionpb.Election/Proclaim", &proclaim);
-    assert_eq!(clients.peer.answer(stream), (Some("2"), "election: not leader"));
+    assert_eq!(clients.peer.status(stream), (Some("2"), "election: not leader"));
     clients.settle();
 
     let mut decoder = grpc::Decoder::new(1 << 20);
@@ -234,7 +234,7 @@ fn observer_sees_each_election_leader() {
     }
     assert_eq!(seen, ["one", "uno", "two"]);
     let stream = clients.call("/v3electionpb.Election/Leader", &LeaderRequest { name: "x".into() });
-    assert_eq!(clients.peer.answer(stream), (Some("2"), "election: no leader"));
+    assert_eq!(clients.peer.status(stream), (Some("2"), "election: no leader"));
 }
 
 /// All messages of a stream of LeaderResponses.
@@ -247,11 +247,11 @@ fn compacted_observer_does_not_cancel_another_clients_watch() {
     let mut clients = Clients::new();
     let campaign = clients.campaign(1, "one");
     let leader = clients.peer.answers[&campaign].message::<CampaignResponse>().leader;
-    let bed = &mut clients.bed;
-    let mut observer = bed.connect();
+    let fixture = &mut clients.fixture;
+    let mut observer = fixture.connect();
     let request = LeaderRequest { name: "e".into() };
-    let observe = observer.call(bed, "/v3electionpb.Election/Observe", &request);
-    bed.settle();
+    let observe = observer.call(fixture, "/v3electionpb.Election/Observe", &request);
+    fixture.settle();
     // The observer does not read while 4 MB of updates pile up.
     for n in 0..40 {
         let value = vec![b'a' + n % 26; 100_000].into();
@@ -259,33 +259,34 @@ fn compacted_observer_does_not_cancel_another_clients_watch() {
         let stream = clients.call("/v3electionpb.Election/Proclaim", &proclaim);
         assert_eq!(clients.status(stream), Some("0"));
     }
-    let revision = clients.bed.server.node().applier.mvcc.current_revision();
+    let revision = clients.fixture.server.node().applier.mvcc.current_revision();
     let compact = CompactionRequest { revision, physical: true };
     let stream = clients.call("/etcdserverpb.KV/Compact", &compact);
     assert_eq!(clients.status(stream), Some("0"));
     // The observer resumes reading. Its next events were compacted, which cancels its watcher.
-    let (bed, hub) = (&mut clients.bed, |bed: &Bed| bed.server.core.watch.hub.len());
-    assert_eq!(hub(bed), 1);
-    observer.grant(bed, observe, 64 << 20);
+    let (fixture, hub) =
+        (&mut clients.fixture, |fixture: &Fixture| fixture.server.core.watch.hub.len());
+    assert_eq!(hub(fixture), 1);
+    observer.grant(fixture, observe, 64 << 20);
     for _ in 0..1_000 {
-        if hub(bed) == 0 {
+        if hub(fixture) == 0 {
             break;
         }
-        observer.take(bed);
-        bed.turn();
+        observer.take(fixture);
+        fixture.turn();
     }
-    assert_eq!(hub(bed), 0, "its watcher has not ended");
+    assert_eq!(hub(fixture), 0, "its watcher has not ended");
     // Another client's watcher gets the slot of the ended one.
     let create = WatchCreateRequest { key: "k".into(), ..Default::default() };
     let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let mut other = bed.connect();
-    let watch = other.open(bed, "/etcdserverpb.Watch/Watch", &[]);
-    other.message(bed, watch, &create, false);
-    bed.server.disconnect(observer.id);
-    assert_eq!(hub(bed), 1);
+    let mut other = fixture.connect();
+    let watch = other.open(fixture, "/etcdserverpb.Watch/Watch", &[]);
+    other.message(fixture, watch, &create, false);
+    fixture.server.disconnect(observer.id);
+    assert_eq!(hub(fixture), 1);
     let put = PutRequest { key: "k".into(), ..Default::default() };
     clients.call("/etcdserverpb.KV/Put", &put);
-    other.take(&mut clients.bed);
+    other.take(&mut clients.fixture);
     let heard: Vec<WatchResponse> = other.answers[&watch].messages();
     assert_eq!(heard.iter().map(|response| response.events.len()).sum::<usize>(), 1);
 }
@@ -295,9 +296,9 @@ fn compacted_observer_receives_the_current_leader() {
     let mut clients = Clients::new();
     let campaign = clients.campaign(1, "one");
     let leader = clients.peer.answers[&campaign].message::<CampaignResponse>().leader;
-    let mut observer = clients.bed.connect();
+    let mut observer = clients.fixture.connect();
     let request = LeaderRequest { name: "e".into() };
-    let observe = observer.call(&mut clients.bed, "/v3electionpb.Election/Observe", &request);
+    let observe = observer.call(&mut clients.fixture, "/v3electionpb.Election/Observe", &request);
     for n in 0..40 {
         let value = vec![b'a' + n % 26; 100_000].into();
         let proclaim = ProclaimRequest { leader: leader.clone(), value };
@@ -305,15 +306,15 @@ fn compacted_observer_receives_the_current_leader() {
     }
     let proclaim = ProclaimRequest { leader, value: "last".into() };
     clients.call("/v3electionpb.Election/Proclaim", &proclaim);
-    let revision = clients.bed.server.node().applier.mvcc.current_revision();
+    let revision = clients.fixture.server.node().applier.mvcc.current_revision();
     let compact = CompactionRequest { revision, physical: true };
     clients.call("/etcdserverpb.KV/Compact", &compact);
-    observer.grant(&mut clients.bed, observe, 64 << 20);
+    observer.grant(&mut clients.fixture, observe, 64 << 20);
     for _ in 0..4 {
-        observer.take(&mut clients.bed);
-        clients.bed.settle();
+        observer.take(&mut clients.fixture);
+        clients.fixture.settle();
     }
-    observer.take(&mut clients.bed);
+    observer.take(&mut clients.fixture);
     let told = leaders(&observer, observe).pop().and_then(|last| last.kv);
     assert_eq!(told.map(|kv| kv.value).as_deref(), Some(&b"last"[..]));
 }
@@ -321,7 +322,7 @@ fn compacted_observer_receives_the_current_leader() {
 #[test]
 fn locks_and_elections_work_with_thousands_of_keys() {
     let mut clients = Clients::new();
-    clients.peer.grant(&mut clients.bed, 0, 64 << 20);
+    clients.peer.grant(&mut clients.fixture, 0, 64 << 20);
     // Create many older keys below the same names.
     for name in ["l", "e"] {
         for thousand in 0..12 {
@@ -337,7 +338,8 @@ fn locks_and_elections_work_with_thousands_of_keys() {
         }
     }
     let request = LeaderRequest { name: "e".into() };
-    let observe = clients.peer.call(&mut clients.bed, "/v3electionpb.Election/Observe", &request);
+    let observe =
+        clients.peer.call(&mut clients.fixture, "/v3electionpb.Election/Observe", &request);
     let lock = clients.lock(1);
     let campaign = clients.campaign(2, "new");
     clients.settle();
@@ -358,34 +360,34 @@ fn locks_and_elections_work_with_thousands_of_keys() {
     assert_eq!(clients.status(campaign), Some("0"));
     let last = leaders(&clients.peer, observe).pop().and_then(|last| last.kv);
     assert_eq!(last.map(|kv| kv.value).as_deref(), Some(&b"new"[..]));
-    assert_eq!(clients.bed.server.core.watch.hub.len(), 1, "the observer's");
+    assert_eq!(clients.fixture.server.core.watch.hub.len(), 1, "the observer's");
 }
 
 #[test]
 fn election_value_may_have_the_maximum_request_size() {
-    let mut bed = Bed::member(1, [Member { id: 1, ..Default::default() }]);
-    while !bed.server.is_ready() {
-        bed.settle();
+    let mut fixture = Fixture::member(1, [Member { id: 1, ..Default::default() }]);
+    while !fixture.server.is_ready() {
+        fixture.settle();
     }
-    let mut peer = bed.connect();
+    let mut peer = fixture.connect();
     let value: bytes::Bytes = vec![b'v'; 1_200_000].into();
     let put = PutRequest { key: "e/5".into(), value: value.clone(), ..Default::default() };
-    let put = peer.call(&mut bed, "/etcdserverpb.KV/Put", &put);
-    bed.settle();
+    let put = peer.call(&mut fixture, "/etcdserverpb.KV/Put", &put);
+    fixture.settle();
     let request = LeaderRequest { name: "e".into() };
-    let observe = peer.call(&mut bed, "/v3electionpb.Election/Observe", &request);
-    let leader = peer.call(&mut bed, "/v3electionpb.Election/Leader", &request);
+    let observe = peer.call(&mut fixture, "/v3electionpb.Election/Observe", &request);
+    let leader = peer.call(&mut fixture, "/v3electionpb.Election/Leader", &request);
     let lock = LockRequest { name: "e".into(), lease: 0 };
-    let lock = peer.call(&mut bed, "/v3lockpb.Lock/Lock", &lock);
-    bed.settle();
+    let lock = peer.call(&mut fixture, "/v3lockpb.Lock/Lock", &lock);
+    fixture.settle();
     for stream in [observe, leader] {
-        peer.grant(&mut bed, stream, 8 << 20);
+        peer.grant(&mut fixture, stream, 8 << 20);
     }
-    peer.take(&mut bed);
-    assert_eq!(peer.answer(put).0, Some("0"));
+    peer.take(&mut fixture);
+    assert_eq!(peer.status(put).0, Some("0"));
     for stream in [observe, leader] {
         let told = leaders(&peer, stream).pop().and_then(|last| last.kv);
-        assert!(told.is_some_and(|kv| kv.value == value), "{:?}", peer.answer(stream));
+        assert!(told.is_some_and(|kv| kv.value == value), "{:?}", peer.status(stream));
     }
-    assert_eq!(peer.answer(lock), (None, ""), "it waits for the older key");
+    assert_eq!(peer.status(lock), (None, ""), "it waits for the older key");
 }

@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use prost::Message;
 
-use super::fixture::{Bed, Peer};
+use super::fixture::{Fixture, Peer};
 use crate::auth::jwt::Jwt;
 use crate::proto::authpb::permission::Type;
 use crate::proto::authpb::{Permission, UserAddOptions};
@@ -94,7 +94,7 @@ fn may(user: &str, write: bool, key: &str, end: &str) -> bool {
 }
 
 struct World {
-    bed: Bed,
+    fixture: Fixture,
     peer: Peer,
     /// Users and their tokens.
     tokens: Vec<(String, String)>,
@@ -104,12 +104,12 @@ const PASSWORD: &str = "correct horse";
 
 impl World {
     fn new() -> World {
-        World::of(Bed::ready())
+        World::of(Fixture::ready())
     }
 
-    fn of(mut bed: Bed) -> World {
-        let peer = bed.connect();
-        let mut world = World { bed, peer, tokens: Vec::new() };
+    fn of(mut fixture: Fixture) -> World {
+        let peer = fixture.connect();
+        let mut world = World { fixture, peer, tokens: Vec::new() };
         world.add_user("root", &[]);
         world.auth(
             "UserGrantRole",
@@ -168,7 +168,7 @@ impl World {
 
     fn auth(&mut self, name: &str, request: &impl Message) {
         let stream = self.call("", &format!("Auth/{name}"), request);
-        assert_eq!(self.peer.answer(stream).0, Some("0"), "{name}: {}", self.peer.answer(stream).1);
+        assert_eq!(self.peer.status(stream).0, Some("0"), "{name}: {}", self.peer.status(stream).1);
     }
 
     /// Makes a call as `user`. The empty name sends no token.
@@ -181,23 +181,23 @@ impl World {
             true => path.to_owned(),
             false => format!("/etcdserverpb.{path}"),
         };
-        let stream = self.peer.open(&mut self.bed, &path, &fields);
-        self.peer.message(&mut self.bed, stream, request, true);
+        let stream = self.peer.open(&mut self.fixture, &path, &fields);
+        self.peer.message(&mut self.fixture, stream, request, true);
         self.settle(stream);
         stream
     }
 
     fn settle(&mut self, stream: u32) {
         for _ in 0..40 {
-            self.bed.settle();
-            self.peer.take(&mut self.bed);
+            self.fixture.settle();
+            self.peer.take(&mut self.fixture);
             let answer = self.peer.answers.get(&stream);
             if answer.is_some_and(|answer| answer.status.is_some() || !answer.data.is_empty()) {
                 break;
             }
         }
         let taken = self.peer.answers.get(&stream).map_or(0, |answer| answer.data.len());
-        self.peer.grant(&mut self.bed, 0, taken as u32 + 1);
+        self.peer.grant(&mut self.fixture, 0, taken as u32 + 1);
     }
 
     fn ok<M: Message + Default>(&mut self, user: &str, path: &str, request: &impl Message) -> M {
@@ -534,10 +534,10 @@ fn cve_2021_28235_passwords_appear_in_neither_wal_nor_debug_output() {
     let op = crate::auth::password::Op::Hash { password: secret, cost: 4 };
     assert!(!format!("{op:?}").contains(PASSWORD));
 
-    let mut bed = Bed::ready();
-    bed.disks.log.written = Some(Vec::new());
-    let peer = bed.connect();
-    let mut world = World { bed, peer, tokens: Vec::new() };
+    let mut fixture = Fixture::ready();
+    fixture.disks.log.written = Some(Vec::new());
+    let peer = fixture.connect();
+    let mut world = World { fixture, peer, tokens: Vec::new() };
     world.add_user("root", &[]);
     let change = pb::AuthUserChangePasswordRequest {
         name: "root".to_owned(),
@@ -563,7 +563,7 @@ fn cve_2021_28235_passwords_appear_in_neither_wal_nor_debug_output() {
     let request =
         pb::AuthenticateRequest { name: "root".to_owned(), password: PASSWORD.to_owned() };
     world.ok::<pb::AuthenticateResponse>("", "Auth/Authenticate", &request);
-    let log = world.bed.disks.log.written.take().unwrap();
+    let log = world.fixture.disks.log.written.take().unwrap();
     let has = |text: &str| log.windows(text.len()).any(|bytes| bytes == text.as_bytes());
     assert!(has("silent"), "the log contains the requests");
     assert!(!has(PASSWORD));
@@ -573,11 +573,11 @@ fn cve_2021_28235_passwords_appear_in_neither_wal_nor_debug_output() {
 #[test]
 fn issue_14571_auth_enabled_flag_is_replicated_state() {
     let mut world = World::new();
-    let applier = &world.bed.server.node().applier;
+    let applier = &world.fixture.server.node().applier;
     let (before, revision) = (applier.digest().unwrap(), applier.auth.revision());
     let disable = pb::AuthDisableRequest {};
     world.ok::<pb::AuthDisableResponse>("root", "Auth/AuthDisable", &disable);
-    let applier = &world.bed.server.node().applier;
+    let applier = &world.fixture.server.node().applier;
     assert_ne!(applier.digest().unwrap(), before);
     assert_eq!(applier.auth.revision(), revision + 1);
 }
@@ -728,20 +728,20 @@ fn authentication_errors_match_etcd() {
 fn call_with_an_unknown_token_waits_and_then_fails() {
     let mut world = World::new();
     let (_, known) = world.tokens.pop().expect("root's");
-    let applied = world.bed.server.node().applier.applied_index();
+    let applied = world.fixture.server.node().applier.applied_index();
     // The token refers to a log entry that will never be applied.
     let token = format!("{}.{}", &known[..16], applied + 1_000);
     world.tokens.push(("early".to_owned(), token.clone()));
     let fields: &[(&[u8], &[u8])] = &[(b"token", token.as_bytes())];
-    let stream = world.peer.open(&mut world.bed, "/etcdserverpb.KV/Range", fields);
-    world.peer.message(&mut world.bed, stream, &range("a", ""), true);
+    let stream = world.peer.open(&mut world.fixture, "/etcdserverpb.KV/Range", fields);
+    world.peer.message(&mut world.fixture, stream, &range("a", ""), true);
     world.settle(stream);
-    assert_eq!(world.peer.answer(stream), (None, ""), "it waits");
-    world.bed.now_ms += super::fixture::REQUEST_TIMEOUT_MS;
+    assert_eq!(world.peer.status(stream), (None, ""), "it waits");
+    world.fixture.now_ms += super::fixture::REQUEST_TIMEOUT_MS;
     world.settle(stream);
-    assert_eq!(world.peer.answer(stream), (Some("16"), "etcdserver: invalid auth token"));
+    assert_eq!(world.peer.status(stream), (Some("16"), "etcdserver: invalid auth token"));
     // A real token contains the index of the entry that created it.
-    let applied = world.bed.server.node().applier.applied_index();
+    let applied = world.fixture.server.node().applier.applied_index();
     let log_in = pb::AuthenticateRequest { name: "root".to_owned(), password: PASSWORD.to_owned() };
     let response: pb::AuthenticateResponse = world.ok("", "Auth/Authenticate", &log_in);
     let index = response.token.split_once('.').unwrap().1.parse::<u64>().unwrap();
@@ -751,18 +751,18 @@ fn call_with_an_unknown_token_waits_and_then_fails() {
 #[test]
 fn certificate_common_name_authenticates_except_through_the_gateway() {
     let mut world = World::new();
-    world.bed.server.auth_options_mut().client_cert_auth = true;
-    world.bed.server.secured(world.peer.id, Some("reads-a"));
+    world.fixture.server.auth_options_mut().client_cert_auth = true;
+    world.fixture.server.secured(world.peer.id, Some("reads-a"));
     assert!(world.permitted("", "KV/Range", &range("a", "")));
     assert!(!world.permitted("", "KV/Range", &range("b", "")));
     // A token takes precedence over the certificate.
     assert!(world.permitted("reads-a-to-c", "KV/Range", &range("b", "")));
     let fields: &[(&[u8], &[u8])] = &[(b"grpcgateway-accept", b"*/*")];
-    let stream = world.peer.open(&mut world.bed, "/etcdserverpb.KV/Range", fields);
-    world.peer.message(&mut world.bed, stream, &range("a", ""), true);
+    let stream = world.peer.open(&mut world.fixture, "/etcdserverpb.KV/Range", fields);
+    world.peer.message(&mut world.fixture, stream, &range("a", ""), true);
     world.settle(stream);
-    assert_eq!(world.peer.answer(stream), (Some("3"), "etcdserver: user name is empty"));
-    world.bed.server.auth_options_mut().client_cert_auth = false;
+    assert_eq!(world.peer.status(stream), (Some("3"), "etcdserver: user name is empty"));
+    world.fixture.server.auth_options_mut().client_cert_auth = false;
     assert!(!world.permitted("", "KV/Range", &range("a", "")));
 }
 
@@ -770,23 +770,23 @@ fn certificate_common_name_authenticates_except_through_the_gateway() {
 #[test]
 fn jwt_expiry_follows_the_wall_clock() {
     const UNIX_MS: u64 = 1_700_000_000_000;
-    let mut bed = Bed::ready();
+    let mut fixture = Fixture::ready();
     let jwt = Jwt::new("HS256", None, Some(b"a secret"), 300).unwrap();
-    bed.server.auth_options_mut().tokens = TokenKind::Jwt(Arc::new(jwt));
-    bed.server.set_wall_clock(UNIX_MS, bed.now_ms);
-    let mut world = World::of(bed);
+    fixture.server.auth_options_mut().tokens = TokenKind::Jwt(Arc::new(jwt));
+    fixture.server.set_wall_clock(UNIX_MS, fixture.now_ms);
+    let mut world = World::of(fixture);
     let good = || ("0".to_owned(), String::new());
     let invalid = || ("16".to_owned(), "etcdserver: invalid auth token".to_owned());
     for (unix_ms, is_good) in
         [(UNIX_MS, true), (UNIX_MS + 400_000, false), (UNIX_MS + 200_000, true)]
     {
-        world.bed.server.set_wall_clock(unix_ms, world.bed.now_ms);
+        world.fixture.server.set_wall_clock(unix_ms, world.fixture.now_ms);
         let told = world.told("root", "KV/Range", &range("a", ""));
         assert_eq!(told, if is_good { good() } else { invalid() }, "{unix_ms}");
     }
     // New tokens are issued by the wall clock too.
-    world.bed.server.set_wall_clock(UNIX_MS + 400_000, world.bed.now_ms);
+    world.fixture.server.set_wall_clock(UNIX_MS + 400_000, world.fixture.now_ms);
     world.log_in_all();
-    world.bed.server.set_wall_clock(UNIX_MS + 600_000, world.bed.now_ms);
+    world.fixture.server.set_wall_clock(UNIX_MS + 600_000, world.fixture.now_ms);
     assert_eq!(world.told("root", "KV/Range", &range("a", "")), good());
 }

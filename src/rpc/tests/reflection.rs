@@ -2,7 +2,7 @@
 
 use prost::Message;
 
-use super::fixture::Bed;
+use super::fixture::Fixture;
 use crate::grpc;
 use crate::proto::reflection::{
     ServerReflectionRequest, ServerReflectionResponse, server_reflection_request::MessageRequest,
@@ -18,45 +18,45 @@ fn asking(question: MessageRequest) -> ServerReflectionRequest {
 #[test]
 fn reflection_v1_and_v1alpha_are_served_until_half_close() {
     for path in METHODS.iter().map(|known| known.path).filter(|path| path.contains("reflection")) {
-        let mut bed = Bed::ready();
-        let mut peer = bed.connect();
-        let stream = peer.open(&mut bed, path, &[]);
+        let mut fixture = Fixture::ready();
+        let mut peer = fixture.connect();
+        let stream = peer.open(&mut fixture, path, &[]);
         let list = asking(MessageRequest::ListServices("*".to_owned()));
-        peer.message(&mut bed, stream, &list, false);
-        bed.settle();
-        peer.take(&mut bed);
+        peer.message(&mut fixture, stream, &list, false);
+        fixture.settle();
+        peer.take(&mut fixture);
         let answer = &peer.answers[&stream].data[grpc::PREFIX_LEN..];
         let answer = ServerReflectionResponse::decode(answer).unwrap();
         assert_eq!((&answer.valid_host[..], &answer.original_request), ("a", &Some(list.clone())));
         assert!(matches!(answer.message_response, Some(MessageResponse::ListServicesResponse(_))));
         assert_eq!(peer.answers[&stream].status, None, "it goes on");
-        peer.message(&mut bed, stream, &list, true);
-        bed.settle();
-        peer.take(&mut bed);
-        assert_eq!(peer.answer(stream).0, Some("0"), "{path}");
-        let stream = peer.call(&mut bed, path, &ServerReflectionRequest::default());
-        bed.settle();
-        peer.take(&mut bed);
-        assert_eq!(peer.answer(stream).0, Some("3"), "an empty request is rejected");
+        peer.message(&mut fixture, stream, &list, true);
+        fixture.settle();
+        peer.take(&mut fixture);
+        assert_eq!(peer.status(stream).0, Some("0"), "{path}");
+        let stream = peer.call(&mut fixture, path, &ServerReflectionRequest::default());
+        fixture.settle();
+        peer.take(&mut fixture);
+        assert_eq!(peer.status(stream).0, Some("3"), "an empty request is rejected");
     }
 }
 
 #[test]
 fn reflection_client_that_never_reads_is_rejected() {
-    let mut bed = Bed::ready();
-    let mut peer = bed.connect();
+    let mut fixture = Fixture::ready();
+    let mut peer = fixture.connect();
     let path = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
-    let stream = peer.open(&mut bed, path, &[]);
+    let stream = peer.open(&mut fixture, path, &[]);
     let question = asking(MessageRequest::FileContainingSymbol("etcdserverpb.KV".to_owned()));
     let least = 1_000;
     for _ in 0..limits::CONNECTION_OUTPUT_MAX_BYTES / least {
-        peer.message(&mut bed, stream, &question, false);
-        bed.turn();
+        peer.message(&mut fixture, stream, &question, false);
+        fixture.turn();
     }
-    peer.grant(&mut bed, stream, i32::MAX as u32 - 65_535);
-    bed.settle();
-    peer.take(&mut bed);
-    assert_eq!(peer.answer(stream), (Some("2"), "etcdserver: too many requests"));
+    peer.grant(&mut fixture, stream, i32::MAX as u32 - 65_535);
+    fixture.settle();
+    peer.take(&mut fixture);
+    assert_eq!(peer.status(stream), (Some("2"), "etcdserver: too many requests"));
     let bytes = peer.answers[&stream].data.len();
     assert!(bytes < 2 * limits::CONNECTION_OUTPUT_MAX_BYTES, "{bytes} bytes were kept");
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::fixture::{Bed, Peer, frame};
+use super::fixture::{Fixture, Peer, frame};
 use crate::h2::IoVectors;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{
@@ -27,89 +27,89 @@ fn all() -> RangeRequest {
     RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() }
 }
 
-fn fill(bed: &mut Bed, byte: u8) {
-    let mut writer = bed.connect();
+fn fill(fixture: &mut Fixture, byte: u8) {
+    let mut writer = fixture.connect();
     for number in 0..KEYS {
-        writer.call(bed, PUT, &put(number, byte));
-        bed.settle();
+        writer.call(fixture, PUT, &put(number, byte));
+        fixture.settle();
     }
 }
 
-fn filled() -> (Bed, Peer) {
-    let mut bed = Bed::ready();
-    bed.worker = Some(bed.server.add_worker());
-    fill(&mut bed, 1);
-    let peer = bed.connect();
-    (bed, peer)
+fn filled() -> (Fixture, Peer) {
+    let mut fixture = Fixture::ready();
+    fixture.worker = Some(fixture.server.add_worker());
+    fill(&mut fixture, 1);
+    let peer = fixture.connect();
+    (fixture, peer)
 }
 
-fn front(bed: &mut Bed) -> &mut IoWorker {
-    bed.worker.as_mut().unwrap()
+fn front(fixture: &mut Fixture) -> &mut IoWorker {
+    fixture.worker.as_mut().unwrap()
 }
 
 /// Runs the server and the worker until all work is done. Returns the number of read jobs.
-fn work(bed: &mut Bed, peer: &mut Peer) -> usize {
+fn work(fixture: &mut Fixture, peer: &mut Peer) -> usize {
     let mut read_jobs = 0;
     for _ in 0..100 {
-        bed.turn();
-        bed.finish_log_write();
-        while front(bed).run_read_job() {
+        fixture.turn();
+        fixture.finish_log_write();
+        while front(fixture).run_read_job() {
             read_jobs += 1;
         }
-        peer.take(bed);
+        peer.take(fixture);
     }
     read_jobs
 }
 
 /// The output that the server counts as unsent, over all connections.
-fn queued(bed: &mut Bed) -> usize {
-    let connections = &mut bed.server.connections;
+fn queued(fixture: &mut Fixture) -> usize {
+    let connections = &mut fixture.server.connections;
     connections.ids().into_iter().map(|id| connections.get(id).unwrap().queued_total()).sum()
 }
 
 #[test]
 fn io_worker_streams_a_large_range_from_its_read_view() {
-    let (mut bed, mut peer) = filled();
-    let stream = peer.call(&mut bed, RANGE, &all());
-    peer.grant(&mut bed, stream, 1 << 30);
-    bed.settle();
-    fill(&mut bed, 2);
-    peer.take(&mut bed);
+    let (mut fixture, mut peer) = filled();
+    let stream = peer.call(&mut fixture, RANGE, &all());
+    peer.grant(&mut fixture, stream, 1 << 30);
+    fixture.settle();
+    fill(&mut fixture, 2);
+    peer.take(&mut fixture);
     assert!(!peer.answers.contains_key(&stream), "the main thread produces no slice");
-    assert!(work(&mut bed, &mut peer) >= 4);
+    assert!(work(&mut fixture, &mut peer) >= 4);
     let kvs = peer.answers[&stream].message::<RangeResponse>().kvs;
     assert!(kvs.len() == KEYS && kvs.iter().all(|kv| kv.value == put(0, 1).value));
-    assert_eq!(bed.server.node().applier.store.reader_count(), 0);
+    assert_eq!(fixture.server.node().applier.store.reader_count(), 0);
 }
 
 #[test]
 fn unread_range_responses_are_bounded_and_freed_on_cancel() {
-    let (mut bed, mut peer) = filled();
-    let streams: Vec<u32> = (0..600).map(|_| peer.call(&mut bed, RANGE, &all())).collect();
+    let (mut fixture, mut peer) = filled();
+    let streams: Vec<u32> = (0..600).map(|_| peer.call(&mut fixture, RANGE, &all())).collect();
     // A pending write keeps the main thread from producing slices itself.
-    peer.call(&mut bed, PUT, &put(0, 2));
-    (0..8).for_each(|_| bed.turn());
-    work(&mut bed, &mut peer);
-    let waiting = queued(&mut bed);
+    peer.call(&mut fixture, PUT, &put(0, 2));
+    (0..8).for_each(|_| fixture.turn());
+    work(&mut fixture, &mut peer);
+    let waiting = queued(&mut fixture);
     assert!(
         (limits::CONNECTION_OUTPUT_SOFT_BYTES..limits::CONNECTION_OUTPUT_MAX_BYTES)
             .contains(&waiting),
         "{waiting}"
     );
     for stream in streams {
-        peer.send(&mut bed, &frame(3, 0, stream, &8_u32.to_be_bytes()));
+        peer.send(&mut fixture, &frame(3, 0, stream, &8_u32.to_be_bytes()));
     }
-    work(&mut bed, &mut peer);
-    assert!(queued(&mut bed) < 2 * limits::UNREPORTED_BYTES_MAX);
-    assert_eq!(bed.server.node().applier.store.reader_count(), 0);
+    work(&mut fixture, &mut peer);
+    assert!(queued(&mut fixture) < 2 * limits::UNREPORTED_BYTES_MAX);
+    assert_eq!(fixture.server.node().applier.store.reader_count(), 0);
 }
 
 #[test]
 fn io_worker_catches_up_a_watcher_and_sends_nothing_after_cancel() {
     for cancels in [false, true] {
-        let (mut bed, mut peer) = filled();
-        let stream = peer.open(&mut bed, "/etcdserverpb.Watch/Watch", &[]);
-        peer.grant(&mut bed, stream, 1 << 30);
+        let (mut fixture, mut peer) = filled();
+        let stream = peer.open(&mut fixture, "/etcdserverpb.Watch/Watch", &[]);
+        peer.grant(&mut fixture, stream, 1 << 30);
         let create = WatchCreateRequest {
             key: "k".into(),
             range_end: "l".into(),
@@ -119,40 +119,40 @@ fn io_worker_catches_up_a_watcher_and_sends_nothing_after_cancel() {
         let cancel =
             cancels.then_some(RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 0 }));
         for request_union in [Some(RequestUnion::CreateRequest(create)), cancel] {
-            peer.message(&mut bed, stream, &WatchRequest { request_union }, false);
-            bed.settle();
+            peer.message(&mut fixture, stream, &WatchRequest { request_union }, false);
+            fixture.settle();
         }
-        peer.call(&mut bed, PUT, &put(0, 2));
-        assert!(work(&mut bed, &mut peer) > 0);
+        peer.call(&mut fixture, PUT, &put(0, 2));
+        assert!(work(&mut fixture, &mut peer) > 0);
         let events = peer.answers[&stream]
             .messages::<WatchResponse>()
             .into_iter()
             .flat_map(|response| response.events);
         let last = if cancels { 1 } else { KEYS as i64 + 2 };
         assert!(events.map(|event| event.kv.unwrap().mod_revision).eq(2..=last));
-        assert_eq!(bed.server.core.watch.hub.unsynced(), 0);
+        assert_eq!(fixture.server.core.watch.hub.unsynced(), 0);
     }
 }
 
 #[test]
 fn unsynced_watchers_on_an_io_worker_are_served_round_robin() {
-    let (mut bed, mut peer) = filled();
-    (2..5).for_each(|byte| fill(&mut bed, byte));
+    let (mut fixture, mut peer) = filled();
+    (2..5).for_each(|byte| fill(&mut fixture, byte));
     let RangeRequest { key, range_end, .. } = all();
     let create = WatchCreateRequest { key, range_end, start_revision: 1, ..Default::default() };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let streams = [(); 6].map(|()| {
-        let stream = peer.open(&mut bed, "/etcdserverpb.Watch/Watch", &[]);
-        peer.grant(&mut bed, stream, 64 << 20);
-        peer.message(&mut bed, stream, &request, false);
+        let stream = peer.open(&mut fixture, "/etcdserverpb.Watch/Watch", &[]);
+        peer.grant(&mut fixture, stream, 64 << 20);
+        peer.message(&mut fixture, stream, &request, false);
         stream
     });
-    bed.settle();
+    fixture.settle();
     // Each iteration sends one response.
     for _ in streams {
-        while front(&mut bed).run_read_job() {}
-        bed.turn();
-        peer.take(&mut bed);
+        while front(&mut fixture).run_read_job() {}
+        fixture.turn();
+        peer.take(&mut fixture);
     }
     let responses = streams.map(|stream| peer.answers[&stream].messages::<WatchResponse>().len());
     assert_eq!(responses, [2; 6], "the creation, and one response with events");
@@ -160,66 +160,67 @@ fn unsynced_watchers_on_an_io_worker_are_served_round_robin() {
 
 #[test]
 fn io_worker_stops_reading_on_a_full_batch_or_too_many_calls() {
-    let (mut bed, mut peer) = filled();
+    let (mut fixture, mut peer) = filled();
     for _ in 0..=limits::REPORTED_BYTES_MAX / 10_000 {
-        peer.call(&mut bed, PUT, &put(0, 2));
+        peer.call(&mut fixture, PUT, &put(0, 2));
     }
-    assert!(!bed.endpoint().wants_read(peer.id));
-    bed.turn();
-    assert!(bed.endpoint().wants_read(peer.id));
+    assert!(!fixture.endpoint().wants_read(peer.id));
+    fixture.turn();
+    assert!(fixture.endpoint().wants_read(peer.id));
     for _ in 0..limits::CONNECTION_CALLS_MAX {
-        peer.call(&mut bed, PUT, &PutRequest { key: "k".into(), ..Default::default() });
+        peer.call(&mut fixture, PUT, &PutRequest { key: "k".into(), ..Default::default() });
     }
-    bed.turn();
-    assert!(!bed.endpoint().wants_read(peer.id));
-    work(&mut bed, &mut peer);
-    assert!(bed.endpoint().wants_read(peer.id));
+    fixture.turn();
+    assert!(!fixture.endpoint().wants_read(peer.id));
+    work(&mut fixture, &mut peer);
+    assert!(fixture.endpoint().wants_read(peer.id));
 }
 
 #[test]
 fn shutdown_waits_until_io_workers_have_flushed_responses() {
-    let (mut bed, mut peer) = filled();
-    let stream = peer.call(&mut bed, PUT, &put(0, 2));
-    bed.turn();
-    bed.server.stop(bed.now_ms);
-    bed.turn();
-    front(&mut bed).flushed();
-    bed.settle();
-    assert!(!bed.server.is_drained() && front(&mut bed).awaits_flush());
-    peer.take(&mut bed);
+    let (mut fixture, mut peer) = filled();
+    let stream = peer.call(&mut fixture, PUT, &put(0, 2));
+    fixture.turn();
+    fixture.server.stop(fixture.now_ms);
+    fixture.turn();
+    front(&mut fixture).flushed();
+    fixture.settle();
+    assert!(!fixture.server.is_drained() && front(&mut fixture).awaits_flush());
+    peer.take(&mut fixture);
     assert!(peer.answers[&stream].message::<PutResponse>().header.is_some());
-    front(&mut bed).flushed();
-    bed.turn();
-    assert!(bed.server.is_drained());
+    front(&mut fixture).flushed();
+    fixture.turn();
+    assert!(fixture.server.is_drained());
 }
 
 #[test]
 fn http1_client_that_half_closes_still_gets_its_response() {
-    let (mut bed, _) = filled();
-    bed.turn();
-    let before = bed.server.connections.len();
-    let id = bed.endpoint().connect(ListenerKind::Client, 0).unwrap();
-    bed.endpoint().receive(id, Bytes::from("GET /version HTTP/1.1\r\nHost: a\r\n\r\n"), 0);
-    bed.endpoint().end_input(id);
-    assert!(!bed.endpoint().should_close(id));
-    bed.turn();
+    let (mut fixture, _) = filled();
+    fixture.turn();
+    let before = fixture.server.connections.len();
+    let id = fixture.endpoint().connect(ListenerKind::Client, 0).unwrap();
+    fixture.endpoint().receive(id, Bytes::from("GET /version HTTP/1.1\r\nHost: a\r\n\r\n"), 0);
+    fixture.endpoint().end_input(id);
+    assert!(!fixture.endpoint().should_close(id));
+    fixture.turn();
     let mut output = IoVectors::default();
-    bed.endpoint().take_output(id, 1 << 20, &mut output);
+    fixture.endpoint().take_output(id, 1 << 20, &mut output);
     assert!(output.flatten().starts_with(b"HTTP/1.1 200 OK"));
-    assert!(bed.endpoint().should_close(id));
-    assert_eq!(bed.server.connections.len(), before);
+    assert!(fixture.endpoint().should_close(id));
+    assert_eq!(fixture.server.connections.len(), before);
 }
 
 #[test]
 fn backups_wait_for_another_thread_and_cancelled_ones_do_not_pile_up() {
-    let mut bed = Bed::ready();
-    let mut peer = bed.connect();
+    let mut fixture = Fixture::ready();
+    let mut peer = fixture.connect();
     for _ in 0..500 {
-        let stream = peer.call(&mut bed, "/etcdserverpb.Maintenance/Snapshot", &SnapshotRequest {});
-        (0..30).for_each(|_| bed.server.turn(bed.now_ms).unwrap());
-        peer.take(&mut bed);
+        let stream =
+            peer.call(&mut fixture, "/etcdserverpb.Maintenance/Snapshot", &SnapshotRequest {});
+        (0..30).for_each(|_| fixture.server.turn(fixture.now_ms).unwrap());
+        peer.take(&mut fixture);
         assert!(!peer.answers.contains_key(&stream));
-        peer.send(&mut bed, &frame(3, 0, stream, &8_u32.to_be_bytes()));
-        assert!((1..10).contains(&bed.server.core.read_jobs.len()));
+        peer.send(&mut fixture, &frame(3, 0, stream, &8_u32.to_be_bytes()));
+        assert!((1..10).contains(&fixture.server.core.read_jobs.len()));
     }
 }

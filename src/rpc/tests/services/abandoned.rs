@@ -11,7 +11,7 @@ use crate::proto::etcdserverpb::{
 use crate::proto::v3electionpb::CampaignRequest;
 use crate::proto::v3lockpb::{LockRequest, UnlockRequest};
 use crate::raft::NodeId;
-use crate::rpc::tests::fixture::{Bed, Peer, frame};
+use crate::rpc::tests::fixture::{Fixture, Peer, frame};
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const LOCK: &str = "/v3lockpb.Lock/Lock";
@@ -34,15 +34,15 @@ struct Client {
 
 impl Client {
     fn new(net: &mut Net, at: usize) -> Client {
-        Client { at, peer: net.machines[at].bed.connect() }
+        Client { at, peer: net.machines[at].fixture.connect() }
     }
 
-    fn bed<'n>(&self, net: &'n mut Net) -> &'n mut Bed {
-        &mut net.machines[self.at].bed
+    fn fixture<'n>(&self, net: &'n mut Net) -> &'n mut Fixture {
+        &mut net.machines[self.at].fixture
     }
 
     fn call(&mut self, net: &mut Net, path: &str, request: &impl prost::Message) -> u32 {
-        self.peer.call(self.bed(net), path, request)
+        self.peer.call(self.fixture(net), path, request)
     }
 
     /// Requests the lock `l`, or campaigns in the election `l`.
@@ -55,25 +55,25 @@ impl Client {
     }
 
     fn status(&mut self, net: &mut Net, stream: u32) -> Option<&str> {
-        self.peer.take(self.bed(net));
-        self.peer.answer(stream).0
+        self.peer.take(self.fixture(net));
+        self.peer.status(stream).0
     }
 
     fn cancel(&mut self, net: &mut Net, stream: u32) {
-        self.peer.send(self.bed(net), &frame(3, 0, stream, &8_u32.to_be_bytes()));
+        self.peer.send(self.fixture(net), &frame(3, 0, stream, &8_u32.to_be_bytes()));
     }
 
     /// Makes a call, and abandons it after 200 ms.
     fn abandon(&mut self, net: &mut Net, how: Leaves, path: &str, request: &impl prost::Message) {
         let timeout: &[(&[u8], &[u8])] = &[(b"grpc-timeout", b"200m")];
         let fields = if matches!(how, Leaves::Deadline) { timeout } else { &[] };
-        let stream = self.peer.open(self.bed(net), path, fields);
-        self.peer.message(self.bed(net), stream, request, true);
+        let stream = self.peer.open(self.fixture(net), path, fields);
+        self.peer.message(self.fixture(net), stream, request, true);
         run(net, 200);
         match how {
             Leaves::Cancel => self.cancel(net, stream),
             Leaves::Deadline => {}
-            Leaves::Disconnect => self.bed(net).server.disconnect(self.peer.id),
+            Leaves::Disconnect => self.fixture(net).server.disconnect(self.peer.id),
         }
     }
 }
@@ -126,7 +126,7 @@ fn an_abandoned_write_does_not_replace_a_newer_one() {
         run(&mut net, 5_000);
         assert_eq!(other.status(&mut net, stream), Some("0"));
         assert_eq!(contents(&mut net, other.at), ["k=new"], "{how:?}");
-        let revision = other.bed(&mut net).server.node().applier.mvcc.current_revision();
+        let revision = other.fixture(&mut net).server.node().applier.mvcc.current_revision();
         assert_eq!(revision, 2, "{how:?}: only one put is applied");
     }
 }
@@ -145,16 +145,16 @@ fn an_abandoned_write_is_not_sent_to_the_first_leader_that_appears() {
 
 #[test]
 fn user_add_abandoned_during_password_hashing_is_not_proposed() {
-    let mut bed = Bed::ready();
-    let mut peer = bed.connect();
+    let mut fixture = Fixture::ready();
+    let mut peer = fixture.connect();
     let (name, password) = ("u".to_owned(), "old".to_owned());
     let add = AuthUserAddRequest { name, password, ..Default::default() };
-    peer.call(&mut bed, "/etcdserverpb.Auth/UserAdd", &add);
-    let hashing = bed.poll(Queue::Password).expect("a password to hash");
-    bed.server.disconnect(peer.id);
-    bed.settle();
-    bed.perform(hashing);
-    assert_eq!(bed.server.node().pending_proposals(), 0);
+    peer.call(&mut fixture, "/etcdserverpb.Auth/UserAdd", &add);
+    let hashing = fixture.poll(Queue::Password).expect("a password to hash");
+    fixture.server.disconnect(peer.id);
+    fixture.settle();
+    fixture.perform(hashing);
+    assert_eq!(fixture.server.node().pending_proposals(), 0);
 }
 
 #[test]
@@ -195,10 +195,10 @@ fn a_cleanup_that_arrives_after_the_next_acquisition_has_no_effect() {
     run(&mut net, 500);
     assert_eq!(y.status(&mut net, again), Some("0"));
     // In a new term the lost cleanup is sent again.
-    let successor = NodeId(y.bed(&mut net).id);
-    net.machines[leader].bed.server.node_mut().transfer_leadership(successor).unwrap();
+    let successor = NodeId(y.fixture(&mut net).id);
+    net.machines[leader].fixture.server.node_mut().transfer_leadership(successor).unwrap();
     run(&mut net, 2_000);
-    assert_eq!(x.bed(&mut net).server.node().pending_proposals(), 0);
+    assert_eq!(x.fixture(&mut net).server.node().pending_proposals(), 0);
     assert_eq!(contents(&mut net, y.at), ["l/2="]);
 }
 
@@ -211,8 +211,8 @@ fn lock_cleanup_is_not_retried_if_a_member_runs_an_older_release() {
         run(&mut net, 200);
         let waiting = client.acquire(&mut net, false, 2);
         run(&mut net, 200);
-        let older = NodeId(net.machines[y].bed.id);
-        client.bed(&mut net).server.node_mut().note_release(older, true);
+        let older = NodeId(net.machines[y].fixture.id);
+        client.fixture(&mut net).server.node_mut().note_release(older, true);
         net.pause(leader, 60_000);
         net.cut(x, waits_ms + 100);
         run(&mut net, waits_ms);
@@ -285,7 +285,7 @@ fn all_waiters_with_one_lease_get_the_lock_with_two_writes_each() {
     for (waiter, stream) in waiters.iter_mut().zip(streams) {
         assert_eq!(waiter.status(&mut net, stream), Some("0"));
     }
-    let revision = holder.bed(&mut net).server.node().applier.mvcc.current_revision();
+    let revision = holder.fixture(&mut net).server.node().applier.mvcc.current_revision();
     assert!(revision <= 3 + 2 * 30, "revision {revision}");
 }
 
@@ -300,7 +300,7 @@ fn a_candidate_whose_lease_has_ended_is_not_elected() {
     }
     run(&mut net, 200);
     client.status(&mut net, second);
-    assert_eq!(client.peer.answer(second), (Some("2"), "election: not leader"));
+    assert_eq!(client.peer.status(second), (Some("2"), "election: not leader"));
 }
 
 #[test]
@@ -314,7 +314,7 @@ fn an_abandoned_lock_that_is_committed_later_is_released() {
         let request = LockRequest { name: "l".into(), lease: 1 };
         Client::new(&mut net, leader).abandon(&mut net, how, LOCK, &request);
         run(&mut net, pause_ms + 5_000);
-        let revision = net.machines[leader].bed.server.node().applier.mvcc.current_revision();
+        let revision = net.machines[leader].fixture.server.node().applier.mvcc.current_revision();
         assert!(revision > 1, "{how:?} after {pause_ms} ms: the key was never created");
         assert_eq!(contents(&mut net, leader), [""; 0], "{how:?} after {pause_ms} ms");
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::client::Heard;
+use super::client::StreamItem;
 use super::contender::State;
 use super::history::{History, key_of, revision_of};
 use super::world::{Call, Check, Session, World};
@@ -33,7 +33,7 @@ impl World {
                 client.served_since_ms = now_ms;
                 continue;
             }
-            let new = client.hear(&mut machine.bed);
+            let new = client.hear(&mut machine.fixture);
             heard.extend(new.into_iter().map(|(stream, what)| (*id, stream, what)));
         }
         for (id, stream, what) in heard {
@@ -42,11 +42,11 @@ impl World {
         Ok(())
     }
 
-    fn listen(&mut self, id: u64, stream: u32, what: Heard) -> Check {
+    fn listen(&mut self, id: u64, stream: u32, what: StreamItem) -> Check {
         let Some(Session { calls, .. }) = self.sessions.get_mut(&id) else { return Ok(()) };
         let (message, is_over) = match what {
-            Heard::Message(message) => (Ok(message), false),
-            Heard::End(status, text) => {
+            StreamItem::Message(message) => (Ok(message), false),
+            StreamItem::End(status, text) => {
                 let Some((_, call)) = calls.get(&stream) else { return Ok(()) };
                 if matches!(call, Call::Watch(_)) {
                     return Err(format!("a watch ends with {status} {text}"));

@@ -6,11 +6,11 @@ use bytes::Bytes;
 
 use super::net::Machine;
 use crate::grpc;
-use crate::rpc::tests::fixture::{Bed, Peer};
+use crate::rpc::tests::fixture::{Fixture, Peer};
 
 /// An item received on a stream.
 #[derive(Debug)]
-pub enum Heard {
+pub enum StreamItem {
     Message(Bytes),
     /// The call has ended, with this status and message.
     End(String, String),
@@ -34,7 +34,7 @@ impl Client {
         Client {
             at,
             process: machine.process,
-            peer: machine.bed.connect(),
+            peer: machine.fixture.connect(),
             decoders: BTreeMap::new(),
             slow_until_ms: 0,
             served_since_ms: now_ms,
@@ -45,25 +45,30 @@ impl Client {
         self.process != machine.process
     }
 
-    pub fn open(&mut self, bed: &mut Bed, path: &str) -> u32 {
-        self.peer.open(bed, path, &[])
+    pub fn open(&mut self, fixture: &mut Fixture, path: &str) -> u32 {
+        self.peer.open(fixture, path, &[])
     }
 
-    pub fn send(&mut self, bed: &mut Bed, stream: u32, message: &impl prost::Message) {
-        self.peer.message(bed, stream, message, false);
+    pub fn send(&mut self, fixture: &mut Fixture, stream: u32, message: &impl prost::Message) {
+        self.peer.message(fixture, stream, message, false);
     }
 
-    pub fn call(&mut self, bed: &mut Bed, path: &str, message: &impl prost::Message) -> u32 {
-        self.peer.call(bed, path, message)
+    pub fn call(
+        &mut self,
+        fixture: &mut Fixture,
+        path: &str,
+        message: &impl prost::Message,
+    ) -> u32 {
+        self.peer.call(fixture, path, message)
     }
 
-    pub fn disconnect(&mut self, bed: &mut Bed) {
-        bed.server.disconnect(self.peer.id);
+    pub fn disconnect(&mut self, fixture: &mut Fixture) {
+        fixture.server.disconnect(self.peer.id);
     }
 
     /// Reads all available output, and sends window updates for it.
-    pub fn hear(&mut self, bed: &mut Bed) -> Vec<(u32, Heard)> {
-        self.peer.take(bed);
+    pub fn hear(&mut self, fixture: &mut Fixture) -> Vec<(u32, StreamItem)> {
+        self.peer.take(fixture);
         let (mut heard, mut taken) = (Vec::new(), Vec::new());
         for (&stream, answer) in &mut self.peer.answers {
             let data = std::mem::take(&mut answer.data);
@@ -73,20 +78,20 @@ impl Client {
                 let decoder = self.decoders.entry(stream).or_insert_with(new);
                 decoder.push(data.into());
                 while let Some(message) = decoder.next_message().unwrap() {
-                    heard.push((stream, Heard::Message(message)));
+                    heard.push((stream, StreamItem::Message(message)));
                 }
             }
             if let Some(status) = answer.status.take() {
-                heard.push((stream, Heard::End(status, std::mem::take(&mut answer.text))));
+                heard.push((stream, StreamItem::End(status, std::mem::take(&mut answer.text))));
             } else if let Some(code) = answer.reset.take() {
-                heard.push((stream, Heard::End(format!("reset {code}"), String::new())));
+                heard.push((stream, StreamItem::End(format!("reset {code}"), String::new())));
             }
         }
         for (stream, bytes) in taken {
-            self.peer.grant(bed, stream, bytes);
+            self.peer.grant(fixture, stream, bytes);
         }
         for (stream, what) in &heard {
-            if matches!(what, Heard::End(..)) {
+            if matches!(what, StreamItem::End(..)) {
                 self.peer.answers.remove(stream);
                 self.decoders.remove(stream);
             }

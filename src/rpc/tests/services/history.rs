@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::mvcc::Revision;
 use crate::proto::mvccpb::{Event, KeyValue, event::EventType};
-use crate::rpc::tests::fixture::Bed;
+use crate::rpc::tests::fixture::Fixture;
 
 #[derive(Default)]
 pub struct History {
@@ -23,8 +23,8 @@ pub fn key_of(event: &Event) -> &[u8] {
 
 impl History {
     /// Records the changes that this member is the first to have applied.
-    pub fn note(&mut self, bed: &Bed) {
-        let applier = &bed.server.node().applier;
+    pub fn note(&mut self, fixture: &Fixture) {
+        let applier = &fixture.server.node().applier;
         if applier.mvcc.current_revision() <= self.revision {
             return;
         }

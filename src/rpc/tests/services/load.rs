@@ -50,7 +50,7 @@ impl World {
             100..110 => {
                 if let Some(mut session) = self.pick().and_then(|id| self.sessions.remove(&id)) {
                     let at = session.client.at;
-                    session.client.disconnect(&mut self.net.machines[at].bed);
+                    session.client.disconnect(&mut self.net.machines[at].fixture);
                     self.lose(session);
                 }
             }
@@ -145,12 +145,12 @@ impl World {
         };
         let asks_progress = random.one_in(4);
         let Some(Session { client, calls }) = self.sessions.get_mut(&id) else { return };
-        let bed = &mut self.net.machines[client.at].bed;
+        let fixture = &mut self.net.machines[client.at].fixture;
         let known = calls.iter().find(|(_, (_, call))| matches!(call, Call::Watch(_)));
         let stream = match known {
             Some((stream, _)) => *stream,
             None => {
-                let stream = client.open(bed, "/etcdserverpb.Watch/Watch");
+                let stream = client.open(fixture, "/etcdserverpb.Watch/Watch");
                 calls.insert(stream, (self.net.now_ms, Call::Watch(Default::default())));
                 stream
             }
@@ -163,7 +163,7 @@ impl World {
         } else {
             watches.create(create)
         };
-        client.send(bed, stream, &request);
+        client.send(fixture, stream, &request);
     }
 
     /// Lets the contenders send their next requests.
@@ -184,15 +184,15 @@ impl World {
                 continue;
             };
             let Session { client, calls } = self.sessions.get_mut(&id).expect("it was picked");
-            let bed = &mut self.net.machines[client.at].bed;
+            let fixture = &mut self.net.machines[client.at].fixture;
             let path = request.path();
             let stream = match &request {
-                Request::Grant(message) => client.call(bed, path, message),
-                Request::Lock(message) => client.call(bed, path, message),
-                Request::Campaign(message) => client.call(bed, path, message),
-                Request::Proclaim(message) => client.call(bed, path, message),
-                Request::Unlock(message) => client.call(bed, path, message),
-                Request::Revoke(message) => client.call(bed, path, message),
+                Request::Grant(message) => client.call(fixture, path, message),
+                Request::Lock(message) => client.call(fixture, path, message),
+                Request::Campaign(message) => client.call(fixture, path, message),
+                Request::Proclaim(message) => client.call(fixture, path, message),
+                Request::Unlock(message) => client.call(fixture, path, message),
+                Request::Revoke(message) => client.call(fixture, path, message),
             };
             self.contenders[index].asked = Some((id, stream));
             calls.insert(stream, (now_ms, Call::Contender(index)));

@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 
-use client::{Client, Heard};
+use client::{Client, StreamItem};
 use net::{Net, STEP_MS};
 use world::World;
 
@@ -84,25 +84,25 @@ fn member_restarted_without_quorum_serves_serializable_reads() {
     let mut client = Client::new(leader, &mut net.machines[leader], net.now_ms);
     for key in ["k", "later"] {
         let put = PutRequest { key: key.into(), value: "v".into(), ..PutRequest::default() };
-        client.call(&mut net.machines[leader].bed, "/etcdserverpb.KV/Put", &put);
+        client.call(&mut net.machines[leader].fixture, "/etcdserverpb.KV/Put", &put);
         run(&mut net, 300);
     }
     (0..3).for_each(|index| net.stop(index, if index == follower { 100 } else { 1_000_000 }));
     run(&mut net, 1_000);
-    assert!(!net.machines[follower].bed.server.is_ready(), "there may be a leader soon");
+    assert!(!net.machines[follower].fixture.server.is_ready(), "there may be a leader soon");
     run(&mut net, 3_000);
-    assert!(net.machines[follower].bed.server.is_ready());
+    assert!(net.machines[follower].fixture.server.is_ready());
     let mut client = Client::new(follower, &mut net.machines[follower], net.now_ms);
-    let bed = &mut net.machines[follower].bed;
+    let fixture = &mut net.machines[follower].fixture;
     let range = RangeRequest { key: "k".into(), serializable: true, ..RangeRequest::default() };
-    let range = client.call(bed, "/etcdserverpb.KV/Range", &range);
-    let status = client.call(bed, "/etcdserverpb.Maintenance/Status", &StatusRequest {});
+    let range = client.call(fixture, "/etcdserverpb.KV/Range", &range);
+    let status = client.call(fixture, "/etcdserverpb.Maintenance/Status", &StatusRequest {});
     run(&mut net, 20);
-    let heard: BTreeMap<u32, Heard> =
-        client.hear(&mut net.machines[follower].bed).into_iter().rev().collect();
-    let Heard::Message(range) = &heard[&range] else { panic!("{heard:?}") };
+    let heard: BTreeMap<u32, StreamItem> =
+        client.hear(&mut net.machines[follower].fixture).into_iter().rev().collect();
+    let StreamItem::Message(range) = &heard[&range] else { panic!("{heard:?}") };
     assert_eq!(RangeResponse::decode(range.clone()).unwrap().kvs[0].value, "v");
-    let Heard::Message(status) = &heard[&status] else { panic!("{heard:?}") };
+    let StreamItem::Message(status) = &heard[&status] else { panic!("{heard:?}") };
     assert_eq!(StatusResponse::decode(status.clone()).unwrap().errors, ["etcdserver: no leader"]);
 }
 
@@ -112,7 +112,7 @@ fn member_that_cannot_reach_a_quorum_is_ready_without_a_leader() {
     run(&mut net, 300);
     (0..3).for_each(|index| net.stop(index, if index == follower { 100 } else { 1_000_000 }));
     run(&mut net, 200);
-    let server = &mut net.machines[follower].bed.server;
+    let server = &mut net.machines[follower].fixture.server;
     let mut others =
         (0..3).filter(|index| *index != follower).map(|index| NodeId(index as u64 + 1));
     server.node_mut().cannot_reach(others.next().unwrap());
@@ -130,34 +130,34 @@ fn lock_and_election_waiters_survive_a_snapshot_install() {
     let grant = |id| LeaseGrantRequest { id, ttl: 1_000 };
     let path = "/etcdserverpb.Lease/LeaseGrant";
     for lease in [1, 2] {
-        has.call(&mut net.machines[leader].bed, path, &grant(lease));
+        has.call(&mut net.machines[leader].fixture, path, &grant(lease));
         run(&mut net, 100);
         let client = if lease == 1 { &mut has } else { &mut waits };
-        let bed = &mut net.machines[client.at].bed;
-        client.call(bed, "/v3lockpb.Lock/Lock", &LockRequest { name: "l".into(), lease });
+        let fixture = &mut net.machines[client.at].fixture;
+        client.call(fixture, "/v3lockpb.Lock/Lock", &LockRequest { name: "l".into(), lease });
         let campaign = CampaignRequest { name: "e".into(), lease, value: "v".into() };
-        client.call(bed, "/v3electionpb.Election/Campaign", &campaign);
+        client.call(fixture, "/v3electionpb.Election/Campaign", &campaign);
         run(&mut net, 200);
     }
-    assert!(waits.hear(&mut net.machines[follower].bed).is_empty());
+    assert!(waits.hear(&mut net.machines[follower].fixture).is_empty());
     // The follower is paused while the others write more entries than their logs keep, and compact.
     net.pause(follower, 7_000);
     for n in 0..400 {
         let put = PutRequest { key: format!("k{n}").into(), ..PutRequest::default() };
-        has.call(&mut net.machines[leader].bed, "/etcdserverpb.KV/Put", &put);
+        has.call(&mut net.machines[leader].fixture, "/etcdserverpb.KV/Put", &put);
         run(&mut net, 10);
     }
-    let revision = net.machines[leader].bed.server.node().applier.mvcc.current_revision();
+    let revision = net.machines[leader].fixture.server.node().applier.mvcc.current_revision();
     let compact = CompactionRequest { revision, physical: false };
-    has.call(&mut net.machines[leader].bed, "/etcdserverpb.KV/Compact", &compact);
+    has.call(&mut net.machines[leader].fixture, "/etcdserverpb.KV/Compact", &compact);
     run(&mut net, 6_000);
-    let node = net.machines[follower].bed.server.node();
+    let node = net.machines[follower].fixture.server.node();
     assert_eq!(node.snapshot_counts().received, 1, "a snapshot was installed");
-    assert!(waits.hear(&mut net.machines[follower].bed).is_empty());
+    assert!(waits.hear(&mut net.machines[follower].fixture).is_empty());
     let revoke = LeaseRevokeRequest { id: 1 };
-    has.call(&mut net.machines[leader].bed, "/etcdserverpb.Lease/LeaseRevoke", &revoke);
+    has.call(&mut net.machines[leader].fixture, "/etcdserverpb.Lease/LeaseRevoke", &revoke);
     run(&mut net, 500);
-    let heard = waits.hear(&mut net.machines[follower].bed);
-    let messages = heard.iter().filter(|(_, what)| matches!(what, Heard::Message(_)));
+    let heard = waits.hear(&mut net.machines[follower].fixture);
+    let messages = heard.iter().filter(|(_, what)| matches!(what, StreamItem::Message(_)));
     assert_eq!(messages.count(), 2, "the lock and the election: {heard:?}");
 }

@@ -2,12 +2,12 @@
 
 use crate::membership::Member;
 use crate::node::PeerMessage;
-use crate::rpc::tests::fixture::Bed;
+use crate::rpc::tests::fixture::Fixture;
 
 pub const STEP_MS: u64 = 10;
 
 pub struct Machine {
-    pub bed: Bed,
+    pub fixture: Fixture,
     /// The generation of the server process. A connection is only valid for one generation.
     pub process: u64,
     /// The restart time, if the process is stopped.
@@ -39,7 +39,7 @@ impl Net {
         let member =
             |id| Member { id, peer_urls: vec![format!("http://m{id}")], ..Member::default() };
         let machine = |id| Machine {
-            bed: Bed::member(id, (1..=count).map(member)),
+            fixture: Fixture::member(id, (1..=count).map(member)),
             process: 0,
             starts_ms: None,
             paused_until_ms: 0,
@@ -55,17 +55,17 @@ impl Net {
         for machine in &mut self.machines {
             if machine.starts_ms.is_some_and(|at_ms| at_ms <= now_ms) {
                 machine.starts_ms = None;
-                machine.bed.now_ms = now_ms;
-                machine.bed.restart();
+                machine.fixture.now_ms = now_ms;
+                machine.fixture.restart();
             }
             if !machine.runs(now_ms) {
                 continue;
             }
-            machine.bed.now_ms = now_ms - 1;
-            machine.bed.turn();
-            machine.bed.finish_log_write();
-            let id = machine.bed.id;
-            for (to, message) in machine.bed.server.take_messages() {
+            machine.fixture.now_ms = now_ms - 1;
+            machine.fixture.turn();
+            machine.fixture.finish_log_write();
+            let id = machine.fixture.id;
+            for (to, message) in machine.fixture.server.take_messages() {
                 self.wires.push((id, to.0, message));
             }
         }
@@ -75,7 +75,7 @@ impl Net {
             }
             let machine = &mut self.machines[to as usize - 1];
             if machine.runs(now_ms) {
-                machine.bed.hear(from, message);
+                machine.fixture.hear(from, message);
             }
         }
     }
@@ -110,17 +110,17 @@ impl Net {
     /// The index of the leader, if there is one.
     pub fn leader(&self) -> Option<usize> {
         let leads = |machine: &Machine| {
-            machine.runs(self.now_ms) && machine.bed.server.node().raft().is_leader()
+            machine.runs(self.now_ms) && machine.fixture.server.node().raft().is_leader()
         };
         self.machines.iter().position(leads)
     }
 
     /// Whether there is a leader, and all members are ready and have the same applied index.
     pub fn is_settled(&self) -> bool {
-        let applied = |machine: &Machine| machine.bed.server.node().applier.applied_index();
+        let applied = |machine: &Machine| machine.fixture.server.node().applier.applied_index();
         self.leader().is_some()
             && self.machines.iter().all(Machine::is_up)
-            && self.machines.iter().all(|machine| machine.bed.server.is_ready())
+            && self.machines.iter().all(|machine| machine.fixture.server.is_ready())
             && self.machines.iter().all(|machine| applied(machine) == applied(&self.machines[0]))
     }
 }

@@ -129,7 +129,7 @@ impl World {
         self.net.step();
         for machine in &self.net.machines {
             if machine.is_up() {
-                self.history.note(&machine.bed);
+                self.history.note(&machine.fixture);
             }
         }
         self.hear()?;
@@ -235,8 +235,8 @@ impl World {
     pub fn call(&mut self, path: &str, message: &impl prost::Message, call: Call) {
         let Some(id) = self.pick() else { return };
         let Some(Session { client, calls }) = self.sessions.get_mut(&id) else { return };
-        let bed = &mut self.net.machines[client.at].bed;
-        let stream = client.call(bed, path, message);
+        let fixture = &mut self.net.machines[client.at].fixture;
+        let stream = client.call(fixture, path, message);
         calls.insert(stream, (self.net.now_ms, call));
     }
 

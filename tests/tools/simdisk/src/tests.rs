@@ -16,27 +16,27 @@ impl Random {
     }
 }
 
-struct Bed {
+struct Fixture {
     disk: Disk,
     random: Random,
     tokens: u64,
 }
 
-impl Bed {
-    fn new() -> Bed {
+impl Fixture {
+    fn new() -> Fixture {
         let mut disk = Disk::default();
         disk.insert(A, vec![0; 4 * SECTOR]);
-        Bed { disk, random: Random(1), tokens: 0 }
+        Fixture { disk, random: Random(1), tokens: 0 }
     }
 
     fn start(&mut self, op: Op) {
         self.tokens += 1;
-        let Bed { disk, random, tokens } = self;
+        let Fixture { disk, random, tokens } = self;
         disk.start(Token(*tokens), op, &mut |n| random.below(n));
     }
 
     fn complete(&mut self, nth: usize) -> Outcome {
-        let Bed { disk, random, .. } = self;
+        let Fixture { disk, random, .. } = self;
         disk.complete(nth, &mut |n| random.below(n)).2
     }
 
@@ -46,7 +46,7 @@ impl Bed {
     }
 
     fn crash(&mut self, loss: Loss) {
-        let Bed { disk, random, .. } = self;
+        let Fixture { disk, random, .. } = self;
         disk.crash(loss, &mut |n| random.below(n));
     }
 
@@ -67,13 +67,13 @@ fn crash_keeps_synced_data_and_applies_the_loss_to_the_rest() {
         (Loss::None, [1, 2, 3, 4]),
         (Loss::Exactly(0b101), [1, 2, 0, 4]),
     ] {
-        let mut bed = Bed::new();
-        assert_eq!(bed.run(write(0, &[1], false)), Outcome::Done);
-        assert_eq!(bed.run(Op::Sync { file: A }), Outcome::Done);
-        bed.run(write(1, &[2, 3, 4], false));
-        assert_eq!(bed.sectors(), [1, 2, 3, 4], "the process sees what it wrote");
-        bed.crash(loss);
-        assert_eq!(bed.sectors(), expected, "{loss:?}");
+        let mut fixture = Fixture::new();
+        assert_eq!(fixture.run(write(0, &[1], false)), Outcome::Done);
+        assert_eq!(fixture.run(Op::Sync { file: A }), Outcome::Done);
+        fixture.run(write(1, &[2, 3, 4], false));
+        assert_eq!(fixture.sectors(), [1, 2, 3, 4], "the process sees what it wrote");
+        fixture.crash(loss);
+        assert_eq!(fixture.sectors(), expected, "{loss:?}");
     }
 }
 
@@ -81,74 +81,74 @@ fn crash_keeps_synced_data_and_applies_the_loss_to_the_rest() {
 fn crashes_produce_every_sector_subset_and_write_order() {
     let mut seen = std::collections::BTreeSet::new();
     for seed in 0..200 {
-        let mut bed = Bed::new();
-        bed.random = Random(seed);
-        bed.run(write(0, &[1, 1], false));
-        bed.run(write(0, &[2, 2], false));
-        bed.start(write(2, &[3], true));
-        bed.crash(Loss::Sectors);
-        seen.insert(bed.sectors()[..3].to_vec());
+        let mut fixture = Fixture::new();
+        fixture.random = Random(seed);
+        fixture.run(write(0, &[1, 1], false));
+        fixture.run(write(0, &[2, 2], false));
+        fixture.start(write(2, &[3], true));
+        fixture.crash(Loss::Sectors);
+        seen.insert(fixture.sectors()[..3].to_vec());
     }
     assert_eq!(seen.len(), 3 * 3 * 2);
 }
 
 #[test]
 fn dsync_write_becomes_durable_only_on_completion() {
-    let mut bed = Bed::new();
-    bed.start(write(0, &[7], true));
-    assert_eq!(bed.disk.durable(A)[0], 0);
-    bed.complete(0);
-    bed.crash(Loss::All);
-    assert_eq!(bed.sectors()[0], 7);
+    let mut fixture = Fixture::new();
+    fixture.start(write(0, &[7], true));
+    assert_eq!(fixture.disk.durable(A)[0], 0);
+    fixture.complete(0);
+    fixture.crash(Loss::All);
+    assert_eq!(fixture.sectors()[0], 7);
 }
 
 #[test]
 fn file_operations_respect_capacity_and_crash_rules() {
-    let mut bed = Bed::new();
-    bed.disk.space = Some(10 * SECTOR as u64);
+    let mut fixture = Fixture::new();
+    fixture.disk.space = Some(10 * SECTOR as u64);
     let grow = |sectors: u64| Op::Grow { file: A, bytes: sectors * SECTOR as u64 };
-    assert_eq!(bed.run(grow(8)), Outcome::Done);
+    assert_eq!(fixture.run(grow(8)), Outcome::Done);
     let create = Op::Create { file: B, bytes: 4 * SECTOR as u64 };
-    assert_eq!(bed.run(create.clone()), Outcome::NoSpace);
-    assert_eq!(bed.run(Op::Truncate { file: A, bytes: SECTOR as u64 }), Outcome::Done);
-    assert_eq!(bed.run(create), Outcome::Done);
-    bed.crash(Loss::All);
-    assert_eq!((bed.disk.read(A).len(), bed.disk.has(B)), (8 * SECTOR, true), "not synced");
-    bed.disk.space = None;
-    bed.start(Op::Remove { file: B });
-    bed.crash(Loss::None);
-    assert!(!bed.disk.has(B));
+    assert_eq!(fixture.run(create.clone()), Outcome::NoSpace);
+    assert_eq!(fixture.run(Op::Truncate { file: A, bytes: SECTOR as u64 }), Outcome::Done);
+    assert_eq!(fixture.run(create), Outcome::Done);
+    fixture.crash(Loss::All);
+    assert_eq!((fixture.disk.read(A).len(), fixture.disk.has(B)), (8 * SECTOR, true), "not synced");
+    fixture.disk.space = None;
+    fixture.start(Op::Remove { file: B });
+    fixture.crash(Loss::None);
+    assert!(!fixture.disk.has(B));
 }
 
 #[test]
 fn recycled_file_keeps_its_old_content() {
-    let mut bed = Bed::new();
-    bed.disk.spares_max = 1;
-    bed.run(write(1, &[7], true));
-    let len = bed.disk.read(A).len() as u64;
-    bed.disk.space = Some(len);
-    bed.run(Op::Remove { file: A });
-    assert_eq!(bed.run(Op::Create { file: B, bytes: 2 * len }), Outcome::NoSpace);
-    assert_eq!(bed.run(Op::Create { file: B, bytes: len }), Outcome::Done);
-    assert_eq!((bed.disk.recycled(), bed.disk.read(B)[SECTOR]), (1, 7));
-    assert_eq!(bed.run(Op::Create { file: A, bytes: len }), Outcome::NoSpace);
+    let mut fixture = Fixture::new();
+    fixture.disk.spares_max = 1;
+    fixture.run(write(1, &[7], true));
+    let len = fixture.disk.read(A).len() as u64;
+    fixture.disk.space = Some(len);
+    fixture.run(Op::Remove { file: A });
+    assert_eq!(fixture.run(Op::Create { file: B, bytes: 2 * len }), Outcome::NoSpace);
+    assert_eq!(fixture.run(Op::Create { file: B, bytes: len }), Outcome::Done);
+    assert_eq!((fixture.disk.recycled(), fixture.disk.read(B)[SECTOR]), (1, 7));
+    assert_eq!(fixture.run(Op::Create { file: A, bytes: len }), Outcome::NoSpace);
 }
 
 #[test]
 fn the_nth_operation_fails_once_or_for_ever() {
     for for_ever in [false, true] {
-        let mut bed = Bed::new();
-        bed.disk.fail(Some(Fault { at: 2, for_ever }));
-        let outcomes: Vec<_> = (0..4).map(|_| bed.run(write(0, &[1], true))).collect();
+        let mut fixture = Fixture::new();
+        fixture.disk.fail(Some(Fault { at: 2, for_ever }));
+        let outcomes: Vec<_> = (0..4).map(|_| fixture.run(write(0, &[1], true))).collect();
         let later = if for_ever { Outcome::Failed } else { Outcome::Done };
         assert_eq!(outcomes, [Outcome::Done, Outcome::Failed, later, later]);
 
-        bed.disk.fail(None);
-        bed.disk.fill(Some(Fault { at: 1, for_ever }));
-        assert_eq!(bed.run(write(0, &[1], true)), Outcome::Done, "it needs no space");
+        fixture.disk.fail(None);
+        fixture.disk.fill(Some(Fault { at: 1, for_ever }));
+        assert_eq!(fixture.run(write(0, &[1], true)), Outcome::Done, "it needs no space");
         let grow = |sectors: u64| Op::Grow { file: A, bytes: sectors * SECTOR as u64 };
-        assert_eq!(bed.run(grow(8)), Outcome::NoSpace);
-        assert_eq!(bed.run(grow(8)) == Outcome::NoSpace, for_ever);
+        assert_eq!(fixture.run(grow(8)), Outcome::NoSpace);
+        assert_eq!(fixture.run(grow(8)) == Outcome::NoSpace, for_ever);
     }
 }
 
@@ -157,16 +157,16 @@ fn the_nth_operation_fails_once_or_for_ever() {
 fn data_lost_by_a_failed_sync_stays_readable_until_restart() {
     let mut lost = 0;
     for seed in 0..50 {
-        let mut bed = Bed::new();
-        bed.random = Random(seed);
-        bed.run(write(0, &[1], false));
-        bed.disk.fail(Some(Fault { at: 2, for_ever: false }));
-        assert_eq!(bed.run(Op::Sync { file: A }), Outcome::Failed);
-        assert_eq!(bed.run(Op::Sync { file: A }), Outcome::Done);
-        assert_eq!(bed.sectors()[0], 1);
-        let Bed { disk, random, .. } = &mut bed;
+        let mut fixture = Fixture::new();
+        fixture.random = Random(seed);
+        fixture.run(write(0, &[1], false));
+        fixture.disk.fail(Some(Fault { at: 2, for_ever: false }));
+        assert_eq!(fixture.run(Op::Sync { file: A }), Outcome::Failed);
+        assert_eq!(fixture.run(Op::Sync { file: A }), Outcome::Done);
+        assert_eq!(fixture.sectors()[0], 1);
+        let Fixture { disk, random, .. } = &mut fixture;
         disk.restart(&mut |n| random.below(n));
-        lost += u64::from(bed.sectors()[0] == 0);
+        lost += u64::from(fixture.sectors()[0] == 0);
     }
     assert!(lost > 10, "{lost}");
 }
@@ -174,19 +174,19 @@ fn data_lost_by_a_failed_sync_stays_readable_until_restart() {
 #[test]
 fn mirror_tracks_the_readable_file_content() {
     let mirror = Rc::new(std::cell::RefCell::new(vec![0xff; 8 * SECTOR]));
-    let mut bed = Bed::new();
+    let mut fixture = Fixture::new();
     let target = mirror.clone();
-    bed.disk.mirror(
+    fixture.disk.mirror(
         A,
         Rc::new(move |offset, bytes| {
             target.borrow_mut()[offset as usize..][..bytes.len()].copy_from_slice(bytes);
         }),
     );
-    bed.run(write(1, &[5, 6], false));
-    bed.run(Op::Grow { file: A, bytes: 6 * SECTOR as u64 });
-    bed.disk.flip(A, 0);
-    assert_eq!(mirror.borrow()[..6 * SECTOR], *bed.disk.read(A));
-    assert_eq!(bed.sectors(), [1, 5, 6, 0, 0, 0]);
+    fixture.run(write(1, &[5, 6], false));
+    fixture.run(Op::Grow { file: A, bytes: 6 * SECTOR as u64 });
+    fixture.disk.flip(A, 0);
+    assert_eq!(mirror.borrow()[..6 * SECTOR], *fixture.disk.read(A));
+    assert_eq!(fixture.sectors(), [1, 5, 6, 0, 0, 0]);
 }
 
 #[test]
@@ -198,9 +198,9 @@ fn conflicting_concurrent_operations_panic() {
     ];
     for (first, second) in bad {
         let outcome = std::panic::catch_unwind(|| {
-            let mut bed = Bed::new();
-            bed.start(first);
-            bed.start(second.clone());
+            let mut fixture = Fixture::new();
+            fixture.start(first);
+            fixture.start(second.clone());
         });
         assert!(outcome.is_err(), "{second:?}");
     }

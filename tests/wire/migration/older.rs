@@ -21,7 +21,7 @@ const ARGS: [&str; 3] =
     ["--bcrypt-cost=4", "--snapshot-count=40", "--experimental-snapshot-catchup-entries=20"];
 
 fn file(name: &str, extension: &str) -> PathBuf {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/wire/moving/archives");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/wire/migration/archives");
     folder.join(format!("{name}.{extension}"))
 }
 

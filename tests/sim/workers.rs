@@ -43,7 +43,7 @@ impl Process {
 
 impl World {
     fn post(&mut self, id: u64, mail: Mail) {
-        let mut at_us = self.now_us + self.turns.below(self.odds.mail_us);
+        let mut at_us = self.now_us + self.turns.below(self.params.mail_us);
         let threads = &mut self.process(id).threads;
         let last_us = match mail {
             Mail::WorkerEvents(thread, ..) => &mut threads[thread].arrival_us[0],

@@ -5,11 +5,11 @@ use ringd::node::PeerMessage;
 use ringd::raft::{Body, LogIndex, Message, Raft, Term};
 use rustc_hash::FxHashMap;
 
+use crate::committed::{Check, CommittedHistory};
 use crate::shadow::Shadow;
-use crate::truth::{Check, Truth};
 
 #[derive(Default)]
-pub struct Laws {
+pub struct RaftInvariants {
     /// The leader of each term, for Election Safety.
     leaders: FxHashMap<u64, u64>,
     votes: FxHashMap<(u64, u64), u64>,
@@ -22,7 +22,7 @@ pub struct Laws {
     pub elections: u64,
 }
 
-impl Laws {
+impl RaftInvariants {
     pub fn stopped(&mut self, member: u64) {
         self.leader_ends.remove(&member);
         self.commits.remove(&member);
@@ -34,7 +34,12 @@ impl Laws {
     }
 
     /// Checks the invariants after `member` has taken a step.
-    pub fn after_step(&mut self, member: u64, raft: &Raft, truth: &mut Truth) -> Check {
+    pub fn after_step(
+        &mut self,
+        member: u64,
+        raft: &Raft,
+        committed_history: &mut CommittedHistory,
+    ) -> Check {
         if let Some(complaint) = raft.complaint() {
             return Err(format!("member {member}: {complaint}: {:?}", raft.status()));
         }
@@ -51,11 +56,13 @@ impl Laws {
             let term = raft.term_at(LogIndex(index)).map(|Term(term)| term);
             // The entry is compacted or covered by a snapshot. Other members report its commit.
             let Some(term) = term else { continue };
-            truth.commit(index, term).map_err(|error| format!("member {member}: {error}"))?;
+            committed_history
+                .commit(index, term)
+                .map_err(|error| format!("member {member}: {error}"))?;
         }
         self.commits.insert(member, commit.max(seen));
         if raft.is_leader() {
-            self.leads(member, raft, truth)
+            self.leads(member, raft, committed_history)
         } else {
             self.leader_ends.remove(&member);
             let term = raft.term().0;
@@ -68,7 +75,7 @@ impl Laws {
         }
     }
 
-    fn leads(&mut self, member: u64, raft: &Raft, truth: &Truth) -> Check {
+    fn leads(&mut self, member: u64, raft: &Raft, committed_history: &CommittedHistory) -> Check {
         let term = raft.term().0;
         let first = *self.leaders.entry(term).or_insert_with(|| {
             self.elections += 1;
@@ -93,8 +100,8 @@ impl Laws {
             _ => {
                 // A new leader must have every entry that was committed in an earlier term. It may lack an old entry
                 // that was committed in a later term, because its votes may predate that commit.
-                for index in raft.start_index().0.max(1)..=truth.committed() {
-                    let Some(committed) = truth.term_of(index) else { continue };
+                for index in raft.start_index().0.max(1)..=committed_history.committed() {
+                    let Some(committed) = committed_history.term_of(index) else { continue };
                     if *self.committed_in.get(&index).unwrap_or(&committed) >= term {
                         continue;
                     }
@@ -183,35 +190,35 @@ mod tests {
 
     #[test]
     fn checker_accepts_votes_and_acks_sent_after_sync() {
-        let (mut laws, raft) = (Laws::default(), raft(1, &[1, 2]));
+        let (mut invariants, raft) = (RaftInvariants::default(), raft(1, &[1, 2]));
         let committed = position(1, 1);
         let request = Body::VoteRequest { last: position(1, 1), committed, transfer: false };
-        laws.sent(&message(request), &shadow((5, 1)), &raft).unwrap();
+        invariants.sent(&message(request), &shadow((5, 1)), &raft).unwrap();
         let accepted = Body::AppendAccepted { matched: LogIndex(1) };
-        laws.sent(&message(accepted), &shadow((5, 0)), &raft).unwrap();
+        invariants.sent(&message(accepted), &shadow((5, 0)), &raft).unwrap();
     }
 
     #[test]
     fn checker_detects_votes_and_acks_sent_before_sync() {
-        let (mut laws, raft) = (Laws::default(), raft(1, &[1, 2]));
+        let (mut invariants, raft) = (RaftInvariants::default(), raft(1, &[1, 2]));
         let committed = position(1, 1);
         let granted = Body::VoteResponse { granted: true, committed };
-        assert!(laws.sent(&message(granted.clone()), &shadow((4, 2)), &raft).is_err());
-        assert!(laws.sent(&message(granted), &shadow((5, 3)), &raft).is_err());
+        assert!(invariants.sent(&message(granted.clone()), &shadow((4, 2)), &raft).is_err());
+        assert!(invariants.sent(&message(granted), &shadow((5, 3)), &raft).is_err());
         let request = Body::VoteRequest { last: position(2, 1), committed, transfer: false };
-        assert!(laws.sent(&message(request), &shadow((5, 1)), &raft).is_err());
+        assert!(invariants.sent(&message(request), &shadow((5, 1)), &raft).is_err());
         let accepted = Body::AppendAccepted { matched: LogIndex(1) };
-        assert!(laws.sent(&message(accepted), &shadow((4, 0)), &raft).is_err());
+        assert!(invariants.sent(&message(accepted), &shadow((4, 0)), &raft).is_err());
     }
 
     #[test]
     fn checker_detects_two_votes_in_one_term() {
-        let (mut laws, raft) = (Laws::default(), raft(1, &[1, 2, 3]));
+        let (mut invariants, raft) = (RaftInvariants::default(), raft(1, &[1, 2, 3]));
         let committed = position(1, 1);
         let granted = Body::VoteResponse { granted: true, committed };
-        laws.sent(&message(granted), &shadow((5, 2)), &raft).unwrap();
+        invariants.sent(&message(granted), &shadow((5, 2)), &raft).unwrap();
         let request = Body::VoteRequest { last: position(1, 1), committed, transfer: false };
-        assert!(laws.sent(&message(request), &shadow((5, 1)), &raft).is_err());
+        assert!(invariants.sent(&message(request), &shadow((5, 1)), &raft).is_err());
     }
 
     /// Returns the leader of a single-member cluster.
@@ -229,35 +236,38 @@ mod tests {
 
     #[test]
     fn checker_detects_two_leaders_in_one_term() {
-        let (mut laws, mut truth) = (Laws::default(), Truth::new(1, 2));
-        laws.after_step(1, &leader(1), &mut truth).unwrap();
-        let second = laws.after_step(2, &leader(2), &mut truth);
+        let (mut invariants, mut committed_history) =
+            (RaftInvariants::default(), CommittedHistory::new(1, 2));
+        invariants.after_step(1, &leader(1), &mut committed_history).unwrap();
+        let second = invariants.after_step(2, &leader(2), &mut committed_history);
         assert!(second.unwrap_err().contains("Election Safety"));
     }
 
     #[test]
     fn checker_detects_a_leader_missing_a_committed_entry() {
-        let (mut laws, mut truth) = (Laws::default(), Truth::new(1, 2));
-        let logged = crate::truth::tests::normal(Default::default(), 1);
-        truth.logged(2, 1, logged).unwrap();
-        truth.commit(2, 1).unwrap();
-        let incomplete = laws.after_step(1, &leader(1), &mut truth);
+        let (mut invariants, mut committed_history) =
+            (RaftInvariants::default(), CommittedHistory::new(1, 2));
+        let logged = crate::committed::tests::normal(Default::default(), 1);
+        committed_history.logged(2, 1, logged).unwrap();
+        committed_history.commit(2, 1).unwrap();
+        let incomplete = invariants.after_step(1, &leader(1), &mut committed_history);
         assert!(incomplete.is_err(), "its log has another entry at 2");
         // This leader won its votes before the old entry was committed in a later term.
         let late = leader(1);
-        let mut laws = Laws::default();
-        laws.committed_in.insert(2, late.term().0);
-        laws.leads(1, &late, &truth).unwrap();
-        let mut laws = Laws::default();
-        laws.committed_in.insert(2, late.term().0 - 1);
-        assert!(laws.leads(1, &late, &truth).is_err());
+        let mut invariants = RaftInvariants::default();
+        invariants.committed_in.insert(2, late.term().0);
+        invariants.leads(1, &late, &committed_history).unwrap();
+        let mut invariants = RaftInvariants::default();
+        invariants.committed_in.insert(2, late.term().0 - 1);
+        assert!(invariants.leads(1, &late, &committed_history).is_err());
     }
 
     #[test]
     fn checker_detects_a_leader_that_truncates_its_log() {
-        let (mut laws, mut truth) = (Laws::default(), Truth::new(1, 2));
-        laws.leader_ends.insert(1, (2, 9, 2));
-        let shorter = laws.after_step(1, &leader(1), &mut truth);
+        let (mut invariants, mut committed_history) =
+            (RaftInvariants::default(), CommittedHistory::new(1, 2));
+        invariants.leader_ends.insert(1, (2, 9, 2));
+        let shorter = invariants.after_step(1, &leader(1), &mut committed_history);
         assert!(shorter.unwrap_err().contains("Append-Only"));
     }
 }

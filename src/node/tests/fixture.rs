@@ -35,7 +35,7 @@ impl SegmentSource for Log<'_> {
 /// The values of `Options::snapshot_count` and `Options::catch_up_entries`.
 const LOG_KEPT: (u64, u64) = (20, 10);
 
-pub struct Bed {
+pub struct Fixture {
     pub disk: Disk,
     pub random: Random,
     pub segment_bytes: u64,
@@ -49,16 +49,16 @@ pub struct Bed {
     pub starts: u64,
 }
 
-impl Bed {
-    pub fn new() -> Bed {
-        Bed::with_segments(256 << 10)
+impl Fixture {
+    pub fn new() -> Fixture {
+        Fixture::with_segments(256 << 10)
     }
 
-    pub fn with_segments(segment_bytes: u64) -> Bed {
+    pub fn with_segments(segment_bytes: u64) -> Fixture {
         let mut disk = Disk::default();
         disk.spares_max = 2;
         disk.insert(STORE, store::initial_image(&store::Options::default()));
-        let mut bed = Bed {
+        let mut fixture = Fixture {
             disk,
             random: Random(1),
             segment_bytes,
@@ -69,8 +69,8 @@ impl Bed {
             now_ms: 0,
             starts: 0,
         };
-        bed.start();
-        bed
+        fixture.start();
+        fixture
     }
 
     pub fn start(&mut self) {
@@ -135,7 +135,7 @@ impl Bed {
 
     pub fn turn(&mut self) {
         self.now_ms += 10;
-        let Bed { node, output, now_ms, .. } = self;
+        let Fixture { node, output, now_ms, .. } = self;
         let node = node.as_mut().expect("started");
         node.turn(*now_ms, output).unwrap();
         node.background(*now_ms).unwrap();
@@ -153,7 +153,7 @@ impl Bed {
 
     fn begin_next(&mut self, queue: Queue) -> bool {
         let is_writing_log = self.is_writing_log();
-        let Bed { node, disk, random, now_ms, .. } = self;
+        let Fixture { node, disk, random, now_ms, .. } = self;
         let node = node.as_mut().expect("started");
         node.drive_one(queue, Now::without_commit_delay(*now_ms), |work| {
             let (id, op) = disk_op(work);
@@ -165,7 +165,7 @@ impl Bed {
 
     /// Completes the `nth` disk operation in flight, and reports the result to the node.
     pub fn end_op(&mut self, nth: usize) {
-        let Bed { disk, random, now_ms, .. } = self;
+        let Fixture { disk, random, now_ms, .. } = self;
         let now_ms = *now_ms;
         let (disk::Token(id), op, outcome) = disk.complete(nth, &mut |n| random.below(n));
         let of_store = op.file() == STORE;
@@ -217,7 +217,7 @@ impl Bed {
     pub fn crash_with(&mut self, loss: Loss) {
         self.node = None;
         self.output = Output::default();
-        let Bed { disk, random, .. } = self;
+        let Fixture { disk, random, .. } = self;
         disk.crash(loss, &mut |n| random.below(n));
         self.start();
     }
@@ -226,7 +226,7 @@ impl Bed {
     pub fn restart(&mut self) {
         self.node = None;
         self.output = Output::default();
-        let Bed { disk, random, .. } = self;
+        let Fixture { disk, random, .. } = self;
         disk.restart(&mut |n| random.below(n));
         self.start();
     }

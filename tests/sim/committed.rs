@@ -44,7 +44,7 @@ impl Logged {
 
 /// The model's response to an entry.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Answer {
+pub enum ModelResponse {
     Put(PutResponse),
     DeleteRange(DeleteRangeResponse),
     Txn(TxnResponse),
@@ -59,7 +59,7 @@ pub struct Applied {
     pub proposal: u64,
     pub ends_lease: bool,
     pub summary: Summary,
-    pub result: Result<Answer, Refused>,
+    pub result: Result<ModelResponse, Refused>,
 }
 
 /// A committed lease grant or revocation.
@@ -71,7 +71,7 @@ pub struct LeaseChange {
     pub granted_s: Option<i64>,
 }
 
-pub struct Truth {
+pub struct CommittedHistory {
     pub model: Model,
     founded: Summary,
     entries: FxHashMap<(u64, u64), Logged>,
@@ -89,18 +89,18 @@ pub struct Truth {
 /// Index of the implicit bootstrap entry, which is in no log.
 pub const FOUNDING: u64 = 1;
 
-impl Truth {
-    pub fn new(voters: u64, lease_ttl_min_s: i64) -> Truth {
-        Truth::founded_with(Model::new(voters, lease_ttl_min_s))
+impl CommittedHistory {
+    pub fn new(voters: u64, lease_ttl_min_s: i64) -> CommittedHistory {
+        CommittedHistory::founded_with(Model::new(voters, lease_ttl_min_s))
     }
 
-    fn founded_with(model: Model) -> Truth {
+    fn founded_with(model: Model) -> CommittedHistory {
         let granted = |(id, ttl_s): (&i64, &i64)| LeaseChange {
             id: *id,
             proposal: 0,
             granted_s: Some(*ttl_s),
         };
-        Truth {
+        CommittedHistory {
             lease_changes: model.leases.iter().map(granted).collect(),
             history_id_index: None,
             founded: model.summary(),
@@ -114,14 +114,14 @@ impl Truth {
 
     /// Builds the history that starts from a backup of this one at `index`. `empty` is this history just after
     /// bootstrap.
-    pub fn restored(&self, index: u64, mut empty: Truth) -> Truth {
+    pub fn restored(&self, index: u64, mut empty: CommittedHistory) -> CommittedHistory {
         for index in FOUNDING + 1..=index {
             let term = self.term_of(index).expect("it is committed");
             empty.apply(index, term, &self.entries[&(index, term)]).expect("it was applied before");
         }
         // A backup does not record the cluster level.
         empty.model.level = 1;
-        Truth::founded_with(empty.model)
+        CommittedHistory::founded_with(empty.model)
     }
 
     /// The last index whose entry the model has applied.
@@ -225,7 +225,7 @@ impl Truth {
     fn apply(&mut self, index: u64, term: u64, entry: &Logged) -> Check {
         let (mut proposal, mut ends_lease) = (0, false);
         let result = if entry.data.is_empty() {
-            Ok(Answer::Nothing)
+            Ok(ModelResponse::Nothing)
         } else if entry.kind == NORMAL {
             let unwrapped = envelope::unwrap(entry.data.clone())
                 .map_err(|_| format!("the entry at {index} cannot be decoded"))?;
@@ -268,10 +268,14 @@ impl Truth {
         Ok(())
     }
 
-    fn change(&mut self, index: u64, data: &Bytes) -> Result<Result<Answer, Refused>, String> {
+    fn change(
+        &mut self,
+        index: u64,
+        data: &Bytes,
+    ) -> Result<Result<ModelResponse, Refused>, String> {
         let change = ConfChange::decode(data).map_err(|error| format!("at {index}: {error}"))?;
         if change.is_leave() {
-            return Ok(Ok(Answer::Nothing));
+            return Ok(Ok(ModelResponse::Nothing));
         }
         let proposed = ProposedChange::decode(&change.context)
             .ok_or_else(|| format!("the change at {index} cannot be decoded"))?;
@@ -284,32 +288,32 @@ impl Truth {
             Change::Remove(id) => MemberChange::Remove(id),
             other => return Err(format!("nobody asked for {other:?}")),
         };
-        Ok(self.model.change_members(&change).map(|()| Answer::Nothing))
+        Ok(self.model.change_members(&change).map(|()| ModelResponse::Nothing))
     }
 
-    fn request(&mut self, id: u64, request: Request) -> Result<Answer, Refused> {
+    fn request(&mut self, id: u64, request: Request) -> Result<ModelResponse, Refused> {
         self.admit(&request)?;
         let model = &mut self.model;
         match request {
-            Request::Put(request) => Ok(Answer::Put(model.put(&request)?.0)),
+            Request::Put(request) => Ok(ModelResponse::Put(model.put(&request)?.0)),
             Request::DeleteRange(request) => {
-                Ok(Answer::DeleteRange(model.delete_range(&request).0))
+                Ok(ModelResponse::DeleteRange(model.delete_range(&request).0))
             }
-            Request::Txn(request) => Ok(Answer::Txn(model.txn(&request)?.0)),
+            Request::Txn(request) => Ok(ModelResponse::Txn(model.txn(&request)?.0)),
             Request::Compaction(request) => {
-                model.compact(request.revision).map(|()| Answer::Nothing)
+                model.compact(request.revision).map(|()| ModelResponse::Nothing)
             }
             Request::LeaseGrant(request) => {
                 let ttl = model.lease_grant(request.id, request.ttl)?;
                 let change = LeaseChange { id: request.id, proposal: id, granted_s: Some(ttl) };
                 self.lease_changes.push_back(change);
-                Ok(Answer::LeaseGrant { id: request.id, ttl })
+                Ok(ModelResponse::LeaseGrant { id: request.id, ttl })
             }
             Request::LeaseRevoke(request) => {
                 model.lease_revoke(request.id)?;
                 let change = LeaseChange { id: request.id, proposal: id, granted_s: None };
                 self.lease_changes.push_back(change);
-                Ok(Answer::Nothing)
+                Ok(ModelResponse::Nothing)
             }
             Request::Alarm(request) => {
                 let alarm = (request.member_id, request.alarm);
@@ -319,13 +323,13 @@ impl Truth {
                     Ok(AlarmAction::Deactivate) => drop(model.alarms.remove(&alarm)),
                     _ => {}
                 }
-                Ok(Answer::Nothing)
+                Ok(ModelResponse::Nothing)
             }
             Request::Level(request) => {
                 model.level = model.level.max(request.level as u16);
-                Ok(Answer::Nothing)
+                Ok(ModelResponse::Nothing)
             }
-            _ => Ok(Answer::Nothing),
+            _ => Ok(ModelResponse::Nothing),
         }
     }
 
@@ -384,61 +388,71 @@ pub mod tests {
 
     #[test]
     fn checker_detects_a_log_matching_violation() {
-        let mut truth = Truth::new(1, 2);
-        truth.logged(2, 1, normal(put(1, "k", "a"), 1)).unwrap();
-        truth.logged(2, 1, normal(put(1, "k", "a"), 1)).unwrap();
-        assert!(truth.logged(2, 1, normal(put(1, "k", "b"), 1)).unwrap_err().contains("Matching"));
-        assert!(truth.logged(2, 1, normal(put(1, "k", "a"), 0)).unwrap_err().contains("Matching"));
+        let mut committed_history = CommittedHistory::new(1, 2);
+        committed_history.logged(2, 1, normal(put(1, "k", "a"), 1)).unwrap();
+        committed_history.logged(2, 1, normal(put(1, "k", "a"), 1)).unwrap();
+        assert!(
+            committed_history
+                .logged(2, 1, normal(put(1, "k", "b"), 1))
+                .unwrap_err()
+                .contains("Matching")
+        );
+        assert!(
+            committed_history
+                .logged(2, 1, normal(put(1, "k", "a"), 0))
+                .unwrap_err()
+                .contains("Matching")
+        );
     }
 
     #[test]
     fn checker_detects_two_entries_committed_at_one_index() {
-        let mut truth = Truth::new(1, 2);
-        truth.commit(2, 3).unwrap();
-        assert!(truth.commit(2, 4).unwrap_err().contains("State Machine Safety"));
-        truth.logged(2, 3, normal(Bytes::new(), 1)).unwrap();
-        assert_eq!(truth.committed(), 2);
-        assert!(truth.commit(2, 4).unwrap_err().contains("State Machine Safety"));
+        let mut committed_history = CommittedHistory::new(1, 2);
+        committed_history.commit(2, 3).unwrap();
+        assert!(committed_history.commit(2, 4).unwrap_err().contains("State Machine Safety"));
+        committed_history.logged(2, 3, normal(Bytes::new(), 1)).unwrap();
+        assert_eq!(committed_history.committed(), 2);
+        assert!(committed_history.commit(2, 4).unwrap_err().contains("State Machine Safety"));
     }
 
     #[test]
     fn committing_an_entry_commits_its_predecessors() {
-        let mut truth = Truth::new(1, 2);
+        let mut committed_history = CommittedHistory::new(1, 2);
         for index in 2..=4 {
-            truth.logged(index, 1, normal(put(index, "k", "a"), 1)).unwrap();
+            committed_history.logged(index, 1, normal(put(index, "k", "a"), 1)).unwrap();
         }
-        truth.commit(4, 1).unwrap();
-        assert_eq!(truth.committed(), 4);
+        committed_history.commit(4, 1).unwrap();
+        assert_eq!(committed_history.committed(), 4);
     }
 
     #[test]
     fn checker_detects_a_commit_with_the_wrong_previous_term() {
-        let mut truth = Truth::new(1, 2);
-        truth.logged(2, 3, normal(Bytes::new(), 1)).unwrap();
-        truth.commit(2, 3).unwrap();
-        truth.logged(3, 4, normal(Bytes::new(), 2)).unwrap();
-        assert!(truth.commit(3, 4).unwrap_err().contains("follows one of term 2"));
+        let mut committed_history = CommittedHistory::new(1, 2);
+        committed_history.logged(2, 3, normal(Bytes::new(), 1)).unwrap();
+        committed_history.commit(2, 3).unwrap();
+        committed_history.logged(3, 4, normal(Bytes::new(), 2)).unwrap();
+        assert!(committed_history.commit(3, 4).unwrap_err().contains("follows one of term 2"));
     }
 
     #[test]
     fn checker_detects_a_proposal_committed_twice() {
-        let mut truth = Truth::new(1, 2);
-        truth.logged(2, 1, normal(put(9, "k", "a"), 1)).unwrap();
-        truth.logged(3, 1, normal(put(9, "k", "a"), 1)).unwrap();
-        truth.commit(2, 1).unwrap();
-        assert!(truth.commit(3, 1).unwrap_err().contains("twice"));
+        let mut committed_history = CommittedHistory::new(1, 2);
+        committed_history.logged(2, 1, normal(put(9, "k", "a"), 1)).unwrap();
+        committed_history.logged(3, 1, normal(put(9, "k", "a"), 1)).unwrap();
+        committed_history.commit(2, 1).unwrap();
+        assert!(committed_history.commit(3, 1).unwrap_err().contains("twice"));
     }
 
     #[test]
     fn entries_reported_out_of_order_are_applied_in_log_order() {
-        let mut truth = Truth::new(1, 2);
-        truth.commit(3, 1).unwrap();
-        truth.logged(3, 1, normal(put(2, "k", "b"), 1)).unwrap();
-        truth.commit(2, 1).unwrap();
-        assert_eq!((truth.committed(), truth.model.current), (1, 1));
-        truth.logged(2, 1, normal(put(1, "k", "a"), 1)).unwrap();
-        assert_eq!((truth.committed(), truth.model.current), (3, 3));
-        assert_eq!(truth.model.key_at(b"k", 3).unwrap().value, "b");
-        assert_eq!(truth.index_of(1), Some(2));
+        let mut committed_history = CommittedHistory::new(1, 2);
+        committed_history.commit(3, 1).unwrap();
+        committed_history.logged(3, 1, normal(put(2, "k", "b"), 1)).unwrap();
+        committed_history.commit(2, 1).unwrap();
+        assert_eq!((committed_history.committed(), committed_history.model.current), (1, 1));
+        committed_history.logged(2, 1, normal(put(1, "k", "a"), 1)).unwrap();
+        assert_eq!((committed_history.committed(), committed_history.model.current), (3, 3));
+        assert_eq!(committed_history.model.key_at(b"k", 3).unwrap().value, "b");
+        assert_eq!(committed_history.index_of(1), Some(2));
     }
 }

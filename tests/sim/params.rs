@@ -76,7 +76,7 @@ impl Fault {
 }
 
 #[derive(Clone, Debug)]
-pub struct Odds {
+pub struct Params {
     pub members: u64,
     /// Duration of the phase in which faults are injected.
     pub faulty_us: u64,
@@ -170,9 +170,9 @@ fn maybe(random: &mut Random, most: u64) -> u64 {
 /// Only runs whose fault phase is at most this long may have many clients.
 const MANY_CLIENTS_US: u64 = 15_000_000;
 
-impl Odds {
-    pub fn of(seed: u64, faulty_us: u64) -> Odds {
-        let random = &mut Random::of(seed, Concern::Odds, 0);
+impl Params {
+    pub fn of(seed: u64, faulty_us: u64) -> Params {
+        let random = &mut Random::of(seed, Concern::Params, 0);
         let members = random.pick(&SIZES);
         let fast = random.between(50, 2_000);
         let slow_network = random.one_in(4);
@@ -195,7 +195,7 @@ impl Odds {
         }
         requests[0] += 5;
         requests[3] += 3;
-        let mut odds = Odds {
+        let mut params = Params {
             members,
             faulty_us,
             loss: maybe(random, 150),
@@ -252,14 +252,14 @@ impl Odds {
         };
         // A disk that writes one record at a time cannot keep up with many clients. In a long run, they would also
         // build a snapshot that takes longer to transfer than the cluster is given to converge.
-        if odds.batch_bytes > 1 && faulty_us <= MANY_CLIENTS_US && random.one_in(4) {
-            odds.clients = 12;
+        if params.batch_bytes > 1 && faulty_us <= MANY_CLIENTS_US && random.one_in(4) {
+            params.clients = 12;
         }
         let disasters = &mut Random::of(seed, Concern::Disasters, 1);
         if disasters.one_in(6) {
-            odds.add_disaster(disasters.pick(&Disaster::ALL), disasters);
+            params.add_disaster(disasters.pick(&Disaster::ALL), disasters);
         }
-        odds
+        params
     }
 
     fn add_disaster(&mut self, disaster: Disaster, random: &mut Random) {

@@ -11,8 +11,8 @@
 use bytes::Bytes;
 use ringd::proto::mvccpb::{Event, KeyValue, event::EventType};
 
+use crate::committed::Check;
 use crate::model::{Change, Model, in_interval};
-use crate::truth::Check;
 
 /// If a watcher is at least this many revisions behind, another thread runs its catch-up scan while new revisions
 /// arrive.
