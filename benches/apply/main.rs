@@ -9,6 +9,7 @@ mod cpu;
 mod instructions;
 mod large;
 
+use seeded::Random;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -33,7 +34,7 @@ struct Fixture {
     applier: Applier,
     disk: MemoryDisk,
     index: u64,
-    seed: u64,
+    random: Random,
 }
 
 impl Fixture {
@@ -45,7 +46,7 @@ impl Fixture {
         let applier = Applier::open(disk.open().expect("a store"), cluster, 1, options, 0)
             .expect("an empty state");
         let index = applier.applied_index();
-        Fixture { applier, disk, index, seed: 1 }
+        Fixture { applier, disk, index, random: Random::new(1) }
     }
 
     fn new() -> Fixture {
@@ -58,8 +59,7 @@ impl Fixture {
     }
 
     fn random(&mut self) -> u64 {
-        self.seed = self.seed.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-        self.seed >> 33
+        self.random.next_u64() >> 33
     }
 
     fn apply(&mut self, kind: Kind, request: &[u8]) {

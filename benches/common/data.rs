@@ -1,25 +1,10 @@
 //! Deterministic keys and values that resemble those of Kubernetes.
 
-/// Splitmix64: a bijection, so that different numbers stay different.
+use seeded::Random;
+
+/// Scrambles a number. This is a bijection, so different numbers stay different.
 pub fn mix(number: u64) -> u64 {
-    let mut z = number.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
-}
-
-/// Numbers that are the same in every run.
-pub struct Random(u64);
-
-impl Random {
-    pub fn new(seed: u64) -> Random {
-        Random(seed)
-    }
-
-    pub fn below(&mut self, end: u64) -> u64 {
-        self.0 = self.0.wrapping_add(1);
-        mix(self.0) % end
-    }
+    Random::new(number).next_u64()
 }
 
 const APPS: [&str; 8] = [

@@ -15,8 +15,9 @@ use ringd::mvcc::{Mvcc, Progress};
 use ringd::proto::etcdserverpb::{PutRequest, RangeRequest};
 use ringd::store::{DefragState, PackPosition, Tree};
 
-use data::{Random, key, value};
+use data::{key, value};
 use disk::Disk;
+use seeded::Random;
 
 /// A measurement, which gets its own directory for its data.
 type Measurement = fn(&Path);

@@ -3,6 +3,7 @@
 //!
 //! `RINGD_STEADY_KEYS`, `RINGD_STEADY_RATE` (puts per second) and `RINGD_STEADY_SECONDS` (per phase) change the load.
 
+use seeded::Random;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::{Arc, Mutex};
@@ -38,7 +39,7 @@ pub fn measure() {
     );
     let home = tempfile::tempdir().expect("a temporary directory");
     let data_dir = home.path().join("data.etcd");
-    let mut random = Random(1);
+    let mut random = Random::new(1);
     let mut server = Server::start_at(Kind::Ringd, &[QUOTA, NO_DEFRAG], &data_dir);
     let started = Instant::now();
     block_on(fill(&server, keys, &mut random));
@@ -189,7 +190,7 @@ fn put(key: u64, random: &mut Random) -> pb::PutRequest {
     let [low, high] = VALUE_BYTES;
     let length = low + random.below(high - low + 1);
     let value =
-        (0..length.div_ceil(8)).flat_map(|_| random.next().to_le_bytes()).collect::<Vec<u8>>();
+        (0..length.div_ceil(8)).flat_map(|_| random.next_u64().to_le_bytes()).collect::<Vec<u8>>();
     pb::PutRequest {
         key: format!("key/{key:010}").into(),
         value: value.into(),
@@ -234,20 +235,4 @@ fn metrics(addr: SocketAddr) -> String {
 fn value(text: &str, name: &str) -> f64 {
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     line.and_then(|value| value.trim().parse().ok()).unwrap_or(0.0)
-}
-
-struct Random(u64);
-
-impl Random {
-    /// splitmix64.
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
-
-    fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
-    }
 }

@@ -9,10 +9,11 @@ use criterion::Criterion;
 use ringd::mvcc::Mvcc;
 use ringd::proto::etcdserverpb::{PutRequest, RangeRequest};
 
-use crate::data::{Random, key, value};
+use crate::data::{key, value};
 use crate::disk::Disk;
 use crate::summary::Summary;
 use crate::{KEYS, VALUE_BYTES, timed};
+use seeded::Random;
 
 const NAME: &str = "history";
 

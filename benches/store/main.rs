@@ -25,9 +25,10 @@ use std::time::{Duration, Instant};
 
 use criterion::Criterion;
 
-use data::{Random, key, value};
+use data::{key, value};
 use engines::{Engine, Lmdb, Pair, Redb};
 use ringd_store::Ringd;
+use seeded::Random;
 use summary::{SAMPLES, Summary};
 
 const KEYS: u64 = 1_000_000;

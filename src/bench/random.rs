@@ -1,23 +1,22 @@
-//! SplitMix64 (Steele, Lea, Flood 2014): cheap, and the same everywhere for the same seed.
+//! The seeded random generator of the load generator.
+
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 #[derive(Clone, Debug)]
-pub struct Random(u64);
+pub struct Random(SplitMix64);
 
 impl Random {
     pub fn new(seed: u64) -> Random {
-        Random(seed)
+        Random(SplitMix64::seed_from_u64(seed))
     }
 
     #[inline]
     pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        self.0.next_u64()
     }
 
-    /// A number below `bound`; 0 when that is 0.
+    /// A number in `0..bound`, or 0 if `bound` is 0. Multiplies, because a division would slow down the load generator.
     #[inline]
     pub fn below(&mut self, bound: u64) -> u64 {
         ((u128::from(self.next()) * u128::from(bound)) >> 64) as u64
@@ -29,7 +28,7 @@ mod tests {
     use super::Random;
 
     #[test]
-    fn numbers_stay_below_their_bound_and_reach_all_of_it() {
+    fn below_covers_its_whole_range() {
         let mut random = Random::new(7);
         let mut seen = [0u32; 5];
         for _ in 0..1_000 {

@@ -245,12 +245,8 @@ fn members_round_trip_through_the_v2_store() {
 
 #[test]
 fn arbitrary_input_never_panics() {
-    let mut state = 1_u64;
-    let mut next = || {
-        state =
-            state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        state >> 33
-    };
+    let mut random = seeded::Random::new(1);
+    let mut next = || random.next_u64() >> 33;
     let mut cluster = Cluster::default();
     for _ in 0..20_000 {
         let bytes: Vec<u8> = (0..next() % 60).map(|_| (next() % 40) as u8).collect();

@@ -236,14 +236,9 @@ fn sample(index: usize, seed: u64, depth: u32) -> Vec<u8> {
 /// Random input must not cause a panic in either direction of the conversion.
 #[test]
 fn json_conversion_never_panics_on_random_input() {
-    let mut state = 0x1234_5678_9abc_def0_u64;
-    let mut random = move |below: usize| {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        (state % below as u64) as usize
-    };
-    const PIECES: &[&str] = &[
+    let mut generator = seeded::Random::new(1);
+    let mut random = move |len: usize| generator.index(len);
+    const FRAGMENTS: &[&str] = &[
         "{",
         "}",
         "[",
@@ -280,7 +275,7 @@ fn json_conversion_never_panics_on_random_input() {
         for _ in 0..random(24) {
             match random(12) {
                 0 => text.push(random(256) as u8),
-                _ => text.extend_from_slice(PIECES[random(PIECES.len())].as_bytes()),
+                _ => text.extend_from_slice(FRAGMENTS[random(FRAGMENTS.len())].as_bytes()),
             }
         }
         let mut requests = Requests::new(method("/v3/watch"));

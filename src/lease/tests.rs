@@ -153,13 +153,8 @@ impl Model {
 #[test]
 fn lessor_agrees_with_a_naive_model() {
     for seed in 0..20u64 {
-        let mut state = seed;
-        let mut below = |n: u64| {
-            state = state
-                .wrapping_mul(6_364_136_223_846_793_005)
-                .wrapping_add(1_442_695_040_888_963_407);
-            (state >> 33) % n
-        };
+        let mut random = seeded::Random::new(seed);
+        let mut below = |n: u64| random.below(n);
         let mut now_ms = below(1 << 30);
         let mut lessor = Lessor::new(now_ms);
         let mut model = Model::default();

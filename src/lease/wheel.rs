@@ -167,27 +167,15 @@ fn digit(time_ms: u64, level: u32) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use seeded::Random;
     use std::collections::BTreeMap;
 
     use super::*;
 
-    /// SplitMix64.
-    struct Rng(u64);
-
-    impl Rng {
-        fn below(&mut self, n: u64) -> u64 {
-            self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-            let mut z = self.0;
-            z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-            z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-            (z ^ (z >> 31)) % n
-        }
-
-        /// Small and large ones alike.
-        fn span_ms(&mut self) -> u64 {
-            let bits = self.below(44);
-            self.below(1 << bits)
-        }
+    /// A duration whose order of magnitude is uniformly distributed.
+    fn span_ms(random: &mut Random) -> u64 {
+        let bits = random.below(44);
+        random.below(1 << bits)
     }
 
     /// Pops all due tokens from the wheel and from the model, and compares them.
@@ -226,8 +214,8 @@ mod tests {
     #[test]
     fn the_wheel_agrees_with_a_sorted_map() {
         for seed in 0..30 {
-            let mut rng = Rng(seed);
-            let mut now_ms = rng.span_ms();
+            let mut rng = Random::new(seed);
+            let mut now_ms = span_ms(&mut rng);
             let mut wheel = Wheel::new(now_ms);
             let mut model = BTreeMap::new();
             for _ in 0..3000 {
@@ -235,7 +223,7 @@ mod tests {
                 match rng.below(8) {
                     0..4 => {
                         // Never in the past, so that tokens are popped in the order of their times.
-                        let when_ms = now_ms + rng.span_ms();
+                        let when_ms = now_ms + span_ms(&mut rng);
                         if let Some(before_ms) = wheel.when_ms(token) {
                             assert!(model.remove(&(before_ms, token)).is_some());
                             assert!(wheel.remove(token));
@@ -251,7 +239,7 @@ mod tests {
                         }
                     }
                     kind => {
-                        now_ms += if kind == 5 { rng.below(200) } else { rng.span_ms() / 64 };
+                        now_ms += if kind == 5 { rng.below(200) } else { span_ms(&mut rng) / 64 };
                         let moves_max = if rng.below(2) == 0 { 1 } else { 1000 };
                         pop_all(&mut wheel, &mut model, now_ms, moves_max);
                     }

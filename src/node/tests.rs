@@ -22,6 +22,7 @@ mod slow_disks;
 mod upkeep;
 mod users;
 
+use seeded::Random;
 use std::collections::{BTreeMap, HashMap};
 
 use prost::Message;
@@ -34,15 +35,6 @@ use crate::mvcc::MvccError;
 use crate::proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
 use crate::store::MemoryDisk;
 use wal::SegmentId;
-
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-        (self.0 >> 33) % bound
-    }
-}
 
 struct Fixture {
     disks: MemoryDisks,
@@ -404,7 +396,7 @@ fn leader_serves_no_read_until_its_first_entry_is_durable() {
 #[test]
 fn acknowledged_writes_survive_random_crashes() {
     for seed in 0..40 {
-        let mut random = Random(seed);
+        let mut random = Random::new(seed);
         let mut fixture = Fixture::new();
         fixture.settle();
         let mut proposed: HashMap<u64, (String, String)> = HashMap::new();
@@ -483,7 +475,7 @@ fn defragmentation_shrinks_the_file_after_a_compaction() {
     let (file, live) = (store.file_len(), store.in_use_bytes());
     assert!(file < before / 3, "{file} of {before} bytes are left");
     assert!(file <= live + (3 << 20), "{file} bytes for {live} in use");
-    fixture.crash(&mut Random(1));
+    fixture.crash(&mut Random::new(1));
     fixture.settle();
     for key in 0..60 {
         assert!(fixture.get(&format!("k{key}"), 0).is_some());
@@ -512,7 +504,7 @@ fn log_segments_are_removed_only_after_a_durable_checkpoint() {
     assert!(fixture.disks.log.files.len() < before, "{before} segments are still there");
     let durable = fixture.node().applier.store.durable_mark();
     assert!(durable > 200, "{durable}");
-    fixture.crash(&mut Random(1));
+    fixture.crash(&mut Random::new(1));
     fixture.settle();
     assert!(fixture.get("k", 0).is_some());
 }
@@ -521,7 +513,7 @@ fn log_segments_are_removed_only_after_a_durable_checkpoint() {
 fn auto_defragmentation_shrinks_a_mostly_unused_file() {
     let mut fixture = Fixture::new();
     fixture.defrag_threshold_percent = 10;
-    fixture.crash(&mut Random(1));
+    fixture.crash(&mut Random::new(1));
     fixture.settle();
     for round in 0..12_000 {
         fixture.put(&format!("k{}", round % 1000), &"x".repeat(1000));
@@ -555,7 +547,7 @@ fn auto_defragmentation_shrinks_a_mostly_unused_file() {
     }
     let again = fixture.node().defrag_counts();
     assert_eq!((again.moved_pages, again.done), (counts.moved_pages, counts.done));
-    fixture.crash(&mut Random(1));
+    fixture.crash(&mut Random::new(1));
     fixture.settle();
     for key in 0..1000 {
         assert!(fixture.get(&format!("k{key}"), 0).is_some());
@@ -613,7 +605,7 @@ fn single_member_loads_only_unapplied_entries_at_startup() {
     assert!(durable > 40);
     fixture.put("k", "later");
     fixture.settle();
-    fixture.crash(&mut Random(1));
+    fixture.crash(&mut Random::new(1));
     let raft = fixture.node().raft();
     assert_eq!(raft.start_index().0, durable);
     assert!(raft.last_index().0 > durable);
@@ -663,7 +655,7 @@ fn scrubber_finds_a_corrupt_page_and_raises_the_alarm() {
     let at = image.windows(500).position(|bytes| bytes == [b'x'; 500]).unwrap() + 100;
     image[at] ^= 4;
     fixture.disks.store = MemoryDisk::with_image(64 << 20, &image);
-    fixture.crash(&mut Random(1));
+    fixture.crash(&mut Random::new(1));
     fixture.settle();
     assert!(!fixture.node().applier.alarms.active(AlarmType::Corrupt));
     fixture.scrub();
@@ -780,7 +772,7 @@ fn compaction_survives_a_crash_at_any_point() {
             ended = done(&mut fixture) && fixture.node().defragmented(1);
         }
         if !ended {
-            fixture.crash(&mut Random(crash_at as u64));
+            fixture.crash(&mut Random::new(crash_at as u64));
             fixture.settle();
             if fixture.node().applier.mvcc.compact_revision() != COMPACTED {
                 // The compaction entry had not reached the disk.

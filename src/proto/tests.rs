@@ -342,13 +342,8 @@ fn nested_transactions_decode_up_to_the_depth_limit() {
 
 #[test]
 fn txn_decoder_agrees_with_prost() {
-    let mut seed = 7;
-    let mut random = |below: u64| {
-        seed ^= seed << 13;
-        seed ^= seed >> 7;
-        seed ^= seed << 17;
-        seed % below
-    };
+    let mut generator = seeded::Random::new(7);
+    let mut random = |bound: u64| generator.below(bound);
     let mut decoded = [0; 2];
     for _ in 0..20_000 {
         // Generate mostly valid fields, some of them nested.

@@ -1,29 +1,26 @@
-//! SplitMix64 (Steele, Lea, Flood 2014): enough to keep election timeouts apart, and the same
-//! everywhere.
+//! The seeded random generator for election timeouts.
 
-pub(super) struct Random(u64);
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
+
+pub(super) struct Random(SplitMix64);
 
 impl Random {
-    #[cfg(test)]
     pub(super) fn new(seed: u64) -> Random {
-        Random(seed)
+        Random(SplitMix64::seed_from_u64(seed))
     }
 
-    /// One of many sequences of a seed: members and their lives must not share one, or they split
-    /// votes in step.
+    /// Derives a sequence from `seed` and `parts`. Members and their incarnations need different sequences, or they
+    /// would time out together and split the vote again and again.
     pub(super) fn of(seed: u64, parts: [u64; 2]) -> Random {
-        parts.iter().fold(Random(seed), |mut random, part| Random(random.next() ^ part))
+        parts.iter().fold(Random::new(seed), |mut random, part| Random::new(random.next() ^ part))
     }
 
     fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        self.0.next_u64()
     }
 
-    /// A number below `bound`, which is not 0.
+    /// A number in `0..bound`. Panics if `bound` is 0.
     pub(super) fn below(&mut self, bound: u64) -> u64 {
         self.next() % bound
     }
@@ -36,7 +33,7 @@ mod tests {
     use super::Random;
 
     #[test]
-    fn the_same_seed_gives_the_same_numbers_and_another_seed_others() {
+    fn seed_determines_the_sequence() {
         let take = |seed| {
             (0..8)
                 .map({
@@ -50,7 +47,7 @@ mod tests {
     }
 
     #[test]
-    fn two_members_or_lives_share_no_sequence() {
+    fn members_and_incarnations_get_different_sequences() {
         let firsts: HashSet<u64> =
             (0..10_000).map(|i| Random::of(1, [i % 100, i / 100]).next()).collect();
         assert_eq!(firsts.len(), 10_000);

@@ -203,22 +203,15 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
-    fn random(state: &mut u64) -> u64 {
-        *state ^= *state << 13;
-        *state ^= *state >> 7;
-        *state ^= *state << 17;
-        *state
-    }
-
     #[test]
     fn a_page_set_agrees_with_a_btree_set() {
-        let mut state = 7;
+        let mut random = seeded::Random::new(7);
         let mut set = PageSet::default();
         let mut model = BTreeSet::new();
         for step in 0..200_000u64 {
             let spread = if step % 1000 < 900 { 5_000 } else { 600_000 };
-            let page = (random(&mut state) % spread) as u32;
-            match random(&mut state) % 5 {
+            let page = (random.next_u64() % spread) as u32;
+            match random.next_u64() % 5 {
                 0 | 1 => assert_eq!(set.insert(page), model.insert(page)),
                 2 => assert_eq!(set.remove(page), model.remove(&page)),
                 3 => assert_eq!(set.next(page), model.range(page..).next().copied()),

@@ -299,7 +299,7 @@ fn extended(label: &[u64], word: u64) -> Label {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::tests::Random;
+    use seeded::Random;
 
     fn is_label(label: &[u64]) -> bool {
         label[0] != 0 && label[0] != u64::MAX && label.last() != Some(&0)

@@ -291,11 +291,8 @@ fn corrupt_handshake_never_panics() {
     let own = authority.issue(&Order::new("server", &["localhost"]));
     let contents = files(Some(&own), Some(&authority));
     let (server, client) = (plain(&contents), plain(&contents));
-    let mut seed = 1_u64;
-    let mut random = move || {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (seed >> 33) as usize
-    };
+    let mut generator = seeded::Random::new(1);
+    let mut random = move || (generator.next_u64() >> 33) as usize;
     for _ in 0..200 {
         let mut to = Ok(Session::accept(server.server.clone().unwrap()).unwrap());
         let mut from = Ok(Session::dial(client.client.clone(), "localhost").unwrap());

@@ -10,9 +10,9 @@ use ringd::proto::etcdserverpb as pb;
 use crate::client::Client;
 use crate::cluster::Cluster;
 use crate::proxy::Condition;
-use crate::rng::Rng;
 use crate::traffic::Traffic;
 use crate::{block_on, rounds};
+use seeded::Random;
 
 /// The election timeout in [`ARGS`], in milliseconds.
 const ELECTION_MS: u64 = 1_000;
@@ -104,16 +104,16 @@ fn history_stays_linearizable_with_faulty_links_and_paused_members() {
             ids.push(cluster.id(at).await);
         }
         let traffic = Traffic::start(cluster.endpoints(), 2);
-        let mut rng = Rng::new(3);
+        let mut rng = Random::new(3);
         let mut done = [0; 7];
         for round in 0..rounds {
             // Inject each kind of fault once, and then pick at random.
-            let kind = if round < done.len() { round } else { rng.below(done.len()) };
+            let kind = if round < done.len() { round } else { rng.index(done.len()) };
             done[kind] += 1;
             let leader = cluster.leader().await;
-            let victim = if rng.chance(50) { leader } else { rng.below(count) };
+            let victim = if rng.percent(50) { leader } else { rng.index(count) };
             let other = (victim + 1) % count;
-            let length = Duration::from_millis(500 + rng.below(2_500) as u64);
+            let length = Duration::from_millis(500 + rng.index(2_500) as u64);
             let cut = Condition { cut: true, ..Condition::default() };
             match kind {
                 0 => cluster.net.isolate(ids[victim], &ids, cut),
@@ -123,7 +123,7 @@ fn history_stays_linearizable_with_faulty_links_and_paused_members() {
                     cluster.net.set(ids[other], ids[victim], cut);
                 }
                 3 => {
-                    let delay_ms = 20 + rng.below(80) as u64;
+                    let delay_ms = 20 + rng.index(80) as u64;
                     let slow = Condition { delay_ms, ..Condition::default() };
                     cluster.net.isolate(ids[victim], &ids, slow);
                 }

@@ -41,9 +41,6 @@ mod reachability;
 #[path = "../releases/mod.rs"]
 mod releases;
 #[allow(dead_code)]
-#[path = "../wire/rng.rs"]
-mod rng;
-#[allow(dead_code)]
 #[path = "../wire/server.rs"]
 mod server;
 mod space;

@@ -11,11 +11,11 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use crate::cluster::Cluster;
-use crate::rng::Rng;
 use crate::server::{TIMEOUT, skip_unprivileged};
 use crate::traffic::Traffic;
 use crate::upgrade::release_or_skip;
 use crate::{block_on, rounds};
+use seeded::Random;
 
 const MEMBERS: usize = 3;
 /// Environment variable that is set in the re-executed test process.
@@ -94,14 +94,14 @@ fn go_down() {
     (0..MEMBERS).for_each(|at| cluster.wait_ready(at));
     block_on(async {
         let traffic = Traffic::start(cluster.endpoints(), 6);
-        let mut rng = Rng::new(7);
+        let mut rng = Random::new(7);
         for round in 0..rounds {
             traffic.progress(50).await;
             let leader = cluster.leader().await;
             let victim = (leader + round % MEMBERS) % MEMBERS;
             ip(&format!("link set {} down", link(victim)));
             // Short outages end before the kernel retransmits; long ones end after the peer connections have timed out.
-            let length_ms = if round % 2 == 0 { 4_000 } else { 300 } + rng.below(2_000) as u64;
+            let length_ms = if round % 2 == 0 { 4_000 } else { 300 } + rng.index(2_000) as u64;
             tokio::time::sleep(Duration::from_millis(length_ms)).await;
             ip(&format!("link set {} up", link(victim)));
             let back = async {
@@ -142,13 +142,13 @@ fn flap(release: &Path) {
     }
     block_on(async {
         let leaders = async || [clusters[0].leader().await, clusters[1].leader().await];
-        let (mut before, started, mut rng) = (leaders().await, Instant::now(), Rng::new(8));
+        let (mut before, started, mut rng) = (leaders().await, Instant::now(), Random::new(8));
         let (mut outages, mut elections) = (0, [0, 0]);
         while started.elapsed() < duration {
             // Half of the outages hit the leader, and a third are longer than any election timeout.
             let victims =
                 [0, 1].map(|of| link(of * MEMBERS + (before[of] + outages % 2) % MEMBERS));
-            let length_ms = if outages % 3 == 0 { 3_500 } else { 20 } + rng.below(400) as u64;
+            let length_ms = if outages % 3 == 0 { 3_500 } else { 20 } + rng.index(400) as u64;
             for (state, ms) in [("down", length_ms), ("up", 2_500)] {
                 victims.iter().for_each(|link| ip(&format!("link set {link} {state}")));
                 tokio::time::sleep(Duration::from_millis(ms)).await;

@@ -13,7 +13,7 @@ use ringd::proto::etcdserverpb as pb;
 use crate::block_on;
 use crate::client::Client;
 use crate::history::{History, Op};
-use crate::rng::Rng;
+use seeded::Random;
 
 const WRITERS: u64 = 6;
 const READERS: u64 = 4;
@@ -69,9 +69,9 @@ impl Shared {
         self.stop.load(Ordering::Relaxed)
     }
 
-    pub fn endpoint(&self, rng: &mut Rng) -> SocketAddr {
+    pub fn endpoint(&self, rng: &mut Random) -> SocketAddr {
         let endpoints = self.endpoints.lock().expect("no poison");
-        endpoints[rng.below(endpoints.len())]
+        endpoints[rng.index(endpoints.len())]
     }
 }
 
@@ -148,7 +148,7 @@ impl Traffic {
 }
 
 async fn run(shared: Arc<Shared>, seed: u64) {
-    let rng = |number: u64| Rng::new(seed.wrapping_mul(1_000) + number);
+    let rng = |number: u64| Random::new(seed.wrapping_mul(1_000) + number);
     let mut tasks = Vec::new();
     for number in 0..WRITERS {
         tasks.push(tokio::spawn(write(Arc::clone(&shared), rng(number))));
@@ -172,13 +172,13 @@ impl Caller {
     async fn call<A: Message + Default>(
         &mut self,
         shared: &Shared,
-        rng: &mut Rng,
+        rng: &mut Random,
         path: &str,
         request: &impl Message,
     ) -> Option<A> {
         let note = |error: String| shared.errors.lock().expect("no poison").push(error);
         let response = async {
-            if self.client.is_none() || rng.chance(2) {
+            if self.client.is_none() || rng.percent(2) {
                 self.client = Client::try_connect(shared.endpoint(rng)).await.ok();
             }
             let reply = self.client.as_ref()?.call(path, request).await;
@@ -199,12 +199,12 @@ impl Caller {
     }
 }
 
-async fn write(shared: Arc<Shared>, mut rng: Rng) {
+async fn write(shared: Arc<Shared>, mut rng: Random) {
     let mut caller = Caller { client: None };
     while !shared.stopped() {
         shared.rest().await;
         let value = shared.next_value.fetch_add(1, Ordering::Relaxed);
-        let key = rng.below(KEYS) as u32;
+        let key = rng.index(KEYS) as u32;
         let begun_us = shared.now_us();
         shared.history.lock().expect("no poison").puts.insert(value, (key, begun_us));
         let request = pb::PutRequest {
@@ -224,11 +224,11 @@ async fn write(shared: Arc<Shared>, mut rng: Rng) {
     }
 }
 
-async fn read(shared: Arc<Shared>, mut rng: Rng) {
+async fn read(shared: Arc<Shared>, mut rng: Random) {
     let mut caller = Caller { client: None };
     while !shared.stopped() {
         shared.rest().await;
-        let key = rng.below(KEYS) as u32;
+        let key = rng.index(KEYS) as u32;
         let begun_us = shared.now_us();
         let request = pb::RangeRequest { key: key_of(key), ..Default::default() };
         let response: Option<pb::RangeResponse> =
@@ -250,7 +250,7 @@ async fn read(shared: Arc<Shared>, mut rng: Rng) {
 }
 
 /// Watches all keys from the first revision on. Resumes on a random member whenever the stream ends or stalls.
-async fn watch(shared: Arc<Shared>, mut rng: Rng) {
+async fn watch(shared: Arc<Shared>, mut rng: Random) {
     loop {
         // Exit once the traffic has stopped and all acknowledged writes were seen. Otherwise resume after the last
         // event.

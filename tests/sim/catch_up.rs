@@ -40,7 +40,7 @@ impl World {
         match &op {
             SnapshotOp::Create if member.store_disk.is_full => full = true,
             SnapshotOp::Create => {
-                let store_id = member.random.next() ^ seed;
+                let store_id = member.random.next_u64() ^ seed;
                 let image = store::initial_image(&store::Options { store_id });
                 member.incoming = Some(StoreDisk::new(image));
             }

@@ -140,7 +140,7 @@ impl World {
 
     fn shuffled_members(&mut self) -> Vec<u64> {
         let mut ids = self.member_ids();
-        ids.sort_by_cached_key(|_| self.disasters.next());
+        ids.sort_by_cached_key(|_| self.disasters.next_u64());
         ids
     }
 

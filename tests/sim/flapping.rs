@@ -1,6 +1,6 @@
 //! On flapping links, fast detection of a dead leader must not cause more elections than timeouts alone do.
 
-use crate::random::{Concern, Random};
+use crate::random::Concern;
 use crate::runs::quiet;
 
 /// Counts the elections in one simulated hour. Every few seconds, links of one member fail. With `has_firewalls` a
@@ -8,7 +8,7 @@ use crate::runs::quiet;
 fn elections(detects_ends: bool, has_firewalls: bool) -> u64 {
     let mut world = quiet(2, 1_000);
     world.params.detects_ends = detects_ends;
-    let mut random = Random::of(2, Concern::Faults, 1);
+    let mut random = Concern::Faults.random(2, 1);
     world.run_until(5_000_000);
     let before = world.invariants.elections;
     while world.now_us < 3_605_000_000 {

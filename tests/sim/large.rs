@@ -27,7 +27,7 @@ pub fn requests(random: &mut Random) -> VecDeque<Request> {
     let mut requests = VecDeque::new();
     for nth in 0..random.pick(&VALUES) {
         let mut value = vec![0; VALUE_BYTES];
-        value.chunks_mut(8).for_each(|word| word.copy_from_slice(&random.next().to_le_bytes()));
+        value.chunks_mut(8).for_each(|word| word.copy_from_slice(&random.next_u64().to_le_bytes()));
         let (key, value) = (format!("j{nth}").into(), value.into());
         requests.push_back(Request::RequestPut(PutRequest { key, value, ..Default::default() }));
     }

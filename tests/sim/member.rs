@@ -122,9 +122,9 @@ pub struct Member {
 impl Member {
     pub fn new(id: u64, seed: u64, params: &Params, joins: bool) -> Member {
         let image = store::initial_image(&store::Options { store_id: seed ^ id });
-        let mut clocks = Random::of(seed, Concern::Clocks, id);
+        let mut clocks = Concern::Clocks.random(seed, id);
         let skew = clocks.below(2 * params.skew_ppm + 1);
-        let mut releases = Random::of(seed, Concern::Releases, id);
+        let mut releases = Concern::Releases.random(seed, id);
         let is_older = !joins && params.members > 1 && releases.permille(params.older);
         Member {
             level_max: if is_older { 1 } else { version::LEVEL },
@@ -148,7 +148,7 @@ impl Member {
             is_in_minority: false,
             may_stay_behind: false,
             kept_index: 0,
-            random: Random::of(seed, Concern::Disks, id),
+            random: Concern::Disks.random(seed, id),
             params: params.clone(),
             joins,
         }
@@ -205,7 +205,7 @@ impl Member {
             strict_reconfig_check: self.params.strict_reconfig,
             first_id: 0,
             inflight_appends_max: self.params.inflight_appends_max,
-            seed: self.releases.next(),
+            seed: self.releases.next_u64(),
         };
         let (entries, bytes) = options.kept_log(applier.cluster.members().len());
         let mut recovered = Recovered::new(applied, entries, bytes);
@@ -219,7 +219,7 @@ impl Member {
             Err(error) => return wrong(&error),
         };
         self.shadow.restart(&records, applied);
-        options.first_id = recovered.first_id(&applier, self.releases.next());
+        options.first_id = recovered.first_id(&applier, self.releases.next_u64());
         let mut node = match Node::new(applier, log, recovered, options, now_ms) {
             Ok(node) => node,
             Err(error) => return wrong(&error),
@@ -275,7 +275,7 @@ impl Member {
 
     /// Replaces the disks of a stopped member with empty ones.
     pub fn wipe(&mut self) {
-        let store_id = self.random.next();
+        let store_id = self.random.next_u64();
         self.store_disk = StoreDisk::new(store::initial_image(&store::Options { store_id }));
         (self.log_disk, self.shadow, self.kept_index) = Default::default();
     }

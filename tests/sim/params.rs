@@ -172,7 +172,7 @@ const MANY_CLIENTS_US: u64 = 15_000_000;
 
 impl Params {
     pub fn of(seed: u64, faulty_us: u64) -> Params {
-        let random = &mut Random::of(seed, Concern::Params, 0);
+        let random = &mut Concern::Params.random(seed, 0);
         let members = random.pick(&SIZES);
         let fast = random.between(50, 2_000);
         let slow_network = random.one_in(4);
@@ -186,8 +186,8 @@ impl Params {
         if fault_weights.iter().all(|weight| *weight == 0) {
             fault_weights[0] = 1;
         }
-        let releases = &mut Random::of(seed, Concern::Releases, 0);
-        let calls = &mut Random::of(seed, Concern::Calls, 0);
+        let releases = &mut Concern::Releases.random(seed, 0);
+        let calls = &mut Concern::Calls.random(seed, 0);
         let candidates = calls.pick(&[0, 0, 0, 0, 2, 3]);
         let mut requests = [0; 10];
         for (weight, most) in requests.iter_mut().zip([40, 10, 20, 30, 3, 5, 3, 10, 8, 4]) {
@@ -255,7 +255,7 @@ impl Params {
         if params.batch_bytes > 1 && faulty_us <= MANY_CLIENTS_US && random.one_in(4) {
             params.clients = 12;
         }
-        let disasters = &mut Random::of(seed, Concern::Disasters, 1);
+        let disasters = &mut Concern::Disasters.random(seed, 1);
         if disasters.one_in(6) {
             params.add_disaster(disasters.pick(&Disaster::ALL), disasters);
         }

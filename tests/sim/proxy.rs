@@ -2,7 +2,7 @@
 
 use crate::faults::PROXY_DOWN_US;
 use crate::params::Params;
-use crate::random::{Concern, Random};
+use crate::random::Concern;
 use crate::runs::quiet_params;
 use crate::world::World;
 
@@ -34,7 +34,7 @@ fn busy(seed: u64, members: u64) -> World {
 fn a_proxy_restart_causes_no_election_and_no_client_error() {
     for members in [3, 5] {
         let mut world = busy(1, members);
-        let mut random = Random::of(1, Concern::Faults, 1);
+        let mut random = Concern::Faults.random(1, 1);
         let (leader, unknown) = (world.invariants.last_leader(), world.history.unknown);
         for restart in 0..40 {
             assert!(world.restart_proxy(PROXY_DOWN_US));

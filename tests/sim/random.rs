@@ -1,7 +1,9 @@
-//! The random numbers of the simulator: SplitMix64 (Steele et al. 2014), one sequence for each
-//! concern, so that a new kind of fault does not change what an old seed does elsewhere.
+//! The simulator's random sequences and hashes. Each concern has its own sequence, so that a new kind of fault does not
+//! change what an old seed does elsewhere.
 
-/// What a sequence of random numbers is for.
+pub use seeded::Random;
+
+/// The purpose of a random sequence.
 #[derive(Clone, Copy)]
 pub enum Concern {
     Params,
@@ -17,65 +19,11 @@ pub enum Concern {
     Disasters,
 }
 
-pub struct Random(u64);
-
-impl Random {
-    /// The sequence of a concern. `number` tells several of one kind apart.
-    pub fn of(seed: u64, concern: Concern, number: u64) -> Random {
-        let mut start = Random(seed ^ (concern as u64 + 1) << 56 ^ number << 40);
-        Random(start.next())
-    }
-
-    pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    /// Below `bound`, which is not 0.
-    pub fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
-    }
-
-    pub fn index(&mut self, len: usize) -> usize {
-        self.below(len as u64) as usize
-    }
-
-    pub fn between(&mut self, least: u64, most: u64) -> u64 {
-        least + self.below(most - least + 1)
-    }
-
-    pub fn one_in(&mut self, n: u64) -> bool {
-        self.below(n) == 0
-    }
-
-    /// True in so many of a thousand cases.
-    pub fn permille(&mut self, n: u64) -> bool {
-        n > 0 && self.below(1000) < n
-    }
-
-    pub fn pick<T: Copy>(&mut self, from: &[T]) -> T {
-        from[self.index(from.len())]
-    }
-
-    /// Around `mean`, seldom far more: exponentially distributed, but for its tail.
-    pub fn around(&mut self, mean: u64) -> u64 {
-        let uniform = (self.below(1_000_000) + 1) as f64 / 1_000_000.0;
-        (-(uniform.ln()) * mean as f64).min(20.0 * mean as f64) as u64
-    }
-
-    /// An index, as often as its weight says. Not all weights are 0.
-    pub fn weighted(&mut self, weights: &[u64]) -> usize {
-        let mut at = self.below(weights.iter().sum());
-        for (index, weight) in weights.iter().enumerate() {
-            if at < *weight {
-                return index;
-            }
-            at -= weight;
-        }
-        unreachable!("the weights sum up")
+impl Concern {
+    /// This concern's sequence for `seed`. `number` distinguishes several of one kind, such as members.
+    pub fn random(self, seed: u64, number: u64) -> Random {
+        let mut start = Random::new(seed ^ (self as u64 + 1) << 56 ^ number << 40);
+        Random::new(start.next_u64())
     }
 }
 

@@ -8,7 +8,7 @@ use crate::client::Client;
 use crate::committed::Check;
 use crate::contender::Conduct;
 use crate::member::ELECTION_MS;
-use crate::random::{Concern, Random};
+use crate::random::Concern;
 use crate::world::{Event, World};
 
 /// Time limit for the first successful write after healing: ten election timeouts.
@@ -28,7 +28,7 @@ impl World {
         let healed_us = self.now_us;
         // Add a probe, because the other clients may be busy or waiting for lost responses.
         let number = self.clients.len() as u64 + 1;
-        let random = Random::of(self.seed, Concern::Clients, number);
+        let random = Concern::Clients.random(self.seed, number);
         self.clients.push(Client::probe(number, random, &self.params));
         self.expect_progress("after healing");
         // Give the requests from before the healing time to end.

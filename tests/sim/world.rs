@@ -143,7 +143,7 @@ impl World {
         let members =
             (1..=params.members).map(|id| (id, Member::new(id, seed, &params, false))).collect();
         let clients = (1..=params.clients + params.lockers + params.candidates + params.observers)
-            .map(|number| Client::new(number, Random::of(seed, Concern::Clients, number), &params))
+            .map(|number| Client::new(number, Concern::Clients.random(seed, number), &params))
             .collect();
         let mut world = World {
             seed,
@@ -170,11 +170,11 @@ impl World {
             counts: FxHashMap::default(),
             faults: BTreeMap::new(),
             marks: vec![0; ringd::raft::Mark::ALL.len()],
-            network: Random::of(seed, Concern::Network, 0),
-            nemesis: Random::of(seed, Concern::Faults, 0),
-            crashes: Random::of(seed, Concern::Crashes, 0),
-            turns: Random::of(seed, Concern::Turns, 0),
-            disasters: Random::of(seed, Concern::Disasters, 0),
+            network: Concern::Network.random(seed, 0),
+            nemesis: Concern::Faults.random(seed, 0),
+            crashes: Concern::Crashes.random(seed, 0),
+            turns: Concern::Turns.random(seed, 0),
+            disasters: Concern::Disasters.random(seed, 0),
             is_healed: false,
             clients_stop: false,
             wrote_since_us: None,

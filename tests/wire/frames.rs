@@ -8,8 +8,8 @@ use ringd::proto::etcdserverpb as pb;
 
 use crate::block_on;
 use crate::client::Client;
-use crate::rng::Rng;
 use crate::server::{Kind, Server, TIMEOUT};
+use seeded::Random;
 
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 pub const DATA: u8 = 0;
@@ -198,15 +198,15 @@ fn corrupted_http2_input_does_not_affect_other_clients() {
     let whole = session();
     assert_eq!(goaway(&exchange(server.client, &whole)), None, "the session itself is well");
     for seed in 0..DAMAGED_SESSIONS {
-        let mut rng = Rng::new(seed);
+        let mut rng = Random::new(seed);
         let mut bytes = whole.clone();
-        for _ in 0..1 + rng.below(6) {
-            let at = rng.below(bytes.len());
-            match rng.below(4) {
-                0 => bytes[at] ^= 1 << rng.below(8),
-                1 => bytes[at] = rng.next() as u8,
+        for _ in 0..1 + rng.index(6) {
+            let at = rng.index(bytes.len());
+            match rng.index(4) {
+                0 => bytes[at] ^= 1 << rng.index(8),
+                1 => bytes[at] = rng.next_u64() as u8,
                 2 => bytes.truncate(at + 1),
-                _ => bytes.extend((0..rng.below(40)).map(|_| 0xff)),
+                _ => bytes.extend((0..rng.index(40)).map(|_| 0xff)),
             }
         }
         // Any response is fine, as long as the server closes the connection at the end of the input.

@@ -19,8 +19,8 @@ use tokio::sync::Notify;
 
 use crate::block_on;
 use crate::client::{Client, Stream};
-use crate::rng::Rng;
 use crate::server::{Kind, Server};
+use seeded::Random;
 
 const DEFAULT_CYCLES: u64 = 20;
 const WRITERS: u64 = 16;
@@ -91,11 +91,11 @@ fn sigkill_under_load_loses_no_acknowledged_write() {
 
 /// Verifies the previous cycle, starts the writers, and kills the server. Returns the number of acknowledged writes.
 async fn one_cycle(server: &mut Server, cycle: u64, history: &mut History) -> usize {
-    let mut rng = Rng::new(cycle);
+    let mut rng = Random::new(cycle);
     let mut watch = verify(server, cycle, history).await;
 
     let ledger = Arc::new(Ledger::default());
-    let enough = 50 + rng.below(400);
+    let enough = 50 + rng.index(400);
     let mut clients = Vec::new();
     for _ in 0..CONNECTIONS {
         clients.push(Client::connect(server.client).await);
@@ -103,7 +103,7 @@ async fn one_cycle(server: &mut Server, cycle: u64, history: &mut History) -> us
     for number in 0..WRITERS {
         let client = clients[number as usize % CONNECTIONS].clone();
         let writer = Writer {
-            rng: Rng::new(cycle * WRITERS + number),
+            rng: Random::new(cycle * WRITERS + number),
             number,
             large: cycle % LARGE_EVERY == LARGE_EVERY - 1,
         };
@@ -112,7 +112,7 @@ async fn one_cycle(server: &mut Server, cycle: u64, history: &mut History) -> us
     let seen = history.last();
     if seen > 100 {
         let client = clients[0].clone();
-        let compact = pb::CompactionRequest { revision: seen - 50, physical: rng.chance(50) };
+        let compact = pb::CompactionRequest { revision: seen - 50, physical: rng.percent(50) };
         tokio::spawn(async move { client.call("/etcdserverpb.KV/Compact", &compact).await });
     }
     ledger.enough.notified().await;
@@ -128,28 +128,28 @@ async fn one_cycle(server: &mut Server, cycle: u64, history: &mut History) -> us
 }
 
 struct Writer {
-    rng: Rng,
+    rng: Random,
     number: u64,
     large: bool,
 }
 
 impl Writer {
     fn value(&mut self) -> Bytes {
-        let length = if self.large { self.rng.below(120_000) } else { self.rng.below(300) };
-        vec![b'a' + self.rng.below(26) as u8; length].into()
+        let length = if self.large { self.rng.index(120_000) } else { self.rng.index(300) };
+        vec![b'a' + self.rng.index(26) as u8; length].into()
     }
 
     fn next(&mut self) -> (pb::TxnRequest, Vec<(Bytes, Option<Bytes>)>) {
         use pb::request_op::Request as Op;
-        let own = Bytes::from(format!("own/{}/{}", self.number, self.rng.below(50)));
-        let shared = Bytes::from(format!("shared/{}", self.rng.below(20)));
+        let own = Bytes::from(format!("own/{}/{}", self.number, self.rng.index(50)));
+        let shared = Bytes::from(format!("shared/{}", self.rng.index(20)));
         let (first, second) = (self.value(), self.value());
-        let lease = if self.rng.chance(10) { LEASE } else { 0 };
+        let lease = if self.rng.percent(10) { LEASE } else { 0 };
         let put = |key: &Bytes, value: &Bytes, lease| {
             let (key, value) = (key.clone(), value.clone());
             Op::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() })
         };
-        let (ops, changes) = match self.rng.below(4) {
+        let (ops, changes) = match self.rng.index(4) {
             0 => (vec![put(&own, &first, lease)], vec![(own, Some(first))]),
             1 => (vec![put(&shared, &first, 0)], vec![(shared, Some(first))]),
             2 => (
@@ -318,11 +318,11 @@ impl History {
 
 /// Starts the server and kills it after a random delay, whether or not it is ready.
 fn kill_while_starting(server: &Server, cycle: u64) {
-    let mut rng = Rng::new(cycle);
+    let mut rng = Random::new(cycle);
     let mut command = server.command();
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     let mut child = command.spawn().expect("a server");
-    std::thread::sleep(Duration::from_micros(rng.below(60_000) as u64));
+    std::thread::sleep(Duration::from_micros(rng.index(60_000) as u64));
     child.kill().expect("killing a child");
     child.wait().expect("waiting for a child");
 }

@@ -33,7 +33,6 @@ mod peer_floods;
 mod ports;
 mod proc;
 mod process;
-mod rng;
 mod runtimes;
 mod same_directory;
 #[cfg(target_arch = "x86_64")]

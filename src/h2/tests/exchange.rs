@@ -154,17 +154,17 @@ fn requests_differing_only_in_timeout_share_cached_headers() {
 fn header_cache_returns_correct_headers_for_random_requests() {
     let names = [":authority", "a", "b", "c", "d", "host", "content-length", "te"];
     for seed in 0..100 {
-        let mut numbers = Numbers(seed);
+        let mut random = Random::new(seed);
         let mut connection = started(Limits::default(), &[]);
         let mut encoder = ModelEncoder::default();
         for round in 0..200u32 {
             let mut fields = vec![(":method", "POST"), (":scheme", "http")];
-            fields.push((":path", *numbers.pick(&["/x", "/y", "/zz"])));
-            for _ in 0..numbers.below(6) {
-                let value = match *numbers.pick(&names) {
+            fields.push((":path", random.pick(&["/x", "/y", "/zz"])));
+            for _ in 0..random.below(6) {
+                let value = match random.pick(&names) {
                     "te" => ("te", "trailers"),
                     "content-length" => ("content-length", "0"),
-                    name => (name, *numbers.pick(&["1", "2", "3", "4", "5"])),
+                    name => (name, random.pick(&["1", "2", "3", "4", "5"])),
                 };
                 fields.push(value);
             }
@@ -175,7 +175,7 @@ fn header_cache_returns_correct_headers_for_random_requests() {
                     && first_other.is_some()
             };
             let is_malformed = authorities.clone().count() > 1 || is_late(&fields);
-            let block = encoder.encode_at_random(&fields, &mut numbers);
+            let block = encoder.encode_at_random(&fields, &mut random);
             let headers = frame(Kind::Headers, EH | ES, 2 * round + 1, &block);
             connection.receive(Bytes::from(headers), u64::from(round) * 100).unwrap();
             let event = events(&mut connection).pop();
@@ -262,9 +262,9 @@ fn dynamic_table_change_invalidates_cached_header_block() {
 #[test]
 fn header_cache_stays_correct_under_eviction() {
     let mut connection = started(Limits::default(), &[]);
-    let mut numbers = Numbers(4);
+    let mut random = Random::new(4);
     for round in 0..2_000 {
-        let path = format!("/{}", numbers.below(40));
+        let path = format!("/{}", random.below(40));
         let block = encode_block(&[
             (b":method", b"POST"),
             (b":scheme", b"http"),

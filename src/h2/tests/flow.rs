@@ -47,7 +47,7 @@ impl Client {
 }
 
 fn run(seed: u64) {
-    let mut numbers = Numbers(seed);
+    let mut random = Random::new(seed);
     let limits = Limits { settings: Rate { burst: u32::MAX, per_second: 0 }, ..Limits::default() };
     let mut connection = started(limits, &[]);
     let mut client = Client {
@@ -64,7 +64,7 @@ fn run(seed: u64) {
     let steps = 300;
     for step in 0..steps + 1 {
         let is_last = step == steps;
-        match numbers.below(8) {
+        match random.below(8) {
             _ if is_last => {
                 // Open all windows wide and end every response.
                 client.connection += 1 << 26;
@@ -82,8 +82,8 @@ fn run(seed: u64) {
                 let stream = 2 * step + 1;
                 client.streams.insert(stream, client.initial);
                 connection.receive(Bytes::from(request(stream, ES)), 0).unwrap();
-                if numbers.below(3) == 0 {
-                    let len = *numbers.pick(&[0, 1, 10, 4_096, 4_097, 30_000]);
+                if random.below(3) == 0 {
+                    let len = random.pick(&[0, 1, 10, 4_096, 4_097, 30_000]);
                     let data = vec![stream as u8; len];
                     sent.insert(stream, data.clone());
                     connection.respond(StreamId(stream), &block, data, &block);
@@ -93,31 +93,31 @@ fn run(seed: u64) {
                 }
             }
             1 => {
-                let increment = numbers.below(50_000) as u32 + 1;
+                let increment = random.below(50_000) as u32 + 1;
                 client.connection += i64::from(increment);
                 connection.receive(Bytes::from(window_update(0, increment)), 0).unwrap();
             }
             2 if !client.streams.is_empty() => {
                 let known: Vec<u32> = client.streams.keys().copied().collect();
-                let stream = *numbers.pick(&known);
-                let increment = numbers.below(50_000) as u32 + 1;
+                let stream = random.pick(&known);
+                let increment = random.below(50_000) as u32 + 1;
                 *client.streams.get_mut(&stream).unwrap() += i64::from(increment);
                 connection.receive(Bytes::from(window_update(stream, increment)), 0).unwrap();
             }
             3 => {
-                let initial = numbers.below(80_000) as i64 * numbers.below(2) as i64;
+                let initial = random.below(80_000) as i64 * random.below(2) as i64;
                 client.pending.push_back(initial);
                 let input = settings(&[(0x4, initial as u32)]);
                 connection.receive(Bytes::from(input), 0).unwrap();
             }
             4..=6 if !open.is_empty() => {
-                let place = numbers.below(open.len() as u64) as usize;
+                let place = random.below(open.len() as u64) as usize;
                 let stream = open[place];
-                let len = *numbers.pick(&[0, 1, 10, 4_096, 4_097, 30_000]);
-                let data: Vec<u8> = (0..len).map(|_| numbers.next() as u8).collect();
+                let len = random.pick(&[0, 1, 10, 4_096, 4_097, 30_000]);
+                let data: Vec<u8> = (0..len).map(|_| random.next_u64() as u8).collect();
                 sent.entry(stream).or_default().extend(&data);
-                let end_stream = numbers.below(10) == 0;
-                match numbers.below(3) {
+                let end_stream = random.below(10) == 0;
+                match random.below(3) {
                     0 => connection.send_data(StreamId(stream), &data[..], end_stream),
                     1 => connection.send_data(StreamId(stream), Bytes::from(data), end_stream),
                     _ => connection.send_data(StreamId(stream), data, end_stream),
@@ -129,7 +129,7 @@ fn run(seed: u64) {
             _ => {}
         }
         events(&mut connection);
-        if is_last || numbers.below(3) == 0 {
+        if is_last || random.below(3) == 0 {
             for frame in output(&mut connection) {
                 client.take(&frame, seed);
             }
@@ -164,14 +164,14 @@ fn client_that_respects_flow_control_never_stalls() {
     let mut connection = started(Limits::default(), &[]);
     connection.receive(Bytes::from([request(1, 0), request(3, 0)].concat()), 0).unwrap();
     let mut windows = HashMap::from([(0, 16i64 << 20), (1, 1 << 20), (3, 1 << 20)]);
-    let mut numbers = Numbers(1);
+    let mut random = Random::new(1);
     let mut updates = 0;
     let total = 64 << 20;
     let mut sent = 0;
     while sent < total {
-        let stream = *numbers.pick(&[1, 3]);
-        let len = numbers.below(16_385) as i64;
-        let padding = numbers.below(200);
+        let stream = random.pick(&[1, 3]);
+        let len = random.below(16_385) as i64;
+        let padding = random.below(200);
         let flow = (len - 256).max(0) + 1 + padding as i64;
         assert!(windows[&0] >= flow && windows[&stream] >= flow, "stopped after {sent}");
         let payload = [&[padding as u8][..], &vec![0; (flow - 1) as usize]].concat();

@@ -44,44 +44,46 @@ impl Strict {
     }
 }
 
-fn noise(numbers: &mut Numbers, len: u64) -> Vec<u8> {
-    let len = numbers.below(len);
-    (0..len).map(|_| numbers.next() as u8).collect()
+fn noise(random: &mut Random, len: u64) -> Vec<u8> {
+    let len = random.below(len);
+    (0..len).map(|_| random.next_u64() as u8).collect()
 }
 
 /// Generates a frame with random type, flags, stream ID and payload, which is usually invalid.
-fn wild_frame(numbers: &mut Numbers, newest: u32) -> Vec<u8> {
-    let stream = *numbers.pick(&[0, 1, 2, newest, newest + 1, newest + 2, u32::MAX >> 1]);
-    let flags = *numbers.pick(&[0, ES, EH, ES | EH, flags::PADDED, flags::PRIORITY | EH, 0xff]);
-    let len = *numbers.pick(&[4, 8, 5, 6, 64]);
-    let payload = noise(numbers, len + 1);
-    match numbers.below(4) {
+fn wild_frame(random: &mut Random, newest: u32) -> Vec<u8> {
+    let stream = random.pick(&[0, 1, 2, newest, newest + 1, newest + 2, u32::MAX >> 1]);
+    let flags = random.pick(&[0, ES, EH, ES | EH, flags::PADDED, flags::PRIORITY | EH, 0xff]);
+    let len = random.pick(&[4, 8, 5, 6, 64]);
+    let payload = noise(random, len + 1);
+    match random.below(4) {
         0 => frame(Kind::Headers, flags, stream, &request_block()),
-        1 => window_update(stream, numbers.next() as u32),
-        2 => settings(&[(numbers.below(8) as u16, numbers.next() as u32)]),
-        _ => frame(Kind::Unknown(numbers.below(11) as u8), flags, stream, &payload),
+        1 => window_update(stream, random.next_u64() as u32),
+        2 => settings(&[(random.below(8) as u16, random.next_u64() as u32)]),
+        _ => frame(Kind::Unknown(random.below(11) as u8), flags, stream, &payload),
     }
 }
 
 /// Generates a well-formed frame, except that one in 150 is arbitrary.
-fn any_frame(numbers: &mut Numbers, newest: &mut u32) -> Vec<u8> {
-    if numbers.below(150) == 0 {
-        return wild_frame(numbers, *newest);
+fn any_frame(random: &mut Random, newest: &mut u32) -> Vec<u8> {
+    if random.below(150) == 0 {
+        return wild_frame(random, *newest);
     }
-    let back = 2 * numbers.below(8) as u32;
+    let back = 2 * random.below(8) as u32;
     let stream = newest.saturating_sub(back).max(1);
-    let end = if numbers.below(4) == 0 { ES } else { 0 };
-    match numbers.below(20) {
+    let end = if random.below(4) == 0 { ES } else { 0 };
+    match random.below(20) {
         0..=5 => {
             *newest += 2;
-            let block = match numbers.below(4) {
-                0 => [&[0x83, 0x86, 0x84, 0x40][..], b"\x01a\x01", &[numbers.next() as u8 | 0x20]]
-                    .concat(),
+            let block = match random.below(4) {
+                0 => {
+                    [&[0x83, 0x86, 0x84, 0x40][..], b"\x01a\x01", &[random.next_u64() as u8 | 0x20]]
+                        .concat()
+                }
                 1 => [&request_block()[..], &[0x00], b"\x01a\x01b"].concat(),
                 _ => request_block(),
             };
-            let (first, rest) = block.split_at(numbers.below(block.len() as u64) as usize);
-            match numbers.below(4) {
+            let (first, rest) = block.split_at(random.below(block.len() as u64) as usize);
+            match random.below(4) {
                 0 => {
                     let first = frame(Kind::Headers, end, *newest, first);
                     [first, frame(Kind::Continuation, EH, *newest, rest)].concat()
@@ -89,37 +91,37 @@ fn any_frame(numbers: &mut Numbers, newest: &mut u32) -> Vec<u8> {
                 _ => frame(Kind::Headers, EH | end, *newest, &block),
             }
         }
-        6..=10 => frame(Kind::Data, end, stream, &noise(numbers, 600)),
+        6..=10 => frame(Kind::Data, end, stream, &noise(random, 600)),
         11 => {
-            let padded = [&[9][..], &noise(numbers, 60), &[0; 9]].concat();
+            let padded = [&[9][..], &noise(random, 60), &[0; 9]].concat();
             frame(Kind::Data, flags::PADDED | end, stream, &padded)
         }
         12 => frame(Kind::RstStream, 0, stream, &[0, 0, 0, 8]),
-        13 => settings(&[(0x4, numbers.below(100_000) as u32)]),
-        14 => frame(Kind::Ping, ACK, 0, &numbers.next().to_be_bytes()),
-        15 => window_update(0, 1 + numbers.below(1 << 20) as u32),
-        16 | 17 => window_update(stream, 1 + numbers.below(1 << 16) as u32),
+        13 => settings(&[(0x4, random.below(100_000) as u32)]),
+        14 => frame(Kind::Ping, ACK, 0, &random.next_u64().to_be_bytes()),
+        15 => window_update(0, 1 + random.below(1 << 20) as u32),
+        16 | 17 => window_update(stream, 1 + random.below(1 << 16) as u32),
         18 => frame(Kind::Priority, 0, stream, &[0, 0, 0, 0, 1]),
-        _ => frame(Kind::Unknown(numbers.next() as u8 | 0x10), end, stream, &noise(numbers, 90)),
+        _ => frame(Kind::Unknown(random.next_u64() as u8 | 0x10), end, stream, &noise(random, 90)),
     }
 }
 
 /// Responds to events with a random sequence of valid API calls.
-fn answer(connection: &mut Connection, numbers: &mut Numbers, open: &mut Vec<StreamId>) {
+fn answer(connection: &mut Connection, random: &mut Random, open: &mut Vec<StreamId>) {
     let block = encode_block(&[(b":status", b"200"), (b"x", &[b'x'; 50])]);
     while let Some(event) = connection.poll_event() {
         if let Event::Headers { stream, .. } = event {
             open.push(stream);
         }
     }
-    for _ in 0..numbers.below(4) {
+    for _ in 0..random.below(4) {
         if open.is_empty() {
             return;
         }
-        let place = numbers.below(open.len() as u64) as usize;
+        let place = random.below(open.len() as u64) as usize;
         let stream = open[place];
-        let data = vec![7; *numbers.pick(&[0, 3, 5_000, 70_000])];
-        let is_last = match numbers.below(9) {
+        let data = vec![7; random.pick(&[0, 3, 5_000, 70_000])];
+        let is_last = match random.below(9) {
             0 | 1 => {
                 connection.send_headers(stream, &block, false);
                 false
@@ -159,8 +161,8 @@ fn answer(connection: &mut Connection, numbers: &mut Numbers, open: &mut Vec<Str
     }
 }
 
-fn run(seed: u64, mut input: impl FnMut(&mut Numbers, &mut u32) -> Vec<u8>) -> usize {
-    let mut numbers = Numbers(seed);
+fn run(seed: u64, mut input: impl FnMut(&mut Random, &mut u32) -> Vec<u8>) -> usize {
+    let mut random = Random::new(seed);
     let mut connection = started(Limits::default(), &[]);
     let mut strict = Strict::default();
     let mut open = Vec::new();
@@ -168,23 +170,23 @@ fn run(seed: u64, mut input: impl FnMut(&mut Numbers, &mut u32) -> Vec<u8>) -> u
     connection.receive(Bytes::from(request(1, 0)), 0).unwrap();
     let mut now_ms = 0;
     for step in 0..400 {
-        let mut octets = input(&mut numbers, &mut newest);
-        if numbers.below(200) == 0 && !octets.is_empty() {
-            let at = numbers.below(octets.len() as u64) as usize;
-            octets[at] ^= 1 << numbers.below(8);
+        let mut octets = input(&mut random, &mut newest);
+        if random.below(200) == 0 && !octets.is_empty() {
+            let at = random.below(octets.len() as u64) as usize;
+            octets[at] ^= 1 << random.below(8);
         }
-        now_ms += numbers.below(3_000);
-        let cut = numbers.below(octets.len() as u64 + 1) as usize;
+        now_ms += random.below(3_000);
+        let cut = random.below(octets.len() as u64 + 1) as usize;
         let tail = octets.split_off(cut);
         let outcome = connection
             .receive(Bytes::from(octets), now_ms)
             .and_then(|()| connection.receive(Bytes::from(tail), now_ms));
-        answer(&mut connection, &mut numbers, &mut open);
+        answer(&mut connection, &mut random, &mut open);
         if connection.next_timeout().is_some_and(|at_ms| at_ms <= now_ms) {
             connection.timeout(now_ms);
         }
         let mut out = Vec::new();
-        connection.take_output(numbers.below(20_000) as usize, &mut out);
+        connection.take_output(random.below(20_000) as usize, &mut out);
         strict.take(&out, seed);
         assert!(connection.partial.len() <= 16_393, "seed {seed}");
         assert!(connection.output.control_bytes() <= 17_000, "seed {seed}");
@@ -203,17 +205,17 @@ fn run(seed: u64, mut input: impl FnMut(&mut Numbers, &mut u32) -> Vec<u8>) -> u
 #[test]
 fn random_bytes_are_handled_safely() {
     for seed in 0..500 {
-        run(seed, |numbers, _| noise(numbers, 200));
+        run(seed, |random, _| noise(random, 200));
     }
 }
 
 #[test]
 fn random_frames_are_handled_safely() {
     for seed in 0..500 {
-        run(seed, |numbers, _| {
-            let kind = Kind::Unknown(numbers.below(11) as u8);
-            let stream = numbers.below(8) as u32;
-            frame(kind, numbers.next() as u8, stream, &noise(numbers, 64))
+        run(seed, |random, _| {
+            let kind = Kind::Unknown(random.below(11) as u8);
+            let stream = random.below(8) as u32;
+            frame(kind, random.next_u64() as u8, stream, &noise(random, 64))
         });
     }
 }
@@ -227,10 +229,10 @@ fn mostly_valid_frames_are_handled_safely_on_long_connections() {
 #[test]
 fn corrupt_preface_does_not_panic() {
     for seed in 0..500 {
-        let mut numbers = Numbers(seed);
+        let mut random = Random::new(seed);
         let mut octets = client_preface(&[(0x4, 7)]);
-        let at = numbers.below(octets.len() as u64) as usize;
-        octets[at] ^= 1 << numbers.below(8);
+        let at = random.below(octets.len() as u64) as usize;
+        octets[at] ^= 1 << random.below(8);
         let mut connection = Connection::new(Limits::default());
         let _ = connection.receive(Bytes::from(octets), 0);
         output(&mut connection);

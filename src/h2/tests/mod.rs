@@ -8,6 +8,7 @@ mod script;
 mod timeouts;
 
 use bytes::Bytes;
+use seeded::Random;
 
 use super::frame::{FrameHeader, HEADER_LEN, Kind, PREFACE, flags};
 use super::*;
@@ -106,8 +107,8 @@ impl ModelEncoder {
         self.encode_with(fields, |_| 0)
     }
 
-    fn encode_at_random(&mut self, fields: &[(&str, &str)], numbers: &mut Numbers) -> Vec<u8> {
-        self.encode_with(fields, |choices| numbers.below(choices))
+    fn encode_at_random(&mut self, fields: &[(&str, &str)], random: &mut Random) -> Vec<u8> {
+        self.encode_with(fields, |choices| random.below(choices))
     }
 
     /// `choose` picks each field's encoding: 0 indexed if possible, 1 literal with indexing, 2 literal without.
@@ -139,26 +140,5 @@ impl ModelEncoder {
             }
         }
         block
-    }
-}
-
-/// Numbers for tests that need many: SplitMix64.
-struct Numbers(u64);
-
-impl Numbers {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
-    }
-
-    fn pick<'a, T>(&mut self, choices: &'a [T]) -> &'a T {
-        &choices[self.below(choices.len() as u64) as usize]
     }
 }

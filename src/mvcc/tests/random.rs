@@ -19,32 +19,24 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::mvccpb::{self, event::EventType};
 
-/// SplitMix64 (Steele et al. 2014): a sequence for each seed, the same on every machine.
-struct Random {
-    state: u64,
+/// Generates random requests.
+struct Generator {
+    random: seeded::Random,
     /// Length of a prefix that nearly all keys share.
     alike: usize,
 }
 
-impl Random {
-    fn next(&mut self) -> u64 {
-        self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.state;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
+impl Generator {
     fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
+        self.random.below(bound)
     }
 
     fn one_in(&mut self, n: u64) -> bool {
-        self.below(n) == 0
+        self.random.one_in(n)
     }
 
     fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
-        choices[self.below(choices.len() as u64) as usize]
+        self.random.pick(choices)
     }
 
     /// A key from a small set, made of bytes that are tricky for the key encoding.
@@ -178,7 +170,7 @@ fn rejected(error: MvccError) -> Rejected {
 /// A model and two members. One member builds responses. The other only applies the writes, and removes compacted
 /// history at a different pace.
 struct Simulation {
-    random: Random,
+    random: Generator,
     model: Model,
     /// The model at the last checkpoint.
     durable: Model,
@@ -198,7 +190,7 @@ const LEASES: [i64; 3] = [1, 2, -3];
 impl Simulation {
     fn new(seed: u64, alike: usize) -> Simulation {
         Simulation {
-            random: Random { state: seed, alike },
+            random: Generator { random: seeded::Random::new(seed), alike },
             model: Model::new(),
             durable: Model::new(),
             responder: Fixture::new(),
@@ -368,7 +360,7 @@ impl Simulation {
     }
 }
 
-fn compare_reads(random: &mut Random, reader: &Reader<'_>, model: &Model) {
+fn compare_reads(random: &mut Generator, reader: &Reader<'_>, model: &Model) {
     for _ in 0..8 {
         let request = random.range(model);
         let bytes = range_bytes(reader, &request).map_err(rejected);
@@ -400,7 +392,7 @@ fn compare_reads(random: &mut Random, reader: &Reader<'_>, model: &Model) {
 
 /// Checks a read-only transaction, both in one step and incrementally.
 fn compare_read_txn(
-    random: &mut Random,
+    random: &mut Generator,
     reader: &Reader<'_>,
     request: &TxnRequest,
     expected: Result<Vec<u8>, Rejected>,
@@ -427,7 +419,7 @@ fn compare_read_txn(
 
 /// The response from [`LargeRange`], measured and written in steps of random size.
 fn large_range_bytes(
-    random: &mut Random,
+    random: &mut Generator,
     reader: &Reader<'_>,
     request: &RangeRequest,
 ) -> Result<Vec<u8>, MvccError> {
@@ -448,7 +440,7 @@ fn large_range_bytes(
 }
 
 /// Checks that a size-limited range returns either the complete response or nothing.
-fn compare_bounded(random: &mut Random, reader: &Reader<'_>, request: &RangeRequest) {
+fn compare_bounded(random: &mut Generator, reader: &Reader<'_>, request: &RangeRequest) {
     let mut whole = b"before".to_vec();
     let Ok(outcome) = reader.range(request, &mut whole) else { return };
     let mut bounded = b"before".to_vec();
@@ -480,7 +472,7 @@ fn compare_next_page(reader: &Reader<'_>, request: &RangeRequest, page: &[u8]) {
 }
 
 fn stream(
-    random: &mut Random,
+    random: &mut Generator,
     reader: &Reader<'_>,
     request: RangeRequest,
 ) -> Result<RangeResponse, MvccError> {
@@ -494,7 +486,7 @@ fn stream(
     }
 }
 
-fn compare_hash(random: &mut Random, reader: &Reader<'_>, model: &Model) {
+fn compare_hash(random: &mut Generator, reader: &Reader<'_>, model: &Model) {
     let revision = random.revision(model).max(0);
     let budget = 1 + random.below(9) as usize;
     let hash = HashKv::begin(reader, revision).and_then(|mut hash| {
@@ -563,7 +555,7 @@ fn random_histories_of_long_keys_agree_with_the_model() {
 
 #[test]
 fn interval_contains_matches_the_model() {
-    let mut random = Random { state: 7, alike: 0 };
+    let mut random = Generator { random: seeded::Random::new(7), alike: 0 };
     for _ in 0..2_000 {
         let (key, start, end) = (random.key(), random.key(), random.range_end());
         let interval = Interval::new(&start, &end);

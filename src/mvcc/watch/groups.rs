@@ -250,43 +250,37 @@ impl Ordered {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use seeded::Random;
 
-    fn random(seed: &mut u64) -> u64 {
-        *seed ^= *seed << 13;
-        *seed ^= *seed >> 7;
-        *seed ^= *seed << 17;
-        *seed
-    }
-
-    fn random_key(seed: &mut u64) -> Bytes {
+    fn random_key(random: &mut Random) -> Bytes {
         let alphabet = [0, b'a', b'b', 0xff];
-        let len = random(seed) % 4;
-        (0..len).map(|_| alphabet[random(seed) as usize % 4]).collect::<Vec<u8>>().into()
+        let len = random.next_u64() % 4;
+        (0..len).map(|_| alphabet[random.next_u64() as usize % 4]).collect::<Vec<u8>>().into()
     }
 
     #[test]
     fn lookup_finds_exactly_the_watchers_whose_range_contains_the_key() {
-        let mut seed = 0x5eed;
+        let mut random = Random::new(0x5eed);
         let mut groups = Groups::default();
         let mut places: Vec<Option<(GroupId, u32)>> = Vec::new();
         let mut ranges: Vec<KeyRange> = Vec::new();
         for round in 0..4000 {
-            if random(&mut seed).is_multiple_of(3) && !places.is_empty() {
-                let member = random(&mut seed) as usize % places.len();
+            if random.next_u64().is_multiple_of(3) && !places.is_empty() {
+                let member = random.next_u64() as usize % places.len();
                 if let Some((group, place)) = places[member].take()
                     && let Some(moved) = groups.leave(group, place)
                 {
                     places[moved as usize] = Some((group, place));
                 }
             } else {
-                let (key, end) = (random_key(&mut seed), random_key(&mut seed));
+                let (key, end) = (random_key(&mut random), random_key(&mut random));
                 let valid = end.is_empty() || end.as_ref() == b"\0" || key < end;
                 let range =
                     if valid { KeyRange::new(key, end) } else { KeyRange::From(key[..].into()) };
                 places.push(Some(groups.join(range.clone(), ranges.len() as u32)));
                 ranges.push(range);
             }
-            let key = random_key(&mut seed);
+            let key = random_key(&mut random);
             let mut found = Vec::new();
             groups.matching(&key, &mut found);
             let mut members: Vec<u32> =

@@ -1,5 +1,6 @@
 //! Checks that the hub sends each watcher exactly the events that the history contains for it.
 
+use seeded::Random;
 use std::collections::{BTreeMap, HashSet};
 
 use prost::Message;
@@ -72,19 +73,6 @@ impl Sink<u64> for Recorder {
     }
 }
 
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-        (self.0 >> 33) % bound
-    }
-
-    fn one_in(&mut self, chances: u64) -> bool {
-        self.below(chances) == 0
-    }
-}
-
 /// The expected event for a change, recorded when the test made it.
 struct Recorded {
     revision: i64,
@@ -139,7 +127,7 @@ impl Bench {
             fixture,
             hub,
             sink: Recorder::default(),
-            random: Random(seed),
+            random: Random::new(seed),
             history: Vec::new(),
             watchers: BTreeMap::new(),
             next_id: 0,

@@ -837,7 +837,7 @@ impl Net {
 fn acknowledged_writes_survive_random_crashes_and_network_faults() {
     let (mut snapshots, mut leaders, mut done) = (0, 0, 0);
     for seed in 0..12 {
-        let mut random = Random(seed * 77 + 5);
+        let mut random = Random::new(seed * 77 + 5);
         let mut net = Net::of(3);
         for fixture in &mut net.members {
             fixture.log_kept = (20, 10);

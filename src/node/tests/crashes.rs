@@ -49,11 +49,11 @@ struct Run {
 impl Run {
     fn new(seed: u64) -> Run {
         let mut fixture = Fixture::with_segments(64 << 10);
-        fixture.random = Random(seed + 1000);
+        fixture.random = Random::new(seed + 1000);
         fixture.replay_dirty_bytes = REPLAY_BYTES;
         Run {
             fixture,
-            random: Random(seed),
+            random: Random::new(seed),
             requests: Vec::new(),
             proposed: 0,
             highest_revision: 1,

@@ -60,7 +60,7 @@ impl Fixture {
         disk.insert(STORE, store::initial_image(&store::Options::default()));
         let mut fixture = Fixture {
             disk,
-            random: Random(1),
+            random: Random::new(1),
             segment_bytes,
             replay_dirty_bytes: REPLAY_DIRTY_BYTES,
             failed: false,

@@ -519,12 +519,8 @@ fn request_without_response_times_out() {
 fn arbitrary_input_never_panics() {
     let rounds = std::env::var("RINGD_FUZZ_ROUNDS").ok().and_then(|text| text.parse().ok());
     let rounds: u64 = rounds.unwrap_or(20_000);
-    let mut state = 1_u64;
-    let mut next = move |below: usize| {
-        state =
-            state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (state >> 33) as usize % below.max(1)
-    };
+    let mut random = seeded::Random::new(1);
+    let mut next = move |len: usize| random.index(len.max(1));
     let messages = common_bodies()
         .into_iter()
         .map(|body| PeerMessage::Raft(Message { from: FROM, to: TO, term: Term(3), body }));

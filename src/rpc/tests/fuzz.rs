@@ -5,6 +5,7 @@
 //! `RINGD_FUZZ_ROUNDS` sets the number of rounds. A failure prints its seed.
 
 use prost::Message;
+use seeded::Random;
 
 use super::fixture::{Fixture, frame};
 use crate::grpc;
@@ -15,23 +16,6 @@ use crate::proto::etcdserverpb::{
     request_op, watch_request,
 };
 use crate::rpc::method::METHODS;
-
-/// SplitMix64 (Steele et al. 2014).
-struct Random(u64);
-
-impl Random {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    fn below(&mut self, bound: usize) -> usize {
-        (self.next() % bound.max(1) as u64) as usize
-    }
-}
 
 fn rounds() -> u64 {
     std::env::var("RINGD_FUZZ_ROUNDS").map_or(40, |rounds| rounds.parse().expect("a number"))
@@ -126,25 +110,25 @@ fn damage(random: &mut Random, bytes: &mut Vec<u8>, samples: &[Vec<u8>]) {
         b"\x7f",
         b"\x80\x80\x80\x80\x80\x80\x80\x80\x80\x80\x80",
     ];
-    for _ in 0..random.below(4) {
-        let at = random.below(bytes.len() + 1);
-        match random.below(7) {
-            0 if at < bytes.len() => bytes[at] ^= 1 << random.below(8),
-            1 if at < bytes.len() => bytes[at] = random.next() as u8,
+    for _ in 0..random.index(4) {
+        let at = random.index(bytes.len() + 1);
+        match random.index(7) {
+            0 if at < bytes.len() => bytes[at] ^= 1 << random.index(8),
+            1 if at < bytes.len() => bytes[at] = random.next_u64() as u8,
             2 => bytes.truncate(at),
-            3 => drop(bytes.splice(at..at, EXTREMES[random.below(EXTREMES.len())].iter().copied())),
+            3 => drop(bytes.splice(at..at, EXTREMES[random.index(EXTREMES.len())].iter().copied())),
             4 if at < bytes.len() => drop(bytes.remove(at)),
             5 => {
                 // Splice in a part of another message.
-                let other = &samples[random.below(samples.len())];
-                let from = random.below(other.len() + 1);
+                let other = &samples[random.index(samples.len())];
+                let from = random.index(other.len() + 1);
                 drop(bytes.splice(at..at, other[from..].iter().copied()));
             }
             _ => {
                 // Wrap the bytes in a field, to produce nested messages.
                 let len = bytes.len();
                 if len < 120 {
-                    let tag = (1 + random.below(5)) << 3 | 2;
+                    let tag = (1 + random.index(5)) << 3 | 2;
                     drop(bytes.splice(0..0, [tag as u8, len as u8]));
                 }
             }
@@ -153,22 +137,22 @@ fn damage(random: &mut Random, bytes: &mut Vec<u8>, samples: &[Vec<u8>]) {
 }
 
 fn run(seed: u64) {
-    let mut random = Random(seed);
+    let mut random = Random::new(seed);
     let samples = samples();
     let mut fixture = Fixture::ready();
     let mut peer = fixture.connect();
     peer.send(&mut fixture, &frame(8, 0, 0, &0x7000_0000u32.to_be_bytes()));
     let mut whole = Vec::new();
     for _ in 0..400 {
-        let method = &METHODS[random.below(METHODS.len())];
-        let mut message = samples[random.below(samples.len())].clone();
+        let method = &METHODS[random.index(METHODS.len())];
+        let mut message = samples[random.index(samples.len())].clone();
         damage(&mut random, &mut message, &samples);
         let mut framed = [&grpc::encode_prefix(message.len())[..], &message].concat();
-        let is_framed = random.below(8) != 0;
+        let is_framed = random.index(8) != 0;
         if !is_framed {
             damage(&mut random, &mut framed, &samples);
         }
-        let encoding: &[(&[u8], &[u8])] = match random.below(8) {
+        let encoding: &[(&[u8], &[u8])] = match random.index(8) {
             0 => &[(b"grpc-encoding", b"gzip")],
             1 => &[(b"grpc-timeout", b"10m")],
             _ => &[],
@@ -176,7 +160,7 @@ fn run(seed: u64) {
         let stream = peer.open(&mut fixture, method.path, encoding);
         let mut rest = &framed[..];
         while !rest.is_empty() {
-            let (now, later) = rest.split_at(1 + random.below(rest.len()));
+            let (now, later) = rest.split_at(1 + random.index(rest.len()));
             rest = later;
             peer.send(&mut fixture, &frame(0, 0, stream, now));
         }
@@ -187,10 +171,10 @@ fn run(seed: u64) {
         if is_framed && !never_ends {
             whole.push((stream, method.path, message));
         }
-        if random.below(6) == 0 {
+        if random.index(6) == 0 {
             fixture.settle();
         }
-        if random.below(40) == 0 {
+        if random.index(40) == 0 {
             peer.take(&mut fixture);
         }
     }

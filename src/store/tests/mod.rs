@@ -13,33 +13,10 @@ mod simulation;
 mod trees;
 
 use super::*;
+pub use seeded::Random;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::rc::Rc;
-
-/// Small, fast, and the same everywhere.
-pub struct Random(u64);
-
-impl Random {
-    pub fn new(seed: u64) -> Random {
-        Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
-    }
-
-    pub fn next(&mut self) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 11
-    }
-
-    pub fn below(&mut self, limit: u64) -> u64 {
-        self.next() % limit
-    }
-
-    pub fn one_in(&mut self, n: u64) -> bool {
-        self.below(n) == 0
-    }
-}
 
 /// Expected content of a tree. Keys and values are reference-counted, because models are cloned at every commit.
 pub type Model = BTreeMap<Rc<[u8]>, (Rc<[u8]>, bool)>;
@@ -77,7 +54,7 @@ pub fn random_value(random: &mut Random) -> Vec<u8> {
         2..=5 => random.below(1500),
         _ => random.below(60),
     };
-    let byte = random.next() as u8;
+    let byte = random.next_u64() as u8;
     (0..length).map(|index| byte.wrapping_add(index as u8)).collect()
 }
 
@@ -107,7 +84,7 @@ pub fn assert_equal(view: View<'_>, tree: Tree, model: &Model, random: &mut Rand
     for _ in 0..50 {
         let mut key = random_key(random, 4000);
         if random.one_in(3) {
-            key.push(random.next() as u8);
+            key.push(random.next_u64() as u8);
         }
         assert_found(view, tree, model, &key);
     }
@@ -146,7 +123,7 @@ fn assert_looked_up(view: View<'_>, tree: Tree, model: &Model, random: &mut Rand
     for key in keys.iter().chain(keys.iter().rev()) {
         expect(key);
         if random.one_in(3) {
-            expect(&[key, &[random.next() as u8][..]].concat());
+            expect(&[key, &[random.next_u64() as u8][..]].concat());
         }
     }
     let mut at = 0;

@@ -294,7 +294,7 @@ fn corrupt_pages_with_valid_checksums_never_panic() {
             let limit = if random.one_in(3) { PAGE_SIZE } else { 200 };
             let at = random.below(limit as u64) as usize;
             content[at] = match random.below(4) {
-                0 => random.next() as u8,
+                0 => random.next_u64() as u8,
                 1 => content[at] ^ 1 << random.below(8),
                 2 => 0xff,
                 _ => content[at].wrapping_add(1),

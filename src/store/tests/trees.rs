@@ -450,7 +450,7 @@ fn key_comparison_matches_slice_ordering() {
     for _ in 0..100_000 {
         let [a, b] = [(); 2].map(|()| -> Vec<u8> {
             (0..random.below(40))
-                .map(|_| if random.one_in(20) { random.next() as u8 } else { 0 })
+                .map(|_| if random.one_in(20) { random.next_u64() as u8 } else { 0 })
                 .collect()
         });
         assert_eq!(node::compare(&a, &b), a.cmp(&b), "{a:?} {b:?}");

@@ -12,9 +12,9 @@ use super::services::checks;
 use super::{NEWEST, NO_WAITING, etcd, random, with_each_release};
 use crate::cluster::Cluster;
 use crate::lease::Lease;
-use crate::rng::Rng;
 use crate::traffic::Traffic;
 use crate::{block_on, rounds};
+use seeded::Random;
 
 /// Number of steps in [`Migration::there_and_back`].
 const STEPS: usize = 15;
@@ -25,7 +25,7 @@ struct Migration {
     cluster: Cluster,
     traffic: Traffic,
     lease: Lease,
-    rng: Rng,
+    rng: Random,
     /// A random member is killed before the step with this number.
     kill_at: Option<usize>,
     /// The name, start time and end time of each step, in microseconds on the traffic's clock.
@@ -38,7 +38,14 @@ impl Migration {
             Cluster::stopped(3, &[&[NO_WAITING, "--bcrypt-cost=4"], args].concat()).run_by(etcd);
         let lease = block_on(Lease::begin(cluster.endpoints()));
         let traffic = Traffic::start(cluster.endpoints(), seed);
-        Migration { cluster, traffic, lease, rng: Rng::new(seed), kill_at: None, steps: Vec::new() }
+        Migration {
+            cluster,
+            traffic,
+            lease,
+            rng: Random::new(seed),
+            kill_at: None,
+            steps: Vec::new(),
+        }
     }
 
     fn any_member(&mut self) -> usize {
@@ -65,19 +72,19 @@ impl Migration {
     }
 
     fn there_and_back(&mut self, etcd: &Path) {
-        let first = self.rng.below(3);
+        let first = self.rng.index(3);
         let [a, b, c] = [first, first + 1, first + 2].map(|at| at % 3);
         for (at, leader) in [(a, a), (b, c), (c, b)] {
             self.step("ringd replaces an etcd member", |cluster| cluster.replace(at));
             self.step("move-leader", |cluster| cluster.move_leader(leader));
         }
-        for leader in [3, a, self.rng.below(6)] {
+        for leader in [3, a, self.rng.index(6)] {
             let through = self.any_member();
             self.step("an etcd member joins", |cluster| _ = cluster.join(through, Some(etcd)));
             self.step("move-leader", |cluster| cluster.move_leader(leader));
         }
         for at in 0..3 {
-            let through = at + 1 + self.rng.below(5 - at);
+            let through = at + 1 + self.rng.index(5 - at);
             self.step("a ringd member is removed", |cluster| cluster.remove(through, at));
         }
     }
@@ -128,7 +135,7 @@ fn migrate_at_random(etcd: &Path, seed: u64) {
     let short_log = ["--snapshot-count=50", "--snapshot-catchup-entries=20"];
     let args = [checks(etcd), if seed % 2 == 1 { &short_log } else { &[] }].concat();
     let mut migration = Migration::start(etcd, &args, seed);
-    migration.kill_at = Some(migration.rng.below(STEPS));
+    migration.kill_at = Some(migration.rng.index(STEPS));
     let traffic = Arc::clone(migration.traffic.shared());
     traffic.rest_ms.store(40, Ordering::Relaxed);
     let requests = std::thread::spawn(move || block_on(random::beside(&traffic, seed)));

@@ -11,8 +11,8 @@ use ringd::proto::etcdserverpb::request_op::Request as Op;
 use super::{V3_5, V3_6, etcd, eventually, with_each_release};
 use crate::client::{Client, Reply, frame};
 use crate::cluster::Cluster;
-use crate::rng::Rng;
 use crate::{block_on, rounds};
+use seeded::Random;
 
 const USERS: [&str; 2] = ["root", "app"];
 const LEASES: usize = 3;
@@ -53,46 +53,46 @@ impl Session {
 }
 
 /// Picks a random key. The user `app` may read and write `both/`, only write `write/`, and not access `none/`.
-fn key(rng: &mut Rng, number: usize) -> Bytes {
+fn key(rng: &mut Random, number: usize) -> Bytes {
     format!("{}/{number}", rng.pick(&["both", "both", "write", "none"])).into()
 }
 
-fn lease(rng: &mut Rng) -> i64 {
-    1 + rng.below(LEASES) as i64
+fn lease(rng: &mut Random) -> i64 {
+    1 + rng.index(LEASES) as i64
 }
 
-fn put(rng: &mut Rng, number: usize) -> pb::PutRequest {
+fn put(rng: &mut Random, number: usize) -> pb::PutRequest {
     pb::PutRequest {
         key: key(rng, number),
-        value: rng.next().to_string().into(),
-        lease: if rng.chance(40) { lease(rng) } else { 0 },
-        prev_kv: rng.chance(30),
+        value: rng.next_u64().to_string().into(),
+        lease: if rng.percent(40) { lease(rng) } else { 0 },
+        prev_kv: rng.percent(30),
         ..Default::default()
     }
 }
 
 /// Generates a random transaction without reads. If a read is denied, etcd 3.5 and 3.6 apply the writes on only some of
 /// their members.
-fn txn(rng: &mut Rng, depth: usize) -> pb::TxnRequest {
+fn txn(rng: &mut Random, depth: usize) -> pb::TxnRequest {
     let mut success = Vec::new();
-    for number in (depth * 2..).take(1 + rng.below(2)) {
+    for number in (depth * 2..).take(1 + rng.index(2)) {
         let request =
             match rng.weighted(&[5, 1, if success.is_empty() && depth < 2 { 4 } else { 0 }]) {
                 0 => Op::RequestPut(put(rng, number)),
                 1 => Op::RequestDeleteRange(pb::DeleteRangeRequest {
                     key: key(rng, number),
-                    prev_kv: rng.chance(30),
+                    prev_kv: rng.percent(30),
                     ..Default::default()
                 }),
                 _ => Op::RequestTxn(txn(rng, depth + 1)),
             };
         success.push(pb::RequestOp { request: Some(request) });
     }
-    let compare = rng.chance(30).then(|| pb::Compare { key: key(rng, 9), ..Default::default() });
+    let compare = rng.percent(30).then(|| pb::Compare { key: key(rng, 9), ..Default::default() });
     pb::TxnRequest { compare: compare.into_iter().collect(), success, failure: Vec::new() }
 }
 
-async fn send(root: &Session, user: &Session, rng: &mut Rng) -> Reply {
+async fn send(root: &Session, user: &Session, rng: &mut Random) -> Reply {
     match rng.weighted(&[55, 15, 12, 4, 8, 9]) {
         0 => user.call("KV/Txn", &txn(rng, 0)).await,
         1 => user.call("KV/Put", &put(rng, 0)).await,
@@ -105,7 +105,7 @@ async fn send(root: &Session, user: &Session, rng: &mut Rng) -> Reply {
             let request = pb::DeleteRangeRequest { key: key(rng, 0), ..Default::default() };
             user.call("KV/DeleteRange", &request).await
         }
-        _ => set_no_space(root, rng.chance(30)).await,
+        _ => set_no_space(root, rng.percent(30)).await,
     }
 }
 
@@ -116,7 +116,7 @@ async fn set_no_space(root: &Session, is_raised: bool) -> Reply {
     root.call("Maintenance/Alarm", &pb::AlarmRequest { action, member_id: 1, alarm }).await
 }
 
-async fn exercise(cluster: &Cluster, rng: &mut Rng) {
+async fn exercise(cluster: &Cluster, rng: &mut Random) {
     let mut sessions = Vec::new();
     for at in 0..3 {
         let [root, app] = USERS.map(|user| Session::open(cluster, at, user));
@@ -124,8 +124,8 @@ async fn exercise(cluster: &Cluster, rng: &mut Rng) {
     }
     let (count, mut succeeded) = (rounds("RINGD_MIXED_REQUESTS", 200), 0);
     for number in 1..=count {
-        let [root, app] = &sessions[rng.below(3)];
-        let user = if rng.chance(25) { root } else { app };
+        let [root, app] = &sessions[rng.index(3)];
+        let user = if rng.percent(25) { root } else { app };
         succeeded += u64::from(send(root, user, rng).await.code() == 0);
         if number % 50 == 0 {
             let first = sessions[0][0].state().await;
@@ -153,7 +153,7 @@ with_each_release!(all_members_stay_equal);
 fn all_members_stay_equal(etcd: &Path) {
     let mut cluster = Cluster::mixed(etcd, &["--bcrypt-cost=4"]);
     add_users(&cluster);
-    let (mut rng, root) = (Rng::new(31), "--user=root:secret");
+    let (mut rng, root) = (Random::new(31), "--user=root:secret");
     for leader in [0, 1] {
         cluster.move_leader(leader);
         cluster.ctl(0, &["auth", "enable"]);

@@ -10,8 +10,8 @@ use ringd::proto::etcdserverpb::request_op::Request as Op;
 use crate::client::Client;
 use crate::differential::generate::{Generator, Limits, Step, World};
 use crate::differential::request::{Placeholders, Request, Response};
-use crate::rng::Rng;
 use crate::traffic::{OTHERS, Shared};
+use seeded::Random;
 
 pub struct Requests {
     generator: Generator,
@@ -52,7 +52,7 @@ impl Requests {
 /// Sends random requests alongside the traffic until it stops, without touching its keys. Returns the number of
 /// successful requests.
 pub async fn beside(traffic: &Shared, seed: u64) -> u64 {
-    let (mut requests, mut rng) = (Requests::new(seed), Rng::new(seed));
+    let (mut requests, mut rng) = (Requests::new(seed), Random::new(seed));
     let mut succeeded = 0;
     while !traffic.stopped() {
         let some = async {

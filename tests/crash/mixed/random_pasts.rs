@@ -11,9 +11,9 @@ use ringd::proto::etcdserverpb as pb;
 use super::pasts::OLD_ETCDCTL;
 use super::{NEWEST, NO_WAITING, V3_4, V3_5, V3_6, etcd, eventually, ringd};
 use crate::cluster::Cluster;
-use crate::rng::Rng;
 use crate::rounds;
 use crate::server::tool;
+use seeded::Random;
 
 const VERSIONS: [&str; 4] = ["3.4", "3.5", "3.6", "3.7"];
 /// Number of clusters that run in parallel. They mostly wait for elections and process starts.
@@ -25,7 +25,7 @@ const ROOT: &str = "--user=root:secret";
 
 struct Past<'a> {
     cluster: Cluster,
-    rng: Rng,
+    rng: Random,
     /// The etcd binaries, in the order of [`VERSIONS`]. `release` is the index of the current one.
     programs: &'a [PathBuf],
     release: usize,
@@ -70,7 +70,7 @@ impl Past<'_> {
     }
 
     fn stop(&mut self, at: usize) {
-        if self.rng.chance(50) { self.cluster.kill(at) } else { self.cluster.shut_down(at) }
+        if self.rng.percent(50) { self.cluster.kill(at) } else { self.cluster.shut_down(at) }
     }
 
     /// Retries an etcdctl command, which may fail during an election. An error that contains `done` shows that an
@@ -83,10 +83,10 @@ impl Past<'_> {
     }
 
     fn write(&mut self) {
-        let (key, value) = (format!("k{}", self.rng.below(5)), self.rng.next().to_string());
+        let (key, value) = (format!("k{}", self.rng.index(5)), self.rng.next_u64().to_string());
         self.retry(&["put", &key, &value], NEVER);
-        self.cluster.fill(0, 2, 1 + self.rng.below(25), 10);
-        match self.rng.below(3) {
+        self.cluster.fill(0, 2, 1 + self.rng.index(25), 10);
+        match self.rng.index(3) {
             0 => self.retry(&["lease", "grant", "3600"], NEVER),
             1 => self.retry(&["del", "--prefix", "fill/0"], NEVER),
             _ => {
@@ -99,13 +99,13 @@ impl Past<'_> {
 
     fn change_members(&mut self) {
         let id = eventually("a learner", || self.cluster.add_absent_learner());
-        for _ in 0..self.rng.below(3) {
+        for _ in 0..self.rng.index(3) {
             self.cluster.add_absent_learner().expect_err("one learner is the limit");
         }
-        if self.rng.chance(50) {
+        if self.rng.percent(50) {
             self.cluster.update_url(id);
         }
-        self.cluster.fill(0, 1, self.rng.below(30), 10);
+        self.cluster.fill(0, 1, self.rng.index(30), 10);
         self.cluster.retry(0, "Cluster/MemberRemove", &pb::MemberRemoveRequest { id }, "not found");
     }
 
@@ -123,7 +123,7 @@ impl Past<'_> {
             3 => tool("etcdutl"),
             release => tool(&format!("etcdutl-{}", VERSIONS[release])),
         };
-        let bumps = self.release > 0 && self.rng.chance(50);
+        let bumps = self.release > 0 && self.rng.percent(50);
         let bump: &[&str] = if bumps { &["--bump-revision=1000", "--mark-compacted"] } else { &[] };
         for (at, dir) in self.new_directories().into_iter().enumerate() {
             self.cluster.members[at].own_data_dir = Some(dir);
@@ -159,7 +159,7 @@ impl Past<'_> {
             1 => self.restore(),
             2 => self.upgrade(),
             3 => {
-                let at = self.rng.below(3);
+                let at = self.rng.index(3);
                 self.cluster.kill(at);
                 self.cluster.run(at);
             }
@@ -225,7 +225,7 @@ impl Past<'_> {
     }
 
     fn migrate(&mut self) {
-        if self.rng.chance(50) {
+        if self.rng.percent(50) {
             (0..3).for_each(|at| self.stop(at));
             (0..3).for_each(|at| self.adopt(at));
             return self.start(None);
@@ -253,26 +253,26 @@ impl Past<'_> {
 }
 
 fn run(seed: u64, programs: &[PathBuf]) {
-    let mut rng = Rng::new(seed);
+    let mut rng = Random::new(seed);
     let snapshots = rng.pick(&["--snapshot-count=20", RARE_SNAPSHOTS]);
-    let release = rng.below(4);
+    let release = rng.index(4);
     let mut past = Past {
         cluster: Cluster::stopped(3, &[NO_WAITING, "--bcrypt-cost=4", snapshots]),
         programs,
         release,
         newest_release: if release < 2 && snapshots == RARE_SNAPSHOTS { 2 } else { 3 },
-        has_wal_dirs: rng.chance(30),
+        has_wal_dirs: rng.percent(30),
         has_root: false,
         generation: 0,
         rng,
     };
     past.start_etcd();
     past.write();
-    (0..2 + past.rng.below(4)).for_each(|_| past.step());
+    (0..2 + past.rng.index(4)).for_each(|_| past.step());
     if past.release == 0 {
         past.upgrade();
     }
-    let has_alarm = past.rng.chance(20);
+    let has_alarm = past.rng.percent(20);
     if has_alarm {
         let (action, alarm) =
             (pb::alarm_request::AlarmAction::Activate.into(), pb::AlarmType::Nospace.into());

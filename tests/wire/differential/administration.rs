@@ -5,7 +5,7 @@ use ringd::proto::authpb;
 use ringd::proto::etcdserverpb as pb;
 
 use super::request::Request;
-use crate::rng::Rng;
+use seeded::Random;
 
 pub const USERS: &[&str] = &["root", "alice", "bob", "carol", "dave"];
 const ROLES: &[&str] = &["root", "r1", "r2", "r3"];
@@ -27,11 +27,11 @@ const RANGES: &[(&[u8], &[u8])] = &[
 ];
 
 /// Picks a random entry of `from`, or occasionally an empty string.
-pub fn text(rng: &mut Rng, from: &[&str]) -> String {
-    if rng.below(20) == 0 { String::new() } else { rng.pick(from).to_owned() }
+pub fn text(rng: &mut Random, from: &[&str]) -> String {
+    if rng.index(20) == 0 { String::new() } else { rng.pick(from).to_owned() }
 }
 
-pub fn administration(rng: &mut Rng) -> Request {
+pub fn administration(rng: &mut Random) -> Request {
     let (name, role) = (text(rng, USERS), text(rng, ROLES));
     let (key, range_end) = rng.pick(RANGES);
     let (key, range_end) = (Bytes::from_static(key), Bytes::from_static(range_end));
@@ -39,7 +39,9 @@ pub fn administration(rng: &mut Rng) -> Request {
         0 => Request::UserAdd(pb::AuthUserAddRequest {
             name,
             password: "first".to_owned(),
-            options: rng.chance(20).then(|| authpb::UserAddOptions { no_password: rng.chance(60) }),
+            options: rng
+                .percent(20)
+                .then(|| authpb::UserAddOptions { no_password: rng.percent(60) }),
             ..Default::default()
         }),
         1 => Request::UserDelete(pb::AuthUserDeleteRequest { name }),
@@ -51,7 +53,7 @@ pub fn administration(rng: &mut Rng) -> Request {
         3 => Request::UserGrantRole(pb::AuthUserGrantRoleRequest {
             user: name,
             // Grant the root role only rarely.
-            role: if rng.chance(80) && role == "root" { "r1".to_owned() } else { role },
+            role: if rng.percent(80) && role == "root" { "r1".to_owned() } else { role },
         }),
         4 => Request::UserRevokeRole(pb::AuthUserRevokeRoleRequest { name, role }),
         5 => Request::UserGet(pb::AuthUserGetRequest { name }),
@@ -62,8 +64,8 @@ pub fn administration(rng: &mut Rng) -> Request {
         10 => Request::RoleList(pb::AuthRoleListRequest {}),
         11 => Request::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest {
             name: role,
-            perm: (rng.below(30) > 0).then(|| authpb::Permission {
-                perm_type: rng.below(3) as i32,
+            perm: (rng.index(30) > 0).then(|| authpb::Permission {
+                perm_type: rng.index(3) as i32,
                 key,
                 range_end,
             }),

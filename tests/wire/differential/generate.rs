@@ -16,7 +16,7 @@ use super::administration::administration;
 use super::json;
 use super::request::{ADDED, ELECTED, Request};
 use crate::ports::{closed, free_ports};
-use crate::rng::Rng;
+use seeded::Random;
 
 /// The generator's model of the servers' state.
 #[derive(Clone, Debug)]
@@ -143,7 +143,7 @@ impl Limits {
 }
 
 pub struct Generator {
-    rng: Rng,
+    rng: Random,
     /// Number of learners added so far.
     learners: usize,
     /// Number of extra keys to draw from. It varies by seed, so that some seeds have long ranges and others frequent
@@ -188,7 +188,7 @@ const SHORT_TTLS: &[i64] = &[0, 1, 2, -1, i64::MIN];
 
 impl Generator {
     pub fn new(seed: u64) -> Generator {
-        let mut rng = Rng::new(seed);
+        let mut rng = Random::new(seed);
         let spread = rng.pick(&[0, 0, 10, 60, 400]);
         Generator { rng, learners: 0, spread }
     }
@@ -198,7 +198,7 @@ impl Generator {
         let steps = self.next_calls(world);
         if let [Step::Calls(requests)] = &steps[..]
             && let [request] = &requests[..]
-            && self.rng.chance(8)
+            && self.rng.percent(8)
             // Skip requests above gRPC's size limit: the gateway cannot tell their encoded size from the JSON.
             && request.encode().len() < world.limits.max_request_bytes + OVERHEAD_BYTES
             && let Some((body, is_corrupted)) = json::body(request, &mut self.rng)
@@ -213,7 +213,7 @@ impl Generator {
         match self.rng.weighted(&[300, 300, 60, 120, 12, 10, 10, 60, 12, 1, 8, 10, 1, 4, 3, 40, 6])
         {
             0 => {
-                let count = 1 + self.rng.below(6);
+                let count = 1 + self.rng.index(6);
                 vec![Step::Calls((0..count).map(|_| self.read(world)).collect())]
             }
             1 => one(Request::Put(self.put(world))),
@@ -233,7 +233,7 @@ impl Generator {
             8 => self.lease_edge_case(),
             9 => one(Request::Defragment(pb::DefragmentRequest {})),
             10 => self.alarm(world),
-            12 => vec![Step::Drain, Step::Settle, Step::Restart { kill: self.rng.chance(70) }],
+            12 => vec![Step::Drain, Step::Settle, Step::Restart { kill: self.rng.percent(70) }],
             13 => self.lock_or_election(),
             14 => self.members(),
             15 => {
@@ -259,7 +259,7 @@ impl Generator {
                     // of ties.
                     range.sort_target = 0;
                 }
-                if self.rng.chance(70) {
+                if self.rng.percent(70) {
                     range.sort_order = 0;
                     range.sort_target = 0;
                     range.min_mod_revision = 0;
@@ -271,11 +271,11 @@ impl Generator {
             }
             2 => Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest {
                 id: self.lease_id(),
-                keys: self.rng.chance(60),
+                keys: self.rng.percent(60),
             }),
             3 => Request::HashKv(pb::HashKvRequest { revision: self.revision(world) }),
             4 => Request::LeaseLeases(pb::LeaseLeasesRequest {}),
-            5 => Request::MemberList(pb::MemberListRequest { linearizable: self.rng.chance(50) }),
+            5 => Request::MemberList(pb::MemberListRequest { linearizable: self.rng.percent(50) }),
             6 => Request::Status(pb::StatusRequest {}),
             _ => Request::Alarm(pb::AlarmRequest {
                 action: 0,
@@ -286,15 +286,15 @@ impl Generator {
     }
 
     fn key(&mut self) -> Bytes {
-        if self.spread > 0 && self.rng.chance(60) {
-            return Bytes::from(format!("k/{:04}", self.rng.below(self.spread)));
+        if self.spread > 0 && self.rng.percent(60) {
+            return Bytes::from(format!("k/{:04}", self.rng.index(self.spread)));
         }
-        match self.rng.below(60) {
+        match self.rng.index(60) {
             0 => Bytes::new(),
             1 => {
                 // Some of these keys are too long for a tree node, and differ only beyond the part that fits.
-                let mut key = vec![b'l'; 1 + self.rng.below(KEY_BYTES_MAX - 1)];
-                key.extend(self.rng.chance(50).then(|| b'0' + self.rng.below(10) as u8));
+                let mut key = vec![b'l'; 1 + self.rng.index(KEY_BYTES_MAX - 1)];
+                key.extend(self.rng.percent(50).then(|| b'0' + self.rng.index(10) as u8));
                 Bytes::from(key)
             }
             _ => Bytes::from_static(self.rng.pick(KEYS)),
@@ -302,7 +302,7 @@ impl Generator {
     }
 
     fn range_end(&mut self, key: &[u8]) -> Bytes {
-        match self.rng.below(10) {
+        match self.rng.index(10) {
             0..=2 => Bytes::new(),
             3 => Bytes::from_static(b"\0"),
             4 => self.key(),
@@ -319,13 +319,13 @@ impl Generator {
     }
 
     fn value(&mut self, world: &World) -> Bytes {
-        let fill = b'0' + self.rng.below(10) as u8;
-        let length = match self.rng.below(100) {
+        let fill = b'0' + self.rng.index(10) as u8;
+        let length = match self.rng.index(100) {
             0..=4 => 0,
             5..=79 => 1,
-            80..=94 => self.rng.below(60),
-            95..=97 => self.rng.below(6_000),
-            _ => self.rng.below(60_000),
+            80..=94 => self.rng.index(60),
+            95..=97 => self.rng.index(6_000),
+            _ => self.rng.index(60_000),
         };
         vec![
             fill;
@@ -337,17 +337,17 @@ impl Generator {
     /// Generates a value that exceeds the server's request limit, or gRPC's message limit.
     fn oversized_value(&mut self, world: &World) -> Bytes {
         let length = world.limits.max_request_bytes
-            + match self.rng.below(3) {
-                0 => EDGE_BYTES + self.rng.below(5_000),
+            + match self.rng.index(3) {
+                0 => EDGE_BYTES + self.rng.index(5_000),
                 1 => OVERHEAD_BYTES - 6_000,
-                _ => OVERHEAD_BYTES + self.rng.below(3_000),
+                _ => OVERHEAD_BYTES + self.rng.index(3_000),
             };
         vec![b'x'; length].into()
     }
 
     fn revision(&mut self, world: &World) -> i64 {
-        let near = self.rng.below(40) as i64;
-        match self.rng.below(24) {
+        let near = self.rng.index(40) as i64;
+        match self.rng.index(24) {
             0..=9 => 0,
             10..=14 => (world.revision - near).max(1),
             15 => world.compacted,
@@ -357,13 +357,13 @@ impl Generator {
             19 => world.revision + 1,
             20 => world.revision + 100,
             21 => -1 - near,
-            22 => 1 + self.rng.below(world.revision.max(1) as usize) as i64,
+            22 => 1 + self.rng.index(world.revision.max(1) as usize) as i64,
             _ => self.rng.pick(&[i64::MAX, i64::MIN, 1, 2]),
         }
     }
 
     fn lease_id(&mut self) -> i64 {
-        if self.rng.chance(5) {
+        if self.rng.percent(5) {
             self.rng.pick(&[0, -1, 77, i64::MIN])
         } else {
             self.rng.pick(LEASES)
@@ -374,33 +374,33 @@ impl Generator {
         let key = self.key();
         let range_end = self.range_end(&key);
         let mut range = pb::RangeRequest { key, range_end, ..Default::default() };
-        if self.rng.chance(10) {
+        if self.rng.percent(10) {
             range.key = Bytes::from_static(b"\0");
             range.range_end = Bytes::from_static(b"\0");
         }
         range.revision = self.revision(world);
-        range.limit = match self.rng.below(12) {
+        range.limit = match self.rng.index(12) {
             0..=5 => 0,
-            6..=9 => 1 + self.rng.below(12) as i64,
+            6..=9 => 1 + self.rng.index(12) as i64,
             10 => self.rng.pick(&[-1, i64::MIN, i64::MAX, i64::MAX - 1]),
             _ => 100,
         };
-        if self.rng.chance(30) {
-            range.sort_order = self.rng.below(3) as i32;
-            range.sort_target = self.rng.below(5) as i32;
+        if self.rng.percent(30) {
+            range.sort_order = self.rng.index(3) as i32;
+            range.sort_target = self.rng.index(5) as i32;
         }
-        if self.rng.chance(2) {
+        if self.rng.percent(2) {
             range.sort_order = self.rng.pick(&[3, -1, i32::MAX]);
         }
-        if self.rng.chance(2) {
+        if self.rng.percent(2) {
             range.sort_target = self.rng.pick(&[5, -1, i32::MIN]);
         }
-        range.serializable = self.rng.chance(30);
-        range.keys_only = self.rng.chance(15);
-        range.count_only = self.rng.chance(15);
-        if self.rng.chance(15) {
+        range.serializable = self.rng.percent(30);
+        range.keys_only = self.rng.percent(15);
+        range.count_only = self.rng.percent(15);
+        if self.rng.percent(15) {
             let mut bound =
-                |percent| if self.rng.chance(percent) { self.revision(world) } else { 0 };
+                |percent| if self.rng.percent(percent) { self.revision(world) } else { 0 };
             range.min_mod_revision = bound(40);
             range.max_mod_revision = bound(40);
             range.min_create_revision = bound(40);
@@ -413,25 +413,25 @@ impl Generator {
         let mut put = pb::PutRequest {
             key: self.key(),
             value: self.value(world),
-            prev_kv: self.rng.chance(30),
+            prev_kv: self.rng.percent(30),
             ..Default::default()
         };
-        if self.rng.chance(20) {
+        if self.rng.percent(20) {
             put.lease = self.lease_id();
         }
-        if self.rng.chance(10) {
+        if self.rng.percent(10) {
             put.ignore_value = true;
-            if self.rng.chance(90) {
+            if self.rng.percent(90) {
                 put.value = Bytes::new();
             }
         }
-        if self.rng.chance(10) {
+        if self.rng.percent(10) {
             put.ignore_lease = true;
-            if self.rng.chance(90) {
+            if self.rng.percent(90) {
                 put.lease = 0;
             }
         }
-        if self.rng.below(150) == 0 {
+        if self.rng.index(150) == 0 {
             put.value = self.oversized_value(world);
         }
         put
@@ -439,21 +439,21 @@ impl Generator {
 
     fn delete(&mut self) -> pb::DeleteRangeRequest {
         let key = self.key();
-        let range_end = if self.rng.chance(70) { Bytes::new() } else { self.range_end(&key) };
-        pb::DeleteRangeRequest { key, range_end, prev_kv: self.rng.chance(30) }
+        let range_end = if self.rng.percent(70) { Bytes::new() } else { self.range_end(&key) };
+        pb::DeleteRangeRequest { key, range_end, prev_kv: self.rng.percent(30) }
     }
 
     fn compact(&mut self, world: &World) -> pb::CompactionRequest {
         let revisions = (world.revision - world.compacted).max(1) as usize;
-        let revision = match self.rng.below(10) {
+        let revision = match self.rng.index(10) {
             0 => self.revision(world),
             1 => world.revision,
             2 => world.compacted,
-            _ => world.compacted + 1 + self.rng.below(revisions.min(1 + revisions / 2)) as i64,
+            _ => world.compacted + 1 + self.rng.index(revisions.min(1 + revisions / 2)) as i64,
         };
         // Avoid 0: etcd caches the hash of a compaction, and would return it for HashKV at revision 0 (current).
         let revision = if revision == 0 { 1 } else { revision };
-        pb::CompactionRequest { revision, physical: self.rng.chance(30) }
+        pb::CompactionRequest { revision, physical: self.rng.percent(30) }
     }
 
     fn txn(&mut self, world: &World, depth: usize) -> pb::TxnRequest {
@@ -463,10 +463,10 @@ impl Generator {
             success: self.ops(world, depth),
             failure: self.ops(world, depth),
         };
-        if depth == 0 && self.rng.below(80) == 0 {
-            let too_many = world.limits.max_txn_ops + self.rng.below(2);
+        if depth == 0 && self.rng.index(80) == 0 {
+            let too_many = world.limits.max_txn_ops + self.rng.index(2);
             let compare = self.compare(world);
-            match self.rng.below(3) {
+            match self.rng.index(3) {
                 0 => txn.compare = vec![compare; too_many],
                 1 => txn.success = (0..too_many).map(|_| self.range_op(world)).collect(),
                 _ => txn.failure = (0..too_many).map(|_| self.range_op(world)).collect(),
@@ -482,7 +482,7 @@ impl Generator {
 
     fn range_op(&mut self, world: &World) -> pb::RequestOp {
         let mut range = self.range(world);
-        if self.rng.chance(70) {
+        if self.rng.percent(70) {
             range.revision = 0;
         }
         pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(range)) }
@@ -492,8 +492,8 @@ impl Generator {
     fn ops(&mut self, world: &World, depth: usize) -> Vec<pb::RequestOp> {
         use pb::request_op::Request as Op;
         let count = self.rng.weighted(&[15, 35, 25, 15, 8, 4, 2]).min(world.limits.max_txn_ops + 1);
-        let unique = self.rng.chance(85);
-        let only_reads = self.rng.chance(20);
+        let unique = self.rng.percent(85);
+        let only_reads = self.rng.percent(20);
         let mut keys: Vec<Bytes> = Vec::new();
         let mut ops = Vec::new();
         for _ in 0..count {
@@ -509,7 +509,7 @@ impl Generator {
                         put.key = Bytes::from(format!("txn/{depth}/{}", ops.len()));
                     }
                     keys.push(put.key.clone());
-                    if self.rng.chance(60) {
+                    if self.rng.percent(60) {
                         put.lease = 0;
                     }
                     Some(Op::RequestPut(put))
@@ -535,15 +535,15 @@ impl Generator {
     fn compare(&mut self, world: &World) -> pb::Compare {
         use pb::compare::TargetUnion as Union;
         let key = self.key();
-        let target = self.rng.below(5) as i32;
-        let number = match self.rng.below(4) {
+        let target = self.rng.index(5) as i32;
+        let number = match self.rng.index(4) {
             0 => 0,
-            1 => 1 + self.rng.below(4) as i64,
+            1 => 1 + self.rng.index(4) as i64,
             2 => self.revision(world),
-            _ => (world.revision - self.rng.below(40) as i64).max(1),
+            _ => (world.revision - self.rng.index(40) as i64).max(1),
         };
         // Occasionally the union does not match the target, or is missing.
-        let union = if self.rng.chance(94) { target } else { self.rng.below(6) as i32 };
+        let union = if self.rng.percent(94) { target } else { self.rng.index(6) as i32 };
         let target_union = match union {
             0 => Some(Union::Version(number)),
             1 => Some(Union::CreateRevision(number)),
@@ -552,10 +552,10 @@ impl Generator {
             4 => Some(Union::Lease(self.lease_id())),
             _ => None,
         };
-        let range_end = if self.rng.chance(80) { Bytes::new() } else { self.range_end(&key) };
+        let range_end = if self.rng.percent(80) { Bytes::new() } else { self.range_end(&key) };
         let mut compare =
-            pb::Compare { result: self.rng.below(4) as i32, target, key, target_union, range_end };
-        match self.rng.below(60) {
+            pb::Compare { result: self.rng.index(4) as i32, target, key, target_union, range_end };
+        match self.rng.index(60) {
             0 => compare.result = self.rng.pick(&[4, -1, i32::MAX]),
             1 => compare.target = self.rng.pick(&[5, -1, i32::MIN]),
             _ => {}
@@ -566,7 +566,7 @@ impl Generator {
     /// Generates lease edge cases: TTLs above the maximum, and TTLs so short that the lease is revoked immediately.
     fn lease_edge_case(&mut self) -> Vec<Step> {
         let one = |request| Step::Calls(vec![request]);
-        match self.rng.below(4) {
+        match self.rng.index(4) {
             0 => vec![one(Request::LeaseGrant(pb::LeaseGrantRequest {
                 id: self.rng.pick(LEASES),
                 ttl: self.rng.pick(&[9_000_000_001, i64::MAX]),
@@ -596,8 +596,8 @@ impl Generator {
         let alarm = self.rng.pick(&[1, 1, 2, 0, 3, -1]);
         let order = |action| Request::Alarm(pb::AlarmRequest { action, member_id, alarm });
         let mut requests = vec![order(1), order(0)];
-        for _ in 0..self.rng.below(6) {
-            requests.push(match self.rng.below(7) {
+        for _ in 0..self.rng.index(6) {
+            requests.push(match self.rng.index(7) {
                 0 => Request::Put(self.put(world)),
                 1 => Request::DeleteRange(self.delete()),
                 2 | 3 => Request::Txn(self.txn(world, 0)),
@@ -618,7 +618,7 @@ impl Generator {
 
     /// Generates a maintenance request that has no effect on the rest of the sequence.
     fn maintenance(&mut self, world: &World) -> Request {
-        match self.rng.below(9) {
+        match self.rng.index(9) {
             0 => Request::Hash(pb::HashRequest {}),
             1 => Request::Snapshot(pb::SnapshotRequest {}),
             2 => Request::MoveLeader(pb::MoveLeaderRequest {
@@ -688,7 +688,7 @@ impl Generator {
             // A second voter would cost the cluster its quorum, so add voters only with requests that are rejected.
             add(&[url], false),
             add(&["http://nowhere"], false),
-            add(&[], self.rng.chance(50)),
+            add(&[], self.rng.percent(50)),
             promote(ADDED),
             promote(1),
             update(ADDED, &[other]),
@@ -702,8 +702,8 @@ impl Generator {
             Request::HashKv(pb::HashKvRequest { revision: 0 }),
         ];
         let mut requests = vec![add(&[url], true), list(true)];
-        for _ in 0..self.rng.below(8) {
-            let at = self.rng.below(between.len());
+        for _ in 0..self.rng.index(8) {
+            let at = self.rng.index(between.len());
             let request = between.swap_remove(at);
             // After an update, the learner may no longer have the URL that gets the new voter rejected.
             if matches!(request, Request::MemberUpdate(_)) {
@@ -721,7 +721,7 @@ impl Generator {
     fn lock_or_election(&mut self) -> Vec<Step> {
         let one = |request| Step::Calls(vec![request]);
         let lease = |number: usize| LOCK_LEASES[number];
-        let [name, below, key] = LOCK_NAMES[self.rng.below(LOCK_NAMES.len())];
+        let [name, below, key] = LOCK_NAMES[self.rng.index(LOCK_NAMES.len())];
         let bytes = |text: &'static str| Bytes::from_static(text.as_bytes());
         let lock =
             |number| Request::Lock(lock::LockRequest { name: bytes(name), lease: lease(number) });
@@ -738,9 +738,9 @@ impl Generator {
             one(Request::LeaseGrant(pb::LeaseGrantRequest { id: lease(number), ttl: TTLS[0] }))
         };
         let mut steps = vec![grant(0), grant(1)];
-        let is_election = self.rng.chance(60);
+        let is_election = self.rng.percent(60);
         let mut first = if is_election { campaign(0, "one") } else { lock(0) };
-        if self.rng.chance(10) {
+        if self.rng.percent(10) {
             // Use a lease that does not exist.
             match &mut first {
                 Request::Lock(lock) => lock.lease = 77,
@@ -754,8 +754,8 @@ impl Generator {
                 | Request::Campaign(election::CampaignRequest { lease: 77, .. })
         );
         steps.push(one(first));
-        for _ in 0..self.rng.below(4) {
-            steps.push(one(match self.rng.below(8) {
+        for _ in 0..self.rng.index(4) {
+            steps.push(one(match self.rng.index(8) {
                 0 if is_election => campaign(0, "two"),
                 0 => lock(0),
                 1 => Request::Leader(asked()),
@@ -772,7 +772,7 @@ impl Generator {
             }));
         }
         if has_begun {
-            let free = match self.rng.below(4) {
+            let free = match self.rng.index(4) {
                 0 => unlock(),
                 1 => revoke(0),
                 2 if is_election => {
@@ -784,7 +784,7 @@ impl Generator {
                 }),
             };
             let next = if is_election { campaign(1, "four") } else { lock(1) };
-            if is_election && self.rng.chance(50) {
+            if is_election && self.rng.percent(50) {
                 let then = vec![vec![campaign(0, "five")], vec![free, next]];
                 steps.push(Step::Observing { request: Request::Observe(asked()), then });
             } else {
@@ -798,7 +798,7 @@ impl Generator {
         }
         steps.push(one(Request::Leader(asked())));
         steps.extend([one(revoke(0)), one(revoke(1))]);
-        if self.rng.chance(20) {
+        if self.rng.percent(20) {
             let request = Request::HealthWatch(HealthCheckRequest { service: self.service() });
             steps.push(Step::Observing { request, then: Vec::new() });
         }
@@ -806,12 +806,12 @@ impl Generator {
     }
 
     fn watch(&mut self, world: &World) -> Vec<Step> {
-        let stream = self.rng.below(STREAMS);
+        let stream = self.rng.index(STREAMS);
         match self.rng.weighted(&[60, 25, 12, 8]) {
             0 => {
                 let key = self.key();
                 let range_end = self.range_end(&key);
-                let filters = match self.rng.below(10) {
+                let filters = match self.rng.index(10) {
                     0 => vec![0],
                     1 => vec![1],
                     2 => vec![0, 1],
@@ -821,12 +821,12 @@ impl Generator {
                 let request = pb::WatchCreateRequest {
                     key,
                     range_end,
-                    start_revision: if self.rng.chance(50) { 0 } else { self.revision(world) },
-                    progress_notify: self.rng.chance(20),
+                    start_revision: if self.rng.percent(50) { 0 } else { self.revision(world) },
+                    progress_notify: self.rng.percent(20),
                     filters,
-                    prev_kv: self.rng.chance(40),
+                    prev_kv: self.rng.percent(40),
                     watch_id: self.rng.pick(&[0, 0, 0, 0, 1, 2, 5, 9, -7, i64::MAX]),
-                    fragment: self.rng.chance(20),
+                    fragment: self.rng.percent(20),
                 };
                 vec![Step::WatchCreate { stream, request }]
             }

@@ -9,13 +9,13 @@ use ringd::proto::etcdserverpb as pb;
 use ringd::proto::schema::{ENUMS, Field, Kind, MESSAGES, METHODS, Message};
 
 use super::request::Request;
-use crate::rng::Rng;
+use seeded::Random;
 
 /// Returns a JSON body for `request`, and whether it was corrupted on purpose.
 ///
 /// Gateway responses are compared byte by byte, so this returns `None` for requests whose response is not
 /// deterministic, for example because it contains a time or has an unspecified order.
-pub fn body(request: &Request, rng: &mut Rng) -> Option<(String, bool)> {
+pub fn body(request: &Request, rng: &mut Random) -> Option<(String, bool)> {
     let request = match request.clone() {
         Request::Range(mut range) => {
             without_ties(&mut range);
@@ -49,7 +49,7 @@ pub fn body(request: &Request, rng: &mut Rng) -> Option<(String, bool)> {
             | Request::Downgrade(_)
             | Request::UserGrantRole(_)
     );
-    let is_corrupted = is_harmless && rng.chance(15);
+    let is_corrupted = is_harmless && rng.percent(15);
     if is_corrupted {
         corrupt(&mut text, rng);
     }
@@ -105,7 +105,7 @@ fn without_ties_in(txn: &mut pb::TxnRequest) {
 }
 
 /// Converts a protobuf-encoded message to a JSON object.
-fn object(message: &Message, mut wire: &[u8], rng: &mut Rng) -> String {
+fn object(message: &Message, mut wire: &[u8], rng: &mut Random) -> String {
     let mut members: Vec<(&Field, Vec<String>)> = Vec::new();
     while !wire.is_empty() {
         let tag = varint(&mut wire);
@@ -140,13 +140,13 @@ fn object(message: &Message, mut wire: &[u8], rng: &mut Rng) -> String {
             None => members.push((field, vec![text])),
         }
     }
-    if rng.chance(20) && members.len() > 1 {
-        let at = rng.below(members.len() - 1);
+    if rng.percent(20) && members.len() > 1 {
+        let at = rng.index(members.len() - 1);
         members.swap(at, at + 1);
     }
     let mut text = String::from("{");
     for (index, (field, values)) in members.iter().enumerate() {
-        let name = if rng.chance(50) { field.name } else { field.json_name };
+        let name = if rng.percent(50) { field.name } else { field.json_name };
         let comma = if index > 0 { "," } else { "" };
         let value = match field.repeated {
             true => format!("[{}]", values.join(",")),
@@ -154,20 +154,20 @@ fn object(message: &Message, mut wire: &[u8], rng: &mut Rng) -> String {
         };
         let _ = write!(text, "{comma}\"{name}\":{value}");
     }
-    if rng.chance(5) {
+    if rng.percent(5) {
         text.push_str(if members.is_empty() { "\"other\":[{}]" } else { ",\"other\":null" });
     }
     text.push('}');
     text
 }
 
-fn number(kind: Kind, value: u64, rng: &mut Rng) -> String {
+fn number(kind: Kind, value: u64, rng: &mut Random) -> String {
     match kind {
         Kind::Bool => (value != 0).to_string(),
         Kind::Enum(of) => {
             let number = value as i32;
             let name = ENUMS[of].values.iter().find(|(known, _)| *known == number);
-            match name.filter(|_| rng.chance(70)) {
+            match name.filter(|_| rng.percent(70)) {
                 Some((_, name)) => quoted(name),
                 None => number.to_string(),
             }
@@ -177,7 +177,7 @@ fn number(kind: Kind, value: u64, rng: &mut Rng) -> String {
                 Kind::Int32 | Kind::Int64 => (value as i64).to_string(),
                 _ => value.to_string(),
             };
-            if rng.chance(50) { quoted(&number) } else { number }
+            if rng.percent(50) { quoted(&number) } else { number }
         }
     }
 }
@@ -200,15 +200,15 @@ fn varint(wire: &mut &[u8]) -> u64 {
 }
 
 /// Corrupts `text` with one random edit. The result is still valid UTF-8.
-fn corrupt(text: &mut String, rng: &mut Rng) {
+fn corrupt(text: &mut String, rng: &mut Random) {
     const TOKENS: &[&str] = &[
         "{", "}", "[", "]", "\"", ":", ",", "0", "-", "1.5", "1e3", "null", "true", " ", "\\",
         "\\u00", "x", "é",
     ];
     let boundaries: Vec<usize> = text.char_indices().map(|(at, _)| at).collect();
-    let at = boundaries[rng.below(boundaries.len())];
+    let at = boundaries[rng.index(boundaries.len())];
     let next = at + text[at..].chars().next().map_or(0, char::len_utf8);
-    match rng.below(4) {
+    match rng.index(4) {
         0 => text.truncate(at),
         1 => text.replace_range(at..next, ""),
         2 => text.insert_str(at, rng.pick(TOKENS)),

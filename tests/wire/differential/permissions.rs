@@ -19,8 +19,8 @@ use super::run::{Tally, WATCH, own_member, shorten, start};
 use super::{SEQUENCE_REQUESTS, json, replay};
 use crate::block_on;
 use crate::client::Client;
-use crate::rng::Rng;
 use crate::server::{Kind, Server};
+use seeded::Random;
 
 /// Number of preceding requests that a failure report shows.
 const SHOWN_MAX: usize = 12;
@@ -51,7 +51,7 @@ pub fn sequence(seed: u64, tally: &mut Tally) -> Result<(), String> {
 }
 
 async fn run(seed: u64, tally: &mut Tally) -> Result<(), String> {
-    let mut rng = Rng::new(seed ^ 0xa074);
+    let mut rng = Random::new(seed ^ 0xa074);
     let limits = Limits::of_seed(seed);
     let mut generator = Generator::new(seed);
     let mut pair = Pair::start(limits, tally).await;
@@ -61,19 +61,19 @@ async fn run(seed: u64, tally: &mut Tally) -> Result<(), String> {
     }
     pair.without_auth(Some("root"), Vec::new()).await?;
     while pair.tally.requests < SEQUENCE_REQUESTS {
-        if rng.chance(6) {
+        if rng.percent(6) {
             let request = administration(&mut rng);
-            let user = if rng.chance(80) { Some("root") } else { user(&mut rng) };
+            let user = if rng.percent(80) { Some("root") } else { user(&mut rng) };
             pair.ask(user, request).await?;
             continue;
         }
-        if rng.chance(4) {
+        if rng.percent(4) {
             pair.log_in_random_user(&mut rng).await?;
             continue;
         }
-        if rng.below(400) == 0 {
-            let user = if rng.chance(80) { Some("root") } else { user(&mut rng) };
-            let meanwhile = (0..rng.below(5)).map(|_| match rng.below(3) {
+        if rng.index(400) == 0 {
+            let user = if rng.percent(80) { Some("root") } else { user(&mut rng) };
+            let meanwhile = (0..rng.index(5)).map(|_| match rng.index(3) {
                 0 => Request::AuthStatus(pb::AuthStatusRequest {}),
                 1 => Request::UserList(pb::AuthUserListRequest {}),
                 _ => administration(&mut rng),
@@ -93,8 +93,8 @@ async fn run(seed: u64, tally: &mut Tally) -> Result<(), String> {
     Ok(())
 }
 
-fn user(rng: &mut Rng) -> Option<&'static str> {
-    match rng.below(12) {
+fn user(rng: &mut Random) -> Option<&'static str> {
+    match rng.index(12) {
         0 => None,
         1..=2 => Some("root"),
         _ => Some(rng.pick(USERS)),
@@ -210,11 +210,11 @@ impl Pair<'_> {
         Ok(())
     }
 
-    async fn log_in_random_user(&mut self, rng: &mut Rng) -> Result<(), String> {
+    async fn log_in_random_user(&mut self, rng: &mut Random) -> Result<(), String> {
         let name = text(rng, USERS);
         let known = self.passwords.get(&name).cloned();
         let password = match known {
-            Some(password) if rng.chance(90) => password,
+            Some(password) if rng.percent(90) => password,
             _ => "wrong".to_owned(),
         };
         self.log_in(&name, &password).await

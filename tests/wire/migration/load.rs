@@ -12,8 +12,8 @@ use tokio::sync::Notify;
 use super::client_view::SECRET;
 use crate::block_on;
 use crate::client::Client;
-use crate::rng::Rng;
 use crate::server::Server;
+use seeded::Random;
 
 const WRITERS: u64 = 4;
 const LEASES: usize = 6;
@@ -47,7 +47,7 @@ fn write_with(server: &mut Server, seed: u64, writes: usize, clients: u64, kill:
         for number in 0..clients {
             let client = Client::connect(server.client).await;
             let (done, enough) = (Arc::clone(&done), Arc::clone(&enough));
-            let mut rng = Rng::new(seed * WRITERS + number);
+            let mut rng = Random::new(seed * WRITERS + number);
             writers.push(tokio::spawn(async move {
                 while kill || done.load(Ordering::Relaxed) < writes {
                     if !change(&client, &mut rng).await {
@@ -73,16 +73,16 @@ fn write_with(server: &mut Server, seed: u64, writes: usize, clients: u64, kill:
 }
 
 /// Sends one random write. Returns false if the server is down.
-async fn change(client: &Client, rng: &mut Rng) -> bool {
-    let key = |rng: &mut Rng| -> Vec<u8> { format!("key/{:02}", rng.below(40)).into() };
-    let put = |rng: &mut Rng| pb::PutRequest {
+async fn change(client: &Client, rng: &mut Random) -> bool {
+    let key = |rng: &mut Random| -> Vec<u8> { format!("key/{:02}", rng.index(40)).into() };
+    let put = |rng: &mut Random| pb::PutRequest {
         key: key(rng).into(),
-        value: vec![b'a' + rng.below(26) as u8; rng.pick(&[0, 1, 20, 300, 5_000])].into(),
-        lease: if rng.chance(25) { 1 + rng.below(LEASES) as i64 } else { 0 },
+        value: vec![b'a' + rng.index(26) as u8; rng.pick(&[0, 1, 20, 300, 5_000])].into(),
+        lease: if rng.percent(25) { 1 + rng.index(LEASES) as i64 } else { 0 },
         ..Default::default()
     };
-    let delete = |rng: &mut Rng| {
-        let range_end = if rng.chance(20) { b"key/1".to_vec() } else { Vec::new() };
+    let delete = |rng: &mut Random| {
+        let range_end = if rng.percent(20) { b"key/1".to_vec() } else { Vec::new() };
         pb::DeleteRangeRequest { key: key(rng).into(), range_end: range_end.into(), prev_kv: false }
     };
     let reply = match rng.weighted(&[60, 15, 20, 2, 3]) {
@@ -92,7 +92,7 @@ async fn change(client: &Client, rng: &mut Rng) -> bool {
             let mut first = put(rng);
             first.key = "only/first".into();
             let mut operations = vec![Op::RequestPut(first), Op::RequestPut(put(rng))];
-            if rng.chance(30) {
+            if rng.percent(30) {
                 let key = "key/9".into();
                 operations.push(Op::RequestDeleteRange(pb::DeleteRangeRequest {
                     key,
@@ -105,7 +105,7 @@ async fn change(client: &Client, rng: &mut Rng) -> bool {
             client.call("/etcdserverpb.KV/Txn", &txn).await
         }
         3 => {
-            let id = 1 + rng.below(LEASES) as i64;
+            let id = 1 + rng.index(LEASES) as i64;
             let reply = client
                 .call("/etcdserverpb.Lease/LeaseRevoke", &pb::LeaseRevokeRequest { id })
                 .await;
@@ -124,7 +124,7 @@ async fn change(client: &Client, rng: &mut Rng) -> bool {
             let revision =
                 now.message::<pb::RangeResponse>().header.map_or(0, |header| header.revision);
             let request =
-                pb::CompactionRequest { revision: revision - 30, physical: rng.chance(50) };
+                pb::CompactionRequest { revision: revision - 30, physical: rng.percent(50) };
             client.call("/etcdserverpb.KV/Compact", &request).await
         }
     };
@@ -175,7 +175,7 @@ pub fn assert_accepts_writes(server: &mut Server, seed: u64) {
         let status = client.call("/etcdserverpb.Auth/AuthStatus", &pb::AuthStatusRequest {}).await;
         let status: pb::AuthStatusResponse = status.message();
         if !status.enabled {
-            let mut rng = Rng::new(seed);
+            let mut rng = Random::new(seed);
             for _ in 0..20 {
                 assert!(change(&client, &mut rng).await);
             }

@@ -3,14 +3,14 @@
 use wal::Options;
 
 use crate::{
-    disk::{Loss, Rng},
+    disk::{Loss, Random},
     driver::Driver,
 };
 
 pub const OPTIONS: Options = Options { segment_bytes: 24 << 10, batch_bytes: 6 << 10 };
 
 /// Takes one random step: append an entry or state, overwrite the log's end, release records, or complete disk I/O.
-pub fn step(driver: &mut Driver, rng: &mut Rng) {
+pub fn step(driver: &mut Driver, rng: &mut Random) {
     match rng.below(16) {
         0..6 => {
             driver.append(rng.below(700) as usize);
@@ -52,8 +52,8 @@ pub fn step(driver: &mut Driver, rng: &mut Rng) {
 }
 
 /// Runs random steps until the writer has handed out `ops` operations.
-fn run_until(ops: u64, seed: u64) -> (Driver, Rng) {
-    let mut rng = Rng(seed);
+fn run_until(ops: u64, seed: u64) -> (Driver, Random) {
+    let mut rng = Random::new(seed);
     let mut driver = Driver::new(OPTIONS);
     while driver.ops < ops {
         step(&mut driver, &mut rng);
@@ -62,7 +62,7 @@ fn run_until(ops: u64, seed: u64) -> (Driver, Rng) {
 }
 
 /// Continues after a crash: runs through two more crashes, then settles and checks that nothing is lost.
-pub fn continue_after_crash(driver: &mut Driver, rng: &mut Rng) {
+pub fn continue_after_crash(driver: &mut Driver, rng: &mut Random) {
     for _ in 0..2 {
         for _ in 0..rng.below(40) {
             step(driver, rng);
@@ -100,7 +100,7 @@ pub fn crash_at_any_operation_loses_no_acknowledged_record() {
 #[test]
 pub fn repeated_random_crashes_lose_no_acknowledged_record() {
     for seed in 0..60 {
-        let mut rng = Rng(seed);
+        let mut rng = Random::new(seed);
         let mut driver = Driver::new(OPTIONS);
         for _ in 0..12 {
             for _ in 0..rng.below(200) {
@@ -150,7 +150,7 @@ fn batch_survives_a_crash_only_if_all_its_sectors_were_written() {
                 if write == 0xA5 || driver.acknowledged > before {
                     assert_eq!(driver.acknowledged, before);
                 }
-                driver.crash(Loss::Exactly(write), &mut Rng(subset));
+                driver.crash(Loss::Exactly(write), &mut Random::new(subset));
                 // The writer zeroes the first torn batch before it writes the second.
                 driver.settle();
             }
@@ -172,13 +172,13 @@ fn crash_while_zeroing_a_torn_batch_is_recoverable() {
         let acknowledged = driver.acknowledged;
         driver.append(5000);
         driver.start_ops();
-        driver.crash(Loss::Exactly(0xB6D3), &mut Rng(subset));
+        driver.crash(Loss::Exactly(0xB6D3), &mut Random::new(subset));
         assert_eq!(driver.acknowledged, acknowledged);
 
         driver.append(10);
         driver.start_ops();
         assert!(driver.is_writing());
-        driver.crash(Loss::Exactly(subset), &mut Rng(subset));
+        driver.crash(Loss::Exactly(subset), &mut Random::new(subset));
         assert_eq!(driver.acknowledged, acknowledged);
         driver.append(20);
         driver.settle();

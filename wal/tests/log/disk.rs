@@ -1,33 +1,12 @@
 //! The log's segments on the simulated disk.
 
+pub use seeded::Random;
 use std::io;
 
 use simdisk::{FileId, Token};
 use wal::{Op, OpId, SegmentId, SegmentSource};
 
 pub use simdisk::{Loss, Outcome, SECTOR};
-
-/// SplitMix64: small, and the same everywhere.
-#[derive(Clone)]
-pub struct Rng(pub u64);
-
-impl Rng {
-    pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        z ^ (z >> 31)
-    }
-
-    pub fn below(&mut self, n: u64) -> u64 {
-        self.next() % n
-    }
-
-    pub fn one_in(&mut self, n: u64) -> bool {
-        self.below(n) == 0
-    }
-}
 
 #[derive(Clone)]
 pub struct Disk {
@@ -75,12 +54,12 @@ impl Disk {
 
     /// Completes the `nth` operation in flight.
     pub fn complete(&mut self, nth: usize) -> (OpId, Outcome) {
-        let mut rng = Rng(self.inner.events());
+        let mut rng = Random::new(self.inner.events());
         let (token, _, outcome) = self.inner.complete(nth, &mut |n| rng.below(n));
         (OpId(token.0), outcome)
     }
 
-    pub fn crash(&mut self, loss: Loss, rng: &mut Rng) {
+    pub fn crash(&mut self, loss: Loss, rng: &mut Random) {
         self.inner.crash(loss, &mut |n| rng.below(n));
     }
 

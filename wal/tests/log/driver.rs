@@ -2,7 +2,7 @@
 
 use wal::{BatchSeq, Op, OpId, Options, RecoverError, Recovered, Writer, recover};
 
-use crate::disk::{Disk, Loss, Outcome, Rng};
+use crate::disk::{Disk, Loss, Outcome, Random};
 
 pub const ENTRY: u8 = 1;
 /// The record kind that is repeated in each segment's preamble, with index 0.
@@ -157,13 +157,13 @@ impl Driver {
     }
 
     /// Simulates a power loss, then recovers and checks the log.
-    pub fn crash(&mut self, loss: Loss, rng: &mut Rng) {
+    pub fn crash(&mut self, loss: Loss, rng: &mut Random) {
         self.disk.crash(loss, rng);
         self.reopen();
     }
 
     /// Simulates a process restart without power loss, then recovers and checks the log.
-    pub fn restart(&mut self, rng: &mut Rng) {
+    pub fn restart(&mut self, rng: &mut Random) {
         self.disk.inner.restart(&mut |n| rng.below(n));
         self.reopen();
     }

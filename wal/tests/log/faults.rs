@@ -4,7 +4,7 @@ use simdisk::Fault;
 
 use crate::{
     crash::{OPTIONS, continue_after_crash, step},
-    disk::{Loss, Rng},
+    disk::{Loss, Random},
     driver::Driver,
 };
 
@@ -21,7 +21,7 @@ pub fn io_error_at_any_operation_loses_no_acknowledged_record() {
     for at in 1..=OPS {
         for (for_ever, loses_power) in [(false, false), (false, true), (true, false), (true, true)]
         {
-            let mut rng = Rng(at);
+            let mut rng = Random::new(at);
             let mut driver = Driver::new(OPTIONS);
             driver.disk.inner.fail(Some(Fault { at, for_ever }));
             for _process in 0..3 {
@@ -54,7 +54,7 @@ pub fn full_disk_at_any_operation_only_delays_writes() {
     for at in 1..=OPS {
         for (for_ever, loses_power) in [(false, false), (false, true), (true, false), (true, true)]
         {
-            let mut rng = Rng(at);
+            let mut rng = Random::new(at);
             let mut driver = Driver::new(OPTIONS);
             driver.disk.inner.fill(Some(Fault { at, for_ever }));
             for _ in 0..STEPS {

@@ -5,7 +5,7 @@ use std::{cell::RefCell, collections::BTreeMap, ops::Range};
 use wal::{BatchSeq, Options, Position, RecoverError, SegmentId, Step, read_batch};
 
 use crate::{
-    disk::{Disk, Rng, SECTOR},
+    disk::{Disk, Random, SECTOR},
     driver::{Driver, Record, read},
 };
 
@@ -184,7 +184,7 @@ fn corruption_never_makes_recovery_panic_or_invent_a_record() {
 fn damage(sound: Disk) {
     let (first, segments) = (sound.segments()[0].0.0, sound.segments().len());
     let whole = outcome(&mut sound.clone()).expect("sound");
-    let rng = RefCell::new(Rng(3));
+    let rng = RefCell::new(Random::new(3));
     let below = |n: usize| rng.borrow_mut().below(n as u64) as usize;
     let (mut stopped, mut opened) = (0, 0);
     for _ in 0..3000 {

@@ -5,7 +5,7 @@ use std::io;
 use wal::{Decision, Options, RECOVERY_CASES, RecoverError, SegmentId, SegmentSource, recover};
 
 use crate::{
-    disk::{Disk, Loss, Rng, SECTOR},
+    disk::{Disk, Loss, Random, SECTOR},
     driver::{Driver, ENTRY, read},
 };
 
@@ -48,7 +48,7 @@ fn torn(sectors: u64) -> Disk {
     driver.settle();
     driver.append(4300);
     driver.start_ops();
-    driver.disk.crash(Loss::Exactly(sectors), &mut Rng(0));
+    driver.disk.crash(Loss::Exactly(sectors), &mut Random::new(0));
     driver.disk
 }
 
@@ -253,7 +253,7 @@ pub fn stale_sectors_in_recycled_files_count_as_unwritten() {
         let before = driver.acknowledged;
         driver.append(10);
         driver.start_ops();
-        driver.disk.crash(Loss::Exactly(sectors), &mut Rng(0));
+        driver.disk.crash(Loss::Exactly(sectors), &mut Random::new(0));
         let (recovered, _) = read(&mut driver.disk).expect("torn");
         assert_eq!(recovered.last, before);
         assert_eq!(recovered.torn.map(|torn| torn.bytes), Some(BLOCK as u64), "{sectors:b}");
@@ -307,7 +307,7 @@ fn record_containing_a_log_image_is_not_parsed_as_batches() {
         driver.writer.append(ENTRY, 2, &[&data]);
         driver.start_ops();
         let mut torn = driver.disk.clone();
-        torn.crash(Loss::Exactly(!1), &mut Rng(0));
+        torn.crash(Loss::Exactly(!1), &mut Random::new(0));
         driver.settle();
 
         let (recovered, records) = read(&mut driver.disk).expect("sound");

@@ -1,7 +1,7 @@
 //! Generates random client requests and faults.
 
 use super::contender::Request;
-use super::world::{Call, ELECTION, KEYS, MEMBERS, Session, World};
+use super::world::{Call, ELECTION, KEYS, MEMBERS, Session, World, one_of};
 use crate::proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
     MoveLeaderRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
@@ -59,8 +59,8 @@ impl World {
     }
 
     pub fn ask(&mut self) {
-        let key = self.random.one_of(&KEYS).unwrap_or_default();
-        let (from, to) = self.random.one_of(&RANGES).unwrap_or_default();
+        let key = one_of(&mut self.random, &KEYS).unwrap_or_default();
+        let (from, to) = one_of(&mut self.random, &RANGES).unwrap_or_default();
         let value = self.value();
         let put = PutRequest { key: key.into(), value, ..PutRequest::default() };
         match self.random.below(40) {

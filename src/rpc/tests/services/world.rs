@@ -1,5 +1,6 @@
 //! One run of the randomized test: the members, their clients, and the expected state.
 
+use seeded::Random;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -49,21 +50,9 @@ pub struct Session {
     pub calls: BTreeMap<u32, (u64, Call)>,
 }
 
-pub struct Random(u64);
-
-impl Random {
-    pub fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-        (self.0 >> 33) % bound
-    }
-
-    pub fn one_in(&mut self, chances: u64) -> bool {
-        self.below(chances) == 0
-    }
-
-    pub fn one_of<T: Copy>(&mut self, all: &[T]) -> Option<T> {
-        all.get(self.below(all.len().max(1) as u64) as usize).copied()
-    }
+/// One of `choices`, or `None` if there is none.
+pub fn one_of<T: Copy>(random: &mut Random, choices: &[T]) -> Option<T> {
+    choices.get(random.index(choices.len().max(1))).copied()
 }
 
 pub struct World {
@@ -87,7 +76,7 @@ impl World {
     pub fn new(seed: u64) -> World {
         let mut world = World {
             net: Net::new(MEMBERS),
-            random: Random(seed),
+            random: Random::new(seed),
             history: History::default(),
             sessions: BTreeMap::new(),
             last_session: 0,
@@ -228,7 +217,7 @@ impl World {
         let runs = |session: &Session| self.net.machines[session.client.at].runs(self.net.now_ms);
         let usable = self.sessions.iter().filter(|(_, session)| runs(session));
         let ids: Vec<u64> = usable.map(|(id, _)| *id).collect();
-        self.random.one_of(&ids)
+        one_of(&mut self.random, &ids)
     }
 
     /// Makes a call on a random session, if any member is running.

@@ -1,20 +1,8 @@
 use super::*;
+use seeded::Random;
 
 const A: FileId = FileId(1);
 const B: FileId = FileId(2);
-
-/// SplitMix64.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, n: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        (z ^ (z >> 31)) % n
-    }
-}
 
 struct Fixture {
     disk: Disk,
@@ -26,7 +14,7 @@ impl Fixture {
     fn new() -> Fixture {
         let mut disk = Disk::default();
         disk.insert(A, vec![0; 4 * SECTOR]);
-        Fixture { disk, random: Random(1), tokens: 0 }
+        Fixture { disk, random: Random::new(1), tokens: 0 }
     }
 
     fn start(&mut self, op: Op) {
@@ -82,7 +70,7 @@ fn crashes_produce_every_sector_subset_and_write_order() {
     let mut seen = std::collections::BTreeSet::new();
     for seed in 0..200 {
         let mut fixture = Fixture::new();
-        fixture.random = Random(seed);
+        fixture.random = Random::new(seed);
         fixture.run(write(0, &[1, 1], false));
         fixture.run(write(0, &[2, 2], false));
         fixture.start(write(2, &[3], true));
@@ -158,7 +146,7 @@ fn data_lost_by_a_failed_sync_stays_readable_until_restart() {
     let mut lost = 0;
     for seed in 0..50 {
         let mut fixture = Fixture::new();
-        fixture.random = Random(seed);
+        fixture.random = Random::new(seed);
         fixture.run(write(0, &[1], false));
         fixture.disk.fail(Some(Fault { at: 2, for_ever: false }));
         assert_eq!(fixture.run(Op::Sync { file: A }), Outcome::Failed);
