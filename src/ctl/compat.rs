@@ -16,6 +16,10 @@ pub(super) mod table {
 
 pub(super) mod args {
     #[doc(hidden)]
+    #[deprecated(note = "use `proto::prefix_end`")]
+    pub use crate::proto::prefix_end;
+
+    #[doc(hidden)]
     #[deprecated(note = "use `Invocation`")]
     pub use crate::ctl::args::Invocation as Asked;
 }

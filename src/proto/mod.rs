@@ -9,8 +9,10 @@
 //!
 //! This module knows nothing about gRPC, validation, or the meaning of requests.
 
+mod range;
 mod txn;
 
+pub use range::prefix_end;
 pub use txn::{Malformed, TXN_DEPTH_MAX, decode_txn};
 
 /// Messages of the KV, Watch, Lease, Cluster, Maintenance and Auth services, and the payload of log entries

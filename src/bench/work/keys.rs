@@ -6,6 +6,7 @@ use super::super::random::Random;
 use super::super::wire;
 use super::{Request, RequestContext, Via};
 use crate::client::{Method, Want};
+use crate::proto::prefix_end;
 
 /// Bytes by which the value pool exceeds one value. Values are slices of the pool at random offsets, so they are
 /// incompressible but cost only a copy.
@@ -59,20 +60,8 @@ impl KeySpace {
 
     /// The range end that covers all keys with the prefix.
     pub fn end(&self) -> Vec<u8> {
-        prefix_end(&self.prefix)
+        prefix_end(&self.prefix).into()
     }
-}
-
-/// `0`, which is all keys, for a prefix that nothing follows.
-pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
-    let mut end = prefix.to_vec();
-    while let Some(last) = end.pop() {
-        if last < 0xff {
-            end.push(last + 1);
-            return end;
-        }
-    }
-    vec![0]
 }
 
 /// Appends `number` in decimal, padded with leading zeros to `digits`.
@@ -182,14 +171,6 @@ mod tests {
         assert_eq!(shown(0, 3), "k000");
         assert_eq!(shown(42, 5), "k00042");
         assert_eq!(shown(u64::MAX, 20), "k18446744073709551615");
-    }
-
-    #[test]
-    fn the_end_of_a_prefix_is_behind_all_that_begin_with_it() {
-        assert_eq!(prefix_end(b"bench/"), b"bench0");
-        assert_eq!(prefix_end(b"a\xff\xff"), b"b");
-        assert_eq!(prefix_end(b"\xff"), [0]);
-        assert_eq!(prefix_end(b""), [0]);
     }
 
     #[test]

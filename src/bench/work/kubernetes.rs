@@ -13,10 +13,11 @@ use super::super::options::Options;
 use super::super::random::Random;
 use super::super::stats::Stats;
 use super::super::wire::{self, Fields, Malformed, Value};
-use super::keys::{Prefill, Values, decimal, prefix_end, put};
+use super::keys::{Prefill, Values, decimal, put};
 use super::watch::{create_request, read_response, stamp};
 use super::{DELIVERY, LongStream, Reaction, Request, RequestContext, SlotId, Via, Workload};
 use crate::client::{Method, Want};
+use crate::proto::prefix_end;
 
 /// Request mix in percent. Node lease renewals make up most writes of an idle cluster. Most pod changes are updates, as
 /// in etcd's robustness tests.

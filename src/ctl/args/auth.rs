@@ -6,9 +6,10 @@ use bytes::Bytes;
 use clap::{ArgAction, Args, Subcommand};
 
 use super::global::boolean;
-use super::kv::{bytes, prefix_end};
+use super::kv::bytes;
 use crate::ctl::failure::Failure;
 use crate::proto::authpb::permission::Type;
+use crate::proto::prefix_end;
 
 #[derive(Clone, Copy, Debug, Subcommand)]
 pub enum Auth {

@@ -10,6 +10,7 @@ use crate::ctl::failure::Failure;
 use crate::ctl::number;
 use crate::ctl::quote::quote;
 use crate::proto::etcdserverpb as pb;
+use crate::proto::prefix_end;
 use pb::range_request::{SortOrder, SortTarget};
 
 const ONE_OF_PREFIX_AND_FROM_KEY: &str =
@@ -375,16 +376,4 @@ pub fn prefix_range(prefix: &[u8]) -> (Bytes, Bytes) {
         [] => (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")),
         _ => (Bytes::copy_from_slice(prefix), prefix_end(prefix)),
     }
-}
-
-/// The first key after all those that begin with `prefix`; a zero if there is none.
-pub fn prefix_end(prefix: &[u8]) -> Bytes {
-    let mut end = prefix.to_vec();
-    while let Some(last) = end.pop() {
-        if last < 0xff {
-            end.push(last + 1);
-            return end.into();
-        }
-    }
-    Bytes::from_static(b"\0")
 }

@@ -21,9 +21,7 @@ pub use cluster::{
     MemberUpdate, Snapshot, TimeToLive, lease_id, member_id, target_version,
 };
 pub use global::{Global, Password, boolean};
-pub use kv::{
-    Compaction, Del, Get, Put, Txn, Watch, bytes, is_serializable, prefix_end, prefix_range,
-};
+pub use kv::{Compaction, Del, Get, Put, Txn, Watch, bytes, is_serializable, prefix_range};
 pub use tools::{Check, Elect, Load, Lock, MakeMirror};
 
 pub use super::compat::args::*;

@@ -110,8 +110,8 @@ fn get_builds_key_ranges_and_rejects_bad_options() {
     assert_eq!(range("get a b"), (b"a".to_vec(), b"b".to_vec()));
     assert_eq!(range("get a --prefix"), (b"a".to_vec(), b"b".to_vec()));
     assert_eq!(range("get a --from-key"), (b"a".to_vec(), vec![0]));
-    assert_eq!(prefix_end(b"a\xff\xff"), &b"b"[..]);
-    assert_eq!(prefix_end(b"\xff"), &b"\0"[..]);
+    assert_eq!(prefix_range(b"a\xff\xff").1, &b"b"[..]);
+    assert_eq!(prefix_range(b"\xff").1, &b"\0"[..]);
     let code = |line: &str| get(line).request().unwrap_err().code;
     assert_eq!(code("get"), EXIT_ARGUMENTS);
     assert_eq!(code("get a --prefix --from-key"), EXIT_ARGUMENTS);

@@ -13,6 +13,8 @@ use rustc_hash::FxHasher;
 use slab::Slab;
 use smallvec::SmallVec;
 
+use crate::proto::prefix_end;
+
 /// A key without spare capacity.
 type Key = Box<[u8]>;
 
@@ -49,11 +51,7 @@ impl KeyRange {
     fn kind(&self) -> Kind {
         match self {
             KeyRange::Single(_) => Kind::Single,
-            KeyRange::Between(start, end)
-                if prefix_end(start).is_some_and(|own| own[..] == end[..]) =>
-            {
-                Kind::Prefix
-            }
+            KeyRange::Between(start, end) if prefix_end(start) == end[..] => Kind::Prefix,
             KeyRange::Between(..) | KeyRange::From(_) => Kind::Other,
         }
     }
@@ -71,14 +69,6 @@ enum Kind {
     Single,
     Prefix,
     Other,
-}
-
-/// The first key behind all keys that begin with `prefix`; none if that prefix is all 0xff.
-fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
-    let last = prefix.iter().rposition(|byte| *byte != 0xff)?;
-    let mut end = prefix[..=last].to_vec();
-    end[last] += 1;
-    Some(end)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -292,13 +282,5 @@ mod tests {
                 .collect();
             assert_eq!(members, expected, "round {round}, key {key:?}");
         }
-    }
-
-    #[test]
-    fn the_end_of_a_prefix_skips_bytes_that_cannot_grow() {
-        assert_eq!(prefix_end(b"ab"), Some(b"ac".to_vec()));
-        assert_eq!(prefix_end(b"a\xff"), Some(b"b".to_vec()));
-        assert_eq!(prefix_end(b"\xff\xff"), None);
-        assert_eq!(prefix_end(b""), None);
     }
 }
