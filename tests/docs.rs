@@ -50,13 +50,13 @@ const REFERENCES: &[&str] = &["docs/CONFIGURATION.md", "docs/FORMAT.md"];
 /// Pages in which each guarantee must name the tests that check it.
 const GUARANTEES: &[&str] = &["docs/GUARANTEES.md", "docs/GUARANTEES-API.md"];
 
-/// README.md and all pages in `docs`.
+/// README.md, CONTRIBUTING.md and all pages in `docs`.
 fn documents() -> Vec<String> {
     let pages = fs::read_dir(root().join("docs")).expect("the folder of the pages");
     let names = pages.map(|entry| entry.expect("an entry").file_name());
     let names = names.map(|name| name.to_str().expect("a name of text").to_owned());
     let pages = names.filter(|name| name.ends_with(".md")).map(|name| format!("docs/{name}"));
-    std::iter::once("README.md".to_owned()).chain(pages).collect()
+    ["README.md", "CONTRIBUTING.md"].map(str::to_owned).into_iter().chain(pages).collect()
 }
 
 fn root() -> PathBuf {
