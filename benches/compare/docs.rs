@@ -1,4 +1,4 @@
-//! `--docs`: runs the benchmarks that the documentation shows, and rewrites its tables.
+//! `--docs`: runs the comparisons that the documentation shows, and rewrites their tables.
 //!
 //! The results go between two markers in `docs/BENCHMARKS.md`, and a selection goes into README.md. `--docs NAME`
 //! measures one section again and keeps the others. With `--quick` both pages stay unchanged, and the tables are
@@ -34,6 +34,10 @@ const fn headline(shape: &'static str, label: &'static str) -> Row {
     Row { is_in_readme: true, ..row(shape, label) }
 }
 
+const fn at_rate(shape: &'static str, label: &'static str) -> Row {
+    Row { is_throughput: false, ..row(shape, label) }
+}
+
 struct Set {
     members: u8,
     tls: bool,
@@ -54,10 +58,6 @@ const SETS: &[Set] = &[
             headline("kubernetes", "load of Kubernetes API servers, 10 x 20"),
             headline("list-100k", "lists of 100,000 keys of 1 KiB"),
             row("count-1m", "counts of 1,000,000 keys"),
-            Row {
-                is_throughput: false,
-                ..row("watch-1000", "events for 1,000 watchers, 1,000 writes/s")
-            },
         ],
     },
     Set {
@@ -74,6 +74,18 @@ const SETS: &[Set] = &[
         rows: &[headline("put-10x20", "writes of 256 B to three members, 10 x 20")],
     },
 ];
+
+const RATES: &[Set] = &[Set {
+    members: 1,
+    tls: false,
+    rows: &[
+        at_rate("put-rate-1000", "1,000 writes/s of 256 B"),
+        at_rate("put-rate-10000", "10,000 writes/s of 256 B"),
+        at_rate("get-rate-10000", "10,000 linearizable reads/s of 256 B"),
+        at_rate("kubernetes-rate-2000", "2,000 requests/s of Kubernetes API servers"),
+        at_rate("watch-1000", "events for 1,000 watchers, 1,000 writes/s"),
+    ],
+}];
 
 const RUNTIMES: &[Set] = &[Set {
     members: 1,
@@ -105,79 +117,17 @@ const THREADS: &[Set] = &[
     },
 ];
 
-/// The sections that this program measures itself, with their names and titles.
-const COMPARED: [(&str, &str, &[Set]); 3] = [
-    ("requests", "Requests", SETS),
+/// The sections, with their names and titles.
+const COMPARED: [(&str, &str, &[Set]); 4] = [
+    ("requests", "Requests at full speed", SETS),
+    ("rates", "Memory and latency at equal request rates", RATES),
     ("runtimes", "io_uring beside epoll", RUNTIMES),
     ("threads", "Two threads beside one", THREADS),
 ];
 
-/// A section of the results that another command measures.
-struct Part {
-    name: &'static str,
-    title: &'static str,
-    command: &'static str,
-    /// The section shows the command's output from the first line that contains this text.
-    start: &'static str,
-}
-
-const fn part(
-    name: &'static str,
-    title: &'static str,
-    command: &'static str,
-    start: &'static str,
-) -> Part {
-    Part { name, title, command, start }
-}
-
-const PARTS: &[Part] = &[
-    part("store", "The store beside LMDB and redb", "cargo bench --bench store", "medians, "),
-    part("log", "The log, compared with bare disk writes", "cargo bench --bench wal", "| "),
-    part("space", "Disk space and memory", "cargo bench --bench footprint", "space: "),
-    part("sizes", "Disk space by the size of values", "cargo bench --bench server -- sizes", "| "),
-    part("start", "Time to start", "cargo bench --bench server -- open-time", "open-time: "),
-    part("idle", "An idle server", "cargo bench --bench server -- idle", "idle: "),
-    part(
-        "steady",
-        "Writes during compaction and defragmentation",
-        "cargo bench --bench server -- steady",
-        "steady: ",
-    ),
-    part(
-        "stalls",
-        "Delay by large requests",
-        "cargo bench --bench server -- stalls",
-        "| request |",
-    ),
-    part(
-        "cold",
-        "Data larger than memory",
-        "cargo bench --bench server -- cold",
-        "values of 3 KiB",
-    ),
-    part(
-        "large",
-        "A cold start with 14 GB",
-        "RINGD_COLD_KEYS=4300000 RINGD_COLD_MEMORY_MIB=20480 cargo bench --bench server -- cold",
-        "values of 3 KiB",
-    ),
-    part(
-        "failover",
-        "Failures of the leader",
-        "ETCD_RINGD_THREADS=1 RINGD_CLUSTER_KILLS=100 cargo test --release --test crash killing -- --nocapture",
-        "leaders killed",
-    ),
-    part(
-        "join",
-        "A new member that receives 1 GiB",
-        "ETCD_RINGD_THREADS=1 RINGD_JOIN_MIB=1024 cargo test --release --test crash large_state -- --nocapture",
-        "a state of ",
-    ),
-];
-
 /// Names of the sections, for the command line.
 pub fn names() -> impl Iterator<Item = &'static str> {
-    COMPARED.iter().map(|(name, ..)| *name).chain(PARTS.iter().map(|part| part.name))
+    COMPARED.iter().map(|(name, ..)| *name)
 }
 
 /// Measures the named sections, or all sections if `wanted` is empty.
@@ -196,9 +146,6 @@ pub fn update(options: &Options, wanted: &[String]) -> Result<(), String> {
         if !options.quick {
             replace(README, |_| short.clone())?;
         }
-    }
-    for part in PARTS.iter().filter(|part| is_wanted(part.name) && !options.quick) {
-        sections.push((part.title, measure(part)?));
     }
     fs::create_dir_all(&options.out).map_err(|error| error.to_string())?;
     let file = options.out.join("results.md");
@@ -232,7 +179,7 @@ fn compare(options: &Options, name: &str, sets: &[Set]) -> Result<(String, Strin
         "| requests per second | {first} | {second} | factor (lowest to highest) |\n|---|---|---|---|\n"
     );
     let mut costs = format!(
-        "| {first} / {second} | median latency | 99th percentile | CPU per request | peak memory |\n|---|---|---|---|---|\n"
+        "| {first} / {second} | median latency | 99th percentile | CPU per request | peak heap |\n|---|---|---|---|---|\n"
     );
     let mut short = throughput.clone();
     for set in sets {
@@ -255,10 +202,11 @@ fn compare(options: &Options, name: &str, sets: &[Set]) -> Result<(String, Strin
             costs.push_str(&cost_row(row.label, comparison));
         }
     }
+    let has_throughput = sets.iter().flat_map(|set| set.rows).any(|row| row.is_throughput);
+    let throughput = if has_throughput { throughput + "\n" } else { String::new() };
     let etcd = output(&options.etcd.to_string_lossy(), &["--version"]).unwrap_or_default();
     let text = format!(
-        "{}{}. Each value is the median of {} runs;\nboth servers and the load generator share the machine.\n\n\
-         {throughput}\n{costs}",
+        "{}{}. Medians of {} runs.\n\n{throughput}{costs}",
         origin(&format!("cargo bench --bench compare -- --pairs {} --docs {name}", options.pairs)),
         etcd.lines()
             .next()
@@ -320,55 +268,9 @@ fn cost_row(label: &str, comparison: &Comparison<'_>) -> String {
     out
 }
 
-/// Runs a section's command and formats the relevant part of its output as Markdown.
-fn measure(part: &Part) -> Result<String, String> {
-    let Part { title, command, start, .. } = part;
-    eprintln!("{title}: {command}");
-    let text = output("sh", &["-c", command])?;
-    let lines = text.lines().skip_while(|line| !line.contains(start));
-    // The test harness may print the test's name before the output, and its result after it.
-    let lines = lines.map(|line| line.split_once(" ... ").map_or(line, |(_, printed)| printed));
-    let lines = lines.take_while(|line| *line != "ok" && !line.starts_with("The report is "));
-    let lines: Vec<_> = lines.map(str::to_owned).collect();
-    if lines.is_empty() {
-        return Err(format!("{command} prints no line with \"{start}\""));
-    }
-    let is_table = lines.iter().any(|line| line.starts_with("|--"));
-    let (open, close) = if is_table { ("", "") } else { ("```text\n", "\n```") };
-    let text = if is_table { with_whole_tables(lines) } else { lines }.join("\n");
-    Ok(format!("{}:\n\n{open}{}{close}\n", origin(command), text.trim()))
-}
-
-/// Moves remarks between table rows to a list at the end, because Markdown would treat them as rows.
-fn with_whole_tables(lines: Vec<String>) -> Vec<String> {
-    let (mut kept, mut remarks) = (Vec::<String>::new(), vec![String::new()]);
-    for line in lines {
-        let is_in_table = kept.last().is_some_and(|last| last.starts_with('|'));
-        if is_in_table && !line.is_empty() && !line.starts_with('|') {
-            remarks.push(format!("- {line}"));
-            continue;
-        }
-        if !is_in_table && line.starts_with('|') && kept.last().is_some_and(|last| !last.is_empty())
-        {
-            kept.push(String::new());
-        }
-        kept.push(line);
-    }
-    [kept, remarks].concat()
-}
-
 fn output(program: &str, args: &[&str]) -> Result<String, String> {
     let failed = |why: String| format!("{program} {}: {why}", args.join(" "));
-    let mut command = Command::new(program);
-    // Cargo set these variables for this program. Build scripts depend on them, so a nested cargo would rebuild
-    // everything.
-    for (name, _) in std::env::vars_os() {
-        let is_ours = |start: &&str| name.to_string_lossy().starts_with(start);
-        if ["CARGO_PKG_", "CARGO_MANIFEST_", "OUT_DIR"].iter().any(is_ours) {
-            command.env_remove(name);
-        }
-    }
-    let output = command
+    let output = Command::new(program)
         .args(args)
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .output()

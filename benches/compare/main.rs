@@ -8,7 +8,7 @@
 //! `--members 3` runs each server as a local three-member cluster, which has separate targets. `--runtimes` compares
 //! ringd on io_uring with ringd on epoll, and `--threads` compares two threads with one.
 //!
-//! `--docs` rewrites the tables in the documentation. `--docs log start` measures only those two sections.
+//! `--docs` rewrites the tables in the documentation. `--docs rates threads` measures only those two sections.
 //!
 //! A missed target is reported, but does not fail the run.
 

@@ -62,7 +62,8 @@ pub struct Shape {
 }
 
 /// Argument substitutions for `--quick`: shorter durations and fewer keys.
-pub const QUICK: [(&str, &str); 7] = [
+pub const QUICK: [(&str, &str); 8] = [
+    ("20s", "500ms"),
     ("-D6", "-D1"),
     ("6s", "500ms"),
     ("4s", "500ms"),
@@ -151,6 +152,34 @@ pub fn all(tls: bool) -> Vec<Shape> {
             "put -c 1 -s 1 -n 1",
             "kubernetes --nodes 1000 --keys 10000 --value-size 1024 -c 10 -s 20 -w 1s -d 6s",
             vec![AtLeastTimes(Throughput, 6.0), AtMostTimes(P99, 0.25)],
+        ),
+        shape(
+            "put-rate-1000",
+            "1,000 puts/s of 256 B",
+            "put -c 1 -s 1 -n 1",
+            "put -c 10 -s 20 --rate 1000 -d 20s",
+            vec![],
+        ),
+        shape(
+            "put-rate-10000",
+            "10,000 puts/s of 256 B",
+            "put -c 1 -s 1 -n 1",
+            "put -c 10 -s 20 --rate 10000 -d 20s",
+            vec![],
+        ),
+        shape(
+            "get-rate-10000",
+            "10,000 linearizable gets/s of 256 B out of 10,000 keys",
+            "put --prefill 10000 -n 1",
+            "range --keys 10000 -c 10 -s 20 --rate 10000 -d 6s",
+            vec![],
+        ),
+        shape(
+            "kubernetes-rate-2000",
+            "the mix of API servers at 2,000 requests/s",
+            "put -c 1 -s 1 -n 1",
+            "kubernetes --nodes 1000 --keys 10000 --value-size 1024 -c 10 -s 20 --rate 2000 -w 1s -d 20s",
+            vec![],
         ),
         Shape {
             of: Some("delivery"),
