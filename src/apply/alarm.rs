@@ -74,8 +74,10 @@ impl Alarms {
         }
         let member = AlarmMember { member_id, alarm };
         if !self.raised.contains(&member) {
+            // The key identifies the alarm completely, so the value is empty.
             store.put(META, &record_key(member_id, alarm), b"", false)?;
             self.raised.push(member);
+            // Use the order of the record keys, so that the list is the same after a restart.
             self.raised.sort_by_key(|raised| (raised.member_id, raised.alarm));
         }
         Ok(AlarmResponse { header: None, alarms: vec![member] })

@@ -13,7 +13,7 @@ use crate::mvcc::MvccError;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::store::Store;
 
-/// When checking a lease's keys, this many permitted keys are stepped over before seeking past the permitted range.
+/// The check of a lease's keys steps over this many keys of a permitted range, and then seeks to the end of the range.
 /// Lower in tests, which have few keys.
 const PASSED_MAX: u32 = if cfg!(test) { 1 } else { 8 };
 
@@ -57,6 +57,7 @@ impl Applier {
                     self.lease_keys_checked.update(|count| count + 1);
                     if key < until {
                         passed += 1;
+                        // A lease may have very many keys. A seek skips them, but costs more than a few steps.
                         if passed == PASSED_MAX {
                             keys.go_to(until);
                         }
@@ -64,6 +65,7 @@ impl Applier {
                     }
                     match self.auth.permitted_until(who, right, key)? {
                         Some(end) => (until, passed) = (end, 0),
+                        // The permitted range has no end, so it includes all remaining keys.
                         None => return Ok(()),
                     }
                 }
@@ -79,6 +81,7 @@ impl Applier {
         field: u32,
         request: &[u8],
     ) -> Result<(), ApplyError> {
+        // Go through the entry format, so that this check sees the same request as the check at apply time.
         match envelope::unwrap(envelope::wrap_for(who, 0, field, request).into()) {
             Ok(entry) if self.auth.is_enabled() => self.authorize(who, &entry.request, &[]),
             _ => Ok(()),
@@ -92,6 +95,8 @@ impl Applier {
         request: &Request,
         entry: &[u8],
     ) -> Result<(), ApplyError> {
+        // Some etcd 3.5 releases check no permissions after NOSPACE. Rejecting what they apply would make the members
+        // diverge.
         if self.alarms.active(AlarmType::Nospace) && self.is_unchecked(entry)? {
             return Ok(());
         }
@@ -129,6 +134,7 @@ impl Applier {
         now_ms: u64,
     ) -> Result<Reply, ApplyError> {
         let result = self.auth.apply(request, self.applied_index, now_ms);
+        // `Auth` changes only its memory. Storing its records here puts them into the transaction of the applied index.
         for record in self.auth.take_records() {
             assert!(result.is_ok(), "a request that fails changes nothing");
             let key = [state::AUTH, &record.key].concat();

@@ -17,6 +17,8 @@ impl Applier {
 
     pub(super) fn apply_bump(&mut self, entry: &[u8]) -> Result<(), MvccError> {
         let named = envelope::field_of(entry, BUMP_FIELD).and_then(|bytes| bytes.try_into().ok());
+        // A bump also compacts, so a later revision cannot be a bump. The entry is repeated, so keep only the newest
+        // one.
         if let Some(revision) = named.map(i64::from_be_bytes)
             && (1..=self.mvcc.compact_revision()).contains(&revision)
             && bump::load(self.store.view())? < Some(revision)

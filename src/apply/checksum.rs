@@ -23,6 +23,7 @@ impl Running {
             [base, index, sum] if u64::from_be_bytes(index) == applied => {
                 Running { base: u64::from_be_bytes(base), sum: u64::from_be_bytes(sum) as u32 }
             }
+            // The record is missing or stale: an earlier release has applied entries without updating it.
             _ => Running { base: applied, sum: 0 },
         })
     }
@@ -61,6 +62,7 @@ impl Applier {
         if now != before {
             let changes = now.0.iter().zip(before.0).map(|(now, before)| now.wrapping_sub(before));
             let effect = changes.fold(mix(mix(0, self.applied_index), id), mix);
+            // Effects are added, not chained, so that the checksum of any index range is a difference of two sums.
             self.checksum.sum = self.checksum.sum.wrapping_add(effect as u32);
         }
     }

@@ -118,6 +118,7 @@ pub fn wrap_for(who: &auth::Identity, id: u64, kind: u32, request: &[u8]) -> Vec
     let auth::Identity { user, revision } = who;
     let header = RequestHeader { id, username: user.clone(), auth_revision: *revision };
     let header_len = header.encoded_len();
+    // The two field keys and their lengths need less than 32 bytes.
     let mut entry = Vec::with_capacity(32 + header_len + request.len());
     encode_key(HEADER_FIELD, WireType::LengthDelimited, &mut entry);
     encode_varint(header_len as u64, &mut entry);
@@ -205,10 +206,12 @@ pub fn unwrap(mut entry: Bytes) -> Result<DecodedEntry, Undecodable> {
     while entry.has_remaining() {
         let (field, wire_type) = decode_key(&mut entry)?;
         if wire_type != WireType::LengthDelimited {
+            // The header and all requests are messages, so a field of any other wire type is neither.
             skip_field(wire_type, field, &mut entry, DecodeContext::default())?;
             continue;
         }
         let len = decode_varint(&mut entry)?;
+        // The length is untrusted, and `split_to` would panic.
         if len > entry.remaining() as u64 {
             return Err(Undecodable);
         }
@@ -230,6 +233,7 @@ pub fn unwrap(mut entry: Bytes) -> Result<DecodedEntry, Undecodable> {
             1302 => request = Request::Downgrade(DowngradeInfoSetRequest::decode(inner)?),
             2000 => request = Request::Level(LevelSetRequest::decode(inner)?),
             field => {
+                // Fields that are not auth requests either are skipped, as protobuf requires. Extensions rely on that.
                 if let Some(found) = auth::Request::decode(field, inner)? {
                     request = Request::Auth(Box::new(found));
                 }

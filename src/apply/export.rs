@@ -112,7 +112,7 @@ impl Export {
         (self.pinned.clone(), self.revisions)
     }
 
-    /// Like `step`, given a view of the read view that `pinned` returns.
+    /// Like `step`, for a caller that has opened `view` from the result of `read_view`.
     pub fn step_in(
         &mut self,
         view: View<'_>,
@@ -156,6 +156,8 @@ impl Export {
                     seen += cursor.key().len() + value.len();
                     match leasepb::Lease::decode(value) {
                         Ok(lease) if lease.remaining_ttl != 0 && !self.has_checkpoints => {
+                            // Below that level, renewals do not clear an imported checkpoint, so etcd would expire the
+                            // lease early.
                             let renewed = leasepb::Lease { remaining_ttl: 0, ..lease };
                             entry(cursor.key(), &renewed.encode_to_vec());
                         }
@@ -191,6 +193,7 @@ impl Export {
             "meta" => self.meta(view)?,
             _ => Vec::new(),
         };
+        // bbolt needs the keys of a bucket in byte order.
         entries.sort_unstable();
         Ok(entries)
     }
@@ -212,6 +215,7 @@ impl Export {
             (b"consistent_index".to_vec(), index.to_be_bytes().to_vec()),
             (b"term".to_vec(), term.to_be_bytes().to_vec()),
         ];
+        // etcd has this key only since 3.6.
         if !crate::version::is_before_3_6(&self.versions.cluster) {
             entries.push((b"storageVersion".to_vec(), self.versions.cluster.clone().into()));
         }
@@ -220,6 +224,7 @@ impl Export {
             (&b"scheduledCompactRev"[..], self.revisions.compact),
         ];
         for (name, revision) in bounds {
+            // -1 means that there was no such compaction. etcd has no key in that case.
             if revision >= 0 {
                 let mut buffer = [0; 18];
                 let value = Revision::new(revision, 0).write_bucket_key(false, &mut buffer);
@@ -233,6 +238,7 @@ impl Export {
 /// The `auth` bucket: the auth revision and, if auth was ever enabled, the enabled flag.
 fn auth_state(view: View<'_>) -> Result<Entries, MvccError> {
     let record = |name: &[u8]| view.get(META, &[state::AUTH, name].concat());
+    // ringd stores no revision before the first change.
     let revision = record(auth::REVISION)?.map(<[u8]>::to_vec);
     let revision = revision.unwrap_or_else(|| AUTH_REVISION.to_be_bytes().to_vec());
     let mut entries = vec![(b"authRevision".to_vec(), revision)];

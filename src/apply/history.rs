@@ -97,6 +97,7 @@ impl Applier {
     }
 
     pub(super) fn apply_mark(&mut self, mark: Mark) -> Result<(), Corruption> {
+        // The first marker wins. A later one takes effect only if it names the ID that it replaces.
         let is_free =
             self.history.is_none_or(|record| record.id == 0 || record.id == mark.replaces);
         // A member that replays entries from before it was added must not adopt an ID that was replaced since.

@@ -1,8 +1,8 @@
 //! Imports an etcd backend as the state of a member: the inverse of `export.rs`.
 //!
 //! The caller passes in the entries bucket by bucket, in key order. They come from an untrusted file. [`Origin`]
-//! describes the member that the backend belonged to. [`NewIdentity`] describes the member that gets the state, which may
-//! be a different one.
+//! describes the member that the backend belonged to. [`NewIdentity`] describes the member that gets the state, which
+//! may be a different one.
 
 use prost::Message;
 
@@ -108,6 +108,7 @@ impl Import {
         key: &[u8],
         value: &[u8],
     ) -> Result<(), ImportError> {
+        // Only client data counts: the other buckets describe the member, and differ between backups of the same data.
         if matches!(bucket, b"key" | b"lease" | b"auth" | b"authUsers" | b"authRoles") {
             self.content = crc32c::crc32c_append(crc32c::crc32c_append(self.content, key), value);
         }
@@ -126,6 +127,7 @@ impl Import {
             b"alarm" => {
                 let alarm =
                     AlarmMember::decode(key).map_err(|_| ImportError::Malformed("alarm"))?;
+                // Only the record is needed. The member loads the alarms from the store when it starts.
                 Alarms::default().activate(store, alarm.member_id, alarm.alarm)?;
             }
             b"auth" => match key {
@@ -144,6 +146,8 @@ impl Import {
 
     /// The newest revision so far.
     pub fn revision(&self) -> i64 {
+        // A bump, or the compaction of a deletion, leaves no change at the newest revision. An empty store is at
+        // revision 1.
         self.history.revision().max(self.scheduled).max(1)
     }
 
@@ -159,6 +163,7 @@ impl Import {
         let revisions = [self.revision(), self.scheduled].map(i64::to_be_bytes);
         let digest =
             u64::from(self.content) << 32 | u64::from(crc32c::crc32c(revisions.as_flattened()));
+        // A restored cluster must not get the origin of an empty one, whatever its digest.
         history::set_origin(store, digest.max(history::EMPTY_ORIGIN + 1)).map(drop)
     }
 
@@ -184,6 +189,7 @@ impl Import {
         auth::load(store)?;
         state::leases(store, &mut |_| {})?;
         let mvcc = mvcc::Mvcc::open(store)?;
+        // In etcd's convention, the range from `\0` to `\0` is all keys.
         let all = mvcc::Interval::new(b"\0", b"\0");
         let keys = mvcc.reader(store.view()).count(all, 0)?;
         Ok(Imported { revision: mvcc.current_revision(), keys })
@@ -212,6 +218,7 @@ impl Origin {
                 let info: serde_json::Value =
                     serde_json::from_slice(value).map_err(|_| ImportError::Malformed("cluster"))?;
                 let is_enabled = info["enabled"].as_bool() == Some(true);
+                // etcd keeps this record after a downgrade has ended, with `enabled` set to false.
                 let target = info["target-version"].as_str().filter(|_| is_enabled);
                 self.versions.downgrade = target.map(str::to_owned);
             }

@@ -63,6 +63,7 @@ impl Applier {
         proposal: u64,
         error: ChangeError,
     ) -> Outcome {
+        // The entry still counts as applied, or the next one would not follow it.
         self.advance(index, term);
         Outcome { id: proposal, result: Err(ApplyError::Change(error)) }
     }

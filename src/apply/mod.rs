@@ -188,6 +188,7 @@ impl Applier {
         if state::identity(&store)?.is_none() {
             state::set_identity(&mut store, &cluster, member_id)?;
             // The initial members count as a first entry, which no log contains.
+            // A joining member starts at index 0, so that the leader sends it everything.
             let (index, term) =
                 if options.joins { (0, 0) } else { (FOUNDING_INDEX, FOUNDING_TERM) };
             state::set_applied(&mut store, index, term)?;
@@ -205,6 +206,7 @@ impl Applier {
             store.commit(index);
         }
         let (level, release) = state::level(&store)?;
+        // Earlier releases cannot read chunked records, so none are written below their level.
         mvcc.may_cut = level >= version::CHUNKED_RECORDS;
         let history = history::Record::load(&store)?;
         let proposals = state::proposals(&store)?;
@@ -266,6 +268,7 @@ impl Applier {
     /// Saves an upper bound of the used proposal IDs. The bound is far ahead of them, so it is rarely rewritten.
     fn save_proposals(&mut self) -> Result<(), Corruption> {
         let last_id = self.last_proposal;
+        // The second condition lowers the bound after the counter has restarted at a lower value.
         if last_id > self.proposals || self.proposals - last_id > 2 * PROPOSALS_STEP {
             self.proposals = last_id + PROPOSALS_STEP;
             state::set_proposals(&mut self.store, self.proposals)?;
@@ -294,12 +297,14 @@ impl Applier {
             && let Some(mark) = history::Mark::of(data)
         {
             self.apply_mark(mark)?;
+            // All members apply the marker at the same index, so their checksums get a common base.
             self.checksum = checksum::Running { base: index, sum: 0 };
         }
         let before = self.counters();
         let result = self.dispatch(&who, &request, data, now_ms);
         self.add_effect(before, id);
         match result {
+            // Corruption is local to this member. As an outcome, it would fail an entry that the others apply.
             Err(ApplyError::Mvcc(MvccError::Corruption(corruption))) => Err(corruption),
             result => Ok(Outcome { id, result }),
         }
@@ -389,6 +394,7 @@ impl Applier {
         entry: &[u8],
         now_ms: u64,
     ) -> Result<Reply, ApplyError> {
+        // Same order as in etcd: alarms, then permissions. It decides which error the client gets.
         self.admit(request, entry)?;
         if self.auth.is_enabled() {
             self.authorize(who, request, entry)?;
@@ -403,10 +409,12 @@ impl Applier {
             Request::LeaseGrant(request) => self.lease_grant(request, now_ms),
             Request::LeaseRevoke(request) => self.lease_revoke(request),
             Request::Alarm(request) => {
+                // A revision bump travels in an extra field of a request to list the alarms.
                 self.apply_bump(entry)?;
                 let had_no_space = self.alarms.active(AlarmType::Nospace);
                 let reply = self.alarm(request)?;
                 if self.alarms.active(AlarmType::Nospace) != had_no_space {
+                    // Some etcd 3.5 releases stop checking permissions when NOSPACE is raised; see `omitted.rs`.
                     let omits =
                         Omitted::of_entry(entry).contains(Omitted::PERMISSIONS_WITHOUT_SPACE);
                     self.set_unchecked(omits && !had_no_space)?;
@@ -431,6 +439,7 @@ impl Applier {
 
     /// Rejects a request that an active CORRUPT or NOSPACE alarm forbids.
     fn admit(&mut self, request: &Request, entry: &[u8]) -> Result<(), ApplyError> {
+        // Alarm requests must stay allowed, or an alarm could never be disarmed.
         let writes = !matches!(
             request,
             Request::Alarm(_)
@@ -445,6 +454,7 @@ impl Applier {
         if writes && self.alarms.active(AlarmType::Corrupt) {
             return Err(ApplyError::Corrupt);
         }
+        // Deletions, revocations and compactions stay allowed, because they free space.
         let grows = match request {
             Request::Put(_) | Request::LeaseGrant(_) => true,
             Request::Txn(request) => puts(request, entry),
@@ -483,6 +493,7 @@ impl Applier {
 
     /// Raises the cluster level. The level is never lowered, so a duplicate entry has no effect.
     fn set_level(&mut self, request: &LevelSetRequest) -> Result<Reply, ApplyError> {
+        // Saturate, so that a huge level fails the assertion instead of wrapping to a supported one.
         let level = u16::try_from(request.level).unwrap_or(u16::MAX);
         // An entry with an unsupported level is rejected earlier: when it is received, or read from the log.
         assert!(level <= self.options.level_max, "the cluster needs ringd {}", request.release);
@@ -501,6 +512,7 @@ impl Applier {
     /// Clears lease checkpoints that were imported from etcd. Below the level that supports them, they are ignored and
     /// renewals do not reset them, so they are out of date.
     fn forget_lease_checkpoints(&mut self) -> Result<(), ApplyError> {
+        // Collect first: the store cannot be changed while a cursor is reading it.
         let mut marked = Vec::new();
         state::leases(&self.store, &mut |lease| {
             if lease.remaining_ttl != 0 {
@@ -543,6 +555,7 @@ impl Applier {
         request: &LeaseGrantRequest,
         now_ms: u64,
     ) -> Result<Reply, ApplyError> {
+        // 0 means "no lease". The member that receives a grant chooses an ID before it proposes the entry.
         if request.id == 0 {
             return Err(ApplyError::LeaseNotFound);
         }
@@ -552,6 +565,7 @@ impl Applier {
         if self.lessor.contains(LeaseId(request.id)) {
             return Err(ApplyError::LeaseExists);
         }
+        // etcd raises a TTL that is too short, even a negative one, instead of rejecting it.
         let ttl = request.ttl.max(self.options.lease_ttl_min_s);
         let record = leasepb::Lease { id: request.id, ttl, remaining_ttl: 0 };
         state::put_lease(&mut self.store, &record).map_err(MvccError::from)?;
@@ -566,11 +580,13 @@ impl Applier {
     /// Stores the remaining TTLs that the leader has measured, so that the next leader does not reset these leases to
     /// their full TTL. 0 means that the lease was renewed.
     fn lease_checkpoint(&mut self, request: &LeaseCheckpointRequest) -> Result<Reply, ApplyError> {
+        // Members of earlier releases ignore this entry, so all members must.
         if self.level < version::LEASE_CHECKPOINTS {
             return Ok(self.reply(Vec::new()));
         }
         for checkpoint in &request.checkpoints {
             let lease = LeaseId(checkpoint.id);
+            // The lease may have been revoked since the leader proposed this entry.
             let Some(ttl) = self.lessor.ttl(lease) else { continue };
             let remaining_ttl = checkpoint.remaining_ttl.clamp(0, ttl);
             let record = leasepb::Lease { id: lease.0, ttl, remaining_ttl };
@@ -598,6 +614,7 @@ impl Applier {
         &mut self,
         request: &ClusterMemberAttrSetRequest,
     ) -> Result<Reply, ApplyError> {
+        // The member may have been removed since it proposed this entry.
         if let (Some(member), Some(attributes)) =
             (self.cluster.member_mut(request.member_id), &request.member_attributes)
         {
@@ -629,6 +646,7 @@ impl Applier {
 
 /// Whether the transaction in `entry` may add a key in one of its branches.
 fn puts(request: &TxnRequest, entry: &[u8]) -> bool {
+    // As in etcd, both branches count, whichever one the comparisons will choose.
     request.success.iter().chain(&request.failure).any(|op| match &op.request {
         Some(request_op::Request::RequestPut(_)) => true,
         Some(request_op::Request::RequestTxn(nested)) => {

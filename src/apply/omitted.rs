@@ -44,11 +44,13 @@ impl Omitted {
             (Omitted::PERMISSIONS_WITHOUT_SPACE, without_space),
         ];
         let omitted = checks.into_iter().filter(|(_, first)| patch.is_some_and(|it| it < *first));
+        // Each check has its own bit, so the sum is their union.
         Omitted(omitted.map(|(check, _)| check.0).sum())
     }
 
     /// The checks that an etcd member of a cluster with this version may omit.
     pub fn at_most(cluster_version: &str) -> Omitted {
+        // Patch release 0 omits the most.
         let minor = cluster_version.rsplit_once('.').map_or("", |(minor, _)| minor);
         Omitted::by_etcd(&format!("{minor}.0"))
     }
@@ -64,6 +66,7 @@ impl Omitted {
 
     /// Whether these omitted checks can affect a request with this field number.
     pub fn concerns(self, field: u32) -> bool {
+        // Permissions are omitted only during NOSPACE, which rejects puts and lease grants anyway.
         let is_allowed_without_space = [Kind::DeleteRange, Kind::LeaseRevoke, Kind::Alarm]
             .iter()
             .any(|kind| *kind as u32 == field)
@@ -79,6 +82,7 @@ impl Omitted {
             && envelope::field_of(entry, OMITTED_FIELD).is_none()
         {
             let mut marked = entry.to_vec();
+            // Protobuf fields may come in any order, so the field is appended without re-encoding the entry.
             prost::encoding::bytes::encode(OMITTED_FIELD, &vec![self.0], &mut marked);
             *entry = marked.into();
         }

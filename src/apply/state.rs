@@ -193,6 +193,7 @@ pub fn hash_of_users(view: View<'_>) -> Result<u32, Corruption> {
             let user = user.map(|user| authpb::User { password: Bytes::new(), ..user });
             let user = user.map(|user| user.encode_to_vec());
             for part in [cursor.key(), user.as_deref().unwrap_or(cursor.value()?)] {
+                // The length keeps bytes from moving between a key and its value without changing the hash.
                 hash = crc32c::crc32c_append(hash, &(part.len() as u64).to_be_bytes());
                 hash = crc32c::crc32c_append(hash, part);
             }
