@@ -30,6 +30,7 @@ impl LeaseList {
 
     /// Collects up to `max` more leases, and returns their IDs.
     pub fn collect(&mut self, lessor: &Lessor, max: usize) -> Vec<LeaseId> {
+        // Slab keys have gaps where leases were revoked, so the scan must go up to the capacity, not the length.
         let end = lessor.leases.capacity().min(self.next.saturating_add(max));
         let leases = (self.next..end).filter_map(|token| lessor.leases.get(token));
         let mut slice: Vec<Entry> = leases.map(|lease| (lease.expiry_ms, lease.id)).collect();

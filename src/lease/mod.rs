@@ -135,6 +135,7 @@ impl Lessor {
     /// Remaining TTL in whole seconds. Negative if the lease expired at least a second ago.
     pub fn remaining_s(&self, id: LeaseId, now_ms: u64) -> Option<i64> {
         let left_ms = self.lease(id)?.expiry_ms as i64 - now_ms as i64;
+        // Round towards zero, as etcd does.
         Some(left_ms / 1000)
     }
 
@@ -154,9 +155,12 @@ impl Lessor {
             let mut due_ms = lease.expiry_ms.max(lease.retry_ms);
             if due_ms <= now_ms {
                 expired.push(lease.id);
+                // The lease stays in the wheel until its revocation is applied, because the proposal may be lost.
                 due_ms = now_ms + EXPIRED_RETRY_MS;
                 lease.retry_ms = due_ms;
             } else {
+                // The lease was renewed since it was scheduled. Rescheduling counts as a move, to bound the work of
+                // this call.
                 moves -= 1;
             }
             self.wheel.insert(token, due_ms);
@@ -168,6 +172,7 @@ impl Lessor {
     pub fn extend_all(&mut self, now_ms: u64, extra_ms: u64) {
         for token in 0..self.leases.capacity() {
             let Some(lease) = self.leases.get_mut(token) else { continue };
+            // Revocations and lease checkpoints that this member proposed in an earlier term may have been lost.
             (lease.retry_ms, lease.is_checkpoint_proposed) = (0, false);
             let expiry_ms = expiry_ms(lease.ttl_s, now_ms) + extra_ms;
             self.set_expiry(token, expiry_ms);
@@ -210,7 +215,9 @@ impl Lessor {
         for token in self.checkpoint_from..end {
             let Some(lease) = self.leases.get_mut(token) else { continue };
             let left_ms = lease.expiry_ms.saturating_sub(now_ms);
+            // Round up, so that the next leader never expires the lease early, and because 0 means "renewed".
             let left_s = left_ms.div_ceil(1000) as i64;
+            // The lease was not renewed for a whole interval. So leases with a shorter TTL never cost an entry.
             let is_old = left_ms + interval_ms <= expiry_ms(lease.ttl_s, 0);
             if is_old && left_ms > 0 && (lease.remaining_s == 0 || left_s < lease.remaining_s) {
                 lease.is_checkpoint_proposed = true;
@@ -218,6 +225,7 @@ impl Lessor {
             }
         }
         self.checkpoint_from = end;
+        // The next call is delayed only after a complete pass. Until then, each call continues the scan.
         if end == self.leases.capacity() {
             (self.checkpoint_from, self.checkpoint_ms) = (0, now_ms + interval_ms);
         }
@@ -226,6 +234,7 @@ impl Lessor {
 
     /// All leases, in order of expiry.
     pub fn list(&self) -> Vec<LeaseId> {
+        // Small slices make the tests exercise the merge.
         let slice = if cfg!(test) { 3 } else { self.leases.capacity() };
         let mut list = LeaseList::default();
         while !list.is_complete() {
@@ -257,6 +266,7 @@ impl Lessor {
 }
 
 fn expiry_ms(ttl_s: i64, now_ms: u64) -> u64 {
+    // The clamp rules out an overflow, also for imported leases, whose TTL has no checked upper bound.
     now_ms + ttl_s.clamp(0, TTL_MAX_S) as u64 * 1000
 }
 

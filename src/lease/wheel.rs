@@ -67,7 +67,9 @@ impl Wheel {
             self.nodes.resize(index + 1, free);
         }
         assert!(self.nodes[index].slot == NO_SLOT, "token {token} is in the wheel");
+        // A time in the past goes into the current slot, because earlier slots are never visited again.
         let place_ms = when_ms.clamp(self.now_ms, TIME_MAX);
+        // The highest differing bit selects the level. `| 1` keeps `ilog2` from panicking when the times are equal.
         let level = ((place_ms ^ self.now_ms) | 1).ilog2() / DIGIT_BITS;
         let slot = level as usize * SLOTS + digit(place_ms, level);
         let first = self.heads[slot];
@@ -76,6 +78,7 @@ impl Wheel {
             self.occupied[level as usize] |= 1 << digit(place_ms, level);
             (token, token)
         } else {
+            // Append at the tail, so that tokens with the same time pop in insertion order.
             let last = self.nodes[first as usize].prev;
             self.nodes[last as usize].next = token;
             self.nodes[first as usize].prev = token;
@@ -93,6 +96,7 @@ impl Wheel {
         }
         node.slot = NO_SLOT;
         let slot = usize::from(slot);
+        // The list is circular, so a token that is its own successor is the only one in its slot.
         if next == token {
             self.heads[slot] = NONE;
             self.occupied[slot / SLOTS] &= !(1 << (slot % SLOTS));
@@ -118,17 +122,21 @@ impl Wheel {
             let Some((slot, start_ms)) =
                 self.earliest().filter(|&(_, start_ms)| start_ms <= now_ms)
             else {
+                // No occupied slot starts by `now_ms`, so the wheel can jump there without passing a token.
                 self.now_ms = self.now_ms.max(now_ms.min(TIME_MAX));
                 return None;
             };
+            // A slot that is being emptied may have started before the wheel's time.
             self.now_ms = self.now_ms.max(start_ms);
             let token = self.heads[slot];
+            // A slot of level 0 spans one millisecond, so all its tokens are due.
             if slot < SLOTS {
                 self.remove(token);
                 return Some(token);
             }
             *moves = moves.checked_sub(1)?;
             let when_ms = self.nodes[token as usize].when_ms;
+            // The wheel's time is now inside this slot, so the token lands on a lower level.
             self.remove(token);
             self.insert(token, when_ms);
         }
@@ -145,12 +153,14 @@ impl Wheel {
         let mut earliest = None;
         for (level, occupied) in self.occupied.iter().enumerate() {
             let own = digit(self.now_ms, level as u32);
+            // Slots never wrap around, so the shift drops no occupied slot.
             let ahead = occupied >> own;
             if ahead == 0 {
                 continue;
             }
             let digit = own + ahead.trailing_zeros() as usize;
             let shift = DIGIT_BITS * level as u32;
+            // The slot starts at the wheel's higher digits, followed by its own digit and zeros.
             let before = self.now_ms >> shift >> DIGIT_BITS << DIGIT_BITS;
             let start_ms = (before | digit as u64) << shift;
             if earliest.is_none_or(|(_, so_far_ms)| start_ms <= so_far_ms) {
