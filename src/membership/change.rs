@@ -90,10 +90,12 @@ impl Cluster {
             Change::Promote(id) | Change::Remove(id) => (*id, [].as_slice()),
             Change::UpdatePeerUrls { id, peer_urls } => (*id, peer_urls.as_slice()),
         };
+        // Check this first: a removed ID is no longer a member, so it could otherwise be added again.
         if self.is_removed(id) {
             return Err(ChangeError::IdRemoved);
         }
         match (change, self.member(id)) {
+            // ID 0 means "no member", for example in the vote of the hard state.
             (Change::Add(_), None) if id == 0 => return Err(ChangeError::NotFound),
             (Change::Add(_), None) => {}
             (Change::Add(_), Some(_)) => return Err(ChangeError::IdExists),
@@ -103,6 +105,7 @@ impl Cluster {
             }
             (_, Some(_)) => {}
         }
+        // An update may keep some of the member's own URLs.
         let others = self.members().filter(|member| member.id != id);
         let mut taken = others.flat_map(|member| &member.peer_urls);
         if taken.any(|url| urls.contains(url)) {

@@ -182,10 +182,12 @@ impl Cluster {
 /// the time, in seconds since 1970.
 pub fn member_id(peer_urls: &[String], token: &str, joined_at_s: Option<u64>) -> u64 {
     let mut urls: Vec<_> = peer_urls.iter().map(String::as_str).collect();
+    // Sort, so that the order of the URLs in the flags does not change the ID.
     urls.sort_unstable();
     let mut sha = Sha1::new();
     urls.iter().for_each(|url| sha.update(url));
     sha.update(token);
+    // The time gives a new ID to a member that is removed and added again with the same URLs.
     if let Some(seconds) = joined_at_s {
         sha.update(seconds.to_string());
     }

@@ -72,6 +72,7 @@ impl Registry {
         if self.members.iter().any(|member| member.key == key) {
             return Err(Unusable::Twice);
         }
+        // Keys may be reported in any order, but all members must agree on who registered first.
         let at = self.members.partition_point(|member| member.created <= created);
         self.members.insert(at, Registered { key, urls, created });
         Ok(())
