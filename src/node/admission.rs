@@ -32,6 +32,7 @@ impl LargeProposals {
 
     /// Whether the oldest large proposal is so slow that later ones could time out behind it.
     fn is_slow(&self, now_ms: u64) -> bool {
+        // IDs increase, so the first proposal is the oldest.
         let oldest = self.open.first_key_value();
         oldest.is_some_and(|(_, (_, since_ms))| since_ms + LARGE_OPEN_SLOW_MS <= now_ms)
     }
@@ -56,6 +57,7 @@ impl Node {
     pub(crate) fn has_room_for(&self, bytes: usize) -> bool {
         let room =
             if self.proposals.large.is_slow(self.now_ms) { 0 } else { self.dirty_budget_bytes() };
+        // The lower bound keeps large writes moving, however far behind the checkpoints are.
         let open_max = room.clamp(LARGE_OPEN_BYTES_MIN, LARGE_OPEN_BYTES_MAX);
         !self.is_choked()
             && fits(self.large_proposal_bytes(), bytes, open_max)
@@ -73,6 +75,7 @@ impl Node {
         if bytes <= LARGE_REQUEST_BYTES || self.is_etcd(from) {
             return true;
         }
+        // This proposal has waited long enough. A higher limit keeps newer proposals from starving it.
         if attempt > FORWARDED_ATTEMPTS_YIELDING {
             return self.backlog_allows(bytes, BACKLOG_RETRIED_BYTES_MAX);
         }
@@ -83,6 +86,7 @@ impl Node {
 
     /// Whether `bytes` more fit into the backlog of entries that are uncommitted or not yet on this member's disk.
     fn backlog_allows(&self, bytes: usize, max: usize) -> bool {
+        // An entry is usually both uncommitted and unwritten, so the sum would count it twice.
         let backlog = self.raft.uncommitted_bytes().max(self.log.pending_bytes());
         // Small writes may keep the backlog above zero indefinitely, so a small backlog always admits a proposal.
         backlog < BACKLOG_BYTES_MIN || backlog + bytes <= max

@@ -30,7 +30,7 @@ const COMPACTION_PACE: Range<u64> = 2_048..8_192;
 /// Compaction backlog, in changes, above which the server stops reading from clients. The backlog is capped at twice
 /// this value, however many changes a single entry makes.
 const COMPACTION_BEHIND_MAX: u64 = 32_768;
-/// A checkpoint is requested when read views alone keep this many bytes of pages on the heap.
+/// A checkpoint is requested when this many bytes of heap pages are kept only for read views.
 const KEPT_BYTES_MAX: u64 = 96 << 20;
 /// Retry interval for proposing the CORRUPT alarm.
 const ALARM_RETRY_MS: u64 = 1_000;
@@ -66,7 +66,9 @@ struct Pace {
 impl Pace {
     /// Given the total number of changes written, returns how many changes the compaction has to process now.
     fn step(&mut self, written: u64) -> u64 {
+        // The counter restarts at 0 when a snapshot replaces the store.
         let new = written.saturating_sub(std::mem::replace(&mut self.written, written));
+        // 1.5 old changes for each new one, so that the compaction gains on the writes.
         self.behind = (self.behind + new + new / 2).min(2 * COMPACTION_BEHIND_MAX);
         self.behind.min(new.clamp(COMPACTION_PACE.start, COMPACTION_PACE.end))
     }
@@ -128,6 +130,7 @@ impl Node {
         // Skip a corrupt store: changing it reads pages first, and a corrupt page found there ends the process.
         if (idle || now_ms > background.last_slice_ms) && !background.is_damaged() {
             background.last_slice_ms = now_ms;
+            // Compaction goes first, because it frees the pages that a defragmentation can then fill.
             if self.applier.mvcc.compaction_pending() {
                 if background.checkpoint.allows_background_work(&self.applier.store) {
                     self.compact(COMPACTION_SLICE)?;
@@ -152,6 +155,7 @@ impl Node {
         let mvcc = &self.applier.mvcc;
         let is_damaged = self.background.is_damaged();
         let pace = &mut self.background.pace;
+        // Step even without a compaction, so that the next one does not start with a backlog of earlier writes.
         let changes = pace.step(mvcc.counts.changes);
         // On a full disk a checkpoint has to free pages first.
         let must_wait = self.applier.store.is_short_of_space();
@@ -165,6 +169,7 @@ impl Node {
 
     /// Compacts up to `changes` changes. Returns false if it has to wait for pages to be loaded.
     fn compact(&mut self, changes: usize) -> Result<bool, Corruption> {
+        // `waits_for_pages` borrows the whole node, so it works on a copy.
         let mut wait = self.background.compaction_pages;
         let waits =
             self.waits_for_pages(&mut wait, |it| it.mvcc.try_compaction(&it.store, changes));
@@ -182,9 +187,11 @@ impl Node {
         let compacts = self.applier.mvcc.compaction_pending();
         let mut deadline = background.checkpoint.next_deadline(store, now_ms);
         deadline = deadline.min(background.scrub.next_deadline());
+        // Each call of `background` frees only a bounded batch of pages.
         if store.is_letting_go() {
             return now_ms;
         }
+        // A finished page load wakes the node. A deadline would only make it spin until then.
         let is_loading = self.is_loading(background.compaction_pages);
         if background.pace.behind > 0 && !is_loading {
             return now_ms;
@@ -276,6 +283,7 @@ impl Node {
             "found a corrupt store page; raising the CORRUPT alarm"
         );
         let background = &mut self.background;
+        // One alarm covers all corrupt pages of this member.
         if !background.is_damaged() {
             background.damage = Some(corruption);
             background.propose_alarm_ms = 0;
@@ -305,6 +313,7 @@ impl Node {
             self.background.damage = None;
             return;
         }
+        // Pages are marked as corrupt, but the alarm is neither active nor pending, so an operator has disarmed it.
         if self.background.damage.is_none() {
             self.recheck_corrupt_pages();
         }

@@ -113,6 +113,8 @@ impl CheckpointPolicy {
     fn extra(&self, store: &Store) -> u64 {
         let by_size = store.extent_bytes().saturating_sub(self.large_bytes) / 4;
         let now = by_size.min(self.extra_max).min(4 * store.rewritten_bytes());
+        // The pages of a running checkpoint were admitted under the earlier bounds. Lowering them now would stall
+        // writers.
         if store.checkpoint_running() { now.max(self.extra_at_begin) } else { now }
     }
 
@@ -120,6 +122,7 @@ impl CheckpointPolicy {
     pub fn allows_background_work(&self, store: &Store) -> bool {
         let is_low_on_space = store.is_short_of_space()
             && store.extent_bytes() + SLICE_RESERVE_BYTES > store.file_len();
+        // The file cannot grow, so wait for the pages that this checkpoint frees.
         if is_low_on_space && store.checkpoint_running() {
             return false;
         }
@@ -179,6 +182,7 @@ impl CheckpointPolicy {
             return total;
         }
         let left = progress.total_bytes.saturating_sub(progress.handed_out_bytes);
+        // The product of two byte counts can overflow 64 bits.
         let share = u128::from(beyond) * u128::from(left) / u128::from(progress.total_bytes);
         total + share as u64
     }
@@ -239,6 +243,7 @@ impl CheckpointPolicy {
         if store.checkpoint_running() {
             return self.pace(store, now_ms, idle);
         }
+        // A checkpoint must contain whole transactions, or the data would not match its applied index.
         if now_ms < self.not_before_ms || store.has_uncommitted() || !self.is_due(store, now_ms) {
             return;
         }
@@ -246,6 +251,7 @@ impl CheckpointPolicy {
         self.due_ms = now_ms + INTERVAL_MS;
         self.started_ms = now_ms;
         self.allowed_bytes = 0;
+        // This checkpoint covers only the tickets issued so far. Later ones wait for the next checkpoint.
         self.begun = self.wanted;
         self.begun_mark = store.committed_mark();
         self.writes_new_pages = is_mostly_new(store);
@@ -273,6 +279,8 @@ impl CheckpointPolicy {
 
     fn pace(&mut self, store: &Store, now_ms: u64, idle: bool) {
         let Some(progress) = store.checkpoint_progress() else { return };
+        // Pacing protects the latency of clients. At shutdown, in replay and on a full disk, finishing soon matters
+        // more.
         let hurry = self.hurry || self.replay_bytes.is_some() || store.is_short_of_space();
         if hurry || self.is_urgent(store) || progress.total_bytes <= SMALL_BYTES {
             self.allowed_bytes = u64::MAX;
@@ -282,10 +290,13 @@ impl CheckpointPolicy {
         let total = progress.total_bytes;
         let by_time = total * (now_ms - self.started_ms).min(spread_ms) / spread_ms;
         let Bounds { at_once, total: bound, .. } = self.bounds(store);
+        // A large checkpoint leaves less room below the total bound, so it must finish sooner. The minimum keeps the
+        // divisor above 0.
         let at_once = at_once.min(bound.saturating_sub(total)).max(SMALL_BYTES);
         let new = new_dirty_bytes(store).min(at_once);
         let by_load = (u128::from(total) * u128::from(new) / u128::from(at_once)) as u64;
         self.allowed_bytes = self.allowed_bytes.max(by_time).max(by_load);
+        // Once clients are waiting for the disk, pacing would only prolong their wait.
         if self.allowed_bytes >= total || self.is_choked(store) {
             // The total is an estimate.
             self.allowed_bytes = u64::MAX;
@@ -314,6 +325,7 @@ impl CheckpointPolicy {
 
     pub fn next_deadline(&self, store: &Store, now_ms: u64) -> u64 {
         if store.checkpoint_running() {
+            // If an operation is permitted, its completion wakes the node. Only pacing needs a timer.
             return if self.permits(store) { u64::MAX } else { now_ms + PACE_MS };
         }
         let changed = !store.is_durable();

@@ -58,9 +58,11 @@ impl Window {
     /// The checksum of the entries from `from` to `to`, limited to the entries in the window.
     fn checksum(&self, from: u64, to: u64) -> Option<Checksum> {
         let (first, to) = (self.first_index(), to.min(self.last_index));
+        // This fails if `to` is older than the window: the response then cannot be compared.
         let (end, revision) = *self.after.get(to.checked_sub(first)? as usize)?;
         let from = from.clamp(first, to);
         let (start, _) = self.after[(from - first) as usize];
+        // The applier's checksum is known only at the last index, so subtract the entries after `to`.
         let later = self.after.back()?.0.wrapping_sub(end);
         let (base, total) = (self.running.base, self.running.sum.wrapping_sub(later));
         Some(Checksum { from, to, sum: end.wrapping_sub(start), revision, base, total })
@@ -108,9 +110,11 @@ impl Checksums {
     pub fn add(&mut self, applier: &Applier) {
         let Window { last_index, running, after } = &mut self.window;
         let before = std::mem::replace(running, applier.checksum());
+        // A new base means that this entry was a history marker. It has reset the sum, and has no effect of its own.
         let effect =
             if before.base == running.base { running.sum.wrapping_sub(before.sum) } else { 0 };
         let sum = after.back().map_or(0, |(sum, _)| sum.wrapping_add(effect));
+        // A single member has no peer to compare with, so its window does not grow.
         if after.len() >= CHECKSUM_ENTRIES_MAX || applier.cluster.members().len() == 1 {
             after.pop_front();
         }
@@ -128,6 +132,7 @@ impl Node {
         let checksums = &mut self.checksums;
         checksums.next_ms = self.now_ms + CHECKSUM_INTERVAL_MS;
         if std::mem::replace(&mut checksums.term, self.raft.term()) != self.raft.term() {
+            // Results from an earlier term are stale, and another leader may have appended a history marker since.
             checksums.compared.clear();
             checksums.marked_to = self.raft.last_index().0;
         }
@@ -142,6 +147,7 @@ impl Node {
         self.evaluate_checksums();
         self.share_history_id();
         let peers = self.peers().map(|(id, _)| id);
+        // etcd members keep no such checksum.
         let asked: Vec<NodeId> =
             peers.filter(|id| self.is_heard(*id) && !self.is_etcd(*id)).collect();
         let Checksums { window, compared, .. } = &mut self.checksums;
@@ -161,9 +167,11 @@ impl Node {
 
     pub(super) fn handle_checksum(&mut self, member: NodeId, theirs: Checksum, history: History) {
         let Checksums { window, compared, .. } = &mut self.checksums;
+        // Keep the first mismatch: its index and time decide the verdict.
         let Some(compared) = compared.get_mut(&member).filter(|it| it.differs.is_none()) else {
             return;
         };
+        // A checksum that ends at another index would differ without any corruption.
         let own = window.checksum(theirs.from, theirs.to).filter(|own| own.to == theirs.to);
         let Some(own) = own else { return };
         if own.agrees_with(&theirs) {
@@ -188,6 +196,7 @@ impl Node {
         let half = cluster.members().len() / 2;
         let differing = compared.iter().filter_map(|(id, it)| Some((*id, it.differs?)));
         let is_outvoted = differing.clone().count() > half;
+        // Wait until a majority shows which side is wrong. If none appears in time, trust the leader.
         let is_decided = |(index, found_ms): (u64, u64)| {
             let equal = compared.values().filter(|it| it.differs.is_none() && it.equal_to >= index);
             is_outvoted || equal.count() >= half || found_ms + CHECKSUM_VERDICT_MS <= self.now_ms
@@ -200,6 +209,7 @@ impl Node {
             if self.applier.alarms.raised_by(member_id, AlarmType::Corrupt) {
                 self.checksums.compared.entry(follower).or_default().is_raised = true;
             } else if !blamed.contains(&member_id) {
+                // The alarm is proposed at each interval until it is applied, because a proposal may be lost.
                 blamed.push(member_id);
             }
         }
@@ -212,6 +222,7 @@ impl Node {
 
     fn share_history_id(&mut self) {
         let marked_to = self.checksums.marked_to;
+        // An unapplied marker may still set an ID. During CORRUPT, it is unknown whose data is right.
         if self.applier.applied_index() < marked_to
             || self.applier.alarms.active(AlarmType::Corrupt)
         {

@@ -1,9 +1,10 @@
 //! Prefetches cold pages. Other threads load the pages that a request needs, so that the event loop does not wait for
 //! the disk.
 //!
-//! Before a request is served, a residency probe ([`ResidencyProbe`]) finds which of its pages are not in memory. They join the
-//! next load, and the request is probed again afterwards. Entries are probed when they are appended to the log, so
-//! their pages load during the log write. All of this is only a hint: a page that is still missing is read on demand.
+//! Before a request is served, a residency probe ([`ResidencyProbe`]) finds which of its pages are not in memory. They
+//! join the next load, and the request is probed again afterwards. Entries are probed when they are appended to the
+//! log, so their pages load during the log write. All of this is only a hint: a page that is still missing is read on
+//! demand.
 //!
 //! A probe costs a few microseconds. So only one request per `COLD_SAMPLE_MS` is probed, until a page is missing.
 
@@ -77,7 +78,9 @@ impl Node {
     /// Whether the next slice of a long-running job has to wait for pages. The closure `slice` probes it. The driver
     /// calls `turn` after each load.
     pub fn waits_for_pages(&mut self, wait: &mut PageWait, slice: impl FnOnce(&Applier)) -> bool {
+        // Without a driver that loads pages, the job would wait forever.
         if self.cold.has_loader && !self.is_loading(*wait) {
+            // Keep the start time across loads, so that the timeout covers the whole wait.
             let since_ms = wait.0.map_or(self.now_ms, |(_, since_ms)| since_ms);
             wait.0 = self.load_missing(since_ms, slice).map(|load| (load, since_ms));
         }
@@ -91,6 +94,7 @@ impl Node {
 
     pub fn is_loading(&self, wait: PageWait) -> bool {
         wait.0.is_some_and(|(load, _)| {
+            // The load is either still collecting ranges, or in flight.
             load == self.cold.next || self.cold.in_flight.contains_key(&load)
         })
     }
@@ -98,6 +102,7 @@ impl Node {
     fn load_missing(&mut self, since_ms: u64, read: impl FnOnce(&Applier)) -> Option<u64> {
         let (now_ms, cold) = (self.now_ms, &mut self.cold);
         let should_probe = now_ms < cold.until_ms || now_ms >= cold.sample_ms;
+        // `None` is always safe: the request then reads its pages itself, and blocks the thread meanwhile.
         if !should_probe
             || since_ms + COLD_TIMEOUT_MS < now_ms
             || cold.wanted.len() >= COLD_PARTS_MAX
@@ -106,6 +111,7 @@ impl Node {
         }
         cold.sample_ms = now_ms + COLD_SAMPLE_MS;
         if now_ms >= cold.forget_ms {
+            // Linux may have evicted pages that earlier probes found in memory.
             cold.forget_ms = now_ms + COLD_FOUND_MS;
             self.applier.store.forget_found();
         }
@@ -114,6 +120,7 @@ impl Node {
             return None;
         }
         cold.until_ms = now_ms + COLD_MS;
+        // Pages that are only read ahead are loaded too, but the request does not wait for them.
         let load = (!needed.is_empty()).then_some(cold.next);
         cold.wanted.extend(needed.into_iter().chain(ahead));
         load
@@ -137,6 +144,7 @@ impl Node {
         let loaded: Vec<_> =
             self.cold.entries.extract_if(.., |_, entry| entry.load == number).collect();
         for (index, entry) in loaded {
+            // A loaded inner node may point to further pages that are missing.
             self.probe_entry(index, &entry.data, entry.since_ms);
         }
     }

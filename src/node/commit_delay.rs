@@ -71,6 +71,7 @@ impl CommitDelay {
     pub fn may_begin(&mut self, open: usize, now_us: u64) -> bool {
         let (before, until_us) = match self.state {
             State::Free => return true,
+            // The time limit starts only when the responses are sent, because clients cannot send again before that.
             State::Responding { open, .. } => (open, u64::MAX),
             State::Waiting { open, until_us } => (open, until_us),
         };
@@ -78,6 +79,7 @@ impl CommitDelay {
             self.losses = 0;
         } else if now_us >= until_us {
             self.losses += 1;
+            // These clients do not send again at once, so further delays would probably be wasted too.
             self.skips = 1 << self.losses.min(SKIP_SHIFT_MAX);
         } else {
             return false;
@@ -89,6 +91,7 @@ impl CommitDelay {
     /// Records that the responses were sent. Returns the maximum delay of the next write, or `None` for no delay.
     pub fn answered(&mut self, now_us: u64) -> Option<u64> {
         let State::Responding { open, done_us } = self.state else { return None };
+        // The pause counts from the end of the write: the disk has also been idle while the responses were sent.
         let last_us = done_us.saturating_add(self.write_us * PAUSE_MAX_QUARTERS / 4);
         let until_us = last_us.min(now_us.saturating_add(WAIT_MAX_US));
         self.state = State::Waiting { open, until_us };

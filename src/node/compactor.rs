@@ -45,6 +45,7 @@ impl Compactor {
 
     fn step_ms(&self) -> u64 {
         match self.retention {
+            // Half of the range means "never", and can still be added to the time without an overflow.
             Retention::Off => u64::MAX / 2,
             Retention::Periodic { retention_ms } => {
                 (retention_ms.min(INTERVAL_MAX_MS) / SAMPLES_PER_INTERVAL).max(1)
@@ -73,6 +74,7 @@ impl Compactor {
             Retention::Periodic { retention_ms } => {
                 self.samples.push_back((now_ms, current));
                 let old_enough = |at: u64| at + retention_ms <= now_ms;
+                // Use the newest sample that is old enough. It compacts everything that the older ones would.
                 let mut oldest = None;
                 while let Some(&(at, revision)) = self.samples.front() {
                     if !old_enough(at) {
@@ -84,6 +86,7 @@ impl Compactor {
                 oldest?
             }
         };
+        // Check leadership only after sampling, so that a new leader need not wait for a whole retention period.
         if !leads || revision <= compacted || revision <= 1 {
             return None;
         }

@@ -125,6 +125,7 @@ impl Node {
         }
         let delivered = self.consumers.by_id.values().map(|consumer| consumer.delivered);
         delivered
+            // A consumer that already reads from disk gains nothing from the entries in memory.
             .filter(|index| *index >= self.raft.start_index())
             .min()
             .map_or(u64::MAX, |index| index.0)

@@ -154,6 +154,7 @@ impl Defrag {
                     self.settle(&applier.store, done, now_ms);
                 }
             }
+            // Only the stages below dirty pages. The ones above must run even while background work is paused.
             _ if !checkpoints.allows_background_work(&applier.store) => {}
             Stage::Packing(at) => {
                 let progress = applier.store.pack_step(at, LEAVES_PER_SLICE)?;
@@ -188,6 +189,7 @@ impl Defrag {
     }
 
     fn begin(&mut self, store: &Store, pack: bool) {
+        // Requests that arrive later need another run, because this one may already have passed their pages.
         self.running_for = self.wanted;
         self.rounds = 0;
         self.settled = 0;
@@ -197,6 +199,7 @@ impl Defrag {
     }
 
     fn settle(&mut self, store: &Store, done: bool, now_ms: u64) {
+        // Rounds that only waited for read views do not count. `PINNED_MAX_MS` limits those.
         if self.pinned_since_ms.is_none() {
             self.rounds += 1;
         }
@@ -232,6 +235,7 @@ impl Defrag {
             return false;
         }
         self.left.is_none_or(|left| {
+            // A new run cannot free what the last one left, so require half a threshold more, or a long pause.
             let more = left.holes_bytes + extent * self.threshold_percent / 200;
             holes > more || now_ms >= left.ended_ms + RETRY_MS
         })
@@ -242,6 +246,8 @@ impl Defrag {
             return false;
         }
         let factor = if idle { 1 } else { PACK_UNDER_LOAD };
+        // How full a leaf can get depends on the sizes of its entries, so compare with the result of the last
+        // repacking.
         let usual = self.packed_fill.unwrap_or(FILL_UNKNOWN);
         fill(store) * 100 < usual * (100_u64).saturating_sub(self.threshold_percent * factor)
     }

@@ -153,6 +153,7 @@ impl Node {
         if cluster.member(from.0).is_none() && !may_be {
             return;
         }
+        // The member may have been upgraded. If its release still omits checks, `EtcdOmits` follows.
         self.interop.omitted.remove(&from);
         if self.interop.releases.insert(from, release).is_none() {
             let (major, minor) = release;
@@ -241,6 +242,7 @@ impl Node {
             return Some(message);
         }
         if let Body::ReadIndexResponse { incarnation, context, .. } = &mut message.body {
+            // etcd echoes only one number, so the transport has sent the sum of the incarnation and the context.
             *incarnation = self.options.first_id;
             *context = context.wrapping_sub(*incarnation);
         }
@@ -248,10 +250,12 @@ impl Node {
             && let Some(omitted) = self.interop.omitted.get(&from)
         {
             let requests = entries.iter_mut().filter(|entry| entry.kind == EntryKind::Normal);
+            // Mark the entries before they reach the log, so that a replay applies them in the same way.
             requests.for_each(|entry| omitted.mark(&mut entry.data));
         }
         let last = self.raft.last_index();
         match &message.body {
+            // etcd sends this request without a term, and any leader may respond.
             Body::ReadIndex { .. } if message.term == Term(0) => message.term = self.raft.term(),
             Body::Append { prev, .. } => {
                 let follows = self.raft.leader() == Some(from) && self.raft.term() == message.term;
@@ -262,6 +266,7 @@ impl Node {
                 let has_capacity = interop.early.len() < EARLY_MAX
                     && interop.early_bytes + bytes <= EARLY_BYTES_MAX;
                 let timeout_ms = EARLY_TIMEOUT_HEARTBEATS * self.options.heartbeat_ms;
+                // A further early append is not progress, so it does not extend the deadline.
                 if !is_early || interop.early.is_empty() {
                     interop.early_until_ms = self.now_ms + timeout_ms;
                 }
@@ -269,6 +274,7 @@ impl Node {
                     interop.keep(prev.index, message);
                     return None;
                 }
+                // etcd throttles a follower that does not respond, even to an append without entries.
                 self.raft.answer_next_append();
             }
             _ => {}
@@ -292,6 +298,7 @@ impl Node {
                 let timeout_ms = EARLY_TIMEOUT_HEARTBEATS * self.options.heartbeat_ms;
                 self.interop.early_until_ms = self.now_ms + timeout_ms;
             }
+            // The term may have changed while the append was buffered.
             if message.term == self.raft.term() {
                 self.raft.answer_next_append();
                 self.step(message);
@@ -300,6 +307,7 @@ impl Node {
     }
 
     pub(super) fn note_promotion(&mut self, proposal: u64, member: u64, token: &str) {
+        // Promotions are removed only here, so this keeps the map bounded.
         self.interop.promotions.retain(|id, _| self.proposals.is_open(*id));
         self.interop.promotions.insert(proposal, (member, token.to_owned()));
     }
@@ -315,6 +323,8 @@ impl Node {
             return Ok(PeerMessage::Promote { id, attempt, member, token });
         }
         let change = members::proposed(&entry).ok_or(Refusal::Invalid)?.change;
+        // An etcd leader does not check the quorum. An invalid change is sent anyway, and gets its error when it is
+        // applied.
         if self.applier.cluster.check(&change).is_ok() {
             self.check_quorum_after(&change)?;
         }
@@ -340,6 +350,7 @@ impl Node {
         from: NodeId,
         proposal: Forwarded,
     ) -> Option<Forwarded> {
+        // Only proposals from etcd members have no term.
         if proposal.term != Term(0) {
             return Some(proposal);
         }
@@ -362,6 +373,7 @@ impl Node {
             };
             return Some(Forwarded { id, attempt, term, kind, entry });
         }
+        // Never send a proposal back to its sender, or it could circle between the two members.
         let leader = self.raft.leader().filter(|leader| *leader != from)?;
         let message = PeerMessage::Propose { id, attempt, term, kind, entry };
         self.messages.push((leader, message));

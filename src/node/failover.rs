@@ -34,6 +34,7 @@ impl Node {
         );
         self.raft.forget_leader();
         let voters = self.applier.cluster.voters();
+        // Each voter with a lower ID campaigns one step earlier, so that votes are rarely split.
         let rank = voters.filter(|voter| voter.id != id.0 && voter.id < own.0).count() as u64;
         self.failover = Some(Failover {
             term: self.raft.term(),
@@ -56,6 +57,7 @@ impl Node {
         self.failover
             .take_if(|failover| self.raft.leader().is_some() || failover.until_ms <= now_ms);
         if let Some(failover) = self.failover.as_mut().filter(|it| it.campaign_ms <= now_ms) {
+            // The random part separates members whose campaigns have collided.
             failover.campaign_ms = now_ms + step_ms + self.raft.random_below(3 * step_ms);
             self.raft.campaign_after(failover.term);
         }

@@ -20,6 +20,7 @@ impl FoundedLog {
         let state = record::encode_hard_state(state);
         log.set_preamble(METADATA, 0, &record::encode_metadata(metadata));
         log.set_preamble(HARD_STATE, 0, &state);
+        // Recovery learns from this record that the log begins after `position`.
         log.append(SNAPSHOT, 0, &[&record::encode_snapshot(position)]);
         log.append(HARD_STATE, 0, &[&state]);
         FoundedLog { log }

@@ -76,6 +76,7 @@ impl HashCheck {
             next_ms: now_ms.saturating_add(interval_ms.unwrap_or(u64::MAX)),
             early_ms: None,
             next_early_ms: 0,
+            // IDs differ between process starts, so late responses from before a restart match no round.
             last_context: first_id,
             work: VecDeque::new(),
             round: None,
@@ -143,6 +144,7 @@ impl Node {
         if self.hash_check.round.as_ref().is_some_and(|round| {
             let members = self.applier.cluster.members().len();
             let is_initial = self.hash_check.initial == Some(Some(round.context));
+            // The check at startup ends as soon as a majority agrees, so that a member that is down does not delay it.
             let equal = round.hashes.values().filter(|hash| **hash == round.own.hash).count();
             round.ends_ms <= now_ms
                 || round.hashes.len() + 1 >= members
@@ -188,6 +190,7 @@ impl Node {
 
     pub(super) fn take_hash_request(&mut self, from: NodeId, context: u64, revision: i64) {
         let mut work = self.hash_check.work.iter();
+        // The check at startup resends its request, which must not start a second hash.
         let is_known = work.any(|work| (work.from, work.context) == (from, context));
         // Own requests and peer requests have separate limits, so that neither kind can starve the other.
         let (own, work) = (self.raft.id(), &self.hash_check.work);
@@ -205,6 +208,7 @@ impl Node {
         let step = match &mut work.hash {
             Some(hash) => hash.step(&reader, HASH_SLICE),
             None if reader.revisions().current < work.revision => {
+                // This member lags. Wait for the revision, but no longer than the requester waits.
                 if self.now_ms < work.until_ms {
                     self.hash_check.work.push_back(work);
                 }
@@ -216,6 +220,7 @@ impl Node {
             }),
         };
         match step {
+            // Requeue at the back, so that several hashes advance in turn.
             Ok(None) => self.hash_check.work.push_back(work),
             Ok(Some(value)) => self.finish_hash(&work, value)?,
             Err(MvccError::Corruption(corruption)) => return Err(corruption),
@@ -229,6 +234,7 @@ impl Node {
         let users = self.applier.users()?;
         let context = work.context;
         let as_etcd = value.hash;
+        // ringd members compare hashes without the bump record, because releases before 0.3.0 dropped it on import.
         let hash = work.hash.as_ref().map_or(as_etcd, HashKv::without_bump);
         let value = HashKvValue { hash, ..value };
         if work.from != self.raft.id() {
@@ -278,12 +284,15 @@ impl Node {
         if round.context != context || self.applier.cluster.member(from.0).is_none() {
             return;
         }
+        // A hash covers the revisions between these two, so hashes with other bounds differ without any corruption.
         if round.own.hash_revision == value.hash_revision
             && round.own.compact_revision == value.compact_revision
         {
+            // etcd includes the bump record in its hash. That variant also counts as equal.
             let hash = if value.hash == round.own_as_etcd { round.own.hash } else { value.hash };
             let differs = hash != round.own.hash;
             if is_etcd && self.interop.is_first_mismatch(from, differs) {
+                // etcd may have been compacting. Ask again soon, instead of raising an alarm.
                 self.hash_check.next_ms =
                     self.hash_check.next_ms.min(self.now_ms + HASH_RECHECK_MS);
             } else {
@@ -301,6 +310,7 @@ impl Node {
         let members = self.applier.cluster.members().len();
         let differs = |own: u32, hashes: &BTreeMap<u64, u32>| {
             let equal = hashes.values().filter(|hash| **hash == own).count();
+            // With this member itself, `members / 2` equal peers are a majority.
             equal < hashes.len() && equal < members / 2
         };
         if differs(round.own.hash, &round.hashes) || differs(round.own_users.hash, &round.users) {

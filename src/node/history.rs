@@ -86,6 +86,7 @@ fn conflict(own: History, theirs: Claim) -> Option<Conflict> {
             (id != other).then_some(Conflict::Id)
         }
         (History::Founding { candidate, .. }, History::Bound { id, .. }) => {
+            // This member had stored the marker before the peer came to know it. If the marker is gone, so is the data.
             (theirs.knows_receiver && candidate != id).then_some(Conflict::OwnDataLost)
         }
         _ => theirs.has_lost_data.then_some(Conflict::PeerDataLost),
@@ -117,7 +118,8 @@ impl Node {
         if record.id != 0 {
             return History::Bound { origin, id: record.id };
         }
-        // A snapshot that is being installed has replaced the log that contained the candidate.
+        // A snapshot that is being installed has replaced the log that contained the candidate. And if requests were
+        // applied without a marker, an earlier release has led.
         let applied = self.applier.applied_index();
         if record.index != applied || applied < self.raft.start_index().0 {
             return History::Unknown;
@@ -126,6 +128,7 @@ impl Node {
             return History::Founding { origin, candidate: 0 };
         };
         match Mark::of(&entry.data) {
+            // A committed marker cannot be replaced, so it binds this member even before it is applied.
             Some(Mark { id, origin, .. }) if entry.index <= self.raft.commit_index() => {
                 History::Bound { origin, id }
             }
@@ -155,6 +158,7 @@ impl Node {
         let member = self.applier.cluster.member(to.0);
         Claim {
             history: self.history(),
+            // A member publishes its client URLs only once its marker is durable; see `has_durable_history`.
             knows_receiver: member.is_some_and(|member| !member.client_urls.is_empty()),
             has_lost_data: matches!(
                 self.histories.refused.get(&to),
@@ -183,6 +187,7 @@ impl Node {
                 History::Founding { candidate, .. },
                 History::Founding { candidate: id, .. } | History::Bound { id, .. },
             ) if candidate != id && self.confirms_candidate(message) => {
+                // The logs match by index and term but have different markers, so Raft must not see this message.
                 if matches!(claim.history, History::Bound { .. }) {
                     let before = self.histories.contradicted.replace((from, own));
                     if before.is_none_or(|(_, history)| history != own) {
@@ -272,6 +277,7 @@ impl Node {
         if !is_wanted && !all.clone().any(|history| *history == History::Unknown) {
             return false;
         }
+        // The leader's own history is last, so it is preferred.
         let known = all.rfind(|history| **history != History::Unknown);
         let mark = match known {
             Some(&History::Bound { origin, id }) => Mark { id, origin, replaces: 0 },
@@ -293,6 +299,7 @@ impl Node {
     /// A history ID that differs between members, process starts and terms.
     fn random_history_id(&self) -> u64 {
         let parts = [self.options.first_id, self.raft.id().0, self.raft.term().0];
+        // 0 means "no ID".
         parts.into_iter().fold(self.options.seed, checksum::mix).max(1)
     }
 
@@ -300,6 +307,7 @@ impl Node {
     /// then may it publish its client URLs, because peers infer from them that it has stored the marker.
     pub(super) fn has_durable_history(&self) -> bool {
         self.applier.history().is_none_or(|record| {
+            // Without an ID, `index` is the last empty entry, and the first request follows it.
             let first_request = record.index + u64::from(record.id == 0);
             self.applier.applied_index() >= first_request
                 && self.raft.persisted_index() >= LogIndex(first_request)

@@ -38,6 +38,7 @@ pub struct ClockId {
 /// Whether a member should derive its IDs from the clock. Never if another member has the same low 16 bits in its
 /// member ID, because both would then use the same IDs.
 pub(super) fn needs_clock(member_id: u64, cluster: &Cluster, level: u16) -> bool {
+    // The shift keeps the 16 bits of a member ID that go into a proposal ID.
     let is_twin = |id: u64| id != member_id && id << COUNT_BITS == member_id << COUNT_BITS;
     level == 1 && !cluster.members().any(|member| is_twin(member.id))
 }
@@ -62,6 +63,7 @@ pub(super) fn by_clock(
 pub(super) fn first_id(member_id: u64, known: impl Iterator<Item = u64>, random: u64) -> u64 {
     let count = match last_count(member_id, known) {
         Some(last) if (COUNT_FIRST..COUNT_LAST).contains(&last) => {
+            // The gap is at least 2^20, plus a random number below 2^34.
             last + (1 << 20) + (random >> (64 - 34))
         }
         // Two members may share the same 16 bits. A random start puts them so far apart that they never collide.

@@ -168,6 +168,7 @@ impl Io for Node {
     fn poll_io(&mut self, queue: Queue, now: Now) -> Option<Work> {
         match queue {
             Queue::Log => self.poll_log(now.us).map(|(id, op)| Work::Log(id, op)),
+            // A write can queue behind another only if one is in flight, so start that one first.
             Queue::LogAhead => match self.poll_log(now.us) {
                 Some((id, op)) => Some(Work::Log(id, op)),
                 None => self.poll_log_ahead().map(|(id, op)| Work::LogAhead(id, op)),

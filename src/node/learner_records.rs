@@ -34,6 +34,7 @@ impl Node {
     /// Whether this leader may append the promotion of a learner. If not, the learner's record is repaired first.
     pub(super) fn may_promote(&mut self, learner: u64) -> bool {
         !self.has_older_etcd()
+            // A learner without an entry may have been updated before startup. Inserting `false` schedules its repair.
             || *self.upkeep.learner_records.is_repaired.entry(learner).or_default()
     }
 
@@ -49,6 +50,7 @@ impl Node {
         else {
             return;
         };
+        // A ringd leader makes the repair itself. An etcd leader does not, so its followers propose it.
         let may_ask = self.raft.is_leader() || (is_current && self.is_etcd(leader));
         if self.now_ms < records.next_attempt_ms
             || !learner.is_learner

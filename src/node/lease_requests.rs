@@ -136,6 +136,7 @@ impl Node {
         let Some(interval_ms) = self.lease_requests.checkpoint_ms else { return };
         let renewing = &self.lease_requests.renewing;
         let due = self.applier.lessor.checkpoints(now_ms, interval_ms);
+        // A checkpoint after the entry that clears it would make the next leader expire a renewed lease early.
         let due = due.into_iter().filter(|(lease, _)| !renewing.contains_key(lease));
         let checkpoints: Vec<LeaseCheckpoint> =
             due.map(|(LeaseId(id), remaining_ttl)| LeaseCheckpoint { id, remaining_ttl }).collect();
@@ -158,6 +159,7 @@ impl Node {
         let request = LeaseRequest { from, number, kind, lease };
         let pending = Pending { request, since_ms: now_ms, retry_ms: now_ms };
         leases.pending.insert(number, pending);
+        // Without a leader this sends nothing, and the request waits for its retry.
         self.forward_lease_request(number);
         number
     }
@@ -169,6 +171,7 @@ impl Node {
         let request = pending.request;
         let LeaseId(lease) = request.lease;
         match self.raft.leader() {
+            // The leader's own requests need the confirmation of its leadership too.
             Some(leader) if leader == self.raft.id() => self.lease_requests.new.push(request),
             Some(leader) => {
                 let message = match request.kind {
@@ -199,6 +202,7 @@ impl Node {
     }
 
     fn accept_lease_request(&mut self, request: LeaseRequest) {
+        // Dropping a request is safe, because its sender retries.
         if self.raft.is_leader() && self.lease_requests.new.len() < LEASE_REQUESTS_MAX {
             self.lease_requests.new.push(request);
         }
@@ -220,12 +224,14 @@ impl Node {
         if self.lease_requests.pending.is_empty() || now_ms < self.lease_requests.next_scan_ms {
             return;
         }
+        // The scan below visits all pending requests, so it runs only once per heartbeat interval.
         self.lease_requests.next_scan_ms = now_ms + self.options.heartbeat_ms;
         let patience_ms = self.options.patience_ms;
         let timed_out: Vec<u64> = self
             .lease_requests
             .pending
             .iter()
+            // IDs are in order of arrival, so the requests that have timed out come first.
             .take_while(|(_, pending)| pending.since_ms + patience_ms <= now_ms)
             .map(|(number, _)| *number)
             .collect();
@@ -252,7 +258,7 @@ impl Node {
             return false;
         };
         let Some((_, requests)) = confirming.remove(index) else { return false };
-        // Otherwise the requesting members retry.
+        // Without confirmed leadership the requests are dropped, and their senders retry.
         if is_confirmed && self.raft.is_leader() {
             requests.into_iter().for_each(|request| self.serve_lease_request(request));
         }
@@ -266,7 +272,10 @@ impl Node {
         let lessor = &mut self.applier.lessor;
         let response = match request.kind {
             RequestKind::Renew if lessor.is_expired(lease, now_ms) => {
+                // The revocation may already be in the log, so the lease cannot be renewed. And a client must not hear
+                // that it is gone while its keys still exist.
                 let waiting = self.lease_requests.expiring.entry(lease).or_default();
+                // A retry of a request that is already waiting must not add a second copy.
                 if !waiting.iter().any(|w| (w.from, w.number) == (request.from, request.number))
                     && waiting.len() < LEASE_REQUESTS_MAX
                 {
@@ -292,6 +301,7 @@ impl Node {
         if self.applier.level >= version::LEASE_CHECKPOINTS {
             return self.applier.lessor.is_checkpointed(lease);
         }
+        // Below that level, only etcd members store checkpoints, and this member cannot see them.
         let (term, ended) = &self.lease_requests.ended_for_etcd;
         self.lease_requests.checkpoint_ms.is_some()
             && self.etcd_members() > 0
@@ -302,6 +312,7 @@ impl Node {
     /// Proposes to clear a lease checkpoint. The renewal gets its response when that entry is applied.
     fn clear_lease_checkpoint(&mut self, request: LeaseRequest) {
         let lease = request.lease;
+        // One entry serves all renewals of this lease that arrive until it is applied.
         if !self.lease_requests.renewing.contains_key(&lease) {
             let checkpoints = vec![LeaseCheckpoint { id: lease.0, remaining_ttl: 0 }];
             let encoded = LeaseCheckpointRequest { checkpoints }.encode_to_vec();
@@ -328,16 +339,19 @@ impl Node {
             renewing.into_iter().partition(|(lease, (proposal, _))| {
                 self.may_have_checkpoint(*lease) && self.proposals.is_open(*proposal)
             });
+        // A deposed leader drops the renewals. Their senders retry with the next leader.
         if self.raft.is_leader() {
             if self.applier.level < version::LEASE_CHECKPOINTS {
                 let (term, leases) = &mut self.lease_requests.ended_for_etcd;
                 if std::mem::replace(term, self.raft.term()) != *term {
+                    // Another leader may have made new checkpoints since that term.
                     leases.clear();
                 }
                 leases.extend(ended.keys());
             }
             self.lease_requests.renewing = waiting;
             let requests = ended.into_values().flat_map(|(_, requests)| requests);
+            // Run all checks again: the lease may have expired meanwhile.
             requests.for_each(|request| self.serve_lease_request(request));
         }
     }
@@ -352,6 +366,7 @@ impl Node {
             LeaseResponse::TimeToLive { granted_s, remaining_s } => {
                 PeerMessage::LeaseTimeToLiveIs { context, lease, granted_s, remaining_s }
             }
+            // Only the requesting member times a request out.
             LeaseResponse::Lost => return,
         };
         self.messages.push((request.from, message));
@@ -359,6 +374,7 @@ impl Node {
 
     /// Completes one of this member's pending lease requests.
     pub(super) fn complete_lease_request(&mut self, number: u64, response: LeaseResponse) {
+        // A retried request may get two responses. Only the first one counts.
         if self.lease_requests.pending.remove(&number).is_some() {
             self.lease_requests.responses.push((number, response));
         }
@@ -368,6 +384,7 @@ impl Node {
     pub(super) fn collect_lease_responses(&mut self, output: &mut Output) {
         self.renew_after_checkpoints();
         if !self.raft.is_leader() {
+            // The next leader extends all leases, so these may never be revoked. The senders retry with it.
             self.lease_requests.expiring.clear();
         }
         let LeaseRequests { expiring, ended_for_etcd: (_, ended), .. } = &self.lease_requests;

@@ -37,6 +37,7 @@ impl Node {
 
     /// Records which cluster level a peer supports.
     pub(super) fn handle_supports(&mut self, from: NodeId, level: u16) {
+        // Only ringd members send this message, so the sender may have just migrated from etcd.
         self.forget_etcd(|id| id == from);
         if self.applier.cluster.member(from.0).is_some() {
             let levels = &mut self.upkeep.levels;
@@ -67,6 +68,7 @@ impl Node {
                 self.messages.push((leader, PeerMessage::Supports { level }));
             }
             Some(_) if self.may_raise_level() => self.raise_level(),
+            // The obstacle is brief, so check again sooner than usual.
             Some(_) => self.upkeep.levels.next_ms = self.now_ms + self.options.heartbeat_ms,
             None => {}
         }
@@ -119,6 +121,7 @@ impl Node {
     /// applied without a check, also at every restart.
     pub(super) fn can_append(&mut self, from: NodeId, entries: &[Entry]) -> bool {
         if !entries.iter().all(members::is_decodable) {
+            // The leader resends the entries again and again, so log this only once.
             if !std::mem::replace(&mut self.logged_undecodable_entries, true) {
                 tracing::error!(
                     member = %format_args!("{:x}", from.0),
@@ -132,6 +135,7 @@ impl Node {
         let mut raised = normal.filter_map(|entry| envelope::level_of(&entry.data));
         let beyond = raised.find(|raised| raised.level > level_max.into());
         if let Some(LevelSetRequest { release, .. }) = beyond {
+            // Stop before the entry is in the log: this release could neither apply nor skip it.
             self.stop_reason = Some(StopReason::TooOld(TooOld { release }));
             return false;
         }

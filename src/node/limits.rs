@@ -178,6 +178,6 @@ pub const COLD_PARTS_MAX: usize = 4_096;
 /// Consumers of applied entries. Each is a part of the member itself, such as a backup, so there are only a few.
 pub const CONSUMERS_MAX: usize = 8;
 
-/// While the log in memory is smaller than this, it keeps the entries that a consumer has not read yet. Chosen: several
-/// of the largest requests.
+/// While the log in memory is smaller than this, it keeps the entries that a consumer has not read yet. Several
+/// requests of the maximum size fit.
 pub const LOG_UNREAD_BYTES_MAX: usize = 4 << 20;

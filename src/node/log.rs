@@ -19,6 +19,7 @@ impl Node {
     /// Appends Raft's new entries and hard state to the log. Raft is told when they are durable.
     pub(super) fn write_persist(&mut self, persist: Persist) {
         let mut batch = None;
+        // The snapshot record goes first, because recovery discards all entries before it.
         if let Some(snapshot) = &persist.snapshot {
             let bytes = record::encode_snapshot(snapshot.position);
             batch = Some(self.log.append(SNAPSHOT, 0, &[&bytes]));
@@ -28,14 +29,17 @@ impl Node {
         if let Some(state) = &persist.hard_state {
             batch = Some(self.write_hard_state(state));
         }
+        // Start loading the pages that these entries will change, so that the loads overlap with the log write.
         self.load_for_entries(&persist.entries);
         for entry in &persist.entries {
             let head = record::entry_header(entry);
             batch = Some(self.log.append(ENTRY, entry.index.0, &[&head, &entry.data]));
         }
         if let Some(state) = &persist.hard_state_behind {
+            // A commit index must not be durable before the entries that it covers.
             batch = Some(self.write_hard_state(state));
         }
+        // Batches become durable in order, so it is enough to wait for the last one.
         match batch {
             Some(_) if mutants::is_on(Mutant::DurableBeforeWritten) => {
                 self.raft.persisted(persist.token);
@@ -52,12 +56,14 @@ impl Node {
     fn write_hard_state(&mut self, state: &HardState) -> wal::BatchSeq {
         let bytes = record::encode_hard_state(state);
         let batch = self.log.append(HARD_STATE, 0, &[&bytes]);
+        // Each new segment repeats the hard state, so that it survives the removal of old segments.
         self.log.set_preamble(HARD_STATE, 0, &bytes);
         self.written_commit = state.commit;
         batch
     }
 
-    /// Drops applied entries from memory that no follower is likely to need. A follower that does gets a snapshot.
+    /// Drops applied entries from memory that no follower is likely to need. A follower that does need them gets them
+    /// from the log segments, or gets a snapshot.
     pub(super) fn compact_log(&mut self) {
         let applied = self.applier.applied_index();
         let start = self.raft.start_index().0;
@@ -65,8 +71,10 @@ impl Node {
         let until = if self.raft.configuration().is_sole_voter(self.raft.id())
             && self.applier.cluster.members().len() == 1
         {
+            // There is no follower to keep entries for.
             applied
         } else if self.raft.log_bytes() > LOG_KEPT_BYTES_MAX {
+            // The memory limit wins over slow followers. Round up, so that even a single huge entry is dropped.
             start + (applied - start).div_ceil(2)
         } else if applied - start > self.options.snapshot_count + catch_up {
             applied - catch_up
@@ -79,6 +87,7 @@ impl Node {
     /// The next log operation. Returns `None` during a commit delay, in which more entries can join the write;
     /// `responses_sent` returns its length. Passing `u64::MAX` as the time disables the delay.
     pub(super) fn poll_log(&mut self, now_us: u64) -> Option<(wal::OpId, wal::Op)> {
+        // The delay applies only between two writes. While one is in flight, entries join the next batch anyway.
         if self.log_write.is_none() && !self.commit_delay.may_begin(self.unanswered(), now_us) {
             return None;
         }
@@ -114,6 +123,7 @@ impl Node {
     pub(super) fn handle_log_done(&mut self, op: wal::OpId, now_us: u64) {
         if let Some((_, began_us)) = self.log_write.take_if(|(id, _)| *id == op) {
             let took_us = now_us.saturating_sub(began_us);
+            // The driver starts the queued write as soon as this one is durable.
             self.log_write = self.log_write_ahead.take().map(|id| (id, now_us));
             // A write that has already begun cannot be delayed.
             let open = if self.log_write.is_some() { 0 } else { self.proposals.len() };

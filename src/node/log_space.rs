@@ -39,6 +39,7 @@ impl Node {
         match self.checkpoint_oldest_segment() {
             Some(index) => {
                 let until_ms = self.now_ms + LOG_CHECKPOINT_WAIT_MS;
+                // Keep the first deadline, so that repeated failures cannot postpone the alarm forever.
                 self.log_space.wait.get_or_insert(Wait { index, until_ms });
             }
             None => self.raise_nospace(),
@@ -59,9 +60,11 @@ impl Node {
         // The newest segment and the newest entry always stay.
         self.log.segments().nth(1)?;
         let index = self.log.segments().next()?.index_max;
+        // `release_log` keeps the entries that are still in memory, so a checkpoint would not free their segment.
         let is_unneeded =
             index <= self.raft.start_index().0 && index < self.raft.persisted_index().0;
         let store = &self.applier.store;
+        // A checkpoint helps only if the segment's entries are applied, but not yet durable in the store.
         let is_next = store.durable_mark() < index && index <= store.committed_mark();
         (is_unneeded && is_next).then(|| {
             self.background.checkpoint.hurry_to(index);

@@ -34,9 +34,11 @@ pub(super) fn configuration(applier: &Applier) -> Result<Configuration, OpenErro
         return Ok(Configuration::default());
     }
     let Some(encoded) = applier.configuration()? else {
+        // No change has been applied yet, so the initial members are the configuration.
         return Ok(Configuration::of_voters(cluster.voters().map(|member| NodeId(member.id))));
     };
     let configuration = Configuration::decode(encoded).map_err(|_| OpenError::Configuration)?;
+    // The member list and Raft's configuration are stored separately. Running with two different views would be unsafe.
     let members = cluster.members().map(|member| NodeId(member.id));
     let learners = |id| configuration.is_learner(id) || configuration.learners_next.contains(id);
     let agree = members.eq(configuration.members().iter())
@@ -123,12 +125,14 @@ impl Node {
 
     /// Appends a membership change if this member is the leader and the change does not risk the quorum.
     pub(super) fn append_change(&mut self, entry: &Bytes) -> Result<(), Refusal> {
+        // Check the size before decoding: the JSON can take many times its size in memory.
         if entry.len() > super::limits::CHANGE_BYTES_MAX {
             return Err(Refusal::Invalid);
         }
         let mut change = ConfChange::decode(entry).map_err(|_| Refusal::Invalid)?;
         let proposed = ProposedChange::decode(&change.context).ok_or(Refusal::Invalid)?;
         if self.etcd_members() > 0 {
+            // etcd members enforce `--max-learners` when they apply the change, so ringd members must do the same.
             change.context = proposed.encode_limited().into();
         }
         if !self.raft.is_leader() {
@@ -138,6 +142,8 @@ impl Node {
             // The proposer's member list is older or newer than this leader's.
             return Err(Refusal::Later);
         }
+        // An invalid change is appended anyway. It changes nothing, and the client gets the exact error when it is
+        // applied.
         if self.applier.cluster.check(&proposed.change).is_ok() {
             self.check_quorum_after(&proposed.change)?;
             if let Change::Promote(learner) = proposed.change
@@ -149,6 +155,8 @@ impl Node {
         match self.raft.propose_conf_change(&change) {
             Ok(_) => Ok(()),
             Err(ProposeConfChangeError::Propose(error)) => Err(refusal_of(error)),
+            // Raft allows one change at a time, and only after the leader has committed an entry in its term. Both pass
+            // soon.
             Err(
                 ProposeConfChangeError::Pending { .. }
                 | ProposeConfChangeError::NoOwnTermCommit { .. },
@@ -185,12 +193,14 @@ impl Node {
                 }
             }
             Change::Promote(_) => enough(voters + 1, started + 1)?,
+            // Learners do not count towards the quorum.
             Change::Remove(id) if is_learner(*id) => {}
             Change::Remove(id) => {
                 let named = cluster.member(*id).is_some_and(|member| !member.name.is_empty());
                 enough(voters - 1, started - usize::from(named))?;
                 // A member that is down may always be removed, since it is not part of the quorum.
                 let is_up = self.is_connected_since(NodeId(*id), self.now_ms);
+                // The count still includes the member to be removed, hence `<=`.
                 if is_up && self.voters_connected() <= majority(voters - 1) {
                     return Err(Refusal::Unhealthy);
                 }
@@ -210,6 +220,7 @@ impl Node {
     /// The number of voters, including this member, that have been in contact for `HEALTH_MS` without a break. For a
     /// new leader, that period begins one election timeout after its election.
     fn voters_connected(&self) -> usize {
+        // Followers do not talk to each other, so a new leader has not heard from the others before its election.
         let listens_ms = self.leadership.since_ms + self.options.election_ms;
         let since_ms = self.now_ms.saturating_sub(HEALTH_MS).max(listens_ms).min(self.now_ms);
         let voters = self.applier.cluster.voters();
@@ -238,6 +249,7 @@ impl Node {
     /// Applies a committed change of the configuration.
     pub(super) fn apply_change(&mut self, entry: &Entry) -> Result<Outcome, Corruption> {
         let (index, term) = (entry.index.0, entry.term.0);
+        // `can_append` and `append_change` have decoded the entry before it reached the log.
         let change = ConfChange::decode(&entry.data).expect("an entry was decoded before");
         if change.is_leave() {
             return match self.raft.apply_conf_change(entry.index, &change) {
@@ -257,11 +269,13 @@ impl Node {
             change.steps = smallvec![step_of(&self.applier.cluster, of_members)];
         }
         let possible = self.applier.cluster.check(of_members).and_then(|()| {
+            // An earlier change may have altered the member's role since this one was proposed.
             let fits = change.steps.as_slice() == [step_of(&self.applier.cluster, of_members)];
             if fits { Ok(()) } else { Err(ChangeError::Impossible) }
         });
         let possible = possible.and_then(|()| self.check_learners(&change.context, of_members));
         if let Err(error) = possible {
+            // Raft holds back later entries until this change is either applied or skipped.
             self.raft.skip_conf_change(entry.index);
             return Ok(self.applier.refuse_change(index, term, *proposal, error));
         }
@@ -273,6 +287,7 @@ impl Node {
         self.log_change(of_members);
         if let Change::Remove(_) = of_members {
             self.last_removal = entry.index;
+            // The removed member is told only once this commit index is durable; see `settled_removal`.
             self.raft.save_commit();
         }
         let outcome = self.applier.apply_change(index, term, &proposed, &encoded)?;
@@ -309,11 +324,13 @@ impl Node {
             self.apply_all()?;
         }
         let discarded = self.raft.discard_uncommitted();
+        // The forced entries must not share an index and a term with entries that the lost members may have.
         self.raft.enter_next_term();
         if self.raft.configuration().is_joint() {
             self.raft.force_conf_change(&ConfChange::leave());
             self.apply_all()?;
         }
+        // Promote a surviving learner first, because Raft refuses to remove the last voter.
         let own = self.applier.cluster.member(id.0).filter(|member| member.is_learner);
         let promoted = own.map(|own| Change::Promote(own.id));
         let others: Vec<u64> = self.peers().map(|(id, _)| id.0).collect();
@@ -328,6 +345,7 @@ impl Node {
             let context = ProposedChange { proposal: 0, change }.encode().into();
             let forced = ConfChange { steps: smallvec![step], context, ..ConfChange::default() };
             self.raft.force_conf_change(&forced);
+            // Raft releases one change at a time, and the next step depends on the resulting members.
             self.apply_all()?;
         }
         self.forced_to = self.raft.commit_index();

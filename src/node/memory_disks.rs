@@ -151,6 +151,7 @@ impl MemoryDisks {
         match op {
             SnapshotOp::Import(_) => unreachable!("there are no etcd members"),
             SnapshotOp::Create => {
+                // A new store ID seeds the checksums differently from those of the store that is being replaced.
                 let options = store::Options { store_id: self.member_id << 32 | now.ms };
                 let disk = self.incoming.insert(MemoryDisk::new(STORE_BYTES_MAX, &options));
                 SnapshotDone::Created(Box::new(disk.open().unwrap()))

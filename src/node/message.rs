@@ -191,6 +191,7 @@ impl PeerMessage {
     pub fn class(&self) -> Class {
         match self {
             PeerMessage::Raft(message) => match message.body {
+                // Appends are the only large Raft messages. Heartbeats and votes must not wait behind them.
                 raft::Body::Append { .. } => Class::Data,
                 _ => Class::Urgent,
             },

@@ -7,8 +7,8 @@
 //! Durability depends on this order:
 //! 1. `propose` wraps a request in an entry and gives it to Raft.
 //! 2. `turn` appends the entries and hard state that Raft wants persisted to the log's open batch.
-//! 3. When the log reports that the batch is durable (`Done::Log`), the node tells Raft (`persisted`). Only that can
-//!    advance the commit index.
+//! 3. When the log reports that the batch is durable (`Done::Log`), the node tells Raft (`persisted`). Only then does
+//!    this member count towards the quorum that commits the entry.
 //! 4. Committed entries are applied in one store transaction together with the applied index.
 //! 5. Outcomes and confirmed reads are collected for `rpc`.
 //! 6. A checkpoint makes the store durable. Only then does the log release the entries that it covers.
@@ -209,7 +209,7 @@ pub struct Node {
     options: Options,
     /// Decides when the next log write begins.
     commit_delay: CommitDelay,
-    // The log write in flight, and its start time in microseconds.
+    /// The log write in flight, and its start time in microseconds.
     log_write: Option<(wal::OpId, u64)>,
     /// The log write that is queued behind the one in flight.
     log_write_ahead: Option<wal::OpId>,
@@ -260,8 +260,9 @@ pub struct Node {
     histories: Histories,
     checksums: Checksums,
     upkeep: PeriodicChecks,
-    // Snapshots that are being sent to other members, and the one that is being received.
+    /// Snapshots that are being sent to other members.
     outgoing: Outgoing,
+    /// The snapshot that is being received.
     incoming: Option<Incoming>,
     transferred: Vec<Transferred>,
     read_back: ReadBack,
@@ -315,6 +316,8 @@ impl Node {
         let is_sole_voter =
             applier.cluster.voters().all(|member| member.id == options.metadata.member_id);
         let forces_new_cluster = recovered.forces_new_cluster;
+        // Only a sole voter is sure to log an entry before it applies it. With `--force-new-cluster`, the operator
+        // accepts a loss.
         if is_sole_voter && !forces_new_cluster {
             recovered.expect_end()?;
         }
@@ -326,9 +329,11 @@ impl Node {
         // The commit index is written lazily, so it may be behind the applied index of the last checkpoint.
         hard_state.commit = LogIndex(hard_state.commit.0.max(applied));
         if applied == FOUNDING_INDEX {
+            // The implicit first entry has a term that no hard state records, and Raft's term must not be below it.
             hard_state.term = Term(hard_state.term.0.max(applier.applied_term()));
         }
 
+        // The log does not remember its preambles across restarts.
         log.set_preamble(METADATA, 0, &record::encode_metadata(options.metadata));
         log.set_preamble(HARD_STATE, 0, &record::encode_hard_state(&hard_state));
         if has_stale_entries {
@@ -339,7 +344,9 @@ impl Node {
         let config = raft::Config {
             election_ticks: (options.election_ms / options.heartbeat_ms).max(2) as u32,
             seed: options.seed,
+            // Read index responses that were meant for an earlier process must not match the reads of this one.
             incarnation: options.first_id,
+            // A committed entry is durable on a quorum, so applying it need not wait for this member's disk.
             apply_unpersisted: true,
             inflight_appends_max: options.inflight_appends_max,
             ..raft::Config::new(NodeId(options.metadata.member_id))
@@ -488,6 +495,7 @@ impl Node {
     pub fn read(&mut self) -> u64 {
         self.last_read += 1;
         if self.raft.read_index(self.last_read).is_err() {
+            // Report the failure through `Output`, so that the caller has only one way to retry.
             self.lost_reads.push(self.last_read);
         }
         self.last_read
@@ -509,6 +517,7 @@ impl Node {
 
     fn is_caught_up(&self) -> bool {
         let commit = self.raft.commit_index();
+        // A new leader knows the true commit index only once it has committed an entry of its own term.
         let knows = || self.raft.term_at(commit) == Some(self.raft.term());
         // A joining member starts with an empty store.
         let is_founded = self.applier.applied_index() > 0;
@@ -521,6 +530,7 @@ impl Node {
     /// Whether `cost` more bytes fit into the storage quota. If not, raises the NOSPACE alarm.
     pub fn admit(&mut self, cost: u64) -> bool {
         let Some(quota) = self.options.quota_bytes else { return true };
+        // Unlike etcd, count the bytes in use and not the file size: free pages are reused without a defragmentation.
         if cost == 0 || self.applier.store.in_use_bytes() + cost < quota {
             return true;
         }
@@ -544,6 +554,7 @@ impl Node {
     fn raise_nospace(&mut self) {
         let member_id = self.options.metadata.member_id;
         let raised = self.applier.alarms.raised_by(member_id, AlarmType::Nospace);
+        // This runs for each write above the quota. One proposal per request timeout is enough.
         if raised || self.now_ms < self.nospace_retry_ms {
             return;
         }
@@ -578,6 +589,7 @@ impl Node {
         self.auto_compact(now_ms);
         self.retry_proposals();
         self.confirm_lease_requests();
+        // Collect the proposals and reads from the steps above, so that they need not wait for the next turn.
         self.advance_raft();
         let applied_term = self.applier.applied_term();
         let history = self.applier.history();
@@ -595,10 +607,13 @@ impl Node {
             self.advance_raft();
         }
         self.receive_snapshot();
+        // A read view needs a store without uncommitted changes, which holds once the batch is applied.
         self.send_snapshots()?;
         self.read_back();
+        // This follows the apply, so that reads see the entries of this turn.
         self.serve_reads(output);
         output.notices.append(&mut self.applier.notices);
+        // This needs the notices: a revocation completes the renewals that wait for it.
         self.collect_lease_responses(output);
         output.refusals.append(&mut self.refusals);
         output.messages.append(&mut self.messages);
@@ -615,6 +630,7 @@ impl Node {
 
     /// The latest time at which `turn` has to be called again.
     pub fn next_deadline(&self, now_ms: u64) -> u64 {
+        // No I/O completion will announce this work, so the driver must not sleep.
         if self.can_apply() || self.hash_check.is_busy() || self.is_sending() || self.has_read() {
             return now_ms;
         }
@@ -635,10 +651,12 @@ impl Node {
         // A late call counts as one tick. A burst of catch-up ticks would look like a lost leader.
         self.next_tick_ms = now_ms + self.options.heartbeat_ms;
         self.raft.tick();
+        // Buffered appends must also time out when no further message arrives.
         self.step_early();
         let (configuration, id) = (self.raft.configuration(), self.raft.id());
         // A sole voter need not save its commit index: at its next start, its whole log counts as committed.
         let knows_alone = configuration.is_sole_voter(id) && self.settled_removal().is_some();
+        // Under load, the commit index is saved with the next entries. Only an idle log needs an extra write.
         if self.pending_batches.is_empty() && !knows_alone {
             self.raft.save_commit();
         }
@@ -655,6 +673,7 @@ impl Node {
             return;
         }
         let own_lag = self.raft.own_lag();
+        // Lag is measured in ticks, which are heartbeat intervals.
         if u64::from(own_lag) < self.options.election_ms / self.options.heartbeat_ms {
             return;
         }
@@ -667,6 +686,7 @@ impl Node {
             return;
         };
         if self.raft.transfer_leadership(to).is_ok() {
+            // Leave time for this transfer to finish or time out before another one blocks proposals again.
             self.next_handover_ms = self.now_ms + 2 * self.options.election_ms;
             tracing::warn!(
                 to = format!("{:x}", to.0),
@@ -698,6 +718,7 @@ impl Node {
         self.expired_leases += expired.len() as u64;
         for LeaseId(id) in expired.into_iter().filter(|lease| !granted.contains(&lease.0)) {
             let request = LeaseRevokeRequest { id }.encode_to_vec();
+            // With auth enabled, a revocation needs write permission for all keys of the lease.
             let root = self.applier.auth.root();
             // If the proposal is rejected, the lessor reports the lease as expired again later.
             self.propose_as_leader(root.as_ref(), Kind::LeaseRevoke, &request);
@@ -707,6 +728,7 @@ impl Node {
     /// Proposes this member's name and client URLs if the member list has different ones.
     fn publish(&mut self) {
         let is_due = self.publish_retry_ms <= self.now_ms && self.is_caught_up();
+        // Peers take published URLs as proof that this member has stored the history marker.
         if !is_due || self.is_published() || !self.has_durable_history() {
             return;
         }
@@ -727,16 +749,20 @@ impl Node {
         let leads = self.raft.is_leader();
         if let Some(revision) = self.compactor.due(now_ms, current, compacted, leads) {
             let request = CompactionRequest { revision, physical: false };
+            // If this fails, the next interval compacts these revisions too.
             let _ = self.propose(Kind::Compaction, &request.encode_to_vec());
         }
     }
 
     fn advance_raft(&mut self) {
+        // The history marker must precede every request of a new cluster.
         self.mark_new_history();
         while let Some(ready) = self.raft.ready() {
             if let Some(persist) = ready.persist {
                 match &mut self.incoming {
                     Some(incoming) if incoming.is_installing() => {
+                        // The SNAPSHOT record and the entries after it must not reach the log before the new store is
+                        // in place.
                         incoming.deferred.push_back(persist);
                     }
                     _ => self.write_persist(persist),
@@ -749,6 +775,7 @@ impl Node {
                 self.appends.rejected +=
                     u64::from(matches!(message.body, raft::Body::AppendRejected { .. }));
                 match message.body {
+                    // Raft only asks for a snapshot. The `snapshot` module transfers the data.
                     raft::Body::Snapshot { .. } => self.want_snapshot(message.to),
                     _ => self.messages.push((message.to, PeerMessage::Raft(message))),
                 }
@@ -772,6 +799,7 @@ impl Node {
             return;
         }
         if self.leadership.leader == Some(self.raft.id()) && state.term > self.leadership.led_term {
+            // A higher term means that an election is under way, so clients should wait instead of failing.
             self.deposed_until_ms = now_ms + self.options.election_ms;
         }
         self.log_leader(self.leadership.leader, state.leader, state.term);
@@ -780,6 +808,7 @@ impl Node {
         if state.leader.is_some() {
             self.leadership.elected_ms = now_ms;
             self.leadership.changes += 1;
+            // Waiting requests can go to the new leader at once.
             self.proposals.expedite();
             self.lease_requests.expedite();
         }
@@ -822,6 +851,7 @@ impl Node {
         }
         if applied > 0 {
             self.background.loaded(now_ms);
+            // Commit once per batch, not per entry. The applied index is part of the same transaction.
             self.applier.commit()?;
             let index = self.applier.applied_index();
             self.raft.applied(LogIndex(index));
@@ -846,6 +876,7 @@ impl Node {
 
     fn serve_reads(&mut self, output: &mut Output) {
         for read in std::mem::take(&mut self.lost_reads) {
+            // Lease requests use read indexes too. Those results are consumed here, and never reach `rpc`.
             if !self.lease_read_done(read, false) {
                 output.lost_reads.push(read);
             }
@@ -871,6 +902,7 @@ impl Node {
     }
 
     fn poll_store(&mut self) -> Option<(store::OpId, store::Op)> {
+        // The old store is about to be replaced, and the rename waits until none of its operations is in flight.
         let installing = self.incoming.as_ref().is_some_and(Incoming::is_installing);
         // A checkpoint must not get ahead of entries that were committed by force; see `forced_to`.
         let is_forced = self.raft.persisted_index() < self.forced_to;
@@ -888,11 +920,13 @@ impl Node {
         self.applier.store.op_done(op);
         let durable = self.applier.store.durable_mark();
         if durable != before {
+            // The log may drop entries only now that a durable checkpoint contains their effects.
             if mutants::is_on(Mutant::LogCutBehindMemory) {
                 self.cut_log(self.applier.applied_index());
             } else {
                 self.release_log(durable);
             }
+            // The released segments may make room for one that could not be created.
             self.log.retry_space();
         }
         if !self.applier.store.checkpoint_running() {
@@ -904,6 +938,7 @@ impl Node {
     fn handle_store_no_space(&mut self, op: store::OpId, now_ms: u64) {
         self.store_ops_out -= 1;
         self.applier.store.no_space(op);
+        // If the checkpoint fits into the file as it is, it continues. Otherwise the store has aborted it.
         if !self.applier.store.checkpoint_running() {
             self.background.checkpoint.postponed(now_ms);
         }

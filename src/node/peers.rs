@@ -39,6 +39,7 @@ impl Node {
     /// Handles a message from another member. The transport has verified that `from` is the sender.
     pub fn receive(&mut self, from: NodeId, message: PeerMessage, now_ms: u64) {
         self.now_ms = self.now_ms.max(now_ms);
+        // Check this first, so that an ignored member does not count as connected.
         if self.refuses_founder(from) {
             return;
         }
@@ -109,9 +110,11 @@ impl Node {
     pub(crate) fn note_release(&mut self, id: NodeId, is_older: bool) {
         if is_older && self.applier.cluster.member(id.0).is_some() {
             self.older.insert(id);
+            // Such a member has no checksums, so only a hash can show that its data differs.
             self.hash_check.expedite(self.now_ms);
         } else {
             self.older.remove(&id);
+            // The member may have just been upgraded from a release that dropped the bump record.
             self.upkeep.bump_announced_term = raft::Term(0);
         }
     }
@@ -149,6 +152,7 @@ impl Node {
     }
 
     fn handle_raft(&mut self, from: NodeId, message: raft::Message) {
+        // The transport has verified only `from`. A member must not vote or acknowledge for another one.
         if message.from != from {
             return;
         }
@@ -174,6 +178,7 @@ impl Node {
         self.appends.received += u64::from(matches!(message.body, Body::Append { .. }));
         if let Some(message) = self.normalize_etcd_message(from, message) {
             self.step(message);
+            // This append may be the predecessor that buffered appends are waiting for.
             self.step_early();
         }
     }
@@ -207,6 +212,7 @@ impl Node {
     }
 
     pub(super) fn step(&mut self, message: raft::Message) {
+        // Other errors only mean that Raft has dropped the message, which is as harmless as losing it.
         if let Err(error) = self.raft.step(message)
             && error.is_fatal()
         {
@@ -220,10 +226,12 @@ impl Node {
         match self.heard.iter_mut().find(|heard| heard.id == id) {
             Some(heard) => {
                 if heard.last_ms + self.options.election_ms < now_ms {
+                    // After a gap, the period of continuous contact begins again.
                     heard.since_ms = now_ms;
                 }
                 heard.last_ms = now_ms;
             }
+            // Track only members, so that unknown senders cannot make the list grow.
             None if self.applier.cluster.member(id.0).is_some() => {
                 self.heard.push(ContactPeriod { id, since_ms: now_ms, last_ms: now_ms });
             }
@@ -240,6 +248,7 @@ impl Node {
     /// The likely cause of the timeout of a request that arrived at `since_ms`.
     pub fn why_late(&self, since_ms: u64) -> TimeoutCause {
         let elected_ms = self.leadership.elected_ms;
+        // As in etcd, assume that the previous leader failed up to two election timeouts before the last election.
         let lost_ms = elected_ms.saturating_sub(2 * self.options.election_ms);
         if since_ms > lost_ms && since_ms < elected_ms {
             return TimeoutCause::LeaderFailure;

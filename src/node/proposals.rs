@@ -99,6 +99,7 @@ impl Proposals {
     }
 
     fn find(&mut self, id: u64) -> Option<&mut Pending> {
+        // Most lookups are for the oldest proposal (its outcome) or the newest (just inserted), and need no search.
         let index = match self.queue.front() {
             Some(first) if first.id == id => 0,
             _ if self.queue.back()?.id == id => self.queue.len() - 1,
@@ -115,6 +116,7 @@ impl Proposals {
     /// Completes a proposal. Returns whether it was pending.
     pub(super) fn close(&mut self, id: u64) -> bool {
         let Some(open) = self.find(id) else { return false };
+        // Removing from the middle would shift the queue, so the slot is only marked until it reaches the front.
         open.is_closed = true;
         let entry = open.entry.take();
         self.bytes -= entry.map_or(0, |(_, data)| data.len());
@@ -147,6 +149,7 @@ impl Proposals {
     /// Schedules a retry for attempts from terms before `applied`. Once an entry of that term is applied, they can
     /// never be committed.
     fn retry_lost(&mut self, applied: Term) {
+        // This runs in every turn, so scan the queue only when the applied term has changed.
         if std::mem::replace(&mut self.checked_term, applied) == applied {
             return;
         }
@@ -166,6 +169,7 @@ impl Proposals {
     /// Times out the proposals that were made before `since_ms`.
     fn expire(&mut self, since_ms: u64) {
         let before = self.open;
+        // The front is never a closed proposal, so `close` always removes it.
         while let Some(id) = self.queue.front().filter(|o| o.since_ms < since_ms).map(|o| o.id) {
             self.close(id);
         }
@@ -238,6 +242,7 @@ impl Deduplicator {
         while seen.order.len() > DEDUP_IDS_MAX
             && let Some((oldest, number)) = seen.order.pop_front()
         {
+            // If a later attempt has replaced this one, the ID stays until that attempt is evicted.
             if seen.by_id.get(&oldest).is_some_and(|known| known.number == number) {
                 seen.by_id.remove(&oldest);
             }
@@ -286,8 +291,10 @@ impl Node {
             return Err(ProposeError::TooLarge);
         }
         let mut entry = entry.into();
+        // Mark after the size check, so that the extra field does not count against the client's limit.
         self.omitted_by_etcd().mark(&mut entry);
         self.submit(id, EntryKind::Normal, entry)?;
+        // `submit` may already have failed the proposal, and then nothing would release these bytes.
         if request.len() > LARGE_REQUEST_BYTES && self.proposals.is_open(id) {
             self.proposals.large.insert(id, request.len(), self.now_ms);
         }
@@ -311,6 +318,7 @@ impl Node {
             self.proposals.close(id);
             return None;
         }
+        // Without its entry, the proposal cannot be forwarded after this member is deposed.
         self.proposals.abandon(id);
         Some(id)
     }
@@ -362,7 +370,9 @@ impl Node {
         kind: EntryKind,
         entry: Bytes,
     ) -> Result<(), ProposeError> {
+        // The history marker must precede every request of a new cluster.
         self.mark_new_history();
+        // Fast path for the leader. Membership changes need the checks in `append_change`.
         let is_taken =
             kind == EntryKind::Normal && self.raft.is_accepting() && !self.is_log_behind();
         if is_taken && self.raft.propose(entry.clone()).is_ok() {
@@ -382,8 +392,11 @@ impl Node {
 
     /// Sends a pending proposal to the leader, or keeps it until there is one.
     fn forward(&mut self, id: u64) {
+        // etcd ignores the term of a proposal, and may forward it to a later leader. So a new term does not prove it
+        // lost.
         let keeps_term = self.raft.leader().is_some_and(|leader| !self.is_etcd(leader));
         let Some(open) = self.proposals.find(id) else { return };
+        // The client has given up and may have written elsewhere since. A late attempt could overwrite that write.
         if open.deadline_ms <= self.now_ms || open.entry.is_none() {
             self.proposals.large.remove(id);
             return self.proposals.abandon(id);
@@ -426,6 +439,7 @@ impl Node {
     /// Resends the pending attempts after a reconnect to `to`, if it is the leader. They may have been lost with the
     /// old connection. The leader ignores duplicates for as long as it remembers them.
     pub(crate) fn resend_proposals(&mut self, to: NodeId) {
+        // An etcd leader does not detect duplicates, and would append them.
         if self.raft.leader() != Some(to) || self.is_etcd(to) {
             return;
         }
@@ -481,6 +495,8 @@ impl Node {
             }
             EntryKind::ConfChange => true,
         };
+        // The sender relies on `term`: it retries once it applies a later term, so a later leader must not append this
+        // attempt.
         let result = if !self.raft.is_leader() || self.raft.term() != term {
             // Do not reject a duplicate of an accepted attempt: the original may be in a log.
             if self.dedup.is_known(from, id, attempt) {
@@ -488,6 +504,7 @@ impl Node {
             }
             Err(Refusal::NotLeader)
         } else if !self.dedup.take(from, id, attempt) {
+            // Stay silent on a duplicate: a rejection would make the sender retry an attempt that may be in the log.
             return;
         } else if !is_valid {
             Err(Refusal::Invalid)
@@ -506,10 +523,12 @@ impl Node {
     /// Handles the rejection of an attempt: schedules a retry, or fails the proposal.
     pub(super) fn refused(&mut self, id: u64, attempt: u64, refusal: Refusal) {
         let Some(open) = self.proposals.find(id) else { return };
+        // A late rejection of an earlier attempt says nothing about the current one.
         if open.attempt != attempt {
             return;
         }
         if open.entry.is_none() {
+            // The proposal was abandoned, so there is no retry. It only has to stop blocking other large writes.
             return self.proposals.large.remove(id);
         }
         if open.is_duplicated && refusal == Refusal::NotLeader {
@@ -558,6 +577,7 @@ impl Node {
         {
             return;
         }
+        // Take the list first, because a rejected attempt adds itself to it again.
         for id in std::mem::take(&mut proposals.waiting) {
             self.forward(id);
         }

@@ -111,6 +111,7 @@ impl Scan {
 
     /// Continues the scan with `data`, which was read from the current position.
     fn take(&mut self, data: &Bytes, raft: &Raft, log: &wal::Writer) -> Result<(), Lost> {
+        // A short read means that the segment ends within this data.
         let is_end = data.len() < self.bytes;
         let mut rest = &data[..];
         self.bytes = LOG_READ_BYTES;
@@ -124,9 +125,11 @@ impl Scan {
                     self.last = Some(batch.sequence());
                 }
                 Ok(Step::NeedBytes(bytes)) if !is_end => {
+                    // The batch continues beyond this read. Read it again from its start, large enough to hold it.
                     self.bytes = bytes.max(LOG_READ_BYTES);
                     return Ok(());
                 }
+                // Anything else is the end of this segment's batches.
                 _ => return self.enter_next_segment(log),
             }
         }
@@ -140,6 +143,8 @@ impl Scan {
     fn take_batch(&mut self, batch: &wal::Batch, raft: &Raft) {
         let entries = batch.records().filter(|record| record.kind == ENTRY && !record.preamble);
         for found in entries {
+            // The log may also hold entries at this index that a later leader has overwritten. The term tells them
+            // apart.
             if found.index == self.next.0
                 && let Some(entry) = record::decode_entry(found.index, found.bytes())
                 && raft.term_in_past(entry.index) == Some(entry.term)
@@ -176,6 +181,7 @@ impl Scan {
             bytes += entry.size_bytes();
             bytes <= APPEND_BYTES_MAX
         };
+        // An entry above the limit is sent alone, or the reader would never get past it.
         let count = self.entries.iter().take_while(fits).count().max(1);
         self.entries.drain(..count.min(self.entries.len())).collect()
     }
@@ -197,6 +203,7 @@ impl Node {
         });
         if let Some(data) = reads.done.take() {
             *is_reading = false;
+            // The reader's scan may have ended during the read. The data is then dropped.
             if let Some(scan) = scans.iter_mut().find(|scan| Some(scan.to) == *reader)
                 && data.is_none_or(|data| scan.take(&data, raft, &self.log).is_err())
             {
@@ -205,6 +212,7 @@ impl Node {
             }
         }
         if self.send_read() {
+            // Collect the append messages now, so that they leave in this turn.
             self.advance_raft();
         }
         self.ask_for_entries();
@@ -249,10 +257,12 @@ impl Node {
         let Some((to, first)) = wanted.min_by_key(|(to, _)| (Some(*to) <= *reader, *to)) else {
             return;
         };
+        // Reuse a scan that stands at the wanted entry, because a new one starts at the beginning of a segment.
         let is_positioned = |scan: &Scan| scan.entries.is_empty() && scan.next == first;
         if !scans.iter().any(|scan| scan.to == to && is_positioned(scan)) {
             scans.retain(|scan| scan.to != to);
             let Some(scan) = Scan::to(to, first, &self.log) else {
+                // No segment has the entry any more, so make Raft send a snapshot instead.
                 return self.raft.forget_past(self.raft.start_index());
             };
             scans.push(scan);
@@ -269,6 +279,7 @@ impl Node {
     fn abandon_read_back(&mut self, at: Position) {
         self.raft.forget_past(self.raft.start_index());
         self.read_back.scans.clear();
+        // A segment that was removed during the read is expected, and not worth an error.
         if self.log.segments().any(|info| info.segment == at.segment) {
             tracing::error!(
                 segment = %at.segment,
@@ -296,6 +307,7 @@ impl Node {
     pub(super) fn release_held_log(&mut self) -> bool {
         let before = self.read_back.cut;
         self.cut_log(self.applier.store.durable_mark().min(self.raft.start_index().0));
+        // Only whole segments are removed, so space is freed only if one ends in the released range.
         let gone = before + 1..=self.read_back.cut;
         self.log.segments().any(|segment| gone.contains(&segment.index_max))
     }
@@ -319,6 +331,7 @@ impl Node {
     fn may_hold_log(&self) -> bool {
         let log_bytes: u64 = self.log.segments().map(|segment| segment.bytes).sum();
         self.read_back.reads.is_served.get()
+            // Writes of clients have priority over lagging members.
             && !self.log.is_short_of_space()
             && log_bytes <= held_bytes_max(self.applier.store.in_use_bytes())
     }

@@ -120,6 +120,7 @@ impl Recovered {
     /// This check is valid only for a sole voter. Otherwise the store may have come from another member.
     pub(super) fn expect_end(&self) -> Result<(), OpenError> {
         let (last, applied) = (self.last, self.applied.index.0);
+        // No log contains the implicit first entry, so an empty log is valid at that index.
         if applied > FOUNDING_INDEX && last < applied {
             return Err(OpenError::LogBehindStore { last, applied });
         }
@@ -128,6 +129,7 @@ impl Recovered {
 
     /// Processes the next log record.
     pub fn visit(&mut self, kind: u8, index: u64, data: Bytes) {
+        // Keep the first error. `into_log` reports it.
         if self.error.is_some() {
             return;
         }
@@ -138,6 +140,7 @@ impl Recovered {
             HARD_STATE => record::decode_hard_state(&data).map(|state| self.hard_state = state),
             ENTRY => record::decode_entry(index, data).map(|entry| self.entry(entry)),
             SNAPSHOT => record::decode_snapshot(&data)
+                // The record is written only after its store is in place, so it can never be ahead of the store.
                 .filter(|position| position.index <= self.applied.index)
                 .map(|position| {
                     self.last = position.index.0;
@@ -160,6 +163,7 @@ impl Recovered {
     fn entry(&mut self, entry: Entry) {
         self.last = entry.index.0;
         let applied = self.applied.index;
+        // These entries follow one that differs from what the store has applied, so they are stale.
         if entry.index > applied && self.is_diverged {
             return;
         }
@@ -170,14 +174,17 @@ impl Recovered {
         }
         let before = self.entries.back().map(|last| last.index);
         if entry.index <= applied {
+            // A gap among applied entries loses nothing, because the store has them. But Raft needs a consecutive log.
             if before.is_some_and(|before| before.next() != entry.index) {
                 self.forget();
             }
             if entry.index == applied {
+                // Assign, do not accumulate: a later entry at this index may replace one with the wrong term.
                 self.is_diverged = entry.term != self.applied.term;
             }
             self.kept_bytes += entry.size_bytes();
             self.entries.push_back(entry);
+            // Drop old entries as they are read, so that memory does not depend on the length of the log.
             while self.entries.len() > self.keep.0.max(1) || self.kept_bytes > self.keep.1 {
                 let Some(dropped) = self.entries.pop_front() else { break };
                 self.kept_bytes -= dropped.size_bytes();
@@ -224,6 +231,7 @@ impl Recovered {
         if self.is_diverged || !self.reaches_applied() {
             return Ok((self.applied, Vec::new()));
         }
+        // Raft needs the term of the entry before its first one, so the oldest kept entry becomes the start position.
         let start = match self.entries.pop_front_if(|first| first.index <= self.applied.index) {
             Some(first) => first.position(),
             None => self.applied,

@@ -8,7 +8,7 @@ use crate::store::{Corruption, PAGE_SIZE, PageId, Store};
 
 /// Pages per window. Verifying their checksums takes about 200 microseconds.
 const WINDOW_PAGES: u32 = 64;
-/// Time between two windows: 5 MiB a second, a tenth of a percent of a core.
+/// Time between two windows. That is 5 MiB per second, and far less than 1 % of a core.
 const WINDOW_MS: u64 = 100;
 /// Pause between two passes over the store.
 const PASS_MS: u64 = 10 * 60_000;
@@ -48,7 +48,9 @@ impl Scrub {
             return None;
         }
         self.reading = true;
+        // Skip free pages, which are not verified.
         let first = store.next_live(self.next).unwrap_or(self.next);
+        // The newest pages may exist only in memory, beyond the end of the file.
         let start = first.offset().min(store.file_len());
         let end = start + u64::from(WINDOW_PAGES) * PAGE_SIZE as u64;
         Some(start..end.min(store.file_len()))
@@ -73,6 +75,7 @@ impl Scrub {
             }
             Err(corruption) => {
                 self.counts.damaged_pages += 1;
+                // The corrupt page may lie before this window. Always advance, so that the pass cannot get stuck.
                 self.next = PageId(corruption.page.0.max(self.next.0) + 1);
                 Err(corruption)
             }

@@ -24,6 +24,7 @@ pub(super) struct PeriodicChecks {
 
 impl Node {
     pub(super) fn run_periodic_checks(&mut self) {
+        // The next store commit saves a bound of the used IDs, so that a restart does not reuse them.
         self.applier.last_proposal = self.next_id;
         self.check_versions();
         self.check_level();
@@ -68,6 +69,7 @@ impl Node {
         let Some(quota) = self.options.quota_bytes else { return };
         let grown = self.applier.counts.growing;
         let before = std::mem::replace(&mut self.upkeep.grown, grown);
+        // During replay or catch-up, later entries may already have freed the space.
         if before != grown && self.applier.store.in_use_bytes() >= quota && self.is_caught_up() {
             self.raise_nospace();
         }

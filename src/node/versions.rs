@@ -30,6 +30,7 @@ impl Node {
         }
         self.upkeep.versions = VersionCheck { next_ms: self.now_ms + VERSION_CHECK_MS, term };
         let applier = &self.applier;
+        // A member that is not heard from may run an older etcd, which would exit at a higher version.
         let all_heard = applier.cluster.members().all(|member| self.is_heard(NodeId(member.id)));
         let Some(wanted) = self.wanted_version().filter(|_| all_heard) else { return };
         let request = ClusterVersionSetRequest { ver: wanted.clone() };
@@ -55,6 +56,7 @@ impl Node {
                 current.max(goal).max(Some(OLDEST_ETCD))
             }
         };
+        // Never exceed the etcd version that this release implements.
         let (major, minor) =
             wanted.min(minor_of(CLUSTER_VERSION)).filter(|to| Some(*to) != current)?;
         Some(format!("{major}.{minor}.0"))

@@ -47,6 +47,7 @@ impl Database {
         let plan = std::mem::take(planner).finish();
         self.stage = Stage::Producing(Leaves::new(&plan));
         self.export.rewind();
+        // The file begins with the pages that the plan has produced. The second scan adds the leaves.
         self.ready = plan.head;
         Ok(Some(plan.bytes))
     }
@@ -80,6 +81,7 @@ impl Database {
                 self.stage = Stage::Done;
             }
         }
+        // The export stops only between entries, so it may have produced more than was asked for.
         let count = ready.len().min(bytes);
         out.extend_from_slice(&ready[..count]);
         ready.drain(..count);

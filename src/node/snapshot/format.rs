@@ -65,6 +65,7 @@ impl Reader {
             }
             self.read_tree(view, end, out)?;
         }
+        // The checksum covers only what this call has added: `out` may still hold earlier bytes.
         self.crc = crc32c::crc32c_append(self.crc, &out[begin..]);
         Ok(())
     }
@@ -79,8 +80,10 @@ impl Reader {
         let mut cursor = view.cursor(tree);
         cursor.read_ahead();
         let mut found = match &self.key {
+            // The tree of chunks counts as empty, because its content is sent as part of whole records.
             None => chunks::unchunked_size(view, tree).0 > 0 && cursor.first()?,
             Some(last) => {
+                // Resume after the last key. A cursor borrows the store, so it cannot be kept between calls.
                 cursor.seek(last)? && (cursor.key() != last.as_slice() || cursor.next()?)
             }
         };
@@ -142,9 +145,11 @@ impl Writer {
 
     /// Decodes the next bytes into `store`. After an error, the store must be discarded.
     pub fn take(&mut self, store: &mut Store, data: &[u8]) -> Result<(), Malformed> {
+        // The sender must not exceed the length that it has offered.
         if data.len() as u64 > self.length - self.taken {
             return Err(Malformed);
         }
+        // The checksum does not cover its own four bytes, which may be split across chunks.
         let summed = self.length.saturating_sub(END_BYTES as u64);
         let of_entries = summed.saturating_sub(self.taken).min(data.len() as u64) as usize;
         self.crc = crc32c::crc32c_append(self.crc, &data[..of_entries]);
@@ -168,6 +173,8 @@ impl Writer {
         }
         let (tree, is_counted) = (head.get_u8(), head.get_u8());
         let (key, value) = (head.get_u32_le() as usize, head.get_u32_le() as usize);
+        // Check the lengths before waiting for the entry, so that a corrupt header cannot make the buffer grow without
+        // limit.
         if usize::from(tree) >= TREES
             || is_counted > 1
             || key > crate::store::KEY_BYTES_MAX

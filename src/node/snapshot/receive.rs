@@ -115,6 +115,7 @@ impl Node {
         let leads = self.raft.leader() == Some(from);
         if let Some(incoming) = &mut self.incoming {
             if incoming.is(from, number) {
+                // The sender repeats its offer until it gets an acknowledgement, which may have been lost.
                 incoming.heard_ms = self.now_ms;
                 if incoming.stage == Stage::Receiving {
                     self.request_chunks();
@@ -128,6 +129,7 @@ impl Node {
             if is_open && (is_silent || leads || incoming.from == from) {
                 incoming.discard();
             }
+            // The new transfer cannot begin before the old file is removed. Its sender will repeat the offer.
             return;
         }
         self.incoming = Some(Incoming {
@@ -171,6 +173,7 @@ impl Node {
             configuration: meta.configuration.encode(),
             cluster,
         };
+        // No chunks follow, so the length is 0.
         self.handle_offer(from, number, meta, 0);
         if let Some(incoming) = &mut self.incoming {
             incoming.becoming = Some(Box::new(becoming));
@@ -212,6 +215,7 @@ impl Node {
                 return self.finish_receiving();
             }
         }
+        // Withholding the acknowledgement stops the sender at the end of its window, until the disk has caught up.
         if has_capacity(store, dirty_bytes) {
             incoming.acknowledged = incoming.writer.taken();
             self.send_acknowledgement();
@@ -261,12 +265,14 @@ impl Node {
                     // The sender was told to wait, so its silence does not count towards the timeout.
                     incoming.heard_ms = now_ms;
                 }
+                // Repeat the old offset as a keep-alive, so that the sender does not time out while it waits.
                 if has_capacity || !waits {
                     incoming.next_ack_ms = now_ms + heartbeat_ms;
                     self.send_acknowledgement();
                 }
             }
             Stage::Creating { .. } | Stage::Receiving
+                // A snapshot from etcd is already complete, so its sender is silent while the import runs.
                 if incoming.becoming.is_none()
                     && incoming.heard_ms + SNAPSHOT_IDLE_TIMEOUT_MS < now_ms =>
             {
@@ -283,6 +289,7 @@ impl Node {
                     // The checkpoint that just finished began before the last entries arrived.
                     store.begin_checkpoint();
                 } else if !waits {
+                    // The final checkpoint may take longer than the sender's idle timeout.
                     incoming.next_ack_ms = now_ms + heartbeat_ms;
                     self.send_acknowledgement();
                 }
@@ -326,6 +333,7 @@ impl Node {
         };
         let Some(leader) = self.raft.leader() else { return };
         if leader == self.raft.id() {
+            // This member was elected meanwhile, so it has all committed entries.
             return incoming.discard();
         }
         let (from, transfer, meta) = (incoming.from, incoming.number, incoming.meta.clone());
@@ -333,7 +341,9 @@ impl Node {
         let before = self.raft.start_index();
         let (to, term) = (self.raft.id(), self.raft.term().max(Term(1)));
         self.step(Message { from: leader, to, term, body: Body::Snapshot { snapshot: meta } });
+        // The transfer has succeeded even if Raft no longer needs the snapshot.
         self.send_snapshot_message(from, SnapshotMessage::Complete { transfer });
+        // Raft has accepted the snapshot if its log now starts there.
         let is_wanted = self.raft.start_index() == position.index && before != position.index;
         if let Some(incoming) = &mut self.incoming {
             if is_wanted {
@@ -365,10 +375,12 @@ impl Node {
                 incoming.ops_out += 1;
                 Some(SnapshotOp::Store(id, op))
             }
+            // An operation in flight on either file could otherwise complete against the wrong store.
             Stage::Installing { asked: asked @ false } if is_idle && store_ops_out == 0 => {
                 *asked = true;
                 Some(SnapshotOp::Install)
             }
+            // Wait for operations in flight: a late creation would leave the file behind.
             Stage::Discarding { asked: asked @ false } if is_idle => {
                 *asked = true;
                 (incoming.store, incoming.applier) = (None, None);
@@ -382,6 +394,7 @@ impl Node {
     pub(in super::super) fn handle_snapshot_created(&mut self, store: Store) {
         let Some(incoming) = &mut self.incoming else { return };
         incoming.ops_out -= 1;
+        // The transfer may have been discarded while the file was being created.
         if let Stage::Creating { asked: true } = incoming.stage {
             incoming.stage = Stage::Receiving;
             incoming.store = Some(store);
@@ -420,15 +433,19 @@ impl Node {
         let Incoming { applier, deferred, from, begun_ms, .. } = incoming;
         let former =
             std::mem::replace(&mut self.applier, applier.expect("the received store was opened"));
+        // Simple tokens exist only in memory, so the snapshot does not contain them.
         self.applier.auth.take_tokens(former.auth);
         self.applier.notices.extend([Notice::StateReplaced, Notice::MembersChanged]);
         self.background.store_replaced(now_ms);
+        // The snapshot may contain pending proposals. Retrying them could apply them twice.
         self.proposals.forget_attempt_terms();
+        // The window of recent checksums must be consecutive, and the snapshot has skipped entries.
         self.checksums = super::super::Checksums::new(&self.applier);
         self.count_snapshot(from).received += 1;
         let took_ms = now_ms.saturating_sub(begun_ms);
         self.transferred.push(Transferred { other: from, is_sent: false, took_ms });
         self.forget_removed_members();
+        // The new store is in place, so the log may now refer to it.
         for persist in deferred {
             self.write_persist(persist);
         }
@@ -465,6 +482,7 @@ fn open_member(
     let (cluster, _) =
         apply::identity(&store)?.expect("`adopt` or the import has written the identity");
     let applier = Applier::open(store, cluster, member_id, options, now_ms)?;
+    // Only the checks matter here: the cluster level is supported, and the members match Raft's configuration.
     members::configuration(&applier)?;
     Ok(applier)
 }
@@ -472,6 +490,7 @@ fn open_member(
 /// Whether the store can accept more chunks. Begins a checkpoint when more than `dirty_bytes` are dirty.
 fn has_capacity(store: &mut Store, dirty_bytes: u64) -> bool {
     if store.dirty_bytes() > dirty_bytes && !store.checkpoint_running() {
+        // Mark 0 says that the store is incomplete. Only the final commit carries the snapshot's index.
         store.commit(0);
         store.begin_checkpoint();
     }

@@ -157,6 +157,7 @@ impl Node {
                 // The offer needs the file's length, which is known only after planning.
                 let length = database.plan(&self.applier.store, SNAPSHOT_CHUNK_BYTES)?;
                 transfer.length = length.unwrap_or_default();
+                // The receiver has not been contacted yet, so planning must not count towards the idle timeout.
                 (transfer.progress_ms, transfer.resend_ms) = (now_ms, now_ms);
                 continue;
             }
@@ -180,8 +181,8 @@ impl Node {
                         },
                     });
                 } else if transfer.awaits_installation() {
-                    // No chunk is left to resend, so a receiver that has restarted would stay silent until the
-                    // timeout. It answers this empty chunk with `Over`; any other receiver ignores it.
+                    // No chunk is left to resend, so a receiver that has restarted would stay silent until the timeout.
+                    // It responds to this empty chunk with `Over`; any other receiver ignores it.
                     let (offset, data) = (transfer.next_offset, Bytes::new());
                     send(SnapshotMessage::Piece { transfer: number, offset, data });
                 }
@@ -189,6 +190,7 @@ impl Node {
             if !transfer.is_accepted || !transfer.has_work() {
                 continue;
             }
+            // Read new data only when nothing is waiting to be resent.
             if transfer.sent == transfer.chunks.len() {
                 let missing = SNAPSHOT_CHUNK_BYTES.saturating_sub(transfer.buffer.len());
                 let (store, out) = (&self.applier.store, &mut transfer.buffer);
@@ -196,6 +198,7 @@ impl Node {
                     Source::State(reader) => reader.read(store, missing, out)?,
                     Source::Database(database) => database.read(store, missing, out)?,
                 }
+                // The reader stops only between entries. The excess stays in the buffer for the next chunk.
                 let bytes = transfer.buffer.len().min(SNAPSHOT_CHUNK_BYTES);
                 let data = transfer.buffer.split_to(bytes).freeze();
                 let offset = transfer.next_offset;
@@ -250,8 +253,10 @@ impl Node {
         let index = LogIndex(self.applier.applied_index());
         let position = LogPosition { index, term: crate::raft::Term(self.applier.applied_term()) };
         let configuration = self.raft.configuration().clone();
+        // Tell Raft the actual index, so that it does not keep older entries for this member.
         self.raft.snapshot_begun(to, index);
         let (source, length) = if self.is_etcd(to) {
+            // The length is known only after planning.
             (Source::Database(Box::new(Database::begin(&mut self.applier))), 0)
         } else {
             let snapshot = self.applier.store.read_view();
@@ -261,6 +266,8 @@ impl Node {
         self.outgoing.last_number += 1;
         self.outgoing.transfers.push(Transfer {
             to,
+            // `first_id` differs between process starts, so a receiver cannot confuse this with a transfer from before
+            // a restart.
             number: self.options.first_id + self.outgoing.last_number,
             meta: SnapshotMeta { position, configuration },
             length,
@@ -297,6 +304,7 @@ impl Node {
                 transfer.acknowledged = offset;
                 while let Some(chunk) = transfer.chunks.pop_front_if(|chunk| chunk.end() <= offset)
                 {
+                    // After a timeout has reset `sent` to 0, the first copies may still be acknowledged.
                     transfer.sent = transfer.sent.saturating_sub(1);
                     transfer.window.acknowledged(chunk.data.len(), now_ms - chunk.sent_ms);
                 }

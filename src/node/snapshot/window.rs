@@ -22,6 +22,7 @@ pub(super) struct Window {
 
 impl Default for Window {
     fn default() -> Window {
+        // The window cannot grow until the receiver allows it. Version 1 of the peer protocol never does.
         let bytes = SNAPSHOT_WINDOW_BYTES;
         Window { bytes, max: bytes, shortest_ms: u64::MAX, last_ms: 0 }
     }
