@@ -48,6 +48,7 @@ pub(super) fn race(
             Ok((index, Ok(link))) => return Some((index, link)),
             Ok((index, Err(reason))) => {
                 on_failure(format!("{}: {reason}", settings.endpoints[index].text));
+                // After a failure, the next endpoint need not wait for the head start to end.
                 (open, next_start) = (open - 1, now);
             }
             // A DNS lookup has no timeout of its own, so stop waiting for it.

@@ -53,6 +53,8 @@ impl Error {
             Outcome::Malformed | Outcome::Ok => {
                 Error::status(Code::Internal, "the answer cannot be read")
             }
+            // HTTP/2 guarantees that a refused stream was not processed, so it is safe to retry (RFC 9113, section
+            // 8.7).
             Outcome::Refused | Outcome::Reset(ErrorCode::REFUSED_STREAM) => Error::Refused,
             Outcome::Reset(code) => {
                 Error::Lost(format!("stream terminated by RST_STREAM: {code:?}"))

@@ -40,6 +40,7 @@ impl Link {
         let socket = connect(None, &endpoint.address, left).map_err(|error| text(&error))?;
         // Send small requests without delay. This fails harmlessly on Unix sockets.
         let _ = socket.set_tcp_nodelay(true);
+        // The stream takes a second handle. The first one is kept for setting timeouts.
         let other = socket.try_clone().map_err(|error| text(&error))?;
         let wire: Box<dyn ByteStream + Send> = match (endpoint.is_tls, &settings.tls) {
             (true, Some(tls)) => {
@@ -133,10 +134,12 @@ impl Link {
             }
             _ => {}
         }
+        // Wait only briefly, so that the caller can check its stop flag.
         let soon = now + WAIT_MAX;
         match self.exchange(until.map_or(soon, |until| until.min(soon)), on_event) {
             Ok(()) => Ok(()),
             Err(error) => match error.kind() {
+                // Silence is not a failure here. The deadline and the keepalive ping decide that, in the next call.
                 io::ErrorKind::TimedOut | io::ErrorKind::Interrupted => Ok(()),
                 _ => Err(Error::Lost(text(&error))),
             },
@@ -164,12 +167,14 @@ impl Link {
             self.connection.sent(length);
         }
         let got = self.wire.read(&mut self.buffer).map_err(|error| match error.kind() {
+            // An expired read timeout is reported as `WouldBlock`.
             io::ErrorKind::WouldBlock => io::ErrorKind::TimedOut.into(),
             _ => error,
         })?;
         if got == 0 {
             return Err(io::Error::other("the server has closed the connection"));
         }
+        // Any data proves that the server is alive, not only the response to the ping.
         self.last_received = Instant::now();
         self.ping_sent = None;
         let received = self.connection.receive(&self.buffer[..got], on_event);

@@ -242,6 +242,7 @@ impl Client {
                 format!("trying to send message larger than max ({} vs. {max})", request.len());
             return Err(Error::status(Code::ResourceExhausted, text));
         }
+        // A request that is lost on a dead connection could not be retried, so do not trust an idle one.
         if retry == Retry::Refused {
             self.link.take_if(|link| link.idle_time() > IDLE_MAX);
         }
@@ -274,18 +275,24 @@ impl Client {
                 return Ok(());
             };
             self.debug(|| format!("{}: {error}", method.path()));
+            // A request with a rejected token was not executed. Log in again, but only once, or this could loop
+            // forever.
             if error.wants_new_token() && self.has_password() && !has_new_token && !has_begun {
                 has_new_token = true;
                 self.token = None;
                 continue;
             }
             let should_retry = match &error {
+                // A retry would deliver the first messages of the stream twice.
                 _ if has_begun => false,
+                // Retry only if the attempt timed out, and not the whole call.
                 Error::Deadline(_) => deadline != until,
                 _ if error.is_learner_rejection() => endpoints > 1,
                 _ => error.is_refusal() || (retry != Retry::Refused && error.is_unavailable()),
             };
             if !should_retry {
+                // After a status, the stream has ended and the connection is usable. After other errors, the call may
+                // still be running on it.
                 if matches!(error, Error::Status { .. }) {
                     self.link = Some(link);
                 }
@@ -300,6 +307,7 @@ impl Client {
             if error.is_deadline() {
                 attempt_max = (attempt_max * 2).min(ATTEMPT_TIMEOUT_MAX);
             }
+            // Pause only after a whole round, so that a failover is immediate.
             if failures.is_multiple_of(endpoints) {
                 self.back_off(&mut pause, until)?;
             }
@@ -316,6 +324,7 @@ impl Client {
     /// Returns a connection that is ready for calls, authenticated if a user is configured. Reuses the previous
     /// connection if it is still usable, and otherwise connects to the next reachable endpoint.
     pub fn connect(&mut self, until: Option<Instant>) -> Result<Link, Error> {
+        // A connection that has received a GOAWAY accepts no new streams.
         if let Some(link) = self.link.take().filter(|link| !link.connection.is_ending()) {
             return Ok(link);
         }
@@ -331,10 +340,12 @@ impl Client {
                     Err(error) if error.is_learner_rejection() && has_choice => {
                         self.fail_over(&error)
                     }
+                    // Other errors, such as a wrong password, would be the same on every member.
                     Err(error) => return Err(Error::Login(Box::new(error))),
                 }
             }
             self.back_off(&mut pause, until).map_err(|error| match error {
+                // etcd's clients log in while they connect, so this timeout counts as a failed login.
                 Error::Deadline(_) if self.has_password() && self.token.is_none() => {
                     Error::Login(Box::new(error))
                 }
@@ -352,6 +363,7 @@ impl Client {
             self.debug(|| failure.clone());
             cause = Some(failure);
         });
+        // Keep the earlier cause if this round has found none.
         self.cause = cause.or(self.cause.take());
         let (index, link) = found?;
         self.current = index;
@@ -379,6 +391,7 @@ impl Client {
     }
 
     fn authenticate(&mut self, link: &mut Link, until: Option<Instant>) -> Result<(), Error> {
+        // The login has its own time limit, so that a frozen member does not use up the whole deadline.
         let limit = Instant::now() + dial::attempt_timeout(&self.settings);
         let until = until.map_or(limit, |until| until.min(limit));
         if let (None, Login::Password { name, password }) = (&self.token, &self.settings.login) {

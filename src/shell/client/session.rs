@@ -29,6 +29,8 @@ impl Session {
         let is_over = Arc::new(AtomicBool::new(false));
         // Use a separate stop flag: after Ctrl-C, the lease must stay alive until the key is released.
         let settings = Settings { stop: is_over.clone(), ..client.settings().clone() };
+        // The TTL comes from the server. The bounds keep the renewal interval above zero and the deadlines from
+        // overflowing.
         let (lease, ttl) =
             (granted.id, Duration::from_secs(granted.ttl.clamp(1, TTL_MAX_S) as u64));
         let expired = has_expired.clone();
@@ -115,6 +117,8 @@ impl Renewals {
         let response: pb::LeaseKeepAliveResponse =
             client.call_anywhere(Method::LeaseKeepAlive, &request, until)?;
         let ttl = Duration::from_secs(response.ttl.clamp(0, TTL_MAX_S).unsigned_abs());
+        // Count from the time of sending: the server renewed the lease no earlier, so the expiry is never
+        // overestimated.
         *self = Renewals::after(self.lease, client.last_attempt, ttl);
         Ok(response)
     }

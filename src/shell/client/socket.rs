@@ -26,6 +26,7 @@ pub fn connect(local: Option<IpAddr>, to: &Address, timeout: Duration) -> io::Re
             for address in &addresses {
                 let socket = Socket::new(Domain::for_address(*address), Type::STREAM, None)?;
                 local_address::bind(&socket, local, *address)?;
+                // Split the timeout, so that one silent address leaves time for the others.
                 match socket.connect_timeout(&(*address).into(), timeout / addresses.len() as u32) {
                     Ok(()) => return Ok(socket),
                     Err(error) => failure = error,

@@ -67,6 +67,7 @@ impl Watcher {
 
     /// Adds a watch. Returns its index, which appears in [`WatchUpdate::watch`].
     pub fn add(&mut self, mut create: pb::WatchCreateRequest) -> usize {
+        // Without a connection nothing is sent now. `reopen` creates the watch later.
         let is_unconfirmed = self.open.is_some();
         self.watches.push(Watch {
             create: create.clone(),
@@ -109,6 +110,7 @@ impl Watcher {
             Event::End { outcome, .. } => ended = Some(outcome),
         });
         let end = match (heard, ended) {
+            // Reaching `until` only means that no response has arrived.
             (Ok(()) | Err(Error::Deadline(_)), None) => None,
             (_, Some(Outcome::Ok)) => {
                 Some(Error::Lost("the server has ended the watch".to_owned()))
@@ -119,6 +121,7 @@ impl Watcher {
             (Err(error), None) => Some(error),
         };
         let mut updates = Vec::new();
+        // Handle the responses before the end of the stream, so that a reconnect resumes after them.
         for response in responses {
             match response {
                 Ok(response) => self.take(response, &mut updates),
@@ -173,8 +176,12 @@ impl Watcher {
                 }
                 continue;
             } else if let Some(last) = response.events.last().and_then(|event| event.kv.as_ref()) {
+                // Fragments are not requested, so a response holds whole revisions and the watch can resume at the next
+                // one.
                 watch.create.start_revision = last.mod_revision + 1;
             } else {
+                // A progress notification: nothing up to `revision` is missing. Resuming there avoids compacted
+                // revisions.
                 watch.create.start_revision = watch.create.start_revision.max(revision + 1);
             }
             updates.push(WatchUpdate { watch: at, response: response.clone() });
@@ -209,6 +216,7 @@ impl Watcher {
             Err(error) => return Err(error),
         };
         self.opened = Some(Instant::now());
+        // Otherwise a partitioned member would keep the stream open and never send an event.
         link.connection.require_leader();
         let stream = link.connection.open_stream(Method::Watch, Want::Message, STREAM);
         self.open = Some(Open { link, stream });
