@@ -116,6 +116,7 @@ fn check(arguments: &Arguments) -> Result<Report, String> {
         .iter()
         .map(|&(_, bytes)| bytes)
         .sum();
+    // The store is read twice: once through the file, and once for its checksums.
     let bar = progress::of_bytes(log_bytes + 2 * store_bytes);
     log.bar = bar.clone();
 
@@ -123,6 +124,7 @@ fn check(arguments: &Arguments) -> Result<Report, String> {
     let start = store.map(|store| PartialMember::new(&data_dir, store)).transpose()?.flatten();
     let mut recovered = match &start {
         Some(start) => start.recovered(),
+        // The log is verified even if the store is damaged or has no member yet.
         None => node::Recovered::new((0, 0), 0, 0),
     };
     let verified = wal::verify(&mut log, &mut |record| {
@@ -131,6 +133,7 @@ fn check(arguments: &Arguments) -> Result<Report, String> {
     bar.finish_and_clear();
     let verified = verified.map_err(|error| format!("{}: {error}", log.dir.display()))?;
     report.log(&verified, &recovered);
+    // Loading damaged files would only report the same damage again.
     if let Some(start) = start
         && report.is_sound()
     {
@@ -153,6 +156,7 @@ fn check_store(
         report.finding(Finding::at(path, Some(offset), format!("cannot be read: {error}")));
         return None;
     }
+    // A mapping cannot be empty. `Store::open` reports a file that is too short.
     let opened = Map::open(file, bytes.max(PAGE_SIZE as u64))
         .map_err(|error| format!("cannot be mapped: {error}"))
         .and_then(|map| {
@@ -178,10 +182,12 @@ fn check_store(
             }
             Err(damage) => {
                 report.finding(Finding::of_page(path, &damage));
+                // Continue after the damaged page, to report all of them. `max` guarantees progress.
                 from = PageId(damage.page.0.max(from.0) + 1);
             }
         }
     }
+    // The check of the structure would only stop at a page that is already reported.
     if report.findings() > before {
         return None;
     }

@@ -33,8 +33,10 @@ pub fn run<A: Parser>(
 
 /// Parses the arguments. For `--help` or a usage error, prints the message and returns the exit code as `Err`.
 pub fn parse<A: Parser>(args: impl Iterator<Item = OsString>) -> Result<A, ExitCode> {
+    // clap expects the program's name as the first argument.
     let name = OsString::from(A::command().get_name());
     A::try_parse_from(std::iter::once(name).chain(args)).map_err(|error| {
+        // clap reports `--help` as an error too, but one that belongs on standard output.
         if error.use_stderr() {
             eprint!("{error}");
             return ExitCode::from(EXIT_USAGE);

@@ -58,6 +58,7 @@ fn export(Arguments { data_dir, target, wal_dir }: &Arguments) -> Result<String,
     let mut node = offline::member(&source)?;
     let in_target = |error: io::Error| format!("{}: {error}", target.display());
     let unfinished = target.join(UNFINISHED);
+    // Remove the leftovers of an interrupted export first, so that they do not count as content of the target.
     match std::fs::remove_dir_all(&unfinished) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(in_target(error)),
         _ => {}
@@ -103,9 +104,11 @@ fn write_member(node: &mut Node, dir: &Path) -> Result<(), String> {
     // etcd up to 3.6 does not start without the members in its v2 store.
     let tree = members::tree(&node.applier.cluster, &node.applier.cluster_version);
     let data = Snapshot { data: Some(tree), metadata }.encode_to_vec();
+    // A `.snap` file wraps the snapshot with its checksum, which etcd verifies.
     let file = SnapFile { crc: crc32c::crc32c(&data), data: Some(data) }.encode_to_vec();
     let path = snap.join(format!("{term:016x}-{index:016x}.snap"));
     files::write_synced(&path, &file).map_err(in_dir)?;
+    // Everything must be durable before the caller renames the directory.
     [&snap, &wal, dir].into_iter().try_for_each(files::sync_dir).map_err(in_dir)
 }
 
@@ -127,6 +130,7 @@ pub(super) fn write_database(node: &mut Node, mut out: &File, name: &str) -> Res
     let mut export = Export::begin(&mut node.applier, versions);
     let store = &node.applier.store;
     let mut planner = Planner::default();
+    // bbolt's meta pages come first and describe the whole tree, so the first pass has to lay it out.
     let mut plan = |item: Item<'_>| match item {
         Item::Bucket(name) => planner.bucket(name),
         Item::Entry(key, value) => planner.entry(key, value.len()),
@@ -164,10 +168,13 @@ fn log_of(node: &Node, applied: (u64, u64), conf_state: &ConfState) -> Result<Ve
     let of_member = node.metadata();
     let metadata = Metadata { member_id: of_member.member_id, cluster_id: of_member.cluster_id };
     log.record(&mut out, log::METADATA, &metadata);
+    // A log that etcd creates itself also begins with an empty snapshot record.
     log.record(&mut out, log::SNAPSHOT, &Position::default());
+    // etcd only uses a `.snap` file that its log mentions.
     let position = Position { index, term, conf_state: Some(conf_state.clone()) };
     log.record(&mut out, log::SNAPSHOT, &position);
     let release = minor_of(&node.applier.cluster_version).unwrap_or((u16::MAX, 0));
+    // Uncommitted entries are exported too, because this member may have acknowledged them to the leader.
     for entry in node.raft().unapplied() {
         let given = entries::give_back_to(release, entry);
         let given = given.map_err(|error| format!("entry {}: {error}", entry.index))?;
@@ -175,6 +182,7 @@ fn log_of(node: &Node, applied: (u64, u64), conf_state: &ConfState) -> Result<Ve
     }
     let status = node.raft().status();
     let vote = status.vote.map_or(0, |vote| vote.0);
+    // etcd panics at startup if the commit index is below the snapshot.
     let state = HardState { term: status.term.0, vote, commit: status.commit.0.max(index) };
     log.record(&mut out, log::STATE, &state);
     Ok(out)

@@ -43,6 +43,7 @@ impl PartialMember {
             options.name.clone_from(&own.name);
             options.client_urls.clone_from(&own.client_urls);
         }
+        // No checkpoint is ever written here, so the replay must not pause for one.
         options.replay_dirty_bytes = u64::MAX / 2;
         let of_applier = apply::Options {
             lease_ttl_min_s: open::lease_ttl_min_s(&config),
@@ -87,6 +88,7 @@ impl SegmentSource for Log {
     fn read(&mut self, segment: SegmentId) -> io::Result<wal::Content> {
         let path = self.dir.join(segment.file_name());
         (self.before)(&File::open(&path)?);
+        // Read instead of mapping, so that a disk error is returned and does not raise SIGBUS.
         let bytes = std::fs::read(&path)?;
         self.bar.inc(bytes.len() as u64);
         Ok(Box::new(bytes))
@@ -129,6 +131,7 @@ pub fn summary(node: &Node) -> Result<String, String> {
 /// Runs the node until all committed entries are applied. `last` is the index of the last log entry, which counts as
 /// committed if the member is the only voter.
 fn catch_up(node: &mut Node, last: u64) -> Result<(), String> {
+    // A sole voter commits its whole log when it elects itself, whatever commit index it has recorded.
     let is_alone = node.raft().configuration().is_sole_voter(node.raft().id());
     let target = if is_alone { last } else { node.raft().commit_index().0 };
     let mut idle = 0;

@@ -17,6 +17,7 @@ const PENDING_BYTES_MAX: usize = 4 << 20;
 pub fn write(dir: &Path, etcd: &EtcdMember) -> Result<(), String> {
     let in_log = |error: &dyn std::fmt::Display| format!("{}: {error}", dir.display());
     let mut segments = Segments::open(dir, false).map_err(|error| in_log(&error))?;
+    // Recovering the empty log yields the state from which a writer starts.
     let empty = wal::recover(&mut segments, &mut |_| {}).map_err(|error| in_log(&error))?;
     let log = wal::Writer::new(wal::Options::default(), empty);
     let mut founded = FoundedLog::begin(log, etcd.metadata, &etcd.state, etcd.position);

@@ -81,6 +81,7 @@ pub fn at_start(config: &Config) -> Result<(), String> {
 /// Locks and reads the etcd member in `data_dir`. Fails if it cannot be adopted in place.
 pub(super) fn examine(data_dir: &Path, wal_dir: Option<&Path>) -> Result<EtcdMember, String> {
     let originals = data_dir.join(ORIGINALS);
+    // `clear` would delete them, and they may be the only copy of that data.
     if has_etcd_data(&originals) {
         return Err(format!(
             "{} holds the files of an earlier adoption; move them out of the data directory",
@@ -88,6 +89,7 @@ pub(super) fn examine(data_dir: &Path, wal_dir: Option<&Path>) -> Result<EtcdMem
         ));
     }
     let etcd = EtcdMember::open(data_dir, wal_dir)?;
+    // Only the check matters here: the log directory must not collide with ringd's own files.
     wal_dir.map(|wal_dir| inside_member(data_dir, wal_dir)).transpose()?;
     Ok(etcd)
 }
@@ -141,6 +143,7 @@ fn take_over(adopt: &Adopt, warn: &dyn Fn(&str)) -> Result<String, String> {
         .map_err(|line| ErrorLine(format!("{}: {line}", etcd.database_path().display())))
     })
     .map_err(|ErrorLine(line)| line)?;
+    // Load the new member before the exchange, so that a failure leaves etcd's directory in place.
     let line = summary(&originals, wal_dir)?;
     exchange(&data_dir.join("member"), &originals.join("member")).map_err(|error| {
         format!(
@@ -148,9 +151,11 @@ fn take_over(adopt: &Adopt, warn: &dyn Fn(&str)) -> Result<String, String> {
             data_dir.display()
         )
     })?;
+    // The exchange has changed an entry in both directories.
     for dir in [data_dir, &originals] {
         files::sync_dir(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
     }
+    // Move etcd's log only after the exchange, because until then etcd must be able to start.
     if let Some(wal_dir) = staying {
         move_etcd_wal_files(wal_dir).map_err(|error| format!("{}: {error}", wal_dir.display()))?;
     }
@@ -171,6 +176,7 @@ fn inside_member(data_dir: &Path, wal_dir: &Path) -> Result<Option<PathBuf>, Str
             && path.parent().and_then(resolve) == resolve(data_dir)
     };
     let below = |name: &str| {
+        // Try the path as given and with its links resolved: either may lead through `member`.
         [std::path::absolute(wal_dir).ok(), resolve(wal_dir)].into_iter().flatten().find_map(
             |path| {
                 let rest =

@@ -23,10 +23,12 @@ pub fn choose(
     needs_records: bool,
 ) -> Result<Content, String> {
     let newest = recorded.last().map_or(0, |snapshot| snapshot.index);
+    // An older snapshot is usable only if the log has all entries from there up to the newest one.
     let is_continued =
         |index: u64| index == newest || (*entries.start() <= index + 1 && newest <= *entries.end());
     let mut first_error = None;
     for Position { index, term, conf_state } in recorded.iter().rev() {
+        // Every log of etcd begins with a snapshot record for index 0, which has no file.
         if *index == 0 || !is_continued(*index) {
             continue;
         }
@@ -35,6 +37,7 @@ pub fn choose(
             .and_then(|bytes| members::content_of_snap_file(&bytes).map_err(io::Error::other));
         match (read, conf_state) {
             (Ok(content), _) => return Ok(content),
+            // The database has the member records, so the configuration in the log's record can replace the file.
             (Err(_), Some(state)) if !needs_records => {
                 let mut content = Content { roles: replay::roles_of(state), ..Content::default() };
                 content.known.index = *index;

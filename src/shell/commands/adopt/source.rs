@@ -87,6 +87,7 @@ pub fn log_files(dir: &Path) -> io::Result<Vec<PathBuf>> {
             found.push(entry.path());
         }
     }
+    // The names begin with a sequence number of fixed width.
     found.sort_unstable();
     Ok(found)
 }
@@ -101,12 +102,14 @@ impl EtcdMember {
                 "{dir} holds no data of an etcd member: there is no member/snap/db"
             ));
         }
+        // Lock before reading anything, so that etcd cannot change the files in between.
         let lock = lock_database(&path)?;
         let wal = wal_dir.map_or_else(|| data_dir.join("member/wal"), Path::to_owned);
         let log = open_log(&wal)?;
         let known = WalSummary::read(&log)?;
         let mut database = map(&path)?;
         let (mut origin, mut roles) = origin(&database)?;
+        // etcd was stopped after it had received a snapshot, but before it replaced its database with it.
         if let Some(arrived) = known.snapshots.last()
             && arrived.index > origin.index
         {
@@ -117,6 +120,7 @@ impl EtcdMember {
             let path = path.display();
             return Err(format!("{path}: the member has not got through its first start"));
         }
+        // With an older log, the member would forget its vote and entries that it has acknowledged.
         if origin.index > known.last_index || origin.term > known.state.term {
             return Err(format!(
                 "the log in {} is older than the database: it ends at entry {} in term {}, the database at entry {} in \
@@ -151,6 +155,7 @@ impl EtcdMember {
         member.state = HardState {
             term: Term(term.max(member.position.term.0)),
             vote: (vote != 0).then_some(NodeId(vote)),
+            // etcd does not sync every change of the commit index, but an applied entry is certainly committed.
             commit: LogIndex(commit.max(origin.index)),
         };
         let own = member.metadata.member_id;
@@ -188,6 +193,7 @@ impl EtcdMember {
         &self,
         visit: &mut dyn FnMut(Entry) -> Result<(), String>,
     ) -> Result<(), String> {
+        // Converting a membership change needs the members before it, so replay the changes on a copy.
         let mut cluster = self.cluster.clone();
         for location in &self.kept {
             let entry =
@@ -257,6 +263,8 @@ impl EtcdMember {
             self.cluster = stored;
             return Ok(());
         }
+        // Only etcd 3.6 and later record a storage version. Before that, the v2 store has the authoritative member
+        // records.
         let is_authority = version.is_some();
         let snapshot = snap_files::choose(snap, &known.snapshots, &known.entries, !is_authority)?;
         let (from, mut v2_keys) = (snapshot.known.index, snapshot.v2_keys);
@@ -265,6 +273,8 @@ impl EtcdMember {
         for location in membership_entries.iter().filter(|location| location.index > from) {
             let entry =
                 self.entry(location).ok_or_else(|| self.damaged(location, "it has changed"))?;
+            // The v2 keys of all entries count, because ringd could not apply the later ones either. The membership
+            // must be that of the database, because ringd applies the later changes itself.
             v2_keys.apply(&entry);
             if location.index <= origin.index {
                 replay.apply(&entry).map_err(|error| self.damaged(location, &error.to_string()))?;
@@ -309,6 +319,8 @@ impl WalSummary {
                 log::SNAPSHOT => snapshots.push(decode(data)?),
                 log::ENTRY => {
                     let index = entry_of(&record)?.index;
+                    // An index within the range overwrites a suffix, as Raft does after a conflict. Any other one
+                    // starts a new range.
                     if !(first..=last.saturating_add(1)).contains(&index) {
                         first = index;
                     }
@@ -318,6 +330,7 @@ impl WalSummary {
             }
             Ok(())
         })?;
+        // etcd ignores a snapshot beyond the commit index too: a crash came before the hard state was written.
         snapshots.retain(|snapshot| snapshot.index <= state.commit);
         snapshots.sort_by_key(|snapshot| snapshot.index);
         let last_index = snapshots.last().map_or(last, |snapshot| snapshot.index.max(last));
@@ -340,6 +353,7 @@ fn read_log(
 ) -> Result<(), String> {
     let mut reader = log::Reader::default();
     for (number, file) in files.iter().enumerate() {
+        // Only the newest file may end in a torn write.
         let is_newest = number + 1 == files.len();
         reader
             .file(&file.map, is_newest, &mut |offset, record| visit(number, offset, record))

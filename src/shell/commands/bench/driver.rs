@@ -143,6 +143,7 @@ impl Driver {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => return Err(format!("epoll: {error}")),
             }
+            // epoll is edge-triggered, so it will not report the data that these sockets still hold.
             for link in std::mem::take(&mut self.again) {
                 self.read(link);
             }
@@ -152,6 +153,8 @@ impl Driver {
                     continue;
                 }
                 let link = event.token().0;
+                // Handle writability first: it completes the connect, and `read` ignores a socket that is not
+                // connected.
                 if event.is_writable() {
                     self.writable(link);
                 }
@@ -201,6 +204,7 @@ impl Driver {
     fn writable(&mut self, link: LinkId) {
         let Some(socket) = &mut self.sockets[link] else { return };
         if !socket.is_connected {
+            // A non-blocking connect signals both success and failure by becoming writable.
             match (socket.stream.take_error(), socket.stream.peer_addr()) {
                 (Ok(None), Ok(_)) => {
                     socket.is_connected = true;
@@ -235,7 +239,9 @@ impl Driver {
             if !taken {
                 return;
             }
+            // Send the follow-up requests now, so that they do not wait for the reads of all other sockets.
             self.flush_dirty();
+            // A short read has drained the socket.
             if read < self.buffer.len() {
                 return;
             }
@@ -304,6 +310,8 @@ impl Driver {
             let output = match &mut socket.secure {
                 None => self.engine.output(link),
                 Some(TlsState { session, ciphertext }) => {
+                    // Encrypt more only when the socket has taken everything, so that the backlog stays with the
+                    // engine.
                     if ciphertext.is_empty() && is_open {
                         ciphertext.extend_from_slice(self.engine.output(link));
                         let taken = ciphertext.len();
@@ -387,11 +395,13 @@ impl Timer {
 
     /// Arms the timer for `at_ns` on the benchmark's clock, which is `after_ns` from now.
     fn arm(&mut self, at_ns: u64, after_ns: u64) -> io::Result<()> {
+        // The deadline is often unchanged, which saves the system call.
         if self.armed_for_ns == Some(at_ns) {
             return Ok(());
         }
         let value = libc::timespec {
             tv_sec: (after_ns / 1_000_000_000) as libc::time_t,
+            // A value of zero would disarm the timer.
             tv_nsec: (after_ns % 1_000_000_000).max(1) as libc::c_long,
         };
         let interval = libc::timespec { tv_sec: 0, tv_nsec: 0 };
@@ -436,6 +446,7 @@ fn resolve(endpoint: &Endpoint) -> Result<Target, String> {
 fn listen_to_signals(stop: &Arc<AtomicBool>) -> io::Result<()> {
     const EXIT_SECOND_SIGNAL: i32 = 130;
     for signal in [signal_hook::consts::SIGINT, signal_hook::consts::SIGTERM] {
+        // The order matters: this handler must see the flag before the next one sets it.
         signal_hook::flag::register_conditional_shutdown(
             signal,
             EXIT_SECOND_SIGNAL,

@@ -50,6 +50,7 @@ fn load(options: &Options) -> Result<Report, String> {
     }
     let options = &options;
     let report = driver::drive(options.clone(), shows_progress)?;
+    // JSON on standard output must not be mixed with the table.
     if options.json.as_deref() != Some(Path::new("-")) {
         out::print(bench::table(&report));
     }

@@ -91,6 +91,7 @@ impl Report {
             HumanCount(entries),
         ));
         for MetaSlot { offset, checkpoint } in slots {
+            // Before the first checkpoint, the second meta page has never been written.
             if let Err(why) = checkpoint
                 && !(newest == 0 && offset > 0)
             {

@@ -116,6 +116,7 @@ pub fn user(user: &User, context: impl FnOnce() -> Result<Context, Failure>) -> 
 
 fn add(user: &UserAdd, context: impl FnOnce() -> Result<Context, Failure>) -> Result<(), Failure> {
     let name = one(&user.args, "user add command requires user name as its argument")?;
+    // `NAME:PASSWORD` is split only if no option decides the password. Otherwise the colon is part of the name.
     let (name, password) = match name.split_once(':') {
         _ if user.no_password => (name.as_str(), String::new()),
         _ if !user.new_user_password.is_empty() => (name.as_str(), user.new_user_password.clone()),

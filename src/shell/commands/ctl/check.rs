@@ -47,6 +47,7 @@ pub fn run(check: &Check, context: impl FnOnce() -> Result<Context, Failure>) ->
 
 fn perf(load: &Load, step: usize, mut context: Context) -> Ended {
     let prefix = load.prefix.as_deref().unwrap_or("/etcdctl-check-perf/");
+    // The cleanup deletes the whole prefix, so it must not hold any of the user's keys.
     expect_nothing(&mut context, prefix)?;
     let (rate, clients) = PERF[step];
     let options = [
@@ -112,6 +113,7 @@ fn datascale(load: &Load, step: usize, mut context: Context) -> Ended {
         "--sequential".to_owned(),
     ];
     let report = put(&mut context, prefix, &options)?;
+    // Measure before the cleanup, which frees memory.
     let after = memory(&context, "after")?;
     clean_up(load, prefix, &mut context)?;
     if !no_errors(&report) {
@@ -231,9 +233,11 @@ fn resident_bytes(settings: &Settings, endpoint: &Endpoint) -> Result<f64, Strin
         _ => Box::new(socket),
     };
     let host = endpoint.authority();
+    // With HTTP/1.0 the response is not chunked, and ends when the connection closes.
     let request = format!("GET /metrics HTTP/1.0\r\nHost: {host}\r\n\r\n");
     wire.write_all(request.as_bytes()).map_err(text)?;
     let mut page = Vec::new();
+    // A read error matters only if the metric is missing. A server may close without ending the TLS session.
     let read = wire.take(METRICS_BYTES_MAX).read_to_end(&mut page);
     let page = String::from_utf8_lossy(&page);
     let value = page.lines().find_map(|line| line.strip_prefix(METRIC));

@@ -94,6 +94,7 @@ impl Context {
 
 /// Converts a client error into etcdctl's error message, with a hint on what to do next.
 pub fn failure(code: u8, error: &Error) -> Failure {
+    // etcdctl logs in while it connects, so a failed login has the exit code of a failed connection.
     let code = if matches!(error, Error::Login(_)) { EXIT_CONNECTION } else { code };
     let failure = Failure::new(code, error.to_string());
     let step = hint::after(error.cause().unwrap_or(&failure.text));
@@ -128,6 +129,7 @@ fn settings(global: &Global, endpoints: Vec<Endpoint>, login: Login) -> Result<S
         takes_any: global.insecure_skip_tls_verify,
     };
     let tls = files.read(&endpoints).map_err(Failure::arguments)?;
+    // DNS responses can be forged, so the certificates must name the domain that the user gave, not the hosts found.
     let is_strict = !global.discovery_srv.is_empty() && !global.insecure_discovery;
     let usual = Settings::new(endpoints);
     // 0 stands for the default.

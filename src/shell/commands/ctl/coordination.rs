@@ -37,6 +37,7 @@ pub fn lock(lock: &Lock, context: impl FnOnce() -> Result<Context, Failure>) -> 
             "lock takes a lock name argument and an optional command to execute",
         ));
     };
+    // Catch signals before the key exists, so that Ctrl-C releases it instead of leaving it until the lease expires.
     let signals = Signals::listen()?;
     let mut queue = Queue::enter(context()?, &bytes(name), Bytes::new(), lock.ttl)?;
     if let Err(error) = queue.wait(&signals) {
@@ -49,6 +50,7 @@ pub fn lock(lock: &Lock, context: impl FnOnce() -> Result<Context, Failure>) -> 
         let until = queue.context.until().max(Instant::now() + queue.session.ttl);
         let until = if signals.received() { queue.context.until() } else { until };
         let left = queue.leave(until);
+        // The command's own failure takes precedence over a failed release.
         return ended.and_then(|code| left.map(|()| code));
     }
     let held = queue.own_key(&signals)?;
@@ -128,6 +130,7 @@ impl Queue {
         let until = context.until();
         let session = Session::start(&mut context.client, ttl, until);
         let session = session.map_err(|error| failure(EXIT_ERROR, &error))?;
+        // The slash keeps the queue of `a` apart from that of `ab`.
         let prefix = Bytes::from([name, b"/"].concat());
         let key = Bytes::from([&prefix[..], format!("{:x}", session.lease).as_bytes()].concat());
         let is_new = pb::Compare {
@@ -140,7 +143,7 @@ impl Queue {
         let put =
             pb::PutRequest { key: key.clone(), value, lease: session.lease, ..Default::default() };
         let put = pb::RequestOp { request: Some(Request::RequestPut(put)) };
-        // If the key exists, an earlier attempt of this request has created it.
+        // The transaction is safe to retry: if the key exists, an earlier attempt has created it.
         let get = pb::RangeRequest { key: key.clone(), ..Default::default() };
         let get = pb::RequestOp { request: Some(Request::RequestRange(get)) };
         let request =
@@ -159,6 +162,8 @@ impl Queue {
     /// Waits until all older keys in the queue are deleted.
     fn wait(&mut self, signals: &Signals) -> Result<(), Failure> {
         loop {
+            // Watch only the direct predecessor, so that a release wakes one waiter. That key may also vanish because
+            // its owner gave up, so read the queue again afterwards.
             let before = newest(&self.prefix, self.entered - 1);
             let found = self.read(&before, signals)?;
             let Some(last) = found.kvs.into_iter().next() else { break };
@@ -174,6 +179,7 @@ impl Queue {
 
     fn wait_for_end_of(&self, key: Bytes, seen: i64, signals: &Signals) -> Result<(), Failure> {
         let mut watcher = Watcher::new(self.context.client.settings().clone());
+        // Start right after the read, so that a deletion in between is not missed.
         watcher.add(pb::WatchCreateRequest { key, start_revision: seen + 1, ..Default::default() });
         loop {
             if signals.received() {
@@ -287,6 +293,7 @@ fn observe(mut context: Context, name: &[u8], signals: &Signals) -> Ended {
         has_begun = true;
         let revision = found.header.as_ref().map_or(0, |header| header.revision);
         let leader = found.kvs.into_iter().next();
+        // The loop also repeats when nothing has changed, for example after a compaction has cancelled the watch.
         if let Some(leader) = leader.clone().filter(|leader| shown.as_ref() != Some(leader)) {
             let kvs = vec![leader.clone()];
             context.show(&CommandResult::Get(&pb::RangeResponse {

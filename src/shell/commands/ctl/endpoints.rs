@@ -55,6 +55,7 @@ fn call_each<R: prost::Message + Default>(
     let (mut found, mut last) = (Vec::new(), None);
     for endpoint in context.endpoints(of_cluster)? {
         let name = endpoint.text.clone();
+        // One client per endpoint, because a shared one would fail over and report another member's result.
         let mut client = Client::new(context.settings_for(vec![endpoint])?);
         match client.call(method, request, context.until()) {
             Ok(response) => found.push((name, response)),
@@ -131,6 +132,7 @@ fn check(endpoint: String, settings: Settings, timeout: Duration) -> Health {
 pub fn defrag(of_cluster: bool, context: impl FnOnce() -> Result<Context, Failure>) -> Ended {
     let mut context = context()?;
     let mut has_failed = false;
+    // One member at a time, because etcd does not serve requests while it defragments.
     for endpoint in context.endpoints(of_cluster)? {
         let name = endpoint.text.clone();
         let mut client = Client::new(context.settings_for(vec![endpoint])?);
@@ -161,7 +163,7 @@ pub fn alarm(alarm: Alarm, context: impl FnOnce() -> Result<Context, Failure>) -
     let list = pb::AlarmRequest { action: AlarmAction::Get.into(), ..Default::default() };
     let mut response: pb::AlarmResponse = context.call(Method::Alarm, &list)?;
     if matches!(alarm, Alarm::Disarm) {
-        // Deactivate the alarms one by one, and print those that were deactivated.
+        // A request deactivates only one alarm of one member.
         let mut taken = pb::AlarmResponse::default();
         for active in response.alarms {
             let request = pb::AlarmRequest {

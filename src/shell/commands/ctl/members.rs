@@ -63,6 +63,7 @@ fn add(
     // Print the environment variables for starting the new member.
     let new = response.member.as_ref().map_or(0, |member| member.id);
     let members = response.members.iter().flat_map(|member| {
+        // The new member has no name in the cluster until it starts.
         let name = if member.id == new { name } else { member.name.as_str() };
         member.peer_urls.iter().map(move |url| format!("{name}={url}"))
     });
@@ -95,6 +96,7 @@ pub fn move_leader(args: &[String], context: impl FnOnce() -> Result<Context, Fa
             let _ = sender.send((client, status));
         });
     }
+    // Without this sender, the loop below ends when all threads have finished.
     drop(sender);
     let mut last_error = None;
     for (mut client, status) in statuses {

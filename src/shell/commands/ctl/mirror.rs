@@ -86,6 +86,7 @@ fn destination_settings(
     let endpoints = vec![Endpoint::parse(destination, prefers_tls).map_err(Failure::arguments)?];
     let tls = files.read(&endpoints).map_err(Failure::arguments)?;
     let login = login("", &mirror.dest_user, &mirror.dest_password, "Destination Password: ")?;
+    // The destination is another cluster, so the source's server name must not apply to it.
     Ok(Settings { endpoints, tls, login, server_name: None, ..like.clone() })
 }
 
@@ -119,6 +120,7 @@ struct Copier {
 
 impl Copier {
     fn run(mut self, from: i64) -> Ended {
+        // With `--rev` above 1, the destination is assumed to have all earlier changes, so the copy is skipped.
         let revision = match from {
             ..=1 => {
                 self.bar.set_message("copying");
@@ -147,10 +149,12 @@ impl Copier {
                 if revision == 0 { self.source.until() } else { Instant::now() + OUTAGE_TIMEOUT };
             let page = self.source.client.call(Method::Range, &request, until);
             let page: pb::RangeResponse = page.map_err(|error| failure(EXIT_ERROR, &error))?;
+            // Read all further pages at the revision of the first, so that the copy is consistent.
             if revision == 0 {
                 revision = page.header.map_or(0, |header| header.revision);
             }
             let Some(last) = page.kvs.last() else { break };
+            // Appending a zero byte gives the smallest key after the last one.
             key = Bytes::from([&last.key[..], b"\0"].concat());
             for kv in page.kvs {
                 self.put(&kv.key, kv.value)?;
@@ -185,7 +189,8 @@ impl Copier {
                     return Err(Failure::error(text)
                         .with_hint("changes are missing: copy everything anew, without --rev"));
                 }
-                // Keep the writes of one source transaction together, as far as --max-txn-ops allows.
+                // Keep the writes of one source transaction together, as far as `--max-txn-ops` allows. Revisions must
+                // not share a transaction, because etcd rejects one that writes a key twice.
                 let mut written_at = 0;
                 for event in response.events {
                     let kind = event.r#type();

@@ -82,6 +82,7 @@ fn run_with(
 }
 
 fn execute(name: &'static str, Arguments { global, command }: Arguments) -> Ended {
+    // A closure, so that each command checks its arguments before any password prompt or DNS lookup.
     let context = || Context::new(&global);
     match command {
         Invocation::Get(get) => kv::get(&get, context),

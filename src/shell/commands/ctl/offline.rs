@@ -39,9 +39,11 @@ pub fn arguments(name: &'static str, args: &[OsString]) -> Option<Vec<OsString>>
             kept.extend([arg].into_iter().chain(rest));
             break;
         }
+        // etcdutl knows none of etcdctl's global options except `--write-out`.
         let is_for_connections = long_name(&arg).is_some_and(|name| {
             name != "write-out" && command.get_arguments().any(|it| it.get_long() == Some(name))
         });
+        // Consume the option's value too, so that it is dropped or kept with its option.
         let has_value = cobra::takes_next(&[&[&command], &path[..]].concat(), &arg);
         let value = if has_value { rest.next() } else { None };
         if !is_for_connections {

@@ -1,24 +1,26 @@
-//! Passwords from a terminal, which does not show them, or from a pipe.
+//! Reads passwords from a terminal, without echo, or from a pipe.
 
 use std::io::{self, IsTerminal, Read, Write};
 use std::os::fd::AsRawFd;
 
 use zeroize::Zeroize;
 
-/// What shells report after Ctrl-C.
+/// The exit code that shells report after Ctrl-C.
 const EXIT_INTERRUPTED: i32 = 130;
 const CTRL_C: u8 = 3;
 const CTRL_D: u8 = 4;
 const BACKSPACE: u8 = 8;
 const DELETE: u8 = 127;
 
-/// One line, without spaces around it.
+/// Prints `prompt` and reads one line, without surrounding whitespace. Exits the process on Ctrl-C.
 pub fn ask(prompt: &str) -> Result<String, String> {
     print!("{prompt}");
     let _ = io::stdout().flush();
     let hidden = io::stdin().is_terminal().then(Hidden::new).flatten();
     let line = read_line(hidden.is_some());
+    // Restore the terminal now, because `exit` runs no destructors.
     drop(hidden);
+    // The user's Enter was not echoed.
     println!();
     if line.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Interrupted) {
         std::process::exit(EXIT_INTERRUPTED);
@@ -26,7 +28,7 @@ pub fn ask(prompt: &str) -> Result<String, String> {
     line.map_err(|error| format!("failed during password entry: {error}"))
 }
 
-/// A new password, twice.
+/// Asks for a new password and its confirmation.
 pub fn ask_new(user: &str) -> Result<String, String> {
     let failed = |error: String| format!("failed to ask password: {error}");
     let password = ask(&format!("Password of {user}: ")).map_err(failed)?;
@@ -48,7 +50,7 @@ pub fn first_word() -> String {
     line.split_whitespace().next().unwrap_or_default().to_owned()
 }
 
-/// Byte by byte, so that what follows is left for the next question.
+/// Reads one line byte by byte, so that the following input is left for the next prompt.
 fn read_line(is_hidden: bool) -> io::Result<String> {
     let mut input = io::stdin().lock();
     let mut line = Vec::new();
@@ -59,6 +61,7 @@ fn read_line(is_hidden: bool) -> io::Result<String> {
         }
         match byte[0] {
             b'\n' | b'\r' => break,
+            // In raw mode, the terminal no longer handles these keys itself.
             CTRL_D if is_hidden => break,
             CTRL_C if is_hidden => return Err(io::ErrorKind::Interrupted.into()),
             BACKSPACE | DELETE if is_hidden => {
@@ -72,21 +75,22 @@ fn read_line(is_hidden: bool) -> io::Result<String> {
     Ok(text)
 }
 
-/// A terminal that does not show what is typed. It hands on each key, Ctrl-C as well, which must not leave it that way.
+/// A guard that turns off the terminal's echo. It also turns off signal keys, because Ctrl-C would otherwise kill the
+/// process and leave the echo off.
 struct Hidden(libc::termios);
 
 impl Hidden {
     fn new() -> Option<Hidden> {
         let fd = io::stdin().as_raw_fd();
-        // SAFETY: all zeros is a value of this structure; it is filled before it is used.
+        // SAFETY: all zeros is a valid `termios`, and it is filled before it is used.
         let mut before: libc::termios = unsafe { std::mem::zeroed() };
-        // SAFETY: plain call on a structure that lives through it.
+        // SAFETY: `before` outlives the call.
         if unsafe { libc::tcgetattr(fd, &mut before) } != 0 {
             return None;
         }
         let mut hidden = before;
         hidden.c_lflag &= !(libc::ECHO | libc::ICANON | libc::ISIG);
-        // SAFETY: the same.
+        // SAFETY: `hidden` outlives the call.
         if unsafe { libc::tcsetattr(fd, libc::TCSANOW, &hidden) } != 0 {
             return None;
         }
@@ -96,7 +100,7 @@ impl Hidden {
 
 impl Drop for Hidden {
     fn drop(&mut self) {
-        // SAFETY: plain call on a structure that lives through it.
+        // SAFETY: the saved settings outlive the call.
         unsafe { libc::tcsetattr(io::stdin().as_raw_fd(), libc::TCSANOW, &self.0) };
     }
 }

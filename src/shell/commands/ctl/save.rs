@@ -80,6 +80,7 @@ pub fn run(args: &[OsString], context: impl FnOnce() -> Result<Context, Failure>
 /// Opens a target that must not be replaced by a new file: standard output, a pipe, a device or an open descriptor.
 /// Returns `None` for a regular path.
 fn open_stream(path: &Path) -> Result<Option<File>, String> {
+    // These paths may resolve to a regular file, but a rename would not reach the file that the descriptor has open.
     let is_descriptor = ["/dev/stderr", "/dev/fd", "/proc"].iter().any(|it| path.starts_with(it));
     let opened = if path == "-" || path == "/dev/stdout" {
         io::stdout().as_fd().try_clone_to_owned().map(File::from)
@@ -108,6 +109,7 @@ impl PartialFile {
         let mut name = path.as_os_str().to_owned();
         name.push(".part");
         let path = PathBuf::from(name);
+        // A backup contains all secrets, so only the owner may read it.
         let file =
             OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path);
         match file {
@@ -163,6 +165,7 @@ fn receive(context: &mut Context, target: &File) -> Result<String, Failure> {
             stop.store(true, Ordering::Relaxed);
         }
     });
+    // Closing the queue ends the writer's loop. Without this, the join would wait forever.
     drop(sender);
     if let Some(bar) = bar {
         bar.finish_and_clear();
@@ -185,6 +188,7 @@ fn write(mut file: File, chunks: &Receiver<Bytes>) -> Result<(), String> {
         file.write_all(&chunk).map_err(|error| format!("could not write snapshot: {error}"))?;
         size += chunk.len() as u64;
         let (body, end) = chunk.split_at(chunk.len().saturating_sub(HASH_BYTES));
+        // The chunk has more than a hash's length, so nothing before its end can be part of the hash.
         if !body.is_empty() {
             hash.update(&tail);
             hash.update(body);

@@ -26,6 +26,7 @@ impl Signals {
     /// Like [`Signals::listen`], but sets an existing flag.
     pub fn register(stop: &Arc<AtomicBool>) -> Result<(), Failure> {
         for signal in [SIGINT, SIGTERM] {
+            // The order matters: the first handler must see the flag before the second one sets it.
             flag::register_conditional_shutdown(signal, EXIT_SECOND_SIGNAL, stop.clone())
                 .and_then(|_| flag::register(signal, stop.clone()))
                 .map_err(|error| Failure::error(format!("signals: {error}")))?;

@@ -50,6 +50,7 @@ pub fn examine(
         report(what.trim_end(), reached.as_ref().map_err(String::clone).and_then(describe));
         members.extend(reached);
     }
+    // A learner that needs a login has reported no status.
     let told = members.iter().filter(|member| !member.status.version.is_empty());
     let statuses = told.map(|it| (it.name.clone(), it.status.clone())).collect();
     // etcd's learners reject the requests of the remaining checks.
@@ -94,13 +95,16 @@ fn ask(
             response => response.map_err(|error| error.to_string())?,
         };
     let answering = status.header.unwrap_or_default().member_id;
+    // A proxy or a reused address could make one member be checked twice, and another not at all.
     if answering != listed.id {
         return Err(format!("member {answering:x} answers at its client URL"));
     }
     if status.is_learner {
         return Ok((status, None));
     }
+    // `Status` is served locally. Only a linearizable read shows that the member reaches a quorum.
     current_revision(context, client)?;
+    // Not linearizable: this asks for the member's own view.
     let list = client.call(Method::MemberList, &pb::MemberListRequest::default(), context.until());
     let list: pb::MemberListResponse = list.map_err(|error| error.to_string())?;
     Ok((status, Some(list.members.iter().map(|it| (it.id, it.is_learner)).collect())))
@@ -167,6 +171,7 @@ fn compare_hashes(context: &Context, members: &mut [Member]) -> Result<String, S
     let (mut cause, mut has_differed) = ("no member has answered".to_owned(), false);
     for _ in 0..HASH_ATTEMPTS {
         match hashes(context, members) {
+            // A mismatch is the more important finding, so a later error does not replace it.
             Err(error) if !has_differed => cause = error,
             Err(_) => {}
             Ok((revision, hashes)) if hashes.iter().all(|hash| *hash == hashes[0]) => {

@@ -62,6 +62,7 @@ fn interactive(mut running: Running, mut watcher: Watcher, env: &[OsString]) -> 
                 return Err(Failure::input(format!("error reading watch request line: {why}")));
             }
             Err(TryRecvError::Disconnected) => return Err(Failure::input("EOF")),
+            // `has_ended` is also true before the first watch, when there is nothing to connect for.
             Err(TryRecvError::Empty) if watcher.has_ended() => std::thread::sleep(LINES_PERIOD),
             Err(TryRecvError::Empty) => running.step(&mut watcher, LINES_PERIOD)?,
         }
@@ -69,6 +70,7 @@ fn interactive(mut running: Running, mut watcher: Watcher, env: &[OsString]) -> 
 }
 
 fn read_lines() -> Receiver<Result<String, String>> {
+    // Reading standard input blocks, so a thread does it while this one receives events.
     let (sender, lines) = channel();
     std::thread::spawn(move || {
         for line in std::io::stdin().lock().lines() {

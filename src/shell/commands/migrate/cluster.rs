@@ -29,6 +29,7 @@ pub fn examine(context: &mut Context, report: &mut Report) -> Result<(), Failure
     if statuses().any(|it| it.downgrade_info.as_ref().is_some_and(|info| info.enabled)) {
         report.differs("a downgrade is in progress, and cannot end beside ringd members; finish or cancel it first");
     }
+    // With one or two voters, stopping any of them loses the quorum.
     if statuses().filter(|status| !status.is_learner).count() < 3 {
         report.differs(
             "with fewer than three voters, the cluster does not serve while a member is converted",

@@ -52,6 +52,7 @@ pub fn directory(data_dir: &Path, wal_dir: Option<&Path>, report: &mut Report) {
     };
     let in_database = |damage| format!("{}: {damage}", etcd.database_path().display());
     if let Err(damage) =
+        // Converting the entries without keeping them shows whether the adoption would accept all of them.
         read_all(etcd.database()).map_err(in_database).and(etcd.entries(&mut |_| Ok(())))
     {
         report.blocks(&format!("{damage}; replace this member with a new one"));
@@ -115,6 +116,7 @@ fn read_all(database: &[u8]) -> Result<(), String> {
         let mut entries = file.open_bucket(&bucket).map_err(damaged)?;
         while let Some(entry) = entries.next().map_err(damaged)? {
             let is_change = || {
+                // An empty value is valid: `etcdutl snapshot restore --bump-revision` leaves one.
                 Revision::from_bucket_key(entry.key).is_some()
                     && (entry.value.is_empty() || key_in_message(entry.value).is_some())
             };

@@ -75,6 +75,7 @@ fn wal_dir_first(mut args: Vec<OsString>) -> Vec<OsString> {
 }
 
 fn check(wal_dir: Option<&Path>, mut paths: Vec<OsString>) -> ExitCode {
+    // Everything from the first option on belongs to `ringd ctl`.
     let first_option = paths.iter().position(|arg| arg.as_encoded_bytes().starts_with(b"-"));
     let options = paths.split_off(first_option.unwrap_or(paths.len()));
     let mut report = Report::default();

@@ -42,6 +42,7 @@ pub fn examine(path: &Path, report: &mut Report) {
     }
     let Config { data_dir, wal_dir, .. } = &config;
     let is_hidden = |error: io::Error| error.kind() == io::ErrorKind::PermissionDenied;
+    // Without permission, `has_etcd_data` is false, which would wrongly suggest that there is nothing to check.
     if data_dir.join("member/snap/db").metadata().is_err_and(is_hidden) {
         report.blocks(&format!("{} cannot be read; run this as root", data_dir.display()));
     } else if !adopt::has_etcd_data(data_dir) {
@@ -87,6 +88,7 @@ fn configuration(path: &Path) -> Result<Config, String> {
 /// Whether a YAML document looks like an etcd configuration file, judging by its top-level keys.
 fn is_configuration(document: &Value) -> bool {
     let keys = ["name", "data-dir", "listen-client-urls", "initial-cluster"];
+    // A Compose file also has a `name`, but it has `services` too.
     keys.iter().any(|key| document.get(key).is_some()) && document.get("services").is_none()
 }
 
@@ -101,6 +103,7 @@ fn find_container(documents: &[Value]) -> Option<&Value> {
     }
     let mut found = Vec::new();
     documents.iter().for_each(|document| collect(document, &mut found));
+    // `false` sorts first, and `min_by_key` returns the first of equal elements.
     found.into_iter().min_by_key(|container| container["name"] != "etcd")
 }
 
@@ -132,6 +135,7 @@ fn of_container(container: &Value) -> Result<Start, String> {
         );
     }
     let mut env = BTreeMap::new();
+    // As in Kubernetes, a value can refer only to the variables before it.
     for Variable { name, value } in container.env {
         let value = expand(value.as_deref().unwrap_or(UNKNOWN), ("$(", ')'), &env);
         env.insert(name, value);
@@ -153,6 +157,7 @@ fn of_unit(text: &str, read: &dyn Fn(&Path) -> Result<String, String>) -> Result
     for (name, value) in assignments(&text) {
         match name.as_str() {
             "ExecStart" => command = value,
+            // In systemd, an empty assignment resets the list.
             "Environment" if value.is_empty() => env.clear(),
             "EnvironmentFile" if value.is_empty() => files.clear(),
             "EnvironmentFile" if value.contains(['%', '*']) => {
@@ -164,6 +169,7 @@ fn of_unit(text: &str, read: &dyn Fn(&Path) -> Result<String, String>) -> Result
             _ => {}
         }
     }
+    // The files come last, because in systemd they override `Environment=`.
     for file in files {
         let path = PathBuf::from(file.trim_start_matches('-'));
         // A dash makes the file optional.
@@ -173,6 +179,7 @@ fn of_unit(text: &str, read: &dyn Fn(&Path) -> Result<String, String>) -> Result
     }
     let mut words = Vec::new();
     for word in split(&command)? {
+        // systemd splits `$NAME` into words, but keeps `${NAME}` as one argument.
         match word.strip_prefix('$').filter(|name| !name.starts_with('{')) {
             Some(name) => words.extend(split(env.get(name).map_or("", String::as_str))?),
             None => words.push(expand(&word, ("${", '}'), &env)),

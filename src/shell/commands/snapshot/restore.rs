@@ -47,6 +47,7 @@ pub fn run(options: &Restore) -> Result<String, Failure> {
     let restored =
         DataDir::restore(data_dir, options.wal_dir.as_deref(), store_file::initial_store, |new| {
             std::thread::scope(|scope| {
+                // Hash on another thread while the store is filled. A backup made from a data directory has no hash.
                 let verified = scope.spawn(|| match options.skip_hash_check || member.is_some() {
                     true => Ok(()),
                     false => source.verify(),
@@ -76,6 +77,7 @@ fn configuration(options: &Restore) -> Result<Config, Failure> {
         ("--initial-advertise-peer-urls", options.initial_advertise_peer_urls.clone().into()),
     ];
     let args = flags.into_iter().flat_map(|(flag, value): (&str, OsString)| [flag.into(), value]);
+    // No environment is passed: the `ETCD_*` variables of a server must not affect a restore.
     match Config::parse(args, std::iter::empty::<(String, String)>())? {
         Command::Run(config) => Ok(*config),
         _ => Err("the flags do not describe a member".into()),

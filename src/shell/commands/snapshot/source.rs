@@ -61,6 +61,7 @@ impl Source {
             other => other.to_string(),
         })?;
         let mut node = offline::member(&dir)?;
+        // Empty entries, such as that of a new leader, hold no client's write.
         let left_out = node.raft().unapplied().filter(|entry| !entry.data.is_empty()).count();
         if left_out > 0 {
             eprintln!(
@@ -74,6 +75,7 @@ impl Source {
     }
 
     fn map(file: &File) -> Result<Source, String> {
+        // An empty file cannot be mapped. `check_length` reports it.
         if file.metadata().map_err(|error| error.to_string())?.len() == 0 {
             return Ok(Source { map: None });
         }
@@ -116,6 +118,7 @@ impl Source {
     pub fn database(&self) -> &[u8] {
         let hash_bytes = self.hash().map_or(0, <[u8]>::len);
         let bytes = self.bytes();
+        // This cannot underflow, because `hash` returns a part of `bytes`.
         bytes.get(..bytes.len() - hash_bytes).unwrap_or_default()
     }
 
@@ -162,6 +165,7 @@ fn plain_file(path: &Path, folder: Option<&Path>) -> Result<File, String> {
         return Err("this is a directory; of etcd's data directory, give member/snap/db".to_owned());
     }
     let mut head = [0; 4];
+    // A positioned read consumes nothing, and fails on a pipe. `to_file` detects the compression of a pipe itself.
     let is_compressed = file.read_exact_at(&mut head, 0).is_ok() && unpack::is_compressed(&head);
     if kind.is_file() && !is_compressed { Ok(file) } else { unpack::to_file(file, folder) }
 }

@@ -61,6 +61,7 @@ fn summarise(file: &read::File<'_>) -> Result<Status, Damage> {
             hash = crc32c::crc32c_append(hash, entry.value);
             if bucket.key == b"key" {
                 let damage = Damage { offset: entry.offset, what: "a key that is no revision" };
+                // The bucket is sorted by revision, so its last key is the newest.
                 revision = Revision::from_bucket_key(entry.key).ok_or(damage)?.0.main;
             } else if (bucket.key, entry.key) == (b"meta", b"storageVersion") {
                 version = String::from_utf8_lossy(entry.value).into_owned();
@@ -90,6 +91,7 @@ fn count_keys(file: &read::File<'_>, at_a_time: usize, parts: u64) -> Result<Opt
             if hash % parts != part {
                 continue;
             }
+            // etcd marks a tombstone by appending `t` to the 17 bytes of the revision.
             match entry.key.ends_with(b"t") && entry.key.len() == 18 {
                 true => seen.remove(&hash),
                 false => seen.insert(hash),

@@ -57,8 +57,10 @@ pub fn temporary_file(folder: Option<&Path>) -> Result<File, String> {
 /// Copies all of `input` to a temporary file, and decompresses it if necessary.
 pub fn to_file(mut input: impl Read, folder: Option<&Path>) -> Result<File, String> {
     let magic = read_up_to(&mut input, ZSTD.len() as u64).map_err(|error| error.to_string())?;
+    // A pipe cannot be rewound, so put the magic number back in front.
     let whole = magic.as_slice().chain(input);
     let (format, mut content): (_, Box<dyn Read>) = if magic.starts_with(GZIP) {
+        // A gzip file may consist of several members, and a plain decoder would stop after the first.
         ("gzip", Box::new(MultiGzDecoder::new(whole)))
     } else if is_zstd(&magic) {
         let mut decoder = zstd::Decoder::new(whole).map_err(|error| error.to_string())?;

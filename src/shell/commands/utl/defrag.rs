@@ -24,11 +24,14 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub fn run(data_dir: &Path, wal_dir: Option<&Path>, timeout: Duration) -> Result<String, String> {
     let dir = open_when_unlocked(data_dir, wal_dir, timeout).map_err(|error| error.to_string())?;
     let path = dir.store_path();
+    // Sync at every step, because this changes the member's only copy in place.
     let mut file = StoreFile::open(&path, dir.was_unclean(), Sync::Always)?;
     let before = file.store.file_len();
     shrink(&mut file).map_err(|Failure { line, .. }| format!("{}: {line}", path.display()))?;
     let after = file.store.file_len();
     file.finish().map_err(|error| format!("{}: {error}", path.display()))?;
+    // Keep an unclean stop marked: only the store was settled here, and the next start must still distrust the log's
+    // cached pages.
     if !dir.was_unclean() {
         dir.mark_stopped().map_err(|error| format!("{}: {error}", data_dir.display()))?;
     }
@@ -75,6 +78,7 @@ fn shrink(file: &mut StoreFile) -> Result<(), Failure> {
                 state => break state,
             }
         };
+        // A checkpoint needs a change to write, even if this round has moved no page.
         apply::touch(&mut file.store)?;
         file.store.commit(file.store.committed_mark());
         file.checkpoint()?;

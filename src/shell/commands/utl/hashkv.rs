@@ -25,6 +25,7 @@ pub fn run(
     wal_dir: Option<&Path>,
     format: &str,
 ) -> Result<String, Failure> {
+    // Any other directory goes there too, so that `inspect` explains what is wrong with it.
     let value = match DataDir::resolve(path).or(path.is_dir().then_some(path)) {
         Some(dir) => of_member(dir, wal_dir, revision)?,
         None => {

@@ -28,6 +28,7 @@ impl From<Damage> for Error {
 pub fn hash(database: &[u8], revision: i64, at_a_time: usize) -> Result<HashKvValue, Error> {
     let file = File::open(database)?;
     let compact = compacted(&file)?;
+    // An empty store is at revision 1, and a compaction may have removed the newest changes.
     let mut newest = compact.max(1);
     let mut changes = Changes::of(&file)?;
     while let Some(change) = changes.next()? {
@@ -48,6 +49,7 @@ pub fn hash(database: &[u8], revision: i64, at_a_time: usize) -> Result<HashKvVa
         }
     };
     let mut left_out = left_out.into_iter();
+    // etcd's hash covers the name of the bucket too.
     let mut crc = crc32c::crc32c(BUCKET);
     let mut changes = Changes::of(&file)?;
     while let Some(change) = changes.next()?.filter(|change| change.revision.main <= last) {
@@ -64,6 +66,7 @@ fn compacted(file: &File<'_>) -> Result<i64, Damage> {
     let mut compact = -1;
     let Some(mut entries) = file.bucket(b"meta")? else { return Ok(compact) };
     while let Some(entry) = entries.next()? {
+        // A scheduled compaction counts too, because etcd resumes it when it opens the file.
         if matches!(entry.key, b"scheduledCompactRev" | b"finishedCompactRev") {
             let damage = Damage { offset: entry.offset, what: "a compaction without a revision" };
             compact = compact.max(Revision::from_bucket_key(entry.value).ok_or(damage)?.0.main);
@@ -108,6 +111,7 @@ fn left_out(
             let is_before = change.revision.main <= compact;
             let own = is_before.then_some(place);
             place += usize::from(is_before);
+            // Every pass visits the changes in the same order, so only the first one builds the list.
             if is_before && part == 0 {
                 fates.push(if change.is_deletion { Fate::Gone } else { Fate::Newest });
             }

@@ -40,6 +40,7 @@ impl Migrate {
                 "target version {target:?} not supported. Minimal \"3.5\""
             )));
         }
+        // Only the error matters: the directory must be that of a stopped member.
         DataDir::inspect(&self.data_dir, None)?;
         if format!("{major}.{minor}.0") == version::CLUSTER_VERSION {
             eprintln!("the data is up to date");
