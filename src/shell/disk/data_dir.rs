@@ -95,15 +95,18 @@ impl DataDir {
         initial_store: impl FnOnce(u64) -> Vec<u8>,
     ) -> Result<DataDir, DataDirError> {
         let paths = Paths::new(data_dir, wal_dir);
+        // Check before locking, because locking creates files in the directory.
         paths.reject_etcd_data()?;
         let lock = paths.lock()?;
         if !paths.root.exists() {
+            // Initializing here would silently start an empty member in place of the restored one.
             if paths.restoring.exists() {
                 return Err(DataDirError::Restoring { dir: data_dir.to_owned() });
             }
             paths.create::<(), DataDirError>(initial_store, |_| Ok(()))?;
         }
         paths.check()?;
+        // The marker only guards against a mistake, so the member can start without it.
         if let Err(error) = paths.keep_etcd_out() {
             tracing::warn!(path = %paths.member.display(), %error, "could not create the file that prevents etcd from starting here");
         }
@@ -113,6 +116,8 @@ impl DataDir {
         if unclean || files::rename(&paths.root.join("stopped"), &running).is_err() {
             files::write_synced(&running, b"").map_err(paths.unusable(&running))?;
         }
+        // The marker must be durable before the first write. The syncs also cover any renames that the previous process
+        // made but did not sync.
         files::sync_dir(&paths.root).map_err(paths.unusable(&paths.root))?;
         files::sync_dir(&paths.wal).map_err(paths.unusable(&paths.wal))?;
         Ok(DataDir { root: paths.root, wal: paths.wal, unclean, _lock: lock })
@@ -145,6 +150,8 @@ impl DataDir {
         let paths = Paths::new(data_dir, wal_dir);
         let _lock = paths.lock()?;
         let unusable = || paths.unusable(&paths.restoring);
+        // The marker is durable before anything else, so that a start after a crash fails instead of creating an empty
+        // member.
         files::write_synced(&paths.restoring, b"").map_err(unusable())?;
         files::sync_dir(&paths.member).map_err(unusable())?;
         let filled = paths.create(initial_store, fill);
@@ -163,6 +170,7 @@ impl DataDir {
     pub fn inspect(data_dir: &Path, wal_dir: Option<&Path>) -> Result<DataDir, DataDirError> {
         let paths = Paths::new(data_dir, wal_dir);
         paths.reject_etcd_data()?;
+        // Check this first, because a missing lock file would give a less helpful error.
         if !paths.root.exists() {
             return Err(DataDirError::Missing { dir: data_dir.to_owned() });
         }
@@ -311,6 +319,7 @@ impl Paths {
         let random = Path::new("/dev/urandom");
         let identity: Identity = files::random().map_err(self.unusable(random))?;
         let image = initial_store(u128::from_be_bytes(identity) as u64);
+        // `fill` runs after `MakeLog` and before the format files, so that an unfinished log is never marked as valid.
         let (before, after) = STEPS.split_at(4);
         before.iter().try_for_each(|&step| self.initialise(step, identity, &image))?;
         let filled = fill(&Parts { store: self.temp.join("store"), wal: self.new_wal() })?;
@@ -424,6 +433,7 @@ To restore from the data directory of a stopped member, or from a copy of all of
         let text = read_text(&path).map_err(|what| self.damaged(&path, what))?;
         let (format, identity) = parse_format(&text)
             .ok_or_else(|| self.damaged(&path, "it cannot be read".to_owned()))?;
+        // Check the version first: in another format, the other files may be missing for a good reason.
         if format != FORMAT {
             return Err(DataDirError::OtherFormat { dir: self.data_dir.clone(), found: format });
         }
@@ -491,6 +501,7 @@ fn parse_format(text: &str) -> Option<(u32, Identity)> {
     }
     let format = lines.next()?.strip_prefix("format ")?.parse().ok()?;
     let identity = lines.next()?.strip_prefix("identity ")?;
+    // A truncated identity would still parse as a number.
     if identity.len() != 32 {
         return None;
     }

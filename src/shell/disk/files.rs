@@ -50,11 +50,13 @@ pub fn create_dir_durably(dir: &Path) -> io::Result<()> {
         return Ok(());
     }
     let parent = match dir.parent() {
+        // The parent of a bare relative name is the empty path, which cannot be opened for the sync.
         Some(parent) if !parent.as_os_str().is_empty() => parent,
         _ => Path::new("."),
     };
     create_dir_durably(parent)?;
     match DirBuilder::new().mode(DIR_MODE).create(dir) {
+        // Another process may have created it meanwhile.
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && dir.is_dir() => {}
         other => other?,
     }
@@ -78,6 +80,7 @@ pub fn write_synced(path: &Path, content: &[u8]) -> io::Result<()> {
 /// Replaces a file atomically and durably. Readers, and a restart after a crash, see either the old or the new content.
 pub fn replace_durably(path: &Path, content: &[u8]) -> io::Result<()> {
     let temp = path.with_extension("tmp");
+    // Sync before the rename, or a crash could leave an empty file under the final name.
     write_synced(&temp, content)?;
     rename(&temp, path)?;
     sync_dir(path.parent().unwrap_or(Path::new(".")))
@@ -87,6 +90,7 @@ pub fn replace_durably(path: &Path, content: &[u8]) -> io::Result<()> {
 pub fn create(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     let file = options.write(true).create(true).truncate(true).mode(FILE_MODE).open(path)?;
+    // btrfs accepts the flag only while the file is empty.
     write_in_place(&file);
     Ok(file)
 }
@@ -113,11 +117,13 @@ pub fn open_or_create(path: &Path) -> io::Result<File> {
 /// although it is newer than the disk, and only the previous process got the error.
 pub fn settle(file: &File, unclean: bool) -> io::Result<()> {
     match file.lock() {
+        // The lock only serves to wait. It is released at once, because `hold` takes it through another descriptor.
         Ok(()) => file.unlock()?,
         // Some network file systems have no locks. Then in-flight writes cannot be detected.
         Err(error) if no_locks(&error) => refusals::FLOCK.failed(&error),
         Err(error) => return Err(error),
     }
+    // Sync before evicting, because the kernel evicts only clean pages.
     file.sync_all()?;
     if unclean {
         evict_from_page_cache(file);
@@ -142,6 +148,7 @@ pub fn hold(file: &impl AsRawFd) -> io::Result<()> {
         return Ok(());
     }
     let error = io::Error::last_os_error();
+    // `settle` has already warned about a file system without locks.
     if no_locks(&error) { Ok(()) } else { Err(error) }
 }
 
@@ -235,6 +242,7 @@ fn write_in_place(file: &File) {
         }
     };
     let error = io::Error::last_os_error();
+    // Most file systems do not know the flag, which is no reason for a warning.
     if !is_set && is_refusal(&error) {
         refusals::IOCTL.failed(&error);
     }

@@ -28,6 +28,7 @@ pub fn fill_store(
             import
                 .entry(&mut new.store, bucket.key, entry.key, entry.value)
                 .map_err(|error| format!("{error} at offset {}", entry.offset))?;
+            // Checkpoint along the way, so that memory use does not grow with the database.
             if new.is_full() {
                 new.store.commit(0);
                 new.checkpoint().map_err(in_store)?;

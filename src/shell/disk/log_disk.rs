@@ -42,6 +42,7 @@ pub fn probe(dir: &Path, no_fsync: bool, event_loop: &Loop) -> io::Result<Durabi
         return Ok(Durability::None);
     }
     let probed = segments::write_probe(dir, &[0; DIRECT_ALIGN]).and_then(|path| {
+        // Remove the file before looking at the result, so that a failed probe leaves nothing behind.
         let tried = try_direct(&path);
         std::fs::remove_file(&path)?;
         tried
@@ -96,6 +97,7 @@ fn try_direct_read(path: &Path) -> io::Result<()> {
 
 /// Calls `work` with a zeroed block that is aligned for O_DIRECT.
 fn with_block(work: impl FnOnce(&mut [u8]) -> io::Result<()>) -> io::Result<()> {
+    // Twice the block size always contains one aligned block.
     let mut memory = [0; 2 * DIRECT_ALIGN];
     let skip = memory.as_ptr().align_offset(DIRECT_ALIGN);
     work(memory.get_mut(skip..skip + DIRECT_ALIGN).ok_or(io::ErrorKind::InvalidInput)?)
@@ -170,6 +172,8 @@ impl LogDisk {
                 if let Some((file, target)) = open.get(&segment)
                     && (is_loop_busy || file.needs_thread()) =>
             {
+                // The thread orders only its own writes. Next to one of the event loop, the later write could survive a
+                // crash without the earlier.
                 assert!(!self.write_in_flight.get(), "two log writes at once");
                 self.on_thread.update(|count| count + 1);
                 self.thread.send(Write { id, target: target.clone(), offset, data });
@@ -184,6 +188,7 @@ impl LogDisk {
             return Some(News::NoSpace);
         }
         let news = self.thread.news()?;
+        // After `NoSpace` the write is still in flight, because the thread retries it.
         self.on_thread.update(|count| count - usize::from(matches!(news, News::Durable { .. })));
         Some(news)
     }
@@ -200,6 +205,7 @@ impl LogDisk {
         })
         .await;
         let mut created = segments::judge(&self.dir, segment, made);
+        // The spares are of no use for this segment, but deleting them may free enough space.
         if created == Created::NoSpace && self.drop_spares(0).await {
             let dir = self.dir.clone();
             let made = blocking(move || segments::create(&dir, segment, len, direct)).await;
@@ -208,6 +214,7 @@ impl LogDisk {
         match created {
             Created::Done => {
                 self.full.set(false);
+                // Open the segment now, so that its first write does not have to wait for that.
                 self.segment(segment).await;
                 self.close_full(segment).await;
             }
@@ -224,7 +231,9 @@ impl LogDisk {
     /// Closes the segments that are no longer written to now that `newest` exists, so that a long log does not exhaust
     /// the file descriptors. This must finish before any of those files is reused.
     async fn close_full(&self, newest: SegmentId) {
+        // The segment before `newest` stays open: `newest` is created ahead of need, so the log still writes there.
         let full = |segment: &SegmentId| segment.next() < newest;
+        // Collect first, so that the map is not borrowed across the awaits.
         let full: Vec<_> = self.open.borrow_mut().extract_if(|segment, _| full(segment)).collect();
         for (_, (file, _)) in full {
             file.close().await;
@@ -243,6 +252,7 @@ impl LogDisk {
         let opened = self.open.borrow().get(&segment).cloned();
         let file = match opened {
             Some((file, _)) => file,
+            // A segment from before the restart is opened by its first write.
             None => self.segment(segment).await,
         };
         let mut is_told = false;
@@ -271,6 +281,7 @@ impl LogDisk {
 
     /// Removes an obsolete segment, keeping its file as a spare if possible.
     pub async fn remove(&self, segment: SegmentId) {
+        // Close the file first: it may become a new segment, whose `hold` would fail on the old lock.
         let opened = self.open.borrow_mut().remove(&segment);
         if let Some((file, _)) = opened {
             file.close().await;
@@ -279,6 +290,7 @@ impl LogDisk {
         let keep = self.spares.borrow().len() < LOG_SPARES_MAX;
         let removed = blocking(move || {
             let bytes = std::fs::metadata(dir.join(segment.file_name()))?.len();
+            // A file of another size would hardly ever be reused, and would take the slot of a useful spare.
             if keep && bytes == SEGMENT_BYTES_DEFAULT {
                 return segments::retire(&dir, segment).map(Some);
             }
@@ -294,6 +306,7 @@ impl LogDisk {
 
     /// Frees disk space by deleting all spare segments except `kept`. Returns false if there was none to delete.
     pub async fn drop_spares(&self, kept: usize) -> bool {
+        // Take the spares out before the await, so that `create` cannot reuse a file that is being deleted.
         let mut spares = self.spares.take();
         let stay = spares.split_off(spares.len().saturating_sub(kept));
         self.spares.replace(stay);
@@ -326,6 +339,7 @@ impl LogDisk {
             Durability::Synced | Durability::None => Access::Write,
         };
         let opened = File::open(&path, access).await;
+        // The log thread gets a duplicate, which shares the flags and the lock of this descriptor.
         match opened
             .and_then(|file| files::hold(&file).and_then(|()| Ok((file.duplicate()?, file))))
         {

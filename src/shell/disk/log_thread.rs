@@ -51,14 +51,14 @@ impl LogThread {
         let (writes, queue) = channel::<Write>();
         let (sender, news): (SyncSender<News>, _) = sync_channel(4);
         let report = move |news: News| {
-            // The receiver is gone while the process exits.
+            // The receiver is gone while the process exits, so the result is ignored.
             drop(sender.send(news));
             bell.ring();
         };
         let work = move || {
             for write in queue {
                 let (id, bytes, started) = (write.id, write.data.len(), Instant::now());
-                // This drops the buffer, so that the log can use it again.
+                // `make_durable` drops the buffer before the report, so that the log can reuse it.
                 write.make_durable(|| report(News::NoSpace));
                 report(News::Durable { id, bytes, took: started.elapsed() });
             }
@@ -80,6 +80,7 @@ impl Write {
     fn make_durable(self, no_space: impl Fn()) {
         let Target { file, path, needs_sync } = &*self.target;
         let mut is_logged = false;
+        // A write that was rejected for lack of space can be repeated safely, unlike a failed sync.
         while let Err(error) = file.write_all_at(&self.data, self.offset) {
             expect_no_space(&error, path, self.offset, &mut is_logged);
             no_space();

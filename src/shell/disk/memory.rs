@@ -26,6 +26,7 @@ const VERSION_2: Names = Names {
 pub fn free_bytes() -> u64 {
     let read = |path: &Path| fs::read_to_string(path).ok();
     let of = |path: &str| read(Path::new(path)).unwrap_or_default();
+    // An unknown amount counts as none, which only turns off the optimizations that need free memory.
     let machine = available(&of("/proc/meminfo")).unwrap_or(0);
     let groups = groups(&of("/proc/self/cgroup"), &of("/proc/self/mountinfo"));
     groups.iter().filter_map(|(names, group)| left(names, group, &read)).fold(machine, u64::min)
@@ -47,6 +48,7 @@ fn groups(cgroup: &str, mountinfo: &str) -> Vec<(&'static Names, PathBuf)> {
         else {
             continue;
         };
+        // The line of cgroup v2 names no controllers.
         let names = match controllers {
             "" => &VERSION_2,
             _ if controllers.split(',').any(|controller| controller == "memory") => &VERSION_1,
@@ -55,6 +57,7 @@ fn groups(cgroup: &str, mountinfo: &str) -> Vec<(&'static Names, PathBuf)> {
         let Some((root, mounted)) = mount(mountinfo, controllers.is_empty()) else { continue };
         // A container may have its own cgroup mounted as the root, while `/proc` still shows the host's path.
         let inner = Path::new(path).strip_prefix(root).unwrap_or(Path::new(""));
+        // A path with `..` lies outside the cgroup namespace. Then only the mounted cgroup is visible.
         let is_inside = !inner.components().any(|part| part.as_os_str() == "..");
         let own = match is_inside && inner != Path::new("") {
             true => mounted.join(inner),
@@ -85,6 +88,7 @@ fn mount(mountinfo: &str, is_version_2: bool) -> Option<(&str, PathBuf)> {
 
 /// Bytes that a cgroup can still allocate, or `None` if it has no limit.
 fn left(names: &Names, group: &Path, read: &dyn Fn(&Path) -> Option<String>) -> Option<u64> {
+    // `max` does not parse as a number, and so counts as no limit.
     let number = |name: &str| read(&group.join(name))?.trim().parse::<u64>().ok();
     let limit = names.limits.iter().filter_map(|name| number(name)).min()?;
     let stat = read(&group.join("memory.stat")).unwrap_or_default();

@@ -41,6 +41,7 @@ const SPARE_SUFFIX: &str = ".log.spare";
 pub fn parse(name: &OsStr) -> Option<SegmentId> {
     let digits = name.to_str()?.strip_suffix(SUFFIX)?;
     let lower_hex = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
+    // `from_str_radix` also accepts a sign and upper case, which would give one segment several names.
     if digits.len() != 16 || !digits.bytes().all(lower_hex) {
         return None;
     }
@@ -75,8 +76,10 @@ pub fn create(dir: &Path, segment: SegmentId, len: u64, direct: bool) -> io::Res
 
 fn fill(temp: &Path, len: u64, direct: bool, paced: bool) -> io::Result<()> {
     let file = files::create(temp)?;
+    // Without `fallocate`, writing the zeros allocates the blocks, so `false` is no error.
     files::reserve(&file, 0..len)?;
     let zeroed = if direct {
+        // Bypass the page cache: the log's direct writes would never use these pages.
         let direct = OpenOptions::new().write(true).custom_flags(libc::O_DIRECT).open(temp)?;
         write_zeros(&direct, len, paced)
     } else {
@@ -225,6 +228,7 @@ impl Segments {
     /// Opens the log directory for recovery, after removing the leftovers of a crash.
     pub fn open(dir: &Path, unclean: bool) -> io::Result<Segments> {
         remove_leftovers(dir)?;
+        // Make the removals durable, and also any rename that the previous process did not get to sync.
         files::sync_dir(dir)?;
         Ok(Segments { dir: dir.to_owned(), unclean })
     }

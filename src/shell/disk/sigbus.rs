@@ -31,6 +31,7 @@ pub fn install(map: Warmer) {
 extern "C" fn handle(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut libc::c_void) {
     // SAFETY: the kernel passes a valid `siginfo_t`, which has a fault address for SIGBUS.
     let address = unsafe { (*info).si_addr() } as usize;
+    // An address below the map wraps around to a huge offset, so one comparison checks both ends.
     let offset = address.wrapping_sub(BASE.load(Ordering::SeqCst));
     let mut line = Line { bytes: [0; 128], len: 0 };
     if offset < LEN.load(Ordering::SeqCst) {

@@ -72,6 +72,7 @@ impl SnapshotDisk {
             SnapshotOp::Store(id, op) => self.store_op(id, op, log).await,
             SnapshotOp::Install => self.install().await,
             SnapshotOp::Discard => {
+                // Drop the handle first, because a removed file keeps its disk space while it is open.
                 self.disk.take();
                 let path = self.store.clone();
                 if let Err(error) = blocking(move || SnapshotDisk::clean(&path)).await {
@@ -85,6 +86,7 @@ impl SnapshotDisk {
     /// Converts a snapshot from an etcd member into a store. This can take long, so it runs on its own thread.
     async fn import(&self, becoming: ImportParams) -> SnapshotDone {
         let (path, database) = (self.incoming.clone(), self.database());
+        // The thread can only return text, so an empty string stands for success.
         let work = move || match import(&path, &database, &becoming) {
             Ok(()) => String::new(),
             Err(line) => line,
@@ -93,6 +95,7 @@ impl SnapshotDisk {
         if error.is_empty() {
             return self.open().await;
         }
+        // Not fatal: the member's own store is untouched.
         tracing::error!(error, "cannot import the snapshot from an etcd member");
         SnapshotDone::Unusable
     }
@@ -141,6 +144,7 @@ impl SnapshotDisk {
         let (from, to) = (self.incoming.clone(), self.store.clone());
         let renamed = blocking(move || {
             std::fs::rename(&from, &to)?;
+            // The log restarts after the snapshot, so a crash must not bring the old store back.
             files::sync_dir(to.parent().unwrap_or(Path::new(".")))
         });
         if let Err(error) = renamed.await {
@@ -172,6 +176,7 @@ fn import(path: &Path, database: &Path, becoming: &ImportParams) -> Result<(), S
     fill_store(path, &map, |import, store| {
         let ImportParams { cluster_id, member_id, position, configuration, cluster } = becoming;
         let origin = import.origin.clone();
+        // The database must be the state at the index that Raft was told, or entries would be skipped or applied twice.
         if origin.index != position.0 {
             return Err(format!("it stands at entry {}, not {}", origin.index, position.0));
         }

@@ -101,6 +101,7 @@ impl StoreDisk {
         match op {
             store::Op::Grow { len } => {
                 let grown = self.grow(len).await;
+                // The spare segments only save time, whereas a store that cannot grow cannot be checkpointed.
                 if grown == Grown::NoSpace && log.drop_spares(SPARES_LEFT).await {
                     return self.grow(len).await;
                 }
@@ -144,6 +145,7 @@ impl StoreDisk {
             }
             Err(error) => fatal::disk("grow store", &self.path.borrow(), Some(len), &error),
         }
+        // The new length must be durable before a meta page refers to pages within it.
         self.sync().await;
         Grown::Done
     }
@@ -173,6 +175,7 @@ impl StoreDisk {
             if let Some(map) = warmer {
                 ranges.iter().for_each(|range| _ = map.populate(range));
             }
+            // Wait for the previous batch and not for this one, so that the disk stays busy but its queue stays short.
             for (range, flags) in
                 [(span, libc::SYNC_FILE_RANGE_WRITE), (before, libc::SYNC_FILE_RANGE_WAIT_BEFORE)]
             {

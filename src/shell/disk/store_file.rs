@@ -20,6 +20,7 @@ pub fn initial_store(random: u64) -> Vec<u8> {
 pub fn open_store(path: &Path, unclean: bool) -> Result<Store, String> {
     let line = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
     let file = files::open_to_read(path).map_err(|error| line(&error))?;
+    // Sync before mapping: recovery must not build on pages that a power loss could still undo.
     files::settle(&file, unclean).map_err(|error| line(&error))?;
     let len = file.metadata().map_err(|error| line(&error))?.len();
     // Address space is free, but RLIMIT_AS may limit it. Halve the reservation until it fits.
@@ -84,11 +85,13 @@ impl StoreFile {
             }
             self.store.op_done(id);
         }
+        // The checkpoint is abandoned if the file could not grow far enough.
         if self.store.is_durable() { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
     }
 
     /// Makes the last commit durable.
     pub fn finish(mut self) -> io::Result<()> {
+        // With `Sync::Once` a checkpoint syncs nothing, so a sync has to follow.
         self.checkpoint()?;
         self.file.sync_all()
     }
