@@ -63,6 +63,8 @@ impl Clients {
     pub fn accept(self: &Rc<Self>, stream: Stream, settings: ListenerSettings, counted: Counted) {
         let clients = self.clone();
         let accept_tls = async move {
+            // A listener may serve TLS and plaintext on one address. Then the client's first byte tells which it
+            // speaks.
             let is_tls = match settings.is_tls && settings.is_plain {
                 true => first_byte(&stream).await.map(|byte| byte == TLS_HANDSHAKE),
                 false => Some(settings.is_tls),
@@ -95,8 +97,10 @@ impl Clients {
         let (session, common_name) = tls.unzip();
         let connection = Rc::new(Connection::new(id, socket, session));
         self.connections.borrow_mut().insert(id, connection.clone());
+        // A new connection may already have output or a deadline, which only a turn picks up.
         self.wake.notify();
         if let Some(common_name) = common_name {
+            // Pass the name before the reader starts, so that the first request is already authorized with it.
             self.endpoint.borrow_mut().secured(id, common_name.as_deref());
             runtime::spawn(connection::read_tls(self, connection)).detach();
         } else {
@@ -129,6 +133,7 @@ impl Clients {
 
     /// Closes a connection whose socket has failed or was aborted.
     pub fn lost(&self, connection: &Connection) {
+        // The reader and the writer may both see the failure, but `disconnect` must be called only once.
         if connection.is_open() {
             self.forget(connection);
             connection.abort();
@@ -164,8 +169,11 @@ impl Clients {
     }
 
     pub fn flush_all(self: &Rc<Self>) {
+        // Take the list, because flushing may add connections to `self.dirty`.
         let mut dirty = self.dirty.take();
         for id in dirty.drain(..) {
+            // The connection may have closed since it was marked. Clone it, because flushing may remove it from the
+            // map.
             let connection = self.connections.borrow().get(&id).cloned();
             if let Some(connection) = connection {
                 self.flush(&connection);
@@ -178,6 +186,7 @@ impl Clients {
     }
 
     fn flush(self: &Rc<Self>, connection: &Rc<Connection>) {
+        // Leave the output with the endpoint: it must follow the remainder, and it counts there towards backpressure.
         if connection.is_stalled() {
             return;
         }
@@ -187,6 +196,7 @@ impl Clients {
             output.clear();
             self.endpoint.borrow_mut().take_output(id, FLUSH_BYTES_MAX, &mut output);
             if output.is_empty() {
+                // Close only when nothing is queued, so that the last responses and the GOAWAY are sent.
                 if self.endpoint.borrow_mut().should_close(id) {
                     if self.endpoint.borrow_mut().spoke_tls(id) {
                         self.tls.reject_plain(self.clock, connection.socket());
@@ -204,12 +214,14 @@ impl Clients {
                 Sent::Failed => return self.lost(connection),
             }
         }
+        // The round limit was reached. Continue in the next turn, so that one fast reader cannot starve the others.
         self.written(connection);
     }
 
     pub fn resume_paused(&self) {
         let mut endpoint = self.endpoint.borrow_mut();
         self.paused.borrow_mut().retain(|connection| {
+            // A closed connection is resumed too, so that its reader can end.
             let stays = connection.is_open() && !endpoint.wants_read(connection.id());
             if !stays {
                 connection.resume();

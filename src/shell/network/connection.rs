@@ -95,6 +95,7 @@ impl Connection {
     /// Closes the connection gracefully, after the server has ended it and all its output is sent.
     pub fn finish(self: &Rc<Self>) {
         self.open.set(false);
+        // A paused reader has to run again, to discard the remaining input.
         self.resumed.notify();
         if let Some(session) = &self.session {
             let mut last = Vec::new();
@@ -104,6 +105,7 @@ impl Connection {
             self.socket.send(&last);
         }
         self.socket.shutdown(Shutdown::Write);
+        // The reference is weak, so the socket closes as soon as the reader sees the client's FIN.
         let connection = Rc::downgrade(self);
         runtime::spawn(async move {
             runtime::sleep(LINGER).await;
@@ -125,6 +127,7 @@ impl Connection {
 /// Reads a plaintext connection until the client or the server closes it.
 pub async fn read_all(clients: Rc<Clients>, connection: Rc<Connection>) {
     loop {
+        // A closed connection is never paused: its input has to be drained (see "Closing" above).
         if connection.is_open() && !clients.wants_read(&connection) {
             clients.pause(&connection);
             connection.resumed.wait().await;
@@ -137,6 +140,7 @@ pub async fn read_all(clients: Rc<Clients>, connection: Rc<Connection>) {
                 .poll_fill(|window| connection.socket.poll_read(context, window))
         });
         match read.await {
+            // The client may have closed only its sending side, and still wait for responses.
             Ok(data) if data.is_empty() => return clients.half_closed(&connection),
             Ok(data) => {
                 let filled = data.len() >= READ_WINDOW_MIN_BYTES;

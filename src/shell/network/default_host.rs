@@ -20,6 +20,7 @@ pub fn default_host() -> Option<IpAddr> {
 }
 
 fn is_global_ipv6(address: &IpAddr) -> bool {
+    // A link-local address is useless in a URL for other hosts.
     matches!(address, IpAddr::V6(address) if !address.is_unicast_link_local())
 }
 
@@ -33,6 +34,7 @@ fn default_ipv4(routes: &str) -> Option<&str> {
         };
         Some((metric.parse::<u32>().ok()?, name))
     });
+    // Of several default routes, the kernel uses the one with the lowest metric.
     defaults.min().map(|(_, name)| name)
 }
 

@@ -70,6 +70,7 @@ impl DnsCache {
         let name = (host.to_owned(), port);
         match addresses {
             Some(addresses) => self.by_name.insert(name, Lookup::Found { addresses, at }),
+            // A failure is not cached: the name of a member that is just starting may appear at any moment.
             None => self.by_name.remove(&name),
         };
     }
@@ -115,6 +116,7 @@ impl Dialler {
                     Ok(ip) => vec![SocketAddr::new(ip, *port)],
                     Err(_) => self.look_up(host, *port).await.map_err(io::Error::other)?,
                 };
+                // `max(1)` avoids a division by zero. An empty list is reported below.
                 let at = choice as usize % addresses.len().max(1);
                 let address =
                     addresses.get(at).ok_or_else(|| io::Error::other("the name has no address"))?;
@@ -131,6 +133,7 @@ impl Dialler {
     async fn look_up(&self, host: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
         match self.names.borrow_mut().ask(host, port, Instant::now()) {
             CacheResult::Known(addresses) => return Ok(addresses),
+            // Fail instead of starting a second thread: a hanging resolver would collect one for each attempt.
             CacheResult::Pending => return Err(format!("the lookup of {host} has not finished")),
             CacheResult::Unknown => {}
         }
@@ -175,6 +178,7 @@ async fn look_up(host: String, port: u16) -> Result<Vec<SocketAddr>, String> {
     };
     let text = on_own_thread(work).await?;
     let addresses: Result<Vec<SocketAddr>, _> = text.lines().map(str::parse).collect();
+    // If the text is not a list of addresses, it is the resolver's error message.
     addresses.map_err(|_| text)
 }
 

@@ -84,6 +84,7 @@ fn bind(serves: Serves, url: &Url, reuse_port: bool, timeout: Duration) -> Resul
     loop {
         let (name, bound) = try_bind(url, reuse_port);
         let bound = bound.and_then(|socket| {
+            // A peer socket listens only once the event loop runs (see the module comment).
             if serves != Serves::Peers {
                 listen(socket.as_raw_fd())?;
             }
@@ -137,8 +138,10 @@ fn lacks_ipv6(error: &io::Error) -> bool {
 fn bind_address(address: SocketAddr, reuse_port: bool) -> io::Result<OwnedFd> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     if address.is_ipv6() {
+        // Set this in both cases, because the default depends on the sysctl `net.ipv6.bindv6only`.
         socket.set_only_v6(!address.ip().is_unspecified())?;
     }
+    // A restarted member must be able to bind while its old connections are in TIME_WAIT.
     socket.set_reuse_address(true)?;
     if reuse_port {
         let on: libc::c_int = 1;

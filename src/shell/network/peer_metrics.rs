@@ -101,6 +101,7 @@ impl PeerMetrics {
     /// Sets the total number of messages to member `to` that were dropped since the process started.
     pub fn dropped(&self, to: u64, count: u64) {
         let counter = self.sent_failures.with_label_values(&[&format!("{to:x}")]);
+        // A Prometheus counter cannot be set, so add the difference.
         counter.inc_by((count as f64 - counter.get()).max(0.0));
     }
 

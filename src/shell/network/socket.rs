@@ -133,6 +133,7 @@ impl Socket {
         loop {
             let mut slices: SmallVec<[IoSlice<'_>; SLICES]> = SmallVec::new();
             data.io_slices(done, &mut slices);
+            // If there are more slices than `SLICES`, the next round sends the rest.
             let Some(part) = slices.get(..slices.len().min(SLICES)).filter(|part| !part.is_empty())
             else {
                 return Sent::All;
@@ -197,6 +198,7 @@ impl Input {
         if !self.chunk.try_reclaim(READ_CHUNK_BYTES) {
             self.chunk = BytesMut::with_capacity(READ_CHUNK_BYTES);
         }
+        // Safe code can only read into initialized memory. Zeroing once per chunk is cheaper than once per read.
         self.chunk.resize(READ_CHUNK_BYTES, 0);
     }
 }

@@ -66,6 +66,7 @@ impl UrlMatcher {
     /// Whether the URLs of two lists can be paired up so that each pair has the same address. Names are only resolved
     /// for URLs whose text differs.
     pub fn are_same(&self, one: &[String], other: &[String]) -> bool {
+        // Pair up identical texts first, because a lookup can take many seconds.
         let (one, other) = unmatched(texts(one), texts(other), |one, other| one == other);
         one.len() == other.len()
             && unmatched(one, other, |one, other| self.is_same(one, other)).0.is_empty()
@@ -100,6 +101,7 @@ impl UrlMatcher {
             found = (self.look_up)(host);
         }
         self.time_left.set(self.time_left.get().saturating_sub(begin.elapsed()));
+        // An empty result is cached too, so that a missing name is waited for only once.
         self.known.borrow_mut().insert(host.to_owned(), found.clone());
         found
     }

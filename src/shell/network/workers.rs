@@ -54,6 +54,7 @@ impl IoWorkers {
         let start = |number: usize| {
             let bell = Wakeup::default();
             let shared = Arc::new(Shared {
+                // One slot per possible connection, so that `accept` never finds this mailbox full.
                 sockets: Mailbox::new(CONNECTIONS_MAX, reactor, &bell),
                 commands: Mailbox::new(MAILBOX_BATCHES_MAX, reactor, &bell),
                 events: Mailbox::new(MAILBOX_BATCHES_MAX, &bell, reactor),
@@ -64,6 +65,7 @@ impl IoWorkers {
             let (worker, tls, theirs) =
                 (server.add_worker(), tls.for_worker(count), shared.clone());
             let (started, has_started) = mpsc::sync_channel(1);
+            // The loop and the TLS state are not `Send`, so the worker's thread creates them and reports the outcome.
             let run = move || match Loop::for_sockets() {
                 Err(error) => drop(started.send(Err(error))),
                 Ok((event_loop, fence)) => {
@@ -86,6 +88,7 @@ impl IoWorkers {
 
     pub fn accept(&self, socket: OwnedFd, settings: ListenerSettings) {
         if let Some(shared) = self.0.iter().min_by_key(|shared| Arc::strong_count(&shared.load)) {
+            // Count the socket now and not on the worker, so that a burst of accepts is spread and obeys the limit.
             shared
                 .sockets
                 .send_with(|| Some((socket, settings, Counted::with(shared.load.clone()))));
@@ -156,9 +159,11 @@ async fn serve(worker: IoWorker, tls: Tls, clock: Clock, shared: &Shared, fence:
         clients.collect_dirty();
         clients.flush_all();
         shared.flushes.fetch_add(1, Ordering::SeqCst);
+        // A stopping server waits for this confirmation before it exits.
         if worker.borrow().awaits_flush() && clients.is_flushed() {
             worker.borrow_mut().flushed();
         }
+        // A read job takes about a millisecond, so report before it too. Run only one, so that sockets do not starve.
         report();
         worker.borrow_mut().run_read_job();
         worker.borrow_mut().timeout(clock.now_ms());

@@ -64,11 +64,13 @@ impl Transport {
             Kind::Peer => {
                 let others = &config.initial_advertise_peer_urls;
                 let urls = config.listen_peer_urls.iter().chain(others).collect();
+                // Peers speak their own protocol, so they negotiate none through ALPN.
                 (&config.peer_security, urls, Vec::new())
             }
         };
         let dials = kind == Kind::Peer
             && (urls.iter().any(|url| url.is_tls()) || config.initial_cluster.contains("https://"));
+        // Reading the system's roots takes time, so do it only if a certificate may be verified against them.
         let trusts_system = security.trusted_ca_file.is_none()
             && !security.auto
             && (dials || security.client_cert_auth);
@@ -88,6 +90,7 @@ impl Transport {
     }
 
     fn read(kind: Kind, source: Source) -> Result<Transport, String> {
+        // Take the stamps before reading, so that a change in between is noticed at the first check.
         let stamps = source.stamps();
         let material = source.read()?;
         Ok(Transport {
@@ -243,6 +246,7 @@ pub fn render(transports: &[&Transport]) -> String {
         expiries,
     );
     let counts = |of: [(&str, Counter); 2]| {
+        // A side without TLS gets no series.
         let used = transports.iter().filter(|transport| transport.current().server.is_some());
         let lines = used.flat_map(|transport| {
             of.map(|(result, counter)| {
@@ -279,6 +283,7 @@ impl Source {
 
     fn stamps(&self) -> Vec<Stamp> {
         let stamp = |path: &Path| {
+            // `metadata` follows symbolic links, so a link that is switched to a new file changes the inode.
             let metadata = std::fs::metadata(path).ok()?;
             let changed_ns =
                 i128::from(metadata.mtime()) * 1_000_000_000 + i128::from(metadata.mtime_nsec());

@@ -67,6 +67,7 @@ impl Handshakes {
         let evicted = {
             let mut open = self.open.borrow_mut();
             open.insert(number, aborted.clone());
+            // Evict the oldest instead of refusing the newest, or idle connections could lock out all clients.
             if open.len() > self.open_max { open.pop_first() } else { None }
         };
         if let Some((_, oldest)) = evicted {
@@ -113,6 +114,7 @@ impl Handshakes {
             session.take_output(&mut out);
             write_all(socket, &out).await.map_err(|error| error.to_string())?;
             out.clear();
+            // Check after the write, because the last step of a handshake may leave a message to send.
             if !session.is_handshaking() {
                 return Ok(());
             }
@@ -123,6 +125,7 @@ impl Handshakes {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => return Err(error.to_string()),
             };
+            // Take the permit only after the read, so that a silent client does not hold up the others.
             let step = self.step.acquire_permit(1).await.map_err(|error| error.to_string())?;
             let mut rest = buffer.get(..read).unwrap_or_default();
             while !rest.is_empty() {
@@ -135,6 +138,7 @@ impl Handshakes {
                     return Err(describe(&error));
                 }
             }
+            // Hold the permit while yielding, so that the event loop gets a turn before the next handshake step.
             future::yield_now().await;
             drop(step);
         }
@@ -157,13 +161,16 @@ async fn write_all(socket: &Socket, data: &[u8]) -> io::Result<()> {
 }
 
 async fn check_address(socket: &Socket, session: &Session) -> Result<(), String> {
+    // There is nothing to compare without a certificate, or on a Unix socket.
     let (Some(certificate), Some(address)) = (session.certificate(), socket.remote()) else {
         return Ok(());
     };
     let address = address.ip().to_canonical();
+    // These cases need no DNS lookup, so they can run on the event loop.
     if certificate.dns_names.is_empty() || certificate.ip_addresses.contains(&address) {
         return fits_address(&certificate, address, &mut System);
     }
+    // The thread can only return text, so an empty string stands for success.
     let work = move || match fits_address(&certificate, address, &mut System) {
         Ok(()) => String::new(),
         Err(error) => error,

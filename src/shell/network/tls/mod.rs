@@ -104,6 +104,7 @@ impl Tls {
         socket: &Socket,
     ) -> Option<(Session, Option<String>)> {
         let session = self.accept_tls(clock, socket, Kind::Client).await?;
+        // A certificate names a user only with `--client-cert-auth`, as in etcd.
         let common_name = match self.clients.identifies_users() {
             true => session.certificate().map(|certificate| certificate.common_name),
             false => None,
@@ -137,6 +138,7 @@ impl Tls {
         transport.count(session.is_ok());
         match session {
             Ok(session) => Some(session),
+            // Port scanners and TCP health checks would flood the log.
             Err(failed) if failed.is_silent => {
                 tracing::debug!(
                     error = failed.reason,
@@ -219,6 +221,7 @@ impl Rejections {
                 (self.left.get() + gained).min(REJECTIONS_LOGGED_BURST)
             }
         };
+        // Advance the time only when tokens were added. Otherwise frequent calls would never add up to a whole second.
         if left > self.left.get() {
             self.counted_ms.set(Some(now_ms));
         }

@@ -31,6 +31,7 @@ pub async fn read(
     // First deliver any data that arrived with the end of the handshake.
     deliver_plaintext(session, input, &mut take);
     poll_fn(|context| {
+        // The buffer is shared by all connections, so everything that is read must be consumed within this poll.
         let mut ciphertext = ciphertext.borrow_mut();
         ciphertext.resize(READ_CHUNK_BYTES, 0);
         let read = match ready!(socket.poll_read(context, &mut ciphertext)) {
@@ -41,6 +42,8 @@ pub async fn read(
         };
         let mut rest = ciphertext.get(..read).unwrap_or_default();
         while !rest.is_empty() {
+            // Drain the plaintext after each step, because rustls buffers only a limited amount. Data that precedes an
+            // error is delivered too.
             let fed = session.borrow_mut().feed(&mut rest);
             deliver_plaintext(session, input, &mut take);
             if let Err(error) = fed {
