@@ -27,11 +27,13 @@ impl Alarm {
         fence: &Fence,
     ) {
         let is_woken = |context: &mut Context<'_>| {
+            // `|` and not `||`: both flags must be reset, and both must register the waker.
             wake.poll(context.waker()).is_ready() | bell.poll(context.waker()).is_ready()
         };
         let take_wakes = || poll_fn(|context| Poll::Ready(is_woken(context)));
         if deadline_ms <= clock.now_ms() || take_wakes().await {
             fence.pass().await;
+            // The next turn covers all wake-ups that arrived during the pass, so they must not cause another one.
             take_wakes().await;
             return;
         }
@@ -46,6 +48,7 @@ impl Alarm {
         if self.armed.as_ref().is_none_or(|(at_ms, _)| deadline < *at_ms) {
             self.armed = Some((deadline, Timer::new(clock.until(deadline))));
         } else if self.armed.as_ref().is_some_and(|(at_ms, _)| clock.now_ms() < *at_ms) {
+            // The timer is not due, and it has had this task's waker since it was first polled.
             return Poll::Pending;
         }
         let Some((_, timer)) = &mut self.armed else { return Poll::Pending };

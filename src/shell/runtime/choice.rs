@@ -8,6 +8,7 @@ use glommio::{LocalExecutorBuilder, Placement, PoolPlacement};
 impl Loop {
     /// Creates an event loop with the `wanted` backend. The error is a one-line message.
     pub fn make(wanted: Io) -> Result<Loop, String> {
+        // Raise the limits first, because the check of io_uring reads the one on locked memory.
         uring::raise_limit(libc::RLIMIT_NOFILE);
         uring::raise_limit(libc::RLIMIT_MEMLOCK);
         if wanted != Io::Epoll {
@@ -15,6 +16,7 @@ impl Loop {
                 Err(reason) if wanted == Io::Auto => {
                     tracing::info!("{reason}; epoll is used instead")
                 }
+                // If io_uring was asked for explicitly, its error is reported instead of falling back.
                 made => return made,
             }
         }

@@ -39,6 +39,7 @@ impl File {
             return Ok(File::Epoll(Rc::new(file)));
         }
         let mut options = OpenOptions::new();
+        // Write-only for `Direct`, to keep glommio off its polled ring (see the module comment).
         options.write(true).read(access == Access::ReadWrite);
         let opened = match access {
             Access::Direct => {
@@ -112,6 +113,7 @@ impl File {
         match self {
             File::Direct(file) => drop(file.close_rc().await),
             File::Buffered(file) => {
+                // If a clone is still in use, dropping that one closes the file.
                 if let Ok(file) = Rc::try_unwrap(file) {
                     drop(file.close().await);
                 }

@@ -10,6 +10,7 @@ pub struct Wakeup(Arc<Mutex<(bool, Option<Waker>)>>);
 
 impl Wakeup {
     pub fn ring(&self) {
+        // Wake after the lock is released, so that the woken thread does not run into it.
         let (_, waiter) = std::mem::replace(&mut *lock(&self.0), (true, None));
         if let Some(waiter) = waiter {
             waiter.wake();
@@ -50,6 +51,7 @@ impl<T> Mailbox<T> {
     /// Sends the item that `take` returns, if any. If the queue is full, `take` is not called, and the sender's bell
     /// rings when there is space again.
     pub fn send_with(&self, take: impl FnOnce() -> Option<T>) {
+        // There is only one sender, so the space cannot vanish between the two locks.
         let has_room = lock(&self.items).len() < self.capacity;
         if has_room && let Some(item) = take() {
             lock(&self.items).push(item);
@@ -59,6 +61,7 @@ impl<T> Mailbox<T> {
 
     pub fn take_all(&self) -> Vec<T> {
         let items = std::mem::take(&mut *lock(&self.items));
+        // Only a full mailbox can have turned the sender away.
         if items.len() == self.capacity {
             self.sender.ring();
         }

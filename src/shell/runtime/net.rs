@@ -35,6 +35,7 @@ impl Stream {
 
     /// Connects `socket`, which may already be bound to a source address.
     pub async fn connect(socket: Socket, to: &SockAddr, timeout: Duration) -> io::Result<Stream> {
+        // Non-blocking only for `connect`, so that the wait happens in the event loop and can time out.
         socket.set_nonblocking(true)?;
         match socket.connect(to) {
             Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => return Err(error),
@@ -53,6 +54,7 @@ impl Stream {
 
     /// Detaches the socket from this event loop, so that it can move to another thread.
     pub fn into_fd(self) -> io::Result<OwnedFd> {
+        // Dropping `self` deregisters and closes the original, so return a duplicate.
         // SAFETY: `self` keeps the descriptor open until the copy is made.
         unsafe { BorrowedFd::borrow_raw(self.as_raw_fd()) }.try_clone_to_owned()
     }

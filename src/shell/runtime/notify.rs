@@ -16,6 +16,7 @@ pub struct Notify {
 impl Notify {
     pub fn notify(&self) {
         self.set.set(true);
+        // `take` ends the borrow before the waker runs.
         if let Some(waiter) = self.waiter.take() {
             waiter.wake();
         }

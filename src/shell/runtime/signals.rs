@@ -20,6 +20,7 @@ static ASKED: AtomicBool = AtomicBool::new(false);
 
 impl Stop {
     pub fn listen() -> io::Result<Stop> {
+        // A signal handler cannot wake a task, but it can write to a socket that the loop polls.
         let (read, write) = std::os::unix::net::UnixStream::pair()?;
         for signal in [SIGTERM, SIGINT] {
             pipe::register(signal, write.try_clone()?)?;

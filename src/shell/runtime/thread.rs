@@ -13,6 +13,7 @@ pub async fn on_own_thread(
         // If the reader is gone, the result is no longer needed.
         let _ = write.write_all(work().as_bytes());
     };
+    // The closure owns the writing end, so the reader sees EOF when the thread ends.
     let thread = std::thread::Builder::new().name("lookup".to_owned()).spawn(work);
     thread.map_err(|error| error.to_string())?;
     let mut read = Stream::new(read).map_err(|error| error.to_string())?;

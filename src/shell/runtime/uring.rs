@@ -96,6 +96,7 @@ pub fn check() -> Result<(), String> {
         kernel: kernel.trim(),
         memlock_bytes: soft_limit(libc::RLIMIT_MEMLOCK),
     };
+    // glommio refuses to start below this limit, even on kernels that would create the rings.
     if system.memlock_bytes < MEMLOCK_MIN_BYTES {
         return Err(explain_setup(libc::ENOMEM, &system));
     }

@@ -41,6 +41,7 @@ impl File {
     pub async fn write(&self, offset: u64, data: &[u8]) -> io::Result<usize> {
         let (file, mut buffer) = (self.file.clone(), self.buffer.take());
         let len = data.len();
+        // O_DIRECT needs an aligned address, so allocate extra and skip to the first one.
         if buffer.len() < len + DIRECT_ALIGN {
             buffer = vec![0; len + DIRECT_ALIGN];
         }

@@ -60,6 +60,7 @@ pub struct Loop {
 impl Loop {
     pub fn make(blocking_threads: usize) -> io::Result<&'static Loop> {
         let poller = Poller::new()?;
+        // Wakers on other threads may outlive any scope, and the loop lives until the process exits anyway.
         let remote = Box::leak(Box::new(Remote::new(poller.waker()?)));
         Ok(Box::leak(Box::new(Loop {
             poller,
@@ -83,6 +84,7 @@ impl Loop {
         main.wake_by_ref();
         loop {
             if let Some(ended) = self.run_ready(|| {
+                // Reset the flag before polling, so that a wake-up during the poll queues the future again.
                 main.woken.store(false, Ordering::Release);
                 future.as_mut().poll(&mut Context::from_waker(&waker))
             }) {
@@ -98,6 +100,7 @@ impl Loop {
     fn run_ready<T>(&self, mut poll_main: impl FnMut() -> Poll<T>) -> Option<T> {
         let (mut started, mut count) = (None, 0_u32);
         loop {
+            // A separate statement, because the task will borrow the queue to wake others.
             let next = self.ready.borrow_mut().pop_front();
             match next? {
                 Ready::Task(task) => {
@@ -110,6 +113,7 @@ impl Loop {
                 }
             }
             count += 1;
+            // Tasks that keep waking each other must not starve the sockets. Short bursts never read the clock.
             if count.is_multiple_of(TASKS_PER_CLOCK_CHECK)
                 && started.get_or_insert_with(Instant::now).elapsed() >= PREEMPT_TIMER
             {
@@ -121,9 +125,11 @@ impl Loop {
     /// Polls for events. Blocks only if no task is runnable.
     fn poll_events(&self) {
         let must_return = !self.ready.borrow().is_empty() || !self.after_poll.borrow().is_empty();
+        // `fall_asleep` checks for remote wake-ups and sets the flag under one lock, so none can be missed.
         let may_sleep = !must_return && self.remote.fall_asleep();
         self.poller.poll(may_sleep);
         self.remote.wake_up(&mut self.ready.borrow_mut());
+        // Wake these last, so that they run after the tasks that this poll has woken.
         for waker in self.after_poll.take() {
             waker.wake();
         }
@@ -164,6 +170,7 @@ impl Loop {
 /// Adds a woken task to its loop's run queue. Can be called from any thread.
 fn schedule(remote: &'static Remote, ready: Ready) {
     match CURRENT.get() {
+        // On the loop's own thread, neither a lock nor a wake-up of epoll is needed.
         Some(current) if std::ptr::eq(current.remote, remote) => {
             current.ready.borrow_mut().push_back(ready);
         }

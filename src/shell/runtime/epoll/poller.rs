@@ -89,8 +89,10 @@ impl Poller {
         }
         for event in events.iter() {
             let source = match event.token() {
+                // This event only interrupts the wait. The woken tasks are in `Remote`.
                 WAKER => continue,
                 TIMER => {
+                    // The timerfd need not be read: it is edge-triggered, and arming it again resets it.
                     self.armed.set(None);
                     continue;
                 }
@@ -98,6 +100,7 @@ impl Poller {
             };
             // The event may belong to a closed socket whose token was reused. That only causes one needless read.
             let Some(source) = source else { continue };
+            // An edge-triggered close is reported only once, so it has to be remembered.
             if event.is_read_closed() || event.is_error() {
                 source.ended.set(true);
             }
@@ -105,6 +108,7 @@ impl Poller {
                 source.readable.set(true);
                 wake(&source.reader);
             }
+            // An error wakes the writer too, which would otherwise wait forever for space.
             if event.is_writable() || event.is_error() || event.is_write_closed() {
                 wake(&source.writer);
             }
@@ -137,6 +141,7 @@ impl Poller {
         if left.is_zero() || left >= COARSE_WAIT_MIN {
             return Some(left);
         }
+        // An earlier deadline stays armed. It costs one needless wake-up, but saves a system call now.
         if self.armed.get().is_none_or(|armed| armed > at) {
             self.arm(left);
             self.armed.set(Some(at));
@@ -148,6 +153,7 @@ impl Poller {
     fn arm(&self, left: Duration) {
         let once = libc::itimerspec {
             it_interval: libc::timespec { tv_sec: 0, tv_nsec: 0 },
+            // `left` is below `COARSE_WAIT_MIN`, so it has no whole seconds. A value of zero would disarm the timer.
             it_value: libc::timespec {
                 tv_sec: 0,
                 tv_nsec: libc::c_long::from(left.subsec_nanos().max(1)),
@@ -185,6 +191,7 @@ impl Poller {
         known: Option<(Instant, u64)>,
         waker: &Waker,
     ) -> (Instant, u64) {
+        // The counter keeps timers with the same deadline apart.
         let new = || (at, self.timers_made.replace(self.timers_made.get() + 1));
         let timer = known.unwrap_or_else(new);
         self.timers.borrow_mut().insert(timer, waker.clone());

@@ -43,7 +43,8 @@ impl Socket {
         if let Poll::Ready(Ok(read)) = &read
             && *read < buffer.len()
         {
-            // A short read has drained the socket. epoll reports any later data.
+            // A short read has drained the socket, and epoll reports any later data. After a close, no further event
+            // comes, so the socket stays readable until the read that returns the EOF.
             self.source.readable.set(self.source.ended.get());
         }
         read
@@ -75,6 +76,7 @@ impl Socket {
     }
 
     pub fn poll_write(&self, context: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        // `MSG_NOSIGNAL` turns a closed connection into an error instead of SIGPIPE.
         let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
         match SockRef::from(&self.fd).send_with_flags(data, flags) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {

@@ -83,6 +83,7 @@ impl Remote {
             state.ready.push(ready);
             std::mem::replace(&mut state.asleep, false)
         };
+        // A loop that is awake looks at the queue before it sleeps, so it needs no system call.
         if was_asleep {
             // This can only fail if the descriptor is not an eventfd.
             let _ = self.waker.wake();
