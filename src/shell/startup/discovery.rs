@@ -33,6 +33,7 @@ pub fn initial_cluster(config: &Config, discovery: &Discovery) -> Result<String,
     let mut urls: Vec<String> =
         config.initial_advertise_peer_urls.iter().map(|url| url.as_str().to_owned()).collect();
     urls.sort();
+    // A member's ID depends only on its own URLs and the token, so it is known before the others are.
     let alone = [(config.name.clone(), urls.clone())];
     let alone = Cluster::bootstrap(&alone, &discovery.token).map_err(|error| failed(&error))?;
     let id = alone.by_name(&config.name).map_or(0, |member| member.id);
@@ -87,8 +88,10 @@ struct RegistryState {
 
 impl Service<'_> {
     fn join(&mut self, id: u64, own: &str) -> Result<String, RegistryError> {
+        // Check before registering, so that a member too many leaves no entry behind.
         self.read_registry(id)?;
         self.register(id, own);
+        // Check again: others may have registered at the same time and taken the last places.
         let mut state = self.read_registry(id)?;
         while state.registry.count() < state.size {
             tracing::info!(
@@ -157,6 +160,7 @@ impl Service<'_> {
     /// Watches the registry until all expected members have registered.
     fn watch(&mut self, state: &mut RegistryState) -> Result<(), String> {
         let (key, range_end) = prefix(&state.registry);
+        // Continue right after the revision that was read, so that no registration is missed.
         let start_revision = state.revision + 1;
         let mut watcher = Watcher::new(self.client.settings().clone());
         watcher.add(pb::WatchCreateRequest {

@@ -75,6 +75,7 @@ pub fn initial_membership(
                 .map_err(|error| error.to_string())?;
             let member_id = cluster.by_name(&config.name).map_or(0, |member| member.id);
             let founding = InitialMembership { cluster, member_id, joins: false };
+            // No response is no error: the other founding members may not have started yet.
             if is_first_start && let Some(listing) = ask(&others, &settings, ASK_NEW_TIMEOUT) {
                 reject_if_bootstrapped(&listing, founding.member_id)?;
             }
@@ -90,6 +91,8 @@ pub fn initial_membership(
             })?;
             let own: Vec<String> = own.iter().flat_map(|(_, urls)| urls).cloned().collect();
             let founding = join(&listing, &members, &own, &matcher)?;
+            // After an earlier start, the client URLs that the cluster knows may be this member's own, and no data was
+            // lost.
             if is_first_start {
                 reject_if_bootstrapped(&listing, founding.member_id)?;
             }
@@ -151,6 +154,7 @@ fn join(
         return Err(invalid("member count is unequal"));
     }
     let find = |urls: &[String]| {
+        // Try the exact text on all members first, because comparing addresses may wait for DNS.
         let alike = listing.members.iter().find(|m| are_identical(&m.peer_urls, urls));
         alike.or_else(|| listing.members.iter().find(|m| matcher.are_same(&m.peer_urls, urls)))
     };
@@ -175,6 +179,7 @@ fn ask(urls: &[&str], settings: &DialSettings, timeout: Duration) -> Option<List
             Err(error) => tracing::debug!(url, error = %error, "a member could not be reached"),
         });
     }
+    // Without this sender, the wait ends as soon as all threads have failed.
     drop(sender);
     answers.recv_timeout(timeout).ok()
 }
@@ -201,8 +206,11 @@ fn exchange(
     deadline: Instant,
     (query, request): &mut (Query, Vec<u8>),
 ) -> Result<Result<Listing, PeerError>, String> {
+    // A socket does not accept a timeout of zero.
     let left = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
     let socket = connect(settings.local, &url.address, left).map_err(|error| error.to_string())?;
+    // The socket's timeout applies to each read, so renew it from the deadline. Otherwise a trickle of bytes could
+    // extend it forever.
     let wait = || -> io::Result<()> {
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
@@ -258,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_joining_member_finds_its_id_by_its_peer_urls() {
+    fn joining_member_finds_its_id_by_peer_urls() {
         let members = given(&[3, 1, 2]);
         let founding = join(&listing(), &members, &members[0].1, &UrlMatcher::default()).unwrap();
         assert_eq!((founding.cluster.id, founding.member_id, founding.joins), (9, 3, true));

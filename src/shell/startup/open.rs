@@ -49,10 +49,12 @@ pub fn server(
     SnapshotDisk::clean(&store_path)
         .map_err(|error| format!("{}: {error}", store_path.display()))?;
     let store = store_file::open_store(&store_path, data_dir.was_unclean())?;
+    // Install the handler before the applier reads its pages through the map.
     sigbus::install(store.warmer());
     warm::begin(store.warmer(), store.file_len());
     let known = apply::identity(&store).map_err(|error| error.to_string())?;
     let InitialMembership { cluster, member_id, joins } = match (known, founding) {
+        // The stored membership wins: as in etcd, the `--initial-*` flags only apply to the first start.
         (Some((cluster, member_id)), _) => {
             if config.discovery.is_some() {
                 tracing::warn!(
@@ -104,6 +106,8 @@ pub fn server(
         took_ms = clock.now_ms() - now_ms,
         "recovered from the data directory"
     );
+    // A leader of release 0.1.0 drops proposals whose IDs are below those that it has seen, and that release derives
+    // them from the clock. While a downgrade is possible, the IDs must therefore follow the clock too.
     options.first_id = match recovered.first_id_by_clock(&applier, unix_ms()) {
         Some(node::ClockId { id, wait_ms }) => {
             std::thread::sleep(std::time::Duration::from_millis(wait_ms));
@@ -182,7 +186,7 @@ pub fn node_options(config: &Config, metadata: Metadata, seed: u64) -> node::Opt
 }
 
 fn rpc_options(config: &Config) -> rpc::Options {
-    // 0 on the command line means never.
+    // 0 on the command line means never. Half of the range leaves room for adding the current time.
     let or_never = |ms| if ms == 0 { u64::MAX / 2 } else { ms };
     rpc::Options {
         max_txn_ops: config.max_txn_ops,

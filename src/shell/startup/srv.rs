@@ -42,6 +42,7 @@ pub fn initial_cluster(config: &Config, domain: &str) -> Result<String, String> 
     let mut pairs = Vec::new();
     let mut errors = Vec::new();
     for (scheme, service) in [("https", "etcd-server-ssl"), ("http", "etcd-server")] {
+        // A cluster usually publishes only one of the two services, so a failed lookup matters only if both fail.
         match look_up(&format!("_{service}{suffix}._tcp.{domain}")) {
             Ok(records) => pairs.extend(members(config, scheme, &records)?),
             Err(error) => errors.push(format!("_{service}{suffix}: {error}")),
@@ -108,6 +109,7 @@ fn members(config: &Config, scheme: &str, records: &[Record]) -> Result<Vec<Stri
             }
             Some(_) => pairs.push(format!("{}={url}", config.name)),
             None => {
+                // A member's ID does not depend on its name, so a number will do until the member publishes its own.
                 pairs.push(format!("{others}={url}"));
                 others += 1;
             }
@@ -127,6 +129,7 @@ fn name_servers(conf: &str) -> Vec<SocketAddr> {
         Some(SocketAddr::new(address.parse::<IpAddr>().ok()?, 53))
     });
     let servers: Vec<_> = named.take(SERVERS_MAX).collect();
+    // The default of resolv.conf(5).
     if servers.is_empty() { vec![SocketAddr::from(([127, 0, 0, 1], 53))] } else { servers }
 }
 
@@ -134,6 +137,7 @@ fn look_up(servers: &[SocketAddr], name: &str) -> Result<Vec<Record>, String> {
     let mut last = "no name server is configured".to_owned();
     for server in servers.iter().cycle().take(servers.len() * TRIES) {
         match ask(*server, name) {
+            // Only an unreachable server is retried. Any response, even a negative one, is final.
             Ok(Ok(records)) if !records.is_empty() => return Ok(records),
             Ok(Ok(_)) => return Err("no records found".to_owned()),
             Ok(Err(code)) => {
@@ -147,11 +151,13 @@ fn look_up(servers: &[SocketAddr], name: &str) -> Result<Vec<Record>, String> {
 
 /// Queries one name server for the SRV records of `name`. The inner error is the server's response code (RCODE).
 fn ask(server: SocketAddr, name: &str) -> io::Result<Result<Vec<Record>, u16>> {
+    // A random ID makes a forged response unlikely to be accepted.
     let id = u16::from_be_bytes(files::random()?);
     let query = query(id, name).ok_or_else(|| io::Error::other("no name for DNS"))?;
     let any: SocketAddr =
         if server.is_ipv4() { ([0, 0, 0, 0], 0).into() } else { ([0_u16; 8], 0).into() };
     let socket = UdpSocket::bind(any)?;
+    // On a connected socket, the kernel drops datagrams from other senders.
     socket.connect(server)?;
     socket.set_read_timeout(Some(TIMEOUT))?;
     socket.send(&query)?;
@@ -171,6 +177,7 @@ fn ask(server: SocketAddr, name: &str) -> io::Result<Result<Vec<Record>, u16>> {
     }
     let mut stream = TcpStream::connect_timeout(&server, TIMEOUT)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
+    // Over TCP, each message is preceded by its length (RFC 1035, section 4.2.2).
     stream.write_all(&[&(query.len() as u16).to_be_bytes()[..], &query].concat())?;
     let mut len = [0; 2];
     stream.read_exact(&mut len)?;
@@ -204,6 +211,7 @@ fn parse(response: &[u8]) -> Option<Result<Vec<Record>, u16>> {
             records.push(Record { priority, port, target: target.to_string() });
         }
     }
+    // Name servers rotate their records. Sorting gives all members the same order.
     records.sort();
     Some(Ok(records))
 }

@@ -30,6 +30,7 @@ fn notify(text: &str) {
 }
 
 fn send(socket: &OsString, text: &str) -> io::Result<()> {
+    // systemd writes `@` for the leading NUL of an abstract socket name.
     let address = match socket.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,
         None => SocketAddr::from_pathname(OsStr::new(socket))?,
