@@ -50,6 +50,8 @@ fn main() -> ExitCode {
     if args.next_if(|arg| arg == "man").is_some() {
         return print(Ok(config::man()));
     }
+    // As in etcd, a configuration file replaces all flags and variables. `config` does no I/O, so the file is read
+    // here.
     let command = match Config::parse(args, std::env::vars_os()) {
         Ok(Command::ReadFile(path)) => match shell::read_config(&path) {
             Ok(text) => Config::from_file(&path, &text).map(|read| Command::Run(Box::new(read))),

@@ -58,6 +58,7 @@ pub fn install(config: &Log) -> Result<(), OpenError> {
     let logger = Logger::new(config.level, config.format, outputs, micros_since_1970)
         .map_err(|error| OpenError { path: PathBuf::from("a thread"), error })?;
     let queues = logger.outputs.clone();
+    // Only the first call installs the hook, so that a panic is never logged twice.
     if tracing::subscriber::set_global_default(logger).is_ok() {
         let _ = OUTPUTS.set(queues);
         let stderr = std::panic::take_hook();
@@ -236,7 +237,7 @@ impl Subscriber for Logger {
         let line: Arc<str> = self.line(event).into();
         self.outputs.iter().for_each(|output| output.push(line.clone()));
         if severity(event.metadata()) >= LogLevel::Panic {
-            // The process ends after this line.
+            // The process exits after this line, and the writer threads end with it.
             all_flushed(&self.outputs, Instant::now() + LOG_FLUSH_TIMEOUT);
         }
     }
@@ -256,6 +257,7 @@ impl Subscriber for Logger {
 
 fn severity(metadata: &Metadata<'_>) -> LogLevel {
     match *metadata.level() {
+        // `EXIT` lines count as fatal, so that no `--log-level` hides them. `line` still prints them as `error`.
         Level::ERROR if [FATAL, EXIT].contains(&metadata.target()) => LogLevel::Fatal,
         Level::ERROR if metadata.target() == PANIC => LogLevel::Panic,
         Level::ERROR => LogLevel::Error,
@@ -315,6 +317,7 @@ impl Fields {
         };
         // etcd's keys have dashes, which names in Rust cannot have.
         let mut key = name.replace('_', "-");
+        // A field must not repeat a key: most JSON parsers keep the last value, which could replace `level` or `msg`.
         while self.keys.contains(&key) {
             key.insert_str(0, "field-");
         }
@@ -366,6 +369,7 @@ impl Visit for Fields {
     }
 
     fn record_f64(&mut self, field: &Field, value: f64) {
+        // JSON has no numbers for NaN and infinity.
         if value.is_finite() {
             self.number(field, format_args!("{value}"));
         } else {

@@ -61,6 +61,7 @@ pub use startup::config_file::read_config;
 /// Runs the server until a signal stops it. A startup error is logged as one line.
 pub fn run(config: &Config) -> ExitCode {
     if let Err(error) = log::install(&config.log) {
+        // There is no logger to report this.
         eprintln!("{error}");
         return ExitCode::from(fatal::EXIT_FATAL);
     }
@@ -82,6 +83,7 @@ pub fn run(config: &Config) -> ExitCode {
             ExitCode::from(fatal::EXIT_FATAL)
         }
     };
+    // Background threads write the log, and returning from `main` does not wait for them.
     log::flush(limits::LOG_FLUSH_TIMEOUT);
     code
 }
@@ -92,11 +94,15 @@ fn serve(config: &Config) -> Result<(), String> {
     for warning in &config.warnings {
         tracing::warn!("{warning}");
     }
+    // This also raises the limit on file descriptors, so it precedes everything that opens files.
     let event_loop = runtime::Loop::make(config.io)?;
     let bound = listener::bind_all(config)?;
     let mut tls = Tls::open(config)?;
+    // Adopt first: `DataDir::open` rejects a directory that holds etcd's data.
     adopt::at_start(config)?;
     let is_restart = DataDir::is_initialized(&config.data_dir);
+    // Determine the membership before the directory is created. Otherwise a rejected first start would make the next
+    // one look like a restart, which skips the check for a member that has lost its data.
     let founding = match is_restart {
         true => None,
         false => Some(join::initial_membership(config, &tls.peer_client_config(), true)?),
@@ -107,6 +113,7 @@ fn serve(config: &Config) -> Result<(), String> {
     announce::starting(config, is_restart);
     let durability = log_disk::probe(data_dir.wal_path(), config.unsafe_no_fsync, &event_loop)
         .map_err(|error| format!("cannot write to {}: {error}", data_dir.wal_path().display()))?;
+    // Self-signed certificates are stored in the data directory, which exists only now.
     tls.start(config, &config.data_dir)?;
     let (server, peers) = open::server(config, &data_dir, founding, &tls, clock)?;
     announce::loaded(config, server.node(), is_restart);
@@ -132,6 +139,7 @@ fn serve(config: &Config) -> Result<(), String> {
         run_until_stopped(&reactor, bound).await
     });
     ended?;
+    // Without the mark, the next start merely treats the stop as unclean, which is safe.
     if let Err(error) = data_dir.mark_stopped() {
         tracing::warn!(error = %error, "could not mark the clean stop");
     }
@@ -182,7 +190,8 @@ async fn run_until_stopped(reactor: &Rc<Reactor>, bound: Vec<Bound>) -> Result<(
     reactor
         .run(|reactor| {
             if let Some(reason) = reactor.stop_reason() {
-                // As in etcd: exit with 0 if the member is removed while serving, and with 1 if it finds out at startup.
+                // As in etcd: exit with 0 if the member is removed while serving, and with 1 if it finds out at
+                // startup.
                 if reason == StopReason::Removed && is_ready {
                     tracing::warn!(error = %reason, "server error");
                     tracing::warn!("data-dir used by this member must be removed");
@@ -192,12 +201,14 @@ async fn run_until_stopped(reactor: &Rc<Reactor>, bound: Vec<Bound>) -> Result<(
                 return Ended::Yes;
             }
             if reactor.is_stopping() {
+                // Close the client and metrics listeners, including those that have not begun to accept.
                 accepting.borrow_mut().clear();
                 clients.clear();
                 let at_ms = *stop_at_ms.get_or_insert(reactor.clock().now_ms() + STOP_GRACE_MS);
                 if reactor.is_drained() || reactor.clock().now_ms() >= at_ms {
                     return Ended::Yes;
                 }
+                // Ask for a wake-up, so that the grace period also ends when no event arrives.
                 return Ended::AskAgainAt(at_ms);
             }
             if !is_ready && reactor.is_ready() {

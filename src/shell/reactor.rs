@@ -70,9 +70,12 @@ impl Reactor {
         peers: Peers,
         tls: Tls,
     ) -> std::io::Result<Rc<Reactor>> {
+        // Connections must not take the descriptors that the log and the store need: failing to open a segment is
+        // fatal.
         let fds = uring::soft_limit(libc::RLIMIT_NOFILE)
             .saturating_sub(FDS_RESERVED + (threads as u64 - 1) * WORKER_FDS);
         store_disk.read_through(server.node().applier.store.warmer());
+        // The loop waits on a single cross-thread wake-up, which the log thread and the I/O workers share.
         let bell = log_disk.bell.clone();
         let workers = IoWorkers::start(threads - 1, &mut server, &tls, clock, &bell)?;
         let server = Rc::new(RefCell::new(server));
@@ -189,6 +192,8 @@ impl Reactor {
         loop {
             self.turn().await;
             let at = match ended(self) {
+                // The member ends without a graceful shutdown, so nothing has waited for the workers to send their
+                // output.
                 Ended::Yes if !self.is_stopping() => {
                     return self.workers.finish(&mut self.server.borrow_mut());
                 }
@@ -209,6 +214,7 @@ impl Reactor {
         let started = Instant::now();
         let now_ms = self.clock.now_ms();
         self.server.borrow_mut().set_wall_clock(unix_ms(), now_ms);
+        // Collect the input from other threads first, so that it becomes part of this turn's batch.
         self.poll_log_thread();
         self.workers.receive(&mut self.server.borrow_mut(), now_ms);
         let committed = self.server.borrow_mut().begin_turn(now_ms);
@@ -217,26 +223,32 @@ impl Reactor {
             // Start the log write and send to peers first, so that they overlap with applying.
             writes_log = self.start_log_io();
             self.peers.send(self);
+            // io_uring submits the write only when this task yields. Without the fence, it would start after applying.
             if writes_log && committed >= FENCE_ENTRIES_MIN {
                 self.log_disk.fence().await;
                 writes_log = false;
             }
         }
+        // Read the clock again, because the fence may have waited.
         let turned = self.server.borrow_mut().turn(self.clock.now_ms());
         if let Err(corruption) = turned {
             fatal::corruption(&corruption);
         }
+        // Start what others wait for first: the log write and the peer messages, then background I/O and responses.
         writes_log |= self.start_log_io();
         self.peers.turn(self);
         self.start_io(&Queue::AFTER_LOG, self.now());
         let dirty = self.clients.collect_dirty();
         self.workers.send(&mut self.server.borrow_mut());
+        // The time spent at the following fence is not the loop's own work, so the metric leaves it out.
         let mut busy = started.elapsed();
+        // Submit the log write before the many system calls of the flush, so that the disk works meanwhile.
         if writes_log && dirty >= FENCE_CONNECTIONS_MIN {
             self.log_disk.fence().await;
         }
         let started = Instant::now();
         self.clients.flush_all();
+        // Resume after the flush, because sending may have lifted the backpressure on a connection.
         self.clients.resume_paused();
         self.responses_sent();
         busy += started.elapsed();

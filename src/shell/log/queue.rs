@@ -128,8 +128,10 @@ fn write_all(shared: &Shared, mut output: Box<dyn Write + Send>, missing: &Missi
                 state.bytes -= line.len();
                 line
             }
+            // Lines are dropped from the end, so the warning belongs after all queued lines.
             None => missing(std::mem::take(&mut state.missing)).into(),
         };
+        // The write may block, and `push` must never wait for it.
         drop(state);
         // One write per line. Errors are ignored, since there is nowhere to report them.
         let _ = output.write_all(line.as_bytes()).and_then(|()| output.flush());

@@ -53,6 +53,7 @@ impl RotatingFile {
 impl Write for RotatingFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let max_bytes = self.rules.maxsize.saturating_mul(1 << 20);
+        // An empty file is not rotated: a line above the limit would not fit into the next file either.
         if self.len > 0 && self.len + bytes.len() as u64 > max_bytes {
             // If rotation fails, keep appending: a large log is better than none.
             let _ = self.rotate();
@@ -85,6 +86,7 @@ fn compress(rotated: &Path) -> io::Result<()> {
     name.push(".gz");
     let mut encoder = GzEncoder::new(File::create(&name)?, Compression::default());
     io::copy(&mut File::open(rotated)?, &mut encoder)?;
+    // Make the compressed copy durable before the original is deleted.
     encoder.finish()?.sync_all()?;
     fs::remove_file(rotated)
 }
@@ -103,12 +105,13 @@ fn prune(path: &Path, rules: &LogRotation, now: SystemTime) -> io::Result<()> {
         let stamp = name
             .strip_prefix(&format!("{stem}-"))
             .and_then(|rest| rest.strip_suffix(".gz").unwrap_or(rest).strip_suffix(&extension));
+        // Only names with a timestamp are rotated logs. Other files with the same stem must survive.
         let is_stamp = |stamp: &str| stamp.len() == 23 && stamp.as_bytes()[10] == b'T';
         if stamp.is_some_and(is_stamp) {
             rotated.push(entry.path());
         }
     }
-    // The names sort by time.
+    // The names contain the time, so this puts the newest file first.
     rotated.sort();
     rotated.reverse();
     for (at, path) in rotated.iter().enumerate() {

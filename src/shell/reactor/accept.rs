@@ -18,6 +18,7 @@ pub async fn accept_all(reactor: Rc<Reactor>, bound: Bound) {
     };
     let mut is_logged = false;
     loop {
+        // Peers are exempt from the limit, so that a flood of clients cannot cut this member off from its cluster.
         while serves != Serves::Peers && !reactor.has_room() {
             if !is_logged {
                 tracing::warn!(
@@ -54,6 +55,7 @@ pub async fn accept_all(reactor: Rc<Reactor>, bound: Bound) {
                     tracing::warn!(address = name, error = %error, "failed to accept");
                     is_logged = true;
                 }
+                // The usual cause is a lack of descriptors or memory, so an immediate retry would spin.
                 runtime::sleep(ACCEPT_RETRY).await;
             }
         }
@@ -63,6 +65,7 @@ pub async fn accept_all(reactor: Rc<Reactor>, bound: Bound) {
 /// Runs the handshake on a connection accepted by a TLS peer listener, then starts serving it.
 fn accept_tls_peer(reactor: &Rc<Reactor>, stream: net::Stream) {
     let reactor = reactor.clone();
+    // The handshake gets its own task, so that a silent peer cannot block the accept loop.
     let handshake = async move {
         let socket = Socket::new(stream);
         if let Some(session) = reactor.tls().handshake_with_peer(reactor.clock(), &socket).await {

@@ -36,6 +36,7 @@ impl Reactor {
             // Only the log thread can start the next write while the event loop is busy.
             let is_ahead = is_busy && self.log_disk.is_thread_writing();
             let queue = if is_ahead { Queue::LogAhead } else { Queue::Log };
+            // A separate statement, so that the server is no longer borrowed when the task below starts to run.
             let work = self.server.borrow_mut().poll_io(queue, self.now());
             let Some(Work::Log(id, op) | Work::LogAhead(id, op)) = work else { return writes };
             let Some(op) = self.log_disk.offer(id, op, is_busy) else { continue };
@@ -52,6 +53,7 @@ impl Reactor {
         for &queue in queues {
             while self.has_capacity(queue) {
                 let Some(work) = self.server.borrow_mut().poll_io(queue, now) else { break };
+                // Count the work here and not in its task: store writes get their task only after this loop.
                 self.count_started(queue);
                 if let Work::Store(id, store::Op::Write { offset, data }) = work {
                     writes.push((id, (offset, data)));
@@ -109,6 +111,8 @@ impl Reactor {
             }
             Work::Store(id, op) => self.perform_store(id, op).await,
             Work::Scrub(range) => {
+                // Clone the handle: installing a snapshot replaces `store_disk`, so no borrow may last across the
+                // await.
                 let disk = self.store_disk.borrow().clone();
                 disk.read_ahead(range).await;
                 Done::Scrub
@@ -128,6 +132,7 @@ impl Reactor {
                 Done::Snapshot(done)
             }
             Work::Password(number, op) => {
+                // The random bytes are read on the blocking thread too, because they come from a file.
                 match blocking(move || Ok(op.run(&files::random()?))).await {
                     Ok(done) => Done::Password(number, done),
                     Err(error) => {
@@ -151,6 +156,7 @@ impl Reactor {
     fn finish(&self, done: Done) {
         let is_install = matches!(done, Done::Snapshot(SnapshotDone::Installed));
         self.server.borrow_mut().handle_io(done, self.now());
+        // The server has its new store only after `handle_io`, and must issue no more I/O to the old file.
         if is_install {
             self.switch_store(self.snapshot_disk.take_installed());
         }
@@ -185,6 +191,7 @@ impl Reactor {
                     Done::Log(id)
                 }
                 News::NoSpace => {
+                    // Delete even the last spare segment: no entry becomes durable until this write has space.
                     let reactor = self.clone();
                     runtime::spawn(async move { _ = reactor.log_disk.drop_spares(0).await })
                         .detach();
@@ -236,6 +243,7 @@ impl Reactor {
     }
 
     fn observe_log_write(&self, bytes: usize, took: Duration) {
+        // A log write includes its sync, so etcd's two histograms get the same duration.
         self.observe(Timing::WalFsync, took);
         self.observe(Timing::WalWrite, took);
         self.server.borrow_mut().metrics().wal_written(bytes);

@@ -83,6 +83,7 @@ impl Peers {
         let now_us = reactor.clock().now_us();
         let mut has_message = false;
         call(&mut self.transport.borrow_mut(), reactor.server().borrow_mut().node_mut(), now_us);
+        // The closure ends each borrow at once. Some effects need the transport again: a spawned dial runs immediately.
         let next = || self.transport.borrow_mut().next_effect();
         while let Some(effect) = next() {
             match effect {
@@ -146,6 +147,7 @@ impl Peers {
     pub fn turn(&self, reactor: &Rc<Reactor>) {
         let have_changed = reactor.server().borrow_mut().take_peers_changed();
         self.drive(reactor, |transport, node, now_us| {
+            // Update the members before the tick, so that it does not dial a member that was just removed.
             if have_changed {
                 transport.set_members(node, now_us);
             }
@@ -154,6 +156,7 @@ impl Peers {
             }
         });
         self.send(reactor);
+        // Sending may have produced responses or failures for the node, which acts on them in another turn.
         if self.drive(reactor, |transport, node, _| transport.collect_responses(node)) {
             reactor.wake();
         }
@@ -180,6 +183,7 @@ impl Peers {
     }
 
     fn received(&self, reactor: &Rc<Reactor>, peer: &Rc<Peer>, data: Bytes) {
+        // TLS on a plaintext listener would only look like garbage. The hint lets the error name the real cause.
         let hint = (peer.session.is_none() && looks_like_tls(&data)).then_some(SPEAKS_TLS);
         let has_message = self.drive(reactor, |transport, node, now_us| {
             transport.receive(node, peer.end, data, hint, now_us, unix_ms());
@@ -195,7 +199,9 @@ impl Peers {
         if peer.arriving.borrow().is_empty() {
             return;
         }
+        // Move the state out of its cell, so that no borrow lasts across the write.
         let arriving = peer.arriving.take();
+        // The reference is weak, so a connection that breaks during a transfer gives up the file by itself.
         let owner = self.snapshot_connection.borrow().upgrade();
         if reactor.is_sent_state() || owner.is_some_and(|owner| !Rc::ptr_eq(&owner, peer)) {
             // Another snapshot is in progress. The sender will retry.
@@ -220,6 +226,7 @@ impl Peers {
 
     /// Tells the transport that a connection has failed or must be closed.
     fn lost(&self, reactor: &Rc<Reactor>, peer: &Rc<Peer>, reason: &str) {
+        // Closing a connection also wakes its reader and writer, which must not report the loss again.
         if peer.open.get() {
             self.drive(reactor, |it, node, now_us| it.lost(node, peer.end, reason, now_us));
             reactor.wake();
@@ -227,6 +234,7 @@ impl Peers {
     }
 
     fn flush(&self, reactor: &Rc<Reactor>, peer: &Rc<Peer>) {
+        // A stalled connection must send its remainder first, or the bytes would be out of order.
         if peer.stalled.get() || !peer.open.get() {
             return;
         }
@@ -241,6 +249,7 @@ impl Peers {
                 Sent::All => {}
                 Sent::Part(len) => {
                     peer.stalled.set(true);
+                    // The buffer is shared by all connections, so the task needs its own copy of the remainder.
                     let rest = output.split_off(len);
                     runtime::spawn(write_rest(reactor.clone(), peer.clone(), rest)).detach();
                     return;
@@ -250,12 +259,14 @@ impl Peers {
                 }
             }
         }
+        // The round limit was reached, so output may be left for the next turn.
         reactor.wake();
     }
 }
 
 impl Peer {
     fn new(socket: Socket, session: Option<Session>, end: End) -> Peer {
+        // An outbound connection usually only sends, so it gets its own buffer only when a message arrives on it.
         let carries_messages = Cell::new(matches!(end, End::Accepted(_)));
         Peer {
             socket,
@@ -295,6 +306,8 @@ impl Peer {
             let _ = self.socket.send(&last);
         }
         self.socket.shutdown(Shutdown::Write);
+        // Keep reading for a moment: closing with unread input would reset the connection and could lose the last
+        // bytes. The reference is weak, so the socket closes earlier if the other side closes first.
         let peer = Rc::downgrade(self);
         runtime::spawn(async move {
             runtime::sleep(LINGER).await;
@@ -318,12 +331,15 @@ async fn connect(reactor: Rc<Reactor>, dial: Dial) {
     let end = End::Dialled(dial.id);
     match peers.dialler.connect(reactor.tls(), &dial.url, dial.choice, timeout).await {
         Ok((socket, session)) => {
+            // The transport may have given up on this attempt meanwhile. Dropping the socket then closes it.
             if peers.transport.borrow_mut().connected(dial.id, reactor.clock().now_us()) {
                 peers.open(&reactor, Peer::new(socket, session, end));
             }
         }
         Err(error) => {
             peers.drive(&reactor, |transport, node, now_us| match error.kind() {
+                // Unlike a timeout, a refusal suggests that the member's process has exited, which allows a fast
+                // failover.
                 io::ErrorKind::ConnectionRefused => transport.refused(node, &dial, now_us),
                 _ => transport.lost(node, end, &error.to_string(), now_us),
             });
@@ -356,6 +372,7 @@ async fn read_all(reactor: Rc<Reactor>, peer: Rc<Peer>) {
                     reactor.peers().write_snapshot_chunks(&reactor, &peer).await;
                 }
                 if filled {
+                    // More data may be ready. Let other connections and the event loop run first.
                     futures_lite::future::yield_now().await;
                 }
             }
@@ -393,6 +410,7 @@ async fn write_rest(reactor: Rc<Reactor>, peer: Rc<Peer>, rest: Vec<u8>) {
         match poll_fn(|context| peer.socket.poll_write(context, data)).await {
             Ok(written) => {
                 done += written;
+                // Progress counts as a sign of life, because a ping may be stuck behind this output.
                 reactor
                     .peers()
                     .transport
@@ -407,5 +425,6 @@ async fn write_rest(reactor: Rc<Reactor>, peer: Rc<Peer>, rest: Vec<u8>) {
         }
     }
     peer.stalled.set(false);
+    // Output that was queued during the stall is flushed in the next turn.
     reactor.wake();
 }
