@@ -103,6 +103,7 @@ impl Decoder {
 
     /// Postpones parsing of the pending data. Copies it once, because a slice would keep the whole input buffer alive.
     pub fn set_aside(&mut self) {
+        // A nonzero capacity means that `rest` already has its own allocation.
         if self.rest_capacity == 0 && !self.rest.is_empty() {
             self.rest = Bytes::copy_from_slice(&self.rest);
             self.rest_capacity = self.rest.len();
@@ -118,6 +119,7 @@ impl Decoder {
         }
         let Some(Prefix { len, is_compressed }) = self.message else { return Ok(None) };
         let message = if self.partial.is_empty() && self.rest.len() >= len {
+            // Taking all of `rest` leaves no empty slice behind that would keep the input buffer alive.
             match self.rest.len() == len {
                 true => std::mem::take(&mut self.rest),
                 false => self.rest.split_to(len),
@@ -189,6 +191,7 @@ impl Decoder {
     fn check_prefix(&self, prefix: [u8; PREFIX_LEN]) -> Result<Prefix, Status> {
         let [format, a, b, c, d] = prefix;
         let message_len = u32::from_be_bytes([a, b, c, d]) as usize;
+        // Check the prefix before the message is buffered, so that an oversized one costs no memory.
         if message_len > self.max_message_bytes {
             let max = self.max_message_bytes;
             return Err(Status::new(
@@ -223,6 +226,7 @@ impl Decoder {
         }
         self.partial.extend_from_slice(&self.rest[..part]);
         if part == self.rest.len() {
+            // Drop the slice instead of advancing it, to release the input buffer.
             self.rest = Bytes::new();
         } else {
             self.rest.advance(part);

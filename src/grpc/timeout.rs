@@ -36,6 +36,7 @@ pub fn parse_timeout(value: &[u8]) -> Result<Duration, InvalidTimeout> {
         if !digit.is_ascii_digit() {
             return Err(invalid("strconv.ParseUint: parsing ", digits, ": invalid syntax"));
         }
+        // At most eight digits, so this cannot overflow.
         amount = amount * 10 + u64::from(digit - b'0');
     }
     // grpc-go keeps a duration in an i64.
