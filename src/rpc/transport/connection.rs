@@ -237,6 +237,7 @@ pub struct Connection {
 
 /// Whether a connection with these first bytes speaks HTTP/2. `None` if they are too few to tell.
 pub fn begins_http2(seen: &[u8], kind: ListenerKind, is_secure: bool) -> Option<bool> {
+    // The preface may arrive in several reads, so compare only as much as there is.
     let compared = seen.len().min(PREFACE.len());
     // With TLS, every listener offers HTTP/2.
     let is_offered = is_secure || matches!(kind, ListenerKind::Client | ListenerKind::Grpc);
@@ -311,6 +312,7 @@ impl Connection {
         if !is_http2 && !is_request {
             // Unknown protocol: close the connection without a response, as etcd does.
             self.closing = true;
+            // A TLS handshake record starts with these bytes.
             self.spoke_tls = seen.starts_with(&[0x16, 0x03]);
             return None;
         }
@@ -337,6 +339,7 @@ impl Connection {
 
     /// Sets the call state of a stream.
     pub fn put(&mut self, stream: StreamId, call: Call) {
+        // `uncount` reverses these counts when the call is replaced or removed.
         self.waiting += usize::from(matches!(call, Call::Waiting));
         self.buffered_bytes += call.header_bytes();
         if let Some(mut before) = self.calls.insert(stream, call) {
@@ -389,6 +392,7 @@ impl Connection {
             Sender::None => {}
         }
         if let Some(decoder) = self.calls.get_mut(&stream).and_then(Call::decoder) {
+            // The data may wait for a long time, and must not keep the shared receive buffer alive.
             decoder.set_aside();
             let counted = decoder.count_buffered();
             self.buffered_bytes = (self.buffered_bytes + counted.now) - counted.before;
@@ -533,7 +537,7 @@ impl Connection {
 
     /// Free output capacity of a stream, in bytes. It shrinks as the whole connection fills up.
     pub fn free_capacity(&mut self, stream: StreamId) -> usize {
-        // Each running read job may add a full stream's worth of output.
+        // Each running read job may add a full stream's worth of output. One reference is the connection's own.
         let reserved = (Rc::strong_count(&self.reservations) - 1) * limits::STREAM_OUTPUT_MAX_BYTES;
         let waiting = self.queued_total() + reserved;
         let max = if waiting < limits::CONNECTION_OUTPUT_SOFT_BYTES {
@@ -615,10 +619,12 @@ impl Connections {
     }
 
     pub fn get(&mut self, id: ConnId) -> Option<&mut Connection> {
+        // Slots are reused. Comparing the generation keeps a late response away from a newer connection.
         self.slab.get_mut(id.index as usize).filter(|connection| connection.id == id)
     }
 
     pub fn remove(&mut self, id: ConnId) -> Option<Connection> {
+        // Check the generation first: the slot may be empty, or belong to a newer connection.
         self.get(id)?;
         Some(self.slab.remove(id.index as usize))
     }
@@ -634,6 +640,7 @@ impl Connections {
                 matches!(connection.protocol, Protocol::Unknown(_))
                     && connection.opened_ms + limits::FIRST_BYTES_TIMEOUT_MS <= now_ms
             };
+            // Look with `get` first: `touch` would make the shell visit every idle connection.
             if self.get(id).is_some_and(is_silent)
                 && let Some(connection) = self.touch(id)
             {
@@ -715,6 +722,7 @@ impl Connections {
     pub fn take_output(&mut self, id: ConnId, max: usize, out: &mut impl Sink) {
         let Some(connection) = self.get(id) else { return };
         match &mut connection.protocol {
+            // An I/O worker frames the output of a remote HTTP/2 connection itself.
             Protocol::Unknown(_) | Protocol::RemoteHttp2 => {}
             Protocol::Http2(h2) => h2.take_output(max, out),
             Protocol::Http1(http1) => http1.take_output(max, out.buffer()),
@@ -747,6 +755,7 @@ impl Connections {
             let waiting = connection.calls.iter().filter(|(_, call)| matches!(call, Call::Waiting));
             stream = waiting.map(|(stream, _)| *stream).min().unwrap_or(stream);
         }
+        // The call may have been cancelled, or have timed out, while its request was served.
         if connection.forget(stream).is_none() {
             return false;
         }

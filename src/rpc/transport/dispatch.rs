@@ -27,6 +27,7 @@ const NEVER_MS: u64 = u64::MAX / 2;
 
 impl Server {
     pub(in crate::rpc) fn drain_events(&mut self, id: ConnId, now_ms: u64) {
+        // Look the connection up for each event, because the handler borrows the whole server.
         while let Some(connection) = self.connections.get(id)
             && let Some(event) = connection.own_h2().and_then(|h2| h2.poll_event())
         {
@@ -79,6 +80,7 @@ impl Server {
         let Some(connection) = self.connections.get(id) else { return };
         let is_open = matches!(connection.calls.get(&stream), Some(Call::Open(_)))
             && !connection.is_gateway(stream);
+        // Fall back to the normal path, which can buffer the data. It decodes the request again later.
         if !is_open || (self.core.is_auth_enabled() && self.waits_for_token(id, stream)) {
             return self.event(id, Event::Data { stream, data, end_stream }, self.core.now_ms);
         }
@@ -129,6 +131,7 @@ impl Server {
         let Some(connection) = self.connections.get(id) else { return };
         let fields = CallFields::of(&head);
         let is_http = matches!(connection.kind, ListenerKind::Http | ListenerKind::Metrics);
+        // A request that is not a valid call is answered as plain HTTP, once it has ended.
         if is_http || !fields.is_grpc() || head.method.as_ref() != b"POST" {
             return self.open_plain(id, stream, head, now_ms);
         }
@@ -156,6 +159,7 @@ impl Server {
         let Some(connection) = self.connections.get(id) else { return };
         let is_http = connection.is_http(&head, &CallFields::of(&head));
         let moved = mux::moved(&String::from_utf8_lossy(&head.path));
+        // As in Go's `ServeMux`, the path of a CONNECT request is not redirected.
         let plain = match moved.filter(|_| is_http && head.method.as_ref() != b"CONNECT") {
             Some(location) => {
                 request.path = location;
@@ -171,6 +175,7 @@ impl Server {
         };
         let Some(connection) = self.connections.touch(id) else { return };
         connection.put(stream, Call::Plain(plain));
+        // The call keeps its headers until the request ends, and a client can open many streams and end none.
         if !connection.is_within_budget() {
             connection.forget(stream);
             connection.reset(stream, ErrorCode::ENHANCE_YOUR_CALM);
@@ -201,6 +206,7 @@ impl Server {
             Ok((call, needs_leader)) => {
                 self.core.metrics.started(known.method, fields.client_api_version);
                 let deadline = call.is_clients_deadline.then_some(call.deadline_ms);
+                // A bidirectional stream starts its response at once. Other calls wait for their request message.
                 let call = match known.method {
                     Method::Watch => {
                         connection.start_stream(stream);
@@ -221,15 +227,19 @@ impl Server {
                 };
                 connection.put(stream, call);
                 connection.set_credentials(stream, fields.credentials());
+                // Streams start with a limited window, so that a large request waits for its reservation. A stream of
+                // many messages has no total size to reserve.
                 if known.kind == Kind::BidiStream {
                     connection.open_window(stream);
                 }
+                // A unary call is checked only at its start. A stream must also end if the leader is lost later.
                 if needs_leader && known.kind != Kind::Unary {
                     connection.needs_leader.insert(stream);
                 }
                 if let Some(at_ms) = deadline {
                     connection.deadlines.insert(stream, (at_ms, known.method));
                 }
+                // A long token counts towards the connection's input limit.
                 let is_admitted = connection.is_within_budget();
                 if !is_admitted {
                     self.fail(id, stream, error::TOO_MANY_REQUESTS);
@@ -257,6 +267,7 @@ impl Server {
             return;
         }
         let Some(connection) = self.connections.get(id) else { return };
+        // Keep-alives take their messages themselves, because they may have to pause between two of them.
         if let Some(Call::KeepAlive(_)) = connection.calls.get(&stream) {
             let key = StreamKey::new(id, stream);
             if let Err(error) = self.core.keep_alive(&mut self.connections, key) {
@@ -276,6 +287,7 @@ impl Server {
             match connection.next_message(stream) {
                 Ok(Some(message)) => self.message(id, stream, message, None),
                 Ok(None) => break,
+                // `fail` removes the call, so the next pass ends the loop.
                 Err(status) => self.fail(id, stream, status.into()),
             }
             has_some = true;
@@ -300,15 +312,18 @@ impl Server {
             }
             Some(Call::Watch(_)) => (Method::Watch, NEVER_MS, false),
             Some(Call::Reflection(call)) => (call.method, NEVER_MS, false),
+            // Only the first message of a unary or server-streaming call counts.
             _ => return,
         };
         let since_ms = self.core.now_ms;
         self.core.metrics.received(method);
         let mut caller =
             Caller { connection: id, stream, method, deadline_ms, is_clients_deadline, since_ms };
+        // The message is complete, so its reservation ends. `call_large` reserves again if the request has to wait.
         let arrived = connection.large.remove(stream);
         if let Some(arrived) = &arrived {
             client_deadline_ms = client_deadline_ms.min(arrived.client_deadline_ms);
+            // Time spent on waiting and uploading does not count towards the request timeout.
             caller = self.core.after_waiting(caller, client_deadline_ms);
         }
         let result = match method {
@@ -351,6 +366,8 @@ impl Server {
 
     /// Handles the client's half-close. A call that still waits for its request message fails.
     pub(in crate::rpc) fn end_of_request(&mut self, id: ConnId, stream: StreamId) {
+        // The request of a parked call is still buffered, and ending the call now would report it as missing.
+        // `resume_parked` repeats the half-close.
         if let Some(parked) = self.core.auth.parked.get_mut(&StreamKey::new(id, stream)) {
             parked.has_ended = true;
             return;
@@ -411,6 +428,7 @@ impl Server {
         let fields = CallFields::of(&head);
         if connection.is_http(&head, &fields) {
             let mut request = Request::of_http2(&head);
+            // `open_plain` has already rejected a path with invalid escapes.
             request.path = mux::unescaped(&request.path).unwrap_or_default();
             self.core.serve_http(&mut self.connections, id, stream, request);
         } else if let Some(mut h2) = connection.h2() {
@@ -485,6 +503,7 @@ impl Core {
             return Err(error::INVALID_CLIENT_API_VERSION);
         }
         let wants_leader = fields.has_leader == Some(&b"true"[..]);
+        // During a brief leader change, the call waits for the new leader instead of failing.
         if wants_leader && !self.node.expects_leader() {
             return Err(error::NO_LEADER);
         }
@@ -502,6 +521,7 @@ impl Core {
         let asked_ms = match fields.timeout.map(grpc::parse_timeout) {
             Some(Ok(timeout)) if timeout.is_zero() => return Err(error::DEADLINE_EXCEEDED),
             Some(Ok(timeout)) => {
+                // Round up, so that the server never gives up before the client does.
                 let rounded_up = timeout.as_nanos().div_ceil(1_000_000);
                 u64::try_from(rounded_up).unwrap_or(NEVER_MS)
             }
@@ -526,6 +546,7 @@ impl Core {
         if !self.auth.parked.is_empty() {
             self.auth.parked.remove(&key);
         }
+        // Only these calls can have a pending proposal.
         self.has_lost_callers |= matches!(call, Call::Waiting | Call::LockOrElection(_));
         match call {
             Call::Watch(call) => self.end_watches(key, call),
@@ -623,6 +644,7 @@ fn redirect(request: &Request, more: Fields) -> Response {
         fields.push(("Content-Type", "text/html; charset=utf-8".into()));
     }
     if request.method == "GET" {
+        // `&` comes first, so that the other escapes are not escaped again.
         let escapes =
             [('&', "&amp;"), ('<', "&lt;"), ('>', "&gt;"), ('"', "&#34;"), ('\'', "&#39;")];
         let escaped =

@@ -76,6 +76,8 @@ impl Server {
         match &mut connection.protocol {
             Protocol::Unknown(_) | Protocol::RemoteHttp2 => {}
             Protocol::Http2(h2) => {
+                // Even after a connection error, the events before it are handled, and the GOAWAY is sent before
+                // closing.
                 let fatal = h2.receive(input, now_ms).is_err();
                 self.drain_events(id, now_ms);
                 if fatal && let Some(connection) = self.connections.touch(id) {
@@ -102,6 +104,7 @@ impl Server {
         let before = out.len();
         self.connections.take_output(id, max, out);
         self.core.metrics.count(Count::SentBytes, (out.len() - before) as u64);
+        // Sending has freed space that paused work may be waiting for, and no other event would resume that work.
         let core = &self.core;
         let waiting = !core.streaming.queue.is_empty()
             || !core.maintenance.backups.is_empty()

@@ -24,6 +24,7 @@ impl Budget {
 
     /// The number of large requests in the server: each holds a reference.
     pub fn requests(&self) -> usize {
+        // The server's own reference is not a request.
         Rc::strong_count(&self.0) - 1
     }
 }
@@ -116,6 +117,7 @@ impl LargeRequests {
             Stage::Queued { .. } => _ = self.queued.insert(stream),
             Stage::Arriving { .. } => {}
             Stage::Complete { message, .. } => {
+                // A queued request reserves nothing until `admit`, but a complete one already occupies memory.
                 request.reservation.grow(message.len());
                 self.complete += 1;
             }
@@ -160,6 +162,7 @@ impl LargeRequests {
     /// Records that bytes of a large request have arrived. All streams of a connection share one socket, so this counts
     /// as progress for all of them.
     pub fn received(&mut self, bytes: usize, now_ms: u64) {
+        // Progress counts only in whole steps, so that a client cannot keep its reservation by sending single bytes.
         self.unnoticed_bytes += bytes;
         if self.unnoticed_bytes >= limits::UPLOAD_PROGRESS_BYTES {
             (self.progress_ms, self.unnoticed_bytes) = (now_ms, 0);

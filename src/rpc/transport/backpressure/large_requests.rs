@@ -117,6 +117,7 @@ impl Server {
             Some(Call::Plain(_)) => return connection.open_window(stream),
             _ => return,
         };
+        // The size is unknown until the gRPC prefix is complete.
         let Some(announced) = call.decoder.announced_bytes() else { return };
         let client_deadline_ms = call.client_deadline_ms;
         self.await_request(id, stream, bytes, announced, client_deadline_ms);
@@ -139,6 +140,7 @@ impl Server {
         }
         let (large_requests, now_ms) = (&mut self.core.large_requests, self.core.now_ms);
         connection.large.received(bytes, now_ms);
+        // Only the first data of a request queues it.
         if connection.large.get(stream).is_some() {
             return;
         }
@@ -148,12 +150,14 @@ impl Server {
         if !std::mem::replace(&mut connection.large.awaits_window, true) {
             large_requests.round_robin.push_back(id);
         }
+        // Try at once, so that a request that fits does not wait for the next iteration.
         self.core.admit_queued(&mut self.connections);
         let Some(connection) = self.connections.get(id) else { return };
         let is_http1 = matches!(connection.sender(), Sender::Http1(_));
         if let Some(request) = connection.large.get(stream)
             && matches!(request.stage, Stage::Queued { .. })
         {
+            // HTTP/1.1 has no flow-control window to withhold, so stop reading the socket instead.
             request.was_held = is_http1;
             if is_http1 {
                 connection.hold(stream);
@@ -172,6 +176,7 @@ impl Server {
         if self.core.now_ms >= self.core.large_requests.next_scan_ms {
             self.scan_large_requests();
         }
+        // Last, because the steps above free budget.
         self.core.admit_queued(&mut self.connections);
     }
 
@@ -200,11 +205,14 @@ impl Server {
             }
             for (stream, request) in large.iter() {
                 let end_ms = match request.stage {
+                    // A slow sender only fails if its reservation makes other requests wait.
                     Stage::Arriving { since_ms } if is_contended => {
                         since_ms.max(large.progress_ms) + limits::UPLOAD_STALL_MS
                     }
                     Stage::Arriving { .. } => u64::MAX,
                     Stage::Queued { .. } | Stage::Complete { .. } => {
+                        // The request timeout restarts whenever an entry is applied: a long queue that moves is no
+                        // error.
                         let stuck_ms =
                             request.since_ms.max(applied_ms) + options.request_timeout_ms;
                         stuck_ms.min(request.since_ms + limits::LARGE_REQUEST_WAIT_MS)
@@ -214,6 +222,7 @@ impl Server {
                     late.push((*id, stream));
                 }
             }
+            // Widen the windows only when no request waits on any connection.
             if is_calm
                 && large.is_narrow
                 && let Some(connection) = self.connections.touch(*id)
@@ -224,6 +233,7 @@ impl Server {
             large.is_listed = !large.is_empty() || large.is_narrow;
             large.is_listed
         });
+        // Ending a request needs the whole server, which the scan above has partly borrowed.
         for (id, stream) in late {
             self.end_large_request(id, stream);
         }
@@ -239,6 +249,7 @@ impl Server {
         let is_overdue = request.client_deadline_ms <= self.core.now_ms;
         let method = connection.calls.get(&stream).and_then(Call::method);
         match (request.stage, method) {
+            // The client has stopped waiting, so the stream is only reset.
             (Stage::Complete { caller: Caller { method, .. }, .. }, _) | (_, Some(method))
                 if is_overdue =>
             {
@@ -311,6 +322,8 @@ impl Core {
         connection.large.progress_ms = self.now_ms;
         let (since_ms, was_held) =
             arrived.map_or((self.now_ms, false), |it| (it.since_ms, it.was_held));
+        // Do not overtake complete requests that already wait. If the socket was held, a cancellation may still be
+        // unread. A request past its deadline is queued only so that the next scan ends it.
         let must_wait =
             was_held || client_deadline_ms <= self.now_ms || self.large_requests.has_complete();
         if !must_wait && self.node.has_room_for(message.len()) {
@@ -325,6 +338,7 @@ impl Core {
                 return self.call(connections, caller, message, Some(decoded));
             }
         }
+        // Flow control does not bound requests that were compressed or that fit into their initial window.
         let kept_max = limits::CONNECTION_INPUT_MAX_BYTES + self.message_bytes_max();
         if connection.large.reserved_bytes() + message.len() > kept_max {
             return self.reply(connections, caller, Err(error::TOO_MANY_REQUESTS));
@@ -354,6 +368,8 @@ impl Core {
     /// Serves complete requests in order, until the node is full or this iteration's budget is spent.
     fn serve_complete(&mut self, connections: &mut Connections) {
         let is_choked = self.node.is_choked();
+        // Sockets are not read while the node is overloaded. Give unread cancellations time to arrive before their
+        // writes are proposed.
         if std::mem::replace(&mut self.large_requests.was_overloaded, is_choked) && !is_choked {
             self.large_requests.not_before_ms = self.now_ms + limits::CANCELLATION_GRACE_MS;
         }
@@ -371,6 +387,7 @@ impl Core {
                 self.large_requests.complete.pop_front();
                 continue;
             };
+            // Stop instead of skipping ahead, so that smaller requests cannot starve this one.
             if !self.node.has_room_for(message.len()) {
                 return;
             }

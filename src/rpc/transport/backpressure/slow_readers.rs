@@ -31,6 +31,7 @@ struct Waiting {
 
 impl Waiting {
     fn bytes(&self) -> usize {
+        // Count the entry itself too, so that empty messages cannot queue without limit.
         self.message.len() + size_of::<Waiting>()
     }
 }
@@ -73,6 +74,7 @@ impl Postponed {
     /// Removes and returns the first call that can start or has timed out. `queued` is the connection's unsent output
     /// in bytes.
     fn next(&mut self, queued: usize, now_ms: u64) -> Option<Waiting> {
+        // `Put` stands for all methods other than Range, which share one queue.
         for method in [Method::Range, Method::Put] {
             let first = self.of(method).first_entry();
             if let Some(call) = first
@@ -153,6 +155,7 @@ impl Core {
             });
             self.resume(connections, call);
         }
+        // If some connections were not found full, the loop ended on its budget.
         self.blocked.is_behind = waiting < self.blocked.connections.len();
     }
 

@@ -47,6 +47,7 @@ impl Remote {
             bytes.shrink_to_fit();
             Output::Moved(bytes)
         } else {
+            // Small outputs share one buffer, which is cheaper than an allocation that another thread has to free.
             let copied = &mut self.commands.borrow_mut().copied;
             copied.extend_from_slice(&bytes);
             Output::Copied(copied.len() - bytes.len()..copied.len())
@@ -94,6 +95,7 @@ impl Http2<'_> {
         match self {
             Http2::Local(h2) => h2.send_data(stream, data, end_stream),
             Http2::Remote(remote) => {
+                // No entry for empty data: the worker reports only sent bytes, so nothing would remove it.
                 if !data.is_empty() {
                     *remote.queued.entry(stream).or_default() += data.len();
                 }

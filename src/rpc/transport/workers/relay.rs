@@ -65,6 +65,7 @@ impl Server {
         for (worker_id, report) in events.list {
             if let WorkerEvent::Connected(kind) = report {
                 self.connect_remote(worker, worker_id, kind);
+            // The ID is unknown if the server has closed the connection while these events were in flight.
             } else if let Some(&id) = self.core.workers[worker].ids.get(&worker_id) {
                 self.receive_worker_event(id, report);
             }
@@ -90,6 +91,8 @@ impl Server {
             WorkerEvent::Connected(_) => {}
             WorkerEvent::Secured(common_name) => self.secured(id, common_name.as_deref()),
             WorkerEvent::Bytes(input) => {
+                // The worker has paused the connection itself. `take_commands` resumes it when the server wants more
+                // input.
                 if !std::mem::replace(&mut remote.is_paused, true) {
                     self.core.workers[remote.worker].paused.push(id);
                 }
@@ -116,6 +119,7 @@ impl Server {
 
     /// Forwards a connection's output and state changes to its I/O worker. Returns `None` if it has no worker.
     pub(in crate::rpc) fn relay(&mut self, id: ConnId) -> Option<()> {
+        // Only HTTP/1.1 has output here. The rest stays in the connection, where it counts towards the output limits.
         while self.remote(id)?.queued_total < limits::STREAM_OUTPUT_MAX_BYTES {
             let mut output = Vec::new();
             self.take_output(id, limits::STREAM_OUTPUT_MAX_BYTES, &mut output);
@@ -158,6 +162,7 @@ impl Server {
             stays
         });
         let mut commands = relay.commands.borrow_mut();
+        // A change of the server's state needs a batch even without commands.
         if commands.list.is_empty()
             && commands.read_jobs.is_empty()
             && server_state == relay.server_state

@@ -90,10 +90,12 @@ impl IoWorker {
 
     pub fn receive_commands(&mut self, commands: WorkerCommands) {
         (self.number, self.server_state) = (commands.number, commands.server_state);
+        // `push` may drop cancelled jobs. Report them as done, or the server would count this worker as busy forever.
         let all = self.read_jobs.len() + commands.read_jobs.len();
         commands.read_jobs.into_iter().for_each(|read_job| self.read_jobs.push(read_job));
         self.outbox.events.read_jobs_done += all - self.read_jobs.len();
         for (id, command) in commands.list {
+            // The connection may have closed while the commands were in flight.
             if let Some(connection) = self.connections.get_mut(&id) {
                 connection.touch(id, &mut self.dirty);
                 connection.execute(command, &commands.copied);
@@ -103,6 +105,7 @@ impl IoWorker {
 
     /// Takes the next batch of events for the server. Call this only if the batch can be passed on.
     pub fn take_events(&mut self) -> Option<WorkerEvents> {
+        // A full batch must go even if it is not urgent, because the worker reads nothing until then.
         if !self.outbox.is_urgent && !self.is_full() {
             return None;
         }
@@ -215,8 +218,10 @@ impl WorkerConnection {
             WireProtocol::Other(output) => output.iter().map(Bytes::len).sum(),
             WireProtocol::Http2(h2) => {
                 self.counted.retain(|stream, counted| {
+                    // Derive the amount from what is still queued. That also covers output that a reset has dropped.
                     let gone = *counted - h2.queued(*stream).min(*counted);
                     if gone > 0 {
+                        // Bypass `Outbox::push`: a few sent bytes are no reason to wake the server.
                         outbox.events.list.push((id, WorkerEvent::StreamSent(*stream, gone)));
                         outbox.stream_bytes_sent += gone;
                     }
@@ -242,9 +247,11 @@ fn event_for_server(event: Event, h2: &mut h2::Connection, txn_ops_max: usize) -
         Event::Headers { stream, ref head, .. } => {
             let method = known_method(head).map(|known| known.method);
             let place = DecodedRequest::METHODS.iter().position(|decoded| Some(*decoded) == method);
+            // Remember the method with the stream, because DATA frames do not name it.
             h2.swap_memo(stream, place.map(|place| place as u8));
             WorkerEvent::Event(event)
         }
+        // Clear the memo: a later frame may continue a message and only look like a whole one.
         Event::Data { stream, data, end_stream } => match h2.swap_memo(stream, None) {
             Some(place) if grpc::is_one_message(&data) => {
                 let (method, message) =
@@ -317,6 +324,7 @@ impl Endpoint for IoWorker {
             }
         }
         let WireProtocol::Http2(h2) = &mut connection.protocol else {
+            // Pass on one read at a time. Only the server, which parses this protocol, knows if it can take more.
             connection.is_paused = true;
             return self.outbox.push(id, WorkerEvent::Bytes(input));
         };
@@ -329,6 +337,7 @@ impl Endpoint for IoWorker {
     }
 
     fn end_input(&mut self, id: ConnId) {
+        // Do not close yet: the server may still have responses, and sends `Close` after them.
         self.outbox.push(id, WorkerEvent::InputEnded);
     }
 
