@@ -114,6 +114,7 @@ impl Server {
         if is_off || matches!(route, Route::Elsewhere) {
             return false;
         }
+        // Like etcd, reject the request instead of silently ignoring the user that the certificate names.
         let ignores_name =
             connection.common_name.is_some() && self.core.options.auth.client_cert_auth;
         if ignores_name && self.core.is_auth_enabled() {
@@ -128,6 +129,7 @@ impl Server {
         let (method, refused) = match route {
             Route::Method(method) if request.method == "POST" || is_websocket => (method, None),
             Route::Method(method) => (method, Some(METHOD_NOT_ALLOWED)),
+            // A refused call never starts, so any method serves as a placeholder.
             _ => (&schema::METHODS[0], Some(NOT_FOUND)),
         };
         let refused = refused.or_else(|| bad_timeout(request));
@@ -170,6 +172,7 @@ impl Server {
             && let Some(call) = connection.gateway.get_mut(&stream)
         {
             call.refuse(FULL);
+            // Count again, because `refuse` has freed the headers.
             connection.count_gateway(stream);
             return true;
         }
@@ -177,6 +180,7 @@ impl Server {
             // A WebSocket request only ends with its connection, so do not wait for its end.
             self.end_gateway(id, stream, now_ms);
         } else if method.client_streams && !is_refused {
+            // A client stream may never end its body, so its call starts with the headers.
             self.begin_gateway_call(id, stream, now_ms);
         }
         true
@@ -213,8 +217,10 @@ impl Server {
             connection.large.remove(stream);
             connection.allow_upload(stream);
         } else if call.message.is_some() {
+            // The message is complete. What follows is discarded, so it needs no reservation.
             connection.open_window(stream);
         } else if !call.method.client_streams && !call.is_websocket {
+            // JSON has no length prefix, so the reservation is based on `Content-Length`.
             let (bytes, deadline_ms) =
                 (call.body_bytes.unwrap_or(limits::UPLOAD_UNKNOWN_BYTES), call.deadline_ms);
             self.await_request(id, stream, data.len(), bytes.min(bytes_max), deadline_ms);
@@ -286,6 +292,7 @@ impl Server {
     pub(in crate::rpc) fn end_gateway(&mut self, id: ConnId, stream: StreamId, now_ms: u64) {
         let Some(connection) = self.connections.touch(id) else { return };
         let Some(call) = connection.gateway.get_mut(&stream) else { return };
+        // This comes first, because the end of the body can complete the last message.
         call.requests.end();
         if let Some(error) = call.refused.take() {
             return connection.gateway_respond(stream, Err(error));
@@ -300,6 +307,7 @@ impl Server {
             Some(message) => Ok(Some(message)),
             None => call.requests.next_message(),
         };
+        // The message now moves to the gRPC decoder, and must not be counted twice.
         connection.count_gateway(stream);
         match message {
             Ok(message) => {
@@ -319,6 +327,7 @@ impl Server {
     fn end_gateway_stream(&mut self, id: ConnId, stream: StreamId) {
         let Some(connection) = self.connections.touch(id) else { return };
         let Some(call) = connection.gateway.get_mut(&stream) else { return };
+        // Malformed JSON and the end of the body can both lead here.
         if std::mem::replace(&mut call.input_ended, true) {
             return;
         }
@@ -386,6 +395,7 @@ impl Connection {
 /// The output of gateway calls. Each `gateway_*` method replaces the [`Connection`] method with a similar name.
 impl Connection {
     pub fn is_gateway(&self, stream: StreamId) -> bool {
+        // gRPC responses pass this check too, so skip the hash lookup if there is no gateway call.
         !self.gateway.is_empty() && self.gateway.contains_key(&stream)
     }
 
@@ -428,6 +438,7 @@ impl Connection {
         let Some(call) = self.gateway.get(&stream) else { return };
         match gateway::streamed(call.method, message.body()) {
             Ok(line) => {
+                // The headers wait for the first message, so that an earlier error can still set the HTTP status.
                 self.gateway_begin(stream, 200, true);
                 self.send_chunk(stream, line.into_bytes());
             }
@@ -481,6 +492,7 @@ impl Connection {
 
     pub fn gateway_finish_stream(&mut self, stream: StreamId, result: Result<(), RpcError>) {
         let Some(call) = self.gateway.get(&stream) else { return };
+        // A unary call ends here if its response was produced in parts, or if it failed.
         if !call.method.server_streams {
             let message = call.parts.bytes.get(grpc::PREFIX_LEN..).unwrap_or_default();
             let encode = || gateway::response(call.method, message).map_err(|_| MALFORMED);
@@ -490,15 +502,15 @@ impl Connection {
         if let Err(error) = &result {
             let code = error.code as u8;
             let line = gateway::streamed_failure(code, &error.message);
+            // The error's status takes effect only if no headers were sent yet.
             self.gateway_begin(stream, gateway::http_status(code), true);
             self.send_chunk(stream, line.into_bytes());
         }
+        // A stream that ends without any message still needs its headers.
         self.gateway_begin(stream, 200, false);
         self.forget_gateway(stream);
         self.end_response(stream);
     }
-
-    // Responses to plain HTTP requests, over HTTP/1.1 or HTTP/2.
 
     pub fn respond(&mut self, stream: StreamId, response: Response) {
         match self.sender() {

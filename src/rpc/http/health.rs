@@ -42,6 +42,7 @@ impl Core {
                 _ => Some("ALARM UNKNOWN"),
             }
         });
+        // The order decides which reason is reported. As in etcd, alarms come first.
         let reason = match alarm {
             Some(alarm) => alarm.to_owned(),
             None if let Some(catch_up_status) = self.catch_up_status() => catch_up_status,
@@ -72,6 +73,7 @@ impl Core {
 
     /// Checks that the store can be read, with a one-key range.
     fn probe(&mut self) -> Result<(), RpcError> {
+        // The key `\0` stands in for etcd's empty key. Whether it exists does not matter.
         let request =
             RangeRequest { key: "\0".into(), limit: 1, keys_only: true, ..Default::default() };
         self.range_up_to(&request, limits::RANGE_AT_ONCE_BYTES).map(drop)

@@ -38,6 +38,7 @@ impl Access {
     /// Returns an error response if the `Host` header is not allowed. This prevents DNS rebinding (CVE-2018-5702).
     fn refusal(&self, request: &Request) -> Option<Response> {
         let host = match request.host.rsplit_once(':') {
+            // Check for digits, because an IPv6 address without a port contains colons too.
             Some((host, port)) if port.bytes().all(|c| c.is_ascii_digit()) => host,
             _ => &request.host,
         };

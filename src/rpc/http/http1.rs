@@ -96,6 +96,7 @@ impl Connection {
 
     pub fn wants_input(&self) -> bool {
         let is_within_head = self.reading == Reading::Head && !self.busy;
+        // One byte over the limit, so that oversized headers are read far enough to get their 431.
         let input_max = match is_within_head {
             true => limits::HTTP1_HEADER_MAX_BYTES + 1,
             false => limits::HTTP1_INPUT_MAX_BYTES,
@@ -143,6 +144,7 @@ impl Connection {
                     Ok(None) => return None,
                     Ok(Some(Item::Data(data))) => return Some(Event::Data(self.stream, data)),
                     Ok(Some(Item::EndOfMessage)) => {
+                        // The JSON parser sees one byte stream, so separate the messages with a line break.
                         return Some(Event::Data(self.stream, Bytes::from_static(b"\n")));
                     }
                     Ok(Some(Item::Ping(payload))) => websocket::pong(&payload, &mut self.output),
@@ -160,6 +162,8 @@ impl Connection {
                 continue;
             }
             match self.reading {
+                // A pipelined request waits for the previous response, because responses must keep the order of the
+                // requests.
                 Reading::Head if self.busy || self.input.is_empty() => return None,
                 Reading::Head => return self.next_head(),
                 Reading::Body(left) | Reading::Chunk(left) => {
@@ -227,8 +231,10 @@ impl Connection {
     /// Whether `input` contains the complete request headers. Each byte is searched only once, however slowly they
     /// arrive.
     fn has_head(&mut self) -> bool {
+        // Empty lines before a request line are ignored (RFC 9112, 2.2).
         let breaks = self.input.iter().take_while(|c| matches!(c, b'\r' | b'\n')).count();
         self.input.advance(breaks);
+        // Go back a little, because the end marker may be split between two reads.
         let from = self.searched.saturating_sub(3);
         let is_end = |rest: &[u8]| rest.starts_with(b"\n\r\n") || rest.starts_with(b"\n\n");
         let has_end = (from..self.input.len()).any(|at| is_end(&self.input[at..]));
@@ -241,6 +247,7 @@ impl Connection {
         if !is_whole && self.input.len() > limits::HTTP1_HEADER_MAX_BYTES {
             return self.refuse(431, "431 Request Header Fields Too Large");
         }
+        // Parsing starts from the beginning each time, which would take quadratic time for long, slow headers.
         if !is_whole && self.input.len() > limits::HTTP1_HEADER_EARLY_BYTES {
             return None;
         }
@@ -284,6 +291,7 @@ impl Connection {
             (true, _) => None,
             (false, None) => Some(Reading::End),
             (false, Some(length)) if lengths.all(|other| other == *length) => {
+                // `parse` alone would accept a leading `+`.
                 let digits = length.bytes().all(|c| c.is_ascii_digit());
                 length.parse().ok().filter(|_| digits).map(|length| match length {
                     0 => Reading::End,
@@ -292,6 +300,7 @@ impl Connection {
             }
             (false, Some(_)) => None,
         };
+        // An HTTP/1.0 client does not understand `100 Continue` (RFC 9110, 10.1.1).
         let expectation = first("expect").filter(|_| !is_http10);
         let fields = parsed
             .headers
@@ -319,6 +328,7 @@ impl Connection {
             Some(expected) if !expected.eq_ignore_ascii_case("100-continue") => {
                 return self.refuse(417, "417 Expectation Failed");
             }
+            // A client that has no body, or has already started to send it, is not waiting for this.
             Some(_) if reading != Reading::End && self.input.is_empty() => {
                 self.output.extend_from_slice(b"HTTP/1.1 100 Continue\r\n\r\n");
             }
@@ -333,6 +343,7 @@ impl Connection {
     }
 
     fn refuse(&mut self, status: u16, text: &str) -> Option<Event> {
+        // After a malformed request, it is unknown where the next one begins.
         self.close = true;
         let mut response = Response::of("text/plain; charset=utf-8", text);
         response.status = status;
@@ -379,6 +390,7 @@ impl Connection {
 
     /// Sends a complete response.
     pub fn respond(&mut self, response: &Response) {
+        // The handshake has already sent status 101, so only the body can be delivered.
         if self.websocket.is_some() {
             self.chunk(&response.body);
             return self.end();
@@ -395,15 +407,18 @@ impl Connection {
 
     /// Starts a response of unknown length.
     pub fn begin(&mut self, status: u16, fields: &Fields) {
+        // The handshake has already sent the headers.
         if self.websocket.is_some() {
             return;
         }
+        // Without chunked encoding, only closing the connection marks the end of the body.
         self.close |= self.is_http10;
         let framing = if self.is_http10 { "" } else { "Transfer-Encoding: chunked\r\n" };
         self.head(status, fields, framing);
     }
 
     pub fn chunk(&mut self, bytes: &[u8]) {
+        // An empty chunk would end the response.
         if bytes.is_empty() {
             return;
         }

@@ -160,7 +160,7 @@ impl Core {
         stream: StreamId,
         mut request: Request,
     ) {
-        // The request may have to wait, and no endpoint reads the other headers.
+        // The request may have to wait, so keep only `Origin`, which the CORS check needs for the response.
         request.fields.retain(|(name, _)| name == "origin");
         if request.header_bytes() > limits::PLAIN_HEADER_MAX_BYTES {
             if let Some(connection) = connections.touch(id) {
@@ -177,6 +177,7 @@ impl Core {
             // A member that is still catching up cannot complete a linearizable read.
             _ if self.catch_up_status().is_some() => Err(error::NO_LEADER),
             Some(_) => self.reads.push(Read::Http(id, stream, request.clone(), deadline_ms)),
+            // As in etcd, a member without a leader fails at once instead of waiting for the timeout.
             None => Err(error::NO_LEADER),
         };
         if asked.is_err() {

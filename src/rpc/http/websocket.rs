@@ -69,6 +69,7 @@ impl Frames {
                 }
                 let mut data = input.split_to(there);
                 unmask(&mut data, payload.mask, payload.at);
+                // The mask continues across reads, which may end at any byte.
                 payload.at = (payload.at + there) % 4;
                 payload.left -= there as u64;
                 return Ok(Some(Item::Data(data.freeze())));
@@ -94,11 +95,13 @@ impl Frames {
                 return Ok(None);
             };
             let mask = *mask;
+            // Text, binary and continuation frames are treated alike, and are passed on without buffering.
             if opcode < CLOSE {
                 input.advance(head + 4);
                 self.payload = Some(Payload { left: len, mask, at: 0, is_final });
                 continue;
             }
+            // A control frame must be short and unfragmented (RFC 6455, 5.5), so it is safe to buffer.
             if len > CONTROL_MAX as u64 || !is_final {
                 return Err(Malformed);
             }
@@ -141,6 +144,7 @@ pub fn close(status: u16, out: &mut BytesMut) {
 fn frame(opcode: u8, payload: &[u8], out: &mut BytesMut) {
     let len = payload.len();
     out.extend_from_slice(&[FINAL | opcode]);
+    // RFC 6455, 5.2 requires the shortest encoding of the length.
     match len {
         0..126 => out.extend_from_slice(&[len as u8]),
         126..=0xffff => {
