@@ -106,6 +106,7 @@ impl Server {
     /// Continues the call that waited for a password operation.
     pub(in crate::rpc) fn handle_password(&mut self, number: u64, done: Done) {
         let core = &mut self.core;
+        // Before any early return: the operation has left its thread even if its call is gone.
         core.auth.passwords.in_flight -= 1;
         let Some((mut caller, purpose)) = core.auth.passwords.waiting.remove(&number) else {
             return;
@@ -115,6 +116,7 @@ impl Server {
             return core.metrics.handled(caller.method, Code::Canceled);
         }
         if !caller.is_clients_deadline {
+            // `Passwords::push` suspended the request timeout. It starts again for the proposal.
             caller.deadline_ms = core.now_ms + core.options.request_timeout_ms;
         }
         let credentials = &core.credentials(&mut self.connections, caller);
@@ -189,6 +191,7 @@ impl Core {
         message: Bytes,
     ) -> UnaryResult {
         let mut request: AuthUserAddRequest = attempt!(decode(message));
+        // Take the password out of the request, so that it never reaches the log.
         let password = Secret::new(std::mem::take(&mut request.password));
         // A hash supplied by the client is ignored.
         request.hashed_password.clear();
@@ -210,12 +213,15 @@ impl Core {
         message: Bytes,
     ) -> UnaryResult {
         let mut request: AuthUserChangePasswordRequest = attempt!(decode(message));
+        // Take the password out of the request, so that it never reaches the log.
         let password = Secret::new(std::mem::take(&mut request.password));
+        // Without a password there is nothing to hash. The client may have supplied a hash instead.
         if password.is_empty() {
             let request = request.encode_to_vec();
             return self.propose_auth(credentials, caller, Kind::UserChangePassword, &request);
         }
         attempt!(check_len(&password));
+        // Hashing is expensive, so check the caller's permission first.
         let asked = auth::Request::UserChangePassword(request);
         attempt!(self.admit_request(credentials, &asked));
         let auth::Request::UserChangePassword(request) = asked else {
@@ -254,6 +260,7 @@ impl Core {
     ) {
         let result = match self.node.applier.auth.password_of(&login.name) {
             Ok((hash, revision)) => {
+                // `is_current` compares this when the login is applied, to detect a password change in between.
                 login.revision = revision;
                 let op = Op::Compare { password: login.password.clone(), hash };
                 self.auth.passwords.push(caller, op, PasswordUse::Login(login))

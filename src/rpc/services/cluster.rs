@@ -64,6 +64,7 @@ impl Core {
         if is_learner && learners >= self.options.max_learners && cluster.check(&change).is_ok() {
             return error::TOO_MANY_LEARNERS.into();
         }
+        // The change cannot succeed, so fail now instead of after the request timeout.
         if self.node.is_cut_off() {
             return error::UNHEALTHY.into();
         }
@@ -116,6 +117,7 @@ impl Core {
         ) {
             return error::MEMBER_NOT_FOUND.into();
         }
+        // An etcd leader needs the client's token to authorize a promotion.
         let token = credentials.token.as_deref().unwrap_or_default();
         let proposed = self.node.propose_change_for(token, change);
         self.await_outcome(proposed, caller, then)

@@ -102,6 +102,7 @@ impl Core {
     ) -> Result<(), RpcError> {
         let request: ServerReflectionRequest = decode(message)?;
         let Some(connection) = connections.touch(caller.connection) else { return Ok(()) };
+        // The responses cannot be paused, so a client that does not read them has to be rejected.
         if connection.at_once().is_none() {
             return Err(error::TOO_MANY_REQUESTS);
         }

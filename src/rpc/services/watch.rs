@@ -66,9 +66,11 @@ impl WatchCall {
     /// Returns the ID for a new watcher, or the reason for rejecting it. If `wanted` is 0, the server picks a free ID.
     fn choose_id(&mut self, wanted: i64) -> Result<i64, &'static str> {
         if wanted != 0 {
+            // `StreamSink` recognizes the watchers of lock calls by their ID, so a client must not get it.
             let taken = self.watchers.contains_key(&wanted) || wanted == lock_election::WATCHER;
             return if taken { Err(DUPLICATE_ID) } else { Ok(wanted) };
         }
+        // As in etcd, automatic IDs skip those that the client has chosen.
         while self.watchers.contains_key(&self.next_id) {
             self.next_id += 1;
         }
@@ -167,6 +169,7 @@ impl Core {
                 Some(self.create_watch(credentials, call, key, create))
             }
             Some(RequestUnion::CancelRequest(cancel)) => {
+                // As in etcd, cancelling an unknown ID gets no response.
                 call.watchers.remove(&cancel.watch_id).map(|watching| {
                     if let Some(slot) = watching.slot {
                         self.watch.hub.cancel(slot);
@@ -180,6 +183,8 @@ impl Core {
                 let synced = !call.watchers.is_empty()
                     && slots.clone().all(|slot| slot.is_some())
                     && self.watch.hub.all_synced(slots.flatten());
+                // Not the store's revision: events up to that one may still be unsent, and the client would resume
+                // after them.
                 let revision = self.watch.hub.notified();
                 if synced {
                     let control = Control { watch_id: NO_WATCHER, ..Control::default() };
@@ -206,10 +211,12 @@ impl Core {
         create: WatchCreateRequest,
     ) -> Control {
         let refused = |cancel_reason: &'static str| refusal(cancel_reason.into());
+        // etcd reports a negative revision as compacted.
         if create.start_revision < 0 {
             return refused(COMPACTED);
         }
         let key = watch_key(create.key);
+        // As in etcd, permissions are checked only here, and a denial does not end the stream.
         if let Err(denied) = self.permit_watch(credentials, &key, &create.range_end) {
             return refusal(watch_reason(&denied).into());
         }
@@ -239,6 +246,7 @@ impl Core {
         );
         let watching = Watching { slot: Some(slot), progress_notify: create.progress_notify };
         call.watchers.insert(id, watching);
+        // A watcher that starts in the past must catch up even if no write triggers another iteration.
         self.watch.is_behind |= self.watch.hub.unsynced() > 0;
         Control { watch_id: id, created: true, ..Control::default() }
     }
@@ -277,12 +285,15 @@ impl Core {
         }
         self.watch.is_behind =
             self.watch.hub.catch_up(reader, &mut sink).map_err(MvccError::into_corruption)?;
+        // Other results may be ready too, and only one was taken.
         self.watch.is_behind |= has_read;
         let StreamSink { woken, sent, long, ordered, .. } = sink;
+        // The sink could only collect these jobs, because the hub's reader borrowed the node.
         for (key, (worker, mut backlog)) in ordered {
             let probe = |it: &Applier| backlog.try_read(it.mvcc.reader(it.store.view()));
             let is_cold =
                 self.node.waits_for_pages(&mut PageWait::default(), probe) || self.node.is_cold();
+            // A read that may block on the disk must not run on an I/O worker, where it would delay connections.
             let runner = worker.filter(|_| !is_cold).map_or(Runner::Blocking, Runner::Worker);
             let pinned = self.pin();
             let handle = self.spawn_read_job(runner, pinned, |guarded| {
@@ -292,6 +303,7 @@ impl Core {
         }
         // Compaction may now remove the revisions that all synced watchers have been notified of.
         self.node.applier.mvcc.offered = self.watch.hub.notified();
+        // Pin their read views in this iteration, before a compaction can remove the events.
         for key in long {
             self.start_large_watch_response(connections, key);
         }
@@ -312,6 +324,7 @@ impl Core {
             return;
         }
         let began = self.metrics.clock();
+        // The notifications carry `notified`, so that they are never ahead of the events.
         let header = self.header(self.watch.hub.notified());
         while let Some(entry) = self.watch.progress.first_entry()
             && entry.key().0 <= now_ms
@@ -328,6 +341,7 @@ impl Core {
             let spread = FxBuildHasher.hash_one(key) % (interval / 10).max(1);
             call.due_ms = now_ms + interval + spread;
             self.watch.progress.insert((call.due_ms, key), ());
+            // A message cannot be sent in the middle of a large response. The stream skips this interval.
             if call.long.is_some() {
                 continue;
             }
@@ -336,6 +350,7 @@ impl Core {
                 let Some(slot) = watching.slot.filter(|_| watching.progress_notify) else {
                     continue;
                 };
+                // `was_quiet` comes first, because it also resets the watcher's flag for the next interval.
                 if self.watch.hub.was_quiet(slot) && self.watch.hub.all_synced([slot]) {
                     quiet.push(*id);
                 }
@@ -402,6 +417,8 @@ impl Sink<StreamKey> for StreamSink<'_> {
     fn ready(&mut self, stream: StreamKey) -> bool {
         let Some((connection, stream)) = self.connections.stream(stream) else { return false };
         let is_busy = |call: &Call| matches!(call, Call::Watch(call) if call.long.is_some());
+        // Nothing is queued for a stream that is not ready. Its watchers become unsynced, and catch up from the
+        // history.
         connection.free_capacity(stream) > 0 && !connection.calls.get(&stream).is_some_and(is_busy)
     }
 
@@ -413,6 +430,7 @@ impl Sink<StreamKey> for StreamSink<'_> {
         let id_len = if to.id == 0 { 0 } else { 1 + encoded_len_varint(to.id as u64) };
         let fixed = header.field_len() + id_len;
         let whole = fixed + events.iter().map(|event| event.len()).sum::<usize>();
+        // A single event cannot be split, so it is sent whole even if it exceeds the limit.
         if !to.fragment || whole < self.fragment_bytes || events.len() < 2 {
             return self.send(to, revision, events, false);
         }
@@ -420,6 +438,7 @@ impl Sink<StreamKey> for StreamSink<'_> {
         let fixed = fixed + 2;
         let mut rest = events;
         while !rest.is_empty() {
+            // Each fragment takes at least one event, so the loop ends.
             let mut size = fixed + rest[0].len();
             let mut count = 1;
             while count < rest.len() && size + rest[count].len() < self.fragment_bytes {
@@ -494,6 +513,7 @@ impl Sink<StreamKey> for StreamSink<'_> {
         }
         let control =
             Control { watch_id: to.id, canceled: true, compact_revision, ..Control::default() };
+        // etcd sends this response with the revision 0.
         let header = Header { revision: 0, ..self.header };
         connection.send_to_watch(stream, control.message(&header));
     }

@@ -53,6 +53,7 @@ impl Core {
                 if kind == Kind::Txn && self.node.etcd_members() > 0 {
                     attempt!(self.check_for_etcd(credentials, message));
                 }
+                // Write permissions are checked when the entry is applied, so that all members decide alike.
                 self.propose(credentials, caller, kind, message, AfterApply::Reply)
             }
             ValidRequest::Range(request) if request.serializable => UnaryResult::Range(request),
@@ -119,6 +120,7 @@ impl Core {
         caller: Caller,
         request: &RangeRequest,
     ) {
+        // Check permissions now and not on arrival: they may have changed while the read waited.
         let credentials = &self.credentials(connections, caller);
         if let Err(error) = self.permit_range(credentials, request) {
             return self.reply(connections, caller, Err(error));
@@ -176,6 +178,7 @@ impl Core {
             .range_up_to(applier.store.view(), request, bytes_max, message.out())
             .map_err(|error| self.read_error(error))?;
         let Some(outcome) = outcome else { return Ok(None) };
+        // `more` and `count` follow the keys in a `RangeResponse`, so they can be appended once they are known.
         if outcome.more {
             bool::encode(3, &true, message.out());
         }
@@ -200,6 +203,7 @@ impl Core {
         if let Some(load) = self.node.load_for(caller.since_ms, |probe| probe.txn(&request)) {
             return self.kv.cold.entry(load).or_default().push(Read::Txn(caller, request));
         }
+        // With a full output queue, a limit of 0 makes the response wait for the client as a streamed one.
         let bytes_max = connection.at_once().unwrap_or(0);
         let applier = &self.node.applier;
         let reader = applier.mvcc.reader(applier.store.view());

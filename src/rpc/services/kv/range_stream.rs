@@ -49,6 +49,7 @@ impl Core {
         if serializable {
             self.start_range_stream(connections, caller);
         } else {
+            // A stream has no request timeout, but its wait for the read index needs one.
             self.reads.push(Read::RangeStream(self.caller_for_step(caller)))?;
         }
         Ok(())
@@ -90,6 +91,7 @@ impl Core {
         let Some((output, end)) = self.next_slices(streamed, capacity, budget) else {
             return SliceStatus::Waits;
         };
+        // The headers wait for the first message, so that an earlier error can be a trailers-only response.
         let starts = !call.started && output.messages > 0;
         call.started |= starts;
         let (started, permitted_at) = (call.started, call.auth_revision);
@@ -132,6 +134,7 @@ impl Producer for Chunks {
         }
         let mut head = Vec::new();
         let mut tail = Vec::new();
+        // As in etcd, only the last chunk has the header, `more` and `count`.
         if let Chunk::Last { revision, more, count } = chunk {
             Header { revision, ..self.header }.encode(&mut head);
             if more {
@@ -143,6 +146,7 @@ impl Producer for Chunks {
         }
         let len = head.len() + kvs.len() + tail.len();
         let mut message = Message::with_capacity(len + 8);
+        // The `RangeResponse` is field 1 of the `RangeStreamResponse`.
         encode_key(1, WireType::LengthDelimited, message.out());
         encode_varint(len as u64, message.out());
         for part in [head, kvs, tail] {

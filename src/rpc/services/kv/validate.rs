@@ -59,6 +59,7 @@ pub fn delete_range(request: &DeleteRangeRequest) -> Result<(), RpcError> {
 
 pub fn txn(request: &TxnRequest, ops_max: usize) -> Result<(), RpcError> {
     txn_ops(request, ops_max as i64)?;
+    // As in etcd, both branches are checked, although only one will run.
     intervals(&request.success)?;
     intervals(&request.failure)?;
     Ok(())
@@ -86,6 +87,7 @@ pub fn txn_for_etcd<'r>(
             _ => Ok(deleted),
         })
     };
+    // Either branch may run, so assume the one that deletes more.
     Ok(lowest(branch(&request.success)?, branch(&request.failure)?))
 }
 
@@ -112,7 +114,9 @@ fn txn_ops(request: &TxnRequest, ops_max: i64) -> Result<(), RpcError> {
             Some(Request::RequestRange(inner)) => range(inner)?,
             Some(Request::RequestPut(inner)) => put(inner)?,
             Some(Request::RequestDeleteRange(inner)) => delete_range(inner)?,
+            // As in etcd, a nested transaction gets only what its parent has left of the limit.
             Some(Request::RequestTxn(inner)) => txn_ops(inner, ops_max - ops)?,
+            // etcd reports an empty operation with this error.
             None => return Err(error::KEY_NOT_FOUND),
         }
     }
@@ -130,6 +134,7 @@ struct Deletes(Vec<(Bytes, Bytes)>);
 impl Deletes {
     fn insert(&mut self, request: &DeleteRangeRequest) {
         if request.range_end.is_empty() {
+            // A single key is the range up to its successor, which is the key followed by a zero byte.
             let mut end = request.key.to_vec();
             end.push(0);
             self.0.push((request.key.clone(), end.into()));
@@ -150,6 +155,7 @@ impl Deletes {
     }
 
     fn holds(&self, key: &Bytes) -> bool {
+        // The ranges are sorted and disjoint, so only the last one that starts at or before the key can contain it.
         let after = self.0.partition_point(|(start, _)| start <= key);
         after > 0 && self.0[after - 1].1 > *key
     }
@@ -163,6 +169,7 @@ impl Deletes {
 /// Rejects a branch that puts a key twice, or both puts and deletes it. Returns the branch's puts and deletes. The two
 /// branches of a nested transaction exclude each other, so they may use the same key.
 fn intervals(ops: &[RequestOp]) -> Result<(HashSet<Bytes>, Deletes), RpcError> {
+    // Three passes in etcd's order: deletes, nested transactions, puts. The order decides which requests are rejected.
     let mut deletes = Deletes::default();
     for op in ops {
         if let Some(Request::RequestDeleteRange(request)) = &op.request {
@@ -187,6 +194,8 @@ fn intervals(ops: &[RequestOp]) -> Result<(HashSet<Bytes>, Deletes), RpcError> {
             }
             puts.insert(key);
         }
+        // Added only after the puts were checked, so as in etcd a delete does not conflict with an earlier sibling's
+        // put.
         deletes.union(then_deletes);
         deletes.union(else_deletes);
     }

@@ -86,6 +86,7 @@ impl Core {
             };
             let is_full = call.queue.len() >= limits::KEEP_ALIVE_QUEUE_MAX;
             let key_checks = &mut self.lease.key_checks;
+            // A full stream needs no place in this queue: `finish_renewal` resumes it.
             if key_checks.keys_left == 0 && !is_full && call.position.is_none() {
                 key_checks.last_position += 1;
                 key_checks.waiting.insert(key_checks.last_position, key);
@@ -103,6 +104,7 @@ impl Core {
                 self.metrics.received(Method::LeaseKeepAlive);
             }
             let Some(message) = next else {
+                // All buffered requests are handled, so the client may send again.
                 connection.release(stream);
                 return Ok(());
             };
@@ -169,6 +171,7 @@ impl Core {
         let result = answer.map(|ttl_s| renewal.ttl_s = Some(ttl_s));
         let was_full = call.queue.len() >= limits::KEEP_ALIVE_QUEUE_MAX;
         let mut messages = Vec::new();
+        // Stop at the first renewal without a result, to keep the order of the requests.
         while let Some(Renewal { lease, header, ttl_s: Some(ttl_s), .. }) = call.queue.front() {
             messages.push(renewed(header, *lease, *ttl_s));
             call.queue.pop_front();
@@ -195,6 +198,7 @@ impl Core {
         let Some((connection, stream)) = connections.touch_stream(key) else { return };
         let Some(Call::KeepAlive(call)) = connection.calls.get(&stream) else { return };
         if result.is_err() || call.is_over() {
+            // `forget` does not remove the stream from the queue for the next iteration.
             self.abandon_keep_alive(call);
             connection.forget(stream);
             let code = result.as_ref().err().map_or(Code::Ok, |error| error.code);

@@ -69,6 +69,7 @@ impl Core {
         if !self.node.admit(cost::LEASE) {
             return error::NO_SPACE.into();
         }
+        // Choose the ID before proposing, so that all members apply the same one.
         while request.id == 0 {
             // Generated IDs are positive, as in etcd.
             request.id = (self.node.fresh_id() & i64::MAX as u64) as i64;
@@ -83,6 +84,7 @@ impl Core {
         caller: Caller,
         message: Bytes,
     ) -> UnaryResult {
+        // Decode only to keep a malformed request out of the log.
         let _: LeaseRevokeRequest = attempt!(decode(message.clone()));
         self.propose(credentials, caller, Kind::LeaseRevoke, &message, AfterApply::Reply)
     }
@@ -121,6 +123,7 @@ impl Core {
                 None => error::NO_LEADER,
             }),
         };
+        // `Lost` does not say which kind of request it ends, so look among the TTL requests first.
         if let (Err(error), Some((caller, _))) = (&result, self.lease.queries.remove(&number)) {
             return self.reply(connections, caller, Err(error.clone()));
         }
@@ -141,6 +144,7 @@ impl Core {
         {
             return self.reply(connections, caller, Err(error));
         }
+        // As in etcd, a lease that does not exist has the TTL -1, and is no error.
         let mut response =
             LeaseTimeToLiveResponse { id: request.id, ttl: -1, ..Default::default() };
         let is_there = granted_s >= 0;
@@ -171,6 +175,7 @@ impl Core {
     ) -> UnaryResult {
         let _: LeaseLeasesRequest = attempt!(decode(message));
         let mut task = LeaseListTask::new(caller);
+        // Run the first slice at once, which completes a short list. Do not overtake calls that already wait.
         if self.lease.lists.is_empty()
             && let Some(result) = self.step_lease_list(credentials, &mut task).transpose()
         {
@@ -194,6 +199,7 @@ impl Core {
         let step = self.step_lease_list(credentials, &mut task);
         match step.transpose() {
             Some(result) => self.reply(connections, caller, result),
+            // Back to the front: only one call at a time holds a partial list in memory.
             None => self.lease.lists.push_front(task),
         }
     }

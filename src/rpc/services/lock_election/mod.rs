@@ -151,6 +151,7 @@ impl Core {
         caller: Caller,
         message: Bytes,
     ) -> Result<(), RpcError> {
+        // These calls bypass `Core::unary`, which has this check for other calls.
         if self.node.is_learner() {
             return Err(error::NOT_FOR_LEARNER);
         }
@@ -179,6 +180,7 @@ impl Core {
             }
             Method::Unlock => {
                 let request: UnlockRequest = decode(message)?;
+                // -1 means that the call needs no lease. With 0, one would be granted below.
                 call(Goal::Unlock, Bytes::new(), -1, request.key)
             }
             Method::Proclaim => {
@@ -218,8 +220,10 @@ impl Core {
             connection.start_stream(caller.stream);
         }
         if matches!(caller.method, Method::Leader | Method::Observe) {
+            // The leader must be read linearizably, or a member that lags could report an old one.
             self.reads.push(Read::LockOrElection(self.caller_for_step(caller)))?;
         } else if lease == 0 {
+            // As in etcd, a request without a lease gets a new session.
             let id = (self.node.fresh_id() & i64::MAX as u64) as i64;
             let grant = LeaseGrantRequest { id, ttl: SESSION_TTL_S };
             with_lock_call(connections, caller, |call| call.lease = id);
@@ -258,6 +262,8 @@ impl Core {
             let get = RangeRequest { key: call.key.clone(), ..RangeRequest::default() };
             // Include the key in the response, so that it can be cleaned up if the call has ended by then.
             let named = range(RangeRequest { keys_only: true, ..get.clone() });
+            // The key exists already if the client has asked before with the same lease. It then keeps its place in
+            // line.
             let txn = TxnRequest {
                 compare: vec![created_at(&call.key, 0)],
                 success: [call.put(value), named].into_iter().chain(owner.clone()).collect(),
@@ -270,6 +276,7 @@ impl Core {
                 let result = self.check_lock_txn(&txn);
                 self.lock_propose(connections, caller, result, step, Kind::Txn, &txn);
             }
+            // Unlock is a plain delete.
             Some(None) => {
                 let key = with_lock_call(connections, caller, |call| call.key.clone());
                 let request =
@@ -298,6 +305,7 @@ impl Core {
         kind: Kind,
         request: &impl prost::Message,
     ) {
+        // A call may wait for its lock indefinitely, but each proposal has the request timeout.
         let asking = self.caller_for_step(caller);
         let credentials = &self.credentials(connections, caller);
         let answer = match validation {
@@ -362,14 +370,17 @@ impl Core {
                 _ => self.lock_first_in_line(connections, caller),
             };
         };
+        // A call that found its key already there must write it before it waits (rule 2 in `ownership`).
         if with_lock_call(connections, caller, |call| call.write.is_made()) == Some(false) {
             return self.rewrite_lock_key(connections, caller, Some(key));
         }
         let range = KeyRange::new(key, Bytes::new());
+        // Start right after the revision that was searched, so that a deletion since then is not missed.
         let watcher = self.lock_watcher(caller, range, revision + 1);
         self.set_lock_watcher(connections, caller, NewWatcher { no_put: true, ..watcher });
         with_lock_call(connections, caller, |call| {
             call.has_waited = true;
+            // An older key exists, so no call with this key holds the lock, and a cleanup is safe (rule 3).
             call.write.needs_cleanup = true;
         });
     }
@@ -430,6 +441,7 @@ impl Core {
         match before {
             Some(Some(before)) => self.watch.hub.cancel(before),
             Some(None) => {}
+            // The call has ended, so nothing else would cancel the new watcher.
             None => self.watch.hub.cancel(slot),
         }
     }
@@ -462,6 +474,7 @@ impl Core {
 
     /// Continues a call whose read index has been applied.
     pub(crate) fn lock_read_ready(&mut self, connections: &mut Connections, caller: Caller) {
+        // Use the call's own `Caller`: the argument has the deadline of the read only.
         let known = with_lock_call(connections, caller, |call| (call.caller, call.key.clone()));
         let Some((caller, key)) = known else { return };
         if caller.method != Method::Lock {
@@ -578,6 +591,7 @@ impl Core {
             }
             let caller = call.caller;
             let Goal::Observe { announced } = &call.goal else {
+                // The predecessor is gone, but it may only have given up waiting. Search again for older keys.
                 if let Some(slot) = call.watcher.take() {
                     self.watch.hub.cancel(slot);
                 }
@@ -599,6 +613,7 @@ impl Core {
                     self.observe_next_leader(connections, caller);
                     break;
                 }
+                // There was no leader, so the first key that is put wins. `observe` narrows the watch to that key.
                 if leads.is_empty() {
                     leads = kv.key.clone();
                     let header = self.header(kv.mod_revision);
@@ -626,6 +641,7 @@ impl Core {
             && matches!(connection.calls.get(&caller.stream), Some(Call::LockOrElection(_)))
             && let Some(Call::LockOrElection(call)) = connection.forget(caller.stream)
         {
+            // `Connections::reply` only responds on a stream that still has a call.
             connection.put(caller.stream, Call::Waiting);
             self.abandon_lock_call(*call);
         }

@@ -107,6 +107,7 @@ impl Core {
         txn: &TxnResponse,
     ) {
         let header = self.header(revision);
+        // In the success branch, the put comes before the read of the key.
         let Some(own) = first_kv(txn, usize::from(txn.succeeded)) else { return };
         let is_open = with_lock_call(connections, caller, |call| {
             call.header = header;
@@ -120,6 +121,7 @@ impl Core {
         });
         match is_open {
             Some(()) => self.start_lock_search(connections, caller),
+            // The call ended while its write was in flight, so nothing else would delete the key.
             None => self.undo_write(txn),
         }
     }
@@ -158,6 +160,7 @@ impl Core {
             (None, _) => self.undo_write(txn),
             (Some((_, true)), true) => self.lock_first_in_line(connections, caller),
             (Some((_, false)), true) => self.start_lock_search(connections, caller),
+            // The key was deleted while the call waited, as when its lease ends.
             (Some((true, _)), false) => self.reply(connections, caller, Err(key_lost(caller))),
             // The cleanup of an earlier call came first.
             (Some((false, _)), false) => self.lock_propose_write(connections, caller),
@@ -171,7 +174,9 @@ impl Core {
             return;
         };
         match self.applied_key(key) {
+            // With another create revision, the key was deleted and created again, and has lost its place in line.
             Ok(Some(own)) if own.create_revision == created => {
+                // The three cases of rule 4.
                 let is_safe = write.is_final
                     || own.mod_revision == write.revision
                     || (self.is_kept(&own) && !write.has_old_value);
@@ -179,6 +184,7 @@ impl Core {
                     return self.rewrite_lock_key(connections, caller, None);
                 }
                 self.keep(own.mod_revision);
+                // Before the response, because ending the call runs its cleanup.
                 with_lock_call(connections, caller, |call| call.write.needs_cleanup = false);
                 self.lock_succeed(connections, caller);
             }
@@ -260,6 +266,7 @@ impl Core {
 
 /// The key that a transaction wrote, if it needs cleanup: the transaction created it, or saw an older key (rule 3).
 fn key_to_clean_up(txn: &TxnResponse) -> Option<&KeyValue> {
+    // In a successful transaction, response 0 is the put, 1 is the call's key, and 2 may be an older key.
     let own = first_kv(txn, 1).filter(|_| txn.succeeded)?;
     let waits = first_kv(txn, 2).is_some_and(|older| older.create_revision < own.create_revision);
     (own.version == 1 || waits).then_some(own)

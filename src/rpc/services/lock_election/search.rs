@@ -89,6 +89,7 @@ impl Search {
         let chunk = self.stream.next_chunk(&reader, &mut kvs)?;
         let page: RangeResponse = decode(kvs)?;
         *budget = budget.saturating_sub((page.kvs.len() as u64).max(STEP_KEYS_MIN));
+        // Keys are sorted by lease ID and not by age, so the scan cannot stop at the first match.
         for kv in page.kvs {
             let made = kv.create_revision;
             let is_better = |best: i64| match self.wanted {
@@ -120,6 +121,7 @@ impl Core {
         let begun =
             with_lock_call(connections, caller, |call| (call.wanted(), call.prefix.clone()));
         let Some((wanted, prefix)) = begun else { return };
+        // The search reads the store directly, so it needs the permission check of a Range.
         let credentials = &self.credentials(connections, caller);
         let permitted = self.permit_range(credentials, &below(&prefix));
         if let Err(error) = permitted {
@@ -132,6 +134,7 @@ impl Core {
         self.locks.searches.keys_left -= before - budget;
         match done {
             Ok(true) => self.lock_search_done(connections, caller, search),
+            // Drop the partial search, so that a waiting call pins no read view. It starts again from the queue.
             Ok(false) => self.locks.searches.waiting.push_back(self.caller_for_step(caller)),
             Err(error) => {
                 let error = self.read_error(error);
@@ -175,6 +178,7 @@ impl Core {
                 }
                 continue;
             };
+            // Dropping the search of an ended call releases its read view.
             if with_lock_call(connections, caller, |_| ()).is_none() {
                 continue;
             }
@@ -200,6 +204,7 @@ impl Core {
     pub(super) fn found_kv(&self, search: &Search) -> Result<Option<KeyValue>, RpcError> {
         let Some(key) = search.found() else { return Ok(None) };
         let applier = &self.node.applier;
+        // Use the search's read view: in the current state, the key may be gone.
         let view = applier.store.view_at(&search.read_view);
         let reader = applier.mvcc.reader_at(view, search.revisions);
         let request = RangeRequest { key: key.clone(), ..RangeRequest::default() };

@@ -56,6 +56,7 @@ impl Core {
         caller: Caller,
         message: Bytes,
     ) -> Result<(), RpcError> {
+        // A stream bypasses `Core::unary`, which authorizes other calls.
         let credentials = &self.credentials(connections, caller);
         self.authorize(credentials, caller.method, &message)?;
         let _: SnapshotRequest = decode(message)?;
@@ -90,6 +91,7 @@ impl Core {
 
     /// Sends the finished slices of each backup, and starts the next ones if the client keeps reading.
     pub(crate) fn feed_backups(&mut self, connections: &mut Connections) {
+        // One pass only: unfinished backups go back into the same queue.
         for _ in 0..self.maintenance.backups.len() {
             let Some(key) = self.maintenance.backups.pop_front() else { break };
             if self.feed_backup(connections, key) != SliceStatus::Finished {
@@ -124,6 +126,7 @@ impl Core {
             }
             return SliceStatus::Finished;
         }
+        // No budget is needed, because another thread produces all slices.
         let Some((output, end)) = self.next_slices(&mut call.streamed, capacity, &mut 0) else {
             return SliceStatus::Waits;
         };
@@ -153,6 +156,7 @@ impl Producer for Backup {
     ) -> Result<bool, Failure> {
         let (view, bytes) = (reader.view(), limits::BACKUP_SLICE_BYTES);
         output.cost += bytes;
+        // The first pages of the file hold its size and the roots of its buckets, so a first pass must lay it out.
         let leaves = match &mut self.stage {
             Stage::Sending(leaves) => leaves,
             Stage::Planning(planner) => {
@@ -167,6 +171,7 @@ impl Producer for Backup {
                 return Ok(false);
             }
         };
+        // Read on only when less than one message is left, so that `ready` stays small.
         if !self.is_made && self.ready.len() < BLOB_BYTES {
             let ready = &mut self.ready;
             self.is_made = !self.export.step_in(view, bytes, &mut |item| match item {

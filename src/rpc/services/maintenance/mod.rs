@@ -204,6 +204,7 @@ impl Core {
             }
             Downgrade::Cancel => {
                 let target = self.node.applier.downgrade.as_deref().and_then(target_of);
+                // A downgrade goes back exactly one minor version, so cancelling it restores the next one.
                 let began = target.map(|(major, minor)| text_of((major, minor.saturating_add(1))));
                 DowngradeInfoSetRequest { enabled: false, ver: began.unwrap_or_default() }
             }
@@ -337,6 +338,7 @@ impl Core {
         };
         let result = match step {
             Ok(None) => {
+                // To the back, so that concurrent hashes take turns.
                 return self.maintenance.hashes.push_back(task);
             }
             Ok(Some(body)) => {
