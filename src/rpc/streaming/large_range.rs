@@ -68,6 +68,7 @@ impl Core {
         is_read: bool,
     ) {
         let Some(connection) = connections.get(caller.connection) else { return };
+        // The call may have ended while it waited. It must not pin a read view then.
         if connection.forget(caller.stream).is_none() {
             return;
         }
@@ -142,9 +143,11 @@ impl Core {
         // The gateway sends nothing before its response is complete.
         if !call.stall_timeout.has_started() || connection.is_gateway(stream) {
             connections.refuse(call.caller.connection, stream, error);
+        // Trailers cannot follow half a message, so the stream is reset.
         } else if call.is_read {
             connection.reset(stream, reset_code_for_read(error.code));
         } else {
+            // Never REFUSED_STREAM: the write was applied, and the client might repeat it.
             connection.reset(stream, ErrorCode::INTERNAL_ERROR);
         }
     }
@@ -179,6 +182,7 @@ impl Producer for RangeProducer {
         // The last key exceeds `bytes_max`, usually by less than this margin.
         let mut out = Vec::with_capacity(bytes_max + limits::WRITTEN_SLICE_BYTES / 16);
         let is_done = self.answer.write(reader, slice_keys, bytes_max, &mut out)?;
+        // Charge for the keys visited too, because a slice can be slow although it writes little.
         let cost = out.len().max(self.answer.take_steps() as usize * limits::STEP_COST_BYTES);
         output.cost += cost.max(limits::WRITTEN_SLICE_BYTES / 8);
         output.part(out);

@@ -57,6 +57,7 @@ impl LargeWatchResponse {
         now_ms: u64,
     ) -> LargeWatchResponse {
         let form = match (is_gateway, to.fragment) {
+            // The gateway can only convert whole messages.
             (true, _) => Form::Buffered(begin_message(&header, to.id)),
             (false, true) => Form::Fragments,
             (false, false) => Form::Measuring,
@@ -86,6 +87,7 @@ impl Producer for WatchProducer {
         let events_max = limits::WATCH_SLICE_EVENTS;
         let bytes_max = free_bytes.min(limits::WRITTEN_SLICE_BYTES);
         match &mut self.form {
+            // The gRPC prefix contains the message's length, so that must be known before any data is sent.
             Form::Measuring => {
                 let Some(events_len) = self.events.measure(reader, events_max)? else {
                     return Ok(false);
@@ -181,6 +183,8 @@ impl Core {
         };
         let Some(long) = &mut call.long else { return SliceStatus::Finished };
         if long.stall_timeout.reset_code(queued, self.now_ms).is_some() {
+            // This resets with INTERNAL_ERROR and not with the timeout's code: clientv3 resumes a watch only after
+            // `Internal` or `Unavailable`.
             self.reset_watch(connections, key, Code::ResourceExhausted);
             return SliceStatus::Finished;
         }

@@ -51,6 +51,7 @@ impl Core {
         let mut waiting = 0;
         while budget > 0 && waiting < self.streaming.queue.len() {
             let Some(key) = self.streaming.queue.pop_front() else { break };
+            // The keys of ended calls are removed here, when they reach the front of the queue.
             let Some((connection, stream)) = connections.stream(key) else { continue };
             let fed = match connection.calls.get(&stream) {
                 Some(Call::LargeRange(_)) => self.feed_large_range(connections, key, &mut budget),
@@ -64,6 +65,7 @@ impl Core {
                 self.streaming.queue.push_back(key);
             }
         }
+        // If some responses were not found waiting, the loop ended on its budget.
         self.streaming.is_behind = waiting < self.streaming.queue.len();
     }
 
@@ -101,6 +103,7 @@ impl Core {
                 Some(Call::Watch(_)) => {
                     self.reset_watch(connections, key, error::LEADER_CHANGED.code);
                 }
+                // A RangeStream keeps no read view between its slices, so it can continue.
                 _ => self.streaming.queue.push_back(key),
             }
         }

@@ -208,6 +208,7 @@ impl Core {
             streamed.is_blocking = capacity.worker.is_some();
             return false;
         }
+        // Keep the slice on this thread only if no call is waiting here and the worker has enough to do.
         let is_idle = self.proposals.is_empty() && self.reads.is_empty();
         let runner = match capacity.worker {
             _ if streamed.is_blocking => Runner::Blocking,
@@ -215,11 +216,13 @@ impl Core {
             _ => return true,
         };
         let Some(producer) = streamed.producer.take() else { return false };
+        // Another thread cannot read the changing state, so even an unpinned response needs a read view for this job.
         let pinned = streamed.pinned.clone().unwrap_or_else(|| self.pin());
         let (free_bytes, is_cold) = (capacity.free_bytes, streamed.is_blocking);
         let handle = self.spawn_read_job(runner, pinned, move |guarded| {
             run(producer, guarded, free_bytes, is_cold)
         });
+        // Keeping `capacity` reserves space on the connection until the job's output is queued.
         streamed.read_job = Some((handle, capacity));
         false
     }
@@ -245,8 +248,10 @@ fn run(
     let (reader, mut output) = (guarded.reader(), SliceOutput::default());
     loop {
         if is_cold {
+            // Request all missing pages of the slice together, instead of taking one page fault after another.
             guarded.loan.read_ahead(|| producer.probe_slice(&reader));
         }
+        // No underflow: the loop ends once the output has reached `free_bytes`.
         let result = producer.slice(&reader, free_bytes - output.bytes, &mut output);
         if !matches!(result, Ok(false))
             || output.bytes >= free_bytes

@@ -49,8 +49,10 @@ pub struct ReadJobQueue(VecDeque<ReadJob>);
 
 impl ReadJobQueue {
     pub fn push(&mut self, read_job: ReadJob) {
+        // A queued job pins its read view, so cancelled ones must not pile up.
         if self.0.len() == self.0.capacity() {
             self.0.retain(ReadJob::is_wanted);
+            // Leave as much space as is in use, so that the scans take amortized constant time.
             self.0.reserve(self.0.len());
         }
         self.0.push_back(read_job);
@@ -79,6 +81,7 @@ impl Core {
         let applier = &self.node.applier;
         let guarded = applier.mvcc.guarded_reader(applier.store.read_guard(read_view), revisions);
         let handle = JobHandle(Arc::default());
+        // The job holds only a weak reference, so that dropping the handle cancels it.
         let place = Arc::downgrade(&handle.0);
         let producer = Box::new(move || {
             let Some(place) = place.upgrade() else { return };

@@ -43,6 +43,7 @@ impl StallTimeout {
     /// stream's unsent output in bytes.
     pub fn reset_code(&mut self, queued: usize, now_ms: u64) -> Option<ErrorCode> {
         let sent_bytes = self.queued_bytes.saturating_sub(queued as u64);
+        // With nothing queued, the client is waiting for the server, which is no stall.
         if sent_bytes > self.sent_bytes || queued == 0 {
             self.sent_bytes = sent_bytes;
             self.progress_ms = now_ms;
