@@ -336,6 +336,7 @@ impl Metrics {
         let transfers = |name: &str, help: &str, label: &str| {
             histograms(name, help, exponential_buckets(0.1, 2.0, 10)?, &[label])
         };
+        // Create these series, so that they are exported as 0.
         scrapes.with_label_values(&["500"]);
         scrapes.with_label_values(&["503"]);
         Ok(Metrics {
@@ -452,6 +453,7 @@ impl Metrics {
         {
             return counters[is_stream].inc();
         }
+        // The client chooses this label, and each value creates series that are never freed.
         let has_room = self.client_versions.len() < CLIENT_VERSIONS_MAX;
         let shown = if has_room { String::from_utf8_lossy(version) } else { "other".into() };
         let counters = ["unary", "stream"]
@@ -471,6 +473,7 @@ impl Metrics {
     }
 
     pub(super) fn handled(&mut self, method: Method, code: Code) {
+        // The common case uses a cached counter, and avoids the lookup by labels.
         if code == Code::Ok {
             return self.methods[method as usize].handled_ok.inc();
         }

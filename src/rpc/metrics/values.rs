@@ -258,8 +258,8 @@ const ABSENT: &[(Kind, &str)] = &[
     (Counter, "etcd_server_heartbeat_send_failures_total"),
 ];
 
-/// etcd's feature gates: name, stage, and whether it is reported as enabled. They change nothing in ringd. A gate is
-/// reported as enabled if ringd always behaves that way.
+/// etcd's feature gates: name, stage, and whether it is reported as enabled. A gate is reported as enabled if ringd
+/// always behaves that way, whatever `--feature-gates` says.
 const FEATURES: &[(&str, &str, bool)] = &[
     ("AllAlpha", "ALPHA", false),
     ("AllBeta", "BETA", false),
