@@ -34,7 +34,7 @@ fn malformed_trailers_reset_the_stream_without_a_response() {
 }
 
 #[test]
-fn response_waits_for_end_of_request_and_needs_no_reset() {
+fn plain_http_response_is_sent_only_after_the_request_has_ended() {
     let mut fixture = Fixture::ready();
     let mut peer = fixture.connect();
     begin(&mut fixture, &mut peer, b"POST", 1);
