@@ -143,6 +143,7 @@ impl Credentials {
             let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
             Rc::from(String::from_utf8_lossy(token).as_ref())
         });
+        // The client chooses the token's length, and the token is kept until the call ends.
         let len = token.as_ref().map_or(0, |token| token.len());
         let token_bytes = if len > limits::TOKEN_BYTES_FREE { len } else { 0 };
         Credentials { token, by_gateway, common_name: None, token_bytes }
@@ -156,6 +157,7 @@ impl Credentials {
 impl Connection {
     /// Stores the credentials of a call until the call ends.
     pub fn set_credentials(&mut self, stream: StreamId, credentials: Credentials) {
+        // Most calls have no credentials, and need no entry in the map.
         if !credentials.is_nothing() {
             self.buffered_bytes += credentials.token_bytes;
             self.credentials.insert(stream, credentials);
@@ -195,14 +197,18 @@ impl Server {
         else {
             return false;
         };
+        // A client may log in at one member and use the token at another that has not applied the login yet.
         let is_known = index <= core.node.applier.applied_index();
+        // A JWT is verified by its signature, and does not depend on a log entry.
         if is_known || !matches!(core.options.auth.tokens, TokenKind::Simple) {
             return false;
         }
         let key = StreamKey::new(id, stream);
+        // Each DATA frame of a parked call comes through here, and must not extend its wait.
         if core.auth.parked.contains_key(&key) {
             return true;
         }
+        // Anyone can invent a token with a future index. Beyond the limit, the token is checked without waiting.
         if core.auth.parked.len() >= limits::PENDING_READS_MAX {
             return false;
         }
@@ -227,11 +233,15 @@ impl Server {
             if let Some(credentials) = connection.credentials.get_mut(&stream)
                 && parked.index > applied
             {
+                // The wait has timed out. An empty token is invalid and names no index, so the call is not parked
+                // again.
                 credentials.token = Some(Rc::from(""));
             }
             connection.release(stream);
             let id = connection.id;
+            // Empty data makes the stream process the messages that it buffered while it was parked.
             self.data(id, stream, Bytes::new());
+            // A half-close that arrived meanwhile must follow those messages.
             if parked.has_ended {
                 self.end_of_request(id, stream);
             }
@@ -275,9 +285,11 @@ impl Core {
                     let user = auth.tokens.user_of(token, now_ms);
                     user.map(|user| Identity { user: user.to_owned(), revision })
                 }
+                // A JWT carries the auth revision of its login, so a later change of permissions can make it stale.
                 TokenKind::Jwt(jwt) => self.auth.verified.identify(jwt, token, unix_ms),
                 TokenKind::None => None,
             };
+            // As in etcd, an invalid token is an error: there is no fallback to the certificate.
             return who.map(Some).ok_or(error::INVALID_AUTH_TOKEN);
         }
         let by_certificate =
@@ -425,6 +437,7 @@ impl Core {
 
 /// The `cancel_reason` for a watch that was denied, formatted as Go prints the error.
 pub fn watch_reason(denied: &RpcError) -> String {
+    // clientv3 refreshes its token on these three errors, so they must keep their text.
     let known = [error::INVALID_AUTH_TOKEN, error::AUTH_OLD_REVISION, error::USER_EMPTY];
     let credentials = if known.contains(denied) { denied } else { &error::PERMISSION_DENIED };
     format!("rpc error: code = {} desc = {}", credentials.code.name(), credentials.message)

@@ -52,6 +52,7 @@ pub struct Header {
 
 impl Header {
     fn encoded_len(&self) -> usize {
+        // Protobuf omits fields that have their default value.
         let unsigned = |tag, value: u64| match value {
             0 => 0,
             value => uint64::encoded_len(tag, &value),

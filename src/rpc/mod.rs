@@ -210,6 +210,7 @@ impl Server {
         let node = &self.core.node;
         let applied = node.applier.applied_index();
         // A member that has never been part of a working cluster has no data to serve.
+        // A restarted member first applies all entries that it knows to be committed.
         let has_state = applied > FOUNDING_INDEX && applied >= node.raft().commit_index().0;
         let is_alone = node.raft().leader().is_none() && node.lacks_majority();
         node.is_ready() || (has_state && (is_alone || node.is_leaderless()))
@@ -268,8 +269,10 @@ impl Server {
         core.drained = false;
         core.reset_search_budget();
         core.resume_keep_alives(&mut self.connections);
+        // Before the node runs, so that it does not resend a write whose caller has gone.
         core.abandon_proposals(&mut self.connections);
         core.request_read_index();
+        // Move the buffer out, so that the handlers below can borrow `core`. It is put back to reuse its allocations.
         let mut output = std::mem::take(&mut core.output);
         let began = core.metrics.clock();
         let result = core.node.turn(now_ms, &mut output);
@@ -277,6 +280,7 @@ impl Server {
             // Entries are not timed one by one, so each is charged the mean.
             let mean_s = (core.metrics.clock() - began) / output.outcomes.len() as f64;
             for outcome in output.outcomes.drain(..) {
+                // This needs the proposal's method, and `finish_proposal` removes the proposal.
                 core.record_apply_duration(&outcome, mean_s);
                 core.finish_proposal(&mut self.connections, outcome);
             }
@@ -302,6 +306,7 @@ impl Server {
             core.finish_reads(&mut self.connections, context);
         }
         core.output = output;
+        // Only now stop on corruption: the entries that were applied before it still get their responses.
         result?;
         self.resume_parked();
         self.resume_large_requests();
@@ -310,8 +315,10 @@ impl Server {
         core.resume_postponed(&mut self.connections);
         core.feed_watchers(&mut self.connections)?;
         core.feed_searches(&mut self.connections);
+        // After `feed_watchers`: a compaction may only remove revisions that the watchers have been offered.
         core.node.background(now_ms)?;
         core.feed_streams(&mut self.connections);
+        // After `feed_streams`, which ends the large responses that these requests waited for.
         self.resume_watch_requests();
         let core = &mut self.core;
         core.feed_backups(&mut self.connections);
@@ -324,6 +331,7 @@ impl Server {
             self.end_streams_without_leader();
         }
         self.connections.timeout(now_ms);
+        // Reads borrow the node immutably, so they leave the corruption that they find in a `Cell`.
         if let Some(corruption) = self.core.damage.take() {
             self.core.node.report_damage(corruption);
         }
@@ -345,6 +353,7 @@ impl Server {
         self.core.node.stop();
         for id in self.connections.ids() {
             let Some(connection) = self.connections.touch(id) else { continue };
+            // Collect first, because `fail` removes the call from the map.
             let streams: Vec<_> =
                 connection.calls.iter().map(|(stream, call)| (*stream, call.is_stream())).collect();
             for (stream, _) in streams.into_iter().filter(|(_, endless)| *endless) {
@@ -353,6 +362,7 @@ impl Server {
             let Some(connection) = self.connections.touch(id) else { continue };
             match connection.h2() {
                 Some(mut h2) => h2.go_away(b""),
+                // HTTP/1.1 has no GOAWAY.
                 None => connection.close_after_flush(),
             }
         }
@@ -387,6 +397,7 @@ impl Server {
         if busy
             || core.reads.has_new()
             || !core.kv.loaded.is_empty()
+            // A hash that waits for pages is not ready to run. The finished load triggers the next iteration.
             || !(core.maintenance.hashes.is_empty()
                 || core.node.is_loading(core.maintenance.hash_pages))
             || !core.lease.lists.is_empty()
@@ -395,6 +406,7 @@ impl Server {
         }
         let mut deadline = core.node.next_deadline(now_ms).min(self.connections.next_timeout());
         deadline = deadline.min(core.large_requests.next_deadline_ms().max(now_ms));
+        // Wake up for the deadline scan only while some call can time out.
         let waits = !core.proposals.is_empty()
             || !core.maintenance.transfers.is_empty()
             || !core.auth.passwords.is_empty()
@@ -449,6 +461,7 @@ impl Server {
             .node
             .handle_io(Done::PageLoad(number), Now::without_commit_delay(self.core.now_ms));
         let kv = &mut self.core.kv;
+        // Only queue the reads. `serve_loaded_reads` spreads them over several iterations.
         kv.loaded.extend(kv.cold.remove(&number).unwrap_or_default());
     }
 }
@@ -508,6 +521,8 @@ impl Core {
             Notice::MembersChanged => self.peers_changed = true,
             Notice::ClusterVersionChanged { from } => self.cluster_version_changed(from),
             Notice::StateReplaced => {
+                // A snapshot has replaced the store. Whatever is in the middle of reading the old one must end or start
+                // again.
                 self.watch.hub.replaced(self.node.applier.mvcc.current_revision());
                 self.end_backups(connections);
                 self.end_large_responses(connections);

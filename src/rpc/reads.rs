@@ -79,6 +79,8 @@ impl Reads {
         if self.len() >= limits::PENDING_READS_MAX {
             return Err(error::TOO_MANY_REQUESTS);
         }
+        // The read must not join a request that is already in flight: that read index may be older than a write that
+        // was acknowledged before this read arrived.
         self.new.push(read);
         Ok(())
     }
@@ -121,12 +123,14 @@ impl Reads {
 
     /// Removes and returns the batch of reads with this context.
     pub fn reached(&mut self, context: u64) -> Vec<Read> {
+        // The batch may be gone already: `expire` drops a batch once all its reads have ended.
         let at = self.asked.iter().position(|(asked, _)| *asked == context);
         at.and_then(|at| self.asked.remove(at)).map_or_else(Vec::new, |(_, reads)| reads)
     }
 
     /// Drops the reads whose calls have ended. Removes and returns the reads whose deadline has passed.
     pub fn expire(&mut self, connections: &mut Connections, now_ms: u64) -> Vec<Read> {
+        // `new` needs no scan: its reads move to `asked` in the next iteration.
         let mut late = Vec::new();
         for reads in self.asked.iter_mut().map(|(_, reads)| reads).chain([&mut self.lost]) {
             reads.retain(|read| read.is_awaited(connections));

@@ -14,6 +14,7 @@ use crate::node::TimeoutCause;
 impl Core {
     /// Fails the calls whose deadline has passed. Their proposals may still be applied later.
     pub(crate) fn expire(&mut self, connections: &mut Connections, now_ms: u64) {
+        // The scan visits every pending call, so it runs at intervals and not in every iteration.
         if now_ms < self.next_scan_ms {
             return;
         }
@@ -31,6 +32,8 @@ impl Core {
                     TimeoutCause::NoLeader => error::DEADLINE_EXCEEDED,
                 };
                 late.push((proposal.caller, error));
+                // The entry may still be applied, and would write a lock key that no call owns. `applied_late` then
+                // deletes that key.
                 if matches!(
                     proposal.then,
                     AfterApply::LockOrElection(Step::Acquired | Step::Rewritten)
@@ -64,6 +67,7 @@ impl Core {
             }
         }
         for (caller, why) in late {
+            // Observe has already sent its headers, so it cannot get a unary reply.
             if caller.method == Method::Observe {
                 self.fail_lock_call(connections, caller, why);
             } else if caller.is_clients_deadline {
@@ -76,6 +80,8 @@ impl Core {
                 self.reply(connections, caller, Err(why));
             }
         }
+        // The client's deadline also ends calls that are in none of the queues above, such as streams and incomplete
+        // requests.
         for (id, stream, method) in connections.overdue(now_ms) {
             if let Some(call) = connections.cancel(id, stream) {
                 self.metrics.handled(method, Code::DeadlineExceeded);
@@ -96,6 +102,7 @@ impl Server {
     /// Fails the streams that require a leader (`hasleader` metadata). Called when there has been no leader for a
     /// while.
     pub(super) fn end_streams_without_leader(&mut self) {
+        // This runs in every iteration without a leader, so avoid allocating the list of IDs.
         if !self.connections.any_needs_leader() {
             return;
         }

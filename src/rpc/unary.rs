@@ -92,6 +92,7 @@ impl Core {
         decoded: Option<DecodedRequest>,
     ) {
         let Some(connection) = connections.get(caller.connection) else { return };
+        // Check before the call runs: once its response exists, it can no longer be held back.
         if connection.queued_total() < output_limit_for(caller.method) {
             return self.serve(connections, caller, message, decoded);
         }
@@ -123,6 +124,7 @@ impl Core {
         message: Bytes,
         decoded: Option<DecodedRequest>,
     ) -> UnaryResult {
+        // As in etcd's interceptors, the learner check comes before the permission check.
         if self.node.is_learner() && !is_for_learner(caller.method, &message) {
             return error::NOT_FOR_LEARNER.into();
         }
@@ -249,6 +251,7 @@ impl Core {
     ) -> UnaryResult {
         match proposed {
             Ok(id) => {
+                // The node retries a lost proposal, but must not do so after the call has timed out.
                 self.node.set_proposal_deadline(id, caller.deadline_ms);
                 let since_ms = self.node.now_ms();
                 self.proposals.insert(id, Proposal { caller, then, since_ms });
@@ -261,6 +264,7 @@ impl Core {
 
     /// Tells the node which proposals have lost their callers. Must run before the node sends anything.
     pub(crate) fn abandon_proposals(&mut self, connections: &mut Connections) {
+        // Proposals are not indexed by call. The flag avoids this scan in iterations in which no call was lost.
         if std::mem::take(&mut self.has_lost_callers) {
             let gone = self.proposals.iter().filter(|(_, it)| !it.caller.waits(connections));
             self.node.abandon_proposals(gone.map(|(id, _)| *id));
@@ -274,6 +278,7 @@ impl Core {
         id: u64,
         refusal: Refusal,
     ) {
+        // The call may have timed out already.
         let Some(Proposal { caller, .. }) = self.proposals.remove(&id) else { return };
         let error = match refusal {
             Refusal::NotLeader | Refusal::Later => error::TIMEOUT,
@@ -329,6 +334,7 @@ impl Core {
                 AfterApply::Members => self.member_list_now(),
                 AfterApply::MemberAdded(id) => self.member_added(id),
                 AfterApply::Downgraded => Ok(self.downgraded()),
+                // Users or roles changed after the password check, so the password may no longer be valid.
                 AfterApply::LoggedIn(login) if !self.is_current(&login) => {
                     tracing::info!("revision when password checked became stale; retrying");
                     return self.check_password(connections, caller, login);
@@ -376,6 +382,7 @@ impl Core {
         caller: Caller,
         result: Result<Message, RpcError>,
     ) {
+        // Every unary response passes through here, so no error path can leak a lock call's watcher or key.
         let result = match caller.method.is_lock_or_election() {
             true => self.end_lock_call(connections, caller, result),
             false => result,
