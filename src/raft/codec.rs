@@ -109,6 +109,7 @@ fn decode_configuration(mut data: &[u8]) -> Option<Configuration> {
         let set = (0..count)
             .map(|_| data.try_get_u64_le().ok().map(NodeId))
             .collect::<Option<NodeSet>>()?;
+        // Collecting drops duplicates, so a shorter set means that an ID was repeated.
         (set.len() == count).then_some(set)
     };
     let (voters, outgoing, learners, learners_next) = (set()?, set()?, set()?, set()?);

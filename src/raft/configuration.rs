@@ -158,6 +158,7 @@ impl Configuration {
         if change.is_leave() {
             return Err(ConfChangeError::NotJoint);
         }
+        // Besides limiting the work below, this keeps the step count within the one byte that `encode` has for it.
         if change.steps.len() > MEMBERS_MAX {
             return Err(ConfChangeError::TooManyMembers { max: MEMBERS_MAX });
         }
@@ -192,6 +193,7 @@ impl Configuration {
 
         let moved = after.voters.iter().filter(|&id| !self.voters.contains(id)).count()
             + self.voters.iter().filter(|&id| !after.voters.contains(id)).count();
+        // Old and new majorities are only sure to overlap if at most one voter differs (thesis, section 4.1).
         if moved > 1 || change.transition != Transition::Auto {
             after.outgoing = self.voters.clone();
             // A demoted voter keeps its vote in the old half until the joint configuration is left.
@@ -201,6 +203,7 @@ impl Configuration {
                 after.learners.iter().filter(|&id| !self.voters.contains(id)).collect();
             after.auto_leave = change.transition != Transition::JointExplicit;
         }
+        // Count last: a joint configuration still contains the voters that are being removed.
         if after.members().len() > MEMBERS_MAX {
             return Err(ConfChangeError::TooManyMembers { max: MEMBERS_MAX });
         }

@@ -42,12 +42,16 @@ impl Raft {
     /// succeed. Does not reset the election timer.
     pub fn campaign_after(&mut self, ended: Term) {
         let may_succeed = match self.role {
+            // This member has voted for another candidate, which may be about to win.
             Role::Follower => self.term > ended && self.vote.is_some_and(|id| id != self.config.id),
             Role::PreCandidate => false,
+            // Without a rejection so far, the votes may only be waiting for a disk.
             Role::Candidate => self.votes.iter().all(|(_, granted)| *granted),
             Role::Leader => true,
         };
         if !may_succeed && self.leader.is_none() && self.is_promotable() {
+            // The caller repeats this call within an election timeout, which would keep postponing
+            // the regular election.
             let timer = (self.election_elapsed, self.election_timeout);
             self.start_campaign();
             (self.election_elapsed, self.election_timeout) = timer;
@@ -69,6 +73,7 @@ impl Raft {
     /// would count votes against a configuration that may be two changes old.
     fn is_promotable(&self) -> bool {
         self.configuration.is_voter(self.config.id)
+            // A snapshot that is still being installed may be lost in a crash, along with its configuration.
             && self.log.is_start_persisted()
             && !self.log.has_unapplied_conf_change()
     }
@@ -118,6 +123,7 @@ impl Raft {
         self.restart_election_timer();
         self.votes.clear();
         self.send_pre_vote_requests();
+        // A pre-vote promises nothing, so unlike a real vote it counts without a disk write.
         self.record_vote(self.config.id, true);
     }
 
@@ -132,6 +138,7 @@ impl Raft {
 
     fn send_pre_vote_requests(&mut self) {
         let (last, committed) = (self.log.last(), self.log.committed());
+        // The term itself stays unchanged, so that a member that cannot win does not depose the leader.
         let (from, term) = (self.config.id, self.term.next());
         for to in self.other_voters() {
             let body = Body::PreVoteRequest { last, committed };
@@ -155,6 +162,7 @@ impl Raft {
             let body = Body::VoteRequest { last, committed, transfer };
             self.hold(Held::Send(Message { from, to, term, body }));
         }
+        // A candidate that became leader before its vote was durable could crash, and vote again in this term.
         self.hold(Held::OwnVote(term));
     }
 
@@ -167,6 +175,7 @@ impl Raft {
 
     /// Records a vote or pre-vote for the current campaign, and acts on the result once it is decided.
     pub(super) fn record_vote(&mut self, from: NodeId, granted: bool) {
+        // Messages may be duplicated, and each voter counts once.
         if !self.votes.iter().any(|(voter, _)| *voter == from) {
             self.votes.push((from, granted));
         }
@@ -198,6 +207,8 @@ impl Raft {
 
     /// Handles a vote request. Learners vote too, because a learner may have been promoted without knowing it yet.
     pub(super) fn handle_vote_request(&mut self, from: NodeId, last: LogPosition) {
+        // A repeated request gets the vote again, because the response may have been lost. Once this term has a leader,
+        // no other candidate can win it.
         let is_free = self.vote == Some(from) || (self.vote.is_none() && self.leader.is_none());
         if !is_free || !self.log.is_up_to_date(last) {
             self.refuse_vote(from);
@@ -207,6 +218,7 @@ impl Raft {
             self.mark(Mark::LearnerVoted);
         }
         self.vote = Some(from);
+        // Give the candidate time to win before this member campaigns against it (paper, figure 2).
         self.restart_election_timer();
         let body = Body::VoteResponse { granted: true, committed: self.log.committed() };
         let message = Message { from: self.config.id, to: from, term: self.term, body };
@@ -214,6 +226,7 @@ impl Raft {
     }
 
     pub(super) fn refuse_vote(&mut self, candidate: NodeId) {
+        // A refusal promises nothing, so it does not wait for the disk.
         let body = Body::VoteResponse { granted: false, committed: self.log.committed() };
         self.send(candidate, body);
     }
@@ -230,6 +243,8 @@ impl Raft {
     /// steps down before any other member learns of the commit. In their configuration the others still need its vote.
     /// It rejects them if its log is longer, and it does not campaign itself.
     pub(super) fn learn_commit(&mut self, position: LogPosition) {
+        // With a matching index and term, all earlier entries match too (Log Matching Property). A leader ignores the
+        // report, because it derives its commit index from acknowledgements.
         if self.role == Role::Leader
             || position.index <= self.log.commit()
             || !self.log.holds(position)
@@ -271,6 +286,7 @@ impl Raft {
         let last = self.log.last().index;
         let (id, ticks) = (self.config.id, self.ticks);
         let others = self.configuration.members();
+        // Assume that every follower has the whole log. Rejections then lower `next` (paper, section 5.3).
         self.progress = others
             .iter()
             .filter(|&m| m != id)
@@ -289,6 +305,7 @@ impl Raft {
         if self.role == Role::Leader {
             self.mark(Mark::SteppedDown);
         }
+        // Within the same term the vote must stay, or this member could vote twice.
         if term > self.term {
             self.set_term(term);
         }
@@ -329,6 +346,7 @@ impl Raft {
             Some(member == id || found.is_some_and(|p| p.is_recently_active))
         };
         let result = quorum::joint_vote_result(self.configuration.halves(), is_active);
+        // Each check needs new responses: one early response must not keep a partitioned leader in office.
         for progress in &mut self.progress {
             progress.is_recently_active = false;
         }
@@ -340,6 +358,7 @@ impl Raft {
 
     /// Counts the candidate's own vote, now that its vote in `term` is durable.
     pub(super) fn own_vote_persisted(&mut self, term: Term) {
+        // The election may have ended, or a new one begun, while the write was in flight.
         if self.role == Role::Candidate && self.term == term {
             self.record_vote(self.config.id, true);
         }

@@ -33,6 +33,7 @@ impl Timeline {
 
     /// How many ticks ago the log grew past `index`; 0 if that happened after the last tick, or not yet.
     fn lag(&self, index: LogIndex) -> u32 {
+        // The log of a leader only grows, so `ends` is sorted.
         (self.ends.len() - self.ends.partition_point(|end| *end <= index)) as u32
     }
 }
@@ -47,6 +48,7 @@ pub(super) struct MaxLag {
 impl MaxLag {
     fn note(&mut self, lag: u32, starts_period: bool) {
         if starts_period {
+            // Keeping the previous period stops a slow member from looking fast right after each reset.
             self.before = std::mem::take(&mut self.now);
         }
         self.now = self.now.max(lag);
@@ -90,10 +92,13 @@ impl Raft {
     /// acknowledgement. Its lag must not exceed `FOLLOWING_TICKS` or the lag of the commit index, whichever is larger.
     pub fn is_following(&self, id: NodeId) -> bool {
         let Some(progress) = self.progress.iter().find(|progress| progress.id == id) else {
+            // The leader has no `Progress` for itself.
             return id == self.config.id;
         };
+        // If the whole cluster is slow, a member that keeps up with the quorum delays nothing.
         let usual = self.timeline.lag(self.log.commit()).max(FOLLOWING_TICKS);
         progress.state == ProgressState::Replicate
+            // The timeline begins with this term, so it understates the lag of a member that is further behind.
             && progress.matched >= self.term_start
             && self.timeline.lag(progress.matched) <= usual
     }

@@ -157,6 +157,7 @@ impl Log {
     /// The entries `first..=last`, which must be in memory.
     pub(super) fn range(&self, first: LogIndex, last: LogIndex) -> impl Iterator<Item = &Entry> {
         let from = (first.0 - self.start.index.0 - 1) as usize;
+        // An empty range has `last < first`, and `VecDeque::range` panics on reversed bounds.
         let to = ((last.0 - self.start.index.0) as usize).max(from);
         self.entries.range(from..to)
     }
@@ -165,6 +166,7 @@ impl Log {
     pub(super) fn page(&self, first: LogIndex, last: LogIndex, bytes_max: usize) -> Vec<Entry> {
         let mut bytes = 0;
         let within = |entry: &&Entry| {
+            // An entry above the limit must still get through, or replication and applying would stall.
             let fits = bytes == 0 || bytes + entry.size_bytes() <= bytes_max;
             bytes += entry.size_bytes();
             fits
@@ -176,6 +178,7 @@ impl Log {
     /// entries cannot match, because their terms are higher. Terms never decrease, so this is a binary search.
     pub(super) fn last_possible_match(&self, position: LogPosition) -> LogPosition {
         if position.index <= self.start.index {
+            // Compacted entries cannot be ruled out. Only a leader gets here, and it uses only the index.
             return LogPosition { index: position.index, term: Term(0) };
         }
         let index = position.index.min(self.last().index);
@@ -224,6 +227,8 @@ impl Log {
     /// Replaces all entries with a snapshot at `position`. The snapshot is not durable yet.
     pub(super) fn reset_to_snapshot(&mut self, position: LogPosition) {
         assert!(position.index > self.commit, "a snapshot of {position:?} behind the commit index");
+        // The durable entries after the commit index may differ from those in the snapshot. `persisted` reaches
+        // `position` only when the snapshot's own write completes.
         self.cut_persistence(self.commit);
         self.entries.clear();
         self.bytes = 0;
@@ -275,6 +280,7 @@ impl Log {
     /// Marks all writes up to `token` as durable.
     pub(super) fn persist(&mut self, token: Token) {
         while let Some(batch) = self.batches.pop_front_if(|batch| batch.token <= token) {
+            // A batch that a truncation has cut back must not lower `persisted`.
             self.persisted = self.persisted.max(batch.last);
         }
     }
@@ -282,6 +288,7 @@ impl Log {
     /// The last index that may be released for applying.
     fn releasable(&self, unpersisted_too: bool) -> LogIndex {
         if !self.is_start_persisted() {
+            // Entries after a snapshot can only be applied once that snapshot is installed.
             return self.released;
         }
         if unpersisted_too { self.commit } else { self.commit.min(self.persisted) }
@@ -295,6 +302,7 @@ impl Log {
             return Vec::new();
         }
         let mut page = self.page(self.released.next(), last, bytes_max);
+        // The caller reports a change with a separate call, which also marks everything before it as applied.
         if let Some(offset) = page.iter().position(|entry| entry.kind == EntryKind::ConfChange) {
             page.truncate(offset + 1);
         }
@@ -317,6 +325,7 @@ impl Log {
 
     /// Drops entries up to `index`, but only those that are both applied and durable.
     pub(super) fn compact(&mut self, index: LogIndex) {
+        // An entry may be applied before it is durable, and must stay in memory until it is both.
         let index = index.min(self.applied).min(self.persisted);
         let Some(term) = self.term(index) else { return };
         let dropped = (index.0 - self.start.index.0) as usize;

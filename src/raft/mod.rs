@@ -175,6 +175,7 @@ impl Raft {
         let (term, vote) = if start.term > term { (start.term, None) } else { (term, vote) };
         let log = Log::restore(start, entries, commit, applied, term)?;
 
+        // Members that are given the same seed must still draw different timeouts.
         let mut random = Random::of(config.seed, [config.id.0, config.incarnation]);
         let election_timeout = election::random_timeout(&mut random, config.election_ticks);
         Ok(Raft {
@@ -200,6 +201,7 @@ impl Raft {
             is_heartbeat_due: false,
             timeline: Timeline::default(),
             reads_back: false,
+            // Only the committed part of the log is known to match the leader's.
             matched: log.commit(),
             acknowledged: log.commit(),
             is_ack_due: false,
@@ -227,11 +229,14 @@ impl Raft {
         self.heartbeat_elapsed += 1;
         if self.heartbeat_elapsed >= self.config.heartbeat_ticks {
             self.heartbeat_elapsed = 0;
+            // Only set a flag, so that many ticks in a row cause one heartbeat.
             self.is_heartbeat_due = true;
         }
         self.tick_lags();
         self.tick_transfer();
+        // An aborted transfer may have unblocked this, without anything being applied.
         self.maybe_leave_joint();
+        // Last, because it may end the leadership that the steps above assume.
         self.election_elapsed += 1;
         if self.election_elapsed >= self.config.election_ticks {
             self.election_elapsed = 0;
@@ -258,6 +263,7 @@ impl Raft {
     }
 
     fn after_applying(&mut self) {
+        // Both may have been waiting for a configuration change to be applied.
         self.maybe_leave_joint();
         self.campaign_if_wanted();
     }
@@ -275,6 +281,7 @@ impl Raft {
                 .fold(index, LogIndex::min);
         }
         self.log.compact(index);
+        // While a snapshot is being installed, the log's start is not durable yet, and a crash needs the old entries.
         self.log.start().index.min(self.log.persisted())
     }
 

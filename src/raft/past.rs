@@ -34,6 +34,7 @@ impl Past {
 
     /// Records that entries up to `index` can no longer be read back.
     pub(super) fn forget(&mut self, index: LogIndex) {
+        // Keep the run that contains `index`: its term is the `prev` term of the first entry that can be read back.
         while self.runs.get(1).is_some_and(|next| next.index <= index) {
             self.runs.pop_front();
         }

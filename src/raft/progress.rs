@@ -100,6 +100,7 @@ impl Progress {
     /// it installed the snapshot.
     pub(super) fn snapshot_finished(&mut self, index: LogIndex, arrived: bool) {
         self.become_probe();
+        // Wait for a heartbeat response before probing, so that a failing transfer is not restarted in a tight loop.
         self.state = ProgressState::Probe { sent: true };
         if arrived {
             self.next = self.matched.max(index).next();
@@ -108,6 +109,7 @@ impl Progress {
 
     /// Records an acknowledgement up to `matched`. Returns whether the match index advanced.
     pub(super) fn accept(&mut self, matched: LogIndex) -> bool {
+        // Acknowledgements may arrive out of order, so neither index may move back.
         self.next = self.next.max(matched.next());
         self.inflight.free_up_to(matched);
         let has_changed = matched > self.matched;
@@ -118,18 +120,22 @@ impl Progress {
     /// Handles the rejection of the `Append` after `prev`; `hint` is the last index where the logs could match. Returns
     /// false if the rejection is stale.
     pub(super) fn reject(&mut self, prev: LogIndex, hint: LogIndex) -> bool {
+        // The follower has since acknowledged `prev`, so this rejection was delayed.
         if prev <= self.matched {
             return false;
         }
         match self.state {
             ProgressState::Replicate => {
+                // The appends after the rejected one will fail too, so stop pipelining.
                 self.become_probe();
                 true
             }
             ProgressState::Probe { .. } => {
+                // Only one probe is outstanding. A rejection of any other index belongs to an earlier one.
                 if self.next.prev() != prev {
                     return false;
                 }
+                // Go back at least one entry, further if the hint allows, but never into the acknowledged part.
                 self.next = prev.min(hint.next()).max(self.matched.next());
                 self.state = ProgressState::Probe { sent: false };
                 true

@@ -24,10 +24,12 @@ pub(super) fn majority(voters: usize) -> usize {
 /// The largest value that a majority of `voters` has reached, or `u64::MAX` if there are no voters.
 pub(super) fn reached(voters: &NodeSet, value: impl Fn(NodeId) -> u64) -> u64 {
     if voters.is_empty() {
+        // Outside a joint configuration `outgoing` is empty, and must not limit the minimum over both halves.
         return u64::MAX;
     }
     let mut values: SmallVec<[u64; 8]> = voters.iter().map(value).collect();
     values.sort_unstable();
+    // In ascending order, this value and those after it belong to a majority.
     values[values.len() - majority(values.len())]
 }
 
@@ -37,6 +39,7 @@ pub(super) fn vote_result(voters: &NodeSet, vote: impl Fn(NodeId) -> Option<bool
     let refused = voters.iter().filter(|&id| vote(id) == Some(false)).count();
     if granted >= needed {
         VoteResult::Won
+    // Even if all outstanding votes were granted, they would not be enough.
     } else if voters.len() - refused < needed {
         VoteResult::Lost
     } else {

@@ -46,6 +46,7 @@ impl Raft {
     fn wants_page(&self, progress: &Progress) -> bool {
         let (count_max, bytes_max) =
             (self.config.inflight_appends_max, self.config.inflight_bytes_max);
+        // An `Append` also needs the term of the entry before its first one.
         let index = progress.next.prev();
         let has_capacity = match progress.state {
             ProgressState::Probe { sent } => !sent,
@@ -63,6 +64,7 @@ impl Raft {
         let progress = &self.progress[slot];
         let index = progress.next.prev();
         let Some(term) = self.log.term_in_past(index) else { return false };
+        // The follower's progress may have changed while the caller was reading from disk.
         if first.index != progress.next || !self.wants_page(progress) {
             return false;
         }
@@ -78,7 +80,9 @@ impl Raft {
         let is_active = |progress: &&Progress| progress.heard_ticks + silence_ticks >= self.ticks;
         let needed = |progress: &Progress| match progress.state {
             ProgressState::Snapshot { index } => index,
+            // While probing, `matched` may still be 0, which would say nothing about what is needed.
             ProgressState::Probe { .. } => progress.next.prev(),
+            // Not `next`: appends in flight may be lost, and are then sent again from `matched`.
             ProgressState::Replicate => progress.matched,
         };
         let is_available = |index: &LogIndex| self.log.term_in_past(*index).is_some();

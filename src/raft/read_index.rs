@@ -76,6 +76,7 @@ impl Raft {
             self.open_read(ReadRequest { from, incarnation, context });
         } else {
             let Some(leader) = self.leader else { return Err(ReadError::NoLeader) };
+            // The request or its response may be lost, and the leader never reports a failure.
             let deadline = self.ticks + u64::from(self.config.election_ticks);
             self.reads.forwarded.push_back((context, deadline));
             self.send(leader, Body::ReadIndex { incarnation, context });
@@ -85,6 +86,7 @@ impl Raft {
     }
 
     pub(super) fn handle_read_index(&mut self, from: NodeId, incarnation: u64, context: u64) {
+        // Otherwise the request is dropped, and expires at the member that sent it.
         if self.role == Role::Leader && self.reads.waiting() < self.config.reads_max {
             self.open_read(ReadRequest { from, incarnation, context });
         }
@@ -139,9 +141,11 @@ impl Raft {
         let (progress, own_round) = (&self.progress, self.reads.round);
         let confirmed_by = |member| match progress.iter().find(|p| p.id == member) {
             Some(progress) => progress.confirmed_round,
+            // The leader confirms its own rounds. It only counts if it is a voter.
             None if member == id => own_round,
             None => 0,
         };
+        // The rounds come from the network, so never accept one that has not been sent yet.
         let round = quorum::joint_reached(self.configuration.halves(), confirmed_by).min(own_round);
         while let Some(pending) = self.reads.pending.pop_front_if(|pending| pending.round <= round)
         {
@@ -157,6 +161,7 @@ impl Raft {
     ) {
         let asked = self.reads.forwarded.iter().position(|(asked, _)| *asked == context);
         match asked {
+            // Contexts may repeat after a restart. A response to the previous process would carry a stale index.
             Some(slot) if incarnation == self.config.incarnation => {
                 self.reads.forwarded.remove(slot);
                 self.reads.answered.push(ReadState { ctx: context, index });
@@ -167,6 +172,7 @@ impl Raft {
 
     pub(super) fn expire_forwarded_reads(&mut self) {
         let now = self.ticks;
+        // All reads get the same timeout, so the queue is ordered by deadline.
         while let Some((context, _)) = self.reads.forwarded.pop_front_if(|(_, until)| *until <= now)
         {
             self.reads.lost.push(context);
@@ -178,6 +184,7 @@ impl Raft {
         let id = self.config.id;
         let reads = &mut self.reads;
         let pending = reads.pending.drain(..).map(|pending| pending.request);
+        // Reads of other members are not reported: they expire there.
         let own = reads.deferred.drain(..).chain(pending).filter(|request| request.from == id);
         reads.lost.extend(own.map(|request| request.context));
         reads.lost.extend(reads.forwarded.drain(..).map(|(context, _)| context));

@@ -94,6 +94,7 @@ impl Durability {
 impl Raft {
     /// Returns the pending work, or `None` if there is none.
     pub fn ready(&mut self) -> Option<Ready> {
+        // Build the messages only now, so that one message covers everything since the last call.
         if self.role == Role::Leader {
             self.send_heartbeats();
             self.send_appends();
@@ -128,6 +129,7 @@ impl Raft {
 
         let was_start_persisted = self.log.is_start_persisted();
         self.log.persist(token);
+        // The caller never calls `applied` for a snapshot: it counts as applied once it is durable.
         if !was_start_persisted && self.log.is_start_persisted() {
             self.log.snapshot_persisted();
         }
@@ -135,8 +137,10 @@ impl Raft {
             self.release_held(held);
         }
         if self.role == Role::Leader {
+            // The leader's own write may be the one that completes a quorum.
             self.maybe_commit();
         }
+        // A campaign may have been waiting for the snapshot to become durable.
         self.campaign_if_wanted();
     }
 
@@ -144,6 +148,7 @@ impl Raft {
         match held {
             Held::OwnVote(term) => self.own_vote_persisted(term),
             Held::Send(message) => {
+                // The election may have moved on while the message waited for the disk.
                 let is_wanted = match message.body {
                     Body::VoteRequest { .. } => self.role == Role::Candidate,
                     _ => self.vote == Some(message.to),
@@ -160,6 +165,7 @@ impl Raft {
     /// Holds a message or own vote until the current term and vote are durable. If those are new, their `Persist` also
     /// makes the whole current log durable.
     pub(super) fn hold(&mut self, held: Held) {
+        // Wait for the write that carries the term and vote, not the newest one, so that later entries add no delay.
         let token = if self.is_hard_state_unhanded() {
             self.durability.next
         } else {
@@ -216,6 +222,7 @@ impl Raft {
             snapshot: self.unhanded_snapshot.take(),
             hard_state: (hard_state != given).then_some(hard_state),
             entries,
+            // An acknowledgement of these entries also promises the commit index (rule 4 in `reconfigure.rs`).
             hard_state_behind: (behind != hard_state).then_some(behind),
         })
     }

@@ -35,6 +35,7 @@ impl Raft {
         change: &ConfChange,
     ) -> Result<LogIndex, ProposeConfChangeError> {
         self.check_can_propose(change.context.len())?;
+        // These two checks are rules 2 and 1 of the module documentation.
         if !self.has_own_term_commit() {
             self.mark(Mark::EarlyConfChangeRefused);
             return Err(ProposeConfChangeError::NoOwnTermCommit { term: self.term });
@@ -42,6 +43,7 @@ impl Raft {
         if self.pending_conf_index > self.log.applied() {
             return Err(ProposeConfChangeError::Pending { index: self.pending_conf_index });
         }
+        // A dry run, to keep invalid changes out of the log. No other change can take effect before this one.
         self.configuration.changed(change)?;
         Ok(self.append_conf_change(change))
     }
@@ -75,6 +77,7 @@ impl Raft {
         assert_eq!(self.role, Role::Follower, "only valid right after startup");
         assert_eq!(self.log.last().index, self.log.commit(), "nothing is uncommitted");
         let index = self.append_entry(EntryKind::ConfChange, change.encode());
+        // `append_entry` counted the entry, and only a leader's commit would subtract it again.
         self.uncommitted_bytes = 0;
         self.log.commit_to(index);
         index
@@ -135,11 +138,14 @@ impl Raft {
                 self.progress.push(progress);
             }
         }
+        // Only a voter can be elected, and a transfer blocks proposals until it times out.
         if self.transfer.as_ref().is_some_and(|transfer| !configuration.is_voter(transfer.to)) {
             self.transfer = None;
         }
         if !configuration.is_voter(id) {
             self.mark(Mark::LeaderRemoved);
+            // Committing one more entry tells the remaining voters that the removal is committed;
+            // see `maybe_step_down`.
             self.steps_down_after = Some(self.append_entry(EntryKind::Normal, Bytes::new()));
         }
         // If the quorum shrank, pending entries and reads may already have enough acknowledgements.
@@ -168,6 +174,7 @@ impl Raft {
     pub(super) fn maybe_leave_joint(&mut self) {
         if self.role == Role::Leader
             && self.configuration.auto_leave
+            // A transfer waits for its target to reach the end of the log, so nothing is appended meanwhile.
             && self.transfer.is_none()
             && self.pending_conf_index <= self.log.applied()
             && self.has_own_term_commit()

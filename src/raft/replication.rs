@@ -27,6 +27,7 @@ impl Raft {
             });
         }
         if let Some(transfer) = &self.transfer {
+            // New entries could keep the target from ever catching up (thesis, section 3.10).
             return Err(ProposeError::Transferring { to: transfer.to });
         }
         if self.steps_down_after.is_some() {
@@ -34,6 +35,7 @@ impl Raft {
         }
         let bytes = self.uncommitted_bytes;
         let more = data_bytes + Entry::OVERHEAD_BYTES;
+        // With nothing uncommitted, any size is accepted, or an entry above the limit could never be proposed.
         if bytes > 0 && bytes + more > self.config.uncommitted_bytes_max {
             return Err(ProposeError::TooManyUncommitted { bytes });
         }
@@ -87,6 +89,7 @@ impl Raft {
             ProgressState::Replicate => true,
         };
         if is_replicating {
+            // Without new entries, an empty `Append` spares the follower the wait for a heartbeat to learn of a commit.
             let has_updates =
                 progress.next <= last || progress.sent_commit < commit || progress.needs_append;
             let (count_max, bytes_max) =
@@ -117,8 +120,11 @@ impl Raft {
         progress.sent_commit = commit;
         progress.needs_append = false;
         if progress.state != ProgressState::Replicate {
+            // A probe may be rejected, so it does not advance `next`.
             progress.state = ProgressState::Probe { sent: true };
         } else if let Some(end) = entries.last() {
+            // Advance without waiting for the acknowledgement, so that appends are pipelined. An
+            // empty one takes no slot.
             progress.next = end.index.next();
             progress.inflight.add(end.index, entries.iter().map(Entry::size_bytes).sum());
         }
@@ -142,6 +148,7 @@ impl Raft {
         let matched = progress.matched;
         let resumes = match progress.state {
             ProgressState::Replicate => false,
+            // An acknowledgement shows where the logs match, which is what probing was for.
             ProgressState::Probe { .. } => true,
             // Resume if the log can continue from the follower's position, whichever snapshot got it there.
             ProgressState::Snapshot { .. } => {
@@ -162,6 +169,7 @@ impl Raft {
         let (log, ticks) = (&self.log, self.ticks);
         let Some(progress) = self.progress.iter_mut().find(|p| p.id == from) else { return };
         progress.heard(ticks);
+        // The follower has skipped its entries with too high a term. Doing the same in the leader's log saves further probes.
         let has_changed = progress.reject(prev, log.last_possible_match(hint).index);
         self.mark(if has_changed { Mark::AppendRejected } else { Mark::OldRejection });
     }
@@ -174,10 +182,12 @@ impl Raft {
         progress.heard(ticks);
         progress.confirmed_round = progress.confirmed_round.max(round);
         match progress.state {
+            // The follower is reachable, and the last probe may have been lost, so allow another.
             ProgressState::Probe { .. } => progress.state = ProgressState::Probe { sent: false },
             ProgressState::Replicate if progress.matched < last && progress.may_force_append => {
                 progress.may_force_append = false;
                 progress.needs_append = true;
+                // If all appends in a full window were lost, no acknowledgement would ever free a slot.
                 if progress.inflight.is_full(count_max, bytes_max) {
                     progress.inflight.free_first();
                     self.mark(Mark::FullWindowOpened);
@@ -205,6 +215,7 @@ impl Raft {
         let progress = &self.progress;
         let durable_at = |member| match progress.iter().find(|p| p.id == member) {
             Some(progress) => progress.matched.0,
+            // The leader's own entries count only once they are durable, like a follower's.
             None if member == id => persisted.0,
             None => 0,
         };
@@ -217,6 +228,7 @@ impl Raft {
         if !had_own_term_commit {
             self.open_deferred_reads();
         }
+        // Last, because stepping down clears the leader's state.
         self.maybe_step_down();
     }
 }
@@ -242,6 +254,7 @@ impl Raft {
         if prev.index < own_commit {
             entries.retain(|entry| entry.index > own_commit);
             if entries.is_empty() {
+                // Still acknowledge, so that the leader continues after the commit index instead of probing below it.
                 self.matched = self.matched.max(own_commit);
                 self.is_ack_due = true;
                 return Ok(());
@@ -250,6 +263,7 @@ impl Raft {
             prev = LogPosition { index: own_commit, term: term.expect("the start is committed") };
         }
         if !self.log.holds(prev) {
+            // Every leader has all committed entries (Leader Completeness), so retrying further back cannot help.
             if prev.index == own_commit {
                 let (index, commit) = (prev.index, own_commit);
                 return Err(StepError::Diverged { leader: from, index, commit });
@@ -273,6 +287,7 @@ impl Raft {
             }
         }
         self.matched = self.matched.max(end);
+        // Entries after `end` are not known to match the leader's, so they must not be committed (paper, figure 2).
         self.log.commit_to(commit.min(end));
         // An `Append` that only advances the commit index needs no acknowledgement. If the last acknowledgement was
         // lost, the leader sends another empty `Append` with no new commit index, which does get one.
@@ -302,10 +317,12 @@ impl Raft {
 
     pub(super) fn send_acknowledgement(&mut self) {
         let Some(leader) = self.leader else { return };
+        // With an older term on disk, this member could restart and let a former leader replace the entries.
         if self.role != Role::Follower || !self.is_term_persisted() {
             return;
         }
         let matched = self.matched.min(self.log.persisted());
+        // Report progress at once. Repeat an index only if a response is due and no write is about to raise it.
         if matched > self.acknowledged || (self.is_ack_due && matched == self.matched) {
             self.acknowledged = matched;
             self.is_ack_due = matched < self.matched;

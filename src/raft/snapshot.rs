@@ -19,6 +19,7 @@ impl Raft {
         if !progress.is_recently_active {
             return;
         }
+        // The caller can only stream applied state, and the configuration in effect belongs to that index too.
         let index = self.log.applied();
         let Some(term) = self.log.term(index) else { return };
         progress.become_snapshot(index);
@@ -62,6 +63,7 @@ impl Raft {
         let position = snapshot.position;
         if position.index <= self.log.commit() {
             self.mark(Mark::SnapshotOutdated);
+            // Acknowledge anyway, so that the leader leaves the snapshot state and resumes appends.
             self.matched = self.matched.max(self.log.commit());
             self.is_ack_due = true;
         } else if self.log.holds(position) {
@@ -79,6 +81,7 @@ impl Raft {
             self.log.reset_to_snapshot(position);
             self.matched = position.index;
             self.is_ack_due = true;
+            // The snapshot includes any change that the caller has not reported yet.
             self.open_conf_change = None;
             // Adopt the snapshot's configuration as is, even if it turns a voter into a learner or the reverse.
             self.configuration = snapshot.configuration.clone();

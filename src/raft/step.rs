@@ -16,6 +16,7 @@ impl Raft {
     pub fn step(&mut self, message: Message) -> Result<(), StepError> {
         self.validate(&message)?;
         let Message { from, term, body, .. } = message;
+        // What is committed stays committed in every term, so use it even if the message is dropped below.
         if let Body::PreVoteRequest { committed, .. }
         | Body::PreVoteResponse { committed, .. }
         | Body::VoteRequest { committed, .. }
@@ -82,6 +83,7 @@ impl Raft {
         }
         match &message.body {
             Body::Append { prev, entries, .. } => {
+                // `Log::push` panics on a gap or a decreasing term.
                 let mut before = *prev;
                 for entry in entries {
                     if entry.index.0.checked_sub(1) != Some(before.index.0)
@@ -114,6 +116,7 @@ impl Raft {
             Body::PreVoteRequest { .. } | Body::VoteRequest { transfer: false, .. }
                 if self.has_recent_leader() =>
             {
+                // A member that was partitioned or removed must not depose a working leader (thesis, section 4.2.3).
                 self.mark(Mark::LoyalToLeader);
                 return false;
             }
@@ -133,11 +136,13 @@ impl Raft {
         match body {
             Body::Append { prev, .. } => {
                 self.mark(Mark::DeafToOldLeader);
+                // Only the term of this response matters: it makes the old leader step down.
                 let body = Body::AppendRejected { prev: prev.index, hint: LogPosition::default() };
                 self.send(from, body);
             }
             Body::Heartbeat { .. } | Body::Snapshot { .. } => {
                 self.mark(Mark::DeafToOldLeader);
+                // Round 0 confirms no read.
                 self.send(from, Body::HeartbeatResponse { round: 0 });
             }
             Body::PreVoteRequest { .. } if mutants::is_on(Mutant::LowerTermPreVoteIgnored) => {}
@@ -152,10 +157,12 @@ impl Raft {
 
     /// Accepts `from` as the leader of the current term, and resets the election timer.
     fn follow(&mut self, from: NodeId) -> Result<(), StepError> {
+        // A term has at most one leader (Election Safety), unless a member has lost its saved vote.
         if self.role == Role::Leader || self.leader.is_some_and(|leader| leader != from) {
             return Err(StepError::TwoLeaders { term: self.term, other: from });
         }
         if self.role != Role::Follower {
+            // Another candidate has won this term, or the leader was there all along.
             self.become_follower(self.term, Some(from));
         }
         self.leader = Some(from);

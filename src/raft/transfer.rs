@@ -26,9 +26,11 @@ impl Raft {
             return Err(TransferError::NotVoter { to });
         }
         if self.transfer.as_ref().is_some_and(|transfer| transfer.to == to) {
+            // A repeated request must not extend the timeout, because proposals are blocked until then.
             return Ok(());
         }
         self.transfer = Some(Transfer { to, ticks: 0 });
+        // A target that is already up to date sends no new acknowledgement that would trigger this.
         self.maybe_finish_transfer(to);
         Ok(())
     }
@@ -40,6 +42,7 @@ impl Raft {
 
     pub(super) fn maybe_finish_transfer(&mut self, up_to_date: NodeId) {
         let last = self.log.last().index;
+        // A target with a shorter log could lose the election, after its new term has deposed this leader.
         if self.transfer_target() == Some(up_to_date)
             && self.progress_of(up_to_date).is_some_and(|progress| progress.matched == last)
         {
@@ -57,6 +60,7 @@ impl Raft {
     }
 
     pub(super) fn handle_timeout_now(&mut self, from: NodeId) {
+        // This election skips PreVote and deposes the leader, so only the leader may ask for it.
         if self.leader == Some(from) && self.role == Role::Follower {
             self.campaign_for_transfer();
         }
