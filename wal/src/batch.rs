@@ -117,6 +117,7 @@ impl BatchHeader {
         if sector[..VERSION] != MAGIC || crc != crc32fast::hash(&sector[..HEADER_CRC]) {
             return None;
         }
+        // After the checksum, so that a flipped bit in the version is reported as corruption.
         if u16::from_le_bytes(field(sector, VERSION)?) != FORMAT_VERSION {
             return Some(FirstSector::OtherVersion);
         }
@@ -131,6 +132,7 @@ impl BatchHeader {
             body_crc: u32::from_le_bytes(field(sector, BODY_CRC)?),
             link: u32::from_le_bytes(field(sector, LINK)?),
         };
+        // The header checksum does not cover the stamp, which is at the end of the sector.
         let sensible = field(sector, RESERVED)? == [0, 0]
             && (1..=SEQUENCE_MAX).contains(&header.sequence.0)
             && has_stamp(sector, &stamp_of(header.sequence))
@@ -154,6 +156,7 @@ impl BatchHeader {
             return None;
         }
         let body = Bytes::from(read_data(extent, BATCH_HEADER_BYTES, self.body_bytes as usize)?);
+        // Check the records once here, so that iterating over them later needs no error handling.
         Records::new(&body, self.place(0)).are_whole(self.record_count).then_some(body)
     }
 

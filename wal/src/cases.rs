@@ -1,8 +1,7 @@
 //! The recovery decision table. It classifies a position in the log as a batch, the end, a torn batch, or corruption.
 //!
-//! Recovery scans from batch to batch. At each position it makes five observations, a [`Observation`], and looks up the
-//! matching row of [`RECOVERY_CASES`]. Every combination of observations matches exactly one row; a test tries them
-//! all.
+//! Recovery scans from batch to batch. At each position it observes five things (an [`Observation`]), and looks up the
+//! matching row of [`RECOVERY_CASES`]. Every combination matches exactly one row; a test tries them all.
 //!
 //! The rows rest on three facts. First, before a batch is written, its sectors are *unwritten*: either zero, or
 //! *stale*, meaning left in a recycled file and stamped by a batch older than the log. Second, a sector is written
@@ -86,7 +85,7 @@ pub enum Decision {
     Stop,
 }
 
-/// A row of the decision table. It matches a [`Observation`] if each observation is among the values that the row lists.
+/// A row of the decision table. It matches an [`Observation`] if each field has one of the values that the row lists.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Case {
     pub name: &'static str,

@@ -93,7 +93,9 @@ impl Collecting {
         }
         whole.preamble_count = whole.record_count;
         whole.record_count += self.record_count;
+        // Preamble records are repeated in every segment, so their indexes must not keep this one from being removed.
         whole.index_max = self.index_max;
+        // The preamble shifts the records against the sector boundaries, so they are copied without their stamps.
         let body = read_data(self.blocks.as_slice(), BATCH_HEADER_BYTES, self.body_bytes())
             .expect("a batch holds what was pushed into it");
         whole.blocks.grow_to(extent_bytes(whole.logical + body.len()));
@@ -107,9 +109,11 @@ impl Collecting {
         let body_bytes = self.body_bytes();
         self.blocks.grow_to(bytes);
         let end = disk_offset(self.logical);
+        // A reused buffer still holds an earlier batch, which must not reach the disk as padding.
         self.blocks.as_mut_slice()[end..bytes].fill(0);
         self.stamp_to(bytes);
         let extent = &mut self.blocks.as_mut_slice()[..bytes];
+        // The header comes last, because it contains the checksum of everything after it.
         let (header, link) = BatchHeader {
             segment_blocks: seal.segment_blocks,
             segment: seal.segment,
@@ -135,6 +139,7 @@ impl Collecting {
             let free = SECTOR_DATA_BYTES - at % SECTOR_BYTES;
             let (here, rest) = bytes.split_at(free.min(bytes.len()));
             disk[at..at + here.len()].copy_from_slice(here);
+            // This is only right if the sector is now full. Otherwise `bytes` is exhausted and the loop ends.
             at += here.len() + STAMP_BYTES;
             bytes = rest;
         }
@@ -147,6 +152,7 @@ impl Collecting {
     /// Stamps and checksums the sectors up to the disk offset `end`. Their data must be complete.
     fn stamp_to(&mut self, end: usize) {
         let stamp = stamp_of(self.sequence);
+        // At first `stamped` points just past the header, in the middle of the first sector.
         let first = self.stamped / SECTOR_BYTES * SECTOR_BYTES;
         let disk = self.blocks.as_mut_slice();
         for sector in disk[first..end].chunks_exact_mut(SECTOR_BYTES) {

@@ -58,6 +58,7 @@ pub struct Damaged {
 /// the previous one.
 pub fn read_batch(at: Position, oldest: BatchSeq, bytes: &[u8]) -> Result<Step, Damaged> {
     let Some(first) = bytes.get(..SECTOR_BYTES) else { return Ok(Step::NeedBytes(SECTOR_BYTES)) };
+    // Check this first: a recycled file holds valid headers of another segment, which would count as damage below.
     if is_stale(first, oldest) {
         return Ok(Step::End);
     }

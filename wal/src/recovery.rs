@@ -99,6 +99,8 @@ type Inspected = (Observation, Option<(Batch, u32)>);
 
 impl<'a> Scan<'a> {
     pub(crate) fn new(loader: SegmentLoader<'a>) -> Scan<'a> {
+        // The first batch of a log has a known sequence number and link. After a removal, the
+        // oldest batch is taken on trust.
         let anchored = loader.segments.first().is_none_or(|&(first, _)| first == SegmentId::FIRST);
         Scan {
             loader,
@@ -136,6 +138,7 @@ impl<'a> Scan<'a> {
     ) -> Result<Option<Option<Torn>>, RecoverError> {
         let bytes = self.loader.take(index)?;
         let segment = self.loader.segments[index].0;
+        // Stale sectors can only be recognised once the oldest batch is known, so find it before scanning.
         if self.oldest == BatchSeq::NONE
             && let Some((_, header)) = next_header(&bytes, offset, segment)
         {
@@ -151,6 +154,7 @@ impl<'a> Scan<'a> {
             match (case.decision, batch) {
                 (Decision::Accept, Some((batch, link))) => {
                     for record in batch.records() {
+                        // Preamble records are copies, which must not keep the segment from being removed.
                         if !record.preamble {
                             info.index_max = info.index_max.max(record.index);
                             self.records += 1;
@@ -194,6 +198,7 @@ impl<'a> Scan<'a> {
         let first = if rest.is_empty() { FirstSector::Blank } else { BatchHeader::examine(rest) };
         let head = match &first {
             FirstSector::Blank => Head::Blank,
+            // `rest` is not empty here, and segments and batches consist of whole blocks, so the slice is in bounds.
             _ if is_stale(&rest[..SECTOR_BYTES], oldest) => Head::Stale,
             FirstSector::Rotten => Head::Rotten,
             FirstSector::OtherVersion => Head::OtherVersion,
@@ -220,12 +225,15 @@ impl<'a> Scan<'a> {
         };
         match (head, first) {
             (Head::Next, FirstSector::Sound(header, link)) => {
+                // A header whose extent exceeds `rest` was classified as `Misplaced` above.
                 let (extent, behind) = rest.split_at(header.extent_bytes());
                 sight.sectors = sectors_of(extent, &stamp_of(header.sequence), oldest);
                 if let (Sectors::Whole, Some(body)) = (sight.sectors, header.body(extent)) {
                     sight.body_sound = true;
                     return Ok((sight, Some((Batch::new(header, body, offset as u64), link))));
                 }
+                // A write starts only when the previous one is durable, so any later data proves
+                // that this batch is not torn.
                 sight.after = match is_unwritten(behind, oldest) {
                     false => After::Same,
                     true if self.loader.later(index, oldest)?.is_some() => After::Later,
@@ -233,6 +241,8 @@ impl<'a> Scan<'a> {
                 };
             }
             (Head::Blank | Head::Stale | Head::Rotten, _) => {
+                // Sectors reach the disk in any order, so a torn batch may lack only its header. Its length is then
+                // unknown, and the whole rest of the segment is examined.
                 let written = trim_unwritten(rest, oldest);
                 sight.sectors = sectors_of(written, &stamp_of(due), oldest);
                 sight.after = match self.loader.later(index, oldest)? {
@@ -257,6 +267,7 @@ impl<'a> Scan<'a> {
     }
 
     pub(crate) fn finish(self, ended: Option<Option<Torn>>) -> Recovered {
+        // A segment without a valid batch counts as blank, even if the first write to it was torn.
         let used = self.passed.iter().rposition(|&(_, tail)| tail > 0).map_or(0, |last| last + 1);
         Recovered {
             segments: self.passed.iter().take(used).map(|&(info, _)| info).collect(),
@@ -278,6 +289,7 @@ fn sectors_of(sectors: &[u8], stamp: &[u8; STAMP_BYTES], oldest: BatchSeq) -> Se
         } else if is_blank(sector) || is_stale(sector, oldest) {
             missing = true;
         } else {
+            // A torn write leaves only new and unwritten sectors, so anything else is corruption.
             return Sectors::Mixed;
         }
     }
@@ -290,6 +302,7 @@ fn sectors_of(sectors: &[u8], stamp: &[u8; STAMP_BYTES], oldest: BatchSeq) -> Se
 
 fn torn(segment: SegmentId, bytes: &[u8], offset: usize, oldest: BatchSeq) -> Torn {
     let left = trim_unwritten(bytes.get(offset..).unwrap_or_default(), oldest);
+    // The wipe is an ordinary write, so it must cover whole blocks.
     let bytes = left.len().next_multiple_of(BLOCK_BYTES) as u64;
     Torn { segment, offset: offset as u64, bytes }
 }
@@ -301,6 +314,7 @@ pub(crate) fn next_header(
     offset: usize,
     id: SegmentId,
 ) -> Option<(usize, BatchHeader)> {
+    // Batches start at block boundaries only.
     (offset..bytes.len()).step_by(BLOCK_BYTES).find_map(|at| {
         match BatchHeader::examine(bytes.get(at..).unwrap_or_default()) {
             FirstSector::Sound(header, _) if header.segment == id => Some((at, header)),
@@ -351,6 +365,7 @@ impl<'a> SegmentLoader<'a> {
 
     fn take(&mut self, index: usize) -> Result<Rc<Content>, RecoverError> {
         let bytes = self.get(index)?;
+        // Segments are large, so keep only those that the scan has yet to reach.
         self.ahead.retain(|&(ahead, _)| ahead > index);
         Ok(bytes)
     }
@@ -362,6 +377,7 @@ impl<'a> SegmentLoader<'a> {
         let (segment, len) = self.segments[index];
         let bytes =
             self.source.read(segment).map_err(|source| RecoverError::Read { segment, source })?;
+        // The scan relies on the size that was listed and checked.
         if bytes.len() as u64 != len {
             return Err(RecoverError::Size { segment, bytes: bytes.len() as u64 });
         }

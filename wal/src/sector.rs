@@ -119,6 +119,7 @@ pub(crate) fn extent_bytes(data_bytes: usize) -> usize {
 
 /// Copies `len` data bytes starting at a logical offset, skipping the stamps. Returns `None` if `sectors` is too short.
 pub(crate) fn read_data(sectors: &[u8], mut logical: usize, len: usize) -> Option<Vec<u8>> {
+    // `len` may come from the disk, so check it before allocating.
     if disk_offset(logical.checked_add(len)?) > sectors.len() {
         return None;
     }

@@ -48,6 +48,7 @@ pub fn verify(
         if !is_valid_size(bytes) {
             findings.push(RecoverError::Size { segment: found, bytes });
             scan.clear_anchor();
+        // Past the end of the log, recovery still checks names and sizes, but does not scan.
         } else if ended.is_none() {
             ended = segment(&mut scan, index, &mut findings, visit);
         }
@@ -93,6 +94,7 @@ fn segment(
                 };
                 findings.push(error);
                 scan.clear_anchor();
+                // Skip the damaged block, or a valid header with a damaged body would be found again.
                 (offset, _) = next_header(&bytes, place? as usize + BLOCK_BYTES, id)?;
             }
         }

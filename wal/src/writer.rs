@@ -144,6 +144,7 @@ impl Writer {
             .queue
             .back()
             .is_some_and(|batch| batch.body_bytes() + record_bytes(data_bytes) <= body_bytes_max);
+        // A new batch takes its first record whatever the size, because records are never split.
         if !is_open {
             assert!(self.newest.0 < SEQUENCE_MAX);
             self.newest = self.newest.next();
@@ -164,6 +165,7 @@ impl Writer {
     /// If the data is longer than [`PREAMBLE_BYTES_MAX`], or for more than [`PREAMBLES_MAX`] kinds.
     pub fn set_preamble(&mut self, kind: u8, index: u64, data: &[u8]) {
         assert!(data.len() <= PREAMBLE_BYTES_MAX, "a preamble of {} bytes", data.len());
+        // Keep it with the batch: an earlier batch that starts a segment must not carry state from its own future.
         let preambles = match self.queue.back_mut() {
             Some(batch) => &mut batch.preambles,
             None => &mut self.preambles,
@@ -180,6 +182,7 @@ impl Writer {
     /// Returns the next I/O operation to start. At most one write, one creation and one removal are in flight at a
     /// time.
     pub fn next_op(&mut self) -> Option<(OpId, Op)> {
+        // The write comes first, because clients are waiting for it.
         self.next_write().or_else(|| self.next_remove()).or_else(|| self.next_create())
     }
 
@@ -187,6 +190,7 @@ impl Writer {
     /// before the first is durable, and must report both in order.
     pub fn next_write_ahead(&mut self) -> Option<(OpId, Op)> {
         let follows = matches!((&self.write, &self.ahead), (Some((_, InFlight::Batch(_))), None));
+        // A new segment would reset `tail_is_durable`, which the earlier write's completion would then wrongly set.
         if !follows || !matches!(self.destination_of_front()?, Destination::Tail) {
             return None;
         }
@@ -206,6 +210,7 @@ impl Writer {
         } else {
             let removed = self.remove.take_if(|(id, _)| *id == op);
             assert!(removed.is_some(), "{op:?} is not in flight");
+            // The removal has freed space, so a failed creation may succeed now.
             self.is_creation_paused = false;
             self.has_freed = true;
         }
@@ -263,6 +268,7 @@ impl Writer {
         if self.write.is_some() {
             return None;
         }
+        // The next batch goes where the torn one was, so the wipe must be durable first (step 1 above).
         if let Some(torn) = self.torn {
             let bytes = torn.bytes.min(WIPE_BYTES);
             let data = AlignedBuf::new(Blocks::new(bytes as usize), bytes as usize);
@@ -285,6 +291,7 @@ impl Writer {
             let (segment, bytes) = self.blank.pop_front()?;
             self.segments.push_back(SegmentInfo { segment, bytes, index_max: 0 });
             self.tail = 0;
+            // Older segments must stay until this batch has made the preamble durable (step 5 above).
             self.tail_is_durable = false;
             let blocks = self.take_blocks();
             let (whole, left) = batch.with_preambles(&self.preambles, blocks);
@@ -327,6 +334,7 @@ impl Writer {
             InFlight::Batch(data) => {
                 self.durable = self.durable.next();
                 self.tail_is_durable = true;
+                // If the caller still holds a clone, the buffer is simply not reused.
                 if let Some(blocks) = data.reclaim() {
                     self.recycle_buffer(blocks);
                 }
@@ -336,6 +344,7 @@ impl Writer {
     }
 
     fn next_remove(&mut self) -> Option<(OpId, Op)> {
+        // One at a time: if removals finished out of order, a crash could leave a gap in the segment IDs.
         if self.remove.is_some() {
             return None;
         }
@@ -356,6 +365,7 @@ impl Writer {
     }
 
     fn next_create(&mut self) -> Option<(OpId, Op)> {
+        // One blank segment in reserve is enough.
         if self.create.is_some() || self.is_creation_paused || !self.blank.is_empty() {
             return None;
         }
@@ -367,8 +377,10 @@ impl Writer {
             Some(Destination::Wait(bytes)) => bytes,
             _ => 0,
         };
+        // Start at half full, so that the next segment is usually ready before a batch has to wait for it.
         let is_half_full = self.segments.back().is_none_or(|last| self.tail >= last.bytes / 2);
         let segment = self.next_segment();
+        // A blank segment that was too small has the same ID, so its removal must finish first.
         let is_still_there = self.remove.is_some_and(|(_, removed)| removed >= segment);
         if (waiting_bytes == 0 && !is_half_full) || is_still_there {
             return None;
@@ -389,6 +401,7 @@ impl Writer {
         if fits_tail {
             return Some(Destination::Tail);
         }
+        // In a new segment the batch also carries the preamble.
         let bytes = batch.extent_bytes_with(&self.preambles) as u64;
         match self.blank.front() {
             Some(&(_, blank)) if bytes <= blank => Some(Destination::Blank),
@@ -399,6 +412,7 @@ impl Writer {
     /// Whether the next blank segment is too small for the waiting batch. The blank segments are then removed, newest
     /// first, so that a larger segment can reuse the ID.
     fn has_undersized_blank(&self) -> bool {
+        // A torn batch may be in a segment that counts as blank, which must stay until it is wiped.
         self.torn.is_none()
             && self.write.is_none()
             && !self.blank.is_empty()

@@ -264,7 +264,7 @@ fn full_disk_at_any_segment_creation_only_delays_writes() {
 }
 
 #[test]
-fn segment_removal_retries_creation_on_a_full_disk() {
+fn failed_segment_creation_is_retried_after_a_removal() {
     let mut driver = Driver::new(OPTIONS);
     driver.disk.inner.space = Some(3 * OPTIONS.segment_bytes);
     for _ in 0..12 {
