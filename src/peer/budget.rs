@@ -67,6 +67,7 @@ impl Budget {
     pub fn check(&mut self, mut all: Vec<Receiving>, request_bytes_max: usize) -> Vec<End> {
         self.checks += 1;
         let since = |it: &Receiving| match self.seen.get(&it.end) {
+            // A buffer only grows within one message, so a smaller size means that a new message has begun.
             Some((bytes, since)) if *bytes <= it.bytes => *since,
             _ => self.checks,
         };
@@ -80,6 +81,7 @@ impl Budget {
         let mut closed: Vec<End> =
             all.extract_if(.., |it| is_refused(it)).map(|it| it.end).collect();
         all.retain(|it| match it.sender {
+            // Requests are never exempt: any number of connections can claim to come from the leader.
             _ if it.is_request => true,
             Sender::Leader => false,
             Sender::Member => it.bytes > usual_max,

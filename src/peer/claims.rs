@@ -32,6 +32,7 @@ impl Claims {
         if let Some(claim) = self.own.filter(|_| self.has_output()) {
             codec::encode(&PeerMessage::History(claim), version, out);
         }
+        // Also if the version has no claims, or `has_output` would stay true forever.
         self.sent = self.own;
     }
 }

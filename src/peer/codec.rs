@@ -142,6 +142,7 @@ pub fn encode(message: &PeerMessage, version: u16, out: &mut Vec<u8>) {
                 Refusal::NotLeader => 0,
                 Refusal::TooManyRequests => 1,
                 Refusal::Later => 2,
+                // The last two only come from an etcd leader's HTTP response, and have no code of their own.
                 Refusal::Invalid | Refusal::NoMember | Refusal::NoLearner => 3,
                 Refusal::Unhealthy => 4,
                 Refusal::NotEnoughStarted => 5,
@@ -491,6 +492,7 @@ fn decode_body(from: NodeId, to: NodeId, frame: Frame) -> Option<PeerMessage> {
         }),
         _ => return None,
     };
+    // Trailing bytes are an error: a new field requires a new protocol version.
     body.is_empty().then_some(message)
 }
 
@@ -530,6 +532,7 @@ fn entries(prev: LogIndex, body: &mut Bytes) -> Option<Vec<Entry>> {
     /// The minimum encoded size of an entry: term, kind and length.
     const ENTRY_BYTES_MIN: usize = 13;
     let count = body.try_get_u32_le().ok()? as usize;
+    // The count comes from the network, so check it against the bytes received before allocating.
     if count > ENTRIES_MAX || count > body.len() / ENTRY_BYTES_MIN {
         return None;
     }
@@ -542,6 +545,7 @@ fn entries(prev: LogIndex, body: &mut Bytes) -> Option<Vec<Entry>> {
         let term = Term(u64_of(body)?);
         let kind = entry_kind_of(body)?;
         let length = body.try_get_u32_le().ok()? as usize;
+        // `split_to` panics beyond the end.
         if length > body.len() {
             return None;
         }

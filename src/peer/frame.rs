@@ -28,6 +28,7 @@ pub struct Frame {
 /// Appends a frame of `kind` to `out`. `write` appends the body.
 pub fn put(out: &mut Vec<u8>, kind: u8, write: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
+    // The header holds the body's length and checksum, so it is filled in afterwards.
     out.extend_from_slice(&[0; HEADER_BYTES]);
     write(out);
     let length = out.len() - start - HEADER_BYTES;
@@ -55,6 +56,7 @@ impl Header {
             word.copy_from_slice(&bytes[at..at + 4]);
             u32::from_le_bytes(word)
         };
+        // The checksum comes first, so that corruption is not reported as one of the other errors.
         if crc32c::crc32c(&bytes[..8]) != word(8) {
             return Err(PeerError::Frame("the checksum of its head"));
         }
@@ -86,6 +88,7 @@ impl Frames {
     pub fn of_dialler() -> Frames {
         Frames {
             magic_due: true,
+            // An unidentified peer must not be able to make this member buffer a large frame.
             length_max: HANDSHAKE_BYTES_MAX,
             input: Bytes::new(),
             buffered: Vec::new(),
@@ -125,6 +128,7 @@ impl Frames {
             }
             self.magic_due = false;
         }
+        // The header stays unconsumed until the body is complete, so no parsing state is kept between calls.
         let Some(head) = self.peek_header()? else { return Ok(None) };
         let Some(mut body) = self.take(HEADER_BYTES + head.length) else { return Ok(None) };
         let body = body.split_off(HEADER_BYTES);

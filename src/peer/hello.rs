@@ -150,6 +150,7 @@ impl Hello {
         if self.to != roster.own {
             return Err(Refusal::Member(roster.own));
         }
+        // Until the removal is durably committed here, the removed member's vote may still be needed.
         if roster.is_removal_settled && roster.cluster.is_removed(self.from.0) {
             return Err(Refusal::Removed);
         }
@@ -200,6 +201,7 @@ pub fn read_response(version: u16, frame: Frame) -> Result<(), PeerError> {
     let answered = body.try_get_u16_le();
     let refused = |refusal| Err(PeerError::Refused(refusal));
     match (frame.kind, answered) {
+        // Check the version first, because the rest of the frame may have another layout.
         (WELCOME | REFUSED, Ok(other)) if other != version => refused(Refusal::Version(other)),
         (WELCOME, Ok(_)) if body.is_empty() => Ok(()),
         (REFUSED, Ok(_)) => match (body.try_get_u8(), body.try_get_u64_le(), body.is_empty()) {
@@ -260,6 +262,7 @@ impl Query {
 
     /// After a protocol or version mismatch, returns the query to retry on a new connection in the peer's protocol.
     pub fn again(&self, error: &PeerError) -> Option<(Query, Vec<u8>)> {
+        // Only once: a failed HTTP query gives the same error, and would be retried forever.
         if *error == PeerError::Etcd && self.of_etcd.is_none() {
             let (query, _) = Query::new();
             let of_etcd = Some(MembersQuery::default());
@@ -275,6 +278,7 @@ impl Query {
             let listing = |(cluster, members)| Listing { cluster, member: NodeId(0), members };
             return Ok(found.map(listing));
         }
+        // An etcd member responds to ringd's magic with an HTTP error.
         if etcd::is_response(&chunk) {
             return Err(PeerError::Etcd);
         }

@@ -108,6 +108,7 @@ impl Inbound {
         now_us: u64,
         into: &mut Vec<InboundEvent>,
     ) -> Result<(), PeerError> {
+        // Both protocols share the peer port, so the first bytes decide which one is spoken.
         if self.etcd.is_none() && matches!(self.stage, Stage::Silent) && etcd::is_request(&chunk) {
             self.etcd = Some(Box::default());
         }
@@ -115,6 +116,7 @@ impl Inbound {
             self.heard_us = now_us;
             let before = into.len();
             etcd.receive(chunk, roster, &mut self.output, into)?;
+            // An etcd stream counts as a handshake, so that messages are routed to it as to any inbound connection.
             if let Some(InboundEvent::Greeting(hello)) = into.get(before) {
                 self.stage = Stage::Greeted(*hello);
                 self.queue = Queue::new(hello.lane);
@@ -169,6 +171,7 @@ impl Inbound {
                         self.frames.trust();
                         self.stage = Stage::Greeted(hello);
                         self.queue = Queue::new(hello.lane);
+                        // Send the level here too, because this member may be unable to dial the peer.
                         if self.leads_to(hello.from, Class::Urgent) {
                             self.queue.push(PeerMessage::Supports { level: SUPPORTED_LEVEL });
                         }
@@ -226,7 +229,9 @@ impl Inbound {
         let before = out.len();
         out.append(&mut self.output);
         let Stage::Greeted(hello) = self.stage else { return };
+        // The claim goes first, because the peer judges each message by the latest claim.
         self.claims.take_output(hello.version, out);
+        // Stop near `max`: messages that stay queued count towards the queue's limits, and can still be dropped.
         while out.len() - before < max
             && let Some(message) = self.queue.pop()
         {

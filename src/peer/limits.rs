@@ -51,8 +51,7 @@ pub const RETRY_MAX_MS: u64 = 800;
 /// works as well, and sooner.
 pub const HANDSHAKE_TIMEOUT_MS: u64 = 1_000;
 
-/// Ping interval. Two pings per etcd `raft` probe interval would suffice; at this rate, a broken link is noticed within
-/// the first `PING_TIMEOUT_MS` of silence.
+/// Ping interval. Several pings fit into `PING_TIMEOUT_MS`, so one late pong does not close a connection.
 pub const PING_INTERVAL_MS: u64 = 500;
 
 /// An outbound connection is closed after receiving nothing for this long (etcd: 5 s, `raft-read-timeout`). This is not
@@ -67,5 +66,5 @@ pub const COMPLAINT_INTERVAL_MS: u64 = 10_000;
 /// detects a failure first.
 pub const INBOUND_TIMEOUT_MS: u64 = 10_000;
 
-/// Maximum number of inbound connections: three for each of `MEMBERS_MAX` members, and as many for queries.
+/// Maximum number of inbound connections: for each of `MEMBERS_MAX` members, three connections and one query.
 pub const INBOUND_MAX: usize = 256;

@@ -99,6 +99,7 @@ impl Links {
         let mut old = Vec::new();
         for (&member, link) in &mut self.links {
             for ((outbound, attempt), class) in link.connections.iter_mut().zip(CLASSES) {
+                // A pending reconnect may use a version that is now too old. It has no socket to close.
                 if outbound.is_reconnecting() {
                     outbound.failed(now_us);
                 } else if outbound.version() < minimum {
@@ -127,6 +128,7 @@ impl Links {
                 Some(mut link) => {
                     if link.urls != urls {
                         link.urls = urls.to_vec();
+                        // The failures so far were with the old URLs. The new ones may work at once.
                         link.connections
                             .iter_mut()
                             .for_each(|(outbound, _)| outbound.retry_soon(now_us));
@@ -137,6 +139,7 @@ impl Links {
             };
             self.links.insert(id, link);
         }
+        // What is left are the members that were removed.
         for (member, link) in old {
             self.closing.extend(link.open().map(|(lane, attempt)| OutboundId {
                 member,
@@ -148,6 +151,7 @@ impl Links {
 
     /// Sets this member's peer URLs. Call it after `set_members`.
     pub fn set_own_urls(&mut self, urls: &[String]) {
+        // Only HTTP requests to etcd members carry these URLs, and they use the bulk connection.
         for link in self.links.values_mut() {
             link.connections[Class::Bulk as usize].0.ends.own_urls = urls.join(",");
         }
@@ -196,6 +200,7 @@ impl Links {
     pub(super) fn dial_again(&mut self, member: NodeId, class: Class, now_us: u64) {
         let Some(link) = self.links.get_mut(&member) else { return };
         let (outbound, attempt) = &mut link.connections[class as usize];
+        // Reset the attempt number, so that the closing of the old socket is not taken for a failure.
         self.closing.push(OutboundId { member, lane: class, attempt: std::mem::take(attempt) });
         outbound.dial_again(now_us);
     }
@@ -254,6 +259,7 @@ impl Links {
     /// Drops messages to unknown members.
     pub fn send(&mut self, to: NodeId, message: PeerMessage) {
         if let Some(link) = self.links.get_mut(&to) {
+            // An etcd member receives only on streams that it has opened. Without one, a message is sent as a request.
             let is_etcd = link.connections[Class::Bulk as usize].0.is_etcd();
             let class = if is_etcd { Class::Bulk } else { message.class() };
             link.connections[class as usize].0.send(message);
@@ -270,6 +276,7 @@ impl Links {
                     failed.push((id, error));
                     continue;
                 }
+                // Ask before `dial`, which leaves the idle state.
                 let again = outbound.is_reconnecting();
                 if link.urls.is_empty() || !outbound.dial(now_us) {
                     continue;
@@ -296,6 +303,7 @@ impl Links {
     }
 
     pub fn next_deadline_us(&self) -> u64 {
+        // A member without URLs is never dialled, so its overdue retry would keep the event loop spinning.
         let connections = self.links.values().filter(|link| !link.urls.is_empty());
         let connections = connections.flat_map(|link| &link.connections);
         connections.map(|(outbound, _)| outbound.next_deadline_us()).min().unwrap_or(u64::MAX)
@@ -339,6 +347,7 @@ impl Links {
     pub fn failed(&mut self, id: OutboundId, reason: &str, now_us: u64) {
         let Some(outbound) = self.outbound(id) else { return };
         let was = outbound.state();
+        // The failure was already handled, or a deliberate reconnect is pending and must keep its queue.
         if matches!(was, State::Idle { .. }) {
             return;
         }
@@ -356,6 +365,7 @@ impl Links {
             }
             self.events.push(Event::Inactive { member, lane, reason });
         } else if let Some(link) = self.links.get_mut(&member)
+            // An unreachable member fails several attempts per second, so limit the log lines.
             && link.next_warning_us <= now_us
         {
             link.next_warning_us = now_us + COMPLAINT_INTERVAL_MS * 1000;
@@ -373,6 +383,7 @@ impl Links {
                 .connections
                 .iter()
                 .any(|(outbound, _)| matches!(outbound.state(), State::Up { .. }));
+            // A refusal from a URL that has never worked may just be a wrong address.
             !is_up && link.reached.as_ref() == Some(&dial.url)
         })
     }
@@ -394,9 +405,11 @@ impl Links {
         let is_ringd = is_up && !outbound.is_etcd();
         let release = outbound.etcd_release();
         if is_ringd && !was_up && id.lane == Class::Urgent {
+            // Announce the level on every new connection, because the peer may have restarted and forgotten it.
             outbound.send(PeerMessage::Supports { level: SUPPORTED_LEVEL });
             self.forget_etcd(id.member, now_us);
         }
+        // The request connection has no handshake, so it learns the peer's version from the streams.
         if release.is_some()
             && let Some(link) = self.links.get_mut(&id.member)
         {
@@ -421,6 +434,7 @@ impl Links {
                     && let Some(outbound) = self.outbound(id)
                 {
                     outbound.reconnect_with_version(version, now_us);
+                    // This is negotiation, not a failure: no backoff and no warning.
                     return received;
                 }
                 if *error == PeerError::Refused(Refusal::Removed) {

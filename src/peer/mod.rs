@@ -4,10 +4,10 @@
 //! on them. From version 2 on it also receives messages there from a peer that cannot dial this member or does not know
 //! its address yet.
 //!
-//! There are three connections to each member, one per [`Class`](crate::node::Class); the code calls each a *lane*. An
-//! urgent message therefore never waits behind queued entries, a megabyte in a socket buffer, or another connection's
-//! retransmitted packet. Multiplexing one connection could only prioritise data that has not reached the kernel yet.
-//! The cost is four more sockets per member.
+//! There are three connections to each member, one per [`Class`](crate::node::Class), which fields named `lane` hold.
+//! An urgent message therefore never waits behind queued entries, a megabyte in a socket buffer, or another
+//! connection's retransmitted packet. Multiplexing one connection could only prioritise data that has not reached the
+//! kernel yet. The cost is four more sockets per member.
 //!
 //! ```text
 //! limits.rs    all limits

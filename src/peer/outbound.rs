@@ -134,6 +134,7 @@ impl Outbound {
         self.etcd = Some(EtcdOutbound::new(self.hello.lane));
         self.state = State::Idle { retry_us: now_us };
         self.control.clear();
+        // The queue was filled for a ringd peer. An etcd stream only receives, so it could never be drained.
         self.counters.dropped += self.queue.clear();
     }
 
@@ -173,6 +174,7 @@ impl Outbound {
 
     pub fn connected(&mut self, now_us: u64) {
         self.state = State::Greeting { since_us: now_us };
+        // Nothing of the previous connection may carry over, least of all a partial frame.
         self.frames = Frames::of_dialled();
         self.claims.reset();
         self.control.clear();
@@ -187,6 +189,7 @@ impl Outbound {
     /// Handles a failed connection attempt or a closed connection. Drops the queued messages; their senders retry as
     /// needed.
     pub fn failed(&mut self, now_us: u64) {
+        // The backoff grows only over failed attempts. After a working connection, retry quickly.
         if matches!(self.state, State::Up { .. }) {
             self.retry_ms = RETRY_MIN_MS;
         }
@@ -194,6 +197,7 @@ impl Outbound {
         self.retry_ms = (self.retry_ms * 2).min(RETRY_MAX_MS);
         self.counters.dropped += self.queue.clear();
         self.control.clear();
+        // The peer may come back upgraded, or as ringd instead of etcd, so negotiate from the start.
         self.hello.version = VERSION;
         self.is_redialled = false;
         if let Some(mut etcd) = self.etcd.take() {
@@ -219,6 +223,7 @@ impl Outbound {
             }
             return Ok(None);
         }
+        // An etcd member responds to ringd's magic with an HTTP error.
         if matches!(self.state, State::Greeting { .. }) && etcd::is_response(&chunk) {
             return Err(PeerError::Etcd);
         }
@@ -232,14 +237,17 @@ impl Outbound {
             let Some(frame) = next else { return Ok(round_trip_us) };
             if hello {
                 hello::read_response(version, frame)?;
+                // In older versions only pongs arrive here, so the small frame limit stays.
                 if version >= BIDIRECTIONAL_SINCE {
                     self.frames.trust();
                 }
                 self.state = State::Up { since_us: now_us };
                 self.ping_due_us = now_us;
             } else if frame.kind == hello::PONG {
+                // The pong echoes the time at which the ping was sent, so no record of pings is needed.
                 round_trip_us = Some(now_us.saturating_sub(hello::read_u64_frame(frame)?));
             } else if version >= BIDIRECTIONAL_SINCE {
+                // `hello` names the ends as seen by this member, so they are swapped for a received message.
                 into.push(codec::decode(to, from, version, frame)?);
             } else {
                 return Err(PeerError::OutOfPlace { kind: frame.kind });
@@ -260,6 +268,7 @@ impl Outbound {
     }
 
     pub fn send(&mut self, message: PeerMessage) {
+        // Do not queue during a backoff: the messages would be stale by the time they could be sent.
         let is_idle = matches!(self.state, State::Idle { .. }) && !self.is_reconnecting();
         if is_idle || self.etcd.as_ref().is_some_and(EtcdOutbound::is_stream) {
             self.counters.dropped += 1;

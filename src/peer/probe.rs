@@ -27,6 +27,7 @@ impl Probe {
     /// Starts a probe after the leader's host has refused a connection. Returns `None` if too few voters are
     /// unaffected.
     pub fn begin(links: &mut Links, node: &Node, leader: NodeId, now_us: u64) -> Option<Probe> {
+        // A proxy restart breaks the other connections too, so one that is newer than the loss proves nothing.
         let lost_us = links.lost_us(leader);
         let is_unaffected = |id: &NodeId| {
             let Some(State::Up { since_us }) = links.state(*id, Class::Urgent) else {
@@ -40,6 +41,7 @@ impl Probe {
             return None;
         }
         for id in &witnesses {
+            // A firewall may let established connections through and refuse only new ones, so test with a new one.
             links.dial_again(*id, Class::Bulk, now_us);
         }
         Some(Probe { leader, witnesses })
@@ -48,6 +50,7 @@ impl Probe {
     pub fn judge(&mut self, links: &Links, node: &Node) -> Verdict {
         self.witnesses.retain(|id| {
             let is_idle = matches!(links.state(*id, Class::Bulk), Some(State::Idle { .. }));
+            // `dial_again` also leaves the connection idle until the next tick, which is not a failure.
             let has_failed = is_idle && !links.is_reconnecting(*id, Class::Bulk);
             !has_failed && links.is_up(*id, Class::Urgent)
         });

@@ -24,7 +24,7 @@ impl Queue {
     pub fn push(&mut self, message: PeerMessage) -> u64 {
         let mut size = codec::size_bytes(&message);
         // With a high `--max-request-bytes`, one entry can fill the queue, so one such message is exempt from the
-        // limit.
+        // limit. A recorded size of 0 marks it.
         if size > QUEUE_BYTES_MAX - FORWARDED_BYTES_MAX && self.messages.iter().all(|it| it.1 > 0) {
             size = 0;
         }
@@ -43,6 +43,7 @@ impl Queue {
 
     fn has_capacity(&self, size: usize) -> bool {
         let fits = self.messages.len() < QUEUE_MESSAGES_MAX && self.bytes + size <= QUEUE_BYTES_MAX;
+        // An empty queue accepts anything, which also ends the loop in `push`.
         self.messages.is_empty() || fits
     }
 

@@ -98,6 +98,7 @@ impl Transport {
     /// The latest time at which `tick` must be called.
     pub fn next_deadline_ms(&self) -> u64 {
         let deadline_us = self.links.next_deadline_us();
+        // Round up, or the caller would wake just before the deadline and find nothing due.
         if deadline_us == u64::MAX { u64::MAX } else { deadline_us.div_ceil(1000) }
     }
 
@@ -156,6 +157,7 @@ impl Transport {
             return false;
         }
         self.probe = None;
+        // A connection from the leader shows that it is still running, whatever the probe found.
         let has_ended = verdict == Verdict::Ended && !self.has_inbound_from(leader);
         if has_ended {
             node.has_ended(leader, now_us / 1000);
@@ -180,6 +182,7 @@ impl Transport {
     /// Queues a message. If the outbound connection to the member is down, uses an inbound connection from that member.
     pub fn send(&mut self, node: &Node, to: NodeId, message: PeerMessage) {
         if to == etcd::ASKER {
+            // The connection may have closed meanwhile. The response is then dropped, and etcd retries.
             let number = etcd::connection_of(&message);
             if let Some(inbound) = number.and_then(|number| self.accepted.get_mut(&number)) {
                 inbound.hear(&message, &|lease| node.keys_of_lease(lease));
@@ -209,6 +212,7 @@ impl Transport {
             PeerMessage::Snapshot(SnapshotMessage::Over { transfer }) => (transfer, false),
             _ => return false,
         };
+        // For a snapshot from an etcd member, the transfer ID is the number of its connection.
         self.accepted.get_mut(transfer).is_some_and(|inbound| inbound.conclude(is_taken))
     }
 
@@ -216,6 +220,7 @@ impl Transport {
     pub fn with_output(&self) -> Vec<End> {
         let mut connections = Vec::new();
         self.links.with_output(&mut connections);
+        // A finished connection is listed even without output, because `take_output` is what closes it.
         let accepted = self.accepted.iter().filter(|(_, it)| it.has_output() || it.is_over());
         let accepted = accepted.map(|(number, _)| End::Accepted(*number));
         connections.into_iter().map(End::Dialled).chain(accepted).collect()
@@ -231,6 +236,7 @@ impl Transport {
             End::Accepted(number) => {
                 let Some(inbound) = self.accepted.get_mut(&number) else { return };
                 inbound.take_output(max, out);
+                // Only after the last output was taken, so that the peer gets its refusal or response.
                 if out.is_empty() && inbound.is_over() {
                     self.accepted.remove(&number);
                     return self.effects.push_back(Effect::Finish(end));
@@ -291,6 +297,7 @@ impl Transport {
         self.effects.push_back(Effect::Close(End::Accepted(number)));
         if let Some(hello) = inbound.hello() {
             self.note_connection(node, hello.from);
+            // Messages on this connection may be lost, so Raft must stop pipelining and probe.
             if inbound.has_sent() {
                 node.unreachable(hello.from);
             }
@@ -298,6 +305,7 @@ impl Transport {
     }
 
     fn close_where(&mut self, node: &mut Node, is_over: impl Fn(&Node, u64, &Inbound) -> bool) {
+        // Collect the numbers first, because `close` changes the map.
         let over = self.accepted.iter().filter(|(number, it)| is_over(node, **number, it));
         for number in over.map(|(number, _)| *number).collect::<Vec<u64>>() {
             self.close(node, number);
@@ -327,6 +335,7 @@ impl Transport {
             End::Dialled(id) => self.receive_dialled(node, id, data, now_us),
             End::Accepted(number) => self.receive_accepted(node, number, data, now_us, wall_ms),
         };
+        // Buffers only grow when bytes arrive, so this is the one place to check the budget.
         let Err(error) = received else { return self.enforce_budget(node, now_us) };
         if let End::Accepted(number) = end {
             let from = self.accepted.get(&number).and_then(Inbound::sender);
@@ -363,12 +372,14 @@ impl Transport {
         let received = self.links.receive(id, data, now_us, &mut messages);
         let mut claim =
             self.links.outbound(id).map(|outbound| outbound.claims.theirs).unwrap_or_default();
+        // Deliver the messages that were decoded before an error, and only then return it.
         for message in messages {
             self.deliver_if_same_history(node, id.member, &mut claim, message);
         }
         if let Some(outbound) = self.links.outbound(id) {
             outbound.claims.theirs = claim;
         }
+        // Pings on the other connections wait behind large frames, and would overstate the round-trip time.
         if let Some(round_trip_us) = received?.filter(|_| id.lane == Class::Urgent) {
             self.measure(id.member, Measurement::RoundTripUs(round_trip_us));
         }
@@ -414,12 +425,15 @@ impl Transport {
                         self.links.retry_soon(hello.from, hello.lane, now_us);
                         self.renew_claims(node);
                     }
+                    // Proposals to this member now use the new connection, and may have been lost
+                    // with the one it replaces.
                     if new.lane == Class::Data && !self.links.is_up(new.from, Class::Data) {
                         node.resend_proposals(new.from);
                     }
                 }
                 InboundEvent::Refused(hello, refusal) => {
-                    // In this case the sender's member list is stale, and this member's data is fine.
+                    // Wrapper scripts delete the data directory after the log line for an ID mismatch. So omit it if
+                    // the sender's member list is stale, and this member's data is fine.
                     let is_stale = matches!(refusal, Refusal::Member(_))
                         && (!knows(node, hello.from)
                             || node.applier.cluster.is_removed(hello.to.0));
@@ -453,6 +467,7 @@ impl Transport {
         claim: &mut Claim,
         message: PeerMessage,
     ) {
+        // Store the claim before the check, so that a conflict is noticed as soon as the claim arrives.
         if let PeerMessage::History(new) = message {
             *claim = new;
         }
@@ -462,6 +477,7 @@ impl Transport {
     }
 
     fn take(&mut self, node: &Node, from: NodeId, message: PeerMessage) {
+        // Only ringd members send `Supports`, so it shows that a member is not, or no longer, etcd.
         let is_etcd = match message {
             PeerMessage::IsEtcd { .. } => Some(true),
             PeerMessage::Supports { .. } => Some(false),
@@ -483,6 +499,7 @@ impl Transport {
     fn note_connection(&mut self, node: &Node, member: NodeId) {
         let is_connected = self.links.is_up(member, Class::Urgent)
             || self.accepted.values().any(|it| it.leads_to(member, Class::Urgent));
+        // A member may be removed before its connections close, and must still be reported as disconnected.
         if !is_connected || knows(node, member) {
             self.measure(member, Measurement::Connected(is_connected));
         }
@@ -525,6 +542,7 @@ impl Transport {
                         "established TCP streaming connection with remote peer"
                     );
                 }
+                // Forwarded proposals use this connection, and may have been lost with the previous one.
                 Event::Active { member, lane: Class::Data } => node.resend_proposals(member),
                 Event::Active { .. } => {}
                 Event::Inactive { member, lane, reason } => {
@@ -543,6 +561,7 @@ impl Transport {
                             "peer became inactive (message send to peer failed)"
                         );
                     }
+                    // Whichever connection broke, messages in flight on it are lost.
                     node.unreachable(member);
                 }
                 Event::Unreachable { member, url, reason } => {

@@ -92,6 +92,7 @@ impl RequestClient {
     pub fn takes_more(&self) -> bool {
         match self.pending {
             None => true,
+            // The snapshot's chunks arrive as further messages, and form the body of the pending request.
             Some(Pending::State { sent, length, .. }) => sent < length,
             Some(_) => false,
         }
@@ -114,10 +115,13 @@ impl RequestClient {
                     out.extend_from_slice(data);
                     *sent += data.len() as u64;
                     let (transfer, offset) = (*transfer, *sent);
+                    // etcd acknowledges nothing before the end, so report each chunk as received to get the next one.
                     self.for_node.push(PeerMessage::Snapshot(Received { transfer, offset }));
                     self.since_us = None;
                 }
                 PeerMessage::Snapshot(OfferDatabase { transfer: other, .. }) => {
+                    // The node has begun a new transfer. The unfinished request can only be ended
+                    // by closing the connection.
                     self.is_aborted |= other != transfer;
                 }
                 _ => {}
@@ -126,6 +130,7 @@ impl RequestClient {
         }
         let mut fields = vec![("X-PeerURLs", ends.own_urls.as_str())];
         if let PeerMessage::Promote { token, .. } = message {
+            // The promotion is made on behalf of a client, so pass its token on, as an etcd follower does.
             fields.push(("Authorization", token.as_str()));
         }
         let mut put = |pending, method, path: &str, content: &[u8], length| {
@@ -186,13 +191,16 @@ impl RequestClient {
                 };
                 let message = message.encode_to_vec();
                 let head = [&(message.len() as u64).to_be_bytes()[..], &message].concat();
+                // The body is the length of the Raft message, that message, and then the database file.
                 let all = head.len() as u64 + length;
                 let (transfer, length) = (*transfer, *length);
                 let pending = Pending::State { transfer, sent: 0, length };
                 put(pending, "POST", "/raft/snapshot", &head, all);
+                // A ringd peer would accept the offer like this. It makes the node send the first chunk.
                 self.for_node.push(PeerMessage::Snapshot(Received { transfer, offset: 0 }));
             }
             _ => {
+                // The encoding of entries depends on the peer's version, so drop the message until that is known.
                 let send = |release| translate::send(hello.from, hello.to, release, message);
                 if let Some(content) = ends.release.and_then(send).map(|sent| sent.encode_to_vec())
                 {
@@ -211,6 +219,7 @@ impl RequestClient {
                 else {
                     return Ok(());
                 };
+                // A 204 response has no body, although it declares no length.
                 let is_empty = response.status == 204;
                 let body = Body::of(&response.fields, !is_empty).map_err(malformed)?;
                 self.response = Some((response.status, body));
@@ -228,6 +237,7 @@ impl RequestClient {
             let status = *status;
             self.response = None;
             let content = self.content.split().freeze();
+            // A response without a request means that the connection is out of step.
             let pending = self.pending.take().ok_or(PeerError::Ended)?;
             self.complete(pending, status, content);
         }
@@ -243,6 +253,7 @@ impl RequestClient {
         };
         let message = match pending {
             Pending::Renewal { context, lease } => lease_state(content)
+                // In ringd's message, a TTL of 0 means that the lease does not exist.
                 .map(|state| PeerMessage::LeaseRenewed { context, lease, ttl_s: state.ttl.max(0) }),
             Pending::TimeToLive { context, lease } => {
                 let inner = LeaseInternal::decode(content).map(|internal| internal.inner);
@@ -270,6 +281,7 @@ impl RequestClient {
             Pending::Promotion { id, attempt } => {
                 let refusal = match status {
                     404 => Refusal::NoMember,
+                    // etcd uses 412 for both refusals, so only the text tells them apart.
                     412 if content.starts_with(b"membership:") => Refusal::NoLearner,
                     412 => Refusal::LearnerNotReady,
                     _ => Refusal::Later,
@@ -277,6 +289,7 @@ impl RequestClient {
                 Some(PeerMessage::Refused { id, attempt, refusal })
             }
             Pending::State { transfer, sent, length } => {
+                // A response that arrives before the whole body was sent cannot mean success.
                 let is_accepted = status == 204 && sent == length;
                 Some(PeerMessage::Snapshot(match is_accepted {
                     true => SnapshotMessage::Complete { transfer },
@@ -331,6 +344,7 @@ pub fn put_request(
 ) {
     let Hello { cluster, from, to, .. } = hello;
     let mut head = String::new();
+    // Writing to a `String` cannot fail.
     let _ = write!(
         head,
         "{method} {path} HTTP/1.1\r\nHost: {to:x}\r\nX-Server-From: {from:x}\r\n\
@@ -341,6 +355,7 @@ pub fn put_request(
         to = to.0,
     );
     for (name, value) in fields {
+        // The token comes from a client. A line break in it would inject headers.
         if !value.is_empty() && !value.contains(char::is_control) {
             let _ = write!(head, "{name}: {value}\r\n");
         }

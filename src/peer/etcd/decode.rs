@@ -21,8 +21,10 @@ pub fn raft_message(bytes: Bytes) -> Result<RaftMessage, Malformed> {
     each_field(&bytes, |number, mut value| {
         entries += usize::from(number == ENTRIES);
         if number == SNAPSHOT {
+            // Skip the length prefix, to reach the fields of the nested message.
             decode_varint(&mut value).map_err(|_| Malformed)?;
             each_field(value, |number, value| {
+                // Protobuf merges a message field that occurs twice, so the limit applies to the sum.
                 metadata_bytes += if number == METADATA { value.len() } else { 0 };
                 Ok(())
             })?;

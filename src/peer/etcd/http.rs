@@ -82,6 +82,7 @@ impl HeaderParser {
         parse: impl Fn(&[u8]) -> Result<Option<(T, usize)>, Malformed>,
     ) -> Result<Option<T>, Malformed> {
         let before = self.buffered.len();
+        // httparse keeps no state between calls, so the headers are collected and parsed again from their start.
         let take = (HEADER_BYTES_MAX - before).min(input.len());
         self.buffered.extend_from_slice(&input[..take]);
         match parse(&self.buffered)? {
@@ -131,6 +132,7 @@ enum ChunkState {
 impl Body {
     /// Creates the body reader that these headers call for.
     pub fn of(fields: &Headers, is_response: bool) -> Result<Body, Malformed> {
+        // `Transfer-Encoding` overrides `Content-Length` (RFC 9112, section 6.3).
         if let Some(coding) = fields.get("Transfer-Encoding") {
             let is_known = coding.eq_ignore_ascii_case("chunked");
             let chunks = Chunks { state: ChunkState::Length, line: Vec::new() };
@@ -138,6 +140,7 @@ impl Body {
         }
         match fields.get("Content-Length") {
             Some(length) => length.parse().map(Body::Length).map_err(|_| Malformed),
+            // Without either header, a response lasts until the connection closes, and a request has no body.
             None if is_response => Ok(Body::UntilClose),
             None => Ok(Body::Length(0)),
         }
@@ -217,6 +220,7 @@ impl Chunks {
 fn length_of(line: &[u8]) -> Result<u64, Malformed> {
     let digits = line.split(|byte| *byte == b';').next().unwrap_or_default().trim_ascii();
     let digits = std::str::from_utf8(digits).map_err(|_| Malformed)?;
+    // `from_str_radix` accepts a plus sign, but HTTP does not.
     if digits.starts_with('+') {
         return Err(Malformed);
     }

@@ -95,6 +95,7 @@ impl EtcdInbound {
                         self.stage = Stage::Over;
                         return Ok(());
                     }
+                    // A peer that keeps sending requests without reading would grow the output without limit.
                     if out.len() > PAGE_BYTES_MAX {
                         return Err(PeerError::Frame("the answers before it are not read"));
                     }
@@ -111,12 +112,15 @@ impl EtcdInbound {
                     }
                     let body = Body::of(&request.fields, false).map_err(malformed)?;
                     if (&*request.method, &*request.path) == ("POST", "/raft/snapshot") {
+                        // Check before the body is read, so that nothing from another cluster is written to disk.
                         if let Err(page) = check(&request.fields, roster) {
                             return self.end(page, roster, out);
                         }
                         self.stage = Stage::State { body, head: BytesMut::new(), of: None };
                         continue;
                     }
+                    // Only a Raft message from this cluster may be large. Other requests are
+                    // buffered up to a small limit.
                     let is_message =
                         request.path == "/raft" && check(&request.fields, roster).is_ok();
                     let bytes_max = if is_message { MESSAGE_BYTES_MAX } else { REQUEST_BYTES_MAX };
@@ -135,6 +139,8 @@ impl EtcdInbound {
                     let stage = std::mem::take(&mut self.stage);
                     if let Stage::Body { request, content, .. } = stage {
                         let content = content.freeze();
+                        // The number makes the context unique, so that a late response is not
+                        // matched to the next request.
                         let number = self.requests;
                         self.requests += 1;
                         match requests::read(&request, number, content.clone(), roster) {
@@ -170,6 +176,7 @@ impl EtcdInbound {
                             Err(page) => return self.end(page, roster, out),
                         }
                     }
+                    // The database may be many gigabytes, so it is passed on in chunks instead of being buffered.
                     if !chunk.is_empty() {
                         into.push(InboundEvent::Piece(chunk));
                     }
@@ -213,6 +220,7 @@ impl EtcdInbound {
     /// The idle timeout in the current stage.
     pub fn idle_timeout_ms(&self) -> u64 {
         if matches!(self.stage, Stage::AwaitingSnapshotResult) {
+            // The sender is silent while this member imports the database, which can take minutes.
             RESPONSE_TIMEOUT_MS
         } else {
             IDLE_MS
@@ -229,6 +237,7 @@ impl EtcdInbound {
             false => pages::text(500, "failed to process raft message"),
         };
         put_page(page, self.cluster, out);
+        // etcd reuses the connection for further requests.
         self.stage = Stage::Idle;
         true
     }
@@ -246,6 +255,7 @@ impl EtcdInbound {
     /// Appends a message to the stream. Skips messages that have no etcd equivalent.
     pub fn put(&self, hello: &Hello, message: &PeerMessage, out: &mut Vec<u8>) {
         if let Some(stream) = self.stream()
+            // `hello` names the ends as seen by the peer, so they are swapped for a message to it.
             && let Some(message) = translate::send(hello.to, hello.from, self.release, message)
         {
             stream.put(&message, out);
@@ -289,9 +299,11 @@ impl EtcdInbound {
         };
         let (cluster, to) = (roster.cluster.id, request.fields.id("X-Raft-To").unwrap_or_default());
         let (to, lane) = (NodeId(to), stream.class());
+        // The stream acts as a handshake in the newest version, so the cluster's minimum version never refuses it.
         let hello = Hello { version: PROTOCOL, cluster, from, to, lane };
         let refusal = match hello.judge(roster) {
             Ok(()) => {
+                // etcd accepts a body that ends with the connection, so the stream needs no chunked encoding.
                 let _ = write!(
                     Text(out),
                     "HTTP/1.1 200 OK\r\nX-Etcd-Cluster-Id: {cluster:x}\r\nX-Server-Version: {VERSION}\r\n\
@@ -306,6 +318,7 @@ impl EtcdInbound {
             Err(refusal) => refusal,
         };
         let page = match refusal {
+            // 410 makes the etcd member shut down for good. After 412 it keeps retrying.
             Refusal::Removed => pages::text(410, "removed member"),
             _ => pages::text(412, "to field mismatch"),
         };
@@ -348,9 +361,11 @@ impl EtcdInbound {
         if message.to != roster.own.0 || from == NodeId(0) || from == roster.own {
             return Err(pages::text(412, "to field mismatch"));
         }
+        // Here 403 is intended, but only once the removal is durably committed.
         if roster.is_removal_settled && roster.cluster.is_removed(from.0) {
             return Err(pages::text(403, "removed member"));
         }
+        // The version goes first, so that the node knows the sender is etcd when it handles the message.
         let mut messages = version_messages(release, &request.fields).collect();
         translate::receive(from, roster.own, message, &mut messages).map_err(|_| unreadable())?;
         self.sender = Some(from);
@@ -390,6 +405,7 @@ fn snapshot_metadata_of(
         return Err(pages::text(412, "to field mismatch"));
     }
     let tree = snapshot.data.unwrap_or_default();
+    // etcd up to 3.5 keeps its members in this v2 store instead of the database.
     let known = members::of_tree(&tree, metadata.index).map_err(|_| unreadable())?;
     let ids = |ids: Vec<u64>| ids.into_iter().map(NodeId);
     let configuration = Configuration {
@@ -452,6 +468,7 @@ fn put_page((status, kind, content): Page, cluster: u64, out: &mut Vec<u8>) {
         Text(out),
         "HTTP/1.1 {status} {reason}\r\nX-Etcd-Cluster-Id: {cluster:x}\r\nX-Server-Version: {VERSION}\r\n"
     );
+    // A 204 response must not have a `Content-Length` (RFC 9110, section 8.6).
     if status != 204 {
         let _ = write!(Text(out), "Content-Type: {kind}\r\nContent-Length: {length}\r\n");
     }

@@ -45,8 +45,7 @@ pub const REPORT_MS: u64 = 1_000;
 /// Maximum body size of a request other than a member's Raft message; etcd's limit for lease requests.
 pub const REQUEST_BYTES_MAX: usize = 64 << 10;
 
-/// A peer request that the node has not answered after this long gets a timeout response. etcd retries for 7 s in
-/// total.
+/// A peer request gets a timeout response if the node has not responded after this long. etcd retries for 7 s in total.
 pub const REQUEST_TIMEOUT_MS: u64 = 3_000;
 
 /// A connection is closed after this long without a request. etcd does the same after 5 to 10 s.

@@ -68,10 +68,12 @@ impl EtcdOutbound {
             let Some(response) = self.header_parser.response(&mut input).map_err(malformed)? else {
                 return Ok(());
             };
+            // Read the version before the status: an etcd member that rejects the stream is still sent requests.
             self.release = inbound::release(&response.fields);
             match response.status {
                 200 => {}
                 410 => return Err(PeerError::Refused(Refusal::Removed)),
+                // etcd also uses 412 for other mismatches, so compare the cluster IDs.
                 412 if let Some(theirs) = response.fields.id("X-Etcd-Cluster-ID")
                     && theirs != hello.cluster =>
                 {
@@ -86,6 +88,7 @@ impl EtcdOutbound {
         }
         let Some((body, reader)) = &mut self.open else { return Ok(()) };
         while let Some(content) = body.next(&mut input).map_err(malformed)? {
+            // HTTP chunks are unrelated to frame boundaries, so the reader reassembles the frames.
             reader.feed(content);
             while let Some(message) = reader.next().map_err(|_| malformed(Malformed))? {
                 translate::receive(hello.to, hello.from, message, into)

@@ -55,6 +55,7 @@ pub fn page(path: &str, roster: Roster<'_>) -> Page {
                 r#"{{"etcdserver":"{VERSION}","etcdcluster":"{of_cluster}","storage":"{of_cluster}"}}"#
             ))
         }
+        // etcd members probe this path periodically, and read the clock from the response.
         "/raft/probing" => json(format!("{{\"OK\":true,\"Now\":\"{}\"}}\n", date_of(wall_ms))),
         "/downgrade/enabled" if has_leader => (200, TEXT, is_downgrading.to_string().into_bytes()),
         "/downgrade/enabled" => text(500, "etcdserver: no leader"),

@@ -62,6 +62,7 @@ pub fn read(
     let pending = |kind, message| Ok((PendingRequest { kind, context, since_us: None }, message));
     let unreadable = || Err(pages::text(400, "error unmarshalling request"));
     let of_lease = |content: Bytes| match LeaseRequest::decode(content) {
+        // Not 404: the etcd member would tell its client that the lease is gone, instead of retrying.
         _ if !told.leads => Err(pages::text(400, "not a primary lessor")),
         Ok(asked) => Ok(asked),
         Err(_) => Err(pages::text(400, "error unmarshalling request")),
@@ -86,11 +87,13 @@ pub fn read(
             match (request.fields.id("X-Etcd-Cluster-ID"), asked) {
                 (Some(id), _) if id != cluster.id => Err(pages::text(412, "cluster ID mismatch")),
                 (_, None) => unreadable(),
+                // Revision 0 means the current revision, so it is never compacted.
                 (_, Some(asked)) if (1..told.compacted).contains(&asked.revision) => {
                     Err(pages::text(400, "mvcc: required revision has been compacted"))
                 }
                 (_, Some(HashRequest { revision })) => {
                     let revision = if revision == 0 { told.revision } else { revision };
+                    // The response header carries the current revision, not the one that is hashed.
                     let kind = Kind::Hash { revision: told.revision };
                     pending(kind, PeerMessage::HashKv { context, revision })
                 }
@@ -116,6 +119,7 @@ fn promotion(id: u64, cluster: &Cluster, context: u64) -> Result<PeerMessage, Pa
     }
     let entry = change_entry(cluster, &ProposedChange { proposal: 0, change: Change::Promote(id) });
     let kind = EntryKind::ConfChange;
+    // The node responds only if it refuses. `PendingRequest::tick` detects success in the member list.
     Ok(PeerMessage::Propose { id: context, attempt: 1, term: Term(0), kind, entry })
 }
 
@@ -137,6 +141,7 @@ fn context_of(message: &PeerMessage) -> Option<u64> {
 impl PendingRequest {
     /// Builds the HTTP response, if `message` is the node's response to this request.
     pub fn response(&self, message: &PeerMessage, keys_of: KeysOf<'_>) -> Option<Page> {
+        // A late response to an earlier request on this connection has another context.
         if context_of(message) != Some(self.context) {
             return None;
         }

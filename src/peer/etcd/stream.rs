@@ -61,6 +61,7 @@ impl Stream {
     }
 
     pub fn put(self, message: &RaftMessage, out: &mut Vec<u8>) {
+        // The compact form is optional for a sender, so always send the whole message.
         if self == Stream::MsgApp {
             out.push(WHOLE);
         }
@@ -169,6 +170,7 @@ impl Reader {
                 if is_of_link {
                     return Ok(Some(None));
                 }
+                // A following append in the compact form omits its term and index, and continues from these.
                 self.term = message.term;
                 self.index = message.entries.last().map_or(message.index, |last| last.index);
                 return Ok(Some(Some(message)));
@@ -182,12 +184,14 @@ impl Reader {
             }
             Next::EntryLength { left } => {
                 let Some(length) = self.chunks.take_u64() else { return Ok(None) };
+                // The limit applies to all entries of the append together.
                 let length = bounded(length, MESSAGE_BYTES_MAX - self.entry_bytes)?;
                 self.entry_bytes += length;
                 Next::Entry { length, left }
             }
             Next::Entry { length, left } => {
                 let Some(bytes) = self.chunks.take(length) else { return Ok(None) };
+                // The vector grows as entries arrive. Reserving `count` would let a few bytes allocate megabytes.
                 self.entries.push(Entry::decode(bytes).map_err(|_| Malformed)?);
                 if left > 1 { Next::EntryLength { left: left - 1 } } else { Next::Commit }
             }
@@ -201,6 +205,7 @@ impl Reader {
                 let message = RaftMessage {
                     kind: kind::APPEND,
                     term,
+                    // etcd uses the compact form only if the previous entry is from the current term.
                     log_term: term,
                     index,
                     entries,

@@ -32,6 +32,7 @@ pub fn receive(
 ) -> Result<(), Malformed> {
     let RaftMessage { log_term, index, commit, reject, reject_hint, context, .. } = message;
     let at = |index, term| LogPosition { index: LogIndex(index), term: Term(term) };
+    // etcd's votes carry no commit position. Raft ignores index 0.
     let committed = LogPosition::default();
     let body = match message.kind {
         kind::PROPOSE => {
@@ -84,6 +85,7 @@ pub fn receive(
 fn round_of(context: &[u8]) -> Result<u64, Malformed> {
     match context {
         [] => Ok(0),
+        // Little-endian, like the counter of etcd 3.7. Other contexts are opaque, and are echoed byte for byte.
         _ => context.try_into().map(u64::from_le_bytes).map_err(|_| Malformed),
     }
 }
@@ -98,6 +100,7 @@ fn read_context_of(entries: &[messages::Entry]) -> Result<u64, Malformed> {
 }
 
 fn read_request(incarnation: u64, context: u64) -> Vec<messages::Entry> {
+    // etcd up to 3.6 copies this context into its heartbeats, where `round_of` accepts only eight bytes.
     let data = Some(context_of(incarnation.wrapping_add(context)));
     vec![messages::Entry { data, ..Default::default() }]
 }
@@ -167,6 +170,7 @@ pub fn send(
         Body::TimeoutNow => RaftMessage { kind: kind::TIMEOUT_NOW, ..empty },
         Body::ReadIndex { incarnation, context } => RaftMessage {
             kind: kind::READ_INDEX,
+            // etcd's followers forward this request without a term.
             term: 0,
             entries: read_request(*incarnation, *context),
             ..empty
