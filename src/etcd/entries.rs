@@ -53,11 +53,14 @@ pub fn take_over(entry: &messages::Entry, cluster: &mut Cluster) -> Result<Entry
         CONF_CHANGE => {
             let proposed = change(&data)?;
             let data = limited_change_entry(cluster, &proposed);
+            // The log also contains changes that etcd rejected when it applied them. They leave the
+            // members as they are.
             if cluster.check(&proposed.change).is_ok() {
                 cluster.change(&proposed.change);
             }
             (EntryKind::ConfChange, data)
         }
+        // This includes `ConfChangeV2`, which etcd never proposes.
         _ => return Err(Unreadable),
     };
     Ok(Entry { term: Term(entry.term), index: LogIndex(entry.index), kind, data })
@@ -136,10 +139,12 @@ fn change(data: &[u8]) -> Result<ProposedChange, Unreadable> {
     let context = || -> Result<Context, Unreadable> {
         let context = change.context.as_deref().unwrap_or_default();
         let context: Context = serde_json::from_slice(context).map_err(|_| Unreadable)?;
+        // etcd panics if the two IDs differ, so such an entry must not be accepted and replicated.
         if context.member.id == change.node_id { Ok(context) } else { Err(Unreadable) }
     };
     let of_members = match change.kind {
         ADD_NODE | ADD_LEARNER => match context()? {
+            // etcd encodes a promotion as adding a voter, with a flag in the context.
             Context { is_promote: true, member } => Change::Promote(member.id),
             Context { member, .. } => {
                 Change::Add(Member { is_learner: change.kind == ADD_LEARNER, ..member })
@@ -161,6 +166,8 @@ fn request(data: Bytes) -> Result<Bytes, Unreadable> {
             envelope::wrap_converted(old.id, &data, effect_of(&old).map(to_v3_request)).into()
         );
     }
+    // An entry that cannot be decoded would stop the member when applied, and again at each start. An empty one begins
+    // a leader's term.
     match data.is_empty() || envelope::unwrap(data.clone()).is_ok() {
         true => Ok(data),
         false => Err(Unreadable),
@@ -170,6 +177,7 @@ fn request(data: Bytes) -> Result<Bytes, Unreadable> {
 /// The v2 request in an entry, if there is one.
 fn old_request(data: &[u8]) -> Option<OldRequest> {
     let outer = OldRequest::decode(data).ok().filter(|outer| !outer.method.is_empty())?;
+    // Field 2 is the method if the entry is a bare v2 request, and a nested v2 request in an `InternalRaftRequest`.
     if OLD_METHODS.contains(&outer.method.as_slice()) {
         return Some(outer);
     }
@@ -220,6 +228,7 @@ fn to_v3_request(effect: V2Effect) -> (Kind, Vec<u8>) {
 /// Converts a ringd entry for an etcd member with this major and minor version.
 pub fn give_back_to(release: (u16, u16), entry: &Entry) -> Result<messages::Entry, Unreadable> {
     let mut given = give_back(entry)?;
+    // An older member waits for exactly the v2 request that it proposed, and does not become ready without it.
     if release <= LAST_WITH_V2
         && entry.kind == EntryKind::Normal
         && let Some(original) = envelope::original_of(&entry.data)

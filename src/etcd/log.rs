@@ -82,10 +82,12 @@ impl Reader {
         let is_torn = is_newest && frame.is_torn(bytes);
         let record = frame.record(bytes);
         let Some(record) = record else {
+            // Zeroed sectors may be real data, so they only count as a torn write if the record is also invalid.
             return if is_torn { Ok(None) } else { Err(damage("a record is not readable")) };
         };
         let data = record.data.as_deref().unwrap_or_default();
         if record.kind == CRC {
+            // Older files may have been purged, so the checksum that begins the oldest file is taken on trust.
             if self.crc.is_some_and(|crc| crc != record.crc) {
                 return Err(damage("a file does not follow the one before"));
             }
@@ -128,6 +130,7 @@ impl Frame {
     }
 
     fn record(&self, bytes: &[u8]) -> Option<Record> {
+        // The padding must be there too. This also keeps the next offset within the file.
         bytes.get(..self.end)?;
         Record::decode(bytes.get(self.start..self.start + self.length)?).ok()
     }
@@ -167,6 +170,7 @@ impl Writer {
 
 fn put(out: &mut Vec<u8>, record: &Record) {
     let record = record.encode_to_vec();
+    // With 8-byte alignment, a length field never spans two sectors, so it cannot be torn.
     let padding = record.len().next_multiple_of(8) - record.len();
     let mark = if padding == 0 { 0 } else { (0x80 | padding as u64) << LENGTH_BITS };
     out.extend_from_slice(&(record.len() as u64 | mark).to_le_bytes());

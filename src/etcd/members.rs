@@ -87,6 +87,7 @@ pub(crate) fn content_of_snap_file(bytes: &[u8]) -> Result<Content, SnapError> {
         Snapshot::decode(data.as_slice()).map_err(|_| SnapError::Message)?;
     let root = root_of(&data.unwrap_or_default())?;
     let mut v2_keys = V2Keys::default();
+    // An empty key directory is normal. Without `Children`, `collect_keys` would report it as a key.
     if let Some(keys) = root.child(&v2_keys::ROOT[1..]).filter(|node| node.children.is_some()) {
         keys.collect_keys("", &mut v2_keys);
     }
@@ -101,6 +102,7 @@ pub fn of_tree(tree: &[u8], index: u64) -> Result<Known, SnapError> {
 
 fn root_of(tree: &[u8]) -> Result<Node, SnapError> {
     if tree.is_empty() {
+        // etcd 3.7 needs no v2 store, so a snapshot may come without one.
         return Ok(Node::default());
     }
     serde_json::from_slice(tree).map(|tree: Tree| tree.root).map_err(|_| SnapError::Members)
@@ -125,6 +127,7 @@ pub fn tree(cluster: &Cluster, version: &str) -> Vec<u8> {
             node(&format!("{path}/{name}"), &value.to_string(), None)
         };
         let mut of_member = json!({ "raftAttributes": leaf("raftAttributes", raft) });
+        // A member has no attributes until it has started for the first time.
         if !member.name.is_empty() {
             let told = json!({ "name": member.name, "clientURLs": member.client_urls });
             of_member["attributes"] = leaf("attributes", told);
@@ -144,6 +147,7 @@ pub fn tree(cluster: &Cluster, version: &str) -> Vec<u8> {
         "0": node("/0", "", Some(of_cluster)),
         "1": node("/1", "", Some(json!({}))),
     });
+    // These fields are unused here, but belong to the smallest store that etcd 3.6 accepts.
     let queue = json!({ "Events": [null], "Size": 0, "Front": 0, "Back": 0, "Capacity": 1 });
     let history = json!({ "Queue": queue, "StartIndex": 0, "LastIndex": 0 });
     let tree = json!({

@@ -70,6 +70,7 @@ pub(crate) fn reconcile(
     }
     let mut members = Vec::new();
     for (&id, &is_learner) in roles {
+        // The peer URLs are only in the records, so a member without one could not be reached.
         let record = records.member(id).or(others.member(id)).ok_or(MembersError::NoRecord(id))?;
         if is_learner && !record.is_learner {
             warnings.push(format!(
@@ -79,6 +80,7 @@ pub(crate) fn reconcile(
         }
         members.push(Member { is_learner, ..record.clone() });
     }
+    // Raft's configuration wins here too: a member that is listed as removed would be refused by its peers.
     let removed = records.removed().filter(|id| !roles.contains_key(id));
     Ok(Members { cluster: Cluster::restore(records.id, members).with_removed(removed), warnings })
 }
@@ -143,6 +145,7 @@ impl<'a> Replay<'a> {
             Change::Remove(id) => {
                 self.removed.insert(id);
                 if self.roles.remove(&id).is_none() {
+                    // Only a stale record was removed. Raft's configuration has not changed.
                     return Ok(());
                 }
             }
@@ -166,6 +169,8 @@ impl<'a> Replay<'a> {
             {
                 false
             }
+            // The log does not say whether etcd accepted a change, but an accepted member leaves a
+            // trace in the database.
             Change::Add(member) if self.database.is_authority => self.database.knows(member.id),
             Change::Add(member) => {
                 // The learner limit is set by an etcd flag that is unknown here, but it is at least 1.
@@ -177,6 +182,7 @@ impl<'a> Replay<'a> {
                 self.roles.get(id) == Some(&true)
                     && (is_valid || self.database.role(*id) == Some(false))
             }
+            // A member may be in Raft's configuration although the v2 store has no record of it.
             Change::Remove(id) => is_valid || self.roles.contains_key(id),
             Change::UpdatePeerUrls { .. } => is_valid,
         }
@@ -185,6 +191,7 @@ impl<'a> Replay<'a> {
     /// Returns the members. Fails if the configuration stored in the database contradicts the replay, because a wrong
     /// voter list would split the cluster.
     pub fn finish(self) -> Result<Members, MembersError> {
+        // Without a replayed change, the stored configuration may still be that from before a restore.
         if self.has_changed && self.database.roles.is_some_and(|roles| *roles != self.roles) {
             return Err(MembersError::Disagreement);
         }

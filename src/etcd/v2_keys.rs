@@ -38,10 +38,11 @@ impl V2Keys {
         let Some(key) = path.strip_prefix(ROOT).filter(|key| key.starts_with('/')) else { return };
         match request.method.as_slice() {
             b"PUT" | b"POST" => drop(self.0.insert(key.to_owned())),
+            // The condition may have failed, so assume that the key still exists.
             b"DELETE" if !request.previous_value.is_empty() || request.previous_index != 0 => {}
             b"DELETE" if !request.is_recursive => drop(self.0.remove(key)),
             b"DELETE" => {
-                // `0` is the character after `/`.
+                // `0` is the character after `/`, so this range holds exactly the keys below `key`.
                 let below = self.0.range(format!("{key}/")..format!("{key}0")).cloned();
                 for removed in below.chain([key.to_owned()]).collect::<Vec<_>>() {
                     self.0.remove(&removed);
