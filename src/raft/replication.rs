@@ -169,7 +169,7 @@ impl Raft {
         let (log, ticks) = (&self.log, self.ticks);
         let Some(progress) = self.progress.iter_mut().find(|p| p.id == from) else { return };
         progress.heard(ticks);
-        // The follower has skipped its entries with too high a term. Doing the same in the leader's log saves further probes.
+        // The follower has skipped its entries with too high a term. Doing the same here saves further probes.
         let has_changed = progress.reject(prev, log.last_possible_match(hint).index);
         self.mark(if has_changed { Mark::AppendRejected } else { Mark::OldRejection });
     }
