@@ -63,6 +63,7 @@ impl PageSet {
             let word = &mut words[index / 64];
             let was = *word;
             *word |= 1 << (index % 64);
+            // The levels above already mark a word that was non-zero.
             if was != 0 {
                 break;
             }
@@ -81,6 +82,7 @@ impl PageSet {
         for words in &mut self.levels {
             let word = &mut words[index / 64];
             *word &= !(1 << (index % 64));
+            // The levels above must keep marking a word that still has members.
             if *word != 0 {
                 break;
             }
@@ -97,6 +99,7 @@ impl PageSet {
         // Go up until a word has a bit set at or after the position.
         loop {
             let words = self.levels.get(level)?;
+            // The two shifts clear the bits below the position.
             let word = words.get(index / 64).map_or(0, |word| word >> (index % 64) << (index % 64));
             if word != 0 {
                 index = index / 64 * 64 + word.trailing_zeros() as usize;
@@ -122,6 +125,7 @@ impl PageSet {
             let Some(word) = words.get(end / 64) else { break };
             let ones = (word >> (end % 64)).trailing_ones() as usize;
             end += ones;
+            // The sequence can continue in the next word only if it reaches the end of this one.
             if ones < 64 - (end - ones) % 64 {
                 break;
             }

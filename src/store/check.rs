@@ -43,6 +43,7 @@ impl Store {
         let mut walk = Traversal::new(self.view());
         walk.all_trees()?;
         let Traversal { mut reached, mut report, .. } = walk;
+        // The meta pages and the space pages are live, although no tree reaches them.
         for page in [PageId(0), PageId(1)].into_iter().chain(self.space.space_pages()) {
             if !reached.insert(page) {
                 return Err(Corruption::new(page, "a page is used twice"));
@@ -138,6 +139,7 @@ impl<'a> Traversal<'a> {
         super::node::validate(node.0).map_err(bad)?;
         let keys: Vec<Vec<u8>> =
             (0..node.count()).map(|index| node.key(index).bytes().collect()).collect();
+        // Only the first and the last key need a range check: `validate` has verified the order within the node.
         let keyed = &keys[node.keyed_from()..];
         if keyed.first().is_some_and(|key| key.as_slice() < low)
             || keyed.last().is_some_and(|key| high.is_some_and(|high| key.as_slice() >= high))
@@ -162,6 +164,7 @@ impl<'a> Traversal<'a> {
         for index in 0..node.count() {
             let child = node.child(index);
             let below = self.view.pages.node(child.page, child.stamp, node.0.level() - 1)?;
+            // Child 0 has no separator, and inherits the lower bound of this node.
             let from = if index == 0 { low } else { &keys[index] };
             let to = keys.get(index + 1).map(Vec::as_slice).or(high);
             let (below_entries, below_counted) = self.node(tree, child.page, below, from, to)?;
@@ -192,6 +195,8 @@ impl<'a> Traversal<'a> {
             return Err(bad("a run is of another key"));
         }
         if is_long(key) {
+            // `validate` compares only the stand-ins, which cannot show that the labels are in the order of the full
+            // keys.
             if self.last_long.is_some_and(|last| last >= key) {
                 return Err(bad("long keys are out of order"));
             }

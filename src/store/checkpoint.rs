@@ -201,7 +201,8 @@ impl Store {
         self.checkpoints.reserve(self.extent_bytes())
     }
 
-    /// Whether the last attempt to grow the file hit a full disk, and the reserve has not been restored since.
+    /// Whether the last attempt to grow the file hit a full disk. Cleared once the file is long enough, or a
+    /// checkpoint becomes durable.
     pub fn is_short_of_space(&self) -> bool {
         self.checkpoints.short_of_space
     }
@@ -209,13 +210,16 @@ impl Store {
     /// Starts a checkpoint of the last commit. Returns false if a checkpoint is already running, the transaction has
     /// uncommitted changes, or nothing was committed since the last checkpoint.
     pub fn begin_checkpoint(&mut self) -> bool {
+        // An open transaction has modified pages in place, so the last commit is no longer intact.
         if self.checkpoint_running() || self.uncommitted || self.is_durable() {
             return false;
         }
+        // Release and trim before the page count is recorded, so that the file can be truncated after this checkpoint.
         self.space.drop_readers(&mut self.pages);
         self.space.shrink();
         self.space.pin_checkpoint();
         self.rewritten_pages = 0;
+        // Under steady load, about as many pages will be dirty again by the next checkpoint.
         self.pages.expect_dirty(self.pages.dirty_pages());
         let (space_pages, space_checksum) = self.space.make_space_pages(&mut self.pages);
         let meta = Meta {
@@ -268,17 +272,20 @@ impl Store {
                     if let Some(op) = self.next_write() {
                         return Some(op);
                     }
+                    // The sync covers only completed writes, so wait for all of them.
                     if !idle {
                         return None;
                     }
                     let unsynced = mutants::is_on(Mutant::MetaBeforePages);
                     self.set_phase(if unsynced { Phase::Meta } else { Phase::SyncPages });
                 }
+                // Each of the other steps is one operation, and must complete before the next one is issued.
                 _ if !idle => return None,
                 Phase::Grow => {
                     let needs = running.needs_bytes;
                     let checkpoints = &self.checkpoints;
                     let short = checkpoints.short_of_space;
+                    // After a full disk, ask for less, so that the attempt can succeed in the little space left.
                     let slack = if short && needs > file_len {
                         0
                     } else if short {
@@ -286,7 +293,9 @@ impl Store {
                     } else {
                         checkpoints.slack(needs)
                     };
+                    // Grow by the whole slack, but only once the reserve is used up. That keeps growth rare.
                     let enough = needs + slack.min(checkpoints.reserve(needs));
+                    // The map is never remapped, so the file must stay within its address range.
                     let most = self.reserved_bytes();
                     if enough.min(most) <= file_len {
                         // The file already contains the reserve, so it need not grow.
@@ -334,6 +343,7 @@ impl Store {
                 for (id, count) in frames {
                     let frame = self.pages.frame_mut(id);
                     frame.in_flight -= count;
+                    // An overflow run can span several writes, and the map shows all of it only after the last.
                     if frame.in_flight == 0 && frame.unwritten == 0 {
                         self.pages.drop_frame(id, true);
                     }
@@ -348,9 +358,11 @@ impl Store {
                 self.checkpoints.durable_mark = running.mark;
                 self.checkpoints.short_of_space = false;
                 self.space.checkpoint_durable(&mut self.pages);
+                // No page became dirty during the checkpoint, so the writes have stopped. Release the spare memory.
                 if self.pages.dirty_pages() == 0 {
                     self.pages.expect_dirty(0);
                 }
+                // Usually there is nothing to truncate, and the checkpoint ends without another `next_op`.
                 if self.truncation_target().is_none() {
                     self.checkpoints.running = None;
                 }
@@ -372,6 +384,7 @@ impl Store {
         if self.checkpoints.running.as_ref().is_some_and(|run| run.needs_bytes <= file_len) {
             return self.set_grown();
         }
+        // No page has been written yet, so the checkpoint can be dropped. Its pages stay dirty.
         self.checkpoints.running = None;
         self.space.checkpoint_abandoned(&mut self.pages);
     }
@@ -421,6 +434,7 @@ impl Store {
                 running.next_page = first.0 + 1;
                 continue;
             }
+            // An earlier write may have taken the beginning of a long overflow run.
             let begun = all - frame.unwritten;
             let start = PageId(first.0 + begun).offset();
             if data.is_empty() {
@@ -437,6 +451,8 @@ impl Store {
                 let gap = gap_of(self.pages.dirty(id));
                 let at = data.len() - PAGE_SIZE;
                 data[at + gap.start..at + gap.end].fill(0);
+                // A node changes many times, so its checksum is computed only now. Only the copy is modified, because
+                // other threads may be reading the frame.
                 seal(seed, &mut data[at..]);
             }
             let frame = self.pages.frame_mut(id);
@@ -459,6 +475,7 @@ impl Store {
     fn truncation_target(&self) -> Option<u64> {
         let needs = self.extent_bytes();
         let slack = self.checkpoints.slack(needs);
+        // The factor of two keeps the file from shrinking and growing in turns.
         (self.file_len() > needs + 2 * slack).then_some(needs + slack)
     }
 }

@@ -73,6 +73,7 @@ impl<'a> Cursor<'a> {
         if is_new {
             self.ahead_until = 0;
         }
+        // Only the parents of leaves read ahead: the levels above have few pages.
         if node.0.level() == 1
             && (self.reads_ahead || self.pages.is_unverified(node.child(index).page))
         {
@@ -88,6 +89,7 @@ impl<'a> Cursor<'a> {
 
     /// Like [`Cursor::seek`], for a key above the current one. Faster if the entry is in the current leaf.
     pub fn seek_forward(&mut self, key: &[u8]) -> Result<bool, Corruption> {
+        // A leaf holds only the stand-in of a long key, which `search` cannot compare with the key.
         if let Position::On { leaf, .. } = self.position
             && !is_long(key)
         {
@@ -120,6 +122,7 @@ impl<'a> Cursor<'a> {
             self.enter_leaf(leaf, index)?;
             return Ok(true);
         }
+        // The key sorts after all entries of its leaf, so its successor is the first entry of the next one.
         self.step_to_leaf(Edge::First)
     }
 
@@ -256,6 +259,7 @@ impl<'a> Cursor<'a> {
         for level in (0..self.root.level).rev() {
             let index = node.child_index(key);
             self.path.push((node, index));
+            // A seek alone does not show that a scan follows, so cold leaves are read ahead only on request.
             if self.reads_ahead {
                 self.read_ahead_at(node, index, true);
             }
@@ -291,6 +295,7 @@ impl<'a> Cursor<'a> {
                 Edge::Last => node.count() - 1,
             };
             self.path.push((node, index));
+            // Read-ahead only goes forwards.
             if matches!(edge, Edge::First) {
                 self.read_ahead_at(node, index, true);
             }
@@ -380,6 +385,7 @@ impl<'a> Cursor<'a> {
     /// Moves to another entry of the current leaf.
     #[inline]
     fn move_within_leaf(&mut self, leaf: Node<'a>, index: usize) -> Result<(), Corruption> {
+        // The long key has overwritten the leaf's prefix in `self.key`.
         if self.has_long_key {
             return self.enter_leaf(leaf, index);
         }

@@ -31,6 +31,7 @@ impl Store {
     /// transaction had no changes, the moves are committed under the mark of the last commit.
     pub fn defrag_step(&mut self, budget_pages: u32) -> Result<DefragProgress, Corruption> {
         let had_changes = self.uncommitted;
+        // Pages of ended readers may be the free space that the moves need.
         self.space.drop_readers(&mut self.pages);
         let (mut moved_pages, mut tried_pages) = (0, 0);
         let mut below = self.space.end();
@@ -39,17 +40,21 @@ impl Store {
             if self.holes_below(last) <= self.holes_tolerated() {
                 break DefragState::Done;
             }
+            // There are holes, but they are all pending.
             if self.space.first_available().is_none_or(|first| first > last) {
                 break DefragState::Waiting { readers: self.space.reader_count() };
             }
             if tried_pages >= budget_pages {
+                // The next step continues downwards from here, and the map does no read-ahead of its own.
                 self.pages.read_before(below);
                 break DefragState::More;
             }
             below = last;
+            // A space page belongs to no tree. The next checkpoint rebuilds it in the lowest free page.
             if !self.space.renew_space_page(last) {
                 let moved = self.relocate(last)?;
                 moved_pages += moved;
+                // A failed move counts too, or a step could visit any number of pages.
                 tried_pages += moved.max(1);
             }
         };

@@ -55,6 +55,7 @@ pub fn fit(node: Node<'_>, index: usize, entry: &NewEntry<'_>) -> Fit {
     let free = node.gap() + node.dead();
     let keyed = node.count().saturating_sub(node.keyed_from());
     if shared < prefix.len() {
+        // No entry stores a key, so the prefix can be dropped at no cost.
         if keyed == 0 {
             return Fit::Rebuild(0);
         }
@@ -71,6 +72,7 @@ pub fn fit(node: Node<'_>, index: usize, entry: &NewEntry<'_>) -> Fit {
         return Fit::InPlace;
     }
     if wanted <= free {
+        // The rebuild reclaims the dead bytes between the cells.
         return Fit::Rebuild(shared);
     }
     // The node is full. A longer common prefix may still free enough space to avoid a split.
@@ -79,6 +81,7 @@ pub fn fit(node: Node<'_>, index: usize, entry: &NewEntry<'_>) -> Fit {
     }
     let (first, last) = (node.key(node.keyed_from()), node.key(node.count() - 1));
     let new = Parts(entry.key, &[]);
+    // Keys are sorted, so the prefix common to all is that of the smallest and the largest.
     let longer = if index <= node.keyed_from() {
         new.common_prefix(last)
     } else {
@@ -119,6 +122,7 @@ impl NodeMut<'_> {
     pub fn set_prefix(&mut self, prefix: Parts<'_>, len: usize) {
         debug_assert!(self.node().count() == 0);
         let place = &mut self.0.0[AT_NODE_PREFIX..AT_NODE_PREFIX + prefix_bytes(len)];
+        // `validate` rejects a node whose padding is not zero.
         place.fill(0);
         for (to, from) in place[..len].iter_mut().zip(prefix.bytes()) {
             *to = from;
@@ -183,6 +187,7 @@ impl NodeMut<'_> {
     pub fn append(&mut self, from: Node<'_>, index: usize, key: Parts<'_>, keyless: bool) {
         let slot = from.slot(index);
         let prefix = self.node().prefix_len();
+        // The new suffix is a tail of the old one, so the cell can be copied without reassembling the key.
         if from.is_leaf() && prefix >= from.prefix_len() {
             return self.append_cell(from, slot, prefix - from.prefix_len());
         }
@@ -266,6 +271,7 @@ impl NodeMut<'_> {
             slots + index * SLOT_BYTES,
         );
         self.set(AT_COUNT, count - 1);
+        // Only the lowest cell borders the free space. Any other leaves a hole until the next rebuild.
         if slot.offset() == heap {
             self.set(AT_HEAP, heap + cell);
         } else {
@@ -312,6 +318,7 @@ pub fn prefix_with(
     first_keyless: bool,
 ) -> usize {
     let first = range.start.max(node.keyed_from()) + usize::from(first_keyless);
+    // A prefix saves nothing with fewer than two keys.
     if first + 1 >= range.end {
         return 0;
     }
@@ -333,6 +340,8 @@ pub fn split_point(node: Node<'_>, at: usize, new: &NewEntry<'_>, right_edge: bo
     let count = node.count();
     let prefix = node.prefix_len();
     let breaks_prefix = common_prefix(node.prefix(), new.key) < prefix;
+    // Ascending inserts never return to the left page. A key without the prefix gets its own page, because it would
+    // lengthen every entry that it shares a page with.
     if at == count && (right_edge || breaks_prefix) {
         return count;
     }
@@ -358,6 +367,7 @@ pub fn split_point(node: Node<'_>, at: usize, new: &NewEntry<'_>, right_edge: bo
             best = best.min((left.abs_diff(right), m));
         }
     }
+    // No entry exceeds `ENTRY_BYTES_MAX`, so some split point always fits.
     assert!(best.1 > 0, "a node cannot be split");
     best.1
 }
@@ -366,6 +376,7 @@ pub fn split_point(node: Node<'_>, at: usize, new: &NewEntry<'_>, right_edge: bo
 pub fn merged_size(left: Node<'_>, right: Node<'_>, separator: Parts<'_>) -> (usize, usize) {
     let leaf = left.is_leaf();
     let keyed_from = left.keyed_from();
+    // An inner node with a single child stores no key. The separator then bounds the merged keys.
     let first = if keyed_from < left.count() { left.key(keyed_from) } else { separator };
     let last = match right.count() {
         n if n > keyed_from => right.key(n - 1),
@@ -378,6 +389,7 @@ pub fn merged_size(left: Node<'_>, right: Node<'_>, separator: Parts<'_>) -> (us
         node.used() - prefix_bytes(node.prefix_len()) + keyed * node.prefix_len()
     };
     let mut full = entries(left) + entries(right);
+    // The right node's first child has no key, and gets the separator as its key.
     if !leaf {
         full += separator.len();
     }

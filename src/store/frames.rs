@@ -202,6 +202,7 @@ impl Frames {
 
     /// Allocates a frame for one page. Its content is arbitrary.
     pub fn add(&mut self, first: PageId, allocated: TxnId) -> FrameId {
+        // Take the lowest vacant frame, so that the last chunks empty and can be released.
         let place = match self.vacant.next(0) {
             Some(place) => place,
             None => {
@@ -227,6 +228,7 @@ impl Frames {
     pub fn add_run(&mut self, first: PageId, allocated: TxnId, pages: Box<[Page]>) -> FrameId {
         self.pages += pages.len();
         let pages = pages.into_vec();
+        // Moving the `Vec` below does not move its buffer, so this address stays valid.
         let place = NonNull::from(&pages[..]);
         let run = Some(Run { frame: Frame::new(first, pages.len() as u32, allocated), pages });
         let number = match self.vacant_runs.pop() {
@@ -270,6 +272,7 @@ impl Frames {
         {
             self.chunks.pop();
             self.addresses.chunks.pop();
+            // Memory use is shrinking, so the preallocated chunks are not needed either.
             self.ready.clear();
             let end = self.chunks.len() * CHUNK_PAGES;
             self.singles.truncate(end);

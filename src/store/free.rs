@@ -131,6 +131,7 @@ impl Space {
             return self.durable.txn;
         }
         let checkpoint = self.checkpoint.as_ref().map_or(TxnId(0), |pin| pin.txn);
+        // Readers are in commit order, so the last one has the newest pin.
         let reader = self.readers.last().map_or(TxnId(0), |reader| reader.root.txn);
         self.durable.txn.max(checkpoint).max(reader)
     }
@@ -172,6 +173,7 @@ impl Space {
     /// Start of the last live page or overflow run below `page`, not counting the meta pages.
     pub fn last_live_below(&self, page: PageId) -> Option<PageId> {
         let mut last = self.live.last_below(page.0)?;
+        // An overflow run can only be moved as a whole, from its first page.
         while self.continues.get(last) {
             last -= 1;
         }
@@ -195,6 +197,7 @@ impl Space {
     pub fn verify_space_page(&self, pages: &Pages, page: PageId) -> Result<(), Corruption> {
         let checksum = self.groups.iter().find(|group| group.page == page).map(|g| g.checksum);
         let found = pages.raw(page)?;
+        // An older space page at this place has a valid checksum too. The comparison detects a lost write.
         if !is_sealed(pages.seed(), &found.0) || Some(read_u32(&found.0, 0)) != checksum {
             return Err(Corruption::new(page, "checksum mismatch in a space page"));
         }
@@ -250,6 +253,7 @@ impl Space {
         for page in first..first + count {
             assert!(self.available.remove(page), "allocating a page that is not available");
             assert!(!self.live.get(page), "allocating a live page");
+            // The page table may still say that the page's former content is verified.
             pages.forget(PageId(page));
             #[cfg(test)]
             self.handed_out.push(PageId(page));
@@ -278,6 +282,7 @@ impl Space {
             assert!(self.live.get(page), "freeing a page that is not live");
             self.mark(page, false, false);
         }
+        // A checkpoint uses this to skip dirty pages that its tree does not contain.
         if let Some(frame) = pages.frame_of(freed.first) {
             pages.frame_mut(frame).freed = freed.freed;
         }
@@ -298,6 +303,7 @@ impl Space {
                 self.readers[index].blocked.push(freed);
             }
             None => {
+                // No tree contains the page any more, so its dirty content need never be written.
                 if let Some(frame) = pages.frame_of(freed.first) {
                     pages.drop_frame(frame, false);
                 }
@@ -312,6 +318,7 @@ impl Space {
     /// Rechecks one batch of the pages whose pin was released. Batching matters because an old reader may have pinned
     /// much of the store. The delay is safe: later pins do not contain these pages.
     fn route_unpinned(&mut self, pages: &mut Pages) {
+        // Take from the end, so that the rest need not be moved.
         let rest = self.unpinned.len().saturating_sub(UNPINNED_BATCH);
         for freed in self.unpinned.split_off(rest) {
             self.route(pages, freed);
@@ -354,6 +361,7 @@ impl Space {
     }
 
     fn unpin(&mut self, mut blocked: Vec<Freed>) {
+        // The list can be very long, so avoid copying it.
         if self.unpinned.is_empty() {
             self.unpinned = blocked;
         } else {
@@ -448,6 +456,7 @@ impl Space {
     pub fn make_space_pages(&mut self, pages: &mut Pages) -> (Vec<PageId>, u32) {
         let txn = self.last_commit;
         let fresh = Group { page: PageId::NONE, allocated: txn, checksum: 0, stale: true };
+        // The store has shrunk, and the groups beyond its end need no space page.
         while self.groups.len() > self.page_count.div_ceil(GROUP_PAGES) as usize {
             if let Some(group) = self.groups.pop() {
                 self.release_group(pages, group, txn);
@@ -475,10 +484,12 @@ impl Space {
                 let page = self.allocate(pages);
                 self.groups[index] = Group { page, ..fresh };
             }
+            // An allocation that extended the store may have started a new group, which needs a page too.
             if !changed && before == self.page_count {
                 break;
             }
         }
+        // Build the bitmaps only now: they must include the allocation of the space pages themselves.
         for (index, _) in renewed.into_iter().enumerate().filter(|(_, renewed)| *renewed) {
             let page = self.groups[index].page;
             let image = self.space_page(index, page, txn, pages.seed());
@@ -606,6 +617,7 @@ impl Space {
                 return Err(Corruption::new(page, "a page in use is marked as free"));
             }
         }
+        // No page beyond `page_count` may be live, and every continuation page must be live.
         for word in 0..listed.len() * GROUP_WORDS {
             let (live, continues) = (space.live.word(word), space.continues.word(word));
             let below = (u64::from(page_count)).saturating_sub(word as u64 * 64).min(64) as u32;

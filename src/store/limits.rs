@@ -4,7 +4,7 @@
 /// fill a page to 93 %, and a tree of a million small entries has three levels.
 pub const PAGE_SIZE: usize = 8192;
 
-/// Number of tree roots in a meta page. The layers above use five today.
+/// Number of tree roots in a meta page. The layers above use six.
 pub const TREES: usize = 8;
 
 /// Maximum key length. It is far above the request size limit, and is what an overflow run can hold.

@@ -99,6 +99,7 @@ impl Found {
     pub fn bound(&self, key: &[u8]) -> Vec<u8> {
         match &self.above {
             Some(label) => stand_in(key, label),
+            // No label is that large, so this sorts after all stand-ins with the same prefix.
             None => stand_in(key, &[u64::MAX]),
         }
     }
@@ -129,6 +130,7 @@ pub fn search_key<'k>(
 pub fn find(pages: &Pages, root: &Root, key: &[u8]) -> Result<Found, Corruption> {
     let mut same_prefix = SamePrefix { cursor: Cursor::over(pages, root), key };
     let nothing = Found { exists: false, below: None, above: None };
+    // Try both ends first. That settles ascending and descending inserts without a search.
     let Some((first, order)) = same_prefix.first()? else { return Ok(nothing) };
     if order != Ordering::Less {
         return Ok(Found { exists: order.is_eq(), above: Some(first), ..nothing });
@@ -145,6 +147,7 @@ pub fn find(pages: &Pages, root: &Root, key: &[u8]) -> Result<Found, Corruption>
         let mut low = node.child_index(&stand_in(key, &below));
         let mut high = node.child_index(&stand_in(key, &above.0));
         while low < high {
+            // Round up: `low = middle` must make progress, and child 0 has no separator.
             let middle = low + (high - low).div_ceil(2);
             let separator: Vec<u8> = node.key(middle).bytes().collect();
             match same_prefix.from(&separator)? {
@@ -209,6 +212,7 @@ impl SamePrefix<'_, '_> {
 /// Returns `count` evenly spaced labels between `low` and `high`; a missing bound means the end of the label space.
 /// Returns `None` if the labels would be too long to leave space for later inserts.
 pub fn spread(low: Option<&[u64]>, high: Option<&[u64]>, count: usize) -> Option<Vec<Label>> {
+    // These defaults keep the first word of every label between 1 and `u64::MAX - 1`.
     let gap = Gap::find(low.unwrap_or(&[1]), high.unwrap_or(&[u64::MAX]), count);
     if gap.shared.len() + 2 > SPREAD_WORDS_MAX {
         return None;
@@ -247,6 +251,7 @@ impl Gap {
     fn label(&self, place: u128) -> Label {
         let mut label = self.shared.clone();
         label.extend([(place >> 64) as u64, place as u64]);
+        // A trailing zero word adds nothing to the fraction, so two different labels could have no gap between them.
         if label.last() == Some(&0) {
             label.pop();
         }
@@ -268,11 +273,13 @@ fn between(low: Option<&[u64]>, high: Option<&[u64]>) -> Option<Label> {
             let raised = low[0].checked_add(STEP).filter(|word| *word != u64::MAX);
             Some(match raised {
                 Some(word) => smallvec![word],
+                // The first word cannot be raised, but a label sorts before all its extensions.
                 None => extended(low, MIDDLE),
             })
         }
         (None, Some(high)) => {
             let lowered = high[0].checked_sub(STEP).filter(|word| *word != 0);
+            // Extending a label only makes it larger. So if the first word cannot be lowered, the caller must relabel.
             lowered.or(high[0].checked_sub(1).filter(|word| *word != 0)).map(|word| smallvec![word])
         }
         (Some(low), Some(high)) => Some(inside(low, high)),

@@ -47,6 +47,7 @@ impl<'a> Lookup<'a> {
 
     /// The value of a key.
     pub fn get(&self, key: &[u8]) -> Result<Option<&'a [u8]>, Corruption> {
+        // The search below compares stored keys, and those are stand-ins for long keys.
         if is_long(key) {
             return self.view.get(self.tree, key);
         }
@@ -85,6 +86,8 @@ impl<'a> Lookup<'a> {
             });
         }
         if let Some((node, child)) = above
+            // The next leaf needs a separator on both sides to prove that it covers the key. The last child has its
+            // upper bound in an ancestor, and takes a descent.
             && child + 2 < node.count()
             && node.key(child + 1).cmp(key).is_le()
             && node.key(child + 2).cmp(key).is_gt()
@@ -106,6 +109,7 @@ impl<'a> Lookup<'a> {
 
     fn within(&self, position: Position<'a>, key: &[u8]) -> Option<Position<'a>> {
         let (index, found) = position.leaf.search(key);
+        // A missing key that sorts before or after all entries may belong to another leaf.
         let is_inside = found || (index > 0 && index < position.leaf.count());
         is_inside.then_some(Position { index, ..position })
     }

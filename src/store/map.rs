@@ -164,6 +164,7 @@ impl Warmer {
     pub fn warm_all(&self, ranges: &[Range<u64>]) -> bool {
         // The first pass starts all reads, and the second waits for each page.
         ranges.iter().for_each(|range| _ = self.advise(range, libc::MADV_WILLNEED));
+        // Unlike `all`, this goes on after a failure, so that the other ranges are still loaded.
         ranges.iter().filter(|range| !self.populate(range)).count() == 0
     }
 
@@ -173,6 +174,7 @@ impl Warmer {
     }
 
     fn advise(&self, range: &Range<u64>, advice: libc::c_int) -> bool {
+        // `madvise` rejects an address that is not aligned to a page.
         let start = range.start / PAGE_SIZE as u64 * PAGE_SIZE as u64;
         let (Ok(start), Ok(end)) = (usize::try_from(start), usize::try_from(range.end)) else {
             return false;

@@ -137,6 +137,7 @@ impl Meta {
         for (page, at) in self.space_pages.iter().zip((AT_SPACE_PAGES..).step_by(4)) {
             write_u32(bytes, at, page.0);
         }
+        // The seed derives from the store id, which is only known once a meta page has been read.
         seal(0, bytes);
         page
     }
@@ -152,6 +153,8 @@ impl Meta {
         if !is_sealed(0, bytes) {
             return Err(Unusable::Checksum);
         }
+        // Only after the checksum: opening fails on an unknown version, but falls back to the other slot after a torn
+        // write.
         if !matches!(read_u32(bytes, AT_VERSION), 1..=VERSION) {
             return Err(Unusable::Version(read_u32(bytes, AT_VERSION)));
         }
@@ -174,6 +177,7 @@ impl Meta {
         {
             return Err(Unusable::Invalid("a reserved field is not zero"));
         }
+        // The smallest store has two meta pages and one space page.
         if page_count < 3
             || groups > GROUPS_MAX
             || groups != page_count.div_ceil(GROUP_PAGES) as usize
@@ -197,6 +201,7 @@ impl Meta {
             let fits = inside(root.page)
                 && usize::from(root.level) < HEIGHT_MAX
                 && root.subtree_count <= root.entries;
+            // An empty tree has an all-zero root.
             if !fits && *root != Root::default() {
                 return Err(Unusable::Invalid("an impossible root"));
             }

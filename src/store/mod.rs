@@ -103,6 +103,7 @@ impl Store {
     /// Ends the transaction, which makes its writes visible to read views and checkpoints. `mark` identifies the
     /// commit: it is the index of the last applied log entry.
     pub fn commit(&mut self, mark: u64) {
+        // A new mark alone is a commit too: a checkpoint must record it before the log can be truncated.
         if !self.uncommitted && mark == self.committed.mark {
             return;
         }
@@ -115,6 +116,8 @@ impl Store {
     /// Commits page moves, which are invisible to readers, unless the transaction already had other changes
     /// (`had_changes`).
     fn commit_moves(&mut self, had_changes: bool) {
+        // Committing other changes here would label them with the mark of the commit before, and replay would apply
+        // them twice.
         if self.uncommitted && !had_changes {
             self.commit(self.committed.mark);
         }
@@ -161,6 +164,7 @@ impl Store {
     pub fn read_view(&mut self) -> ReadView {
         assert!(!self.uncommitted, "a snapshot within a transaction");
         self.space.drop_readers(&mut self.pages);
+        // All read views of one commit share a pin, which keeps the list that `Space::blocker` searches short.
         let root = match self.space.newest_reader() {
             Some(root) => root.clone(),
             None => {
@@ -172,7 +176,7 @@ impl Store {
         ReadView { root, store: self.identity.clone() }
     }
 
-    /// A view of the version that the read view `read_view` pins.
+    /// A view of the version that `read_view` pins.
     ///
     /// # Panics
     /// If the read view belongs to another store.

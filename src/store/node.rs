@@ -293,6 +293,7 @@ impl<'a> Node<'a> {
         let prefix = self.prefix();
         self.prefetch_slots(count);
         let (start, suffix) = key.split_at(prefix.len().min(key.len()));
+        // A key without the node's prefix sorts before or after all of its entries.
         match compare(start, prefix) {
             Ordering::Equal => {}
             Ordering::Less => return (from, false),
@@ -354,6 +355,7 @@ impl<'a> Node<'a> {
     /// In an inner node: index of the child that covers `key`.
     #[inline]
     pub fn child_index(self, key: &[u8]) -> usize {
+        // The search starts at entry 1, so `index - 1` cannot underflow.
         match self.lower_bound(key, 1, INNER_HEADER) {
             (index, true) => index,
             (index, false) => index - 1,
@@ -438,6 +440,7 @@ pub fn validate(page: &Page) -> Result<(), &'static str> {
     if count == 0 {
         return Err("a node is empty");
     }
+    // The order of the checks matters: each accessor below relies on the bounds checked before it.
     let mut living = 0;
     for index in 0..count {
         let slot = node.slot(index);
@@ -468,6 +471,7 @@ pub fn validate(page: &Page) -> Result<(), &'static str> {
         }
         if !leaf {
             let child = node.child(index);
+            // Pages 0 and 1 are the meta pages.
             if child.page.0 < 2 || child.subtree_count > SUBTREE_COUNT_MAX {
                 return Err("a child is out of range");
             }
@@ -475,6 +479,7 @@ pub fn validate(page: &Page) -> Result<(), &'static str> {
                 return Err("the first child of an inner node has a key");
             }
         }
+        // All keys share the prefix, so their suffixes decide the order.
         if index > node.keyed_from() && node.suffix(index - 1) >= node.suffix(index) {
             return Err("the keys of a node are out of order");
         }

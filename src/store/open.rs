@@ -63,6 +63,7 @@ impl Store {
         // A partial page at the end is left over from a file extension that a crash interrupted.
         let file_pages =
             u32::try_from(file_len / PAGE_SIZE as u64).map_err(|_| OpenError::Length(file_len))?;
+        // A store has at least two meta pages and a space page. `newest_meta` relies on this to read the map.
         if file_pages < 3 {
             return Err(OpenError::Length(file_len));
         }
@@ -117,6 +118,7 @@ impl Store {
 
     /// Verifies that the meta page of the last durable checkpoint is still intact in the file.
     pub(super) fn verify_newest_meta(&self) -> Result<(), Corruption> {
+        // Only this slot: a running checkpoint may be overwriting the other one.
         let slot = (self.checkpoints.durable_no() % 2) as u32;
         match Meta::decode(self.pages.raw(PageId(slot))?, slot) {
             Ok(meta) if meta.checkpoint_no == self.checkpoints.durable_no() => Ok(()),
@@ -165,6 +167,7 @@ fn newest_meta(map: &Map, file_len: u64) -> Result<Meta, OpenError> {
     }
     let newest = newest.ok_or(OpenError::NoMeta(why[0], why[1]))?;
     let wanted = u64::from(newest.page_count) * PAGE_SIZE as u64;
+    // Reading the missing pages through the map would raise SIGBUS.
     if wanted > file_len {
         let offset = PageId(newest.slot()).offset();
         return Err(OpenError::Truncated { offset, wanted, file_len });

@@ -96,6 +96,7 @@ pub struct Pages {
 impl Pages {
     pub fn new(map: Map, file_pages: u32, seed: u32) -> Pages {
         let mut table = Table::default();
+        // Allocate the table for the whole file now. Reads mark pages as verified through `&self`, and cannot grow it.
         if file_pages > 0 {
             table.set(PageId(file_pages - 1), UNVERIFIED);
         }
@@ -123,6 +124,7 @@ impl Pages {
     /// Returns a read-only handle for another thread. That thread must hold the returned epoch, and may read only
     /// versions that are pinned now.
     pub fn share(&self) -> (Pages, Arc<Epoch>) {
+        // With a length of 0, `new` allocates no table, which the next line would replace anyway.
         let mut guarded = Pages::new(self.map.clone(), 0, self.seed);
         (guarded.file_pages, guarded.table) = (self.file_pages, self.table.clone());
         (guarded.frames, guarded.asked) = (self.frames.share(), self.asked.clone());
@@ -186,6 +188,7 @@ impl Pages {
 
     /// Updates the file length. Call it after the file has grown, or before it is truncated.
     pub fn set_file_pages(&mut self, pages: u32) {
+        // `read` does not check the file length for a verified page, and would raise SIGBUS beyond the new end.
         for cut in pages..self.file_pages {
             if self.table.get(PageId(cut)) == VERIFIED {
                 self.table.set(PageId(cut), UNVERIFIED);
@@ -244,6 +247,7 @@ impl Pages {
     #[cold]
     fn expect_in_memory(&self, first: PageId, count: u32) -> Result<(), Corruption> {
         let end = first.0.saturating_add(count);
+        // A page beyond the file's end is either dirty or a bad reference, which the read itself reports.
         if end > self.file_pages
             || self.frame_of(first).is_some()
             || self.found.borrow().contains(first.0)
@@ -256,12 +260,14 @@ impl Pages {
         }
         let (bytes, mut missing) =
             (first.offset()..PageId(end).offset(), self.missing.borrow_mut());
+        // Merge adjacent pages, so that they are loaded with one request.
         match missing.needed.last_mut() {
             Some(last) if (last.start..=last.end).contains(&bytes.start) => {
                 last.end = last.end.max(bytes.end)
             }
             _ => missing.needed.push(bytes),
         }
+        // This is no real corruption. The error only ends the probing read before it touches the page.
         Err(Corruption::new(first, "a page is not in memory"))
     }
 
@@ -273,6 +279,7 @@ impl Pages {
             self.expect_in_memory(page, 1)?;
         }
         let found = Node(self.read(page)?);
+        // After a lost write, the file holds an older page with the right number and a valid checksum.
         if found.stamp() != stamp {
             return Err(Corruption::new(page, "a page is not of the transaction its parent names"));
         }
@@ -304,6 +311,8 @@ impl Pages {
         match self.table.get(reference.page) {
             UNVERIFIED | VERIFIED => {
                 let pages = reference.page.0..reference.page.0 + count;
+                // Each page fault would read a single page. Asking whether the run is cached is cheaper than advising
+                // the kernel on every read.
                 if count >= RUN_AHEAD_PAGES && !self.map.is_in_memory(pages.clone()) {
                     self.read_ahead(pages);
                 }
@@ -325,6 +334,7 @@ impl Pages {
         }
         #[cfg(test)]
         self.asked_ahead.set(self.asked_ahead.get() + pages.len() as u64);
+        // A probe only collects the ranges: starting the reads takes time, which another thread should spend.
         if !self.is_probing.get() {
             self.map.read_ahead(pages);
         } else if !self.map.is_in_memory(pages.clone()) {
@@ -371,12 +381,15 @@ impl Pages {
         let is_asked =
             |at: &usize| asked(node.child(*at).page).load(Relaxed) == node.child(*at).page.0;
         let start = until.max(index + 1);
+        // Continue after the last leaf found in `asked`. The leaves before it were requested too, even if a collision
+        // has displaced them from the table.
         for index in (start..end).rfind(is_asked).map_or(start, |at| at + 1)..end {
             let page = node.child(index).page;
             if page.0 >= self.file_pages || self.frame_of(page).is_some() {
                 continue;
             }
             asked(page).store(page.0, Relaxed);
+            // Leaves that are adjacent in the file go into one request.
             if page.0 != pages.end {
                 self.read_ahead(pages);
                 pages = page.0..page.0;
@@ -428,6 +441,7 @@ impl Pages {
         if !is_sealed(self.seed, &page.0) {
             return Err(bad("checksum mismatch"));
         }
+        // A misdirected write leaves a page with a valid checksum at the wrong offset.
         if page.header().page != id {
             return Err(bad("a page lies in the place of another"));
         }
@@ -527,11 +541,14 @@ impl Pages {
     pub fn drop_frame(&mut self, id: FrameId, written: bool) {
         let frame = *self.frames.get(id);
         assert!(frame.in_flight == 0, "a page is dropped while it is being written");
+        // A read guard may be reading a written page from its frame, but never an unreachable one. A retired frame
+        // counts as kept, so that it is not taken for dirty.
         if written && self.reclaimer.retire(id) {
             self.keep(frame.first);
         } else {
             self.remove_frame(id);
         }
+        // This process built a written page, so it needs no verification.
         self.table.set(frame.first, if written { VERIFIED } else { UNVERIFIED });
         self.dirty_first.remove(frame.first.0);
     }
@@ -572,6 +589,7 @@ impl Pages {
 
 impl Drop for Pages {
     fn drop(&mut self) {
+        // Read guards may outlive the store, and still point into its frames.
         self.reclaimer.adopt_frames(std::mem::take(&mut self.frames));
     }
 }

@@ -31,7 +31,7 @@ impl ReadGuard {
 }
 
 impl Store {
-    /// Returns a read guard, with which another thread can read the read view `read_view`.
+    /// Returns a read guard, with which another thread can read `read_view`.
     ///
     /// # Panics
     /// If the read view belongs to another store.
@@ -65,6 +65,7 @@ impl Reclaimer {
 
     /// Retires the frame if a read guard may be reading it. Returns false if the caller can free it at once.
     pub fn retire(&mut self, frame: FrameId) -> bool {
+        // Guards of the previous epoch may be reading this frame too.
         let has_guards = self.previous.is_some() || Arc::get_mut(&mut self.epoch).is_none();
         self.retired.extend(has_guards.then_some(frame));
         has_guards
@@ -72,6 +73,8 @@ impl Reclaimer {
 
     /// Returns a batch of retired frames that no read guard can reach any more.
     pub fn reclaim(&mut self) -> Option<Vec<FrameId>> {
+        // Start a new epoch, so that later read guards do not hold back the frames retired so far. Otherwise
+        // overlapping guards would hold them forever.
         if self.previous.is_none() && !self.retired.is_empty() {
             let next = Arc::new(Epoch { orphans: self.epoch.orphans.clone() });
             let ended = std::mem::replace(&mut self.epoch, next);

@@ -28,6 +28,7 @@ impl<'a> View<'a> {
     /// The value of a key. Allocates nothing and copies nothing.
     pub fn get(self, tree: Tree, key: &[u8]) -> Result<Option<&'a [u8]>, Corruption> {
         let (key, may_exist) = search_key(self.pages, self.root(tree), key)?;
+        // For a missing long key, the search key may be the stand-in of its successor, which must not count as a match.
         let Some(leaf) = self.leaf_of(tree, &key)?.filter(|_| may_exist) else { return Ok(None) };
         match leaf.search(&key) {
             (index, true) => value_of(self.pages, leaf, leaf.slot(index)).map(Some),
@@ -40,6 +41,7 @@ impl<'a> View<'a> {
         let mut above = None;
         let Some(leaf) = self.descend(tree, key, &mut above)? else { return Ok(None) };
         let (index, true) = leaf.search(key) else { return Ok(None) };
+        // Callers keep no state between lookups, so read ahead only at the first entry of every `LEAVES_AHEAD`-th leaf.
         if let Some((node, child)) =
             above.filter(|(_, child)| index == 0 && child % LEAVES_AHEAD == 0)
         {
@@ -70,6 +72,8 @@ impl<'a> View<'a> {
                 }
                 let child = node.child(node.child_index(&key));
                 *place = (child.page, child.stamp);
+                // The child is searched only after the other keys have had their turn. By then its header and first
+                // slots are in the CPU cache.
                 if let Some(page) = self.pages.peek(child.page) {
                     prefetch_bytes(page, 0..192);
                 }

@@ -110,7 +110,7 @@ fn appended_entries_fill_their_pages() {
 }
 
 #[test]
-fn values_of_up_to_half_a_page_share_their_pages() {
+fn values_up_to_half_a_page_need_no_overflow_pages() {
     for (length, per_page) in [(2_100, 3), (3_000, 2), (4_000, 2)] {
         let (_, mut store) = new_store();
         for key in 0..600_u64 {

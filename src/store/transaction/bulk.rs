@@ -63,6 +63,7 @@ impl Store {
         value: &[u8],
         name: &mut Name<'_>,
     ) -> Result<Swept, Corruption> {
+        // Search read-only first, so that no page is copied if there is nothing to do.
         let mut cursor = self.view().cursor(tree);
         if !cursor.seek_counted(from)? || until.is_some_and(|until| cursor.key() >= until) {
             return Ok(Swept::End);
@@ -74,6 +75,7 @@ impl Store {
         drop(cursor);
         self.uncommitted = true;
         let path = self.path_for_write(tree, &first)?;
+        // The leaf is rebuilt in place, so read its entries from a copy.
         let copy = self.copy_of(path.leaf);
         let node = Node(&copy);
         let is_usual = |index: usize| {
@@ -103,6 +105,7 @@ impl Store {
                 new.places.push((index, start..new.keys.len()));
             }
         }
+        // A key before the leaf's first entry may also sort before the leaf's separator.
         if new.places.first().is_some_and(|place| place.0 == 0)
             && self.path_for_write(tree, new.key(0))?.leaf != path.leaf
         {
@@ -150,6 +153,7 @@ impl Store {
             let entry = NewEntry { key: new_key, kind, flags: 0 };
             // The new entry and the existing one stay in the same leaf.
             let new_bytes = if is_superseded { entry.bytes(prefix_len) } else { 0 };
+            // A new first key can shorten the prefix, which lengthens every old entry.
             let old_bytes = node.entry_bytes(index) + node.prefix_len() - prefix_len;
             let mut leaf = self.dirty_mut(frame);
             let bytes = new_bytes + old_bytes;
@@ -157,6 +161,7 @@ impl Store {
             if used + bytes > PAYLOAD || (used + bytes > FILL && used > PAYLOAD / 2) {
                 let last = leaf.node().count() - 1;
                 let own = if is_superseded { Parts(new_key, &[]) } else { node.key(index) };
+                // The shortest separator ends with the first byte in which the two keys differ.
                 let length = leaf.node().key(last).common_prefix(own) + 1;
                 let separator: Key = own.bytes().take(length).collect();
                 frame = self.new_node(tree, 0);
@@ -198,6 +203,7 @@ impl Store {
         until: &[u8],
     ) -> Result<u64, Corruption> {
         let mut deleted = 0;
+        // One leaf per iteration. Seek again each time, because a merge may have moved the remaining entries.
         loop {
             let mut cursor = self.view().cursor(tree);
             if !cursor.seek(from)? || cursor.key() >= until {
@@ -217,6 +223,7 @@ impl Store {
             let is_short = |index: &usize| node.key(*index).len() <= KEY_INLINE_MAX;
             let end = start + (start..end).take_while(is_short).count();
             let (mut bytes, mut subtree_count) = (0, 0);
+            // Remove backwards, so that the remaining indices stay valid.
             for index in (start..end).rev() {
                 let node = self.dirty(path.leaf);
                 let key_len = node.key(index).len();
@@ -265,6 +272,7 @@ impl Store {
                 return Ok(());
             }
         }
+        // The put may split the last leaf, so look it up afterwards.
         self.put_with(tree, key, value_len, false, fill)?;
         let path = self.path_for_write(tree, key)?;
         let leaf = self.dirty(path.leaf);

@@ -49,6 +49,7 @@ impl Store {
                 self.dirty_mut(step.frame).remove(step.index);
                 continue;
             }
+            // Without a merge the parent has lost no entry, so the levels above need no rebalancing.
             if node.used() >= MERGE_BELOW || !self.merge_with_sibling(step.frame, step.index)? {
                 return Ok(());
             }
@@ -107,6 +108,7 @@ impl Store {
         if size > bytes_max {
             return Ok(false);
         }
+        // Copy the right node to a buffer instead of making it writable: its page is about to be freed.
         let mut right_copy = self.pages.take_buffer();
         let right_node = self.pages.node(right.page, right.stamp, level)?;
         right_copy.0.copy_from_slice(&right_node.0.0);
@@ -119,6 +121,7 @@ impl Store {
         let separator = Parts(&separator, &[]);
         let mut merged = self.dirty_mut(frame);
         merged.clear();
+        // An inner node with a single child stores no key to take the prefix from.
         let first = if left_node.keyed_from() < left_node.count() {
             left_node.key(left_node.keyed_from())
         } else {
@@ -131,6 +134,7 @@ impl Store {
         }
         for index in 0..right_node.count() {
             let keyless = index < right_node.keyed_from();
+            // The first child of the right node stored no key. In the merged node it needs the parent's separator.
             let key = if keyless { separator } else { right_node.key(index) };
             merged.append(right_node, index, key, false);
         }

@@ -34,6 +34,7 @@ impl Store {
         let (index, exists) = leaf.search(key);
         let is_last =
             || path.steps.iter().all(|step| step.index + 1 == self.dirty(step.frame).count());
+        // Past the leaf's last entry, the next key is unknown, unless this leaf ends the tree.
         let is_known = match index < leaf.count() {
             true => leaf.key(index).len() <= KEY_INLINE_MAX,
             false => is_last(),
@@ -90,6 +91,8 @@ impl Opening<'_, '_> {
             let slot = self.next_slot().expect("an entry after the insertion point");
             uncounted = i64::from(slot.is_counted());
             let mut leaf = self.store.dirty_mut(self.path.leaf);
+            // The ancestors are updated once, by the put. Replacing one counted entry with another leaves them
+            // unchanged.
             leaf.set_flags(self.index, slot.flags() & !FLAG_COUNTED);
         }
         let Opening { store, tree, key, path, index } = self;

@@ -81,9 +81,11 @@ impl Store {
             let window = self.window(tree, key, place, reach)?;
             match spread(window.low.as_deref(), window.high.as_deref(), window.entries.len()) {
                 Some(labels) => break (window.entries, labels),
+                // The window's own bounds are too close together, so widen it.
                 None => reach *= 2,
             }
         };
+        // Removing all entries of the tree resets its root, so the totals are restored at the end.
         let before = *self.root_mut(tree);
         self.uncommitted = true;
         #[cfg(test)]
@@ -127,6 +129,7 @@ impl Store {
         let mut cursor = Cursor::over(&self.pages, &self.roots[usize::from(tree.0)]);
         let mut entries = Vec::new();
         let mut is_on = cursor.seek_before_stored(place)?;
+        // Take one entry more than `reach` on each side. It keeps its label, and bounds the new ones.
         while is_on && entries.len() <= reach {
             let Some(entry) = Entry::of(&cursor, beginning) else { break };
             entries.push(entry);

@@ -97,6 +97,7 @@ impl Store {
     /// update the parent.
     #[inline]
     fn writable(&mut self, page: PageId, stamp: u32, level: u8) -> Result<FrameId, Corruption> {
+        // A page that is only in the map always needs a copy, because the map is read-only.
         if let Some(frame) = self.pages.frame_of(page)
             && self.pages.frame(frame).allocated > self.space.writable_above()
         {
@@ -112,6 +113,7 @@ impl Store {
             self.rewritten_pages += 1;
         }
         let to = self.space.allocate(&mut self.pages);
+        // Copy before the release, which may drop the source's frame.
         let frame = self.pages.add_copy(page, to, self.txn);
         let freed = Freed { first: page, pages: 1, allocated, freed: self.txn };
         self.space.release(&mut self.pages, freed);

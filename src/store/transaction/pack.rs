@@ -66,11 +66,13 @@ impl Store {
         let tree = Tree(at.tree);
         let root = *self.root_mut(tree);
         progress.visited_pages += 1;
+        // A tree with at most one leaf has nothing to pack.
         if root.level == 0 {
             next_tree(at, progress);
             return Ok(());
         }
         let mut node = self.pages.node(root.page, root.stamp, root.level)?;
+        // The first key of the next parent of leaves. The lowest level with a right sibling gives the tightest bound.
         let mut end: Option<Key> = None;
         for level in (1..root.level).rev() {
             let index = node.child_index(&at.key);
@@ -113,6 +115,7 @@ impl Store {
             used += node.used();
             nodes.push(node);
         }
+        // Skip the exact estimate if the bytes alone rule out saving a leaf.
         if leaves < 2 || used > (leaves - 1) * PAYLOAD {
             return Ok(leaves);
         }
@@ -154,6 +157,7 @@ impl Store {
 
     /// Fills the leaf that covers `key` with as many entries of its right sibling as fit.
     fn top_up(&mut self, tree: Tree, key: &[u8]) -> Result<ToppedUp, Corruption> {
+        // Earlier merges may have reduced the tree to a single leaf.
         if self.root_mut(tree).level == 0 {
             return Ok(ToppedUp::Last);
         }
@@ -201,6 +205,8 @@ impl Store {
         let mut above = self.dirty_mut(parent);
         let subtree_count = left_child.subtree_count + moved_counted;
         above.set_child(index, Child { subtree_count, ..left_child });
+        // The new separator may be longer than the old one. So remove the entry and insert it again, which can split
+        // the parent.
         above.remove(index + 1);
         let subtree_count = right_child.subtree_count - moved_counted;
         let kind = NewKind::Inner(Child { subtree_count, ..right_child });

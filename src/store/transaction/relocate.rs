@@ -24,6 +24,7 @@ impl Store {
         }
         let node = Node(self.pages.read(page)?);
         let (tree, level) = (node.0.tree(), node.0.level());
+        // Nodes have no parent pointers, so find the parent by descending to one of the node's keys.
         let key = self.first_key_below(node)?;
         self.expect_owner(
             self.view()
@@ -44,6 +45,7 @@ impl Store {
             // Copying its ancestors used up the free pages.
             return Ok(0);
         }
+        // The node is already dirty and not pinned, so it only needs a new page number.
         let to = self.space.allocate(&mut self.pages);
         self.pages.renumber(frame, to, self.txn);
         let freed = Freed { first: page, pages: 1, allocated: old, freed: self.txn };
@@ -81,6 +83,7 @@ impl Store {
         }
         let reference = OverflowRef { page, value_len: value_len as u32, txn };
         let mut copy = self.pages.run(reference)?.to_vec().into_boxed_slice();
+        // The run stores its key and tree, which lead to the leaf that refers to it.
         let key = overflow::key(&copy).to_vec();
         let owned = self.view().roots.get(usize::from(tree.0)).is_some()
             && self.view().contains(tree, &key)?;
@@ -96,10 +99,12 @@ impl Store {
         let refers =
             slot.flags() & FLAG_OVERFLOW != 0 && OverflowRef::read(node.payload(slot)) == reference;
         self.expect_owner(refers, page)?;
+        // Check again: copying the path to the leaf may have used up the free pages.
         if !self.space.has_run_below(page, count) {
             return Ok(0);
         }
         let to = self.space.allocate_run(&mut self.pages, count);
+        // The checksum covers the page number and the transaction id, so it must be recomputed.
         overflow::finish(&mut copy, to, self.txn, self.pages.seed());
         self.pages.add_run(to, self.txn, copy);
         self.space.release(&mut self.pages, reference.freed(key.len(), self.txn));

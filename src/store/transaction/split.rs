@@ -34,6 +34,7 @@ impl Store {
         let left = path.frame(depth);
         let right_edge =
             path.steps[..depth].iter().all(|step| step.index + 1 == self.dirty(step.frame).count());
+        // The left half is rebuilt in place, so read the entries from a copy.
         let copy = self.copy_of(left);
         let node = Node(&copy);
         let count = node.count();
@@ -47,8 +48,10 @@ impl Store {
         let separator = separator(node, index, entry, kept);
 
         let prefix = prefix_with(node, index, entry, kept..count + 1, inner);
+        // If the new entry becomes the right half's first, it is the one that stores no key.
         let loses_key = inner && index != kept;
         self.dirty_mut(right).rebuild(node, kept_old..count, prefix, loses_key);
+        // If only the new entry goes to the right, as in an append, the left page is unchanged.
         if kept_old < count || stays {
             let prefix = prefix_with(node, index, entry, 0..kept, false);
             self.dirty_mut(left).rebuild(node, 0..kept_old, prefix, false);
@@ -77,6 +80,7 @@ impl Store {
         let entry = NewEntry { key: separator, kind: NewKind::Inner(child), flags: 0 };
         if let Some(above) = depth.checked_sub(1) {
             let step = path.steps[above];
+            // The entries only move between two children, so the counts further up stay the same.
             self.dirty_mut(step.frame).add_to_subtree_count(step.index, -(subtree_count as i64));
             self.insert(tree, path, above, step.index + 1, &entry);
             return;

@@ -166,12 +166,14 @@ impl Store {
                 self.add_to_subtree_count(tree, path, change);
                 return (path.leaf, self.dirty_mut(path.leaf).replace(index, payload_len, flags));
             }
+            // The longer payload does not fit into the old cell.
             self.dirty_mut(path.leaf).remove(index);
         } else {
             let root = self.root_mut(tree);
             root.entries += 1;
             root.bytes += (key.len() + value_len) as u64;
         }
+        // Update the counts before the insert, because a split invalidates the path.
         self.add_to_subtree_count(tree, path, change);
         let entry = NewEntry { key: stored, kind: NewKind::Leaf { payload_len }, flags };
         self.insert(tree, path, path.steps.len(), index, &entry)
@@ -230,6 +232,7 @@ impl Store {
         let page = self.space.allocate_run(&mut self.pages, count);
         let (mut pages, place) = overflow::build(page, self.txn, tree, key, value_len);
         fill(&mut overflow::bytes_mut(&mut pages)[place]);
+        // An overflow run never changes, so its checksum can be computed now, unlike that of a node.
         overflow::finish(&mut pages, page, self.txn, self.pages.seed());
         self.pages.add_run(page, self.txn, pages);
         OverflowRef { page, value_len: value_len as u32, txn: self.txn }
